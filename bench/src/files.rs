@@ -11,7 +11,7 @@ use crate::BenchError;
 use crate::baseline;
 use crate::measure::{Latencies, Sample, histogram, together};
 use crate::report::{Bar, Limit, Report, Row, ToReport, median};
-use ebb_dataplane_protocol::Medium;
+use ebb_dataplane_protocol::StorageMedium;
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_rpc::MetaClient;
 use ebbtide::{Client, Config, JobHints};
@@ -96,7 +96,9 @@ pub async fn run(plan: &Plan, progress: impl Fn(&str)) -> Result<Outcome, BenchE
             plan.sizes.iter().flat_map(|s| plan.clients.iter().map(move |c| (s, c)))
         {
             progress(&format!("run {run}: {size} bytes, clients: {clients}"));
-            for (by, medium) in [("device", Medium::Device), ("memory", Medium::Memory)] {
+            for (by, medium) in
+                [("device", StorageMedium::Device), ("memory", StorageMedium::Memory)]
+            {
                 match ours(plan, medium, size, clients).await? {
                     Some(samples) => all.extend(
                         CALLS.map(|call| (size, clients, call, by)).into_iter().zip(samples),
@@ -142,7 +144,10 @@ fn row(key: Key, all: &[(Key, Sample)]) -> Record {
 async fn wait_for(plan: &Plan, is_it: impl Fn(&ClusterStatus) -> bool) -> bool {
     let begun = Instant::now();
     while begun.elapsed() < TIMEOUT {
-        if ebb_controller::run::status(&plan.meta).await.is_ok_and(|status| is_it(&status)) {
+        if ebb_controller::run::fetch_cluster_status(&plan.meta)
+            .await
+            .is_ok_and(|status| is_it(&status))
+        {
             return true;
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -151,15 +156,14 @@ async fn wait_for(plan: &Plan, is_it: impl Fn(&ClusterStatus) -> bool) -> bool {
 }
 
 fn has_memory_node(status: &ClusterStatus) -> bool {
-    let mut primaries = status.map.groups().filter_map(|(_, group)| group.primary());
-    primaries.any(|core| status.map.is_memory_node(core.node))
-        && status.count_misplaced_groups() == 0
+    let mut primaries = status.map.pgs_in_use().filter_map(|(_, group)| group.primary());
+    primaries.any(|core| status.map.is_memory_node(core.node)) && status.count_misplaced_pgs() == 0
 }
 
 /// Measures [`CALLS`] with as many clients. `None`: the cluster has no node of this medium.
 async fn ours(
     plan: &Plan,
-    medium: Medium,
+    medium: StorageMedium,
     size: u64,
     clients: u32,
 ) -> Result<Option<[Sample; 3]>, BenchError> {
@@ -168,10 +172,11 @@ async fn ours(
         open.push(Client::connect(plan.cluster.clone()).await?);
     }
     let Some(first) = open.first() else { return Err(BenchError::Plan("no clients".into())) };
-    let hints = JobHints { latency_sensitive: medium == Medium::Memory, ..JobHints::default() };
+    let hints =
+        JobHints { latency_sensitive: medium == StorageMedium::Memory, ..JobHints::default() };
     let job = first.begin_job("bench-files", hints).await?;
     let mut samples = None;
-    if medium == Medium::Device || wait_for(plan, has_memory_node).await {
+    if medium == StorageMedium::Device || wait_for(plan, has_memory_node).await {
         samples = Some(calls(&open, job.dir(), size, Duration::from_secs(plan.seconds)).await?);
     }
     job.end().await?;
@@ -257,7 +262,7 @@ impl ToReport for Outcome {
             let redis = self.rows.iter().filter(same).find(|other| other.by == "redis");
             let ratio = redis.filter(|_| r.by != "redis").map(|redis| r.per_s / redis.per_s);
             Row::default()
-                .text("call", format!("{} {}", r.call, ebb_cli::output::bytes(r.size)))
+                .text("call", format!("{} {}", r.call, ebb_cli::output::format_bytes(r.size)))
                 .text("by", r.by)
                 .count("clients", r.clients)
                 .number("/s", r.per_s)

@@ -9,7 +9,7 @@ use crate::report::{Bar, Limit, Report, Row, ToReport, median};
 use aws_sigv4::http_request::{
     PayloadChecksumKind, SignableBody, SignableRequest, SigningSettings, sign,
 };
-use ebb_bucket::{Bucket, BucketConfig, Condition, Metadata};
+use ebb_bucket::{Bucket, BucketConfig, Metadata, WritePrecondition};
 use serde::Serialize;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
@@ -80,7 +80,9 @@ pub async fn run(
             let data = bytes::Bytes::from(vec![0x5a; size as usize]);
             for (side, bucket) in buckets.iter().enumerate() {
                 for key in keys(side) {
-                    bucket.put(&key, data.clone(), &Metadata::new(), &Condition::None).await?;
+                    bucket
+                        .put(&key, data.clone(), &Metadata::new(), &WritePrecondition::None)
+                        .await?;
                 }
             }
             settle().await.map_err(failed)?;
@@ -200,7 +202,7 @@ impl ToReport for Vec<Record> {
     fn to_report(&self) -> Report {
         let row = |r: &Record| {
             Row::default()
-                .text("call", format!("GET {}", ebb_cli::output::bytes(r.size)))
+                .text("call", format!("GET {}", ebb_cli::output::format_bytes(r.size)))
                 .count("connections", r.connections)
                 .text("by", &r.by)
                 .number("/s", r.per_s)

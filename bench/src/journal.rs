@@ -7,11 +7,11 @@
 //! before and after the turn, when no request is in flight.
 
 use crate::BenchError;
-use ebb_dataplane_protocol::auth::Role;
-use ebb_dataplane_protocol::control::{Control, ControlReply};
+use ebb_dataplane_protocol::auth::CallerRole;
+use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef};
 use ebb_rpc::Credential;
-use ebb_rpc::{Connection, Identity};
+use ebb_rpc::{CallerIdentity, Connection};
 use serde::Serialize;
 use std::time::Duration;
 
@@ -79,7 +79,7 @@ impl Journals {
         cores: &[CoreRef],
         key: &Credential,
     ) -> Result<Self, BenchError> {
-        let identity = Identity::new(key.clone(), Role::Controller);
+        let identity = CallerIdentity::new(key.clone(), CallerRole::Controller);
         let mut connections = Vec::new();
         for core in cores {
             let (host, port) = map.address(*core).ok_or_else(|| {
@@ -96,7 +96,7 @@ impl Journals {
     pub(crate) async fn count(&self) -> Result<Counted, BenchError> {
         let mut sum = Counted::default();
         for core in &self.cores {
-            let reply = core.control(&Control::Stats, TIMEOUT).await;
+            let reply = core.send_control_request(&ControlRequest::Stats, TIMEOUT).await;
             match reply.map_err(|e| BenchError::Journal(e.to_string()))? {
                 ControlReply::Stats(stats) => {
                     sum.batches += stats.journal_batches;

@@ -9,7 +9,7 @@ use crate::BenchError;
 use crate::baseline::{Redis, ask, has_redis, redis_connect, redis_failed};
 use crate::report::{Report, Row, ToReport, median};
 use bytes::Bytes;
-use ebb_bucket::{Bucket, BucketConfig, Condition, Metadata};
+use ebb_bucket::{Bucket, BucketConfig, Metadata, WritePrecondition};
 use ebbtide::{Client, Config};
 use futures::future::try_join_all;
 use serde::{Deserialize, Serialize};
@@ -178,7 +178,7 @@ impl Store {
                 ask(stream, &[b"SET", name.as_bytes(), &bytes]).await.map_err(redis_failed)?;
             }
             Self::S3(bucket) => {
-                bucket.put(name, bytes, &Metadata::new(), &Condition::None).await?;
+                bucket.put(name, bytes, &Metadata::new(), &WritePrecondition::None).await?;
             }
         }
         Ok(())

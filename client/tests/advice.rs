@@ -1,10 +1,10 @@
 //! Advice of readers: how much of a file in S3 the nodes fetch, and when.
 
 use crate::common::{TestCluster, until};
-use ebb_bucket::{Bucket, Condition, Metadata, Operation};
+use ebb_bucket::{Bucket, Metadata, Operation, WritePrecondition};
 use ebb_client::{Advice, ClientError, FileHandle, FileSystem, OpenFlags};
 use ebb_dataplane_protocol::control::CoreStats;
-use ebb_local_s3::fault::{Fault, FaultKind};
+use ebb_local_s3::fault::{FaultKind, FaultRule};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -16,9 +16,15 @@ async fn cold(cluster: &TestCluster, fs: &FileSystem, len: u64) -> (FileHandle, 
     let mut rng = StdRng::seed_from_u64(len);
     let content: Vec<u8> = (0..len).map(|_| rng.random()).collect();
     let bucket = Bucket::connect(cluster.s3.bucket_config("tide")).await;
-    bucket.put("f", content.clone(), &Metadata::new(), &Condition::None).await.expect("a put");
+    bucket
+        .put("f", content.clone(), &Metadata::new(), &WritePrecondition::None)
+        .await
+        .expect("a put");
     // A fault that does nothing counts the requests.
-    cluster.s3.faults().add(Fault::every(Operation::Get, FaultKind::Delay { ms: 0 }).on_key("f"));
+    cluster.s3.faults().try_add(
+        FaultRule::for_every_request(Operation::Get, FaultKind::Delay { ms: 0 })
+            .with_key_containing("f"),
+    );
     let inode = fs.resolve(b"f").await.expect("the file").inode;
     (fs.open(inode, OpenFlags::default()).await.expect("an open").handle, content)
 }
@@ -100,7 +106,7 @@ async fn will_need_advice_fetches_its_range_ahead() {
 
     let fetched = cluster.s3.faults().injected_count();
     cluster.s3.faults().clear();
-    cluster.s3.faults().add(Fault::every(Operation::Get, FaultKind::SlowDown));
+    cluster.s3.faults().try_add(FaultRule::for_every_request(Operation::Get, FaultKind::SlowDown));
     fs.advise(file, 0..0, Advice::Random).expect("advice");
     check(&fs, file, &content, start, end - start).await;
     check(&fs, file, &content, 80 * MIB, 77).await;

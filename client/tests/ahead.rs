@@ -3,16 +3,16 @@
 
 use crate::common::{TestCluster, until};
 use crate::tokens::Team;
-use ebb_client::{Config, FileKind, FileSystem, InodeId, OpenFlags, Owner, SetAttr, XattrMode};
+use ebb_client::{Config, FileKind, FileOwner, FileSystem, InodeId, OpenFlags, SetAttr, XattrMode};
 use ebb_dataplane_protocol::seeds::seeds;
-use ebb_metaplane_protocol::query::{Fetched, PREFETCH_FILES_MAX, Prefetch};
+use ebb_metaplane_protocol::query::{OpenWithLeaseReply, PREFETCH_FILES_MAX, PrefetchRequest};
 use ebb_metaplane_protocol::{AdminCall, Query, QueryReply};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-const OWNER: Owner = Owner { uid: 0, gid: 0 };
+const OWNER: FileOwner = FileOwner { uid: 0, gid: 0 };
 
 /// Files by path.
 type Tree = BTreeMap<String, Vec<u8>>;
@@ -48,7 +48,7 @@ async fn read(fs: &FileSystem, top: &str, most: usize) -> Tree {
     let mut tree = Tree::new();
     while let Some((path, attr)) = next.pop().filter(|_| tree.len() < most) {
         if attr.kind == FileKind::File {
-            tree.insert(path, fs.read_inode(&attr).await.expect("read").to_vec());
+            tree.insert(path, fs.read_file_by_inode(&attr).await.expect("read").to_vec());
             continue;
         }
         for entry in fs.list(attr.inode).await.expect("listed").into_iter().rev() {
@@ -60,7 +60,7 @@ async fn read(fs: &FileSystem, top: &str, most: usize) -> Tree {
 
 async fn flush(fs: &FileSystem) {
     let call = AdminCall::Flush { inode: InodeId::ROOT, wait: true };
-    fs.cluster().admin(call, Duration::from_secs(120)).await.expect("a flush");
+    fs.cluster().send_admin_call(call, Duration::from_secs(120)).await.expect("a flush");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -75,7 +75,7 @@ async fn a_first_walk_takes_at_most_three_round_trips_for_ten_files() {
         let fs = cluster.leased_fs("reader").await;
         let before = fs.stats();
         assert!(read(&fs, "top", usize::MAX).await == tree);
-        let sent = fs.stats().since(&before);
+        let sent = fs.stats().delta_since(&before);
         let trips = sent.leader_queries.count + sent.leader_changes.count + sent.node_reads.count;
         println!("{trips} round trips for {} files", tree.len());
         assert!(trips * 10 <= tree.len() as u64 * 3, "flushed: {is_flushed}, {sent:?}");
@@ -156,7 +156,7 @@ async fn an_open_file_shows_later_commits() {
 async fn an_open_file_shows_the_writes_of_a_client_that_died() {
     let cluster = TestCluster::start(1).await;
     let fs = cluster.leased_fs("reader").await;
-    let config = Config { write_age_max: Duration::from_secs(3_600), ..Config::default() };
+    let config = Config { write_back_delay: Duration::from_secs(3_600), ..Config::default() };
     let other = FileSystem::new(&cluster.connect_with("writer", config).await);
     let inode = other.write_file(b"f", b"old", 0o644, OWNER).await.expect("written").inode;
     let flags = OpenFlags { write: true, ..OpenFlags::default() };
@@ -172,9 +172,9 @@ async fn an_open_file_shows_the_writes_of_a_client_that_died() {
     cluster.stop().await;
 }
 
-async fn fetch(fs: &FileSystem, file: InodeId, next: &[InodeId]) -> Box<Fetched> {
+async fn fetch(fs: &FileSystem, file: InodeId, next: &[InodeId]) -> Box<OpenWithLeaseReply> {
     until("the session has a lease", || async {
-        let ahead = Prefetch { next: next.to_vec(), files: u32::MAX };
+        let ahead = PrefetchRequest { candidate_inodes: next.to_vec(), files_max: u32::MAX };
         match fs.cluster().query(Query::Fetch(file, ahead)).await.expect("a reply") {
             QueryReply::Fetched(fetched) => fetched,
             other => panic!("{other:?}"),
@@ -191,10 +191,13 @@ async fn a_token_gets_nothing_ahead_that_it_may_not_read() {
     // A session's first open brings nothing ahead: the log must first say that the session may have
     // open leases.
     fetch(&bob, own, &[]).await;
-    assert_eq!(fetch(&bob, own, &[shared]).await.prefetch.len(), 1);
+    assert_eq!(fetch(&bob, own, &[shared]).await.prefetched_files.len(), 1);
     for path in ["users/ada/f", "users/ada", "users", "/"] {
         let fetched = fetch(&bob, own, &[team.inode(path).await]).await;
-        assert!(fetched.prefetch.is_empty() && fetched.listings.is_empty(), "{path}");
+        assert!(
+            fetched.prefetched_files.is_empty() && fetched.prefetched_dirs.is_empty(),
+            "{path}"
+        );
     }
 }
 
@@ -209,17 +212,17 @@ async fn a_fetch_is_bounded_and_leaves_out_files_that_each_open_must_compare() {
     let file = writer.resolve(b"top/0/0").await.expect("there").inode;
     until("a full reply", || async {
         read(&writer, "top", usize::MAX).await;
-        let files = fetch(&fs, file, &[top; 1_000]).await.prefetch.len() as u32;
+        let files = fetch(&fs, file, &[top; 1_000]).await.prefetched_files.len() as u32;
         assert!(files <= PREFETCH_FILES_MAX);
         (files == PREFETCH_FILES_MAX).then_some(())
     })
     .await;
     writer.set_xattr(top, b"user.ebb.outside", b"open", XattrMode::Any).await.expect("set");
-    let alone = fs.cluster().query(Query::Fetch(file, Prefetch::default())).await;
+    let alone = fs.cluster().query(Query::Fetch(file, PrefetchRequest::default())).await;
     assert!(matches!(alone, Ok(QueryReply::Fetched(None))), "{alone:?}");
     write(&writer, &mut Tree::new(), "elsewhere".into(), vec![1]).await;
     flush(&writer).await;
     let elsewhere = writer.resolve(b"elsewhere").await.expect("there").inode;
-    assert!(fetch(&fs, elsewhere, &[file, top]).await.prefetch.is_empty());
+    assert!(fetch(&fs, elsewhere, &[file, top]).await.prefetched_files.is_empty());
     cluster.stop().await;
 }

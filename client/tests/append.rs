@@ -1,21 +1,21 @@
 //! Writes at the end of a file (docs/change/PROTOCOL.md, R71).
 
 use crate::common::TestCluster;
-use ebb_client::{FileSystem, InodeId, OpenFlags, OpenedFile, Owner};
+use ebb_client::{FileOwner, FileSystem, InodeId, OpenFlags, OpenResult};
 use std::time::Duration;
 
-const OWNER: Owner = Owner { uid: 0, gid: 0 };
+const OWNER: FileOwner = FileOwner { uid: 0, gid: 0 };
 const WRITE: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: false };
 
-async fn open(fs: &FileSystem, inode: InodeId) -> OpenedFile {
+async fn open(fs: &FileSystem, inode: InodeId) -> OpenResult {
     fs.open_to_append(inode).await.expect("an open")
 }
 
-async fn append(fs: &FileSystem, file: &OpenedFile, line: &str) {
+async fn append(fs: &FileSystem, file: &OpenResult, line: &str) {
     if let Some(appended) = fs.try_append(file.handle, line.as_bytes()).expect("no error") {
         return drop(appended);
     }
-    fs.append(file.handle, line.as_bytes()).await.expect("a write");
+    fs.append_returning_offset(file.handle, line.as_bytes()).await.expect("a write");
 }
 
 async fn lines(fs: &FileSystem, path: &str) -> Vec<String> {

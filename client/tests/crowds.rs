@@ -4,16 +4,16 @@
 use crate::common::{new_file, until};
 use crate::hogs::{ada_is_served, send_as};
 use crate::tokens::{TIMEOUT, Team};
-use ebb_bucket::{Bucket, Condition, Metadata, Operation};
-use ebb_client::{ClientError, FileSystem, Owner};
-use ebb_dataplane_protocol::auth::Role;
+use ebb_bucket::{Bucket, Metadata, Operation, WritePrecondition};
+use ebb_client::{ClientError, FileOwner, FileSystem};
+use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{InlineData, SessionId};
-use ebb_local_s3::fault::{Fault, FaultKind};
-use ebb_metaplane_protocol::lease::Watch;
-use ebb_metaplane_protocol::op::{Publish, Replace, Source};
-use ebb_metaplane_protocol::user_table::Change;
+use ebb_local_s3::fault::{FaultKind, FaultRule};
+use ebb_metaplane_protocol::lease::WatchRequest;
+use ebb_metaplane_protocol::op::{NewFileContentSource, PublishFileRequest, ReplaceCondition};
+use ebb_metaplane_protocol::user_table::UserTableChange;
 use ebb_metaplane_protocol::*;
-use ebb_rpc::Identity;
+use ebb_rpc::CallerIdentity;
 use futures::StreamExt;
 use futures::future::join_all;
 use tokio::time::timeout;
@@ -22,7 +22,10 @@ use tokio::time::timeout;
 async fn cold_file(team: &Team, dir: &str, name: &str) -> Query {
     let bucket = Bucket::connect(team.cluster.s3.bucket_config("tide")).await;
     let (key, metadata) = (format!("{dir}/{name}"), Metadata::new());
-    bucket.put(&key, name.as_bytes().to_vec(), &metadata, &Condition::None).await.expect("put");
+    bucket
+        .put(&key, name.as_bytes().to_vec(), &metadata, &WritePrecondition::None)
+        .await
+        .expect("put");
     let (inode, operator) = (team.inode(dir).await, team.operator.cluster());
     let is_listed = async || match operator
         .query(Query::ReadNames { inode, after: Vec::new(), limit: 100 })
@@ -37,8 +40,8 @@ async fn cold_file(team: &Team, dir: &str, name: &str) -> Query {
 
 /// The look-up of a file of Bob whose HEAD gets no reply.
 async fn slow_file(team: &Team) -> Request {
-    let delay = Fault::every(Operation::Head, FaultKind::Delay { ms: 20_000 });
-    team.cluster.s3.faults().add(delay.on_key("slow"));
+    let delay = FaultRule::for_every_request(Operation::Head, FaultKind::Delay { ms: 20_000 });
+    team.cluster.s3.faults().try_add(delay.with_key_containing("slow"));
     Request::Query { session: SessionId(0), query: cold_file(team, "users/bob", "slow").await }
 }
 
@@ -46,8 +49,8 @@ async fn slow_file(team: &Team) -> Request {
 async fn requests_that_wait_for_s3_hold_up_no_node_and_no_other_client() {
     let team = Team::start(1).await;
     let (_, slow) = tokio::join!(cold_file(&team, "users/ada", "cold"), slow_file(&team));
-    let with_key = Identity::new(team.cluster.key.clone(), Role::Client);
-    let with_token = Identity::new(team.token("bob").await, Role::Client);
+    let with_key = CallerIdentity::new(team.cluster.key.clone(), CallerRole::Client);
+    let with_token = CallerIdentity::new(team.token("bob").await, CallerRole::Client);
     let mut crowd = Vec::new();
     // More than the leader has permits, and more than a user has turns.
     for identity in [&with_key; 20].into_iter().chain([&with_token; 6]) {
@@ -56,7 +59,9 @@ async fn requests_that_wait_for_s3_hold_up_no_node_and_no_other_client() {
     let others = async {
         ada_is_served(&team).await;
         let bob = team.fs("bob").await;
-        bob.write_file(b"/users/bob/g", b"new", 0o600, Owner::default()).await.expect("written");
+        bob.write_file(b"/users/bob/g", b"new", 0o600, FileOwner::default())
+            .await
+            .expect("written");
         assert_eq!(team.cluster.status().await.cut_off, []);
     };
     timeout(TIMEOUT, others).await.expect("the others are served");
@@ -68,7 +73,7 @@ async fn requests_that_wait_for_s3_hold_up_no_node_and_no_other_client() {
 async fn one_user_leaves_requests_to_s3_to_the_others() {
     let team = Team::start(1).await;
     let (_, slow) = tokio::join!(cold_file(&team, "users/ada", "cold"), slow_file(&team));
-    let with_token = Identity::new(team.token("bob").await, Role::Client);
+    let with_token = CallerIdentity::new(team.token("bob").await, CallerRole::Client);
     let crowd = send_as(&team, &with_token, vec![slow; 220]).await;
     let ada = team.fs("ada").await;
     let read = timeout(TIMEOUT, ada.read_file(b"/users/ada/cold")).await;
@@ -80,8 +85,8 @@ async fn one_user_leaves_requests_to_s3_to_the_others() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_request_whose_answer_has_come_during_its_wait_is_not_sent_to_s3() {
     let team = Team::start(1).await;
-    let delay = Fault::every(Operation::Head, FaultKind::Delay { ms: 3_000 });
-    team.cluster.s3.faults().add(delay.on_key("wanted"));
+    let delay = FaultRule::for_every_request(Operation::Head, FaultKind::Delay { ms: 3_000 });
+    team.cluster.s3.faults().try_add(delay.with_key_containing("wanted"));
     let query = cold_file(&team, "users/bob", "wanted").await;
     let request = Request::Query { session: SessionId(0), query };
     let mut crowd = Vec::new();
@@ -119,14 +124,27 @@ async fn a_session_is_renewed_while_many_calls_of_its_client_wait_for_s3() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_user_whose_inline_data_stays_leaves_space_for_others_and_is_named_in_a_warning() {
     let team = Team::start(1).await;
-    team.cluster.s3.faults().add(Fault::every(Operation::Put, FaultKind::Denied).on_key("/bob/"));
+    team.cluster.s3.faults().try_add(
+        FaultRule::for_every_request(Operation::Put, FaultKind::Denied)
+            .with_key_containing("/bob/"),
+    );
     let (bob, ada) = (team.liar(team.token("bob").await).await, team.fs("ada").await);
-    let parent = team.inode("users/bob").await;
+    let parent_dir = team.inode("users/bob").await;
     let put = |n: usize| {
-        let (name, source) =
-            (n.to_string().into(), Source::InlineData(InlineData(vec![1; InlineData::BYTES_MAX])));
-        let replace = Replace::Nothing;
-        bob.op(Op::Publish(Publish { replace, parent, name, mode: 0, uid: 0, gid: 0, source }))
+        let (name, content_source) = (
+            n.to_string().into(),
+            NewFileContentSource::InlineData(InlineData(vec![1; InlineData::BYTES_MAX])),
+        );
+        let replace_condition = ReplaceCondition::Nothing;
+        bob.op(Op::Publish(PublishFileRequest {
+            replace_condition,
+            parent_dir,
+            name,
+            mode: 0,
+            uid: 0,
+            gid: 0,
+            content_source,
+        }))
     };
     let puts = futures::stream::iter(0..3_000).map(put).buffered(8);
     assert!(!puts.all(async |put| put != Err(FsError::TooLarge)).await);
@@ -142,17 +160,23 @@ async fn a_user_whose_inline_data_stays_leaves_space_for_others_and_is_named_in_
 async fn many_workers_that_queue_their_puts_fill_a_quota_of_names_exactly() {
     const QUOTA: u64 = 20_000;
     let team = Team::start(1).await;
-    team.change(Change::Limit { path: "users/bob".into(), bytes: None, names: Some(QUOTA) }).await;
+    team.change(UserTableChange::Limit {
+        path: "users/bob".into(),
+        bytes: None,
+        names: Some(QUOTA),
+    })
+    .await;
     let (top, mut workers) = (team.inode("users/bob").await, Vec::new());
     for n in 0..24 {
         let fs = team.fs("bob").await;
-        let dir = fs.mkdir(top, format!("d{n}").as_bytes(), 0o755, Owner::default()).await;
+        let dir = fs.mkdir(top, format!("d{n}").as_bytes(), 0o755, FileOwner::default()).await;
         workers.push((fs, dir.expect("made")));
     }
     let work = async |(fs, dir): &(FileSystem, Attr)| {
         for made in 0_u64.. {
-            let (name, new) = (made.to_string(), new_file(Owner::default(), Replace::Any));
-            match fs.put_small(dir, name.as_bytes(), vec![1], new, false).await {
+            let (name, new) =
+                (made.to_string(), new_file(FileOwner::default(), ReplaceCondition::Any));
+            match fs.put_small_file(dir, name.as_bytes(), vec![1], new, false).await {
                 Ok(_) => {}
                 Err(ClientError::Fs(FsError::QuotaExceeded)) => {
                     fs.sync_all().await.expect("no put that has returned is lost");
@@ -177,22 +201,28 @@ async fn a_create_that_needs_a_reserved_name_recalls_its_delegation() {
     let (parent, name, mode, uid, gid) = (team.inode("users/bob").await, b"d".into(), 0o777, 0, 0);
     let made = holder.op(Op::Mkdir { parent, name, mode, uid, gid }).await;
     let Ok(OpReply::Attr(dir)) = made else { panic!("{made:?}") };
-    assert_eq!(holder.batch(Vec::new(), vec![dir.inode]).await.applied.delegated_dirs, [dir.inode]);
-    team.change(Change::Limit { path: "users/bob".into(), bytes: None, names: Some(4) }).await;
+    assert_eq!(holder.batch(Vec::new(), vec![dir.inode]).await.outcome.delegated_dirs, [dir.inode]);
+    team.change(UserTableChange::Limit { path: "users/bob".into(), bytes: None, names: Some(4) })
+        .await;
     let give_back = async {
-        let mut watch = Watch { call_number: 1, ..Watch::default() };
-        let call = |watch: &Watch| SessionCall::Watch(holder.session, watch.clone());
+        let mut watch = WatchRequest { watch_call_number: 1, ..WatchRequest::default() };
+        let call = |watch: &WatchRequest| SessionCall::Watch(holder.session, watch.clone());
         while let Response::Session(Ok(SessionReply::Watch(reply))) =
             holder.call(Request::Session(call(&watch))).await
             && reply.recalled_delegations.is_empty()
         {
-            (watch.epoch, watch.call_number) = (reply.epoch, watch.call_number + 1);
+            (watch.cache_epoch, watch.watch_call_number) =
+                (reply.cache_epoch, watch.watch_call_number + 1);
         }
         holder
-            .batch(vec![batch::Change::delegation_return(batch::ALL_DELEGATIONS)], Vec::new())
+            .batch(
+                vec![batch::DelegatedChange::delegation_return(batch::ALL_DELEGATED_DIRS_WILDCARD)],
+                Vec::new(),
+            )
             .await;
     };
-    let both = futures::future::join(bob.mkdir(parent, b"last", mode, Owner::default()), give_back);
+    let both =
+        futures::future::join(bob.mkdir(parent, b"last", mode, FileOwner::default()), give_back);
     timeout(TIMEOUT, both).await.expect("a recall comes").0.expect("the last name");
     team.cluster.stop().await;
 }

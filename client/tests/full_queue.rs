@@ -7,13 +7,13 @@ use crate::queued::{OWNER, close, delegate, make, names};
 use crate::relay::{Cut, Relay};
 use crate::shards::{SHARDS, name_in};
 use crate::tokens::{TIMEOUT, Team};
-use ebb_bucket::{Bucket, Condition, Metadata, Operation};
+use ebb_bucket::{Bucket, Metadata, Operation, WritePrecondition};
 use ebb_client::{
-    Attr, ClientError, Config, FileSystem, InlineData, InodeId, JobHints, OpenFlags, Replace,
-    SetAttr, SystemCall,
+    Attr, ClientError, Config, FileSystem, InlineData, InodeId, JobHints, OpenFlags,
+    ReplaceCondition, SetAttr, Syscall,
 };
-use ebb_local_s3::fault::{Fault, FaultKind};
-use ebb_metaplane_protocol::user_table::Change;
+use ebb_local_s3::fault::{FaultKind, FaultRule};
+use ebb_metaplane_protocol::user_table::UserTableChange;
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, Query, QueryReply, Request, Response,
 };
@@ -57,8 +57,8 @@ impl Holder {
         let (parent, name) = fs.resolve_parent(path.as_bytes()).await.expect("there");
         let dir = fs.mkdir(parent.inode, &name, 0o755, OWNER).await.expect("a mkdir");
         for name in [&b"old"[..], b"kept"] {
-            let new = new_file(OWNER, Replace::Nothing);
-            fs.put_small(&dir, name, name.to_vec(), new, true).await.expect("put");
+            let new = new_file(OWNER, ReplaceCondition::Nothing);
+            fs.put_small_file(&dir, name, name.to_vec(), new, true).await.expect("put");
         }
         flush(&fs).await;
         Self { fs, relay, dir, path, files: 0 }
@@ -116,7 +116,7 @@ impl Holder {
 
     async fn sync(&self) {
         self.relay.restore();
-        self.fs.sync_names().await.expect("no change is lost");
+        self.fs.sync_queued_changes().await.expect("no change is lost");
     }
 
     /// Runs a call that must not end before the queue has arrived.
@@ -239,7 +239,7 @@ async fn a_batch_in_doubt_brings_back_nothing_that_another_client_has_removed() 
     cluster.end_session(holder.fs.cluster().session()).await;
     other.remove_tree(holder.dir.inode, b"sub").await.expect("removed");
     holder.relay.restore();
-    holder.fs.sync_names().await.expect("the log knows the batch");
+    holder.fs.sync_queued_changes().await.expect("the log knows the batch");
     assert!(!names(&other, holder.dir.inode).await.contains("sub"));
     cluster.stop().await;
 }
@@ -291,12 +291,14 @@ async fn after_a_lost_put_each_change_and_each_sync_fails() {
     let theirs = put(&other, &dir, 0, 20).await;
     relay.restore();
     let success = fs.mkdir(dir.inode, b"_SUCCESS", 0o755, OWNER).await.map(drop);
-    let later = fs.put_small(&dir, b"later", vec![], new_file(OWNER, Replace::Any), false).await;
+    let later = fs
+        .put_small_file(&dir, b"later", vec![], new_file(OWNER, ReplaceCondition::Any), false)
+        .await;
     for result in [success, later.map(drop), fs.sync_all().await, fs.sync_all().await] {
         assert!(matches!(result, Err(ClientError::ChangesLost(_))), "{result:?}");
     }
     assert_eq!(Vec::from_iter(names(&fs, dir.inode).await), ["0"]);
-    assert!(fs.read_inode(&theirs).await.expect("it still reads") == bytes(0, 20));
+    assert!(fs.read_file_by_inode(&theirs).await.expect("it still reads") == bytes(0, 20));
     cluster.stop().await;
 }
 
@@ -305,9 +307,10 @@ async fn a_mount_reports_a_loss_in_its_directory_although_another_program_got_th
     let team = Team::of(TestCluster::start_hidden().await).await;
     let holder = Holder::full(&team.cluster, "/users/bob", Cut::DelaysRequests).await;
     team.cluster.end_session(holder.fs.cluster().session()).await;
-    team.change(Change::Limit { path: "users/bob".into(), bytes: Some(999), names: None }).await;
+    team.change(UserTableChange::Limit { path: "users/bob".into(), bytes: Some(999), names: None })
+        .await;
     holder.relay.restore();
-    let mkdir = |dir| SystemCall::new(1, false).run(holder.fs.mkdir(dir, b"done", 0o755, OWNER));
+    let mkdir = |dir| Syscall::new(1, false).scope(holder.fs.mkdir(dir, b"done", 0o755, OWNER));
     mkdir(ROOT).await.expect_err("the files don't fit");
     until("the mount goes on", || async { mkdir(ROOT).await.ok() }).await;
     assert_eq!(mkdir(holder.dir.inode).await.expect_err("files are missing").errno(), libc::EIO);
@@ -328,7 +331,7 @@ async fn an_open_file_outlives_its_session_although_another_client_takes_its_nam
     relay.restore();
     fs.fsync(file).await.expect("synced");
     let ours = other.getattr(fs.inode_of(file).expect("open")).await.expect("there");
-    assert_eq!(other.read_inode(&ours).await.expect("read"), "ours");
+    assert_eq!(other.read_file_by_inode(&ours).await.expect("read"), "ours");
     assert!(names(&other, dir.inode).await.iter().any(|name| name.starts_with("f.conflict-")));
     let found = fs.lookup(dir.inode, b"f").await.expect("theirs");
     assert_eq!((found.inode, found.size), (theirs.attr.inode, 0));
@@ -342,7 +345,10 @@ async fn a_queued_unlink_spares_the_object_of_another_tool() {
     let holder = Holder::full(&cluster, "", Cut::DelaysRequests).await;
     let (bucket, key) =
         (Bucket::connect(cluster.s3.bucket_config("tide")).await, holder.key("old"));
-    bucket.put(&key, b"theirs".to_vec(), &Metadata::new(), &Condition::None).await.expect("a put");
+    bucket
+        .put(&key, b"theirs".to_vec(), &Metadata::new(), &WritePrecondition::None)
+        .await
+        .expect("a put");
     holder.sync().await;
     flush(&holder.fs).await;
     assert_eq!(bucket.head(&key).await.expect("it stays").size, 6);
@@ -355,7 +361,12 @@ async fn a_queued_unlink_spares_the_object_of_another_tool() {
 async fn a_quota_takes_a_full_queue_and_refuses_later_changes() {
     let team = Team::of(TestCluster::start_hidden().await).await;
     let holder = Holder::full(&team.cluster, "/users/bob", Cut::DelaysRequests).await;
-    team.change(Change::Limit { path: "users/bob".into(), bytes: Some(99), names: Some(5) }).await;
+    team.change(UserTableChange::Limit {
+        path: "users/bob".into(),
+        bytes: Some(99),
+        names: Some(5),
+    })
+    .await;
     holder.sync().await;
     for _ in 0..10 {
         let more = holder.fs.mkdir(holder.dir.inode, b"more", 0o755, OWNER).await;
@@ -372,7 +383,7 @@ async fn a_full_queue_ends_with_its_job_and_its_client_goes_on() {
     for expires in [false, true] {
         let job = driver.begin_job("j", JobHints::default(), Duration::ZERO).await.expect("begun");
         let holder = Holder::full(&cluster, &job.path(), Cut::DelaysRequests).await;
-        driver.end_job(job.number).await.expect("ended");
+        driver.end_job(job.id).await.expect("ended");
         if expires {
             cluster.end_session(holder.fs.cluster().session()).await;
         }
@@ -426,12 +437,14 @@ async fn a_shutdown_stores_a_full_queue() {
     let operator = cluster.connect("operator").await;
     let holder = Holder::full(&cluster, "", Cut::DelaysRequests).await;
     let down = until("all is stored", || async {
-        let reply = operator.admin(AdminCall::Shutdown { abandon: false }, 2 * TIMEOUT).await;
-        matches!(reply.expect("a report"), AdminReply::Flushed(r) if r.remaining == 0).then_some(())
+        let reply =
+            operator.send_admin_call(AdminCall::Shutdown { abandon: false }, 2 * TIMEOUT).await;
+        matches!(reply.expect("a report"), AdminReply::Flushed(r) if r.dirty_inode_count == 0)
+            .then_some(())
     });
     holder.holds_up(down).await;
     holder.check_bucket(&cluster).await;
-    assert_eq!(holder.fs.delegated_directories(), 0);
+    assert_eq!(holder.fs.delegated_dir_count(), 0);
     cluster.stop().await;
 }
 
@@ -439,15 +452,18 @@ async fn a_shutdown_stores_a_full_queue() {
 async fn a_full_queue_becomes_durable_while_s3_is_down() {
     let cluster = TestCluster::start_hidden().await;
     let holder = Holder::full(&cluster, "", Cut::DelaysRequests).await;
-    let outage = Fault { op: None, ..Fault::every(Operation::Put, FaultKind::InternalError) };
-    cluster.s3.faults().add(outage);
+    let outage = FaultRule {
+        op: None,
+        ..FaultRule::for_every_request(Operation::Put, FaultKind::InternalError)
+    };
+    cluster.s3.faults().try_add(outage);
     holder.sync().await;
     check(&holder.fs, &holder.path, holder.files, InlineData::BYTES_MAX).await;
     cluster.s3.faults().clear();
     until("all is stored", || async {
         let call = AdminCall::Flush { inode: ROOT, wait: true };
-        let reply = holder.fs.cluster().admin(call, TIMEOUT).await;
-        matches!(reply, Ok(AdminReply::Flushed(r)) if r.remaining == 0).then_some(())
+        let reply = holder.fs.cluster().send_admin_call(call, TIMEOUT).await;
+        matches!(reply, Ok(AdminReply::Flushed(r)) if r.dirty_inode_count == 0).then_some(())
     })
     .await;
     holder.check_bucket(&cluster).await;

@@ -1,14 +1,14 @@
 //! Several handles of one file in one client: the close of one doesn't affect the others.
 
 use crate::common::TestCluster;
-use ebb_client::{Config, FileSystem, InodeId, OpenFlags, Owner};
+use ebb_client::{Config, FileOwner, FileSystem, InodeId, OpenFlags};
 use ebb_metaplane_protocol::AdminCall;
-use ebb_metaplane_protocol::attr::{SetAttr, Time, TimeChange};
+use ebb_metaplane_protocol::attr::{SetAttr, TimeChange, UnixNanos};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-const OWNER: Owner = Owner { uid: 0, gid: 0 };
+const OWNER: FileOwner = FileOwner { uid: 0, gid: 0 };
 const WRITE: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: false };
 const TIMEOUT: Duration = Duration::from_secs(30);
 const ROUNDS: u64 = 300;
@@ -40,7 +40,7 @@ async fn write_and_close(fs: &FileSystem, inode: InodeId) -> ebb_client::Result<
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_handle_closed_while_another_writes_costs_no_write() {
     let cluster = TestCluster::start(1).await;
-    let config = Config { segment_bytes: PIECE, ..Config::default() };
+    let config = Config { write_segment_bytes: PIECE, ..Config::default() };
     let fs = FileSystem::new(&cluster.connect_with("writer", config).await);
     let other = cluster.fs("other").await;
     let made = fs.create(InodeId::ROOT, b"f", 0o644, OWNER, WRITE).await.expect("a create");
@@ -52,7 +52,7 @@ async fn a_handle_closed_while_another_writes_costs_no_write() {
     let flushing = tokio::spawn(async move {
         while !over.load(Ordering::Relaxed) {
             let call = AdminCall::Flush { inode, wait: true };
-            other.cluster().admin(call, TIMEOUT).await.expect("a flush");
+            other.cluster().send_admin_call(call, TIMEOUT).await.expect("a flush");
         }
     });
     write_and_close(&fs, inode).await.expect("no error");
@@ -120,7 +120,7 @@ async fn a_chmod_after_the_close_of_an_empty_new_file_is_not_held_back() {
 async fn attributes_set_during_the_last_close_stay() {
     let cluster = TestCluster::start(1).await;
     let (fs, other) = (cluster.fs("client").await, cluster.fs("other").await);
-    let at = |t| SetAttr { atime: Some(TimeChange::At(Time(t))), ..SetAttr::default() };
+    let at = |t| SetAttr { atime: Some(TimeChange::At(UnixNanos(t))), ..SetAttr::default() };
     for round in 0..ROUNDS {
         let (name, write) = (format!("f{round}"), round % 2 == 0);
         let flags = OpenFlags { write, ..WRITE };
@@ -143,10 +143,10 @@ async fn attributes_set_during_the_last_close_stay() {
         };
         let (closed, set) = tokio::join!(fs.release(made.handle), set);
         closed.expect("no error");
-        assert_eq!(set.expect("times").atime, Time(2), "in round {round}");
+        assert_eq!(set.expect("times").atime, UnixNanos(2), "in round {round}");
         for (who, fs) in [("its maker", &fs), ("another", &other)] {
             let seen = fs.lookup(InodeId::ROOT, name.as_bytes()).await.expect("a look-up").atime;
-            assert_eq!(seen, Time(2), "{who} sees it in round {round}");
+            assert_eq!(seen, UnixNanos(2), "{who} sees it in round {round}");
         }
     }
     cluster.stop().await;
@@ -156,10 +156,10 @@ async fn attributes_set_during_the_last_close_stay() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn synced_data_is_on_the_nodes_before_it_is_committed() {
     let cluster = TestCluster::start(1).await;
-    let config = Config { write_age_max: TIMEOUT, ..Config::default() };
+    let config = Config { write_back_delay: TIMEOUT, ..Config::default() };
     let fs = FileSystem::new(&cluster.connect_with("writer", config).await);
     // Each of its reads goes to the node.
-    let config = Config { keeps_small_files: false, ..Config::default() };
+    let config = Config { caches_closed_small_files: false, ..Config::default() };
     let other = FileSystem::new(&cluster.connect_with("other", config).await);
     let made = fs.create(InodeId::ROOT, b"f", 0o644, OWNER, WRITE).await.expect("a create");
     let (inode, handle) = (made.attr.inode, made.handle);

@@ -3,18 +3,18 @@
 use crate::common::{TestCluster, until};
 use crate::tokens::{Liar, TIMEOUT, Team, WRITE};
 use bytes::Bytes;
-use ebb_client::{FileSystem, JobHints, Owner};
-use ebb_dataplane_protocol::auth::Role;
-use ebb_dataplane_protocol::data::DataContext;
+use ebb_client::{FileOwner, FileSystem, JobHints};
+use ebb_dataplane_protocol::auth::CallerRole;
+use ebb_dataplane_protocol::data::DataRequestContext;
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::job::{JOBS_MAX, TmpfilePurpose};
-use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, Watch};
+use ebb_metaplane_protocol::job::{JOBS_MAX, TmpfileDestination};
+use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, WatchRequest};
 use ebb_metaplane_protocol::lock::{self, LockMode};
-use ebb_metaplane_protocol::op::{CommitWrite, OpenMode};
-use ebb_metaplane_protocol::user_table::{Change, Limits, Right};
+use ebb_metaplane_protocol::op::{OpenMode, WriteCommitRequest};
+use ebb_metaplane_protocol::user_table::{AccessRight, QuotaLimits, UserTableChange};
 use ebb_metaplane_protocol::*;
-use ebb_rpc::{Connection, Frame, Identity};
+use ebb_rpc::{CallerIdentity, Connection, Frame};
 use futures::StreamExt;
 use futures::future::join_all;
 use std::io::Write;
@@ -26,7 +26,7 @@ use tokio::task::{JoinHandle, JoinSet};
 pub(crate) async fn ada_is_served(team: &Team) -> FileSystem {
     let (began, data) = (Instant::now(), vec![7; 5 << 20]);
     let ada = team.fs("ada").await;
-    ada.write_file(b"/users/ada/g", &data, 0o600, Owner::default()).await.expect("written");
+    ada.write_file(b"/users/ada/g", &data, 0o600, FileOwner::default()).await.expect("written");
     assert!(ada.read_file(b"/users/ada/g").await.expect("read") == data);
     println!("the other user was served in {:?}", began.elapsed());
     ada
@@ -55,15 +55,17 @@ async fn one_user_gets_three_quarters_of_the_sessions_and_the_jobs() {
         begins.filter(|job| std::future::ready(job.is_ok())).count().await,
         JOBS_MAX / 4 * 3
     );
-    let (name, job_limits) = ("bob".into(), Some(Limits { bytes: 1 << 20, ..Limits::default() }));
-    team.change(Change::AddUser { name, is_admin: None, logins: Vec::new(), job_limits }).await;
+    let (name, job_limits) =
+        ("bob".into(), Some(QuotaLimits { bytes: 1 << 20, ..QuotaLimits::default() }));
+    team.change(UserTableChange::AddUser { name, is_admin: None, logins: Vec::new(), job_limits })
+        .await;
     assert_eq!(
         team.cluster.status().await.jobs.capacity_bytes,
         1 << 20,
         "hints count up to the quota"
     );
     ada_is_served(&team).await;
-    team.change(Change::Revoke("bob".into())).await;
+    team.change(UserTableChange::Revoke("bob".into())).await;
     assert_eq!(team.cluster.status().await.jobs.capacity_bytes, 0, "not those of a revoked user");
     let ada = team.fs("ada").await;
     ada.cluster().begin_job("hers", JobHints::default(), TIMEOUT).await.expect("begun");
@@ -86,7 +88,7 @@ async fn one_user_gets_three_quarters_of_the_connections_and_clients_leave_some_
     let mut held = Vec::new();
     for (address, size, liar) in ports {
         let connect = async |lane| {
-            let of_token = || Identity::new(token.clone(), Role::Client);
+            let of_token = || CallerIdentity::new(token.clone(), CallerRole::Client);
             let identity = liar.map_or_else(of_token, |liar| liar.identity(lane));
             let connection = Connection::connect(&address, &identity, TIMEOUT).await.ok()?;
             connection.ping(TIMEOUT).await.ok().map(|_| connection)
@@ -99,50 +101,53 @@ async fn one_user_gets_three_quarters_of_the_connections_and_clients_leave_some_
     ada_is_served(&team).await;
     // Clients with the cluster key take the rest.
     let connect = async |role| {
-        let identity = Identity::new(team.cluster.key.clone(), role);
+        let identity = CallerIdentity::new(team.cluster.key.clone(), role);
         let connection =
             Connection::connect(&team.cluster.address, &identity, TIMEOUT).await.ok()?;
         connection.ping(TIMEOUT).await.ok().map(|_| connection)
     };
-    while let Some(connection) = connect(Role::Client).await {
+    while let Some(connection) = connect(CallerRole::Client).await {
         held[0].push(connection);
     }
-    assert!(connect(Role::Data).await.is_some() && connect(Role::Meta).await.is_some());
+    assert!(connect(CallerRole::Data).await.is_some() && connect(CallerRole::Meta).await.is_some());
     team.cluster.stop().await;
 }
 
 /// A request for the start of a file, as an honest client makes it.
 fn request(
     map: &ClusterMap,
-    opened: &Opened,
+    opened: &OpenFileReply,
     opcode: Opcode,
-    length: u32,
-) -> (Header, DataContext) {
+    length_in_chunk: u32,
+) -> (Header, DataRequestContext) {
     let grant = opened.grant.decode_unverified().expect("a grant");
     let (pg, entry) = map.pg_of(grant.inode, ChunkIndex(0)).expect("a group");
-    let context = DataContext {
-        generation: grant.generation,
+    let context = DataRequestContext {
+        write_generation: grant.write_generation,
         layout_version: grant.layout.version,
-        map_version: map.version,
+        cluster_map_version: map.version,
         pg_epoch: entry.epoch,
-        content: grant.layout.content,
+        content_id: grant.layout.content_id,
         session: grant.session,
-        ..DataContext::default()
+        ..DataRequestContext::default()
     };
-    (Header { pg, inode: grant.inode, length, ..Header::request(opcode, 0) }, context)
+    (Header { pg, inode: grant.inode, length_in_chunk, ..Header::request(opcode, 0) }, context)
 }
 
-async fn present(core: &Connection, opened: &Opened) {
+async fn present(core: &Connection, opened: &OpenFileReply) {
     let header = Header { inode: opened.attr.inode, ..Header::request(Opcode::PresentGrant, 0) };
     let grant = codec::encode(&opened.grant).into();
-    core.call_ok(header, grant, Bytes::new(), TIMEOUT).await.expect("its own grant");
+    core.call_expecting_ok(header, grant, Bytes::new(), TIMEOUT).await.expect("its own grant");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replies_that_are_never_read_leave_a_core_slots_for_others() {
     let team = Team::start(1).await;
     let data = vec![1; CHUNK_BYTES as usize];
-    team.operator.write_file(b"/users/bob/f", &data, 0, Owner::default()).await.expect("written");
+    team.operator
+        .write_file(b"/users/bob/f", &data, 0, FileOwner::default())
+        .await
+        .expect("written");
     let bob = team.liar(team.token("bob").await).await;
     let opened = bob.open(team.inode("users/bob/f").await, OpenMode::default()).await;
     present(&team.core(&bob.identity(0)).await.expect("a connection"), &opened).await;
@@ -153,12 +158,12 @@ async fn replies_that_are_never_read_leave_a_core_slots_for_others() {
         let (header, context) = request(&map, &opened, Opcode::Read, CHUNK_BYTES >> (lane % 2 * 2));
         let frame = [&header.with_body(&context.encode()).encode()[..], &context.encode()].concat();
         let (identity, address) =
-            (Identity { offers_plaintext: true, ..bob.identity(lane) }, address.clone());
+            (CallerIdentity { offers_to_skip_tls: true, ..bob.identity(lane) }, address.clone());
         let hog = tokio::task::spawn_blocking(move || {
             let socket = std::net::TcpStream::connect(address).expect("connected");
             let stream =
                 ebb_rpc::blocking::Stream::connect(socket, &identity).expect("its own pass");
-            let mut socket = stream.into_clear().expect("on loopback");
+            let mut socket = stream.into_plaintext_socket().expect("on loopback");
             socket.write_all(&frame.repeat(64)).expect("sent");
             socket
         });
@@ -176,24 +181,27 @@ async fn replies_that_are_never_read_leave_a_core_slots_for_others() {
 async fn write(
     core: &Connection,
     map: &ClusterMap,
-    file: &Opened,
+    file: &OpenFileReply,
     sequence: u64,
     below: u64,
     bytes: usize,
-) -> Status {
+) -> ReplyStatus {
     let (header, context) = request(map, file, Opcode::Write, bytes as u32);
-    let context =
-        DataContext { sequence: Sequence(sequence), answered_below: Sequence(below), ..context };
+    let context = DataRequestContext {
+        request_sequence: Sequence(sequence),
+        lowest_unanswered_sequence: Sequence(below),
+        ..context
+    };
     let data = Bytes::from(vec![1; bytes]);
     let sums = data.chunks(BLOCK_BYTES as usize).flat_map(|block| crc32c(block).to_le_bytes());
     let body: Bytes = context.encode().into_iter().chain(sums).collect();
-    let [reply] = core.call_all([Frame::new(header, body, data)]).await.expect("a reply");
+    let [reply] = core.call_pipelined([Frame::new(header, body, data)]).await.expect("a reply");
     reply.header.status
 }
 
-async fn reserve(liar: &Liar, dir: InodeId, files: u32) -> FsResult<Vec<Opened>> {
+async fn reserve(liar: &Liar, dir: InodeId, files: u32) -> FsResult<Vec<OpenFileReply>> {
     let one = async |_| match liar
-        .op(Op::CreateTmpfile { purpose: TmpfilePurpose::Bucket, shard: 0, dir })
+        .op(Op::CreateTmpfile { purpose: TmpfileDestination::Bucket, shard: 0, dir })
         .await?
     {
         OpReply::Opened(file) => Ok(*file),
@@ -206,14 +214,14 @@ async fn reserve(liar: &Liar, dir: InodeId, files: u32) -> FsResult<Vec<Opened>>
 async fn bytes_that_are_never_committed_stop_the_grants() {
     let team = Team::start(1).await;
     let path = "users/bob".into();
-    team.change(Change::Limit { path, bytes: Some(2 << 20), names: None }).await;
+    team.change(UserTableChange::Limit { path, bytes: Some(2 << 20), names: None }).await;
     let (bob, dir) = (team.liar(team.token("bob").await).await, team.inode("users/bob").await);
     let (core, map) =
         (team.core(&bob.identity(0)).await.expect("valid"), team.cluster.status().await.map);
     let files = reserve(&bob, dir, 4).await.expect("they are empty");
     for (sequence, file) in (1..).zip(&files) {
         present(&core, file).await;
-        assert_eq!(write(&core, &map, file, sequence, 0, 1 << 20).await, Status::Ok);
+        assert_eq!(write(&core, &map, file, sequence, 0, 1 << 20).await, ReplyStatus::Ok);
     }
     let is_refused = async || reserve(&bob, dir, 1).await.err() == Some(FsError::QuotaExceeded);
     until("the usage scan sees them", || async { is_refused().await.then_some(()) }).await;
@@ -233,7 +241,7 @@ async fn delegated(team: &Team) -> (Liar, InodeId) {
     let (parent, name) = (dir.inode, b"f".into());
     let create = Op::Create { parent, name, mode, uid, gid, exclusive: true, open: WRITE };
     ada.op(create).await.expect("made");
-    assert_eq!(ada.batch(Vec::new(), vec![parent]).await.applied.delegated_dirs, [parent]);
+    assert_eq!(ada.batch(Vec::new(), vec![parent]).await.outcome.delegated_dirs, [parent]);
     (ada, parent)
 }
 
@@ -259,19 +267,24 @@ async fn a_session_that_keeps_a_recalled_delegation_ends() {
 #[tokio::test(flavor = "multi_thread")]
 async fn grants_that_were_collected_in_an_empty_volume_do_not_multiply_its_quota() {
     let team = Team::start(1).await;
-    team.change(Change::Limit { path: "users/bob".into(), bytes: Some(1 << 30), names: None })
-        .await;
+    team.change(UserTableChange::Limit {
+        path: "users/bob".into(),
+        bytes: Some(1 << 30),
+        names: None,
+    })
+    .await;
     let (bob, dir) = (team.liar(team.token("bob").await).await, team.inode("users/bob").await);
     let (mut commits, end) = (Vec::new(), 1_000 << 20);
     for file in reserve(&bob, dir, 20).await.expect("empty") {
         let reply = bob.op(Op::Regrant { handle: file.handle, write: true, write_end: end }).await;
         let Ok(OpReply::Opened(file)) = reply else { panic!("{reply:?}") };
-        let end_offsets = vec![(file.grant.decode_unverified().expect("a grant").generation, end)];
-        commits.push(CommitWrite {
+        let end_offsets_by_generation =
+            vec![(file.grant.decode_unverified().expect("a grant").write_generation, end)];
+        commits.push(WriteCommitRequest {
             inode: file.attr.inode,
-            end_offsets,
+            end_offsets_by_generation,
             mtime: None,
-            set: SetAttr::default(),
+            attr_changes: SetAttr::default(),
         });
     }
     let replies = join_all(commits.into_iter().map(|c| bob.op(Op::Commit(c)))).await;
@@ -287,8 +300,8 @@ async fn a_reader_stops_no_writer_and_puts_nothing_large_into_the_log() {
     let claim = bob
         .op(Op::Lock {
             inode,
-            file: lock::APPEND_LOCK_FILE,
-            lock: lock::end(LockMode::Exclusive),
+            file: lock::APPEND_LOCK_DUMMY_FILE_ID,
+            lock: lock::new_append_lock_request(LockMode::Exclusive),
             wait: false,
         })
         .await;
@@ -306,13 +319,14 @@ async fn a_file_that_stays_open_after_its_job_is_still_paid_for() {
     let job = honest.cluster().begin_job("j", JobHints::default(), TIMEOUT).await.expect("begun");
     let path = format!("{}/f", job.path());
     honest
-        .write_file(path.as_bytes(), &vec![9; 1 << 20], 0o600, Owner::default())
+        .write_file(path.as_bytes(), &vec![9; 1 << 20], 0o600, FileOwner::default())
         .await
         .expect("written");
     bob.open(team.inode(&path).await, OpenMode::default()).await;
-    honest.cluster().end_job(job.number).await.expect("ended");
+    honest.cluster().end_job(job.id).await.expect("ended");
     let bill = async || {
-        let reply = bob.admin(AdminCall::Usage { since: Time(0), user: Some("bob".into()) }).await;
+        let reply =
+            bob.admin(AdminCall::Usage { since: UnixNanos(0), user: Some("bob".into()) }).await;
         let Ok(AdminReply::Usage(lines)) = reply else { panic!("{reply:?}") };
         lines
             .iter()
@@ -355,14 +369,15 @@ async fn bytes_that_an_old_grant_writes_to_a_deleted_file_are_dropped() {
     let dirty = async |team: &Team| team.cluster.status().await.nodes[0].cores[0].dirty_bytes;
     team.operator
         .cluster()
-        .admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true }, TIMEOUT)
+        .send_admin_call(AdminCall::Flush { inode: InodeId::ROOT, wait: true }, TIMEOUT)
         .await
         .expect("flushed");
     let write_it = async |team: &Team, sequence, bytes| {
         let (core, map) =
             (team.core(&bob.identity(0)).await.ok()?, team.cluster.status().await.map);
         present(&core, &file).await;
-        (write(&core, &map, &file, sequence, sequence, bytes).await == Status::Ok).then_some(())
+        (write(&core, &map, &file, sequence, sequence, bytes).await == ReplyStatus::Ok)
+            .then_some(())
     };
     until("the first write", || write_it(&team, 1, 1 << 20)).await;
     until("the leader sees it", || async { (dirty(&team).await >= 1 << 20).then_some(()) }).await;
@@ -386,12 +401,13 @@ async fn a_token_has_fewer_unconfirmed_replies_than_a_gateway() {
     let op = || Op::Release { handles: Vec::new() };
     let changes = futures::stream::iter(0..4_096).map(|_| bob.op(op())).buffer_unordered(200);
     assert!(changes.all(async |done| done.is_ok()).await);
-    let (session, sequence, answered_below) = (bob.session, Sequence(4_097), Sequence(0));
+    let (session, sequence, lowest_unanswered_sequence) =
+        (bob.session, Sequence(4_097), Sequence(0));
     let (dropped, recall_exempt) = (Vec::new(), Vec::new());
     let one_more = Request::Mutate {
         session,
         sequence,
-        answered_below,
+        lowest_unanswered_sequence,
         op: op(),
         dropped_from_cache: dropped,
         recall_exempt,
@@ -405,7 +421,7 @@ async fn a_token_has_fewer_unconfirmed_replies_than_a_gateway() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_change_that_waits_for_a_delegation_holds_up_no_other_of_its_session() {
     let team = Team::start(1).await;
-    team.share(Some(Right::Write)).await;
+    team.share(Some(AccessRight::Write)).await;
     let (other, (_ada, dir)) = (team.inode("users/bob").await, delegated(&team).await);
     // With the cluster key the same takes 16 times as many changes.
     let bob = team.fs("bob").await;
@@ -415,7 +431,7 @@ async fn a_change_that_waits_for_a_delegation_holds_up_no_other_of_its_session()
     let others = others.buffer_unordered(64).all(async |done| done.is_ok());
     tokio::select! {
         biased;
-        made = bob.imply(dir, b"e", 0o777, Owner::default()) => panic!("{made:?}"),
+        made = bob.mkdir_without_s3_marker(dir, b"e", 0o777, FileOwner::default()) => panic!("{made:?}"),
         are_done = others => assert!(are_done),
     }
     team.cluster.stop().await;
@@ -423,19 +439,21 @@ async fn a_change_that_waits_for_a_delegation_holds_up_no_other_of_its_session()
 
 /// Sends Bob's requests on a new connection. Returns when the leader has begun all of them.
 async fn send(team: &Team, requests: Vec<Request>) -> JoinHandle<Vec<Response>> {
-    send_as(team, &Identity::new(team.token("bob").await, Role::Client), requests).await
+    send_as(team, &CallerIdentity::new(team.token("bob").await, CallerRole::Client), requests).await
 }
 
 pub(crate) async fn send_as(
     team: &Team,
-    identity: &Identity,
+    identity: &CallerIdentity,
     requests: Vec<Request>,
 ) -> JoinHandle<Vec<Response>> {
     let connection = Connection::connect(&team.cluster.address, identity, TIMEOUT).await;
     let (connection, (begun, has_begun)) =
         (connection.expect("connected"), tokio::sync::oneshot::channel());
     let replies = tokio::spawn(async move {
-        let replies = join_all(requests.iter().map(|request| connection.meta(request, TIMEOUT)));
+        let replies = join_all(
+            requests.iter().map(|request| connection.call_metadata_server(request, TIMEOUT)),
+        );
         let ping = async { begun.send(connection.ping(TIMEOUT).await.is_ok()) };
         let (replies, _) = tokio::join!(biased; tokio::task::unconstrained(replies), ping);
         replies.into_iter().map(|reply| reply.expect("a reply")).collect()
@@ -448,7 +466,13 @@ pub(crate) async fn send_as(
 async fn a_request_waits_for_a_turn_of_its_user_and_then_has_only_the_present_rights() {
     let team = Team::start(1).await;
     let (ada, inode) = (team.liar(team.token("ada").await).await, team.inode("shared/f").await);
-    let lock = lock::Lock { owner: 1, start: 0, end: 9, mode: LockMode::Exclusive, pid: 1 };
+    let lock = lock::RangeLockRequest {
+        owner: 1,
+        first_byte: 0,
+        last_byte: 9,
+        mode: LockMode::Exclusive,
+        pid: 1,
+    };
     ada.open(inode, WRITE).await;
     ada.op(Op::Lock { inode, file: 1, lock, wait: false }).await.expect("free");
     // A question about a lock waits while its owner says that it may be about to end.
@@ -458,7 +482,8 @@ async fn a_request_waits_for_a_turn_of_its_user_and_then_has_only_the_present_ri
     let query = |query| Request::Query { session: SessionId(0), query };
     let all_turns = send(&team, vec![query(Query::Locked(inode, lock)); 32]).await;
     let attr = send(&team, vec![query(Query::GetAttr(inode))]).await;
-    let share = Change::Share { path: "users/bob".into(), user: "ada".into(), right: None };
+    let share =
+        UserTableChange::Share { path: "users/bob".into(), user: "ada".into(), right: None };
     let calls = [AdminCall::Volumes, AdminCall::Change(share)];
     let calls = join_all(calls.map(|call| send(&team, vec![Request::Admin(call)]))).await;
     team.share(None).await;
@@ -479,13 +504,14 @@ async fn keep_lease(liar: Liar, file: InodeId, tasks: &mut JoinSet<()>) {
     let liar = Arc::new(liar);
     let watching = Arc::clone(&liar);
     tasks.spawn(async move {
-        let mut watch = Watch { call_number: 1, ..Watch::default() };
-        let call = |watch: &Watch| SessionCall::Watch(watching.session, watch.clone());
+        let mut watch = WatchRequest { watch_call_number: 1, ..WatchRequest::default() };
+        let call = |watch: &WatchRequest| SessionCall::Watch(watching.session, watch.clone());
         while let Response::Session(Ok(SessionReply::Watch(reply))) =
             watching.call(Request::Session(call(&watch))).await
             && reply.recalled_inodes.is_empty()
         {
-            (watch.epoch, watch.call_number) = (reply.epoch, watch.call_number + 1);
+            (watch.cache_epoch, watch.watch_call_number) =
+                (reply.cache_epoch, watch.watch_call_number + 1);
         }
     });
     let is_leased =
@@ -524,13 +550,13 @@ async fn a_lease_on_one_users_job_holds_up_no_job_of_another() {
         let (his, mut renewal) = (begin(&bob).await, JoinSet::new());
         let liar = team.liar(team.token("bob").await).await;
         keep_lease(liar, team.inode(&his.path()).await, &mut renewal).await;
-        bob.cluster().end_job(his.number).await.expect("ended");
+        bob.cluster().end_job(his.id).await.expect("ended");
         // The recall comes when the leader removes the directory.
         renewal.join_next().await.expect("it ends at the recall").expect("no panic");
         let recalled = Instant::now();
         let job = begin(&ada).await;
         ada.resolve(job.path().as_bytes()).await.expect("her directory");
-        ada.cluster().end_job(job.number).await.expect("ended");
+        ada.cluster().end_job(job.id).await.expect("ended");
         if recalled.elapsed() < CACHE_LEASE_DURATION / 4 {
             break;
         }
@@ -552,7 +578,8 @@ async fn a_core_forgets_the_writes_of_a_session_that_has_ended() {
         let mut taken = 0;
         for first in (1..1_000).step_by(50) {
             let writes = (first..).zip(&files).map(|(n, file)| write(&core, &map, file, n, 0, 1));
-            taken += join_all(writes).await.iter().filter(|status| **status == Status::Ok).count();
+            taken +=
+                join_all(writes).await.iter().filter(|status| **status == ReplyStatus::Ok).count();
         }
         (bob, taken)
     };
@@ -575,11 +602,12 @@ async fn one_users_locks_and_remembered_replies_are_limited() {
     let mut files = Vec::new();
     for n in 0..256 {
         let path = format!("/users/bob/{n}");
-        fs.write_file(path.as_bytes(), b"", 0o600, Owner::default()).await.expect("written");
+        fs.write_file(path.as_bytes(), b"", 0o600, FileOwner::default()).await.expect("written");
         files.push(fs.resolve(path.as_bytes()).await.expect("there").inode);
     }
     let lock = |inode, n: u64, mode| {
-        let lock = lock::Lock { owner: 1, start: 2 * n, end: 2 * n, mode, pid: 0 };
+        let lock =
+            lock::RangeLockRequest { owner: 1, first_byte: 2 * n, last_byte: 2 * n, mode, pid: 0 };
         Op::Lock { inode, file: 1, lock, wait: false }
     };
     // Each session locks 4,096 ranges, and confirms no reply.
@@ -589,7 +617,7 @@ async fn one_users_locks_and_remembered_replies_are_limited() {
         let request = Request::Mutate {
             session,
             sequence,
-            answered_below,
+            lowest_unanswered_sequence: answered_below,
             op,
             dropped_from_cache: dropped,
             recall_exempt,

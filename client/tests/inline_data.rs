@@ -6,14 +6,15 @@ use crate::library::connect;
 use crate::queued::at_once;
 use crate::tokens::Team;
 use ebb_client::{
-    Attr, ClientError, Config, FileSystem, InlineData, InodeId, OpenFlags, Owner, Replace, SetAttr,
+    Attr, ClientError, Config, FileOwner, FileSystem, InlineData, InodeId, OpenFlags,
+    ReplaceCondition, SetAttr,
 };
 use ebb_metaplane_protocol::shards::shard_of_root_name;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError};
-use ebbtide::{JobHints, Put};
+use ebbtide::{JobHints, WriteOptions};
 use std::time::Duration;
 
-const OWNER: Owner = Owner { uid: 0, gid: 0 };
+const OWNER: FileOwner = FileOwner { uid: 0, gid: 0 };
 
 pub(crate) fn bytes(n: usize, length: usize) -> Vec<u8> {
     (0..length).map(|at| (at / 3 + n) as u8 | 1).collect()
@@ -26,8 +27,8 @@ async fn mkdir(fs: &FileSystem, path: &str) -> Attr {
 
 /// Puts the file `n`, without a wait.
 pub(crate) async fn put(fs: &FileSystem, dir: &Attr, n: usize, length: usize) -> Attr {
-    let (name, new) = (n.to_string(), new_file(OWNER, Replace::Any));
-    fs.put_small(dir, name.as_bytes(), bytes(n, length), new, false).await.expect("put")
+    let (name, new) = (n.to_string(), new_file(OWNER, ReplaceCondition::Any));
+    fs.put_small_file(dir, name.as_bytes(), bytes(n, length), new, false).await.expect("put")
 }
 
 /// Puts files until one stays in the queue. Returns their number.
@@ -50,7 +51,7 @@ pub(crate) async fn check(fs: &FileSystem, dir: &str, files: usize, length: usiz
 
 pub(crate) async fn flush(fs: &FileSystem) {
     let call = AdminCall::Flush { inode: InodeId::ROOT, wait: true };
-    fs.cluster().admin(call, Duration::from_secs(120)).await.expect("a flush");
+    fs.cluster().send_admin_call(call, Duration::from_secs(120)).await.expect("a flush");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
@@ -63,7 +64,7 @@ async fn ten_small_puts_take_at_most_one_round_trip() {
         put(&fs, &dirs[n % 2], n / 2, 1_024).await;
     }
     fs.sync_all().await.expect("synced");
-    let sent = fs.stats().since(&before);
+    let sent = fs.stats().delta_since(&before);
     let trips = sent.leader_queries.count + sent.leader_changes.count + sent.node_writes.count;
     println!("{trips} round trips for {files} files");
     assert!(trips * 10 <= files as u64, "{sent:?}");
@@ -122,10 +123,10 @@ async fn inline_data_is_read_and_stored_without_a_data_node() {
     let job = fs.cluster().begin_job("job", JobHints::default(), Duration::ZERO).await;
     let dir = fs.getattr(job.expect("begun").dir).await.expect("there");
     let inode = put(&fs, &dir, 0, InlineData::BYTES_MAX).await;
-    assert!(fs.read_inode(&inode).await.expect("read") == bytes(0, InlineData::BYTES_MAX));
+    assert!(fs.read_file_by_inode(&inode).await.expect("read") == bytes(0, InlineData::BYTES_MAX));
     let inode = put(&fs, &mkdir(&fs, "d").await, 0, 5_000).await.inode;
     flush(&fs).await;
-    assert!(!cluster.fs("plain").await.getattr(inode).await.expect("there").dirty);
+    assert!(!cluster.fs("plain").await.getattr(inode).await.expect("there").is_dirty);
     assert_eq!((fs.stats().node_reads.count, fs.stats().node_writes.count), (0, 0));
     cluster.stop().await;
 }
@@ -139,7 +140,7 @@ async fn writes_and_truncates_go_on_top_of_inline_data() {
     for n in 0..60 {
         let (attr, mut want) = (put(&fs, &dir, n, length).await, bytes(n, length));
         fs.sync_all().await.expect("synced");
-        assert!(fs.read_inode(&attr).await.expect("read") == want);
+        assert!(fs.read_file_by_inode(&attr).await.expect("read") == want);
         let sizes: &[usize] = [&[][..], &[5_000], &[100, 9_000], &[0]][n % 4];
         for &size in sizes {
             let set = SetAttr { size: Some(size as u64), ..SetAttr::default() };
@@ -166,7 +167,7 @@ async fn writes_and_truncates_go_on_top_of_inline_data() {
         flush(&fs).await;
         if state == "flushed" {
             let evict = AdminCall::Evict { inode: InodeId::ROOT };
-            fs.cluster().admin(evict, Duration::from_secs(60)).await.expect("evicted");
+            fs.cluster().send_admin_call(evict, Duration::from_secs(60)).await.expect("evicted");
         }
     }
     cluster.stop().await;
@@ -232,15 +233,20 @@ async fn queued_files_outlive_their_session() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn no_put_is_synced_after_the_last_flush_of_a_shutdown() {
     let cluster = TestCluster::start(1).await;
-    let timeout = Duration::from_secs(5);
-    let config = Config { timeout, ..Config::default() };
+    let call_timeout = Duration::from_secs(5);
+    let config = Config { call_timeout, ..Config::default() };
     let fs = FileSystem::new(&cluster.connect_with("writer", config).await);
     let (dir, operator) = (mkdir(&fs, "d").await, cluster.connect("operator").await);
     fill_queue(&fs, &dir, 10).await;
     fs.sync_all().await.expect("synced");
-    let down = || operator.admin(AdminCall::Shutdown { abandon: false }, timeout * 12);
-    while !matches!(down().await.expect("a report"), AdminReply::Flushed(r) if r.remaining == 0) {}
-    let late = fs.put_small(&dir, b"late", vec![1], new_file(OWNER, Replace::Any), false).await;
+    let down =
+        || operator.send_admin_call(AdminCall::Shutdown { abandon: false }, call_timeout * 12);
+    while !matches!(down().await.expect("a report"), AdminReply::Flushed(r) if r.dirty_inode_count == 0)
+    {
+    }
+    let late = fs
+        .put_small_file(&dir, b"late", vec![1], new_file(OWNER, ReplaceCondition::Any), false)
+        .await;
     println!("the put: {late:?}");
     assert!(late.is_err() || fs.sync_all().await.is_err());
     cluster.stop().await;
@@ -293,7 +299,10 @@ async fn beyond_the_limit_of_inline_data_no_put_fails() {
     for n in 0..files {
         client.put(&path(n), bytes(n, LENGTH)).await.expect("put");
     }
-    client.put_with(&path(files), "last", Put { sync: true, ..Put::default() }).await.expect("put");
+    client
+        .put_with(&path(files), "last", WriteOptions { sync: true, ..WriteOptions::default() })
+        .await
+        .expect("put");
     client.sync().await.expect("synced");
     for n in files - 200..files {
         assert!(client.get(&path(n)).await.expect("got") == bytes(n, LENGTH), "{n}");

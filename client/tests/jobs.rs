@@ -1,11 +1,11 @@
 //! Jobs with real servers: workers find the directory at once, and its files go with the holder.
 
 use crate::common::{TestCluster, until};
-use ebb_client::{ClientError, InodeId, JobHints, Owner};
+use ebb_client::{ClientError, FileOwner, InodeId, JobHints};
 use ebb_metaplane_protocol::FsError;
 use std::time::Duration;
 
-const OWNER: Owner = Owner { uid: 5, gid: 6 };
+const OWNER: FileOwner = FileOwner { uid: 5, gid: 6 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn files_of_a_job_go_with_its_holder_and_kept_copies_stay() {
@@ -30,8 +30,8 @@ async fn files_of_a_job_go_with_its_holder_and_kept_copies_stay() {
     worker.write_file(b"/result", b"old", 0o600, OWNER).await.expect("written");
     assert!(driver.copy(&path("nothing"), b"/result").await.is_err());
     assert_eq!(driver.read_file(b"/result").await.expect("read"), &b"old"[..]);
-    assert_eq!(driver.copy(&path("out/7"), b"/result").await.expect("kept").bytes, 1 << 20);
-    assert_eq!(driver.copy(&path("out"), b"/all").await.expect("kept").bytes, 20 << 20);
+    assert_eq!(driver.copy(&path("out/7"), b"/result").await.expect("kept").total_bytes, 1 << 20);
+    assert_eq!(driver.copy(&path("out"), b"/all").await.expect("kept").total_bytes, 20 << 20);
     assert!(driver.copy(&path("out"), b"/all").await.is_err(), "it isn't empty");
     assert!(driver.copy(b"/all", b"/all/again").await.is_err(), "into itself");
     assert!(driver.copy(b"/all/7", b"/all/7").await.is_err(), "onto itself");
@@ -55,7 +55,7 @@ async fn files_of_a_job_go_with_its_holder_and_kept_copies_stay() {
     })
     .await;
     assert!(matches!(gone, ClientError::Fs(FsError::NotFound)), "{gone:?}");
-    let late = worker.cluster().hold_job(job.number, Duration::ZERO).await;
+    let late = worker.cluster().hold_job(job.id, Duration::ZERO).await;
     assert!(matches!(late, Err(ClientError::Fs(FsError::NoJob(1)))), "{late:?}");
     assert_eq!(worker.read_file(b"/all/7").await.expect("read"), data);
     until("only what was kept needs space", || async {

@@ -2,16 +2,16 @@
 //! request, are never wrong, and delay other clients only briefly.
 
 use crate::common::{TestCluster, until};
-use ebb_client::{ClientError, FileSystem, InodeId, OpenFlags, Owner, SetAttr};
+use ebb_client::{ClientError, FileOwner, FileSystem, InodeId, OpenFlags, SetAttr};
 use ebb_dataplane_protocol::SessionId;
-use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, Watch, WatchReply};
+use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, WatchReply, WatchRequest};
 use ebb_metaplane_protocol::{
     FsError, Query, QueryReply, Request, Response, SessionCall, SessionReply,
 };
 use ebb_rpc::MetaClient;
 use std::time::{Duration, Instant};
 
-const OWNER: Owner = Owner { uid: 5, gid: 6 };
+const OWNER: FileOwner = FileOwner { uid: 5, gid: 6 };
 const NEW: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: true };
 const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -53,8 +53,11 @@ async fn cached_metadata_needs_no_request() {
     }
     let after = fs.cluster().lease_counts();
     assert!(lookups > 100, "{lookups} look-ups");
-    assert_eq!(after.misses, before.misses, "{lookups} look-ups asked: {before:?}, {after:?}");
-    assert_eq!(after.hits - before.hits, lookups * 4);
+    assert_eq!(
+        after.miss_count, before.miss_count,
+        "{lookups} look-ups asked: {before:?}, {after:?}"
+    );
+    assert_eq!(after.hit_count - before.hit_count, lookups * 4);
     // Listed entries are cached, too.
     for n in 0..30 {
         file(&other, dir, &format!("l{n}")).await;
@@ -65,12 +68,17 @@ async fn cached_metadata_needs_no_request() {
     for e in &listed {
         assert_eq!(fs.lookup(dir, &e.name).await.expect("there"), e.attr);
     }
-    assert_eq!(fs.cluster().lease_counts().misses, before.misses, "{} look-ups", listed.len());
+    assert_eq!(
+        fs.cluster().lease_counts().miss_count,
+        before.miss_count,
+        "{} look-ups",
+        listed.len()
+    );
     // A missing name is cached only for a while, because another tool may add it to the bucket.
     assert!(is_absent(fs.lookup(dir, b"g").await));
     let before = fs.cluster().lease_counts();
     assert!(is_absent(fs.lookup(dir, b"g").await));
-    assert_eq!(fs.cluster().lease_counts().hits, before.hits + 1);
+    assert_eq!(fs.cluster().lease_counts().hit_count, before.hit_count + 1);
     cluster.stop().await;
 }
 
@@ -85,7 +93,7 @@ async fn own_changes_leave_nothing_to_ask_for() {
     for name in [&b"a"[..], b"b"] {
         fs.lookup(dir, name).await.expect("there");
     }
-    let asked = || fs.cluster().lease_counts().misses;
+    let asked = || fs.cluster().lease_counts().miss_count;
     for round in 0..20u32 {
         let name = format!("n{round}");
         let made = fs.mkdir(dir, name.as_bytes(), 0o700, OWNER).await.expect("a mkdir").inode;
@@ -151,7 +159,7 @@ async fn a_change_is_seen_at_once() {
         );
     }
     let counts = fs.cluster().lease_counts();
-    assert!(counts.hits >= 100 && counts.recalls >= 100, "{counts:?}");
+    assert!(counts.hit_count >= 100 && counts.recall_count >= 100, "{counts:?}");
     cluster.stop().await;
 }
 
@@ -171,7 +179,7 @@ impl RawClient {
         }
     }
 
-    async fn watch(&self, watch: Watch) -> WatchReply {
+    async fn watch(&self, watch: WatchRequest) -> WatchReply {
         let call = Request::Session(SessionCall::Watch(self.session, watch));
         match self.meta.call(&call, TIMEOUT).await.expect("an answer") {
             Response::Session(Ok(SessionReply::Watch(answer))) => answer,
@@ -199,20 +207,28 @@ async fn a_client_that_ignores_a_recall_delays_others_once() {
     fs.lookup(InodeId::ROOT, b"d").await.expect("there");
     let raw = RawClient::new(&cluster).await;
     let answer = raw
-        .watch(Watch { epoch: 0, call_number: 1, last_completed_recall: 0, ..Watch::default() })
+        .watch(WatchRequest {
+            cache_epoch: 0,
+            watch_call_number: 1,
+            completed_recall_number: 0,
+            ..WatchRequest::default()
+        })
         .await;
     assert_eq!(
-        (answer.lease_ms, answer.recalled_inodes.len()),
+        (answer.cache_lease_ms, answer.recalled_inodes.len()),
         (CACHE_LEASE_DURATION.as_millis() as u32, 0)
     );
     let told = raw.look_up(inode).await;
-    assert!(matches!(told, QueryReply::Leased(Some(_), l) if l.epoch == answer.epoch), "{told:?}");
+    assert!(
+        matches!(told, QueryReply::Leased(Some(_), l) if l.cache_epoch == answer.cache_epoch),
+        "{told:?}"
+    );
     // The lease starts again here, and is not extended later.
-    raw.watch(Watch {
-        epoch: answer.epoch,
-        call_number: 2,
-        last_completed_recall: 0,
-        ..Watch::default()
+    raw.watch(WatchRequest {
+        cache_epoch: answer.cache_epoch,
+        watch_call_number: 2,
+        completed_recall_number: 0,
+        ..WatchRequest::default()
     })
     .await;
     let begun = Instant::now();
@@ -227,11 +243,11 @@ async fn a_client_that_ignores_a_recall_delays_others_once() {
     let mut call_number = 2;
     let stubborn = until("the recall", || {
         call_number += 1;
-        let watch = raw.watch(Watch {
-            epoch: answer.epoch,
-            call_number,
-            last_completed_recall: 0,
-            ..Watch::default()
+        let watch = raw.watch(WatchRequest {
+            cache_epoch: answer.cache_epoch,
+            watch_call_number: call_number,
+            completed_recall_number: 0,
+            ..WatchRequest::default()
         });
         async {
             let answer = watch.await;
@@ -239,14 +255,14 @@ async fn a_client_that_ignores_a_recall_delays_others_once() {
         }
     })
     .await;
-    let again = Watch {
-        epoch: answer.epoch,
-        call_number: call_number + 1,
-        last_completed_recall: 0,
-        ..Watch::default()
+    let again = WatchRequest {
+        cache_epoch: answer.cache_epoch,
+        watch_call_number: call_number + 1,
+        completed_recall_number: 0,
+        ..WatchRequest::default()
     };
     let again = raw.watch(again).await;
-    assert_eq!((again.lease_ms, &again.recalled_inodes), (0, &stubborn.recalled_inodes));
+    assert_eq!((again.cache_lease_ms, &again.recalled_inodes), (0, &stubborn.recalled_inodes));
     assert!(!changing.is_finished(), "the change returned before the cache was dropped");
     // Look-ups of other inodes get a reply. Look-ups of this inode wait, and then see the change.
     third.getattr(free).await.expect("there");
@@ -270,14 +286,14 @@ async fn a_client_that_ignores_a_recall_delays_others_once() {
         begun.elapsed()
     );
     let late = raw
-        .watch(Watch {
-            epoch: answer.epoch,
-            call_number: call_number + 2,
-            last_completed_recall: 0,
-            ..Watch::default()
+        .watch(WatchRequest {
+            cache_epoch: answer.cache_epoch,
+            watch_call_number: call_number + 2,
+            completed_recall_number: 0,
+            ..WatchRequest::default()
         })
         .await;
-    assert_ne!(late.epoch, answer.epoch, "its old leases are void");
+    assert_ne!(late.cache_epoch, answer.cache_epoch, "its old leases are void");
     cluster.stop().await;
 }
 
@@ -290,14 +306,23 @@ async fn a_client_that_follows_a_recall_delays_no_change() {
     let inode = file(&fs, dir, "f").await;
     fs.lookup(InodeId::ROOT, b"d").await.expect("there");
     let raw = RawClient::new(&cluster).await;
-    let mut watch =
-        Watch { epoch: 0, call_number: 1, last_completed_recall: 0, ..Watch::default() };
+    let mut watch = WatchRequest {
+        cache_epoch: 0,
+        watch_call_number: 1,
+        completed_recall_number: 0,
+        ..WatchRequest::default()
+    };
     let mut took = Vec::new();
     for round in 0..20u32 {
         let answer = raw.watch(watch.clone()).await;
-        let (epoch, call_number, last_completed_recall) =
-            (answer.epoch, watch.call_number + 1, answer.last_recall_number);
-        watch = Watch { epoch, call_number, last_completed_recall, ..Watch::default() };
+        let (cache_epoch, watch_call_number, completed_recall_number) =
+            (answer.cache_epoch, watch.watch_call_number + 1, answer.last_recall_number);
+        watch = WatchRequest {
+            cache_epoch,
+            watch_call_number,
+            completed_recall_number,
+            ..WatchRequest::default()
+        };
         raw.look_up(inode).await;
         let begun = Instant::now();
         let changing = async {
@@ -308,16 +333,16 @@ async fn a_client_that_follows_a_recall_delays_no_change() {
             // On a busy machine the change may come later than the first reply.
             let answer = loop {
                 let answer = raw.watch(watch.clone()).await;
-                watch.call_number += 1;
+                watch.watch_call_number += 1;
                 if !answer.recalled_inodes.is_empty() {
                     break answer;
                 }
-                watch.last_completed_recall = answer.last_recall_number;
+                watch.completed_recall_number = answer.last_recall_number;
             };
             assert_eq!(answer.recalled_inodes, [inode], "{round}");
-            watch.last_completed_recall = answer.last_recall_number;
+            watch.completed_recall_number = answer.last_recall_number;
             raw.watch(watch.clone()).await;
-            watch.call_number += 1;
+            watch.watch_call_number += 1;
         };
         let (change, ()) = tokio::join!(changing, forgetting);
         took.push(change);
@@ -335,7 +360,12 @@ async fn a_session_that_is_none_gets_no_lease() {
     let raw = RawClient { session: SessionId(77), ..RawClient::new(&cluster).await };
     let call = SessionCall::Watch(
         raw.session,
-        Watch { epoch: 0, call_number: 1, last_completed_recall: 0, ..Watch::default() },
+        WatchRequest {
+            cache_epoch: 0,
+            watch_call_number: 1,
+            completed_recall_number: 0,
+            ..WatchRequest::default()
+        },
     );
     let answer = raw.meta.call(&Request::Session(call), TIMEOUT).await.expect("an answer");
     assert!(matches!(answer, Response::Session(Err(FsError::SessionExpired))), "{answer:?}");

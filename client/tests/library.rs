@@ -2,7 +2,7 @@
 
 use crate::common::TestCluster;
 use ebb_client::XattrMode;
-use ebbtide::{Client, Config, ErrorKind, JobHints, Kind, Put};
+use ebbtide::{Client, Config, ErrorKind, JobHints, Kind, WriteOptions};
 use futures::TryStreamExt;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
@@ -37,7 +37,7 @@ async fn a_put_below_a_write_through_directory_returns_clean() {
     for n in 0..5 {
         let path = format!("out/deep/after{n}");
         client.put(&path, "x").await.expect("put");
-        assert!(!fs.resolve(path.as_bytes()).await.expect("there").dirty, "{path}");
+        assert!(!fs.resolve(path.as_bytes()).await.expect("there").is_dirty, "{path}");
     }
 }
 
@@ -54,9 +54,10 @@ async fn files_are_put_got_listed_renamed_and_taken() {
     let parts = b.get_ranges("made/of/parts", &[4..5, 0..1, 9..10]).await.expect("got");
     assert_eq!(parts, ["o", "h", ""]);
     // Conditions.
-    let new = Put { if_absent: true, ..Put::default() };
+    let new = WriteOptions { if_absent: true, ..WriteOptions::default() };
     assert_eq!(kind(b.put_with("made/of/parts", "x", new).await), ErrorKind::AlreadyExists);
-    let same = Put { if_version: Some(meta.version), sync: true, ..Put::default() };
+    let same =
+        WriteOptions { if_version: Some(meta.version), sync: true, ..WriteOptions::default() };
     let next = b.put_with("made/of/parts", "second", same).await.expect("replaced");
     assert_eq!(kind(a.put_with("made/of/parts", "x", same).await), ErrorKind::Changed);
     assert_eq!(kind(a.put_with("made/of/nothing", "x", same).await), ErrorKind::NotFound);
@@ -104,7 +105,7 @@ async fn a_reader_finds_one_whole_version_while_writers_replace_it() {
         let mut rng = StdRng::seed_from_u64(seed);
         for _ in 0..60 {
             let data = vec![rng.random::<u8>(); rng.random_range(1..3_000_000)];
-            let how = Put { sync: rng.random_bool(0.5), ..Put::default() };
+            let how = WriteOptions { sync: rng.random_bool(0.5), ..WriteOptions::default() };
             client.put_with("f", data, how).await.expect("put");
         }
     };
@@ -225,12 +226,18 @@ async fn a_directory_with_a_policy_takes_whole_files_too() {
     let dir = fs.resolve(b"d").await.expect("there");
     fs.set_xattr(dir.inode, b"user.any", b"x", XattrMode::Any).await.expect("set");
     let if_version = Some(client.put("d/f", "zero").await.expect("put").version);
-    client.put_with("d/f", "one", Put { if_version, ..Put::default() }).await.expect("replaced");
+    client
+        .put_with("d/f", "one", WriteOptions { if_version, ..WriteOptions::default() })
+        .await
+        .expect("replaced");
     fs.set_xattr(dir.inode, b"user.ebb.replicas", b"1", XattrMode::Any).await.expect("set");
     let if_version = Some(client.put("d/f", "small").await.expect("replaced").version);
     let large = "two".repeat(20_000);
-    client.put_with("d/f", large.clone(), Put { if_version, ..Put::default() }).await.expect("put");
-    let new = Put { if_absent: true, ..Put::default() };
+    client
+        .put_with("d/f", large.clone(), WriteOptions { if_version, ..WriteOptions::default() })
+        .await
+        .expect("put");
+    let new = WriteOptions { if_absent: true, ..WriteOptions::default() };
     assert_eq!(kind(client.put_with("d/f", "x", new).await), ErrorKind::AlreadyExists);
     let _unfinished = client.writer("d/half").await.expect("begun");
     assert_eq!(names(&client, "d").await, ["d/f"]);
@@ -281,7 +288,7 @@ async fn a_program_without_async_code_has_jobs_readers_and_writers() {
         writer.flush()?;
         assert_eq!(kind(client.stat(&first)), ErrorKind::NotFound);
         writer.finish()?;
-        client.copy(&first, &second, Put::default())?;
+        client.copy(&first, &second, WriteOptions::default())?;
         job.keep(&second, "kept")?;
         job.end()?;
         assert!(client.get("kept")? == data);
@@ -309,7 +316,7 @@ async fn every_call_runs_in_a_spawned_task() {
         client.create_dir("d").await?;
         job.keep(&path, "d/kept").await?;
         job.end().await?;
-        client.copy("d/kept", "d/copy", Put::default()).await?;
+        client.copy("d/kept", "d/copy", WriteOptions::default()).await?;
         client.rename("d/copy", "d/moved").await?;
         assert_eq!(client.get_ranges("d/moved", &[0..1, 4..5]).await?, ["b", "s"]);
         assert_eq!(client.get_and_delete("d/moved").await?, client.get("d/kept").await?);
@@ -357,7 +364,7 @@ async fn a_cancelled_take_leaves_the_file_under_its_name() {
     // At each point at which the call waits, and at times in between.
     for round in 0..24 {
         other
-            .put_with("queue/work", "item", Put { sync: true, ..Put::default() })
+            .put_with("queue/work", "item", WriteOptions { sync: true, ..WriteOptions::default() })
             .await
             .expect("put");
         let taker = connect(&cluster, "taker").await;

@@ -2,22 +2,23 @@
 
 use crate::common::{TestCluster, until};
 use ebb_client::{
-    ClientError, FileHandle, FileSystem, InodeId, Lock, LockMode, OpenFlags, Owner, SystemCall,
+    ClientError, FileHandle, FileOwner, FileSystem, InodeId, LockMode, OpenFlags, RangeLockRequest,
+    Syscall,
 };
 use ebb_metaplane_protocol::FsError;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-const OWNER: Owner = Owner { uid: 0, gid: 0 };
+const OWNER: FileOwner = FileOwner { uid: 0, gid: 0 };
 const WRITE: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: false };
 const ME: u64 = 17;
 
-fn range(start: u64, end: u64, mode: LockMode) -> Lock {
-    Lock { owner: ME, start, end, mode, pid: 4 }
+fn range(first_byte: u64, last_byte: u64, mode: LockMode) -> RangeLockRequest {
+    RangeLockRequest { owner: ME, first_byte, last_byte, mode, pid: 4 }
 }
 
-fn whole(mode: LockMode) -> Lock {
+fn whole(mode: LockMode) -> RangeLockRequest {
     range(0, u64::MAX, mode)
 }
 
@@ -25,7 +26,7 @@ async fn open(fs: &FileSystem, name: &str) -> FileHandle {
     fs.create(InodeId::ROOT, name.as_bytes(), 0o644, OWNER, WRITE).await.expect("an open").handle
 }
 
-async fn tries(fs: &FileSystem, file: FileHandle, lock: Lock) -> bool {
+async fn tries(fs: &FileSystem, file: FileHandle, lock: RangeLockRequest) -> bool {
     match fs.lock(file, lock, false).await {
         Ok(_) => true,
         Err(ClientError::Fs(FsError::Locked)) => false,
@@ -41,17 +42,29 @@ async fn a_locked_range_is_refused_to_other_clients() {
     assert!(tries(&a, fa, range(0, 9, LockMode::Exclusive)).await);
     assert!(!tries(&b, fb, range(9, 20, LockMode::Shared)).await);
     assert!(tries(&b, fb, range(10, 20, LockMode::Exclusive)).await);
-    let found = b.locked(fb, whole(LockMode::Shared)).await.expect("an answer").expect("a lock");
-    assert_eq!((found.start, found.end, found.exclusive, found.pid), (0, 9, true, 0));
-    assert_eq!(a.locked(fa, range(0, 9, LockMode::Exclusive)).await.expect("an answer"), None);
+    let found = b
+        .find_conflicting_lock(fb, whole(LockMode::Shared))
+        .await
+        .expect("an answer")
+        .expect("a lock");
+    assert_eq!(
+        (found.first_byte, found.last_byte, found.is_exclusive, found.holder_pid),
+        (0, 9, true, 0)
+    );
+    assert_eq!(
+        a.find_conflicting_lock(fa, range(0, 9, LockMode::Exclusive)).await.expect("an answer"),
+        None
+    );
     // Another owner in the same client conflicts like another client.
-    assert!(!tries(&a, fa, Lock { owner: 1, ..range(3, 3, LockMode::Shared) }).await);
+    assert!(!tries(&a, fa, RangeLockRequest { owner: 1, ..range(3, 3, LockMode::Shared) }).await);
     // A part of the lock becomes shared.
     assert!(tries(&a, fa, range(0, 4, LockMode::Shared)).await);
     assert!(tries(&b, fb, range(0, 4, LockMode::Shared)).await);
     assert!(!tries(&b, fb, range(0, 5, LockMode::Shared)).await);
     // When that owner closes the file, all its locks end. Another owner's locks stay.
-    assert!(tries(&a, fa, Lock { owner: 1, ..range(30, 40, LockMode::Exclusive) }).await);
+    assert!(
+        tries(&a, fa, RangeLockRequest { owner: 1, ..range(30, 40, LockMode::Exclusive) }).await
+    );
     a.unlock_all(fa, ME).await.expect("an unlock");
     assert!(tries(&b, fb, range(0, 20, LockMode::Exclusive)).await);
     assert!(!tries(&b, fb, range(30, 40, LockMode::Exclusive)).await);
@@ -78,7 +91,7 @@ async fn a_late_release_ends_no_lock_through_another_file() {
         };
         assert!(locked && !tries(&b, theirs, all).await, "the release had begun: {has_begun}");
         a.release(new).await.expect("a close");
-        assert_eq!(b.locked(theirs, all).await.expect("an answer"), None);
+        assert_eq!(b.find_conflicting_lock(theirs, all).await.expect("an answer"), None);
     }
     cluster.stop().await;
 }
@@ -117,15 +130,16 @@ async fn a_late_release_ends_its_locks_while_the_next_file_of_its_owner_waits_fo
     let all = whole(LockMode::Exclusive);
     assert!(tries(&a, old, whole(LockMode::Shared)).await);
     assert!(tries(&b, theirs, whole(LockMode::Shared)).await);
-    let waiting = SystemCall::new(1, false);
+    let waiting = Syscall::new(1, false);
     let release = async {
-        assert!(a.locked(new, all).await.expect("an answer").is_some());
+        assert!(a.find_conflicting_lock(new, all).await.expect("an answer").is_some());
         a.release(old).await.expect("a close");
-        waiting.interrupt();
+        waiting.try_interrupt();
     };
-    let (gave_up, ()) = tokio::join!(biased; waiting.clone().run(a.lock(new, all, true)), release);
+    let (gave_up, ()) =
+        tokio::join!(biased; waiting.clone().scope(a.lock(new, all, true)), release);
     assert!(matches!(gave_up, Err(ClientError::Interrupted)), "{gave_up:?}");
-    assert_eq!(b.locked(theirs, all).await.expect("an answer"), None);
+    assert_eq!(b.find_conflicting_lock(theirs, all).await.expect("an answer"), None);
     cluster.stop().await;
 }
 
@@ -138,12 +152,12 @@ async fn a_lock_that_is_granted_after_the_release_of_its_file_ends_at_once() {
     let all = whole(LockMode::Exclusive);
     assert!(tries(&b, theirs, all).await);
     let release = async {
-        assert!(a.locked(stays, all).await.expect("an answer").is_some());
+        assert!(a.find_conflicting_lock(stays, all).await.expect("an answer").is_some());
         a.release(killed).await.expect("a close");
         b.unlock_all(theirs, ME).await.expect("an unlock");
     };
     let _ = tokio::join!(biased; a.lock(killed, all, true), release);
-    assert_eq!(b.locked(theirs, all).await.expect("an answer"), None);
+    assert_eq!(b.find_conflicting_lock(theirs, all).await.expect("an answer"), None);
     cluster.stop().await;
 }
 
@@ -154,8 +168,12 @@ async fn adjacent_locks_of_one_owner_through_two_files_are_shown_as_one() {
     for start in [0, 10, 20] {
         assert!(tries(&a, open(&a, "f").await, range(start, start + 9, LockMode::Shared)).await);
     }
-    let found = b.locked(open(&b, "f").await, range(15, 15, LockMode::Exclusive)).await;
-    assert_eq!(found.expect("an answer").map(|lock| (lock.start, lock.end)), Some((0, 29)));
+    let found =
+        b.find_conflicting_lock(open(&b, "f").await, range(15, 15, LockMode::Exclusive)).await;
+    assert_eq!(
+        found.expect("an answer").map(|lock| (lock.first_byte, lock.last_byte)),
+        Some((0, 29))
+    );
     cluster.stop().await;
 }
 
@@ -170,7 +188,7 @@ async fn a_lock_that_is_granted_after_a_close_lasts_until_its_unlock() {
         let other = open(&a, "f").await;
         assert!(tries(&b, theirs, wanted).await);
         let close = async {
-            assert!(a.locked(ours, wanted).await.expect("an answer").is_some());
+            assert!(a.find_conflicting_lock(ours, wanted).await.expect("an answer").is_some());
             assert!(!has_locked || tries(&a, other, range(20, 29, LockMode::Shared)).await);
             a.unlock_all(other, ME).await.expect("a close");
             b.unlock_all(theirs, ME).await.expect("an unlock");
@@ -179,7 +197,7 @@ async fn a_lock_that_is_granted_after_a_close_lasts_until_its_unlock() {
         a.release(other).await.expect("a release");
         assert!(!tries(&b, theirs, wanted).await, "it has ended with the other file");
         a.unlock_all(ours, ME).await.expect("an unlock");
-        assert_eq!(b.locked(theirs, wanted).await.expect("an answer"), None);
+        assert_eq!(b.find_conflicting_lock(theirs, wanted).await.expect("an answer"), None);
     }
     cluster.stop().await;
 }
@@ -198,7 +216,7 @@ async fn a_lock_that_ends_with_a_close_refuses_no_later_try() {
         // The kernel does the same: a close sends this, and returns.
         a.flush(fa).await.expect("a flush");
         a.unlock_all(fa, 1).await.expect("an unlock of another owner");
-        a.announce_possible_last_close(fa).await.expect("an answer");
+        a.notify_leader_of_close(fa).await.expect("an answer");
         let (got, closed) = tokio::join!(tries(&b, fb, whole(LockMode::Exclusive)), async {
             tokio::time::sleep(Duration::from_millis(round % 5)).await;
             a.release(fa).await
@@ -210,7 +228,7 @@ async fn a_lock_that_ends_with_a_close_refuses_no_later_try() {
     // Another descriptor of the same open file keeps the lock.
     let fa = open(&a, "f").await;
     assert!(tries(&a, fa, whole(LockMode::Exclusive)).await);
-    a.announce_possible_last_close(fa).await.expect("an answer");
+    a.notify_leader_of_close(fa).await.expect("an answer");
     assert!(!tries(&b, fb, whole(LockMode::Shared)).await);
     cluster.stop().await;
 }
@@ -243,9 +261,9 @@ async fn an_unlock_wakes_the_waiting_client() {
     assert!(waits[10] < Duration::from_millis(200), "{waits:?}");
     // The client gives up, and has no lock then.
     assert!(tries(&a, fa, whole(LockMode::Shared)).await);
-    let call = SystemCall::new(1, false);
-    let waiting = call.clone().run(b.lock(fb, whole(LockMode::Exclusive), true));
-    let (gave_up, _) = tokio::join!(biased; waiting, async { call.interrupt() });
+    let call = Syscall::new(1, false);
+    let waiting = call.clone().scope(b.lock(fb, whole(LockMode::Exclusive), true));
+    let (gave_up, _) = tokio::join!(biased; waiting, async { call.try_interrupt() });
     assert!(matches!(gave_up, Err(ClientError::Interrupted)), "{gave_up:?}");
     a.lock(fa, whole(LockMode::Unlock), false).await.expect("an unlock");
     assert!(tries(&a, fa, whole(LockMode::Exclusive)).await);

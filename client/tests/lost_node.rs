@@ -3,13 +3,13 @@
 //! The servers are real; a lost node is a stopped one.
 
 use crate::common::{TestCluster, until};
-use ebb_client::{ClientError, Config, FileSystem, InodeId, OpenFlags, OpenedFile, Owner};
+use ebb_client::{ClientError, Config, FileOwner, FileSystem, InodeId, OpenFlags, OpenResult};
 use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreId, CoreRef, NodeId, PgId};
-use ebb_metaplane_protocol::admin::AbandonReport;
+use ebb_metaplane_protocol::admin::NodeAbandonReport;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError};
 use std::time::Duration;
 
-const OWNER: Owner = Owner { uid: 0, gid: 0 };
+const OWNER: FileOwner = FileOwner { uid: 0, gid: 0 };
 const WRITE: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: false };
 const LEN: usize = 50_000;
 const LONG: Duration = Duration::from_secs(60);
@@ -24,7 +24,7 @@ fn group(inode: InodeId, map: &ClusterMap) -> PgId {
 }
 
 /// Creates files until one is on this node, and returns that one open.
-async fn create_on(fs: &FileSystem, map: &ClusterMap, node: NodeId, name: &str) -> OpenedFile {
+async fn create_on(fs: &FileSystem, map: &ClusterMap, node: NodeId, name: &str) -> OpenResult {
     loop {
         let f = fs.create(InodeId::ROOT, name.as_bytes(), 0o644, OWNER, WRITE).await;
         let f = f.expect("a create");
@@ -39,8 +39,8 @@ async fn create_on(fs: &FileSystem, map: &ClusterMap, node: NodeId, name: &str) 
 async fn flush(cluster: &TestCluster) {
     let admin = cluster.connect("flusher").await;
     let call = AdminCall::Flush { inode: InodeId::ROOT, wait: true };
-    match admin.admin(call, LONG).await.expect("a flush") {
-        AdminReply::Flushed(r) => assert_eq!(r.remaining, 0, "{r:?}"),
+    match admin.send_admin_call(call, LONG).await.expect("a flush") {
+        AdminReply::Flushed(r) => assert_eq!(r.dirty_inode_count, 0, "{r:?}"),
         other => panic!("{other:?}"),
     }
     admin.close().await.expect("the session ends");
@@ -50,9 +50,9 @@ async fn abandon(
     cluster: &TestCluster,
     node: NodeId,
     yes: bool,
-) -> Result<AbandonReport, ClientError> {
+) -> Result<NodeAbandonReport, ClientError> {
     let admin = cluster.connect("operator").await;
-    match admin.admin(AdminCall::Abandon { node, yes }, LONG).await? {
+    match admin.send_admin_call(AdminCall::Abandon { node, yes }, LONG).await? {
         AdminReply::Abandoned(report) => Ok(report),
         other => panic!("{other:?}"),
     }
@@ -97,7 +97,7 @@ async fn clean_files_are_served_by_a_replacement_and_dirty_ones_wait_until_they_
     assert!(clean.len() > 6);
 
     let status = cluster.replace_node(lost, other).await;
-    let mut waiting: Vec<PgId> = status.map.groups_of(lost).map(|g| g.0).collect();
+    let mut waiting: Vec<PgId> = status.map.pgs_of_node(lost).map(|g| g.0).collect();
     waiting.sort_unstable();
     assert!(dirty.iter().all(|pg| waiting.contains(pg)), "{waiting:?}");
     assert!(waiting.len() <= 2, "only those wait: {waiting:?}");
@@ -107,7 +107,7 @@ async fn clean_files_are_served_by_a_replacement_and_dirty_ones_wait_until_they_
         let seen = fs.read_file(name.as_bytes()).await.expect("a read through the replacement");
         assert!(seen == vec![*byte; LEN], "{name}");
     }
-    let config_short = Config { timeout: Duration::from_secs(2), ..Config::default() };
+    let config_short = Config { call_timeout: Duration::from_secs(2), ..Config::default() };
     let short_timeouts =
         FileSystem::new(&cluster.connect_with("short_timeouts", config_short).await);
     for name in ["old", "new"] {
@@ -120,7 +120,7 @@ async fn clean_files_are_served_by_a_replacement_and_dirty_ones_wait_until_they_
     let told = |path: &str| dry.files.iter().find(|f| f.path == path).expect(path).stored_bytes;
     assert_eq!((told("/old"), told("/new")), (Some(LEN as u64), None));
     let still = cluster.status().await.map;
-    assert_eq!(still.groups_of(lost).count(), waiting.len(), "a dry run changes nothing");
+    assert_eq!(still.pgs_of_node(lost).count(), waiting.len(), "a dry run changes nothing");
     let done = abandon(&cluster, lost, true).await.expect("given up");
     assert_eq!((done.done, done.reverted, done.lost), (true, 1, 1));
     let map = cluster.status().await.map;
@@ -186,7 +186,7 @@ async fn an_unanswered_write_of_a_lost_node_is_an_error_and_not_applied_again() 
     // the handle may have a newer grant.
     until("it is clean", || async {
         flush(&cluster).await;
-        (!other.lookup(InodeId::ROOT, b"f").await.expect("a look-up").dirty).then_some(())
+        (!other.lookup(InodeId::ROOT, b"f").await.expect("a look-up").is_dirty).then_some(())
     })
     .await;
 

@@ -3,25 +3,25 @@
 
 use crate::common::TestCluster;
 use crate::relay::{Cut, Relay};
-use ebb_client::{ClientError, Config, FileSystem, InodeId, OpenFlags, OpenedFile, Owner};
-use ebb_dataplane_protocol::auth::Role;
+use ebb_client::{ClientError, Config, FileOwner, FileSystem, InodeId, OpenFlags, OpenResult};
+use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{ChunkIndex, CoreRef, PgId};
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::{AdminCall, Request, SessionCall};
-use ebb_rpc::{Identity, MetaClient};
+use ebb_rpc::{CallerIdentity, MetaClient};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-const OWNER: Owner = Owner { uid: 0, gid: 0 };
+const OWNER: FileOwner = FileOwner { uid: 0, gid: 0 };
 const WRITE: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: false };
 const LEN: usize = 50_000;
 
-async fn create(fs: &FileSystem) -> OpenedFile {
+async fn create(fs: &FileSystem) -> OpenResult {
     fs.create(InodeId::ROOT, b"f", 0o644, OWNER, WRITE).await.expect("a create")
 }
 
-async fn open(fs: &FileSystem) -> OpenedFile {
+async fn open(fs: &FileSystem) -> OpenResult {
     let attr = fs.lookup(InodeId::ROOT, b"f").await.expect("a look-up");
     fs.open(attr.inode, WRITE).await.expect("an open")
 }
@@ -30,7 +30,7 @@ async fn open(fs: &FileSystem) -> OpenedFile {
 async fn write_and_lose(
     cluster: &TestCluster,
     fs: &FileSystem,
-    file: &OpenedFile,
+    file: &OpenResult,
 ) -> tokio::task::JoinHandle<()> {
     let session = fs.cluster().session();
     // Before the write: the client sends the first bytes of a new file at once.
@@ -117,7 +117,7 @@ async fn two_writers_of_one_file_both_go_on_while_its_generation_does() {
             // grant.
             while !done.load(Ordering::Acquire) {
                 let call = AdminCall::Flush { inode, wait: true };
-                flusher.admin(call, Duration::from_secs(60)).await.expect("a flush");
+                flusher.send_admin_call(call, Duration::from_secs(60)).await.expect("a flush");
             }
         }
     });
@@ -173,7 +173,7 @@ async fn a_change_whose_answer_was_lost_with_its_session_is_not_made_again() {
     other.release(theirs.handle).await.expect("closed");
     let operator = MetaClient::new(
         vec![cluster.address.clone()],
-        Identity::new(cluster.key.clone(), Role::Controller),
+        CallerIdentity::new(cluster.key.clone(), CallerRole::Controller),
     );
     let close = Request::Session(SessionCall::Close(session));
     operator.call(&close, Duration::from_secs(10)).await.expect("closed");

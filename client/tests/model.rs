@@ -4,10 +4,11 @@
 
 use crate::common::TestCluster;
 use ebb_client::{
-    Attr, ClientError, Config, FileHandle, FileKind, FileSystem, InodeId, OpenFlags, Owner, SetAttr,
+    Attr, ClientError, Config, FileHandle, FileKind, FileOwner, FileSystem, InodeId, OpenFlags,
+    SetAttr,
 };
 use ebb_dataplane_protocol::seeds::seeds;
-use ebb_metaplane_protocol::attr::{Time, TimeChange};
+use ebb_metaplane_protocol::attr::{TimeChange, UnixNanos};
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use rand::rngs::StdRng;
@@ -17,7 +18,7 @@ use std::time::Duration;
 use tokio::task::JoinHandle;
 
 const NAMES: [&str; 5] = ["a", "b", "c", "d", "e"];
-const OWNER: Owner = Owner { uid: 7, gid: 8 };
+const OWNER: FileOwner = FileOwner { uid: 7, gid: 8 };
 
 /// A file's content and attributes.
 #[derive(Clone, Debug)]
@@ -26,8 +27,8 @@ struct File {
     mode: u32,
     owner: (u32, u32),
     /// The times that were set; `None` if none was set, or a write has changed them since.
-    atime: Option<Time>,
-    mtime: Option<Time>,
+    atime: Option<UnixNanos>,
+    mtime: Option<UnixNanos>,
 }
 
 #[derive(Clone, Debug)]
@@ -374,7 +375,7 @@ impl Run {
         let mode = (which & 1 != 0).then(|| self.rng.random_range(0..0o1000));
         let owner = (which & 2 != 0)
             .then(|| (self.rng.random_range(1..9u32), self.rng.random_range(1..9u32)));
-        let mut time = |of| (which & of != 0).then(|| Time(self.rng.random_range(1..1 << 60)));
+        let mut time = |of| (which & of != 0).then(|| UnixNanos(self.rng.random_range(1..1 << 60)));
         let (atime, mtime) = (time(4), time(8));
         let set = SetAttr {
             mode,
@@ -461,7 +462,7 @@ impl Run {
 
 async fn run(cluster: &TestCluster, seed: u64, steps: usize, config: Config) {
     println!("seed {seed}");
-    let is_alone = config.queues_changes;
+    let is_alone = config.queues_metadata_changes;
     let fs = FileSystem::new(&cluster.connect_with(&format!("model {seed}"), config).await);
     let dir = format!("seed{seed}");
     // Each seed starts with an empty tree.
@@ -484,16 +485,16 @@ async fn run(cluster: &TestCluster, seed: u64, steps: usize, config: Config) {
     for ending in std::mem::take(&mut run.ending) {
         ending.await.expect("no panic").expect("a release");
     }
-    let is_empty = || async { (run.fs.buffered_bytes().0 == 0).then_some(()) };
+    let is_empty = || async { (run.fs.buffer_usage_bytes().0 == 0).then_some(()) };
     crate::common::until(&format!("nothing is left in the write buffer of {dir}"), is_empty).await;
     run.compare(&other, "after close").await;
     let call = AdminCall::Flush { inode: InodeId::ROOT, wait: true };
-    match other.cluster().admin(call, Duration::from_secs(60)).await.expect("a flush") {
-        AdminReply::Flushed(report) => assert_eq!(report.remaining, 0, "{report:?}"),
+    match other.cluster().send_admin_call(call, Duration::from_secs(60)).await.expect("a flush") {
+        AdminReply::Flushed(report) => assert_eq!(report.dirty_inode_count, 0, "{report:?}"),
         other => panic!("an odd answer: {other:?}"),
     }
     let evict = AdminCall::Evict { inode: InodeId::ROOT };
-    other.cluster().admin(evict, Duration::from_secs(60)).await.expect("an evict");
+    other.cluster().send_admin_call(evict, Duration::from_secs(60)).await.expect("an evict");
     run.compare(&other, "after flush and evict").await;
     other.close().await.expect("the other session ends");
     run.fs.close().await.expect("the session ends");
@@ -513,12 +514,12 @@ async fn remove(fs: &FileSystem, parent: InodeId, name: &[u8], attr: &Attr) {
 fn tight() -> Config {
     Config {
         write_buffer_bytes: 256 << 10,
-        segment_bytes: 64 << 10,
-        write_window: 3,
-        write_age_max: Duration::from_millis(300),
+        write_segment_bytes: 64 << 10,
+        writes_in_flight_max: 3,
+        write_back_delay: Duration::from_millis(300),
         read_cache_bytes: 256 << 10,
-        read_block_bytes: 64 << 10,
-        read_window_bytes: 256 << 10,
+        readahead_request_bytes: 64 << 10,
+        readahead_window_bytes: 256 << 10,
         ..Config::default()
     }
 }
@@ -528,7 +529,7 @@ async fn random_calls_answer_as_the_model_does() {
     let cluster = TestCluster::start(2).await;
     for seed in seeds(6) {
         let config = if seed % 2 == 0 { tight() } else { Config::default() };
-        run(&cluster, seed, 250, Config { queues_changes: seed % 3 != 0, ..config }).await;
+        run(&cluster, seed, 250, Config { queues_metadata_changes: seed % 3 != 0, ..config }).await;
     }
     cluster.stop().await;
 }

@@ -2,12 +2,12 @@
 //! an open needs no log entry, and an open file is never removed.
 
 use crate::common::{TestCluster, until};
-use ebb_client::{FileHandle, FileSystem, InodeId, OpenFlags, Owner, SetAttr};
+use ebb_client::{FileHandle, FileOwner, FileSystem, InodeId, OpenFlags, SetAttr};
 use ebb_metaplane_protocol::AdminCall;
-use ebb_metaplane_protocol::lock::{Lock, LockMode};
+use ebb_metaplane_protocol::lock::{LockMode, RangeLockRequest};
 use std::time::{Duration, Instant};
 
-const OWNER: Owner = Owner { uid: 0, gid: 0 };
+const OWNER: FileOwner = FileOwner { uid: 0, gid: 0 };
 const READ: OpenFlags = OpenFlags { write: false, truncate: false, exclusive: false };
 const NEW: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: true };
 const FILES: usize = 200;
@@ -65,7 +65,7 @@ async fn an_open_for_reading_is_no_entry_in_the_log() {
     let files = make(&other, FILES).await;
     // A flush between open and read would make the reader ask for a new grant.
     let call = AdminCall::Flush { inode: InodeId::ROOT, wait: true };
-    other.cluster().admin(call, Duration::from_secs(60)).await.expect("a flush");
+    other.cluster().send_admin_call(call, Duration::from_secs(60)).await.expect("a flush");
     let fs = cluster.leased_fs("reader").await;
     let before = cluster.count("mutations").await;
     let handles = open(&fs, &files).await;
@@ -86,7 +86,7 @@ async fn an_unlinked_file_stays_readable_while_it_is_open() {
     let other = cluster.fs("other").await;
     let files = make(&other, FILES).await;
     let call = AdminCall::Flush { inode: files[0], wait: true };
-    other.cluster().admin(call, Duration::from_secs(30)).await.expect("a flush");
+    other.cluster().send_admin_call(call, Duration::from_secs(30)).await.expect("a flush");
     let fs = cluster.leased_fs("reader").await;
     let handles = open(&fs, &files).await;
     // The file is open twice here. The two opens don't depend on each other.
@@ -177,12 +177,18 @@ async fn a_locked_file_has_a_handle_in_the_log() {
     let files = make(&other, 1).await;
     let fs = cluster.leased_fs("reader").await;
     let (first, second) = (open(&fs, &files).await[0], open(&fs, &files).await[0]);
-    let lock = Lock { mode: LockMode::Shared, start: 0, end: u64::MAX, owner: 1, pid: 1 };
+    let lock = RangeLockRequest {
+        mode: LockMode::Shared,
+        first_byte: 0,
+        last_byte: u64::MAX,
+        owner: 1,
+        pid: 1,
+    };
     fs.lock(first, lock, false).await.expect("a lock");
     let before = cluster.count("mutations").await;
     fs.release(second).await.expect("a close");
     let theirs = other.open(files[0], OpenFlags { write: true, ..READ }).await.expect("an open");
-    let write = Lock { mode: LockMode::Exclusive, owner: 2, ..lock };
+    let write = RangeLockRequest { mode: LockMode::Exclusive, owner: 2, ..lock };
     // The client releases only the files that it has closed.
     let mode = SetAttr { mode: Some(0o600), ..SetAttr::default() };
     other.setattr(files[0], mode).await.expect("a chmod");

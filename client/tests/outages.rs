@@ -5,8 +5,10 @@
 use crate::common::{TestCluster, queueing, until};
 use crate::full_queue::Holder;
 use crate::relay::Cut;
-use ebb_bucket::{Bucket, Condition, Metadata};
-use ebb_client::{Attr, ClientError, Config, FileSystem, InodeId, OpenFlags, OpenedFile, Owner};
+use ebb_bucket::{Bucket, Metadata, WritePrecondition};
+use ebb_client::{
+    Attr, ClientError, Config, FileOwner, FileSystem, InodeId, OpenFlags, OpenResult,
+};
 use ebb_dataplane_protocol::ChunkIndex;
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
 use ebb_metaplane_protocol::{AdminCall, FsError, Request, SessionCall};
@@ -16,7 +18,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-const OWNER: Owner = Owner { uid: 0, gid: 0 };
+const OWNER: FileOwner = FileOwner { uid: 0, gid: 0 };
 const WRITE: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: false };
 
 fn pattern(seed: u64, len: usize) -> Vec<u8> {
@@ -54,9 +56,9 @@ async fn writers_wait_for_a_node_that_restarts() {
     for node in [0, 1, 0] {
         cluster.restart_node(node, Duration::from_millis(200)).await;
         // The node serves again when it has a lease. The writer notices that by itself.
-        let before = fs.statfs().await.expect("statfs").inodes;
+        let before = fs.statfs().await.expect("statfs").used_inode_count;
         until("files are written after the restart", || async {
-            (fs.statfs().await.ok()?.inodes >= before + 2).then_some(())
+            (fs.statfs().await.ok()?.used_inode_count >= before + 2).then_some(())
         })
         .await;
     }
@@ -115,7 +117,7 @@ async fn an_object_replaced_under_uncached_bytes_ends_the_handle_and_shows_at_on
     fs.release(file.handle).await.expect("a release");
     let admin = cluster.connect("admin").await;
     let flush = AdminCall::Flush { inode, wait: true };
-    admin.admin(flush, Duration::from_secs(60)).await.expect("a flush");
+    admin.send_admin_call(flush, Duration::from_secs(60)).await.expect("a flush");
     // The new primary of a moved group has no clean data.
     let map = admin.refresh_map().await.expect("the map");
     let (pg, entry) = map.pg_of(inode, ChunkIndex(0)).expect("a group");
@@ -126,7 +128,7 @@ async fn an_object_replaced_under_uncached_bytes_ends_the_handle_and_shows_at_on
     let before = fs.open(inode, OpenFlags::default()).await.expect("an open");
     let bucket = Bucket::connect(cluster.s3.bucket_config("tide")).await;
     let theirs = b"theirs, and longer".to_vec();
-    bucket.put("f", theirs, &Metadata::new(), &Condition::None).await.expect("a put");
+    bucket.put("f", theirs, &Metadata::new(), &WritePrecondition::None).await.expect("a put");
     let late = fs.read(before.handle, 0, 4).await;
     assert!(matches!(late, Err(ClientError::Stale)), "{late:?}");
     assert_eq!(fs.read_file(b"f").await.expect("the new object"), b"theirs, and longer".to_vec());
@@ -181,14 +183,19 @@ const TIMEOUT: Duration = Duration::from_secs(2);
 /// The data and the commit each have the full timeout. The rest is for a slow machine.
 const ENDS: Duration = Duration::from_secs(15);
 
-async fn with_short_timeout(cluster: &TestCluster, segment_bytes: usize) -> FileSystem {
+async fn with_short_timeout(cluster: &TestCluster, write_segment_bytes: usize) -> FileSystem {
     // Only the calls of the test commit.
-    let write_age_max = Duration::from_secs(3_600);
-    let config = Config { timeout: TIMEOUT, segment_bytes, write_age_max, ..Config::default() };
+    let write_back_delay = Duration::from_secs(3_600);
+    let config = Config {
+        call_timeout: TIMEOUT,
+        write_segment_bytes,
+        write_back_delay,
+        ..Config::default()
+    };
     FileSystem::new(&cluster.connect_with("short timeout", config).await)
 }
 
-async fn make(fs: &FileSystem, dir: InodeId, name: &str) -> OpenedFile {
+async fn make(fs: &FileSystem, dir: InodeId, name: &str) -> OpenResult {
     fs.create(dir, name.as_bytes(), 0o644, OWNER, WRITE).await.expect("a create")
 }
 
@@ -206,8 +213,11 @@ async fn ends<T>(what: &str, call: impl Future<Output = Result<T, ClientError>>)
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn a_new_file_is_closed_in_time_when_nothing_answers() {
     let cluster = TestCluster::start_hidden().await;
-    let config =
-        Config { timeout: TIMEOUT, write_age_max: Duration::from_secs(3_600), ..queueing() };
+    let config = Config {
+        call_timeout: TIMEOUT,
+        write_back_delay: Duration::from_secs(3_600),
+        ..queueing()
+    };
     let create = async |fs: &FileSystem, dir: &Attr| make(fs, dir.inode, "f").await;
     let (holder, file) = Holder::cut_off(&cluster, "", config, Cut::LosesRequests, create).await;
     let fs = holder.fs;

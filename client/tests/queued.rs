@@ -3,8 +3,8 @@
 
 use crate::common::{TestCluster, new_file, queueing, until};
 use ebb_client::{
-    Attr, ClientError, Config, FileSystem, InodeId, Lock, LockMode, OpenFlags, OpenedFile, Owner,
-    Replace, SetAttr,
+    Attr, ClientError, Config, FileOwner, FileSystem, InodeId, LockMode, OpenFlags, OpenResult,
+    RangeLockRequest, ReplaceCondition, SetAttr,
 };
 use futures::FutureExt;
 use rand::rngs::StdRng;
@@ -14,15 +14,15 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-pub(crate) const OWNER: Owner = Owner { uid: 5, gid: 6 };
+pub(crate) const OWNER: FileOwner = FileOwner { uid: 5, gid: 6 };
 const WRITE: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: false };
 const EXCLUSIVE: OpenFlags = OpenFlags { exclusive: true, ..WRITE };
 
-pub(crate) async fn make(fs: &FileSystem, dir: InodeId, name: &str) -> OpenedFile {
+pub(crate) async fn make(fs: &FileSystem, dir: InodeId, name: &str) -> OpenResult {
     fs.create(dir, name.as_bytes(), 0o640, OWNER, EXCLUSIVE).await.expect("a create")
 }
 
-pub(crate) async fn close(fs: &FileSystem, file: &OpenedFile) {
+pub(crate) async fn close(fs: &FileSystem, file: &OpenResult) {
     fs.flush(file.handle).await.expect("a close");
     fs.release(file.handle).await.expect("a release");
 }
@@ -40,17 +40,18 @@ pub(crate) async fn at_once<T>(call: impl Future<Output = T>) -> (T, bool) {
 /// Makes and removes a file until the directory is delegated. Leaves an empty queue.
 pub(crate) async fn delegate(fs: &FileSystem, dir: &Attr) {
     until("a delegation", || async {
-        let put = fs.put_small(dir, b"x", vec![], new_file(OWNER, Replace::Nothing), false);
+        let put =
+            fs.put_small_file(dir, b"x", vec![], new_file(OWNER, ReplaceCondition::Nothing), false);
         put.await.expect("a put");
         fs.unlink(dir.inode, b"x").await.expect("an unlink");
-        fs.sync_names().await.expect("synced");
+        fs.sync_queued_changes().await.expect("synced");
         fs.is_delegated(dir.inode).then_some(())
     })
     .await;
 }
 
 /// A directory that `fs` fills up to the first file that needs no request. That file is open.
-pub(crate) async fn filling(fs: &FileSystem, dir: &str) -> (InodeId, String, OpenedFile) {
+pub(crate) async fn filling(fs: &FileSystem, dir: &str) -> (InodeId, String, OpenResult) {
     let dir = fs.mkdir(InodeId::ROOT, dir.as_bytes(), 0o755, OWNER).await.expect("a mkdir").inode;
     for n in 0.. {
         assert!(n < 2_000, "no file was created without a request");
@@ -106,7 +107,7 @@ async fn five_files_in_a_directory_of_ones_own_take_at_most_one_request() {
         fs.write(file.handle, 0, b"x").await.expect("buffered");
         close(&fs, &file).await;
     }
-    fs.sync_names().await.expect("synced");
+    fs.sync_queued_changes().await.expect("synced");
     let asked = mutations().await - before;
     println!("{FILES} files, {asked} mutations");
     assert!(asked * 5 <= FILES, "{FILES} files, {asked} mutations");
@@ -165,7 +166,7 @@ async fn its_maker_never_notices_that_a_file_is_queued() {
                 assert!(fs.mkdir(dir, bytes, 0o755, OWNER).await.is_err());
             }
             _ => {
-                fs.sync_names().await.expect("durable");
+                fs.sync_queued_changes().await.expect("durable");
             }
         }
         close(&fs, &file).await;
@@ -220,7 +221,7 @@ async fn others_see_a_file_as_soon_as_its_create_has_returned() {
 async fn a_busy_client_returns_a_recalled_delegation() {
     let cluster = TestCluster::start(1).await;
     let fs = cluster.queueing_fs("maker").await;
-    let config = Config { timeout: Duration::from_secs(10), ..Config::default() };
+    let config = Config { call_timeout: Duration::from_secs(10), ..Config::default() };
     let other = FileSystem::new(&cluster.connect_with("other", config).await);
     for case in 0..4 {
         let (dir, name, file) = filling(&fs, &format!("d{case}")).await;
@@ -323,11 +324,11 @@ async fn of_concurrent_creates_of_a_name_one_succeeds() {
 async fn an_idle_delegation_is_returned_although_a_new_file_is_open() {
     let cluster = TestCluster::start(1).await;
     // With this limit the write's age is not the reason for a request.
-    let config = Config { write_age_max: Duration::from_secs(3_600), ..queueing() };
+    let config = Config { write_back_delay: Duration::from_secs(3_600), ..queueing() };
     let fs = FileSystem::new(&cluster.connect_with("maker", config).await);
     let (dir, name, file) = filling(&fs, "d").await;
     fs.write(file.handle, 0, b"content").await.expect("buffered");
-    until("the return", || async { (fs.delegated_directories() == 0).then_some(()) }).await;
+    until("the return", || async { (fs.delegated_dir_count() == 0).then_some(()) }).await;
     let other = cluster.fs("other").await;
     other.lookup(dir, name.as_bytes()).await.expect("there");
     close(&fs, &file).await;
@@ -339,7 +340,13 @@ async fn an_idle_delegation_is_returned_although_a_new_file_is_open() {
 async fn another_client_removes_locks_and_writes_a_file_that_is_open_without_a_handle() {
     let cluster = TestCluster::start(1).await;
     let (fs, other) = (cluster.queueing_fs("maker").await, cluster.fs("other").await);
-    let lock = Lock { owner: 1, start: 0, end: u64::MAX, mode: LockMode::Exclusive, pid: 1 };
+    let lock = RangeLockRequest {
+        owner: 1,
+        first_byte: 0,
+        last_byte: u64::MAX,
+        mode: LockMode::Exclusive,
+        pid: 1,
+    };
     for case in 0..4 {
         let (dir, name, file) = filling(&fs, &format!("d{case}")).await;
         let (inode, path) = (file.attr.inode, format!("d{case}/{name}"));

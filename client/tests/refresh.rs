@@ -3,7 +3,7 @@
 
 use crate::common::{TestCluster, new_file, until};
 use crate::queued::OWNER;
-use ebb_client::{FileSystem, InodeId, OpenFlags, Replace, SetAttr};
+use ebb_client::{FileSystem, InodeId, OpenFlags, ReplaceCondition, SetAttr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
@@ -11,8 +11,8 @@ const WRITE: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: fa
 
 async fn put(fs: &FileSystem, name: &str, size: usize) -> InodeId {
     let root = fs.getattr(InodeId::ROOT).await.expect("the root");
-    let new = new_file(OWNER, Replace::Nothing);
-    let put = fs.put_small(&root, name.as_bytes(), vec![1; size], new, true);
+    let new = new_file(OWNER, ReplaceCondition::Nothing);
+    let put = fs.put_small_file(&root, name.as_bytes(), vec![1; size], new, true);
     put.await.expect("a put").inode
 }
 
@@ -54,7 +54,7 @@ async fn a_writers_own_commit_hides_no_commit_of_another_client() {
     let (fs, other) = (cluster.leased_fs("first").await, cluster.fs("second").await);
     let drops = Arc::new(AtomicUsize::new(0));
     let counted = Arc::clone(&drops);
-    fs.on_changed_bytes(Box::new(move |_, _| {
+    fs.add_data_change_callback(Box::new(move |_, _| {
         counted.fetch_add(1, SeqCst);
         Box::pin(async {})
     }));

@@ -2,12 +2,12 @@
 //! data, and no open lease after an unlink.
 
 use crate::common::{TestCluster, until};
-use ebb_bucket::{Bucket, Condition, Metadata};
-use ebb_client::{Config, FileSystem, InodeId, OpenFlags, Owner, XattrMode};
+use ebb_bucket::{Bucket, Metadata, WritePrecondition};
+use ebb_client::{Config, FileOwner, FileSystem, InodeId, OpenFlags, XattrMode};
 use ebb_metaplane_protocol::AdminCall;
 use std::time::{Duration, Instant};
 
-const OWNER: Owner = Owner { uid: 0, gid: 0 };
+const OWNER: FileOwner = FileOwner { uid: 0, gid: 0 };
 const READ: OpenFlags = OpenFlags { write: false, truncate: false, exclusive: false };
 const WRITE: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: false };
 const ROUNDS: u64 = 60;
@@ -48,7 +48,7 @@ async fn a_quick_reopen_and_its_read_need_no_request() {
     for _ in 0..ROUNDS {
         assert_eq!(read(&fs, "f").await, b"content");
     }
-    let (sent, changed) = (fs.stats().since(&before), count("mutations").await - changed);
+    let (sent, changed) = (fs.stats().delta_since(&before), count("mutations").await - changed);
     // On a busy machine a lease may end.
     let requests = sent.leader_queries.count + sent.node_reads.count + changed;
     assert!(requests <= ROUNDS / 10, "{changed} changes, {sent:?}");
@@ -74,11 +74,11 @@ async fn a_listing_compares_for_the_next_opens_unless_each_open_must_ask() {
     }
     let queries_of_opens = async |dir| {
         // After this time no earlier comparison counts.
-        tokio::time::sleep(Config::default().compare_age_max).await;
+        tokio::time::sleep(Config::default().s3_revalidation_interval).await;
         let entries = fs.list(dir).await.expect("listed");
         let before = cluster.count("queries").await;
         for entry in entries {
-            fs.read_inode(&entry.attr).await.expect("read");
+            fs.read_file_by_inode(&entry.attr).await.expect("read");
         }
         cluster.count("queries").await - before
     };
@@ -126,14 +126,14 @@ async fn a_reopen_sees_a_replaced_object_in_time() {
     let other = cluster.fs("other").await;
     let inode = make(&other, "f", b"ours").await;
     let call = AdminCall::Flush { inode, wait: true };
-    other.cluster().admin(call, Duration::from_secs(30)).await.expect("a flush");
+    other.cluster().send_admin_call(call, Duration::from_secs(30)).await.expect("a flush");
     let bucket = Bucket::connect(cluster.s3.bucket_config("tide")).await;
     for (who, fs) in clients(&cluster).await {
         for round in 0..3 {
             read(&fs, "f").await;
             let theirs = format!("r{round}!!");
             let content = theirs.clone().into_bytes();
-            let put = bucket.put("f", content, &Metadata::new(), &Condition::None).await;
+            let put = bucket.put("f", content, &Metadata::new(), &WritePrecondition::None).await;
             put.expect("a put");
             let put = Instant::now();
             until("the other tool's content", || async {

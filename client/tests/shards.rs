@@ -4,12 +4,12 @@
 use crate::common::{TestCluster, until};
 use crate::library::connect;
 use crate::queued::{close, filling, make, names};
-use ebb_client::{FileSystem, InodeId, OpenFlags, Owner};
+use ebb_client::{FileOwner, FileSystem, InodeId, OpenFlags};
 use ebb_metaplane_protocol::shards::shard_of_root_name;
-use ebbtide::{ErrorKind, Put};
+use ebbtide::{ErrorKind, WriteOptions};
 
 const ROOT: InodeId = InodeId::ROOT;
-const OWNER: Owner = Owner { uid: 0, gid: 0 };
+const OWNER: FileOwner = FileOwner { uid: 0, gid: 0 };
 pub(crate) const SHARDS: u8 = 3;
 
 /// A name of the root that belongs to a shard.
@@ -94,7 +94,7 @@ async fn a_put_follows_its_directory_to_another_shard() {
         assert!(b.get(&format!("{to}/f")).await.expect("got") == vec![7; 5 << 20]);
         for path in [format!("{to}/g"), name_in(shard, "top")] {
             let first = b.put(&path, "first").await.expect("put");
-            let same = Put { if_version: Some(first.version), ..Put::default() };
+            let same = WriteOptions { if_version: Some(first.version), ..WriteOptions::default() };
             a.put_with(&path, "second", same).await.expect("replaced");
             let refused = b.put_with(&path, "third", same).await.expect_err("refused");
             assert_eq!(refused.kind(), ErrorKind::Changed);

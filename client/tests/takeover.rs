@@ -4,8 +4,8 @@
 use crate::common::{TestCluster, queueing, until};
 use crate::queued::{at_once, delegate, filling, names};
 use ebb_client::{
-    FileHandle, FileSystem, InodeId, Journal, Lock, LockMode, OpenFlags, Owner, Result, SetAttr,
-    SystemCall, Takeover, Time, TimeChange, XattrMode,
+    FileHandle, FileOwner, FileSystem, InodeId, Journal, LockMode, OpenFlags, RangeLockRequest,
+    Result, SessionTakeoverInput, SetAttr, Syscall, TimeChange, UnixNanos, XattrMode,
 };
 use futures::StreamExt;
 use std::cell::Cell;
@@ -15,9 +15,15 @@ use std::sync::{Arc, Mutex, mpsc};
 use std::time::Instant;
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-const OWNER: Owner = Owner { uid: 0, gid: 0 };
+const OWNER: FileOwner = FileOwner { uid: 0, gid: 0 };
 const NEW: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: true };
-const LOCK: Lock = Lock { owner: 1, start: 0, end: u64::MAX, mode: LockMode::Exclusive, pid: 1 };
+const LOCK: RangeLockRequest = RangeLockRequest {
+    owner: 1,
+    first_byte: 0,
+    last_byte: u64::MAX,
+    mode: LockMode::Exclusive,
+    pid: 1,
+};
 const CALLS: Range<u64> = 0..24;
 /// The calls of a second program, in a delegated directory.
 const QUEUED_CALLS: Range<u64> = 24..43;
@@ -40,14 +46,14 @@ async fn call(fs: &FileSystem, name: &str, mut k: Kernel) -> Result<Kernel> {
     let create = async |name: &[u8]| {
         fs.create(dir, name, 0o600, OWNER, NEW).await.map(|file| (file.attr.inode, file.handle))
     };
-    let mtime = Some(TimeChange::At(Time(7)));
+    let mtime = Some(TimeChange::At(UnixNanos(7)));
     match k.call {
         0 => k.dir = fs.mkdir(InodeId::ROOT, name.as_bytes(), 0o755, OWNER).await?.inode,
         1 => k.locked = create(b"locked").await?.1,
         2 => _ = fs.lock(k.locked, LOCK, false).await?,
         3 => k.file = create(b"new").await?,
         4 => fs.write(file, 0, b"one ").await?,
-        5 => _ = fs.append(file, b"two ").await?,
+        5 => _ = fs.append_returning_offset(file, b"two ").await?,
         6 => fs.write(file, 0, b"ONE").await?,
         7 | 27 => {
             _ = fs
@@ -61,13 +67,13 @@ async fn call(fs: &FileSystem, name: &str, mut k: Kernel) -> Result<Kernel> {
             .or_else(|e| if e.errno() == libc::EBADF { Ok(()) } else { Err(e) })?,
         10 => {
             let attr = fs.getattr(inode).await?;
-            assert_eq!((attr.mode, attr.mtime, attr.size), (0o640, Time(7), 8), "{name}");
+            assert_eq!((attr.mode, attr.mtime, attr.size), (0o640, UnixNanos(7), 8), "{name}");
         }
         11 => fs.rename(dir, b"new", dir, b"f", libc::RENAME_NOREPLACE).await?,
         12 => k.file.1 = fs.open_to_append(inode).await?.handle,
-        13 => _ = fs.append(file, b"three?").await?,
+        13 => _ = fs.append_returning_offset(file, b"three?").await?,
         14 => _ = fs.setattr(inode, SetAttr { size: Some(13), ..SetAttr::default() }).await?,
-        15 => _ = fs.append(file, b" four").await?,
+        15 => _ = fs.append_returning_offset(file, b" four").await?,
         18 => _ = fs.link(inode, dir, b"link").await?,
         19 => fs.unlink(dir, b"link").await?,
         20 => _ = fs.set_xattr(inode, b"user.a", b"1", XattrMode::Create).await?,
@@ -78,7 +84,7 @@ async fn call(fs: &FileSystem, name: &str, mut k: Kernel) -> Result<Kernel> {
         26 => fs.write(file, 0, b"data").await?,
         30 => _ = fs.setattr(inode, SetAttr { uid: Some(3), ..SetAttr::default() }).await?,
         31 => k.file = create(b"short-lived").await?,
-        33 | 37 => fs.sync_names().await?,
+        33 | 37 => fs.sync_queued_changes().await?,
         34 => fs.unlink(dir, b"short-lived").await?,
         35 => _ = fs.mkdir(dir, b"short-lived", 0o755, OWNER).await?,
         36 => fs.rmdir(dir, b"short-lived").await?,
@@ -106,12 +112,14 @@ impl Client {
         Self { address: cluster.address.clone(), key: cluster.key.clone().into(), journal }
     }
 
-    async fn start(&self, repeated: Vec<Arc<SystemCall>>) -> (FileSystem, Arc<Journal>) {
-        let inherited =
+    async fn start(&self, resent_syscalls: Vec<Arc<Syscall>>) -> (FileSystem, Arc<Journal>) {
+        let inherited_journal =
             Journal::open(self.journal.try_clone().expect("a descriptor")).expect("a journal");
-        let (journal, cached_until) = (Arc::clone(inherited.journal()), Instant::now());
-        let takeover = Takeover { inherited, repeated, cached_until };
-        let fs = FileSystem::take_over(
+        let (journal, kernel_cache_expires_at) =
+            (Arc::clone(inherited_journal.journal()), Instant::now());
+        let takeover =
+            SessionTakeoverInput { inherited_journal, resent_syscalls, kernel_cache_expires_at };
+        let fs = FileSystem::connect_and_take_over_session(
             vec![self.address.clone()],
             self.key.clone(),
             "test",
@@ -137,9 +145,9 @@ impl Client {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
             runtime.expect("a runtime").block_on(async {
                 let ((fs, journal), at_write) = (client.start(Vec::new()).await, died.clone());
-                journal.at_frozen_write(move || die(&at_write));
+                journal.set_rejected_write_hook(move || die(&at_write));
                 work(fs.clone(), Arc::clone(&journal)).await;
-                journal.freeze();
+                journal.set_read_only();
                 die(&died);
             });
         });
@@ -171,13 +179,13 @@ async fn die_after(
             delegate(&fs, &dir).await;
             shared.lock().expect("no panic").dir = dir.inode;
         }
-        journal.freeze_after(writes);
+        journal.set_read_only_after_writes(writes);
         for id in calls {
-            let (system_call, k) = (SystemCall::new(id, false), *shared.lock().expect("no panic"));
+            let (system_call, k) = (Syscall::new(id, false), *shared.lock().expect("no panic"));
             let (result, is_local) =
-                at_once(Arc::clone(&system_call).run(call(&fs, &own, k))).await;
+                at_once(Arc::clone(&system_call).scope(call(&fs, &own, k))).await;
             // After the round, the thread goes on in a session that has ended.
-            if journal.is_frozen() {
+            if journal.is_read_only() {
                 return;
             }
             let queued = k.queued + u64::from(is_local);
@@ -186,12 +194,12 @@ async fn die_after(
     };
     let _dead = client.live(program).await;
     let mut k = *kernel.lock().expect("no panic");
-    let (at_death, mut system_call) = (k, SystemCall::new(k.call, true));
+    let (at_death, mut system_call) = (k, Syscall::new(k.call, true));
     let (fs, _) = client.start(vec![Arc::clone(&system_call)]).await;
     while k.call < end {
-        let result = system_call.run(call(&fs, &name, k)).await;
+        let result = system_call.scope(call(&fs, &name, k)).await;
         k = result.unwrap_or_else(|e| panic!("{name}, call {}: {e}", k.call));
-        system_call = SystemCall::new(k.call, false);
+        system_call = Syscall::new(k.call, false);
     }
     fs.fsync(k.file.1).await.expect("nothing is lost");
     match is_queued {
@@ -209,7 +217,7 @@ async fn check_queued_calls(other: &FileSystem, name: &str, k: Kernel) {
         assert_eq!(read.expect("a file"), bytes, "{name}");
     }
     let file = other.lookup(k.dir, b"f").await.expect("a file");
-    assert_eq!((file.mode, file.mtime, file.uid), (0o640, Time(7), 3), "{name}");
+    assert_eq!((file.mode, file.mtime, file.uid), (0o640, UnixNanos(7), 3), "{name}");
     let dir = other.getattr(k.dir).await.expect("a directory");
     assert_eq!((dir.mode, dir.nlink), (0o700, 2), "{name}");
 }
@@ -268,10 +276,8 @@ async fn the_next_server_does_not_apply_a_write_again_whose_reply_was_lost() {
     let (tell, told) = mpsc::channel();
     let write = async move |fs: FileSystem, _| {
         let create = fs.create(InodeId::ROOT, b"f", 0o644, OWNER, NEW);
-        let (file, session) = (
-            SystemCall::new(1, false).run(create).await.expect("a create"),
-            fs.cluster().session(),
-        );
+        let (file, session) =
+            (Syscall::new(1, false).scope(create).await.expect("a create"), fs.cluster().session());
         rules.lose_next_write_of(session);
         fs.write(file.handle, 0, b"older").await.expect("buffered");
         rules.lost(session).await;
@@ -300,7 +306,7 @@ async fn the_next_server_reports_lost_files_and_locks_if_the_session_has_expired
         let mut files = Vec::new();
         for (id, name) in (1..).zip([b"kept", b"lock", b"gone"]) {
             let create =
-                SystemCall::new(id, false).run(fs.create(InodeId::ROOT, name, 0o644, OWNER, NEW));
+                Syscall::new(id, false).scope(fs.create(InodeId::ROOT, name, 0o644, OWNER, NEW));
             files.push(create.await.expect("a create").handle);
             fs.fsync(files[files.len() - 1]).await.expect("an fsync");
         }
@@ -329,11 +335,12 @@ async fn the_next_server_reports_lost_files_and_locks_if_the_session_has_expired
 async fn the_next_server_ends_the_locks_of_a_closed_file_whose_owner_has_locked_again() {
     let cluster = TestCluster::start(1).await;
     let (client, (tell, told)) = (Client::of(&cluster), mpsc::channel());
-    let (flags, part) = (OpenFlags { exclusive: false, ..NEW }, Lock { end: 9, ..LOCK });
+    let (flags, part) =
+        (OpenFlags { exclusive: false, ..NEW }, RangeLockRequest { last_byte: 9, ..LOCK });
     let work = async move |fs: FileSystem, _| {
         for (id, lock) in [(1, LOCK), (2, part)] {
             let open = fs.create(InodeId::ROOT, b"f", 0o644, OWNER, flags);
-            let file = SystemCall::new(id, false).run(open).await.expect("an open").handle;
+            let file = Syscall::new(id, false).scope(open).await.expect("an open").handle;
             fs.lock(file, lock, false).await.expect("a lock");
             tell.send(file).expect("the test waits");
         }
@@ -341,10 +348,10 @@ async fn the_next_server_ends_the_locks_of_a_closed_file_whose_owner_has_locked_
     let _dead = client.live(work).await;
     let ((fs, _), other) = (client.start(Vec::new()).await, cluster.fs("other").await);
     let theirs = other.create(InodeId::ROOT, b"f", 0o644, OWNER, flags).await.expect("an open");
-    for end in [Some(part.end), None] {
+    for end in [Some(part.last_byte), None] {
         fs.release(told.recv().expect("a file")).await.expect("a close");
-        let left = other.locked(theirs.handle, LOCK).await.expect("an answer");
-        assert_eq!(left.map(|lock| lock.end), end);
+        let left = other.find_conflicting_lock(theirs.handle, LOCK).await.expect("an answer");
+        assert_eq!(left.map(|lock| lock.last_byte), end);
     }
     cluster.stop().await;
 }
@@ -362,7 +369,7 @@ async fn lost_changes_are_reported_although_the_process_that_found_them_lost_die
     cluster.fs("other").await.remove_tree(InodeId::ROOT, b"d").await.expect("removed");
     let _second = client.live(async |_, _| ()).await;
     let (fs, _) = client.start(Vec::new()).await;
-    let mkdir = || SystemCall::new(1, false).run(fs.mkdir(InodeId::ROOT, b"later", 0o755, OWNER));
+    let mkdir = || Syscall::new(1, false).scope(fs.mkdir(InodeId::ROOT, b"later", 0o755, OWNER));
     assert_eq!(mkdir().await.expect_err("a create is lost").errno(), libc::EIO);
     until("a mount goes on", || async { mkdir().await.ok() }).await;
     cluster.stop().await;

@@ -2,21 +2,23 @@
 
 use crate::common::{TestCluster, until};
 use bytes::Bytes;
-use ebb_client::{ClientError, Cluster, Config, Credential, FileSystem, JobHints, Owner};
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_client::{ClientError, Cluster, Config, Credential, FileOwner, FileSystem, JobHints};
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::token::{Caveat, Token};
 use ebb_dataplane_protocol::{
-    HandleId, Header, InodeId, Opcode, Sequence, SessionId, Status, codec,
+    HandleId, Header, InodeId, Opcode, ReplyStatus, Sequence, SessionId, codec,
 };
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::job::TmpfilePurpose;
+use ebb_metaplane_protocol::job::TmpfileDestination;
 use ebb_metaplane_protocol::lock::{self, LockMode};
 use ebb_metaplane_protocol::object::DeleteTarget;
-use ebb_metaplane_protocol::op::{CommitWrite, OpenMode, Publish, Replace, Source};
-use ebb_metaplane_protocol::user_table::{Change, Limits, Right};
+use ebb_metaplane_protocol::op::{
+    NewFileContentSource, OpenMode, PublishFileRequest, ReplaceCondition, WriteCommitRequest,
+};
+use ebb_metaplane_protocol::user_table::{AccessRight, QuotaLimits, UserTableChange};
 use ebb_metaplane_protocol::xattr::XattrMode;
 use ebb_metaplane_protocol::*;
-use ebb_rpc::{Connection, Identity, MetaClient, RpcError};
+use ebb_rpc::{CallerIdentity, Connection, MetaClient, RpcError};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, SystemTime};
@@ -40,33 +42,45 @@ impl Team {
         let team = Self { operator: cluster.fs("operator").await, cluster };
         for name in ["ada", "bob"] {
             let (name, logins) = (name.into(), Vec::new());
-            team.change(Change::AddUser { name, is_admin: None, logins, job_limits: None }).await;
+            team.change(UserTableChange::AddUser {
+                name,
+                is_admin: None,
+                logins,
+                job_limits: None,
+            })
+            .await;
         }
-        let owner = Owner::default();
+        let owner = FileOwner::default();
         team.operator.mkdir(ROOT, b"users", 0o755, owner).await.expect("made");
         for (path, user) in [("users/ada", "ada"), ("users/bob", "bob"), ("shared", "ada")] {
             let (dir, name) = team.operator.resolve_parent(path.as_bytes()).await.expect("there");
             team.operator.mkdir(dir.inode, &name, 0o777, owner).await.expect("made");
             let file = format!("{path}/f");
             team.operator.write_file(file.as_bytes(), b"old", 0o600, owner).await.expect("made");
-            let (path, owner, limits) = (path.into(), Some(user.into()), Limits::default());
-            team.change(Change::CreateVolume { path, owner, limits }).await;
+            let (path, owner, limits) = (path.into(), Some(user.into()), QuotaLimits::default());
+            team.change(UserTableChange::CreateVolume { path, owner, limits }).await;
         }
-        team.share(Some(Right::Read)).await;
+        team.share(Some(AccessRight::Read)).await;
         team
     }
 
-    pub(crate) async fn change(&self, change: Change) {
-        self.operator.cluster().admin(AdminCall::Change(change), TIMEOUT).await.expect("changed");
+    pub(crate) async fn change(&self, change: UserTableChange) {
+        self.operator
+            .cluster()
+            .send_admin_call(AdminCall::Change(change), TIMEOUT)
+            .await
+            .expect("changed");
     }
 
-    pub(crate) async fn share(&self, right: Option<Right>) {
-        self.change(Change::Share { path: "shared".into(), user: "bob".into(), right }).await;
+    pub(crate) async fn share(&self, right: Option<AccessRight>) {
+        self.change(UserTableChange::Share { path: "shared".into(), user: "bob".into(), right })
+            .await;
     }
 
     pub(crate) async fn token(&self, user: &str) -> Token {
-        match self.operator.cluster().admin(AdminCall::Token(user.into()), TIMEOUT).await {
-            Ok(AdminReply::Token(text)) => Token::of_text(&text).expect("a token"),
+        match self.operator.cluster().send_admin_call(AdminCall::Token(user.into()), TIMEOUT).await
+        {
+            Ok(AdminReply::Token(text)) => Token::parse(&text).expect("a token"),
             other => panic!("{other:?}"),
         }
     }
@@ -91,12 +105,17 @@ impl Team {
 
     pub(crate) async fn try_liar(&self, token: Token) -> FsResult<Liar> {
         static CLIENTS: AtomicU64 = AtomicU64::new(1);
-        let identity = Identity::new(token.clone(), Role::Client);
+        let identity = CallerIdentity::new(token.clone(), CallerRole::Client);
         let meta = MetaClient::new(vec![self.cluster.address.clone()], identity);
         let client = CLIENTS.fetch_add(1, Ordering::Relaxed).into();
         let open = Request::Session(SessionCall::Open { client, label: "liar".into() });
         match meta.call(&open, TIMEOUT).await.expect("a reply") {
-            Response::Session(Ok(SessionReply::Opened { session, pass, shards, .. })) => {
+            Response::Session(Ok(SessionReply::Opened {
+                session,
+                data_node_credential: pass,
+                shards,
+                ..
+            })) => {
                 meta.set_shard_count(shards);
                 let (user, pass) = pass;
                 let pass = Credential::from(token).for_data_nodes(user, pass);
@@ -110,7 +129,7 @@ impl Team {
     }
 
     /// A connection to the data node.
-    pub(crate) async fn core(&self, identity: &Identity) -> Result<Connection, RpcError> {
+    pub(crate) async fn core(&self, identity: &CallerIdentity) -> Result<Connection, RpcError> {
         let node = &self.cluster.status().await.map.nodes[0];
         Connection::connect(&format!("{}:{}", node.host, node.ports[0]), identity, TIMEOUT).await
     }
@@ -157,13 +176,13 @@ impl Liar {
         sequence: u64,
         op: Op,
     ) -> FsResult<OpReply> {
-        let (sequence, answered_below) = (Sequence(sequence), Sequence(0));
+        let (sequence, lowest_unanswered_sequence) = (Sequence(sequence), Sequence(0));
         let (dropped, recall_exempt) = (Vec::new(), Vec::new());
         match self
             .call(Request::Mutate {
                 session,
                 sequence,
-                answered_below,
+                lowest_unanswered_sequence,
                 op,
                 dropped_from_cache: dropped,
                 recall_exempt,
@@ -190,7 +209,7 @@ impl Liar {
         }
     }
 
-    pub(crate) async fn open(&self, inode: InodeId, open: OpenMode) -> Opened {
+    pub(crate) async fn open(&self, inode: InodeId, open: OpenMode) -> OpenFileReply {
         match self.op(Op::Open { inode, open }).await {
             Ok(OpReply::Opened(opened)) => *opened,
             other => panic!("{other:?}"),
@@ -200,16 +219,17 @@ impl Liar {
     /// Sends a batch to the first metadata shard, and asks for `dirs` and all below them.
     pub(crate) async fn batch(
         &self,
-        changes: Vec<batch::Change>,
+        changes: Vec<batch::DelegatedChange>,
         dirs: Vec<InodeId>,
     ) -> batch::BatchReply {
-        let wanted_delegations = batch::WantedDelegations {
+        let delegation_request = batch::DelegationRequest {
             dirs,
             includes_subdirs: true,
-            names_max: batch::DELEGATED_ENTRIES_MAX,
+            total_dir_entries_max: batch::DELEGATED_ENTRIES_PER_BATCH_MAX,
         };
-        let number = self.sequence.load(Ordering::Relaxed);
-        let batch = batch::Batch { number, changes, wanted_delegations, ..Default::default() };
+        let batch_number = self.sequence.load(Ordering::Relaxed);
+        let batch =
+            batch::ChangeBatch { batch_number, changes, delegation_request, ..Default::default() };
         match self.op(Op::Batch(batch)).await {
             Ok(OpReply::Batched(done)) => *done,
             other => panic!("{other:?}"),
@@ -219,7 +239,7 @@ impl Liar {
     /// Asks until it gets one of `dirs`. The leader withholds one that another client has used.
     async fn delegated(&self, dirs: &[InodeId]) -> batch::BatchReply {
         let has_some = |got: &batch::BatchReply| {
-            !got.applied.delegated_dirs.is_empty() || !got.listings.is_empty()
+            !got.outcome.delegated_dirs.is_empty() || !got.listings.is_empty()
         };
         until("a delegation", || async {
             Some(self.batch(vec![], dirs.into()).await).filter(has_some)
@@ -227,8 +247,12 @@ impl Liar {
         .await
     }
 
-    pub(crate) fn identity(&self, lane: u32) -> Identity {
-        Identity { session: self.session, lane, ..Identity::new(self.pass.clone(), Role::Client) }
+    pub(crate) fn identity(&self, connection_index: u32) -> CallerIdentity {
+        CallerIdentity {
+            session: self.session,
+            connection_index,
+            ..CallerIdentity::new(self.pass.clone(), CallerRole::Client)
+        }
     }
 }
 
@@ -236,11 +260,11 @@ impl Liar {
 fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<Op> {
     let (f, g) = (|| b"f".to_vec(), || b"g".to_vec());
     let (parent, mode, uid, gid) = (dir, 0o777, 0, 0);
-    let commit = CommitWrite {
+    let commit = WriteCommitRequest {
         inode,
-        end_offsets: Vec::new(),
-        mtime: Some(Time(1)),
-        set: SetAttr::default(),
+        end_offsets_by_generation: Vec::new(),
+        mtime: Some(UnixNanos(1)),
+        attr_changes: SetAttr::default(),
     };
     let truncate = OpenMode { write: false, truncate: true };
     vec![
@@ -254,8 +278,11 @@ fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<
         Op::Rename { parent, name: f(), new_parent: own, new_name: g(), flags: 0 },
         Op::Rename { parent: own, name: f(), new_parent: dir, new_name: f(), flags: 0 },
         Op::Link { inode, parent: own, name: g() },
-        Op::CreateTmpfile { purpose: TmpfilePurpose::Bucket, shard: 0, dir },
-        publish(parent, Source::Reserved { handle, commit: commit.clone(), object: None }),
+        Op::CreateTmpfile { purpose: TmpfileDestination::Bucket, shard: 0, dir },
+        publish(
+            parent,
+            NewFileContentSource::Reserved { handle, commit: commit.clone(), object: None },
+        ),
         Op::Open { inode, open: WRITE },
         Op::Open { inode, open: truncate },
         Op::Regrant { handle, write: true, write_end: 0 },
@@ -265,27 +292,35 @@ fn changes(dir: InodeId, inode: InodeId, own: InodeId, handle: HandleId) -> Vec<
         Op::SetAttr { inode, set: SetAttr { size: Some(0), ..SetAttr::default() } },
         Op::SetXattr { inode, name: b"user.a".into(), value: Some(g()), how: XattrMode::Any },
         Op::Extend { inode, size: 9 },
-        publish(parent, Source::InlineData(ebb_client::InlineData(b"new".to_vec()))),
+        publish(parent, NewFileContentSource::InlineData(ebb_client::InlineData(b"new".to_vec()))),
     ]
 }
 
-fn publish(parent: InodeId, source: Source) -> Op {
-    let (replace, name) = (Replace::Any, b"f".into());
-    Op::Publish(Publish { replace, parent, name, mode: 0o644, uid: 0, gid: 0, source })
+fn publish(parent_dir: InodeId, content_source: NewFileContentSource) -> Op {
+    let (replace_condition, name) = (ReplaceCondition::Any, b"f".into());
+    Op::Publish(PublishFileRequest {
+        replace_condition,
+        parent_dir,
+        name,
+        mode: 0o644,
+        uid: 0,
+        gid: 0,
+        content_source,
+    })
 }
 
 /// Makes the file `g`.
-fn queued_file(dir: InodeId, inode: InodeId) -> batch::Change {
+fn queued_file(dir: InodeId, inode: InodeId) -> batch::DelegatedChange {
     let (stat, inline_data) =
-        (batch::DelegatedAttrs::default(), Some(ebb_client::InlineData(vec![1])));
-    let act = batch::ChangeKind::Make {
+        (batch::DelegatedInodeAttrs::default(), Some(ebb_client::InlineData(vec![1])));
+    let act = batch::DelegatedChangeKind::Make {
         name: b"g".into(),
-        at: Time(1),
+        at: UnixNanos(1),
         kind: FileKind::File,
         stat,
         inline_data,
     };
-    batch::Change { dir, inode, act }
+    batch::DelegatedChange { dir, inode, kind: act }
 }
 
 fn reads(dir: InodeId, inode: InodeId) -> Vec<Query> {
@@ -304,7 +339,13 @@ fn reads(dir: InodeId, inode: InodeId) -> Vec<Query> {
         Query::FetchName { parent: dir, name: b"f".into() },
         Query::ReadDir { inode: dir, after: Vec::new(), limit: 9 },
         Query::ReadNames { inode: dir, after: Vec::new(), limit: 9 },
-        Query::Locked(inode, lock::Lock { owner: 1, ..lock::end(LockMode::Exclusive) }),
+        Query::Locked(
+            inode,
+            lock::RangeLockRequest {
+                owner: 1,
+                ..lock::new_append_lock_request(LockMode::Exclusive)
+            },
+        ),
     ]);
     all
 }
@@ -323,7 +364,7 @@ fn errno<T>(result: Result<T, ClientError>) -> Option<i32> {
 async fn a_user_sees_the_way_to_their_volumes_and_nothing_else() {
     for shards in [1, 3] {
         let team = Team::start(shards).await;
-        let (bob, owner) = (team.fs("bob").await, Owner::default());
+        let (bob, owner) = (team.fs("bob").await, FileOwner::default());
         assert_eq!(names(&bob, "/").await, ["shared", "users"]);
         assert_eq!(names(&bob, "/users").await, ["bob"]);
         let own = bob.resolve(b"/users/bob").await.expect("there").inode;
@@ -349,9 +390,9 @@ async fn a_user_sees_the_way_to_their_volumes_and_nothing_else() {
         assert_eq!(names(&bob, "/.ebb/jobs").await, [job.name()]);
         assert_eq!(names(&ada, "/.ebb/jobs").await, [""; 0]);
         assert_eq!(errno(ada.read_file(file.as_bytes()).await), Some(libc::ENOENT));
-        assert_eq!(errno(ada.cluster().end_job(job.number).await), Some(libc::ENOENT));
-        assert_eq!(errno(ada.cluster().hold_job(job.number, TIMEOUT).await), Some(libc::ENOENT));
-        bob.cluster().end_job(job.number).await.expect("his own");
+        assert_eq!(errno(ada.cluster().end_job(job.id).await), Some(libc::ENOENT));
+        assert_eq!(errno(ada.cluster().hold_job(job.id, TIMEOUT).await), Some(libc::ENOENT));
+        bob.cluster().end_job(job.id).await.expect("his own");
         team.cluster.stop().await;
     }
 }
@@ -378,7 +419,10 @@ async fn guessed_inodes_and_handles_reach_nothing_and_a_reader_changes_nothing()
             let lock = Op::Lock {
                 inode: file,
                 file: 1,
-                lock: lock::Lock { owner: 1, ..lock::end(LockMode::Exclusive) },
+                lock: lock::RangeLockRequest {
+                    owner: 1,
+                    ..lock::new_append_lock_request(LockMode::Exclusive)
+                },
                 wait: false,
             };
             for op in [Op::Open { inode: file, open: OpenMode::default() }, lock] {
@@ -433,25 +477,32 @@ async fn a_batch_gets_and_changes_only_its_tokens_directories() {
         let (bob, dir) = (team.liar(token.clone()).await, team.inode(path).await);
         let file = team.operator.lookup(dir, b"f").await.expect("there");
         let got = bob.delegated(&[dir, above, ROOT, own]).await;
-        assert_eq!((&got.applied.delegated_dirs[..], got.listings.len()), (&[own][..], 1));
-        let new = InodeId(got.applied.numbers.first().expect("a number")).with_origin(dir.origin());
-        let (inode, lineage) = (file.inode, file.lineage);
-        let set = batch::ChangeKind::Set {
+        assert_eq!((&got.outcome.delegated_dirs[..], got.listings.len()), (&[own][..], 1));
+        let new = InodeId(got.outcome.reserved_inodes.first().expect("a number"))
+            .with_pool_and_shard(dir.pool_and_shard());
+        let (inode, lineage) = (file.inode, file.object_lineage);
+        let set = batch::DelegatedChangeKind::Set {
             lineage,
-            stat: batch::DelegatedAttrs::default(),
+            stat: batch::DelegatedInodeAttrs::default(),
             inline_data: None,
         };
-        let remove = batch::ChangeKind::Remove { name: b"f".into(), at: Time(1), lineage };
+        let remove =
+            batch::DelegatedChangeKind::Remove { name: b"f".into(), at: UnixNanos(1), lineage };
         // He names her directory, or her file as one in his directory.
         for (dir, made) in [(dir, new), (own, inode)] {
-            let changes = [&set, &remove].map(|act| batch::Change { dir, inode, act: act.clone() });
+            let changes =
+                [&set, &remove].map(|act| batch::DelegatedChange { dir, inode, kind: act.clone() });
             let changes = [&changes[..], &[queued_file(dir, made)]].concat();
             assert_eq!(
-                bob.batch(changes, Vec::new()).await.applied.dirs_with_dropped_changes,
+                bob.batch(changes, Vec::new()).await.outcome.dirs_with_dropped_changes,
                 [dir]
             );
         }
-        bob.batch(vec![batch::Change::delegation_return(batch::ALL_DELEGATIONS)], Vec::new()).await;
+        bob.batch(
+            vec![batch::DelegatedChange::delegation_return(batch::ALL_DELEGATED_DIRS_WILDCARD)],
+            Vec::new(),
+        )
+        .await;
         assert_eq!(names(&team.operator, path).await, ["f"]);
         assert_eq!(names(&team.operator, "users/bob").await, ["f"]);
         let now = team.operator.getattr(inode).await.expect("there");
@@ -463,22 +514,34 @@ async fn a_batch_gets_and_changes_only_its_tokens_directories() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_late_batch_needs_the_token_of_its_session_and_its_present_rights() {
     let team = Team::start(1).await;
-    let share = |right| Change::Share { path: "users/ada".into(), user: "bob".into(), right };
-    team.change(share(Some(Right::Write))).await;
+    let share =
+        |right| UserTableChange::Share { path: "users/ada".into(), user: "bob".into(), right };
+    team.change(share(Some(AccessRight::Write))).await;
     let (token, ada) = (team.token("bob").await, team.liar(team.token("ada").await).await);
     let old = team.liar(token.clone()).await;
     let (his, hers) = (team.inode("users/bob").await, team.inode("users/ada").await);
-    let new = InodeId(old.delegated(&[his]).await.applied.numbers.first().expect("a number"));
+    let new =
+        InodeId(old.delegated(&[his]).await.outcome.reserved_inodes.first().expect("a number"));
     old.delegated(&[hers]).await;
     team.change(share(None)).await;
     team.cluster.end_session(old.session).await;
     let bob = team.liar(token).await;
     let tries = [(&ada, his, u64::MAX), (&ada, hers, u64::MAX), (&bob, his, 1 << 40)];
-    for (n, (liar, dir, number)) in tries.into_iter().chain([(&bob, hers, 1 << 41)]).enumerate() {
-        let changes = vec![queued_file(dir, InodeId(new.0 + n as u64).with_origin(dir.origin()))];
-        let late = batch::Batch { session: old.session, number, changes, ..Default::default() };
+    for (n, (liar, dir, batch_number)) in
+        tries.into_iter().chain([(&bob, hers, 1 << 41)]).enumerate()
+    {
+        let changes = vec![queued_file(
+            dir,
+            InodeId(new.0 + n as u64).with_pool_and_shard(dir.pool_and_shard()),
+        )];
+        let late = batch::ChangeBatch {
+            session: old.session,
+            batch_number,
+            changes,
+            ..Default::default()
+        };
         let Ok(OpReply::Batched(done)) = liar.op(Op::Batch(late)).await else { panic!("try {n}") };
-        assert_eq!(done.applied.dirs_with_dropped_changes.is_empty(), n == 2, "try {n}");
+        assert_eq!(done.outcome.dirs_with_dropped_changes.is_empty(), n == 2, "try {n}");
     }
     assert_eq!(names(&team.operator, "users/ada").await, ["f"]);
     assert_eq!(names(&team.operator, "users/bob").await, ["f", "g"]);
@@ -509,10 +572,10 @@ async fn only_operators_change_the_cluster_and_shared_settings() {
     let [ada, bob] =
         [team.liar(team.token("ada").await).await, team.liar(team.token("bob").await).await];
     let share = |path: &str, user: &str, right| {
-        AdminCall::Change(Change::Share { path: path.into(), user: user.into(), right })
+        AdminCall::Change(UserTableChange::Share { path: path.into(), user: user.into(), right })
     };
     let (name, is_admin) = ("bob".to_owned(), Some(true));
-    let promote = Change::AddUser { name, is_admin, logins: Vec::new(), job_limits: None };
+    let promote = UserTableChange::AddUser { name, is_admin, logins: Vec::new(), job_limits: None };
     for call in [
         AdminCall::Status,
         AdminCall::SetDesiredNodes { nodes: 0 },
@@ -521,12 +584,16 @@ async fn only_operators_change_the_cluster_and_shared_settings() {
         AdminCall::Users,
         AdminCall::Token("ada".into()),
         AdminCall::Change(promote.clone()),
-        AdminCall::Change(Change::Limit { path: "users/bob".into(), bytes: None, names: None }),
-        share("shared", "bob", Some(Right::Write)),
+        AdminCall::Change(UserTableChange::Limit {
+            path: "users/bob".into(),
+            bytes: None,
+            names: None,
+        }),
+        share("shared", "bob", Some(AccessRight::Write)),
     ] {
         assert!(matches!(bob.admin(call.clone()).await, Err(FsError::Denied(_))), "{call:?}");
     }
-    let claims = team.token("ada").await.claims().text();
+    let claims = team.token("ada").await.claims().to_text();
     assert!(matches!(bob.query(Query::Rights(Some(claims))).await, Err(FsError::Denied(_))));
     let inode = team.inode("users/bob").await;
     for (name, value) in
@@ -543,9 +610,10 @@ async fn only_operators_change_the_cluster_and_shared_settings() {
     // An owner gives rights. Taking one would end the other's sessions.
     let narrowed =
         team.token("ada").await.with_caveat(Caveat::Volumes(vec!["shared".into()])).expect("valid");
-    let shared = team.liar(narrowed).await.admin(share("shared", "bob", Some(Right::Write))).await;
+    let shared =
+        team.liar(narrowed).await.admin(share("shared", "bob", Some(AccessRight::Write))).await;
     assert!(matches!(shared, Err(FsError::Denied(_))), "the right would outlive the token");
-    ada.admin(share("shared", "bob", Some(Right::Write))).await.expect("her own");
+    ada.admin(share("shared", "bob", Some(AccessRight::Write))).await.expect("her own");
     assert!(matches!(ada.admin(share("shared", "bob", None)).await, Err(FsError::Denied(_))));
     team.change(promote).await;
     bob.admin(AdminCall::Status).await.expect("an admin");
@@ -566,7 +634,7 @@ async fn a_narrowed_token_gets_nothing_of_its_parents_session() {
     let token = team.token("ada").await;
     let parent = team.liar(token.clone()).await;
     let file = team.inode("shared/f").await;
-    let Opened { handle, grant, .. } = parent.open(file, WRITE).await;
+    let OpenFileReply { handle, grant, .. } = parent.open(file, WRITE).await;
     for caveat in [Caveat::ReadOnly, Caveat::Volumes(vec!["shared".into()]), in_seconds(3_600)] {
         let child = team.liar(token.clone().with_caveat(caveat).expect("valid")).await;
         for session in [parent.session, team.operator.cluster().session()] {
@@ -574,13 +642,13 @@ async fn a_narrowed_token_gets_nothing_of_its_parents_session() {
             assert_eq!(released, Err(FsError::SessionExpired));
             let closed = child.call(Request::Session(SessionCall::Close(session))).await;
             assert_eq!(closed, Response::Session(Err(FsError::SessionExpired)));
-            assert!(team.core(&Identity { session, ..child.identity(0) }).await.is_err());
+            assert!(team.core(&CallerIdentity { session, ..child.identity(0) }).await.is_err());
         }
         // Not even with the parent's grant.
         let core = team.core(&child.identity(0)).await.expect("its own pass");
         let present = Header { inode: file, ..Header::request(Opcode::PresentGrant, 0) };
         let reply = core.call(present, codec::encode(&grant).into(), Bytes::new(), TIMEOUT).await;
-        assert_ne!(reply.expect("a reply").header.status, Status::Ok);
+        assert_ne!(reply.expect("a reply").header.status, ReplyStatus::Ok);
     }
     parent.op(Op::Regrant { handle, write: true, write_end: 0 }).await.expect("still open");
     let inside = token.with_caveat(Caveat::Volumes(vec!["shared/f".into()])).expect("valid");
@@ -592,23 +660,28 @@ async fn a_narrowed_token_gets_nothing_of_its_parents_session() {
 async fn forged_tokens_and_tokens_at_the_wrong_port_are_refused() {
     let team = Team::start(1).await;
     let token = team.token("bob").await;
-    let forged = Token::new(&ClusterKey::new([1; 32]), token.server(), "bob", token.claims().epoch);
-    let narrowed = token.clone().with_caveat(Caveat::ReadOnly).expect("valid").text();
+    let forged = Token::new(
+        &ClusterKey::new([1; 32]),
+        token.server_public_key(),
+        "bob",
+        token.claims().revocation_epoch,
+    );
+    let narrowed = token.clone().with_caveat(Caveat::ReadOnly).expect("valid").to_text();
     // The claims of the whole token, with the secret of the narrowed one.
     let secret = narrowed.rsplit_once('.').expect("parts").1;
-    let widened = format!("{}.{secret}", token.text().rsplit_once('.').expect("parts").0);
-    for token in [forged, Token::of_text(&widened).expect("its form is right")] {
+    let widened = format!("{}.{secret}", token.to_text().rsplit_once('.').expect("parts").0);
+    for token in [forged, Token::parse(&widened).expect("its form is right")] {
         assert_eq!(errno(team.connect(token).await), Some(libc::EACCES));
     }
     let bob = team.liar(token.clone()).await;
-    let identity = Identity::new(token, Role::Client);
-    assert!(team.core(&Identity { session: bob.session, ..identity.clone() }).await.is_err());
+    let identity = CallerIdentity::new(token, CallerRole::Client);
+    assert!(team.core(&CallerIdentity { session: bob.session, ..identity.clone() }).await.is_err());
     let meta =
         async |identity| Connection::connect(&team.cluster.address, &identity, TIMEOUT).await;
     assert!(meta(bob.identity(0)).await.is_err());
-    for role in [Role::Meta, Role::Data, Role::Controller] {
-        assert!(meta(Identity { role, ..identity.clone() }).await.is_err());
-        assert!(team.core(&Identity { role, ..bob.identity(0) }).await.is_err());
+    for role in [CallerRole::Meta, CallerRole::Data, CallerRole::Controller] {
+        assert!(meta(CallerIdentity { role, ..identity.clone() }).await.is_err());
+        assert!(team.core(&CallerIdentity { role, ..bob.identity(0) }).await.is_err());
     }
     team.cluster.stop().await;
 }
@@ -624,7 +697,7 @@ async fn grants_end_with_a_revoke_and_with_the_loss_of_a_right() {
         let bob = team.liar(token.clone()).await;
         let core = team.core(&bob.identity(0)).await.expect("a connection");
         match revoke {
-            true => team.change(Change::Revoke("bob".into())).await,
+            true => team.change(UserTableChange::Revoke("bob".into())).await,
             false => team.share(None).await,
         }
         let began = Instant::now();
@@ -638,11 +711,11 @@ async fn grants_end_with_a_revoke_and_with_the_loss_of_a_right() {
     }
     assert!(!others.is_closed());
     assert_eq!(
-        errno(honest.write_file(b"/users/bob/g", b"", 0, Owner::default()).await),
+        errno(honest.write_file(b"/users/bob/g", b"", 0, FileOwner::default()).await),
         Some(libc::EACCES)
     );
     let (name, logins) = ("bob".into(), Vec::new());
-    team.change(Change::AddUser { name, is_admin: None, logins, job_limits: None }).await;
+    team.change(UserTableChange::AddUser { name, is_admin: None, logins, job_limits: None }).await;
     assert_eq!(errno(team.connect(token).await), Some(libc::EACCES), "old tokens stay dead");
     team.fs("bob").await.read_file(b"/users/bob/f").await.expect("with a new token");
     team.cluster.stop().await;
@@ -654,16 +727,19 @@ async fn a_session_outlives_its_token_only_if_the_file_gets_a_new_one() {
     let token = team.token("bob").await;
     let short = token.clone().with_caveat(in_seconds(4)).expect("valid");
     let file = team.cluster.path("token");
-    std::fs::write(&file, short.text()).expect("written");
+    std::fs::write(&file, short.to_text()).expect("written");
     let renewed =
-        team.connect(Credential::of_token_file(&file).expect("a token")).await.expect("valid");
+        team.connect(Credential::from_token_file(&file).expect("a token")).await.expect("valid");
     let session = renewed.cluster().session();
     let ending = team.connect(short).await.expect("valid");
-    std::fs::write(&file, token.with_caveat(in_seconds(3_600)).expect("valid").text())
+    std::fs::write(&file, token.with_caveat(in_seconds(3_600)).expect("valid").to_text())
         .expect("written");
     let error = until("the token ends", || async { ending.statfs().await.err() }).await;
     assert_eq!(error.errno(), libc::EACCES);
-    renewed.write_file(b"/users/bob/g", b"new", 0o600, Owner::default()).await.expect("renewed");
+    renewed
+        .write_file(b"/users/bob/g", b"new", 0o600, FileOwner::default())
+        .await
+        .expect("renewed");
     assert_eq!(renewed.cluster().session(), session);
     team.cluster.stop().await;
 }
@@ -671,8 +747,8 @@ async fn a_session_outlives_its_token_only_if_the_file_gets_a_new_one() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn the_removal_of_a_tree_fails_if_the_token_loses_its_volume() {
     let team = Team::start(1).await;
-    team.share(Some(Right::Write)).await;
-    let (shared, owner) = (team.inode("shared").await, Owner::default());
+    team.share(Some(AccessRight::Write)).await;
+    let (shared, owner) = (team.inode("shared").await, FileOwner::default());
     let top = team.operator.mkdir(shared, b"top", 0o777, owner).await.expect("made").inode;
     for name in (0..20).map(|n| n.to_string()) {
         team.operator.mkdir(top, name.as_bytes(), 0o777, owner).await.expect("made");

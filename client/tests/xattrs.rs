@@ -2,14 +2,14 @@
 
 use crate::common::{TestCluster, until};
 use crate::queued::{at_once, filling};
-use ebb_client::{ClientError, FileSystem, InodeId, OpenFlags, OpenedFile, Owner, XattrMode};
+use ebb_client::{ClientError, FileOwner, FileSystem, InodeId, OpenFlags, OpenResult, XattrMode};
 use ebb_metaplane_protocol::FsError;
 
-const OWNER: Owner = Owner { uid: 5, gid: 6 };
+const OWNER: FileOwner = FileOwner { uid: 5, gid: 6 };
 const NEW: OpenFlags = OpenFlags { write: true, truncate: false, exclusive: true };
 const ANY: XattrMode = XattrMode::Any;
 
-async fn make(fs: &FileSystem, dir: InodeId, name: &str) -> OpenedFile {
+async fn make(fs: &FileSystem, dir: InodeId, name: &str) -> OpenResult {
     fs.create(dir, name.as_bytes(), 0o640, OWNER, NEW).await.expect("a create")
 }
 
@@ -31,7 +31,7 @@ async fn one_client_reads_the_attributes_that_another_sets() {
     assert_eq!(a.xattrs(f).await.expect("an answer"), []);
     assert_eq!(errno(a.xattr(f, b"user.a").await), libc::ENODATA);
     let attr = a.set_xattr(f, b"user.a", b"\0\xff", XattrMode::Create).await.expect("set");
-    assert!(attr.xattrs);
+    assert!(attr.has_xattrs);
     assert_eq!(b.xattr(f, b"user.a").await.expect("there"), b"\0\xff");
     assert_eq!(errno(b.set_xattr(f, b"user.a", b"", XattrMode::Create).await), libc::EEXIST);
     assert_eq!(errno(b.set_xattr(f, b"user.b", b"", XattrMode::Replace).await), libc::ENODATA);
@@ -50,7 +50,7 @@ async fn one_client_reads_the_attributes_that_another_sets() {
     assert_eq!(a.xattrs(f).await.expect("an answer"), both, "a refused call changes nothing");
     a.remove_xattr(f, b"user.a").await.expect("removed");
     assert_eq!(errno(a.remove_xattr(f, b"user.a").await), libc::ENODATA);
-    assert!(!b.remove_xattr(f, b"user.b").await.expect("removed").xattrs);
+    assert!(!b.remove_xattr(f, b"user.b").await.expect("removed").has_xattrs);
     assert_eq!(a.xattrs(f).await.expect("an answer"), []);
     cluster.stop().await;
 }
@@ -74,12 +74,12 @@ async fn a_queued_file_can_have_extended_attributes() {
     let inode = opened.attr.inode;
     fs.write(opened.handle, 0, b"content").await.expect("buffered");
     let attr = fs.set_xattr(inode, b"user.a", b"1", ANY).await.expect("set");
-    assert_eq!((attr.mode, attr.size, attr.xattrs), (0o640, 7, true));
+    assert_eq!((attr.mode, attr.size, attr.has_xattrs), (0o640, 7, true));
     // The file is still being written.
     assert_eq!(fs.xattr(inode, b"user.a").await.expect("there"), b"1");
     fs.release(opened.handle).await.expect("a close");
     let found = other.lookup(dir, name.as_bytes()).await.expect("there");
-    assert_eq!((found.inode, found.size, found.xattrs), (inode, 7, true));
+    assert_eq!((found.inode, found.size, found.has_xattrs), (inode, 7, true));
     assert_eq!(other.xattr(inode, b"user.a").await.expect("there"), b"1");
     cluster.stop().await;
 }
@@ -92,9 +92,9 @@ async fn that_there_are_none_is_leased_like_any_attribute() {
     let f = file(&other, InodeId::ROOT, "f").await;
     let fs = cluster.fs("remembers").await;
     until("the file is cached", || async {
-        let before = fs.cluster().lease_counts().hits;
+        let before = fs.cluster().lease_counts().hit_count;
         fs.getattr(f).await.expect("there");
-        (fs.cluster().lease_counts().hits > before).then_some(())
+        (fs.cluster().lease_counts().hit_count > before).then_some(())
     })
     .await;
     let before = fs.cluster().lease_counts();
@@ -106,8 +106,8 @@ async fn that_there_are_none_is_leased_like_any_attribute() {
     }
     let after = fs.cluster().lease_counts();
     assert_eq!(
-        (after.hits - before.hits, after.misses),
-        (50, before.misses),
+        (after.hit_count - before.hit_count, after.miss_count),
+        (50, before.miss_count),
         "no request was sent"
     );
     for n in 0..20u8 {

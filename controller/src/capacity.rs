@@ -1,11 +1,11 @@
 //! How many data nodes fit on this machine's disk and in its memory. Both limits are hard: a full
 //! disk stops the metadata server, and without free memory the kernel may kill any process.
 
-use crate::layout::{ClusterConfig, Layout, medium_of};
+use crate::layout::{ClusterConfig, ClusterDir, medium_of_node_name};
 use crate::process;
-use crate::size::Limit;
-use ebb_dataplane_protocol::Medium;
-use ebb_dataplane_protocol::disk::reserve_bytes;
+use crate::size::NodeLimitCause;
+use ebb_dataplane_protocol::StorageMedium;
+use ebb_dataplane_protocol::disk::disk_bytes_to_keep_free;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
@@ -17,7 +17,7 @@ const MEMORY_RESERVE_BYTES: u64 = 256 << 20;
 pub struct MachineCapacity {
     /// Number of data nodes that have a directory on this host, including those that are still
     /// starting.
-    nodes: u32,
+    existing_node_count: u32,
     disk_bytes: u64,
     /// Free bytes of the disk, plus the bytes that the nodes already use.
     disk_usable_bytes: u64,
@@ -28,22 +28,22 @@ pub struct MachineCapacity {
 impl MachineCapacity {
     /// Measures the disk space and memory that data nodes can use on this host. The cluster's
     /// directory need not exist.
-    pub fn measure(layout: &Layout) -> Self {
-        let nodes = layout.nodes();
+    pub fn measure(layout: &ClusterDir) -> Self {
+        let nodes = layout.data_nodes_dir();
         let disk = nodes.ancestors().find_map(|dir| nix::sys::statvfs::statvfs(dir).ok());
         let mut capacity = Self {
-            nodes: 0,
+            existing_node_count: 0,
             disk_bytes: disk.map_or(0, |fs| fs.blocks() * fs.fragment_size()),
             disk_usable_bytes: disk.map_or(0, |fs| fs.blocks_available() * fs.fragment_size()),
             memory_usable_bytes: free_memory_bytes(),
         };
         for node in std::fs::read_dir(&nodes).into_iter().flatten().flatten() {
             let name = node.file_name().to_string_lossy().into_owned();
-            if medium_of(&name) != Some(Medium::Device) {
+            if medium_of_node_name(&name) != Some(StorageMedium::Device) {
                 continue;
             }
             let files = std::fs::read_dir(node.path()).into_iter().flatten().flatten();
-            capacity.nodes += 1;
+            capacity.existing_node_count += 1;
             capacity.disk_usable_bytes +=
                 files.filter_map(|f| f.metadata().ok()).map(|m| m.blocks() * 512).sum::<u64>();
             let resident = process::running_pid(layout, &name)
@@ -54,11 +54,18 @@ impl MachineCapacity {
     }
 
     /// The maximum number of data nodes, and the resource that limits it.
-    pub fn max_nodes(&self, config: &ClusterConfig) -> (u32, Limit) {
-        self.max_nodes_of(config.node_capacity_bytes, config.tuning.node_memory_bytes())
+    pub fn max_nodes_and_limiting_resource(&self, config: &ClusterConfig) -> (u32, NodeLimitCause) {
+        self.max_nodes_for_node_size(
+            config.node_capacity_bytes,
+            config.tuning.node_memory_bytes_max(),
+        )
     }
 
-    fn max_nodes_of(&self, device_bytes: u64, memory_bytes: u64) -> (u32, Limit) {
+    fn max_nodes_for_node_size(
+        &self,
+        device_bytes: u64,
+        memory_bytes: u64,
+    ) -> (u32, NodeLimitCause) {
         let fit = |usable: u64, reserve: u64, each: u64| {
             u32::try_from(usable.saturating_sub(reserve) / each.max(1)).unwrap_or(u32::MAX)
         };
@@ -66,18 +73,19 @@ impl MachineCapacity {
         // A new node may start only if 1.25 times the disk's reserve stays free, so that the
         // metadata can grow. An existing node is removed only if less than the reserve itself is
         // free. The last node always stays.
-        let reserve = reserve_bytes(self.disk_bytes);
-        let disk = on_disk(reserve + reserve / 4).max(on_disk(reserve).max(1).min(self.nodes));
+        let reserve = disk_bytes_to_keep_free(self.disk_bytes);
+        let disk = on_disk(reserve + reserve / 4)
+            .max(on_disk(reserve).max(1).min(self.existing_node_count));
         // Free memory changes from second to second, so a lack of it never removes a node.
         let memory = fit(self.memory_usable_bytes, MEMORY_RESERVE_BYTES, memory_bytes);
-        let memory = memory.max(self.nodes).max(1);
-        if disk <= memory { (disk, Limit::Disk) } else { (memory, Limit::Memory) }
+        let memory = memory.max(self.existing_node_count).max(1);
+        if disk <= memory { (disk, NodeLimitCause::Disk) } else { (memory, NodeLimitCause::Memory) }
     }
 }
 
 /// Whether `bytes` more fit into this host's free memory, without touching
 /// [`MEMORY_RESERVE_BYTES`].
-pub(crate) fn fits_in_memory(bytes: u64) -> bool {
+pub(crate) fn fits_in_host_memory(bytes: u64) -> bool {
     bytes.saturating_add(MEMORY_RESERVE_BYTES) <= free_memory_bytes()
 }
 
@@ -128,21 +136,29 @@ fn free_bytes_in_cgroups(root: &Path, groups: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn max_nodes(nodes: u32, disk_mib: u64, memory_mib: u64) -> (u32, Limit) {
+    fn max_nodes(
+        existing_node_count: u32,
+        disk_mib: u64,
+        memory_mib: u64,
+    ) -> (u32, NodeLimitCause) {
         let (disk_usable_bytes, memory_usable_bytes) = (disk_mib << 20, memory_mib << 20);
-        let capacity =
-            MachineCapacity { nodes, disk_bytes: 1 << 40, disk_usable_bytes, memory_usable_bytes };
-        capacity.max_nodes_of(1_000 << 20, 300 << 20)
+        let capacity = MachineCapacity {
+            existing_node_count,
+            disk_bytes: 1 << 40,
+            disk_usable_bytes,
+            memory_usable_bytes,
+        };
+        capacity.max_nodes_for_node_size(1_000 << 20, 300 << 20)
     }
 
     #[test]
     fn nodes_leave_the_reserves_of_disk_and_memory() {
-        assert_eq!(max_nodes(1, 3_320, 9_000), (3, Limit::Disk));
+        assert_eq!(max_nodes(1, 3_320, 9_000), (3, NodeLimitCause::Disk));
         assert_eq!(max_nodes(1, 3_319, 9_000).0, 2);
         assert_eq!(max_nodes(3, 3_256, 9_000).0, 3, "the metadata has grown: the third node stays");
         assert_eq!(max_nodes(3, 3_255, 9_000).0, 2, "it gives its space back");
         assert_eq!([max_nodes(1, 1_000, 9_000).0, max_nodes(0, 1_000, 9_000).0], [1, 0]);
-        assert_eq!(max_nodes(1, 9_000, 1_155), (2, Limit::Memory));
+        assert_eq!(max_nodes(1, 9_000, 1_155), (2, NodeLimitCause::Memory));
         assert_eq!([max_nodes(3, 9_000, 0).0, max_nodes(0, 9_000, 0).0], [3, 1]);
     }
 

@@ -53,7 +53,7 @@ pub enum ControllerError {
 impl ControllerError {
     /// Returns a closure for `map_err` that adds the failed `action` and its `path` to an I/O
     /// error.
-    pub fn file(
+    pub fn wrap_io_error(
         action: &'static str,
         path: impl Into<PathBuf>,
     ) -> impl FnOnce(std::io::Error) -> Self {

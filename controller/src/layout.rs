@@ -16,10 +16,10 @@
 //! none of them.
 
 use crate::error::ControllerError as Error;
-use crate::tuning::Tuning;
-use crate::voters::{self, Voter, Voters};
+use crate::tuning::ClusterTuning;
+use crate::voters::{self, LocalVoter, LocalVoters};
 use ebb_dataplane_protocol::auth::ClusterKey;
-use ebb_dataplane_protocol::{ClusterId, Medium};
+use ebb_dataplane_protocol::{ClusterId, StorageMedium};
 use serde::{Deserialize, Serialize};
 use std::io::Write;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
@@ -67,7 +67,7 @@ pub struct ClusterConfig {
     #[serde(default)]
     pub page_port: u16,
     /// Number of copies of dirty data, each on another data node.
-    #[serde(default = "one_copy")]
+    #[serde(default = "default_replica_count")]
     pub replicas: u8,
     /// The next start may take the bucket over from another cluster that didn't release it.
     #[serde(default)]
@@ -77,22 +77,22 @@ pub struct ClusterConfig {
     pub read_only: bool,
     /// The encryption and storage class of objects that the cluster uploads.
     #[serde(default)]
-    pub new_objects: NewObjects,
+    pub new_objects: S3UploadSettings,
     /// The attributes of objects from other writers, which have no owner and mode of their own.
     #[serde(default)]
-    pub foreign_objects: ForeignObjects,
+    pub foreign_objects: ForeignObjectDefaultAttrs,
     /// The settings of the file that `--config` names.
     #[serde(flatten)]
-    pub tuning: Tuning,
+    pub tuning: ClusterTuning,
     /// The voters, read from `voters.json`; empty: one voter, at `meta_port`.
     #[serde(skip)]
-    pub voters: Vec<Voter>,
+    pub voters: Vec<LocalVoter>,
 }
 
 /// The encryption and storage class of objects that the cluster uploads. A field that is `None`
 /// means the bucket's default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NewObjects {
+pub struct S3UploadSettings {
     /// The kind of server-side encryption, by S3's name for it.
     pub sse: Option<String>,
     /// The id of the KMS key for server-side encryption.
@@ -104,7 +104,7 @@ pub struct NewObjects {
 /// The attributes of objects from other writers, which have no owner and mode of their own. A field
 /// that is `None` means the servers' default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ForeignObjects {
+pub struct ForeignObjectDefaultAttrs {
     /// The user id that owns such files and directories.
     pub uid: u32,
     /// The group id of such files and directories.
@@ -117,16 +117,16 @@ pub struct ForeignObjects {
 
 impl ClusterConfig {
     /// Returns the metadata servers (Raft voters) on this host. A port of 0 is not known yet.
-    pub fn voters(&self) -> Vec<Voter> {
+    pub fn voters(&self) -> Vec<LocalVoter> {
         if self.voters.is_empty() {
-            return vec![Voter { id: 1, port: self.meta_port, join: false }];
+            return vec![LocalVoter { id: 1, port: self.meta_port, join: false }];
         }
         self.voters.clone()
     }
 
     /// Where the controller serves the metrics of the whole cluster.
     pub fn metrics_address(&self) -> Option<std::net::SocketAddr> {
-        let mut address = crate::tuning::address_of(&self.tuning.metrics, 0)?;
+        let mut address = crate::tuning::parse_socket_address(&self.tuning.metrics, 0)?;
         if address.port() == 0 {
             address.set_port(self.metrics_port);
         }
@@ -140,7 +140,7 @@ impl ClusterConfig {
     }
 }
 
-fn one_copy() -> u8 {
+fn default_replica_count() -> u8 {
     1
 }
 
@@ -175,25 +175,27 @@ pub struct Endpoints {
 
 /// Returns the prefix of the names of data nodes on this medium. A node's process and directory are
 /// named by this prefix and a number.
-pub(crate) const fn prefix_of(medium: Medium) -> &'static str {
+pub(crate) const fn node_name_prefix(medium: StorageMedium) -> &'static str {
     match medium {
-        Medium::Device => "node-",
-        Medium::Memory => "memory-",
+        StorageMedium::Device => "node-",
+        StorageMedium::Memory => "memory-",
     }
 }
 
 /// The medium of the data node with this name; `None` if the name is not that of a data node.
-pub fn medium_of(name: &str) -> Option<Medium> {
-    [Medium::Device, Medium::Memory].into_iter().find(|m| name.starts_with(prefix_of(*m)))
+pub fn medium_of_node_name(name: &str) -> Option<StorageMedium> {
+    [StorageMedium::Device, StorageMedium::Memory]
+        .into_iter()
+        .find(|m| name.starts_with(node_name_prefix(*m)))
 }
 
 /// Paths inside the cluster's directory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Layout {
+pub struct ClusterDir {
     dir: PathBuf,
 }
 
-impl Layout {
+impl ClusterDir {
     /// The layout of `dir`, which need not exist.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self { dir: dir.into() }
@@ -203,67 +205,68 @@ impl Layout {
         &self.dir
     }
     /// Returns the path of `cluster.toml`, which has the settings of `ebb up`.
-    pub fn config(&self) -> PathBuf {
+    pub fn config_path(&self) -> PathBuf {
         self.dir.join("cluster.toml")
     }
     /// File of the cluster key.
-    pub fn key(&self) -> PathBuf {
+    pub fn cluster_key_path(&self) -> PathBuf {
         self.dir.join("key")
     }
     /// Directory of the embedded S3 server.
-    pub fn s3(&self) -> PathBuf {
+    pub fn embedded_s3_dir(&self) -> PathBuf {
         self.dir.join("s3")
     }
     /// Directory of a voter.
-    pub fn meta(&self, id: u64) -> PathBuf {
+    pub fn voter_dir(&self, id: u64) -> PathBuf {
         self.dir.join(voters::process_name(id))
     }
     /// Returns the path of `voters.json`, which lists the metadata servers on this host.
-    pub fn voters(&self) -> PathBuf {
+    pub fn voters_file_path(&self) -> PathBuf {
         self.dir.join("voters.json")
     }
     /// Returns the path of `machines.json`, which lists the remote machines that were started for
     /// data nodes.
-    pub fn machines(&self) -> PathBuf {
+    pub fn machines_file_path(&self) -> PathBuf {
         self.dir.join("machines.json")
     }
     /// Directory of all data nodes.
-    pub fn nodes(&self) -> PathBuf {
+    pub fn data_nodes_dir(&self) -> PathBuf {
         self.dir.join("nodes")
     }
     /// Directory of one data node.
-    pub fn node(&self, name: &str) -> PathBuf {
-        self.nodes().join(name)
+    pub fn data_node_dir(&self, name: &str) -> PathBuf {
+        self.data_nodes_dir().join(name)
     }
     /// Returns the path of a file in `run/`, such as a pid file or a lock file.
-    pub fn run(&self, file: &str) -> PathBuf {
+    pub fn run_file_path(&self, file: &str) -> PathBuf {
         self.dir.join("run").join(file)
     }
     /// Log file of a process.
-    pub fn log(&self, name: &str) -> PathBuf {
+    pub fn log_path(&self, name: &str) -> PathBuf {
         self.dir.join("log").join(format!("{name}.log"))
     }
     /// Whether any voter's directory has metadata in it. `ebb down` empties them all.
     pub fn has_metadata(&self) -> bool {
-        let voters = Voters::load(self).ok().flatten();
+        let voters = LocalVoters::load(self).ok().flatten();
         let ids = voters.map_or(vec![1], |all| all.voters.iter().map(|v| v.id).collect());
-        let has = |id| std::fs::read_dir(self.meta(id)).is_ok_and(|mut all| all.next().is_some());
+        let has =
+            |id| std::fs::read_dir(self.voter_dir(id)).is_ok_and(|mut all| all.next().is_some());
         ids.into_iter().any(has)
     }
 
     /// Returns the path of `run/endpoints.json`, which has the addresses of the running servers.
-    pub fn endpoints(&self) -> PathBuf {
-        self.run("endpoints.json")
+    pub fn endpoints_file_path(&self) -> PathBuf {
+        self.run_file_path("endpoints.json")
     }
 
     /// Whether the directory has a cluster.
-    pub fn exists(&self) -> bool {
-        self.config().exists()
+    pub fn has_cluster_config(&self) -> bool {
+        self.config_path().exists()
     }
 
     /// Makes the directories, the key and the configuration. Refuses a directory with other files
     /// in it. An existing `s3/` is kept and used: everything else may have been deleted.
-    pub fn create(&self, config: &ClusterConfig) -> Result<(), Error> {
+    pub fn create_with_config(&self, config: &ClusterConfig) -> Result<(), Error> {
         if let Ok(entries) = std::fs::read_dir(&self.dir) {
             let known = [
                 "s3",
@@ -277,7 +280,7 @@ impl Layout {
                 "machines.json",
             ];
             for entry in entries {
-                let entry = entry.map_err(Error::file("read", &self.dir))?;
+                let entry = entry.map_err(Error::wrap_io_error("read", &self.dir))?;
                 let name = entry.file_name();
                 let voter = name.to_str().is_some_and(|n| n.starts_with("meta-"));
                 if !voter && !known.iter().any(|k| name == *k) {
@@ -289,54 +292,56 @@ impl Layout {
         builder.recursive(true).mode(0o700);
         for dir in [
             self.dir.clone(),
-            self.meta(1),
-            self.nodes(),
+            self.voter_dir(1),
+            self.data_nodes_dir(),
             self.dir.join("run"),
             self.dir.join("log"),
         ] {
-            builder.create(&dir).map_err(Error::file("create", &dir))?;
+            builder.create(&dir).map_err(Error::wrap_io_error("create", &dir))?;
         }
-        if !self.key().exists() {
+        if !self.cluster_key_path().exists() {
             let mut key = [0u8; 32];
             getrandom::fill(&mut key).map_err(|e| {
-                Error::file("make", self.key())(std::io::Error::other(e.to_string()))
+                Error::wrap_io_error("make", self.cluster_key_path())(std::io::Error::other(
+                    e.to_string(),
+                ))
             })?;
             write_atomically(
-                &self.key(),
+                &self.cluster_key_path(),
                 format!("{}\n", ClusterKey::new(key).to_hex()).as_bytes(),
             )?;
         }
-        self.save(config)
+        self.save_config(config)
     }
 
     /// Replaces `cluster.toml`.
-    pub fn save(&self, config: &ClusterConfig) -> Result<(), Error> {
+    pub fn save_config(&self, config: &ClusterConfig) -> Result<(), Error> {
         let text = toml::to_string_pretty(config)
-            .map_err(|e| Error::BadConfig { path: self.config(), reason: e.to_string() })?;
-        write_atomically(&self.config(), text.as_bytes())
+            .map_err(|e| Error::BadConfig { path: self.config_path(), reason: e.to_string() })?;
+        write_atomically(&self.config_path(), text.as_bytes())
     }
 
     /// Reads `cluster.toml` and `voters.json`.
-    pub fn load(&self) -> Result<ClusterConfig, Error> {
-        let path = self.config();
-        let text = std::fs::read_to_string(&path).map_err(Error::file("read", &path))?;
+    pub fn load_config(&self) -> Result<ClusterConfig, Error> {
+        let path = self.config_path();
+        let text = std::fs::read_to_string(&path).map_err(Error::wrap_io_error("read", &path))?;
         let config: ClusterConfig =
             toml::from_str(&text).map_err(|e| Error::BadConfig { path, reason: e.to_string() })?;
-        let voters = Voters::load(self)?.map(|v| v.voters).unwrap_or_default();
+        let voters = LocalVoters::load(self)?.map(|v| v.voters).unwrap_or_default();
         Ok(ClusterConfig { voters, ..config })
     }
 
     /// Reads the cluster key.
     pub fn load_key(&self) -> Result<ClusterKey, Error> {
-        let path = self.key();
-        let text = std::fs::read_to_string(&path).map_err(Error::file("read", &path))?;
+        let path = self.cluster_key_path();
+        let text = std::fs::read_to_string(&path).map_err(Error::wrap_io_error("read", &path))?;
         ClusterKey::from_hex(&text).map_err(|e| Error::BadConfig { path, reason: e.to_string() })
     }
 
     /// Reads `run/endpoints.json`.
     pub fn load_endpoints(&self) -> Result<Endpoints, Error> {
-        let path = self.endpoints();
-        let text = std::fs::read_to_string(&path).map_err(Error::file("read", &path))?;
+        let path = self.endpoints_file_path();
+        let text = std::fs::read_to_string(&path).map_err(Error::wrap_io_error("read", &path))?;
         serde_json::from_str(&text).map_err(|e| Error::BadConfig { path, reason: e.to_string() })
     }
 }
@@ -358,7 +363,9 @@ pub fn write_atomically(path: &Path, bytes: &[u8]) -> Result<(), Error> {
         std::fs::rename(&tmp, path)?;
         std::fs::File::open(parent)?.sync_all()
     };
-    write().inspect_err(|_| drop(std::fs::remove_file(&tmp))).map_err(Error::file("write", path))
+    write()
+        .inspect_err(|_| drop(std::fs::remove_file(&tmp)))
+        .map_err(Error::wrap_io_error("write", path))
 }
 
 #[cfg(test)]
@@ -385,9 +392,15 @@ mod tests {
             replicas: 1,
             steal_bucket: false,
             read_only: false,
-            new_objects: NewObjects { sse: Some("AES256".into()), ..NewObjects::default() },
-            foreign_objects: ForeignObjects { uid: 1_000, ..ForeignObjects::default() },
-            tuning: Tuning::default(),
+            new_objects: S3UploadSettings {
+                sse: Some("AES256".into()),
+                ..S3UploadSettings::default()
+            },
+            foreign_objects: ForeignObjectDefaultAttrs {
+                uid: 1_000,
+                ..ForeignObjectDefaultAttrs::default()
+            },
+            tuning: ClusterTuning::default(),
             voters: vec![],
         }
     }
@@ -396,25 +409,27 @@ mod tests {
     fn a_directory_of_something_else_is_refused_and_untouched() {
         let dir = tempfile::tempdir().expect("tempdir");
         std::fs::write(dir.path().join("thesis.tex"), "precious").expect("write");
-        let layout = Layout::new(dir.path());
-        assert!(matches!(layout.create(&config()), Err(Error::NotACluster(_))));
+        let layout = ClusterDir::new(dir.path());
+        assert!(matches!(layout.create_with_config(&config()), Err(Error::NotACluster(_))));
         assert_eq!(std::fs::read_dir(dir.path()).expect("dir").count(), 1);
     }
 
     #[test]
     fn a_created_layout_loads_again() {
         let dir = tempfile::tempdir().expect("tempdir");
-        let layout = Layout::new(dir.path().join("deep/er"));
-        layout.create(&config()).expect("creates");
-        assert_eq!(layout.load().expect("loads"), config());
+        let layout = ClusterDir::new(dir.path().join("deep/er"));
+        layout.create_with_config(&config()).expect("creates");
+        assert_eq!(layout.load_config().expect("loads"), config());
         // Files of earlier versions have keys that are not used any more.
-        let text = std::fs::read_to_string(layout.config()).expect("there");
-        std::fs::write(layout.config(), format!("spin_us = 0\n{text}")).expect("written");
-        assert_eq!(layout.load().expect("loads"), config());
+        let text = std::fs::read_to_string(layout.config_path()).expect("there");
+        std::fs::write(layout.config_path(), format!("spin_us = 0\n{text}")).expect("written");
+        assert_eq!(layout.load_config().expect("loads"), config());
         let key = layout.load_key().expect("key").to_hex();
-        layout.create(&config()).expect_err("cluster.toml is not an unknown file of a new cluster");
-        std::fs::remove_file(layout.config()).expect("wiped");
-        layout.create(&config()).expect("takes the rest over");
+        layout
+            .create_with_config(&config())
+            .expect_err("cluster.toml is not an unknown file of a new cluster");
+        std::fs::remove_file(layout.config_path()).expect("wiped");
+        layout.create_with_config(&config()).expect("takes the rest over");
         assert_eq!(layout.load_key().expect("key").to_hex(), key, "the key stays");
     }
 }

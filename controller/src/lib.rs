@@ -38,6 +38,6 @@ pub mod tuning;
 pub mod voters;
 
 pub use error::ControllerError;
-pub use layout::{ClusterConfig, Layout};
-pub use local::{Launch, LocalCluster, Role};
+pub use layout::{ClusterConfig, ClusterDir};
+pub use local::{LocalCluster, ServerLauncher, ServerRole};
 pub use run::run;

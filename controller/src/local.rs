@@ -1,12 +1,14 @@
 //! Runs all servers of a cluster on this host, as supervised processes of one program.
 
 use crate::error::ControllerError as Error;
-use crate::layout::{ClusterConfig, Layout, medium_of, prefix_of, write_atomically};
+use crate::layout::{
+    ClusterConfig, ClusterDir, medium_of_node_name, node_name_prefix, write_atomically,
+};
 use crate::memory;
 use crate::plan::NodeProcess;
-use crate::process::{CommandSpec, Process};
-use crate::voters::{Voters, process_name};
-use ebb_dataplane_protocol::{Medium, NodeId};
+use crate::process::{CommandSpec, SupervisedProcess};
+use crate::voters::{LocalVoters, process_name};
+use ebb_dataplane_protocol::{NodeId, StorageMedium};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -14,7 +16,7 @@ use std::time::Duration;
 
 /// A server's role in the cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum ServerRole {
     /// The embedded S3 server.
     S3,
     /// A voter of the metadata plane, by its number.
@@ -25,9 +27,9 @@ pub enum Role {
     Gateway,
 }
 
-impl Role {
+impl ServerRole {
     /// The name of the role's process.
-    pub fn name(&self) -> Cow<'_, str> {
+    pub fn process_name(&self) -> Cow<'_, str> {
         match self {
             Self::S3 => "s3".into(),
             Self::Meta(id) => process_name(*id).into(),
@@ -39,12 +41,12 @@ impl Role {
 
 /// Writes a role's configuration and returns the command that runs it. The program `ebb` implements
 /// this trait, so this crate needs no server's code.
-pub trait Launch: Send + Sync {
+pub trait ServerLauncher: Send + Sync {
     /// The command of a role. Called before each start, with the ports that are known by then.
-    fn command(
+    fn prepare_start_command(
         &self,
-        role: &Role,
-        layout: &Layout,
+        role: &ServerRole,
+        layout: &ClusterDir,
         config: &ClusterConfig,
     ) -> Result<CommandSpec, Error>;
 }
@@ -58,33 +60,48 @@ const STOP_GRACE: Duration = Duration::from_secs(10);
 /// All processes of a local cluster.
 pub struct LocalCluster<L> {
     /// The cluster's directory.
-    pub layout: Layout,
+    pub cluster_dir: ClusterDir,
     /// The cluster's configuration. Ports are filled in when they are known.
     pub config: ClusterConfig,
-    launch: L,
-    s3: Option<Process>,
-    gateway: Process,
-    voters: BTreeMap<u64, Process>,
-    nodes: BTreeMap<String, Process>,
-    demand: memory::Demand,
+    launcher: L,
+    s3: Option<SupervisedProcess>,
+    gateway: SupervisedProcess,
+    voters: BTreeMap<u64, SupervisedProcess>,
+    data_nodes_by_name: BTreeMap<String, SupervisedProcess>,
+    memory_node_demand: memory::MemoryNodeDemand,
 }
 
-impl<L: Launch> LocalCluster<L> {
+impl<L: ServerLauncher> LocalCluster<L> {
     /// Finds the servers that are already running, by their pid files. Starts nothing.
-    pub fn adopt(layout: Layout, config: ClusterConfig, launch: L) -> Result<Self, Error> {
-        let s3 = config.embedded_s3.then(|| Process::adopt(&layout, &Role::S3.name()));
-        let mut nodes = BTreeMap::new();
-        let dir = layout.nodes();
-        std::fs::create_dir_all(&dir).map_err(Error::file("create", &dir))?;
-        for entry in std::fs::read_dir(&dir).map_err(Error::file("read", &dir))? {
-            let name = entry.map_err(Error::file("read", &dir))?.file_name();
-            if let Some(name) = name.to_str().filter(|n| medium_of(n).is_some()) {
-                nodes.insert(name.to_owned(), Process::adopt(&layout, name));
+    pub fn attach_to_running_servers(
+        layout: ClusterDir,
+        config: ClusterConfig,
+        launcher: L,
+    ) -> Result<Self, Error> {
+        let s3 = config
+            .embedded_s3
+            .then(|| SupervisedProcess::adopt(&layout, &ServerRole::S3.process_name()));
+        let mut data_nodes_by_name = BTreeMap::new();
+        let dir = layout.data_nodes_dir();
+        std::fs::create_dir_all(&dir).map_err(Error::wrap_io_error("create", &dir))?;
+        for entry in std::fs::read_dir(&dir).map_err(Error::wrap_io_error("read", &dir))? {
+            let name = entry.map_err(Error::wrap_io_error("read", &dir))?.file_name();
+            if let Some(name) = name.to_str().filter(|n| medium_of_node_name(n).is_some()) {
+                data_nodes_by_name.insert(name.to_owned(), SupervisedProcess::adopt(&layout, name));
             }
         }
-        let (voters, demand) = Default::default();
-        let gateway = Process::adopt(&layout, &Role::Gateway.name());
-        let mut cluster = Self { layout, config, launch, s3, gateway, voters, nodes, demand };
+        let (voters, memory_node_demand) = Default::default();
+        let gateway = SupervisedProcess::adopt(&layout, &ServerRole::Gateway.process_name());
+        let mut cluster = Self {
+            cluster_dir: layout,
+            config,
+            launcher,
+            s3,
+            gateway,
+            voters,
+            data_nodes_by_name,
+            memory_node_demand,
+        };
         cluster.find_voters();
         cluster.find_former_voters()?;
         Ok(cluster)
@@ -95,74 +112,86 @@ impl<L: Launch> LocalCluster<L> {
     pub fn supervise(&mut self) -> Result<(), Error> {
         let known = self.config.clone();
         if let Some(s3) = &mut self.s3 {
-            if !s3.check() {
-                let spec = self.launch.command(&Role::S3, &self.layout, &self.config)?;
-                s3.ensure_running(&self.layout, &spec)?;
+            if !s3.poll_is_running() {
+                let spec = self.launcher.prepare_start_command(
+                    &ServerRole::S3,
+                    &self.cluster_dir,
+                    &self.config,
+                )?;
+                s3.ensure_running(&self.cluster_dir, &spec)?;
             }
-            if let Some(port) = port_of(s3, &self.layout) {
+            if let Some(port) = listen_port_from_ready_file(s3, &self.cluster_dir) {
                 self.config.s3_port = port;
             }
             if self.config.s3_port == 0 {
                 return Ok(());
             }
         }
-        if let Some(voters) = Voters::load(&self.layout)? {
+        if let Some(voters) = LocalVoters::load(&self.cluster_dir)? {
             self.config.voters = voters.voters;
         }
         self.find_voters();
         for voter in self.config.voters() {
-            let role = Role::Meta(voter.id);
+            let role = ServerRole::Meta(voter.id);
             let Some(process) = self.voters.get_mut(&voter.id) else { continue };
             // A running voter's configuration file isn't written again: it shows what the voter
             // started with.
-            if !process.check() {
-                let spec = self.launch.command(&role, &self.layout, &self.config)?;
-                process.ensure_running(&self.layout, &spec)?;
+            if !process.poll_is_running() {
+                let spec =
+                    self.launcher.prepare_start_command(&role, &self.cluster_dir, &self.config)?;
+                process.ensure_running(&self.cluster_dir, &spec)?;
             }
         }
         if self.config.voters.is_empty()
-            && let Some(port) = self.voters.get(&1).and_then(|p| port_of(p, &self.layout))
+            && let Some(port) =
+                self.voters.get(&1).and_then(|p| listen_port_from_ready_file(p, &self.cluster_dir))
         {
             self.config.meta_port = port;
         }
-        if self.voters.values().all(|p| p.ready(&self.layout).is_some()) {
+        if self.voters.values().all(|p| p.read_ready_file(&self.cluster_dir).is_some()) {
             // All metadata servers are running, so this cluster now owns the bucket. Clear the
             // flag, so that later starts don't take the bucket from another cluster.
             self.config.steal_bucket = false;
         }
         if !self.config.tuning.gateway.is_empty() && !self.config.meta_addresses().is_empty() {
-            if !self.gateway.check() {
-                let spec = self.launch.command(&Role::Gateway, &self.layout, &self.config)?;
-                self.gateway.ensure_running(&self.layout, &spec)?;
+            if !self.gateway.poll_is_running() {
+                let spec = self.launcher.prepare_start_command(
+                    &ServerRole::Gateway,
+                    &self.cluster_dir,
+                    &self.config,
+                )?;
+                self.gateway.ensure_running(&self.cluster_dir, &spec)?;
             }
-            if let Some(port) = port_of(&self.gateway, &self.layout) {
+            if let Some(port) = listen_port_from_ready_file(&self.gateway, &self.cluster_dir) {
                 self.config.gateway_port = port;
             }
-            if let Some(port) = port_in(&self.gateway, &self.layout, "page") {
+            if let Some(port) = port_from_ready_file(&self.gateway, &self.cluster_dir, "page") {
                 self.config.page_port = port;
             }
         }
         if self.config != known {
-            self.layout.save(&self.config)?;
+            self.cluster_dir.save_config(&self.config)?;
         }
         if !self.config.meta_addresses().is_empty() {
-            for process in self.nodes.values_mut() {
-                if process.check() {
-                    Record::save_if_changed(&self.layout, process)?;
+            for process in self.data_nodes_by_name.values_mut() {
+                if process.poll_is_running() {
+                    NodeRegistration::save_if_changed(&self.cluster_dir, process)?;
                     continue;
                 }
-                if medium_of(process.name()) == Some(Medium::Memory)
-                    && let Err(error) = memory::make_directory(&self.layout.node(process.name()))
+                if medium_of_node_name(process.name()) == Some(StorageMedium::Memory)
+                    && let Err(error) = memory::ensure_tmpfs_dir_and_symlink(
+                        &self.cluster_dir.data_node_dir(process.name()),
+                    )
                 {
                     // Go on without the memory node: other nodes take its placement groups, and
-                    // `desired_memory_nodes` warns the operator.
+                    // `desired_memory_node_count` warns the operator.
                     tracing::debug!(%error, "cannot start the memory node");
                     continue;
                 }
-                let role = Role::Data(process.name().to_owned());
+                let role = ServerRole::Data(process.name().to_owned());
                 process.ensure_running(
-                    &self.layout,
-                    &self.launch.command(&role, &self.layout, &self.config)?,
+                    &self.cluster_dir,
+                    &self.launcher.prepare_start_command(&role, &self.cluster_dir, &self.config)?,
                 )?;
             }
         }
@@ -172,7 +201,7 @@ impl<L: Launch> LocalCluster<L> {
     /// Begins to supervise each configured metadata server that isn't supervised yet.
     fn find_voters(&mut self) {
         for voter in self.config.voters() {
-            let adopt = || Process::adopt(&self.layout, &process_name(voter.id));
+            let adopt = || SupervisedProcess::adopt(&self.cluster_dir, &process_name(voter.id));
             self.voters.entry(voter.id).or_insert_with(adopt);
         }
     }
@@ -180,9 +209,11 @@ impl<L: Launch> LocalCluster<L> {
     /// Finds metadata servers that were removed from the Raft group, but whose directories an
     /// earlier controller didn't delete. Without `voters.json` no server was ever removed.
     fn find_former_voters(&mut self) -> Result<(), Error> {
-        let Some(Voters { next, .. }) = Voters::load(&self.layout)? else { return Ok(()) };
-        for id in (1..next).filter(|id| self.layout.meta(*id).is_dir()) {
-            let adopt = || Process::adopt(&self.layout, &process_name(id));
+        let Some(LocalVoters { next, .. }) = LocalVoters::load(&self.cluster_dir)? else {
+            return Ok(());
+        };
+        for id in (1..next).filter(|id| self.cluster_dir.voter_dir(*id).is_dir()) {
+            let adopt = || SupervisedProcess::adopt(&self.cluster_dir, &process_name(id));
             self.voters.entry(id).or_insert_with(adopt);
         }
         Ok(())
@@ -190,8 +221,8 @@ impl<L: Launch> LocalCluster<L> {
 
     /// Stops the metadata servers that were removed from the Raft group, and deletes their
     /// directories.
-    pub async fn retire_voters(&mut self) -> Result<(), Error> {
-        if let Some(voters) = Voters::load(&self.layout)? {
+    pub async fn retire_removed_voters(&mut self) -> Result<(), Error> {
+        if let Some(voters) = LocalVoters::load(&self.cluster_dir)? {
             self.config.voters = voters.voters;
         }
         let wanted: Vec<u64> = self.config.voters().iter().map(|v| v.id).collect();
@@ -199,17 +230,17 @@ impl<L: Launch> LocalCluster<L> {
             self.voters.keys().copied().filter(|id| !wanted.contains(id)).collect();
         for id in gone {
             if let Some(mut process) = self.voters.remove(&id) {
-                process.stop(&self.layout, STOP_GRACE).await;
+                process.stop(&self.cluster_dir, STOP_GRACE).await;
                 tracing::info!(voter = id, "retired");
             }
-            remove(&self.layout.meta(id))?;
+            remove_dir_if_exists(&self.cluster_dir.voter_dir(id))?;
         }
         Ok(())
     }
 
     /// The addresses of all voters, when at least one voter serves.
     pub fn meta_addresses(&self) -> Option<Vec<String>> {
-        let serves = self.voters.values().any(|p| p.ready(&self.layout).is_some());
+        let serves = self.voters.values().any(|p| p.read_ready_file(&self.cluster_dir).is_some());
         let addresses = self.config.meta_addresses();
         (serves && !addresses.is_empty()).then_some(addresses)
     }
@@ -222,21 +253,23 @@ impl<L: Launch> LocalCluster<L> {
     }
 
     /// The data nodes' processes, with the node ids under which they registered.
-    pub fn node_processes(&self, medium: Medium) -> Vec<NodeProcess> {
-        self.nodes
+    pub fn node_processes(&self, medium: StorageMedium) -> Vec<NodeProcess> {
+        self.data_nodes_by_name
             .values()
-            .filter(|p| medium_of(p.name()) == Some(medium))
+            .filter(|p| medium_of_node_name(p.name()) == Some(medium))
             .map(|p| {
-                let node = Record::load(&self.layout, p.name()).map(|r| NodeId(r.node));
-                let mut former_node_ids = Record::ids(&self.layout, p.name());
+                let node =
+                    NodeRegistration::load(&self.cluster_dir, p.name()).map(|r| NodeId(r.node));
+                let mut former_node_ids =
+                    NodeRegistration::load_node_id_history(&self.cluster_dir, p.name());
                 former_node_ids.retain(|id| Some(*id) != node);
-                let has_failed = p.pid().is_none() && p.restarts() > 0;
+                let has_failed = p.pid().is_none() && p.restart_count() > 0;
                 NodeProcess {
                     name: p.name().to_owned(),
                     node,
                     former_node_ids,
                     has_failed,
-                    rank: 0,
+                    scale_up_order: 0,
                 }
             })
             .collect()
@@ -244,70 +277,90 @@ impl<L: Launch> LocalCluster<L> {
 
     /// The desired number of memory nodes, given the number of latency-sensitive `jobs`. The error
     /// is a warning for the operator, and says why this machine can't have a memory node.
-    pub fn desired_memory_nodes(&mut self, jobs: u32, now_ms: u64) -> Result<usize, String> {
+    pub fn desired_memory_node_count(&mut self, jobs: u32, now_ms: u64) -> Result<usize, String> {
         let bytes = self.config.tuning.memory_bytes;
-        let mut nodes = self.nodes.keys().filter(|name| medium_of(name) == Some(Medium::Memory));
-        let is_running = nodes.any(|name| memory::directory(&self.layout.node(name)).is_some());
-        let is_wanted = bytes > 0 && self.demand.wants_node(jobs, is_running, now_ms);
+        let mut nodes = self
+            .data_nodes_by_name
+            .keys()
+            .filter(|name| medium_of_node_name(name) == Some(StorageMedium::Memory));
+        let is_running = nodes.any(|name| {
+            memory::tmpfs_dir_if_owned_by_euid(&self.cluster_dir.data_node_dir(name)).is_some()
+        });
+        let is_wanted =
+            bytes > 0 && self.memory_node_demand.is_memory_node_needed(jobs, is_running, now_ms);
         if is_wanted && !is_running {
-            memory::check(bytes, self.config.tuning.node_memory_bytes())?;
+            memory::check_host_supports_memory_node(
+                bytes,
+                self.config.tuning.node_memory_bytes_max(),
+            )?;
         }
         Ok(usize::from(is_wanted))
     }
 
     /// Adds a data node. The next `supervise` starts it.
-    pub fn start_node(&mut self, medium: Medium) -> Result<(), Error> {
-        let prefix = prefix_of(medium);
-        let last =
-            self.nodes.keys().filter_map(|n| n.strip_prefix(prefix)?.parse::<u32>().ok()).max();
+    pub fn add_data_node(&mut self, medium: StorageMedium) -> Result<(), Error> {
+        let prefix = node_name_prefix(medium);
+        let last = self
+            .data_nodes_by_name
+            .keys()
+            .filter_map(|n| n.strip_prefix(prefix)?.parse::<u32>().ok())
+            .max();
         let name = format!("{prefix}{}", last.unwrap_or(0) + 1);
-        let dir = self.layout.node(&name);
+        let dir = self.cluster_dir.data_node_dir(&name);
         match medium {
-            Medium::Device => std::fs::create_dir_all(&dir).map_err(Error::file("create", &dir))?,
-            Medium::Memory => memory::make_directory(&dir)?,
+            StorageMedium::Device => {
+                std::fs::create_dir_all(&dir).map_err(Error::wrap_io_error("create", &dir))?
+            }
+            StorageMedium::Memory => memory::ensure_tmpfs_dir_and_symlink(&dir)?,
         }
-        self.nodes.insert(name.clone(), Process::adopt(&self.layout, &name));
+        self.data_nodes_by_name
+            .insert(name.clone(), SupervisedProcess::adopt(&self.cluster_dir, &name));
         Ok(())
     }
 
     /// Stops a data node for good and deletes its store. Only for nodes in the state `Gone` (I8).
     pub async fn retire_node(&mut self, name: &str) -> Result<(), Error> {
-        if let Some(mut process) = self.nodes.remove(name) {
-            process.stop(&self.layout, STOP_GRACE).await;
+        if let Some(mut process) = self.data_nodes_by_name.remove(name) {
+            process.stop(&self.cluster_dir, STOP_GRACE).await;
         }
-        let _ = std::fs::remove_file(Record::ids_path(&self.layout, name));
+        let _ =
+            std::fs::remove_file(NodeRegistration::node_id_history_path(&self.cluster_dir, name));
         self.remove_store(name)
     }
 
     fn remove_store(&self, name: &str) -> Result<(), Error> {
-        let dir = self.layout.node(name);
-        if medium_of(name) == Some(Medium::Memory)
-            && let Some(target) = memory::directory(&dir)
+        let dir = self.cluster_dir.data_node_dir(name);
+        if medium_of_node_name(name) == Some(StorageMedium::Memory)
+            && let Some(target) = memory::tmpfs_dir_if_owned_by_euid(&dir)
         {
-            remove(&target)?;
+            remove_dir_if_exists(&target)?;
         }
-        remove(&dir)
+        remove_dir_if_exists(&dir)
     }
 
     /// A warning for each data node that has failed, and has not served since.
-    pub fn failures(&self) -> Vec<String> {
-        let warning = |p: &Process| {
-            Some(format!("{} does not start; trying again. {}", p.name(), p.failure(&self.layout)?))
+    pub fn node_failure_warnings(&self) -> Vec<String> {
+        let warning = |p: &SupervisedProcess| {
+            Some(format!(
+                "{} does not start; trying again. {}",
+                p.name(),
+                p.last_exit_error(&self.cluster_dir)?
+            ))
         };
-        self.nodes.values().filter_map(warning).collect()
+        self.data_nodes_by_name.values().filter_map(warning).collect()
     }
 
     /// Stops all processes: data nodes first, then the metadata servers, then S3.
     pub async fn stop_all(&mut self) {
-        self.gateway.stop(&self.layout, STOP_GRACE).await;
-        for process in self.nodes.values_mut() {
-            process.stop(&self.layout, STOP_GRACE).await;
+        self.gateway.stop(&self.cluster_dir, STOP_GRACE).await;
+        for process in self.data_nodes_by_name.values_mut() {
+            process.stop(&self.cluster_dir, STOP_GRACE).await;
         }
-        let layout = &self.layout;
+        let layout = &self.cluster_dir;
         let voters = self.voters.values_mut().map(|p| p.stop(layout, STOP_GRACE));
         futures::future::join_all(voters).await;
         if let Some(s3) = &mut self.s3 {
-            s3.stop(&self.layout, STOP_GRACE).await;
+            s3.stop(&self.cluster_dir, STOP_GRACE).await;
         }
     }
 
@@ -316,94 +369,101 @@ impl<L: Launch> LocalCluster<L> {
     pub fn wipe(&self) -> Result<(), Error> {
         let voters = self.config.voters();
         let empty = |dir: PathBuf| {
-            remove(&dir)?;
-            std::fs::create_dir(&dir).map_err(Error::file("create", &dir))
+            remove_dir_if_exists(&dir)?;
+            std::fs::create_dir(&dir).map_err(Error::wrap_io_error("create", &dir))
         };
-        voters.iter().try_for_each(|v| empty(self.layout.meta(v.id)))?;
-        self.nodes.keys().try_for_each(|name| self.remove_store(name))?;
-        empty(self.layout.nodes())?;
-        if let Some(mut voters) = Voters::load(&self.layout)? {
+        voters.iter().try_for_each(|v| empty(self.cluster_dir.voter_dir(v.id)))?;
+        self.data_nodes_by_name.keys().try_for_each(|name| self.remove_store(name))?;
+        empty(self.cluster_dir.data_nodes_dir())?;
+        if let Some(mut voters) = LocalVoters::load(&self.cluster_dir)? {
             voters.reset_to_bootstrap();
-            voters.save(&self.layout)?;
+            voters.save(&self.cluster_dir)?;
         }
         Ok(())
     }
 }
 
-fn remove(dir: &Path) -> Result<(), Error> {
+fn remove_dir_if_exists(dir: &Path) -> Result<(), Error> {
     match std::fs::remove_dir_all(dir) {
-        Err(e) if e.kind() != std::io::ErrorKind::NotFound => Err(Error::file("remove", dir)(e)),
+        Err(e) if e.kind() != std::io::ErrorKind::NotFound => {
+            Err(Error::wrap_io_error("remove", dir)(e))
+        }
         _ => Ok(()),
     }
 }
 
 /// Returns the port on which a server listens, from `{"address": "host:port"}` in the file that it
 /// writes when it is ready.
-fn port_of(process: &Process, layout: &Layout) -> Option<u16> {
-    port_in(process, layout, "address")
+fn listen_port_from_ready_file(process: &SupervisedProcess, layout: &ClusterDir) -> Option<u16> {
+    port_from_ready_file(process, layout, "address")
 }
 
 /// Returns the port of the `host:port` under `key`, in the JSON file that a server writes when it
 /// is ready.
-fn port_in(process: &Process, layout: &Layout, key: &str) -> Option<u16> {
-    let ready = process.ready(layout)?;
+fn port_from_ready_file(
+    process: &SupervisedProcess,
+    layout: &ClusterDir,
+    key: &str,
+) -> Option<u16> {
+    let ready = process.read_ready_file(layout)?;
     ready.get(key)?.as_str()?.rsplit_once(':')?.1.parse().ok()
 }
 
 /// A data node's id and ports, which it writes to its ready file once it has registered. The
 /// controller keeps a copy in the node's directory.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Record {
+pub struct NodeRegistration {
     /// The node's id.
     pub node: u32,
     /// The ports on which the data node listens, one per core.
     pub ports: Vec<u16>,
 }
 
-impl Record {
-    fn path(layout: &Layout, name: &str) -> PathBuf {
-        layout.node(name).join("registered.json")
+impl NodeRegistration {
+    fn file_path(layout: &ClusterDir, name: &str) -> PathBuf {
+        layout.data_node_dir(name).join("registered.json")
     }
 
     /// The file with a process's node ids. It is outside the node's directory, so that it survives
     /// the loss of that directory.
-    fn ids_path(layout: &Layout, name: &str) -> PathBuf {
-        layout.nodes().join(format!("ids-{name}"))
+    fn node_id_history_path(layout: &ClusterDir, name: &str) -> PathBuf {
+        layout.data_nodes_dir().join(format!("ids-{name}"))
     }
 
     /// The node ids that a process has had, oldest first. A node with an empty store gets a new id.
-    fn ids(layout: &Layout, name: &str) -> Vec<NodeId> {
-        let text = std::fs::read_to_string(Self::ids_path(layout, name)).unwrap_or_default();
+    fn load_node_id_history(layout: &ClusterDir, name: &str) -> Vec<NodeId> {
+        let text =
+            std::fs::read_to_string(Self::node_id_history_path(layout, name)).unwrap_or_default();
         let ids: Vec<u32> = serde_json::from_str(&text).unwrap_or_default();
         ids.into_iter().map(NodeId).collect()
     }
 
     /// Reads the saved id and ports of the data node with this process name.
-    pub fn load(layout: &Layout, name: &str) -> Option<Self> {
-        serde_json::from_str(&std::fs::read_to_string(Self::path(layout, name)).ok()?).ok()
+    pub fn load(layout: &ClusterDir, name: &str) -> Option<Self> {
+        serde_json::from_str(&std::fs::read_to_string(Self::file_path(layout, name)).ok()?).ok()
     }
 
     /// Copies a running data node's id and ports from its ready file into its directory, if they
     /// have changed.
-    fn save_if_changed(layout: &Layout, process: &Process) -> Result<(), Error> {
-        let Some(ready) = process.ready(layout) else { return Ok(()) };
+    fn save_if_changed(layout: &ClusterDir, process: &SupervisedProcess) -> Result<(), Error> {
+        let Some(ready) = process.read_ready_file(layout) else { return Ok(()) };
         let Ok(reported) = serde_json::from_value::<Self>(ready) else { return Ok(()) };
         // Save nothing if the node's directory was deleted while the node runs. The node's next
         // process creates the directory again.
         let has_changed = Self::load(layout, process.name()).as_ref() != Some(&reported);
-        if !has_changed || !layout.node(process.name()).is_dir() {
+        if !has_changed || !layout.data_node_dir(process.name()).is_dir() {
             return Ok(());
         }
-        let mut ids = Self::ids(layout, process.name());
+        let mut ids = Self::load_node_id_history(layout, process.name());
         if !ids.contains(&NodeId(reported.node)) {
             ids.push(NodeId(reported.node));
             // Keep only the newest ids.
             ids.drain(..ids.len().saturating_sub(REMEMBERED_NODE_IDS_MAX));
             let text = serde_json::to_vec(&ids.iter().map(|id| id.0).collect::<Vec<_>>());
-            let path = Self::ids_path(layout, process.name());
+            let path = Self::node_id_history_path(layout, process.name());
             write_atomically(&path, &text.unwrap_or_default())?;
         }
         let text = serde_json::to_vec(&reported).unwrap_or_default();
-        write_atomically(&Self::path(layout, process.name()), &text)
+        write_atomically(&Self::file_path(layout, process.name()), &text)
     }
 }

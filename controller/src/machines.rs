@@ -5,7 +5,7 @@
 //! calls. The program may fail, hang, or report something that isn't true. These rules keep the
 //! cluster safe:
 //!
-//! - A node joins only if the program printed its address. So the `stop` after a failed start never
+//! - A node joins only if the program printed its address. So the `request_stop` after a failed start never
 //!   hits a node with data (I8). If one start makes two nodes, the second doesn't join.
 //! - If a start fails, or its node doesn't register in time, its machine is stopped. Another start
 //!   follows after a backoff, which doubles with each failure.
@@ -16,18 +16,21 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use crate::plan::{Action, NodeProcess, is_node_alive, limit_starts, plan, registered_nodes};
-use ebb_dataplane_protocol::{Medium, NodeId, NodeInfo, NodeState};
+use crate::plan::{
+    NodeProcess, ScalingAction, is_node_alive, limit_node_starts, plan_scaling_actions,
+    registered_nodes,
+};
+use ebb_dataplane_protocol::{NodeId, NodeInfo, NodeState, StorageMedium};
 use ebb_metaplane_protocol::ClusterStatus;
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of concurrent runs of the operator's program that starts and stops machines.
-const CONCURRENT_CALLS_MAX: usize = 16;
+const CONCURRENT_MACHINE_COMMANDS_MAX: usize = 16;
 /// No machine is started while this many machines can't be stopped.
-const UNSTOPPABLE_MACHINES_MAX: usize = 3;
-/// Maximum time from calling the operator's program with `start` until the new data node has
+const MACHINES_FAILING_TO_STOP_MAX: usize = 3;
+/// Maximum time from calling the operator's program with `request_new_machine` until the new data node has
 /// registered. After that, the machine is stopped.
-const REGISTRATION_TIMEOUT_MS: u64 = 600_000;
+const NODE_REGISTRATION_TIMEOUT_MS: u64 = 600_000;
 /// Pause after the first failure to start or stop a machine. It doubles with each further failure.
 const BACKOFF_MS_MIN: u64 = 5_000;
 const BACKOFF_MS_MAX: u64 = 300_000;
@@ -48,39 +51,39 @@ pub enum MachineAction {
 
 /// One call of the operator's program, to start or stop the machine of a data node.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Call {
-    /// The program's first argument: `start` or `stop`.
-    pub verb: MachineAction,
+pub struct MachineCommand {
+    /// The program's first argument: `request_new_machine` or `request_stop`.
+    pub action: MachineAction,
     /// The program's second argument: the machine's name.
-    pub name: String,
+    pub machine_name: String,
 }
 
 /// Counts consecutive failures to start or stop a machine, and computes the exponential backoff.
 #[derive(Clone, Debug, Default)]
 struct FailureBackoff {
-    count: u32,
+    consecutive_failures: u32,
     /// The end of the backoff, on the controller's clock. The call isn't repeated before then.
-    until_ms: u64,
+    retry_at_ms: u64,
     /// The error of the last failure.
-    why: String,
+    last_error: String,
 }
 
 impl FailureBackoff {
-    fn add(&mut self, why: String, now_ms: u64) {
+    fn record_failure(&mut self, why: String, now_ms: u64) {
         // Failures during a backoff are of calls that ran concurrently, and don't prolong it.
-        if now_ms >= self.until_ms {
-            let pause_ms = BACKOFF_MS_MIN << self.count.min(16);
-            self.until_ms = now_ms + pause_ms.min(BACKOFF_MS_MAX);
-            self.count += 1;
+        if now_ms >= self.retry_at_ms {
+            let pause_ms = BACKOFF_MS_MIN << self.consecutive_failures.min(16);
+            self.retry_at_ms = now_ms + pause_ms.min(BACKOFF_MS_MAX);
+            self.consecutive_failures += 1;
         }
-        self.why = why;
+        self.last_error = why;
     }
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Machine {
     name: String,
-    /// HOST:PORT of the data node. `None`: `start` has not succeeded.
+    /// HOST:PORT of the data node. `None`: `request_new_machine` has not succeeded.
     address: Option<String>,
     /// The id of the machine's data node, once that node has joined the cluster.
     node: Option<u32>,
@@ -110,7 +113,7 @@ impl Machine {
     }
 
     /// The machine's data node, if it has registered.
-    fn node(&self, status: &ClusterStatus) -> Option<NodeId> {
+    fn registered_node_id(&self, status: &ClusterStatus) -> Option<NodeId> {
         self.node.map(NodeId).or_else(|| self.live_node_at_address(status))
     }
 }
@@ -118,10 +121,10 @@ impl Machine {
 /// The remote machines that the operator's program was asked to start for data nodes. Stored in
 /// `machines.json`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub struct Machines {
+pub struct RemoteMachineFleet {
     /// The number in the newest machine's name.
     last: u32,
-    /// Time from the call of `start` until the node served, in ms, as measured last.
+    /// Time from the call of `request_new_machine` until the node served, in ms, as measured last.
     start_ms: Option<u64>,
     machines: Vec<Machine>,
     /// The consecutive failures to start a machine, with their backoff.
@@ -129,10 +132,10 @@ pub struct Machines {
     failures: FailureBackoff,
 }
 
-impl Machines {
+impl RemoteMachineFleet {
     /// Continues after a restart of the controller. The result of an interrupted start is unknown,
     /// so its machine is stopped.
-    pub fn resume(&mut self, now_ms: u64) {
+    pub fn recover_after_restart(&mut self, now_ms: u64) {
         for machine in &mut self.machines {
             machine.since_ms = now_ms;
             machine.leaves |= machine.address.is_none();
@@ -141,7 +144,11 @@ impl Machines {
 
     /// Records which machines' nodes have joined, and returns the next steps towards the desired
     /// cluster.
-    pub fn plan(&mut self, status: &ClusterStatus, now_ms: u64) -> Vec<Action> {
+    pub fn plan_scaling_actions(
+        &mut self,
+        status: &ClusterStatus,
+        now_ms: u64,
+    ) -> Vec<ScalingAction> {
         let serves =
             |id: &NodeId| status.map.node(*id).is_some_and(|n| n.state != NodeState::Joining);
         for machine in self.machines.iter_mut().filter(|m| !m.leaves) {
@@ -156,21 +163,21 @@ impl Machines {
                 }
             } else if is_new
                 && found.is_none()
-                && now_ms >= machine.since_ms + REGISTRATION_TIMEOUT_MS
+                && now_ms >= machine.since_ms + NODE_REGISTRATION_TIMEOUT_MS
             {
-                let (name, minutes) = (&machine.name, REGISTRATION_TIMEOUT_MS / 60_000);
+                let (name, minutes) = (&machine.name, NODE_REGISTRATION_TIMEOUT_MS / 60_000);
                 let why = format!("{name}: no data node came from {address} in {minutes} minutes");
-                self.failures.add(why, now_ms);
+                self.failures.record_failure(why, now_ms);
                 machine.leaves = true;
             }
         }
-        let processes = self.processes(status);
-        let mut actions = plan(status, &processes);
+        let processes = self.node_processes_for_planner(status);
+        let mut actions = plan_scaling_actions(status, &processes);
         if let Some((sizing, _)) = status.sizing.as_ref().filter(|(sizing, _)| sizing.max > 0) {
             // A machine costs money until it has stopped, so stopping machines count against the
             // maximum.
             let running = processes.len() + self.machines.iter().filter(|m| m.leaves).count();
-            limit_starts(&mut actions, (sizing.max as usize).saturating_sub(running));
+            limit_node_starts(&mut actions, (sizing.max as usize).saturating_sub(running));
         }
         actions
     }
@@ -182,15 +189,15 @@ impl Machines {
 
     /// Whether a data node is waiting to join, although the operator's program hasn't printed its
     /// address for any machine.
-    fn is_unannounced(&self, status: &ClusterStatus, node: NodeId) -> bool {
+    fn is_unknown_joining_node(&self, status: &ClusterStatus, node: NodeId) -> bool {
         status.map.node(node).is_some_and(|n| n.state == NodeState::Joining)
             && !status.map.is_memory_node(node)
-            && self.machines_not_stopping().all(|m| m.node(status) != Some(node))
+            && self.machines_not_stopping().all(|m| m.registered_node_id(status) != Some(node))
     }
 
     /// Lists the data nodes for the planner: those that the operator's program has started, and
     /// those that were in the cluster before that program was configured. Lost nodes are left out.
-    fn processes(&self, status: &ClusterStatus) -> Vec<NodeProcess> {
+    fn node_processes_for_planner(&self, status: &ClusterStatus) -> Vec<NodeProcess> {
         let is_lost = |node: &NodeId| {
             status
                 .cut_off
@@ -199,30 +206,35 @@ impl Machines {
         };
         // Pass lost nodes to the planner as `former` ids. The planner then removes each from the
         // cluster map once it has no placement group, and after that its machine is stopped.
-        let lost: Vec<NodeId> =
-            self.machines_not_stopping().filter_map(|m| m.node(status)).filter(is_lost).collect();
+        let lost: Vec<NodeId> = self
+            .machines_not_stopping()
+            .filter_map(|m| m.registered_node_id(status))
+            .filter(is_lost)
+            .collect();
         let own = self.machines_not_stopping().map(|m| NodeProcess {
             name: m.name.clone(),
-            node: m.node(status),
+            node: m.registered_node_id(status),
             former_node_ids: lost.clone(),
             has_failed: false,
-            rank: 0,
+            scale_up_order: 0,
         });
         let is_other = |p: &NodeProcess| {
             p.node.is_some_and(|node| {
-                !self.is_unannounced(status, node)
-                    && self.machines_not_stopping().all(|m| m.node(status) != Some(node))
+                !self.is_unknown_joining_node(status, node)
+                    && self
+                        .machines_not_stopping()
+                        .all(|m| m.registered_node_id(status) != Some(node))
             })
         };
-        let others = registered_nodes(status, Medium::Device).into_iter().filter(is_other);
+        let others = registered_nodes(status, StorageMedium::Device).into_iter().filter(is_other);
         let all = own.chain(others);
         all.filter(|p| p.node.is_none_or(|node| !lost.contains(&node))).collect()
     }
 
     /// Requests one more machine, unless starts are backing off or too many stops are failing.
-    pub fn start(&mut self, now_ms: u64) {
-        let stuck = self.machines.iter().filter(|m| m.failures.count > 0).count();
-        if now_ms < self.failures.until_ms || stuck >= UNSTOPPABLE_MACHINES_MAX {
+    pub fn request_new_machine(&mut self, now_ms: u64) {
+        let stuck = self.machines.iter().filter(|m| m.failures.consecutive_failures > 0).count();
+        if now_ms < self.failures.retry_at_ms || stuck >= MACHINES_FAILING_TO_STOP_MAX {
             return;
         }
         self.last += 1;
@@ -232,36 +244,43 @@ impl Machines {
 
     /// Marks a machine to be stopped. Its data node must already be removed from the cluster map,
     /// so that no data is lost (I8).
-    pub fn stop(&mut self, name: &str) {
+    pub fn request_stop(&mut self, name: &str) {
         self.machines.iter_mut().filter(|m| m.name == name).for_each(|m| m.leaves = true);
     }
 
     /// Marks all machines to be stopped. S3 must have all data (I8).
-    pub fn stop_all(&mut self) {
+    pub fn request_stop_all(&mut self) {
         self.machines.iter_mut().for_each(|m| m.leaves = true);
     }
 
     /// Returns the calls of the operator's program that are due now, and marks them as running. The
     /// caller must report the result of each call to [`Self::ended`].
-    pub fn calls(&mut self, now_ms: u64) -> Vec<Call> {
+    pub fn take_due_commands(&mut self, now_ms: u64) -> Vec<MachineCommand> {
         let running = self.machines.iter().filter(|m| m.has_running_call).count();
         let is_due = |m: &&mut Machine| {
             let has_work = m.leaves || m.address.is_none();
-            has_work && !m.has_running_call && now_ms >= m.failures.until_ms
+            has_work && !m.has_running_call && now_ms >= m.failures.retry_at_ms
         };
         let call = |m: &mut Machine| {
             m.has_running_call = true;
-            let verb = if m.leaves { MachineAction::Stop } else { MachineAction::Start };
-            Call { verb, name: m.name.clone() }
+            let action = if m.leaves { MachineAction::Stop } else { MachineAction::Start };
+            MachineCommand { action, machine_name: m.name.clone() }
         };
         let due = self.machines.iter_mut().filter(is_due);
-        due.take(CONCURRENT_CALLS_MAX.saturating_sub(running)).map(call).collect()
+        due.take(CONCURRENT_MACHINE_COMMANDS_MAX.saturating_sub(running)).map(call).collect()
     }
 
     /// Records the result of a call: the last line that the program printed, or why the call
     /// failed.
-    pub fn record_call_result(&mut self, call: &Call, result: Result<String, String>, now_ms: u64) {
-        let Some(at) = self.machines.iter().position(|m| m.name == call.name) else { return };
+    pub fn record_command_result(
+        &mut self,
+        call: &MachineCommand,
+        result: Result<String, String>,
+        now_ms: u64,
+    ) {
+        let Some(at) = self.machines.iter().position(|m| m.name == call.machine_name) else {
+            return;
+        };
         let address = result.as_ref().ok();
         let other = self
             .machines_not_stopping()
@@ -269,18 +288,18 @@ impl Machines {
         let other = other.map(|m| m.name.clone());
         let machine = &mut self.machines[at];
         machine.has_running_call = false;
-        let name = &call.name;
-        match (call.verb, result, other) {
-            (MachineAction::Stop, Err(why), _) => machine.failures.add(why, now_ms),
+        let name = &call.machine_name;
+        match (call.action, result, other) {
+            (MachineAction::Stop, Err(why), _) => machine.failures.record_failure(why, now_ms),
             (MachineAction::Stop, Ok(_), _) => {
                 self.machines.remove(at);
             }
             (MachineAction::Start, Ok(_), Some(other)) => {
                 // The program printed the address of another machine. Forget this machine without
-                // calling `stop`, which might stop the other machine and lose its data.
+                // calling `request_stop`, which might stop the other machine and lose its data.
                 self.machines.remove(at);
                 let why = format!("{name}: it printed the address of {other}");
-                self.failures.add(why, now_ms);
+                self.failures.record_failure(why, now_ms);
             }
             (MachineAction::Start, Ok(address), None) if address.contains(':') => {
                 machine.address = Some(address);
@@ -289,13 +308,13 @@ impl Machines {
                 machine.leaves = true;
                 let no_address = |line| format!("it printed {line:?} in place of HOST:PORT");
                 let why = result.map_or_else(|why| why, no_address);
-                self.failures.add(format!("{name}: {why}"), now_ms);
+                self.failures.record_failure(format!("{name}: {why}"), now_ms);
             }
         }
     }
 
     /// Time that a node takes to start, in ms.
-    pub fn start_ms(&self) -> u64 {
+    pub fn node_startup_duration_ms(&self) -> u64 {
         self.start_ms.unwrap_or(ASSUMED_NODE_START_MS)
     }
 
@@ -308,12 +327,12 @@ impl Machines {
     /// nodes that wait to join.
     pub fn warnings(&self, status: &ClusterStatus) -> Vec<String> {
         let mut warnings = Vec::new();
-        if self.failures.count > 0 {
-            let why = &self.failures.why;
+        if self.failures.consecutive_failures > 0 {
+            let why = &self.failures.last_error;
             warnings.push(format!("a data node could not be started; trying again. {why}"));
         }
-        for m in self.machines.iter().filter(|m| m.failures.count > 0) {
-            let (name, why) = (&m.name, &m.failures.why);
+        for m in self.machines.iter().filter(|m| m.failures.consecutive_failures > 0) {
+            let (name, why) = (&m.name, &m.failures.last_error);
             warnings.push(format!(
                 "{name} could not be stopped, and its machine may still run; trying again. {why}"
             ));
@@ -321,7 +340,8 @@ impl Machines {
         // Warn about unknown nodes only while no start is running: a new node may register before
         // the program has printed its address.
         if self.machines_not_stopping().all(|m| m.address.is_some()) {
-            for n in status.map.nodes.iter().filter(|n| self.is_unannounced(status, n.id)) {
+            for n in status.map.nodes.iter().filter(|n| self.is_unknown_joining_node(status, n.id))
+            {
                 let (id, host) = (n.id, &n.host);
                 warnings.push(format!(
                     "node {id} on {host} doesn't join: the program of `exec` didn't print its \

@@ -3,7 +3,7 @@
 use super::*;
 use crate::plan::tests::Toy;
 use ebb_dataplane_protocol::seeds::seeds_by_form;
-use ebb_metaplane_protocol::admin::{SizingLimits, UnreachableNode};
+use ebb_metaplane_protocol::admin::{AutoscaleLimits, UnreachableNode};
 use std::collections::{BTreeMap, BTreeSet};
 
 const S: u64 = 1_000;
@@ -27,14 +27,14 @@ enum Start {
 /// A cluster, the program, and the nodes that it runs.
 struct World {
     toy: Toy,
-    machines: Machines,
+    machines: RemoteMachineFleet,
     now_ms: u64,
     start: Start,
     stop_works: bool,
     /// By machine.
     nodes: BTreeMap<String, Vec<NodeId>>,
     /// Calls that run, and when they end.
-    calls: Vec<(u64, Call, Result<String, String>)>,
+    calls: Vec<(u64, MachineCommand, Result<String, String>)>,
     started: Vec<u64>,
     port: u16,
 }
@@ -43,7 +43,7 @@ impl World {
     fn new(nodes: u32) -> Self {
         Self {
             toy: Toy::new(nodes),
-            machines: Machines::default(),
+            machines: RemoteMachineFleet::default(),
             now_ms: 0,
             start: Start::Works,
             stop_works: true,
@@ -54,12 +54,12 @@ impl World {
         }
     }
 
-    fn call(&mut self, call: Call) {
-        let (mut takes_ms, name) = (2 * S, call.name.clone());
-        let result = match (call.verb, self.start) {
+    fn call(&mut self, call: MachineCommand) {
+        let (mut takes_ms, name) = (2 * S, call.machine_name.clone());
+        let result = match (call.action, self.start) {
             (MachineAction::Stop, _) if self.stop_works => {
                 for node in self.nodes.remove(&name).unwrap_or_default() {
-                    let has_groups = self.toy.status.map.groups_of(node).next().is_some();
+                    let has_groups = self.toy.status.map.pgs_of_node(node).next().is_some();
                     assert!(!has_groups, "I8: {name} was stopped while it had groups");
                     self.cut_off(node);
                 }
@@ -98,21 +98,21 @@ impl World {
         for _ in 0..seconds {
             self.now_ms += S;
             self.toy.status.cut_off.iter_mut().for_each(|c| c.since_ms += S);
-            for action in self.machines.plan(&self.toy.status, self.now_ms) {
+            for action in self.machines.plan_scaling_actions(&self.toy.status, self.now_ms) {
                 match action {
-                    Action::Admin(call) => self.toy.carry_out(call),
-                    Action::StartNode(_) => self.machines.start(self.now_ms),
-                    Action::StopNode(name) => self.machines.stop(&name),
+                    ScalingAction::Admin(call) => self.toy.carry_out(call),
+                    ScalingAction::StartNode(_) => self.machines.request_new_machine(self.now_ms),
+                    ScalingAction::StopNode(name) => self.machines.request_stop(&name),
                 }
             }
             self.toy.acknowledge();
             for (at, call, result) in std::mem::take(&mut self.calls) {
                 match at <= self.now_ms {
-                    true => self.machines.record_call_result(&call, result, self.now_ms),
+                    true => self.machines.record_command_result(&call, result, self.now_ms),
                     false => self.calls.push((at, call, result)),
                 }
             }
-            for call in self.machines.calls(self.now_ms) {
+            for call in self.machines.take_due_commands(self.now_ms) {
                 self.call(call);
             }
         }
@@ -130,7 +130,7 @@ impl World {
     fn restart(&mut self) {
         let text = serde_json::to_string(&self.machines).expect("text");
         self.machines = serde_json::from_str(&text).expect("the same");
-        self.machines.resume(self.now_ms);
+        self.machines.recover_after_restart(self.now_ms);
         self.calls.clear();
     }
 }
@@ -140,7 +140,7 @@ fn nodes_come_and_go_with_the_recommend() {
     let mut world = World::new(2);
     world.run(10);
     assert_eq!((world.active(), world.warnings().as_str()), (2, ""));
-    assert!((2 * S..=4 * S).contains(&world.machines.start_ms()), "measured");
+    assert!((2 * S..=4 * S).contains(&world.machines.node_startup_duration_ms()), "measured");
     for nodes in [4, 1, 0, 3] {
         world.toy.status.desired_nodes = nodes;
         world.run(30);
@@ -223,7 +223,7 @@ fn a_lost_machine_is_replaced_and_given_back_unless_it_has_data() {
         let mut world = World::new(2);
         world.run(10);
         let lost = world.nodes["machine-2"][0];
-        let waiting: Vec<_> = world.toy.status.map.groups_of(lost).map(|(pg, _)| pg).collect();
+        let waiting: Vec<_> = world.toy.status.map.pgs_of_node(lost).map(|(pg, _)| pg).collect();
         let waiting = if has_data { waiting } else { vec![] };
         world.toy.status.cut_off = vec![UnreachableNode { node: lost, since_ms: 0, waiting }];
         world.run(100);
@@ -253,7 +253,11 @@ fn while_stops_fail_few_machines_start() {
     let mut world = World::new(1);
     (world.start, world.stop_works) = (Start::FailsLate, false);
     world.run(7_200);
-    assert!(world.nodes.len() <= UNSTOPPABLE_MACHINES_MAX, "{} machines run", world.nodes.len());
+    assert!(
+        world.nodes.len() <= MACHINES_FAILING_TO_STOP_MAX,
+        "{} machines run",
+        world.nodes.len()
+    );
     assert!(world.warnings().contains("may still run"), "{}", world.warnings());
     (world.start, world.stop_works) = (Start::Works, true);
     world.run(620);
@@ -264,7 +268,7 @@ fn while_stops_fail_few_machines_start() {
 fn machines_that_cant_be_stopped_count_against_the_maximum() {
     let mut world = World::new(1);
     world.toy.status.sizing =
-        Some((SizingLimits { max: 1, ..SizingLimits::default() }, String::new()));
+        Some((AutoscaleLimits { max: 1, ..AutoscaleLimits::default() }, String::new()));
     (world.start, world.stop_works) = (Start::FailsLate, false);
     world.run(600);
     assert_eq!(world.nodes.len(), 1);

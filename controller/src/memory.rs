@@ -11,27 +11,27 @@ use std::path::{Path, PathBuf};
 const TMPFS: &str = "/dev/shm";
 /// The node keeps running for this long after the last latency-sensitive job, in case another job
 /// follows.
-const IDLE_MEMORY_NODE_TIMEOUT_MS: u64 = 60_000;
+const MEMORY_NODE_IDLE_TIMEOUT_MS: u64 = 60_000;
 
 /// Remembers when a job last wanted the memory node.
 #[derive(Debug, Default)]
-pub struct Demand {
-    until_ms: u64,
+pub struct MemoryNodeDemand {
+    keep_running_until_ms: u64,
 }
 
-impl Demand {
+impl MemoryNodeDemand {
     /// Whether the node should run. `jobs`: the number of latency-sensitive jobs.
-    pub fn wants_node(&mut self, jobs: u32, is_running: bool, now_ms: u64) -> bool {
+    pub fn is_memory_node_needed(&mut self, jobs: u32, is_running: bool, now_ms: u64) -> bool {
         if jobs > 0 {
-            self.until_ms = now_ms + IDLE_MEMORY_NODE_TIMEOUT_MS;
+            self.keep_running_until_ms = now_ms + MEMORY_NODE_IDLE_TIMEOUT_MS;
         }
-        jobs > 0 || (is_running && now_ms < self.until_ms)
+        jobs > 0 || (is_running && now_ms < self.keep_running_until_ms)
     }
 }
 
 /// Checks that this machine can run a memory node with a store of `bytes`, whose process needs
 /// `process_bytes` more. The error is a warning for the operator.
-pub fn check(bytes: u64, process_bytes: u64) -> Result<(), String> {
+pub fn check_host_supports_memory_node(bytes: u64, process_bytes: u64) -> Result<(), String> {
     let refused = |why: String| Err(format!("latency-sensitive jobs use devices, because {why}"));
     if let Err(e) =
         std::fs::File::options().write(true).custom_flags(O_DIRECT | O_TMPFILE).open(TMPFS)
@@ -46,7 +46,7 @@ pub fn check(bytes: u64, process_bytes: u64) -> Result<(), String> {
             "{TMPFS} has no room for {mib} MiB: make it larger, or `memory_bytes` smaller"
         ));
     }
-    if !crate::capacity::fits_in_memory(bytes.saturating_add(process_bytes)) {
+    if !crate::capacity::fits_in_host_memory(bytes.saturating_add(process_bytes)) {
         let mib = bytes >> 20;
         return refused(format!(
             "the memory has no room for {mib} MiB: make `memory_bytes` smaller"
@@ -57,23 +57,26 @@ pub fn check(bytes: u64, process_bytes: u64) -> Result<(), String> {
 
 /// The directory that `link` points to, if this user owns it. After a reboot another user may have
 /// created a directory of that name.
-pub(crate) fn directory(link: &Path) -> Option<PathBuf> {
+pub(crate) fn tmpfs_dir_if_owned_by_euid(link: &Path) -> Option<PathBuf> {
     let target = link.read_link().ok()?;
     let found = target.symlink_metadata().ok()?;
     (found.is_dir() && found.uid() == nix::unistd::geteuid().as_raw()).then_some(target)
 }
 
 /// Makes `link` point to a private directory on tmpfs, unless it does already.
-pub(crate) fn make_directory(link: &Path) -> Result<(), Error> {
-    if directory(link).is_some() {
+pub(crate) fn ensure_tmpfs_dir_and_symlink(link: &Path) -> Result<(), Error> {
+    if tmpfs_dir_if_owned_by_euid(link).is_some() {
         return Ok(());
     }
-    let random = getrandom::u64().map_err(|e| Error::file("create", link)(e.into()))?;
+    let random = getrandom::u64().map_err(|e| Error::wrap_io_error("create", link)(e.into()))?;
     let target = Path::new(TMPFS).join(format!("ebb-{random:016x}"));
     // Create the link first: a crash in between must not leave an orphaned directory.
     let _ = std::fs::remove_file(link);
-    std::os::unix::fs::symlink(&target, link).map_err(Error::file("create", link))?;
-    std::fs::DirBuilder::new().mode(0o700).create(&target).map_err(Error::file("create", &target))
+    std::os::unix::fs::symlink(&target, link).map_err(Error::wrap_io_error("create", link))?;
+    std::fs::DirBuilder::new()
+        .mode(0o700)
+        .create(&target)
+        .map_err(Error::wrap_io_error("create", &target))
 }
 
 #[cfg(test)]
@@ -82,16 +85,19 @@ mod tests {
 
     #[test]
     fn the_node_comes_with_a_job_and_waits_a_minute_for_the_next() {
-        let mut demand = Demand::default();
-        assert!(!demand.wants_node(0, false, 0));
-        assert!(demand.wants_node(1, false, 5));
-        assert!(!demand.wants_node(0, false, 6), "no node starts for a job that has ended");
-        assert!(demand.wants_node(0, true, IDLE_MEMORY_NODE_TIMEOUT_MS + 4));
-        assert!(!demand.wants_node(0, true, IDLE_MEMORY_NODE_TIMEOUT_MS + 5));
+        let mut demand = MemoryNodeDemand::default();
+        assert!(!demand.is_memory_node_needed(0, false, 0));
+        assert!(demand.is_memory_node_needed(1, false, 5));
+        assert!(
+            !demand.is_memory_node_needed(0, false, 6),
+            "no node starts for a job that has ended"
+        );
+        assert!(demand.is_memory_node_needed(0, true, MEMORY_NODE_IDLE_TIMEOUT_MS + 4));
+        assert!(!demand.is_memory_node_needed(0, true, MEMORY_NODE_IDLE_TIMEOUT_MS + 5));
     }
 
     #[test]
     fn too_little_memory_is_a_warning() {
-        assert!(check(u64::MAX, 0).is_err_and(|why| why.contains(TMPFS)));
+        assert!(check_host_supports_memory_node(u64::MAX, 0).is_err_and(|why| why.contains(TMPFS)));
     }
 }

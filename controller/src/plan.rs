@@ -19,9 +19,9 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use ebb_dataplane_protocol::{Medium, NodeId, NodeInfo, NodeState};
+use ebb_dataplane_protocol::{NodeId, NodeInfo, NodeState, StorageMedium};
 use ebb_metaplane_protocol::admin::UnreachableNode;
-use ebb_metaplane_protocol::job::UNREACHABLE_NODE_WAIT_MS;
+use ebb_metaplane_protocol::job::JOB_FILE_ABANDON_DELAY_MS;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use std::cmp::Reverse;
 
@@ -30,7 +30,7 @@ use std::cmp::Reverse;
 pub const HEARTBEAT_AGE_MS_MAX: u64 = 5_000;
 /// A spare (a data node that an operator started, and that is still `Joining`) is removed from the
 /// cluster map when it has been unreachable for this long.
-const SPARE_SILENCE_MS_MAX: u64 = 60_000;
+const JOINING_NODE_UNREACHABLE_MS_MAX: u64 = 60_000;
 
 /// A data node's process, as input to the planner.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -45,40 +45,46 @@ pub struct NodeProcess {
     pub has_failed: bool,
     /// The node's priority: nodes of a lower rank are activated first, and drained last. In
     /// Kubernetes it is the pod's ordinal.
-    pub rank: u32,
+    pub scale_up_order: u32,
 }
 
 /// Lists the registered data nodes of a medium for the planner, when their processes run on other
 /// machines. Unreachable active nodes are left out: they may be lost for good, and must not make
 /// their replacements look like a surplus.
-pub fn registered_nodes(status: &ClusterStatus, medium: Medium) -> Vec<NodeProcess> {
+pub fn registered_nodes(status: &ClusterStatus, medium: StorageMedium) -> Vec<NodeProcess> {
     let process = |n: &NodeInfo| NodeProcess {
         name: format!("{}:{}", n.host, n.id),
         node: Some(n.id),
         former_node_ids: status
-            .nodes_named(status.name_of(n.id))
+            .nodes_named(status.node_name(n.id))
             .into_iter()
             .filter(|id| *id < n.id)
             .collect(),
         has_failed: false,
-        rank: 0,
+        scale_up_order: 0,
     };
     let is_lost = |n: &NodeInfo| {
-        cut_off(status, n.id).is_some_and(|c| match n.state {
-            NodeState::Joining => c.since_ms >= SPARE_SILENCE_MS_MAX,
+        find_unreachable_node(status, n.id).is_some_and(|c| match n.state {
+            NodeState::Joining => c.since_ms >= JOINING_NODE_UNREACHABLE_MS_MAX,
             state => state == NodeState::Active,
         })
     };
-    status.map.nodes.iter().filter(|n| n.medium() == medium && !is_lost(n)).map(process).collect()
+    status
+        .map
+        .nodes
+        .iter()
+        .filter(|n| n.storage_medium() == medium && !is_lost(n))
+        .map(process)
+        .collect()
 }
 
 /// One action that the planner asks for, to bring the cluster to its desired number of data nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Action {
+pub enum ScalingAction {
     /// Call the metadata plane.
     Admin(AdminCall),
     /// Start one more data node.
-    StartNode(Medium),
+    StartNode(StorageMedium),
     /// Stop a data node's process for good and delete its store.
     StopNode(String),
 }
@@ -86,31 +92,38 @@ pub enum Action {
 /// Returns the next admin calls for a cluster whose data nodes run on other machines, and aren't
 /// started or stopped by this controller. A node that is `Gone` exits by itself.
 pub fn plan_for_remote_nodes(status: &ClusterStatus) -> Vec<AdminCall> {
-    let calls =
-        plan(status, &registered_nodes(status, Medium::Device)).into_iter().filter_map(|action| {
-            match action {
-                _ if drained_spare(status, &action).is_some() => None,
-                Action::Admin(call) => Some(call),
-                Action::StartNode(_) | Action::StopNode(_) => None,
-            }
+    let calls = plan_scaling_actions(status, &registered_nodes(status, StorageMedium::Device))
+        .into_iter()
+        .filter_map(|action| match action {
+            _ if joining_node_to_drain(status, &action).is_some() => None,
+            ScalingAction::Admin(call) => Some(call),
+            ScalingAction::StartNode(_) | ScalingAction::StopNode(_) => None,
         });
     calls.collect()
 }
 
 /// Returns the next actions for a cluster whose memory nodes are started by operators. All
 /// registered memory nodes count as desired.
-pub fn plan(status: &ClusterStatus, devices: &[NodeProcess]) -> Vec<Action> {
-    let memory = registered_nodes(status, Medium::Memory);
-    let mut actions = plan_with_memory(status, devices, &memory, memory.len());
-    actions
-        .retain(|a| !drained_spare(status, a).is_some_and(|node| status.map.is_memory_node(node)));
+pub fn plan_scaling_actions(
+    status: &ClusterStatus,
+    device_node_processes: &[NodeProcess],
+) -> Vec<ScalingAction> {
+    let memory = registered_nodes(status, StorageMedium::Memory);
+    let mut actions = plan_nodes_of_all_media(status, device_node_processes, &memory, memory.len());
+    actions.retain(|a| {
+        !joining_node_to_drain(status, a).is_some_and(|node| status.map.is_memory_node(node))
+    });
     actions
 }
 
 /// If the action drains a node that was never active, returns that node. Callers drop such an
 /// action for a node that an operator started, because its service manager would only restart it.
-pub(crate) fn drained_spare(status: &ClusterStatus, action: &Action) -> Option<NodeId> {
-    let Action::Admin(AdminCall::SetNodeState { node, state: NodeState::Draining }) = action else {
+pub(crate) fn joining_node_to_drain(
+    status: &ClusterStatus,
+    action: &ScalingAction,
+) -> Option<NodeId> {
+    let ScalingAction::Admin(AdminCall::SetNodeState { node, state: NodeState::Draining }) = action
+    else {
         return None;
     };
     status.map.node(*node).filter(|n| n.state == NodeState::Joining).map(|n| n.id)
@@ -118,10 +131,10 @@ pub(crate) fn drained_spare(status: &ClusterStatus, action: &Action) -> Option<N
 
 /// Removes all but the first `max` actions that start a device node. Returns whether any were
 /// removed.
-pub fn limit_starts(actions: &mut Vec<Action>, max: usize) -> bool {
+pub fn limit_node_starts(actions: &mut Vec<ScalingAction>, max: usize) -> bool {
     let mut starts = 0;
     actions.retain(|action| {
-        let is_start = *action == Action::StartNode(Medium::Device);
+        let is_start = *action == ScalingAction::StartNode(StorageMedium::Device);
         starts += usize::from(is_start);
         !is_start || starts <= max
     });
@@ -129,12 +142,12 @@ pub fn limit_starts(actions: &mut Vec<Action>, max: usize) -> bool {
 }
 
 /// Returns the next actions. A cluster with zero device nodes gets no memory nodes either.
-pub fn plan_with_memory(
+pub fn plan_nodes_of_all_media(
     status: &ClusterStatus,
-    devices: &[NodeProcess],
+    device_node_processes: &[NodeProcess],
     memory: &[NodeProcess],
     desired_memory_nodes: usize,
-) -> Vec<Action> {
+) -> Vec<ScalingAction> {
     let mut actions = Vec::new();
     if status.shutting_down {
         // Plan nothing during a shutdown: `ebb down` flushes without moving placement groups or
@@ -143,14 +156,19 @@ pub fn plan_with_memory(
     }
     let is_asleep = status.desired_nodes == 0 && status.wake_nodes > 0;
     if status.wake_wanted && is_asleep && status.sizing.is_none() {
-        actions.push(Action::Admin(AdminCall::SetDesiredNodes { nodes: status.wake_nodes }));
+        actions.push(ScalingAction::Admin(AdminCall::SetDesiredNodes { nodes: status.wake_nodes }));
         return actions;
     }
     let desired = status.desired_nodes as usize;
-    actions.extend(plan_medium(status, Medium::Device, devices, desired));
-    actions.extend(plan_medium(
+    actions.extend(plan_nodes_of_medium(
         status,
-        Medium::Memory,
+        StorageMedium::Device,
+        device_node_processes,
+        desired,
+    ));
+    actions.extend(plan_nodes_of_medium(
+        status,
+        StorageMedium::Memory,
         memory,
         if desired == 0 { 0 } else { desired_memory_nodes },
     ));
@@ -161,38 +179,42 @@ fn heartbeat_age_ms(status: &ClusterStatus, node: NodeId) -> Option<u64> {
     status.nodes.iter().find(|n| n.node == node).and_then(|n| n.heartbeat_age_ms)
 }
 
-pub(crate) fn cut_off(status: &ClusterStatus, node: NodeId) -> Option<&UnreachableNode> {
+pub(crate) fn find_unreachable_node(
+    status: &ClusterStatus,
+    node: NodeId,
+) -> Option<&UnreachableNode> {
     status.cut_off.iter().find(|c| c.node == node)
 }
 
 pub(crate) fn is_node_alive(status: &ClusterStatus, node: NodeId) -> bool {
     heartbeat_age_ms(status, node).is_some_and(|age| age <= HEARTBEAT_AGE_MS_MAX)
-        && cut_off(status, node).is_none()
+        && find_unreachable_node(status, node).is_none()
 }
 
 /// Starts, activates, drains and retires the nodes of one medium.
-fn plan_medium(
+fn plan_nodes_of_medium(
     status: &ClusterStatus,
-    medium: Medium,
+    medium: StorageMedium,
     processes: &[NodeProcess],
     desired: usize,
-) -> Vec<Action> {
+) -> Vec<ScalingAction> {
     let (status, mut actions) = (&status.with_only_medium(medium), Vec::new());
     let state = |n: NodeId| status.map.node(n).map(|n| n.state);
-    let set = |node, state| Action::Admin(AdminCall::SetNodeState { node, state });
+    let set = |node, state| ScalingAction::Admin(AdminCall::SetNodeState { node, state });
     let has_process = |node: NodeId| processes.iter().any(|p| p.node == Some(node));
-    let rank = |node: NodeId| processes.iter().find(|p| p.node == Some(node)).map(|p| p.rank);
-    let is_cut_off = |node: NodeId| cut_off(status, node).is_some();
+    let rank =
+        |node: NodeId| processes.iter().find(|p| p.node == Some(node)).map(|p| p.scale_up_order);
+    let is_cut_off = |node: NodeId| find_unreachable_node(status, node).is_some();
 
     // Unreachable nodes don't count towards the desired number (R100). If active nodes are missing,
     // reactivate draining nodes first, because they still have data. Then activate new nodes.
-    let mut active = nodes_in(status, NodeState::Active);
+    let mut active = nodes_in_state(status, NodeState::Active);
     let is_replaced =
         |node| processes.iter().any(|p| p.node.is_some() && p.former_node_ids.contains(&node));
     active.retain(|node| has_process(*node) || !is_cut_off(*node) && !is_replaced(*node));
     let missing = desired.saturating_sub(active.iter().filter(|node| !is_cut_off(**node)).count());
-    let mut draining = nodes_in(status, NodeState::Draining);
-    let mut joining = nodes_in(status, NodeState::Joining);
+    let mut draining = nodes_in_state(status, NodeState::Draining);
+    let mut joining = nodes_in_state(status, NodeState::Joining);
     joining.retain(|node| has_process(*node));
     let mut activated = [&draining[..], &joining[..]].concat();
     activated.retain(|node| is_node_alive(status, *node));
@@ -207,7 +229,7 @@ fn plan_medium(
     if active.iter().all(is_known) {
         // Drain dead nodes first, then those of a higher rank, then those without placement groups.
         // Among the rest, drain the youngest, which have the least data.
-        let has_groups = |node| status.map.groups_of(node).next().is_some();
+        let has_groups = |node| status.map.pgs_of_node(node).next().is_some();
         active.sort_by_key(|&n| {
             (is_node_alive(status, n), Reverse(rank(n)), has_groups(n), Reverse(n))
         });
@@ -229,13 +251,15 @@ fn plan_medium(
     // starting, except draining ones.
     let mut staying = 0;
     for p in processes {
-        let stop = || Action::StopNode(p.name.clone());
+        let stop = || ScalingAction::StopNode(p.name.clone());
         match p.node.map(|node| (node, state(node))) {
             // A surplus node that never came up must not be restarted for ever.
             None if is_needless && p.has_failed && p.former_node_ids.is_empty() => {
                 actions.push(stop())
             }
-            None if is_needless && medium == Medium::Memory && desired == 0 => actions.push(stop()),
+            None if is_needless && medium == StorageMedium::Memory && desired == 0 => {
+                actions.push(stop())
+            }
             None | Some((_, Some(NodeState::Active | NodeState::Joining))) => staying += 1,
             Some((node, Some(NodeState::Draining))) => {
                 staying += usize::from(activated.contains(&node) || !is_known(&node));
@@ -245,20 +269,20 @@ fn plan_medium(
             Some((_, Some(NodeState::Gone) | None)) => actions.push(stop()),
         }
     }
-    actions.extend((staying..desired).map(|_| Action::StartNode(medium)));
-    for node in draining.into_iter().chain(nodes_in(status, NodeState::Leaving)) {
+    actions.extend((staying..desired).map(|_| ScalingAction::StartNode(medium)));
+    for node in draining.into_iter().chain(nodes_in_state(status, NodeState::Leaving)) {
         if is_fully_drained(status, node) {
             actions.push(set(node, NodeState::Gone));
         }
     }
     for c in &status.cut_off {
         if can_remove_lost_node(status, processes, c.node) {
-            actions.push(Action::Admin(AdminCall::ForgetNode { node: c.node }));
+            actions.push(ScalingAction::Admin(AdminCall::ForgetNode { node: c.node }));
         }
         let may_hold_jobs =
-            status.jobs.jobs > 0 && !c.waiting.is_empty() && c.since_ms < UNREACHABLE_NODE_WAIT_MS;
+            status.jobs.jobs > 0 && !c.waiting.is_empty() && c.since_ms < JOB_FILE_ABANDON_DELAY_MS;
         if may_hold_jobs && is_replaced(c.node) {
-            actions.push(Action::Admin(AdminCall::StoreLost { node: c.node }));
+            actions.push(ScalingAction::Admin(AdminCall::StoreLost { node: c.node }));
         }
     }
     actions
@@ -280,14 +304,14 @@ fn can_remove_lost_node(status: &ClusterStatus, processes: &[NodeProcess], node:
         && processes.iter().all(|p| p.node.is_some_and(|registered| registered != node));
     let replaced = processes.iter().any(|p| p.former_node_ids.contains(&node))
         && processes.iter().all(|p| p.node != Some(node));
-    status.map.groups_of(node).next().is_none() && (draining || replaced || orphaned)
+    status.map.pgs_of_node(node).next().is_none() && (draining || replaced || orphaned)
 }
 
 /// Whether a draining data node can be removed: it has no placement group, has acknowledged the
 /// cluster map that says so, and reports no dirty data and no pins (I8). The metadata plane checks
 /// this again.
 fn is_fully_drained(status: &ClusterStatus, node: NodeId) -> bool {
-    let empty = status.map.groups_of(node).next().is_none();
+    let empty = status.map.pgs_of_node(node).next().is_none();
     let report = status.nodes.iter().find(|n| n.node == node);
     empty
         && report.is_some_and(|r| {
@@ -297,7 +321,7 @@ fn is_fully_drained(status: &ClusterStatus, node: NodeId) -> bool {
         })
 }
 
-fn nodes_in(status: &ClusterStatus, state: NodeState) -> Vec<NodeId> {
+fn nodes_in_state(status: &ClusterStatus, state: NodeState) -> Vec<NodeId> {
     let mut ids: Vec<_> =
         status.map.nodes.iter().filter(|n| n.state == state).map(|n| n.id).collect();
     ids.sort_unstable();

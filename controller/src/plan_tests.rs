@@ -5,7 +5,7 @@ use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion, PgEntry, PgId};
 use ebb_metaplane_protocol::JobTotals;
 use ebb_metaplane_protocol::admin::{NodeStatus, PgStateCounts};
-use ebb_metaplane_protocol::placement::assign_unreplicated_groups;
+use ebb_metaplane_protocol::placement::assign_unreplicated_pgs;
 
 const GROUPS: usize = 64;
 
@@ -112,7 +112,7 @@ impl Toy {
                 self.status.wake_wanted = false;
             }
             AdminCall::ForgetNode { node } => {
-                assert!(self.status.map.groups_of(node).next().is_none(), "held groups");
+                assert!(self.status.map.pgs_of_node(node).next().is_none(), "held groups");
                 self.status.map.nodes.retain(|n| n.id != node);
                 self.status.cut_off.retain(|c| c.node != node);
             }
@@ -120,35 +120,40 @@ impl Toy {
         }
     }
 
-    fn plan(&self) -> Vec<Action> {
-        plan_with_memory(&self.status, &self.processes, &self.memory, self.desired_memory_nodes)
+    fn plan(&self) -> Vec<ScalingAction> {
+        plan_nodes_of_all_media(
+            &self.status,
+            &self.processes,
+            &self.memory,
+            self.desired_memory_nodes,
+        )
     }
 
     fn turn(&mut self) {
         for action in self.plan() {
             match action {
-                Action::StartNode(medium) => {
+                ScalingAction::StartNode(medium) => {
                     let id = self.join(1);
                     let node = self.status.map.nodes.last_mut().expect("it has joined");
                     node.store = medium.new_store_id(node.store);
                     let processes = match medium {
-                        Medium::Device => &mut self.processes,
-                        Medium::Memory => &mut self.memory,
+                        StorageMedium::Device => &mut self.processes,
+                        StorageMedium::Memory => &mut self.memory,
                     };
                     processes.push(NodeProcess {
                         name: format!("node-{}", id.0),
                         node: Some(id),
                         former_node_ids: vec![],
                         has_failed: false,
-                        rank: 0,
+                        scale_up_order: 0,
                     });
                 }
-                Action::StopNode(name) => {
+                ScalingAction::StopNode(name) => {
                     let mut all = self.processes.iter().chain(&self.memory);
                     let node = all.find(|p| p.name == name).and_then(|p| p.node);
                     if let Some(node) = node {
                         assert!(
-                            self.status.map.groups_of(node).next().is_none(),
+                            self.status.map.pgs_of_node(node).next().is_none(),
                             "I8: held groups"
                         );
                         assert_eq!(self.dirt(node), 0, "I8: stopped with dirty data");
@@ -156,7 +161,7 @@ impl Toy {
                     self.processes.retain(|p| p.name != name);
                     self.memory.retain(|p| p.name != name);
                 }
-                Action::Admin(call) => self.carry_out(call),
+                ScalingAction::Admin(call) => self.carry_out(call),
             }
         }
         self.acknowledge();
@@ -167,19 +172,20 @@ impl Toy {
     fn place(&mut self) -> bool {
         let status = &self.status;
         let is_taker = |n: &&NodeInfo| n.state == NodeState::Active && is_node_alive(status, n.id);
-        let spread = assign_unreplicated_groups(
+        let spread = assign_unreplicated_pgs(
             &status.map,
             &Vec::from_iter(status.map.nodes.iter().filter(is_taker)),
         );
         let target = |(pg, entry): (PgId, &PgEntry)| {
             let to = Vec::from_iter(spread.get(&pg).copied());
-            let may_move = entry.primary().is_none_or(|p| match cut_off(status, p.node) {
-                Some(lost) => !lost.waiting.contains(&pg) && !to.is_empty(),
-                None => is_node_alive(status, p.node),
-            });
+            let may_move =
+                entry.primary().is_none_or(|p| match find_unreachable_node(status, p.node) {
+                    Some(lost) => !lost.waiting.contains(&pg) && !to.is_empty(),
+                    None => is_node_alive(status, p.node),
+                });
             (may_move && to != entry.members && !status.shutting_down).then_some((pg, to))
         };
-        let moves = Vec::from_iter(status.map.groups().filter_map(target).take(16));
+        let moves = Vec::from_iter(status.map.pgs_in_use().filter_map(target).take(16));
         for (pg, to) in &moves {
             self.status.map.pgs[usize::from(pg.0)].members.clone_from(to);
             self.status.map.version.0 += 1;
@@ -206,7 +212,7 @@ impl Toy {
     }
 
     fn held_by(&self, node: u32) -> usize {
-        self.status.map.groups_of(NodeId(node)).count()
+        self.status.map.pgs_of_node(NodeId(node)).count()
     }
 }
 
@@ -248,13 +254,13 @@ fn a_memory_node_takes_its_pool_and_nothing_else_whenever_the_desired_numbers_ch
         let (map, nodes) = (&toy.status.map, toy.status.desired_nodes as usize);
         let memory = toy.desired_memory_nodes.min(nodes);
         assert_eq!((toy.processes.len(), toy.memory.len()), (nodes, memory), "seed {seed}");
-        for (pg, group) in map.groups() {
+        for (pg, group) in map.pgs_in_use() {
             let wanted = (nodes > 0).then_some(memory > 0 && pg.0 >= 60);
             assert_eq!(group.primary().map(|p| map.is_memory_node(p.node)), wanted, "seed {seed}");
         }
         assert_eq!(
-            toy.status.count_misplaced_groups()
-                + toy.status.with_only_medium(Medium::Device).count_misplaced_groups(),
+            toy.status.count_misplaced_pgs()
+                + toy.status.with_only_medium(StorageMedium::Device).count_misplaced_pgs(),
             0
         );
     }
@@ -305,7 +311,7 @@ fn a_node_that_was_told_to_leave_is_replaced_and_not_taken_back() {
     let mut toy = Toy::new(2);
     toy.settle();
     toy.carry_out(set(1, NodeState::Leaving));
-    assert_eq!(toy.plan(), [Action::StartNode(Medium::Device)]);
+    assert_eq!(toy.plan(), [ScalingAction::StartNode(StorageMedium::Device)]);
     toy.settle();
     assert_eq!(Vec::from_iter(toy.status.map.nodes.iter().map(|n| n.id.0)), [2, 3]);
 }
@@ -314,7 +320,7 @@ fn a_node_that_was_told_to_leave_is_replaced_and_not_taken_back() {
 fn a_process_with_a_new_store_replaces_the_node_it_was() {
     let mut toy = Toy::new(2);
     toy.settle();
-    let waiting: Vec<PgId> = toy.status.map.groups_of(NodeId(2)).map(|g| g.0).take(1).collect();
+    let waiting: Vec<PgId> = toy.status.map.pgs_of_node(NodeId(2)).map(|g| g.0).take(1).collect();
     toy.status.cut_off = vec![UnreachableNode { node: NodeId(2), since_ms: 1, waiting }];
     toy.processes[1].node = Some(NodeId(3));
     toy.processes[1].former_node_ids = vec![NodeId(2)];
@@ -347,8 +353,8 @@ fn a_node_that_never_began_and_has_no_process_leaves_the_map() {
     toy.status.cut_off = vec![UnreachableNode { node: NodeId(9), since_ms: 1, waiting: vec![] }];
     let known = toy.processes[0].node.take();
     let forgets = |toy: &Toy| {
-        let forget = Action::Admin(AdminCall::ForgetNode { node: NodeId(9) });
-        plan(&toy.status, &toy.processes).contains(&forget)
+        let forget = ScalingAction::Admin(AdminCall::ForgetNode { node: NodeId(9) });
+        plan_scaling_actions(&toy.status, &toy.processes).contains(&forget)
     };
     assert!(!forgets(&toy), "it may be the process that has not registered yet");
     toy.processes[0].node = known;
@@ -364,24 +370,33 @@ fn jobs_do_not_wait_for_a_store_that_was_replaced() {
     let node = toy.processes[0].node.expect("registered");
     toy.status.jobs.jobs = 1;
     toy.status.cut_off = vec![UnreachableNode { node, since_ms: 1, waiting: vec![PgId(0)] }];
-    let lost = Action::Admin(AdminCall::StoreLost { node });
-    assert!(!plan(&toy.status, &toy.processes).contains(&lost), "the node may come back");
+    let lost = ScalingAction::Admin(AdminCall::StoreLost { node });
+    assert!(
+        !plan_scaling_actions(&toy.status, &toy.processes).contains(&lost),
+        "the node may come back"
+    );
     (toy.processes[0].node, toy.processes[0].former_node_ids) = (Some(NodeId(9)), vec![node]);
-    assert!(plan(&toy.status, &toy.processes).contains(&lost));
+    assert!(plan_scaling_actions(&toy.status, &toy.processes).contains(&lost));
 }
 
 #[test]
 fn nodes_that_others_start_count_like_those_started_here() {
     let mut toy = Toy::new(2);
     toy.settle();
-    assert_eq!(registered_nodes(&toy.status, Medium::Device).len(), 2);
-    let plan_of = |toy: &Toy| plan(&toy.status, &registered_nodes(&toy.status, Medium::Device));
+    assert_eq!(registered_nodes(&toy.status, StorageMedium::Device).len(), 2);
+    let plan_of = |toy: &Toy| {
+        plan_scaling_actions(&toy.status, &registered_nodes(&toy.status, StorageMedium::Device))
+    };
     assert!(plan_of(&toy).is_empty(), "there are as many nodes as wanted");
     toy.status.desired_nodes = 3;
-    assert_eq!(plan_of(&toy), [Action::StartNode(Medium::Device)], "an operator has to do this");
+    assert_eq!(
+        plan_of(&toy),
+        [ScalingAction::StartNode(StorageMedium::Device)],
+        "an operator has to do this"
+    );
     toy.status.desired_nodes = 1;
     let drain = AdminCall::SetNodeState { node: NodeId(2), state: NodeState::Draining };
-    assert!(plan_of(&toy).contains(&Action::Admin(drain)));
+    assert!(plan_of(&toy).contains(&ScalingAction::Admin(drain)));
 
     // A machine is lost, and another one takes its place.
     toy.status.desired_nodes = 2;
@@ -389,7 +404,8 @@ fn nodes_that_others_start_count_like_those_started_here() {
     toy.status.map.nodes.push(third);
     toy.status.nodes.push(NodeStatus { node: NodeId(3), ..toy.status.nodes[0].clone() });
     let drains = |toy: &Toy| {
-        let is_drain = |a: &Action| matches!(a, Action::Admin(AdminCall::SetNodeState { .. }));
+        let is_drain =
+            |a: &ScalingAction| matches!(a, ScalingAction::Admin(AdminCall::SetNodeState { .. }));
         plan_of(toy).iter().any(is_drain)
     };
     assert!(drains(&toy), "there is one node too many");
@@ -415,7 +431,7 @@ fn an_operators_node_too_many_waits_as_a_spare_and_drains_no_other() {
     assert_eq!(plan_for_remote_nodes(&toy.status), []);
     toy.status.cut_off = vec![UnreachableNode { node: spare, since_ms: 1, waiting: vec![] }];
     assert_eq!(plan_for_remote_nodes(&toy.status), []);
-    toy.status.cut_off[0].since_ms = SPARE_SILENCE_MS_MAX;
+    toy.status.cut_off[0].since_ms = JOINING_NODE_UNREACHABLE_MS_MAX;
     assert_eq!(plan_for_remote_nodes(&toy.status), [AdminCall::ForgetNode { node: spare }]);
 }
 
@@ -426,7 +442,7 @@ fn a_node_that_is_still_starting_leaves_before_a_warm_one() {
     toy.status.desired_nodes = 2;
     toy.turn();
     toy.status.desired_nodes = 1;
-    assert_eq!(toy.plan(), [Action::Admin(set(2, NodeState::Draining))]);
+    assert_eq!(toy.plan(), [ScalingAction::Admin(set(2, NodeState::Draining))]);
     toy.settle();
     assert_eq!((toy.processes.len(), toy.held_by(1)), (1, GROUPS));
 }
@@ -437,7 +453,7 @@ fn a_new_store_joins_before_the_lease_of_the_lost_one_has_ended() {
     toy.settle();
     (toy.processes[0].node, toy.processes[0].former_node_ids) =
         (Some(toy.join(1)), vec![NodeId(1)]);
-    assert_eq!(toy.plan(), [Action::Admin(set(2, NodeState::Active))]);
+    assert_eq!(toy.plan(), [ScalingAction::Admin(set(2, NodeState::Active))]);
 }
 
 #[test]
@@ -462,9 +478,9 @@ fn a_process_that_never_came_up_is_stopped_when_it_is_not_needed() {
         node: None,
         former_node_ids: vec![],
         has_failed: true,
-        rank: 0,
+        scale_up_order: 0,
     });
-    assert_eq!(toy.plan(), [Action::StopNode("node-2".into())]);
+    assert_eq!(toy.plan(), [ScalingAction::StopNode("node-2".into())]);
     toy.status.desired_nodes = 2;
     assert_eq!(toy.plan(), []);
     toy.status.desired_nodes = 1;
@@ -478,5 +494,5 @@ fn nothing_happens_while_shutting_down() {
     toy.settle();
     toy.status.shutting_down = true;
     toy.status.desired_nodes = 0;
-    assert!(plan(&toy.status, &toy.processes).is_empty());
+    assert!(plan_scaling_actions(&toy.status, &toy.processes).is_empty());
 }

@@ -9,34 +9,37 @@
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
-use crate::plan::{self, Action, cut_off, drained_spare, is_node_alive, registered_nodes};
-use ebb_dataplane_protocol::{Medium, NodeId, NodeState};
+use crate::plan::{
+    self, ScalingAction, find_unreachable_node, is_node_alive, joining_node_to_drain,
+    registered_nodes,
+};
+use ebb_dataplane_protocol::{NodeId, NodeState, StorageMedium};
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use std::collections::BTreeMap;
 
 /// An extra pod is started to replace a data node that has been unreachable for this long.
-const EXTRA_POD_AFTER_SILENCE_MS: u64 = 30_000;
+const POD_REPLACEMENT_DELAY_MS: u64 = 30_000;
 /// A pod that was removed by scaling down is recreated if its data node still has placement groups,
 /// and has been unreachable for this long.
-const RECREATE_AFTER_MS: u64 = 3_000;
+const REMOVED_POD_RECREATE_DELAY_MS: u64 = 3_000;
 /// A pod that can't be scheduled for this long gets a new volume, because its old volume may bind
 /// it to a machine that is gone or full.
 const UNSCHEDULED_POD_TIMEOUT_MS: u64 = 10_000;
 
 /// The state of a data node's pod.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Pod {
+pub struct PodState {
     /// The pod is being deleted.
-    pub is_ending: bool,
+    pub is_terminating: bool,
     /// For how long the scheduler has found no machine for the pod, in ms.
-    pub unscheduled_ms: u64,
+    pub unschedulable_duration_ms: u64,
     /// Kubernetes' message about why the pod doesn't run.
     pub not_running_reason: Option<String>,
 }
 
 /// The state of a pod's PersistentVolumeClaim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Claim {
+pub enum PvcState {
     /// The claim has no volume yet, or was created together with its pod.
     New,
     /// The claim has the volume of an earlier pod.
@@ -57,15 +60,15 @@ pub struct StatefulSetState {
     /// the StatefulSet.
     pub replicas_last_written: Option<u32>,
     /// The pods, by ordinal.
-    pub pods: BTreeMap<u32, Pod>,
+    pub pods_by_ordinal: BTreeMap<u32, PodState>,
     /// The pods' claims, by ordinal.
-    pub claims: BTreeMap<u32, Claim>,
+    pub pvcs_by_ordinal: BTreeMap<u32, PvcState>,
 }
 
 /// One change in Kubernetes or in the metadata plane that the planner asks for. If a step fails,
 /// the following steps must be skipped.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum ReconcileStep {
     /// Call the metadata plane.
     Admin(AdminCall),
     /// Set `replicas` and `written`, unless the StatefulSet has changed since it was read.
@@ -85,45 +88,53 @@ impl StatefulSetState {
 
     /// Compares the StatefulSet with the cluster's status, and returns the next steps towards the
     /// desired number of data nodes.
-    pub fn plan(&self, status: &ClusterStatus) -> Vec<Step> {
+    pub fn plan(&self, status: &ClusterStatus) -> Vec<ReconcileStep> {
         if status.shutting_down {
             return Vec::new();
         }
         if self.replicas_last_written.is_some_and(|written| written != self.replicas) {
             // A person has run `kubectl scale`: treat it like `ebb scale`.
             let nodes = self.replicas;
-            return vec![Step::Admin(AdminCall::SetDesiredNodes { nodes }), Step::Scale(nodes)];
+            return vec![
+                ReconcileStep::Admin(AdminCall::SetDesiredNodes { nodes }),
+                ReconcileStep::Scale(nodes),
+            ];
         }
         let ids = status.map.nodes.iter().map(|n| n.id);
-        let nodes = Vec::from_iter(ids.filter_map(|n| Some((self.ordinal(status.name_of(n))?, n))));
-        let mut steps =
-            Vec::from_iter(self.plan_node_state_changes(status).into_iter().map(Step::Admin));
+        let nodes =
+            Vec::from_iter(ids.filter_map(|n| Some((self.ordinal(status.node_name(n))?, n))));
+        let mut steps = Vec::from_iter(
+            self.plan_node_state_changes(status).into_iter().map(ReconcileStep::Admin),
+        );
         let replicas = self.desired_replicas(status, &nodes);
         if self.replicas_last_written != Some(replicas) {
-            steps.push(Step::Scale(replicas));
+            steps.push(ReconcileStep::Scale(replicas));
         }
         let is_scaled_away = |ordinal: u32| {
-            ordinal >= self.replicas.max(replicas) && !self.pods.contains_key(&ordinal)
+            ordinal >= self.replicas.max(replicas) && !self.pods_by_ordinal.contains_key(&ordinal)
         };
         for &(ordinal, node) in &nodes {
             if is_scaled_away(ordinal)
-                && cut_off(status, node).is_some()
-                && !has_groups(status, node)
+                && find_unreachable_node(status, node).is_some()
+                && !has_placement_groups(status, node)
             {
-                steps.push(Step::Admin(AdminCall::ForgetNode { node }));
+                steps.push(ReconcileStep::Admin(AdminCall::ForgetNode { node }));
             }
         }
-        for (&ordinal, claim) in &self.claims {
+        for (&ordinal, claim) in &self.pvcs_by_ordinal {
             let mut own = nodes.iter().filter(|(of_node, _)| *of_node == ordinal);
-            let pod = self.pods.get(&ordinal).filter(|pod| !pod.is_ending);
-            let is_stuck = pod.is_some_and(|pod| pod.unscheduled_ms >= UNSCHEDULED_POD_TIMEOUT_MS);
+            let pod = self.pods_by_ordinal.get(&ordinal).filter(|pod| !pod.is_terminating);
+            let is_stuck =
+                pod.is_some_and(|pod| pod.unschedulable_duration_ms >= UNSCHEDULED_POD_TIMEOUT_MS);
             match claim {
-                Claim::Deleted => steps.extend(pod.map(|_| Step::DeletePod(ordinal))),
+                PvcState::Deleted => steps.extend(pod.map(|_| ReconcileStep::DeletePod(ordinal))),
                 _ if is_scaled_away(ordinal) && own.clone().next().is_none() => {
-                    steps.push(Step::DeleteClaim(ordinal));
+                    steps.push(ReconcileStep::DeleteClaim(ordinal));
                 }
-                Claim::Old if is_stuck && !own.any(|(_, node)| has_groups(status, *node)) => {
-                    steps.push(Step::DeleteClaim(ordinal));
+                PvcState::Old
+                    if is_stuck && !own.any(|(_, node)| has_placement_groups(status, *node)) =>
+                {
+                    steps.push(ReconcileStep::DeleteClaim(ordinal));
                 }
                 _ => {}
             }
@@ -134,15 +145,16 @@ impl StatefulSetState {
     /// Returns the admin calls that activate, drain and remove data nodes. A new node that isn't
     /// needed stays `Joining` until its pod is removed.
     fn plan_node_state_changes(&self, status: &ClusterStatus) -> Vec<AdminCall> {
-        let mut processes = registered_nodes(status, Medium::Device);
+        let mut processes = registered_nodes(status, StorageMedium::Device);
         for p in &mut processes {
-            p.rank = p.node.and_then(|node| self.ordinal(status.name_of(node))).unwrap_or(0);
+            p.scale_up_order =
+                p.node.and_then(|node| self.ordinal(status.node_name(node))).unwrap_or(0);
         }
         let ranks = |state| {
             let is = move |n| {
                 is_node_alive(status, n) && status.map.node(n).is_some_and(|n| n.state == state)
             };
-            processes.iter().filter(move |p| p.node.is_some_and(is)).map(|p| p.rank)
+            processes.iter().filter(move |p| p.node.is_some_and(is)).map(|p| p.scale_up_order)
         };
         // Replace an active node by a joining node with a lower ordinal, because a StatefulSet can
         // only remove its highest pods. To do so, plan for one more node: the joining node is
@@ -151,28 +163,31 @@ impl StatefulSetState {
         let swaps =
             is_full && ranks(NodeState::Active).any(|a| ranks(NodeState::Joining).any(|j| j < a));
         let desired_nodes = status.desired_nodes + u32::from(swaps);
-        let actions = plan::plan(&ClusterStatus { desired_nodes, ..status.clone() }, &processes);
+        let actions = plan::plan_scaling_actions(
+            &ClusterStatus { desired_nodes, ..status.clone() },
+            &processes,
+        );
         let call = |action| match action {
-            _ if drained_spare(status, &action).is_some() => None,
-            Action::Admin(call) => Some(call),
-            Action::StartNode(_) | Action::StopNode(_) => None,
+            _ if joining_node_to_drain(status, &action).is_some() => None,
+            ScalingAction::Admin(call) => Some(call),
+            ScalingAction::StartNode(_) | ScalingAction::StopNode(_) => None,
         };
         actions.into_iter().filter_map(call).collect()
     }
 
     /// The desired number of pods. `nodes`: each node of the map, with its pod's ordinal.
     fn desired_replicas(&self, status: &ClusterStatus, nodes: &[(u32, NodeId)]) -> u32 {
-        let silent_ms = |node| cut_off(status, node).map(|c| c.since_ms);
+        let silent_ms = |node| find_unreachable_node(status, node).map(|c| c.since_ms);
         let newest = |ordinal: u32| nodes.iter().filter(|n| n.0 == ordinal).map(|n| n.1).max();
         // A leaving node keeps its placement groups if too few other nodes can hold their copies
         // (R48). It then needs an extra pod, like a lost node.
-        let copies = status.map.groups().map(|(_, g)| g.min_in_sync).max().unwrap_or(0);
+        let copies = status.map.pgs_in_use().map(|(_, g)| g.min_in_sync).max().unwrap_or(0);
         let is = |node, state| status.map.node(node).is_some_and(|n| n.state == state);
         let active = nodes.iter().filter(|n| is(n.1, NodeState::Active)).count();
         let is_held = |node| copies > 1 && active < copies.into() && is(node, NodeState::Leaving);
         let is_lost = |ordinal: &u32| {
             newest(*ordinal)
-                .is_some_and(|n| silent_ms(n) >= Some(EXTRA_POD_AFTER_SILENCE_MS) || is_held(n))
+                .is_some_and(|n| silent_ms(n) >= Some(POD_REPLACEMENT_DELAY_MS) || is_held(n))
         };
         let desired = status.desired_nodes;
         let serving = (0..desired.saturating_mul(2))
@@ -183,7 +198,8 @@ impl StatefulSetState {
             // data. So keeping the pod wouldn't bring this node back.
             Some(_) if newest(ordinal) != Some(node) => false,
             Some(ms) => {
-                has_groups(status, node) && (ordinal < self.replicas || ms >= RECREATE_AFTER_MS)
+                has_placement_groups(status, node)
+                    && (ordinal < self.replicas || ms >= REMOVED_POD_RECREATE_DELAY_MS)
             }
             None => ordinal < self.replicas && !is(node, NodeState::Joining),
         };
@@ -193,19 +209,19 @@ impl StatefulSetState {
 
     /// Returns a warning for the operator about each pod that doesn't run.
     pub fn warnings(&self) -> Vec<String> {
-        let warn = |(ordinal, pod): (&u32, &Pod)| {
+        let warn = |(ordinal, pod): (&u32, &PodState)| {
             Some(format!(
                 "the pod {}-{ordinal} doesn't run: {}",
                 self.name,
                 pod.not_running_reason.as_ref()?
             ))
         };
-        self.pods.iter().filter_map(warn).collect()
+        self.pods_by_ordinal.iter().filter_map(warn).collect()
     }
 }
 
-fn has_groups(status: &ClusterStatus, node: NodeId) -> bool {
-    status.map.groups_of(node).next().is_some()
+fn has_placement_groups(status: &ClusterStatus, node: NodeId) -> bool {
+    status.map.pgs_of_node(node).next().is_some()
 }
 
 #[cfg(test)]

@@ -25,33 +25,33 @@ impl World {
     fn turn(&mut self) {
         for step in self.set.plan(&self.toy.status) {
             match step {
-                Step::Admin(call) => self.toy.carry_out(call),
-                Step::Scale(n) => {
+                ReconcileStep::Admin(call) => self.toy.carry_out(call),
+                ReconcileStep::Scale(n) => {
                     for at in n..self.set.replicas {
                         assert!(!self.holds(at), "I8: pod {at} goes before its drain");
                     }
                     (self.set.replicas, self.set.replicas_last_written) = (n, Some(n));
                 }
-                Step::DeleteClaim(at) => {
+                ReconcileStep::DeleteClaim(at) => {
                     assert!(!self.holds(at), "I8: the volume {at} has groups");
-                    self.set.claims.insert(at, Claim::Deleted);
+                    self.set.pvcs_by_ordinal.insert(at, PvcState::Deleted);
                 }
-                Step::DeletePod(at) => self.kill(at),
+                ReconcileStep::DeletePod(at) => self.kill(at),
             }
         }
         self.toy.acknowledge();
     }
 
     fn holds(&self, at: u32) -> bool {
-        self.stores.get(&at).is_some_and(|node| has_groups(&self.toy.status, *node))
+        self.stores.get(&at).is_some_and(|node| has_placement_groups(&self.toy.status, *node))
     }
 
     /// The pod ends without a hand-over, and all its groups are dirty.
     fn kill(&mut self, at: u32) {
         let status = &mut self.toy.status;
-        let node = self.set.pods.remove(&at).and(self.stores.get(&at));
+        let node = self.set.pods_by_ordinal.remove(&at).and(self.stores.get(&at));
         if let Some(&node) = node.filter(|node| status.map.node(**node).is_some()) {
-            let waiting = status.map.groups_of(node).map(|(pg, _)| pg).collect();
+            let waiting = status.map.pgs_of_node(node).map(|(pg, _)| pg).collect();
             status.cut_off.retain(|c| c.node != node);
             status.cut_off.push(UnreachableNode { node, since_ms: 0, waiting });
         }
@@ -62,13 +62,15 @@ impl World {
         if at >= self.set.replicas {
             self.kill(at);
         }
-        if !self.set.pods.contains_key(&at) && self.set.claims.get(&at) == Some(&Claim::Deleted) {
-            self.set.claims.remove(&at);
+        if !self.set.pods_by_ordinal.contains_key(&at)
+            && self.set.pvcs_by_ordinal.get(&at) == Some(&PvcState::Deleted)
+        {
+            self.set.pvcs_by_ordinal.remove(&at);
             self.stores.remove(&at);
         }
         if at < self.set.replicas {
-            self.set.pods.insert(at, Pod::default());
-            self.set.claims.entry(at).or_insert(Claim::Old);
+            self.set.pods_by_ordinal.insert(at, PodState::default());
+            self.set.pvcs_by_ordinal.entry(at).or_insert(PvcState::Old);
             match self.stores.get(&at).filter(|node| self.toy.status.map.node(**node).is_some()) {
                 Some(node) => self.toy.status.cut_off.retain(|c| c.node != *node),
                 None => {
@@ -91,7 +93,7 @@ impl World {
         }
         let (status, desired) = (&self.toy.status, self.toy.status.desired_nodes);
         assert_eq!(self.set.plan(status), []);
-        assert_eq!((self.set.replicas, self.set.claims.len() as u32), (desired, desired));
+        assert_eq!((self.set.replicas, self.set.pvcs_by_ordinal.len() as u32), (desired, desired));
         assert!(status.map.nodes.len() as u32 == desired && (0..desired).all(|at| self.holds(at)));
     }
 }
@@ -123,7 +125,7 @@ fn a_lost_pod_gets_a_substitute_and_takes_its_place_again() {
     world.toy.status.cut_off[0].waiting.clear();
     world.turn();
     assert_eq!(world.set.replicas, 2, "it may come back");
-    world.wait(EXTRA_POD_AFTER_SILENCE_MS);
+    world.wait(POD_REPLACEMENT_DELAY_MS);
     world.turn();
     world.tend(2);
     (0..20).for_each(|_| world.turn());
@@ -135,12 +137,18 @@ fn a_lost_pod_gets_a_substitute_and_takes_its_place_again() {
 fn a_pod_that_no_machine_takes_gets_a_new_volume_unless_groups_wait_for_the_old_one() {
     let mut world = World::new(2);
     world.kill(0);
-    world.set.pods.insert(0, Pod { unscheduled_ms: UNSCHEDULED_POD_TIMEOUT_MS, ..Pod::default() });
+    world.set.pods_by_ordinal.insert(
+        0,
+        PodState { unschedulable_duration_ms: UNSCHEDULED_POD_TIMEOUT_MS, ..PodState::default() },
+    );
     (0..20).for_each(|_| world.turn());
-    assert_eq!(world.set.claims[&0], Claim::Old);
+    assert_eq!(world.set.pvcs_by_ordinal[&0], PvcState::Old);
     world.toy.status.cut_off[0].waiting.clear();
     (0..20).for_each(|_| world.turn());
-    assert!(world.set.claims[&0] == Claim::Deleted && !world.set.pods.contains_key(&0));
+    assert!(
+        world.set.pvcs_by_ordinal[&0] == PvcState::Deleted
+            && !world.set.pods_by_ordinal.contains_key(&0)
+    );
     world.settle();
 }
 
@@ -150,5 +158,5 @@ fn a_leaving_node_whose_copies_are_promised_gets_a_substitute() {
     world.toy.status.map.nodes[0].state = NodeState::Leaving;
     assert_eq!(world.set.plan(&world.toy.status), []);
     world.toy.status.map.pgs[0].min_in_sync = 2;
-    assert_eq!(world.set.plan(&world.toy.status), [Step::Scale(3)]);
+    assert_eq!(world.set.plan(&world.toy.status), [ReconcileStep::Scale(3)]);
 }

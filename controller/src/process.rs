@@ -2,7 +2,7 @@
 //! controller finds it by its pid file. When it dies, it is restarted after a pause.
 
 use crate::error::ControllerError as Error;
-use crate::layout::{Layout, write_atomically};
+use crate::layout::{ClusterDir, write_atomically};
 use ebb_rpc::awake::Instant;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
@@ -17,7 +17,7 @@ use std::time::Duration;
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 /// A process that ran for this long counts as stable: its next restart has the shortest backoff.
-const STABLE_AFTER_UPTIME: Duration = Duration::from_secs(5);
+const UPTIME_TO_RESET_BACKOFF: Duration = Duration::from_secs(5);
 
 /// The command line and environment with which a server process is started.
 #[derive(Clone, Debug)]
@@ -33,18 +33,18 @@ pub struct CommandSpec {
 /// A server process that the controller supervises: it is restarted, with a backoff, whenever it
 /// dies.
 #[derive(Debug)]
-pub struct Process {
+pub struct SupervisedProcess {
     name: String,
     pid: Option<Pid>,
-    started: Option<Instant>,
+    started_at: Option<Instant>,
     backoff: Duration,
     next_start_at: Option<Instant>,
-    restarts: u64,
+    restart_count: u64,
 }
 
 /// Start time of a process in clock ticks since boot; `None` if it has ended. Two processes with
 /// the same pid have different start times.
-fn start_ticks(pid: Pid) -> Option<u64> {
+fn process_start_time_ticks(pid: Pid) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The second field is the name in parentheses and may contain spaces.
     let rest = &stat[stat.rfind(')')? + 2..];
@@ -58,29 +58,32 @@ fn start_ticks(pid: Pid) -> Option<u64> {
 }
 
 /// The pid in the pid file of `name`, if that process is still running.
-pub fn running_pid(layout: &Layout, name: &str) -> Option<Pid> {
-    let text = std::fs::read_to_string(layout.run(&format!("{name}.pid"))).ok()?;
+pub fn running_pid(layout: &ClusterDir, name: &str) -> Option<Pid> {
+    let text = std::fs::read_to_string(layout.run_file_path(&format!("{name}.pid"))).ok()?;
     let (pid, ticks) = text.trim().split_once(' ')?;
     let pid = Pid::from_raw(pid.parse().ok()?);
-    (start_ticks(pid)? == ticks.parse::<u64>().ok()?).then_some(pid)
+    (process_start_time_ticks(pid)? == ticks.parse::<u64>().ok()?).then_some(pid)
 }
 
 /// The last line of a process's log, for an error message.
-pub fn last_log_line(layout: &Layout, name: &str) -> String {
-    let text = std::fs::read(layout.log(name)).unwrap_or_default();
+pub fn last_log_line(layout: &ClusterDir, name: &str) -> String {
+    let text = std::fs::read(layout.log_path(name)).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
     text.lines().rfind(|l| !l.trim().is_empty()).unwrap_or("its log is empty").to_owned()
 }
 
 /// Writes a pid file for a process.
-pub fn write_pid(layout: &Layout, name: &str, pid: Pid) -> Result<(), Error> {
-    let ticks = start_ticks(pid).unwrap_or(0);
-    write_atomically(&layout.run(&format!("{name}.pid")), format!("{pid} {ticks}\n").as_bytes())
+pub fn write_pid(layout: &ClusterDir, name: &str, pid: Pid) -> Result<(), Error> {
+    let ticks = process_start_time_ticks(pid).unwrap_or(0);
+    write_atomically(
+        &layout.run_file_path(&format!("{name}.pid")),
+        format!("{pid} {ticks}\n").as_bytes(),
+    )
 }
 
-impl Process {
+impl SupervisedProcess {
     /// Begins to supervise the process of this name. Takes it over if it is already running.
-    pub fn adopt(layout: &Layout, name: &str) -> Self {
+    pub fn adopt(layout: &ClusterDir, name: &str) -> Self {
         let pid = running_pid(layout, name);
         if let Some(pid) = pid {
             tracing::info!(name, %pid, "found a running server");
@@ -88,10 +91,10 @@ impl Process {
         Self {
             name: name.to_owned(),
             pid,
-            started: pid.map(|_| Instant::now()),
+            started_at: pid.map(|_| Instant::now()),
             backoff: BACKOFF_MIN,
             next_start_at: None,
-            restarts: 0,
+            restart_count: 0,
         }
     }
 
@@ -104,37 +107,37 @@ impl Process {
         self.pid
     }
     /// How often this controller has restarted the process.
-    pub fn restarts(&self) -> u64 {
-        self.restarts
+    pub fn restart_count(&self) -> u64 {
+        self.restart_count
     }
     /// Returns the path of the file that the server writes once it is ready for requests.
-    pub fn ready_file(&self, layout: &Layout) -> PathBuf {
-        layout.run(&format!("{}.ready", self.name))
+    pub fn ready_file_path(&self, layout: &ClusterDir) -> PathBuf {
+        layout.run_file_path(&format!("{}.ready", self.name))
     }
     /// Returns the JSON that the server wrote when it became ready. `None`: the server isn't
     /// running, or not ready yet.
-    pub fn ready(&self, layout: &Layout) -> Option<serde_json::Value> {
+    pub fn read_ready_file(&self, layout: &ClusterDir) -> Option<serde_json::Value> {
         self.pid?;
-        serde_json::from_str(&std::fs::read_to_string(self.ready_file(layout)).ok()?).ok()
+        serde_json::from_str(&std::fs::read_to_string(self.ready_file_path(layout)).ok()?).ok()
     }
 
     /// The file that a failing server writes: its exit code in the first line, and the error in the
     /// following lines.
-    fn failed_file(&self, layout: &Layout) -> PathBuf {
-        layout.run(&format!("{}.failed", self.name))
+    fn exit_error_file_path(&self, layout: &ClusterDir) -> PathBuf {
+        layout.run_file_path(&format!("{}.failed", self.name))
     }
     /// The error with which the server last ended; `None` if it has become ready since.
-    pub fn failure(&self, layout: &Layout) -> Option<String> {
-        let text = std::fs::read_to_string(self.failed_file(layout)).ok()?;
-        if self.ready(layout).is_some() {
-            let _ = std::fs::remove_file(self.failed_file(layout));
+    pub fn last_exit_error(&self, layout: &ClusterDir) -> Option<String> {
+        let text = std::fs::read_to_string(self.exit_error_file_path(layout)).ok()?;
+        if self.read_ready_file(layout).is_some() {
+            let _ = std::fs::remove_file(self.exit_error_file_path(layout));
             return None;
         }
         Some(text.split_once('\n')?.1.to_owned())
     }
 
     /// Returns whether the process is running. If it has died, schedules its restart.
-    pub fn check(&mut self) -> bool {
+    pub fn poll_is_running(&mut self) -> bool {
         let Some(pid) = self.pid else { return false };
         // A child of this controller has to be reaped here. Init reaps an adopted process.
         let dead = match waitpid(pid, Some(WaitPidFlag::WNOHANG)) {
@@ -143,10 +146,10 @@ impl Process {
                 tracing::warn!(name = self.name, ?status, "server process ended");
                 true
             }
-            Err(_) => start_ticks(pid).is_none(),
+            Err(_) => process_start_time_ticks(pid).is_none(),
         };
         if dead {
-            let died_early = self.started.is_some_and(|s| s.elapsed() < STABLE_AFTER_UPTIME);
+            let died_early = self.started_at.is_some_and(|s| s.elapsed() < UPTIME_TO_RESET_BACKOFF);
             let pause = if died_early { self.backoff } else { BACKOFF_MIN };
             self.backoff = (pause * 2).min(BACKOFF_MAX);
             self.next_start_at = Some(Instant::now() + pause);
@@ -157,20 +160,24 @@ impl Process {
 
     /// Starts the process, unless it is running or in its backoff. Returns whether it was started
     /// now.
-    pub fn ensure_running(&mut self, layout: &Layout, spec: &CommandSpec) -> Result<bool, Error> {
-        if self.check() || self.next_start_at.is_some_and(|t| Instant::now() < t) {
+    pub fn ensure_running(
+        &mut self,
+        layout: &ClusterDir,
+        spec: &CommandSpec,
+    ) -> Result<bool, Error> {
+        if self.poll_is_running() || self.next_start_at.is_some_and(|t| Instant::now() < t) {
             return Ok(false);
         }
-        let ready = self.ready_file(layout);
+        let ready = self.ready_file_path(layout);
         let _ = std::fs::remove_file(&ready);
-        let log_path = layout.log(&self.name);
+        let log_path = layout.log_path(&self.name);
         let log = std::fs::OpenOptions::new()
             .create(true)
             .append(true)
             .open(&log_path)
-            .map_err(Error::file("open", &log_path))?;
-        let log2 = log.try_clone().map_err(Error::file("open", &log_path))?;
-        let mut child = crate::program::command(&spec.program)
+            .map_err(Error::wrap_io_error("open", &log_path))?;
+        let log2 = log.try_clone().map_err(Error::wrap_io_error("open", &log_path))?;
+        let mut child = crate::program::command_with_own_argv0(&spec.program)
             .args(&spec.args)
             .envs(spec.env.iter().map(|(k, v)| (k, v)))
             .stdin(Stdio::null())
@@ -178,7 +185,7 @@ impl Process {
             .stderr(log2)
             .process_group(0)
             .spawn()
-            .map_err(Error::file("run", &spec.program))?;
+            .map_err(Error::wrap_io_error("run", &spec.program))?;
         let pid = Pid::from_raw(child.id() as i32);
         if let Err(error) = write_pid(layout, &self.name, pid) {
             // Probably the disk is full. Without a pid file no later controller could find this
@@ -186,24 +193,24 @@ impl Process {
             let _ = child.kill().and_then(|()| child.wait());
             return Err(error);
         }
-        if self.started.is_some() {
-            self.restarts += 1;
-            tracing::warn!(name = self.name, %pid, restarts = self.restarts, "restarted");
+        if self.started_at.is_some() {
+            self.restart_count += 1;
+            tracing::warn!(name = self.name, %pid, restarts = self.restart_count, "restarted");
         } else {
             tracing::info!(name = self.name, %pid, "started");
         }
         self.pid = Some(pid);
-        self.started = Some(Instant::now());
+        self.started_at = Some(Instant::now());
         Ok(true)
     }
 
     /// Sends SIGTERM, and SIGKILL after `grace`.
-    pub async fn stop(&mut self, layout: &Layout, grace: Duration) {
+    pub async fn stop(&mut self, layout: &ClusterDir, grace: Duration) {
         if let Some(pid) = self.pid {
             let _ = kill(pid, Signal::SIGTERM);
             let deadline = Instant::now() + grace;
             let mut killed = false;
-            while self.check() {
+            while self.poll_is_running() {
                 if Instant::now() > deadline && !killed {
                     tracing::warn!(name = self.name, "the server does not stop: killed");
                     let _ = kill(pid, Signal::SIGKILL);
@@ -212,9 +219,9 @@ impl Process {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
         }
-        let _ = std::fs::remove_file(layout.run(&format!("{}.pid", self.name)));
-        let _ = std::fs::remove_file(self.ready_file(layout));
-        let _ = std::fs::remove_file(self.failed_file(layout));
+        let _ = std::fs::remove_file(layout.run_file_path(&format!("{}.pid", self.name)));
+        let _ = std::fs::remove_file(self.ready_file_path(layout));
+        let _ = std::fs::remove_file(self.exit_error_file_path(layout));
     }
 }
 
@@ -222,12 +229,12 @@ impl Process {
 mod tests {
     use super::*;
 
-    fn layout() -> (tempfile::TempDir, Layout) {
+    fn layout() -> (tempfile::TempDir, ClusterDir) {
         let dir = tempfile::tempdir().expect("tempdir");
         for sub in ["run", "log"] {
             std::fs::create_dir(dir.path().join(sub)).expect("mkdir");
         }
-        let layout = Layout::new(dir.path());
+        let layout = ClusterDir::new(dir.path());
         (dir, layout)
     }
 
@@ -252,16 +259,16 @@ ctypes.CDLL(None).pthread_exit(0)";
         };
         let stat = format!("/proc/{pid}/stat");
         until(&|| std::fs::read_to_string(&stat).expect("a child").contains(") Z "));
-        assert!(start_ticks(pid).is_some());
+        assert!(process_start_time_ticks(pid).is_some());
         drop(child.stdin.take());
-        until(&|| start_ticks(pid).is_none());
+        until(&|| process_start_time_ticks(pid).is_none());
         child.wait().expect("a zombie");
     }
 
     #[tokio::test]
     async fn a_killed_process_is_noticed_and_restarted() {
         let (_dir, layout) = layout();
-        let mut p = Process::adopt(&layout, "x");
+        let mut p = SupervisedProcess::adopt(&layout, "x");
         assert!(p.ensure_running(&layout, &sleeper()).expect("starts"));
         assert!(!p.ensure_running(&layout, &sleeper()).expect("runs already"));
         let first = p.pid().expect("runs");
@@ -272,7 +279,7 @@ ctypes.CDLL(None).pthread_exit(0)";
             assert!(Instant::now() < deadline);
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        assert_eq!(p.restarts(), 1);
+        assert_eq!(p.restart_count(), 1);
         p.stop(&layout, Duration::from_secs(5)).await;
         assert!(running_pid(&layout, "x").is_none());
     }
@@ -280,11 +287,11 @@ ctypes.CDLL(None).pthread_exit(0)";
     #[tokio::test]
     async fn a_new_controller_takes_the_running_process_over() {
         let (_dir, layout) = layout();
-        let mut first = Process::adopt(&layout, "x");
+        let mut first = SupervisedProcess::adopt(&layout, "x");
         first.ensure_running(&layout, &sleeper()).expect("starts");
         let pid = first.pid();
         drop(first);
-        let mut second = Process::adopt(&layout, "x");
+        let mut second = SupervisedProcess::adopt(&layout, "x");
         assert_eq!(second.pid(), pid);
         assert!(!second.ensure_running(&layout, &sleeper()).expect("nothing to start"));
         second.stop(&layout, Duration::from_secs(5)).await;
@@ -294,7 +301,7 @@ ctypes.CDLL(None).pthread_exit(0)";
     fn a_recycled_pid_is_not_taken_over() {
         let (_dir, layout) = layout();
         let me = std::process::id();
-        std::fs::write(layout.run("x.pid"), format!("{me} 1\n")).expect("write");
+        std::fs::write(layout.run_file_path("x.pid"), format!("{me} 1\n")).expect("write");
         assert!(running_pid(&layout, "x").is_none());
     }
 }

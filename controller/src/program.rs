@@ -5,7 +5,7 @@
 //! from `/proc/PID/exe`, which names the file that a process runs, even if that file was unlinked
 //! (proc(5)).
 
-use crate::layout::Layout;
+use crate::layout::ClusterDir;
 use crate::process::running_pid;
 use nix::unistd::geteuid;
 use std::os::unix::fs::MetadataExt;
@@ -15,11 +15,11 @@ use std::process::Command;
 
 /// A path to the executable of this process, which stays valid even if an upgrade replaces the
 /// file.
-pub const OWN: &str = "/proc/self/exe";
+pub const OWN_EXECUTABLE_PATH: &str = "/proc/self/exe";
 
 /// A command that runs `program`. For a path below `/proc`, `argv[0]` is set to that of this
 /// process, so that `ps` shows the usual name.
-pub fn command(program: impl AsRef<Path>) -> Command {
+pub fn command_with_own_argv0(program: impl AsRef<Path>) -> Command {
     let mut command = Command::new(program.as_ref());
     if let Some(name) = std::env::args_os().next().filter(|_| program.as_ref().starts_with("/proc"))
     {
@@ -29,10 +29,10 @@ pub fn command(program: impl AsRef<Path>) -> Command {
 }
 
 /// Returns the executable that the cluster's processes run, if it differs from that of this process
-/// ([`OWN`]).
+/// ([`OWN_EXECUTABLE_PATH`]).
 ///
 /// Processes of other users are ignored: root must not run a program that a user has chosen.
-pub fn program_of_cluster(layout: &Layout) -> Option<PathBuf> {
+pub fn cluster_executable_if_different(layout: &ClusterDir) -> Option<PathBuf> {
     let files = std::fs::read_dir(layout.dir().join("run")).ok()?.flatten();
     let names = files.filter_map(|file| {
         Some(file.file_name().into_string().ok()?.strip_suffix(".pid")?.to_owned())
@@ -41,10 +41,10 @@ pub fn program_of_cluster(layout: &Layout) -> Option<PathBuf> {
     let (name, pid) = names.find_map(|name| running_pid(layout, &name).map(|pid| (name, pid)))?;
     let process = Path::new("/proc").join(pid.to_string());
     let is_own = |path: &Path| path.metadata().is_ok_and(|m| m.uid() == geteuid().as_raw());
-    if !is_own(&process) || !is_own(&layout.run(&format!("{name}.pid"))) {
+    if !is_own(&process) || !is_own(&layout.run_file_path(&format!("{name}.pid"))) {
         return None;
     }
     let identity = |path: &Path| path.metadata().ok().map(|m| (m.dev(), m.ino()));
     let program = process.join("exe");
-    (identity(&program)? != identity(Path::new(OWN))?).then_some(program)
+    (identity(&program)? != identity(Path::new(OWN_EXECUTABLE_PATH))?).then_some(program)
 }

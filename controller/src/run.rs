@@ -2,19 +2,21 @@
 
 use crate::capacity::MachineCapacity;
 use crate::error::ControllerError as Error;
-use crate::exec::Exec;
-use crate::layout::{Endpoints, Layout, write_atomically};
-use crate::local::{Launch, LocalCluster};
-use crate::plan::{Action, limit_starts, plan_for_remote_nodes, plan_with_memory};
+use crate::exec::MachineCommandRunner;
+use crate::layout::{ClusterDir, Endpoints, write_atomically};
+use crate::local::{LocalCluster, ServerLauncher};
+use crate::plan::{
+    ScalingAction, limit_node_starts, plan_for_remote_nodes, plan_nodes_of_all_media,
+};
 use crate::process;
-use crate::size::{Limit, Recommendation};
-use crate::sizer::{NodeSupply, Sizer};
-use ebb_dataplane_protocol::auth::Role as PeerRole;
-use ebb_dataplane_protocol::{MapVersion, Medium};
-use ebb_metaplane_protocol::admin::SizingLimits;
+use crate::size::{NodeCountRecommendation, NodeLimitCause};
+use crate::sizer::{Autoscaler, NodeProvisioningLimits};
+use ebb_dataplane_protocol::auth::CallerRole as PeerRole;
+use ebb_dataplane_protocol::{MapVersion, StorageMedium};
+use ebb_metaplane_protocol::admin::AutoscaleLimits;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request, Response};
 use ebb_rpc::awake::Instant;
-use ebb_rpc::{Identity, MetaClient};
+use ebb_rpc::{CallerIdentity, MetaClient};
 use nix::fcntl::{Flock, FlockArg};
 use std::fs::File;
 use std::future::Future;
@@ -22,40 +24,40 @@ use std::time::Duration;
 
 /// Pause between two iterations of the controller's loop while the cluster is idle. A dead server
 /// is noticed after at most this time.
-const LOOP_PAUSE: Duration = Duration::from_millis(200);
+const RECONCILE_INTERVAL_IDLE: Duration = Duration::from_millis(200);
 /// Pause after an iteration with actions. It is short, because the next action usually follows
 /// soon. It doubles while the cluster's status doesn't change.
-const BUSY_LOOP_PAUSE: Duration = Duration::from_millis(10);
+const RECONCILE_INTERVAL_ACTIVE: Duration = Duration::from_millis(10);
 /// Maximum pause between iterations while a placement group moves or a data node starts.
-const WAITING_LOOP_PAUSE_MAX: Duration = Duration::from_millis(50);
+const MIGRATION_POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 /// Timeout of a call to the metadata plane.
-const CALL_TIMEOUT: Duration = Duration::from_secs(2);
+const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The default maximum of automatic sizing for nodes on other machines. It is low, because these
 /// may cost money.
 const DEFAULT_REMOTE_NODES_MAX: u32 = 8;
 /// Maximum number of data nodes that start on this host at the same time, so that a mistakenly
 /// large `ebb scale` can still be corrected.
-const STARTING_NODES_MAX: usize = 8;
+const CONCURRENT_NODE_STARTS_MAX: usize = 8;
 
 /// `ebb down` creates this file before its shutdown becomes final. It tells the controller to exit
 /// once the shutdown is final.
-pub const DOWN_FILE: &str = "down";
+pub const SHUTDOWN_REQUEST_FILE: &str = "down";
 
 /// Locks the cluster's directory for as long as the returned value lives. If the former controller
 /// is just ending, this waits for its lock.
-async fn lock_cluster_dir(layout: &Layout) -> Result<Flock<File>, Error> {
-    let path = layout.run("controller.lock");
+async fn lock_cluster_dir(layout: &ClusterDir) -> Result<Flock<File>, Error> {
+    let path = layout.run_file_path("controller.lock");
     let open = File::options().create(true).truncate(false).write(true).open(&path);
-    let mut file = open.map_err(Error::file("open", &path))?;
-    let deadline = Instant::now() + CALL_TIMEOUT;
+    let mut file = open.map_err(Error::wrap_io_error("open", &path))?;
+    let deadline = Instant::now() + ADMIN_CALL_TIMEOUT;
     loop {
         let (same, errno) = match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
             Ok(lock) => return Ok(lock),
             Err(refused) => refused,
         };
         if errno != nix::errno::Errno::EWOULDBLOCK {
-            return Err(Error::file("lock", path)(errno.into()));
+            return Err(Error::wrap_io_error("lock", path)(errno.into()));
         }
         let living = process::running_pid(layout, "controller");
         if living.is_some() || Instant::now() > deadline {
@@ -63,7 +65,7 @@ async fn lock_cluster_dir(layout: &Layout) -> Result<Flock<File>, Error> {
             return Err(Error::AlreadyRunning { dir: layout.dir().to_owned(), pid });
         }
         file = same;
-        tokio::time::sleep(BUSY_LOOP_PAUSE).await;
+        tokio::time::sleep(RECONCILE_INTERVAL_ACTIVE).await;
     }
 }
 
@@ -71,38 +73,38 @@ async fn lock_cluster_dir(layout: &Layout) -> Result<Flock<File>, Error> {
 /// stops its servers. After `ebb down` the bucket has everything, so this also stops the machines
 /// of `exec`, and deletes the directories of nodes and voters.
 pub async fn run(
-    layout: Layout,
-    launch: impl Launch,
+    layout: ClusterDir,
+    launch: impl ServerLauncher,
     stop: impl Future<Output = ()>,
 ) -> Result<(), Error> {
     let _lock = lock_cluster_dir(&layout).await?;
     process::write_pid(&layout, "controller", nix::unistd::getpid())?;
-    let _ = std::fs::remove_file(layout.run(DOWN_FILE));
-    let config = layout.load()?;
+    let _ = std::fs::remove_file(layout.run_file_path(SHUTDOWN_REQUEST_FILE));
+    let config = layout.load_config()?;
     let key = layout.load_key()?;
     let program = config.tuning.exec.clone();
     let mut exec = match program.as_os_str().is_empty() {
         true => None,
-        false => Some(Exec::resume(layout.clone(), program, 0)?),
+        false => Some(MachineCommandRunner::recover_after_restart(layout.clone(), program, 0)?),
     };
-    let mut cluster = LocalCluster::adopt(layout.clone(), config, launch)?;
+    let mut cluster = LocalCluster::attach_to_running_servers(layout.clone(), config, launch)?;
     let mut meta: Option<MetaClient> = None;
     let mut published: Option<Endpoints> = None;
     let mut resumed = false;
     let mut pace = LoopPacer::default();
-    let mut sizer = Sizer::default();
+    let mut sizer = Autoscaler::default();
     let started = Instant::now();
     tokio::pin!(stop);
     let is_clean = loop {
         tokio::select! {
             () = &mut stop => break false,
-            () = tokio::time::sleep(pace.pause) => {}
+            () = tokio::time::sleep(pace.next_iteration_delay) => {}
         }
         if let Err(error) = cluster.supervise() {
             tracing::error!(%error, "cannot start the servers; trying again");
             continue;
         }
-        if let Err(error) = cluster.retire_voters().await {
+        if let Err(error) = cluster.retire_removed_voters().await {
             tracing::error!(%error, "cannot delete a removed voter's directory");
         }
         let Some(addresses) = cluster.meta_addresses() else { continue };
@@ -113,38 +115,38 @@ pub async fn run(
         };
         if published.as_ref() != Some(&endpoints) {
             let text = serde_json::to_vec_pretty(&endpoints).unwrap_or_default();
-            if let Err(error) = write_atomically(&layout.endpoints(), &text) {
+            if let Err(error) = write_atomically(&layout.endpoints_file_path(), &text) {
                 // Don't exit: the controller must survive a full disk, because nothing else
                 // restarts the servers.
                 tracing::error!(%error, "cannot publish the servers' addresses; trying again");
                 continue;
             }
-            let identity = Identity::new(key.clone(), PeerRole::Controller);
+            let identity = CallerIdentity::new(key.clone(), PeerRole::Controller);
             meta = Some(MetaClient::new(endpoints.meta.clone(), identity));
             published = Some(endpoints);
         }
         let Some(meta) = &meta else { continue };
-        if is_down(&layout, meta).await {
+        if is_cluster_shutdown_confirmed(&layout, meta).await {
             break true;
         }
         let now_ms = started.elapsed().as_millis() as u64;
-        match run_iteration(&mut cluster, &mut exec, meta, !resumed, &mut sizer, now_ms).await {
+        match reconcile_once(&mut cluster, &mut exec, meta, !resumed, &mut sizer, now_ms).await {
             Ok(summary) => {
                 resumed = true;
-                pace.update_pause(summary);
+                pace.adapt_delay_to_progress(summary);
             }
             Err(error) => {
                 tracing::warn!(%error, "this turn failed; trying again");
-                pace.pause = LOOP_PAUSE;
+                pace.next_iteration_delay = RECONCILE_INTERVAL_IDLE;
             }
         }
     };
     tracing::info!("stopping");
-    if let Err(error) = cluster.retire_voters().await {
+    if let Err(error) = cluster.retire_removed_voters().await {
         tracing::error!(%error, "cannot delete a removed voter's directory");
     }
     if let Some(exec) = exec.as_mut().filter(|_| is_clean)
-        && let Err(error) = exec.stop_all(&cluster.config.meta_addresses(), started).await
+        && let Err(error) = exec.stop_all_machines(&cluster.config.meta_addresses(), started).await
     {
         tracing::error!(%error, "cannot note which machines were given back");
     }
@@ -154,20 +156,20 @@ pub async fn run(
     }
     // The pid file stays: `ebb down` waits for this process, and must not assume that it has ended
     // while it still holds the lock.
-    for file in [DOWN_FILE, "endpoints.json"] {
-        let _ = std::fs::remove_file(layout.run(file));
+    for file in [SHUTDOWN_REQUEST_FILE, "endpoints.json"] {
+        let _ = std::fs::remove_file(layout.run_file_path(file));
     }
     Ok(())
 }
 
 /// Whether `ebb down` has asked the controller to exit, and has confirmed the shutdown (R102). If
-/// that command was killed and the cluster has resumed, removes the command's [`DOWN_FILE`].
-async fn is_down(layout: &Layout, meta: &MetaClient) -> bool {
-    let file = layout.run(DOWN_FILE);
+/// that command was killed and the cluster has resumed, removes the command's [`SHUTDOWN_REQUEST_FILE`].
+async fn is_cluster_shutdown_confirmed(layout: &ClusterDir, meta: &MetaClient) -> bool {
+    let file = layout.run_file_path(SHUTDOWN_REQUEST_FILE);
     if !file.exists() {
         return false;
     }
-    let Ok(status) = status(meta).await else { return false };
+    let Ok(status) = fetch_cluster_status(meta).await else { return false };
     if !status.shutting_down {
         let _ = std::fs::remove_file(file);
     }
@@ -177,53 +179,57 @@ async fn is_down(layout: &Layout, meta: &MetaClient) -> bool {
 /// The actions of one iteration of the controller's loop, and the state of the cluster before them.
 /// Comparing two summaries shows whether the cluster makes progress.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct IterationSummary {
-    map: MapVersion,
+struct ReconcileSummary {
+    cluster_map_version: MapVersion,
     /// The number of moving placement groups plus the number of starting data nodes.
-    in_progress: usize,
-    actions: Vec<Action>,
+    in_progress_change_count: usize,
+    actions: Vec<ScalingAction>,
 }
 
 /// Chooses the pause before the next iteration of the controller's loop. The pause is short while
 /// the cluster makes progress.
 struct LoopPacer {
-    pause: Duration,
-    last: IterationSummary,
+    next_iteration_delay: Duration,
+    previous_iteration: ReconcileSummary,
 }
 
 impl Default for LoopPacer {
     /// Begins with a short pause, because the servers are just starting.
     fn default() -> Self {
-        Self { pause: WAITING_LOOP_PAUSE_MAX, last: IterationSummary::default() }
+        Self {
+            next_iteration_delay: MIGRATION_POLL_INTERVAL_MAX,
+            previous_iteration: ReconcileSummary::default(),
+        }
     }
 }
 
 impl LoopPacer {
-    fn update_pause(&mut self, summary: IterationSummary) {
-        self.pause = match (summary.actions.is_empty(), summary.in_progress) {
-            (true, 0) => LOOP_PAUSE,
-            _ if summary != self.last => BUSY_LOOP_PAUSE,
-            (true, _) => (self.pause * 2).min(WAITING_LOOP_PAUSE_MAX),
-            (false, _) => (self.pause * 2).min(LOOP_PAUSE),
-        };
-        self.last = summary;
+    fn adapt_delay_to_progress(&mut self, summary: ReconcileSummary) {
+        self.next_iteration_delay =
+            match (summary.actions.is_empty(), summary.in_progress_change_count) {
+                (true, 0) => RECONCILE_INTERVAL_IDLE,
+                _ if summary != self.previous_iteration => RECONCILE_INTERVAL_ACTIVE,
+                (true, _) => (self.next_iteration_delay * 2).min(MIGRATION_POLL_INTERVAL_MAX),
+                (false, _) => (self.next_iteration_delay * 2).min(RECONCILE_INTERVAL_IDLE),
+            };
+        self.previous_iteration = summary;
     }
 }
 
 /// Runs one iteration of the controller's loop: reads the cluster's status, plans, and carries out
 /// the actions. `first`: the controller has just started, so it resumes a cluster that was shutting
 /// down.
-async fn run_iteration<L: Launch>(
+async fn reconcile_once<L: ServerLauncher>(
     cluster: &mut LocalCluster<L>,
-    exec: &mut Option<Exec>,
+    exec: &mut Option<MachineCommandRunner>,
     meta: &MetaClient,
     first: bool,
-    sizer: &mut Sizer,
+    sizer: &mut Autoscaler,
     now_ms: u64,
-) -> Result<IterationSummary, Error> {
-    let mut status = status(meta).await?;
+) -> Result<ReconcileSummary, Error> {
+    let mut status = fetch_cluster_status(meta).await?;
     if first && status.shutting_down {
-        admin(meta, AdminCall::Resume).await?;
+        send_admin_call(meta, AdminCall::Resume).await?;
         status.shutting_down = false;
     }
     if status.desired_nodes == 0 && status.wake_nodes == 0 && !status.shutting_down {
@@ -234,49 +240,50 @@ async fn run_iteration<L: Launch>(
             false => AdminCall::SetDesiredNodes { nodes },
         };
         if cluster.config.automatic {
-            admin(meta, AdminCall::EnableAutoSizing(SizingLimits::default())).await?;
+            send_admin_call(meta, AdminCall::EnableAutoSizing(AutoscaleLimits::default())).await?;
         }
-        admin(meta, call.clone()).await?;
-        return Ok(IterationSummary {
-            actions: vec![Action::Admin(call)],
-            ..IterationSummary::default()
+        send_admin_call(meta, call.clone()).await?;
+        return Ok(ReconcileSummary {
+            actions: vec![ScalingAction::Admin(call)],
+            ..ReconcileSummary::default()
         });
     }
-    let machine_max = MachineCapacity::measure(&cluster.layout).max_nodes(&cluster.config);
+    let machine_max = MachineCapacity::measure(&cluster.cluster_dir)
+        .max_nodes_and_limiting_resource(&cluster.config);
     if !status.shutting_down {
-        let status = status.with_only_medium(Medium::Device);
+        let status = status.with_only_medium(StorageMedium::Device);
         let elsewhere = status.map.nodes.iter().map(|n| n.capacity_bytes).min();
         let processors = std::thread::available_parallelism().map_or(1, |n| n.get() as u32);
-        let unlimited = (u32::MAX, Limit::Max);
+        let unlimited = (u32::MAX, NodeLimitCause::Max);
         let supply = match &exec {
-            None => NodeSupply {
-                node_bytes: cluster.config.node_capacity_bytes,
-                default_max: (processors, Limit::Processors),
-                hard_max: if cluster.config.tuning.nodes_elsewhere {
+            None => NodeProvisioningLimits {
+                node_capacity_bytes: cluster.config.node_capacity_bytes,
+                default_node_limit: (processors, NodeLimitCause::Processors),
+                hard_node_limit: if cluster.config.tuning.nodes_elsewhere {
                     unlimited
                 } else {
                     machine_max
                 },
-                start_ms: None,
-                own_machines: false,
+                node_startup_duration_ms: None,
+                has_machine_per_node: false,
             },
-            Some(exec) => NodeSupply {
-                node_bytes: elsewhere.unwrap_or(cluster.config.node_capacity_bytes),
-                default_max: (DEFAULT_REMOTE_NODES_MAX, Limit::Max),
-                hard_max: unlimited,
-                start_ms: Some(exec.machines.start_ms()),
-                own_machines: true,
+            Some(exec) => NodeProvisioningLimits {
+                node_capacity_bytes: elsewhere.unwrap_or(cluster.config.node_capacity_bytes),
+                default_node_limit: (DEFAULT_REMOTE_NODES_MAX, NodeLimitCause::Max),
+                hard_node_limit: unlimited,
+                node_startup_duration_ms: Some(exec.machines.node_startup_duration_ms()),
+                has_machine_per_node: true,
             },
         };
         // The nodes' counters keep rising while this process is stalled, so the sizer's clock must
         // include the stalls.
         let machine_ms = now_ms + ebb_rpc::awake::total_stall_time().as_millis() as u64;
-        if let Some(desired) = sizer.recommend(&status, supply, machine_ms) {
-            resize(meta, &status, desired).await?;
+        if let Some(desired) = sizer.recommend_node_count(&status, supply, machine_ms) {
+            submit_node_count_recommendation(meta, &status, desired).await?;
         }
     }
     if let Some(exec) = exec {
-        return run_iteration_with_exec(
+        return reconcile_remote_machines_once(
             exec,
             cluster.config.meta_addresses(),
             meta,
@@ -285,41 +292,43 @@ async fn run_iteration<L: Launch>(
         )
         .await;
     }
-    let [devices, memory] = [Medium::Device, Medium::Memory].map(|m| cluster.node_processes(m));
+    let [devices, memory] =
+        [StorageMedium::Device, StorageMedium::Memory].map(|m| cluster.node_processes(m));
     let actions = if cluster.config.tuning.nodes_elsewhere {
-        plan_for_remote_nodes(&status).into_iter().map(Action::Admin).collect()
+        plan_for_remote_nodes(&status).into_iter().map(ScalingAction::Admin).collect()
     } else {
-        let desired = cluster.desired_memory_nodes(status.jobs.latency_sensitive, now_ms);
-        let mut warnings = cluster.failures();
+        let desired = cluster.desired_memory_node_count(status.jobs.latency_sensitive, now_ms);
+        let mut warnings = cluster.node_failure_warnings();
         warnings.extend(desired.clone().err());
-        let mut actions = plan_with_memory(&status, &devices, &memory, desired.unwrap_or(0));
+        let mut actions = plan_nodes_of_all_media(&status, &devices, &memory, desired.unwrap_or(0));
         // The limits of disk and memory also apply to a number that was set by hand.
         let (most, limit) = machine_max;
-        if limit_starts(&mut actions, (most as usize).saturating_sub(devices.len())) {
+        if limit_node_starts(&mut actions, (most as usize).saturating_sub(devices.len())) {
             let wanted = status.desired_nodes;
-            warnings.push(format!("{wanted} data nodes are wanted, but {}", limit.clause(most)));
+            warnings
+                .push(format!("{wanted} data nodes are wanted, but {}", limit.explain_limit(most)));
         }
         let starting = devices.iter().filter(|p| p.node.is_none()).count();
-        limit_starts(&mut actions, STARTING_NODES_MAX.saturating_sub(starting));
+        limit_node_starts(&mut actions, CONCURRENT_NODE_STARTS_MAX.saturating_sub(starting));
         if warnings != status.controller_warnings {
-            admin(meta, AdminCall::SetWarnings(warnings)).await?;
+            send_admin_call(meta, AdminCall::SetWarnings(warnings)).await?;
         }
         actions
     };
     let starting = devices.iter().chain(&memory).filter(|p| p.node.is_none()).count();
-    let summary = IterationSummary {
-        map: status.map.version,
-        in_progress: status.moves.len() + starting,
+    let summary = ReconcileSummary {
+        cluster_map_version: status.map.version,
+        in_progress_change_count: status.moves.len() + starting,
         actions: actions.clone(),
     };
     for action in actions {
         tracing::info!(?action, "carrying out");
         match action {
-            Action::Admin(call) => {
-                admin(meta, call).await?;
+            ScalingAction::Admin(call) => {
+                send_admin_call(meta, call).await?;
             }
-            Action::StartNode(medium) => cluster.start_node(medium)?,
-            Action::StopNode(name) => cluster.retire_node(&name).await?,
+            ScalingAction::StartNode(medium) => cluster.add_data_node(medium)?,
+            ScalingAction::StopNode(name) => cluster.retire_node(&name).await?,
         }
     }
     Ok(summary)
@@ -327,62 +336,70 @@ async fn run_iteration<L: Launch>(
 
 /// Runs one iteration of the controller's loop for data nodes on other machines, which the
 /// operator's program (`exec`) starts and stops.
-async fn run_iteration_with_exec(
-    exec: &mut Exec,
+async fn reconcile_remote_machines_once(
+    exec: &mut MachineCommandRunner,
     addresses: Vec<String>,
     meta: &MetaClient,
     status: &ClusterStatus,
     now_ms: u64,
-) -> Result<IterationSummary, Error> {
-    let actions = exec.machines.plan(status, now_ms);
+) -> Result<ReconcileSummary, Error> {
+    let actions = exec.machines.plan_scaling_actions(status, now_ms);
     let mut calls = Vec::new();
     for action in &actions {
         match action {
-            Action::Admin(call) => calls.push(call.clone()),
-            Action::StartNode(_) => exec.machines.start(now_ms),
-            Action::StopNode(name) => exec.machines.stop(name),
+            ScalingAction::Admin(call) => calls.push(call.clone()),
+            ScalingAction::StartNode(_) => exec.machines.request_new_machine(now_ms),
+            ScalingAction::StopNode(name) => exec.machines.request_stop(name),
         }
     }
-    exec.poll_calls(&addresses, now_ms)?;
+    exec.reap_and_start_commands(&addresses, now_ms)?;
     let warnings = exec.machines.warnings(status);
     if warnings != status.controller_warnings {
         calls.push(AdminCall::SetWarnings(warnings));
     }
     for call in calls {
         tracing::info!(?call, "carrying out");
-        admin(meta, call).await?;
+        send_admin_call(meta, call).await?;
     }
-    Ok(IterationSummary { map: status.map.version, in_progress: status.moves.len(), actions })
+    Ok(ReconcileSummary {
+        cluster_map_version: status.map.version,
+        in_progress_change_count: status.moves.len(),
+        actions,
+    })
 }
 
 /// Sends a recommendation of automatic sizing, with its reason, to the metadata plane. The next
 /// status shows it, unless a person has set a number in the meantime.
-pub async fn resize(
+pub async fn submit_node_count_recommendation(
     meta: &MetaClient,
     status: &ClusterStatus,
-    desired: Recommendation,
+    desired: NodeCountRecommendation,
 ) -> Result<(), Error> {
     let Some((sizing, known)) = &status.sizing else { return Ok(()) };
-    let (nodes, before, reason) = (desired.nodes, status.desired_nodes, desired.reason.to_string());
+    let (nodes, before, reason) =
+        (desired.node_count, status.desired_nodes, desired.reason.to_string());
     if nodes == before && *known == reason {
         return Ok(());
     }
     if nodes != before {
         tracing::info!(nodes, before, reason, dry_run = sizing.dry_run, "automatic sizing");
     }
-    match admin(meta, AdminCall::Resize { nodes, reason }).await {
+    match send_admin_call(meta, AdminCall::Resize { nodes, reason }).await {
         Ok(_) | Err(Error::Refused(_)) => Ok(()),
         Err(error) => Err(error),
     }
 }
 
 /// Reads the cluster's status.
-pub async fn status(meta: &MetaClient) -> Result<ClusterStatus, Error> {
-    status_within(meta, CALL_TIMEOUT).await
+pub async fn fetch_cluster_status(meta: &MetaClient) -> Result<ClusterStatus, Error> {
+    fetch_cluster_status_with_timeout(meta, ADMIN_CALL_TIMEOUT).await
 }
 
-/// Like [`status`], with the given timeout.
-pub async fn status_within(meta: &MetaClient, timeout: Duration) -> Result<ClusterStatus, Error> {
+/// Like [`fetch_cluster_status`], with the given timeout.
+pub async fn fetch_cluster_status_with_timeout(
+    meta: &MetaClient,
+    timeout: Duration,
+) -> Result<ClusterStatus, Error> {
     match admin_call_with_timeout(meta, AdminCall::Status, timeout).await? {
         AdminReply::Status(status) => Ok(*status),
         other => Err(unexpected_reply_error(&other)),
@@ -390,8 +407,8 @@ pub async fn status_within(meta: &MetaClient, timeout: Duration) -> Result<Clust
 }
 
 /// Sends a call to the metadata plane, with the usual timeout.
-pub async fn admin(meta: &MetaClient, call: AdminCall) -> Result<AdminReply, Error> {
-    admin_call_with_timeout(meta, call, CALL_TIMEOUT).await
+pub async fn send_admin_call(meta: &MetaClient, call: AdminCall) -> Result<AdminReply, Error> {
+    admin_call_with_timeout(meta, call, ADMIN_CALL_TIMEOUT).await
 }
 
 /// Like [`admin`], with the given timeout.
@@ -417,7 +434,7 @@ mod tests {
     #[tokio::test]
     async fn a_new_controller_waits_for_one_that_ends_and_gives_way_to_one_that_runs() {
         let dir = tempfile::tempdir().expect("a directory");
-        let layout = Layout::new(dir.path());
+        let layout = ClusterDir::new(dir.path());
         std::fs::create_dir(dir.path().join("run")).expect("created");
         let first = lock_cluster_dir(&layout).await.expect("nobody else");
         let mut second = std::pin::pin!(lock_cluster_dir(&layout));
@@ -439,23 +456,31 @@ mod tests {
 
     #[test]
     fn steps_follow_each_other_and_nothing_is_hammered() {
-        let summary = |map, in_progress, actions| IterationSummary {
-            map: MapVersion(map),
-            in_progress,
+        let summary = |map, in_progress_change_count, actions| ReconcileSummary {
+            cluster_map_version: MapVersion(map),
+            in_progress_change_count,
             actions,
         };
-        let start = || vec![Action::StartNode(Medium::Device)];
+        let start = || vec![ScalingAction::StartNode(StorageMedium::Device)];
         let mut pace = LoopPacer::default();
-        let mut after = |summary: IterationSummary, times| {
-            (0..times).for_each(|_| pace.update_pause(summary.clone()));
-            pace.pause
+        let mut after = |summary: ReconcileSummary, times| {
+            (0..times).for_each(|_| pace.adapt_delay_to_progress(summary.clone()));
+            pace.next_iteration_delay
         };
-        assert_eq!(after(summary(1, 0, Vec::new()), 1), LOOP_PAUSE, "nothing to do");
-        assert_eq!(after(summary(1, 0, start()), 1), BUSY_LOOP_PAUSE);
-        assert_eq!(after(summary(1, 0, start()), 9), LOOP_PAUSE, "nothing comes of it");
-        assert_eq!(after(summary(1, 1, Vec::new()), 1), BUSY_LOOP_PAUSE, "it begins");
-        assert_eq!(after(summary(1, 1, Vec::new()), 9), WAITING_LOOP_PAUSE_MAX);
-        assert_eq!(after(summary(2, 1, Vec::new()), 1), BUSY_LOOP_PAUSE, "something happened");
-        assert_eq!(after(summary(2, 0, Vec::new()), 1), LOOP_PAUSE);
+        assert_eq!(after(summary(1, 0, Vec::new()), 1), RECONCILE_INTERVAL_IDLE, "nothing to do");
+        assert_eq!(after(summary(1, 0, start()), 1), RECONCILE_INTERVAL_ACTIVE);
+        assert_eq!(
+            after(summary(1, 0, start()), 9),
+            RECONCILE_INTERVAL_IDLE,
+            "nothing comes of it"
+        );
+        assert_eq!(after(summary(1, 1, Vec::new()), 1), RECONCILE_INTERVAL_ACTIVE, "it begins");
+        assert_eq!(after(summary(1, 1, Vec::new()), 9), MIGRATION_POLL_INTERVAL_MAX);
+        assert_eq!(
+            after(summary(2, 1, Vec::new()), 1),
+            RECONCILE_INTERVAL_ACTIVE,
+            "something happened"
+        );
+        assert_eq!(after(summary(2, 0, Vec::new()), 1), RECONCILE_INTERVAL_IDLE);
     }
 }

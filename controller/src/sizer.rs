@@ -1,8 +1,11 @@
 //! Automatic sizing: turns the cluster's status into a sample once a second, and asks
 //! [`crate::size`] how many data nodes there should be.
 
-use crate::size::{History, Job, Limit, Policy, Recommendation, Sample, WAKE_LOAD, recommend};
-use ebb_dataplane_protocol::control::{CoreStats, JOB_WRITES_PRESSURE_PERMILLE_MAX};
+use crate::size::{
+    AutoscalePolicy, JobLoad, LoadHistory, LoadSample, NodeCountRecommendation, NodeLimitCause,
+    SCALE_FROM_ZERO_UTILIZATION, recommend_node_count,
+};
+use ebb_dataplane_protocol::control::{CoreStats, JOB_WRITE_SPACE_PRESSURE_MAX};
 use ebb_dataplane_protocol::{NodeId, NodeState};
 use ebb_metaplane_protocol::admin::NodeStatus;
 use ebb_metaplane_protocol::{ClusterStatus, JobTotals};
@@ -15,166 +18,194 @@ const LOAD_AVERAGE_WINDOW_MS: u64 = 3_000;
 /// The assumed throughput of a node, until a busy node has shown a higher one.
 const ASSUMED_NODE_BYTES_PER_S: u64 = 500 << 20;
 /// A node's throughput and queueing time are meaningful only above this utilization.
-const MEASURABLE_UTILIZATION: f64 = 0.5;
+const UTILIZATION_TO_TRUST_STATS_MIN: f64 = 0.5;
 /// The assumed throughput of S3, until a flush has been measured.
 const ASSUMED_S3_BYTES_PER_S: u64 = 50 << 20;
 /// S3 counts as unreachable for this long after an error.
-const S3_UNREACHABLE_AFTER_ERROR_MS: u64 = 5_000;
+const S3_ERROR_COOLDOWN_MS: u64 = 5_000;
 /// The assumed time from requesting a node until it serves, until a start has been measured.
 const ASSUMED_NODE_START_MS: u64 = 2_000;
 
 /// A node's counters may have been read up to this long before or after its heartbeat's time.
-const REPORT_SKEW_MS: u64 = 500;
+const HEARTBEAT_STATS_SKEW_MS_MAX: u64 = 500;
 
 /// Maximum number of jobs whose announced throughput and capacity are remembered. The oldest are
 /// dropped first.
-const HINTED_JOBS_MAX: usize = 64;
+const TRACKED_JOBS_MAX: usize = 64;
 
 /// Number of consecutive samples with the same active nodes, after which every node's stats are
 /// trusted to reflect its current placement groups.
-const SAMPLES_UNTIL_SETTLED: usize = 5;
+const SAMPLES_UNTIL_NODE_SET_STABLE: usize = 5;
 
 /// The cumulative counters of all data nodes at one time. Rates are computed from the difference of
 /// two readings.
 #[derive(Clone, Debug)]
-struct CounterReading {
-    at_ms: u64,
+struct CoreStatsSnapshot {
+    taken_at_ms: u64,
     /// Each core's counters, with the time of the heartbeat that reported them.
-    cores: HashMap<(NodeId, usize), (u64, CoreStats)>,
+    timestamped_stats_by_core: HashMap<(NodeId, usize), (u64, CoreStats)>,
     flushed_bytes: u64,
 }
 
 /// The size, start time and maximum number of the data nodes that the controller can start, as
 /// input to automatic sizing.
 #[derive(Clone, Copy, Debug)]
-pub struct NodeSupply {
+pub struct NodeProvisioningLimits {
     /// Size of a data node's store, in bytes.
-    pub node_bytes: u64,
+    pub node_capacity_bytes: u64,
     /// The maximum number of nodes if the operator has set none.
-    pub default_max: (u32, Limit),
+    pub default_node_limit: (u32, NodeLimitCause),
     /// The maximum number of nodes that the machine holds. It overrides the operator's maximum.
-    pub hard_max: (u32, Limit),
+    pub hard_node_limit: (u32, NodeLimitCause),
     /// Time that a node takes to start, in ms. `None`: the sizer measures it.
-    pub start_ms: Option<u64>,
+    pub node_startup_duration_ms: Option<u64>,
     /// Each node has a machine of its own. If nodes share a machine, another node doesn't help with
     /// a saturated device, or with processors that other programs use.
-    pub own_machines: bool,
+    pub has_machine_per_node: bool,
 }
 
 /// The state of automatic sizing. A new controller has no history: it may add nodes at once, but
 /// removes nodes only after it has watched the load for a scale-down window.
 #[derive(Debug)]
-pub struct Sizer {
-    history: History,
+pub struct Autoscaler {
+    load_history: LoadHistory,
     /// The readings of the nodes' counters from the last [`LOAD_AVERAGE_WINDOW_MS`], plus the
     /// newest reading before that.
-    readings: VecDeque<CounterReading>,
-    node_bytes_per_s: u64,
+    stats_snapshots: VecDeque<CoreStatsSnapshot>,
+    node_peak_bytes_per_s: u64,
     /// The current throughput of clients' reads and writes.
-    bytes_per_s: u64,
-    s3_bytes_per_s: u64,
-    start_ms: u64,
-    hints: JobHintTracker,
+    client_io_bytes_per_s: u64,
+    s3_flush_capacity_bytes_per_s: u64,
+    node_startup_duration_ms: u64,
+    job_load_tracker: JobLoadTracker,
     /// A scale-up in progress: when it began, and the desired number of nodes. It is used to
     /// measure the start time.
-    scale_up: Option<(u64, u32)>,
+    pending_scale_up: Option<(u64, u32)>,
 }
 
-impl Default for Sizer {
+impl Default for Autoscaler {
     fn default() -> Self {
         Self {
-            history: History::default(),
-            readings: VecDeque::new(),
-            node_bytes_per_s: ASSUMED_NODE_BYTES_PER_S,
-            bytes_per_s: 0,
-            s3_bytes_per_s: ASSUMED_S3_BYTES_PER_S,
-            start_ms: ASSUMED_NODE_START_MS,
-            hints: JobHintTracker::default(),
-            scale_up: None,
+            load_history: LoadHistory::default(),
+            stats_snapshots: VecDeque::new(),
+            node_peak_bytes_per_s: ASSUMED_NODE_BYTES_PER_S,
+            client_io_bytes_per_s: 0,
+            s3_flush_capacity_bytes_per_s: ASSUMED_S3_BYTES_PER_S,
+            node_startup_duration_ms: ASSUMED_NODE_START_MS,
+            job_load_tracker: JobLoadTracker::default(),
+            pending_scale_up: None,
         }
     }
 }
 
-impl Sizer {
+impl Autoscaler {
     /// Recommends a number of data nodes, once a second. Returns `None` if automatic sizing is off,
     /// if less than a second has passed, or while the last nodes are leaving. `now_ms`: a monotonic
     /// clock.
-    pub fn recommend(
+    pub fn recommend_node_count(
         &mut self,
         status: &ClusterStatus,
-        supply: NodeSupply,
+        supply: NodeProvisioningLimits,
         now_ms: u64,
-    ) -> Option<Recommendation> {
+    ) -> Option<NodeCountRecommendation> {
         let Some((sizing, _)) = &status.sizing else {
             *self = Self::default();
             return None;
         };
-        let last = self.readings.back().map(|r| r.at_ms);
+        let last = self.stats_snapshots.back().map(|r| r.taken_at_ms);
         if last.is_some_and(|at| now_ms < at + SAMPLE_INTERVAL_MS) {
             return None;
         }
-        let sample = self.sample(status, supply.own_machines, now_ms);
-        let copies = nodes_needed_for_copies(status);
+        let sample = self.take_load_sample(status, supply.has_machine_per_node, now_ms);
+        let replica_count = nodes_needed_for_replicas(status);
         let asked = match sizing.max {
-            0 => (supply.default_max.0.max(sizing.min).max(copies), supply.default_max.1),
-            max => (max, Limit::Max),
+            0 => (
+                supply.default_node_limit.0.max(sizing.min).max(replica_count),
+                supply.default_node_limit.1,
+            ),
+            max => (max, NodeLimitCause::Max),
         };
-        let (max, limit) = if supply.hard_max.0 < asked.0 { supply.hard_max } else { asked };
-        let policy = Policy {
-            node_bytes: node_bytes(status).unwrap_or(supply.node_bytes),
-            node_bytes_per_s: self.node_bytes_per_s,
-            start_ms: supply.start_ms.unwrap_or(self.start_ms),
-            copies,
-            min: sizing.min,
-            max,
-            limit,
+        let (nodes_max, nodes_max_cause) =
+            if supply.hard_node_limit.0 < asked.0 { supply.hard_node_limit } else { asked };
+        let policy = AutoscalePolicy {
+            node_capacity_bytes: mean_node_capacity_bytes(status)
+                .unwrap_or(supply.node_capacity_bytes),
+            node_peak_bytes_per_s: self.node_peak_bytes_per_s,
+            node_startup_duration_ms: supply
+                .node_startup_duration_ms
+                .unwrap_or(self.node_startup_duration_ms),
+            replica_count,
+            nodes_min: sizing.min,
+            nodes_max,
+            nodes_max_cause,
         };
-        self.history.push(sample);
-        let jobs =
-            self.hints.jobs(&status.jobs, self.bytes_per_s, sample.unevictable_bytes, now_ms);
+        self.load_history.push(sample);
+        let jobs = self.job_load_tracker.estimate_job_loads(
+            &status.jobs,
+            self.client_io_bytes_per_s,
+            sample.unevictable_bytes,
+            now_ms,
+        );
         // After `ebb scale 0` the nodes leave, whatever data or load they still have.
         let is_needed = status.wake_wanted || !jobs.is_empty() || sizing.min > 0;
-        if sample.desired == 0 && sample.active + sample.leaving > 0 && !is_needed {
+        if sample.desired_node_count == 0
+            && sample.active_node_count + sample.leaving_node_count > 0
+            && !is_needed
+        {
             return None;
         }
-        let desired = recommend(self.history.samples(), &jobs, &policy, now_ms);
-        if desired.nodes > status.desired_nodes && !sizing.dry_run {
-            self.scale_up = Some((now_ms, desired.nodes));
+        let desired = recommend_node_count(self.load_history.samples(), &jobs, &policy, now_ms);
+        if desired.node_count > status.desired_nodes && !sizing.dry_run {
+            self.pending_scale_up = Some((now_ms, desired.node_count));
         }
         Some(desired)
     }
 
-    fn sample(&mut self, status: &ClusterStatus, own_machines: bool, now_ms: u64) -> Sample {
+    fn take_load_sample(
+        &mut self,
+        status: &ClusterStatus,
+        own_machines: bool,
+        now_ms: u64,
+    ) -> LoadSample {
         let count = |state| status.map.nodes.iter().filter(|n| n.state == state).count() as u32;
         let active = count(NodeState::Active);
-        self.scale_up.take_if(|(_, nodes)| status.desired_nodes < *nodes);
-        if let Some((at, nodes)) = self.scale_up
+        self.pending_scale_up.take_if(|(_, nodes)| status.desired_nodes < *nodes);
+        if let Some((at, nodes)) = self.pending_scale_up
             && active >= nodes
         {
-            self.start_ms = now_ms.saturating_sub(at);
-            self.scale_up = None;
+            self.node_startup_duration_ms = now_ms.saturating_sub(at);
+            self.pending_scale_up = None;
         }
         let flushed = status.counters.iter().find(|(name, _)| name == "flushed_bytes");
         let cores = || status.nodes.iter().flat_map(|n| n.cores.iter().map(move |c| (n, c)));
         let ids = || status.nodes.iter().flat_map(|n| (0..n.cores.len()).map(|i| (n.node, i)));
         let beat_ms = |n: &NodeStatus| now_ms.saturating_sub(n.heartbeat_age_ms.unwrap_or(0));
-        let reading = CounterReading {
-            at_ms: now_ms,
-            cores: ids().zip(cores().map(|(node, core)| (beat_ms(node), *core))).collect(),
+        let reading = CoreStatsSnapshot {
+            taken_at_ms: now_ms,
+            timestamped_stats_by_core: ids()
+                .zip(cores().map(|(node, core)| (beat_ms(node), *core)))
+                .collect(),
             flushed_bytes: flushed.map_or(0, |(_, bytes)| *bytes),
         };
-        while self.readings.get(1).is_some_and(|r| r.at_ms + LOAD_AVERAGE_WINDOW_MS <= now_ms) {
-            self.readings.pop_front();
+        while self
+            .stats_snapshots
+            .get(1)
+            .is_some_and(|r| r.taken_at_ms + LOAD_AVERAGE_WINDOW_MS <= now_ms)
+        {
+            self.stats_snapshots.pop_front();
         }
-        let past = self.readings.front().unwrap_or(&reading);
-        let ms = now_ms.saturating_sub(past.at_ms).max(1);
+        let past = self.stats_snapshots.front().unwrap_or(&reading);
+        let ms = now_ms.saturating_sub(past.taken_at_ms).max(1);
         let per_s = |n: u64| n.saturating_mul(1000) / ms;
 
-        let (mut speed, mut wait, mut busy, mut bytes) = (0.0, 0.0, 0.0, 0);
+        let (mut utilization, mut wait, mut busy, mut bytes) = (0.0, 0.0, 0.0, 0);
         let (mut hit_bytes, mut ghost_bytes) = (0, 0);
         for (id, (node, now)) in ids().zip(cores()) {
             // Skip a core that has no earlier reading, or that has restarted and counts from 0.
-            let then = past.cores.get(&id).filter(|(_, then)| then.busy_ms <= now.busy_ms);
+            let then = past
+                .timestamped_stats_by_core
+                .get(&id)
+                .filter(|(_, then)| then.busy_ms <= now.busy_ms);
             let Some((then_ms, then)) = then else { continue };
             let delta = |f: fn(&CoreStats) -> u64| f(now).saturating_sub(f(then));
             if delta(|c| c.reads + c.writes) == 0 {
@@ -183,19 +214,19 @@ impl Sizer {
                 continue;
             }
             let (busy_ms, ms) = (delta(|c| c.busy_ms), beat_ms(node).saturating_sub(*then_ms));
-            if busy_ms > ms + REPORT_SKEW_MS {
+            if busy_ms > ms + HEARTBEAT_STATS_SKEW_MS_MAX {
                 // Skip a core that reports more busy time than has elapsed: the controller's host
                 // was suspended, and its clock stood still.
                 continue;
             }
             let (busy_ms, part) = (busy_ms as f64, 1.0 / node.cores.len() as f64);
             let device_ms = if own_machines { delta(|c| c.device_ms) as f64 } else { 0.0 };
-            speed += part * (busy_ms.max(device_ms) / ms.max(1) as f64).min(1.0);
+            utilization += part * (busy_ms.max(device_ms) / ms.max(1) as f64).min(1.0);
             busy += part * busy_ms;
             // On a busy host a few requests can queue much longer than they are served, although
             // the core is nearly idle. A lower bound on the service time keeps that from looking
             // like saturation.
-            let serving_ms = MEASURABLE_UTILIZATION * ms.max(1) as f64;
+            let serving_ms = UTILIZATION_TO_TRUST_STATS_MIN * ms.max(1) as f64;
             if own_machines || busy_ms >= serving_ms {
                 // Cap each core at 1, so that one saturated core doesn't dominate the mean.
                 wait += part * (delta(|c| c.wait_ms) as f64 / busy_ms.max(serving_ms)).min(1.0);
@@ -205,20 +236,19 @@ impl Sizer {
             let (hits, misses) = (delta(|c| c.hits), delta(|c| c.misses));
             hit_bytes += delta(|c| c.read_bytes) * hits / (hits + misses).max(1);
         }
-        self.bytes_per_s = per_s(bytes);
-        if speed > MEASURABLE_UTILIZATION {
+        self.client_io_bytes_per_s = per_s(bytes);
+        if utilization > UTILIZATION_TO_TRUST_STATS_MIN {
             let seen = (bytes as f64 * 1000.0 / busy) as u64;
-            self.node_bytes_per_s = self.node_bytes_per_s.max(seen);
+            self.node_peak_bytes_per_s = self.node_peak_bytes_per_s.max(seen);
         }
         let stored = per_s(reading.flushed_bytes.saturating_sub(past.flushed_bytes));
         if stored > 0 {
             // Let the estimate fall slowly: a low rate may only mean that there was little to
             // flush.
-            self.s3_bytes_per_s = stored.max(self.s3_bytes_per_s / 2);
+            self.s3_flush_capacity_bytes_per_s = stored.max(self.s3_flush_capacity_bytes_per_s / 2);
         }
         let errors = status.nodes.iter().map(|n| &n.s3_error).chain([&status.s3_error]);
-        let is_s3_unreachable =
-            errors.flatten().any(|(_, age_ms)| *age_ms < S3_UNREACHABLE_AFTER_ERROR_MS);
+        let is_s3_unreachable = errors.flatten().any(|(_, age_ms)| *age_ms < S3_ERROR_COOLDOWN_MS);
 
         let sum = |of: fn(&CoreStats) -> u64| cores().map(|(_, core)| of(core)).sum();
         let dirty: u64 = sum(|c| c.dirty_bytes);
@@ -226,45 +256,53 @@ impl Sizer {
         // count all cores as being as full as the fullest one. Don't do that while placement groups
         // move: a full core would then add more and more nodes, until it reports that its groups
         // have moved away.
-        let past_samples = self.history.samples();
-        let is_same = |s: &Sample| s.active == active && s.leaving == 0;
-        let is_settled = past_samples.len() >= SAMPLES_UNTIL_SETTLED
-            && past_samples.iter().rev().take(SAMPLES_UNTIL_SETTLED).all(is_same)
+        let past_samples = self.load_history.samples();
+        let is_same = |s: &LoadSample| s.active_node_count == active && s.leaving_node_count == 0;
+        let is_settled = past_samples.len() >= SAMPLES_UNTIL_NODE_SET_STABLE
+            && past_samples.iter().rev().take(SAMPLES_UNTIL_NODE_SET_STABLE).all(is_same)
             && status.moves.is_empty()
-            && status.count_misplaced_groups() == 0;
+            && status.count_misplaced_pgs() == 0;
         let pressure_bytes = if is_settled {
             let fullest = cores().map(|(_, core)| core.pressure_permille).max().unwrap_or(0);
             // If the fullest core makes jobs wait for space, their further demand is unknown.
             // Assume that they need the space of one more node.
-            let jobs_wait = status.jobs.jobs > 0 && fullest >= JOB_WRITES_PRESSURE_PERMILLE_MAX;
-            let unseen = node_bytes(status).filter(|_| jobs_wait).unwrap_or(0);
+            let jobs_wait = status.jobs.jobs > 0 && fullest >= JOB_WRITE_SPACE_PRESSURE_MAX;
+            let unseen = mean_node_capacity_bytes(status).filter(|_| jobs_wait).unwrap_or(0);
             sum(|c| c.capacity_bytes) / 1000 * u64::from(fullest) + unseen
         } else {
             let before = past_samples.last().map_or(0, |last| last.unevictable_bytes);
             sum(|c| c.capacity_bytes / 1000 * u64::from(c.pressure_permille)).max(before)
         };
-        let sample = Sample {
-            at_ms: now_ms,
-            speed: if active == 0 && status.wake_wanted { WAKE_LOAD } else { speed },
-            queue_time_ratio: wait / f64::from(active.max(1)),
+        let sample = LoadSample {
+            sampled_at_ms: now_ms,
+            summed_node_utilization: if active == 0 && status.wake_wanted {
+                SCALE_FROM_ZERO_UTILIZATION
+            } else {
+                utilization
+            },
+            queue_to_service_time_ratio: wait / f64::from(active.max(1)),
             unevictable_bytes: if dirty == 0 { 0 } else { dirty.max(pressure_bytes) },
             dirty_bytes: dirty,
-            clean_bytes: sum(|c| c.clean_bytes),
-            hit_bytes_per_s: per_s(hit_bytes),
-            ghost_bytes_per_s: per_s(ghost_bytes),
-            s3_bytes_per_s: if is_s3_unreachable { 0 } else { self.s3_bytes_per_s },
-            desired: status.desired_nodes,
-            active,
-            leaving: count(NodeState::Draining) + count(NodeState::Leaving),
+            clean_cached_bytes: sum(|c| c.clean_bytes),
+            cache_hit_bytes_per_s: per_s(hit_bytes),
+            ghost_hit_bytes_per_s: per_s(ghost_bytes),
+            s3_flush_capacity_bytes_per_s: if is_s3_unreachable {
+                0
+            } else {
+                self.s3_flush_capacity_bytes_per_s
+            },
+            desired_node_count: status.desired_nodes,
+            active_node_count: active,
+            leaving_node_count: count(NodeState::Draining) + count(NodeState::Leaving),
         };
-        self.readings.push_back(reading);
+        self.stats_snapshots.push_back(reading);
         sample
     }
 }
 
 /// Returns the mean data capacity in bytes (the device without journal and index) of the data nodes
 /// that have reported their stats.
-fn node_bytes(status: &ClusterStatus) -> Option<u64> {
+fn mean_node_capacity_bytes(status: &ClusterStatus) -> Option<u64> {
     let each = status.nodes.iter().map(|n| n.cores.iter().map(|c| c.capacity_bytes).sum::<u64>());
     let each: Vec<u64> = each.filter(|bytes| *bytes > 0).collect();
     each.iter().sum::<u64>().checked_div(each.len() as u64)
@@ -272,54 +310,64 @@ fn node_bytes(status: &ClusterStatus) -> Option<u64> {
 
 /// Returns the minimum number of nodes that can hold dirty data: one for each copy. A directory may
 /// ask for more copies than the cluster's default, and writes need `min_in_sync` copies.
-fn nodes_needed_for_copies(status: &ClusterStatus) -> u32 {
-    let of_groups = status.map.groups().map(|(pg, _)| status.map.replicas(pg, status.replicas));
+fn nodes_needed_for_replicas(status: &ClusterStatus) -> u32 {
+    let of_groups = status
+        .map
+        .pgs_in_use()
+        .map(|(pg, _)| status.map.replica_count_or_default(pg, status.replicas));
     of_groups.chain([status.replicas, status.min_in_sync]).max().unwrap_or(1).into()
 }
 
 /// Reconstructs the throughput and capacity that single jobs have announced. The cluster's status
 /// has only sums over all jobs, so each rise of a sum is taken as a new job.
 #[derive(Debug, Default)]
-struct JobHintTracker {
-    known: Option<JobTotals>,
+struct JobLoadTracker {
+    previous_totals: Option<JobTotals>,
     /// Each new job, with the time when it began. Its `bytes_per_s` and `bytes` are those of the
     /// whole cluster at that time; the growth since then is attributed to the job.
-    new: VecDeque<(Job, u64)>,
+    new: VecDeque<(JobLoad, u64)>,
 }
 
-impl JobHintTracker {
+impl JobLoadTracker {
     /// The running jobs. `used_bytes_per_s`, `used_bytes`: the cluster's current throughput and
     /// unevictable data.
-    fn jobs(
+    fn estimate_job_loads(
         &mut self,
         now: &JobTotals,
         used_bytes_per_s: u64,
         used_bytes: u64,
         now_ms: u64,
-    ) -> Vec<Job> {
-        let known = self.known.replace(*now).unwrap_or(*now);
-        let hint_bytes_per_s = now.peak_bytes_per_s.saturating_sub(known.peak_bytes_per_s);
-        let hint_bytes = now.capacity_bytes.saturating_sub(known.capacity_bytes);
-        if hint_bytes_per_s + hint_bytes > 0 {
-            let (bytes_per_s, bytes) = (used_bytes_per_s, used_bytes);
-            let job = Job { age_ms: 0, hint_bytes_per_s, hint_bytes, bytes_per_s, bytes };
+    ) -> Vec<JobLoad> {
+        let known = self.previous_totals.replace(*now).unwrap_or(*now);
+        let hinted_bytes_per_s = now.peak_bytes_per_s.saturating_sub(known.peak_bytes_per_s);
+        let hinted_capacity_bytes = now.capacity_bytes.saturating_sub(known.capacity_bytes);
+        if hinted_bytes_per_s + hinted_capacity_bytes > 0 {
+            let (measured_bytes_per_s, bytes) = (used_bytes_per_s, used_bytes);
+            let job = JobLoad {
+                running_time_ms: 0,
+                hinted_bytes_per_s,
+                hinted_capacity_bytes,
+                measured_bytes_per_s,
+                used_bytes: bytes,
+            };
             self.new.push_back((job, now_ms));
         }
-        let sum = |of: fn(&Job) -> u64| self.new.iter().map(|(job, _)| of(job)).sum::<u64>();
-        let (speeds, spaces) = (sum(|j| j.hint_bytes_per_s), sum(|j| j.hint_bytes));
+        let sum = |of: fn(&JobLoad) -> u64| self.new.iter().map(|(job, _)| of(job)).sum::<u64>();
+        let (speeds, spaces) = (sum(|j| j.hinted_bytes_per_s), sum(|j| j.hinted_capacity_bytes));
         // If the tracked hints exceed the current sums, a job has ended. The sums don't show which
         // one, so drop the oldest.
         let has_ended = speeds > now.peak_bytes_per_s || spaces > now.capacity_bytes;
-        if has_ended || self.new.len() > HINTED_JOBS_MAX {
+        if has_ended || self.new.len() > TRACKED_JOBS_MAX {
             self.new.pop_front();
         }
-        let since = |(job, began_ms): &(Job, u64)| Job {
-            age_ms: now_ms.saturating_sub(*began_ms),
-            bytes_per_s: used_bytes_per_s.saturating_sub(job.bytes_per_s),
-            bytes: used_bytes.saturating_sub(job.bytes),
+        let since = |(job, began_ms): &(JobLoad, u64)| JobLoad {
+            running_time_ms: now_ms.saturating_sub(*began_ms),
+            measured_bytes_per_s: used_bytes_per_s.saturating_sub(job.measured_bytes_per_s),
+            used_bytes: used_bytes.saturating_sub(job.used_bytes),
             ..*job
         };
-        let others = (now.jobs > 0).then(|| Job { age_ms: u64::MAX, ..Job::default() });
+        let others =
+            (now.jobs > 0).then(|| JobLoad { running_time_ms: u64::MAX, ..JobLoad::default() });
         self.new.iter().map(since).chain(others).collect()
     }
 }
@@ -329,21 +377,21 @@ mod tests {
     use super::*;
     use crate::plan::tests::empty_status;
     use ebb_dataplane_protocol::{NodeInfo, PgId};
-    use ebb_metaplane_protocol::admin::SizingLimits;
+    use ebb_metaplane_protocol::admin::AutoscaleLimits;
 
     const NODE: u64 = 1 << 30;
-    const SUPPLY: NodeSupply = NodeSupply {
-        node_bytes: NODE,
-        default_max: (8, Limit::Max),
-        hard_max: (u32::MAX, Limit::Disk),
-        start_ms: None,
-        own_machines: false,
+    const SUPPLY: NodeProvisioningLimits = NodeProvisioningLimits {
+        node_capacity_bytes: NODE,
+        default_node_limit: (8, NodeLimitCause::Max),
+        hard_node_limit: (u32::MAX, NodeLimitCause::Disk),
+        node_startup_duration_ms: None,
+        has_machine_per_node: false,
     };
 
     /// A cluster whose nodes take over what is asked for as soon as they are recommended.
     struct Toy {
         status: ClusterStatus,
-        sizer: Sizer,
+        sizer: Autoscaler,
         now_ms: u64,
         /// What each core adds to its counters in a second.
         wait_ms: u64,
@@ -356,12 +404,12 @@ mod tests {
     }
 
     impl Toy {
-        fn new(sizing: SizingLimits) -> Self {
+        fn new(sizing: AutoscaleLimits) -> Self {
             let mut status = empty_status(0);
             status.sizing = Some((sizing, String::new()));
             let mut toy = Self {
                 status,
-                sizer: Sizer::default(),
+                sizer: Autoscaler::default(),
                 now_ms: 0,
                 wait_ms: 0,
                 ghost_bytes: 0,
@@ -421,13 +469,15 @@ mod tests {
             for _ in 0..seconds {
                 self.now_ms += 1000;
                 self.work(load);
-                let supply = NodeSupply {
-                    start_ms: self.start_ms,
-                    own_machines: self.own_machines,
+                let supply = NodeProvisioningLimits {
+                    node_startup_duration_ms: self.start_ms,
+                    has_machine_per_node: self.own_machines,
                     ..SUPPLY
                 };
-                if let Some(desired) = self.sizer.recommend(&self.status, supply, self.now_ms) {
-                    self.resize(desired.nodes);
+                if let Some(desired) =
+                    self.sizer.recommend_node_count(&self.status, supply, self.now_ms)
+                {
+                    self.resize(desired.node_count);
                 }
             }
             self.status.desired_nodes
@@ -436,7 +486,7 @@ mod tests {
 
     #[test]
     fn load_brings_nodes_and_rest_takes_them_away() {
-        let mut toy = Toy::new(SizingLimits::default());
+        let mut toy = Toy::new(AutoscaleLimits::default());
         assert!((3..=4).contains(&toy.run(20, 2.0)), "{}", toy.status.desired_nodes);
         assert_eq!(toy.run(30, 0.3), 1, "the load fits on one");
         assert_eq!(toy.run(200, 0.0), 1, "the last one stays for a while");
@@ -450,7 +500,7 @@ mod tests {
 
     #[test]
     fn data_of_jobs_brings_nodes_up_to_the_maximum_also_without_s3() {
-        let mut toy = Toy::new(SizingLimits { max: 3, ..SizingLimits::default() });
+        let mut toy = Toy::new(AutoscaleLimits { max: 3, ..AutoscaleLimits::default() });
         toy.status.jobs.jobs = 1;
         let fill = |toy: &mut Toy| {
             for core in toy.status.nodes.iter_mut().flat_map(|n| &mut n.cores) {
@@ -467,18 +517,18 @@ mod tests {
 
     #[test]
     fn a_job_that_waits_for_room_gets_two_nodes_at_once() {
-        let mut toy = Toy::new(SizingLimits::default());
+        let mut toy = Toy::new(AutoscaleLimits::default());
         toy.status.jobs.jobs = 1;
         assert_eq!(toy.run(10, 0.0), 1);
         let core = &mut toy.status.nodes[0].cores[0];
         (core.capacity_bytes, core.dirty_bytes) = (NODE, NODE / 10 * 9);
-        core.pressure_permille = JOB_WRITES_PRESSURE_PERMILLE_MAX;
+        core.pressure_permille = JOB_WRITE_SPACE_PRESSURE_MAX;
         assert_eq!([toy.run(1, 0.0), toy.run(3, 0.0)], [3, 3]);
     }
 
     #[test]
     fn dirty_data_with_two_copies_has_two_nodes_or_none() {
-        let mut toy = Toy::new(SizingLimits::default());
+        let mut toy = Toy::new(AutoscaleLimits::default());
         toy.status.replicas = 2;
         assert_eq!(toy.run(60, 0.3), 2);
         toy.status.jobs.jobs = 1;
@@ -494,7 +544,7 @@ mod tests {
     fn a_job_that_announces_its_load_gets_nodes_before_it_has_it() {
         let speed = 10 * ASSUMED_NODE_BYTES_PER_S / 4;
         for (start_ms, nodes) in [(60_000, 3), (2_000, 1)] {
-            let mut toy = Toy::new(SizingLimits::default());
+            let mut toy = Toy::new(AutoscaleLimits::default());
             toy.start_ms = Some(start_ms);
             assert_eq!(toy.run(60, 0.1), 1);
             toy.status.jobs = JobTotals {
@@ -511,7 +561,7 @@ mod tests {
 
     #[test]
     fn nodes_come_for_requests_that_wait_and_for_a_cache_that_is_too_small() {
-        let mut toy = Toy::new(SizingLimits::default());
+        let mut toy = Toy::new(AutoscaleLimits::default());
         assert_eq!(toy.run(20, 0.5), 1);
         // Other programs have the processor for half of the time.
         toy.wait_ms = 400;
@@ -526,7 +576,7 @@ mod tests {
     #[test]
     fn a_light_load_on_a_busy_machine_brings_no_node() {
         for (own_machines, wait_ms) in [(false, 900), (true, 200)] {
-            let mut toy = Toy::new(SizingLimits::default());
+            let mut toy = Toy::new(AutoscaleLimits::default());
             (toy.own_machines, toy.wait_ms) = (own_machines, wait_ms);
             assert_eq!((0..60).map(|_| toy.run(1, 0.05)).max(), Some(1));
         }
@@ -535,7 +585,7 @@ mod tests {
     #[test]
     fn a_full_device_brings_nodes_that_have_other_devices() {
         for (own_machines, nodes) in [(true, 4), (false, 1)] {
-            let mut toy = Toy::new(SizingLimits::default());
+            let mut toy = Toy::new(AutoscaleLimits::default());
             (toy.own_machines, toy.device_ms) = (own_machines, 980);
             assert_eq!(toy.run(4, 0.2), nodes);
         }
@@ -545,7 +595,7 @@ mod tests {
     fn a_slow_node_makes_more_nodes_and_no_others_come_and_go() {
         for tenths in 1..40 {
             let load = f64::from(tenths) / 10.0;
-            let mut toy = Toy::new(SizingLimits::default());
+            let mut toy = Toy::new(AutoscaleLimits::default());
             toy.slow = 2.0;
             let nodes = toy.run(120, load);
             let after: Vec<u32> = (0..300).map(|_| toy.run(1, load)).collect();
@@ -556,7 +606,7 @@ mod tests {
 
     #[test]
     fn a_controller_that_slept_takes_no_old_work_for_load() {
-        let mut toy = Toy::new(SizingLimits { min: 2, ..SizingLimits::default() });
+        let mut toy = Toy::new(AutoscaleLimits { min: 2, ..AutoscaleLimits::default() });
         assert_eq!(toy.run(60, 0.8), 2);
         // The nodes go on for a minute.
         (0..60).for_each(|_| toy.work(0.8));
@@ -565,7 +615,7 @@ mod tests {
 
     #[test]
     fn limits_hold_and_a_person_ends_it() {
-        let mut toy = Toy::new(SizingLimits { min: 2, max: 3, dry_run: false });
+        let mut toy = Toy::new(AutoscaleLimits { min: 2, max: 3, dry_run: false });
         assert_eq!(toy.run(20, 9.0), 3);
         assert_eq!(toy.run(400, 0.0), 2);
         toy.status.sizing = None;
@@ -574,7 +624,7 @@ mod tests {
 
     #[test]
     fn a_full_node_brings_more_though_others_have_room() {
-        let mut toy = Toy::new(SizingLimits::default());
+        let mut toy = Toy::new(AutoscaleLimits::default());
         toy.resize(2);
         for (node, pressure) in toy.status.nodes.iter_mut().zip([900, 300]) {
             let core = &mut node.cores[0];
@@ -592,7 +642,7 @@ mod tests {
 
     #[test]
     fn dirty_data_keeps_its_nodes_while_s3_is_away() {
-        let mut toy = Toy::new(SizingLimits::default());
+        let mut toy = Toy::new(AutoscaleLimits::default());
         toy.resize(3);
         for node in &mut toy.status.nodes {
             node.cores[0].dirty_bytes = 100 << 20;

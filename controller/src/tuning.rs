@@ -7,7 +7,7 @@ use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 /// The minimum store size of each core of a memory node.
-const MEMORY_CORE_BYTES_MIN: u64 = 64 << 20;
+const MEMORY_NODE_BYTES_PER_CORE_MIN: u64 = 64 << 20;
 /// The memory that a data node needs besides its configured buffers, indexes and cache: mostly for
 /// the request bodies of uploads.
 const NODE_MEMORY_OVERHEAD_BYTES: u64 = 64 << 20;
@@ -16,7 +16,7 @@ const NODE_MEMORY_OVERHEAD_BYTES: u64 = 64 << 20;
 /// its default.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Tuning {
+pub struct ClusterTuning {
     /// Dirty data goes to S3 after this many milliseconds.
     pub flush_after_ms: u64,
     /// Files that are still open for writing, or keep changing, go to S3 after this many
@@ -61,7 +61,7 @@ pub struct Tuning {
     pub page_hosts: Vec<String>,
 }
 
-impl Default for Tuning {
+impl Default for ClusterTuning {
     fn default() -> Self {
         Self {
             flush_after_ms: 5_000,
@@ -88,45 +88,46 @@ impl Default for Tuning {
 }
 
 /// Parses a setting of the form `IP` or `IP:PORT`. Uses `port` if the setting has none.
-pub(crate) fn address_of(setting: &str, port: u16) -> Option<SocketAddr> {
+pub(crate) fn parse_socket_address(setting: &str, port: u16) -> Option<SocketAddr> {
     let bare = || Some(SocketAddr::new(setting.parse().ok()?, port));
     setting.parse().ok().or_else(bare)
 }
 
-impl Tuning {
+impl ClusterTuning {
     /// Reads the settings from a TOML file, and refuses values that can't work.
     pub fn read(path: &Path) -> Result<Self, Error> {
-        let text = std::fs::read_to_string(path).map_err(Error::file("read", path))?;
+        let text = std::fs::read_to_string(path).map_err(Error::wrap_io_error("read", path))?;
         let bad = |reason: String| Error::Tuning { path: path.to_owned(), reason };
         let mut tuning: Self = toml::from_str(&text).map_err(|e| bad(e.to_string()))?;
         tuning.nodes_elsewhere |= tuning.exec != Path::new("");
-        tuning.check().map_err(bad)?;
+        tuning.validate().map_err(bad)?;
         Ok(tuning)
     }
 
     /// Returns the number of cores of the memory node: as many as other data nodes have, but at
     /// most one per 64 MiB of its store.
-    pub fn memory_cores(&self) -> u16 {
-        (self.memory_bytes / MEMORY_CORE_BYTES_MIN).clamp(1, self.cores_per_node.into()) as u16
+    pub fn memory_node_core_count(&self) -> u16 {
+        (self.memory_bytes / MEMORY_NODE_BYTES_PER_CORE_MIN).clamp(1, self.cores_per_node.into())
+            as u16
     }
 
     /// Returns the maximum memory that one data node may use, in bytes.
-    pub fn node_memory_bytes(&self) -> u64 {
+    pub fn node_memory_bytes_max(&self) -> u64 {
         let buffers = u64::from(self.cores_per_node) * self.arena_bytes;
         buffers + self.index_bytes + self.dram_bytes + NODE_MEMORY_OVERHEAD_BYTES
     }
 
     /// Where the gateway listens; at `port` if the setting names none.
     pub fn gateway_address(&self, port: u16) -> Option<SocketAddr> {
-        address_of(&self.gateway, port)
+        parse_socket_address(&self.gateway, port)
     }
 
     /// Where the web page is served; at `port` if the setting names none. `None` without a gateway.
-    pub fn page_address(&self, port: u16) -> Option<SocketAddr> {
-        self.gateway_address(0).and(address_of(&self.page, port))
+    pub fn web_page_address(&self, port: u16) -> Option<SocketAddr> {
+        self.gateway_address(0).and(parse_socket_address(&self.page, port))
     }
 
-    fn check(&self) -> Result<(), String> {
+    fn validate(&self) -> Result<(), String> {
         let within = |key: &str, value: u64, least: u64, most: u64| {
             if (least..=most).contains(&value) {
                 return Ok(());
@@ -142,7 +143,7 @@ impl Tuning {
         within("index_bytes", self.index_bytes, 16 << 20, memory)?;
         within("dram_bytes", self.dram_bytes, 0, memory)?;
         if self.memory_bytes > 0 {
-            within("memory_bytes", self.memory_bytes, MEMORY_CORE_BYTES_MIN, 1 << 44)?;
+            within("memory_bytes", self.memory_bytes, MEMORY_NODE_BYTES_PER_CORE_MIN, 1 << 44)?;
         }
         within("meta_shards", self.meta_shards.into(), 1, 64)?;
         if self.exec != Path::new("") && !(self.exec.is_absolute() && self.exec.is_file()) {
@@ -152,7 +153,7 @@ impl Tuning {
         for (key, setting) in
             [("gateway", &self.gateway), ("metrics", &self.metrics), ("page", &self.page)]
         {
-            if !setting.is_empty() && address_of(setting, 0).is_none() {
+            if !setting.is_empty() && parse_socket_address(setting, 0).is_none() {
                 return Err(format!("{key} = {setting:?}: give IP or IP:PORT, or \"\" for none"));
             }
         }
@@ -170,17 +171,17 @@ impl Tuning {
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Result<Tuning, String> {
+    fn read(text: &str) -> Result<ClusterTuning, String> {
         let file = tempfile::NamedTempFile::new().expect("a file");
         std::fs::write(file.path(), text).expect("written");
-        Tuning::read(file.path()).map_err(|e| e.to_string())
+        ClusterTuning::read(file.path()).map_err(|e| e.to_string())
     }
 
     #[test]
     fn a_file_changes_only_its_keys_and_mistakes_are_named() {
         let changed = read("flush_after_ms = 1_000\n").expect("it is good");
-        assert_eq!(changed, Tuning { flush_after_ms: 1_000, ..Tuning::default() });
-        assert_eq!(read(""), Ok(Tuning::default()));
+        assert_eq!(changed, ClusterTuning { flush_after_ms: 1_000, ..ClusterTuning::default() });
+        assert_eq!(read(""), Ok(ClusterTuning::default()));
         for (text, said) in [
             ("flush_after = 1", "flush_after"),
             ("meta_voters = 2", "meta_voters = 2"),

@@ -4,12 +4,12 @@
 //! one voter, number 1.
 
 use crate::error::ControllerError as Error;
-use crate::layout::{Layout, write_atomically};
+use crate::layout::{ClusterDir, write_atomically};
 use serde::{Deserialize, Serialize};
 
 /// The settings of one metadata server process (a Raft voter) on this host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Voter {
+pub struct LocalVoter {
     /// The voter's id in the Raft group.
     pub id: u64,
     /// The voter's port. It is chosen before the start, because the other voters must know it.
@@ -21,12 +21,12 @@ pub struct Voter {
 
 /// The metadata servers (Raft voters) that run on this host, as stored in `voters.json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Voters {
+pub struct LocalVoters {
     /// The next voter's number. No number is reused, because a voter that lost its directory has
     /// also forgotten its votes.
     pub next: u64,
     /// The voters, in the order of their numbers.
-    pub voters: Vec<Voter>,
+    pub voters: Vec<LocalVoter>,
 }
 
 /// The name of a voter's process and of its directory.
@@ -34,38 +34,40 @@ pub fn process_name(id: u64) -> String {
     if id == 1 { "meta".to_owned() } else { format!("meta-{id}") }
 }
 
-impl Voters {
+impl LocalVoters {
     /// Creates the list of initial voters of a new Raft group, one for each port.
     pub fn bootstrap(ports: &[u16]) -> Self {
-        let voters: Vec<Voter> =
-            (1..).zip(ports).map(|(id, port)| Voter { id, port: *port, join: false }).collect();
+        let voters: Vec<LocalVoter> = (1..)
+            .zip(ports)
+            .map(|(id, port)| LocalVoter { id, port: *port, join: false })
+            .collect();
         Self { next: voters.len() as u64 + 1, voters }
     }
 
     /// Reads `voters.json`. Returns `None` if the file doesn't exist.
-    pub fn load(layout: &Layout) -> Result<Option<Self>, Error> {
-        let path = layout.voters();
+    pub fn load(layout: &ClusterDir) -> Result<Option<Self>, Error> {
+        let path = layout.voters_file_path();
         match std::fs::read(&path) {
             Ok(json) => serde_json::from_slice(&json)
                 .map(Some)
                 .map_err(|e| Error::BadConfig { path, reason: e.to_string() }),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
-            Err(e) => Err(Error::file("read", path)(e)),
+            Err(e) => Err(Error::wrap_io_error("read", path)(e)),
         }
     }
 
     /// Writes `voters.json` atomically.
-    pub fn save(&self, layout: &Layout) -> Result<(), Error> {
+    pub fn save(&self, layout: &ClusterDir) -> Result<(), Error> {
         let json = serde_json::to_vec_pretty(self).unwrap_or_default();
-        write_atomically(&layout.voters(), &json)
+        write_atomically(&layout.voters_file_path(), &json)
     }
 
     /// Adds a voter with a new id, and returns it. `used` is the highest voter id that the Raft
     /// group knows.
-    pub fn add(&mut self, port: u16, used: u64) -> Voter {
-        let id = self.next.max(used + 1);
+    pub fn add_with_id_above(&mut self, port: u16, highest_known_id: u64) -> LocalVoter {
+        let id = self.next.max(highest_known_id + 1);
         self.next = id + 1;
-        let voter = Voter { id, port, join: true };
+        let voter = LocalVoter { id, port, join: true };
         self.voters.push(voter.clone());
         voter
     }
@@ -95,15 +97,15 @@ mod tests {
     #[test]
     fn numbers_are_never_used_twice() {
         let dir = tempfile::tempdir().expect("tempdir");
-        let layout = Layout::new(dir.path());
-        assert_eq!(Voters::load(&layout).expect("no file"), None);
-        let mut voters = Voters::bootstrap(&[7001, 7002, 7003]);
-        let fourth = voters.add(7004, 3);
+        let layout = ClusterDir::new(dir.path());
+        assert_eq!(LocalVoters::load(&layout).expect("no file"), None);
+        let mut voters = LocalVoters::bootstrap(&[7001, 7002, 7003]);
+        let fourth = voters.add_with_id_above(7004, 3);
         assert_eq!((fourth.id, fourth.join), (4, true));
         voters.voters.retain(|v| v.id != 4);
         voters.save(&layout).expect("saved");
-        let mut voters = Voters::load(&layout).expect("read").expect("there");
-        assert_eq!(voters.add(7004, 3).id, 5);
-        assert_eq!(voters.add(7005, 9).id, 10, "others may have added some");
+        let mut voters = LocalVoters::load(&layout).expect("read").expect("there");
+        assert_eq!(voters.add_with_id_above(7004, 3).id, 5);
+        assert_eq!(voters.add_with_id_above(7005, 9).id, 10, "others may have added some");
     }
 }

@@ -4,33 +4,33 @@
 //! beginning or end of a device. So a device is blank if its first and last 4 MiB are zeros; any
 //! other byte there means that the device is in use.
 
-use ebb_store::OpenDevice;
+use ebb_store::BlockingDeviceIo;
 use std::io;
 
 /// Number of bytes that are checked for zeros at each end of the device.
-const CHECKED_BYTES_PER_END: u64 = 4 << 20;
-const READ_STEP_BYTES: usize = 1 << 20;
+const BLANK_CHECK_BYTES_PER_END: u64 = 4 << 20;
+const BLANK_CHECK_READ_BYTES: usize = 1 << 20;
 
 /// The first data that was found on a device that should be blank.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NotBlank {
+pub struct ExistingDeviceData {
     /// Byte offset of the first byte that is not zero.
-    pub at: u64,
+    pub first_nonzero_offset: u64,
     /// The name of the format, if its signature is known.
-    pub looks_like: Option<&'static str>,
+    pub detected_format: Option<&'static str>,
 }
 
-impl std::fmt::Display for NotBlank {
+impl std::fmt::Display for ExistingDeviceData {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        match self.looks_like {
+        match self.detected_format {
             Some(what) => write!(f, "it looks like {what}"),
-            None => write!(f, "there is something at byte {}", self.at),
+            None => write!(f, "there is something at byte {}", self.first_nonzero_offset),
         }
     }
 }
 
 /// Signatures of well-known formats at the beginning of a device: offset, bytes, name.
-const SIGNATURES: &[(usize, &[u8], &str)] = &[
+const DISK_FORMAT_SIGNATURES: &[(usize, &[u8], &str)] = &[
     (0, b"XFSB", "an XFS file system"),
     (0, b"LUKS\xba\xbe", "a LUKS volume"),
     (3, b"NTFS", "an NTFS file system"),
@@ -47,22 +47,25 @@ const SIGNATURES: &[(usize, &[u8], &str)] = &[
 
 /// Finds the first byte that is not zero in the first and last 4 MiB of a device of size `bytes`.
 pub(crate) fn find_nonzero_byte(
-    device: &mut dyn OpenDevice,
+    device: &mut dyn BlockingDeviceIo,
     bytes: u64,
-) -> io::Result<Option<NotBlank>> {
-    let block = ebb_store::BLOCK as u64;
+) -> io::Result<Option<ExistingDeviceData>> {
+    let block = ebb_store::BLOCK_SIZE as u64;
     let end = bytes / block * block;
-    let head = CHECKED_BYTES_PER_END.min(end);
-    let tail = end.saturating_sub(CHECKED_BYTES_PER_END).max(head);
-    let mut buf = vec![0u8; READ_STEP_BYTES];
+    let head = BLANK_CHECK_BYTES_PER_END.min(end);
+    let tail = end.saturating_sub(BLANK_CHECK_BYTES_PER_END).max(head);
+    let mut buf = vec![0u8; BLANK_CHECK_READ_BYTES];
     for (from, to) in [(0, head), (tail, end)] {
         let mut at = from;
         while at < to {
-            let len = (to - at).min(READ_STEP_BYTES as u64) as usize;
+            let len = (to - at).min(BLANK_CHECK_READ_BYTES as u64) as usize;
             device.read_at(at, &mut buf[..len])?;
             if let Some(first) = buf[..len].iter().position(|b| *b != 0) {
-                let looks_like = if at == 0 { format_by_signature(&buf[..len]) } else { None };
-                return Ok(Some(NotBlank { at: at + first as u64, looks_like }));
+                let detected_format = if at == 0 { detect_disk_format(&buf[..len]) } else { None };
+                return Ok(Some(ExistingDeviceData {
+                    first_nonzero_offset: at + first as u64,
+                    detected_format,
+                }));
             }
             at += len as u64;
         }
@@ -72,14 +75,14 @@ pub(crate) fn find_nonzero_byte(
 
 /// Erases the store in the first `bytes` of a device, so that the device counts as blank again.
 /// Zeroes the first and last 4 MiB of that range; the store has written nothing beyond the range.
-pub(crate) fn erase_store(device: &mut dyn OpenDevice, bytes: u64) -> io::Result<()> {
-    let zeros = vec![0u8; CHECKED_BYTES_PER_END.min(bytes) as usize];
+pub(crate) fn erase_store(device: &mut dyn BlockingDeviceIo, bytes: u64) -> io::Result<()> {
+    let zeros = vec![0u8; BLANK_CHECK_BYTES_PER_END.min(bytes) as usize];
     device.write_at(bytes - zeros.len() as u64, &zeros)?;
     device.write_at(0, &zeros)?;
     device.sync()
 }
 
-fn format_by_signature(head: &[u8]) -> Option<&'static str> {
+fn detect_disk_format(head: &[u8]) -> Option<&'static str> {
     let is = |at: usize, bytes: &[u8]| head.get(at..).is_some_and(|h| h.starts_with(bytes));
-    SIGNATURES.iter().find(|(at, bytes, _)| is(*at, bytes)).map(|(_, _, name)| *name)
+    DISK_FORMAT_SIGNATURES.iter().find(|(at, bytes, _)| is(*at, bytes)).map(|(_, _, name)| *name)
 }

@@ -1,7 +1,7 @@
 //! The clock of a data node: CLOCK_BOOTTIME, which also counts while the machine sleeps, so that no
 //! lease outlives a pause (I5).
 
-use ebb_metaplane_protocol::Time;
+use ebb_metaplane_protocol::UnixNanos;
 use nix::time::{ClockId, clock_gettime};
 
 /// Milliseconds since boot.
@@ -16,7 +16,7 @@ pub(crate) fn now_ms() -> u64 {
 
 /// Returns the wall-clock time. Heartbeats carry it, so that the metadata plane can report nodes
 /// whose clock is wrong.
-pub(crate) fn wall_clock_time() -> Time {
+pub(crate) fn wall_clock_time() -> UnixNanos {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    Time(since.map_or(0, |t| i64::try_from(t.as_nanos()).unwrap_or(i64::MAX)))
+    UnixNanos(since.map_or(0, |t| i64::try_from(t.as_nanos()).unwrap_or(i64::MAX)))
 }

@@ -1,6 +1,6 @@
 //! The configuration of a data node: one TOML file, checked at the start.
 
-pub use crate::core::{SCRUB_BYTES_PER_S, SCRUB_REST_S};
+pub use crate::core::{SCRUB_BYTES_PER_S, SCRUB_REST_BETWEEN_PASSES_S};
 use ebb_dataplane_protocol::ClusterId;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use serde::{Deserialize, Serialize};
@@ -9,7 +9,7 @@ use std::path::PathBuf;
 /// Maximum number of cores of a data node.
 pub const CORES_MAX: u16 = 256;
 /// The minimum RAM for the indexes of a node.
-pub const INDEX_BYTES_MIN: u64 = 16 << 20;
+pub const STORE_INDEX_MEMORY_BYTES_MIN: u64 = 16 << 20;
 /// The minimum buffer memory of a core, in bytes: one buffer for each size class and pool, plus a
 /// few spare buffers.
 pub const ARENA_BYTES_MIN: u64 = 48 << 20;
@@ -18,19 +18,19 @@ pub const ARENA_BYTES_MIN: u64 = 48 << 20;
 pub(crate) const UPLOAD_MEMORY_BYTES: u64 = 48 << 20;
 /// Minimum number of bytes that one core gets of the upload memory, and likewise of the index
 /// memory.
-pub(crate) const CORE_BUDGET_BYTES_MIN: u64 = 16 << 20;
+pub(crate) const PER_CORE_MEMORY_BUDGET_BYTES_MIN: u64 = 16 << 20;
 /// Bytes of memory that a busy node needs on top of its configured budgets: for the program,
 /// connections and replies of S3.
-const UNBUDGETED_MEMORY_BYTES: u64 = 112 << 20;
+const PROCESS_MEMORY_OVERHEAD_BYTES: u64 = 112 << 20;
 
 /// The default buffer memory of a core.
 const ARENA_BYTES_DEFAULT: u64 = 128 << 20;
 /// The default RAM, in bytes, for caching blocks that are read often (the `dram` tier).
-pub const DRAM_BYTES_DEFAULT: u64 = 32 << 20;
+pub const DRAM_CACHE_BYTES_DEFAULT: u64 = 32 << 20;
 
 /// The default time, in seconds, that a stopping node may take to hand its placement groups over to
 /// other nodes. It is below the 90 s after which systemd kills a stopping process.
-const HAND_OVER_TIMEOUT_S_DEFAULT: u64 = 60;
+const SHUTDOWN_HANDOVER_TIMEOUT_S_DEFAULT: u64 = 60;
 
 /// Configuration of a data node.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
@@ -52,10 +52,10 @@ pub struct NodeConfig {
     pub name: Option<String>,
     /// How long a node that is told to stop may take to hand its placement groups over, in seconds.
     /// 0: it stops at once, and keeps its groups and its cache.
-    #[serde(default = "hand_over_default")]
+    #[serde(default = "default_handover_timeout_s")]
     pub hand_over_s: u64,
     /// Address to listen on.
-    #[serde(default = "localhost")]
+    #[serde(default = "default_listen_address")]
     pub listen: String,
     /// Host that clients connect to; by default the listen address.
     #[serde(default)]
@@ -67,28 +67,28 @@ pub struct NodeConfig {
     /// Whether file data from and to other machines is encrypted. Set it to `false` if the network
     /// encrypts already. The handshake and the metadata plane's requests are encrypted in any case
     /// (R112).
-    #[serde(default = "yes")]
+    #[serde(default = "default_encrypt")]
     pub encrypt: bool,
     /// Number of cores; each has a ring, a port and a device file.
-    #[serde(default = "one")]
+    #[serde(default = "default_core_count")]
     pub cores: u16,
     /// The CPUs to pin the cores' threads to, in the order of the cores. If empty, no thread is
     /// pinned.
     #[serde(default)]
     pub cpus: Vec<usize>,
     /// Bytes of all device files together. Used only when the files are made, not with `devices`.
-    #[serde(default = "capacity_default")]
+    #[serde(default = "default_device_capacity_bytes")]
     pub capacity_bytes: u64,
     /// Bytes of buffers for each core.
-    #[serde(default = "arena_default")]
+    #[serde(default = "default_arena_bytes")]
     pub arena_bytes: u64,
     /// RAM for copies of blocks that are read often (the `dram` tier), for all cores; 0: none. It
     /// is allocated as needed, in addition to buffers and indexes.
-    #[serde(default = "dram_default")]
+    #[serde(default = "default_dram_cache_bytes")]
     pub dram_bytes: u64,
     /// RAM for the indexes of all cores: about 400 bytes for a small file, 1.1 KiB for each MiB of
     /// large ones. When it is full, clean data is evicted, and dirty data is flushed first.
-    #[serde(default = "index_default")]
+    #[serde(default = "default_index_memory_bytes")]
     pub index_bytes: u64,
     /// The cluster's id, 32 hexadecimal digits; empty: the id in the key.
     #[serde(default)]
@@ -98,10 +98,10 @@ pub struct NodeConfig {
     /// Metadata servers, host:port.
     pub meta: Vec<String>,
     /// Bytes per second that each core scrubs in the background; 0: no scrub.
-    #[serde(default = "scrub_default")]
+    #[serde(default = "default_scrub_bytes_per_s")]
     pub scrub_bytes_per_s: u64,
     /// Seconds between two scrubs of a device.
-    #[serde(default = "scrub_rest_default")]
+    #[serde(default = "default_scrub_rest_s")]
     pub scrub_rest_s: u64,
     /// The address for `/metrics`, `/livez` and `/readyz`. Default: none.
     #[serde(default)]
@@ -111,34 +111,34 @@ pub struct NodeConfig {
     pub ready_file: Option<PathBuf>,
 }
 
-fn localhost() -> String {
+fn default_listen_address() -> String {
     "127.0.0.1".into()
 }
-fn yes() -> bool {
+fn default_encrypt() -> bool {
     true
 }
-fn one() -> u16 {
+fn default_core_count() -> u16 {
     1
 }
-fn hand_over_default() -> u64 {
-    HAND_OVER_TIMEOUT_S_DEFAULT
+fn default_handover_timeout_s() -> u64 {
+    SHUTDOWN_HANDOVER_TIMEOUT_S_DEFAULT
 }
-fn capacity_default() -> u64 {
+fn default_device_capacity_bytes() -> u64 {
     10 << 30
 }
-fn scrub_default() -> u64 {
+fn default_scrub_bytes_per_s() -> u64 {
     SCRUB_BYTES_PER_S
 }
-fn scrub_rest_default() -> u64 {
-    SCRUB_REST_S
+fn default_scrub_rest_s() -> u64 {
+    SCRUB_REST_BETWEEN_PASSES_S
 }
-fn index_default() -> u64 {
-    ebb_store::MEMORY_BYTES_DEFAULT
+fn default_index_memory_bytes() -> u64 {
+    ebb_store::INDEX_MEMORY_BYTES_DEFAULT
 }
-fn dram_default() -> u64 {
-    DRAM_BYTES_DEFAULT
+fn default_dram_cache_bytes() -> u64 {
+    DRAM_CACHE_BYTES_DEFAULT
 }
-fn arena_default() -> u64 {
+fn default_arena_bytes() -> u64 {
     ARENA_BYTES_DEFAULT
 }
 
@@ -186,7 +186,7 @@ pub enum ConfigError {
 
 impl NodeConfig {
     /// Checks that every setting is in its allowed range.
-    pub fn check(&self) -> Result<(), ConfigError> {
+    pub fn validate(&self) -> Result<(), ConfigError> {
         let bad = |field, found: String, rule| Err(ConfigError::Value { field, found, rule });
         if !(1..=CORES_MAX).contains(&self.cores) {
             return bad("cores", self.cores.to_string(), "from 1 to 256");
@@ -207,7 +207,7 @@ impl NodeConfig {
         if self.arena_bytes < ARENA_BYTES_MIN {
             return bad("arena_bytes", self.arena_bytes.to_string(), "at least 48 MiB");
         }
-        if self.index_bytes < INDEX_BYTES_MIN {
+        if self.index_bytes < STORE_INDEX_MEMORY_BYTES_MIN {
             return bad("index_bytes", self.index_bytes.to_string(), "at least 16 MiB");
         }
         if let Some(name) = self.name.as_ref().filter(|name| !(1..=253).contains(&name.len())) {
@@ -222,16 +222,16 @@ impl NodeConfig {
 
     /// Lowers the memory budgets (buffers, indexes, `dram` tier) until the node needs at most
     /// `limit` bytes of memory.
-    pub fn fit(&mut self, limit: u64) -> Result<(), ConfigError> {
+    pub fn shrink_to_memory_limit(&mut self, limit: u64) -> Result<(), ConfigError> {
         let cores = u64::from(self.cores.max(1));
-        let uploads = UPLOAD_MEMORY_BYTES.max(cores * CORE_BUDGET_BYTES_MIN)
-            + cores * crate::core::SMALL_PUT_RESERVE_BYTES;
-        let fixed = UNBUDGETED_MEMORY_BYTES + uploads;
-        let least = fixed + cores * (ARENA_BYTES_MIN + CORE_BUDGET_BYTES_MIN);
+        let uploads = UPLOAD_MEMORY_BYTES.max(cores * PER_CORE_MEMORY_BUDGET_BYTES_MIN)
+            + cores * crate::core::SMALL_PUT_RESERVED_MEMORY_BYTES;
+        let fixed = PROCESS_MEMORY_OVERHEAD_BYTES + uploads;
+        let least = fixed + cores * (ARENA_BYTES_MIN + PER_CORE_MEMORY_BUDGET_BYTES_MIN);
         let spare_bytes = limit.checked_sub(least).ok_or(ConfigError::Memory { limit, least })?;
         let budgets = [
             (&mut self.arena_bytes, ARENA_BYTES_MIN, cores),
-            (&mut self.index_bytes, cores * CORE_BUDGET_BYTES_MIN, 1),
+            (&mut self.index_bytes, cores * PER_CORE_MEMORY_BUDGET_BYTES_MIN, 1),
             (&mut self.dram_bytes, 0, 1),
         ];
         let above = |bytes: u64, least: u64| u128::from(bytes.saturating_sub(least));
@@ -256,7 +256,7 @@ impl NodeConfig {
     /// The cluster's id.
     pub fn cluster_id(&self) -> Result<ClusterId, ConfigError> {
         if self.cluster.is_empty() {
-            return Ok(self.key()?.cluster());
+            return Ok(self.read_cluster_key()?.cluster());
         }
         match u128::from_str_radix(&self.cluster, 16) {
             Ok(id) if id != 0 => Ok(ClusterId(id)),
@@ -269,7 +269,7 @@ impl NodeConfig {
     }
 
     /// Reads the cluster key.
-    pub fn key(&self) -> Result<ClusterKey, ConfigError> {
+    pub fn read_cluster_key(&self) -> Result<ClusterKey, ConfigError> {
         let path = || self.key_file.clone();
         let text = std::fs::read_to_string(&self.key_file)
             .map_err(|source| ConfigError::Read { path: path(), source })?;
@@ -277,7 +277,7 @@ impl NodeConfig {
     }
 
     /// The host that clients connect to.
-    pub fn host(&self) -> &str {
+    pub fn advertised_host(&self) -> &str {
         self.advertise.as_deref().unwrap_or(&self.listen)
     }
 }
@@ -296,8 +296,8 @@ mod tests {
     #[test]
     fn the_least_configuration_has_sensible_defaults_and_round_trips() {
         let c: NodeConfig = toml::from_str(LEAST).expect("valid");
-        c.check().expect("sensible");
-        assert_eq!((c.cores, c.arena_bytes, c.host()), (1, 128 << 20, "127.0.0.1"));
+        c.validate().expect("sensible");
+        assert_eq!((c.cores, c.arena_bytes, c.advertised_host()), (1, 128 << 20, "127.0.0.1"));
         assert_eq!(c.cluster_id().expect("valid"), ClusterId(15));
         let text = toml::to_string(&c).expect("serialises");
         assert_eq!(toml::from_str::<NodeConfig>(&text).expect("reads back"), c);
@@ -308,14 +308,14 @@ mod tests {
         let usual: NodeConfig = toml::from_str(LEAST).expect("valid");
         for (cores, mib) in (1..5).flat_map(|cores| (0..2_048).map(move |mib| (cores, mib))) {
             let mut c = NodeConfig { cores, ..usual.clone() };
-            if let Err(e) = c.fit(mib << 20) {
+            if let Err(e) = c.shrink_to_memory_limit(mib << 20) {
                 assert!(mib < 448 && e.to_string().contains(&format!("is {mib} MiB")), "{e}");
                 continue;
             }
-            c.check().expect("sensible");
+            c.validate().expect("sensible");
             let budgets = u64::from(cores) * c.arena_bytes + c.index_bytes + c.dram_bytes;
             assert!(
-                budgets + UPLOAD_MEMORY_BYTES + UNBUDGETED_MEMORY_BYTES <= mib << 20,
+                budgets + UPLOAD_MEMORY_BYTES + PROCESS_MEMORY_OVERHEAD_BYTES <= mib << 20,
                 "{cores}, {mib}"
             );
             assert!(mib < 1_024 || c == NodeConfig { cores, ..usual.clone() });
@@ -336,7 +336,7 @@ mod tests {
             ("cluster", NodeConfig { cluster: "x".into(), ..c }),
         ];
         for (field, config) in broken {
-            let error = config.check().expect_err(field).to_string();
+            let error = config.validate().expect_err(field).to_string();
             assert!(error.contains(field), "{error}");
         }
         assert!(toml::from_str::<NodeConfig>(&format!("{LEAST}\nwrong = 1")).is_err());

@@ -2,17 +2,17 @@
 //! another node or cluster is refused (I5), always with the reason and what to do about it.
 //!
 //! A new file is formatted and synced under a temporary name and then renamed, so a file with the
-//! final name is complete. While it already serves, a thread fills it with zeros ([`Unwritten`]):
+//! final name is complete. While it already serves, a thread fills it with zeros ([`ZeroFillProgress`]):
 //! so a node joins at once, however large its device. A block device is formatted in place, only if
 //! it is blank, and needs no zeros. Data of others, or a damaged device file, is never overwritten.
 
-use crate::blank::{self, NotBlank};
-use ebb_dataplane_protocol::disk::reserve_bytes;
+use crate::blank::{self, ExistingDeviceData};
+use ebb_dataplane_protocol::disk::disk_bytes_to_keep_free;
 use ebb_dataplane_protocol::{ClusterId, CoreId, NodeId};
 use ebb_ring::{Buf, DeviceFile, FileError, OpenMode, ZeroFiller};
 use ebb_store::{
-    FormatError, Geometry, GeometryError, Identity, OpenDevice, OpenError, Store, Unwritten,
-    format_device, geometry::DEVICE_BYTES_MAX, identify,
+    BlockingDeviceIo, FormatError, Geometry, GeometryError, OpenError, Store, StoreIdentity,
+    ZeroFillProgress, format_device, geometry::DEVICE_BYTES_MAX, read_store_identity,
 };
 use std::fs::{File, TryLockError};
 use std::io;
@@ -24,14 +24,14 @@ use std::time::{Duration, Instant};
 /// for direct I/O.
 const BOUNCE_BUFFER_BYTES: usize = 1 << 20;
 /// How long to wait for a device file that another process has locked.
-const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long [`check`] waits for a locked device file: long enough for the lock of a process that
+const FILE_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long [`verify_checksums`] waits for a locked device file: long enough for the lock of a process that
 /// has just ended to be released.
-const CHECK_LOCK_TIMEOUT: Duration = Duration::from_secs(2);
-const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
+const FILE_LOCK_TIMEOUT_FOR_VERIFY: Duration = Duration::from_secs(2);
+const FILE_LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of bytes at the start of a new device file's data area that are filled with zeros before
 /// the node starts serving.
-const INITIAL_ZEROED_BYTES: u64 = 64 << 20;
+const DATA_BYTES_ZEROED_AT_CREATION: u64 = 64 << 20;
 
 /// Why a device file cannot be used.
 #[derive(Debug, thiserror::Error)]
@@ -102,7 +102,7 @@ pub enum DeviceFileError {
         /// The path of the device file.
         path: PathBuf,
         /// The data that was found on the device.
-        found: NotBlank,
+        found: ExistingDeviceData,
     },
     /// The store in the device file cannot be opened: it belongs to another cluster, is missing or
     /// damaged, or cannot be read.
@@ -141,9 +141,9 @@ impl DirectoryLock {
             match file.try_lock() {
                 Ok(()) => return Ok(Self { _dir: file }),
                 Err(TryLockError::Error(source)) => return Err(fail(source)),
-                Err(TryLockError::WouldBlock) if waited < LOCK_TIMEOUT => {
-                    std::thread::sleep(LOCK_POLL_INTERVAL);
-                    waited += LOCK_POLL_INTERVAL;
+                Err(TryLockError::WouldBlock) if waited < FILE_LOCK_TIMEOUT => {
+                    std::thread::sleep(FILE_LOCK_POLL_INTERVAL);
+                    waited += FILE_LOCK_POLL_INTERVAL;
                 }
                 Err(TryLockError::WouldBlock) => {
                     return Err(DeviceFileError::DirectoryLocked { dir: dir.to_owned() });
@@ -164,8 +164,8 @@ fn open_device(path: &Path, timeout: Duration) -> Result<DeviceFile, FileError> 
                 if waited.is_zero() {
                     tracing::info!(path = %path.display(), "in use; waiting for the other process");
                 }
-                std::thread::sleep(LOCK_POLL_INTERVAL);
-                waited += LOCK_POLL_INTERVAL;
+                std::thread::sleep(FILE_LOCK_POLL_INTERVAL);
+                waited += FILE_LOCK_POLL_INTERVAL;
             }
             other => return other,
         }
@@ -174,8 +174,8 @@ fn open_device(path: &Path, timeout: Duration) -> Result<DeviceFile, FileError> 
 
 /// Compares every block of an unused device file with its checksum, without changing anything.
 /// Returns the same errors as opening the device file.
-pub fn check(path: &Path) -> Result<ebb_store::Report, DeviceFileError> {
-    let file = open_device(path, CHECK_LOCK_TIMEOUT)?;
+pub fn verify_checksums(path: &Path) -> Result<ebb_store::DeviceCheckReport, DeviceFileError> {
+    let file = open_device(path, FILE_LOCK_TIMEOUT_FOR_VERIFY)?;
     ebb_store::verify(&mut BlockingDevice(&file))
         .map_err(|source| DeviceFileError::Open { path: path.to_owned(), source })
 }
@@ -192,7 +192,7 @@ fn io_error(e: FileError) -> io::Error {
     }
 }
 
-impl OpenDevice for BlockingDevice<'_> {
+impl BlockingDeviceIo for BlockingDevice<'_> {
     fn len(&self) -> io::Result<u64> {
         self.0.size().map_err(io_error)
     }
@@ -229,11 +229,11 @@ impl OpenDevice for BlockingDevice<'_> {
 /// Writes zeros to the regions of a new device file that the store does not use yet, until none is
 /// left or the store is dropped. Writes for a quarter of the time, and for far less while the store
 /// is busy.
-fn write_zeros(filler: &ZeroFiller, unwritten: &Arc<Unwritten>) {
-    let (began, left) = (Instant::now(), unwritten.left());
+fn zero_fill_unwritten_regions(filler: &ZeroFiller, unwritten: &Arc<ZeroFillProgress>) {
+    let (began, left) = (Instant::now(), unwritten.remaining_bytes_to_zero());
     let mut last = began;
     while Arc::strong_count(unwritten) > 1 {
-        let Some(range) = unwritten.next() else {
+        let Some(range) = unwritten.claim_next_range_to_zero() else {
             tracing::info!(
                 bytes = left,
                 seconds = began.elapsed().as_secs(),
@@ -241,44 +241,49 @@ fn write_zeros(filler: &ZeroFiller, unwritten: &Arc<Unwritten>) {
             );
             return;
         };
-        let busy = last.elapsed() < BUSY_BATCH_INTERVAL * unwritten.batches();
+        let busy =
+            last.elapsed() < JOURNAL_BUSY_THRESHOLD_INTERVAL * unwritten.take_journal_batch_count();
         last = Instant::now();
-        for at in range.clone().step_by(ZERO_WRITE_BYTES) {
+        for at in range.clone().step_by(ZERO_FILL_BYTES_PER_WRITE) {
             let one = Instant::now();
-            let filled = filler.fill(at..(at + ZERO_WRITE_BYTES as u64).min(range.end));
+            let filled = filler.fill(at..(at + ZERO_FILL_BYTES_PER_WRITE as u64).min(range.end));
             if let Err(error) = filled {
-                unwritten.written();
+                unwritten.finish_zeroing_range();
                 // Just stop. The core will run into a real device error itself, and space without
                 // zeros is only slower to write.
                 tracing::warn!(%error, "stopped filling a new device file with zeros");
                 return;
             }
-            let rest =
-                one.elapsed() * if busy { BUSY_PAUSE_PER_WRITE_TIME } else { PAUSE_PER_WRITE_TIME };
-            let until = Instant::now() + rest.min(ZERO_WRITE_PAUSE_MAX);
+            let rest = one.elapsed()
+                * if busy {
+                    ZERO_FILL_BUSY_PAUSE_PER_WRITE_TIME
+                } else {
+                    ZERO_FILL_PAUSE_PER_WRITE_TIME
+                };
+            let until = Instant::now() + rest.min(ZERO_FILL_PAUSE_MAX);
             // Sleep in short steps, and stop once the store is dropped: this thread holds the
             // device file's lock, and would keep other processes out.
             while Instant::now() < until && Arc::strong_count(unwritten) > 1 {
-                std::thread::sleep(LOCK_POLL_INTERVAL.min(rest));
+                std::thread::sleep(FILE_LOCK_POLL_INTERVAL.min(rest));
             }
         }
-        unwritten.written();
+        unwritten.finish_zeroing_range();
     }
 }
 
 /// Number of zero bytes in one write to a new device file. It is small, because another process
 /// that syncs on the same disk, such as the metadata server, waits for the write in flight.
-const ZERO_WRITE_BYTES: usize = 128 << 10;
+const ZERO_FILL_BYTES_PER_WRITE: usize = 128 << 10;
 /// The pause after each write of zeros, as a multiple of the time that the write took.
-const PAUSE_PER_WRITE_TIME: u32 = 3;
+const ZERO_FILL_PAUSE_PER_WRITE_TIME: u32 = 3;
 /// The pause after each write of zeros while the store is busy, as a multiple of the time that the
 /// write took.
-const BUSY_PAUSE_PER_WRITE_TIME: u32 = 30;
+const ZERO_FILL_BUSY_PAUSE_PER_WRITE_TIME: u32 = 30;
 /// The longest pause between two writes of zeros, however slow the last write was.
-const ZERO_WRITE_PAUSE_MAX: Duration = Duration::from_secs(2);
+const ZERO_FILL_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// The store counts as busy if it writes journal batches at shorter intervals than this. An idle
 /// store writes a few batches per second.
-const BUSY_BATCH_INTERVAL: Duration = Duration::from_millis(50);
+const JOURNAL_BUSY_THRESHOLD_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The temporary name of a new device file. The file is removed when this is dropped, so that a
 /// start that fails leaves nothing on the disk.
@@ -293,12 +298,16 @@ impl Drop for TemporaryPath {
 
 /// Checks that a new device file of `bytes` leaves a reserve free on its disk, which may hold the
 /// metadata too. Relying on `fallocate` to fail would fill the disk for a moment.
-fn check_free_disk_space(path: &Path, bytes: u64, is_memory: bool) -> Result<(), DeviceFileError> {
+fn check_free_disk_space(
+    path: &Path,
+    bytes: u64,
+    is_on_tmpfs: bool,
+) -> Result<(), DeviceFileError> {
     let disk = path.parent().and_then(|dir| nix::sys::statvfs::statvfs(dir).ok());
     // Skip the check on file systems that report no size.
     let Some(disk) = disk.filter(|disk| disk.blocks() > 0) else { return Ok(()) };
     let reserve_bytes =
-        if is_memory { 0 } else { reserve_bytes(disk.blocks() * disk.fragment_size()) };
+        if is_on_tmpfs { 0 } else { disk_bytes_to_keep_free(disk.blocks() * disk.fragment_size()) };
     if disk.blocks_available() * disk.fragment_size() < bytes.saturating_add(reserve_bytes) {
         return Err(DeviceFileError::NoCapacity { path: path.to_owned(), bytes, reserve_bytes });
     }
@@ -324,11 +333,11 @@ pub(crate) fn device_file_path(dir: &Path, core: u16) -> PathBuf {
 impl PreparedDeviceFile {
     /// Opens a core's device file, or prepares a new one of `bytes`. The caller has locked the
     /// directory.
-    pub(crate) fn prepare(
+    pub(crate) fn prepare_regular_file(
         dir: &Path,
         core: u16,
         bytes: u64,
-        is_memory: bool,
+        is_on_tmpfs: bool,
         cluster: ClusterId,
     ) -> Result<Self, DeviceFileError> {
         let path = device_file_path(dir, core);
@@ -336,8 +345,8 @@ impl PreparedDeviceFile {
             .try_exists()
             .map_err(|source| DeviceFileError::Directory { dir: dir.to_owned(), source })?;
         if there {
-            let file = open_device(&path, LOCK_TIMEOUT)?;
-            let found = identify(&mut BlockingDevice(&file))
+            let file = open_device(&path, FILE_LOCK_TIMEOUT)?;
+            let found = read_store_identity(&mut BlockingDevice(&file))
                 .map_err(|source| DeviceFileError::Open { path, source })?;
             return Self::recover_existing(file, found, core, cluster);
         }
@@ -346,13 +355,15 @@ impl PreparedDeviceFile {
         let temporary = TemporaryPath(path.with_extension("ebb.new"));
         // Remove any temporary file that was left by a process that was killed while formatting.
         let _ = std::fs::remove_file(&temporary.0);
-        check_free_disk_space(&path, geometry.device_bytes, is_memory)?;
+        check_free_disk_space(&path, geometry.device_bytes, is_on_tmpfs)?;
         let file = DeviceFile::open(&temporary.0, OpenMode::CreateNew)?;
-        if file.reserve(geometry.device_bytes)? {
+        if file.try_preallocate(geometry.device_bytes)? {
             let filler = file.zero_filler();
-            filler.fill(0..geometry.checkpoint_start(0))?;
-            let data = geometry.data_start();
-            filler.fill(data..geometry.superblock_offsets()[2].min(data + INITIAL_ZEROED_BYTES))?;
+            filler.fill(0..geometry.checkpoint_area_byte_offset(0))?;
+            let data = geometry.data_area_byte_offset();
+            filler.fill(
+                data..geometry.superblock_offsets()[2].min(data + DATA_BYTES_ZEROED_AT_CREATION),
+            )?;
         } else {
             // The file system can't reserve space, so other writers could take it later. Write
             // zeros to the whole file now.
@@ -363,17 +374,17 @@ impl PreparedDeviceFile {
     }
 
     /// Opens a core's block device as a whole; a new one must be blank.
-    pub(crate) fn prepare_device(
+    pub(crate) fn prepare_block_device(
         path: &Path,
         core: u16,
         cluster: ClusterId,
     ) -> Result<Self, DeviceFileError> {
-        let file = open_device(path, LOCK_TIMEOUT)?;
+        let file = open_device(path, FILE_LOCK_TIMEOUT)?;
         let path = path.to_owned();
-        if !file.is_block() {
+        if !file.is_block_device() {
             return Err(DeviceFileError::NotABlockDevice { path });
         }
-        match identify(&mut BlockingDevice(&file)) {
+        match read_store_identity(&mut BlockingDevice(&file)) {
             Ok(found) => return Self::recover_existing(file, found, core, cluster),
             Err(OpenError::NotFormatted) => {}
             Err(source) => return Err(DeviceFileError::Open { path, source }),
@@ -398,27 +409,27 @@ impl PreparedDeviceFile {
     /// store.
     fn recover_existing(
         file: DeviceFile,
-        found: Identity,
+        found: StoreIdentity,
         core: u16,
         cluster: ClusterId,
     ) -> Result<Self, DeviceFileError> {
         let path = file.path().to_owned();
-        if found.cluster != cluster {
-            let source = OpenError::OtherCluster { found: found.cluster, expected: cluster };
+        if found.cluster_id != cluster {
+            let source = OpenError::OtherCluster { found: found.cluster_id, expected: cluster };
             return Err(DeviceFileError::Open { path, source });
         }
-        if found.core != CoreId(core) {
-            let reason = format!("it is core {}'s device file, not core {core}'s", found.core);
+        if found.core_id != CoreId(core) {
+            let reason = format!("it is core {}'s device file, not core {core}'s", found.core_id);
             return Err(DeviceFileError::Mismatch { path, reason });
         }
         let store = Store::open(&mut BlockingDevice(&file), cluster)
             .map_err(|source| DeviceFileError::Open { path, source })?;
-        Ok(Self::Existing(file, Box::new(store), found.node))
+        Ok(Self::Existing(file, Box::new(store), found.node_id))
     }
 
     /// Returns the identity of the device file's store, or `None` if the device file is not
     /// formatted yet.
-    pub(crate) fn identity(&self) -> Option<Identity> {
+    pub(crate) fn store_identity(&self) -> Option<StoreIdentity> {
         match self {
             Self::Existing(_, store, _) => Some(store.identity()),
             Self::Fresh(..) | Self::Blank(..) => None,
@@ -427,10 +438,10 @@ impl PreparedDeviceFile {
 
     /// Checks that the device files of a node belong together.
     pub(crate) fn check_same_store(files: &[Self]) -> Result<(), DeviceFileError> {
-        let first = files.iter().find_map(Self::identity).map(|identity| identity.store);
+        let first = files.iter().find_map(Self::store_identity).map(|identity| identity.store_id);
         for file in files {
             if let Self::Existing(file, store, _) = file
-                && Some(store.identity().store) != first
+                && Some(store.identity().store_id) != first
             {
                 let reason = "it belongs to another store than the other device files".to_owned();
                 return Err(DeviceFileError::Mismatch { path: file.path().to_owned(), reason });
@@ -440,18 +451,18 @@ impl PreparedDeviceFile {
     }
 
     /// Whether the device file has no dirty data, so that S3 has everything in it.
-    pub(crate) fn is_clean(&self) -> bool {
+    pub(crate) fn has_no_dirty_data(&self) -> bool {
         let Self::Existing(_, store, _) = self else { return true };
         let stats = store.stats();
-        stats.dirty_bytes == 0 && stats.pinned_inodes == 0
+        stats.dirty_bytes == 0 && stats.inodes_pinned_for_flush == 0
     }
 
     /// Deletes a device file, or makes a block device blank. Any dirty data on it is lost: see
-    /// [`Self::is_clean`].
+    /// [`Self::has_no_dirty_data`].
     pub(crate) fn erase(self) -> Result<(), DeviceFileError> {
         let Self::Existing(file, store, _) = self else { return Ok(()) };
         let path = file.path().to_owned();
-        let erased = match file.is_block() {
+        let erased = match file.is_block_device() {
             true => blank::erase_store(&mut BlockingDevice(&file), store.geometry().device_bytes),
             false => std::fs::remove_file(&path),
         };
@@ -464,7 +475,7 @@ impl PreparedDeviceFile {
 
     /// Returns the size in bytes of the device file's area for file data.
     pub(crate) fn capacity_bytes(&self) -> u64 {
-        let data = |g: &Geometry| u64::from(g.data_blocks()) * ebb_store::BLOCK as u64;
+        let data = |g: &Geometry| u64::from(g.data_block_count()) * ebb_store::BLOCK_SIZE as u64;
         match self {
             Self::Existing(_, store, _) => data(&store.geometry()),
             Self::Fresh(_, geometry, _) | Self::Blank(_, geometry) => data(geometry),
@@ -472,27 +483,30 @@ impl PreparedDeviceFile {
     }
 
     /// Formats the device file if it is new, and opens its store.
-    pub(crate) fn open(self, identity: Identity) -> Result<(DeviceFile, Store), DeviceFileError> {
+    pub(crate) fn open(
+        self,
+        identity: StoreIdentity,
+    ) -> Result<(DeviceFile, Store), DeviceFileError> {
         let format = |file: &DeviceFile, geometry| {
             format_device(&mut BlockingDevice(file), geometry, identity)
                 .map_err(|source| DeviceFileError::Format { path: file.path().to_owned(), source })
         };
         let recover =
-            |file: DeviceFile| match Store::open(&mut BlockingDevice(&file), identity.cluster) {
+            |file: DeviceFile| match Store::open(&mut BlockingDevice(&file), identity.cluster_id) {
                 Ok(store) => Ok((file, store)),
                 Err(source) => Err(DeviceFileError::Open { path: file.path().to_owned(), source }),
             };
         let (file, mut store) = match self {
-            Self::Existing(file, store, node) => {
-                let found = Identity { node, ..store.identity() };
+            Self::Existing(file, store, node_id) => {
+                let found = StoreIdentity { node_id, ..store.identity() };
                 let reason = if found.pg_count != identity.pg_count {
                     Some(format!(
                         "it was made for {} placement groups, the cluster has {}",
                         found.pg_count.per_pool(),
                         identity.pg_count.per_pool()
                     ))
-                } else if found.node != NodeId(0) && found.node != identity.node {
-                    let (was, is) = (found.node, identity.node);
+                } else if found.node_id != NodeId(0) && found.node_id != identity.node_id {
+                    let (was, is) = (found.node_id, identity.node_id);
                     Some(format!("it is node {was}'s, the metadata plane calls this node {is}"))
                 } else {
                     None
@@ -512,21 +526,21 @@ impl PreparedDeviceFile {
                 file.sync_all()?;
                 drop(file);
                 let dir = temporary.0.parent().unwrap_or(Path::new(".")).to_owned();
-                let path = device_file_path(&dir, identity.core.0);
+                let path = device_file_path(&dir, identity.core_id.0);
                 let renamed = std::fs::rename(&temporary.0, &path)
                     .and_then(|()| std::fs::File::open(&dir))
                     .and_then(|d| d.sync_all());
                 renamed.map_err(|source| DeviceFileError::Directory { dir, source })?;
-                recover(open_device(&path, LOCK_TIMEOUT)?)?
+                recover(open_device(&path, FILE_LOCK_TIMEOUT)?)?
             }
         };
         // If the file has regions that were never written, start a thread that fills them with
         // zeros. This is the case if the file is new, or if an earlier run was interrupted.
-        let hole = file.first_hole(store.geometry().data_start());
-        if let Some(unwritten) = hole.and_then(|at| store.reserve_for_zero_fill(at)) {
+        let hole = file.first_hole(store.geometry().data_area_byte_offset());
+        if let Some(unwritten) = hole.and_then(|at| store.reserve_unwritten_for_zero_fill(at)) {
             let filler = file.zero_filler();
-            let thread = std::thread::Builder::new().name(format!("zeros-{}", identity.core));
-            let started = thread.spawn(move || write_zeros(&filler, &unwritten));
+            let thread = std::thread::Builder::new().name(format!("zeros-{}", identity.core_id));
+            let started = thread.spawn(move || zero_fill_unwritten_regions(&filler, &unwritten));
             started.map_err(|source| DeviceFileError::Directory {
                 dir: file.path().to_owned(),
                 source,

@@ -5,16 +5,18 @@
 //! cores get each new cluster map. A heartbeat acks the oldest map that any core still uses.
 
 use crate::clock;
-use crate::core::Report;
-use crate::mail::{Mail, Mailboxes};
+use crate::core::CoreHeartbeatReport;
+use crate::mail::{CoreMailboxes, CoreMessage};
 use crate::mover::LastS3Error;
 use ebb_dataplane_protocol::auth::LiveSessions;
-use ebb_dataplane_protocol::replica::{MEMBERSHIP_REQUESTS_MAX, MembershipRequests};
+use ebb_dataplane_protocol::replica::{
+    MEMBERSHIP_REQUESTS_PER_HEARTBEAT_MAX, PgMembershipRequests,
+};
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, MapVersion, NodeId, NodeState, PgId};
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, NodeCall, NodeReply, Request, Response,
 };
-use ebb_ring::SendRefused;
+use ebb_ring::MailboxSendError;
 use ebb_rpc::{MetaClient, RpcError};
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -33,9 +35,9 @@ const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node that is leaving the cluster stops if no metadata leader answers for this long, since the
 /// whole cluster is then probably stopping.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
+const LEAVE_CLUSTER_RPC_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause before a node that is leaving the cluster asks the metadata leader again to remove it.
-const LEAVE_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+const LEAVE_CLUSTER_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// What this process tells the metadata plane about itself when it registers as a data node.
 #[derive(Clone, Debug)]
@@ -138,7 +140,7 @@ pub(crate) async fn leave_cluster(
     if seconds == 0 {
         return;
     }
-    let ask = async |call| match meta.call(&Request::Admin(call), LEAVE_TIMEOUT).await {
+    let ask = async |call| match meta.call(&Request::Admin(call), LEAVE_CLUSTER_RPC_TIMEOUT).await {
         Ok(Response::Admin(reply)) => Some(reply.ok()),
         _ => None,
     };
@@ -155,7 +157,7 @@ pub(crate) async fn leave_cluster(
             if set(NodeState::Gone).await?.is_some() {
                 return Some(());
             }
-            tokio::time::sleep(LEAVE_RETRY_INTERVAL).await;
+            tokio::time::sleep(LEAVE_CLUSTER_RETRY_DELAY).await;
         }
     };
     if tokio::time::timeout(Duration::from_secs(seconds), leaving).await != Ok(Some(())) {
@@ -164,22 +166,22 @@ pub(crate) async fn leave_cluster(
 }
 
 /// The task that sends heartbeats, and passes each renewed lease and new cluster map to the cores.
-pub(crate) struct Heartbeat {
+pub(crate) struct HeartbeatTask {
     pub(crate) meta: MetaClient,
     pub(crate) registration: Registration,
     pub(crate) node: NodeId,
     pub(crate) map: Arc<ClusterMap>,
     pub(crate) sessions: Option<Arc<LiveSessions>>,
-    pub(crate) reports: Vec<Arc<Mutex<Report>>>,
-    pub(crate) mailboxes: Mailboxes,
+    pub(crate) core_reports: Vec<Arc<Mutex<CoreHeartbeatReport>>>,
+    pub(crate) core_mailboxes: CoreMailboxes,
     /// When the node's current lease expires, in ms since boot. `/readyz` reads this.
-    pub(crate) lease_until_ms: Arc<AtomicU64>,
-    pub(crate) heartbeat_now: Arc<Notify>,
+    pub(crate) node_lease_expires_at_ms: Arc<AtomicU64>,
+    pub(crate) heartbeat_trigger: Arc<Notify>,
     pub(crate) s3_error: Arc<LastS3Error>,
     pub(crate) bucket: tokio::sync::watch::Receiver<Option<ebb_bucket::Bucket>>,
 }
 
-impl Heartbeat {
+impl HeartbeatTask {
     /// Sends heartbeats until the metadata plane tells the node to stop.
     pub(crate) async fn run(mut self) -> HeartbeatError {
         self.send_lease_to_cores(0);
@@ -233,7 +235,7 @@ impl Heartbeat {
             if !leaves || self.map.version == known {
                 let _ = tokio::time::timeout(
                     HEARTBEAT_INTERVAL - HEARTBEAT_INTERVAL_MIN,
-                    self.heartbeat_now.notified(),
+                    self.heartbeat_trigger.notified(),
                 )
                 .await;
             }
@@ -242,20 +244,24 @@ impl Heartbeat {
 
     fn build_request(&self) -> NodeCall {
         let mut groups = BTreeSet::<PgId>::new();
-        let mut stats = Vec::with_capacity(self.reports.len());
+        let mut stats = Vec::with_capacity(self.core_reports.len());
         let mut version: Option<MapVersion> = None;
-        let mut membership_requests = MembershipRequests::default();
-        for report in &self.reports {
+        let mut membership_requests = PgMembershipRequests::default();
+        for report in &self.core_reports {
             let r = report.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
             stats.push(r.stats);
-            groups.extend(&r.dirty_groups);
-            membership_requests.in_sync.extend(&r.requests.in_sync);
-            membership_requests.unreachable.extend(&r.requests.unreachable);
-            membership_requests.new_primary_terms.extend(&r.requests.new_primary_terms);
+            groups.extend(&r.dirty_pgs);
+            membership_requests
+                .members_to_mark_in_sync
+                .extend(&r.membership_requests.members_to_mark_in_sync);
+            membership_requests.members_to_remove.extend(&r.membership_requests.members_to_remove);
+            membership_requests
+                .primary_term_requests
+                .extend(&r.membership_requests.primary_term_requests);
             version = Some(version.map_or(r.map_version, |v| v.min(r.map_version)));
         }
-        membership_requests.in_sync.truncate(MEMBERSHIP_REQUESTS_MAX);
-        membership_requests.unreachable.truncate(MEMBERSHIP_REQUESTS_MAX);
+        membership_requests.members_to_mark_in_sync.truncate(MEMBERSHIP_REQUESTS_PER_HEARTBEAT_MAX);
+        membership_requests.members_to_remove.truncate(MEMBERSHIP_REQUESTS_PER_HEARTBEAT_MAX);
         let bucket = self.bucket.borrow();
         NodeCall::Heartbeat {
             node: self.node,
@@ -264,23 +270,28 @@ impl Heartbeat {
             stats,
             dirty_groups: groups.into_iter().collect(),
             membership_requests,
-            s3_error: self.s3_error.last(),
-            s3_requests: bucket.as_ref().map(ebb_bucket::Bucket::requests).unwrap_or_default(),
+            s3_error: self.s3_error.message_and_age_ms(),
+            s3_requests: bucket
+                .as_ref()
+                .map(ebb_bucket::Bucket::request_counts)
+                .unwrap_or_default(),
             s3_failing: bucket.as_ref().is_some_and(ebb_bucket::Bucket::is_failing),
-            upload_steps: bucket.as_ref().map_or(0, ebb_bucket::Bucket::upload_steps),
+            upload_progress_count: bucket
+                .as_ref()
+                .map_or(0, ebb_bucket::Bucket::upload_progress_count),
             wall_clock: clock::wall_clock_time(),
-            sessions: self.sessions.as_ref().map(|sessions| sessions.version),
+            sessions: self.sessions.as_ref().map(|sessions| sessions.list_version),
         }
     }
 
     fn send_lease_to_cores(&self, lease_until_ms: u64) {
-        self.lease_until_ms.store(lease_until_ms, Ordering::Relaxed);
-        for (core, mailbox) in self.mailboxes.get().into_iter().flatten().enumerate() {
+        self.node_lease_expires_at_ms.store(lease_until_ms, Ordering::Relaxed);
+        for (core, mailbox) in self.core_mailboxes.get().into_iter().flatten().enumerate() {
             let me = CoreRef { node: self.node, core: CoreId(core as u16) };
             let (map, sessions) = (Arc::clone(&self.map), self.sessions.clone());
             // A full mailbox means that the core is behind; the next heartbeat sends this again.
-            if let Err(SendRefused::Gone(_)) =
-                mailbox.try_send(Mail::Placement { me, map, sessions, lease_until_ms })
+            if let Err(MailboxSendError::Gone(_)) =
+                mailbox.try_send(CoreMessage::Placement { me, map, sessions, lease_until_ms })
             {
                 tracing::debug!(core, "the core has ended");
             }

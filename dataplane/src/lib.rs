@@ -27,7 +27,7 @@ mod reactor_glue;
 mod resolve;
 
 pub use config::{ConfigError, NodeConfig};
-pub use device_files::{DeviceFileError, check};
+pub use device_files::{DeviceFileError, verify_checksums};
 pub use heartbeat::HeartbeatError;
-pub use node::{NodeError, Ready, run};
+pub use node::{NodeError, NodeReadyInfo, run};
 pub use reactor_glue::CoreError;

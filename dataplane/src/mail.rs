@@ -1,17 +1,17 @@
 //! The messages that the node's other threads send to its cores.
 
-use crate::core::JobDone;
+use crate::core::S3Completion;
 use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef};
-use ebb_ring::{Buf, MailSender};
+use ebb_ring::{Buf, MailboxSender};
 use std::net::IpAddr;
 use std::sync::{Arc, OnceLock};
 
 /// A message to a core.
 #[derive(Debug)]
-pub(crate) enum Mail {
+pub(crate) enum CoreMessage {
     /// An S3 job ended.
-    Job(JobDone<Buf>),
+    Job(S3Completion<Buf>),
     /// A heartbeat brought a new cluster map, or renewed the node's lease.
     Placement {
         /// The receiving core's own id in the cluster map.
@@ -37,4 +37,4 @@ pub(crate) enum Mail {
 }
 
 /// The mailboxes of the cores; set once the cores run.
-pub(crate) type Mailboxes = Arc<OnceLock<Vec<MailSender<Mail>>>>;
+pub(crate) type CoreMailboxes = Arc<OnceLock<Vec<MailboxSender<CoreMessage>>>>;

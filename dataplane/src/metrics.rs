@@ -1,7 +1,7 @@
 //! The metrics and the readiness of a data node.
 
 use crate::clock;
-use crate::core::Report;
+use crate::core::CoreHeartbeatReport;
 use ebb_dataplane_protocol::NodeId;
 use ebb_http::metrics::{BoxFuture, MetricSet, MetricsSource};
 use ebb_rpc::LeaderClient;
@@ -10,15 +10,15 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 pub(crate) struct NodeMetrics {
     pub(crate) node: NodeId,
-    pub(crate) leader: LeaderClient,
-    pub(crate) reports: Vec<Arc<Mutex<Report>>>,
+    pub(crate) meta_leader_client: LeaderClient,
+    pub(crate) core_reports: Vec<Arc<Mutex<CoreHeartbeatReport>>>,
     /// The end of the node's lease, by [`clock::now_ms`].
-    pub(crate) lease_until_ms: Arc<AtomicU64>,
+    pub(crate) node_lease_expires_at_ms: Arc<AtomicU64>,
 }
 
 impl NodeMetrics {
-    fn has_lease(&self) -> bool {
-        clock::now_ms() < self.lease_until_ms.load(Ordering::Relaxed)
+    fn has_valid_node_lease(&self) -> bool {
+        clock::now_ms() < self.node_lease_expires_at_ms.load(Ordering::Relaxed)
     }
 }
 
@@ -26,19 +26,23 @@ impl MetricsSource for NodeMetrics {
     fn write(&self, metrics: &mut MetricSet) {
         metrics
             .gauge("ebb_lease_held", "1 while the node has a lease, which it needs to serve.")
-            .set_by_label("node", [(self.node, self.has_lease())]);
-        let reports = self.reports.iter().map(|r| r.lock().unwrap_or_else(PoisonError::into_inner));
+            .set_by_label("node", [(self.node, self.has_valid_node_lease())]);
+        let reports =
+            self.core_reports.iter().map(|r| r.lock().unwrap_or_else(PoisonError::into_inner));
         ebb_http::metrics::cores(metrics, &reports.map(|report| report.stats).collect::<Vec<_>>());
     }
 
     /// The node is ready if it has a lease and a complete copy of each of its placement groups.
     /// Only the metadata leader knows the latter, so this asks the leader.
-    fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
+    fn check_ready(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async {
-            if !self.has_lease() {
+            if !self.has_valid_node_lease() {
                 return Err("the node has no lease: its heartbeats reach no leader".into());
             }
-            match ebb_http::metrics::status(&self.leader).await?.count_unsynced_groups(self.node) {
+            match ebb_http::metrics::fetch_cluster_status(&self.meta_leader_client)
+                .await?
+                .count_unsynced_pgs_of_node(self.node)
+            {
                 0 => Ok(()),
                 groups => Err(format!("{groups} groups of this node lack a complete copy")),
             }

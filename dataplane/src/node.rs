@@ -6,21 +6,23 @@
 //! finish the requests in progress, stop the rings.
 
 use crate::clock;
-use crate::config::{CORE_BUDGET_BYTES_MIN, ConfigError, NodeConfig, UPLOAD_MEMORY_BYTES};
-use crate::core::{CoreLimits, Report};
+use crate::config::{
+    ConfigError, NodeConfig, PER_CORE_MEMORY_BUDGET_BYTES_MIN, UPLOAD_MEMORY_BYTES,
+};
+use crate::core::{CoreHeartbeatReport, CoreLimits};
 use crate::device_files::{DeviceFileError, DirectoryLock, PreparedDeviceFile};
-use crate::heartbeat::{self, Heartbeat, HeartbeatError, Registration};
-use crate::mail::{Mail, Mailboxes};
+use crate::heartbeat::{self, HeartbeatError, HeartbeatTask, Registration};
+use crate::mail::{CoreMailboxes, CoreMessage};
 use crate::metrics::NodeMetrics;
 use crate::mover;
-use crate::reactor_glue::{CoreError, CoreIdentity, CoreSetup, Glue};
+use crate::reactor_glue::{CoreError, CoreEventLoop, CoreEventLoopParams, CoreIdentity};
 use crate::resolve;
 use ebb_bucket::{Bucket, BucketConfig};
-use ebb_dataplane_protocol::auth::Role;
-use ebb_dataplane_protocol::{CoreId, CoreRef, Medium, NodeId};
-use ebb_http::metrics::Monitor;
-use ebb_ring::MailSender;
-use ebb_rpc::{Identity, MetaClient};
+use ebb_dataplane_protocol::auth::CallerRole;
+use ebb_dataplane_protocol::{CoreId, CoreRef, NodeId, StorageMedium};
+use ebb_http::metrics::MetricsServer;
+use ebb_ring::MailboxSender;
+use ebb_rpc::{CallerIdentity, MetaClient};
 use serde::Serialize;
 use std::future::Future;
 use std::net::TcpListener;
@@ -32,11 +34,11 @@ use tokio::sync::{Notify, mpsc, watch};
 
 /// Maximum number of retries to bind a port that is in use.
 const BIND_RETRIES_MAX: u32 = 100;
-const BIND_RETRY_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
+const BIND_RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(50);
 /// Maximum number of connections of a core. Each client opens three.
 const CONNS_MAX: u32 = 1536;
 /// The percentage of a core's buffer memory that is reserved for replication.
-const REPLICATION_BUFFERS_PERCENT: u8 = 12;
+const REPLICATION_ARENA_PERCENT: u8 = 12;
 
 /// Why a node does not start, or why it stopped.
 #[derive(Debug, thiserror::Error)]
@@ -91,7 +93,7 @@ pub enum NodeError {
 /// The content of the JSON file that a data node writes once it serves, for the program that
 /// started it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, serde::Deserialize)]
-pub struct Ready {
+pub struct NodeReadyInfo {
     /// The node's id.
     pub node: u32,
     /// The address under which clients reach the node.
@@ -119,19 +121,19 @@ pub fn run(
     config: NodeConfig,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Pin<Box<dyn Future<Output = Result<(), NodeError>> + Send>> {
-    serve_boxed(config, Box::pin(shutdown))
+    run_node_as_boxed_future(config, Box::pin(shutdown))
 }
 
-fn serve_boxed(
+fn run_node_as_boxed_future(
     config: NodeConfig,
     shutdown: BoxedFuture<()>,
 ) -> BoxedFuture<Result<(), NodeError>> {
-    Box::pin(serve(config, shutdown))
+    Box::pin(run_node(config, shutdown))
 }
 
-async fn serve(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), NodeError> {
-    config.check()?;
-    let key = config.key()?;
+async fn run_node(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), NodeError> {
+    config.validate()?;
+    let key = config.read_cluster_key()?;
     let cluster = config.cluster_id()?;
 
     ebb_ring::check_setup(&ring_config(&config))
@@ -139,22 +141,25 @@ async fn serve(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), Node
     let dir = config.dir.clone();
     // The directory lock is held as long as the node runs.
     let _lock = run_blocking(0, move || DirectoryLock::take(&dir)).await??;
-    let monitor = Monitor::open("data", config.metrics).await?;
-    let identity = Identity { cluster, ..Identity::new(key.clone(), Role::Data) };
+    let monitor = MetricsServer::start("data", config.metrics).await?;
+    let identity = CallerIdentity { cluster, ..CallerIdentity::new(key.clone(), CallerRole::Data) };
     let meta = MetaClient::new(config.meta.clone(), identity);
     let mut shutdown = std::pin::pin!(shutdown);
     let (files, listeners, who, registered) = loop {
         let prepare = config.clone();
         let files = run_blocking(0, move || prepare_device_files(&prepare)).await??;
-        let known = files.iter().find_map(PreparedDeviceFile::identity);
-        let medium = if config.memory { Medium::Memory } else { Medium::Device };
+        let known = files.iter().find_map(PreparedDeviceFile::store_identity);
+        let medium = if config.memory { StorageMedium::Memory } else { StorageMedium::Device };
         let binding = config.clone();
-        let (listeners, ports) = run_blocking(0, move || listen(&binding)).await??;
+        let (listeners, ports) = run_blocking(0, move || bind_core_listeners(&binding)).await??;
         let who = Registration {
-            store_id: known.map_or(medium.new_store_id(random_id()?), |known| known.store),
-            known_node_id: known.map(|known| known.node).filter(|node| *node != NodeId(0)),
-            name: config.name.clone().unwrap_or_else(|| format!("{}:{}", config.host(), ports[0])),
-            host: config.host().to_owned(),
+            store_id: known.map_or(medium.new_store_id(random_id()?), |known| known.store_id),
+            known_node_id: known.map(|known| known.node_id).filter(|node| *node != NodeId(0)),
+            name: config
+                .name
+                .clone()
+                .unwrap_or_else(|| format!("{}:{}", config.advertised_host(), ports[0])),
+            host: config.advertised_host().to_owned(),
             ports,
             capacity_bytes: files.iter().map(PreparedDeviceFile::capacity_bytes).sum(),
             boot_id: random_id()?,
@@ -165,7 +170,7 @@ async fn serve(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), Node
         };
         match registered {
             Err(HeartbeatError::Removed { may_be_needed, .. })
-                if !may_be_needed || files.iter().all(PreparedDeviceFile::is_clean) =>
+                if !may_be_needed || files.iter().all(PreparedDeviceFile::has_no_dirty_data) =>
             {
                 tracing::info!("this node was removed, and has only copies: it begins anew");
                 run_blocking(0, move || files.into_iter().try_for_each(PreparedDeviceFile::erase))
@@ -181,62 +186,79 @@ async fn serve(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), Node
         serde_json::from_str(&registered.bucket_config).map_err(NodeError::Bucket)?;
     tracing::info!(%node, ?ports, pg_count = pg_count.per_pool(), "registered");
 
-    let (job_senders, job_queue) = mover::queue(files.len());
-    let (resolvers, resolve_queue) = resolve::queue(files.len());
+    let (job_senders, job_queue) = mover::create_s3_request_queue(files.len());
+    let (resolvers, resolve_queue) = resolve::new_dns_lookup_channel(files.len());
     let (bucket_tx, bucket_rx) = watch::channel(None);
-    let mailboxes: Mailboxes = Arc::new(OnceLock::new());
+    let mailboxes: CoreMailboxes = Arc::new(OnceLock::new());
     let refresh = Arc::new(Notify::new());
-    let reports: Vec<Arc<Mutex<Report>>> = files.iter().map(|_| Arc::default()).collect();
+    let reports: Vec<Arc<Mutex<CoreHeartbeatReport>>> =
+        files.iter().map(|_| Arc::default()).collect();
     let (ended_tx, mut ended) = mpsc::unbounded_channel();
 
     // Opens all stores before the first core starts: if one is refused, no other is in use yet.
     let mut opened = Vec::with_capacity(files.len());
     for (i, file) in files.into_iter().enumerate() {
         let core = i as u16;
-        let whose = ebb_store::Identity { cluster, store, node, core: CoreId(core), pg_count };
+        let whose = ebb_store::StoreIdentity {
+            cluster_id: cluster,
+            store_id: store,
+            node_id: node,
+            core_id: CoreId(core),
+            pg_count,
+        };
         opened.push(run_blocking(core, move || file.open(whose)).await??);
     }
     let mut cores = Vec::with_capacity(opened.len());
     let parts = opened.into_iter().zip(listeners).zip(job_senders).zip(resolvers).zip(&reports);
-    for (i, (((((device, mut core_store), listener), jobs), resolver), report)) in parts.enumerate()
+    for (i, (((((device, mut core_store), listener), s3_request_sender), resolver), report)) in
+        parts.enumerate()
     {
         let core = i as u16;
         let start = CoreStartOptions {
-            core,
-            cpu: config.cpus.get(i).copied(),
-            index_bytes: config.index_bytes,
-            dram_bytes: config.dram_bytes,
+            core_index: core,
+            pinned_cpu: config.cpus.get(i).copied(),
+            all_cores_index_memory_bytes: config.index_bytes,
+            all_cores_dram_cache_bytes: config.dram_bytes,
             scrub_bytes_per_s: config.scrub_bytes_per_s,
-            scrub_rest_ms: config.scrub_rest_s.saturating_mul(1000),
-            cores: u64::from(config.cores),
+            scrub_rest_between_passes_ms: config.scrub_rest_s.saturating_mul(1000),
+            core_count: u64::from(config.cores),
             node,
         };
-        let ring = ring_config(&config);
+        let reactor_config = ring_config(&config);
         let (report, refresh) = (Arc::clone(report), Arc::clone(&refresh));
-        let me = CoreRef { node, core: CoreId(core) };
-        let caller = CoreIdentity { key: key.clone(), cluster, me, store, boot: who.boot_id };
-        let (ended_tx, encrypt) = (ended_tx.clone(), config.encrypt);
+        let local_core = CoreRef { node, core: CoreId(core) };
+        let caller = CoreIdentity {
+            cluster_key: key.clone(),
+            cluster_id: cluster,
+            local_core,
+            store_id: store,
+            boot_id: who.boot_id,
+        };
+        let (ended_tx, should_encrypt_file_data) = (ended_tx.clone(), config.encrypt);
         let started = run_blocking(core, move || -> Result<_, NodeError> {
-            core_store
-                .set_memory_limit((start.index_bytes / start.cores).max(CORE_BUDGET_BYTES_MIN));
-            let setup = CoreSetup {
+            core_store.set_memory_limit(
+                (start.all_cores_index_memory_bytes / start.core_count)
+                    .max(PER_CORE_MEMORY_BUDGET_BYTES_MIN),
+            );
+            let setup = CoreEventLoopParams {
                 core_index: core,
-                ring,
+                reactor_config,
                 listener,
                 device,
                 store: core_store,
                 limits: CoreLimits {
-                    flush_bytes: (UPLOAD_MEMORY_BYTES / start.cores).max(CORE_BUDGET_BYTES_MIN),
-                    dram_bytes: start.dram_bytes / start.cores,
+                    upload_buffer_bytes_max: (UPLOAD_MEMORY_BYTES / start.core_count)
+                        .max(PER_CORE_MEMORY_BUDGET_BYTES_MIN),
+                    dram_cache_bytes: start.all_cores_dram_cache_bytes / start.core_count,
                     scrub_bytes_per_s: start.scrub_bytes_per_s,
-                    scrub_rest_ms: start.scrub_rest_ms,
+                    scrub_rest_between_passes_ms: start.scrub_rest_between_passes_ms,
                     ..CoreLimits::default()
                 },
-                jobs,
-                report,
-                heartbeat_now: refresh,
+                s3_request_sender,
+                heartbeat_report: report,
+                heartbeat_trigger: refresh,
                 identity: caller,
-                encrypt,
+                should_encrypt_file_data,
                 resolver,
             };
             start_core(start, setup, ended_tx)
@@ -244,42 +266,46 @@ async fn serve(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), Node
         .await??;
         cores.push(started);
     }
-    let senders = cores.iter().map(|c| c.mail.clone()).collect();
+    let senders = cores.iter().map(|c| c.mailbox_sender.clone()).collect();
     let _ = mailboxes.set(senders);
     let s3_error = Arc::new(mover::LastS3Error::default());
-    let moving =
-        mover::run(job_queue, bucket_rx.clone(), Arc::clone(&mailboxes), Arc::clone(&s3_error));
+    let moving = mover::run_s3_requests(
+        job_queue,
+        bucket_rx.clone(),
+        Arc::clone(&mailboxes),
+        Arc::clone(&s3_error),
+    );
     let mover = tokio::spawn(moving);
-    let resolver = tokio::spawn(resolve::run(resolve_queue, Arc::clone(&mailboxes)));
+    let resolver = tokio::spawn(resolve::run_dns_resolver(resolve_queue, Arc::clone(&mailboxes)));
     let bucket = Bucket::connect(bucket_config).await;
     let _ = bucket_tx.send(Some(bucket.clone()));
-    let probe = tokio::spawn(mover::find_etag_form(bucket, node));
+    let probe = tokio::spawn(mover::probe_if_match_etag_form(bucket, node));
     let lease_until_ms = Arc::default();
-    monitor.watch(NodeMetrics {
+    monitor.set_metrics_source(NodeMetrics {
         node,
-        leader: meta.shard(0),
-        reports: reports.clone(),
-        lease_until_ms: Arc::clone(&lease_until_ms),
+        meta_leader_client: meta.shard(0),
+        core_reports: reports.clone(),
+        node_lease_expires_at_ms: Arc::clone(&lease_until_ms),
     });
     let leaving =
         heartbeat::leave_cluster(meta.clone(), node, Arc::clone(&refresh), config.hand_over_s);
-    let beat = Heartbeat {
-        lease_until_ms,
+    let beat = HeartbeatTask {
+        node_lease_expires_at_ms: lease_until_ms,
         sessions: None,
         meta,
         registration: who,
         node,
         map: Arc::new(registered.map),
-        reports,
-        mailboxes: Arc::clone(&mailboxes),
-        heartbeat_now: refresh,
+        core_reports: reports,
+        core_mailboxes: Arc::clone(&mailboxes),
+        heartbeat_trigger: refresh,
         s3_error,
         bucket: bucket_rx,
     };
     let beat = tokio::spawn(beat.run());
     if let Some(path) = &config.ready_file {
-        let (host, metrics) = (config.host().to_owned(), monitor.address());
-        let ready = Ready { node: node.0, host, ports, metrics, pid: std::process::id() };
+        let (host, metrics) = (config.advertised_host().to_owned(), monitor.address());
+        let ready = NodeReadyInfo { node: node.0, host, ports, metrics, pid: std::process::id() };
         write_ready_file(path, &ready)?;
     }
     tracing::info!(%node, now_ms = clock::now_ms(), "serving");
@@ -288,18 +314,22 @@ async fn serve(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), Node
         shutdown.await;
         leaving.await;
     });
-    let outcome = serve_until(shutdown, beat, &mut ended).await;
+    let outcome = wait_for_shutdown_or_failure(shutdown, beat, &mut ended).await;
     if let Some(path) = &config.ready_file {
         let _ = std::fs::remove_file(path);
     }
 
     for core in &cores {
-        let _ = core.mail.try_send(if outcome.is_ok() { Mail::Drain } else { Mail::Stop });
+        let _ = core.mailbox_sender.try_send(if outcome.is_ok() {
+            CoreMessage::Drain
+        } else {
+            CoreMessage::Stop
+        });
     }
     for core in cores {
-        let joined = run_blocking(core.core, move || core.thread.join()).await?;
+        let joined = run_blocking(core.core_index, move || core.thread.join()).await?;
         if joined.is_err() {
-            tracing::error!(core = core.core, "the core's thread panicked");
+            tracing::error!(core = core.core_index, "the core's thread panicked");
         }
     }
     mover.abort();
@@ -308,7 +338,7 @@ async fn serve(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), Node
     outcome
 }
 
-async fn serve_until(
+async fn wait_for_shutdown_or_failure(
     shutdown: std::pin::Pin<&mut (impl Future<Output = ()> + Send)>,
     mut beat: tokio::task::JoinHandle<HeartbeatError>,
     ended: &mut mpsc::UnboundedReceiver<(u16, Result<(), CoreError>)>,
@@ -332,41 +362,41 @@ async fn serve_until(
 }
 
 struct CoreStartOptions {
-    core: u16,
-    cpu: Option<usize>,
-    index_bytes: u64,
-    dram_bytes: u64,
+    core_index: u16,
+    pinned_cpu: Option<usize>,
+    all_cores_index_memory_bytes: u64,
+    all_cores_dram_cache_bytes: u64,
     scrub_bytes_per_s: u64,
-    scrub_rest_ms: u64,
-    cores: u64,
+    scrub_rest_between_passes_ms: u64,
+    core_count: u64,
     node: NodeId,
 }
 
 struct CoreThread {
-    core: u16,
-    mail: MailSender<Mail>,
+    core_index: u16,
+    mailbox_sender: MailboxSender<CoreMessage>,
     thread: JoinHandle<()>,
 }
 
 /// Starts a core's thread and waits until its ring runs.
 fn start_core(
     start: CoreStartOptions,
-    mut setup: CoreSetup,
+    mut setup: CoreEventLoopParams,
     ended: mpsc::UnboundedSender<(u16, Result<(), CoreError>)>,
 ) -> Result<CoreThread, NodeError> {
-    let core = start.core;
+    let core = start.core_index;
     let failed = |reason: String| NodeError::Thread { core, reason };
-    if setup.store.identity().node != start.node {
+    if setup.store.identity().node_id != start.node {
         // Journal the node id without waiting: the record becomes durable with the core's first
         // batch. If the process dies first, the next start writes the id again.
-        setup.store.set_node(start.node).map_err(|e| failed(e.to_string()))?;
+        setup.store.persist_node_id(start.node).map_err(|e| failed(e.to_string()))?;
     }
     let (up_tx, up) = std::sync::mpsc::sync_channel(1);
     let thread = std::thread::Builder::new()
         .name(format!("ebb-core-{core}"))
         .spawn(move || {
-            pin(core, start.cpu);
-            let glue = match Glue::new(setup) {
+            pin_thread_to_cpu(core, start.pinned_cpu);
+            let glue = match CoreEventLoop::new(setup) {
                 Ok((glue, mail)) => {
                     let _ = up_tx.send(Ok(mail));
                     glue
@@ -377,7 +407,7 @@ fn start_core(
                 }
             };
             let mut end = CoreExitReporter {
-                core,
+                core_index: core,
                 exit_sender: ended,
                 outcome: Err(CoreError::Panicked { core }),
             };
@@ -385,7 +415,7 @@ fn start_core(
         })
         .map_err(|e| failed(e.to_string()))?;
     match up.recv() {
-        Ok(Ok(mail)) => Ok(CoreThread { core, mail, thread }),
+        Ok(Ok(mailbox_sender)) => Ok(CoreThread { core_index: core, mailbox_sender, thread }),
         Ok(Err(e)) => Err(e.into()),
         Err(_) => Err(failed("its thread ended during the start".into())),
     }
@@ -394,7 +424,7 @@ fn start_core(
 /// Tells the node's main task how a core's thread ended, when dropped. That covers panics too, so a
 /// node never goes on without one of its cores.
 struct CoreExitReporter {
-    core: u16,
+    core_index: u16,
     exit_sender: mpsc::UnboundedSender<(u16, Result<(), CoreError>)>,
     outcome: Result<(), CoreError>,
 }
@@ -402,11 +432,11 @@ struct CoreExitReporter {
 impl Drop for CoreExitReporter {
     fn drop(&mut self) {
         let outcome = std::mem::replace(&mut self.outcome, Ok(()));
-        let _ = self.exit_sender.send((self.core, outcome));
+        let _ = self.exit_sender.send((self.core_index, outcome));
     }
 }
 
-fn pin(core: u16, cpu: Option<usize>) {
+fn pin_thread_to_cpu(core: u16, cpu: Option<usize>) {
     use nix::sched::{CpuSet, sched_setaffinity};
     use nix::unistd::Pid;
     let Some(cpu) = cpu else { return };
@@ -421,13 +451,13 @@ fn pin(core: u16, cpu: Option<usize>) {
 /// own: clients' writes hold their buffers while they wait for another core's ack, so with one pool
 /// two cores could deadlock. An eighth of the buffer memory keeps a device busy. Each pool has at
 /// least one buffer of each size.
-fn ring_config(config: &NodeConfig) -> ebb_ring::Config {
-    ebb_ring::Config {
+fn ring_config(config: &NodeConfig) -> ebb_ring::ReactorConfig {
+    ebb_ring::ReactorConfig {
         arena_bytes: usize::try_from(config.arena_bytes).unwrap_or(usize::MAX),
-        class_percent: [3, 15, 46, 36],
-        pool_percent: [52, REPLICATION_BUFFERS_PERCENT, 36],
+        arena_percent_by_size_class: [3, 15, 46, 36],
+        buffer_percent_by_pool: [52, REPLICATION_ARENA_PERCENT, 36],
         conns_max: CONNS_MAX,
-        ..ebb_ring::Config::default()
+        ..ebb_ring::ReactorConfig::default()
     }
 }
 
@@ -435,22 +465,28 @@ fn prepare_device_files(config: &NodeConfig) -> Result<Vec<PreparedDeviceFile>, 
     let cluster = config.cluster_id()?;
     let each = config.capacity_bytes / u64::from(config.cores);
     let file = |core: u16| match config.devices.get(usize::from(core)) {
-        Some(device) => PreparedDeviceFile::prepare_device(device, core, cluster),
-        None => PreparedDeviceFile::prepare(&config.dir, core, each, config.memory, cluster),
+        Some(device) => PreparedDeviceFile::prepare_block_device(device, core, cluster),
+        None => PreparedDeviceFile::prepare_regular_file(
+            &config.dir,
+            core,
+            each,
+            config.memory,
+            cluster,
+        ),
     };
     let files = (0..config.cores).map(file).collect::<Result<Vec<_>, _>>()?;
     PreparedDeviceFile::check_same_store(&files)?;
     Ok(files)
 }
 
-fn listen(config: &NodeConfig) -> Result<(Vec<TcpListener>, Vec<u16>), NodeError> {
+fn bind_core_listeners(config: &NodeConfig) -> Result<(Vec<TcpListener>, Vec<u16>), NodeError> {
     let mut listeners = Vec::new();
     let mut ports = Vec::new();
     for core in 0..usize::from(config.cores) {
         let port = config.ports.get(core).copied().unwrap_or(0);
         let address = format!("{}:{port}", config.listen);
         let fail = |source| NodeError::Listen { address: address.clone(), source };
-        let listener = bind(&address).map_err(fail)?;
+        let listener = bind_with_retries(&address).map_err(fail)?;
         ports.push(listener.local_addr().map_err(fail)?.port());
         listeners.push(listener);
     }
@@ -459,13 +495,13 @@ fn listen(config: &NodeConfig) -> Result<(Vec<TcpListener>, Vec<u16>), NodeError
 
 /// Binds a port. The ring of an earlier process may hold a fixed port for a moment, so this
 /// retries.
-fn bind(address: &str) -> std::io::Result<TcpListener> {
+fn bind_with_retries(address: &str) -> std::io::Result<TcpListener> {
     let mut tries = 0;
     loop {
         match TcpListener::bind(address) {
             Err(e) if e.kind() == std::io::ErrorKind::AddrInUse && tries < BIND_RETRIES_MAX => {
                 tries += 1;
-                std::thread::sleep(BIND_RETRY_PAUSE);
+                std::thread::sleep(BIND_RETRY_DELAY);
             }
             other => return other,
         }
@@ -473,7 +509,7 @@ fn bind(address: &str) -> std::io::Result<TcpListener> {
 }
 
 /// Writes the ready file under another name and renames it, so that no reader sees half of it.
-fn write_ready_file(path: &Path, ready: &Ready) -> Result<(), NodeError> {
+fn write_ready_file(path: &Path, ready: &NodeReadyInfo) -> Result<(), NodeError> {
     let fail = |source| NodeError::ReadyFile { path: path.to_owned(), source };
     let text = serde_json::to_string(ready).map_err(|e| fail(e.into()))?;
     let temporary = path.with_extension("new");

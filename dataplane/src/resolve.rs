@@ -4,8 +4,8 @@
 //! core's request is refused when the queue is full (I9). No result is cached: each new link asks
 //! again, so a name may get another address.
 
-use crate::mail::{Mail, Mailboxes};
-use ebb_ring::SendRefused;
+use crate::mail::{CoreMailboxes, CoreMessage};
+use ebb_ring::MailboxSendError;
 use std::net::{IpAddr, ToSocketAddrs};
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,45 +14,47 @@ use tokio::sync::{Semaphore, mpsc};
 /// Maximum number of host names that wait for a DNS lookup.
 const QUEUED_LOOKUPS_MAX: usize = 64;
 /// Maximum number of DNS lookups in progress.
-const LOOKUPS_MAX: usize = 4;
+const CONCURRENT_LOOKUPS_MAX: usize = 4;
 /// How long to wait before trying again to deliver a result to a core whose mailbox is full.
-const MAILBOX_FULL_PAUSE: Duration = Duration::from_millis(2);
+const MAILBOX_FULL_RETRY_DELAY: Duration = Duration::from_millis(2);
 
 /// Sends a core's requests to the resolver.
 #[derive(Debug)]
-pub(crate) struct ResolveSender {
-    core: usize,
-    queue: mpsc::Sender<(usize, String)>,
+pub(crate) struct DnsLookupSender {
+    core_index: usize,
+    lookup_queue: mpsc::Sender<(usize, String)>,
 }
 
-impl ResolveSender {
+impl DnsLookupSender {
     /// Asks for the address of a name. `false`: the queue is full.
     pub(crate) fn try_send(&self, host: &str) -> bool {
-        self.queue.try_send((self.core, host.to_owned())).is_ok()
+        self.lookup_queue.try_send((self.core_index, host.to_owned())).is_ok()
     }
 }
 
 /// The receiving end of the queue of host names to look up. Each name comes with the index of the
 /// core that asked.
-pub(crate) type ResolveQueue = mpsc::Receiver<(usize, String)>;
+pub(crate) type DnsLookupReceiver = mpsc::Receiver<(usize, String)>;
 
 /// Creates the queue of DNS lookups, with one sender per core.
-pub(crate) fn queue(cores: usize) -> (Vec<ResolveSender>, ResolveQueue) {
+pub(crate) fn new_dns_lookup_channel(cores: usize) -> (Vec<DnsLookupSender>, DnsLookupReceiver) {
     let (tx, rx) = mpsc::channel(QUEUED_LOOKUPS_MAX);
-    let senders = (0..cores).map(|core| ResolveSender { core, queue: tx.clone() }).collect();
+    let senders = (0..cores)
+        .map(|core_index| DnsLookupSender { core_index, lookup_queue: tx.clone() })
+        .collect();
     (senders, rx)
 }
 
 /// Looks up names until every core has ended.
-pub(crate) async fn run(mut names: ResolveQueue, mailboxes: Mailboxes) {
-    let slots = Arc::new(Semaphore::new(LOOKUPS_MAX));
+pub(crate) async fn run_dns_resolver(mut names: DnsLookupReceiver, mailboxes: CoreMailboxes) {
+    let slots = Arc::new(Semaphore::new(CONCURRENT_LOOKUPS_MAX));
     while let Some((core, host)) = names.recv().await {
         let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
         let mailboxes = Arc::clone(&mailboxes);
         tokio::spawn(async move {
             let name = host.clone();
             let found = tokio::task::spawn_blocking(move || {
-                let ip = look_up(&name);
+                let ip = look_up_host(&name);
                 // Release the semaphore on the blocking thread, so that the limit on lookups holds
                 // even if the task that waits for the result is cancelled.
                 drop(slot);
@@ -64,7 +66,7 @@ pub(crate) async fn run(mut names: ResolveQueue, mailboxes: Mailboxes) {
     }
 }
 
-fn look_up(host: &str) -> Option<IpAddr> {
+fn look_up_host(host: &str) -> Option<IpAddr> {
     match (host, 0).to_socket_addrs() {
         Ok(mut found) => found.next().map(|a| a.ip()),
         Err(error) => {
@@ -74,14 +76,14 @@ fn look_up(host: &str) -> Option<IpAddr> {
     }
 }
 
-async fn deliver_address(mailboxes: &Mailboxes, core: usize, host: String, ip: Option<IpAddr>) {
+async fn deliver_address(mailboxes: &CoreMailboxes, core: usize, host: String, ip: Option<IpAddr>) {
     let Some(mailbox) = mailboxes.get().and_then(|m| m.get(core)) else { return };
-    let mut mail = Mail::Resolved { host, ip };
+    let mut mail = CoreMessage::Resolved { host, ip };
     loop {
         match mailbox.try_send(mail) {
-            Ok(()) | Err(SendRefused::Gone(_)) => return,
-            Err(SendRefused::Full(back)) => mail = back,
+            Ok(()) | Err(MailboxSendError::Gone(_)) => return,
+            Err(MailboxSendError::Full(back)) => mail = back,
         }
-        tokio::time::sleep(MAILBOX_FULL_PAUSE).await;
+        tokio::time::sleep(MAILBOX_FULL_RETRY_DELAY).await;
     }
 }

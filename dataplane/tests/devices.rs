@@ -29,8 +29,14 @@ fn later_version() -> String {
 
 /// An empty device file of this cluster, from another store.
 fn formatted(core: u16, groups: u16) -> Vec<u8> {
-    let (node, core, pg_count) = (NodeId(0), CoreId(core), PgCount::new(groups));
-    let identity = ebb_store::Identity { cluster: CLUSTER, store: 12345, node, core, pg_count };
+    let (node_id, core, pg_count) = (NodeId(0), CoreId(core), PgCount::new(groups));
+    let identity = ebb_store::StoreIdentity {
+        cluster_id: CLUSTER,
+        store_id: 12345,
+        node_id,
+        core_id: core,
+        pg_count,
+    };
     let geometry = Geometry::for_device(FILE_BYTES).expect("large enough");
     let mut on_disk = vec![0; FILE_BYTES as usize];
     for write in ebb_store::format(geometry, identity).expect("a sound geometry") {
@@ -59,7 +65,7 @@ async fn a_device_file_is_refused_with_the_reason_and_left_as_it_is() {
         let node = world.start().await;
         world.beats(2).await;
         let client = Client::new(&world, node.port(), 5).await;
-        assert_eq!(client.present(&file).await, Status::Ok);
+        assert_eq!(client.present(&file).await, ReplyStatus::Ok);
         client.write(&file, 0, 0, b"kept").await;
         node.shutdown().await;
     }
@@ -132,7 +138,7 @@ async fn a_device_file_is_refused_with_the_reason_and_left_as_it_is() {
         ),
         (
             "a damaged checkpoint",
-            Box::new(move |b| b[geometry.checkpoint_start(1) as usize + 70] ^= 1),
+            Box::new(move |b| b[geometry.checkpoint_area_byte_offset(1) as usize + 70] ^= 1),
             ["checkpoint 1 is damaged at byte", "restore it"],
             true,
         ),
@@ -144,7 +150,7 @@ async fn a_device_file_is_refused_with_the_reason_and_left_as_it_is() {
         let e = refused(&world.config).await;
         assert!(e.contains("shard-0.ebb") && e.contains("left as it is"), "{what}: {e}");
         assert!(says.iter().all(|s| e.contains(s)), "{what}: {e}");
-        let fsck = ebb_dataplane::check(&path).map_err(|e| e.to_string());
+        let fsck = ebb_dataplane::verify_checksums(&path).map_err(|e| e.to_string());
         if alone {
             assert_eq!(fsck.expect_err(what), e, "fsck says the same");
         }
@@ -156,7 +162,8 @@ async fn a_device_file_is_refused_with_the_reason_and_left_as_it_is() {
     let e = refused(&world.config).await;
     assert!(e.contains("this is a directory; a device file is a regular file"), "{e}");
     std::fs::remove_dir(&path).expect("removed");
-    let e = ebb_dataplane::check(Path::new("/dev/null")).expect_err("refused").to_string();
+    let e =
+        ebb_dataplane::verify_checksums(Path::new("/dev/null")).expect_err("refused").to_string();
     assert!(e.contains("this is a character device"), "{e}");
     // A device file of another store beside this node's device file.
     let two = NodeConfig { cores: 2, capacity_bytes: 2 * FILE_BYTES, ..world.config.clone() };
@@ -173,12 +180,12 @@ async fn a_device_file_is_refused_with_the_reason_and_left_as_it_is() {
     let node = world.start().await;
     world.beats(2).await;
     let client = Client::new(&world, node.port(), 5).await;
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     assert_eq!(client.read(&file, 0, 0, 4).await, b"kept");
     // A second process on the same file: first a node on the directory, then a check of the file.
     let e = refused(&world.config).await;
     assert!(e.contains("already in use by another process"), "{e}");
-    let e = ebb_dataplane::check(&path).expect_err("refused").to_string();
+    let e = ebb_dataplane::verify_checksums(&path).expect_err("refused").to_string();
     assert!(e.contains("shard-0.ebb: already in use by another process"), "{e}");
     node.shutdown().await;
 }
@@ -199,15 +206,23 @@ async fn a_flipped_bit_in_any_superblock_is_served_by_the_others_and_repaired() 
         let mut byte = [0];
         on_disk.read_exact_at(&mut byte, at).expect("read");
         on_disk.write_all_at(&[byte[0] ^ 1], at).expect("written");
-        assert_eq!(ebb_dataplane::check(&path).expect("opens").superblocks, 3, "copy {i}");
+        assert_eq!(
+            ebb_dataplane::verify_checksums(&path).expect("opens").matching_superblock_count,
+            3,
+            "copy {i}"
+        );
         let node = world.start().await;
         world.beats(2).await;
         let client = Client::new(&world, node.port(), 5).await;
         let file = File::new(10 + i as u64);
-        assert_eq!(client.present(&file).await, Status::Ok);
+        assert_eq!(client.present(&file).await, ReplyStatus::Ok);
         client.write(&file, 0, 0, b"served").await;
         node.shutdown().await;
-        assert_eq!(ebb_dataplane::check(&path).expect("opens").superblocks, 4, "copy {i}");
+        assert_eq!(
+            ebb_dataplane::verify_checksums(&path).expect("opens").matching_superblock_count,
+            4,
+            "copy {i}"
+        );
     }
 }
 
@@ -234,7 +249,7 @@ async fn of_two_nodes_started_at_once_in_a_new_directory_one_serves_and_one_is_r
     let port = world.meta().ports[0];
     let client = Client::new(&world, port, 5).await;
     let file = File::new(1);
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     client.write(&file, 0, 0, b"served").await;
 }
 
@@ -253,7 +268,7 @@ async fn a_blank_block_device_is_formatted_served_opened_again_and_checked() {
         let node = world.start().await;
         world.beats(2).await;
         let client = Client::new(&world, node.port(), 5).await;
-        assert_eq!(client.present(&file).await, Status::Ok);
+        assert_eq!(client.present(&file).await, ReplyStatus::Ok);
         client.write(&file, 0, 0, &data).await;
         client.write(&file, 1, 4000, b"small").await;
         if sector == 512 {
@@ -263,14 +278,14 @@ async fn a_blank_block_device_is_formatted_served_opened_again_and_checked() {
         }
         node.shutdown().await;
         assert!(!world.config.dir.join("shard-0.ebb").exists(), "no file beside the device");
-        let report = ebb_dataplane::check(&device.path).expect("whole");
-        assert_eq!((report.geometry.device_bytes, report.bad.len()), (24 * MIB, 0));
-        assert!(report.blocks >= 300_000 / 4096, "{report:?}");
+        let report = ebb_dataplane::verify_checksums(&device.path).expect("whole");
+        assert_eq!((report.geometry.device_bytes, report.bad_blocks.len()), (24 * MIB, 0));
+        assert!(report.checked_block_count >= 300_000 / 4096, "{report:?}");
         // Opens the device again.
         let node = world.start().await;
         world.beats(2).await;
         let client = Client::new(&world, node.port(), 6).await;
-        assert_eq!(client.present(&file).await, Status::Ok);
+        assert_eq!(client.present(&file).await, ReplyStatus::Ok);
         assert!(client.read(&file, 0, 0, 300_000).await == data);
         assert_eq!(client.read(&file, 1, 4000, 5).await, b"small");
         node.shutdown().await;
@@ -311,7 +326,8 @@ async fn a_device_that_holds_anything_is_refused_and_left_as_it_is() {
             e.contains(says) && e.contains("left as it is") && e.contains("blkdiscard -z"),
             "{e}"
         );
-        let fsck = ebb_dataplane::check(&device.path).expect_err("no device file").to_string();
+        let fsck =
+            ebb_dataplane::verify_checksums(&device.path).expect_err("no device file").to_string();
         assert!(fsck.contains("not a device file"), "{fsck}");
         assert!(contents() == before, "changed by the refusal");
         write(at, &vec![0; bytes.len()]);
@@ -349,7 +365,7 @@ async fn a_failing_device_stops_its_node_for_good_and_nothing_acked_is_lost() {
     world.beats(2).await;
     let client = Client::new(&world, node.port(), 5).await;
     let file = File::new(1);
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     let data = pattern(1, 200_000);
     client.write(&file, 0, 0, &data).await;
     client.write(&file, 1, 0, b"small").await;
@@ -363,13 +379,16 @@ async fn a_failing_device_stops_its_node_for_good_and_nothing_acked_is_lost() {
         client.try_write(&file, 0, 0, &data[1000..]),
     );
     for status in [a, b, c] {
-        assert!(matches!(status, None | Some(Status::Io)), "acked by a failing device: {status:?}");
+        assert!(
+            matches!(status, None | Some(ReplyStatus::Io)),
+            "acked by a failing device: {status:?}"
+        );
     }
     // The device works again, but the node must not trust it.
     drop(filler);
     std::fs::remove_file(&full).expect("removed");
     let after = client.try_write(&file, 4, 0, b"later").await;
-    assert!(matches!(after, None | Some(Status::Io)), "taken after a failed write: {after:?}");
+    assert!(matches!(after, None | Some(ReplyStatus::Io)), "taken after a failed write: {after:?}");
     let ended = tokio::time::timeout(TIMEOUT, node.task).await.expect("in time").expect("no panic");
     let e = ended.expect_err("it must return an error").to_string();
     assert!(e.contains("the node stops. Data acked before the failure is on the device"), "{e}");
@@ -377,11 +396,11 @@ async fn a_failing_device_stops_its_node_for_good_and_nothing_acked_is_lost() {
     let node = world.start().await;
     world.beats(2).await;
     let client = Client::new(&world, node.port(), 6).await;
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     assert!(client.read(&file, 0, 0, 200_000).await == data);
     assert_eq!(client.read(&file, 1, 0, 5).await, b"small");
     client.write(&file, 2, 0, &data).await;
     assert!(client.read(&file, 2, 0, 200_000).await == data);
     node.shutdown().await;
-    assert!(ebb_dataplane::check(&device.path).expect("whole").bad.is_empty());
+    assert!(ebb_dataplane::verify_checksums(&device.path).expect("whole").bad_blocks.is_empty());
 }

@@ -2,9 +2,9 @@
 
 use crate::common::client::*;
 use crate::common::*;
-use ebb_dataplane_protocol::auth::Role;
+use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::*;
-use ebb_rpc::{Connection, Identity};
+use ebb_rpc::{CallerIdentity, Connection};
 use std::sync::{Arc, Mutex};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -61,9 +61,12 @@ impl Relay {
 }
 
 /// Connects, and offers to go on in the clear.
-async fn offer(port: u16, role: Role) -> Connection {
-    let identity =
-        Identity { session: SessionId(5), offers_plaintext: true, ..Identity::new(key(), role) };
+async fn offer(port: u16, role: CallerRole) -> Connection {
+    let identity = CallerIdentity {
+        session: SessionId(5),
+        offers_to_skip_tls: true,
+        ..CallerIdentity::new(key(), role)
+    };
     Connection::connect(&format!("127.0.0.1:{port}"), &identity, TIMEOUT).await.expect("connects")
 }
 
@@ -76,12 +79,15 @@ async fn a_local_relay_gets_no_connection_into_the_clear() {
         world.beats(2).await;
         let (mut client, file) = (Client::new(&world, node.port(), 5).await, File::new(1));
         assert!(client.connection.is_encrypted(), "it has made no offer");
-        assert!(offer(node.port(), Role::Meta).await.is_encrypted(), "it is not for file data");
+        assert!(
+            offer(node.port(), CallerRole::Meta).await.is_encrypted(),
+            "it is not for file data"
+        );
         let relay = Relay::before(node.port()).await;
         for (port, is_direct) in [(relay.port, false), (node.port(), true)] {
-            client.connection = offer(port, Role::Client).await;
+            client.connection = offer(port, CallerRole::Client).await;
             let data = pattern(port.into(), 300_000);
-            assert_eq!(client.present(&file).await, Status::Ok);
+            assert_eq!(client.present(&file).await, ReplyStatus::Ok);
             client.write(&file, 0, 100, &data).await;
             assert!(client.read(&file, 0, 100, 300_000).await == data);
             assert!(!relay.has_seen(&data[1000..1016]), "the relay has read the file");
@@ -102,8 +108,8 @@ async fn bytes_that_a_relay_injects_or_replays_change_nothing() {
     let mut earlier = Vec::new();
     for attack in ["replay", "alter", "a frame", "from an earlier connection"] {
         let relay = Relay::before(node.port()).await;
-        client.connection = offer(relay.port, Role::Client).await;
-        assert_eq!(client.present(&file).await, Status::Ok);
+        client.connection = offer(relay.port, CallerRole::Client).await;
+        assert_eq!(client.present(&file).await, ReplyStatus::Ok);
         let opening = relay.take_requests();
         client.write(&file, 0, 0, b"old").await;
         let write = relay.take_requests();
@@ -130,7 +136,7 @@ async fn bytes_that_a_relay_injects_or_replays_change_nothing() {
         assert_eq!(after.writes, before.writes, "{attack}");
         earlier = write;
     }
-    client.connection = offer(node.port(), Role::Client).await;
+    client.connection = offer(node.port(), CallerRole::Client).await;
     assert_eq!(client.read(&file, 0, 0, 3).await, b"new");
     node.shutdown().await;
 }

@@ -14,38 +14,41 @@ async fn object(bucket: &Bucket, key: &str) -> Vec<u8> {
     bucket.get(key, None, None).await.expect("GET").collect().await.expect("body").to_vec()
 }
 
-async fn seal(meta: &MetaPeer, file: &File) -> SealedItem {
-    let item =
-        SealItem { inode: file.inode, generation: file.generation, alloc_limit: file.alloc_limit };
-    match meta.control(Control::Seal(MapVersion(1), vec![item])).await {
+async fn seal(meta: &MetaPeer, file: &File) -> InodeSealReply {
+    let item = InodeSealRequest {
+        inode: file.inode,
+        generation_to_seal: file.generation,
+        write_offset_limit: file.alloc_limit,
+    };
+    match meta.control(ControlRequest::Seal(MapVersion(1), vec![item])).await {
         ControlReply::Sealed(mut v) => v.pop().expect("one"),
         other => panic!("{other:?}"),
     }
 }
 
-fn put(file: &File, key: &str, size: u64, condition: PutCondition) -> PutObject {
+fn put(file: &File, key: &str, size: u64, precondition: PutPrecondition) -> PutObject {
     PutObject {
-        expires_s: None,
+        signature_expires_at_unix_s: None,
         inode: file.inode,
-        generation: file.generation,
+        sealed_generation: file.generation,
         grant: file.meta_grant(),
         key: key.into(),
         size,
         metadata: vec![("ebb".into(), "nonce-1".into())],
-        condition,
+        precondition,
     }
 }
 
-async fn stored(meta: &MetaPeer, items: Vec<PutObject>) -> Vec<StoreOutcome> {
-    match meta.control(Control::PutObjects(items)).await {
+async fn stored(meta: &MetaPeer, items: Vec<PutObject>) -> Vec<S3UploadOutcome> {
+    match meta.control(ControlRequest::PutObjects(items)).await {
         ControlReply::Stored(v) => v,
         other => panic!("{other:?}"),
     }
 }
 
-fn etag(outcome: &StoreOutcome) -> Etag {
+fn etag(outcome: &S3UploadOutcome) -> Etag {
     match outcome {
-        StoreOutcome::Stored { etag, .. } => Etag::new(etag),
+        S3UploadOutcome::Stored { etag, .. } => Etag::new(etag),
         other => panic!("{other:?}"),
     }
 }
@@ -58,7 +61,7 @@ async fn a_sealed_generation_reaches_s3_while_the_next_one_is_written() {
     let client = Client::new(&world, node.port(), 5).await;
     let meta = MetaPeer::new(&world, node.port()).await;
     let mut file = File::new(1);
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     let size = 6 * MIB as usize + 777;
     let mut model = vec![0u8; size];
     for (chunk, offset, len) in
@@ -74,59 +77,59 @@ async fn a_sealed_generation_reaches_s3_while_the_next_one_is_written() {
 
     let sealed = seal(&meta, &file).await;
     assert_eq!(sealed.written_end_offset, size as u64);
-    assert!(sealed.extents.iter().any(|e| e.start == 0), "{sealed:?}");
-    assert_eq!(client.write_status(&file, 0, 0, b"late").await, Status::StaleGeneration);
+    assert!(sealed.dirty_ranges.iter().any(|e| e.start == 0), "{sealed:?}");
+    assert_eq!(client.write_status(&file, 0, 0, b"late").await, ReplyStatus::StaleGeneration);
     assert_eq!(seal(&meta, &file).await, sealed, "a second seal returns the same");
     let flushed = model.clone();
     let old = file.clone();
     file.generation = Generation(2);
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     client.write(&file, 0, 10, b"generation two").await;
     model[10..24].copy_from_slice(b"generation two");
 
     let outcome =
-        stored(&meta, vec![put(&old, "dir/file", size as u64, PutCondition::IfAbsent)]).await;
+        stored(&meta, vec![put(&old, "dir/file", size as u64, PutPrecondition::IfAbsent)]).await;
     let tag = etag(&outcome[0]);
     assert!(object(&world.bucket, "dir/file").await == flushed, "exactly generation one");
     let head = world.bucket.head("dir/file").await.expect("HEAD");
     assert_eq!(head.metadata.get("ebb").map(String::as_str), Some("nonce-1"));
     // The condition of a second PUT is false.
     let again =
-        stored(&meta, vec![put(&old, "dir/file", size as u64, PutCondition::IfAbsent)]).await;
-    assert_eq!(again, [StoreOutcome::ConditionFailed]);
+        stored(&meta, vec![put(&old, "dir/file", size as u64, PutPrecondition::IfAbsent)]).await;
+    assert_eq!(again, [S3UploadOutcome::ConditionFailed]);
     // This generation is not sealed here.
-    let unsealed = stored(&meta, vec![put(&file, "x", size as u64, PutCondition::None)]).await;
-    assert_eq!(unsealed, [StoreOutcome::NotSealed]);
+    let unsealed = stored(&meta, vec![put(&file, "x", size as u64, PutPrecondition::None)]).await;
+    assert_eq!(unsealed, [S3UploadOutcome::NotSealed]);
 
-    let done = FlushDone {
+    let done = FlushCommitNotification {
         inode: file.inode,
-        generation: Generation(1),
-        content: ContentId(2),
-        old_content: ContentId(1),
-        valid_bytes: size as u64,
-        old_valid_bytes: 0,
+        flushed_generation: Generation(1),
+        new_content_id: ContentId(2),
+        old_content_id: ContentId(1),
+        new_object_valid_bytes: size as u64,
+        old_object_valid_bytes: 0,
     };
     for _ in 0..2 {
         assert_eq!(
-            meta.control(Control::FlushDone(MapVersion(1), vec![done])).await,
+            meta.control(ControlRequest::FlushDone(MapVersion(1), vec![done])).await,
             ControlReply::Done
         );
     }
     file.layout = FileLayout {
         version: LayoutVersion(2),
-        content: ContentId(2),
-        lineage: Lineage(0),
-        clean_generation: Generation(1),
-        backing: Some(BackingObject {
+        content_id: ContentId(2),
+        object_lineage: Lineage(0),
+        last_flushed_generation: Generation(1),
+        backing_object: Some(BackingObject {
             key: "dir/file".into(),
             etag: tag.quoted(),
             length: size as u64,
-            limit: size as u64,
+            truncated_to_bytes: size as u64,
         }),
         truncates: vec![],
         ..FileLayout::default()
     };
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     let stats = meta.stats().await;
     assert!(stats.clean_bytes > 3_000_000 && stats.dirty_bytes <= 8192, "{stats:?}");
     assert_eq!(stats.pins, 0);
@@ -140,15 +143,15 @@ async fn a_sealed_generation_reaches_s3_while_the_next_one_is_written() {
     seal(&meta, &file).await;
     let outcome = stored(
         &meta,
-        vec![put(&file, "dir/file", size as u64, PutCondition::IfMatch(tag.quoted()))],
+        vec![put(&file, "dir/file", size as u64, PutPrecondition::IfMatch(tag.quoted()))],
     )
     .await;
     etag(&outcome[0]);
     assert!(object(&world.bucket, "dir/file").await == model);
     // The same with an empty cache: the base would come from S3, but it was replaced.
-    assert_eq!(meta.control(Control::EvictClean(vec![])).await, ControlReply::Done);
-    let outcome = stored(&meta, vec![put(&file, "copy", size as u64, PutCondition::None)]).await;
-    assert_eq!(outcome, [StoreOutcome::BaseGone]);
+    assert_eq!(meta.control(ControlRequest::EvictClean(vec![])).await, ControlReply::Done);
+    let outcome = stored(&meta, vec![put(&file, "copy", size as u64, PutPrecondition::None)]).await;
+    assert_eq!(outcome, [S3UploadOutcome::BaseGone]);
     node.shutdown().await;
 }
 
@@ -161,10 +164,10 @@ async fn a_large_file_goes_up_in_parts_and_clean_parts_are_copied() {
     let meta = MetaPeer::new(&world, node.port()).await;
     let size = 2 * STRIPE_BYTES as usize + 3_000_000;
     let base = pattern(9, size);
-    let none = ebb_bucket::Condition::None;
+    let none = ebb_bucket::WritePrecondition::None;
     let old = world.bucket.put("big", base.clone(), &Default::default(), &none).await.expect("PUT");
     let file = File::backed(1, "big", old.as_str(), size as u64);
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     let mut model = base;
     // Dirty data in the second and in the last stripe.
     for (at, len) in [(STRIPE_BYTES as usize + 5_000_123, 100_000usize), (size - 50_000, 50_000)] {
@@ -178,9 +181,9 @@ async fn a_large_file_goes_up_in_parts_and_clean_parts_are_copied() {
     let first = Some(0..STRIPE_BYTES);
     let copy = world.bucket.upload_part_copy("big", &upload, 1, "big", Some(&old), first).await;
     let part = |stripe: u32, length: u32| {
-        Control::UploadPart(UploadPart {
+        ControlRequest::UploadPart(UploadPart {
             inode: file.inode,
-            generation: file.generation,
+            sealed_generation: file.generation,
             grant: file.meta_grant(),
             key: "big".into(),
             upload_id: upload.as_str().into(),
@@ -203,7 +206,7 @@ async fn a_large_file_goes_up_in_parts_and_clean_parts_are_copied() {
             crcs: Vec::new(),
         });
     }
-    let condition = ebb_bucket::Condition::IfMatch(old.clone());
+    let condition = ebb_bucket::WritePrecondition::IfMatch(old.clone());
     world.bucket.complete_multipart("big", &upload, &parts, &condition).await.expect("complete");
     assert!(object(&world.bucket, "big").await == model);
     node.shutdown().await;
@@ -217,50 +220,58 @@ async fn an_aborted_flush_keeps_the_dirt_and_a_lost_reply_is_ambiguous() {
     let client = Client::new(&world, node.port(), 5).await;
     let meta = MetaPeer::new(&world, node.port()).await;
     let mut file = File::new(1);
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     client.write(&file, 0, 0, b"first generation").await;
     seal(&meta, &file).await;
-    use ebb_local_s3::fault::{Fault, FaultKind};
-    world.s3.faults().add(Fault::next(ebb_bucket::Operation::Put, 1, FaultKind::LostReply));
-    let lost = stored(&meta, vec![put(&file, "f", 16, PutCondition::IfAbsent)]).await;
-    assert_eq!(lost, [StoreOutcome::Ambiguous]);
+    use ebb_local_s3::fault::{FaultKind, FaultRule};
+    world.s3.faults().try_add(FaultRule::for_next_requests(
+        ebb_bucket::Operation::Put,
+        1,
+        FaultKind::LostReply,
+    ));
+    let lost = stored(&meta, vec![put(&file, "f", 16, PutPrecondition::IfAbsent)]).await;
+    assert_eq!(lost, [S3UploadOutcome::Ambiguous]);
     assert_eq!(object(&world.bucket, "f").await, b"first generation");
-    world.s3.faults().add(Fault::next(ebb_bucket::Operation::Put, 1, FaultKind::SlowDown));
-    let failed = stored(&meta, vec![put(&file, "g", 16, PutCondition::IfAbsent)]).await;
-    assert!(matches!(failed[0], StoreOutcome::Failed(_)), "{failed:?}");
+    world.s3.faults().try_add(FaultRule::for_next_requests(
+        ebb_bucket::Operation::Put,
+        1,
+        FaultKind::SlowDown,
+    ));
+    let failed = stored(&meta, vec![put(&file, "g", 16, PutPrecondition::IfAbsent)]).await;
+    assert!(matches!(failed[0], S3UploadOutcome::Failed(_)), "{failed:?}");
     let aborted = vec![(file.inode, file.generation)];
     assert_eq!(
-        meta.control(Control::FlushAborted(MapVersion(1), aborted)).await,
+        meta.control(ControlRequest::FlushAborted(MapVersion(1), aborted)).await,
         ControlReply::Done
     );
     assert_eq!(meta.stats().await.pins, 0);
     assert_eq!(
         client.write_status(&file, 0, 0, b"x").await,
-        Status::StaleGeneration,
+        ReplyStatus::StaleGeneration,
         "the minimum generation stays"
     );
     file.generation = Generation(2);
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     client.write(&file, 0, 0, b"SECOND").await;
     let sealed = seal(&meta, &file).await;
     assert_eq!(sealed.written_end_offset, 16);
     // A batch of two files, and of one that this node does not have.
     let mut small = File::new(2);
     small.inode = InodeId(2);
-    assert_eq!(client.present(&small).await, Status::Ok);
+    assert_eq!(client.present(&small).await, ReplyStatus::Ok);
     client.write(&small, 0, 0, b"small").await;
     seal(&meta, &small).await;
     let outcomes = stored(
         &meta,
         vec![
-            put(&file, "f", 16, PutCondition::None),
-            put(&File::new(3), "none", 1, PutCondition::None),
-            put(&small, "s", 5, PutCondition::IfAbsent),
+            put(&file, "f", 16, PutPrecondition::None),
+            put(&File::new(3), "none", 1, PutPrecondition::None),
+            put(&small, "s", 5, PutPrecondition::IfAbsent),
         ],
     )
     .await;
     etag(&outcomes[0]);
-    assert_eq!(outcomes[1], StoreOutcome::NotSealed);
+    assert_eq!(outcomes[1], S3UploadOutcome::NotSealed);
     etag(&outcomes[2]);
     assert_eq!(object(&world.bucket, "f").await, b"SECONDgeneration");
     assert_eq!(object(&world.bucket, "s").await, b"small");
@@ -271,29 +282,30 @@ async fn an_aborted_flush_keeps_the_dirt_and_a_lost_reply_is_ambiguous() {
 async fn a_truncate_is_journaled_before_the_layout_serves_and_survives() {
     let world = World::new(128 * MIB, 1).await;
     let body = pattern(1, 100_000);
-    let none = ebb_bucket::Condition::None;
+    let none = ebb_bucket::WritePrecondition::None;
     let tag = world.bucket.put("k", body.clone(), &Default::default(), &none).await.expect("PUT");
     let node = world.start().await;
     world.beats(2).await;
     let client = Client::new(&world, node.port(), 5).await;
     let meta = MetaPeer::new(&world, node.port()).await;
     let mut file = File::backed(1, "k", tag.as_str(), 100_000);
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     client.write(&file, 0, 50_000, &pattern(2, 80_000)).await;
     client.read(&file, 0, 0, 130_000).await;
     // Truncates to 60,001 bytes and then writes far behind that, which leaves a hole.
     let old = file.clone();
     file.generation = Generation(2);
     file.layout.version = LayoutVersion(2);
-    file.layout.truncates = vec![PendingTruncate { generation: Generation(1), at: 60_001 }];
-    if let Some(b) = file.layout.backing.as_mut() {
-        b.limit = 60_001;
+    file.layout.truncates =
+        vec![PendingTruncate { last_affected_generation: Generation(1), new_size_bytes: 60_001 }];
+    if let Some(b) = file.layout.backing_object.as_mut() {
+        b.truncated_to_bytes = 60_001;
     }
-    let apply = Control::ApplyLayouts(vec![file.meta_grant()]);
+    let apply = ControlRequest::ApplyLayouts(vec![file.meta_grant()]);
     assert_eq!(meta.control(apply).await, ControlReply::Done);
-    assert_eq!(client.read_status(&old, 0, 0, 100).await, Status::StaleLayout);
-    assert_eq!(client.write_status(&old, 0, 90_000, b"late").await, Status::StaleLayout);
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.read_status(&old, 0, 0, 100).await, ReplyStatus::StaleLayout);
+    assert_eq!(client.write_status(&old, 0, 90_000, b"late").await, ReplyStatus::StaleLayout);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     client.write(&file, 0, 120_000, b"behind").await;
     let mut model = body;
     model[50_000..].copy_from_slice(&pattern(2, 80_000)[..50_000]);
@@ -308,8 +320,8 @@ async fn a_truncate_is_journaled_before_the_layout_serves_and_survives() {
     let client = Client::new(&world, node.port(), 6).await;
     // The journal has the truncate's minimum generation and layout, so a delayed older grant is
     // refused.
-    assert_eq!(client.present(&old).await, Status::StaleLayout);
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.present(&old).await, ReplyStatus::StaleLayout);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     assert!(client.read(&file, 0, 0, 130_000).await == model);
     node.shutdown().await;
 }
@@ -318,7 +330,7 @@ async fn a_truncate_is_journaled_before_the_layout_serves_and_survives() {
 async fn warmed_ranges_need_no_s3() {
     let world = World::new(128 * MIB, 1).await;
     let body = pattern(1, 5 * MIB as usize);
-    let none = ebb_bucket::Condition::None;
+    let none = ebb_bucket::WritePrecondition::None;
     let tag = world.bucket.put("k", body.clone(), &Default::default(), &none).await.expect("PUT");
     let node = world.start().await;
     world.beats(2).await;
@@ -326,20 +338,20 @@ async fn warmed_ranges_need_no_s3() {
     let meta = MetaPeer::new(&world, node.port()).await;
     let file = File::backed(1, "k", tag.as_str(), body.len() as u64);
     let range = ByteRange { start: 0, end: u64::MAX };
-    let warm = Control::Warm(file.meta_grant(), range);
+    let warm = ControlRequest::Warm(file.meta_grant(), range);
     assert_eq!(meta.control(warm).await, ControlReply::Done);
     meta.eventually_clean(body.len() as u64).await;
-    world.s3.faults().add(ebb_local_s3::fault::Fault::every(
+    world.s3.faults().try_add(ebb_local_s3::fault::FaultRule::for_every_request(
         ebb_bucket::Operation::Get,
         ebb_local_s3::fault::FaultKind::InternalError,
     ));
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     assert!(client.read(&file, 0, 0, CHUNK_BYTES).await == body[..CHUNK]);
     assert!(client.read(&file, 1, 0, 1 << 20).await == body[CHUNK..]);
     // This data is neither cached nor available.
     let other = File { inode: InodeId(2), ..file };
-    assert_eq!(client.present(&other).await, Status::Ok);
-    assert_eq!(client.read_status(&other, 0, 0, 1).await, Status::S3Unavailable);
+    assert_eq!(client.present(&other).await, ReplyStatus::Ok);
+    assert_eq!(client.read_status(&other, 0, 0, 1).await, ReplyStatus::S3Unavailable);
     node.shutdown().await;
 }
 
@@ -362,7 +374,7 @@ fn rot(world: &World, blocks: &[&[u8]]) -> usize {
 async fn rotten_clean_blocks_come_back_from_s3_and_dirty_ones_are_eio() {
     let world = World::new(64 * MIB, 1).await;
     let body = pattern(1, 300_000);
-    let none = ebb_bucket::Condition::None;
+    let none = ebb_bucket::WritePrecondition::None;
     let tag = world.bucket.put("k", body.clone(), &Default::default(), &none).await.expect("PUT");
     let node = world.start().await;
     world.beats(2).await;
@@ -372,8 +384,8 @@ async fn rotten_clean_blocks_come_back_from_s3_and_dirty_ones_are_eio() {
     {
         let client = Client::new(&world, node.port(), 5).await;
         let meta = MetaPeer::new(&world, node.port()).await;
-        assert_eq!(client.present(&clean).await, Status::Ok);
-        assert_eq!(client.present(&dirty).await, Status::Ok);
+        assert_eq!(client.present(&clean).await, ReplyStatus::Ok);
+        assert_eq!(client.present(&dirty).await, ReplyStatus::Ok);
         client.read(&clean, 0, 0, 300_000).await;
         client.write(&dirty, 0, 0, &data).await;
         meta.eventually_clean(300_000).await;
@@ -386,8 +398,8 @@ async fn rotten_clean_blocks_come_back_from_s3_and_dirty_ones_are_eio() {
     world.beats(2).await;
     let client = Client::new(&world, node.port(), 6).await;
     let meta = MetaPeer::new(&world, node.port()).await;
-    assert_eq!(client.present(&clean).await, Status::Ok);
-    assert_eq!(client.present(&dirty).await, Status::Ok);
+    assert_eq!(client.present(&clean).await, ReplyStatus::Ok);
+    assert_eq!(client.present(&dirty).await, ReplyStatus::Ok);
     // First through the edge of a write, then through a read.
     client.write(&clean, 0, 8200, b"edge").await;
     let mut expected = body.clone();
@@ -396,15 +408,15 @@ async fn rotten_clean_blocks_come_back_from_s3_and_dirty_ones_are_eio() {
     let stats = meta.stats().await;
     assert!(stats.checksum_errors >= 2 && stats.checksum_repairs >= 1, "{stats:?}");
     // Damaged dirty data is an error, never wrong bytes.
-    assert_eq!(client.read_status(&dirty, 0, 4096, 10).await, Status::Io);
-    assert_eq!(client.write_status(&dirty, 0, 5000, b"x").await, Status::Io);
+    assert_eq!(client.read_status(&dirty, 0, 4096, 10).await, ReplyStatus::Io);
+    assert_eq!(client.write_status(&dirty, 0, 5000, b"x").await, ReplyStatus::Io);
     assert!(client.read(&dirty, 0, 8192, 100_000).await == data[8192..108_192]);
     seal(&meta, &dirty).await;
-    let outcome = stored(&meta, vec![put(&dirty, "d", 200_000, PutCondition::None)]).await;
-    assert!(matches!(outcome[0], StoreOutcome::Damaged(_)), "{outcome:?}");
+    let outcome = stored(&meta, vec![put(&dirty, "d", 200_000, PutPrecondition::None)]).await;
+    assert!(matches!(outcome[0], S3UploadOutcome::Damaged(_)), "{outcome:?}");
     // After an overwrite, the data is valid again.
     let next = File { generation: Generation(2), ..dirty };
-    assert_eq!(client.present(&next).await, Status::Ok);
+    assert_eq!(client.present(&next).await, ReplyStatus::Ok);
     client.write(&next, 0, 4096, &[7; 4096]).await;
     assert!(client.read(&next, 0, 4096, 4096).await == [7; 4096]);
     node.shutdown().await;
@@ -414,7 +426,7 @@ async fn rotten_clean_blocks_come_back_from_s3_and_dirty_ones_are_eio() {
 async fn a_scrub_finds_rot_in_unread_blocks_and_drops_it_where_s3_has_the_bytes() {
     let mut world = World::new(64 * MIB, 1).await;
     let body = pattern(1, 300_000);
-    let none = ebb_bucket::Condition::None;
+    let none = ebb_bucket::WritePrecondition::None;
     let tag = world.bucket.put("k", body.clone(), &Default::default(), &none).await.expect("PUT");
     let node = world.start().await;
     world.beats(2).await;
@@ -424,8 +436,8 @@ async fn a_scrub_finds_rot_in_unread_blocks_and_drops_it_where_s3_has_the_bytes(
     {
         let client = Client::new(&world, node.port(), 5).await;
         let meta = MetaPeer::new(&world, node.port()).await;
-        assert_eq!(client.present(&clean).await, Status::Ok);
-        assert_eq!(client.present(&dirty).await, Status::Ok);
+        assert_eq!(client.present(&clean).await, ReplyStatus::Ok);
+        assert_eq!(client.present(&dirty).await, ReplyStatus::Ok);
         client.read(&clean, 0, 0, 300_000).await;
         client.write(&dirty, 0, 0, &data).await;
         meta.eventually_clean(300_000).await;
@@ -447,12 +459,12 @@ async fn a_scrub_finds_rot_in_unread_blocks_and_drops_it_where_s3_has_the_bytes(
     assert_eq!((stats.checksum_repairs, stats.damaged_blocks), (1, 2), "{stats:?}");
     assert!(stats.scrubbed_bytes >= 500_000, "{stats:?}");
     let client = Client::new(&world, node.port(), 6).await;
-    assert_eq!(client.present(&clean).await, Status::Ok);
-    assert_eq!(client.present(&dirty).await, Status::Ok);
+    assert_eq!(client.present(&clean).await, ReplyStatus::Ok);
+    assert_eq!(client.present(&dirty).await, ReplyStatus::Ok);
     assert!(client.read(&clean, 0, 0, 300_000).await == body);
     // Does not check the errors: another pass may have found the dirty blocks again.
     assert_eq!(meta.stats().await.checksum_repairs, 1, "the scrub dropped it before the read");
-    assert_eq!(client.read_status(&dirty, 0, 4096, 10).await, Status::Io, "never wrong bytes");
+    assert_eq!(client.read_status(&dirty, 0, 4096, 10).await, ReplyStatus::Io, "never wrong bytes");
     // After an overwrite the data is valid, and the next pass reports that.
     client.write(&dirty, 0, 4096, &[7; 8192]).await;
     let passes = meta.stats().await.scrub_passes;
@@ -481,13 +493,13 @@ async fn a_seal_ends_a_generation_also_where_nothing_was_written_yet() {
     let client = Client::new(&world, node.port(), 5).await;
     let meta = MetaPeer::new(&world, node.port()).await;
     let file = File::new(1);
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     client.write(&file, 0, 0, b"the first one").await;
     assert_eq!(seal(&meta, &file).await.written_end_offset, 13);
     // The first chunks of the next stripes are in other groups, of which the store knows nothing.
     for stripe in 1..5 {
         let late = client.write_status(&file, stripe * 4, 0, b"late").await;
-        assert_eq!(late, Status::StaleGeneration, "stripe {stripe}");
+        assert_eq!(late, ReplyStatus::StaleGeneration, "stripe {stripe}");
     }
     node.shutdown().await;
 }
@@ -508,25 +520,29 @@ async fn a_fence_waits_for_the_map_it_speaks_of() {
     assert_ne!(near, far, "the inode number must be chosen so");
     let me = world.meta().map.pgs[usize::from(far.0)].members.clone();
     world.change_map(|map| map.pgs[usize::from(far.0)].members.clear()).await;
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     client.write(&file, 0, 0, b"written").await;
 
     let next = MapVersion(world.meta().map.version.0 + 1);
-    let item =
-        SealItem { inode: file.inode, generation: file.generation, alloc_limit: file.alloc_limit };
-    let asked = Control::Seal(next, vec![item]);
-    let early = meta.connection.control(&asked, TIMEOUT).await.expect_err("no such map yet");
-    assert_eq!(early.status(), Some(Status::Busy));
+    let item = InodeSealRequest {
+        inode: file.inode,
+        generation_to_seal: file.generation,
+        write_offset_limit: file.alloc_limit,
+    };
+    let asked = ControlRequest::Seal(next, vec![item]);
+    let early =
+        meta.connection.send_control_request(&asked, TIMEOUT).await.expect_err("no such map yet");
+    assert_eq!(early.status(), Some(ReplyStatus::Busy));
     client.write(&file, 0, 0, b"not sealed").await;
 
     let sealing = tokio::spawn({
         let meta = meta.clone();
         async move {
             loop {
-                match meta.connection.control(&asked, TIMEOUT).await {
+                match meta.connection.send_control_request(&asked, TIMEOUT).await {
                     Ok(reply) => return reply,
                     // The request waits only for a second; the real leader retries too.
-                    Err(e) => assert_eq!(e.status(), Some(Status::Busy)),
+                    Err(e) => assert_eq!(e.status(), Some(ReplyStatus::Busy)),
                 }
             }
         }
@@ -534,9 +550,9 @@ async fn a_fence_waits_for_the_map_it_speaks_of() {
     world.change_map(|map| map.pgs[usize::from(far.0)].members.clone_from(&me)).await;
     assert!(matches!(sealing.await.expect("no panic"), ControlReply::Sealed(_)));
     // The core leads another group now, so it knows no layout any more.
-    assert_eq!(client.write_status(&file, 4, 0, b"late").await, Status::NeedGrant);
-    assert_eq!(client.present(&file).await, Status::Ok);
-    assert_eq!(client.write_status(&file, 4, 0, b"late").await, Status::StaleGeneration);
+    assert_eq!(client.write_status(&file, 4, 0, b"late").await, ReplyStatus::NeedGrant);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
+    assert_eq!(client.write_status(&file, 4, 0, b"late").await, ReplyStatus::StaleGeneration);
     node.shutdown().await;
 }
 
@@ -557,20 +573,20 @@ async fn flushed_bytes_are_served_before_the_result_arrives_though_groups_come()
     let anew = inodes.find(|n| ![group(kept), group(outside)].contains(&group(*n))).expect("some");
 
     let (written, other) = (pattern(1, 50_000), pattern(2, 50_000));
-    let none = ebb_bucket::Condition::None;
+    let none = ebb_bucket::WritePrecondition::None;
     let mut files = Vec::new();
     for inode in [kept, outside, anew] {
         let file = File::new(inode);
-        assert_eq!(client.present(&file).await, Status::Ok);
+        assert_eq!(client.present(&file).await, ReplyStatus::Ok);
         client.write(&file, 0, 0, &written).await;
         seal(&meta, &file).await;
         let key = format!("f{inode}");
         let tag = world.bucket.put(&key, other.clone(), &Default::default(), &none).await;
         let mut after = File::backed(inode, &key, tag.expect("PUT").as_str(), 50_000);
         after.layout.version = LayoutVersion(2);
-        after.layout.content = ContentId(2);
-        after.layout.clean_generation = Generation(1);
-        after.layout.lineage = Lineage(u64::from(inode == outside));
+        after.layout.content_id = ContentId(2);
+        after.layout.last_flushed_generation = Generation(1);
+        after.layout.object_lineage = Lineage(u64::from(inode == outside));
         files.push(after);
     }
     // The first file's group does not change, but the core gets another group. The group of the
@@ -588,7 +604,7 @@ async fn flushed_bytes_are_served_before_the_result_arrives_though_groups_come()
     for (file, (bytes, dirty)) in files.iter_mut().zip(expected) {
         file.least_map = client.map_version;
         let before = meta.stats().await;
-        assert_eq!(client.present(file).await, Status::Ok);
+        assert_eq!(client.present(file).await, ReplyStatus::Ok);
         let read = client.read(file, 0, 0, 50_000).await;
         assert!(read == *bytes, "inode {}", file.inode.0);
         let after = meta.stats().await;
@@ -608,18 +624,23 @@ async fn empty_scopes_are_forgotten_only_in_new_primary_terms() {
     let meta = MetaPeer::new(&world, node.port()).await;
     let (mut dirty, old) = (File::new(1), File::new(2));
     for file in [&dirty, &old] {
-        assert_eq!(client.present(file).await, Status::Ok);
+        assert_eq!(client.present(file).await, ReplyStatus::Ok);
     }
     client.write(&dirty, 0, 0, b"not in S3").await;
-    let membership_requests = || world.meta().membership_requests[&NODE].new_primary_terms.clone();
+    let membership_requests =
+        || world.meta().membership_requests[&NODE].primary_term_requests.clone();
     assert_eq!(membership_requests(), []);
     for first in (2..10_000 / u64::from(PGS)).step_by(100) {
         let inodes = (first..first + 100).map(InodeId);
-        let (generation, alloc_limit) = (old.generation, old.alloc_limit);
-        let seals = inodes.clone().map(|inode| SealItem { inode, generation, alloc_limit });
-        meta.control(Control::Seal(MapVersion(1), seals.collect())).await;
-        let aborts = inodes.map(|inode| (inode, generation)).collect();
-        meta.control(Control::FlushAborted(MapVersion(1), aborts)).await;
+        let (generation_to_seal, write_offset_limit) = (old.generation, old.alloc_limit);
+        let seals = inodes.clone().map(|inode| InodeSealRequest {
+            inode,
+            generation_to_seal,
+            write_offset_limit,
+        });
+        meta.control(ControlRequest::Seal(MapVersion(1), seals.collect())).await;
+        let aborts = inodes.map(|inode| (inode, generation_to_seal)).collect();
+        meta.control(ControlRequest::FlushAborted(MapVersion(1), aborts)).await;
     }
     let me = CoreRef { node: NODE, core: CoreId(0) };
     eventually("the core asks for new primary terms", || {
@@ -628,7 +649,7 @@ async fn empty_scopes_are_forgotten_only_in_new_primary_terms() {
     .await;
 
     // One group keeps its lead, so an old grant still passes there.
-    let kept = usize::from(PgId::of(old.inode, StripeIndex(0), PGS).0);
+    let kept = usize::from(PgId::of_stripe(old.inode, StripeIndex(0), PGS).0);
     let begin_leads = |map: &mut ClusterMap, but: Option<usize>| {
         for (at, group) in map.pgs.iter_mut().enumerate() {
             group.epoch = PgEpoch(map.version.0);
@@ -640,16 +661,16 @@ async fn empty_scopes_are_forgotten_only_in_new_primary_terms() {
     world.change_map(|map| begin_leads(map, Some(kept))).await;
     eventually("the core asks again", || membership_requests() == [(me, MapVersion(2))]).await;
     (client.map_version, client.epoch) = (MapVersion(2), PgEpoch(2));
-    assert_eq!(client.present(&old).await, Status::Ok);
-    assert_eq!(client.write_status(&old, 0, 0, b"late").await, Status::StaleGeneration);
+    assert_eq!(client.present(&old).await, ReplyStatus::Ok);
+    assert_eq!(client.write_status(&old, 0, 0, b"late").await, ReplyStatus::StaleGeneration);
 
     world.change_map(|map| begin_leads(map, None)).await;
     (client.map_version, client.epoch) = (MapVersion(3), PgEpoch(3));
     dirty.least_map = MapVersion(3);
     for file in [&dirty, &old] {
-        assert_eq!(client.present(file).await, Status::Ok);
+        assert_eq!(client.present(file).await, ReplyStatus::Ok);
     }
-    assert_eq!(client.write_status(&old, 0, 0, b"late").await, Status::StaleEpoch);
+    assert_eq!(client.write_status(&old, 0, 0, b"late").await, ReplyStatus::StaleEpoch);
     // Journaled after the record that forgets the minimum generations.
     client.write(&dirty, 0, 9, b" yet").await;
     assert_eq!(client.read(&dirty, 0, 0, 13).await, b"not in S3 yet");

@@ -2,11 +2,11 @@
 
 use crate::common::client::*;
 use crate::common::*;
-use ebb_dataplane_protocol::auth::{PeerHello, Role};
-use ebb_dataplane_protocol::control::{Control, ControlReply};
+use ebb_dataplane_protocol::auth::{CallerRole, PeerHello};
+use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
 use ebb_dataplane_protocol::data::PeerRead;
 use ebb_dataplane_protocol::*;
-use ebb_rpc::{Connection, Identity};
+use ebb_rpc::{CallerIdentity, Connection};
 use std::time::{Duration, Instant};
 
 const MIB: u64 = 1 << 20;
@@ -41,7 +41,7 @@ async fn move_all(world: &World, donor: &MetaPeer) -> (PgEpoch, MapVersion) {
         })
         .await;
     for pg in 0..PGS {
-        let done = donor.control(Control::ReleasePg(PgId(pg), epoch)).await;
+        let done = donor.control(ControlRequest::ReleasePg(PgId(pg), epoch)).await;
         assert_eq!(done, ControlReply::Done);
     }
     let version = world.meta().map.version;
@@ -49,7 +49,7 @@ async fn move_all(world: &World, donor: &MetaPeer) -> (PgEpoch, MapVersion) {
 }
 
 async fn put(world: &World, key: &str, body: &[u8]) -> String {
-    let none = ebb_bucket::Condition::None;
+    let none = ebb_bucket::WritePrecondition::None;
     let tag = world.bucket.put(key, body.to_vec(), &Default::default(), &none).await.expect("PUT");
     tag.as_str().to_owned()
 }
@@ -97,9 +97,9 @@ async fn data_of_a_moved_group_is_read_from_its_former_holder_before_s3() {
     // object is gone.
     let mut newer = file.clone();
     newer.layout.version = LayoutVersion(2);
-    newer.layout.content = ContentId(2);
+    newer.layout.content_id = ContentId(2);
     client_at(&client, &newer).await;
-    assert_eq!(client.read_status(&newer, 0, 0, 4096).await, Status::BackingChanged);
+    assert_eq!(client.read_status(&newer, 0, 0, 4096).await, ReplyStatus::BackingChanged);
     assert_eq!(receiver.stats().await.peer_reads, stats.peer_reads);
     // The object exists again with other bytes, and these are read.
     let other = pattern(2, body.len());
@@ -108,7 +108,7 @@ async fn data_of_a_moved_group_is_read_from_its_former_holder_before_s3() {
     newest.mode = GrantMode::Read;
     newest.least_map = version;
     newest.layout.version = LayoutVersion(3);
-    newest.layout.content = ContentId(3);
+    newest.layout.content_id = ContentId(3);
     client_at(&client, &newest).await;
     assert!(read_all(&client, &newest, other.len()).await == other);
     first.shutdown().await;
@@ -128,7 +128,7 @@ async fn a_former_holder_that_dropped_it_or_is_gone_costs_nothing_but_a_fetch() 
     assert!(read_all(&client, &file, body.len()).await == body);
     donor.eventually_clean(body.len() as u64).await;
     let (epoch, version) = move_all(&world, &donor).await;
-    assert_eq!(donor.control(Control::EvictClean(Vec::new())).await, ControlReply::Done);
+    assert_eq!(donor.control(ControlRequest::EvictClean(Vec::new())).await, ControlReply::Done);
 
     let mut client = Client::new(&world, second.port(), 12).await;
     let receiver = MetaPeer::new(&world, second.port()).await;
@@ -140,7 +140,7 @@ async fn a_former_holder_that_dropped_it_or_is_gone_costs_nothing_but_a_fetch() 
     // The first node is gone, and its port refuses connections.
     first.shutdown().await;
     receiver.eventually_clean(body.len() as u64).await;
-    assert_eq!(receiver.control(Control::EvictClean(Vec::new())).await, ControlReply::Done);
+    assert_eq!(receiver.control(ControlRequest::EvictClean(Vec::new())).await, ControlReply::Done);
     let started = Instant::now();
     assert!(read_all(&client, &file, body.len()).await == body);
     assert!(started.elapsed() < Duration::from_secs(4), "{:?}", started.elapsed());
@@ -152,8 +152,8 @@ async fn client_at(client: &Client, file: &File) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         match client.present(file).await {
-            Status::Ok => return,
-            Status::Busy | Status::NoLease if Instant::now() < deadline => {
+            ReplyStatus::Ok => return,
+            ReplyStatus::Busy | ReplyStatus::NoLease if Instant::now() < deadline => {
                 tokio::time::sleep(Duration::from_millis(10)).await;
             }
             status => panic!("{status:?}"),
@@ -168,64 +168,67 @@ async fn only_a_core_that_means_this_one_is_heard_and_only_once() {
     world.beats(2).await;
     let store = world.meta().map.nodes[0].store;
     let hello = PeerHello {
-        from: core(NodeId(9)),
-        store: 1,
-        boot: 2,
-        to: core(NODE),
+        caller_core: core(NodeId(9)),
+        caller_store_id: 1,
+        caller_boot_id: 2,
+        callee_core: core(NODE),
         callee_store_id: store,
     };
     let address = format!("127.0.0.1:{}", node.port());
-    let connect = |role: Role, peer: Option<PeerHello>| {
-        let identity = Identity { cluster: CLUSTER, peer, ..Identity::new(key(), role) };
+    let connect = |role: CallerRole, peer_core_ids: Option<PeerHello>| {
+        let identity =
+            CallerIdentity { cluster: CLUSTER, peer_core_ids, ..CallerIdentity::new(key(), role) };
         let address = address.clone();
         async move { Connection::connect(&address, &identity, TIMEOUT).await }
     };
     // A wrong node, core or store in the hello; no core; a client that names a core.
     let core_1 = CoreRef { node: NODE, core: CoreId(1) };
     for wrong in [
-        PeerHello { to: core(NodeId(99)), ..hello },
-        PeerHello { to: core_1, ..hello },
+        PeerHello { callee_core: core(NodeId(99)), ..hello },
+        PeerHello { callee_core: core_1, ..hello },
         PeerHello { callee_store_id: store ^ 1, ..hello },
     ] {
-        connect(Role::Node, Some(wrong)).await.expect_err("a hello for another core");
+        connect(CallerRole::Node, Some(wrong)).await.expect_err("a hello for another core");
     }
-    connect(Role::Node, None).await.expect_err("a hello without a core");
-    connect(Role::Client, Some(hello)).await.expect_err("a client that names a core");
+    connect(CallerRole::Node, None).await.expect_err("a hello without a core");
+    connect(CallerRole::Client, Some(hello)).await.expect_err("a client that names a core");
     let meta = MetaPeer::new(&world, node.port()).await;
     assert_eq!(meta.stats().await.refused_handshakes, 5);
 
     let ask = |content: u64| {
-        let header = Header { length: 4096, ..Header::request(Opcode::PeerRead, 0) };
-        let body = PeerRead { content: ContentId(content), valid_bytes: 1 << 30 }.encode();
+        let header = Header { length_in_chunk: 4096, ..Header::request(Opcode::PeerRead, 0) };
+        let body =
+            PeerRead { content_id: ContentId(content), object_valid_bytes: 1 << 30 }.encode();
         (header, bytes::Bytes::copy_from_slice(&body))
     };
     let none = bytes::Bytes::new;
     let (header, body) = ask(1);
-    let older = connect(Role::Node, Some(hello)).await.expect("a core");
+    let older = connect(CallerRole::Node, Some(hello)).await.expect("a core");
     let reply = older.call(header, body.clone(), none(), TIMEOUT).await.expect("answered");
-    assert_eq!(reply.header.status, Status::NotHere);
+    assert_eq!(reply.header.status, ReplyStatus::NotHere);
     // Clients may not send peer reads, whatever their grants. Nor may cores send clients' reads.
-    let client = connect(Role::Client, None).await.expect("a client");
+    let client = connect(CallerRole::Client, None).await.expect("a client");
     let reply = client.call(header, body.clone(), none(), TIMEOUT).await.expect("answered");
-    assert_eq!(reply.header.status, Status::Forbidden);
+    assert_eq!(reply.header.status, ReplyStatus::Forbidden);
     let read = Header::request(Opcode::Read, 0);
     let reply = older.call(read, none(), none(), TIMEOUT).await.expect("answered");
-    assert_eq!(reply.header.status, Status::Forbidden);
+    assert_eq!(reply.header.status, ReplyStatus::Forbidden);
     // Cores of one node have a connection each; a newer one of a core closes its older one.
-    let elsewhere = PeerHello { from: CoreRef { core: CoreId(1), ..hello.from }, ..hello };
-    let other = connect(Role::Node, Some(elsewhere)).await.expect("another core");
-    let identity = Identity {
+    let elsewhere =
+        PeerHello { caller_core: CoreRef { core: CoreId(1), ..hello.caller_core }, ..hello };
+    let other = connect(CallerRole::Node, Some(elsewhere)).await.expect("another core");
+    let identity = CallerIdentity {
         cluster: CLUSTER,
-        peer: Some(hello),
-        lane: 1,
-        ..Identity::new(key(), Role::Node)
+        peer_core_ids: Some(hello),
+        connection_index: 1,
+        ..CallerIdentity::new(key(), CallerRole::Node)
     };
     let bulk = Connection::connect(&address, &identity, TIMEOUT).await.expect("another channel");
-    let newer = connect(Role::Node, Some(hello)).await.expect("the same core");
+    let newer = connect(CallerRole::Node, Some(hello)).await.expect("the same core");
     older.call(header, body.clone(), none(), TIMEOUT).await.expect_err("it was closed");
     for alive in [&other, &bulk, &newer] {
         let reply = alive.call(header, body.clone(), none(), TIMEOUT).await.expect("answered");
-        assert_eq!(reply.header.status, Status::NotHere);
+        assert_eq!(reply.header.status, ReplyStatus::NotHere);
     }
     node.shutdown().await;
 }
@@ -239,7 +242,7 @@ fn liar(bytes: Vec<u8>) -> (u16, std::thread::JoinHandle<u64>) {
     let thread = std::thread::spawn(move || {
         let (s, _) = listener.accept().expect("called");
         s.set_read_timeout(Some(TIMEOUT)).expect("set");
-        let port = ebb_rpc::handshake::Port::new(key(), CLUSTER);
+        let port = ebb_rpc::handshake::ListenerAuth::new(key(), CLUSTER);
         let (mut s, _) = ebb_rpc::blocking::Stream::accept(s, &port, false).expect("proved");
         let mut asked = 0;
         loop {
@@ -251,12 +254,13 @@ fn liar(bytes: Vec<u8>) -> (u16, std::thread::JoinHandle<u64>) {
             let mut body = vec![0; h.body_bytes as usize];
             s.read_exact(&mut body).expect("its body");
             asked += 1;
-            let at = h.chunk.start() as usize + h.offset as usize;
-            let mut payload = bytes[at..at + h.length as usize].to_vec();
+            let at = h.chunk.start_offset() as usize + h.offset_in_chunk as usize;
+            let mut payload = bytes[at..at + h.length_in_chunk as usize].to_vec();
             let crcs: Vec<u32> = payload.chunks(4096).map(crc32c).collect();
             payload[5000] ^= 1;
             let reply = encode_checksums(&crcs);
-            let header = h.reply(Status::Ok).with_body(&reply).with_payload(payload.len() as u32);
+            let header =
+                h.reply(ReplyStatus::Ok).with_body(&reply).with_payload_len(payload.len() as u32);
             s.write_all(&[&header.encode()[..], &reply, &payload].concat()).expect("sent");
         }
     });

@@ -6,7 +6,7 @@
 use crate::common::client::*;
 use crate::common::forgetful::{Counts, ForgetfulDisk};
 use crate::common::*;
-use ebb_dataplane_protocol::data::DataContext;
+use ebb_dataplane_protocol::data::DataRequestContext;
 use ebb_dataplane_protocol::*;
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -38,7 +38,7 @@ const SLOTS: [(u32, u32, usize); 12] = [
 struct Pending {
     slot: usize,
     seed: u64,
-    context: DataContext,
+    context: DataRequestContext,
 }
 
 /// A client with a file of its own, and its acked writes.
@@ -68,7 +68,7 @@ impl Writer {
             sequence: Arc::clone(&self.sequence),
             ..Client::new(world, port, session).await
         };
-        assert_eq!(client.present(&self.file).await, Status::Ok);
+        assert_eq!(client.present(&self.file).await, ReplyStatus::Ok);
         client
     }
 
@@ -107,8 +107,8 @@ impl Writer {
         loop {
             let answer = client.ask_write(&self.file, chunk, offset, &data, context).await?;
             match answer.header.status {
-                Status::Ok => break,
-                Status::Busy | Status::NoLease => {
+                ReplyStatus::Ok => break,
+                ReplyStatus::Busy | ReplyStatus::NoLease => {
                     tokio::time::sleep(Duration::from_millis(5)).await
                 }
                 // The disk's power was cut a moment before the process was killed.
@@ -176,7 +176,7 @@ async fn power_cuts(
         }
     }
     node.shutdown().await;
-    let report = ebb_dataplane::check(&device_file).expect("a sound device file");
+    let report = ebb_dataplane::verify_checksums(&device_file).expect("a sound device file");
     println!("{report:?}");
     Some(Ok((acked.load(Ordering::Relaxed), disk.counts())))
 }

@@ -4,7 +4,7 @@
 use crate::common::client::*;
 use crate::common::*;
 use ebb_dataplane::NodeConfig;
-use ebb_dataplane_protocol::control::{Control, ControlReply};
+use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
 use ebb_dataplane_protocol::*;
 
 const MIB: u64 = 1 << 20;
@@ -50,7 +50,7 @@ async fn an_acked_write_is_on_the_backups_device_after_both_are_killed() {
     // Written before the group has another member, so it comes with the copy.
     let mut file = File::new(100);
     let alone = client(&world, first.port(), 11).await;
-    assert_eq!(alone.present(&file).await, Status::Ok);
+    assert_eq!(alone.present(&file).await, ReplyStatus::Ok);
     let before = pattern(1, 3 << 20);
     alone.write(&file, 0, 4096, &before).await;
     alone.write(&file, 1, 100, b"inside the journal").await;
@@ -59,7 +59,8 @@ async fn an_acked_write_is_on_the_backups_device_after_both_are_killed() {
     eventually("the primary asks to make the member in-sync", || {
         let membership_requests =
             world.meta().membership_requests.get(&one).cloned().unwrap_or_default();
-        membership_requests.in_sync.iter().filter(|w| w.member == core(two)).count() == groups
+        membership_requests.members_to_mark_in_sync.iter().filter(|w| w.member == core(two)).count()
+            == groups
     })
     .await;
     members(&world, &[one, two], &[], false).await;
@@ -68,7 +69,7 @@ async fn an_acked_write_is_on_the_backups_device_after_both_are_killed() {
     // large as possible.
     let both = client(&world, first.port(), 12).await;
     file.generation = Generation(1);
-    assert_eq!(both.present(&file).await, Status::Ok);
+    assert_eq!(both.present(&file).await, ReplyStatus::Ok);
     let large = pattern(2, CHUNK_BYTES as usize);
     let whole = (4..12).map(|chunk| both.write(&file, chunk, 0, &large));
     let small: Vec<Vec<u8>> = (0..200).map(|n| pattern(n + 10, 5000)).collect();
@@ -89,7 +90,7 @@ async fn an_acked_write_is_on_the_backups_device_after_both_are_killed() {
     members(&world, &[two], &[], true).await;
     let other = client(&world, second.port(), 13).await;
     file.least_map = other.map_version;
-    assert_eq!(other.present(&file).await, Status::Ok);
+    assert_eq!(other.present(&file).await, ReplyStatus::Ok);
     assert!(other.read(&file, 0, 4096, before.len() as u32).await == before);
     assert_eq!(other.read(&file, 1, 100, 18).await, b"inside the journal");
     for chunk in 4..12 {
@@ -112,7 +113,7 @@ async fn without_its_backup_a_primary_acks_nothing_until_the_backup_is_dropped()
     members(&world, &[one, two], &[], false).await;
     let file = File::new(100);
     let before = client(&world, first.port(), 11).await;
-    assert_eq!(before.present(&file).await, Status::Ok);
+    assert_eq!(before.present(&file).await, ReplyStatus::Ok);
     before.write(&file, 0, 0, b"on both").await;
     second.kill9();
     world.meta().behind.insert(two);
@@ -124,15 +125,15 @@ async fn without_its_backup_a_primary_acks_nothing_until_the_backup_is_dropped()
     eventually("the primary asks to drop the member", || {
         let membership_requests =
             world.meta().membership_requests.get(&one).cloned().unwrap_or_default();
-        membership_requests.unreachable.iter().any(|w| w.member == core(two))
+        membership_requests.members_to_remove.iter().any(|w| w.member == core(two))
     })
     .await;
     assert!(!late.is_finished(), "nothing was answered meanwhile");
     members(&world, &[one], &[], false).await;
     // The write's epoch is over, so the client sends it again, and the window answers it.
-    assert_ne!(late.await.expect("no panic"), Status::Ok);
+    assert_ne!(late.await.expect("no panic"), ReplyStatus::Ok);
     let after = client(&world, first.port(), 11).await;
-    assert_eq!(after.present(&file).await, Status::Ok);
+    assert_eq!(after.present(&file).await, ReplyStatus::Ok);
     after.write(&file, 0, 8192, b"on one").await;
     assert_eq!(after.read(&file, 0, 8192, 6).await, b"on one");
     first.shutdown().await;
@@ -152,7 +153,7 @@ async fn a_silent_backup_is_given_up_and_not_waited_for_when_it_is_added_again()
     members(&world, &[one, two], &[], false).await;
     let file = File::new(100);
     let before = client(&world, first.port(), 11).await;
-    assert_eq!(before.present(&file).await, Status::Ok);
+    assert_eq!(before.present(&file).await, ReplyStatus::Ok);
     before.write(&file, 0, 0, b"on both").await;
     second.pause().await;
     world.meta().behind.insert(two);
@@ -164,7 +165,7 @@ async fn a_silent_backup_is_given_up_and_not_waited_for_when_it_is_added_again()
     let given_up = || {
         let membership_requests =
             world.meta().membership_requests.get(&one).cloned().unwrap_or_default();
-        membership_requests.unreachable.iter().any(|w| w.member == core(two))
+        membership_requests.members_to_remove.iter().any(|w| w.member == core(two))
     };
     eventually("the primary asks to drop the member", given_up).await;
     // The primary also asks this while it tries to connect, in every heartbeat.
@@ -183,12 +184,12 @@ async fn a_silent_backup_is_given_up_and_not_waited_for_when_it_is_added_again()
             }
         })
         .await;
-    assert_ne!(late.await.expect("no panic"), Status::Ok, "its epoch is over");
+    assert_ne!(late.await.expect("no panic"), ReplyStatus::Ok, "its epoch is over");
     let after = client(&world, first.port(), 11).await;
-    assert_eq!(after.present(&file).await, Status::Ok);
+    assert_eq!(after.present(&file).await, ReplyStatus::Ok);
     let written = after.write_status(&file, 0, 8192, b"on one");
     let written = tokio::time::timeout(std::time::Duration::from_secs(10), written).await;
-    assert_eq!(written.expect("the write must not wait for the member"), Status::Ok);
+    assert_eq!(written.expect("the write must not wait for the member"), ReplyStatus::Ok);
     assert_eq!(after.read(&file, 0, 8192, 6).await, b"on one");
     world.beats(2).await;
     assert!(!given_up(), "it doesn't count, so the primary need not drop it");
@@ -197,7 +198,7 @@ async fn a_silent_backup_is_given_up_and_not_waited_for_when_it_is_added_again()
     eventually("the member gets a copy and may become in-sync", || {
         let membership_requests =
             world.meta().membership_requests.get(&one).cloned().unwrap_or_default();
-        membership_requests.in_sync.iter().filter(|w| w.member == core(two)).count()
+        membership_requests.members_to_mark_in_sync.iter().filter(|w| w.member == core(two)).count()
             == usize::from(PGS)
     })
     .await;
@@ -219,18 +220,18 @@ async fn a_primary_that_yielded_shows_nothing_that_the_next_may_have_overwritten
     let mut file = File::new(100);
     let group = PgId::of_chunk(file.inode, ChunkIndex(0), PGS);
     let mut reader = client(&world, first.port(), 11).await;
-    assert_eq!(reader.present(&file).await, Status::Ok);
+    assert_eq!(reader.present(&file).await, ReplyStatus::Ok);
     reader.write(&file, 0, 0, b"before").await;
 
     // The primary yields, but the new epoch does not come, so it stays the primary.
     let meta = MetaPeer::new(&world, first.port()).await;
     let epoch = reader.epoch;
-    for order in [Control::Freeze(group, epoch), Control::Yield(group, epoch)] {
+    for order in [ControlRequest::Freeze(group, epoch), ControlRequest::Yield(group, epoch)] {
         assert_eq!(meta.control(order).await, ControlReply::Done);
     }
-    assert_eq!(reader.read_status(&file, 0, 0, 6).await, Status::StaleEpoch);
+    assert_eq!(reader.read_status(&file, 0, 0, 6).await, ReplyStatus::StaleEpoch);
     members(&world, &[one, two], &[], false).await;
-    let late = meta.control(Control::Yield(group, epoch)).await;
+    let late = meta.control(ControlRequest::Yield(group, epoch)).await;
     assert!(matches!(late, ControlReply::Refused(_)), "it stays the primary: {late:?}");
     (reader.map_version, reader.epoch) = (world.meta().map.version, PgEpoch(epoch.0 + 1));
     let epoch = reader.epoch;
@@ -239,7 +240,7 @@ async fn a_primary_that_yielded_shows_nothing_that_the_next_may_have_overwritten
 
     // The primary yields. Then come the new epoch and one in which it is not a member any more, but
     // it learns of neither.
-    for order in [Control::Freeze(group, epoch), Control::Yield(group, epoch)] {
+    for order in [ControlRequest::Freeze(group, epoch), ControlRequest::Yield(group, epoch)] {
         assert_eq!(meta.control(order).await, ControlReply::Done);
     }
     world.meta().behind.insert(one);
@@ -247,16 +248,16 @@ async fn a_primary_that_yielded_shows_nothing_that_the_next_may_have_overwritten
     members(&world, &[two], &[], false).await;
     let writer = client(&world, second.port(), 12).await;
     file.least_map = writer.map_version;
-    assert_eq!(writer.present(&file).await, Status::Ok);
+    assert_eq!(writer.present(&file).await, ReplyStatus::Ok);
     assert_eq!(writer.read(&file, 0, 0, 6).await, b"thawed");
     writer.write(&file, 0, 0, b"behind").await;
     // By its old map it is still the primary, and it serves the other groups.
     let other = (1..1000).map(File::new);
     let other = other.into_iter().find(|f| PgId::of_chunk(f.inode, ChunkIndex(0), PGS) != group);
     let other = other.expect("some file is in another group");
-    assert_eq!(reader.present(&other).await, Status::Ok);
+    assert_eq!(reader.present(&other).await, ReplyStatus::Ok);
     assert_eq!(reader.read(&other, 0, 0, 6).await, [0; 6], "its lease lives");
-    assert_eq!(reader.read_status(&file, 0, 0, 6).await, Status::StaleEpoch);
+    assert_eq!(reader.read_status(&file, 0, 0, 6).await, ReplyStatus::StaleEpoch);
     first.shutdown().await;
 }
 
@@ -277,7 +278,7 @@ async fn a_truncate_reaches_the_groups_that_are_taken_over_after_it_was_presente
     let mut file = File::new(100);
     let group = PgId::of_chunk(file.inode, ChunkIndex(0), PGS);
     let before = client(&world, first.port(), 11).await;
-    assert_eq!(before.present(&file).await, Status::Ok);
+    assert_eq!(before.present(&file).await, ReplyStatus::Ok);
     before.write(&file, 0, 0, &pattern(1, 8192)).await;
 
     // The core takes over the other groups first. No stream of this group is left.
@@ -299,16 +300,17 @@ async fn a_truncate_reaches_the_groups_that_are_taken_over_after_it_was_presente
         })
         .await;
     file.layout.version = LayoutVersion(2);
-    file.layout.truncates = vec![PendingTruncate { generation: Generation(1), at: 0 }];
+    file.layout.truncates =
+        vec![PendingTruncate { last_affected_generation: Generation(1), new_size_bytes: 0 }];
     file.generation = Generation(2);
     file.least_map = world.meta().map.version;
     let after = client(&world, second.port(), 12).await;
-    assert_eq!(after.present(&file).await, Status::Ok);
+    assert_eq!(after.present(&file).await, ReplyStatus::Ok);
 
     members(&world, &[two], &[], true).await;
     let after = client(&world, second.port(), 12).await;
     file.least_map = after.map_version;
-    assert_eq!(after.present(&file).await, Status::Ok);
+    assert_eq!(after.present(&file).await, ReplyStatus::Ok);
     assert!(after.read(&file, 0, 0, 8192).await == [0; 8192], "it was truncated");
 }
 
@@ -327,16 +329,20 @@ async fn a_member_that_is_behind_drops_nothing_before_it_knows_why() {
     let file = File::new(100);
     let group = PgId::of_chunk(file.inode, ChunkIndex(0), PGS);
     let writer = client(&world, first.port(), 11).await;
-    assert_eq!(writer.present(&file).await, Status::Ok);
+    assert_eq!(writer.present(&file).await, ReplyStatus::Ok);
     writer.write(&file, 0, 0, b"on both").await;
 
     world.meta().behind.insert(two);
     members(&world, &[one], &[], false).await;
     let epoch = world.meta().map.pgs[usize::from(group.0)].epoch;
-    let order = Control::DiscardPg(group, epoch, false);
+    let order = ControlRequest::DiscardPg(group, epoch, false);
     let meta = MetaPeer::new(&world, second.port()).await;
-    let early = meta.connection.control(&order, TIMEOUT).await.expect_err("it follows the group");
-    assert_eq!(early.status(), Some(Status::Busy));
+    let early = meta
+        .connection
+        .send_control_request(&order, TIMEOUT)
+        .await
+        .expect_err("it follows the group");
+    assert_eq!(early.status(), Some(ReplyStatus::Busy));
     world.meta().behind.remove(&two);
     world.beats(4).await;
     assert_eq!(meta.control(order).await, ControlReply::Done);
@@ -358,29 +364,29 @@ async fn a_full_backup_is_asked_to_be_dropped_unless_it_is_needed() {
     members(&world, &[one, two], &[], false).await;
     let file = File::new(100);
     let before = client(&world, first.port(), 11).await;
-    assert_eq!(before.present(&file).await, Status::Ok);
+    assert_eq!(before.present(&file).await, ReplyStatus::Ok);
     let piece = |n: u32| pattern(u64::from(n), MIB as usize);
     let mut written = 0;
     let refused = loop {
         let data = piece(written);
         match before.write_status(&file, written / 4, (written % 4) << 20, &data).await {
-            Status::Ok => written += 1,
+            ReplyStatus::Ok => written += 1,
             status => break status,
         }
         assert!(written < 64, "its device is smaller");
     };
-    assert_eq!(refused, Status::NoSpace, "after {written} MiB");
+    assert_eq!(refused, ReplyStatus::NoSpace, "after {written} MiB");
     let given_up = || {
         let membership_requests =
             world.meta().membership_requests.get(&one).cloned().unwrap_or_default();
-        membership_requests.unreachable.iter().any(|w| w.member == core(two))
+        membership_requests.members_to_remove.iter().any(|w| w.member == core(two))
     };
     // The group takes no new writes, and refuses them immediately.
     let next = |n: u32| before.write_status(&file, written / 4, (n % 4) << 20, b"next");
     let until = std::time::Instant::now() + std::time::Duration::from_secs(8);
     while std::time::Instant::now() < until {
         let status = tokio::time::timeout(std::time::Duration::from_secs(5), next(written)).await;
-        assert_eq!(status.expect("the write is answered"), Status::NoSpace);
+        assert_eq!(status.expect("the write is answered"), ReplyStatus::NoSpace);
         world.beats(1).await;
         assert!(!given_up(), "too few would remain");
     }
@@ -392,7 +398,7 @@ async fn a_full_backup_is_asked_to_be_dropped_unless_it_is_needed() {
     eventually("the primary asks to drop the member", given_up).await;
     members(&world, &[one], &[], false).await;
     let after = client(&world, first.port(), 12).await;
-    assert_eq!(after.present(&file).await, Status::Ok);
+    assert_eq!(after.present(&file).await, ReplyStatus::Ok);
     for n in written..written + 8 {
         after.write(&file, n / 4, (n % 4) << 20, &piece(n)).await;
     }

@@ -2,8 +2,8 @@
 
 use crate::common::client::*;
 use crate::common::*;
-use ebb_dataplane_protocol::control::{Control, ControlReply};
-use ebb_dataplane_protocol::header::{FLAG_PREFETCH, FLAG_RANDOM, FLAG_SEQUENTIAL};
+use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
+use ebb_dataplane_protocol::header::{FLAG_PREFETCH, FLAG_RANDOM_READ, FLAG_SEQUENTIAL_READ};
 use ebb_dataplane_protocol::*;
 
 const MIB: u64 = 1 << 20;
@@ -15,8 +15,8 @@ async fn writes_are_read_back_at_every_size_and_offset() {
     world.beats(2).await;
     let client = Client::new(&world, node.port(), 11).await;
     let file = File::new(100);
-    assert_eq!(client.write_status(&file, 0, 0, b"early").await, Status::NeedGrant);
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.write_status(&file, 0, 0, b"early").await, ReplyStatus::NeedGrant);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
 
     // A model of two chunks, which are overwritten at many sizes and offsets.
     let mut model = vec![vec![0u8; CHUNK_BYTES as usize]; 2];
@@ -57,7 +57,7 @@ async fn writes_are_read_back_at_every_size_and_offset() {
     let node = world.start().await;
     world.beats(2).await;
     let client = Client::new(&world, node.port(), 12).await;
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     for (chunk, model) in model.iter().enumerate() {
         assert!(client.read(&file, chunk as u32, 0, CHUNK_BYTES).await == *model);
     }
@@ -78,7 +78,7 @@ async fn concurrent_writers_and_readers_see_their_own_bytes() {
         tasks.push(tokio::spawn(async move {
             let file = File::new(1000 + session);
             for c in &clients {
-                assert_eq!(c.present(&file).await, Status::Ok);
+                assert_eq!(c.present(&file).await, ReplyStatus::Ok);
             }
             for round in 0..20u64 {
                 let chunk = (round % 5) as u32;
@@ -103,7 +103,7 @@ async fn a_miss_is_read_through_once_and_cached() {
     let body = pattern(5, 9 * MIB as usize + 1234);
     let etag = world
         .bucket
-        .put("big", body.clone(), &Default::default(), &ebb_bucket::Condition::None)
+        .put("big", body.clone(), &Default::default(), &ebb_bucket::WritePrecondition::None)
         .await
         .expect("PUT");
     let node = world.start().await;
@@ -111,7 +111,7 @@ async fn a_miss_is_read_through_once_and_cached() {
     let client = Client::new(&world, node.port(), 21).await;
     let meta = MetaPeer::new(&world, node.port()).await;
     let file = File::backed(200, "big", &etag.quoted(), body.len() as u64);
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     // Sixteen readers read the same bytes at once.
     let readers: Vec<_> = (0..16)
         .map(|_| {
@@ -138,7 +138,7 @@ async fn a_miss_is_read_through_once_and_cached() {
     meta.eventually_clean(body.len() as u64).await;
     assert!(meta.stats().await.misses > 0);
     // Now without S3: all data is cached.
-    world.s3.faults().add(ebb_local_s3::fault::Fault::every(
+    world.s3.faults().try_add(ebb_local_s3::fault::FaultRule::for_every_request(
         ebb_bucket::Operation::Get,
         ebb_local_s3::fault::FaultKind::InternalError,
     ));
@@ -153,7 +153,7 @@ async fn a_miss_is_read_through_once_and_cached() {
     world.s3.faults().clear();
     // So does a write into a block that is only in S3.
     let fresh = File { inode: InodeId(201), ..file.clone() };
-    assert_eq!(client.present(&fresh).await, Status::Ok);
+    assert_eq!(client.present(&fresh).await, ReplyStatus::Ok);
     client.write(&fresh, 2, 4000, b"edge").await;
     let from = 2 * CHUNK_BYTES as usize;
     let mut expected = body[from..from + 8192].to_vec();
@@ -169,21 +169,21 @@ async fn a_miss_is_read_through_once_and_cached() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_changed_or_missing_object_is_backing_changed() {
     let world = World::new(64 * MIB, 1).await;
-    let none = ebb_bucket::Condition::None;
+    let none = ebb_bucket::WritePrecondition::None;
     let meta = Default::default();
     let etag = world.bucket.put("k", vec![1u8; 9000], &meta, &none).await.expect("PUT");
     let node = world.start().await;
     world.beats(2).await;
     let client = Client::new(&world, node.port(), 31).await;
     let file = File::backed(300, "k", etag.as_str(), 9000);
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     world.bucket.put("k", vec![2u8; 9000], &meta, &none).await.expect("PUT");
-    assert_eq!(client.read_status(&file, 0, 0, 100).await, Status::BackingChanged);
-    assert_eq!(client.write_status(&file, 0, 10, b"x").await, Status::BackingChanged);
+    assert_eq!(client.read_status(&file, 0, 0, 100).await, ReplyStatus::BackingChanged);
+    assert_eq!(client.write_status(&file, 0, 10, b"x").await, ReplyStatus::BackingChanged);
     world.bucket.delete("k", None).await.expect("DELETE");
-    assert_eq!(client.read_status(&file, 0, 0, 100).await, Status::BackingChanged);
+    assert_eq!(client.read_status(&file, 0, 0, 100).await, ReplyStatus::BackingChanged);
     // A write of a whole block needs no old bytes.
-    assert_eq!(client.write_status(&file, 0, 0, &[3u8; 4096]).await, Status::Ok);
+    assert_eq!(client.write_status(&file, 0, 0, &[3u8; 4096]).await, ReplyStatus::Ok);
     node.shutdown().await;
 }
 
@@ -199,13 +199,13 @@ async fn acked_writes_survive_kill_9_and_a_delayed_duplicate_never_lands() {
         world.beats(2).await;
         let client = Client::new(&world, node.port(), 41).await;
         client.sequence.store(sequence, std::sync::atomic::Ordering::Relaxed);
-        assert_eq!(client.present(&file).await, Status::Ok);
+        assert_eq!(client.present(&file).await, ReplyStatus::Ok);
         assert!(client.read(&file, 0, 0, CHUNK_BYTES).await == model, "round {round}");
         // Duplicates from before the crash are answered, but not applied.
         for (sequence, offset, data) in &replays {
             let context = client.context(&file, *sequence);
             let reply = client.write_as(&file, 0, *offset, data, context).await;
-            assert_eq!(reply.header.status, Status::Ok);
+            assert_eq!(reply.header.status, ReplyStatus::Ok);
         }
         assert!(client.read(&file, 0, 0, CHUNK_BYTES).await == model, "round {round}");
         for i in 0..30u64 {
@@ -214,7 +214,7 @@ async fn acked_writes_survive_kill_9_and_a_delayed_duplicate_never_lands() {
             let data = pattern(round * 100 + i, len);
             let seq = client.next_sequence();
             let reply = client.write_as(&file, 0, offset, &data, client.context(&file, seq)).await;
-            assert_eq!(reply.header.status, Status::Ok);
+            assert_eq!(reply.header.status, ReplyStatus::Ok);
             let at = offset as usize;
             model[at..at + len].copy_from_slice(&data);
             if i == 3 {
@@ -233,7 +233,7 @@ async fn acked_writes_survive_kill_9_and_a_delayed_duplicate_never_lands() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_device_evicts_clean_data_then_says_no_space() {
     let world = World::new(64 * MIB, 1).await;
-    let none = ebb_bucket::Condition::None;
+    let none = ebb_bucket::WritePrecondition::None;
     let body = pattern(6, 24 * MIB as usize);
     let etag = world.bucket.put("c", body.clone(), &Default::default(), &none).await.expect("PUT");
     let node = world.start().await;
@@ -241,24 +241,24 @@ async fn a_full_device_evicts_clean_data_then_says_no_space() {
     let client = Client::new(&world, node.port(), 51).await;
     let meta = MetaPeer::new(&world, node.port()).await;
     let cached = File::backed(500, "c", etag.as_str(), body.len() as u64);
-    assert_eq!(client.present(&cached).await, Status::Ok);
+    assert_eq!(client.present(&cached).await, ReplyStatus::Ok);
     for chunk in 0..6 {
         client.read(&cached, chunk, 0, CHUNK_BYTES).await;
     }
     let file = File::new(501);
-    assert_eq!(client.present(&file).await, Status::Ok);
+    assert_eq!(client.present(&file).await, ReplyStatus::Ok);
     let mut written = 0u32;
     let full = loop {
         let data = pattern(u64::from(written), 1 << 20);
         let status = client.write_status(&file, written / 4, (written % 4) << 20, &data).await;
         match status {
-            Status::Ok => written += 1,
-            Status::Busy => {}
+            ReplyStatus::Ok => written += 1,
+            ReplyStatus::Busy => {}
             status => break status,
         }
         assert!(written < 200, "the device is 64 MiB");
     };
-    assert_eq!(full, Status::NoSpace);
+    assert_eq!(full, ReplyStatus::NoSpace);
     let stats = meta.stats().await;
     assert!(stats.evicted_bytes > 0 && stats.clean_bytes == 0, "{stats:?}");
     assert!(u64::from(written) * MIB > stats.capacity_bytes * 3 / 4, "{written} {stats:?}");
@@ -270,11 +270,11 @@ async fn a_full_device_evicts_clean_data_then_says_no_space() {
     assert!(client.read(&cached, 0, 0, 100_000).await == body[..100_000]);
     // Dropping the file frees its space.
     assert_eq!(
-        meta.control(Control::DropInodes(MapVersion(1), vec![file.inode])).await,
+        meta.control(ControlRequest::DropInodes(MapVersion(1), vec![file.inode])).await,
         ControlReply::Done
     );
     let other = File::new(502);
-    assert_eq!(client.present(&other).await, Status::Ok);
+    assert_eq!(client.present(&other).await, ReplyStatus::Ok);
     client.write(&other, 0, 0, &pattern(1, 4 << 20)).await;
     node.shutdown().await;
 }
@@ -284,7 +284,7 @@ async fn a_full_device_evicts_clean_data_then_says_no_space() {
 async fn a_read_says_whether_more_is_fetched_than_it_asks_for() {
     let world = World::new(256 * MIB, 1).await;
     let body = pattern(6, 32 * MIB as usize);
-    let none = ebb_bucket::Condition::None;
+    let none = ebb_bucket::WritePrecondition::None;
     let etag = world.bucket.put("k", body.clone(), &Default::default(), &none).await.expect("PUT");
     let node = world.start().await;
     world.beats(2).await;
@@ -300,16 +300,16 @@ async fn a_read_says_whether_more_is_fetched_than_it_asks_for() {
         meta.stats().await.clean_bytes
     };
     // Neither reads at the file's start nor consecutive reads fetch ahead.
-    client.flags = FLAG_RANDOM;
+    client.flags = FLAG_RANDOM_READ;
     let random = file(1);
-    assert_eq!(client.present(&random).await, Status::Ok);
+    assert_eq!(client.present(&random).await, ReplyStatus::Ok);
     for offset in [0, 4096, 1 << 20, 2 << 20] {
         assert!(client.read(&random, 0, offset, 4096).await == body[offset as usize..][..4096]);
     }
     // One client reads in two places in turn, starting in the middle of the file.
-    client.flags = FLAG_SEQUENTIAL;
+    client.flags = FLAG_SEQUENTIAL_READ;
     let streams = file(2);
-    assert_eq!(client.present(&streams).await, Status::Ok);
+    assert_eq!(client.present(&streams).await, ReplyStatus::Ok);
     client.read(&streams, 1, 1 << 20, 4096).await;
     let least = (3 << 18) + (3 << 20);
     assert_eq!(cached(least).await, least, "3 MiB from 5 MiB on, and 256 KiB three times");
@@ -320,16 +320,19 @@ async fn a_read_says_whether_more_is_fetched_than_it_asks_for() {
     // The reply has no data, and is sent when the data is cached.
     client.flags = FLAG_PREFETCH;
     let ahead = file(3);
-    assert_eq!(client.present(&ahead).await, Status::Ok);
+    assert_eq!(client.present(&ahead).await, ReplyStatus::Ok);
     let reply = client.read_frame(&ahead, 3, 100, 2 << 20).await;
-    assert_eq!((reply.header.status, reply.body.len(), reply.payload.len()), (Status::Ok, 0, 0));
+    assert_eq!(
+        (reply.header.status, reply.body.len(), reply.payload.len()),
+        (ReplyStatus::Ok, 0, 0)
+    );
     let least = least + (6 << 20) + (9 << 18);
     assert_eq!(cached(least).await, least);
     world.bucket.delete("k", None).await.expect("deleted");
-    client.flags = FLAG_RANDOM;
+    client.flags = FLAG_RANDOM_READ;
     assert!(client.read(&ahead, 3, 100, 2 << 20).await == body[3 * (4 << 20) + 100..][..2 << 20]);
     // A prefetch needs a grant, like any read.
     client.flags = FLAG_PREFETCH;
-    assert_eq!(client.read_status(&file(4), 0, 0, 4096).await, Status::NeedGrant);
+    assert_eq!(client.read_status(&file(4), 0, 0, 4096).await, ReplyStatus::NeedGrant);
     node.shutdown().await;
 }

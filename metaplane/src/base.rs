@@ -7,7 +7,7 @@ use crate::disk_space::DiskSpace;
 use crate::peers::ShardLeaderClients;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId};
-use ebb_metaplane_protocol::shards::Shard;
+use ebb_metaplane_protocol::shards::ShardIdentity;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use ebb_voter::Voter;
 use ebb_voter::raft::propose::ProposeError;
@@ -17,99 +17,99 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// The name under which the cluster status reports the counter [`Counts::upload_steps`].
-pub(crate) const UPLOAD_STEPS_COUNTER_NAME: &str = "upload_steps";
+/// The name under which the cluster status reports the counter [`ShardEventCounters::upload_progress_count`].
+pub(crate) const UPLOAD_PROGRESS_COUNTER_NAME: &str = "upload_steps";
 
 /// The event counters of one metadata shard in this process, for the cluster status and metrics.
 #[derive(Debug, Default)]
-pub(crate) struct Counts {
-    pub(crate) queries: AtomicU64,
-    pub(crate) mutations: AtomicU64,
-    pub(crate) s3_heads: AtomicU64,
-    pub(crate) s3_lists: AtomicU64,
-    pub(crate) outside_changes: AtomicU64,
+pub(crate) struct ShardEventCounters {
+    pub(crate) queries_received: AtomicU64,
+    pub(crate) mutations_received: AtomicU64,
+    pub(crate) s3_head_requests: AtomicU64,
+    pub(crate) s3_list_requests: AtomicU64,
+    pub(crate) outside_s3_changes: AtomicU64,
     pub(crate) flushed_inodes: AtomicU64,
     pub(crate) flushed_bytes: AtomicU64,
-    pub(crate) upload_steps: AtomicU64,
-    pub(crate) spilled_bytes: AtomicU64,
+    pub(crate) upload_progress_count: AtomicU64,
+    pub(crate) bytes_spilled_to_s3: AtomicU64,
     pub(crate) flush_failures: AtomicU64,
     pub(crate) flush_aborts: AtomicU64,
-    pub(crate) uncertain_uploads: AtomicU64,
+    pub(crate) unanswered_s3_uploads: AtomicU64,
     pub(crate) keys_deleted: AtomicU64,
-    pub(crate) notices_delivered: AtomicU64,
+    pub(crate) notifications_to_nodes_delivered: AtomicU64,
     pub(crate) sessions_expired: AtomicU64,
-    pub(crate) pg_moves: AtomicU64,
-    pub(crate) pg_replacements: AtomicU64,
-    pub(crate) take_overs: AtomicU64,
-    pub(crate) hand_overs: AtomicU64,
-    pub(crate) members_added: AtomicU64,
-    pub(crate) members_in_sync: AtomicU64,
-    pub(crate) members_dropped: AtomicU64,
+    pub(crate) pg_migrations_completed: AtomicU64,
+    pub(crate) pg_member_replacements: AtomicU64,
+    pub(crate) pg_primary_failovers: AtomicU64,
+    pub(crate) pg_primary_handovers: AtomicU64,
+    pub(crate) pg_members_added: AtomicU64,
+    pub(crate) pg_members_marked_in_sync: AtomicU64,
+    pub(crate) pg_members_dropped: AtomicU64,
 }
 
-pub(crate) fn count(counter: &AtomicU64) {
+pub(crate) fn increment_counter(counter: &AtomicU64) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-impl Counts {
+impl ShardEventCounters {
     /// Returns each counter's reported name and present value.
     pub(crate) fn names_and_values(&self) -> Vec<(String, u64)> {
         let get = |name: &str, c: &AtomicU64| (name.to_owned(), c.load(Ordering::Relaxed));
         vec![
-            get("queries", &self.queries),
-            get("mutations", &self.mutations),
-            get("s3_heads", &self.s3_heads),
-            get("s3_lists", &self.s3_lists),
-            get("outside_changes", &self.outside_changes),
+            get("queries", &self.queries_received),
+            get("mutations", &self.mutations_received),
+            get("s3_heads", &self.s3_head_requests),
+            get("s3_lists", &self.s3_list_requests),
+            get("outside_changes", &self.outside_s3_changes),
             get("flushed", &self.flushed_inodes),
             get("flushed_bytes", &self.flushed_bytes),
-            get(UPLOAD_STEPS_COUNTER_NAME, &self.upload_steps),
-            get("spilled_bytes", &self.spilled_bytes),
+            get(UPLOAD_PROGRESS_COUNTER_NAME, &self.upload_progress_count),
+            get("spilled_bytes", &self.bytes_spilled_to_s3),
             get("flush_failures", &self.flush_failures),
             get("flush_aborts", &self.flush_aborts),
-            get("s3_doubts", &self.uncertain_uploads),
+            get("s3_doubts", &self.unanswered_s3_uploads),
             get("keys_deleted", &self.keys_deleted),
-            get("notices_delivered", &self.notices_delivered),
+            get("notices_delivered", &self.notifications_to_nodes_delivered),
             get("sessions_expired", &self.sessions_expired),
-            get("pg_moves", &self.pg_moves),
-            get("replacements", &self.pg_replacements),
-            get("take_overs", &self.take_overs),
-            get("hand_overs", &self.hand_overs),
-            get("members_added", &self.members_added),
-            get("members_in_sync", &self.members_in_sync),
-            get("members_dropped", &self.members_dropped),
+            get("pg_moves", &self.pg_migrations_completed),
+            get("replacements", &self.pg_member_replacements),
+            get("take_overs", &self.pg_primary_failovers),
+            get("hand_overs", &self.pg_primary_handovers),
+            get("members_added", &self.pg_members_added),
+            get("members_in_sync", &self.pg_members_marked_in_sync),
+            get("members_dropped", &self.pg_members_dropped),
         ]
     }
 }
 
 /// Notifications that wake the leader's loops.
 #[derive(Debug, Default)]
-pub(crate) struct LoopNotifiers {
+pub(crate) struct LeaderLoopWakeups {
     pub(crate) flush_due: Notify,
-    pub(crate) notices_pending: Notify,
+    pub(crate) notifications_to_nodes_pending: Notify,
     /// Signalled when every primary has acknowledged more notices (the leader's instructions to
     /// data nodes, such as to truncate a file). Wakes all tasks that wait for acknowledgements.
-    pub(crate) notices_acked: Notify,
-    pub(crate) s3_key_work: Notify,
-    pub(crate) tree_traversals: Notify,
-    pub(crate) pg_releases: Notify,
+    pub(crate) notifications_to_nodes_acked: Notify,
+    pub(crate) s3_key_ops_due: Notify,
+    pub(crate) tree_walk_due: Notify,
+    pub(crate) former_pg_member_cleanup_due: Notify,
     /// Signalled when a primary asks to change the members of its placement group.
-    pub(crate) pg_membership: Notify,
-    pub(crate) bucket_ownership: Notify,
+    pub(crate) pg_membership_change_requested: Notify,
+    pub(crate) bucket_ownership_check_due: Notify,
     /// Signalled when the user table has changed.
-    pub(crate) user_table: Notify,
+    pub(crate) user_table_changed: Notify,
     /// Signalled when a user may have lost an access right.
-    pub(crate) rights_lost: Notify,
+    pub(crate) user_access_revoked: Notify,
     /// Signalled when a Raft command was applied, which may have made work for the leader's
-    /// background loops. `run_loop_waker` finds out which loops have work, and wakes them.
+    /// background loops. `run_background_loop_waker` finds out which loops have work, and wakes them.
     pub(crate) command_applied: Notify,
     /// Signalled when a file lock was released. Wakes all tasks that wait for a file lock.
     pub(crate) file_lock_released: Notify,
     /// Signalled when a file lost its last name while a session may have the file open under a
     /// lease (R59).
-    pub(crate) open_leases: Notify,
+    pub(crate) leased_file_unlinked: Notify,
     /// Signalled when a message waits to be sent to another metadata shard.
-    pub(crate) shard_messages: Notify,
+    pub(crate) shard_message_send_due: Notify,
 }
 
 /// Tells the leader's loops to end, because this voter no longer leads.
@@ -119,7 +119,7 @@ pub(crate) struct StopSignal(pub(crate) CancellationToken);
 impl StopSignal {
     /// Sleeps for `pause`. Returns `true` if the calling loop must end, because this voter no
     /// longer leads.
-    pub(crate) async fn sleep(&self, pause: Duration) -> bool {
+    pub(crate) async fn sleep_and_check_stop(&self, pause: Duration) -> bool {
         tokio::select! {
             () = self.0.cancelled() => true,
             () = tokio::time::sleep(pause) => self.0.is_cancelled(),
@@ -127,7 +127,7 @@ impl StopSignal {
     }
     /// Sleeps until `wake` is signalled, or for `pause` at most. Returns `true` if the calling loop
     /// must end, because this voter no longer leads.
-    pub(crate) async fn wait(&self, wake: &Notify, pause: Duration) -> bool {
+    pub(crate) async fn wait_and_check_stop(&self, wake: &Notify, pause: Duration) -> bool {
         tokio::select! {
             () = self.0.cancelled() => true,
             () = wake.notified() => self.0.is_cancelled(),
@@ -150,12 +150,12 @@ pub(crate) fn fs_error(e: ProposeError) -> FsError {
 }
 
 /// Returns an error that tells the client to retry after half a second.
-pub(crate) fn again(why: &str) -> FsError {
+pub(crate) fn retry_later_error(why: &str) -> FsError {
     FsError::Again { retry_after_ms: 500, why: why.to_owned() }
 }
 
 /// The error for a reply whose variant doesn't fit the command.
-pub(crate) fn unexpected(reply: &CommandReply) -> FsError {
+pub(crate) fn unexpected_reply_error(reply: &CommandReply) -> FsError {
     match reply {
         CommandReply::Refused(why) => FsError::Invalid(why.clone()),
         other => FsError::Io(format!("the state machine answered {other:?}")),
@@ -164,44 +164,44 @@ pub(crate) fn unexpected(reply: &CommandReply) -> FsError {
 
 /// The state of one metadata shard that `Service`, `Flusher`, `Objects` and `Nodes` share. Each of
 /// those four types dereferences to this struct.
-pub(crate) struct Base {
+pub(crate) struct ShardContext {
     pub(crate) config: MetaConfig,
-    pub(crate) cluster: ClusterId,
-    pub(crate) shard: Shard,
-    pub(crate) peers: ShardLeaderClients,
-    pub(crate) key: ClusterKey,
+    pub(crate) cluster_id: ClusterId,
+    pub(crate) shard: ShardIdentity,
+    pub(crate) shard_leader_clients: ShardLeaderClients,
+    pub(crate) cluster_key: ClusterKey,
     pub(crate) voter: Voter,
-    pub(crate) background: Arc<BackgroundRuntime>,
+    pub(crate) background_runtime: Arc<BackgroundRuntime>,
     pub(crate) disk_space: DiskSpace,
-    pub(crate) wakes: LoopNotifiers,
-    pub(crate) counts: Counts,
+    pub(crate) loop_wakeups: LeaderLoopWakeups,
+    pub(crate) event_counters: ShardEventCounters,
 }
 
-impl Base {
+impl ShardContext {
     /// Commits a command through Raft, and wakes the leader's loops that may have new work.
-    pub(crate) async fn submit(&self, command: Command) -> FsResult<CommandReply> {
+    pub(crate) async fn submit_command(&self, command: Command) -> FsResult<CommandReply> {
         let reply = self.voter.submit(command).await.map_err(fs_error)?;
-        self.wakes.command_applied.notify_one();
+        self.loop_wakeups.command_applied.notify_one();
         Ok(reply)
     }
 
     /// Commits a command that comes from the server itself, not from a client. If the state machine
     /// refuses the command, returns `FsError::Invalid`: that means a bug, or a race after which the
     /// caller retries.
-    pub(crate) async fn submit_internal(&self, command: Command) -> FsResult<CommandReply> {
-        match self.submit(command).await? {
+    pub(crate) async fn submit_server_command(&self, command: Command) -> FsResult<CommandReply> {
+        match self.submit_command(command).await? {
             CommandReply::Refused(why) => Err(FsError::Invalid(why)),
             reply => Ok(reply),
         }
     }
 
     /// Returns the cluster map from this server's state machine, which may lag behind the Raft log.
-    pub(crate) fn map(&self) -> FsResult<ClusterMap> {
-        self.voter.peek(|_, r| r.map()).map_err(fs_error)?
+    pub(crate) fn cluster_map(&self) -> FsResult<ClusterMap> {
+        self.voter.read_local_state(|_, r| r.cluster_map()).map_err(fs_error)?
     }
 
     pub(crate) fn path_text(&self, inode: InodeId) -> String {
-        let path = self.voter.peek(|_, r| r.path_of(inode));
+        let path = self.voter.read_local_state(|_, r| r.path_of(inode));
         match path {
             Ok(Ok(parts)) => {
                 parts.iter().map(|p| format!("/{}", String::from_utf8_lossy(p))).collect::<String>()

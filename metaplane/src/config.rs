@@ -14,7 +14,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 /// Decides the next admin calls for the data nodes. A pure function of the cluster's status.
-pub type Planner = fn(&ClusterStatus) -> Vec<AdminCall>;
+pub type NodeScalingPlanner = fn(&ClusterStatus) -> Vec<AdminCall>;
 
 /// Minimum memory in bytes that a server needs for each of its metadata shards. A quarter of a
 /// shard's memory is for the cache of its state store.
@@ -32,7 +32,7 @@ pub struct MetaConfig {
     #[serde(default)]
     pub advertise: Option<String>,
     /// The id of this server's voter in the Raft group.
-    #[serde(default = "one")]
+    #[serde(default = "node_id_default")]
     pub node_id: u64,
     /// The voters that form the initial Raft group, as a map from id to host:port. Empty means only
     /// this server. Only a new Raft group uses this setting: afterwards the membership is in the
@@ -55,7 +55,7 @@ pub struct MetaConfig {
     pub key_file: PathBuf,
     /// The number of metadata shards, each a Raft group of its own. Fixed when the cluster is
     /// formatted.
-    #[serde(default = "one_shard")]
+    #[serde(default = "shard_count_default")]
     pub shards: u8,
     /// The number of voters of each metadata shard, if there are several shards. The voters are
     /// spread evenly over the servers in `members`. With 0, all servers vote in all shards. Must be
@@ -70,10 +70,10 @@ pub struct MetaConfig {
     pub pg_count: u16,
     /// The number of members of each placement group. Each member is on a different data node, and
     /// has a copy of the group's dirty data.
-    #[serde(default = "one_copy")]
+    #[serde(default = "replica_count_default")]
     pub replicas: u8,
     /// A placement group with fewer in-sync members than this refuses writes.
-    #[serde(default = "one_copy")]
+    #[serde(default = "replica_count_default")]
     pub min_in_sync: u8,
     /// The number of data nodes of a new cluster that runs without a controller. The leader itself
     /// then adds and removes the nodes that register. With 0, a controller does that (`ebb up`).
@@ -82,7 +82,7 @@ pub struct MetaConfig {
     /// The function with which the leader decides to add or remove data nodes, in a cluster without
     /// a controller.
     #[serde(skip)]
-    pub planner: Option<Planner>,
+    pub planner: Option<NodeScalingPlanner>,
     /// Take ownership of a bucket even if its last cluster was not shut down.
     #[serde(default)]
     pub steal_bucket: bool,
@@ -98,18 +98,18 @@ pub struct MetaConfig {
     #[serde(default)]
     pub ready_file: Option<PathBuf>,
     /// How long the server waits at its start for an S3 that is unavailable, in seconds.
-    #[serde(default = "s3_timeout_default")]
+    #[serde(default = "s3_start_timeout_s_default")]
     pub s3_start_timeout_s: u64,
     /// Bytes of the state store's cache.
-    #[serde(default = "cache_default")]
+    #[serde(default = "cache_bytes_default")]
     pub cache_bytes: usize,
     /// Minimum number of bytes appended to the Raft log between two snapshots. If the last snapshot
     /// is larger than this, the snapshot's size applies instead.
-    #[serde(default = "snapshot_default")]
+    #[serde(default = "snapshot_log_bytes_default")]
     pub snapshot_log_bytes: u64,
     /// The server's intervals and timeouts.
     #[serde(default)]
-    pub timings: Timings,
+    pub timings: MetaServerTimings,
     /// The S3 bucket that backs the file system, and how to reach it.
     pub bucket: BucketConfig,
 }
@@ -117,7 +117,7 @@ pub struct MetaConfig {
 /// The intervals and timeouts of a metadata server, all in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-pub struct Timings {
+pub struct MetaServerTimings {
     /// A dirty inode is flushed after this time.
     pub flush_after_ms: u64,
     /// A file that is still open for writing, or keeps changing, is flushed after this time at the
@@ -142,7 +142,7 @@ pub struct Timings {
     pub rename_rest_ms: u64,
 }
 
-impl Default for Timings {
+impl Default for MetaServerTimings {
     fn default() -> Self {
         Self {
             flush_after_ms: 5_000,
@@ -158,32 +158,32 @@ impl Default for Timings {
     }
 }
 
-impl Timings {
+impl MetaServerTimings {
     /// Returns how long the leader's background loops sleep when nothing wakes them.
-    pub fn tick(&self) -> Duration {
+    pub fn idle_loop_interval(&self) -> Duration {
         Duration::from_millis(self.tick_ms.max(10))
     }
 }
 
-fn one() -> u64 {
+fn node_id_default() -> u64 {
     1
 }
-fn one_copy() -> u8 {
+fn replica_count_default() -> u8 {
     1
 }
-fn one_shard() -> u8 {
+fn shard_count_default() -> u8 {
     1
 }
 fn pg_count_default() -> u16 {
     64
 }
-fn s3_timeout_default() -> u64 {
+fn s3_start_timeout_s_default() -> u64 {
     60
 }
-fn cache_default() -> usize {
+fn cache_bytes_default() -> usize {
     256 << 20
 }
-fn snapshot_default() -> u64 {
+fn snapshot_log_bytes_default() -> u64 {
     64 << 20
 }
 
@@ -200,42 +200,42 @@ impl MetaConfig {
             dir: dir.into(),
             listen: listen.into(),
             advertise: None,
-            node_id: one(),
+            node_id: node_id_default(),
             members: BTreeMap::new(),
             join: false,
             servers: Vec::new(),
             cluster: cluster.to_string(),
             key_file: key_file.into(),
-            shards: one_shard(),
+            shards: shard_count_default(),
             voters: 0,
             shard: 0,
             pg_count: pg_count_default(),
-            replicas: one_copy(),
-            min_in_sync: one_copy(),
+            replicas: replica_count_default(),
+            min_in_sync: replica_count_default(),
             nodes: 0,
             planner: None,
             steal_bucket: false,
             listing_is_enough: false,
             metrics: None,
             ready_file: None,
-            s3_start_timeout_s: s3_timeout_default(),
-            cache_bytes: cache_default(),
-            snapshot_log_bytes: snapshot_default(),
-            timings: Timings::default(),
+            s3_start_timeout_s: s3_start_timeout_s_default(),
+            cache_bytes: cache_bytes_default(),
+            snapshot_log_bytes: snapshot_log_bytes_default(),
+            timings: MetaServerTimings::default(),
             bucket,
         }
     }
 
     /// Returns the settings that the Raft voter needs.
-    pub(crate) fn voter(&self) -> VoterConfig {
+    pub(crate) fn voter_config(&self) -> VoterConfig {
         VoterConfig {
             dir: self.dir.clone(),
             node_id: self.node_id,
-            members: self.members.clone(),
-            join: self.join,
-            cluster: self.cluster.clone(),
-            cache_bytes: self.cache_bytes,
-            snapshot_log_bytes: self.snapshot_log_bytes,
+            initial_voter_addresses_by_id: self.members.clone(),
+            joins_existing_raft_group: self.join,
+            cluster_id: self.cluster.clone(),
+            state_db_cache_bytes: self.cache_bytes,
+            log_bytes_between_snapshots_min: self.snapshot_log_bytes,
         }
     }
 
@@ -264,7 +264,7 @@ impl MetaConfig {
     }
 
     /// Shrinks the caches so that the server fits into `limit` bytes of memory.
-    pub fn fit(&mut self, limit: u64) -> Result<(), MetaError> {
+    pub fn shrink_caches_to_memory_limit(&mut self, limit: u64) -> Result<(), MetaError> {
         let shards = u64::from(self.shards.max(1));
         if limit < shards * MEMORY_BYTES_PER_SHARD_MIN {
             return Err(MetaError::Config(format!(
@@ -285,7 +285,7 @@ impl MetaConfig {
     /// The cluster's id.
     pub fn cluster_id(&self) -> Result<ClusterId, MetaError> {
         if self.cluster.is_empty() {
-            return Ok(self.key()?.cluster());
+            return Ok(self.read_cluster_key()?.cluster());
         }
         u128::from_str_radix(&self.cluster, 16)
             .ok()
@@ -295,7 +295,7 @@ impl MetaConfig {
     }
 
     /// Reads the cluster key from `key_file`.
-    pub fn key(&self) -> Result<ClusterKey, MetaError> {
+    pub fn read_cluster_key(&self) -> Result<ClusterKey, MetaError> {
         let failed = |why: String| MetaError::Key { path: self.key_file.clone(), why };
         let text = std::fs::read_to_string(&self.key_file).map_err(|e| failed(e.to_string()))?;
         ClusterKey::from_hex(&text).map_err(|e| failed(e.to_string()))

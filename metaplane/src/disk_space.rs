@@ -7,8 +7,8 @@
 //! meanwhile gives back the space that its log, snapshot and state don't need
 //! (`ebb_voter::raft::compaction`).
 
-use crate::base::Base;
-use ebb_dataplane_protocol::disk::reserve_bytes;
+use crate::base::ShardContext;
+use ebb_dataplane_protocol::disk::disk_bytes_to_keep_free;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_voter::raft::disk::{Disk, HostDisk};
 use std::sync::Arc;
@@ -36,9 +36,9 @@ pub(crate) struct DiskSpace {
 impl DiskSpace {
     /// Records the disk's free bytes. Returns `Some(true)` if a shortage of space has just begun,
     /// `Some(false)` if it has just ended, and otherwise `None`.
-    fn record_free_space(&self, free: u64, total: u64) -> Option<bool> {
+    fn update_nearly_full_state(&self, free: u64, total: u64) -> Option<bool> {
         self.free_bytes.store(free, Ordering::Relaxed);
-        let reserve = reserve_bytes(total);
+        let reserve = disk_bytes_to_keep_free(total);
         let was = self.is_nearly_full.load(Ordering::Relaxed);
         // Hysteresis: a shortage ends only when an eighth more than the reserve is free, so that
         // the state doesn't flap with each removed file.
@@ -56,11 +56,11 @@ impl DiskSpace {
     }
 }
 
-impl Base {
+impl ShardContext {
     /// Checks the free disk space periodically, until `stop` is cancelled.
     pub(crate) async fn watch_disk_space(self: Arc<Self>, stop: CancellationToken) {
         loop {
-            self.check_disk_space();
+            self.refresh_free_disk_space();
             if stop
                 .run_until_cancelled(tokio::time::sleep(FREE_SPACE_CHECK_INTERVAL))
                 .await
@@ -71,15 +71,15 @@ impl Base {
         }
     }
 
-    fn check_disk_space(&self) {
+    fn refresh_free_disk_space(&self) {
         self.disk_space
             .log_bytes_at_last_check
-            .store(self.voter.log.appended_bytes(), Ordering::Relaxed);
+            .store(self.voter.log.bytes_appended_since_open(), Ordering::Relaxed);
         let dir = &self.config.dir;
         match HostDisk
             .free_and_total_bytes(dir)
             .ok()
-            .and_then(|(free, total)| self.disk_space.record_free_space(free, total))
+            .and_then(|(free, total)| self.disk_space.update_nearly_full_state(free, total))
         {
             Some(true) => tracing::error!(dir = %dir.display(), "{}", self.low_space_text()),
             Some(false) => tracing::info!(dir = %dir.display(), "the disk has space again"),
@@ -96,7 +96,7 @@ impl Base {
     }
 
     /// Returns the warning for `ebb status` if the metadata disk is nearly full.
-    pub(crate) fn disk_space_warning(&self) -> Option<String> {
+    pub(crate) fn low_disk_space_warning(&self) -> Option<String> {
         self.disk_space.is_nearly_full().then(|| self.low_space_text())
     }
 
@@ -104,8 +104,10 @@ impl Base {
     /// adds names.
     pub(crate) fn check_disk_has_space(&self) -> FsResult<()> {
         let checked = self.disk_space.log_bytes_at_last_check.load(Ordering::Relaxed);
-        if self.voter.log.appended_bytes().abs_diff(checked) >= LOG_BYTES_BETWEEN_SPACE_CHECKS {
-            self.check_disk_space();
+        if self.voter.log.bytes_appended_since_open().abs_diff(checked)
+            >= LOG_BYTES_BETWEEN_SPACE_CHECKS
+        {
+            self.refresh_free_disk_space();
         }
         if self.disk_space.is_nearly_full() { Err(FsError::NoSpace) } else { Ok(()) }
     }
@@ -118,19 +120,19 @@ mod tests {
     #[test]
     fn a_reserve_stays_and_one_file_less_does_not_end_the_shortage() {
         let (space, gib) = (DiskSpace::default(), 1 << 30);
-        let reserve = reserve_bytes(100 * gib);
+        let reserve = disk_bytes_to_keep_free(100 * gib);
         assert_eq!(
-            (space.record_free_space(gib, 100 * gib), space.is_nearly_full()),
+            (space.update_nearly_full_state(gib, 100 * gib), space.is_nearly_full()),
             (None, false)
         );
-        assert_eq!(space.record_free_space(reserve - 1, 100 * gib), Some(true));
+        assert_eq!(space.update_nearly_full_state(reserve - 1, 100 * gib), Some(true));
         assert_eq!(
-            (space.record_free_space(reserve, 100 * gib), space.is_nearly_full()),
+            (space.update_nearly_full_state(reserve, 100 * gib), space.is_nearly_full()),
             (None, true)
         );
-        assert_eq!(space.record_free_space(reserve * 2, 100 * gib), Some(false));
+        assert_eq!(space.update_nearly_full_state(reserve * 2, 100 * gib), Some(false));
         assert_eq!(
-            space.record_free_space(gib / 9, gib / 2),
+            space.update_nearly_full_state(gib / 9, gib / 2),
             Some(true),
             "a quarter of a small disk"
         );

@@ -147,7 +147,7 @@ impl MetaError {
         e: &S3Error,
         bucket: &ebb_bucket::BucketConfig,
     ) -> Option<Self> {
-        let endpoint = endpoint(bucket);
+        let endpoint = endpoint_for_display(bucket);
         let bucket = bucket.bucket.clone();
         match e.kind {
             ErrorKind::NoSuchBucket => Some(Self::NoBucket { bucket, endpoint }),
@@ -172,11 +172,11 @@ impl MetaError {
             _ => "Check --sse, --sse-kms-key-id and --storage-class",
         };
         let why = format!("{e}. {advice}");
-        Self::Refused { bucket: bucket.bucket.clone(), endpoint: endpoint(bucket), why }
+        Self::Refused { bucket: bucket.bucket.clone(), endpoint: endpoint_for_display(bucket), why }
     }
 }
 
 /// The S3 endpoint, for messages.
-pub(crate) fn endpoint(bucket: &ebb_bucket::BucketConfig) -> String {
+pub(crate) fn endpoint_for_display(bucket: &ebb_bucket::BucketConfig) -> String {
     bucket.endpoint.clone().unwrap_or_else(|| "the default AWS endpoint".to_owned())
 }

@@ -35,7 +35,7 @@ mod service;
 mod shards;
 mod start;
 
-pub use bucket::lacks_of_bucket;
-pub use config::{MetaConfig, Planner, Timings};
+pub use bucket::probe_bucket_for_warnings;
+pub use config::{MetaConfig, MetaServerTimings, NodeScalingPlanner};
 pub use error::MetaError;
-pub use start::run;
+pub use start::run_metadata_server;

@@ -9,7 +9,7 @@ use crate::config::MetaConfig;
 use crate::error::MetaError;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, Request, Response};
-use ebb_rpc::{Identity, LeaderClient};
+use ebb_rpc::{CallerIdentity, LeaderClient};
 use ebb_voter::raft::disk::HostDisk;
 use ebb_voter::raft::identity::VoterIdentity;
 use ebb_voter::raft::network::Network;
@@ -18,14 +18,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The ids of successive voters at one address differ by a multiple of this.
-const REPLACEMENT_VOTER_ID_STEP: u64 = 10;
+const VOTER_ID_INCREMENT_ON_REPLACE: u64 = 10;
 /// The timeout of a call to the Raft leader. It is long, because the other voters may first have to
 /// elect a leader.
-const CALL_TIMEOUT: Duration = Duration::from_secs(20);
-const JOIN_RETRY_PAUSE: Duration = Duration::from_millis(200);
+const RAFT_LEADER_CALL_TIMEOUT: Duration = Duration::from_secs(20);
+const JOIN_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 async fn fetch_voters(leader: &LeaderClient) -> Option<Vec<VoterStatus>> {
-    match leader.call(&Request::Admin(AdminCall::Voters), CALL_TIMEOUT).await {
+    match leader.call(&Request::Admin(AdminCall::Voters), RAFT_LEADER_CALL_TIMEOUT).await {
         Ok(Response::Admin(Ok(AdminReply::Voters(voters)))) => Some(voters),
         _ => None,
     }
@@ -35,24 +35,27 @@ async fn fetch_voters(leader: &LeaderClient) -> Option<Vec<VoterStatus>> {
 /// `servers` and from the identity stored in the data directory.
 pub(crate) async fn choose_voter_id(
     config: &mut MetaConfig,
-    identity: &Identity,
+    identity: &CallerIdentity,
 ) -> Result<(), MetaError> {
     if config.servers.is_empty() {
         return Ok(());
     }
     let address = config.advertise.as_ref().unwrap_or(&config.listen);
-    let place =
-        (1..REPLACEMENT_VOTER_ID_STEP).zip(&config.servers).find(|(_, server)| *server == address);
+    let place = (1..VOTER_ID_INCREMENT_ON_REPLACE)
+        .zip(&config.servers)
+        .find(|(_, server)| *server == address);
     let (place, _) = place.ok_or_else(|| {
         MetaError::Config(format!("servers does not name this server, {address}"))
     })?;
     let failed = |e| MetaError::io(&config.dir, e);
     let mut own =
-        VoterIdentity::open(&HostDisk, &config.dir, place, ebb_voter::random()).map_err(failed)?;
-    if !own.joined && own.id < REPLACEMENT_VOTER_ID_STEP {
+        VoterIdentity::load_or_create(&HostDisk, &config.dir, place, ebb_voter::random_u128())
+            .map_err(failed)?;
+    if !own.joined && own.id < VOTER_ID_INCREMENT_ON_REPLACE {
         let network = Network::new(Arc::new(identity.clone()), own.clone());
         let others = Vec::from_iter(config.servers.iter().filter(|s| *s != address).cloned());
-        let greetings = join_all(others.iter().map(|other| network.greet(other))).await;
+        let greetings =
+            join_all(others.iter().map(|other| network.fetch_peer_identity(other))).await;
         let greetings = Vec::from_iter(greetings.into_iter().flatten());
         let is_known = greetings.iter().any(|there| there.yours.as_ref() == Some(&own.store));
         if !is_known && greetings.iter().any(|there| there.initialized) {
@@ -61,14 +64,14 @@ pub(crate) async fn choose_voter_id(
                 let earlier = voters
                     .iter()
                     .map(|v| v.id)
-                    .filter(|id| id % REPLACEMENT_VOTER_ID_STEP == place);
-                own.id = earlier.max().unwrap_or(place) + REPLACEMENT_VOTER_ID_STEP;
+                    .filter(|id| id % VOTER_ID_INCREMENT_ON_REPLACE == place);
+                own.id = earlier.max().unwrap_or(place) + VOTER_ID_INCREMENT_ON_REPLACE;
                 own.save(&HostDisk, &config.dir).map_err(failed)?;
                 tracing::warn!(id = own.id, "the directory is empty: this server is a new voter");
             }
         }
     }
-    (config.node_id, config.join) = (own.id, own.id > REPLACEMENT_VOTER_ID_STEP);
+    (config.node_id, config.join) = (own.id, own.id > VOTER_ID_INCREMENT_ON_REPLACE);
     if !config.join {
         config.members = (1..).map(|id: u64| id.to_string()).zip(config.servers.clone()).collect();
     }
@@ -85,9 +88,9 @@ pub(crate) async fn join_raft_group(leader: LeaderClient, id: u64, address: Stri
                 None if voters.iter().any(|v| v.id == id && v.role != VoterRole::Learner) => return,
                 None => AdminCall::AddVoter { id, address: address.clone() },
             };
-            let reply = leader.call(&Request::Admin(call.clone()), CALL_TIMEOUT).await;
+            let reply = leader.call(&Request::Admin(call.clone()), RAFT_LEADER_CALL_TIMEOUT).await;
             tracing::info!(?call, ?reply, "changing the voters");
         }
-        tokio::time::sleep(JOIN_RETRY_PAUSE).await;
+        tokio::time::sleep(JOIN_RETRY_DELAY).await;
     }
 }

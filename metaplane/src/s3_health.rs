@@ -37,7 +37,7 @@ impl S3Health {
     }
 
     /// Whether an optional call is worth trying. While S3 fails, allows one call after each pause.
-    pub(crate) fn admit_optional_call(&self) -> bool {
+    pub(crate) fn admit_nonessential_s3_call(&self) -> bool {
         let mut s = self.state();
         match s.open_until {
             Some(until) if Instant::now() < until => false,
@@ -83,7 +83,7 @@ impl S3Health {
     }
 
     /// Records that S3 has replied to a call, which closes the circuit breaker.
-    pub(crate) fn record_reply(&self) {
+    pub(crate) fn record_s3_responded(&self) {
         let mut s = self.state();
         if s.open_until.take().is_some() {
             tracing::info!("S3 is available again");
@@ -93,9 +93,13 @@ impl S3Health {
 
     /// Waits for a periodic call, however long it takes. Records a failure if it takes longer than
     /// [`NO_REPLY_TIMEOUT`].
-    pub(crate) async fn wait_for_call<T>(&self, what: &str, call: impl Future<Output = T>) -> T {
+    pub(crate) async fn await_s3_call_noting_stall<T>(
+        &self,
+        what: &str,
+        call: impl Future<Output = T>,
+    ) -> T {
         let mut call = std::pin::pin!(call);
-        match ebb_rpc::awake::timeout(NO_REPLY_TIMEOUT, &mut call).await {
+        match ebb_rpc::awake::timeout_excluding_stalls(NO_REPLY_TIMEOUT, &mut call).await {
             Ok(answer) => answer,
             Err(_) => {
                 self.record_failure(&format!(
@@ -113,16 +117,16 @@ impl S3Health {
             Err(e) if e.is_transient() || e.is_ambiguous() => self.record_failure(&e.to_string()),
             // A refusal shows that S3 is up, and may concern only one object.
             Err(e) if e.is_permanent() => {
-                self.record_reply();
+                self.record_s3_responded();
                 self.state().last_error = Some((e.to_string(), Instant::now()));
             }
-            _ => self.record_reply(),
+            _ => self.record_s3_responded(),
         }
         result
     }
 
     /// Returns the text of the last S3 failure, and the failure's age in ms.
-    pub(crate) fn last_error(&self) -> Option<(String, u64)> {
+    pub(crate) fn last_error_with_age_ms(&self) -> Option<(String, u64)> {
         let s = self.state();
         s.last_error.as_ref().map(|(why, at)| (why.clone(), at.elapsed().as_millis() as u64))
     }

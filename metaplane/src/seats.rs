@@ -13,7 +13,7 @@ pub(crate) type VotersByShard = Vec<BTreeSet<u64>>;
 
 /// The next change to the voters of a metadata shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum VoterChange {
+pub(crate) enum ShardVoterChange {
     /// Makes the server `id` a voter of the metadata shard.
     Add { shard: usize, id: u64 },
     /// Removes the server `id` from the voters of the metadata shard.
@@ -34,48 +34,51 @@ pub(crate) fn initial_voters(servers: &BTreeSet<u64>, shards: u8, voters: usize)
     (0..usize::from(shards)).map(seats).collect()
 }
 
-fn shards_voted_in(seats: &VotersByShard, id: u64) -> usize {
-    seats.iter().filter(|s| s.contains(&id)).count()
+fn count_shards_with_voter(voters_by_shard: &VotersByShard, id: u64) -> usize {
+    voters_by_shard.iter().filter(|s| s.contains(&id)).count()
 }
 
 /// The next step towards `voters` voters in each shard, spread evenly over `servers`. Voters that
 /// aren't in `servers` are removed. A shard loses a voter only when it has more than it needs.
 /// `None`: there is nothing to do.
 pub(crate) fn next_voter_change(
-    seats: &VotersByShard,
+    voters_by_shard: &VotersByShard,
     servers: &BTreeSet<u64>,
     voters: usize,
-) -> Option<VoterChange> {
+) -> Option<ShardVoterChange> {
     let each = voters_per_shard(voters, servers.len());
     let idle = |shard: usize| {
-        let free = servers.difference(&seats[shard]);
-        free.min_by_key(|id| (shards_voted_in(seats, **id), **id)).copied()
+        let free = servers.difference(&voters_by_shard[shard]);
+        free.min_by_key(|id| (count_shards_with_voter(voters_by_shard, **id), **id)).copied()
     };
-    for (shard, here) in seats.iter().enumerate() {
+    for (shard, here) in voters_by_shard.iter().enumerate() {
         let stay = here.intersection(servers).count();
         if stay < each
             && let Some(id) = idle(shard)
         {
-            return Some(VoterChange::Add { shard, id });
+            return Some(ShardVoterChange::Add { shard, id });
         }
         if let Some(&id) = here.difference(servers).next() {
-            return Some(VoterChange::Remove { shard, id });
+            return Some(ShardVoterChange::Remove { shard, id });
         }
         if stay > each {
-            let most = here.iter().max_by_key(|id| (shards_voted_in(seats, **id), **id));
-            return most.map(|&id| VoterChange::Remove { shard, id });
+            let most =
+                here.iter().max_by_key(|id| (count_shards_with_voter(voters_by_shard, **id), **id));
+            return most.map(|&id| ShardVoterChange::Remove { shard, id });
         }
     }
     // Every shard has the right number of voters. If the busiest server votes in at least two more
     // shards than the idlest, adds the idlest to one of those shards. A later step removes the
     // surplus voter.
-    let most = servers.iter().max_by_key(|id| shards_voted_in(seats, **id))?;
-    let least = servers.iter().min_by_key(|id| shards_voted_in(seats, **id))?;
-    if shards_voted_in(seats, *most) < shards_voted_in(seats, *least) + 2 {
+    let most = servers.iter().max_by_key(|id| count_shards_with_voter(voters_by_shard, **id))?;
+    let least = servers.iter().min_by_key(|id| count_shards_with_voter(voters_by_shard, **id))?;
+    if count_shards_with_voter(voters_by_shard, *most)
+        < count_shards_with_voter(voters_by_shard, *least) + 2
+    {
         return None;
     }
-    let shard = seats.iter().position(|s| s.contains(most) && !s.contains(least))?;
-    Some(VoterChange::Add { shard, id: *least })
+    let shard = voters_by_shard.iter().position(|s| s.contains(most) && !s.contains(least))?;
+    Some(ShardVoterChange::Add { shard, id: *least })
 }
 
 /// Returns the next leadership transfer, as metadata shard and new leader, that evens out how many
@@ -83,25 +86,32 @@ pub(crate) fn next_voter_change(
 /// that could lead each shard.
 pub(crate) fn next_leadership_transfer(
     leaders: &[u64],
-    able: &VotersByShard,
+    candidates_by_shard: &VotersByShard,
 ) -> Option<(usize, u64)> {
-    leaders.iter().find_map(|busy| next_transfer_from(*busy, leaders, able))
+    leaders
+        .iter()
+        .find_map(|busy| next_leadership_transfer_from(*busy, leaders, candidates_by_shard))
 }
 
 /// Returns the next leadership transfer in a chain of transfers after which the server `busiest`
 /// leads one metadata shard less.
-fn next_transfer_from(busiest: u64, leaders: &[u64], able: &VotersByShard) -> Option<(usize, u64)> {
+fn next_leadership_transfer_from(
+    overloaded_server: u64,
+    leaders: &[u64],
+    candidates_by_shard: &VotersByShard,
+) -> Option<(usize, u64)> {
     let leads = |id: u64| leaders.iter().filter(|l| **l == id).count();
     // A breadth-first search finds a chain of transfers to a server that leads at least two shards
     // fewer. The chain's last transfer is returned, to be done first.
-    let mut transfer_to: BTreeMap<u64, Option<(usize, u64)>> = BTreeMap::from([(busiest, None)]);
-    let mut queue = VecDeque::from([busiest]);
+    let mut transfer_to: BTreeMap<u64, Option<(usize, u64)>> =
+        BTreeMap::from([(overloaded_server, None)]);
+    let mut queue = VecDeque::from([overloaded_server]);
     while let Some(from) = queue.pop_front() {
-        if leads(from) + 2 <= leads(busiest) {
+        if leads(from) + 2 <= leads(overloaded_server) {
             return transfer_to[&from];
         }
         for (shard, _) in leaders.iter().enumerate().filter(|(_, leader)| **leader == from) {
-            for &next_leader in able.get(shard).into_iter().flatten() {
+            for &next_leader in candidates_by_shard.get(shard).into_iter().flatten() {
                 transfer_to.entry(next_leader).or_insert_with(|| {
                     queue.push_back(next_leader);
                     Some((shard, next_leader))
@@ -117,10 +127,10 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn apply(seats: &mut VotersByShard, step: VoterChange) {
+    fn apply(seats: &mut VotersByShard, step: ShardVoterChange) {
         let changed = match step {
-            VoterChange::Add { shard, id } => seats[shard].insert(id),
-            VoterChange::Remove { shard, id } => seats[shard].remove(&id),
+            ShardVoterChange::Add { shard, id } => seats[shard].insert(id),
+            ShardVoterChange::Remove { shard, id } => seats[shard].remove(&id),
         };
         assert!(changed, "{step:?} changes nothing");
     }
@@ -139,7 +149,8 @@ mod tests {
             steps += 1;
             assert!(steps <= 8 * seats.len() * (servers.len() + 1), "never ends: {seats:?}");
         }
-        let loads: Vec<usize> = servers.iter().map(|id| shards_voted_in(seats, *id)).collect();
+        let loads: Vec<usize> =
+            servers.iter().map(|id| count_shards_with_voter(seats, *id)).collect();
         let (min, max) = (loads.iter().min().unwrap(), loads.iter().max().unwrap());
         assert!(max - min <= 1, "{loads:?}: {seats:?}");
         assert!(seats.iter().all(|s| s.len() == each && s.is_subset(servers)), "{seats:?}");
@@ -201,8 +212,9 @@ mod tests {
 
     #[test]
     fn a_server_that_does_not_answer_leads_nothing() {
-        let able = vec![BTreeSet::from([1]), BTreeSet::from([1, 2]), BTreeSet::from([1])];
-        assert_eq!(next_leadership_transfer(&[1, 1, 1], &able), Some((1, 2)));
-        assert_eq!(next_leadership_transfer(&[1, 2, 1], &able), None);
+        let candidates_by_shard =
+            vec![BTreeSet::from([1]), BTreeSet::from([1, 2]), BTreeSet::from([1])];
+        assert_eq!(next_leadership_transfer(&[1, 1, 1], &candidates_by_shard), Some((1, 2)));
+        assert_eq!(next_leadership_transfer(&[1, 2, 1], &candidates_by_shard), None);
     }
 }

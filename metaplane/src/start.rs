@@ -7,28 +7,28 @@
 //! what to do ([`MetaError`]).
 
 use crate::background::BackgroundRuntime;
-use crate::base::Base;
-use crate::bucket::Objects;
-use crate::bucket::fair_queue::FairQueue;
+use crate::base::ShardContext;
+use crate::bucket::BucketManager;
+use crate::bucket::fair_queue::S3RequestFairQueue;
 use crate::bucket::owner::s3_down_error;
 use crate::config::MetaConfig;
 use crate::error::MetaError;
 use crate::flush::Flusher;
 use crate::metrics::ServerMetrics;
-use crate::nodes::Nodes;
+use crate::nodes::DataNodeManager;
 use crate::numbering;
 use crate::peers::ShardLeaderClients;
 use crate::server::RpcHandler;
-use crate::service::Service;
-use ebb_bucket::{Bucket, Conditions, ErrorKind, S3Error};
+use crate::service::MetadataShardService;
+use ebb_bucket::{Bucket, ErrorKind, S3Capabilities, S3Error};
 use ebb_dataplane_protocol::ClusterId;
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
-use ebb_dataplane_protocol::header::BODY_BYTES_MAX_META;
-use ebb_http::metrics::Monitor;
-use ebb_metaplane_protocol::shards::Shard;
-use ebb_rpc::Identity;
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
+use ebb_dataplane_protocol::header::METADATA_SERVER_BODY_BYTES_MAX;
+use ebb_http::metrics::MetricsServer;
+use ebb_metaplane_protocol::shards::ShardIdentity;
+use ebb_rpc::CallerIdentity;
 use ebb_rpc::awake::Instant;
-use ebb_voter::raft::environment::Environment;
+use ebb_voter::raft::environment::VoterEnvironment;
 use ebb_voter::{Voter, VoterError};
 use futures::future::{join_all, select_all};
 use nix::fcntl::{Flock, FlockArg};
@@ -45,65 +45,69 @@ use tokio_util::sync::CancellationToken;
 /// How long the stopping server waits for its loops, and for requests in progress, to end.
 const STOP_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 /// Pause between two checks whether a metadata shard is formatted.
-const FORMAT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+const SHARD_INIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a starting server waits for a Raft leader. A sole voter elects itself well within this
 /// time.
-const ELECTION_TIMEOUT: Duration = Duration::from_secs(30);
+const STARTUP_LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A future on the heap. The server's future is made in this crate, so that its code is compiled
 /// once here and not again in every program and test that runs a server.
 type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// Runs a metadata server until `shutdown` completes.
-pub fn run(
+pub fn run_metadata_server(
     config: MetaConfig,
     shutdown: impl Future<Output = ()> + Send + 'static,
 ) -> Pin<Box<dyn Future<Output = Result<(), MetaError>> + Send>> {
-    serve_boxed(config, Box::pin(shutdown))
+    boxed_server_future(config, Box::pin(shutdown))
 }
 
-fn serve_boxed(
+fn boxed_server_future(
     config: MetaConfig,
     shutdown: BoxedFuture<()>,
 ) -> BoxedFuture<Result<(), MetaError>> {
-    Box::pin(serve(config, shutdown))
+    Box::pin(run_server_until_shutdown(config, shutdown))
 }
 
-async fn serve(mut config: MetaConfig, shutdown: BoxedFuture<()>) -> Result<(), MetaError> {
+async fn run_server_until_shutdown(
+    mut config: MetaConfig,
+    shutdown: BoxedFuture<()>,
+) -> Result<(), MetaError> {
     config.validate()?;
-    let key = config.key()?;
+    let key = config.read_cluster_key()?;
     let cluster = config.cluster_id()?;
     std::fs::create_dir_all(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
     let _lock = lock_data_dir(&config.dir)?;
-    let identity = Identity { cluster, ..Identity::new(key.clone(), Role::Meta) };
+    let rpc_identity =
+        CallerIdentity { cluster, ..CallerIdentity::new(key.clone(), CallerRole::Meta) };
     // The voter id is chosen before the port is bound, so that other servers' connections fail at
     // once meanwhile. Otherwise servers that start together would wait for each other's replies.
-    numbering::choose_voter_id(&mut config, &identity).await?;
+    numbering::choose_voter_id(&mut config, &rpc_identity).await?;
     let listener = TcpListener::bind(&config.listen)
         .await
         .map_err(|source| MetaError::Listen { address: config.listen.clone(), source })?;
     let local = listener.local_addr().map_err(|e| MetaError::io(&config.dir, e))?;
-    let address = config.advertise.clone().unwrap_or_else(|| local.to_string());
-    let monitor = Monitor::open("meta", config.metrics).await?;
+    let advertised_address = config.advertise.clone().unwrap_or_else(|| local.to_string());
+    let monitor = MetricsServer::start("meta", config.metrics).await?;
 
     let bucket = Bucket::connect(config.bucket.clone()).await;
     let background = Arc::new(BackgroundRuntime::start().map_err(MetaError::Threads)?);
-    let port = Arc::new(ebb_rpc::server::Counters::default());
+    let port = Arc::new(ebb_rpc::server::RpcServerCounters::default());
     let mut servers: Vec<String> = config.members.values().cloned().collect();
     if servers.is_empty() {
         servers.clone_from(&config.servers);
     }
     if servers.is_empty() {
-        servers.push(address.clone());
+        servers.push(advertised_address.clone());
     }
     let key = key.clone();
-    let fair_queue = FairQueue::new(config.bucket.concurrency);
+    let fair_queue = S3RequestFairQueue::new(config.bucket.concurrency);
     let shared = ProcessResources {
         cluster,
         key,
-        identity,
-        address,
-        servers,
+        rpc_identity,
+        advertised_address,
+        meta_addresses: servers,
         background,
         bucket,
         fair_queue,
@@ -120,65 +124,81 @@ async fn serve(mut config: MetaConfig, shutdown: BoxedFuture<()>) -> Result<(), 
 struct ProcessResources {
     cluster: ClusterId,
     key: ClusterKey,
-    identity: Identity,
+    rpc_identity: CallerIdentity,
     /// The host:port at which other processes reach this server.
-    address: String,
+    advertised_address: String,
     /// The addresses of all metadata servers, as known at the start.
-    servers: Vec<String>,
+    meta_addresses: Vec<String>,
     background: Arc<BackgroundRuntime>,
     bucket: Bucket,
-    fair_queue: Arc<FairQueue>,
-    rpc_counters: Arc<ebb_rpc::server::Counters>,
+    fair_queue: Arc<S3RequestFairQueue>,
+    rpc_counters: Arc<ebb_rpc::server::RpcServerCounters>,
 }
 
 impl ProcessResources {
     /// Starts the voter of a metadata shard, and the service around it.
-    async fn start_shard_service(&self, config: MetaConfig) -> Result<Service, MetaError> {
-        let shard = Shard { own: config.shard, count: config.shards };
-        let identity = Identity { lane: u32::from(shard.own), ..self.identity.clone() };
-        if !shard.is_first() {
+    async fn start_shard_service(
+        &self,
+        config: MetaConfig,
+    ) -> Result<MetadataShardService, MetaError> {
+        let shard = ShardIdentity { index: config.shard, shard_count: config.shards };
+        let identity = CallerIdentity {
+            connection_index: u32::from(shard.index),
+            ..self.rpc_identity.clone()
+        };
+        if !shard.is_first_shard() {
             std::fs::create_dir_all(&config.dir).map_err(|e| MetaError::io(&config.dir, e))?;
         }
-        let voter =
-            Voter::start(&config.voter(), &self.address, Environment::production(identity)).await?;
-        let base = Arc::new(Base {
+        let voter = Voter::start(
+            &config.voter_config(),
+            &self.advertised_address,
+            VoterEnvironment::production(identity),
+        )
+        .await?;
+        let base = Arc::new(ShardContext {
             config,
-            cluster: self.cluster,
+            cluster_id: self.cluster,
             shard,
-            peers: ShardLeaderClients::new(shard, &self.servers, &self.identity),
-            key: self.key.clone(),
+            shard_leader_clients: ShardLeaderClients::new(
+                shard,
+                &self.meta_addresses,
+                &self.rpc_identity,
+            ),
+            cluster_key: self.key.clone(),
             voter,
-            background: Arc::clone(&self.background),
+            background_runtime: Arc::clone(&self.background),
             disk_space: Default::default(),
-            wakes: Default::default(),
-            counts: Default::default(),
+            loop_wakeups: Default::default(),
+            event_counters: Default::default(),
         });
         let fair_queue = Arc::clone(&self.fair_queue);
-        let objects = Arc::new(Objects::new(Arc::clone(&base), self.bucket.clone(), fair_queue));
-        let nodes = Arc::new(Nodes::new(Arc::clone(&base), self.identity.clone()));
-        let flusher = Flusher::new(Arc::clone(&base), Arc::clone(&objects), Arc::clone(&nodes));
-        Ok(Service {
-            base,
-            objects,
+        let bucket_manager =
+            Arc::new(BucketManager::new(Arc::clone(&base), self.bucket.clone(), fair_queue));
+        let nodes = Arc::new(DataNodeManager::new(Arc::clone(&base), self.rpc_identity.clone()));
+        let flusher =
+            Flusher::new(Arc::clone(&base), Arc::clone(&bucket_manager), Arc::clone(&nodes));
+        Ok(MetadataShardService {
+            shard_context: base,
+            bucket_manager,
             nodes,
             flusher: Arc::new(flusher),
             rpc_counters: Arc::clone(&self.rpc_counters),
-            access: Default::default(),
-            users: Default::default(),
+            rights_cache: Default::default(),
+            user_limiter: Default::default(),
             user_table_change_lock: Default::default(),
             command_permits: tokio::sync::Semaphore::new(
                 crate::server::CLIENT_COMMANDS_IN_FLIGHT_MAX,
             ),
             lock_waits: Default::default(),
-            sessions: Default::default(),
+            session_renewals: Default::default(),
             stall_time_added_to_job_holds: Default::default(),
             shutdown_lease: Default::default(),
-            resize_reason: Default::default(),
-            history: Default::default(),
+            node_count_change_reason: Default::default(),
+            load_history: Default::default(),
             controller_warnings: Default::default(),
-            withheld: Default::default(),
+            delegation_backoff: Default::default(),
             current_fsck: Default::default(),
-            transactions: Default::default(),
+            running_cross_shard_renames: Default::default(),
             current_dump: Default::default(),
         })
     }
@@ -187,17 +207,19 @@ impl ProcessResources {
 /// Runs the services of all metadata shards of this process, from their start until `shutdown` or a
 /// failure.
 async fn serve_shards(
-    shards: Vec<Arc<Service>>,
+    shards: Vec<Arc<MetadataShardService>>,
     listener: TcpListener,
-    monitor: Monitor,
+    monitor: MetricsServer,
     shared: &ProcessResources,
     shutdown: BoxedFuture<()>,
 ) -> Result<(), MetaError> {
     let service = &shards[0];
-    let (cluster, address) = (shared.cluster, &shared.address);
+    let (cluster, address) = (shared.cluster, &shared.advertised_address);
     let stop = CancellationToken::new();
     for service in &shards {
-        service.background.spawn(Arc::clone(&service.base).watch_disk_space(stop.clone()));
+        service
+            .background_runtime
+            .spawn(Arc::clone(&service.shard_context).watch_disk_space(stop.clone()));
     }
     // The port opens now, because voters need it to elect a leader. It serves nothing else yet.
     let ready = Arc::new(AtomicBool::new(false));
@@ -206,15 +228,16 @@ async fn serve_shards(
         listener,
         shared.key.clone(),
         cluster,
-        BODY_BYTES_MAX_META,
+        METADATA_SERVER_BODY_BYTES_MAX,
         handler,
         Arc::clone(&shared.rpc_counters),
         stop.clone(),
     ));
     if !service.config.servers.is_empty() {
-        let leader = ebb_rpc::LeaderClient::new(shared.servers.clone(), shared.identity.clone());
-        let seated = numbering::join_raft_group(leader, service.config.node_id, address.clone());
-        tokio::spawn(stop.clone().run_until_cancelled_owned(seated));
+        let leader =
+            ebb_rpc::LeaderClient::new(shared.meta_addresses.clone(), shared.rpc_identity.clone());
+        let joining = numbering::join_raft_group(leader, service.config.node_id, address.clone());
+        tokio::spawn(stop.clone().run_until_cancelled_owned(joining));
     }
     let ending = CancellationToken::new();
     let told = ending.clone();
@@ -228,8 +251,9 @@ async fn serve_shards(
     };
     let result = match began {
         Ok(Some(are_new)) => {
-            let lead =
-                |s: &Arc<Service>| tokio::spawn(crate::leader::run(Arc::clone(s), stop.clone()));
+            let lead = |s: &Arc<MetadataShardService>| {
+                tokio::spawn(crate::leader::run(Arc::clone(s), stop.clone()))
+            };
             let leading: Vec<_> = shards.iter().map(lead).collect();
             ready.store(true, Ordering::Release);
             if are_new {
@@ -238,17 +262,22 @@ async fn serve_shards(
                 let _ =
                     ending.run_until_cancelled(wait_until_other_shards_formatted(&shards)).await;
             }
-            monitor.watch(ServerMetrics::new(&shards, &shared.servers, &shared.identity));
+            monitor.set_metrics_source(ServerMetrics::new(
+                &shards,
+                &shared.meta_addresses,
+                &shared.rpc_identity,
+            ));
             let written = write_ready_file(&service.config, address, &monitor);
             let ended = if written.is_ok() {
                 tracing::info!(address, cluster = %cluster, "the metadata server serves");
-                let failed = select_all(shards.iter().map(|s| Box::pin(s.voter.failed())));
+                let failed =
+                    select_all(shards.iter().map(|s| Box::pin(s.voter.wait_for_fatal_error())));
                 tokio::select! {
                     () = ending.cancelled() => {
                         tracing::info!("stopping");
                         // Transfers each leadership to another voter, so that the Raft groups
                         // needn't wait for an election timeout.
-                        join_all(shards.iter().map(|s| s.voter.hand_over())).await;
+                        join_all(shards.iter().map(|s| s.voter.transfer_leadership())).await;
                         Ok(())
                     }
                     (why, ..) = failed => Err(MetaError::Failed(why)),
@@ -278,21 +307,22 @@ async fn serve_shards(
 /// Starts all metadata shards. The first shard's leader takes ownership of the bucket. Returns
 /// `true` if the other shards' Raft groups have just been created.
 async fn start_all_shards(
-    shards: &[Arc<Service>],
+    shards: &[Arc<MetadataShardService>],
     stop: &CancellationToken,
 ) -> Result<bool, MetaError> {
-    let found = shards.iter().skip(1).map(|s| s.bootstrap_raft_group());
-    let (begun, found) = tokio::join!(start_first_shard(&shards[0], stop.clone()), join_all(found));
+    let bootstraps = shards.iter().skip(1).map(|s| s.bootstrap_raft_group());
+    let (begun, bootstraps) =
+        tokio::join!(start_first_shard(&shards[0], stop.clone()), join_all(bootstraps));
     begun?;
-    let are_new = found.into_iter().collect::<Result<Vec<bool>, _>>()?.contains(&true);
+    let are_new = bootstraps.into_iter().collect::<Result<Vec<bool>, _>>()?.contains(&true);
     for service in &shards[1..] {
-        match shards[0].objects.s3_conditions.get() {
+        match shards[0].bucket_manager.s3_capabilities.get() {
             Some(known) => {
-                let _ = service.objects.s3_conditions.set(*known);
+                let _ = service.bucket_manager.s3_capabilities.set(*known);
             }
             None => {
                 let (service, stop) = (Arc::clone(service), stop.clone());
-                tokio::spawn(async move { service.probe_until_usable(stop).await });
+                tokio::spawn(async move { service.probe_s3_until_usable(stop).await });
             }
         }
     }
@@ -301,10 +331,10 @@ async fn start_all_shards(
 
 /// Waits until the further metadata shards of which this server is an initial voter have been
 /// formatted, by any leader.
-async fn wait_until_other_shards_formatted(shards: &[Arc<Service>]) {
+async fn wait_until_other_shards_formatted(shards: &[Arc<MetadataShardService>]) {
     for service in shards[1..].iter().filter(|s| !s.config.join) {
-        while !matches!(service.voter.peek(|_, r| r.is_formatted()), Ok(Ok(true))) {
-            tokio::time::sleep(FORMAT_POLL_INTERVAL).await;
+        while !matches!(service.voter.read_local_state(|_, r| r.is_formatted()), Ok(Ok(true))) {
+            tokio::time::sleep(SHARD_INIT_POLL_INTERVAL).await;
         }
     }
 }
@@ -312,25 +342,26 @@ async fn wait_until_other_shards_formatted(shards: &[Arc<Service>]) {
 /// Starts the first metadata shard: creates its Raft group if necessary, probes S3, and waits for a
 /// leader. If this server is the leader, it takes ownership of the bucket.
 async fn start_first_shard(
-    service: &Arc<Service>,
+    service: &Arc<MetadataShardService>,
     stop: CancellationToken,
 ) -> Result<(), MetaError> {
     let config = &service.config;
     let is_new = service.bootstrap_raft_group().await?;
     // A Raft group that has never served may be configured with a wrong bucket. So its servers
     // probe S3 first, and exit if that fails.
-    let has_served = matches!(service.voter.peek(|_, r| r.is_formatted()), Ok(Ok(true)));
+    let has_served =
+        matches!(service.voter.read_local_state(|_, r| r.is_formatted()), Ok(Ok(true)));
     let is_first_start = !config.servers.is_empty() && !config.join && !has_served;
     if (config.join || config.members.len() > 1) && !is_new && !is_first_start {
         // The other voters of an existing Raft group need this server's vote even if S3 is
         // unavailable. So S3 is probed in the background, and the leader takes ownership of the
         // bucket when S3 replies.
         let service = Arc::clone(service);
-        tokio::spawn(async move { service.probe_until_usable(stop).await });
+        tokio::spawn(async move { service.probe_s3_until_usable(stop).await });
         return Ok(());
     }
-    record_conditions(service, probe_s3(service).await?);
-    if let Err(e) = service.voter.wait_for_leader(ELECTION_TIMEOUT).await {
+    record_s3_capabilities(service, probe_s3_capabilities_with_retries(service).await?);
+    if let Err(e) = service.voter.wait_for_leader(STARTUP_LEADER_WAIT_TIMEOUT).await {
         if config.members.len() <= 1 {
             return Err(e.into());
         }
@@ -343,7 +374,7 @@ async fn start_first_shard(
         // Another voter leads and owns the bucket. This one takes over when it is elected.
         return Ok(());
     }
-    match service.objects.take_bucket_and_format(true).await {
+    match service.bucket_manager.acquire_bucket_and_format_shard(true).await {
         // This voter lost the leadership while it was taking the bucket. That is no error: the new
         // leader does that work.
         Err(MetaError::Voter(VoterError::Raft(e))) if !service.voter.is_elected() => {
@@ -354,31 +385,31 @@ async fn start_first_shard(
     }
 }
 
-fn record_conditions(service: &Service, conditions: Conditions) {
-    let _ = service.objects.s3_conditions.set(conditions);
-    for lack in service.objects.s3_feature_warnings() {
+fn record_s3_capabilities(service: &MetadataShardService, conditions: S3Capabilities) {
+    let _ = service.bucket_manager.s3_capabilities.set(conditions);
+    for lack in service.bucket_manager.s3_capability_warnings() {
         tracing::warn!("{lack}");
     }
 }
 
-impl Service {
+impl MetadataShardService {
     /// Creates this metadata shard's Raft group if the group doesn't exist yet. Returns `true` if
     /// the group is new.
     async fn bootstrap_raft_group(&self) -> Result<bool, MetaError> {
-        Ok(self.voter.bootstrap_raft_group(&self.config.voter()).await?)
+        Ok(self.voter.bootstrap_raft_group(&self.config.voter_config()).await?)
     }
 
-    async fn probe_until_usable(&self, stop: CancellationToken) {
+    async fn probe_s3_until_usable(&self, stop: CancellationToken) {
         while !stop.is_cancelled() {
-            match probe_s3(self).await {
+            match probe_s3_capabilities_with_retries(self).await {
                 Ok(conditions) => {
-                    self.objects.s3_health.record_reply();
-                    return record_conditions(self, conditions);
+                    self.bucket_manager.s3_health.record_s3_responded();
+                    return record_s3_capabilities(self, conditions);
                 }
                 Err(error) => {
                     tracing::error!(%error, "S3 is not usable yet; trying again");
                     // Records the error, so that `ebb status` shows it.
-                    self.objects.s3_health.record_failure(&error.to_string());
+                    self.bucket_manager.s3_health.record_failure(&error.to_string());
                 }
             }
             let _ = stop.run_until_cancelled(tokio::time::sleep(Duration::from_secs(1))).await;
@@ -386,7 +417,9 @@ impl Service {
     }
 }
 
-async fn probe_s3(service: &Service) -> Result<Conditions, MetaError> {
+async fn probe_s3_capabilities_with_retries(
+    service: &MetadataShardService,
+) -> Result<S3Capabilities, MetaError> {
     let timeout = Duration::from_secs(service.config.s3_start_timeout_s);
     let who = format!("server-{}-{}", service.config.node_id, service.config.shard);
     let begun = Instant::now();
@@ -396,17 +429,26 @@ async fn probe_s3(service: &Service) -> Result<Conditions, MetaError> {
         // replies counts as unavailable. The probe after it has none: it sends many requests, which
         // take long on a slow server.
         let left = timeout.saturating_sub(begun.elapsed());
-        let error = match ebb_rpc::awake::timeout(left, service.objects.bucket.check()).await {
+        let error = match ebb_rpc::awake::timeout_excluding_stalls(
+            left,
+            service.bucket_manager.bucket.check_access(),
+        )
+        .await
+        {
             // A read-only cluster skips the probe. Only writes need conditional requests; a read
             // checks the etag of its reply instead.
-            Ok(Ok(())) if service.config.bucket.read_only => return Ok(Conditions::default()),
-            Ok(Ok(())) => match ebb_bucket::probe::probe(&service.objects.bucket, &who).await {
-                Ok(conditions) => return Ok(conditions),
-                Err(e) if matches!(e.kind, ErrorKind::Denied | ErrorKind::Invalid) => {
-                    return Err(MetaError::from_probe_error(&e, &service.config.bucket));
+            Ok(Ok(())) if service.config.bucket.read_only => return Ok(S3Capabilities::default()),
+            Ok(Ok(())) => {
+                match ebb_bucket::probe::probe_s3_capabilities(&service.bucket_manager.bucket, &who)
+                    .await
+                {
+                    Ok(conditions) => return Ok(conditions),
+                    Err(e) if matches!(e.kind, ErrorKind::Denied | ErrorKind::Invalid) => {
+                        return Err(MetaError::from_probe_error(&e, &service.config.bucket));
+                    }
+                    Err(e) => e,
                 }
-                Err(e) => e,
-            },
+            }
             Ok(Err(e)) => e,
             Err(_) => {
                 let why = "it accepts connections but sends no answer";
@@ -440,7 +482,7 @@ fn lock_data_dir(dir: &Path) -> Result<Flock<File>, MetaError> {
 fn write_ready_file(
     config: &MetaConfig,
     address: &str,
-    monitor: &Monitor,
+    monitor: &MetricsServer,
 ) -> Result<(), MetaError> {
     let Some(path) = &config.ready_file else { return Ok(()) };
     let (metrics, pid) = (monitor.address(), std::process::id());

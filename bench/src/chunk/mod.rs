@@ -49,7 +49,7 @@ use crate::BenchError;
 use crate::baseline::{Baseline, Durable, FioJob, Sample};
 use crate::journal::{Group, Journals};
 use crate::measure::{histogram, pattern};
-use ebb_client::{ClientError, FileHandle, FileSystem, InodeId, OpenFlags, Owner};
+use ebb_client::{ClientError, FileHandle, FileOwner, FileSystem, InodeId, OpenFlags};
 use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex, ClusterMap, CoreRef};
 use ebb_metaplane_protocol::AdminCall;
 use ebb_rpc::Credential;
@@ -169,7 +169,7 @@ pub async fn run(
     let file_bytes = plan.file_bytes.next_multiple_of(u64::from(CHUNK_BYTES));
     let plan = Plan { file_bytes, ..plan.clone() };
     let root = fs.resolve(b"/").await?.inode;
-    let owner = Owner { uid: 0, gid: 0 };
+    let owner = FileOwner { uid: 0, gid: 0 };
     let flags = OpenFlags { write: true, truncate: true, exclusive: false };
     let file = fs.create(root, NAME, 0o600, owner, flags).await?;
     progress(&format!("writing a file of {} MiB", plan.file_bytes >> 20));
@@ -274,7 +274,7 @@ async fn measure(
 /// of `fio`.
 async fn settle(fs: &FileSystem, inode: InodeId, notes: &mut Vec<String>) {
     let flush = AdminCall::Flush { inode, wait: true };
-    if let Err(e) = fs.cluster().admin(flush, FLUSH_TIMEOUT).await {
+    if let Err(e) = fs.cluster().send_admin_call(flush, FLUSH_TIMEOUT).await {
         let note = format!("the file could not be flushed ({e}): uploads may slow what follows");
         if !notes.contains(&note) {
             notes.push(note);

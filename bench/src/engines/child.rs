@@ -8,7 +8,7 @@ use super::job::Request;
 use super::load::Target;
 use super::{Engine, pin, ring};
 use crate::BenchError;
-use ebb_dataplane_protocol::data::DataContext;
+use ebb_dataplane_protocol::data::DataRequestContext;
 use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex, Header, Opcode};
 use nix::unistd::Pid;
 use std::io::{BufRead, BufReader, Read};
@@ -173,14 +173,14 @@ impl Target for Minimal {
         TcpStream::connect(("127.0.0.1", self.port))
             .map_err(BenchError::program("the server", "connect to"))
     }
-    fn ask(&self, at: u64, bytes: u32) -> (Header, DataContext) {
+    fn ask(&self, at: u64, bytes: u32) -> (Header, DataRequestContext) {
         let header = Header {
             chunk: ChunkIndex::of_offset(at),
-            offset: (at % u64::from(CHUNK_BYTES)) as u32,
-            length: bytes,
+            offset_in_chunk: (at % u64::from(CHUNK_BYTES)) as u32,
+            length_in_chunk: bytes,
             ..Header::request(Opcode::Read, 0)
         };
-        (header, DataContext::default())
+        (header, DataRequestContext::default())
     }
     fn checksums(&self) -> bool {
         self.checksums

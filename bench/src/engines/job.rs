@@ -5,9 +5,9 @@
 //! *n*-th 4 MiB. It checks the header (magic, checksum, range), but not the client's identity.
 
 use crate::BenchError;
-use ebb_dataplane_protocol::data::{CONTEXT_BYTES, encode_checksums};
-use ebb_dataplane_protocol::header::{BODY_BYTES_MAX_DATA, BadHeader, HEADER_BYTES};
-use ebb_dataplane_protocol::{Header, Opcode, Status, crc32c};
+use ebb_dataplane_protocol::data::{DATA_REQUEST_CONTEXT_BYTES, encode_checksums};
+use ebb_dataplane_protocol::header::{BadHeader, DATA_NODE_BODY_BYTES_MAX, HEADER_BYTES};
+use ebb_dataplane_protocol::{Header, Opcode, ReplyStatus, crc32c};
 use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
@@ -18,7 +18,7 @@ pub(crate) const BLOCK: usize = 4096;
 /// The largest read.
 pub(crate) const READ_BYTES_MAX: usize = 1 << 20;
 /// Bytes of a request: a header and its context.
-pub(crate) const REQUEST_BYTES: usize = HEADER_BYTES + CONTEXT_BYTES;
+pub(crate) const REQUEST_BYTES: usize = HEADER_BYTES + DATA_REQUEST_CONTEXT_BYTES;
 /// The most bytes before a reply's payload: the header, and a checksum per block.
 pub(crate) const HEAD_BYTES_MAX: usize = HEADER_BYTES + READ_BYTES_MAX / BLOCK * 4;
 
@@ -49,16 +49,16 @@ impl Request {
     /// Parses and checks a request of [`REQUEST_BYTES`] against a file of `file_bytes`.
     pub(crate) fn parse(frame: &[u8; REQUEST_BYTES], file_bytes: u64) -> Result<Self, BadRequest> {
         let (head, context) = frame.split_first_chunk().ok_or(BadRequest::NotServed)?;
-        let header = Header::decode(head, BODY_BYTES_MAX_DATA)?;
-        let offset = header.chunk.start() + u64::from(header.offset);
-        let bytes = header.length as usize;
+        let header = Header::decode(head, DATA_NODE_BODY_BYTES_MAX)?;
+        let offset = header.chunk.start_offset() + u64::from(header.offset_in_chunk);
+        let bytes = header.length_in_chunk as usize;
         let whole = bytes > 0
             && bytes <= READ_BYTES_MAX
             && bytes.is_multiple_of(BLOCK)
             && offset.is_multiple_of(BLOCK as u64)
             && offset + bytes as u64 <= file_bytes;
         let read = header.opcode == Opcode::Read
-            && header.body_bytes as usize == CONTEXT_BYTES
+            && header.body_bytes as usize == DATA_REQUEST_CONTEXT_BYTES
             && header.body_crc == crc32c(context)
             && header.payload_bytes == 0;
         if whole && read { Ok(Self { header, offset, bytes }) } else { Err(BadRequest::NotServed) }
@@ -73,7 +73,8 @@ impl Request {
             true => encode_checksums(&payload.chunks(BLOCK).map(crc32c).collect::<Vec<_>>()),
             false => vec![0; blocks * 4],
         };
-        let reply = self.header.reply(Status::Ok).with_body(&body).with_payload(self.bytes as u32);
+        let reply =
+            self.header.reply(ReplyStatus::Ok).with_body(&body).with_payload_len(self.bytes as u32);
         let mut head = Vec::with_capacity(HEADER_BYTES + body.len());
         head.extend_from_slice(&reply.encode());
         head.extend_from_slice(&body);

@@ -10,9 +10,9 @@ use super::job::{BLOCK, READ_BYTES_MAX, REQUEST_BYTES, is_content};
 use crate::BenchError;
 use crate::chunk::Slots;
 use crate::measure::histogram;
-use ebb_dataplane_protocol::data::{DataContext, decode_checksums};
-use ebb_dataplane_protocol::header::{BODY_BYTES_MAX_DATA, HEADER_BYTES};
-use ebb_dataplane_protocol::{Header, Status, crc32c};
+use ebb_dataplane_protocol::data::{DataRequestContext, decode_checksums};
+use ebb_dataplane_protocol::header::{DATA_NODE_BODY_BYTES_MAX, HEADER_BYTES};
+use ebb_dataplane_protocol::{Header, ReplyStatus, crc32c};
 use hdrhistogram::Histogram;
 use nix::unistd::Pid;
 use std::io::{BufReader, Read, Write};
@@ -33,7 +33,7 @@ pub(crate) trait Target: Sync {
     /// turn.
     fn connect(&self, lane: u32) -> Result<TcpStream, BenchError>;
     /// The request for a range of the file, without id, lengths and checksums.
-    fn ask(&self, at: u64, bytes: u32) -> (Header, DataContext);
+    fn ask(&self, at: u64, bytes: u32) -> (Header, DataRequestContext);
     /// Whether replies have a checksum per block.
     fn checksums(&self) -> bool;
 }
@@ -140,10 +140,10 @@ impl<'a> Lane<'a> {
     fn answer(&mut self) -> Result<(usize, Vec<u8>), BenchError> {
         let mut head = [0u8; HEADER_BYTES];
         self.read.read_exact(&mut head).map_err(failed)?;
-        let header = Header::decode(&head, BODY_BYTES_MAX_DATA).map_err(failed)?;
+        let header = Header::decode(&head, DATA_NODE_BODY_BYTES_MAX).map_err(failed)?;
         let mut body = vec![0; header.body_bytes as usize];
         self.read.read_exact(&mut body).map_err(failed)?;
-        if header.status != Status::Ok {
+        if header.status != ReplyStatus::Ok {
             let text = String::from_utf8_lossy(&body);
             return Err(failed(format!("it replied {:?} {text}", header.status)));
         }

@@ -43,7 +43,7 @@ pub use outcome::{Outcome, Ratio, Record};
 use crate::BenchError;
 use crate::chunk::{self, Slots};
 use child::{Child, Usage};
-use ebb_client::{FileSystem, OpenFlags, Owner};
+use ebb_client::{FileOwner, FileSystem, OpenFlags};
 use ebb_dataplane_protocol::{CHUNK_BYTES, CoreRef};
 use ebb_metaplane_protocol::AdminCall;
 use ebb_rpc::Credential;
@@ -251,7 +251,7 @@ pub async fn run(
     let file_bytes = plan.file_bytes.next_multiple_of(u64::from(CHUNK_BYTES));
     let root = fs.resolve(b"/").await?.inode;
     let flags = OpenFlags { write: true, truncate: true, exclusive: false };
-    let file = fs.create(root, NAME, 0o600, Owner { uid: 0, gid: 0 }, flags).await?;
+    let file = fs.create(root, NAME, 0o600, FileOwner { uid: 0, gid: 0 }, flags).await?;
     let minimal = plan.dir.join(format!(".ebb-bench-engines-{}", std::process::id()));
     let result = measure(fs, file.handle, &minimal, file_bytes, plan, &progress).await;
     let _ = std::fs::remove_file(&minimal);
@@ -285,7 +285,7 @@ async fn measure(
     let inode = fs.inode_of(handle)?;
     progress("flushing ours to S3, so that no upload slows the measurement");
     let flush = AdminCall::Flush { inode, wait: true };
-    if let Err(e) = fs.cluster().admin(flush, FLUSH_TIMEOUT).await {
+    if let Err(e) = fs.cluster().send_admin_call(flush, FLUSH_TIMEOUT).await {
         outcome
             .notes
             .push(format!("the file could not be flushed ({e}): uploads may slow what follows"));

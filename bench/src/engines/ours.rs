@@ -8,18 +8,18 @@
 use super::load::Target;
 use super::{core_thread, pin};
 use crate::BenchError;
-use ebb_dataplane_protocol::auth::Role;
-use ebb_dataplane_protocol::data::DataContext;
-use ebb_dataplane_protocol::header::{BODY_BYTES_MAX_DATA, HEADER_BYTES};
+use ebb_dataplane_protocol::auth::CallerRole;
+use ebb_dataplane_protocol::data::DataRequestContext;
+use ebb_dataplane_protocol::header::{DATA_NODE_BODY_BYTES_MAX, HEADER_BYTES};
 use ebb_dataplane_protocol::{
-    CHUNK_BYTES, ChunkIndex, ClusterMap, CoreRef, Grant, Header, InodeId, Opcode, PgEpoch, PgId,
-    Sequence, SessionId, SignedGrant, Status, codec,
+    CHUNK_BYTES, ChunkIndex, ClusterMap, CoreRef, FileAccessGrant, Header, InodeId, Opcode,
+    PgEpoch, PgId, ReplyStatus, Sequence, SessionId, SignedGrant, codec,
 };
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::{FsError, Op, OpReply, Request, Response, SessionCall, SessionReply};
 use ebb_rpc::Credential;
 use ebb_rpc::blocking::Stream;
-use ebb_rpc::{Identity, MetaClient};
+use ebb_rpc::{CallerIdentity, MetaClient};
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
 use std::io::{Read, Write};
@@ -49,7 +49,7 @@ pub(crate) struct Ours {
     session: SessionId,
     ttl: Duration,
     signed: SignedGrant,
-    grant: Grant,
+    grant: FileAccessGrant,
 }
 
 fn random() -> Result<[u8; 16], BenchError> {
@@ -70,13 +70,19 @@ impl Ours {
         let (host, port) =
             map.address(core).ok_or_else(|| failed("it is not in the cluster's map"))?;
         let address = (host.to_owned(), port);
-        let meta = MetaClient::new(addresses.to_vec(), Identity::new(key.clone(), Role::Client));
+        let meta = MetaClient::new(
+            addresses.to_vec(),
+            CallerIdentity::new(key.clone(), CallerRole::Client),
+        );
         let label = format!("ebb bench engines, pid {}", std::process::id());
         let call = SessionCall::Open { client: u128::from_le_bytes(random()?), label };
         let (session, ttl, pass) = match meta.call(&Request::Session(call), TIMEOUT).await {
-            Ok(Response::Session(Ok(SessionReply::Opened { session, ttl_ms, pass, .. }))) => {
-                (session, Duration::from_millis(ttl_ms.max(30)), pass)
-            }
+            Ok(Response::Session(Ok(SessionReply::Opened {
+                session,
+                ttl_ms,
+                data_node_credential,
+                ..
+            }))) => (session, Duration::from_millis(ttl_ms.max(30)), data_node_credential),
             Ok(other) => return Err(unexpected_reply(&other)),
             Err(e) => return Err(failed(e)),
         };
@@ -84,7 +90,7 @@ impl Ours {
         let request = Request::Mutate {
             session,
             sequence: Sequence(1),
-            answered_below: Sequence(1),
+            lowest_unanswered_sequence: Sequence(1),
             op: Op::Open { inode, open },
             dropped_from_cache: Vec::new(),
             recall_exempt: Vec::new(),
@@ -124,15 +130,15 @@ impl Ours {
         let _ = self.meta.call(&call, Duration::from_secs(5)).await;
     }
 
-    fn prove(&self, stream: TcpStream, lane: u32) -> Result<TcpStream, BenchError> {
-        let identity = Identity {
+    fn prove(&self, stream: TcpStream, connection_index: u32) -> Result<TcpStream, BenchError> {
+        let identity = CallerIdentity {
             cluster: self.map.cluster,
             session: self.session,
-            lane,
-            offers_plaintext: true,
-            ..Identity::new(self.key.clone(), Role::Client)
+            connection_index,
+            offers_to_skip_tls: true,
+            ..CallerIdentity::new(self.key.clone(), CallerRole::Client)
         };
-        let clear = Stream::connect(stream, &identity).map_err(failed)?.into_clear();
+        let clear = Stream::connect(stream, &identity).map_err(failed)?.into_plaintext_socket();
         clear.ok_or_else(|| failed("it encrypts, and the others don't: use a node on 127.0.0.1"))
     }
 }
@@ -145,11 +151,11 @@ fn exchange(stream: &mut TcpStream, opcode: Opcode, body: &[u8]) -> Result<Vec<u
     stream.write_all(&frame).map_err(failed)?;
     let mut head = [0u8; HEADER_BYTES];
     stream.read_exact(&mut head).map_err(failed)?;
-    let header = Header::decode(&head, BODY_BYTES_MAX_DATA).map_err(failed)?;
+    let header = Header::decode(&head, DATA_NODE_BODY_BYTES_MAX).map_err(failed)?;
     let mut reply = vec![0; header.body_bytes as usize];
     stream.read_exact(&mut reply).map_err(failed)?;
     match header.status {
-        Status::Ok => Ok(reply),
+        ReplyStatus::Ok => Ok(reply),
         status => Err(failed(format!(
             "it answered {status:?} to {opcode:?}: {}",
             String::from_utf8_lossy(&reply)
@@ -168,7 +174,7 @@ impl Target for Ours {
         Ok(stream)
     }
 
-    fn ask(&self, at: u64, bytes: u32) -> (Header, DataContext) {
+    fn ask(&self, at: u64, bytes: u32) -> (Header, DataRequestContext) {
         let chunk = ChunkIndex::of_offset(at);
         let inode = self.grant.inode;
         let (pg, pg_epoch) = self
@@ -179,19 +185,19 @@ impl Target for Ours {
             pg,
             inode,
             chunk,
-            offset: (at % u64::from(CHUNK_BYTES)) as u32,
-            length: bytes,
+            offset_in_chunk: (at % u64::from(CHUNK_BYTES)) as u32,
+            length_in_chunk: bytes,
             ..Header::request(Opcode::Read, 0)
         };
-        let context = DataContext {
-            generation: self.grant.generation,
+        let context = DataRequestContext {
+            write_generation: self.grant.write_generation,
             layout_version: self.grant.layout.version,
-            map_version: self.map.version,
+            cluster_map_version: self.map.version,
             pg_epoch,
-            content: self.grant.layout.content,
+            content_id: self.grant.layout.content_id,
             session: self.session,
-            sequence: Sequence(0),
-            answered_below: Sequence(0),
+            request_sequence: Sequence(0),
+            lowest_unanswered_sequence: Sequence(0),
         };
         (header, context)
     }

@@ -8,8 +8,8 @@ use super::child::Service;
 use super::job::{BLOCK, READ_BYTES_MAX, REQUEST_BYTES, Request, requests};
 use crate::BenchError;
 use ebb_ring::{
-    Buf, Class, Config, ConnId, DeviceFile, Event, FileError, FileId, OpenMode, Pool, Reactor,
-    Segment, Token,
+    Buf, BufferPool, BufferSizeClass, CompletionToken, ConnId, DeviceFile, Event, FileError,
+    FileId, IoSegment, OpenMode, Reactor, ReactorConfig,
 };
 use std::collections::{HashMap, VecDeque};
 use std::path::Path;
@@ -19,7 +19,7 @@ use std::time::Duration;
 const RECEIVE_BYTES: usize = IN_FLIGHT_MAX * REQUEST_BYTES;
 /// Enough for several dozen reads of 1 MiB at once.
 const ARENA_BYTES: usize = 64 << 20;
-const _: () = assert!(READ_BYTES_MAX <= Class::Mid1M.bytes());
+const _: () = assert!(READ_BYTES_MAX <= BufferSizeClass::Mid1M.size_bytes());
 /// Tries to lock the file, and the pause between them. After its process has ended, the ring of the
 /// last server may hold the lock for a moment.
 const LOCK_TRIES: u32 = 100;
@@ -33,14 +33,14 @@ fn failed(why: impl std::fmt::Display) -> BenchError {
 pub(super) fn serve(service: &Service, ready: impl FnOnce(u16)) -> Result<(), BenchError> {
     let device = open(&service.file)?;
     let file_bytes = device.size().map_err(failed)?;
-    let config = Config {
+    let config = ReactorConfig {
         arena_bytes: ARENA_BYTES,
-        class_percent: [10, 0, 90, 0],
-        pool_percent: [100, 0, 0],
-        ..Config::default()
+        arena_percent_by_size_class: [10, 0, 90, 0],
+        buffer_percent_by_pool: [100, 0, 0],
+        ..ReactorConfig::default()
     };
     let mut reactor = Reactor::new(config).map_err(failed)?;
-    let file = reactor.add_file(device).map_err(|r| failed(r.why))?;
+    let file = reactor.add_file(device).map_err(|r| failed(r.reason))?;
     let here = std::net::SocketAddr::from(([127, 0, 0, 1], 0));
     let (_, address) = reactor.listen(here).map_err(failed)?;
     ready(address.port());
@@ -54,7 +54,7 @@ pub(super) fn serve(service: &Service, ready: impl FnOnce(u16)) -> Result<(), Be
     };
     let mut events = Vec::new();
     loop {
-        reactor.turn(None, &mut events).map_err(failed)?;
+        reactor.run_event_loop_turn(None, &mut events).map_err(failed)?;
         for event in events.drain(..) {
             server.handle(&mut reactor, event)?;
         }
@@ -102,9 +102,9 @@ impl Server {
                     return Err(failed("a short read"));
                 }
                 let head = request.head(&buf[range.clone()], self.checksums);
-                let message = vec![Segment::Bytes(head), Segment::Buf(buf, range)];
+                let message = vec![IoSegment::Bytes(head), IoSegment::Buf(buf, range)];
                 // `send` refuses if the connection is closed. Then no client waits for the reply.
-                let _ = reactor.send(conn, Token(0), message);
+                let _ = reactor.send(conn, CompletionToken(0), message);
             }
             Event::Sent { segments, .. } => {
                 drop(segments);
@@ -130,13 +130,19 @@ impl Server {
 
     fn admit(&mut self, reactor: &mut Reactor) -> Result<(), BenchError> {
         while let Some(&(conn, request)) = self.waiting.front() {
-            let class = if request.bytes <= BLOCK { Class::Block4K } else { Class::Mid1M };
-            let Some(buf) = reactor.arena().alloc(class, Pool::Clients) else { return Ok(()) };
+            let class = if request.bytes <= BLOCK {
+                BufferSizeClass::Block4K
+            } else {
+                BufferSizeClass::Mid1M
+            };
+            let Some(buf) = reactor.arena().alloc(class, BufferPool::Clients) else {
+                return Ok(());
+            };
             self.next += 1;
-            let token = Token(self.next);
+            let token = CompletionToken(self.next);
             reactor
                 .read(self.file, token, buf, 0..request.bytes, request.offset)
-                .map_err(|r| failed(r.why))?;
+                .map_err(|r| failed(r.reason))?;
             self.reading.insert(self.next, (conn, request));
             self.waiting.pop_front();
         }
@@ -147,5 +153,5 @@ impl Server {
 fn receive(reactor: &mut Reactor, conn: ConnId, buf: Buf, have: usize) {
     let len = buf.len();
     // `recv_some` refuses if the connection is closed.
-    let _ = reactor.recv_some(conn, Token(have as u64), buf, have..len);
+    let _ = reactor.recv_some(conn, CompletionToken(have as u64), buf, have..len);
 }

@@ -5,7 +5,7 @@ use super::child::{Minimal, Service, serve_on};
 use super::job::{self, BadRequest, REQUEST_BYTES, Request};
 use super::load::{self, Target};
 use super::*;
-use ebb_dataplane_protocol::data::DataContext;
+use ebb_dataplane_protocol::data::DataRequestContext;
 use ebb_dataplane_protocol::{ChunkIndex, Header, Opcode};
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -62,7 +62,7 @@ fn refuses_unsupported_requests(engine: Engine) {
     let file = file();
     let target = server(engine, file.path(), true);
     let frame = |header: Header| {
-        let context = DataContext::default().encode();
+        let context = DataRequestContext::default().encode();
         let mut frame = header.with_body(&context).encode().to_vec();
         frame.extend_from_slice(&context);
         frame
@@ -119,7 +119,7 @@ impl Target for Shifted {
     fn connect(&self, lane: u32) -> Result<TcpStream, BenchError> {
         self.0.connect(lane)
     }
-    fn ask(&self, at: u64, bytes: u32) -> (Header, DataContext) {
+    fn ask(&self, at: u64, bytes: u32) -> (Header, DataRequestContext) {
         self.0.ask(at ^ 4096, bytes)
     }
     fn checksums(&self) -> bool {
@@ -157,7 +157,7 @@ fn a_program_without_the_engines_prints_the_build_command() {
 fn only_reads_of_whole_blocks_inside_the_file_are_requests() {
     let target = Minimal { port: 0, checksums: true };
     let parse = |header: Header| {
-        let body = DataContext::default().encode();
+        let body = DataRequestContext::default().encode();
         let mut frame = [0; REQUEST_BYTES];
         frame[..64].copy_from_slice(&header.with_body(&body).encode());
         frame[64..].copy_from_slice(&body);
@@ -167,11 +167,11 @@ fn only_reads_of_whole_blocks_inside_the_file_are_requests() {
     let request = parse(good).expect("the last blocks");
     assert_eq!((request.offset, request.bytes), (FILE_BYTES - 8192, 8192));
     for bad in [
-        Header { length: 0, ..good },
-        Header { length: 100, ..good },
-        Header { offset: 100, ..good },
+        Header { length_in_chunk: 0, ..good },
+        Header { length_in_chunk: 100, ..good },
+        Header { offset_in_chunk: 100, ..good },
         Header { chunk: ChunkIndex(2), ..good },
-        Header { offset: 0, length: 2 << 20, ..good },
+        Header { offset_in_chunk: 0, length_in_chunk: 2 << 20, ..good },
         Header { payload_bytes: 1, ..good },
     ] {
         assert_eq!(parse(bad).expect_err("refused"), BadRequest::NotServed, "{bad:?}");

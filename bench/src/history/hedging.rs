@@ -8,17 +8,17 @@ use super::record::{ClientName, Recorder, attr_answer, listed, opened, refused};
 use super::rng::Rng;
 use super::{CallResult, Plan, worker};
 use crate::BenchError;
-use ebb_dataplane_protocol::auth::Role;
-use ebb_dataplane_protocol::{HandleId, InodeId, Sequence, SessionId, Status};
+use ebb_dataplane_protocol::auth::CallerRole;
+use ebb_dataplane_protocol::{HandleId, InodeId, ReplyStatus, Sequence, SessionId};
 use ebb_history::history::{Answer, Name, Operation};
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::op::OpenMode;
-use ebb_metaplane_protocol::query::PAGE_ENTRIES_MAX;
-use ebb_metaplane_protocol::shards::{elsewhere, shard_of_request};
+use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
+use ebb_metaplane_protocol::shards::{redirect_shard_and_count, shard_of_request};
 use ebb_metaplane_protocol::{
     FsError, FsResult, Op, OpReply, Query, QueryReply, Request, Response, SessionCall, SessionReply,
 };
-use ebb_rpc::{Connection, Identity, MetaClient, RpcError};
+use ebb_rpc::{CallerIdentity, Connection, MetaClient, RpcError};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -39,7 +39,7 @@ pub(super) struct Client {
     label: String,
     rng: Rng,
     voters: Vec<String>,
-    identity: Identity,
+    identity: CallerIdentity,
     /// For each metadata shard, the connections to all voters.
     connections: Vec<Vec<Option<Connection>>>,
     /// The voter that gets the next request. An eager client asks all.
@@ -98,7 +98,7 @@ pub(super) fn query(operation: Operation) -> Query {
         }
         Operation::List { inode } => {
             let (inode, after) = (InodeId(inode), Vec::new());
-            Query::ReadDir { inode, after, limit: PAGE_ENTRIES_MAX }
+            Query::ReadDir { inode, after, limit: DIR_PAGE_ENTRIES_MAX }
         }
         Operation::Stat { inode } => Query::GetAttr(InodeId(inode)),
         _ => Query::StatFs,
@@ -122,7 +122,7 @@ impl Client {
         shards: u8,
         rng: Rng,
     ) -> Result<Self, BenchError> {
-        let identity = Identity::new(plan.key.clone(), Role::Client);
+        let identity = CallerIdentity::new(plan.key.clone(), CallerRole::Client);
         let meta = MetaClient::new(plan.addresses.clone(), identity.clone());
         let mut client = [0u8; 16];
         getrandom::fill(&mut client).map_err(worker)?;
@@ -196,7 +196,7 @@ impl Client {
             Ok(Ok(OpReply::Attr(attr))) => CallResult::Answer(attr_answer(&attr)),
             Ok(Ok(OpReply::Opened(file))) => {
                 self.handles.push(file.handle);
-                CallResult::Answer(opened(&file.attr, file.created))
+                CallResult::Answer(opened(&file.attr, file.is_newly_created))
             }
             Ok(Ok(_)) => CallResult::Unclear("unexpected reply".into()),
             Ok(Err(e)) => refused(&e),
@@ -218,7 +218,7 @@ impl Client {
             let request = Request::Mutate {
                 session: self.session,
                 sequence,
-                answered_below: sequence,
+                lowest_unanswered_sequence: sequence,
                 op: op.clone(),
                 dropped_from_cache: Vec::new(),
                 recall_exempt: Vec::new(),
@@ -245,7 +245,7 @@ impl Client {
                 true => self.attempt_all(shard, request, deadline).await,
                 false => self.attempt_next(shard, request).await,
             };
-            if let Some((there, _)) = attempted.as_ref().and_then(elsewhere)
+            if let Some((there, _)) = attempted.as_ref().and_then(redirect_shard_and_count)
                 && (!matches!(request, Request::Mutate { .. }) || !path.contains(&there))
             {
                 shard = there;
@@ -270,10 +270,11 @@ impl Client {
     async fn attempt_next(&mut self, shard: u8, request: &Request) -> Option<Response> {
         let at = self.at;
         let slot = &mut self.connections[usize::from(shard)][at];
-        let identity = Identity { lane: u32::from(shard), ..self.identity.clone() };
+        let identity =
+            CallerIdentity { connection_index: u32::from(shard), ..self.identity.clone() };
         match attempt(slot, &self.voters[at], &identity, request).await {
             Ok(response) => return Some(response),
-            Err(RpcError::Status { status: Status::NotLeader, message, .. }) => {
+            Err(RpcError::Status { status: ReplyStatus::NotLeader, message, .. }) => {
                 let hinted = self.voters.iter().position(|v| *v == message);
                 self.at = hinted.unwrap_or(at + 1) % self.voters.len();
             }
@@ -289,7 +290,8 @@ impl Client {
         request: &Request,
         deadline: Instant,
     ) -> Option<Response> {
-        let identity = &Identity { lane: u32::from(shard), ..self.identity.clone() };
+        let identity =
+            &CallerIdentity { connection_index: u32::from(shard), ..self.identity.clone() };
         let each = self.connections[usize::from(shard)].iter_mut().zip(&self.voters).map(
             |(slot, voter)| {
                 Box::pin(async move {
@@ -312,12 +314,12 @@ impl Client {
 async fn attempt(
     slot: &mut Option<Connection>,
     voter: &str,
-    identity: &Identity,
+    identity: &CallerIdentity,
     request: &Request,
 ) -> Result<Response, RpcError> {
     let connection = match slot.as_ref().filter(|c| !c.is_closed()) {
         Some(c) => c.clone(),
         None => slot.insert(Connection::connect(voter, identity, HEDGE_AFTER).await?).clone(),
     };
-    connection.meta(request, HEDGE_AFTER).await
+    connection.call_metadata_server(request, HEDGE_AFTER).await
 }

@@ -4,9 +4,9 @@ use super::record::{ClientName, Recorder, attr_answer, listed, opened, refused};
 use super::rng::Rng;
 use super::{CallResult, Plan};
 use crate::BenchError;
-use ebb_client::{ClientError, FileHandle, FileSystem, InodeId, OpenFlags, Owner, SetAttr};
+use ebb_client::{ClientError, FileHandle, FileOwner, FileSystem, InodeId, OpenFlags, SetAttr};
 use ebb_history::history::{Answer, Name, Operation};
-use ebb_metaplane_protocol::query::PAGE_ENTRIES_MAX;
+use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
 use std::sync::Arc;
 
 const KIND: &str = "by the library";
@@ -72,8 +72,8 @@ impl Client {
         }
         let remembered = self.fs.cluster().lease_counts();
         recorder.count(|c| {
-            c.answered_from_memory += remembered.hits;
-            c.recalled += remembered.recalls;
+            c.answered_from_memory += remembered.hit_count;
+            c.recalled += remembered.recall_count;
         });
         // This also ends the session.
         let _ = self.fs.close().await;
@@ -129,7 +129,7 @@ impl Client {
             CallResult::Refused | CallResult::Unclear(_) => None,
         };
         let is_private =
-            self.fs.delegated_directories() > 0 || matches!(operation, Operation::Mkdir { .. });
+            self.fs.delegated_dir_count() > 0 || matches!(operation, Operation::Mkdir { .. });
         recorder.record_maybe_private(
             ClientName { kind: KIND, label: &self.label },
             tree,
@@ -166,7 +166,7 @@ impl Client {
         let sent = || self.fs.stats().leader_changes.count;
         let before = sent();
         let made =
-            self.fs.create(InodeId(parent), &bytes(name), 0o644, Owner::default(), flags).await;
+            self.fs.create(InodeId(parent), &bytes(name), 0o644, FileOwner::default(), flags).await;
         let file = match made {
             Ok(file) => file,
             Err(e) => return failed(&e),
@@ -209,7 +209,8 @@ impl Client {
         let done = |()| Answer::Done;
         let result = match operation {
             Operation::Mkdir { parent, name } => {
-                let made = fs.mkdir(InodeId(parent), &bytes(name), 0o755, Owner::default()).await;
+                let made =
+                    fs.mkdir(InodeId(parent), &bytes(name), 0o755, FileOwner::default()).await;
                 made.map(|attr| attr_answer(&attr))
             }
             Operation::Unlink { parent, name } => {
@@ -233,7 +234,7 @@ impl Client {
                 fs.getattr(InodeId(inode)).await.map(|attr| attr_answer(&attr))
             }
             Operation::List { inode } => {
-                let page = fs.readdir(InodeId(inode), b"", PAGE_ENTRIES_MAX).await;
+                let page = fs.readdir(InodeId(inode), b"", DIR_PAGE_ENTRIES_MAX).await;
                 page.map(|(entries, end)| listed(&entries, end))
             }
             Operation::Create { .. } | Operation::Write { .. } => {

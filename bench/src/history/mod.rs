@@ -24,7 +24,7 @@ mod rng;
 
 use crate::BenchError;
 use crate::report::{Report, Row, ToReport};
-use ebb_client::{Cluster, Config, FileSystem, InodeId, Owner};
+use ebb_client::{Cluster, Config, FileOwner, FileSystem, InodeId};
 use ebb_history::history::{Answer, Line, Operation};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::Credential;
@@ -97,9 +97,9 @@ fn worker(e: impl std::fmt::Display) -> BenchError {
 async fn connect(
     plan: &Plan,
     label: &str,
-    queues_changes: bool,
+    queues_metadata_changes: bool,
 ) -> Result<(Cluster, FileSystem), BenchError> {
-    let config = Config { timeout: TIMEOUT, queues_changes, ..Config::default() };
+    let config = Config { call_timeout: TIMEOUT, queues_metadata_changes, ..Config::default() };
     let cluster = Cluster::connect(plan.addresses.clone(), plan.key.clone(), label, config).await?;
     let fs = FileSystem::new(&cluster);
     Ok((cluster, fs))
@@ -107,7 +107,7 @@ async fn connect(
 
 /// The number of metadata shards.
 async fn shards(cluster: &Cluster) -> Result<u8, BenchError> {
-    match cluster.admin(AdminCall::Shards, TIMEOUT).await? {
+    match cluster.send_admin_call(AdminCall::Shards, TIMEOUT).await? {
         AdminReply::Shards { count, .. } => Ok(count),
         other => Err(worker(format!("unexpected reply {other:?}"))),
     }
@@ -119,7 +119,7 @@ pub async fn run(plan: &Plan, begun: impl FnOnce()) -> Result<(Vec<Line>, Counts
         return Err(BenchError::Plan("a history needs a tree, a name and a voter".into()));
     }
     let (cluster, fs) = connect(plan, "ebb bench history", false).await?;
-    let owner = Owner::default();
+    let owner = FileOwner::default();
     let count = shards(&cluster).await?;
     let mut tops = Vec::new();
     for shard in 0..count {

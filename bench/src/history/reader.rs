@@ -9,12 +9,12 @@ use super::hedging::{query, result_of};
 use super::record::{ClientName, Recorder};
 use super::rng::Rng;
 use super::{CallResult, Plan};
-use ebb_dataplane_protocol::auth::Role;
-use ebb_dataplane_protocol::{SessionId, Status};
+use ebb_dataplane_protocol::auth::CallerRole;
+use ebb_dataplane_protocol::{ReplyStatus, SessionId};
 use ebb_history::history::Operation;
-use ebb_metaplane_protocol::shards::{Shard, shard_of_request};
+use ebb_metaplane_protocol::shards::{ShardIdentity, shard_of_request};
 use ebb_metaplane_protocol::{FsError, Request, Response};
-use ebb_rpc::{Connection, Identity, RpcError};
+use ebb_rpc::{CallerIdentity, Connection, RpcError};
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -60,7 +60,7 @@ impl Lane {
         now - oldest < STALL_AFTER.as_nanos() as u64
     }
 
-    async fn connect(&mut self, address: &str, identity: &Identity) -> Option<Connection> {
+    async fn connect(&mut self, address: &str, identity: &CallerIdentity) -> Option<Connection> {
         if let Some(c) = self.connection.as_ref().filter(|c| !c.is_closed()) {
             return Some(c.clone());
         }
@@ -72,18 +72,18 @@ impl Lane {
 pub(super) struct Reader {
     address: String,
     label: String,
-    identity: Identity,
+    identity: CallerIdentity,
     /// The metadata shard to read from, and the number of shards.
-    shard: Shard,
+    shard: ShardIdentity,
     rng: Rng,
 }
 
 impl Reader {
-    pub(super) fn new(address: &str, n: u32, plan: &Plan, count: u8, rng: Rng) -> Self {
+    pub(super) fn new(address: &str, n: u32, plan: &Plan, shard_count: u8, rng: Rng) -> Self {
         let label = format!("reader {n} at {address}");
-        let shard = Shard { own: (n % u32::from(count)) as u8, count };
-        let identity = Identity::new(plan.key.clone(), Role::Client);
-        let identity = Identity { lane: u32::from(shard.own), ..identity };
+        let shard = ShardIdentity { index: (n % u32::from(shard_count)) as u8, shard_count };
+        let identity = CallerIdentity::new(plan.key.clone(), CallerRole::Client);
+        let identity = CallerIdentity { connection_index: u32::from(shard.index), ..identity };
         Self { address: address.to_owned(), label, identity, shard, rng }
     }
 
@@ -91,8 +91,9 @@ impl Reader {
     /// that has moved to another shard isn't read there.
     fn read(&mut self, recorder: &Recorder, names: u16) -> Option<(usize, Operation)> {
         let mut reads = (0..TRIES).map(|_| self.rng.read(recorder, names));
-        reads
-            .find(|(_, read)| shard_of_request(&request(*read), self.shard.count) == self.shard.own)
+        reads.find(|(_, read)| {
+            shard_of_request(&request(*read), self.shard.shard_count) == self.shard.index
+        })
     }
 
     /// Reads until the time is over, then waits for the replies.
@@ -147,7 +148,7 @@ impl Read {
         let called = recorder.now();
         lock(&self.unanswered).insert((called, self.number));
         let request = request(operation);
-        let reply = connection.meta(&request, TIMEOUT).await;
+        let reply = connection.call_metadata_server(&request, TIMEOUT).await;
         lock(&self.unanswered).remove(&(called, self.number));
         let is_late = recorder.now() - called >= LATE_AFTER.as_nanos() as u64;
         match reply {
@@ -169,7 +170,7 @@ impl Read {
                     result,
                 );
             }
-            Err(RpcError::Status { status: Status::NotLeader, .. }) => recorder.count(|c| {
+            Err(RpcError::Status { status: ReplyStatus::NotLeader, .. }) => recorder.count(|c| {
                 c.refused += 1;
                 c.refused_late += u64::from(is_late);
             }),

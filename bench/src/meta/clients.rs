@@ -4,10 +4,10 @@ use super::{Large, Operation, Plan, micros, us};
 use crate::BenchError;
 use crate::measure::Sample;
 use crate::report::Limit;
-use ebb_client::{Cluster, Config, FileSystem, InodeId, OpenFlags, Owner};
+use ebb_client::{Cluster, Config, FileOwner, FileSystem, InodeId, OpenFlags};
 use ebb_dataplane_protocol::{HandleId, Sequence, SessionId};
 use ebb_metaplane_protocol::op::{HANDLES_PER_RELEASE_MAX, OpenMode};
-use ebb_metaplane_protocol::query::PAGE_ENTRIES_MAX;
+use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
 use ebb_metaplane_protocol::shards::shard_of_root_name;
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, FsResult, Op, OpReply, Query, QueryReply, Request, Response,
@@ -80,7 +80,7 @@ impl Client {
         let request = Request::Mutate {
             session: self.session,
             sequence,
-            answered_below: sequence,
+            lowest_unanswered_sequence: sequence,
             op,
             dropped_from_cache: Vec::new(),
             recall_exempt: Vec::new(),
@@ -155,7 +155,7 @@ impl Client {
         let (mut after, mut entries_seen) = (Vec::new(), 0);
         loop {
             let begun = Instant::now();
-            let query = Query::ReadDir { inode: dir, after, limit: PAGE_ENTRIES_MAX };
+            let query = Query::ReadDir { inode: dir, after, limit: DIR_PAGE_ENTRIES_MAX };
             let QueryReply::Page { entries, end } = self.query(query).await? else {
                 return Err(unexpected_reply());
             };
@@ -171,7 +171,8 @@ impl Client {
     /// Removes a directory and its files.
     async fn remove(&self, parent: InodeId, name: &str, dir: InodeId) -> Result<(), BenchError> {
         loop {
-            let query = Query::ReadDir { inode: dir, after: Vec::new(), limit: PAGE_ENTRIES_MAX };
+            let query =
+                Query::ReadDir { inode: dir, after: Vec::new(), limit: DIR_PAGE_ENTRIES_MAX };
             let QueryReply::Page { entries, .. } = self.query(query).await? else {
                 return Err(unexpected_reply());
             };
@@ -377,7 +378,8 @@ impl Clients {
         let Ok(QueryReply::Attr(found)) = first.query(query).await else { return Ok(()) };
         let dir = found.inode;
         loop {
-            let query = Query::ReadDir { inode: dir, after: Vec::new(), limit: PAGE_ENTRIES_MAX };
+            let query =
+                Query::ReadDir { inode: dir, after: Vec::new(), limit: DIR_PAGE_ENTRIES_MAX };
             let QueryReply::Page { entries, .. } = first.query(query).await? else {
                 return Err(unexpected_reply());
             };
@@ -418,11 +420,12 @@ pub(super) async fn library(
     plan: &Plan,
     clients: u32,
 ) -> Result<Vec<(Operation, Sample)>, BenchError> {
-    let owner = Owner { uid: 0, gid: 0 };
+    let owner = FileOwner { uid: 0, gid: 0 };
     let mut all = Vec::new();
     for n in 0..clients {
         let label = format!("ebb bench meta, pid {}, client {n}", std::process::id());
-        let config = Config { timeout: TIMEOUT, queues_changes: true, ..Config::default() };
+        let config =
+            Config { call_timeout: TIMEOUT, queues_metadata_changes: true, ..Config::default() };
         let key = plan.identity.credential.clone();
         let cluster = Cluster::connect(plan.addresses.clone(), key, &label, config).await?;
         let fs = FileSystem::new(&cluster);
@@ -464,7 +467,7 @@ pub(super) async fn library(
                         let _ = took.record(us(begun));
                     }
                     if operation != Operation::Stat {
-                        fs.sync_names().await?;
+                        fs.sync_queued_changes().await?;
                     }
                     Ok::<_, BenchError>(took)
                 })

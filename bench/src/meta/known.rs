@@ -4,8 +4,10 @@
 use super::clients::{TIMEOUT, failed};
 use super::{Known, Plan};
 use crate::BenchError;
-use ebb_metaplane_protocol::dump::{LoadStep, Object, RECORDS_PER_PAGE_MAX, Record};
-use ebb_metaplane_protocol::{AdminCall, FileKind, Request, Response, Time};
+use ebb_metaplane_protocol::dump::{
+    DumpLoadStep, DumpRecord, DumpedS3Object, RECORDS_PER_PAGE_MAX,
+};
+use ebb_metaplane_protocol::{AdminCall, FileKind, Request, Response, UnixNanos};
 use ebb_rpc::MetaClient;
 use std::time::Instant;
 
@@ -15,25 +17,25 @@ const FILE_BYTES: u64 = 100_000;
 /// The directory above all of them.
 const TOP: &str = "ebb-bench-known";
 
-fn record(path: String, kind: FileKind) -> Record {
+fn record(path: String, kind: FileKind) -> DumpRecord {
     let size = if kind == FileKind::File { FILE_BYTES } else { 0 };
     let slash = if kind == FileKind::File { "" } else { "/" };
-    let object = Object {
+    let object = DumpedS3Object {
         key: format!("{path}{slash}"),
         etag: format!("{:032x}", ebb_dataplane_protocol::crc32c(path.as_bytes())),
         length: size,
         valid: size,
     };
-    Record {
+    DumpRecord {
         path,
         kind,
         mode: if kind == FileKind::File { 0o644 } else { 0o755 },
         uid: 0,
         gid: 0,
         size,
-        atime: Time(0),
-        mtime: Time(0),
-        ctime: Time(0),
+        atime: UnixNanos(0),
+        mtime: UnixNanos(0),
+        ctime: UnixNanos(0),
         target: Vec::new(),
         object: Some(object),
         unseen: false,
@@ -47,7 +49,7 @@ fn record(path: String, kind: FileKind) -> Record {
 }
 
 /// The records of all names, each directory before its files.
-fn records(files: u64) -> impl Iterator<Item = Record> {
+fn records(files: u64) -> impl Iterator<Item = DumpRecord> {
     let name = |n: u64| format!("{TOP}/{:08}", n / FILES);
     let below = (0..files).flat_map(move |n| {
         let dir = (n % FILES == 0).then(|| record(name(n), FileKind::Directory));
@@ -57,7 +59,11 @@ fn records(files: u64) -> impl Iterator<Item = Record> {
     std::iter::once(record(TOP.to_owned(), FileKind::Directory)).chain(below)
 }
 
-async fn step(meta: &MetaClient, step: LoadStep, records: Vec<Record>) -> Result<(), BenchError> {
+async fn step(
+    meta: &MetaClient,
+    step: DumpLoadStep,
+    records: Vec<DumpRecord>,
+) -> Result<(), BenchError> {
     let call = Request::Admin(AdminCall::Load(step, records));
     match meta.call(&call, TIMEOUT).await.map_err(failed)? {
         Response::Admin(done) => done.map(drop).map_err(failed),
@@ -69,10 +75,10 @@ async fn step(meta: &MetaClient, step: LoadStep, records: Vec<Record>) -> Result
 pub(super) async fn load(plan: &Plan, progress: &impl Fn(&str)) -> Result<Known, BenchError> {
     let meta = MetaClient::new(plan.addresses.clone(), plan.identity.clone());
     let begun = Instant::now();
-    step(&meta, LoadStep::Begin, Vec::new()).await?;
+    step(&meta, DumpLoadStep::Begin, Vec::new()).await?;
     let (mut all, mut names) = (records(plan.known), 0);
     loop {
-        let page: Vec<Record> = all.by_ref().take(RECORDS_PER_PAGE_MAX).collect();
+        let page: Vec<DumpRecord> = all.by_ref().take(RECORDS_PER_PAGE_MAX).collect();
         if page.is_empty() {
             break;
         }
@@ -80,9 +86,9 @@ pub(super) async fn load(plan: &Plan, progress: &impl Fn(&str)) -> Result<Known,
             progress(&format!("a namespace of {} files: {names} names", plan.known));
         }
         names += page.len() as u64;
-        step(&meta, LoadStep::Records, page).await?;
+        step(&meta, DumpLoadStep::Records, page).await?;
     }
-    step(&meta, LoadStep::End, Vec::new()).await?;
+    step(&meta, DumpLoadStep::End, Vec::new()).await?;
     Ok(Known { names, per_s: names as f64 / begun.elapsed().as_secs_f64().max(1e-9) })
 }
 

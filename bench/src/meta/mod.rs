@@ -30,7 +30,7 @@ use crate::measure::Sample;
 use crate::report::{Bar, Limit, Report, Row, ToReport, measured, median};
 use clients::Clients;
 pub(crate) use clients::name_in;
-use ebb_rpc::Identity;
+use ebb_rpc::CallerIdentity;
 use hdrhistogram::Histogram;
 use serde::Serialize;
 use std::path::PathBuf;
@@ -55,7 +55,7 @@ pub struct Plan {
     /// The metadata servers.
     pub addresses: Vec<String>,
     /// The client's role and key.
-    pub identity: Identity,
+    pub identity: CallerIdentity,
 }
 
 /// The operations on each file.
@@ -363,9 +363,9 @@ mod tests {
             entries: 0,
             plain: None,
             addresses: Vec::new(),
-            identity: Identity::new(
+            identity: CallerIdentity::new(
                 ebb_dataplane_protocol::auth::ClusterKey::from_hex(&"00".repeat(32)).unwrap(),
-                ebb_dataplane_protocol::auth::Role::Client,
+                ebb_dataplane_protocol::auth::CallerRole::Client,
             ),
         };
         let sample = |per_s| Sample { per_s, p50_us: 390.0, p99_us: 1.0 };

@@ -3,7 +3,7 @@
 use clap::{Args, Parser, Subcommand};
 use ebb_bench::chunk::Operation;
 use ebb_bench::engines::{Engine, Job};
-use ebb_cli::target::{Target, parse_bytes, version};
+use ebb_cli::target::{GlobalOptions, parse_bytes, version};
 use std::path::PathBuf;
 
 /// Measures a running cluster, in turns with other programs on the same machine
@@ -11,7 +11,7 @@ use std::path::PathBuf;
 #[command(name = "ebb-bench", bin_name = "ebb bench", version = version(), max_term_width = 100, arg_required_else_help = true)]
 pub(crate) struct Cli {
     #[command(flatten)]
-    pub target: Target,
+    pub target: GlobalOptions,
     /// What to measure
     #[command(subcommand)]
     pub what: What,

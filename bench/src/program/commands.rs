@@ -6,14 +6,14 @@ use ebb_bench::report::ToReport;
 use ebb_bench::{BenchError, chunk, files, gateway, meta, model, mount, sort};
 use ebb_bucket::BucketConfig;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_client::{Cluster, Config, FileSystem, InodeId};
-use ebb_controller::Layout;
-use ebb_dataplane_protocol::auth::Role;
+use ebb_controller::ClusterDir;
+use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, Request, Response};
 use ebb_rpc::Credential;
-use ebb_rpc::{Identity, MetaClient};
+use ebb_rpc::{CallerIdentity, MetaClient};
 use serde::Serialize;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -49,25 +49,32 @@ pub(crate) async fn bench(cli: &Cli) -> Result<(), CliError> {
 /// Runs a benchmark. Prints the machine's state before it, and its outcome, which has the key
 /// `name` in the JSON document.
 async fn print(
-    target: &Target,
+    target: &GlobalOptions,
     name: &str,
     benchmark: impl Future<Output = Result<impl Serialize + ToReport, CliError>>,
 ) -> Result<(), CliError> {
     let machine = machine();
     let outcome = benchmark.await?;
     match target.json {
-        true => output::json(&serde_json::json!({ "machine": machine, name: outcome })),
-        false => output::line(&format!("{machine}\n\n{}", outcome.to_report())),
+        true => output::print_json(&serde_json::json!({ "machine": machine, name: outcome })),
+        false => output::print_line(&format!("{machine}\n\n{}", outcome.to_report())),
     }
 }
 
 /// Prints an outcome without a description of the machine.
-fn print_outcome(target: &Target, outcome: &(impl Serialize + ToReport)) -> Result<(), CliError> {
-    if target.json { output::json(outcome) } else { output::line(&outcome.to_report().to_string()) }
+fn print_outcome(
+    target: &GlobalOptions,
+    outcome: &(impl Serialize + ToReport),
+) -> Result<(), CliError> {
+    if target.json {
+        output::print_json(outcome)
+    } else {
+        output::print_line(&outcome.to_report().to_string())
+    }
 }
 
 /// Returns a function that prints progress to stderr, so that stdout has only the results.
-fn progress(target: &Target) -> impl Fn(&str) + Send + 'static {
+fn progress(target: &GlobalOptions) -> impl Fn(&str) + Send + 'static {
     let quiet = target.json;
     move |what: &str| {
         if !quiet {
@@ -76,7 +83,7 @@ fn progress(target: &Target) -> impl Fn(&str) + Send + 'static {
     }
 }
 
-fn plan(target: &Target, args: &Chunk) -> Result<chunk::Plan, CliError> {
+fn plan(target: &GlobalOptions, args: &Chunk) -> Result<chunk::Plan, CliError> {
     let baseline = match args.baseline {
         false => None,
         true => Some(own_directory(target, "--baseline runs fio beside the cluster's own files")?),
@@ -93,12 +100,12 @@ fn plan(target: &Target, args: &Chunk) -> Result<chunk::Plan, CliError> {
         runs: args.runs,
         all_cores: args.all_cores,
         baseline,
-        key: find::cluster(target)?.1,
+        key: find::meta_addresses_and_credential(target)?.1,
     })
 }
 
-async fn run_chunk(target: &Target, plan: chunk::Plan) -> Result<chunk::Outcome, CliError> {
-    let (addresses, key) = find::cluster(target)?;
+async fn run_chunk(target: &GlobalOptions, plan: chunk::Plan) -> Result<chunk::Outcome, CliError> {
+    let (addresses, key) = find::meta_addresses_and_credential(target)?;
     let fs = connect(addresses, key, plan.deepest()).await?;
     let result = chunk::run(&fs, &plan, progress(target)).await;
     let closed = fs.close().await;
@@ -108,18 +115,20 @@ async fn run_chunk(target: &Target, plan: chunk::Plan) -> Result<chunk::Outcome,
 }
 
 /// Runs `ebb bench chunk --beside DIR`.
-async fn run_beside(target: &Target, args: &Chunk) -> Result<chunk::Beside, CliError> {
+async fn run_beside(target: &GlobalOptions, args: &Chunk) -> Result<chunk::Beside, CliError> {
     let plan = plan(target, args)?;
     let side = async |addresses: Vec<String>, key: Credential| {
         let fs = connect(addresses, key.clone(), plan.deepest()).await?;
-        let replicas = match fs.cluster().admin(AdminCall::Status, STATUS_TIMEOUT).await? {
+        let replicas = match fs.cluster().send_admin_call(AdminCall::Status, STATUS_TIMEOUT).await?
+        {
             AdminReply::Status(status) => status.replicas,
             other => return Err(CliError::new(format!("unexpected reply {other:?}"))),
         };
         Ok(chunk::Side { fs, key, replicas: replicas.into() })
     };
     let dir = args.beside.as_deref().unwrap_or(Path::new("."));
-    let (this, other) = (find::cluster(target)?, find::cluster_in(dir)?);
+    let (this, other) =
+        (find::meta_addresses_and_credential(target)?, find::local_meta_addresses_and_key(dir)?);
     if this.0 == other.0 {
         return Err(CliError::usage("--beside names the same cluster"));
     }
@@ -141,11 +150,11 @@ async fn connect(
     // Without readahead each read is a request to a data node.
     let read_cache_bytes = 0;
     // The client must not limit the requests in flight to less than the depth.
-    let write_window = Config::default().write_window.max(deepest);
+    let writes_in_flight_max = Config::default().writes_in_flight_max.max(deepest);
     let config = Config {
-        timeout: Duration::from_secs(30),
+        call_timeout: Duration::from_secs(30),
         read_cache_bytes,
-        write_window,
+        writes_in_flight_max,
         ..Config::default()
     };
     let cluster = Cluster::connect(addresses, key, &label, config).await?;
@@ -156,23 +165,25 @@ async fn connect(
 async fn flush(meta: &MetaClient) -> Result<(), String> {
     let call = Request::Admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true });
     match meta.call(&call, FLUSH_TIMEOUT).await.map_err(|e| e.to_string())? {
-        Response::Admin(Ok(AdminReply::Flushed(report))) => match report.failed.first() {
-            None => Ok(()),
-            Some((path, why)) => Err(format!("{path}: {why}")),
-        },
+        Response::Admin(Ok(AdminReply::Flushed(report))) => {
+            match report.failed_paths_and_reasons.first() {
+                None => Ok(()),
+                Some((path, why)) => Err(format!("{path}: {why}")),
+            }
+        }
         Response::Admin(Err(e)) => Err(e.to_string()),
         other => Err(format!("unexpected reply {other:?}")),
     }
 }
 
-async fn run_mount(target: &Target, args: &Mount) -> Result<mount::Outcome, CliError> {
+async fn run_mount(target: &GlobalOptions, args: &Mount) -> Result<mount::Outcome, CliError> {
     check_mounted(&args.target)?;
     if let Some(plain) = &args.plain
         && !plain.is_dir()
     {
         return Err(CliError::usage(format!("--plain {} is not a directory", plain.display())));
     }
-    let meta = find::meta(target)?;
+    let meta = find::admin_meta_client(target)?;
     let plan = mount::Plan {
         dir: args.target.clone(),
         plain: args.plain.clone(),
@@ -189,7 +200,7 @@ async fn run_mount(target: &Target, args: &Mount) -> Result<mount::Outcome, CliE
     Ok(work.await.map_err(|e| CliError::new(format!("the measurement panicked: {e}")))??)
 }
 
-async fn run_model(target: &Target, args: &Model) -> Result<Vec<model::Record>, CliError> {
+async fn run_model(target: &GlobalOptions, args: &Model) -> Result<Vec<model::Record>, CliError> {
     check_mounted(&args.model)?;
     let number = std::fs::metadata(&args.model).map_err(|e| CliError::usage(e.to_string()))?.ino();
     let plan = model::Plan {
@@ -201,38 +212,38 @@ async fn run_model(target: &Target, args: &Model) -> Result<Vec<model::Record>, 
         servers: args.servers.clone(),
         runs: args.runs,
     };
-    let (addresses, key) = find::cluster(target)?;
+    let (addresses, key) = find::meta_addresses_and_credential(target)?;
     let (fs, progress) = (connect(addresses, key, 1).await?, progress(target));
     let (cluster, runtime) = (fs.cluster(), tokio::runtime::Handle::current());
     let evict = move || {
         let call = AdminCall::Evict { inode: InodeId::from_st_ino(number) };
-        Ok(runtime.block_on(cluster.admin(call, FLUSH_TIMEOUT)).map(drop)?)
+        Ok(runtime.block_on(cluster.send_admin_call(call, FLUSH_TIMEOUT)).map(drop)?)
     };
     let rows = tokio::task::spawn_blocking(move || model::run(&plan, evict, progress)).await;
     fs.close().await?;
     Ok(rows.map_err(|e| CliError::new(format!("the measurement panicked: {e}")))??)
 }
 
-fn library_config(target: &Target) -> Result<ebbtide::Config, CliError> {
-    let (addresses, key) = find::cluster(target)?;
+fn library_config(target: &GlobalOptions) -> Result<ebbtide::Config, CliError> {
+    let (addresses, key) = find::meta_addresses_and_credential(target)?;
     let servers = addresses.join(",");
     let config = match &key {
         Credential::Key(key) => ebbtide::Config::with_key(&servers, &key.to_hex()),
         _ => ebbtide::Config::with_token(
             &servers,
-            &key.token().map(|t| t.text()).unwrap_or_default(),
+            &key.token().map(|t| t.to_text()).unwrap_or_default(),
         ),
     };
     Ok(config.map_err(BenchError::from)?.label("ebb bench"))
 }
 
-async fn run_files(target: &Target, args: &Files) -> Result<files::Outcome, CliError> {
+async fn run_files(target: &GlobalOptions, args: &Files) -> Result<files::Outcome, CliError> {
     let redis = match args.baseline {
         false => None,
         true => Some(own_directory(target, "--baseline works beside the cluster's own files")?),
     };
     let plan = files::Plan {
-        meta: find::meta(target)?,
+        meta: find::admin_meta_client(target)?,
         cluster: library_config(target)?,
         sizes: args.size.clone(),
         clients: args.clients.clone(),
@@ -248,12 +259,17 @@ fn bucket_of(url: &str) -> Result<BucketConfig, CliError> {
         .ok_or_else(|| CliError::usage("--bucket must be s3://BUCKET[/PREFIX]"))
 }
 
-async fn run_gateway(target: &Target, args: &Gateway) -> Result<Vec<gateway::Record>, CliError> {
-    let layout = Layout::new(own_directory(target, "this measures the gateway of `ebb up`")?);
-    let (address, key) = (find::gateway(&layout)?, find::s3_key(target, &layout)?);
-    let own = BucketConfig::new(bucket_of(&layout.load()?.bucket)?.bucket);
+async fn run_gateway(
+    target: &GlobalOptions,
+    args: &Gateway,
+) -> Result<Vec<gateway::Record>, CliError> {
+    let layout = ClusterDir::new(own_directory(target, "this measures the gateway of `ebb up`")?);
+    let (address, key) =
+        (find::local_gateway_address(&layout)?, find::gateway_s3_credentials(target, &layout)?);
+    let own = BucketConfig::new(bucket_of(&layout.load_config()?.bucket)?.bucket);
     let mut sides = vec![
-        own.with_endpoint(format!("http://{address}")).with_credentials(key.access, key.secret),
+        own.with_endpoint(format!("http://{address}"))
+            .with_credentials(key.access_key_id, key.secret_access_key),
     ];
     let variable = |name| std::env::var(name).map_err(|_| CliError::usage(format!("set {name}")));
     for url in &args.beside {
@@ -263,12 +279,12 @@ async fn run_gateway(target: &Target, args: &Gateway) -> Result<Vec<gateway::Rec
     }
     let jobs = args.job.iter().map(|job| (job.size.into(), job.depth.max(1))).collect();
     let plan = gateway::Plan { sides, jobs, seconds: args.seconds, runs: args.runs };
-    let meta = find::meta(target)?;
+    let meta = find::admin_meta_client(target)?;
     Ok(gateway::run(&plan, async || flush(&meta).await, progress(target)).await?)
 }
 
-async fn run_meta(target: &Target, args: &Meta) -> Result<meta::Outcome, CliError> {
-    let (addresses, key) = find::cluster(target)?;
+async fn run_meta(target: &GlobalOptions, args: &Meta) -> Result<meta::Outcome, CliError> {
+    let (addresses, key) = find::meta_addresses_and_credential(target)?;
     let plain = match args.baseline {
         false => None,
         true => Some(own_directory(target, "--baseline works beside the cluster's own files")?),
@@ -281,16 +297,16 @@ async fn run_meta(target: &Target, args: &Meta) -> Result<meta::Outcome, CliErro
         entries: args.entries,
         plain,
         addresses,
-        identity: Identity::new(key, Role::Client),
+        identity: CallerIdentity::new(key, CallerRole::Client),
     };
     Ok(meta::run(&plan, progress(target)).await?)
 }
 
 /// The cluster's directory. Fails unless the cluster runs on this machine; `why` says why that is
 /// needed.
-fn own_directory(target: &Target, why: &str) -> Result<PathBuf, CliError> {
-    let layout = find::layout(target)?;
-    match layout.exists() {
+fn own_directory(target: &GlobalOptions, why: &str) -> Result<PathBuf, CliError> {
+    let layout = find::local_cluster_dir(target)?;
+    match layout.has_cluster_config() {
         true => Ok(layout.dir().to_owned()),
         false => Err(CliError::usage(format!("{why}: --dir must be a cluster of this machine"))),
     }
@@ -320,7 +336,7 @@ fn check_mounted(dir: &Path) -> Result<(), CliError> {
 }
 
 /// Runs `ebb bench all`.
-async fn all(target: &Target, args: &Mount) -> Result<(), CliError> {
+async fn all(target: &GlobalOptions, args: &Mount) -> Result<(), CliError> {
     let chunk_args = Chunk {
         size: vec![4 << 10, 1 << 20],
         depth: vec![1, 16],
@@ -337,12 +353,12 @@ async fn all(target: &Target, args: &Mount) -> Result<(), CliError> {
     let chunks = run_chunk(target, plan(target, &chunk_args)?).await?;
     let jobs = run_mount(target, args).await?;
     if target.json {
-        return output::json(
+        return output::print_json(
             &serde_json::json!({ "machine": machine, "chunk": chunks, "mount": jobs }),
         );
     }
     let (runs, chunks, jobs) = (args.runs, chunks.to_report(), jobs.to_report());
-    output::line(&format!("{machine}; medians of {runs} runs\n\n{chunks}\n\n{jobs}"))
+    output::print_line(&format!("{machine}; medians of {runs} runs\n\n{chunks}\n\n{jobs}"))
 }
 
 /// Describes the machine: "2 cores, 23.4 GiB of memory, Linux 6.18.44, load average 0.31 at the
@@ -359,13 +375,13 @@ fn machine() -> String {
     let load = load.split(' ').next().unwrap_or("unknown");
     format!(
         "{cores} cores, {} of memory, Linux {}, load average {load} at the start",
-        output::bytes(kib * 1024),
+        output::format_bytes(kib * 1024),
         kernel.trim()
     )
 }
 
 /// Runs `ebb bench sort`, or one of its workers.
-async fn run_sort(target: &Target, args: &Sort) -> Result<(), CliError> {
+async fn run_sort(target: &GlobalOptions, args: &Sort) -> Result<(), CliError> {
     let cluster = library_config(target)?;
     if let Ok(task) = std::env::var(sort::TASK) {
         let task = serde_json::from_str(&task).map_err(|e| CliError::usage(e.to_string()))?;

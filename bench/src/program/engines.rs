@@ -5,27 +5,27 @@ use crate::args::{EngineServer, Engines};
 use ebb_bench::engines::{self, Node, Outcome, Plan, ServerArgs};
 use ebb_cli::exit::CliError;
 use ebb_cli::find;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use ebb_client::{Cluster, Config, FileSystem};
-use ebb_controller::Layout;
+use ebb_controller::ClusterDir;
 use std::io;
 use std::process::Command;
 use std::time::Duration;
 
 /// Runs the measurement.
 pub(crate) async fn run(
-    target: &Target,
+    target: &GlobalOptions,
     args: &Engines,
     progress: impl Fn(&str),
 ) -> Result<Outcome, CliError> {
     engines::available()?;
-    let layout = find::layout(target)?;
-    if !layout.exists() {
+    let layout = find::local_cluster_dir(target)?;
+    if !layout.has_cluster_config() {
         return Err(CliError::usage(
             "the comparison needs a cluster of this machine (--dir): all servers share one disk and CPU",
         ));
     }
-    let (addresses, key) = find::cluster(target)?;
+    let (addresses, key) = find::meta_addresses_and_credential(target)?;
     let plan = Plan {
         jobs: args.job.clone(),
         connections: args.connections,
@@ -41,7 +41,7 @@ pub(crate) async fn run(
     };
     let label = format!("ebb bench engines, pid {}", std::process::id());
     let config =
-        Config { timeout: Duration::from_secs(30), read_cache_bytes: 0, ..Config::default() };
+        Config { call_timeout: Duration::from_secs(30), read_cache_bytes: 0, ..Config::default() };
     let cluster = Cluster::connect(addresses, key, &label, config).await?;
     let fs = FileSystem::new(&cluster);
     let result = engines::run(&fs, &plan, progress).await;
@@ -52,8 +52,8 @@ pub(crate) async fn run(
 }
 
 /// The running data nodes of the cluster, with the ports of their ready files.
-fn nodes(layout: &Layout) -> Result<Vec<Node>, CliError> {
-    let run = layout.run("");
+fn nodes(layout: &ClusterDir) -> Result<Vec<Node>, CliError> {
+    let run = layout.run_file_path("");
     let entries =
         std::fs::read_dir(&run).map_err(|e| CliError::new(format!("{}: {e}", run.display())))?;
     let mut found = Vec::new();
@@ -61,7 +61,7 @@ fn nodes(layout: &Layout) -> Result<Vec<Node>, CliError> {
         let file = entry.file_name();
         let Some(name) = file.to_str().and_then(|f| f.strip_suffix(".pid")) else { continue };
         let Some(pid) = ebb_controller::process::running_pid(layout, name) else { continue };
-        let ready = std::fs::read_to_string(layout.run(&format!("{name}.ready")));
+        let ready = std::fs::read_to_string(layout.run_file_path(&format!("{name}.ready")));
         let ready: Option<serde_json::Value> =
             ready.ok().and_then(|t| serde_json::from_str(&t).ok());
         // Only data nodes have ports in their ready files.

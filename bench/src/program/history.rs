@@ -4,7 +4,7 @@ use crate::args;
 use ebb_bench::history::{self, Counts, Plan};
 use ebb_bench::report::ToReport;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_history::history::{Checked, History, Line};
 use ebb_history::search::Limit;
@@ -12,7 +12,7 @@ use std::path::Path;
 use std::time::Instant;
 
 /// Runs `ebb bench history`. Fails if a tree has no order, or if a search was given up.
-pub(crate) async fn run(target: &Target, args: &args::History) -> Result<(), CliError> {
+pub(crate) async fn run(target: &GlobalOptions, args: &args::History) -> Result<(), CliError> {
     let (history, recorded) = match &args.check {
         Some(path) => {
             let text = std::fs::read_to_string(path).map_err(|e| failed("read", path, &e))?;
@@ -29,7 +29,7 @@ pub(crate) async fn run(target: &Target, args: &args::History) -> Result<(), Cli
     let checked = history.check(Limit { configurations_max: args.limit });
     let check_ms = began.elapsed().as_millis() as u64;
     if target.json {
-        output::json(&serde_json::json!({
+        output::print_json(&serde_json::json!({
             "seed": recorded.as_ref().map(|r| r.0),
             "recorded": recorded.as_ref().map(|r| &r.1),
             "checked": checked,
@@ -37,9 +37,9 @@ pub(crate) async fn run(target: &Target, args: &args::History) -> Result<(), Cli
         }))?;
     } else {
         if let Some((seed, counts)) = &recorded {
-            output::line(&format!("seed {seed}\n{}", counts.to_report()))?;
+            output::print_line(&format!("seed {seed}\n{}", counts.to_report()))?;
         }
-        output::line(&verdict(&checked, check_ms))?;
+        output::print_line(&verdict(&checked, check_ms))?;
     }
     match (checked.violations.as_slice(), checked.gave_up.as_slice()) {
         ([], []) => Ok(()),
@@ -56,10 +56,10 @@ fn failed(what: &str, path: &Path, e: &std::io::Error) -> CliError {
 }
 
 async fn record(
-    target: &Target,
+    target: &GlobalOptions,
     args: &args::History,
 ) -> Result<(Vec<Line>, u64, Counts), CliError> {
-    let (addresses, key) = find::cluster(target)?;
+    let (addresses, key) = find::meta_addresses_and_credential(target)?;
     let mut random = [0; 4];
     getrandom::fill(&mut random).map_err(|e| CliError::new(format!("no random bytes: {e}")))?;
     let seed = args.seed.unwrap_or(u32::from_le_bytes(random).into());

@@ -15,7 +15,7 @@ static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
     let mut cli = Cli::parse();
-    cli.target = cli.target.completed();
+    cli.target = cli.target.clear_empty_values();
     let command = ebb_cli::signals::close_sessions_on_signal(Box::pin(commands::bench(&cli)));
-    ebb_cli::exit::code_of(ebb_cli::runtime::block_on(command))
+    ebb_cli::exit::report_result(ebb_cli::runtime::block_on(command))
 }

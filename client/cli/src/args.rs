@@ -2,7 +2,7 @@
 
 use crate::{bench, cluster, files, jobs, mount, observe, serve, users};
 use clap::{Parser, Subcommand};
-use ebb_cli::target::{Target, version};
+use ebb_cli::target::{GlobalOptions, version};
 use std::ops::Deref;
 use std::path::PathBuf;
 
@@ -11,15 +11,15 @@ use std::path::PathBuf;
 #[command(name = "ebb", version = version(), max_term_width = 100, arg_required_else_help = true)]
 pub(crate) struct Cli {
     #[command(flatten)]
-    pub target: Target,
+    pub target: GlobalOptions,
     /// What to do
     #[command(subcommand)]
     pub command: Command,
 }
 
 impl Deref for Cli {
-    type Target = Target;
-    fn deref(&self) -> &Target {
+    type Target = GlobalOptions;
+    fn deref(&self) -> &GlobalOptions {
         &self.target
     }
 }
@@ -28,8 +28,8 @@ impl Cli {
     /// Returns the parsed command line in normal form. Empty values (`EBB_DIR=`) become unset. For
     /// `ebb mount`, the arguments in the style of mount(8) become global options: SOURCE, and the
     /// mount options `key_file=FILE` and `token_file=FILE`.
-    pub(crate) fn completed(mut self) -> Self {
-        self.target = self.target.completed();
+    pub(crate) fn normalize_global_options(mut self) -> Self {
+        self.target = self.target.clear_empty_values();
         let Command::Mount(mount) = &mut self.command else { return self };
         mount.foreground |= !mount.fd.is_empty();
         if mount.target.len() == 2 {
@@ -66,7 +66,7 @@ pub(crate) enum Command {
     /// Show the status, and refresh it each second
     Top(observe::status::TopArgs),
     /// Print a link to the cluster's web page, with a token in it
-    Page(users::page_link::PageLinkArgs),
+    Page(users::page_link::WebPageLinkArgs),
     /// List data nodes, or give up one that never comes back
     Node(cluster::node::NodeArgs),
     /// List, add, remove or replace metadata servers
@@ -85,7 +85,7 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Token(users::token::TokenCommand),
     /// Show the bill for storage and cache, by user, volume and job
-    Usage(users::usage::Usage),
+    Usage(users::usage::UsageBillArgs),
     /// Clear a user's cache
     #[command(subcommand)]
     Cache(users::usage::CacheCommand),
@@ -148,14 +148,14 @@ pub(crate) enum Command {
     Login(users::env::LoginArgs),
     /// Run a benchmark (starts `ebb-bench`)
     #[command(disable_help_flag = true)]
-    Bench(bench::Bench),
+    Bench(bench::BenchArgs),
     /// Run one server; `ebb up` does this for a local cluster
     Serve(serve::ServeArgs),
 }
 
 impl Command {
     /// Returns the command's arguments that are file paths, so that the caller can rewrite them.
-    pub(crate) fn paths_mut(&mut self) -> Vec<&mut String> {
+    pub(crate) fn path_args_mut(&mut self) -> Vec<&mut String> {
         match self {
             Self::Cp(args) => args.paths.iter_mut().collect(),
             Self::Cat(args) | Self::Stat(args) => args.paths.iter_mut().collect(),

@@ -3,7 +3,7 @@
 
 use clap::Args;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use std::ffi::OsString;
 use std::io::ErrorKind;
 use std::os::unix::process::CommandExt;
@@ -13,14 +13,14 @@ const BENCH_EXECUTABLE: &str = "ebb-bench";
 
 /// The command-line arguments of `ebb bench`.
 #[derive(Args, Debug)]
-pub(crate) struct Bench {
+pub(crate) struct BenchArgs {
     /// Arguments of `ebb-bench`
     #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
     pub args: Vec<OsString>,
 }
 
 /// Replaces this process by `ebb-bench`. Returns only if that fails.
-pub(crate) fn exec_bench_program(cli: &Target, args: &Bench) -> Result<(), CliError> {
+pub(crate) fn exec_bench_program(cli: &GlobalOptions, args: &BenchArgs) -> Result<(), CliError> {
     let sibling = std::env::current_exe().ok().map(|ebb| ebb.with_file_name(BENCH_EXECUTABLE));
     let program = sibling.filter(|path| path.exists()).unwrap_or_else(|| BENCH_EXECUTABLE.into());
     let mut command = Command::new(&program);

@@ -2,11 +2,11 @@
 
 use crate::cluster::launch::S3Config;
 use ebb_bucket::{BucketConfig, StaticCredentials, Timeouts};
-use ebb_controller::tuning::Tuning;
+use ebb_controller::tuning::ClusterTuning;
 use ebb_dataplane::NodeConfig;
 use ebb_gateway::GatewayConfig;
 use ebb_local_s3::ServerConfig;
-use ebb_metaplane::{MetaConfig, Timings};
+use ebb_metaplane::{MetaConfig, MetaServerTimings};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -79,7 +79,7 @@ fn check<T: DeserializeOwned + Serialize>(heading: &str, tables: &[(&str, Vec<St
 
 #[test]
 fn the_configuration_page_has_every_key_and_its_default() {
-    check::<Tuning>("tuning.toml", &[("", keys::<Tuning>())]);
+    check::<ClusterTuning>("tuning.toml", &[("", keys::<ClusterTuning>())]);
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn the_operations_page_has_every_key_and_its_default() {
     let bucket = ("bucket", keys::<BucketConfig>());
     check::<MetaConfig>(
         "meta.toml",
-        &[("", keys::<MetaConfig>()), bucket, ("timings", keys::<Timings>())],
+        &[("", keys::<MetaConfig>()), bucket, ("timings", keys::<MetaServerTimings>())],
     );
     let server = ("server", keys::<ServerConfig>());
     check::<S3Config>("s3.toml", &[("", keys::<S3Config>()), server]);

@@ -2,7 +2,7 @@
 //!
 //! The path of `ebb ls /data`: `args.rs` lists the commands, and `help.rs` puts them under
 //! headings. [`main`] parses the command line. [`execute`] sets up the umask, the log and the
-//! handling of signals, and [`dispatch`] calls the command's function, `files::commands::ls`. That
+//! handling of signals, and [`dispatch`] calls the command's function, `files::commands::ls_command`. That
 //! function gets the global options and its own arguments, which are defined beside it. It finds
 //! the cluster with [`ebb_cli::find`], and prints with [`ebb_cli::output`]. An error becomes one
 //! line that says what to do, and an exit code ([`ebb_cli::exit`]).
@@ -36,17 +36,17 @@ use std::sync::Mutex;
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
 fn main() -> std::process::ExitCode {
-    if ebb_fuse::Role::own() == ebb_fuse::Role::Supervisor {
+    if ebb_fuse::MountProcessRole::of_current_process() == ebb_fuse::MountProcessRole::Supervisor {
         return mount::server::supervise_mount();
     }
     let cli = if mount::helper::is_invoked_as_mount_helper() {
         mount::helper::translate_to_ebb_mount_args()
-            .map(|line| line.map(|line| Cli::parse_from(line).completed()))
+            .map(|line| line.map(|line| Cli::parse_from(line).normalize_global_options()))
     } else {
         let parsed = Cli::from_arg_matches(&help::command_with_headings().get_matches());
-        Ok(Some(parsed.unwrap_or_else(|error| error.exit()).completed()))
+        Ok(Some(parsed.unwrap_or_else(|error| error.exit()).normalize_global_options()))
     };
-    exit::code_of(cli.and_then(|cli| cli.map_or(Ok(()), execute)))
+    exit::report_result(cli.and_then(|cli| cli.map_or(Ok(()), execute)))
 }
 
 /// Prepares the process for a command, and runs that command.
@@ -59,7 +59,7 @@ fn execute(mut cli: Cli) -> Result<(), CliError> {
     init_logging(&cli);
     if let Command::Mount(mount) = &cli.command
         && mount.foreground
-        && ebb_fuse::Role::own() == ebb_fuse::Role::First
+        && ebb_fuse::MountProcessRole::of_current_process() == ebb_fuse::MountProcessRole::First
     {
         return Err(mount::server::exec_supervisor(&mount.fd));
     }
@@ -72,7 +72,7 @@ fn execute(mut cli: Cli) -> Result<(), CliError> {
     let command = Box::pin(async {
         // For `ebb cp` a relative path is always local, so it is never ambiguous.
         let takes_local_paths = matches!(cli.command, Command::Cp(_));
-        let paths = cli.command.paths_mut();
+        let paths = cli.command.path_args_mut();
         if !takes_local_paths {
             paths.iter().try_for_each(|path| jobs::paths::refuse_ambiguous_relative_path(path))?;
         }
@@ -98,68 +98,65 @@ fn init_logging(cli: &Cli) {
         "error"
     };
     let setting = std::env::var("EBB_LOG").unwrap_or_default();
-    let (is_json, setting) = log::parse_setting(&setting);
+    let (is_json, setting) = log::parse_json_flag_and_filters(&setting);
     let filter = Some(setting).filter(|filter| !filter.is_empty());
     let filter = filter.and_then(|filter| tracing_subscriber::EnvFilter::try_new(filter).ok());
     let filter = filter.unwrap_or_else(|| tracing_subscriber::EnvFilter::new(default));
     let log = match &cli.command {
-        Command::Serve(_) => log::Log::of_server(),
-        Command::Mount(mount) if mount.foreground => log::Log::of_server(),
-        _ => log::Log::of_command(),
+        Command::Serve(_) => log::LogWriter::with_rotation(),
+        Command::Mount(mount) if mount.foreground => log::LogWriter::with_rotation(),
+        _ => log::LogWriter::without_rotation(),
     };
-    let trail = serve::audit::AuditLayer::beside_log_file(
-        log.path(),
-        &format!("ebb-{}", std::process::id()),
-    );
+    let trail = serve::audit::AuditLayer::new(log.path(), &format!("ebb-{}", std::process::id()));
     let is_audit = filter_fn(|event| serve::audit::is_audit_target(event.target()));
     let lines = tracing_subscriber::fmt::layer().with_writer(Mutex::new(log));
     let lines = match is_json {
         true => lines.json().flatten_event(true).boxed(),
         false => lines.with_ansi(std::io::stderr().is_terminal()).boxed(),
     };
-    let filter =
-        filter.add_directive(format!("{}=off", ebb_rpc::AUDIT).parse().unwrap_or_default());
+    let filter = filter
+        .add_directive(format!("{}=off", ebb_rpc::AUDIT_LOG_TARGET).parse().unwrap_or_default());
     let trail = trail.with_filter(is_audit.with_max_level_hint(LevelFilter::INFO));
     tracing_subscriber::registry().with(lines.with_filter(filter)).with(trail).init();
 }
 
 async fn dispatch(cli: &Cli) -> Result<(), CliError> {
     match &cli.command {
-        Command::Up(a) => cluster::up::up(cli, a).await,
+        Command::Up(a) => cluster::up::up_command(cli, a).await,
         Command::Down(a) => cluster::down::down_command(cli, a).await,
-        Command::Status(a) => observe::status::status(cli, a).await,
-        Command::Top(a) => observe::status::top(cli, a).await,
-        Command::Page(a) => users::page_link::print(cli, a),
-        Command::Node(a) => cluster::node::node(cli, a).await,
-        Command::Meta(a) => cluster::meta::meta(cli, a).await,
-        Command::Scale(a) => cluster::scale::scale(cli, a).await,
-        Command::Job(a) => jobs::commands::job(cli, a).await,
-        Command::User(a) => users::user::user(cli, a).await,
-        Command::Volume(a) => users::volume::volume(cli, a).await,
-        Command::Token(a) => users::token::token(cli, a).await,
-        Command::Usage(a) => users::usage::usage(cli, a).await,
-        Command::Cache(a) => users::usage::cache(cli, a).await,
-        Command::Flush(a) => files::flush::flush(cli, a).await,
-        Command::Revert => files::flush::revert(cli).await,
-        Command::Evict(a) => files::flush::evict(cli, a).await,
-        Command::Warm(a) => files::flush::warm(cli, a).await,
-        Command::Fsck(a) => observe::fsck::fsck(cli, a).await,
-        Command::Env(a) => users::env::env(cli, a),
-        Command::Login(a) => users::env::login(cli, a).await,
-        Command::Mount(a) => mount::commands::mount(cli, a).await,
-        Command::Umount(a) => mount::commands::umount(a).await,
-        Command::Stats(a) => observe::stats::stats(cli, a).await,
-        Command::Cp(a) => files::commands::cp(cli, a).await,
-        Command::Ls(a) => files::commands::ls(cli, a).await,
-        Command::Cat(a) => files::commands::cat(cli, a).await,
-        Command::Stat(a) => files::commands::stat(cli, a).await,
-        Command::Mkdir(a) => files::commands::mkdir(cli, a).await,
-        Command::Mv(a) => files::commands::mv(cli, a).await,
-        Command::Rm(a) => files::commands::rm(cli, a).await,
-        Command::Doctor(a) => observe::doctor::doctor(cli, a).await,
+        Command::Status(a) => observe::status::status_command(cli, a).await,
+        Command::Top(a) => observe::status::top_command(cli, a).await,
+        Command::Page(a) => users::page_link::print_web_page_link(cli, a),
+        Command::Node(a) => cluster::node::node_command(cli, a).await,
+        Command::Meta(a) => cluster::meta::meta_command(cli, a).await,
+        Command::Scale(a) => cluster::scale::scale_command(cli, a).await,
+        Command::Job(a) => jobs::commands::job_command(cli, a).await,
+        Command::User(a) => users::user::user_command(cli, a).await,
+        Command::Volume(a) => users::volume::volume_command(cli, a).await,
+        Command::Token(a) => users::token::token_command(cli, a).await,
+        Command::Usage(a) => users::usage::usage_command(cli, a).await,
+        Command::Cache(a) => users::usage::clear_cache_command(cli, a).await,
+        Command::Flush(a) => files::flush::flush_command(cli, a).await,
+        Command::Revert => files::flush::revert_command(cli).await,
+        Command::Evict(a) => files::flush::evict_cache_command(cli, a).await,
+        Command::Warm(a) => files::flush::warm_cache_command(cli, a).await,
+        Command::Fsck(a) => observe::fsck::fsck_command(cli, a).await,
+        Command::Env(a) => users::env::env_command(cli, a),
+        Command::Login(a) => users::env::login_command(cli, a).await,
+        Command::Mount(a) => mount::commands::mount_command(cli, a).await,
+        Command::Umount(a) => mount::commands::umount_command(a).await,
+        Command::Stats(a) => observe::stats::stats_command(cli, a).await,
+        Command::Cp(a) => files::commands::cp_command(cli, a).await,
+        Command::Ls(a) => files::commands::ls_command(cli, a).await,
+        Command::Cat(a) => files::commands::cat_command(cli, a).await,
+        Command::Stat(a) => files::commands::stat_command(cli, a).await,
+        Command::Mkdir(a) => files::commands::mkdir_command(cli, a).await,
+        Command::Mv(a) => files::commands::mv_command(cli, a).await,
+        Command::Rm(a) => files::commands::rm_command(cli, a).await,
+        Command::Doctor(a) => observe::doctor::doctor_command(cli, a).await,
         Command::Completions { shell } => manual::print_completions(*shell),
         Command::ManPages { directory } => manual::write_man_pages(directory),
         Command::Bench(a) => bench::exec_bench_program(cli, a),
-        Command::Serve(a) => serve::serve(a).await,
+        Command::Serve(a) => serve::serve_command(a).await,
     }
 }

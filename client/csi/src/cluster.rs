@@ -2,34 +2,34 @@
 
 use crate::grpc::Result;
 use ebb_client::{ClientError, Config, Credential, FileSystem};
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::token::{Caveat, Token};
-use ebb_metaplane_protocol::user_table::{Change, User, VolumeStatus};
+use ebb_metaplane_protocol::user_table::{User, UserTableChange, VolumeStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
-use ebb_rpc::{Identity, MetaClient};
+use ebb_rpc::{CallerIdentity, MetaClient};
 use std::time::{Duration, Instant};
 use tonic::Status;
 
 /// Timeout of a call to the Ebbtide cluster. After a timeout, the kubelet or the CSI sidecar
 /// container retries its request.
 const CALL_TIMEOUT: Duration = Duration::from_secs(15);
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Maximum number of Ebbtide users that the driver adds for one Kubernetes namespace. Users are
 /// never removed, and the cluster's user table holds only some thousands.
-const USERS_PER_NAMESPACE_MAX: usize = 64;
+const USERS_PER_K8S_NAMESPACE_MAX: usize = 64;
 
 /// A client of the cluster with the operator's key.
-pub(crate) struct Cluster {
+pub(crate) struct ClusterAdminClient {
     /// The addresses of the metadata servers, separated by commas.
-    pub(crate) addresses: String,
+    pub(crate) meta_addresses_csv: String,
     key: ClusterKey,
-    meta: MetaClient,
+    meta_client: MetaClient,
 }
 
 /// A session with the cluster. It is closed in the background on drop.
-pub(crate) struct Session(pub(crate) FileSystem);
+pub(crate) struct FileSystemSessionGuard(pub(crate) FileSystem);
 
-impl Drop for Session {
+impl Drop for FileSystemSessionGuard {
     fn drop(&mut self) {
         let fs = self.0.clone();
         tokio::spawn(async move { fs.close().await });
@@ -48,19 +48,20 @@ fn unexpected_reply_error<T>() -> Result<T> {
     Err(Status::internal("the metadata leader has sent an unexpected reply"))
 }
 
-impl Cluster {
+impl ClusterAdminClient {
     pub(crate) fn new(addresses: &str, key: ClusterKey) -> Self {
         let list = addresses.split(',').map(str::to_owned).collect();
-        let meta = MetaClient::new(list, Identity::new(key.clone(), Role::Controller));
-        Self { addresses: addresses.to_owned(), key, meta }
+        let meta_client =
+            MetaClient::new(list, CallerIdentity::new(key.clone(), CallerRole::Controller));
+        Self { meta_addresses_csv: addresses.to_owned(), key, meta_client }
     }
 
-    async fn admin(&self, call: AdminCall) -> Result<AdminReply> {
+    async fn send_admin_call(&self, call: AdminCall) -> Result<AdminReply> {
         let (request, began) = (Request::Admin(call), Instant::now());
         loop {
-            match self.meta.call(&request, CALL_TIMEOUT).await.map_err(to_grpc_status)? {
+            match self.meta_client.call(&request, CALL_TIMEOUT).await.map_err(to_grpc_status)? {
                 Response::Admin(Err(FsError::Again { .. })) if began.elapsed() < CALL_TIMEOUT => {
-                    tokio::time::sleep(RETRY_PAUSE).await;
+                    tokio::time::sleep(RETRY_DELAY).await;
                 }
                 Response::Admin(reply) => return reply.map_err(to_grpc_status),
                 _ => return unexpected_reply_error(),
@@ -68,12 +69,12 @@ impl Cluster {
         }
     }
 
-    pub(crate) async fn change_user_table(&self, change: Change) -> Result<()> {
-        self.admin(AdminCall::Change(change)).await.map(drop)
+    pub(crate) async fn change_user_table(&self, change: UserTableChange) -> Result<()> {
+        self.send_admin_call(AdminCall::Change(change)).await.map(drop)
     }
 
-    pub(crate) async fn volumes(&self) -> Result<Vec<VolumeStatus>> {
-        let AdminReply::Volumes(all) = self.admin(AdminCall::Volumes).await? else {
+    pub(crate) async fn fetch_volumes(&self) -> Result<Vec<VolumeStatus>> {
+        let AdminReply::Volumes(all) = self.send_admin_call(AdminCall::Volumes).await? else {
             return unexpected_reply_error();
         };
         Ok(all)
@@ -81,7 +82,7 @@ impl Cluster {
 
     /// Adds a user, unless it exists. Fails if the user is revoked.
     pub(crate) async fn add_user(&self, name: &str) -> Result<()> {
-        let AdminReply::Users(all) = self.admin(AdminCall::Users).await? else {
+        let AdminReply::Users(all) = self.send_admin_call(AdminCall::Users).await? else {
             return unexpected_reply_error();
         };
         let home = |name: &str| name.rsplit_once('@').map(|(_, namespace)| namespace.to_owned());
@@ -91,16 +92,16 @@ impl Cluster {
             ))),
             Some(_) => Ok(()),
             None if all.iter().filter(|user| home(&user.name) == home(name)).count()
-                >= USERS_PER_NAMESPACE_MAX =>
+                >= USERS_PER_K8S_NAMESPACE_MAX =>
             {
                 Err(Status::resource_exhausted(format!(
-                    "{USERS_PER_NAMESPACE_MAX} service accounts of this namespace are users already: use one \
+                    "{USERS_PER_K8S_NAMESPACE_MAX} service accounts of this namespace are users already: use one \
                      of them, or run `ebb user add {name}`"
                 )))
             }
             None => {
                 let (name, logins) = (name.to_owned(), Vec::new());
-                self.change_user_table(Change::AddUser {
+                self.change_user_table(UserTableChange::AddUser {
                     name,
                     is_admin: None,
                     logins,
@@ -119,22 +120,29 @@ impl Cluster {
         volume: &str,
         read_only: bool,
     ) -> Result<Token> {
-        let AdminReply::Token(text) = self.admin(AdminCall::Token(user.to_owned())).await? else {
+        let AdminReply::Token(text) =
+            self.send_admin_call(AdminCall::Token(user.to_owned())).await?
+        else {
             return unexpected_reply_error();
         };
         let caveats =
             [Some(Caveat::Volumes(vec![volume.to_owned()])), read_only.then_some(Caveat::ReadOnly)];
         let narrow = |token| caveats.into_iter().flatten().try_fold(token, Token::with_caveat);
-        Token::of_text(&text).and_then(narrow).map_err(|e| Status::internal(e.to_string()))
+        Token::parse(&text).and_then(narrow).map_err(|e| Status::internal(e.to_string()))
     }
 
     /// Opens a session with the cluster: with the rights of `token`, or as the operator if `token`
     /// is `None`.
-    pub(crate) async fn open_session(&self, token: Option<Token>) -> Result<Session> {
+    pub(crate) async fn open_session(
+        &self,
+        token: Option<Token>,
+    ) -> Result<FileSystemSessionGuard> {
         let credential = token.map_or_else(|| self.key.clone().into(), Credential::from);
-        let (addresses, config) =
-            (self.meta.addresses().to_vec(), Config { timeout: CALL_TIMEOUT, ..Config::default() });
+        let (addresses, config) = (
+            self.meta_client.addresses().to_vec(),
+            Config { call_timeout: CALL_TIMEOUT, ..Config::default() },
+        );
         let cluster = ebb_client::Cluster::connect(addresses, credential, "ebb-csi", config).await;
-        Ok(Session(FileSystem::new(&cluster.map_err(to_grpc_status)?)))
+        Ok(FileSystemSessionGuard(FileSystem::new(&cluster.map_err(to_grpc_status)?)))
     }
 }

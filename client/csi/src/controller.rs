@@ -1,8 +1,8 @@
-//! The CSI service `Controller`: creates an Ebbtide volume for each PersistentVolumeClaim, with the
+//! The CSI service `CsiControllerService`: creates an Ebbtide volume for each PersistentVolumeClaim, with the
 //! claim's capacity as its quota. The volume's path is its CSI id, so the driver has no state.
 
-use crate::cluster::{Cluster, to_grpc_status};
-use crate::grpc::{InFlightOperations, Result, require_field};
+use crate::cluster::{ClusterAdminClient, to_grpc_status};
+use crate::grpc::{Result, VolumePathLocks, require_field};
 use crate::messages::{
     CapacityRange, ConfirmedCapabilities, CreateVolume, CreateVolumeResponse, DeleteVolume,
     ExpandVolumeRequest, ExpandVolumeResponse, ValidateCapabilitiesRequest,
@@ -10,9 +10,9 @@ use crate::messages::{
 };
 use crate::rights;
 use crate::settings::{self, MountOptions};
-use ebb_client::{ClientError, FileSystem, InodeId, Owner, XattrMode};
+use ebb_client::{ClientError, FileOwner, FileSystem, InodeId, XattrMode};
 use ebb_metaplane_protocol::FsError;
-use ebb_metaplane_protocol::user_table::{Change, Limits, VolumeStatus};
+use ebb_metaplane_protocol::user_table::{QuotaLimits, UserTableChange, VolumeStatus};
 use ebb_metaplane_protocol::xattr::{DURABILITY_XATTR, REPLICAS_XATTR};
 use tonic::Status;
 
@@ -20,9 +20,9 @@ use tonic::Status;
 /// hash, because CSI allows at most 128 bytes for a volume id.
 const VOLUME_NAME_BYTES_MAX: usize = 48;
 
-pub(crate) struct Controller {
-    cluster: Cluster,
-    in_flight: InFlightOperations,
+pub(crate) struct CsiControllerService {
+    cluster: ClusterAdminClient,
+    path_locks: VolumePathLocks,
 }
 
 /// Returns the volume quota in bytes for the capacity that a claim requests. `u64::MAX` means no
@@ -42,22 +42,27 @@ fn capacity_bytes_for_quota(quota: u64) -> i64 {
     i64::try_from(quota).unwrap_or(0)
 }
 
-impl Controller {
-    pub(crate) fn new(cluster: Cluster) -> Self {
-        Self { cluster, in_flight: InFlightOperations::default() }
+impl CsiControllerService {
+    pub(crate) fn new(cluster: ClusterAdminClient) -> Self {
+        Self { cluster, path_locks: VolumePathLocks::default() }
     }
 
     /// The volume with this id, if this driver has created it.
-    async fn find(&self, id: &str) -> Result<Option<VolumeStatus>> {
+    async fn find_volume(&self, id: &str) -> Result<Option<VolumeStatus>> {
         let is_claimed = |v: &VolumeStatus| v.owner.as_ref().is_some_and(|o| o.starts_with('@'));
-        Ok(self.cluster.volumes().await?.into_iter().find(|v| v.path == id && is_claimed(v)))
+        Ok(self.cluster.fetch_volumes().await?.into_iter().find(|v| v.path == id && is_claimed(v)))
     }
 
     async fn find_volume_or_fail(&self, id: &str) -> Result<VolumeStatus> {
-        self.find(id).await?.ok_or_else(|| Status::not_found(format!("no claim has made /{id}")))
+        self.find_volume(id)
+            .await?
+            .ok_or_else(|| Status::not_found(format!("no claim has made /{id}")))
     }
 
-    pub(crate) async fn create(&self, request: CreateVolume) -> Result<CreateVolumeResponse> {
+    pub(crate) async fn create_volume(
+        &self,
+        request: CreateVolume,
+    ) -> Result<CreateVolumeResponse> {
         let CreateVolume { name, capacity: range, capabilities, parameters, content_source } =
             request;
         require_field("name", &name)?;
@@ -66,14 +71,14 @@ impl Controller {
                 "a new volume needs capabilities, and has no source",
             ));
         }
-        capabilities.iter().try_for_each(|c| MountOptions::of(c).map(drop))?;
+        capabilities.iter().try_for_each(|c| MountOptions::from_capability(c).map(drop))?;
         let [folder, replicas, durability] = settings::extract_known_settings(
             "parameter",
             &parameters,
             ["path", "replicas", "durability"],
         )?;
-        let namespace =
-            settings::kubernetes_added_value(&parameters, "pvc/namespace").unwrap_or_default();
+        let namespace = settings::kubernetes_injected_parameter(&parameters, "pvc/namespace")
+            .unwrap_or_default();
         require_field("namespace: start the provisioner with --extra-create-metadata", namespace)?;
         let is_plain = name.len() <= VOLUME_NAME_BYTES_MAX
             && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'-');
@@ -84,20 +89,23 @@ impl Controller {
         );
         let bytes = quota_bytes_for_capacity(&range.unwrap_or_default())?;
 
-        let _guard = self.in_flight.begin(&path)?;
-        let found = self.find(&path).await?;
+        let _guard = self.path_locks.try_lock(&path)?;
+        let found = self.find_volume(&path).await?;
         if found.as_ref().is_some_and(|found| found.limits.bytes != bytes) {
             return Err(Status::already_exists(format!("/{path} exists with another capacity")));
         }
         if found.is_none() {
-            let (owner, limits) =
-                (rights::owner_user_of_namespace(namespace), Limits { bytes, ..Limits::default() });
+            let (owner, limits) = (
+                rights::owner_user_of_namespace(namespace),
+                QuotaLimits { bytes, ..QuotaLimits::default() },
+            );
             self.cluster.add_user(&owner).await?;
-            let change = Change::CreateVolume { path: path.clone(), owner: Some(owner), limits };
+            let change =
+                UserTableChange::CreateVolume { path: path.clone(), owner: Some(owner), limits };
             self.cluster.change_user_table(change).await?;
         }
         let session = self.cluster.open_session(None).await?;
-        let made = make_directory(
+        let made = create_volume_directory(
             &session.0,
             &path,
             [(REPLICAS_XATTR, replicas), (DURABILITY_XATTR, durability)],
@@ -107,50 +115,54 @@ impl Controller {
             // After `InvalidArgument` the CSI provisioner doesn't retry, and forgets the volume. So
             // remove the half-created volume now.
             if e.code() == tonic::Code::InvalidArgument && found.is_none() {
-                self.remove(&session.0, &path).await?;
+                self.remove_volume_and_files(&session.0, &path).await?;
             }
             return Err(e);
         }
-        let context = [(rights::NAMESPACES_ATTRIBUTE.to_owned(), namespace.to_owned())].into();
+        let context =
+            [(rights::PV_ATTRIBUTE_ALLOWED_NAMESPACES.to_owned(), namespace.to_owned())].into();
         let volume =
             Volume { capacity_bytes: capacity_bytes_for_quota(bytes), volume_id: path, context };
         Ok(CreateVolumeResponse { volume: Some(volume) })
     }
 
-    pub(crate) async fn delete(&self, request: DeleteVolume) -> Result<()> {
+    pub(crate) async fn delete_volume(&self, request: DeleteVolume) -> Result<()> {
         let id = require_field("volume", &request.volume_id)?;
-        let _guard = self.in_flight.begin(id)?;
-        match self.find(id).await? {
-            Some(_) => self.remove(&self.cluster.open_session(None).await?.0, id).await,
+        let _guard = self.path_locks.try_lock(id)?;
+        match self.find_volume(id).await? {
+            Some(_) => {
+                self.remove_volume_and_files(&self.cluster.open_session(None).await?.0, id).await
+            }
             None => Ok(()),
         }
     }
 
     /// Deletes a volume. Its files are removed first, so that a call that is repeated after a
     /// failure still finds the volume.
-    async fn remove(&self, fs: &FileSystem, path: &str) -> Result<()> {
+    async fn remove_volume_and_files(&self, fs: &FileSystem, path: &str) -> Result<()> {
         remove_tree(fs, path).await?;
-        self.cluster.change_user_table(Change::DeleteVolume(path.to_owned())).await?;
+        self.cluster.change_user_table(UserTableChange::DeleteVolume(path.to_owned())).await?;
         remove_tree(fs, path).await
     }
 
-    pub(crate) async fn expand(
+    pub(crate) async fn expand_volume(
         &self,
         request: ExpandVolumeRequest,
     ) -> Result<ExpandVolumeResponse> {
         let id = require_field("volume", &request.volume_id)?;
         let range = request.capacity.ok_or_else(|| Status::invalid_argument("no capacity"))?;
-        let _guard = self.in_flight.begin(id)?;
+        let _guard = self.path_locks.try_lock(id)?;
         let bytes =
             quota_bytes_for_capacity(&range)?.max(self.find_volume_or_fail(id).await?.limits.bytes);
-        let change = Change::Limit { path: id.to_owned(), bytes: Some(bytes), names: None };
+        let change =
+            UserTableChange::Limit { path: id.to_owned(), bytes: Some(bytes), names: None };
         self.cluster.change_user_table(change).await?;
         Ok(ExpandVolumeResponse {
             capacity_bytes: capacity_bytes_for_quota(bytes).max(range.required_bytes),
         })
     }
 
-    pub(crate) async fn validate(
+    pub(crate) async fn validate_volume_capabilities(
         &self,
         request: ValidateCapabilitiesRequest,
     ) -> Result<ValidateCapabilitiesResponse> {
@@ -160,7 +172,7 @@ impl Controller {
             return Err(Status::invalid_argument("the request has no capabilities"));
         }
         self.find_volume_or_fail(id).await?;
-        Ok(match capabilities.iter().find_map(|c| MountOptions::of(c).err()) {
+        Ok(match capabilities.iter().find_map(|c| MountOptions::from_capability(c).err()) {
             Some(why) => {
                 ValidateCapabilitiesResponse { confirmed: None, message: why.message().to_owned() }
             }
@@ -173,7 +185,7 @@ impl Controller {
 }
 
 /// Creates a volume's directory, writable for any uid of a pod, and sets its extended attributes.
-async fn make_directory(
+async fn create_volume_directory(
     fs: &FileSystem,
     path: &str,
     attributes: [(&[u8], Option<&str>); 2],
@@ -181,7 +193,7 @@ async fn make_directory(
     let (mut dir, names) = (InodeId::ROOT, Vec::from_iter(path.split('/')));
     for (at, name) in names.iter().enumerate() {
         let mode = if at + 1 == names.len() { 0o777 } else { 0o755 };
-        dir = match fs.mkdir(dir, name.as_bytes(), mode, Owner::default()).await {
+        dir = match fs.mkdir(dir, name.as_bytes(), mode, FileOwner::default()).await {
             Err(ClientError::Fs(FsError::Exists)) => fs.lookup(dir, name.as_bytes()).await?.inode,
             made => made?.inode,
         };

@@ -1,8 +1,8 @@
 //! Serves gRPC on a Unix socket, and routes each call to its handler.
 
-use crate::controller::Controller;
+use crate::controller::CsiControllerService;
 use crate::messages::{self, Capabilities, Capability, EnumMessage, NodeInfo, PluginInfo};
-use crate::node::Node;
+use crate::node::CsiNodeService;
 use hyper::body::Incoming;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use prost::Message;
@@ -17,14 +17,14 @@ pub(crate) type Result<T> = std::result::Result<T, Status>;
 type Response = hyper::Response<tonic::body::Body>;
 
 /// The CSI service that a socket serves in addition to `Identity`.
-pub(crate) enum Service {
-    Controller(Box<Controller>),
-    Node(Arc<Node>),
+pub(crate) enum CsiService {
+    Controller(Box<CsiControllerService>),
+    Node(Arc<CsiNodeService>),
 }
 
 /// Listens on the Unix socket `socket`, and serves the gRPC calls of `service` in a background
 /// task.
-pub(crate) fn serve(socket: &Path, name: String, service: Service) -> std::io::Result<()> {
+pub(crate) fn serve(socket: &Path, name: String, service: CsiService) -> std::io::Result<()> {
     let _ = std::fs::remove_file(socket);
     let (listener, served) = (tokio::net::UnixListener::bind(socket)?, Arc::new((name, service)));
     tokio::spawn(async move {
@@ -49,57 +49,65 @@ pub(crate) fn serve(socket: &Path, name: String, service: Service) -> std::io::R
     Ok(())
 }
 
-async fn route(name: &str, service: &Service, request: hyper::Request<Incoming>) -> Response {
-    use Service::{Controller, Node};
+async fn route(name: &str, service: &CsiService, request: hyper::Request<Incoming>) -> Response {
+    use CsiService::{Controller, Node};
     let capabilities_of = |numbers: &[i32]| {
         let one = |&number| Capability { service: Some(EnumMessage { number }), expansion: None };
         Capabilities { all: numbers.iter().map(one).collect() }
     };
     let path = request.uri().path().to_owned();
     match (path.trim_start_matches("/csi.v1."), service) {
-        ("Identity/Probe", _) => reply_with_constant(request, ()).await,
+        ("Identity/Probe", _) => send_fixed_reply(request, ()).await,
         ("Identity/GetPluginInfo", _) => {
             let vendor_version = env!("CARGO_PKG_VERSION").to_owned();
-            reply_with_constant(request, PluginInfo { name: name.to_owned(), vendor_version }).await
+            send_fixed_reply(request, PluginInfo { name: name.to_owned(), vendor_version }).await
         }
         ("Identity/GetPluginCapabilities", _) => {
-            let mut plugin = capabilities_of(&[messages::CONTROLLER_SERVICE]);
-            let expansion = Some(EnumMessage { number: messages::ONLINE_EXPANSION });
+            let mut plugin = capabilities_of(&[messages::CAPABILITY_CONTROLLER_SERVICE]);
+            let expansion = Some(EnumMessage { number: messages::CAPABILITY_ONLINE_EXPANSION });
             plugin.all.push(Capability { service: None, expansion });
-            reply_with_constant(request, plugin).await
+            send_fixed_reply(request, plugin).await
         }
         ("Controller/ControllerGetCapabilities", Controller(_)) => {
-            let all = capabilities_of(&[messages::CREATE_DELETE_VOLUME, messages::EXPAND_VOLUME]);
-            reply_with_constant(request, all).await
+            let all = capabilities_of(&[
+                messages::CAPABILITY_CREATE_DELETE_VOLUME,
+                messages::CAPABILITY_EXPAND_VOLUME,
+            ]);
+            send_fixed_reply(request, all).await
         }
         ("Controller/CreateVolume", Controller(c)) => {
-            handle_unary_call(request, |r| c.create(r)).await
+            handle_unary_call(request, |r| c.create_volume(r)).await
         }
         ("Controller/DeleteVolume", Controller(c)) => {
-            handle_unary_call(request, |r| c.delete(r)).await
+            handle_unary_call(request, |r| c.delete_volume(r)).await
         }
         ("Controller/ControllerExpandVolume", Controller(c)) => {
-            handle_unary_call(request, |r| c.expand(r)).await
+            handle_unary_call(request, |r| c.expand_volume(r)).await
         }
         ("Controller/ValidateVolumeCapabilities", Controller(c)) => {
-            handle_unary_call(request, |r| c.validate(r)).await
+            handle_unary_call(request, |r| c.validate_volume_capabilities(r)).await
         }
         ("Node/NodeGetCapabilities", Node(_)) => {
-            reply_with_constant(request, capabilities_of(&[messages::GET_VOLUME_STATS])).await
+            send_fixed_reply(request, capabilities_of(&[messages::CAPABILITY_GET_VOLUME_STATS]))
+                .await
         }
         ("Node/NodeGetInfo", Node(n)) => {
-            reply_with_constant(request, NodeInfo { node_id: n.machine.clone() }).await
+            send_fixed_reply(request, NodeInfo { node_id: n.kubernetes_node_name.clone() }).await
         }
-        ("Node/NodePublishVolume", Node(n)) => handle_unary_call(request, |r| n.publish(r)).await,
+        ("Node/NodePublishVolume", Node(n)) => {
+            handle_unary_call(request, |r| n.publish_volume(r)).await
+        }
         ("Node/NodeUnpublishVolume", Node(n)) => {
-            handle_unary_call(request, |r| n.unpublish(r)).await
+            handle_unary_call(request, |r| n.unpublish_volume(r)).await
         }
-        ("Node/NodeGetVolumeStats", Node(n)) => handle_unary_call(request, |r| n.stats(r)).await,
+        ("Node/NodeGetVolumeStats", Node(n)) => {
+            handle_unary_call(request, |r| n.get_volume_stats(r)).await
+        }
         _ => Status::unimplemented(path).into_http(),
     }
 }
 
-async fn reply_with_constant(
+async fn send_fixed_reply(
     request: hyper::Request<Incoming>,
     reply: impl Message + 'static + Clone,
 ) -> Response {
@@ -157,23 +165,23 @@ pub(crate) fn require_field<'a>(field: &str, value: &'a str) -> Result<&'a str> 
 
 /// The volumes or target paths for which a call is in progress.
 #[derive(Default)]
-pub(crate) struct InFlightOperations(Mutex<HashSet<String>>);
+pub(crate) struct VolumePathLocks(Mutex<HashSet<String>>);
 
 /// Marks a volume or target path as in use by a gRPC call, until this guard is dropped.
-pub(crate) struct InFlightGuard<'a>(&'a InFlightOperations, String);
+pub(crate) struct VolumePathLockGuard<'a>(&'a VolumePathLocks, String);
 
-impl InFlightOperations {
+impl VolumePathLocks {
     /// Marks the volume or target path `name` as in use. Fails with `Aborted` if another gRPC call
     /// is in progress for that name.
-    pub(crate) fn begin(&self, name: &str) -> Result<InFlightGuard<'_>> {
+    pub(crate) fn try_lock(&self, name: &str) -> Result<VolumePathLockGuard<'_>> {
         match self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(name.to_owned()) {
-            true => Ok(InFlightGuard(self, name.to_owned())),
+            true => Ok(VolumePathLockGuard(self, name.to_owned())),
             false => Err(Status::aborted(format!("an earlier call still works on {name}"))),
         }
     }
 }
 
-impl Drop for InFlightGuard<'_> {
+impl Drop for VolumePathLockGuard<'_> {
     fn drop(&mut self) {
         self.0.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&self.1);
     }

@@ -80,10 +80,10 @@ struct CommonArgs {
 }
 
 impl CommonArgs {
-    fn cluster(&self) -> Result<cluster::Cluster, Box<dyn Error>> {
+    fn admin_client(&self) -> Result<cluster::ClusterAdminClient, Box<dyn Error>> {
         let key =
             ebb_dataplane_protocol::auth::ClusterKey::from_hex(&read_secret_file(&self.key_file)?)?;
-        Ok(cluster::Cluster::new(&self.cluster, key))
+        Ok(cluster::ClusterAdminClient::new(&self.cluster, key))
     }
 }
 
@@ -113,11 +113,12 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
         || tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     match command {
         Command::Mounter { directory, secret_file } => {
-            Ok(mounter::run(&directory, &read_secret_file(&secret_file)?, &is_stopping)?)
+            Ok(mounter::run_mounter(&directory, &read_secret_file(&secret_file)?, &is_stopping)?)
         }
         Command::Controller(common) => runtime()?.block_on(async {
-            let service =
-                grpc::Service::Controller(Box::new(controller::Controller::new(common.cluster()?)));
+            let service = grpc::CsiService::Controller(Box::new(
+                controller::CsiControllerService::new(common.admin_client()?),
+            ));
             grpc::serve(&common.socket, common.name.clone(), service)?;
             ebb_fuse::stop_signal().await;
             Ok(())
@@ -131,9 +132,13 @@ fn run(command: Command) -> Result<(), Box<dyn Error>> {
             let (runtime, supervisor) = (runtime()?, Arc::new(supervisor::Supervisor::default()));
             let _inside = runtime.enter();
             let mounts = kubelet.join("plugins").join(&common.name).join("mounts");
-            let node =
-                node::Node::start(common.cluster()?, Arc::clone(&supervisor), machine, mounts)?;
-            grpc::serve(&common.socket, common.name.clone(), grpc::Service::Node(node))?;
+            let node = node::CsiNodeService::start(
+                common.admin_client()?,
+                Arc::clone(&supervisor),
+                machine,
+                mounts,
+            )?;
+            grpc::serve(&common.socket, common.name.clone(), grpc::CsiService::Node(node))?;
             supervisor.run(&kubelet.join("pods"), &read_secret_file(&secret_file)?, &is_stopping)
         }
     }

@@ -109,16 +109,16 @@ messages! {
 }
 
 /// The numbers in `csi.proto` of the capabilities that `GetPluginCapabilities` reports.
-pub(crate) const CONTROLLER_SERVICE: i32 = 1;
-pub(crate) const ONLINE_EXPANSION: i32 = 1;
+pub(crate) const CAPABILITY_CONTROLLER_SERVICE: i32 = 1;
+pub(crate) const CAPABILITY_ONLINE_EXPANSION: i32 = 1;
 /// The numbers in `csi.proto` of the capabilities that `ControllerGetCapabilities` reports.
-pub(crate) const CREATE_DELETE_VOLUME: i32 = 1;
-pub(crate) const EXPAND_VOLUME: i32 = 9;
+pub(crate) const CAPABILITY_CREATE_DELETE_VOLUME: i32 = 1;
+pub(crate) const CAPABILITY_EXPAND_VOLUME: i32 = 9;
 /// The number in `csi.proto` of the capability that `NodeGetCapabilities` reports.
-pub(crate) const GET_VOLUME_STATS: i32 = 2;
+pub(crate) const CAPABILITY_GET_VOLUME_STATS: i32 = 2;
 /// The numbers in `csi.proto` of the read-only access modes: SINGLE_NODE_READER_ONLY and
 /// MULTI_NODE_READER_ONLY.
 pub(crate) const READ_ONLY_ACCESS_MODES: [i32; 2] = [2, 3];
 /// The numbers in `csi.proto` of the units in which a volume's usage is reported.
-pub(crate) const USAGE_UNIT_BYTES: i32 = 1;
-pub(crate) const USAGE_UNIT_INODES: i32 = 2;
+pub(crate) const USAGE_UNIT_CODE_BYTES: i32 = 1;
+pub(crate) const USAGE_UNIT_CODE_INODES: i32 = 2;

@@ -3,8 +3,10 @@
 //! (R139). The mounter never closes its socket to the plugin, because the plugin would conclude
 //! that the mounter has died.
 
-use crate::servers::{MOUNTER_SOCKET_NAME, Message, MountServerTable, POLL_INTERVAL_MS};
-use ebb_fuse::driver::Link;
+use crate::servers::{
+    MOUNTER_SOCKET_NAME, MOUNTER_SOCKET_POLL_INTERVAL_MS, MountServerTable, PluginMounterMessage,
+};
+use ebb_fuse::driver::SeqpacketSocket;
 use rustix::net::SocketAddrUnix;
 use std::io;
 use std::path::Path;
@@ -12,33 +14,44 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Serves FUSE mounts until a stop signal arrives. After the signal, returns as soon as there are
 /// no mounts, or the node plugin has agreed to take the mounts over.
-pub(crate) fn run(directory: &Path, secret: &str, is_stopping: &AtomicBool) -> io::Result<()> {
+pub(crate) fn run_mounter(
+    directory: &Path,
+    secret: &str,
+    is_stopping: &AtomicBool,
+) -> io::Result<()> {
     std::env::set_current_dir(directory)?;
     let _ = std::fs::remove_file(MOUNTER_SOCKET_NAME);
-    let listener = Link::listen(&SocketAddrUnix::new(MOUNTER_SOCKET_NAME)?)?;
-    let (mut servers, mut plugin) = (MountServerTable::default(), None::<Link>);
+    let listener = SeqpacketSocket::listen(&SocketAddrUnix::new(MOUNTER_SOCKET_NAME)?)?;
+    let (mut servers, mut plugin) = (MountServerTable::default(), None::<SeqpacketSocket>);
     loop {
         let is_stopping = is_stopping.load(Ordering::Relaxed);
         if is_stopping && servers.is_empty() {
             return Ok(());
         }
-        let failed = servers.supervise(true);
+        let failed = servers.reap_and_restart_servers(true);
         let Some(link) = &plugin else {
-            plugin = listener.is_ready(POLL_INTERVAL_MS).then(|| listener.accept().ok()).flatten();
+            plugin = listener
+                .poll_readable(MOUNTER_SOCKET_POLL_INTERVAL_MS)
+                .then(|| listener.accept().ok())
+                .flatten();
             if let Some(link) = &plugin {
                 // Ignore errors: if the plugin has died, the next `receive` reports it.
-                let _ = link.send(&Message::Hello(secret.to_owned()), &[]);
-                servers.send(&servers.connected_mount_ids(), link);
-                let _ = link.send(&Message::Listed, &[]);
+                let _ = link.send(&PluginMounterMessage::Hello(secret.to_owned()), &[]);
+                servers.send_mounts_to_peer(&servers.connected_mount_ids(), link);
+                let _ = link.send(&PluginMounterMessage::Listed, &[]);
             }
             continue;
         };
-        let said =
-            failed.into_iter().map(Message::Failed).chain(is_stopping.then_some(Message::MayIGo));
+        let said = failed
+            .into_iter()
+            .map(PluginMounterMessage::Failed)
+            .chain(is_stopping.then_some(PluginMounterMessage::MayIGo));
         said.for_each(|message| drop(link.send(&message, &[])));
-        match link.is_ready(POLL_INTERVAL_MS).then(|| link.receive()) {
-            Some(Some((Message::Mount(mount), descriptors))) => servers.add(mount, descriptors),
-            Some(Some((Message::Go, _))) => {
+        match link.poll_readable(MOUNTER_SOCKET_POLL_INTERVAL_MS).then(|| link.receive()) {
+            Some(Some((PluginMounterMessage::Mount(mount), descriptors))) => {
+                servers.add(mount, descriptors)
+            }
+            Some(Some((PluginMounterMessage::Go, _))) => {
                 servers.kill_all_servers();
                 return Ok(());
             }

@@ -1,23 +1,23 @@
-//! The CSI service `Node`: gives a pod its volume, as a bind mount of a directory in a FUSE mount.
+//! The CSI service `CsiNodeService`: gives a pod its volume, as a bind mount of a directory in a FUSE mount.
 //!
 //! Pods of one user share a volume's FUSE mount, and so its page cache. The kernel's mount table is
 //! the only state: it shows which pods use a mount, and which jobs they have.
 
-use crate::cluster::{Cluster, to_grpc_status};
-use crate::grpc::{InFlightOperations, Result, require_field};
+use crate::cluster::{ClusterAdminClient, to_grpc_status};
+use crate::grpc::{Result, VolumePathLocks, require_field};
 use crate::messages::{
     self, PublishVolumeRequest, PublishedVolumeRequest, VolumeStatsResponse, VolumeUsage,
 };
-use crate::rights::{self, PodAccess};
-use crate::servers::Mount;
-use crate::settings::{self, MountOptions, kubernetes_added_value, short_sha256_hex};
+use crate::rights::{self, PodVolumeAccess};
+use crate::servers::FuseMountSpec;
+use crate::settings::{self, MountOptions, kubernetes_injected_parameter, short_sha256_hex};
 use crate::supervisor::Supervisor;
 use ebb_client::{JobInfo, Journal, SetAttr};
 use ebb_fuse::MountConfig;
-use ebb_fuse::driver::{Mounted, attach, mount_table, raise_read_ahead};
+use ebb_fuse::driver::{MountTableEntry, mount_dev_fuse, mount_table, raise_readahead};
 use ebb_metaplane_protocol::job::POD_LABEL_PREFIX;
 use ebb_metaplane_protocol::rights::JOBS_PATH;
-use ebb_metaplane_protocol::user_table::{Right, is_within};
+use ebb_metaplane_protocol::user_table::{AccessRight, is_path_within};
 use nix::mount::{MntFlags, MsFlags, umount2};
 use rustix::fs::{Mode, OFlags, ResolveFlags};
 use std::fs::DirBuilder;
@@ -31,25 +31,25 @@ use tonic::Status;
 
 /// Lifetime of a pod's job (its scratch directory) after each renewal. The job expires if the pod's
 /// machine stops renewing it.
-const JOB_LIFETIME_PER_RENEWAL: Duration = Duration::from_secs(3_600);
+const SCRATCH_JOB_HOLD_DURATION: Duration = Duration::from_secs(3_600);
 /// Lifetime of a newly created job, which covers the time until the job is mounted into its pod and
 /// first renewed.
-const NEW_JOB_LIFETIME: Duration = Duration::from_secs(300);
+const NEW_SCRATCH_JOB_HOLD_DURATION: Duration = Duration::from_secs(300);
 /// Interval for renewing the jobs, and for removing unused mounts.
-const JOB_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
+const SCRATCH_JOB_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 /// The size in bytes that is reported to Kubernetes for a volume without a quota.
 const UNLIMITED_CAPACITY_BYTES: u64 = 1 << 50;
 
-pub(crate) struct Node {
-    pub(crate) machine: String,
-    cluster: Cluster,
+pub(crate) struct CsiNodeService {
+    pub(crate) kubernetes_node_name: String,
+    cluster: ClusterAdminClient,
     supervisor: Arc<Supervisor>,
     /// The directory that contains the mount points of this machine's FUSE mounts.
     mount_points_dir: PathBuf,
-    in_flight: InFlightOperations,
+    path_locks: VolumePathLocks,
     /// Mount points that running publish calls are about to use, and that therefore must not be
     /// unmounted. FUSE mounts are created and removed under this lock.
-    reserved_mount_points: Mutex<Vec<Weak<PathBuf>>>,
+    mount_points_being_published: Mutex<Vec<Weak<PathBuf>>>,
 }
 
 fn internal_error(e: impl std::fmt::Display) -> Status {
@@ -58,13 +58,13 @@ fn internal_error(e: impl std::fmt::Display) -> Status {
 
 /// Finds the Ebbtide mount at `path` in the kernel's mount table. The table is used because a
 /// `stat` would block while the cluster is unreachable.
-fn mounted_at(path: &Path) -> Option<Mounted> {
+fn find_mount_at(path: &Path) -> Option<MountTableEntry> {
     mount_table().into_iter().rfind(|(at, _)| at == path).map(|(_, mounted)| mounted)
 }
 
 /// Returns the number of the job whose directory a bind mount shows. `root` is the bind mount's
 /// source directory, from the mount table.
-fn job_number_of_mount_source(root: &str) -> Option<u64> {
+fn job_id_of_mount_source(root: &str) -> Option<u64> {
     // Use only the first component below the jobs directory. With a Kubernetes `subPath`, `root`
     // has further components, whose names the pod chooses and could make look like another job.
     let below = root.strip_prefix('/')?.strip_prefix(JOBS_PATH)?.strip_prefix('/')?;
@@ -81,7 +81,7 @@ fn canonical_target_path(volume_id: &str, path: &str) -> Result<PathBuf> {
 }
 
 fn unmount_lazily(path: &Path) -> Result<()> {
-    while mounted_at(path).is_some() {
+    while find_mount_at(path).is_some() {
         umount2(path, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).map_err(internal_error)?;
     }
     Ok(())
@@ -97,83 +97,88 @@ fn bind_mount_folder(source: &Path, folder: &str, target: &Path) -> io::Result<(
     let directory = rustix::fs::openat2(root, folder, flags, Mode::empty(), inside)?;
     // Raise the kernel's readahead only now: the kernel overwrites the value when the FUSE server
     // answers its first request.
-    mounted_at(source).inspect(|mounted| raise_read_ahead(&mounted.device));
+    find_mount_at(source).inspect(|mounted| raise_readahead(&mounted.device_number));
     DirBuilder::new().recursive(true).mode(0o750).create(target)?;
     let directory = format!("/proc/self/fd/{}", directory.as_raw_fd());
     Ok(nix::mount::mount(Some(&*directory), target, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
 }
 
-impl Node {
+impl CsiNodeService {
     pub(crate) fn start(
-        cluster: Cluster,
+        cluster: ClusterAdminClient,
         supervisor: Arc<Supervisor>,
-        machine: String,
+        kubernetes_node_name: String,
         mount_points_dir: PathBuf,
     ) -> io::Result<Arc<Self>> {
         DirBuilder::new().recursive(true).mode(0o700).create(&mount_points_dir)?;
-        let (in_flight, reserved_mount_points) = Default::default();
+        let (path_locks, mount_points_being_published) = Default::default();
         let node = Arc::new(Self {
-            machine,
+            kubernetes_node_name,
             cluster,
             supervisor,
             mount_points_dir,
-            in_flight,
-            reserved_mount_points,
+            path_locks,
+            mount_points_being_published,
         });
         let own = Arc::clone(&node);
         tokio::spawn(async move {
             loop {
                 own.renew_jobs().await;
                 own.remove_unused_mounts();
-                tokio::time::sleep(JOB_RENEWAL_INTERVAL).await;
+                tokio::time::sleep(SCRATCH_JOB_RENEWAL_INTERVAL).await;
             }
         });
         Ok(node)
     }
 
-    fn reserved_mount_points(&self) -> MutexGuard<'_, Vec<Weak<PathBuf>>> {
-        self.reserved_mount_points.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_mount_points_being_published(&self) -> MutexGuard<'_, Vec<Weak<PathBuf>>> {
+        self.mount_points_being_published.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Handles `NodePublishVolume`: mounts a volume at a pod's target path. It is idempotent,
     /// because the kubelet repeats the call as long as the pod runs.
-    pub(crate) async fn publish(&self, request: PublishVolumeRequest) -> Result<()> {
+    pub(crate) async fn publish_volume(&self, request: PublishVolumeRequest) -> Result<()> {
         let target = canonical_target_path(&request.volume_id, &request.target_path)?;
-        let mut options = MountOptions::of(&request.capability.clone().unwrap_or_default())?;
+        let mut options =
+            MountOptions::from_capability(&request.capability.clone().unwrap_or_default())?;
         options.read_only |= request.readonly;
-        let _guard = self.in_flight.begin(&request.target_path)?;
-        let (existing, ids) = (mounted_at(&target), self.supervisor.connected_mount_ids());
-        let device = |id: &String| Some(mounted_at(&self.mount_points_dir.join(id))?.device);
+        let _guard = self.path_locks.try_lock(&request.target_path)?;
+        let (existing, ids) = (find_mount_at(&target), self.supervisor.connected_mount_ids());
+        let device =
+            |id: &String| Some(find_mount_at(&self.mount_points_dir.join(id))?.device_number);
         if let Some(existing) = &existing
-            && ids
-                .iter()
-                .all(|ids| ids.iter().any(|id| device(id).as_ref() == Some(&existing.device)))
+            && ids.iter().all(|ids| {
+                ids.iter().any(|id| device(id).as_ref() == Some(&existing.device_number))
+            })
         {
             return Ok(());
         }
         if ids.is_none() {
-            let why = format!("no mounter runs on {}: see the pods of Ebbtide", self.machine);
+            let why = format!(
+                "no mounter runs on {}: see the pods of Ebbtide",
+                self.kubernetes_node_name
+            );
             return Err(Status::unavailable(why));
         }
-        let access = match kubernetes_added_value(&request.context, "ephemeral") {
-            Some("true") => self.begin_or_find_pod_job(&request).await?,
+        let access = match kubernetes_injected_parameter(&request.context, "ephemeral") {
+            Some("true") => self.ensure_ephemeral_volume_job(&request).await?,
             _ => {
-                let needed = if options.read_only { Right::Read } else { Right::Write };
+                let needed = if options.read_only { AccessRight::Read } else { AccessRight::Write };
                 rights::authorize_pod(&self.cluster, &request.volume_id, &request.context, needed)
                     .await?
             }
         };
         let token =
             self.cluster.token_for_volume(&access.user, &access.volume, options.read_only).await?;
-        let source = self.find_or_create_fuse_mount(&access, token.text(), options)?;
+        let source = self.find_or_create_fuse_mount(&access, token.to_text(), options)?;
         // If the target still has a mount, that mount is dead: its descriptors were lost. A
         // container sees the new mount when it restarts.
         unmount_lazily(&target)?;
         if let Some((dead, pod)) = existing.zip(target.ancestors().nth(4)) {
             // Also detach the `subPath` bind mounts of the dead mount, because the kubelet
             // recreates a `subPath` mount only if it is gone.
-            let is_dead = |at: &Path, m: &Mounted| {
-                m.device == dead.device && at.starts_with(pod.join("volume-subpaths"))
+            let is_dead = |at: &Path, m: &MountTableEntry| {
+                m.device_number == dead.device_number && at.starts_with(pod.join("volume-subpaths"))
             };
             mount_table()
                 .iter()
@@ -191,7 +196,10 @@ impl Node {
 
     /// Begins the job (a scratch directory) that backs a pod's ephemeral inline volume, or finds
     /// the job if an earlier call began it.
-    async fn begin_or_find_pod_job(&self, request: &PublishVolumeRequest) -> Result<PodAccess> {
+    async fn ensure_ephemeral_volume_job(
+        &self,
+        request: &PublishVolumeRequest,
+    ) -> Result<PodVolumeAccess> {
         let hints = settings::parse_job_hints(&request.context)?;
         let user = rights::user_name_of_pod(&request.context);
         let user = user.ok_or_else(|| Status::invalid_argument("the request names no pod"))?;
@@ -201,49 +209,56 @@ impl Node {
         // The job's label includes a hash of the volume id, which differs for each pod and survives
         // a reboot. So a repeated call finds the same job.
         let (pod, id) = (
-            kubernetes_added_value(&request.context, "pod.name").unwrap_or_default(),
+            kubernetes_injected_parameter(&request.context, "pod.name").unwrap_or_default(),
             short_sha256_hex(&request.volume_id),
         );
         let label = format!("{POD_LABEL_PREFIX}{}.{}", pod.get(..40).unwrap_or(pod), &id[..12]);
         let (cluster, is_it) =
             (session.0.cluster(), |job: &JobInfo| job.label == label && !job.has_ended);
         let job = match cluster.jobs().await.map_err(to_grpc_status)?.into_iter().find(is_it) {
-            Some(job) => cluster.hold_job(job.number, JOB_LIFETIME_PER_RENEWAL).await,
-            None => cluster.begin_job(&label, hints, NEW_JOB_LIFETIME).await,
+            Some(job) => cluster.hold_job(job.id, SCRATCH_JOB_HOLD_DURATION).await,
+            None => cluster.begin_job(&label, hints, NEW_SCRATCH_JOB_HOLD_DURATION).await,
         };
         let job = job.map_err(to_grpc_status)?;
         let open = SetAttr { mode: Some(0o777), ..SetAttr::default() };
         session.0.setattr(job.dir, open).await.map_err(to_grpc_status)?;
         let folder = job.path().trim_start_matches('/').to_owned();
-        Ok(PodAccess { user, volume: JOBS_PATH.to_owned(), folder })
+        Ok(PodVolumeAccess { user, volume: JOBS_PATH.to_owned(), folder })
     }
 
     /// Finds or makes a FUSE mount with this token and these options, and returns its mount point.
     /// The mount is not removed while the returned value lives.
     fn find_or_create_fuse_mount(
         &self,
-        access: &PodAccess,
+        access: &PodVolumeAccess,
         token: String,
         options: MountOptions,
     ) -> Result<Arc<PathBuf>> {
-        let (mut reserved_mount_points, kind) =
-            (self.reserved_mount_points(), short_sha256_hex(&format!("{token} {options:?}")));
+        let (mut reserved_mount_points, kind) = (
+            self.lock_mount_points_being_published(),
+            short_sha256_hex(&format!("{token} {options:?}")),
+        );
         let ids = self.supervisor.connected_mount_ids().unwrap_or_default().into_iter();
         let mut points =
             ids.filter(|id| id.starts_with(&kind)).map(|id| self.mount_points_dir.join(id));
-        let point = match points.find(|point| mounted_at(point).is_some()) {
+        let point = match points.find(|point| find_mount_at(point).is_some()) {
             Some(point) => point,
             None => {
-                let id = format!("{kind}-{}", ebb_client::first_number());
+                let id = format!("{kind}-{}", ebb_client::first_id_from_boot_clock());
                 let point = self.mount_points_dir.join(&id);
                 let (journal, config) =
                     (Journal::new_file().map_err(internal_error)?, MountConfig::new(&point));
                 std::fs::create_dir(&point).map_err(internal_error)?;
                 let config = MountConfig { read_only: options.read_only, ..config };
-                let device = attach(&config, &point).map_err(internal_error)?;
-                let name = format!("/{}/{}", self.machine, access.volume);
-                let (cluster, options) = (self.cluster.addresses.clone(), options.text());
-                self.supervisor.add(Mount { id, name, cluster, token, options }, device, journal);
+                let device = mount_dev_fuse(&config, &point).map_err(internal_error)?;
+                let name = format!("/{}/{}", self.kubernetes_node_name, access.volume);
+                let (cluster, options) =
+                    (self.cluster.meta_addresses_csv.clone(), options.to_option_string());
+                self.supervisor.add(
+                    FuseMountSpec { id, name, cluster, token, options },
+                    device,
+                    journal,
+                );
                 point
             }
         };
@@ -254,7 +269,7 @@ impl Node {
 
     /// Unmounts the FUSE mounts that no pod uses. Their servers then exit by themselves.
     fn remove_unused_mounts(&self) {
-        let mut reserved_mount_points = self.reserved_mount_points();
+        let mut reserved_mount_points = self.lock_mount_points_being_published();
         reserved_mount_points.retain(|point| point.strong_count() > 0);
         // Read `reserved_mount_points` before the mount table. A publish call that ends between the
         // two reads has made its bind mount by then, so a mount in use always appears in one of the
@@ -267,8 +282,9 @@ impl Node {
             .flatten()
             .map(|e| e.path())
         {
-            let device = table.iter().find(|(at, _)| *at == point).map(|(_, m)| &m.device);
-            let is_used = table.iter().any(|(at, m)| Some(&m.device) == device && *at != point);
+            let device = table.iter().find(|(at, _)| *at == point).map(|(_, m)| &m.device_number);
+            let is_used =
+                table.iter().any(|(at, m)| Some(&m.device_number) == device && *at != point);
             if !is_used
                 && pinned.iter().all(|pinned| **pinned != point)
                 && unmount_lazily(&point).is_ok()
@@ -278,11 +294,11 @@ impl Node {
         }
     }
 
-    pub(crate) async fn unpublish(&self, request: PublishedVolumeRequest) -> Result<()> {
+    pub(crate) async fn unpublish_volume(&self, request: PublishedVolumeRequest) -> Result<()> {
         let target = canonical_target_path(&request.volume_id, &request.target_path)?;
-        let _guard = self.in_flight.begin(&request.target_path)?;
+        let _guard = self.path_locks.try_lock(&request.target_path)?;
         let job =
-            mounted_at(&target).and_then(|existing| job_number_of_mount_source(&existing.root));
+            find_mount_at(&target).and_then(|existing| job_id_of_mount_source(&existing.root));
         unmount_lazily(&target)?;
         match std::fs::remove_dir(&target) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(internal_error(e)),
@@ -304,18 +320,18 @@ impl Node {
     async fn renew_jobs(&self) {
         let table = mount_table();
         let own = table.iter().filter(|(at, _)| at.starts_with(&self.mount_points_dir));
-        let own = Vec::from_iter(own.map(|(_, mounted)| &mounted.device));
+        let own = Vec::from_iter(own.map(|(_, mounted)| &mounted.device_number));
         let jobs = table
             .iter()
-            .filter(|(_, m)| own.contains(&&m.device))
-            .filter_map(|(_, m)| job_number_of_mount_source(&m.root));
+            .filter(|(_, m)| own.contains(&&m.device_number))
+            .filter_map(|(_, m)| job_id_of_mount_source(&m.root));
         let jobs = Vec::from_iter(jobs);
         if !jobs.is_empty()
             && let Ok(session) = self.cluster.open_session(None).await
         {
             for job in jobs {
                 if let Err(error) =
-                    session.0.cluster().hold_job(job, JOB_LIFETIME_PER_RENEWAL).await
+                    session.0.cluster().hold_job(job, SCRATCH_JOB_HOLD_DURATION).await
                 {
                     tracing::warn!(job, %error, "cannot hold a pod's job");
                 }
@@ -323,18 +339,18 @@ impl Node {
         }
     }
 
-    pub(crate) async fn stats(
+    pub(crate) async fn get_volume_stats(
         &self,
         request: PublishedVolumeRequest,
     ) -> Result<VolumeStatsResponse> {
         let target = canonical_target_path(&request.volume_id, &request.target_path)?;
         let missing = || Status::not_found(format!("no volume is at {}", request.target_path));
-        let existing = mounted_at(&target).ok_or_else(missing)?;
+        let existing = find_mount_at(&target).ok_or_else(missing)?;
         let usage = |unit, used: u64, most: u64| {
             let [used, total] = [used, most].map(|n| n.min(UNLIMITED_CAPACITY_BYTES) as i64);
             VolumeUsage { available: (total - used).max(0), total, used, unit }
         };
-        if let Some(number) = job_number_of_mount_source(&existing.root) {
+        if let Some(number) = job_id_of_mount_source(&existing.root) {
             let jobs = self
                 .cluster
                 .open_session(None)
@@ -344,30 +360,31 @@ impl Node {
                 .jobs()
                 .await
                 .map_err(to_grpc_status)?;
-            let job = jobs.iter().find(|job| job.number == number).ok_or_else(missing)?;
+            let job = jobs.iter().find(|job| job.id == number).ok_or_else(missing)?;
             return Ok(VolumeStatsResponse {
                 usage: vec![usage(
-                    messages::USAGE_UNIT_BYTES,
-                    job.peak_bytes,
+                    messages::USAGE_UNIT_CODE_BYTES,
+                    job.peak_total_file_bytes,
                     UNLIMITED_CAPACITY_BYTES,
                 )],
             });
         }
-        let (all, folder) = (self.cluster.volumes().await?, existing.root.trim_start_matches('/'));
+        let (all, folder) =
+            (self.cluster.fetch_volumes().await?, existing.root.trim_start_matches('/'));
         let volume =
-            all.iter().find(|volume| is_within(folder, &volume.path)).ok_or_else(missing)?;
-        let bytes = usage(messages::USAGE_UNIT_BYTES, volume.bytes, volume.limits.bytes);
+            all.iter().find(|volume| is_path_within(folder, &volume.path)).ok_or_else(missing)?;
+        let bytes = usage(messages::USAGE_UNIT_CODE_BYTES, volume.bytes, volume.limits.bytes);
         Ok(VolumeStatsResponse {
             usage: vec![
                 bytes,
-                usage(messages::USAGE_UNIT_INODES, volume.names, volume.limits.names),
+                usage(messages::USAGE_UNIT_CODE_INODES, volume.names, volume.limits.names),
             ],
         })
     }
 }
 
 #[test]
-fn only_a_jobs_own_name_has_its_number() {
+fn test_job_id_of_mount_source() {
     let roots = ["/.ebb/jobs/pod-1-5", "/.ebb/jobs/pod-5/x-7", "/volumes/a-5", "/.ebb/jobs-5"];
-    assert_eq!(roots.map(job_number_of_mount_source), [Some(5), Some(5), None, None]);
+    assert_eq!(roots.map(job_id_of_mount_source), [Some(5), Some(5), None, None]);
 }

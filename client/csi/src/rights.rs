@@ -6,18 +6,20 @@
 //! these namespaces may use the volume. If it lists none, a pod may use the volume only if the
 //! volume is shared with the pod's user. Only administrators can change the list or the shares.
 
-use crate::cluster::{Cluster, to_grpc_status};
+use crate::cluster::{ClusterAdminClient, to_grpc_status};
 use crate::grpc::Result;
 use crate::messages::StringMap;
-use crate::settings::{self, kubernetes_added_value, short_sha256_hex};
+use crate::settings::{self, kubernetes_injected_parameter, short_sha256_hex};
 use ebb_client::FileKind;
-use ebb_dataplane_protocol::token::USER_BYTES_MAX;
-use ebb_metaplane_protocol::user_table::{Change, Limits, Right, is_within};
+use ebb_dataplane_protocol::token::USER_NAME_BYTES_MAX;
+use ebb_metaplane_protocol::user_table::{
+    AccessRight, QuotaLimits, UserTableChange, is_path_within,
+};
 use tonic::Status;
 
 /// The name of the PersistentVolume attribute that lists the Kubernetes namespaces whose pods may
 /// use the volume.
-pub(crate) const NAMESPACES_ATTRIBUTE: &str = "namespaces";
+pub(crate) const PV_ATTRIBUTE_ALLOWED_NAMESPACES: &str = "namespaces";
 
 /// Returns the name of the Ebbtide user who owns the volumes of a Kubernetes namespace.
 pub(crate) fn owner_user_of_namespace(namespace: &str) -> String {
@@ -31,17 +33,17 @@ pub(crate) fn user_name_of_pod(context: &StringMap) -> Option<String> {
         true => Some(name.to_owned()),
         false => Some(format!("{}_{}", name.get(..most - 21)?, &short_sha256_hex(name)[..20])),
     };
-    let namespace = short(kubernetes_added_value(context, "pod.namespace")?, 40)?;
+    let namespace = short(kubernetes_injected_parameter(context, "pod.namespace")?, 40)?;
     let account = short(
-        kubernetes_added_value(context, "serviceAccount.name")?,
-        USER_BYTES_MAX - 1 - namespace.len(),
+        kubernetes_injected_parameter(context, "serviceAccount.name")?,
+        USER_NAME_BYTES_MAX - 1 - namespace.len(),
     )?;
     Some(format!("{account}@{namespace}"))
 }
 
 /// The user, volume and directory with which a pod's mount is made, once the pod's access was
 /// allowed.
-pub(crate) struct PodAccess {
+pub(crate) struct PodVolumeAccess {
     pub(crate) user: String,
     /// The path of the Ebbtide volume to which the mount's token is restricted.
     pub(crate) volume: String,
@@ -52,18 +54,19 @@ pub(crate) struct PodAccess {
 /// Checks that a pod may use a PersistentVolume, and shares the volume with the pod's user if
 /// necessary. A folder that is not in a volume yet becomes a volume.
 pub(crate) async fn authorize_pod(
-    cluster: &Cluster,
+    cluster: &ClusterAdminClient,
     id: &str,
     context: &StringMap,
-    needed: Right,
-) -> Result<PodAccess> {
+    needed: AccessRight,
+) -> Result<PodVolumeAccess> {
     let [path, namespaces] = settings::extract_known_settings(
         "attribute of a volume",
         context,
-        ["path", NAMESPACES_ATTRIBUTE],
+        ["path", PV_ATTRIBUTE_ALLOWED_NAMESPACES],
     )?;
     let folder = settings::validate_folder_path(path.unwrap_or(id))?.to_owned();
-    let found = cluster.volumes().await?.into_iter().find(|v| is_within(&folder, &v.path));
+    let found =
+        cluster.fetch_volumes().await?.into_iter().find(|v| is_path_within(&folder, &v.path));
     let owner = found.as_ref().and_then(|volume| volume.owner.clone());
     // Without a pod in the request, act as the volume's owner. The kubelet always names a pod, so
     // this concerns only other callers, such as the test suite csi-sanity.
@@ -71,9 +74,10 @@ pub(crate) async fn authorize_pod(
     let user =
         user.ok_or_else(|| Status::not_found(format!("/{folder} is no volume with an owner")))?;
     let shared = found.iter().flat_map(|v| &v.shares).find(|(name, _)| *name == user);
-    let has = if owner.as_ref() == Some(&user) { Some(Right::Write) } else { shared.map(|s| s.1) };
+    let has =
+        if owner.as_ref() == Some(&user) { Some(AccessRight::Write) } else { shared.map(|s| s.1) };
     let volume = found.as_ref().map_or(&folder, |volume| &volume.path).clone();
-    let namespace = kubernetes_added_value(context, "pod.namespace");
+    let namespace = kubernetes_injected_parameter(context, "pod.namespace");
     match (namespaces, namespace) {
         (Some(list), Some(own)) if list.split(',').all(|one| ![own, "*"].contains(&one.trim())) => {
             return Err(Status::permission_denied(format!(
@@ -82,15 +86,15 @@ pub(crate) async fn authorize_pod(
         }
         _ if has >= Some(needed) => {
             cluster.add_user(&user).await?;
-            return Ok(PodAccess { user, volume, folder });
+            return Ok(PodVolumeAccess { user, volume, folder });
         }
         (Some(_), Some(_)) => {}
         _ => {
             let (what, flag) =
-                if needed == Right::Write { ("write", " --write") } else { ("read", "") };
+                if needed == AccessRight::Write { ("write", " --write") } else { ("read", "") };
             return Err(Status::permission_denied(format!(
                 "{user} may not {what} /{folder}: name its namespace in the PersistentVolume's \
-                 attribute `{NAMESPACES_ATTRIBUTE}`, or run `ebb volume share /{volume} {user}{flag}`"
+                 attribute `{PV_ATTRIBUTE_ALLOWED_NAMESPACES}`, or run `ebb volume share /{volume} {user}{flag}`"
             )));
         }
     }
@@ -103,9 +107,10 @@ pub(crate) async fn authorize_pod(
     cluster.add_user(&user).await?;
     let path = volume.clone();
     if found.is_none() {
-        let (path, limits) = (path.clone(), Limits::default());
-        let made =
-            cluster.change_user_table(Change::CreateVolume { path, owner: None, limits }).await;
+        let (path, limits) = (path.clone(), QuotaLimits::default());
+        let made = cluster
+            .change_user_table(UserTableChange::CreateVolume { path, owner: None, limits })
+            .await;
         made.map_err(|e| match e.code() {
             tonic::Code::InvalidArgument => Status::failed_precondition(format!(
                 "{}. `ebb volume remove` makes the inner one an ordinary folder, unless a claim has it",
@@ -115,9 +120,9 @@ pub(crate) async fn authorize_pod(
         })?;
     }
     cluster
-        .change_user_table(Change::Share { path, user: user.clone(), right: Some(needed) })
+        .change_user_table(UserTableChange::Share { path, user: user.clone(), right: Some(needed) })
         .await?;
-    Ok(PodAccess { user, volume, folder })
+    Ok(PodVolumeAccess { user, volume, folder })
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //! serve them (docs/change/PROTOCOL-CLIENTS.md, R139). The CSI node plugin and the mounter process
 //! each have such a table.
 
-use ebb_fuse::driver::{Link, UNSEEN_IS_DEAD, is_connected};
+use ebb_fuse::driver::{PREVIOUS_SERVER_KILLED_ENV_VAR, SeqpacketSocket, is_fuse_device_mounted};
 use nix::sys::signal::{Signal, killpg};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
@@ -16,14 +16,14 @@ use std::time::{Duration, Instant};
 
 /// Interval in milliseconds for polling the socket between node plugin and mounter, and for
 /// checking whether FUSE servers have exited.
-pub(crate) const POLL_INTERVAL_MS: u8 = 50;
+pub(crate) const MOUNTER_SOCKET_POLL_INTERVAL_MS: u8 = 50;
 /// The name of the emptyDir volume of the mounter's pod. The mounter's socket is in that volume.
 pub(crate) const MOUNTER_VOLUME_NAME: &str = "ebb-mounter";
 pub(crate) const MOUNTER_SOCKET_NAME: &str = "socket";
 /// The uid and gid (nobody) under which a FUSE server runs if the root user starts it.
 const NOBODY_UID_AND_GID: u32 = 65_534;
 /// The minimum time between two starts of a server that has exited with an error.
-const RESTART_PAUSE: Duration = Duration::from_secs(2);
+const SERVER_RESTART_DELAY: Duration = Duration::from_secs(2);
 /// Maximum number of consecutive failures of a mount's FUSE server. After that the mount is
 /// aborted, so that system calls fail instead of hanging.
 const CONSECUTIVE_FAILURES_MAX: u32 = 10;
@@ -32,7 +32,7 @@ const HEALTHY_UPTIME_MIN: Duration = Duration::from_secs(90);
 
 /// The arguments with which `ebb mount` is started for one FUSE mount.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Mount {
+pub(crate) struct FuseMountSpec {
     /// The mount's id, which is also the name of its mount point's directory. An id is never
     /// reused.
     pub(crate) id: String,
@@ -46,13 +46,13 @@ pub(crate) struct Mount {
 /// A message between the CSI node plugin and the mounter process. An upgrade replaces one process
 /// after the other, so later versions must still understand these messages.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum Message {
+pub(crate) enum PluginMounterMessage {
     /// The mounter's first message, with the shared secret that authenticates the mounter to the
     /// plugin.
     Hello(String),
     /// Passes a mount, along with the descriptors of its FUSE device and its journal file. The
     /// mounter serves each mount that it receives.
-    Mount(Mount),
+    Mount(FuseMountSpec),
     /// Ends the list of mounts that the mounter sends after `Hello`.
     Listed,
     /// The mounter has aborted the mount with this id, because its FUSE server kept failing.
@@ -66,13 +66,13 @@ pub(crate) enum Message {
 
 /// A mount, its descriptors, and the process that serves it.
 struct ServedMount {
-    mount: Mount,
-    device: OwnedFd,
-    journal: OwnedFd,
+    spec: FuseMountSpec,
+    fuse_device_fd: OwnedFd,
+    takeover_journal_fd: OwnedFd,
     /// The process group of `ebb mount`.
     server_pid: Option<Pid>,
     server_started_at: Instant,
-    consecutive_failures: u32,
+    consecutive_failure_count: u32,
 }
 
 /// The mounts of this machine, by id.
@@ -81,16 +81,19 @@ pub(crate) struct MountServerTable(BTreeMap<String, ServedMount>);
 
 impl MountServerTable {
     /// Adds a mount, unless the table has it already.
-    pub(crate) fn add(&mut self, mount: Mount, descriptors: Vec<OwnedFd>) {
-        let Ok([device, journal]) = <[OwnedFd; 2]>::try_from(descriptors) else { return };
-        let (id, server_started_at) = (mount.id.clone(), Instant::now());
+    pub(crate) fn add(&mut self, spec: FuseMountSpec, descriptors: Vec<OwnedFd>) {
+        let Ok([fuse_device_fd, takeover_journal_fd]) = <[OwnedFd; 2]>::try_from(descriptors)
+        else {
+            return;
+        };
+        let (id, server_started_at) = (spec.id.clone(), Instant::now());
         self.0.entry(id).or_insert(ServedMount {
-            mount,
-            device,
-            journal,
+            spec,
+            fuse_device_fd,
+            takeover_journal_fd,
             server_pid: None,
             server_started_at,
-            consecutive_failures: 0,
+            consecutive_failure_count: 0,
         });
     }
 
@@ -106,22 +109,30 @@ impl MountServerTable {
 
     /// The ids of the mounts that are still connected to the kernel.
     pub(crate) fn connected_mount_ids(&self) -> Vec<String> {
-        self.0.values().filter(|h| is_connected(&h.device)).map(|h| h.mount.id.clone()).collect()
+        self.0
+            .values()
+            .filter(|h| is_fuse_device_mounted(&h.fuse_device_fd))
+            .map(|h| h.spec.id.clone())
+            .collect()
     }
 
     /// Sends these mounts, with their descriptors. Errors are ignored: if the other process has
     /// died, the next `receive` reports it.
-    pub(crate) fn send(&self, ids: &[String], link: &Link) {
-        for ServedMount { mount, device, journal, .. } in ids.iter().filter_map(|id| self.0.get(id))
+    pub(crate) fn send_mounts_to_peer(&self, ids: &[String], link: &SeqpacketSocket) {
+        for ServedMount { spec, fuse_device_fd, takeover_journal_fd, .. } in
+            ids.iter().filter_map(|id| self.0.get(id))
         {
-            let _ = link.send(&Message::Mount(mount.clone()), &[device.as_fd(), journal.as_fd()]);
+            let _ = link.send(
+                &PluginMounterMessage::Mount(spec.clone()),
+                &[fuse_device_fd.as_fd(), takeover_journal_fd.as_fd()],
+            );
         }
     }
 
     /// Reaps FUSE servers that have exited, and drops the mounts that were unmounted. If `serves`
     /// is set, starts a server for each mount that has none. Returns the ids of the mounts that
     /// were given up after too many failures.
-    pub(crate) fn supervise(&mut self, serves: bool) -> Vec<String> {
+    pub(crate) fn reap_and_restart_servers(&mut self, should_start_servers: bool) -> Vec<String> {
         // Wait for any child, not only for FUSE servers: this process is pid 1 of its container, so
         // it must reap orphans, too.
         while let Ok(status) = waitpid(None, Some(WaitPidFlag::WNOHANG))
@@ -131,35 +142,38 @@ impl MountServerTable {
                 continue;
             };
             let before = if served.server_started_at.elapsed() < HEALTHY_UPTIME_MIN {
-                served.consecutive_failures
+                served.consecutive_failure_count
             } else {
                 0
             };
-            served.consecutive_failures =
+            served.consecutive_failure_count =
                 if matches!(status, WaitStatus::Exited(_, 1..)) { before + 1 } else { 0 };
             served.server_pid = None;
-            tracing::info!(mount = served.mount.name, ?status, "a server has ended");
+            tracing::info!(mount = served.spec.name, ?status, "a server has ended");
         }
-        self.0.retain(|_, served| served.server_pid.is_some() || is_connected(&served.device));
-        let failed = self
-            .0
-            .extract_if(.., |_, served| served.consecutive_failures >= CONSECUTIVE_FAILURES_MAX);
+        self.0.retain(|_, served| {
+            served.server_pid.is_some() || is_fuse_device_mounted(&served.fuse_device_fd)
+        });
+        let failed = self.0.extract_if(.., |_, served| {
+            served.consecutive_failure_count >= CONSECUTIVE_FAILURES_MAX
+        });
         let failed = Vec::from_iter(failed.map(|(id, served)| {
-            tracing::error!(mount = served.mount.name, "no server stays alive: calls get ENOTCONN");
+            tracing::error!(mount = served.spec.name, "no server stays alive: calls get ENOTCONN");
             id
         }));
         let is_due = |h: &&mut ServedMount| {
-            serves
+            should_start_servers
                 && h.server_pid.is_none()
-                && (h.consecutive_failures == 0 || h.server_started_at.elapsed() >= RESTART_PAUSE)
+                && (h.consecutive_failure_count == 0
+                    || h.server_started_at.elapsed() >= SERVER_RESTART_DELAY)
         };
         for served in self.0.values_mut().filter(is_due) {
             served.server_started_at = Instant::now();
-            match served.start() {
+            match served.spawn_fuse_server() {
                 Ok(pid) => served.server_pid = Some(pid),
                 Err(error) => {
                     tracing::error!(%error, "cannot start `ebb mount`");
-                    served.consecutive_failures += 1;
+                    served.consecutive_failure_count += 1;
                 }
             }
         }
@@ -176,17 +190,18 @@ impl MountServerTable {
 }
 
 impl ServedMount {
-    fn start(&self) -> io::Result<Pid> {
+    fn spawn_fuse_server(&self) -> io::Result<Pid> {
         // Duplicate the descriptors without close-on-exec, so that `ebb mount` inherits them. Only
         // one thread starts processes, so no other child gets the duplicates.
-        let (device, journal) = (rustix::io::dup(&self.device)?, rustix::io::dup(&self.journal)?);
-        let Mount { name, cluster, token, options, .. } = &self.mount;
+        let (device, journal) =
+            (rustix::io::dup(&self.fuse_device_fd)?, rustix::io::dup(&self.takeover_journal_fd)?);
+        let FuseMountSpec { name, cluster, token, options, .. } = &self.spec;
         let mut command = Command::new(std::env::current_exe()?.with_file_name("ebb"));
         let descriptors = format!("--fd={},{}", device.as_raw_fd(), journal.as_raw_fd());
         command.args(["mount", "--foreground", &descriptors, "-o", options, "--", name]);
         command.env_clear().envs([("EBB_CLUSTER", cluster), ("EBB_TOKEN", token)]);
         let log = std::env::var("EBB_LOG").unwrap_or("warn".into());
-        command.envs([("HOME", "/"), ("EBB_LOG", &log), (UNSEEN_IS_DEAD, "1")]);
+        command.envs([("HOME", "/"), ("EBB_LOG", &log), (PREVIOUS_SERVER_KILLED_ENV_VAR, "1")]);
         if nix::unistd::geteuid().is_root() {
             command.uid(NOBODY_UID_AND_GID).gid(NOBODY_UID_AND_GID);
         }

@@ -32,7 +32,10 @@ pub(crate) fn extract_known_settings<'a, const N: usize>(
 
 /// Returns the value of `csi.storage.k8s.io/NAME`, an entry that Kubernetes itself adds to a
 /// request's parameters.
-pub(crate) fn kubernetes_added_value<'a>(given: &'a StringMap, name: &str) -> Option<&'a str> {
+pub(crate) fn kubernetes_injected_parameter<'a>(
+    given: &'a StringMap,
+    name: &str,
+) -> Option<&'a str> {
     given.get(&format!("{}{name}", KUBERNETES_KEY_PREFIXES[0])).map(String::as_str)
 }
 
@@ -56,7 +59,7 @@ pub(crate) struct MountOptions {
 }
 
 impl MountOptions {
-    pub(crate) fn of(capability: &VolumeCapability) -> Result<Self> {
+    pub(crate) fn from_capability(capability: &VolumeCapability) -> Result<Self> {
         let (Some(mount), Some(mode)) = (&capability.mount, &capability.access_mode) else {
             return Err(Status::invalid_argument(
                 "a volume needs an access mode, and is no block device",
@@ -81,7 +84,7 @@ impl MountOptions {
     }
 
     /// The options in the format of `ebb mount -o`.
-    pub(crate) fn text(self) -> String {
+    pub(crate) fn to_option_string(self) -> String {
         let mode = if self.read_only { "ro" } else { "rw" };
         format!("{mode}{}", if self.local_locks { ",local_locks" } else { "" })
     }

@@ -5,10 +5,11 @@
 //! a container, and never restarts a container whose last thread is blocked in a FUSE request.
 
 use crate::servers::{
-    MOUNTER_SOCKET_NAME, MOUNTER_VOLUME_NAME, Message, Mount, MountServerTable, POLL_INTERVAL_MS,
+    FuseMountSpec, MOUNTER_SOCKET_NAME, MOUNTER_SOCKET_POLL_INTERVAL_MS, MOUNTER_VOLUME_NAME,
+    MountServerTable, PluginMounterMessage,
 };
 use crate::settings::short_sha256_hex;
-use ebb_fuse::driver::Link;
+use ebb_fuse::driver::SeqpacketSocket;
 use rustix::fs::{Mode, OFlags};
 use rustix::net::SocketAddrUnix;
 use std::collections::HashMap;
@@ -23,15 +24,15 @@ use std::time::Duration;
 /// shared secret.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
 /// Pause between two searches for the mounter's socket in the pods' volumes.
-const MOUNTER_SEARCH_PAUSE: Duration = Duration::from_millis(200);
+const SOCKET_DISCOVERY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
 struct MountsState {
     servers: MountServerTable,
-    mounter: Option<Arc<Link>>,
+    mounter_connection: Option<Arc<SeqpacketSocket>>,
     /// Whether a mounter has sent its list of mounts. Only then does `servers` have all mounts of
     /// this machine.
-    has_mounters_mount_list: bool,
+    has_received_mount_list: bool,
 }
 
 #[derive(Default)]
@@ -45,28 +46,31 @@ impl Supervisor {
     /// The ids of the mounts that are connected. `None` until a mounter has listed its mounts.
     pub(crate) fn connected_mount_ids(&self) -> Option<Vec<String>> {
         let state = self.state();
-        state.has_mounters_mount_list.then(|| state.servers.connected_mount_ids())
+        state.has_received_mount_list.then(|| state.servers.connected_mount_ids())
     }
 
     /// Adds a new mount, and sends it to the mounter if there is one.
-    pub(crate) fn add(&self, mount: Mount, device: OwnedFd, journal: OwnedFd) {
+    pub(crate) fn add(&self, mount: FuseMountSpec, device: OwnedFd, journal: OwnedFd) {
         let (mut state, ids) = (self.state(), [mount.id.clone()]);
         state.servers.add(mount, vec![device, journal]);
-        state.mounter.iter().for_each(|link| state.servers.send(&ids, link));
+        state
+            .mounter_connection
+            .iter()
+            .for_each(|link| state.servers.send_mounts_to_peer(&ids, link));
     }
 
     /// Supervises the mounts for ever. After a stop signal it exits the process, but only when
     /// there are no mounts, or when a mounter that is not stopping holds them all.
     pub(crate) fn run(&self, pods: &Path, secret: &str, is_stopping: &AtomicBool) -> ! {
-        let mut search = MounterSocketSearch {
-            connect_threads: HashMap::new(),
-            digest: short_sha256_hex(secret),
+        let mut search = MounterConnector {
+            connect_threads_by_volume_dir: HashMap::new(),
+            expected_secret_hash: short_sha256_hex(secret),
         };
         let mut is_mounter_stopping = false;
         loop {
             let mut state = self.state();
-            let link = state.mounter.clone();
-            state.servers.supervise(link.is_none());
+            let link = state.mounter_connection.clone();
+            state.servers.reap_and_restart_servers(link.is_none());
             let may_exit = state.servers.is_empty() || link.is_some() && !is_mounter_stopping;
             if is_stopping.load(Ordering::Relaxed) && may_exit {
                 // Exit while holding the lock, so that no call can add a mount in between.
@@ -75,21 +79,23 @@ impl Supervisor {
             drop(state);
             let Some(link) = link else {
                 is_mounter_stopping = false;
-                match search.find(pods) {
+                match search.try_connect(pods) {
                     Some(link) => self.exchange_mounts_with_mounter(link),
-                    None => std::thread::sleep(MOUNTER_SEARCH_PAUSE),
+                    None => std::thread::sleep(SOCKET_DISCOVERY_RETRY_DELAY),
                 }
                 continue;
             };
-            match link.is_ready(POLL_INTERVAL_MS).then(|| link.receive()) {
-                Some(Some((Message::Failed(id), _))) => self.state().servers.remove(&id),
-                Some(Some((Message::MayIGo, _))) => {
+            match link.poll_readable(MOUNTER_SOCKET_POLL_INTERVAL_MS).then(|| link.receive()) {
+                Some(Some((PluginMounterMessage::Failed(id), _))) => {
+                    self.state().servers.remove(&id)
+                }
+                Some(Some((PluginMounterMessage::MayIGo, _))) => {
                     is_mounter_stopping = true;
-                    let _ = link.send(&Message::Go, &[]);
+                    let _ = link.send(&PluginMounterMessage::Go, &[]);
                 }
                 Some(None) => {
                     tracing::warn!("the mounter has ended: this process serves its mounts");
-                    self.state().mounter = None;
+                    self.state().mounter_connection = None;
                 }
                 _ => {}
             }
@@ -98,15 +104,15 @@ impl Supervisor {
 
     /// Exchanges mounts with a newly connected mounter: receives the mounts that the mounter
     /// already has, stops this process's FUSE servers, and sends the mounter all other mounts.
-    fn exchange_mounts_with_mounter(&self, link: Link) {
+    fn exchange_mounts_with_mounter(&self, link: SeqpacketSocket) {
         let mut theirs = Vec::new();
         loop {
             match link.receive() {
-                Some((Message::Mount(mount), descriptors)) => {
+                Some((PluginMounterMessage::Mount(mount), descriptors)) => {
                     theirs.push(mount.id.clone());
                     self.state().servers.add(mount, descriptors);
                 }
-                Some((Message::Listed, _)) => break,
+                Some((PluginMounterMessage::Listed, _)) => break,
                 _ => return,
             }
         }
@@ -114,9 +120,9 @@ impl Supervisor {
         state.servers.kill_all_servers();
         let mut ids = state.servers.connected_mount_ids();
         ids.retain(|id| !theirs.contains(id));
-        state.servers.send(&ids, &link);
+        state.servers.send_mounts_to_peer(&ids, &link);
         tracing::info!(taken = theirs.len(), given = ids.len(), "a mounter serves the mounts");
-        (state.mounter, state.has_mounters_mount_list) = (Some(Arc::new(link)), true);
+        (state.mounter_connection, state.has_received_mount_list) = (Some(Arc::new(link)), true);
     }
 }
 
@@ -124,44 +130,46 @@ impl Supervisor {
 /// directories, so its socket is in a volume of its pod. Any other pod can have a volume of the
 /// same name, and can make a connect to a socket there hang. So each candidate is tried in a
 /// separate thread.
-struct MounterSocketSearch {
-    connect_threads: HashMap<PathBuf, JoinHandle<Option<Link>>>,
+struct MounterConnector {
+    connect_threads_by_volume_dir: HashMap<PathBuf, JoinHandle<Option<SeqpacketSocket>>>,
     /// The hash of the secret that the mounter must send. Hashes are compared, so that the
     /// comparison's timing reveals nothing about the secret.
-    digest: String,
+    expected_secret_hash: String,
 }
 
-impl MounterSocketSearch {
+impl MounterConnector {
     /// Returns a link to a process that has sent the secret, if a thread has found one. Otherwise
     /// starts threads for new candidates.
-    fn find(&mut self, pods: &Path) -> Option<Link> {
-        let ended = self.connect_threads.extract_if(|_, thread| thread.is_finished());
+    fn try_connect(&mut self, pods: &Path) -> Option<SeqpacketSocket> {
+        let ended = self.connect_threads_by_volume_dir.extract_if(|_, thread| thread.is_finished());
         if let Some(link) = ended.into_iter().find_map(|(_, thread)| thread.join().ok()?) {
             return Some(link);
         }
         for pod in std::fs::read_dir(pods).ok()?.flatten() {
             let volume =
                 pod.path().join("volumes/kubernetes.io~empty-dir").join(MOUNTER_VOLUME_NAME);
-            if volume.exists() && !self.connect_threads.contains_key(&volume) {
-                let (socket, digest) = (volume.join(MOUNTER_SOCKET_NAME), self.digest.clone());
+            if volume.exists() && !self.connect_threads_by_volume_dir.contains_key(&volume) {
+                let (socket, digest) =
+                    (volume.join(MOUNTER_SOCKET_NAME), self.expected_secret_hash.clone());
                 let thread = std::thread::Builder::new()
                     .spawn(move || connect_and_verify_secret(&socket, &digest));
-                self.connect_threads.extend(thread.ok().map(|thread| (volume, thread)));
+                self.connect_threads_by_volume_dir
+                    .extend(thread.ok().map(|thread| (volume, thread)));
             }
         }
         None
     }
 }
 
-fn connect_and_verify_secret(socket: &Path, wanted: &str) -> Option<Link> {
+fn connect_and_verify_secret(socket: &Path, wanted: &str) -> Option<SeqpacketSocket> {
     let flags = OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     let socket = rustix::fs::open(socket, flags, Mode::empty()).ok()?;
     // Connect through /proc/self/fd, so that no symbolic link is followed. The socket's full path
     // would also be too long for a Unix socket address.
     let address = SocketAddrUnix::new(format!("/proc/self/fd/{}", socket.as_raw_fd()));
-    let link = Link::connect(&address.ok()?).ok()?;
+    let link = SeqpacketSocket::connect(&address.ok()?).ok()?;
     link.set_timeout(Some(HELLO_TIMEOUT)).ok()?;
-    let (Message::Hello(shown), _) = link.receive()? else { return None };
+    let (PluginMounterMessage::Hello(shown), _) = link.receive()? else { return None };
     link.set_timeout(None).ok()?;
     (short_sha256_hex(&shown) == wanted).then_some(link)
 }

@@ -12,7 +12,7 @@
 //! # Ok::<(), ebbtide::Error>(())
 //! ```
 
-use crate::{Config, Error, ErrorKind, JobHints, Meta, Put, Result};
+use crate::{Config, Error, ErrorKind, JobHints, Meta, Result, WriteOptions};
 use bytes::Bytes;
 use futures::stream::TryStreamExt;
 use std::io;
@@ -53,8 +53,8 @@ impl Client {
         self.runtime.block_on(self.client.put(path, data))
     }
 
-    /// Creates or replaces a file, with the options of [`Put`]. See [`crate::Client::put_with`].
-    pub fn put_with(&self, path: &str, data: impl Into<Bytes>, how: Put) -> Result<Meta> {
+    /// Creates or replaces a file, with the options of [`WriteOptions`]. See [`crate::Client::put_with`].
+    pub fn put_with(&self, path: &str, data: impl Into<Bytes>, how: WriteOptions) -> Result<Meta> {
         self.runtime.block_on(self.client.put_with(path, data, how))
     }
 
@@ -130,7 +130,7 @@ impl Client {
     }
 
     /// Copies a file. See [`crate::Client::copy`].
-    pub fn copy(&self, from: &str, to: &str, how: Put) -> Result<Meta> {
+    pub fn copy(&self, from: &str, to: &str, how: WriteOptions) -> Result<Meta> {
         self.runtime.block_on(self.client.copy(from, to, how))
     }
 
@@ -142,11 +142,11 @@ impl Client {
 
     /// Starts writing a new file. See [`crate::Client::writer`].
     pub fn writer(&self, path: &str) -> Result<Writer> {
-        self.writer_with(path, Put::default())
+        self.writer_with(path, WriteOptions::default())
     }
 
-    /// Starts writing a new file, with the options of [`Put`]. See [`crate::Client::writer_with`].
-    pub fn writer_with(&self, path: &str, how: Put) -> Result<Writer> {
+    /// Starts writing a new file, with the options of [`WriteOptions`]. See [`crate::Client::writer_with`].
+    pub fn writer_with(&self, path: &str, how: WriteOptions) -> Result<Writer> {
         let writer = self.runtime.block_on(self.client.writer_with(path, how))?;
         Ok(Writer { writer, runtime: Arc::clone(&self.runtime) })
     }
@@ -208,7 +208,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Completes the file, and makes it appear at its path. See [`crate::Writer::finish`].
+    /// Completes the file, and makes it appear at its path. See [`crate::Writer::finish_with_md5_and_checksums`].
     pub fn finish(self) -> Result<Meta> {
         self.runtime.block_on(self.writer.finish())
     }

@@ -2,12 +2,13 @@
 //! files.
 
 use crate::config::Config;
-use crate::file::{NEW_FILE_MODE, Reader, WRITE_PIECE_BYTES_MAX, Writer};
+use crate::file::{BYTES_PER_BUFFERED_WRITE_MAX, NEW_FILE_MODE, Reader, Writer};
 use crate::meta::{Meta, Version};
 use crate::{Error, ErrorKind, Result};
 use bytes::Bytes;
 use ebb_client::{
-    Attr, ClientError, Cluster, DirEntry, FileKind, FileSystem, InodeId, NewFile, Owner, Replace,
+    Attr, ClientError, Cluster, DirEntry, FileKind, FileOwner, FileSystem, InodeId, NewFile,
+    ReplaceCondition,
 };
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::op::RENAME_NOREPLACE;
@@ -31,8 +32,8 @@ const PUT_ATTEMPTS_MAX: usize = 3;
 const INLINE_PUT_BYTES_MAX: usize = 32 << 10;
 /// The first pause between the polls of [`Client::wait_for`]. It doubles up to the maximum below.
 /// Polling is cheap, because this client's cache answers most look-ups.
-const WAIT_FOR_PAUSE_MIN: Duration = Duration::from_micros(200);
-const WAIT_FOR_PAUSE_MAX: Duration = Duration::from_millis(10);
+const PATH_WAIT_POLL_INTERVAL_MIN: Duration = Duration::from_micros(200);
+const PATH_WAIT_POLL_INTERVAL_MAX: Duration = Duration::from_millis(10);
 
 /// A connection to a cluster. Clones are cheap and share it.
 #[derive(Clone)]
@@ -40,13 +41,13 @@ pub struct Client(pub(crate) Arc<ClientState>);
 
 pub(crate) struct ClientState {
     fs: FileSystem,
-    pub(crate) owner: Owner,
+    pub(crate) new_file_owner: FileOwner,
     pub(crate) runtime: Handle,
     pid: u32,
     is_closed: AtomicBool,
     /// Each running [`Client::get_and_delete`] holds this lock for reading. A close takes it for
     /// writing, and so waits until those calls have finished.
-    pub(crate) get_and_delete_lock: Arc<tokio::sync::RwLock<()>>,
+    pub(crate) close_barrier: Arc<tokio::sync::RwLock<()>>,
 }
 
 impl std::fmt::Debug for Client {
@@ -57,7 +58,7 @@ impl std::fmt::Debug for Client {
 
 /// Options for writing a file. The default replaces any existing file, and does not sync.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Put {
+pub struct WriteOptions {
     /// Fail with [`ErrorKind::AlreadyExists`] if the file exists, instead of replacing it.
     pub if_absent: bool,
     /// Replace the file only if it still has this version. Otherwise fail with
@@ -70,24 +71,24 @@ pub struct Put {
     pub sync: bool,
 }
 
-impl Put {
-    pub(crate) fn replace(&self) -> Replace {
+impl WriteOptions {
+    pub(crate) fn replace_condition(&self) -> ReplaceCondition {
         match (self.if_version, self.if_absent) {
-            (Some(version), _) => version.to_replace(),
-            (None, true) => Replace::Nothing,
-            (None, false) => Replace::Any,
+            (Some(version), _) => version.to_replace_condition(),
+            (None, true) => ReplaceCondition::Nothing,
+            (None, false) => ReplaceCondition::Any,
         }
     }
 
     /// Converts the error of a put at `path`. If `if_version` was set and the file has another
     /// version, the result is [`ErrorKind::Changed`].
-    pub(crate) fn put_error(&self, path: &str, e: ClientError) -> Error {
+    pub(crate) fn convert_write_error(&self, path: &str, e: ClientError) -> Error {
         match (&e, self.if_version) {
             (ClientError::Fs(FsError::Exists), Some(version)) => Error::new(
                 ErrorKind::Changed,
                 format!("{path}: it isn't version {version} any more"),
             ),
-            _ => Error::on(path)(e),
+            _ => Error::map_client_error(path)(e),
         }
     }
 }
@@ -109,27 +110,29 @@ impl Client {
     /// including a timeout.
     pub async fn connect(config: Config) -> Result<Self> {
         let limits = ebb_client::Config {
-            is_listed: false,
-            timeout: config.timeout,
+            is_in_global_client_list: false,
+            call_timeout: config.call_timeout,
             ..ebb_client::Config::default()
         };
-        let Config { servers, credential, label, .. } = config;
-        let named = servers.join(",");
-        let cluster = Cluster::connect(servers, credential, &label, limits).await.map_err(|e| {
-            if e.is_client_refused() {
-                return Error::on(&named)(e);
-            }
-            let hint = "is the cluster running? (`ebb status`)";
-            Error::new(ErrorKind::NoCluster, format!("{named}: {e}; {hint}"))
-        })?;
+        let Config { meta_addresses, credential, session_label, .. } = config;
+        let named = meta_addresses.join(",");
+        let cluster = Cluster::connect(meta_addresses, credential, &session_label, limits)
+            .await
+            .map_err(|e| {
+                if e.is_auth_or_version_error() {
+                    return Error::map_client_error(&named)(e);
+                }
+                let hint = "is the cluster running? (`ebb status`)";
+                Error::new(ErrorKind::NoCluster, format!("{named}: {e}; {hint}"))
+            })?;
         let (uid, gid) = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
         Ok(Self(Arc::new(ClientState {
             fs: FileSystem::new(&cluster),
-            owner: Owner { uid, gid },
+            new_file_owner: FileOwner { uid, gid },
             runtime: Handle::current(),
             pid: std::process::id(),
             is_closed: AtomicBool::new(false),
-            get_and_delete_lock: Arc::default(),
+            close_barrier: Arc::default(),
         })))
     }
 
@@ -147,13 +150,18 @@ impl Client {
 
     /// Creates or replaces a file in one step, and creates missing directories.
     ///
-    /// The put may be lost if this process dies right afterwards: see [`Put::sync`].
+    /// The put may be lost if this process dies right afterwards: see [`WriteOptions::sync`].
     pub async fn put(&self, path: &str, data: impl Into<Bytes>) -> Result<Meta> {
-        self.put_with(path, data, Put::default()).await
+        self.put_with(path, data, WriteOptions::default()).await
     }
 
-    /// Like [`Self::put`], with the options of [`Put`].
-    pub async fn put_with(&self, path: &str, data: impl Into<Bytes>, how: Put) -> Result<Meta> {
+    /// Like [`Self::put`], with the options of [`WriteOptions`].
+    pub async fn put_with(
+        &self,
+        path: &str,
+        data: impl Into<Bytes>,
+        how: WriteOptions,
+    ) -> Result<Meta> {
         self.put_parts(path, &[&data.into()], how, |_| ()).await
     }
 
@@ -163,29 +171,29 @@ impl Client {
         &self,
         path: &str,
         parts: &[&[u8]],
-        how: Put,
+        how: WriteOptions,
         progress: impl Fn(u64),
     ) -> Result<Meta> {
         let (mut attempt, size) = (1, parts.iter().map(|part| part.len()).sum::<usize>());
         loop {
             let put = async {
                 if size <= INLINE_PUT_BYTES_MAX {
-                    let (dir, name) = self.ensure_parent_dir(path).await?;
+                    let (dir, name) = self.ensure_parent_dir_and_split_name(path).await?;
                     let new = NewFile {
                         mode: NEW_FILE_MODE,
-                        owner: self.0.owner,
-                        replace: how.replace(),
+                        owner: self.0.new_file_owner,
+                        replace_condition: how.replace_condition(),
                     };
                     let put =
-                        self.fs()?.put_small(&dir, &name, parts.concat(), new, how.sync).await;
-                    let attr = put.map_err(|e| how.put_error(path, e))?;
+                        self.fs()?.put_small_file(&dir, &name, parts.concat(), new, how.sync).await;
+                    let attr = put.map_err(|e| how.convert_write_error(path, e))?;
                     progress(attr.size);
                     return Ok(Meta::new(trim_slashes(path).to_owned(), &attr));
                 }
                 let mut writer = self.writer_with(path, how).await?;
                 let mut taken = 0;
                 for part in parts {
-                    for piece in part.chunks(WRITE_PIECE_BYTES_MAX) {
+                    for piece in part.chunks(BYTES_PER_BUFFERED_WRITE_MAX) {
                         writer.write(piece).await?;
                         taken += piece.len() as u64;
                         progress(taken);
@@ -209,7 +217,7 @@ impl Client {
 
     /// Reads a whole file into memory. For a large file, use [`Self::reader`].
     pub async fn get(&self, path: &str) -> Result<Bytes> {
-        self.fs()?.read_file(path.as_bytes()).await.map_err(Error::on(path))
+        self.fs()?.read_file(path.as_bytes()).await.map_err(Error::map_client_error(path))
     }
 
     /// Reads a range of bytes. The result is shorter, or empty, if the file ends first.
@@ -226,24 +234,28 @@ impl Client {
 
     /// The metadata of a file or directory. Follows symbolic links.
     pub async fn stat(&self, path: &str) -> Result<Meta> {
-        let attr = self.fs()?.resolve_following(path.as_bytes()).await.map_err(Error::on(path))?;
+        let attr = self
+            .fs()?
+            .resolve_following_symlinks(path.as_bytes())
+            .await
+            .map_err(Error::map_client_error(path))?;
         Ok(Meta::new(trim_slashes(path).to_owned(), &attr))
     }
 
     /// Waits until a file or directory exists. Fails with [`ErrorKind::NotFound`] after `timeout`.
     ///
     /// The parent directory need not exist yet. Waiting costs few requests. While servers don't
-    /// reply, the call may take longer: see [`Config::timeout`]. A file that is written through a
+    /// reply, the call may take longer: see [`Config::call_timeout`]. A file that is written through a
     /// mount exists before it is complete.
     pub async fn wait_for(&self, path: &str, timeout: Duration) -> Result<Meta> {
-        let (begun, mut pause) = (Instant::now(), WAIT_FOR_PAUSE_MIN);
+        let (begun, mut pause) = (Instant::now(), PATH_WAIT_POLL_INTERVAL_MIN);
         loop {
             match self.stat(path).await {
                 Err(e) if e.kind() == ErrorKind::NotFound && begun.elapsed() < timeout => {}
                 result => return result,
             }
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(WAIT_FOR_PAUSE_MAX);
+            pause = (pause * 2).min(PATH_WAIT_POLL_INTERVAL_MAX);
         }
     }
 
@@ -258,11 +270,11 @@ impl Client {
         let state = (client, dir, None::<InodeId>, Some(Vec::new()));
         let pages = stream::try_unfold(state, async |(client, dir, inode, after)| {
             let Some(after): Option<Vec<u8>> = after else { return Ok::<_, Error>(None) };
-            let (fs, on) = (client.fs()?, Error::on(&dir));
+            let (fs, on) = (client.fs()?, Error::map_client_error(&dir));
             let inode = match inode {
                 Some(inode) => inode,
                 None => {
-                    let attr = fs.resolve_following(dir.as_bytes()).await.map_err(&on)?;
+                    let attr = fs.resolve_following_symlinks(dir.as_bytes()).await.map_err(&on)?;
                     if attr.kind != FileKind::Directory {
                         return Err(on(FsError::NotDirectory.into()));
                     }
@@ -320,16 +332,18 @@ impl Client {
 
     /// The directory at a path, which is created if it doesn't exist.
     async fn ensure_dir(&self, path: &str) -> Result<Attr> {
-        let (fs, on) = (self.fs()?, Error::on(path));
+        let (fs, on) = (self.fs()?, Error::map_client_error(path));
         let mut at = fs.getattr(InodeId::ROOT).await.map_err(&on)?;
         let mut done = Vec::new();
         for name in ebb_client::path::components(path.as_bytes()).map_err(&on)? {
             done.push(name.clone());
             let path = done.join(&b'/');
-            let mut found = fs.resolve_following(&path).await;
+            let mut found = fs.resolve_following_symlinks(&path).await;
             if found.as_ref().is_err_and(is_missing) {
-                found = match fs.mkdir(at.inode, &name, 0o755, self.0.owner).await {
-                    Err(ClientError::Fs(FsError::Exists)) => fs.resolve_following(&path).await,
+                found = match fs.mkdir(at.inode, &name, 0o755, self.0.new_file_owner).await {
+                    Err(ClientError::Fs(FsError::Exists)) => {
+                        fs.resolve_following_symlinks(&path).await
+                    }
                     made => made,
                 };
             }
@@ -343,8 +357,11 @@ impl Client {
 
     /// Returns the parent directory of `path`, and the path's last component. Creates the missing
     /// directories.
-    pub(crate) async fn ensure_parent_dir(&self, path: &str) -> Result<(Attr, Vec<u8>)> {
-        let (fs, on) = (self.fs()?, Error::on(path));
+    pub(crate) async fn ensure_parent_dir_and_split_name(
+        &self,
+        path: &str,
+    ) -> Result<(Attr, Vec<u8>)> {
+        let (fs, on) = (self.fs()?, Error::map_client_error(path));
         match fs.resolve_parent(path.as_bytes()).await {
             Err(e) if is_missing(&e) => {
                 let mut parts = ebb_client::path::components(path.as_bytes()).map_err(&on)?;
@@ -354,7 +371,7 @@ impl Client {
                     Ok(dir) => Ok((dir, name)),
                     // EPERM comes from a mkdir directly in `.ebb/jobs`. So the missing directory
                     // was that of a job, which has ended.
-                    Err(put_error) if put_error.errno() == EPERM => {
+                    Err(mkdir_error) if mkdir_error.errno() == EPERM => {
                         Err(Error::new(ErrorKind::NotFound, format!("{path}: its job has ended")))
                     }
                     Err(e) => Err(e),
@@ -366,7 +383,7 @@ impl Client {
 
     /// Removes a file, or an empty directory. Fails with [`ErrorKind::NotFound`] if it is missing.
     pub async fn delete(&self, path: &str) -> Result<()> {
-        let (fs, on) = (self.fs()?, Error::on(path));
+        let (fs, on) = (self.fs()?, Error::map_client_error(path));
         let (dir, name) = fs.resolve_parent(path.as_bytes()).await.map_err(&on)?;
         let removed = match fs.unlink(dir.inode, &name).await {
             Err(ClientError::Fs(FsError::IsDirectory)) => fs.rmdir(dir.inode, &name).await,
@@ -377,7 +394,7 @@ impl Client {
 
     /// Removes an empty directory. Unlike [`Self::delete`], it never removes a file.
     pub async fn delete_dir(&self, path: &str) -> Result<()> {
-        let (fs, on) = (self.fs()?, Error::on(path));
+        let (fs, on) = (self.fs()?, Error::map_client_error(path));
         let (dir, name) = fs.resolve_parent(path.as_bytes()).await.map_err(&on)?;
         fs.enoent_if_dir_removed(&[dir.inode], fs.rmdir(dir.inode, &name).await).await.map_err(on)
     }
@@ -394,7 +411,7 @@ impl Client {
         };
         match removed.await {
             Err(e) if is_missing(&e) => Ok(()),
-            result => result.map_err(Error::on(path)),
+            result => result.map_err(Error::map_client_error(path)),
         }
     }
 
@@ -409,14 +426,14 @@ impl Client {
     /// Renames a file or directory. With `if_absent`, it fails with [`ErrorKind::AlreadyExists`] if
     /// `to` exists.
     pub async fn rename_with(&self, from: &str, to: &str, if_absent: bool) -> Result<()> {
-        let (fs, on) = (self.fs()?, Error::on(from));
+        let (fs, on) = (self.fs()?, Error::map_client_error(from));
         let (dir, name) = fs.resolve_parent(from.as_bytes()).await.map_err(&on)?;
         // Checks the source first, so that no directories are created for a rename that fails.
         fs.lookup(dir.inode, &name).await.map_err(&on)?;
-        let (new_dir, new_name) = self.ensure_parent_dir(to).await?;
+        let (new_dir, new_name) = self.ensure_parent_dir_and_split_name(to).await?;
         let flags = if if_absent { RENAME_NOREPLACE } else { 0 };
         let renamed = fs.rename(dir.inode, &name, new_dir.inode, &new_name, flags).await;
-        renamed.map_err(Error::on(&format!("{from} to {to}")))
+        renamed.map_err(Error::map_client_error(&format!("{from} to {to}")))
     }
 
     /// Opens a file for reading.
@@ -424,22 +441,22 @@ impl Client {
         Reader::open(self, path).await
     }
 
-    /// Starts writing a file. [`Writer::finish`] makes it appear at `path`, replacing any file
+    /// Starts writing a file. [`Writer::finish_with_md5_and_checksums`] makes it appear at `path`, replacing any file
     /// there.
     pub async fn writer(&self, path: &str) -> Result<Writer> {
-        self.writer_with(path, Put::default()).await
+        self.writer_with(path, WriteOptions::default()).await
     }
 
-    /// Like [`Self::writer`], with the options of [`Put`]. [`Writer::finish`] checks the
+    /// Like [`Self::writer`], with the options of [`WriteOptions`]. [`Writer::finish_with_md5_and_checksums`] checks the
     /// conditions.
-    pub async fn writer_with(&self, path: &str, how: Put) -> Result<Writer> {
-        Writer::begin(self, path, how).await
+    pub async fn writer_with(&self, path: &str, how: WriteOptions) -> Result<Writer> {
+        Writer::create_unnamed_file(self, path, how).await
     }
 
     /// Waits until all puts of this client are durable in the cluster, with their names. It does
     /// not wait for S3: see [`Meta::in_s3`].
     pub async fn sync(&self) -> Result<()> {
-        self.fs()?.sync_all().await.map_err(Error::on("sync"))
+        self.fs()?.sync_all().await.map_err(Error::map_client_error("sync"))
     }
 
     /// Syncs, ends this client's jobs, and disconnects. Later calls fail, on all clones.
@@ -448,28 +465,28 @@ impl Client {
     /// to 40 s that the client is gone.
     pub async fn close(&self) -> Result<()> {
         let fs = self.fs()?;
-        let _none_is_taken = self.0.get_and_delete_lock.write().await;
+        let _barrier_guard = self.0.close_barrier.write().await;
         self.0.is_closed.store(true, Ordering::Release);
-        fs.close().await.map_err(Error::on("close"))
+        fs.close().await.map_err(Error::map_client_error("close"))
     }
 
     /// Disconnects like [`Self::close`], but doesn't sync, and so takes only one request. Puts
-    /// without [`Put::sync`] since the last [`Self::sync`] may be lost.
+    /// without [`WriteOptions::sync`] since the last [`Self::sync`] may be lost.
     pub async fn disconnect(&self) -> Result<()> {
         let fs = self.fs()?;
-        let _none_is_taken = self.0.get_and_delete_lock.write().await;
+        let _barrier_guard = self.0.close_barrier.write().await;
         self.0.is_closed.store(true, Ordering::Release);
-        fs.cluster().close().await.map_err(Error::on("close"))
+        fs.cluster().close().await.map_err(Error::map_client_error("close"))
     }
 }
 
-fn entry(dir: &str, entry: &DirEntry) -> Meta {
-    let name = String::from_utf8_lossy(&entry.name);
+fn entry(dir: &str, dir_entry_to_meta: &DirEntry) -> Meta {
+    let name = String::from_utf8_lossy(&dir_entry_to_meta.name);
     let path = if dir.is_empty() { name.into_owned() } else { format!("{dir}/{name}") };
-    Meta::new(path, &entry.attr)
+    Meta::new(path, &dir_entry_to_meta.attr)
 }
 
 /// A random number, for the names of temporary files.
-pub(crate) fn random() -> Result<u64> {
+pub(crate) fn random_u64() -> Result<u64> {
     getrandom::u64().map_err(|e| Error::new(ErrorKind::Other, format!("no random bytes: {e}")))
 }

@@ -13,15 +13,15 @@ use std::time::Duration;
 /// address or no valid key or token.
 #[derive(Clone, Debug)]
 pub struct Config {
-    pub(crate) servers: Vec<String>,
+    pub(crate) meta_addresses: Vec<String>,
     pub(crate) credential: Credential,
-    pub(crate) label: String,
-    pub(crate) timeout: Duration,
+    pub(crate) session_label: String,
+    pub(crate) call_timeout: Duration,
 }
 
 /// The arguments of [`Config::find`]. Each field that is set overrides an environment variable.
 #[derive(Clone, Default)]
-pub struct Lookup {
+pub struct ConfigOverrides {
     /// The metadata servers, as `host:port[,…]`. Overrides `EBB_CLUSTER`.
     pub cluster: Option<String>,
     /// The directory of a local cluster. Overrides `EBB_DIR`.
@@ -42,7 +42,7 @@ pub enum Secret {
     Token(String, Option<PathBuf>),
 }
 
-fn no_cluster(text: String) -> Error {
+fn no_cluster_error(text: String) -> Error {
     Error::new(ErrorKind::NoCluster, text)
 }
 
@@ -54,53 +54,61 @@ impl Config {
     pub fn new(servers: &str, key_file: impl AsRef<Path>) -> Result<Self> {
         let path = key_file.as_ref();
         let key = std::fs::read_to_string(path);
-        let key = key.map_err(|e| no_cluster(format!("key file {}: {e}", path.display())))?;
+        let key = key.map_err(|e| no_cluster_error(format!("key file {}: {e}", path.display())))?;
         Self::with_key(servers, &key)
     }
 
     /// Like [`Self::new`], with the key itself: 64 hexadecimal digits, as in the key file.
     pub fn with_key(servers: &str, key: &str) -> Result<Self> {
-        let key =
-            ClusterKey::from_hex(key).map_err(|e| Error::of_secret(format!("the key: {e}")))?;
-        Self::with(servers, key.into())
+        let key = ClusterKey::from_hex(key)
+            .map_err(|e| Error::invalid_credential(format!("the key: {e}")))?;
+        Self::with_credential(servers, key.into())
     }
 
     /// Configures a client from the metadata servers' addresses, `host:port[,…]`, and a token from
     /// `ebb token create`.
     pub fn with_token(servers: &str, token: &str) -> Result<Self> {
-        let token = Token::of_text(token).map_err(|e| Error::of_secret(e.to_string()))?;
-        Self::with(servers, token.into())
+        let token = Token::parse(token).map_err(|e| Error::invalid_credential(e.to_string()))?;
+        Self::with_credential(servers, token.into())
     }
 
     /// Like [`Self::with_token`], but reads the token from a file. The file is read again when the
     /// token has expired, so another program can renew the token.
     pub fn with_token_file(servers: &str, file: impl AsRef<Path>) -> Result<Self> {
-        Self::with(servers, Credential::of_token_file(file.as_ref()).map_err(Error::of_secret)?)
+        Self::with_credential(
+            servers,
+            Credential::from_token_file(file.as_ref()).map_err(Error::invalid_credential)?,
+        )
     }
 
-    fn with(servers: &str, credential: Credential) -> Result<Self> {
+    fn with_credential(servers: &str, credential: Credential) -> Result<Self> {
         let servers = servers.split(',').map(str::trim).filter(|s| !s.is_empty());
         let servers: Vec<String> = servers.map(str::to_owned).collect();
         if servers.is_empty() {
-            return Err(no_cluster("no metadata server: use host:port[,…]".into()));
+            return Err(no_cluster_error("no metadata server: use host:port[,…]".into()));
         }
-        let label = format!("library, pid {}", std::process::id());
-        Ok(Self { servers, credential, label, timeout: Duration::from_secs(60) })
+        let session_label = format!("library, pid {}", std::process::id());
+        Ok(Self {
+            meta_addresses: servers,
+            credential,
+            session_label,
+            call_timeout: Duration::from_secs(60),
+        })
     }
 
     /// Configures a client for the cluster that `ebb up --dir DIR` runs on this machine.
     pub fn of_directory(dir: impl AsRef<Path>) -> Result<Self> {
-        Self::new(&Self::servers_in(dir.as_ref())?, dir.as_ref().join("key"))
+        Self::new(&Self::read_local_meta_addresses(dir.as_ref())?, dir.as_ref().join("key"))
     }
 
-    fn servers_in(dir: &Path) -> Result<String> {
+    fn read_local_meta_addresses(dir: &Path) -> Result<String> {
         let endpoints = dir.join("run/endpoints.json");
         let text = std::fs::read_to_string(&endpoints).map_err(|e| {
             let dir = dir.display();
-            no_cluster(format!("no cluster runs in {dir} (`ebb up` starts one): {e}"))
+            no_cluster_error(format!("no cluster runs in {dir} (`ebb up` starts one): {e}"))
         })?;
         let found: serde_json::Value = serde_json::from_str(&text)
-            .map_err(|e| no_cluster(format!("{}: {e}", endpoints.display())))?;
+            .map_err(|e| no_cluster_error(format!("{}: {e}", endpoints.display())))?;
         let servers = found["meta"].as_array().into_iter().flatten();
         let servers: Vec<&str> = servers.filter_map(|server| server.as_str()).collect();
         Ok(servers.join(","))
@@ -114,19 +122,19 @@ impl Config {
     /// - `EBB_TOKEN_FILE`, else `EBB_TOKEN`: a token, which is used in place of the key.
     /// - `EBB_DIR`: the directory of a local cluster. The default is `~/.ebb`.
     pub fn from_env() -> Result<Self> {
-        Self::find(Lookup::default())
+        Self::find(ConfigOverrides::default())
     }
 
     /// Finds the cluster like [`Self::from_env`], but the fields of `given` take precedence over
     /// the environment. A given cluster or directory overrides both `EBB_CLUSTER` and `EBB_DIR`. A
     /// given key or token overrides all keys and tokens of the environment.
-    pub fn find(given: Lookup) -> Result<Self> {
+    pub fn find(given: ConfigOverrides) -> Result<Self> {
         let set = |name| std::env::var_os(name).filter(|value| !value.is_empty());
         let text = |name| set(name).map(|value| value.to_string_lossy().into_owned());
         let dir = || {
             let dir = given.directory.clone().or_else(|| set("EBB_DIR").map(PathBuf::from));
             let dir = dir.or_else(|| Some(std::env::home_dir()?.join(".ebb")));
-            dir.ok_or_else(|| no_cluster("no cluster directory: set EBB_DIR or HOME".into()))
+            dir.ok_or_else(|| no_cluster_error("no cluster directory: set EBB_DIR or HOME".into()))
         };
         let cluster = given.cluster.or(text("EBB_CLUSTER").filter(|_| given.directory.is_none()));
         let secrets = match (given.token_file, given.token, given.key_file) {
@@ -137,7 +145,7 @@ impl Config {
             ),
             given => given,
         };
-        let servers = cluster.map_or_else(|| Self::servers_in(&dir()?), Ok)?;
+        let servers = cluster.map_or_else(|| Self::read_local_meta_addresses(&dir()?), Ok)?;
         match secrets {
             (Some(file), ..) => Self::with_token_file(&servers, file),
             (None, Some(token), _) => Self::with_token(&servers, &token),
@@ -148,14 +156,14 @@ impl Config {
 
     /// The metadata servers, as `host:port[,…]`.
     pub fn servers(&self) -> String {
-        self.servers.join(",")
+        self.meta_addresses.join(",")
     }
 
     /// Returns the key or token, so that it can be passed to a worker process that must connect,
     /// too.
     pub fn secret(&self) -> Secret {
         match &self.credential {
-            Credential::Token { token, file } => Secret::Token(token.text(), file.clone()),
+            Credential::Token { token, file } => Secret::Token(token.to_text(), file.clone()),
             Credential::Key(key) | Credential::Pass { pass: key, .. } => Secret::Key(key.to_hex()),
         }
     }
@@ -163,7 +171,7 @@ impl Config {
     /// Sets the name under which `ebb status` shows this client.
     #[must_use]
     pub fn label(mut self, label: impl Into<String>) -> Self {
-        self.label = label.into();
+        self.session_label = label.into();
         self
     }
 
@@ -171,7 +179,7 @@ impl Config {
     /// restart and the election of a leader.
     #[must_use]
     pub fn timeout(mut self, timeout: Duration) -> Self {
-        self.timeout = timeout;
+        self.call_timeout = timeout;
         self
     }
 }

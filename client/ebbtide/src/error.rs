@@ -8,7 +8,7 @@ use ebb_metaplane_protocol::FsError;
 pub struct Error {
     kind: ErrorKind,
     errno: i32,
-    text: String,
+    message: String,
 }
 
 /// The category of an [`Error`].
@@ -63,18 +63,18 @@ impl Error {
             ErrorKind::Unavailable => nix::libc::ETIMEDOUT,
             ErrorKind::MayHaveHappened | ErrorKind::Other => nix::libc::EIO,
         };
-        Self { kind, errno, text: text.into() }
+        Self { kind, errno, message: text.into() }
     }
 
     /// The error for a key or token that is malformed or can't be read. As for a wrong key, the
     /// errno is EACCES.
-    pub(crate) fn of_secret(text: String) -> Self {
-        Self { kind: ErrorKind::NoCluster, errno: nix::libc::EACCES, text }
+    pub(crate) fn invalid_credential(message: String) -> Self {
+        Self { kind: ErrorKind::NoCluster, errno: nix::libc::EACCES, message }
     }
 
     /// Returns a function that converts an error of the inode-level client into an [`Error`] whose
     /// message names `path`.
-    pub(crate) fn on(path: &str) -> impl Fn(ClientError) -> Self + '_ {
+    pub(crate) fn map_client_error(path: &str) -> impl Fn(ClientError) -> Self + '_ {
         move |e| {
             let kind = match &e {
                 ClientError::Fs(FsError::NotFound) => ErrorKind::NotFound,
@@ -98,7 +98,7 @@ impl Error {
                     _ => ErrorKind::Other,
                 },
             };
-            Self { kind, errno: e.errno(), text: format!("{path}: {e}") }
+            Self { kind, errno: e.errno(), message: format!("{path}: {e}") }
         }
     }
 
@@ -115,7 +115,7 @@ impl Error {
 
 impl std::fmt::Display for Error {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str(&self.text)
+        f.write_str(&self.message)
     }
 }
 

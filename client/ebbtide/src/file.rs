@@ -1,6 +1,6 @@
 //! Files that are read or written piece by piece.
 
-use crate::client::{Client, Put};
+use crate::client::{Client, WriteOptions};
 use crate::meta::Meta;
 use crate::{Error, Result};
 use bytes::{Buf, Bytes};
@@ -14,7 +14,7 @@ use tokio_util::sync::ReusableBoxFuture;
 
 /// Maximum number of bytes that are passed to the write buffer in one step, such as one
 /// `poll_write`.
-pub(crate) const WRITE_PIECE_BYTES_MAX: usize = 4 << 20;
+pub(crate) const BYTES_PER_BUFFERED_WRITE_MAX: usize = 4 << 20;
 /// Permission bits of new files.
 pub(crate) const NEW_FILE_MODE: u32 = 0o644;
 
@@ -27,7 +27,7 @@ type PendingCall<T> = ReusableBoxFuture<'static, Result<T>>;
 pub struct Reader {
     file: HandleGuard,
     meta: Meta,
-    at: u64,
+    read_offset: u64,
     /// Bytes that were fetched from the file, but not yet returned to the caller of `poll_read`.
     unread_bytes: Bytes,
     pending_read: Option<PendingCall<Bytes>>,
@@ -46,7 +46,7 @@ impl Drop for HandleGuard {
         let (handle, path) = (self.handle, std::mem::take(&mut self.path));
         // `begin` runs the release on this thread, and spawns a task only if it has to wait. Most
         // releases need no request.
-        ebb_client::begin(&self.client.0.runtime, async move {
+        ebb_client::poll_inline_then_spawn(&self.client.0.runtime, async move {
             match fs.release(handle).await {
                 // `BadHandle` is no error here: the client was closed, which has closed all its
                 // files.
@@ -59,27 +59,30 @@ impl Drop for HandleGuard {
 
 impl std::fmt::Debug for Reader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Reader").field("path", &self.meta.path).field("at", &self.at).finish()
+        f.debug_struct("Reader")
+            .field("path", &self.meta.path)
+            .field("at", &self.read_offset)
+            .finish()
     }
 }
 
-async fn read(
+async fn read_range(
     client: Client,
     handle: FileHandle,
     path: String,
     range: Range<u64>,
 ) -> Result<Bytes> {
-    client.fs()?.read_range(handle, range).await.map_err(Error::on(&path))
+    client.fs()?.read_range(handle, range).await.map_err(Error::map_client_error(&path))
 }
 
 impl Reader {
     pub(crate) async fn open(client: &Client, path: &str) -> Result<Self> {
-        let (fs, on) = (client.fs()?, Error::on(path));
+        let (fs, on) = (client.fs()?, Error::map_client_error(path));
         let file = fs.open_path(path.as_bytes()).await.map_err(&on)?;
         let meta = Meta::new(path.trim_matches('/').to_owned(), &file.attr);
         let file =
             HandleGuard { client: client.clone(), handle: file.handle, path: meta.path.clone() };
-        Ok(Self { file, meta, at: 0, unread_bytes: Bytes::new(), pending_read: None })
+        Ok(Self { file, meta, read_offset: 0, unread_bytes: Bytes::new(), pending_read: None })
     }
 
     /// The file's metadata when it was opened.
@@ -90,23 +93,28 @@ impl Reader {
     /// Reads a range of bytes. The result is shorter, or empty, if the file ends first. Doesn't
     /// move the position of `AsyncRead`. Several calls may run at a time.
     pub async fn read_at(&self, range: Range<u64>) -> Result<Bytes> {
-        read(self.file.client.clone(), self.file.handle, self.meta.path.clone(), range).await
+        read_range(self.file.client.clone(), self.file.handle, self.meta.path.clone(), range).await
     }
 
     /// Like [`Self::read_at`], without a buffer for the whole range: `take` gets the bytes in
     /// order, at most 1 MiB at a time.
-    pub async fn read_pieces(&self, range: Range<u64>, take: impl FnMut(&[u8])) -> Result<()> {
-        let (fs, on) = (self.file.client.fs()?, Error::on(&self.meta.path));
+    pub async fn read_pieces(
+        &self,
+        range: Range<u64>,
+        on_segment: impl FnMut(&[u8]),
+    ) -> Result<()> {
+        let (fs, on) = (self.file.client.fs()?, Error::map_client_error(&self.meta.path));
         if range.start == 0 && range.end >= self.meta.size && self.meta.size > 1 << 20 {
             fs.advise(self.file.handle, range.clone(), Advice::Sequential).map_err(&on)?;
         }
-        fs.read_pieces(self.file.handle, range, take).await.map_err(on)
+        fs.read_range_with_callback(self.file.handle, range, on_segment).await.map_err(on)
     }
 
     /// Hints that this range of bytes will be read soon. Returns at once.
     pub fn will_need(&self, range: Range<u64>) -> Result<()> {
         let fs = self.file.client.fs()?;
-        fs.advise(self.file.handle, range, Advice::WillNeed).map_err(Error::on(&self.meta.path))
+        fs.advise(self.file.handle, range, Advice::WillNeed)
+            .map_err(Error::map_client_error(&self.meta.path))
     }
 }
 
@@ -121,10 +129,11 @@ impl AsyncRead for Reader {
             return Poll::Ready(Ok(()));
         }
         if this.unread_bytes.is_empty() {
-            let (at, length) = (this.at, (buf.remaining() as u64).clamp(64 << 10, 1 << 20));
+            let (at, length) =
+                (this.read_offset, (buf.remaining() as u64).clamp(64 << 10, 1 << 20));
             let (file, path) = (&this.file, &this.meta.path);
             let pending_read = this.pending_read.get_or_insert_with(|| {
-                PendingCall::new(read(
+                PendingCall::new(read_range(
                     file.client.clone(),
                     file.handle,
                     path.clone(),
@@ -138,7 +147,7 @@ impl AsyncRead for Reader {
         let n = this.unread_bytes.len().min(buf.remaining());
         buf.put_slice(&this.unread_bytes[..n]);
         this.unread_bytes.advance(n);
-        this.at += n as u64;
+        this.read_offset += n as u64;
         Poll::Ready(Ok(()))
     }
 }
@@ -149,18 +158,18 @@ impl AsyncSeek for Reader {
         let to = match to {
             SeekFrom::Start(to) => Some(to),
             SeekFrom::End(by) => this.meta.size.checked_add_signed(by),
-            SeekFrom::Current(by) => this.at.checked_add_signed(by),
+            SeekFrom::Current(by) => this.read_offset.checked_add_signed(by),
         };
         let Some(to) = to else {
             let why = format!("{}: a position before the beginning", this.meta.path);
             return Err(std::io::Error::new(std::io::ErrorKind::InvalidInput, why));
         };
-        (this.at, this.unread_bytes, this.pending_read) = (to, Bytes::new(), None);
+        (this.read_offset, this.unread_bytes, this.pending_read) = (to, Bytes::new(), None);
         Ok(())
     }
 
     fn poll_complete(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<std::io::Result<u64>> {
-        Poll::Ready(Ok(self.at))
+        Poll::Ready(Ok(self.read_offset))
     }
 }
 
@@ -170,10 +179,10 @@ impl AsyncSeek for Reader {
 /// the writer discards the file.
 pub struct Writer {
     file: HandleGuard,
-    dir: InodeId,
+    parent_dir: InodeId,
     name: Vec<u8>,
-    how: Put,
-    written: u64,
+    options: WriteOptions,
+    write_offset: u64,
     /// A write that waits for space in the buffer.
     pending_write: Option<PendingCall<()>>,
     pending_flush: Option<PendingCall<()>>,
@@ -181,26 +190,41 @@ pub struct Writer {
 
 impl std::fmt::Debug for Writer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Writer").field("path", &self.file.path).field("at", &self.written).finish()
+        f.debug_struct("Writer")
+            .field("path", &self.file.path)
+            .field("at", &self.write_offset)
+            .finish()
     }
 }
 
 impl Writer {
-    pub(crate) async fn begin(client: &Client, path: &str, how: Put) -> Result<Self> {
-        let (dir, name) = client.ensure_parent_dir(path).await?;
-        let (fs, on) = (client.fs()?, Error::on(path));
-        let file = fs.begin_file(&dir, &name).await.map_err(on)?;
+    pub(crate) async fn create_unnamed_file(
+        client: &Client,
+        path: &str,
+        options: WriteOptions,
+    ) -> Result<Self> {
+        let (dir, name) = client.ensure_parent_dir_and_split_name(path).await?;
+        let (fs, on) = (client.fs()?, Error::map_client_error(path));
+        let file = fs.create_tmpfile_to_publish(&dir, &name).await.map_err(on)?;
         let path = path.trim_matches('/').to_owned();
         let file = HandleGuard { client: client.clone(), handle: file.handle, path };
         let (pending_write, pending_flush) = (None, None);
-        Ok(Self { file, dir: dir.inode, name, how, written: 0, pending_write, pending_flush })
+        Ok(Self {
+            file,
+            parent_dir: dir.inode,
+            name,
+            options,
+            write_offset: 0,
+            pending_write,
+            pending_flush,
+        })
     }
 
     /// Writes all of `data` at the current position, and moves past it. Returns when this client
     /// has buffered the data, so a later call may report the error.
     pub async fn write(&mut self, data: &[u8]) -> Result<()> {
-        self.write_at(self.written, data).await?;
-        self.written += data.len() as u64;
+        self.write_at(self.write_offset, data).await?;
+        self.write_offset += data.len() as u64;
         Ok(())
     }
 
@@ -208,20 +232,25 @@ impl Writer {
     /// run at a time. Gaps read as zeros.
     pub async fn write_at(&self, offset: u64, data: &[u8]) -> Result<()> {
         let written = self.file.client.fs()?.write(self.file.handle, offset, data).await;
-        written.map_err(Error::on(&self.file.path))
+        written.map_err(Error::map_client_error(&self.file.path))
     }
 
-    /// Waits until a data node has all bytes, then makes the file appear at its path. See [`Put`]
+    /// Waits until a data node has all bytes, then makes the file appear at its path. See [`WriteOptions`]
     /// for conditions and durability.
     pub async fn finish(mut self) -> Result<Meta> {
         if let Some(pending_write) = self.pending_write.take() {
             pending_write.await?;
         }
         let fs = self.file.client.fs()?.clone();
-        let (handle, owner) = (self.file.handle, self.file.client.0.owner);
-        let put_error = |e| self.how.put_error(&self.file.path, e);
-        let new = NewFile { mode: NEW_FILE_MODE, owner, replace: self.how.replace() };
-        let attr = fs.name_file(handle, self.dir, &self.name, new).await.map_err(put_error)?;
+        let (handle, owner) = (self.file.handle, self.file.client.0.new_file_owner);
+        let put_error = |e| self.options.convert_write_error(&self.file.path, e);
+        let new = NewFile {
+            mode: NEW_FILE_MODE,
+            owner,
+            replace_condition: self.options.replace_condition(),
+        };
+        let attr =
+            fs.publish_file(handle, self.parent_dir, &self.name, new).await.map_err(put_error)?;
         Ok(Meta::new(self.file.path.clone(), &attr))
     }
 }
@@ -229,16 +258,16 @@ impl Writer {
 impl Client {
     /// Copies the file `from` to `to`, where the copy appears in one step. The bytes pass through
     /// this client.
-    pub async fn copy(&self, from: &str, to: &str, how: Put) -> Result<Meta> {
+    pub async fn copy(&self, from: &str, to: &str, how: WriteOptions) -> Result<Meta> {
         let (reader, writer) = (self.reader(from).await?, self.writer_with(to, how).await?);
         let copied = self.fs()?.copy_content(reader.file.handle, writer.file.handle).await;
-        copied.map_err(Error::on(&format!("{from} to {to}")))?;
+        copied.map_err(Error::map_client_error(&format!("{from} to {to}")))?;
         writer.finish().await
     }
 }
 
 /// `flush` waits until a data node has the bytes; `shutdown` doesn't give the file its name, only
-/// [`Writer::finish`] does.
+/// [`Writer::finish_with_md5_and_checksums`] does.
 impl AsyncWrite for Writer {
     fn poll_write(
         self: Pin<&mut Self>,
@@ -251,19 +280,19 @@ impl AsyncWrite for Writer {
             this.pending_write = None;
             done?;
         }
-        let data = &data[..data.len().min(WRITE_PIECE_BYTES_MAX)];
+        let data = &data[..data.len().min(BYTES_PER_BUFFERED_WRITE_MAX)];
         let fs = this.file.client.fs()?;
-        let tried = fs.try_write(this.file.handle, this.written, data);
-        if tried.map_err(Error::on(&this.file.path))?.is_none() {
+        let tried = fs.try_write(this.file.handle, this.write_offset, data);
+        if tried.map_err(Error::map_client_error(&this.file.path))?.is_none() {
             // The write buffer is full. The data is accepted anyway, and written by a future that
             // the next poll or `finish` waits for.
-            let (fs, handle, at) = (fs.clone(), this.file.handle, this.written);
+            let (fs, handle, at) = (fs.clone(), this.file.handle, this.write_offset);
             let (data, path) = (Bytes::copy_from_slice(data), this.file.path.clone());
             this.pending_write = Some(PendingCall::new(async move {
-                fs.write(handle, at, &data).await.map_err(Error::on(&path))
+                fs.write(handle, at, &data).await.map_err(Error::map_client_error(&path))
             }));
         }
-        this.written += data.len() as u64;
+        this.write_offset += data.len() as u64;
         Poll::Ready(Ok(data.len()))
     }
 
@@ -278,7 +307,7 @@ impl AsyncWrite for Writer {
                 if let Some(before) = before {
                     before.await?;
                 }
-                client.fs()?.sync_data(handle).await.map_err(Error::on(&path))
+                client.fs()?.sync_data(handle).await.map_err(Error::map_client_error(&path))
             })
         });
         let done = ready!(pending_flush.poll(cx));

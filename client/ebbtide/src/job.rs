@@ -29,7 +29,7 @@ use std::time::Duration;
 #[derive(Debug)]
 pub struct Job {
     client: Client,
-    number: u64,
+    job_id: u64,
     dir: String,
 }
 
@@ -42,9 +42,9 @@ impl Client {
     /// a reboot of the data node loses them.
     pub async fn begin_job(&self, label: &str, hints: JobHints) -> Result<Job> {
         let begun = self.fs()?.cluster().begin_job(label, hints, Duration::ZERO).await;
-        let info = begun.map_err(Error::on(label))?;
+        let info = begun.map_err(Error::map_client_error(label))?;
         let dir = info.path().trim_start_matches('/').to_owned();
-        Ok(Job { client: self.clone(), number: info.number, dir })
+        Ok(Job { client: self.clone(), job_id: info.id, dir })
     }
 
     /// Returns the existing job whose directory is `dir`, for use in a worker. Sends no request,
@@ -54,7 +54,7 @@ impl Client {
         let dir = dir.trim_matches('/');
         let name = dir.strip_prefix(".ebb/jobs/").filter(|name| !name.contains('/'));
         match name.and_then(|name| name.rsplit_once('-')?.1.parse().ok()) {
-            Some(number) => Ok(Job { client: self.clone(), number, dir: dir.to_owned() }),
+            Some(job_id) => Ok(Job { client: self.clone(), job_id, dir: dir.to_owned() }),
             None => Err(Error::new(ErrorKind::Invalid, format!("{dir} is no directory of a job"))),
         }
     }
@@ -76,9 +76,11 @@ impl Job {
     /// reaches S3 later. The bytes pass through this client. If it dies meanwhile, a partial copy
     /// may stay beside `to`, as `.ebb-copy-…`.
     pub async fn keep(&self, from: &str, to: &str) -> Result<u64> {
-        self.client.ensure_parent_dir(to).await?;
+        self.client.ensure_parent_dir_and_split_name(to).await?;
         let result = self.client.fs()?.copy(from.as_bytes(), to.as_bytes()).await;
-        result.map(|copied| copied.bytes).map_err(Error::on(&format!("{from} to {to}")))
+        result
+            .map(|copied| copied.total_bytes)
+            .map_err(Error::map_client_error(&format!("{from} to {to}")))
     }
 
     /// Ends the job. When this returns, its path is gone; its files are removed in the background.
@@ -88,8 +90,8 @@ impl Job {
         // got a wrong path.
         self.client.stat(&self.dir).await?;
         // Queued puts are sent first. After the job's end they would be refused, and count as lost.
-        let _ = self.client.fs()?.sync_names().await;
-        let ended = self.client.fs()?.cluster().end_job(self.number).await;
-        ended.map_err(Error::on(&self.dir))
+        let _ = self.client.fs()?.sync_queued_changes().await;
+        let ended = self.client.fs()?.cluster().end_job(self.job_id).await;
+        ended.map_err(Error::map_client_error(&self.dir))
     }
 }

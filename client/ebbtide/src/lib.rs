@@ -25,13 +25,13 @@
 //!   missing directories.
 //! - **A file is there completely, or not at all.** [`Client::put`] and [`Client::writer`] replace
 //!   a file in one step. A reader of the old file can still read it to its end.
-//! - **The bytes are on a data node** when [`Client::put`] or [`Writer::finish`] returns, and in S3
+//! - **The bytes are on a data node** when [`Client::put`] or [`Writer::finish_with_md5_and_checksums`] returns, and in S3
 //!   some seconds later ([`Meta::in_s3`]). Until then they have one copy by default: they survive a
 //!   restart of that node, but not the loss of its disk.
 //! - **Call [`Client::close`] before the process exits**, or the last puts may be lost. To make
-//!   them durable earlier, use [`Put::sync`] or [`Client::sync`].
+//!   them durable earlier, use [`WriteOptions::sync`] or [`Client::sync`].
 //! - **Temporary data** belongs in a [`Job`]: a directory that is removed when the work is done.
-//! - **Calls wait** while servers restart or elect a leader. After [`Config::timeout`] (60 s by
+//! - **Calls wait** while servers restart or elect a leader. After [`Config::call_timeout`] (60 s by
 //!   default) they fail with [`ErrorKind::Unavailable`].
 //! - A process needs one [`Client`]. Its clones share connections, caches and buffers, which take
 //!   less than 200 MiB. After a fork, the child must connect again.
@@ -52,8 +52,8 @@ mod take;
 
 /// The content of a file. Clones and slices share its memory.
 pub use bytes::Bytes;
-pub use client::{Client, Put};
-pub use config::{Config, Lookup, Secret};
+pub use client::{Client, WriteOptions};
+pub use config::{Config, ConfigOverrides, Secret};
 pub use ebb_client::JobHints;
 pub use error::{Error, ErrorKind};
 pub use file::{Reader, Writer};

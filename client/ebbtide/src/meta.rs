@@ -1,7 +1,7 @@
 //! The metadata of a file.
 
 use crate::{Error, ErrorKind};
-use ebb_client::{Attr, FileKind, InodeId, Replace, Time};
+use ebb_client::{Attr, FileKind, InodeId, ReplaceCondition, UnixNanos};
 use std::time::{Duration, SystemTime};
 
 /// The metadata of a file or directory.
@@ -45,8 +45,8 @@ pub struct Version {
 }
 
 impl Version {
-    pub(crate) fn to_replace(self) -> Replace {
-        Replace::Version(InodeId(self.inode), Time(self.ctime_ns))
+    pub(crate) fn to_replace_condition(self) -> ReplaceCondition {
+        ReplaceCondition::Version(InodeId(self.inode), UnixNanos(self.ctime_ns))
     }
 }
 
@@ -86,7 +86,7 @@ impl Meta {
             size: if kind == Kind::File { attr.size } else { 0 },
             modified: modified.unwrap_or(SystemTime::UNIX_EPOCH),
             version: Version { inode: attr.inode.0, ctime_ns: attr.ctime.0 },
-            in_s3: !attr.dirty,
+            in_s3: !attr.is_dirty,
         }
     }
 }

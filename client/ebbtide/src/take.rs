@@ -1,7 +1,7 @@
 //! Implements [`Client::get_and_delete`], which renames, reads and unlinks a file. A spawned task
 //! does these steps, so that they are completed or undone even if the caller is cancelled.
 
-use crate::client::{Client, Put, random};
+use crate::client::{Client, WriteOptions, random_u64};
 use crate::{Error, ErrorKind, Result};
 use bytes::Bytes;
 use ebb_client::ClientError;
@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 
 /// What the task of `get_and_delete` sends to its caller: the file's content, and a channel on
 /// which the caller confirms that it has received the content.
-type ContentAndConfirmation = Result<(Bytes, oneshot::Sender<()>)>;
+type ContentWithAckSender = Result<(Bytes, oneshot::Sender<()>)>;
 
 impl Client {
     /// Returns a file's content, and removes the file. If several callers do this at once, one gets
@@ -23,11 +23,11 @@ impl Client {
     /// `.taken-…`.
     pub async fn get_and_delete(&self, path: &str) -> Result<Bytes> {
         self.fs()?;
-        let running = Arc::clone(&self.0.get_and_delete_lock).read_owned().await;
+        let running = Arc::clone(&self.0.close_barrier).read_owned().await;
         let (client, owned) = (self.clone(), path.to_owned());
         let (caller, taken) = oneshot::channel();
         self.0.runtime.spawn(async move {
-            client.take_for(&owned, caller).await;
+            client.run_get_and_delete_task(&owned, caller).await;
             drop(running);
         });
         let ended = |_| Error::new(ErrorKind::Other, format!("{path}: the runtime has ended"));
@@ -36,8 +36,12 @@ impl Client {
         Ok(content)
     }
 
-    async fn take_for(&self, path: &str, caller: oneshot::Sender<ContentAndConfirmation>) {
-        let content = match self.take(path, &caller).await {
+    async fn run_get_and_delete_task(
+        &self,
+        path: &str,
+        caller: oneshot::Sender<ContentWithAckSender>,
+    ) {
+        let content = match self.read_and_delete_exclusively(path, &caller).await {
             Ok(content) => content,
             Err(e) => return drop(caller.send(Err(e))),
         };
@@ -48,23 +52,23 @@ impl Client {
         }
         // The caller was cancelled after the file was unlinked, and never got the content. So the
         // file is put back.
-        let how = Put { if_absent: true, sync: true, ..Put::default() };
+        let how = WriteOptions { if_absent: true, sync: true, ..WriteOptions::default() };
         if let Err(e) = self.put_with(path, content, how).await {
             tracing::warn!(path, error = %e, "cannot put a file back after a cancelled take");
         }
     }
 
-    async fn take(
+    async fn read_and_delete_exclusively(
         &self,
         path: &str,
-        caller: &oneshot::Sender<ContentAndConfirmation>,
+        caller: &oneshot::Sender<ContentWithAckSender>,
     ) -> Result<Bytes> {
-        let (fs, on) = (self.fs()?, Error::on(path));
+        let (fs, on) = (self.fs()?, Error::map_client_error(path));
         let (dir, name) = fs.resolve_parent(path.as_bytes()).await.map_err(&on)?;
-        let (dir, taken) = (dir.inode, format!(".taken-{:016x}", random()?).into_bytes());
+        let (dir, taken) = (dir.inode, format!(".taken-{:016x}", random_u64()?).into_bytes());
         let renamed = fs.rename(dir, &name, dir, &taken, RENAME_NOREPLACE).await;
         fs.enoent_if_dir_removed(&[dir], renamed).await.map_err(&on)?;
-        let content = async { fs.read_inode(&fs.lookup(dir, &taken).await?).await };
+        let content = async { fs.read_file_by_inode(&fs.lookup(dir, &taken).await?).await };
         let error = match content.await {
             Ok(_) if caller.is_closed() => ClientError::Interrupted,
             Ok(content) => return fs.unlink(dir, &taken).await.map(|()| content).map_err(on),

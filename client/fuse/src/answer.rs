@@ -1,38 +1,44 @@
 //! Builds the replies that give the kernel an inode or an open file, and records what the kernel
-//! caches from them ([`crate::versions`], [`crate::kernel_cache`]).
+//! caches from them ([`crate::kernel_file_versions`], [`crate::kernel_cache`]).
 
 use crate::connection::Reply;
 use crate::convert::{kernel_open_flags, open_flags};
-use crate::kernel::{Body, Entry, open};
-use crate::nodes::file_node;
-use crate::shim::Shared;
-use ebb_client::{Attr, ClientError, FileHandle, FileKind, InodeId, OpenedFile, Result};
+use crate::kernel::{FuseEntryOut, ReplyBody, open};
+use crate::nodes::current_fuse_node_id;
+use crate::shim::MountState;
+use ebb_client::{Attr, ClientError, FileHandle, FileKind, InodeId, OpenResult, Result};
 use std::time::Duration;
 
-impl Shared {
+impl MountState {
     /// Records that the kernel is about to get the inode `a` under `name` in the directory with the
     /// FUSE node id `parent`. Returns the node id for the reply.
     pub(crate) fn record_lookup(&self, a: &Attr, parent: u64, name: &[u8]) -> u64 {
         let node = match name {
             b"." => parent,
-            b".." => self.nodes.of(a.inode).pop().unwrap_or(a.inode.number()),
-            _ if a.kind == FileKind::Directory => self.nodes.look_up(a.inode, parent),
+            b".." => self.fuse_nodes.node_ids_of(a.inode).pop().unwrap_or(a.inode.to_st_ino()),
+            _ if a.kind == FileKind::Directory => {
+                self.fuse_nodes.node_id_for_lookup(a.inode, parent)
+            }
             _ => {
-                self.models.record_shard_name(a, InodeId::from_st_ino(parent), name);
-                file_node(a)
+                self.preloader.record_split_model_file(a, InodeId::from_st_ino(parent), name);
+                current_fuse_node_id(a)
             }
         };
-        self.record(a);
+        self.record_attrs_sent_to_kernel(a);
         node
     }
 
-    fn record(&self, a: &Attr) {
-        if a.kind == FileKind::Directory { self.nodes.record(a) } else { self.versions.record(a) }
+    fn record_attrs_sent_to_kernel(&self, a: &Attr) {
+        if a.kind == FileKind::Directory {
+            self.fuse_nodes.record_dir_attr(a)
+        } else {
+            self.kernel_file_versions.record_sent_attrs(a)
+        }
     }
 
     /// Replies to a request that has looked up or created `name` in the directory with the FUSE
     /// node id `parent`. `what` names the request in the log.
-    pub(crate) fn entry(
+    pub(crate) fn reply_with_entry(
         &self,
         what: &str,
         parent: u64,
@@ -42,73 +48,80 @@ impl Shared {
     ) {
         match result {
             Ok(a) => {
-                let node = self.record_lookup(&a, parent, name);
-                let sending = self.kernel.begin_reply(&a);
+                let fuse_node_id = self.record_lookup(&a, parent, name);
+                let sending = self.kernel_cache.begin_attr_reply(&a);
                 let name_ttl = sending.name_ttl(InodeId::from_st_ino(parent), name, a.inode);
-                reply.ok(&Body::default().entry(&Entry {
-                    node,
+                reply.try_send_ok(&ReplyBody::default().put_entry_out(&FuseEntryOut {
+                    fuse_node_id,
                     attr: &a,
                     name_ttl,
                     attr_ttl: sending.ttl,
                 }));
-                self.kernel.end_reply(sending, a.inode);
+                self.kernel_cache.finish_attr_reply(sending, a.inode);
             }
-            Err(e) => reply.fail(what, &e),
+            Err(e) => reply.log_and_send_error(what, &e),
         }
     }
 
-    pub(crate) fn attributes(&self, what: &str, result: Result<Attr>, reply: Reply) {
+    pub(crate) fn reply_with_attrs(&self, what: &str, result: Result<Attr>, reply: Reply) {
         match result {
             Ok(a) => {
-                self.record(&a);
-                let sending = self.kernel.begin_reply(&a);
-                reply.ok(&Body::attributes(&a, sending.ttl));
-                self.kernel.end_reply(sending, a.inode);
+                self.record_attrs_sent_to_kernel(&a);
+                let sending = self.kernel_cache.begin_attr_reply(&a);
+                reply.try_send_ok(&ReplyBody::from_attr(&a, sending.ttl));
+                self.kernel_cache.finish_attr_reply(sending, a.inode);
             }
-            Err(e) => reply.fail(what, &e),
+            Err(e) => reply.log_and_send_error(what, &e),
         }
     }
 
     /// Replies to CREATE or TMPFILE with the new file, which was opened with `flags`. `name` is
     /// `None` for O_TMPFILE.
-    pub(crate) async fn reply_created(
+    pub(crate) async fn reply_with_created_file(
         &self,
         what: &str,
         name: Option<(InodeId, &[u8])>,
-        file: Result<OpenedFile>,
+        file: Result<OpenResult>,
         flags: i32,
         reply: Reply,
     ) {
-        let OpenedFile { handle, attr, .. } = match file {
+        let OpenResult { handle, attr, .. } = match file {
             Ok(file) => file,
-            Err(e) => return reply.fail(what, &e),
+            Err(e) => return reply.log_and_send_error(what, &e),
         };
-        let caches = self.prepare_kernel_cache_for_open(&attr, handle, flags).await;
-        self.record(&attr);
+        let fopen_flags = self.prepare_kernel_cache_for_open(&attr, handle, flags).await;
+        self.record_attrs_sent_to_kernel(&attr);
         let is_taken = {
-            let sending = self.kernel.begin_reply(&attr);
+            let sending = self.kernel_cache.begin_attr_reply(&attr);
             let mut ttl = Duration::ZERO;
             if let Some((dir, name)) = name.filter(|_| !sending.ttl.is_zero()) {
                 ttl = sending.ttl.min(sending.name_ttl(dir, name, attr.inode));
             }
-            let entry = Entry { node: file_node(&attr), attr: &attr, name_ttl: ttl, attr_ttl: ttl };
-            let is_taken = reply.ok(&Body::default().entry(&entry).opened(handle.0, caches));
-            self.kernel.end_reply(sending, attr.inode);
+            let entry = FuseEntryOut {
+                fuse_node_id: current_fuse_node_id(&attr),
+                attr: &attr,
+                name_ttl: ttl,
+                attr_ttl: ttl,
+            };
+            let is_taken = reply.try_send_ok(
+                &ReplyBody::default().put_entry_out(&entry).put_open_out(handle.0, fopen_flags),
+            );
+            self.kernel_cache.finish_attr_reply(sending, attr.inode);
             is_taken
         };
-        self.release_unless_taken(is_taken, attr.inode, handle).await;
+        self.close_file_if_reply_rejected(is_taken, attr.inode, handle).await;
     }
 
     /// Closes a newly opened file if the kernel did not accept the reply to the open (`!is_taken`),
     /// for example after a signal. The kernel would never release that file.
-    pub(crate) async fn release_unless_taken(
+    pub(crate) async fn close_file_if_reply_rejected(
         &self,
         is_taken: bool,
         inode: InodeId,
         file: FileHandle,
     ) {
         if !is_taken {
-            self.models.record_close(inode, file).await;
+            self.preloader.record_close(inode, file).await;
             // No program has written through this handle, so an error of the release doesn't
             // matter.
             let _ = self.fs.release(file).await;
@@ -117,11 +130,11 @@ impl Shared {
 
     /// Completes an open. With `clears_setid_bits`, also removes the set-user-ID and set-group-ID
     /// bits: the open has truncated the file for a user who may not keep them.
-    pub(crate) async fn opened(
+    pub(crate) async fn clear_setid_bits_after_open(
         &self,
-        file: Result<OpenedFile>,
+        file: Result<OpenResult>,
         clears_setid_bits: bool,
-    ) -> Result<OpenedFile> {
+    ) -> Result<OpenResult> {
         let mut file = file?;
         if !clears_setid_bits || file.created {
             return Ok(file);
@@ -137,7 +150,7 @@ impl Shared {
             }
         }
         if file.attr.mode != mode {
-            self.kernel.forget(file.attr.inode);
+            self.kernel_cache.invalidate_attrs(file.attr.inode);
         }
         Ok(file)
     }
@@ -152,16 +165,16 @@ impl Shared {
         flags: i32,
     ) -> u32 {
         let write = open_flags(flags).write;
-        let at = self.versions.opened(a, Some(file), write);
-        self.models.opened(a, file, write, at.keep_cache).await;
-        if at.are_attrs_outdated {
-            self.kernel.forget(a.inode);
+        let cache_state = self.kernel_file_versions.record_open(a, Some(file), write);
+        self.preloader.record_open(a, file, write, cache_state.keep_cache).await;
+        if cache_state.are_attrs_outdated {
+            self.kernel_cache.invalidate_attrs(a.inode);
         }
-        kernel_open_flags(flags) | if at.keep_cache { open::KEEP_CACHE } else { 0 }
+        kernel_open_flags(flags) | if cache_state.keep_cache { open::KEEP_CACHE } else { 0 }
     }
 }
 
 /// Returns the attributes, or ESTALE if the inode has no name left.
-pub(crate) fn stale_if_unlinked(a: Attr) -> Result<Attr> {
+pub(crate) fn check_inode_is_linked(a: Attr) -> Result<Attr> {
     if a.nlink == 0 { Err(ClientError::Stale) } else { Ok(a) }
 }

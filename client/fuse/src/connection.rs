@@ -5,9 +5,9 @@
 //! Few programs expect EINTR from a call on a file, and many get SIGCHLD or SIGURG all the time. So
 //! the mount polls the caller's pending signals in /proc, until the request has its reply.
 
-use crate::convert::{errno, kernel_open_flags};
+use crate::convert::{kernel_open_flags, log_and_get_errno};
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};
-use ebb_client::{ClientError, SystemCall};
+use ebb_client::{ClientError, Syscall};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::{Duration, Instant};
@@ -17,24 +17,24 @@ use std::time::{Duration, Instant};
 const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which the threads that wait in O_DIRECT reads and writes are checked for signals.
 /// The kernel sends no interrupt for such requests.
-const DIRECT_POLL_INTERVAL: Duration = Duration::from_millis(250);
+const DIRECT_IO_SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum age of a call before SIGINT, SIGTERM, SIGHUP or SIGQUIT makes it fail. Faster calls
 /// complete normally.
-const STOP_SIGNAL_DELAY: Duration = Duration::from_millis(100);
+const STOP_SIGNAL_GRACE_PERIOD: Duration = Duration::from_millis(100);
 /// Minimum age of a call before SIGALRM, SIGUSR1 or SIGUSR2 makes it fail. Also the minimum age
 /// before any signal ends a close, so that a killed program's writes are usually committed when its
 /// parent learns of its exit.
-const OTHER_SIGNAL_DELAY: Duration = Duration::from_secs(1);
+const SIGALRM_SIGUSR_GRACE_PERIOD: Duration = Duration::from_secs(1);
 /// Minimum age of an interrupted call before it fails, if the caller's signals can't be read
 /// because it is in another PID namespace, such as a pod. The signal may be harmless, so this delay
 /// covers a failover and the start of a data node.
-const UNKNOWN_SIGNAL_DELAY: Duration = Duration::from_secs(20);
+const UNKNOWN_SIGNAL_GRACE_PERIOD: Duration = Duration::from_secs(20);
 /// How long an interrupted call waits to learn whether its change was made. Then it gets EIO.
-const CANCEL_TIMEOUT: Duration = Duration::from_millis(500);
+const INTERRUPTED_SYSCALL_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The kind of wait that a kernel request is in. It decides which signals interrupt the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum WaitKind {
+enum SyscallKind {
     /// A blocking request for a file lock. After EINTR, the kernel restarts the call if the program
     /// wants that.
     Lock,
@@ -50,10 +50,10 @@ enum WaitKind {
 
 #[derive(Clone, Debug)]
 struct PendingRequest {
-    call: Arc<SystemCall>,
-    thread: u32,
+    syscall: Arc<Syscall>,
+    caller_thread_id: u32,
     began_at: Instant,
-    wait: WaitKind,
+    syscall_kind: SyscallKind,
 }
 
 /// The open /dev/fuse of a mount, and the kernel's requests that have no reply yet, keyed by their
@@ -61,7 +61,7 @@ struct PendingRequest {
 #[derive(Debug)]
 pub(crate) struct Connection {
     pub(crate) device: Device,
-    pending: Mutex<HashMap<u64, PendingRequest>>,
+    pending_requests_by_unique: Mutex<HashMap<u64, PendingRequest>>,
 }
 
 /// The obligation to answer one kernel request. If it is dropped without a reply, the request gets
@@ -70,63 +70,79 @@ pub(crate) struct Connection {
 pub(crate) struct Reply {
     connection: Arc<Connection>,
     unique: u64,
-    pub(crate) call: Arc<SystemCall>,
+    pub(crate) syscall: Arc<Syscall>,
     is_sent: bool,
 }
 
 impl Connection {
     pub(crate) fn new(device: Device) -> Arc<Self> {
-        Arc::new(Self { device, pending: Mutex::default() })
+        Arc::new(Self { device, pending_requests_by_unique: Mutex::default() })
     }
 
-    fn pending(&self) -> MutexGuard<'_, HashMap<u64, PendingRequest>> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_pending_requests(&self) -> MutexGuard<'_, HashMap<u64, PendingRequest>> {
+        self.pending_requests_by_unique.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records a kernel request as unanswered, so that it can be interrupted. Returns the [`Reply`]
     /// with which to answer it.
-    pub(crate) fn begin(self: &Arc<Self>, request: &Request<'_>) -> Reply {
-        let (unique, thread) = (request.unique, request.thread);
-        let call = SystemCall::new(unique & !RESENT_BIT, request.is_resent());
-        let wait = match request.operation {
-            Operation::Setlk { waits: true, .. } => WaitKind::Lock,
-            Operation::Flush(..) => WaitKind::Close,
-            Operation::Read(io) | Operation::Write(io, _) if io.flags & libc::O_DIRECT != 0 => {
-                WaitKind::DirectIo
+    pub(crate) fn register_request(self: &Arc<Self>, request: &Request<'_>) -> Reply {
+        let (unique, caller_thread_id) = (request.unique, request.caller_thread_id);
+        let call = Syscall::new(unique & !RESENT_BIT, request.is_resent());
+        let syscall_kind = match request.operation {
+            Operation::Setlk { waits: true, .. } => SyscallKind::Lock,
+            Operation::Flush(..) => SyscallKind::Close,
+            Operation::Read(io) | Operation::Write(io, _)
+                if io.open_flags & libc::O_DIRECT != 0 =>
+            {
+                SyscallKind::DirectIo
             }
-            Operation::Read(io) if kernel_open_flags(io.flags) == 0 => WaitKind::PageCacheRead,
-            _ => WaitKind::Other,
+            Operation::Read(io) if kernel_open_flags(io.open_flags) == 0 => {
+                SyscallKind::PageCacheRead
+            }
+            _ => SyscallKind::Other,
         };
-        let pending =
-            PendingRequest { call: Arc::clone(&call), thread, began_at: Instant::now(), wait };
-        self.pending().insert(unique, pending);
-        Reply { connection: Arc::clone(self), unique, call, is_sent: false }
+        let pending = PendingRequest {
+            syscall: Arc::clone(&call),
+            caller_thread_id,
+            began_at: Instant::now(),
+            syscall_kind,
+        };
+        self.lock_pending_requests().insert(unique, pending);
+        Reply { connection: Arc::clone(self), unique, syscall: call, is_sent: false }
     }
 
     /// The unique id and the system call of each kernel request that has no reply yet.
-    pub(crate) fn unanswered_calls(&self) -> Vec<(u64, Arc<SystemCall>)> {
-        self.pending().iter().map(|(unique, p)| (*unique, Arc::clone(&p.call))).collect()
+    pub(crate) fn pending_syscalls(&self) -> Vec<(u64, Arc<Syscall>)> {
+        self.lock_pending_requests()
+            .iter()
+            .map(|(unique, p)| (*unique, Arc::clone(&p.syscall)))
+            .collect()
     }
 
     /// Polls the threads that wait in O_DIRECT reads and writes for signals, and interrupts their
     /// requests, because the kernel doesn't. Runs as long as the connection exists.
     pub(crate) async fn interrupt_direct_io(connection: Weak<Self>) {
         loop {
-            tokio::time::sleep(DIRECT_POLL_INTERVAL).await;
+            tokio::time::sleep(DIRECT_IO_SIGNAL_POLL_INTERVAL).await;
             let Some(own) = connection.upgrade() else { return };
             let waits = |p: &PendingRequest| {
-                p.wait == WaitKind::DirectIo && p.began_at.elapsed() >= STOP_SIGNAL_DELAY
+                p.syscall_kind == SyscallKind::DirectIo
+                    && p.began_at.elapsed() >= STOP_SIGNAL_GRACE_PERIOD
             };
             let waiting: Vec<_> = own
-                .pending()
+                .lock_pending_requests()
                 .iter()
                 .filter(|(_, p)| waits(p))
-                .map(|(n, p)| (*n, p.thread))
+                .map(|(n, p)| (*n, p.caller_thread_id))
                 .collect();
             for (unique, thread) in waiting {
                 let signals = pending_signals(thread);
-                if signals.is_some() && call_age_for_interrupt(signals, WaitKind::Other).is_some() {
-                    own.pending().entry(unique).and_modify(|p| p.wait = WaitKind::Other);
+                if signals.is_some()
+                    && grace_period_before_interrupt(signals, SyscallKind::Other).is_some()
+                {
+                    own.lock_pending_requests()
+                        .entry(unique)
+                        .and_modify(|p| p.syscall_kind = SyscallKind::Other);
                     own.interrupt(unique).map(tokio::spawn);
                 }
             }
@@ -140,33 +156,39 @@ impl Connection {
         self: &Arc<Self>,
         unique: u64,
     ) -> Option<impl Future<Output = ()> + use<>> {
-        let PendingRequest { call, thread, began_at, wait } = self.pending().get(&unique)?.clone();
+        let PendingRequest { syscall: call, caller_thread_id: thread, began_at, syscall_kind } =
+            self.lock_pending_requests().get(&unique)?.clone();
         let (connection, call) = (Arc::clone(self), Arc::downgrade(&call));
         Some(async move {
-            let is_pending = || connection.pending().contains_key(&unique);
-            let mut is_ended = wait == WaitKind::Lock;
+            let is_pending = || connection.lock_pending_requests().contains_key(&unique);
+            let mut is_ended = syscall_kind == SyscallKind::Lock;
             while !is_ended {
                 tokio::time::sleep(SIGNAL_POLL_INTERVAL).await;
                 if !is_pending() {
                     return;
                 }
-                is_ended = call_age_for_interrupt(pending_signals(thread), wait)
+                is_ended = grace_period_before_interrupt(pending_signals(thread), syscall_kind)
                     .is_some_and(|age| began_at.elapsed() >= age);
             }
-            let Some(had_no_effect) = call.upgrade().map(|call| call.interrupt()) else { return };
+            let Some(had_no_effect) = call.upgrade().map(|call| call.try_interrupt()) else {
+                return;
+            };
             if !had_no_effect {
                 // A change is under way, so this waits briefly to learn whether it was made or
                 // cancelled. A request for a file lock keeps waiting unless the signal would also
                 // end other calls, because the kernel would restart that request anyway.
                 while is_pending() && {
-                    tokio::time::sleep(CANCEL_TIMEOUT).await;
-                    wait == WaitKind::Lock
-                        && call_age_for_interrupt(pending_signals(thread), WaitKind::Other)
-                            .is_none()
+                    tokio::time::sleep(INTERRUPTED_SYSCALL_WAIT_MAX).await;
+                    syscall_kind == SyscallKind::Lock
+                        && grace_period_before_interrupt(
+                            pending_signals(thread),
+                            SyscallKind::Other,
+                        )
+                        .is_none()
                 } {}
             }
             let errno = if had_no_effect { libc::EINTR } else { libc::EIO };
-            if is_pending() && connection.device.reply(unique, Err(errno)) && !had_no_effect {
+            if is_pending() && connection.device.try_reply(unique, Err(errno)) && !had_no_effect {
                 tracing::warn!(thread, "a signal has ended a call whose change may be made or not");
             }
         })
@@ -186,64 +208,67 @@ fn pending_signals(thread: u32) -> Option<u64> {
 
 /// The minimum age at which a call is interrupted, given its thread's pending `signals`. `None`:
 /// these signals never interrupt it. The kernel shows any fatal signal as a pending SIGKILL.
-fn call_age_for_interrupt(signals: Option<u64>, wait: WaitKind) -> Option<Duration> {
+fn grace_period_before_interrupt(
+    signals: Option<u64>,
+    syscall_kind: SyscallKind,
+) -> Option<Duration> {
     use libc::{SIGALRM, SIGHUP, SIGINT, SIGKILL, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
-    let Some(signals) = signals else { return Some(UNKNOWN_SIGNAL_DELAY) };
+    let Some(signals) = signals else { return Some(UNKNOWN_SIGNAL_GRACE_PERIOD) };
     let has = |numbers: &[i32]| numbers.iter().any(|n| signals >> (n - 1) & 1 == 1);
     let stops = has(&[SIGKILL, SIGINT, SIGTERM, SIGHUP, SIGQUIT]);
-    match wait {
-        WaitKind::Close => stops.then_some(OTHER_SIGNAL_DELAY),
+    match syscall_kind {
+        SyscallKind::Close => stops.then_some(SIGALRM_SIGUSR_GRACE_PERIOD),
         _ if has(&[SIGKILL]) => Some(Duration::ZERO),
-        WaitKind::PageCacheRead => None,
-        _ if stops => Some(STOP_SIGNAL_DELAY),
-        _ => has(&[SIGALRM, SIGUSR1, SIGUSR2]).then_some(OTHER_SIGNAL_DELAY),
+        SyscallKind::PageCacheRead => None,
+        _ if stops => Some(STOP_SIGNAL_GRACE_PERIOD),
+        _ => has(&[SIGALRM, SIGUSR1, SIGUSR2]).then_some(SIGALRM_SIGUSR_GRACE_PERIOD),
     }
 }
 
 impl Reply {
     /// Sends the reply. `false`: the kernel doesn't wait for it any more.
-    pub(crate) fn send(&mut self, result: Result<&[u8], i32>) -> bool {
+    pub(crate) fn try_send(&mut self, result: Result<&[u8], i32>) -> bool {
         self.is_sent = true;
-        self.connection.device.reply(self.unique, result)
+        self.connection.device.try_reply(self.unique, result)
     }
 
-    pub(crate) fn ok(mut self, body: &[u8]) -> bool {
-        self.send(Ok(body))
+    pub(crate) fn try_send_ok(mut self, body: &[u8]) -> bool {
+        self.try_send(Ok(body))
     }
 
-    pub(crate) fn error(mut self, errno: i32) {
-        self.send(Err(errno));
+    pub(crate) fn send_errno(mut self, errno: i32) {
+        self.try_send(Err(errno));
     }
 
     /// Replies with the errno of `e`, and logs the error. `what` names the request in the log.
-    pub(crate) fn fail(self, what: &str, e: &ClientError) {
-        self.error(errno(what, e));
+    pub(crate) fn log_and_send_error(self, what: &str, e: &ClientError) {
+        self.send_errno(log_and_get_errno(what, e));
     }
 
     /// Replies with a body, or with an error.
-    pub(crate) fn with(
+    pub(crate) fn send_result(
         self,
         what: &str,
         result: ebb_client::Result<impl std::ops::Deref<Target = [u8]>>,
     ) {
         match result {
-            Ok(body) => drop(self.ok(&body)),
-            Err(e) => self.fail(what, &e),
+            Ok(body) => drop(self.try_send_ok(&body)),
+            Err(e) => self.log_and_send_error(what, &e),
         }
     }
 
     /// Replies without a body, or with an error.
-    pub(crate) fn done(self, what: &str, result: ebb_client::Result<()>) {
-        self.with(what, result.map(|()| Vec::new()));
+    pub(crate) fn send_empty_result(self, what: &str, result: ebb_client::Result<()>) {
+        self.send_result(what, result.map(|()| Vec::new()));
     }
 }
 
 impl Drop for Reply {
     fn drop(&mut self) {
         if !self.is_sent {
-            self.send(Err(libc::EIO));
+            self.try_send(Err(libc::EIO));
         }
-        self.connection.pending().remove(&self.unique);
+        self.connection.lock_pending_requests().remove(&self.unique);
     }
 }
 
@@ -255,14 +280,17 @@ mod tests {
     fn signals_that_programs_get_all_the_time_end_no_call() {
         let only = |signal: i32| Some(1 << (signal - 1));
         for signal in [libc::SIGCHLD, libc::SIGURG, libc::SIGWINCH, libc::SIGPROF, libc::SIGTSTP] {
-            assert_eq!(call_age_for_interrupt(only(signal), WaitKind::Other), None);
+            assert_eq!(grace_period_before_interrupt(only(signal), SyscallKind::Other), None);
         }
         assert_eq!(
-            call_age_for_interrupt(only(libc::SIGKILL), WaitKind::Other),
+            grace_period_before_interrupt(only(libc::SIGKILL), SyscallKind::Other),
             Some(Duration::ZERO)
         );
-        assert_eq!(call_age_for_interrupt(only(libc::SIGALRM), WaitKind::Close), None);
-        assert_eq!(call_age_for_interrupt(only(libc::SIGTERM), WaitKind::PageCacheRead), None);
+        assert_eq!(grace_period_before_interrupt(only(libc::SIGALRM), SyscallKind::Close), None);
+        assert_eq!(
+            grace_period_before_interrupt(only(libc::SIGTERM), SyscallKind::PageCacheRead),
+            None
+        );
         assert_eq!(pending_signals(nix::unistd::gettid().as_raw() as u32), Some(0));
         assert_eq!(pending_signals(0), None);
     }

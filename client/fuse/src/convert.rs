@@ -6,7 +6,7 @@ use ebb_metaplane_protocol::FsError;
 
 /// Returns the errno for the kernel's reply, and logs the error. `what` names the request. Errors
 /// that a user should know of are logged only here.
-pub(crate) fn errno(what: &str, e: &ClientError) -> i32 {
+pub(crate) fn log_and_get_errno(what: &str, e: &ClientError) -> i32 {
     match (e, e.errno()) {
         // Logged only at debug level, because this error can be very frequent: an extended
         // attribute is too large, or the metadata server's disk is full, which that server reports

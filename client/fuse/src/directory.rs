@@ -5,11 +5,11 @@
 //! the listing (`rm -r`). A seek backwards reads from the start of a page again.
 
 use crate::connection::Reply;
-use crate::kernel::{Entry, Listing};
-use crate::notes::MountRecord;
-use crate::shim::Shared;
+use crate::kernel::{FuseEntryOut, ReaddirReply};
+use crate::notes::MountJournalRecord;
+use crate::shim::MountState;
 use crate::stats::Call;
-use ebb_client::{Attr, DirEntry, FileKind, InodeId, KnownPart, Note, Result};
+use ebb_client::{Attr, AttrCompleteness, DirEntry, FileKind, InodeId, Result, TakeoverNote};
 use std::sync::Arc;
 
 /// Number of directory entries that one request to the metadata plane fetches.
@@ -21,39 +21,46 @@ const FIRST_ENTRY_OFFSET: u64 = 2;
 pub(crate) struct DirStream {
     /// For each page of entries that was read so far: the directory offset of its first entry, and
     /// the name before that entry. A seek backwards restarts from one of these.
-    page_starts: Vec<(u64, Vec<u8>)>,
+    page_seek_points: Vec<(u64, Vec<u8>)>,
     /// The directory offset of the first entry of `page`. `None`: no page was read yet.
-    first: Option<u64>,
+    page_start_offset: Option<u64>,
     page: Vec<DirEntry>,
     is_last_page: bool,
     /// The journal's copy of the names in `page`. With it, the mount's next server process
     /// continues the listing after the last name that the kernel has received.
-    note: Option<Note>,
+    takeover_note: Option<TakeoverNote>,
 }
 
 impl DirStream {
     /// Restores an open directory of the mount's previous server process from its journaled
     /// `names`, so that the listing can continue after any of them.
-    pub(crate) fn inherited(first: u64, names: &[u8], note: Note) -> Self {
+    pub(crate) fn from_takeover_note(start_offset: u64, names: &[u8], note: TakeoverNote) -> Self {
         let names = names.split_inclusive(|b| *b == 0).map(|name| name[..name.len() - 1].to_vec());
-        Self { page_starts: (first..).zip(names).collect(), note: Some(note), ..Self::default() }
+        Self {
+            page_seek_points: (start_offset..).zip(names).collect(),
+            takeover_note: Some(note),
+            ..Self::default()
+        }
     }
 
     /// The entries from a position to the end of its page; empty at the end of the directory.
     async fn entries_from(
         &mut self,
-        s: &Shared,
+        s: &MountState,
         dir: InodeId,
         stream: u64,
         position: u64,
     ) -> Result<&[DirEntry]> {
         let position = position.max(FIRST_ENTRY_OFFSET);
-        let mut first = match self.first.filter(|first| *first <= position) {
+        let mut first = match self.page_start_offset.filter(|first| *first <= position) {
             Some(first) => first,
             None => {
-                self.page_starts.retain(|(first, _)| *first <= position);
-                let (first, after) =
-                    self.page_starts.last().cloned().unwrap_or((FIRST_ENTRY_OFFSET, Vec::new()));
+                self.page_seek_points.retain(|(first, _)| *first <= position);
+                let (first, after) = self
+                    .page_seek_points
+                    .last()
+                    .cloned()
+                    .unwrap_or((FIRST_ENTRY_OFFSET, Vec::new()));
                 self.load_page(s, dir, stream, first, after).await?
             }
         };
@@ -71,32 +78,32 @@ impl DirStream {
     /// `first`.
     async fn load_page(
         &mut self,
-        s: &Shared,
+        s: &MountState,
         inode: InodeId,
         stream: u64,
         first: u64,
         after: Vec<u8>,
     ) -> Result<u64> {
         (self.page, self.is_last_page) = s.fs.read_names(inode, &after, ENTRIES_PER_PAGE).await?;
-        self.first = Some(first);
-        s.notes.write(&mut self.note, || {
+        self.page_start_offset = Some(first);
+        s.mount_journal.write_record(&mut self.takeover_note, || {
             let mut names = Vec::new();
             for name in [&after].into_iter().chain(self.page.iter().map(|e| &e.name)) {
                 names.extend_from_slice(name);
                 names.push(0);
             }
-            MountRecord::Page { stream, first, names }
+            MountJournalRecord::Page { stream, first, names }
         });
-        if self.page_starts.last().is_none_or(|(known, _)| *known < first) {
-            self.page_starts.push((first, after));
+        if self.page_seek_points.last().is_none_or(|(known, _)| *known < first) {
+            self.page_seek_points.push((first, after));
         }
         Ok(first)
     }
 }
 
-impl Shared {
+impl MountState {
     /// The parent of a directory. The root is its own parent.
-    pub(crate) async fn parent(&self, inode: InodeId) -> Result<Attr> {
+    pub(crate) async fn parent_dir_attr(&self, inode: InodeId) -> Result<Attr> {
         match inode {
             InodeId::ROOT => self.fs.getattr(inode).await,
             inode => self.fs.parent(inode).await,
@@ -113,10 +120,12 @@ impl Shared {
         is_plus: bool,
         reply: Reply,
     ) {
-        let (dir, stream) =
-            (InodeId::from_st_ino(node), Arc::clone(self.streams().entry(id).or_default()));
+        let (dir, stream) = (
+            InodeId::from_st_ino(node),
+            Arc::clone(self.lock_dir_streams().entry(id).or_default()),
+        );
         let call = if is_plus { Call::Readdirplus } else { Call::Readdir };
-        self.start(call, reply, async move |s, reply| {
+        self.start_request(call, reply, async move |s, reply| {
             let mut stream = stream.lock().await;
             if offset == 0 {
                 // rewinddir(3) begins a new listing.
@@ -134,11 +143,13 @@ impl Shared {
                     &dot_entries,
                     entries,
                     offset,
-                    Listing::new(size, is_plus),
+                    ReaddirReply::new(size, is_plus),
                     reply,
                 ),
-                Err(e) if s.removed_dir_attr(dir, &e).await.is_some() => drop(reply.ok(&[])),
-                Err(e) => reply.fail("readdir", &e),
+                Err(e) if s.removed_dir_attr(dir, &e).await.is_some() => {
+                    drop(reply.try_send_ok(&[]))
+                }
+                Err(e) => reply.log_and_send_error("readdir", &e),
             }
         });
     }
@@ -149,7 +160,7 @@ impl Shared {
         dir: InodeId,
         offset: u64,
     ) -> Result<Vec<(&'static [u8], InodeId)>> {
-        let parent = match self.nodes.parent(dir) {
+        let parent = match self.fuse_nodes.parent(dir) {
             _ if offset >= FIRST_ENTRY_OFFSET => return Ok(Vec::new()),
             _ if dir == InodeId::ROOT => InodeId::ROOT,
             Some(parent) => parent,
@@ -170,34 +181,34 @@ impl Shared {
         dot_entries: &[(&[u8], InodeId)],
         entries: &[DirEntry],
         offset: u64,
-        mut listing: Listing,
+        mut listing: ReaddirReply,
         reply: Reply,
     ) {
         // The guard delays cache invalidations until the kernel has this reply, so that the reply
         // can't bring back outdated attributes.
-        let (turn, dir, mut next) =
-            (self.kernel.lock_for_reply(), InodeId::from_st_ino(node), offset + 1..);
+        let (reply_guard, dir, mut next) =
+            (self.kernel_cache.begin_cacheable_reply(), InodeId::from_st_ino(node), offset + 1..);
         let mut after = || next.next().unwrap_or_default();
         for (name, inode) in dot_entries {
-            listing.add(name, after(), inode.number(), Some(FileKind::Directory), || None);
+            listing.add(name, after(), inode.to_st_ino(), Some(FileKind::Directory), || None);
         }
-        for DirEntry { name, attr, known } in entries {
+        for DirEntry { name, attr, attr_completeness } in entries {
             // For an entry that is known only from S3's listing, the attributes and sometimes the
             // file type are unknown. The kernel then gets only the name.
-            let kind = (*known != KnownPart::Name).then_some(attr.kind);
+            let kind = (*attr_completeness != AttrCompleteness::Name).then_some(attr.kind);
             let entry = || {
-                let node =
-                    (*known == KnownPart::Attrs).then(|| self.record_lookup(attr, node, name))?;
-                let mut ttl = turn.attr_ttl(attr);
+                let node = (*attr_completeness == AttrCompleteness::Attrs)
+                    .then(|| self.record_lookup(attr, node, name))?;
+                let mut ttl = reply_guard.attr_ttl(attr);
                 if !ttl.is_zero() {
-                    ttl = ttl.min(turn.name_ttl(dir, name, attr.inode));
+                    ttl = ttl.min(reply_guard.name_ttl(dir, name, attr.inode));
                 }
-                Some(Entry { node, attr, name_ttl: ttl, attr_ttl: ttl })
+                Some(FuseEntryOut { fuse_node_id: node, attr, name_ttl: ttl, attr_ttl: ttl })
             };
-            if !listing.add(name, after(), attr.inode.number(), kind, entry) {
+            if !listing.add(name, after(), attr.inode.to_st_ino(), kind, entry) {
                 break;
             }
         }
-        reply.ok(&listing.body);
+        reply.try_send_ok(&listing.body);
     }
 }

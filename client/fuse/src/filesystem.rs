@@ -1,61 +1,77 @@
 //! Answers the kernel's requests.
 
-use crate::answer::stale_if_unlinked;
+use crate::answer::check_inode_is_linked;
 use crate::connection::Reply;
 use crate::convert::{is_append_mode, open_flags, special_file_kind};
-use crate::kernel::{Body, Io, Operation, Request};
-use crate::shim::Shared;
+use crate::kernel::{Operation, ReadWriteArgs, ReplyBody, Request};
+use crate::shim::MountState;
 use crate::stats::Call;
-use ebb_client::{ClientError, FileKind, InodeId, OpenFlags, Owner, Result, SetAttr};
+use ebb_client::{ClientError, FileKind, FileOwner, InodeId, OpenFlags, Result, SetAttr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-impl Shared {
+impl MountState {
     /// Dispatches one kernel request to the call of the file system that answers it.
-    pub(crate) fn answer(self: &Arc<Self>, request: Request<'_>, reply: Reply) {
-        let Request { node, owner, thread, operation, .. } = request;
+    pub(crate) fn dispatch_request(self: &Arc<Self>, request: Request<'_>, reply: Reply) {
+        let Request { fuse_node_id: node, owner, caller_thread_id, operation, .. } = request;
         let inode = InodeId::from_st_ino(node);
         match operation {
             Operation::Lookup(name) => self.lookup(node, name.to_vec(), reply),
-            Operation::Getattr(file) => self.start(Call::Getattr, reply, async move |s, reply| {
-                let found = s
-                    .or_removed_dir_attr(inode, s.fs.getattr(inode).await, &SetAttr::default())
-                    .await;
-                // If the open file's S3 object was replaced, reads of that file must fail with
-                // ESTALE. If the kernel got the new object's size, it might report the end of the
-                // file instead.
-                let found = found.and_then(|attr| match file {
-                    Some(file) if s.fs.is_replaced(file, &attr) => Err(ClientError::Stale),
-                    _ => Ok(attr),
-                });
-                s.attributes("getattr", found, reply);
-            }),
-            Operation::Setattr { set, is_by_path, clears_setid_bits } => {
-                self.setattr(inode, set, is_by_path.then_some(thread), clears_setid_bits, reply);
+            Operation::Getattr(file) => {
+                self.start_request(Call::Getattr, reply, async move |s, reply| {
+                    let found = s
+                        .recover_attr_if_dir_removed(
+                            inode,
+                            s.fs.getattr(inode).await,
+                            &SetAttr::default(),
+                        )
+                        .await;
+                    // If the open file's S3 object was replaced, reads of that file must fail with
+                    // ESTALE. If the kernel got the new object's size, it might report the end of the
+                    // file instead.
+                    let found = found.and_then(|attr| match file {
+                        Some(file) if s.fs.is_s3_object_replaced(file, &attr) => {
+                            Err(ClientError::Stale)
+                        }
+                        _ => Ok(attr),
+                    });
+                    s.reply_with_attrs("getattr", found, reply);
+                })
             }
-            Operation::Readlink => self.start(Call::Readlink, reply, async move |s, reply| {
-                reply.with("readlink", s.fs.readlink(inode).await);
-            }),
+            Operation::Setattr { set, is_by_path, clears_setid_bits } => {
+                self.setattr(
+                    inode,
+                    set,
+                    is_by_path.then_some(caller_thread_id),
+                    clears_setid_bits,
+                    reply,
+                );
+            }
+            Operation::Readlink => {
+                self.start_request(Call::Readlink, reply, async move |s, reply| {
+                    reply.send_result("readlink", s.fs.readlink(inode).await);
+                })
+            }
             Operation::Mknod { mode, device, name } => {
                 self.mknod(node, name.to_vec(), mode, device, owner, reply);
             }
             Operation::Mkdir { mode, name } => {
                 let name = name.to_vec();
-                self.start(Call::Mkdir, reply, async move |s, reply| {
+                self.start_request(Call::Mkdir, reply, async move |s, reply| {
                     let made =
                         s.fs.enoent_if_dir_removed(
                             &[inode],
                             s.fs.mkdir(inode, &name, mode, owner).await,
                         )
                         .await;
-                    s.entry("mkdir", node, &name, made, reply);
+                    s.reply_with_entry("mkdir", node, &name, made, reply);
                 });
             }
             Operation::Symlink { name, target } => {
                 let (name, target) = (name.to_vec(), target.to_vec());
-                self.start(Call::Symlink, reply, async move |s, reply| {
+                self.start_request(Call::Symlink, reply, async move |s, reply| {
                     let made = s.fs.symlink(inode, &name, &target, owner).await;
-                    s.entry(
+                    s.reply_with_entry(
                         "symlink",
                         node,
                         &name,
@@ -66,17 +82,17 @@ impl Shared {
             }
             Operation::Link { file, name } => {
                 let (file, name) = (InodeId::from_st_ino(file), name.to_vec());
-                self.start(Call::Link, reply, async move |s, reply| {
+                self.start_request(Call::Link, reply, async move |s, reply| {
                     let made =
                         s.fs.enoent_if_dir_removed(&[inode], s.fs.link(file, inode, &name).await)
                             .await;
-                    s.entry("link", node, &name, made, reply);
+                    s.reply_with_entry("link", node, &name, made, reply);
                 });
             }
             Operation::Unlink(name) => {
                 let name = name.to_vec();
-                self.start(Call::Unlink, reply, async move |s, reply| {
-                    reply.done(
+                self.start_request(Call::Unlink, reply, async move |s, reply| {
+                    reply.send_empty_result(
                         "unlink",
                         s.fs.enoent_if_dir_removed(&[inode], s.fs.unlink(inode, &name).await).await,
                     );
@@ -84,46 +100,53 @@ impl Shared {
             }
             Operation::Rmdir(name) => {
                 let name = name.to_vec();
-                self.start(Call::Rmdir, reply, async move |s, reply| {
+                self.start_request(Call::Rmdir, reply, async move |s, reply| {
                     let result =
                         s.fs.enoent_if_dir_removed(&[inode], s.fs.rmdir(inode, &name).await).await;
                     s.recache_name_after_enotempty(&result, inode, &name).await;
-                    reply.done("rmdir", result);
+                    reply.send_empty_result("rmdir", result);
                 });
             }
             Operation::Rename { to, flags, name, new_name } => {
                 self.rename(node, name.to_vec(), to, new_name.to_vec(), flags, reply);
             }
             Operation::Open { flags, clears_setid_bits } => {
-                self.start(Call::Open, reply, async move |s, reply| {
-                    let opened =
-                        s.open(node, thread, open_flags(flags), is_append_mode(flags)).await;
-                    match s.opened(opened, clears_setid_bits).await {
+                self.start_request(Call::Open, reply, async move |s, reply| {
+                    let opened = s
+                        .open_file(node, caller_thread_id, open_flags(flags), is_append_mode(flags))
+                        .await;
+                    match s.clear_setid_bits_after_open(opened, clears_setid_bits).await {
                         Ok(file) => {
-                            let caches = s
+                            let fopen_flags = s
                                 .prepare_kernel_cache_for_open(&file.attr, file.handle, flags)
                                 .await;
-                            let is_taken = reply.ok(&Body::default().opened(file.handle.0, caches));
-                            s.release_unless_taken(is_taken, inode, file.handle).await;
+                            let is_taken = reply.try_send_ok(
+                                &ReplyBody::default().put_open_out(file.handle.0, fopen_flags),
+                            );
+                            s.close_file_if_reply_rejected(is_taken, inode, file.handle).await;
                         }
-                        Err(e) => reply.fail("open", &e),
+                        Err(e) => reply.log_and_send_error("open", &e),
                     }
                 });
             }
             Operation::Create { flags, mode, clears_setid_bits, name: Some(name) } => {
                 let name = name.to_vec();
-                self.start(Call::Create, reply, async move |s, reply| {
+                self.start_request(Call::Create, reply, async move |s, reply| {
                     let made = s.fs.create(inode, &name, mode, owner, open_flags(flags)).await;
                     let made = s
-                        .opened(s.fs.enoent_if_dir_removed(&[inode], made).await, clears_setid_bits)
+                        .clear_setid_bits_after_open(
+                            s.fs.enoent_if_dir_removed(&[inode], made).await,
+                            clears_setid_bits,
+                        )
                         .await;
-                    s.reply_created("create", Some((inode, &name)), made, flags, reply).await;
+                    s.reply_with_created_file("create", Some((inode, &name)), made, flags, reply)
+                        .await;
                 });
             }
             Operation::Create { flags, mode, name: None, .. } => {
-                self.start(Call::Tmpfile, reply, async move |s, reply| {
+                self.start_request(Call::Tmpfile, reply, async move |s, reply| {
                     let made = s.fs.create_tmpfile(inode, mode, owner).await;
-                    s.reply_created(
+                    s.reply_with_created_file(
                         "tmpfile",
                         None,
                         s.fs.enoent_if_dir_removed(&[inode], made).await,
@@ -133,67 +156,88 @@ impl Shared {
                     .await;
                 });
             }
-            Operation::Read(io) => self.start(Call::Read, reply, async move |s, reply| {
-                s.versions.read(inode, io.file);
-                reply.with("read", s.read(node, io, thread).await);
+            Operation::Read(io) => self.start_request(Call::Read, reply, async move |s, reply| {
+                s.kernel_file_versions.record_read(inode, io.file_handle);
+                reply.send_result("read", s.read_file(node, io, caller_thread_id).await);
             }),
             Operation::Write(io, data) => self.write(inode, io, data, reply),
             Operation::Flush(file, owner) => {
-                self.start(Call::Flush, reply, async move |s, reply| {
-                    reply.done("flush", s.close(file, owner).await);
+                self.start_request(Call::Flush, reply, async move |s, reply| {
+                    reply.send_empty_result("flush", s.flush_and_unlock(file, owner).await);
                 })
             }
-            Operation::Fsync(file) => self.start(Call::Fsync, reply, async move |s, reply| {
-                reply.done("fsync", s.fs.fsync(file).await);
-            }),
-            Operation::Release(file) => self.start(Call::Release, reply, async move |s, reply| {
-                s.models.record_close(inode, file).await;
-                reply.done("release", s.fs.release(file).await);
-            }),
+            Operation::Fsync(file) => {
+                self.start_request(Call::Fsync, reply, async move |s, reply| {
+                    reply.send_empty_result("fsync", s.fs.fsync(file).await);
+                })
+            }
+            Operation::Release(file) => {
+                self.start_request(Call::Release, reply, async move |s, reply| {
+                    s.preloader.record_close(inode, file).await;
+                    reply.send_empty_result("release", s.fs.release(file).await);
+                })
+            }
             Operation::Fallocate { file, offset, length, mode } => {
                 // Only plain preallocation (mode 0) is supported. Other modes, such as punching
                 // holes, fail instead of being ignored.
                 let (0, Some(end)) = (mode, offset.checked_add(length)) else {
-                    return reply.error(libc::EOPNOTSUPP);
+                    return reply.send_errno(libc::EOPNOTSUPP);
                 };
                 // The kernel says whether set-user-ID bits must be removed only in write requests,
                 // not for fallocate. So they are removed unless the caller is root, which is taken
                 // to have CAP_FSETID.
-                self.start(Call::Fallocate, reply, async move |s, reply| {
-                    reply.done("fallocate", s.extend(inode, file, end, owner.uid != 0).await);
+                self.start_request(Call::Fallocate, reply, async move |s, reply| {
+                    reply.send_empty_result(
+                        "fallocate",
+                        s.fallocate(inode, file, end, owner.uid != 0).await,
+                    );
                 });
             }
             Operation::Getlk(file, lock) => {
-                self.start(Call::Getlk, reply, async move |s, reply| {
-                    reply.with("getlk", s.fs.locked(file, lock).await.map(Body::locked));
+                self.start_request(Call::Getlk, reply, async move |s, reply| {
+                    reply.send_result(
+                        "getlk",
+                        s.fs.find_conflicting_lock(file, lock)
+                            .await
+                            .map(ReplyBody::from_conflicting_lock),
+                    );
                 })
             }
             Operation::Setlk { file, lock, waits } => {
-                self.start(Call::Setlk, reply, async move |s, reply| {
-                    reply.done("setlk", s.lock(inode, file, lock, waits).await);
+                self.start_request(Call::Setlk, reply, async move |s, reply| {
+                    reply.send_empty_result(
+                        "setlk",
+                        s.set_file_lock(inode, file, lock, waits).await,
+                    );
                 })
             }
             Operation::Opendir => {
-                let call = self.meter.begin(Call::Opendir);
-                reply
-                    .ok(&Body::default()
-                        .opened(self.next_stream.fetch_add(1, Ordering::Relaxed), 0));
-                self.meter.end(call);
+                let call = self.request_meter.begin_request(Call::Opendir);
+                reply.try_send_ok(
+                    &ReplyBody::default()
+                        .put_open_out(self.next_dir_handle.fetch_add(1, Ordering::Relaxed), 0),
+                );
+                self.request_meter.end_request(call);
             }
             Operation::Readdir { stream, offset, size, is_plus } => {
                 self.readdir(node, stream, offset, size, is_plus, reply);
             }
             Operation::Releasedir(stream) => {
-                let call = self.meter.begin(Call::Releasedir);
-                self.streams().remove(&stream);
-                reply.ok(&[]);
-                self.meter.end(call);
+                let call = self.request_meter.begin_request(Call::Releasedir);
+                self.lock_dir_streams().remove(&stream);
+                reply.try_send_ok(&[]);
+                self.request_meter.end_request(call);
             }
-            Operation::Fsyncdir => self.start(Call::Fsyncdir, reply, async move |s, reply| {
-                reply.done("fsyncdir", s.fs.sync_dir(inode).await);
-            }),
-            Operation::Statfs => self.start(Call::Statfs, reply, async move |s, reply| {
-                reply.with("statfs", s.fs.statfs().await.map(|counts| Body::statfs(&counts)));
+            Operation::Fsyncdir => {
+                self.start_request(Call::Fsyncdir, reply, async move |s, reply| {
+                    reply.send_empty_result("fsyncdir", s.fs.sync_dir(inode).await);
+                })
+            }
+            Operation::Statfs => self.start_request(Call::Statfs, reply, async move |s, reply| {
+                reply.send_result(
+                    "statfs",
+                    s.fs.statfs().await.map(|counts| ReplyBody::from_statfs(&counts)),
+                );
             }),
             Operation::Setxattr { flags, name, value } => {
                 self.set_xattr(inode, name, value, flags, reply)
@@ -201,7 +245,7 @@ impl Shared {
             Operation::Getxattr { size, name } => self.get_xattr(inode, name, size, reply),
             Operation::Listxattr { size } => self.list_xattrs(inode, owner.uid == 0, size, reply),
             Operation::Removexattr(name) => self.remove_xattr(inode, name, reply),
-            Operation::Refused(errno) => reply.error(errno),
+            Operation::Refused(errno) => reply.send_errno(errno),
             // These requests never get here: `session.rs` handles them when it reads them.
             Operation::Init(_)
             | Operation::Destroy
@@ -212,17 +256,17 @@ impl Shared {
 
     fn lookup(self: &Arc<Self>, node: u64, name: Vec<u8>, reply: Reply) {
         let parent = InodeId::from_st_ino(node);
-        self.start(Call::Lookup, reply, async move |s, reply| {
+        self.start_request(Call::Lookup, reply, async move |s, reply| {
             let found = match &name[..] {
                 // The kernel looks up `.` when it has only a file handle of the inode
                 // (open_by_handle_at, NFS), and needs its attributes.
-                b"." => s.fs.getattr(parent).await.and_then(stale_if_unlinked),
-                b".." => s.parent(parent).await,
+                b"." => s.fs.getattr(parent).await.and_then(check_inode_is_linked),
+                b".." => s.parent_dir_attr(parent).await,
                 name => {
                     s.fs.enoent_if_dir_removed(&[parent], s.fs.lookup(parent, name).await).await
                 }
             };
-            s.entry("lookup", node, &name, found, reply);
+            s.reply_with_entry("lookup", node, &name, found, reply);
         });
     }
 
@@ -232,19 +276,19 @@ impl Shared {
         self: &Arc<Self>,
         inode: InodeId,
         set: SetAttr,
-        by_path: Option<u32>,
+        path_caller_thread_id: Option<u32>,
         clears_setid_bits: bool,
         reply: Reply,
     ) {
         if set.size.is_some() {
-            self.versions.record_write(inode);
+            self.kernel_file_versions.record_write(inode);
         }
         // Only a truncate clears the set-user-ID and set-group-ID bits here. For a chown, the
         // metadata plane clears them.
         let clears_setid_bits = set.size.is_some() && clears_setid_bits;
-        self.start(Call::Setattr, reply, async move |s, reply| {
+        self.start_request(Call::Setattr, reply, async move |s, reply| {
             let result = async {
-                let attr = match by_path.filter(|_| set.size.is_some()) {
+                let attr = match path_caller_thread_id.filter(|_| set.size.is_some()) {
                     Some(thread) => s.truncate(inode, thread, set).await?,
                     None => s.fs.setattr(inode, set).await?,
                 };
@@ -252,9 +296,13 @@ impl Shared {
             };
             let result = result.await;
             if set.size.is_some() {
-                s.models.stop_stream(inode).await;
+                s.preloader.stop_preload(inode).await;
             }
-            s.attributes("setattr", s.or_removed_dir_attr(inode, result, &set).await, reply);
+            s.reply_with_attrs(
+                "setattr",
+                s.recover_attr_if_dir_removed(inode, result, &set).await,
+                reply,
+            );
         });
     }
 
@@ -264,14 +312,14 @@ impl Shared {
         name: Vec<u8>,
         mode: u32,
         device: u32,
-        owner: Owner,
+        owner: FileOwner,
         reply: Reply,
     ) {
         let (parent, kind) = (InodeId::from_st_ino(node), special_file_kind(mode));
         if kind.is_none() && mode & libc::S_IFMT != libc::S_IFREG {
-            return reply.error(libc::EINVAL);
+            return reply.send_errno(libc::EINVAL);
         }
-        self.start(Call::Mknod, reply, async move |s, reply| {
+        self.start_request(Call::Mknod, reply, async move |s, reply| {
             let made = async {
                 if let Some(kind) = kind {
                     return s.fs.mknod(parent, &name, kind, device, mode, owner).await;
@@ -281,7 +329,7 @@ impl Shared {
                 s.fs.release(file.handle).await?;
                 Ok(file.attr)
             };
-            s.entry(
+            s.reply_with_entry(
                 "mknod",
                 node,
                 &name,
@@ -301,9 +349,9 @@ impl Shared {
         reply: Reply,
     ) {
         if flags & !(libc::RENAME_NOREPLACE | libc::RENAME_EXCHANGE) != 0 {
-            return reply.error(libc::EINVAL);
+            return reply.send_errno(libc::EINVAL);
         }
-        self.start(Call::Rename, reply, async move |s, reply| {
+        self.start_request(Call::Rename, reply, async move |s, reply| {
             let [from, to] = [node, new_node].map(InodeId::from_st_ino);
             let result = s.fs.rename(from, &name, to, &new_name, flags).await;
             let result = s.fs.enoent_if_dir_removed(&[from, to], result).await;
@@ -315,7 +363,7 @@ impl Shared {
             }
             s.recache_name_after_enotempty(&result, from, &name).await;
             s.recache_name_after_enotempty(&result, to, &new_name).await;
-            reply.done("rename", result);
+            reply.send_empty_result("rename", result);
         });
     }
 
@@ -335,64 +383,77 @@ impl Shared {
         if let Ok(attr) = self.fs.lookup(parent, name).await
             && attr.kind == FileKind::Directory
         {
-            self.nodes.record_rename(attr.inode, from, to);
+            self.fuse_nodes.record_parent_change(attr.inode, from, to);
         }
     }
 
     /// Handles a write: copies the data into the client's buffer, and for O_SYNC also syncs it if
     /// the kernel will send no FSYNC. For an append, `io.offset` is the file size that the kernel
     /// knows, which may be out of date.
-    fn write(self: &Arc<Self>, inode: InodeId, io: Io, data: &[u8], reply: Reply) {
-        let call = self.meter.begin(Call::Write);
+    fn write(self: &Arc<Self>, inode: InodeId, io: ReadWriteArgs, data: &[u8], reply: Reply) {
+        let call = self.request_meter.begin_request(Call::Write);
         // The writeback of a mapping's pages must go to the given offset, even if the file is open
         // with O_APPEND.
-        let is_append = is_append_mode(io.flags) && !io.is_writeback;
+        let is_append = is_append_mode(io.open_flags) && !io.is_mmap_writeback;
         let clears_setid_bits =
-            io.clears_setid_bits && self.fs.has_setid_bits(io.file).unwrap_or(false);
+            io.clears_setid_bits && self.fs.has_setid_bits(io.file_handle).unwrap_or(false);
         let copy = || match is_append {
-            _ if clears_setid_bits || io.needs_sync() => Ok(None),
-            true => Ok(self.fs.try_append(io.file, data)?.map(|a| (a.offset, a.unsent))),
-            false => {
-                Ok(self.fs.try_write(io.file, io.offset, data)?.map(|unsent| (io.offset, unsent)))
+            _ if clears_setid_bits || io.needs_sync_before_reply() => Ok(None),
+            true => {
+                Ok(self.fs.try_append(io.file_handle, data)?.map(|a| (a.offset, a.unsent_segments)))
             }
+            false => Ok(self
+                .fs
+                .try_write(io.file_handle, io.offset, data)?
+                .map(|unsent| (io.offset, unsent))),
         };
         // If the buffer has space, this thread copies the data and replies itself.
-        let copied: Option<Result<_>> = Arc::clone(&reply.call).run_here(copy).transpose();
+        let copied: Option<Result<_>> = Arc::clone(&reply.syscall).sync_scope(copy).transpose();
         if let Some(copied) = copied {
-            reply.with("write", copied.as_ref().map(|_| Body::size(io.size)).map_err(Clone::clone));
-            self.meter.end(call);
+            reply.send_result(
+                "write",
+                copied
+                    .as_ref()
+                    .map(|_| ReplyBody::from_byte_count(io.size_bytes))
+                    .map_err(Clone::clone),
+            );
+            self.request_meter.end_request(call);
             // Dropping `_unsent` sends the bytes, after the caller has its reply. If an append has
             // landed at another offset than the kernel assumed, the kernel's cached pages are
             // dropped.
             if copied.is_ok_and(|(at, _unsent)| at != io.offset) {
-                self.spawn(async move |s| s.kernel.forget_pages(inode).await);
+                self.spawn_background_task(async move |s| {
+                    s.kernel_cache.invalidate_pages(inode).await
+                });
             }
             return;
         }
         let data = data.to_vec();
-        self.resume(call, reply, async move |s, reply| {
+        self.continue_request_async(call, reply, async move |s, reply| {
             let written = async {
                 if clears_setid_bits {
                     s.fs.clear_setid_bits(s.fs.getattr(inode).await?).await?;
                 }
                 match is_append {
-                    true => s.fs.append(io.file, &data).await,
-                    false => s.fs.write(io.file, io.offset, &data).await.map(|()| io.offset),
+                    true => s.fs.append_returning_offset(io.file_handle, &data).await,
+                    false => s.fs.write(io.file_handle, io.offset, &data).await.map(|()| io.offset),
                 }
             };
             let written = written.await;
             let was_elsewhere = written.as_ref().is_ok_and(|at| *at != io.offset);
             let done = match written {
-                Ok(_) if io.needs_sync() => s.fs.fsync(io.file).await,
+                Ok(_) if io.needs_sync_before_reply() => s.fs.fsync(io.file_handle).await,
                 written => written.map(drop),
             };
-            reply.with("write", done.map(|()| Body::size(io.size)));
+            reply.send_result("write", done.map(|()| ReplyBody::from_byte_count(io.size_bytes)));
             if was_elsewhere {
                 // The append has landed at another offset than the kernel assumed, so the cached
                 // pages are dropped. A separate task does that, because this call has ended.
-                s.spawn(async move |s| s.kernel.forget_pages(inode).await);
+                s.spawn_background_task(async move |s| {
+                    s.kernel_cache.invalidate_pages(inode).await
+                });
             } else if clears_setid_bits {
-                s.kernel.forget(inode);
+                s.kernel_cache.invalidate_attrs(inode);
             }
         });
     }

@@ -46,17 +46,20 @@ mod versions;
 mod xattr;
 
 pub use mount::{
-    MountConfig, MountError, check_device, is_mounted, mount, mounts, prepare, remount,
-    stop_signal, unmount,
+    MountConfig, MountError, check_dev_fuse_access, is_mounted, mount, mounts, prepare_mount_point,
+    remount, stop_signal, unmount,
 };
-pub use stats::{BOUNDS_US, Calls, Meter, MountStats};
-pub use supervisor::{Handover, Role, SupervisorLink, become_supervisor, supervise, upgrade};
+pub use stats::{FuseRequestMeter, FuseRequestStats, LATENCY_BUCKET_BOUNDS_US, MountStats};
+pub use supervisor::{
+    MountHandover, MountProcessRole, SupervisorLink, exec_as_mount_supervisor, supervise,
+    upgrade_mount_server,
+};
 
 /// The parts of this crate that an external mounter, such as the CSI driver, needs. That program
 /// mounts /dev/fuse itself, keeps the descriptors, and passes them to `ebb mount --fd`.
 pub mod driver {
-    pub use crate::link::Link;
-    pub use crate::mount::{attach, mount_table, raise_read_ahead};
-    pub use crate::mountinfo::Mounted;
-    pub use crate::supervisor::{UNSEEN_IS_DEAD, is_connected};
+    pub use crate::link::SeqpacketSocket;
+    pub use crate::mount::{mount_dev_fuse, mount_table, raise_readahead};
+    pub use crate::mountinfo::MountTableEntry;
+    pub use crate::supervisor::{PREVIOUS_SERVER_KILLED_ENV_VAR, is_fuse_device_mounted};
 }

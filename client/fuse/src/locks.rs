@@ -1,19 +1,19 @@
 //! Handles the kernel's requests for file locks and closes, and drops cached pages when a new lock
 //! needs current data.
 
-use crate::shim::Shared;
-use ebb_client::{FileHandle, InodeId, Lock, Result};
+use crate::shim::MountState;
+use ebb_client::{FileHandle, InodeId, RangeLockRequest, Result};
 
-impl Shared {
+impl MountState {
     /// Closes a descriptor. That ends all locks of the process on the file, including those made
     /// through other descriptors.
-    pub(crate) async fn close(&self, handle: FileHandle, owner: u64) -> Result<()> {
+    pub(crate) async fn flush_and_unlock(&self, handle: FileHandle, owner: u64) -> Result<()> {
         let flushed = self.fs.flush(handle).await;
         let unlocked = self.fs.unlock_all(handle, owner).await;
         // This may be the open file's last descriptor, but the kernel sends RELEASE only after
         // close(2) has returned. The leader is told now, so that another client's lock request
         // waits for that release instead of failing.
-        if let Err(e) = self.fs.announce_possible_last_close(handle).await {
+        if let Err(e) = self.fs.notify_leader_of_close(handle).await {
             tracing::debug!(error = %e, "the metadata leader doesn't know of this close yet: a lock may be refused for a moment");
         }
         flushed.and(unlocked)
@@ -21,21 +21,21 @@ impl Shared {
 
     /// Takes or releases a file lock. After a lock, drops the kernel's pages of the file if the
     /// file has changed.
-    pub(crate) async fn lock(
+    pub(crate) async fn set_file_lock(
         &self,
         inode: InodeId,
         handle: FileHandle,
-        wanted: Lock,
+        wanted: RangeLockRequest,
         waits: bool,
     ) -> Result<()> {
         let attr = self.fs.lock(handle, wanted, waits).await?;
         if let Some(attr) = attr
-            && !self.versions.opened(&attr, None, false).keep_cache
+            && !self.kernel_file_versions.record_open(&attr, None, false).keep_cache
         {
             // The previous owner of the lock may have written to the file.
-            self.models.stop_stream(inode).await;
-            self.kernel.forget_pages(inode).await;
-            self.versions.record_pages_dropped(&attr);
+            self.preloader.stop_preload(inode).await;
+            self.kernel_cache.invalidate_pages(inode).await;
+            self.kernel_file_versions.record_pages_dropped(&attr);
         }
         Ok(())
     }

@@ -4,10 +4,10 @@
 //! [`mount`] also ends when any process unmounts the file system. At `shutdown` it unmounts first,
 //! so that no write can follow the last flush.
 
-use crate::mountinfo::{self, MountPlace, Mounted};
+use crate::mountinfo::{self, MountIdentity, MountTableEntry};
 use crate::processes::{find_supervisor, has_dead_unsupervised_server};
-use crate::session::{InheritedState, Session};
-use crate::stats::Meter;
+use crate::session::{FuseSession, PreviousServerState};
+use crate::stats::FuseRequestMeter;
 use ebb_client::{ClientError, FileSystem};
 use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags};
@@ -34,9 +34,9 @@ pub struct MountConfig {
     /// File locks hold on this machine only: programs on other mounts don't see them.
     pub local_locks: bool,
     /// Number of threads that read requests from the kernel.
-    pub threads: usize,
+    pub request_thread_count: usize,
     /// Counts the kernel's calls.
-    pub meter: Arc<Meter>,
+    pub request_meter: Arc<FuseRequestMeter>,
 }
 
 impl MountConfig {
@@ -48,8 +48,8 @@ impl MountConfig {
             read_only: false,
             allow_other: nix::unistd::geteuid().is_root(),
             local_locks: false,
-            threads: 4,
-            meter: Arc::default(),
+            request_thread_count: 4,
+            request_meter: Arc::default(),
         }
     }
 }
@@ -135,7 +135,7 @@ pub enum MountError {
 const FS_TYPE: &str = "fuse.ebb";
 /// The readahead size that a mount sets in the kernel, in KiB. Only root can set it; other users'
 /// mounts keep 128 KiB.
-const READ_AHEAD_KIB: u32 = 1024;
+const READAHEAD_KIB: u32 = 1024;
 /// A mount's server process that is alive returns its stats within this time, even if the cluster
 /// doesn't answer. A mount that takes longer may be stuck.
 const STATS_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -143,7 +143,7 @@ const STATS_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long the server keeps sending queued changes after an unmount, while the cluster is
 /// unreachable.
-const QUEUE_DRAIN_TIMEOUT: Duration = Duration::from_secs(3_600);
+const QUEUED_CHANGES_DRAIN_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Returns a future that resolves at the first SIGTERM or SIGINT after this call. Pass it as
 /// `shutdown` to [`mount`].
@@ -168,31 +168,35 @@ pub async fn mount(
     config: MountConfig,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), MountError> {
-    let path = prepare(&config.mount_point)?;
-    let mut session = Session::begin(attach(&config, &path)?, &config, InheritedState::default())
-        .map_err(|error| {
+    let path = prepare_mount_point(&config.mount_point)?;
+    let mut session = FuseSession::start_request_threads(
+        mount_dev_fuse(&config, &path)?,
+        &config,
+        PreviousServerState::default(),
+    )
+    .map_err(|error| {
         let _ = unmount(&path);
         MountError::Mount { path: path.clone(), error }
     })?;
-    session.open(&fs);
-    finish(session, &fs, &MountPlace::of(&path), shutdown).await
+    session.attach_file_system(&fs);
+    serve_until_unmounted(session, &fs, &MountIdentity::from_mount_point(&path), shutdown).await
 }
 
 /// Serves an established mount until `shutdown` resolves or the mount is removed. Then unmounts if
 /// necessary, and syncs all written data.
-pub(crate) async fn finish(
-    mut session: Session,
+pub(crate) async fn serve_until_unmounted(
+    mut session: FuseSession,
     fs: &FileSystem,
-    place: &MountPlace,
+    place: &MountIdentity,
     shutdown: impl Future<Output = ()>,
 ) -> Result<(), MountError> {
     let path = place.path();
     let failed = |error| MountError::Serve { path: path.to_owned(), error };
-    raise_read_ahead(&place.device);
+    raise_readahead(&place.device);
     tracing::info!(path = %path.display(), "mounted");
     let mut shutdown = std::pin::pin!(shutdown);
     tokio::select! {
-        end = session.ended() => {
+        end = session.wait_for_unmount() => {
             sync(fs).await;
             // Keeps sending queued changes for a long time, even through an outage. Programs have
             // already closed these files, so no call is left that could report their loss.
@@ -202,7 +206,7 @@ pub(crate) async fn finish(
                 }
             };
             tokio::select! {
-                _ = tokio::time::timeout(QUEUE_DRAIN_TIMEOUT, sent) => {}
+                _ = tokio::time::timeout(QUEUED_CHANGES_DRAIN_TIMEOUT, sent) => {}
                 () = shutdown => {}
             }
             return end.map_err(failed);
@@ -216,7 +220,7 @@ pub(crate) async fn finish(
         .map_err(|e| MountError::Unmount { path: path.to_owned(), error: io::Error::other(e) })??;
     // A file that is still open keeps the FUSE connection alive after the unmount. After the
     // timeout this process ends anyway, and that file's program gets ENOTCONN.
-    match tokio::time::timeout(STOP_TIMEOUT, session.ended()).await {
+    match tokio::time::timeout(STOP_TIMEOUT, session.wait_for_unmount()).await {
         Ok(end) => end.map_err(failed)?,
         Err(_) => {
             tracing::warn!(path = %path.display(), "files are still open; their programs get ENOTCONN from now on")
@@ -234,7 +238,7 @@ pub(crate) async fn sync(fs: &FileSystem) {
 
 /// Whether a file system is mounted at exactly this path.
 pub fn is_mounted(point: &Path) -> bool {
-    point.canonicalize().is_ok_and(|path| mountinfo::at(&path).is_some())
+    point.canonicalize().is_ok_and(|path| mountinfo::find_mount_at(&path).is_some())
 }
 
 /// The mount points of all Ebbtide file systems, of any cluster.
@@ -243,13 +247,13 @@ pub fn mounts() -> Vec<PathBuf> {
 }
 
 /// Like [`mounts`], with each entry of the kernel's mount table. Sends no request to a mount.
-pub fn mount_table() -> Vec<(PathBuf, Mounted)> {
-    mountinfo::of_kind(FS_TYPE)
+pub fn mount_table() -> Vec<(PathBuf, MountTableEntry)> {
+    mountinfo::mounts_of_fs_type(FS_TYPE)
 }
 
 /// Checks that a mount point can be used, and returns its absolute path. Removes an old Ebbtide
 /// mount at that path if its server process has died.
-pub fn prepare(point: &Path) -> Result<PathBuf, MountError> {
+pub fn prepare_mount_point(point: &Path) -> Result<PathBuf, MountError> {
     let to_error = |error: io::Error| match error.raw_os_error() {
         Some(libc::ENOENT) => MountError::Missing(point.to_owned()),
         Some(libc::ENOTCONN | libc::ECONNABORTED) => MountError::DeadMount(point.to_owned()),
@@ -258,10 +262,10 @@ pub fn prepare(point: &Path) -> Result<PathBuf, MountError> {
     };
     if let Ok(path) = std::path::absolute(point)
         && mounts().contains(&path)
-        && is_stuck(&path)
+        && is_hung_on_dead_server(&path)
     {
         tracing::info!(path = %path.display(), "ending the mount of a process that died");
-        abort(&MountPlace::of(&path));
+        abort_fuse_connection(&MountIdentity::from_mount_point(&path));
     }
     let path = point.canonicalize().map_err(to_error)?;
     // Tests with a directory listing whether the mount's server is dead. A `stat` wouldn't do,
@@ -270,11 +274,13 @@ pub fn prepare(point: &Path) -> Result<PathBuf, MountError> {
         let listed = std::fs::read_dir(&path);
         listed.is_err_and(|e| matches!(e.raw_os_error(), Some(libc::ENOTCONN | libc::ECONNABORTED)))
     };
-    while let Some(Mounted { kind, source: source_name, .. }) = mountinfo::at(&path) {
+    while let Some(MountTableEntry { fs_type, source: source_name, .. }) =
+        mountinfo::find_mount_at(&path)
+    {
         if !is_dead() {
-            return Err(MountError::AlreadyMounted { path, kind, source_name });
+            return Err(MountError::AlreadyMounted { path, kind: fs_type, source_name });
         }
-        if kind != FS_TYPE {
+        if fs_type != FS_TYPE {
             return Err(MountError::DeadMount(path));
         }
         tracing::info!(path = %path.display(), "removing the mount of a process that died");
@@ -283,14 +289,14 @@ pub fn prepare(point: &Path) -> Result<PathBuf, MountError> {
     if !std::fs::metadata(&path).map_err(to_error)?.is_dir() {
         return Err(MountError::NotDirectory(path));
     }
-    check_device().map(|()| path)
+    check_dev_fuse_access().map(|()| path)
 }
 
 /// Whether calls on a mount hang, because its server process is dead and has no supervisor. A
 /// thread of the dead server may still wait in the kernel, and so keep the FUSE connection open. A
 /// missing answer alone proves nothing: the supervisor may be in another namespace, and its server
 /// may be waiting for the cluster.
-fn is_stuck(path: &Path) -> bool {
+fn is_hung_on_dead_server(path: &Path) -> bool {
     let ((answer, answered), own) = (std::sync::mpsc::channel(), path.to_owned());
     find_supervisor(path).is_none() && has_dead_unsupervised_server() && {
         std::thread::spawn(move || answer.send(crate::MountStats::read(&own).is_ok()));
@@ -300,11 +306,11 @@ fn is_stuck(path: &Path) -> bool {
 
 /// Aborts a mount's FUSE connection, no matter which process has /dev/fuse open. All calls on the
 /// mount fail from now on.
-pub(crate) fn abort(place: &MountPlace) {
+pub(crate) fn abort_fuse_connection(place: &MountIdentity) {
     let (path, number) = (place.path(), place.device.trim_start_matches("0:"));
     if std::fs::write(format!("/sys/fs/fuse/connections/{number}/abort"), "1").is_err()
         && place.is_still_mounted()
-        && mountinfo::at(path).is_some_and(|mounted| mounted.kind == FS_TYPE)
+        && mountinfo::find_mount_at(path).is_some_and(|mounted| mounted.fs_type == FS_TYPE)
     {
         // A forced unmount aborts the connection. The open directory keeps the mount in place, so
         // that programs get errors instead of writing to the local directory beneath it.
@@ -314,7 +320,7 @@ pub(crate) fn abort(place: &MountPlace) {
 }
 
 /// Checks that this user can open /dev/fuse.
-pub fn check_device() -> Result<(), MountError> {
+pub fn check_dev_fuse_access() -> Result<(), MountError> {
     match std::fs::metadata("/dev/fuse") {
         Ok(m) if m.file_type().is_char_device() => {}
         _ => return Err(MountError::NoFuse),
@@ -326,7 +332,7 @@ pub fn check_device() -> Result<(), MountError> {
 }
 
 /// Opens /dev/fuse, mounts it at the absolute path `path`, and returns its descriptor.
-pub fn attach(config: &MountConfig, path: &Path) -> Result<OwnedFd, MountError> {
+pub fn mount_dev_fuse(config: &MountConfig, path: &Path) -> Result<OwnedFd, MountError> {
     let mounted = match nix::unistd::geteuid().is_root() {
         true => mount_directly(config, path),
         false => mount_as_user(config, path),
@@ -350,7 +356,7 @@ fn mount_as_user(config: &MountConfig, path: &Path) -> io::Result<OwnedFd> {
         .map_err(|e| {
             io::Error::other(format!("cannot run fusermount3, of the package fuse3: {e}"))
         })?;
-    let device = crate::link::receive(own.as_fd())?.1.pop();
+    let device = crate::link::receive_with_fds(own.as_fd())?.1.pop();
     device.ok_or_else(|| io::Error::other(String::from_utf8_lossy(&out.stderr).trim().to_owned()))
 }
 
@@ -369,13 +375,13 @@ fn mount_directly(config: &MountConfig, path: &Path) -> io::Result<OwnedFd> {
         Some(config.source.as_str()),
         path,
         Some(FS_TYPE),
-        flags(config.read_only),
+        mount_flags(config.read_only),
         Some(options.as_str()),
     )?;
     Ok(device.into())
 }
 
-fn flags(read_only: bool) -> MsFlags {
+fn mount_flags(read_only: bool) -> MsFlags {
     let mut flags = MsFlags::MS_NODEV | MsFlags::MS_NOSUID | MsFlags::MS_NOATIME;
     flags.set(MsFlags::MS_RDONLY, read_only);
     flags
@@ -383,14 +389,14 @@ fn flags(read_only: bool) -> MsFlags {
 
 /// Makes the mount read-only, or writable again. Fails with EBUSY while files are open for writing.
 pub fn remount(path: &Path, read_only: bool) -> Result<(), MountError> {
-    let how = flags(read_only) | MsFlags::MS_REMOUNT;
+    let how = mount_flags(read_only) | MsFlags::MS_REMOUNT;
     nix::mount::mount(None::<&str>, path, None::<&str>, how, None::<&str>)
         .map_err(|e| MountError::Remount { path: path.to_owned(), error: e.into() })
 }
 
 /// Unmounts the mount at `place`. Does nothing if its path no longer leads to this mount, so that
 /// another mount at that path is left alone.
-pub(crate) fn unmount_if_still_mounted(place: &MountPlace) -> Result<(), MountError> {
+pub(crate) fn unmount_if_still_mounted(place: &MountIdentity) -> Result<(), MountError> {
     if place.is_still_mounted() { unmount(place.path()) } else { Ok(()) }
 }
 
@@ -422,9 +428,9 @@ pub fn unmount(path: &Path) -> Result<(), MountError> {
 /// Raises the kernel's readahead for the mount with this device number (`major:minor`), through
 /// sysfs, which needs root. FUSE's own negotiation allows only 128 KiB. If this fails, the mount
 /// works with smaller reads.
-pub fn raise_read_ahead(device: &str) {
+pub fn raise_readahead(device: &str) {
     let file = format!("/sys/class/bdi/{device}/read_ahead_kb");
-    if let Err(e) = std::fs::write(&file, READ_AHEAD_KIB.to_string()) {
+    if let Err(e) = std::fs::write(&file, READAHEAD_KIB.to_string()) {
         tracing::debug!(file, error = %e, "cannot change the kernel's readahead");
     }
 }

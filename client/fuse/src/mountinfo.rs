@@ -7,32 +7,35 @@ use std::path::{Path, PathBuf};
 
 /// An entry of the mount table.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Mounted {
+pub struct MountTableEntry {
     /// major:minor of the device, as in /sys/class/bdi.
-    pub device: String,
+    pub device_number: String,
     /// The directory within the file system that appears at the mount point: `/`, unless this is a
     /// bind mount.
     pub root: String,
-    pub(crate) kind: String,
+    pub(crate) fs_type: String,
     pub(crate) source: String,
     /// The id of the user who has mounted the file system. Only FUSE mounts have it.
-    pub(crate) user: Option<u32>,
+    pub(crate) owner_uid: Option<u32>,
 }
 
 /// The path and the device number of a mount. The device number tells whether another mount has
 /// taken that path since.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct MountPlace {
+pub(crate) struct MountIdentity {
     path: OsString,
     /// The mount's device number, as `major:minor`. Empty if the mount isn't in this process's
     /// mount table.
     pub(crate) device: String,
 }
 
-impl MountPlace {
+impl MountIdentity {
     /// The path and device number of the mount that is currently at the absolute path `path`.
-    pub(crate) fn of(path: &Path) -> Self {
-        Self { path: path.into(), device: at(path).map(|m| m.device).unwrap_or_default() }
+    pub(crate) fn from_mount_point(path: &Path) -> Self {
+        Self {
+            path: path.into(),
+            device: find_mount_at(path).map(|m| m.device_number).unwrap_or_default(),
+        }
     }
 
     pub(crate) fn path(&self) -> &Path {
@@ -41,29 +44,29 @@ impl MountPlace {
 
     /// Whether the path still leads to the mount.
     pub(crate) fn is_still_mounted(&self) -> bool {
-        at(self.path()).is_some_and(|mounted| mounted.device == self.device)
+        find_mount_at(self.path()).is_some_and(|mounted| mounted.device_number == self.device)
     }
 }
 
 /// The topmost mount at exactly this (absolute) path.
-pub(crate) fn at(path: &Path) -> Option<Mounted> {
+pub(crate) fn find_mount_at(path: &Path) -> Option<MountTableEntry> {
     let text = std::fs::read("/proc/self/mountinfo").ok()?;
     find_topmost_mount(&text, path.as_os_str().as_bytes())
 }
 
 /// All mounts of the file system type `kind`, with their mount points.
-pub(crate) fn of_kind(kind: &str) -> Vec<(PathBuf, Mounted)> {
+pub(crate) fn mounts_of_fs_type(kind: &str) -> Vec<(PathBuf, MountTableEntry)> {
     let text = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
-    let mounts = parse_mounts(&text).into_iter().filter(|(_, m)| m.kind == kind);
+    let mounts = parse_mounts(&text).into_iter().filter(|(_, m)| m.fs_type == kind);
     mounts.map(|(path, mounted)| (OsString::from_vec(path).into(), mounted)).collect()
 }
 
-fn find_topmost_mount(text: &[u8], path: &[u8]) -> Option<Mounted> {
+fn find_topmost_mount(text: &[u8], path: &[u8]) -> Option<MountTableEntry> {
     parse_mounts(text).into_iter().rfind(|(point, _)| point == path).map(|(_, mounted)| mounted)
 }
 
 /// All mounts with their paths, later ones on top of earlier ones.
-fn parse_mounts(text: &[u8]) -> Vec<(Vec<u8>, Mounted)> {
+fn parse_mounts(text: &[u8]) -> Vec<(Vec<u8>, MountTableEntry)> {
     let mut found = Vec::new();
     for line in text.split(|b| *b == b'\n') {
         let fields: Vec<&[u8]> = line.split(|b| *b == b' ').collect();
@@ -74,13 +77,13 @@ fn parse_mounts(text: &[u8]) -> Vec<(Vec<u8>, Mounted)> {
         };
         let text = |f: &[u8]| String::from_utf8_lossy(&unescape(f)).into_owned();
         let options = fields.get(dash + 3).map(|options| text(options)).unwrap_or_default();
-        let user = options.split(',').find_map(|o| o.strip_prefix("user_id=")?.parse().ok());
-        let mounted = Mounted {
-            device: text(device),
+        let owner_uid = options.split(',').find_map(|o| o.strip_prefix("user_id=")?.parse().ok());
+        let mounted = MountTableEntry {
+            device_number: text(device),
             root: text(root),
-            kind: text(kind),
+            fs_type: text(kind),
             source: text(source),
-            user,
+            owner_uid,
         };
         found.push((unescape(point), mounted));
     }
@@ -119,7 +122,7 @@ mod tests {
             40 22 0:35 / /mnt/a\\040b rw,nodev shared:1 - fuse.ebb ebb rw\n\
             41 40 0:36 / /mnt/a\\040b rw - tmpfs tmpfs rw\n";
         let m = find_topmost_mount(text, b"/mnt/a b").expect("there");
-        assert_eq!((m.device.as_str(), m.kind.as_str()), ("0:36", "tmpfs"));
+        assert_eq!((m.device_number.as_str(), m.fs_type.as_str()), ("0:36", "tmpfs"));
         assert_eq!(find_topmost_mount(text, b"/mnt"), None);
         assert_eq!(find_topmost_mount(b"garbage\n\n", b"/"), None);
     }

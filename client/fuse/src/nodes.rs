@@ -10,188 +10,221 @@
 //! additional node id, too. That id is computed from the file's lineage (its count of objects), and
 //! needs no record.
 
-use crate::notes::{MountRecord, Node, Notes};
-use ebb_client::{Attr, DelegatedAttrs, FileKind, InodeId, Note};
+use crate::notes::{FuseDirNode, MountJournalRecord, MountJournalWriter};
+use ebb_client::{Attr, DelegatedInodeAttrs, FileKind, InodeId, TakeoverNote};
 use ebb_dataplane_protocol::Lineage;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The tracked directories are hashed into 2^11 = 2,048 groups. Each group is saved as one record
 /// in the journal.
-const NODE_GROUP_BITS: u32 = 11;
+const HASH_BUCKET_BITS: u32 = 11;
 /// Maximum number of FUSE node ids in one hash group. When it is reached, the oldest directory that
 /// has no additional node id is no longer tracked.
-const NODES_PER_GROUP_MAX: usize = 50;
+const NODES_PER_HASH_BUCKET_MAX: usize = 50;
 /// Maximum number of FUSE node ids for one inode. When it is reached, the inode's oldest node id is
 /// reused.
-const NODES_PER_INODE_MAX: usize = 32;
+const FUSE_NODE_IDS_PER_INODE_MAX: usize = 32;
 
 #[derive(Debug, Default)]
-struct NodeGroup {
+struct DirNodeHashBucket {
     /// The FUSE nodes of the directories in this hash group, oldest first.
-    nodes: Vec<Node>,
-    note: Option<Note>,
+    fuse_nodes: Vec<FuseDirNode>,
+    takeover_note: Option<TakeoverNote>,
 }
 
 /// Tracks the FUSE node ids of the directories that the kernel knows, with each node's parent.
 #[derive(Debug, Default)]
-pub(crate) struct Nodes {
-    node_groups: Mutex<HashMap<u64, NodeGroup>>,
-    notes: Notes,
+pub(crate) struct FuseNodeTable {
+    hash_buckets: Mutex<HashMap<u64, DirNodeHashBucket>>,
+    mount_journal: MountJournalWriter,
 }
 
 /// All FUSE node ids that an inode can have. The first is the inode's own number.
 fn possible_node_ids(inode: InodeId) -> impl Iterator<Item = u64> {
-    [inode.number()].into_iter().chain(inode.other_st_inos()).take(NODES_PER_INODE_MAX)
+    [inode.to_st_ino()].into_iter().chain(inode.st_ino_aliases()).take(FUSE_NODE_IDS_PER_INODE_MAX)
 }
 
 /// The FUSE node id of an inode that is not a directory. The id changes each time the file's S3
 /// object is replaced, so that the kernel doesn't mix their pages.
-pub(crate) fn file_node(a: &Attr) -> u64 {
-    let replaced = a.lineage.0.saturating_sub(1) as usize;
-    possible_node_ids(a.inode).nth(replaced % NODES_PER_INODE_MAX).unwrap_or(a.inode.number())
+pub(crate) fn current_fuse_node_id(a: &Attr) -> u64 {
+    let replaced = a.object_lineage.0.saturating_sub(1) as usize;
+    possible_node_ids(a.inode)
+        .nth(replaced % FUSE_NODE_IDS_PER_INODE_MAX)
+        .unwrap_or(a.inode.to_st_ino())
 }
 
 /// The FUSE node ids that a file has had, one for each of its S3 objects up to `lineage`. For
 /// `None`: all node ids that the file can have.
-pub(crate) fn file_nodes(inode: InodeId, lineage: Option<Lineage>) -> impl Iterator<Item = u64> {
+pub(crate) fn node_ids_up_to_lineage(
+    inode: InodeId,
+    lineage: Option<Lineage>,
+) -> impl Iterator<Item = u64> {
     possible_node_ids(inode)
-        .take(lineage.map_or(NODES_PER_INODE_MAX, |lineage| lineage.0.max(1) as usize))
+        .take(lineage.map_or(FUSE_NODE_IDS_PER_INODE_MAX, |lineage| lineage.0.max(1) as usize))
 }
 
 /// The hash group in which a directory's nodes are tracked. The hash isn't random, because the
 /// mount's next server process must compute the same group.
-fn node_group_of(inode: InodeId) -> u64 {
-    inode.number().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - NODE_GROUP_BITS)
+fn hash_bucket_index(inode: InodeId) -> u64 {
+    inode.to_st_ino().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - HASH_BUCKET_BITS)
 }
 
-impl NodeGroup {
-    fn of(&self, inode: InodeId) -> impl Iterator<Item = &Node> {
-        self.nodes.iter().filter(move |node| node.inode == inode)
+impl DirNodeHashBucket {
+    fn nodes_of_inode(&self, inode: InodeId) -> impl Iterator<Item = &FuseDirNode> {
+        self.fuse_nodes.iter().filter(move |node| node.inode == inode)
     }
 
-    fn take_oldest(&mut self, is_wanted: impl Fn(&Self, &Node) -> bool) -> Option<Node> {
-        let at = self.nodes.iter().position(|node| is_wanted(self, node))?;
-        Some(self.nodes.remove(at))
+    fn remove_oldest_matching(
+        &mut self,
+        is_wanted: impl Fn(&Self, &FuseDirNode) -> bool,
+    ) -> Option<FuseDirNode> {
+        let at = self.fuse_nodes.iter().position(|node| is_wanted(self, node))?;
+        Some(self.fuse_nodes.remove(at))
     }
 
-    fn save(&mut self, notes: &Notes) {
-        notes.write(&mut self.note, || MountRecord::Nodes(self.nodes.clone()));
-        self.note.take_if(|_| self.nodes.is_empty());
+    fn write_to_journal(&mut self, notes: &MountJournalWriter) {
+        notes.write_record(&mut self.takeover_note, || {
+            MountJournalRecord::Nodes(self.fuse_nodes.clone())
+        });
+        self.takeover_note.take_if(|_| self.fuse_nodes.is_empty());
     }
 }
 
-impl Nodes {
-    pub(crate) fn new(notes: Notes) -> Self {
-        Self { node_groups: Mutex::default(), notes }
+impl FuseNodeTable {
+    pub(crate) fn new(mount_journal: MountJournalWriter) -> Self {
+        Self { hash_buckets: Mutex::default(), mount_journal }
     }
 
-    fn all(&self) -> MutexGuard<'_, HashMap<u64, NodeGroup>> {
-        self.node_groups.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_hash_buckets(&self) -> MutexGuard<'_, HashMap<u64, DirNodeHashBucket>> {
+        self.hash_buckets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Restores one hash group of directory nodes from the journal of the mount's previous server
     /// process.
-    pub(crate) fn inherit(&self, nodes: &[Node], note: Note) {
-        let nodes: Vec<_> = nodes.iter().map(|node| Node { lookups: 1, ..*node }).collect();
-        if let Some(group) = nodes.first().map(|node| node_group_of(node.inode)) {
-            self.all().insert(group, NodeGroup { nodes, note: Some(note) });
+    pub(crate) fn restore_hash_bucket(&self, nodes: &[FuseDirNode], note: TakeoverNote) {
+        let nodes: Vec<_> =
+            nodes.iter().map(|node| FuseDirNode { lookup_count: 1, ..*node }).collect();
+        if let Some(group) = nodes.first().map(|node| hash_bucket_index(node.inode)) {
+            self.lock_hash_buckets()
+                .insert(group, DirNodeHashBucket { fuse_nodes: nodes, takeover_note: Some(note) });
         }
     }
 
     /// Counts a look-up of the directory `inode` in the directory with the node id `parent`, and
     /// returns the node id for the reply. If the kernel knows the directory only under another
     /// parent, a new node id is used.
-    pub(crate) fn look_up(&self, inode: InodeId, parent: u64) -> u64 {
-        let mut all = self.all();
-        let group = all.entry(node_group_of(inode)).or_default();
-        if let Some(node) = group.nodes.iter_mut().find(|n| (n.inode, n.parent) == (inode, parent))
+    pub(crate) fn node_id_for_lookup(&self, inode: InodeId, parent_node_id: u64) -> u64 {
+        let mut all = self.lock_hash_buckets();
+        let group = all.entry(hash_bucket_index(inode)).or_default();
+        if let Some(node) = group
+            .fuse_nodes
+            .iter_mut()
+            .find(|n| (n.inode, n.parent_node_id) == (inode, parent_node_id))
         {
-            node.lookups += 1;
-            return node.number;
+            node.lookup_count += 1;
+            return node.node_id;
         }
-        if group.nodes.len() >= NODES_PER_GROUP_MAX {
-            let is_usual = |node: &Node| node.number == node.inode.number();
-            group.take_oldest(|all, node| node.inode != inode && all.of(node.inode).all(is_usual));
+        if group.fuse_nodes.len() >= NODES_PER_HASH_BUCKET_MAX {
+            let is_usual = |node: &FuseDirNode| node.node_id == node.inode.to_st_ino();
+            group.remove_oldest_matching(|all, node| {
+                node.inode != inode && all.nodes_of_inode(node.inode).all(is_usual)
+            });
         }
         let free = possible_node_ids(inode)
-            .find(|number| group.of(inode).all(|node| node.number != *number));
-        let oldest = group.take_oldest(|_, node| free.is_none() && node.inode == inode);
-        let (number, lookups) =
-            oldest.map_or((free.unwrap_or(inode.number()), 0), |old| (old.number, old.lookups));
-        group.nodes.push(Node { inode, number, parent, lookups: lookups + 1, ..Node::default() });
-        group.save(&self.notes);
-        number
+            .find(|number| group.nodes_of_inode(inode).all(|node| node.node_id != *number));
+        let oldest = group.remove_oldest_matching(|_, node| free.is_none() && node.inode == inode);
+        let (node_id, lookups) = oldest
+            .map_or((free.unwrap_or(inode.to_st_ino()), 0), |old| (old.node_id, old.lookup_count));
+        group.fuse_nodes.push(FuseDirNode {
+            inode,
+            node_id,
+            parent_node_id,
+            lookup_count: lookups + 1,
+            ..FuseDirNode::default()
+        });
+        group.write_to_journal(&self.mount_journal);
+        node_id
     }
 
     /// Records that a rename has moved the directory `inode` from the parent with the FUSE node id
     /// `from` to the parent `to`.
-    pub(crate) fn record_rename(&self, inode: InodeId, from: u64, to: u64) {
-        let mut all = self.all();
-        let Some(group) = all.get_mut(&node_group_of(inode)) else { return };
-        for node in group.nodes.iter_mut().filter(|node| node.inode == inode) {
-            node.parent = match node.parent {
+    pub(crate) fn record_parent_change(&self, inode: InodeId, from: u64, to: u64) {
+        let mut all = self.lock_hash_buckets();
+        let Some(group) = all.get_mut(&hash_bucket_index(inode)) else { return };
+        for node in group.fuse_nodes.iter_mut().filter(|node| node.inode == inode) {
+            node.parent_node_id = match node.parent_node_id {
                 parent if parent == from => to,
                 parent if parent == to => 0,
                 parent => parent,
             };
         }
-        group.save(&self.notes);
+        group.write_to_journal(&self.mount_journal);
     }
 
     /// Handles a FORGET: subtracts `lookups` from the look-up count of the FUSE node id `number`.
     /// Returns whether the kernel now has no node of that inode left.
     pub(crate) fn forget(&self, number: u64, lookups: u64) -> bool {
-        let (mut all, inode) = (self.all(), InodeId::from_st_ino(number));
-        let Some(group) = all.get_mut(&node_group_of(inode)) else { return true };
-        if let Some(node) = group.nodes.iter_mut().find(|node| node.number == number) {
-            node.lookups = node.lookups.saturating_sub(lookups);
-            group.nodes.retain(|node| node.lookups > 0);
-            group.save(&self.notes);
+        let (mut all, inode) = (self.lock_hash_buckets(), InodeId::from_st_ino(number));
+        let Some(group) = all.get_mut(&hash_bucket_index(inode)) else { return true };
+        if let Some(node) = group.fuse_nodes.iter_mut().find(|node| node.node_id == number) {
+            node.lookup_count = node.lookup_count.saturating_sub(lookups);
+            group.fuse_nodes.retain(|node| node.lookup_count > 0);
+            group.write_to_journal(&self.mount_journal);
         }
-        group.of(inode).next().is_none()
+        group.nodes_of_inode(inode).next().is_none()
     }
 
     /// The FUSE node ids under which the kernel may know an inode, the newest last.
-    pub(crate) fn of(&self, inode: InodeId) -> Vec<u64> {
-        let all = self.all();
-        let nodes = all.get(&node_group_of(inode)).into_iter().flat_map(|group| group.of(inode));
-        let numbers: Vec<_> = nodes.map(|node| node.number).collect();
-        if numbers.is_empty() { vec![inode.number()] } else { numbers }
+    pub(crate) fn node_ids_of(&self, inode: InodeId) -> Vec<u64> {
+        let all = self.lock_hash_buckets();
+        let nodes = all
+            .get(&hash_bucket_index(inode))
+            .into_iter()
+            .flat_map(|group| group.nodes_of_inode(inode));
+        let numbers: Vec<_> = nodes.map(|node| node.node_id).collect();
+        if numbers.is_empty() { vec![inode.to_st_ino()] } else { numbers }
     }
 
     /// The parent of a directory, if the kernel knows the directory under exactly one parent.
     pub(crate) fn parent(&self, inode: InodeId) -> Option<InodeId> {
-        let all = self.all();
-        let mut parents = all.get(&node_group_of(inode))?.of(inode).map(|node| node.parent);
+        let all = self.lock_hash_buckets();
+        let mut parents = all
+            .get(&hash_bucket_index(inode))?
+            .nodes_of_inode(inode)
+            .map(|node| node.parent_node_id);
         let only = parents.next().filter(|parent| *parent != 0 && parents.next().is_none());
         only.map(InodeId::from_st_ino)
     }
 
     /// Records the attributes that the kernel gets of a directory.
-    pub(crate) fn record(&self, a: &Attr) {
-        let (mut all, mut is_due) = (self.all(), a.nlink == 0);
-        let Some(group) = all.get_mut(&node_group_of(a.inode)) else { return };
+    pub(crate) fn record_dir_attr(&self, a: &Attr) {
+        let (mut all, mut is_due) = (self.lock_hash_buckets(), a.nlink == 0);
+        let Some(group) = all.get_mut(&hash_bucket_index(a.inode)) else { return };
         // Moves the directory to the end of its hash group, so that a directory in use is the last
         // to be evicted.
-        group.nodes.sort_by_key(|node| node.inode == a.inode);
-        for node in group.nodes.iter_mut().filter(|node| node.inode == a.inode) {
+        group.fuse_nodes.sort_by_key(|node| node.inode == a.inode);
+        for node in group.fuse_nodes.iter_mut().filter(|node| node.inode == a.inode) {
             // Only a change of mode, owner or volume is journaled at once. The times change with
             // each new entry, which is not worth a journal write.
-            let DelegatedAttrs { mode, uid, gid, .. } = node.last;
+            let DelegatedInodeAttrs { mode, uid, gid, .. } = node.last_known_attrs;
             is_due |= (mode, uid, gid, node.volume) != (a.mode, a.uid, a.gid, a.volume);
-            (node.last, node.volume) = (a.into(), a.volume);
+            (node.last_known_attrs, node.volume) = (a.into(), a.volume);
         }
         if is_due {
-            group.save(&self.notes);
+            group.write_to_journal(&self.mount_journal);
         }
     }
 
     /// The last known attributes of a directory, for answering the kernel after the directory was
     /// removed. `None` if the mount no longer tracks the directory.
     pub(crate) fn removed_dir_attr(&self, inode: InodeId) -> Option<Attr> {
-        let Node { last, volume, .. } = *self.all().get(&node_group_of(inode))?.of(inode).next()?;
-        let DelegatedAttrs { mode, uid, gid, atime, mtime, ctime } = last;
+        let FuseDirNode { last_known_attrs, volume, .. } = *self
+            .lock_hash_buckets()
+            .get(&hash_bucket_index(inode))?
+            .nodes_of_inode(inode)
+            .next()?;
+        let DelegatedInodeAttrs { mode, uid, gid, atime, mtime, ctime } = last_known_attrs;
         Some(Attr {
             mode,
             uid,
@@ -206,8 +239,10 @@ impl Nodes {
 
     /// Whether the kernel knows a directory under several FUSE node ids. Then a change through one
     /// node id doesn't update the kernel's cache for the others.
-    pub(crate) fn has_several_nodes(&self, inode: InodeId) -> bool {
-        self.all().get(&node_group_of(inode)).is_some_and(|group| group.of(inode).count() > 1)
+    pub(crate) fn has_several_node_ids(&self, inode: InodeId) -> bool {
+        self.lock_hash_buckets()
+            .get(&hash_bucket_index(inode))
+            .is_some_and(|group| group.nodes_of_inode(inode).count() > 1)
     }
 }
 
@@ -218,11 +253,11 @@ mod tests {
 
     #[test]
     fn a_removed_directory_is_known_until_the_kernel_drops_it() {
-        let (nodes, inode) = (Nodes::default(), InodeId::new(7, Incarnation(1), 8));
+        let (nodes, inode) = (FuseNodeTable::default(), InodeId::new(7, Incarnation(1), 8));
         let dir = Attr { mode: 0o700, nlink: 2, ..Attr::blank(inode, FileKind::Directory) };
         assert_eq!(nodes.removed_dir_attr(inode), None, "never seen");
-        let node = nodes.look_up(inode, 10);
-        nodes.record(&dir);
+        let node = nodes.node_id_for_lookup(inode, 10);
+        nodes.record_dir_attr(&dir);
         assert_eq!(nodes.removed_dir_attr(inode), Some(Attr { nlink: 0, ..dir }));
         assert!(nodes.forget(node, 1) && nodes.removed_dir_attr(inode).is_none());
     }
@@ -231,24 +266,31 @@ mod tests {
     fn a_node_has_one_parent_until_the_kernel_moves_or_forgets_it() {
         for incarnation in [1, 2, 1_000, 20_000] {
             let (nodes, dir) =
-                (Nodes::default(), InodeId::new(7, Incarnation(incarnation), 12_345));
-            assert_eq!([nodes.look_up(dir, 10), nodes.look_up(dir, 10)], [dir.number(); 2]);
-            nodes.record_rename(dir, 10, 20);
-            assert_eq!(nodes.look_up(dir, 20), dir.number(), "this mount has moved it");
+                (FuseNodeTable::default(), InodeId::new(7, Incarnation(incarnation), 12_345));
+            assert_eq!(
+                [nodes.node_id_for_lookup(dir, 10), nodes.node_id_for_lookup(dir, 10)],
+                [dir.to_st_ino(); 2]
+            );
+            nodes.record_parent_change(dir, 10, 20);
+            assert_eq!(
+                nodes.node_id_for_lookup(dir, 20),
+                dir.to_st_ino(),
+                "this mount has moved it"
+            );
             assert_eq!(nodes.parent(dir), Some(InodeId::from_st_ino(20)));
-            let other = nodes.look_up(dir, 30);
+            let other = nodes.node_id_for_lookup(dir, 30);
             assert_eq!(nodes.parent(dir), None, "another client has moved it");
             assert!(
-                other != dir.number()
+                other != dir.to_st_ino()
                     && InodeId::from_st_ino(other) == dir
-                    && nodes.has_several_nodes(dir)
+                    && nodes.has_several_node_ids(dir)
             );
-            assert!(!nodes.forget(dir.number(), 2) && nodes.has_several_nodes(dir));
-            assert!(!nodes.forget(dir.number(), 1) && nodes.of(dir) == [other]);
+            assert!(!nodes.forget(dir.to_st_ino(), 2) && nodes.has_several_node_ids(dir));
+            assert!(!nodes.forget(dir.to_st_ino(), 1) && nodes.node_ids_of(dir) == [other]);
             (100..200).for_each(|parent| {
-                assert_eq!(InodeId::from_st_ino(nodes.look_up(dir, parent)), dir)
+                assert_eq!(InodeId::from_st_ino(nodes.node_id_for_lookup(dir, parent)), dir)
             });
-            assert!(nodes.of(dir).len() <= NODES_PER_INODE_MAX);
+            assert!(nodes.node_ids_of(dir).len() <= FUSE_NODE_IDS_PER_INODE_MAX);
         }
     }
 }

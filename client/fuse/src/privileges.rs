@@ -1,12 +1,12 @@
 //! Removes set-user-ID and set-group-ID bits when a user other than root changes a file.
 
-use crate::shim::Shared;
+use crate::shim::MountState;
 use ebb_client::{FileHandle, InodeId, Result};
 
-impl Shared {
+impl MountState {
     /// Handles fallocate(2): grows the file to at least `end` bytes. With `clears_setid_bits`,
     /// first clears the set-user-ID and set-group-ID bits.
-    pub(crate) async fn extend(
+    pub(crate) async fn fallocate(
         &self,
         inode: InodeId,
         handle: FileHandle,
@@ -15,7 +15,7 @@ impl Shared {
     ) -> Result<()> {
         if clears_setid_bits && self.fs.has_setid_bits(handle)? {
             self.fs.clear_setid_bits(self.fs.getattr(inode).await?).await?;
-            self.kernel.forget(inode);
+            self.kernel_cache.invalidate_attrs(inode);
         }
         self.fs.extend(handle, end).await
     }

@@ -1,6 +1,6 @@
 //! Finds the processes of a mount through /proc: its supervisor, and servers that have died.
 
-use crate::link::Link;
+use crate::link::SeqpacketSocket;
 use crate::mountinfo;
 use nix::unistd::{Pid, geteuid};
 use rustix::net::SocketAddrUnix;
@@ -40,26 +40,33 @@ pub(crate) fn has_dead_unsupervised_server() -> bool {
 
 /// The prefix of the name of a supervisor's socket. The rest is random, because any user could take
 /// a predictable name first.
-fn socket_prefix(device: &str) -> String {
+fn supervisor_socket_name_prefix(device: &str) -> String {
     format!("ebb-supervisor-{device}-")
 }
 
 /// Opens the socket by which [`find_supervisor`] finds this process.
-pub(crate) fn listen(device: &str) -> io::Result<Link> {
-    let name = format!("{}{:x}", socket_prefix(device), RandomState::new().hash_one(device));
-    Link::listen(&SocketAddrUnix::new_abstract_name(name.as_bytes())?)
+pub(crate) fn bind_supervisor_socket(device: &str) -> io::Result<SeqpacketSocket> {
+    let name = format!(
+        "{}{:x}",
+        supervisor_socket_name_prefix(device),
+        RandomState::new().hash_one(device)
+    );
+    SeqpacketSocket::listen(&SocketAddrUnix::new_abstract_name(name.as_bytes())?)
 }
 
 /// A link to the supervisor of the mount at an absolute path, if it is in this network namespace.
-pub(crate) fn find_supervisor(path: &Path) -> Option<Link> {
-    let (mounted, sockets) = (mountinfo::at(path)?, std::fs::read("/proc/net/unix").ok()?);
-    let (prefix, sockets) = (socket_prefix(&mounted.device), String::from_utf8_lossy(&sockets));
-    let connect = |name: &str| -> io::Result<(Link, u32)> {
-        let socket = Link::connect(&SocketAddrUnix::new_abstract_name(name.as_bytes())?)?;
-        socket.peer().map(|user| (socket, user))
+pub(crate) fn find_supervisor(path: &Path) -> Option<SeqpacketSocket> {
+    let (mounted, sockets) =
+        (mountinfo::find_mount_at(path)?, std::fs::read("/proc/net/unix").ok()?);
+    let (prefix, sockets) =
+        (supervisor_socket_name_prefix(&mounted.device_number), String::from_utf8_lossy(&sockets));
+    let connect = |name: &str| -> io::Result<(SeqpacketSocket, u32)> {
+        let socket =
+            SeqpacketSocket::connect(&SocketAddrUnix::new_abstract_name(name.as_bytes())?)?;
+        socket.peer_uid().map(|user| (socket, user))
     };
     let names = sockets.lines().filter_map(|line| Some(line.split_once(" @")?.1));
     let mut links = names.filter(|name| name.starts_with(&prefix)).filter_map(|n| connect(n).ok());
-    let trusted = [Some(0), Some(geteuid().as_raw()), mounted.user];
+    let trusted = [Some(0), Some(geteuid().as_raw()), mounted.owner_uid];
     links.find(|(_, user)| trusted.contains(&Some(*user))).map(|(link, _)| link)
 }

@@ -7,9 +7,9 @@
 use crate::connection::{Connection, Reply};
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};
 use crate::mount::MountConfig;
-use crate::notes::{MountRecord, Notes};
-use crate::shim::Shared;
-use ebb_client::{FileSystem, InodeId, Note, SystemCall};
+use crate::notes::{MountJournalRecord, MountJournalWriter};
+use crate::shim::MountState;
+use ebb_client::{FileSystem, InodeId, Syscall, TakeoverNote};
 use std::io;
 use std::os::fd::OwnedFd;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
@@ -20,108 +20,112 @@ use tokio::sync::{SetOnce, mpsc};
 
 /// If the kernel can't resend requests, the ids of the unanswered requests are written to the
 /// journal each time the request ids have grown by this much.
-const JOURNAL_REQUESTS_EVERY_IDS: u64 = 1 << 14;
+const REQUEST_IDS_PER_CHECKPOINT: u64 = 1 << 14;
 /// The environment variable with which tests make the mount behave as if the kernel couldn't resend
 /// requests.
 const NO_RESEND_ENV_VAR: &str = "EBB_FUSE_NO_RESEND";
 
 /// The mount's own journal records, as the previous server process has left them.
 #[derive(Default)]
-pub(crate) struct InheritedState {
-    pub(crate) notes: Notes,
-    pub(crate) mount_records: Vec<(MountRecord, Note)>,
+pub(crate) struct PreviousServerState {
+    pub(crate) mount_journal: MountJournalWriter,
+    pub(crate) takeover_notes: Vec<(MountJournalRecord, TakeoverNote)>,
     /// Whether the journal has the previous process's session, and so tells which resent requests
     /// have already had their effects.
-    pub(crate) has_session: bool,
+    pub(crate) has_journaled_client_session: bool,
 }
 
 /// A connection to the kernel that is being served.
-pub(crate) struct Session {
-    server: Arc<Server>,
-    mount_records: Vec<(MountRecord, Note)>,
+pub(crate) struct FuseSession {
+    dispatcher: Arc<RequestDispatcher>,
+    inherited_takeover_notes: Vec<(MountJournalRecord, TakeoverNote)>,
     /// Receives the result of each request-reading thread when that thread exits.
     thread_results: mpsc::Receiver<io::Result<()>>,
 }
 
-struct Server {
+struct RequestDispatcher {
     connection: Arc<Connection>,
     config: MountConfig,
     runtime: Handle,
-    shared: SetOnce<Arc<Shared>>,
-    notes: Notes,
-    has_session: bool,
-    can_resend: AtomicBool,
+    mount_state: SetOnce<Arc<MountState>>,
+    mount_journal: MountJournalWriter,
+    has_journaled_client_session: bool,
+    can_kernel_resend_requests: AtomicBool,
     /// The unique id of the kernel request at which the unanswered requests were last written to
     /// the journal.
     last_journaled_request_id: AtomicU64,
-    requests: Mutex<Option<Note>>,
+    unanswered_requests_note: Mutex<Option<TakeoverNote>>,
 }
 
-impl Session {
+impl FuseSession {
     /// Starts the threads that read the kernel's requests. When this returns, the requests that the
     /// previous server process left unanswered have been read again.
-    pub(crate) fn begin(
+    pub(crate) fn start_request_threads(
         device: OwnedFd,
         config: &MountConfig,
-        state: InheritedState,
+        state: PreviousServerState,
     ) -> io::Result<Self> {
-        let InheritedState { notes, mut mount_records, has_session } = state;
+        let PreviousServerState { mount_journal, mut takeover_notes, has_journaled_client_session } =
+            state;
         let device = Device::new(device);
-        let can_resend = std::env::var_os(NO_RESEND_ENV_VAR).is_none() && device.resend();
-        let requests =
-            mount_records.extract_if(.., |(n, _)| matches!(n, MountRecord::Requests { .. })).next();
+        let can_resend = std::env::var_os(NO_RESEND_ENV_VAR).is_none()
+            && device.try_resend_unanswered_requests();
+        let requests = takeover_notes
+            .extract_if(.., |(n, _)| matches!(n, MountJournalRecord::Requests { .. }))
+            .next();
         let (requests, note) = requests.unzip();
-        if !can_resend && has_session {
-            fail_unanswered(&device, requests);
+        if !can_resend && has_journaled_client_session {
+            fail_unanswered_requests(&device, requests);
         }
-        let server = Arc::new(Server {
+        let server = Arc::new(RequestDispatcher {
             connection: Connection::new(device),
             config: config.clone(),
             runtime: Handle::current(),
-            shared: SetOnce::new(),
-            notes,
-            has_session,
-            can_resend: can_resend.into(),
+            mount_state: SetOnce::new(),
+            mount_journal,
+            has_journaled_client_session,
+            can_kernel_resend_requests: can_resend.into(),
             last_journaled_request_id: 0.into(),
-            requests: Mutex::new(note),
+            unanswered_requests_note: Mutex::new(note),
         });
         tokio::spawn(Connection::interrupt_direct_io(Arc::downgrade(&server.connection)));
         let device = &server.connection.device;
-        device.set_waiting(false)?;
+        device.set_blocking(false)?;
         match server.read_requests() {
             Err(e) if e.kind() != io::ErrorKind::WouldBlock => return Err(e),
-            _ => device.set_waiting(true)?,
+            _ => device.set_blocking(true)?,
         }
-        let threads = config.threads.clamp(1, 16);
+        let threads = config.request_thread_count.clamp(1, 16);
         let (end, thread_results) = mpsc::channel(threads);
         for _ in 0..threads {
             let (server, end) = (Arc::clone(&server), end.clone());
             let serve = move || drop(end.try_send(server.read_requests()));
             std::thread::Builder::new().name("ebb-fuse".to_owned()).spawn(serve)?;
         }
-        Ok(Self { server, mount_records, thread_results })
+        Ok(Self { dispatcher: server, inherited_takeover_notes: takeover_notes, thread_results })
     }
 
     /// The unanswered system calls that the kernel has resent, because the mount's previous server
     /// process had read them.
-    pub(crate) fn repeated(&self) -> Vec<Arc<SystemCall>> {
-        let all = self.server.connection.unanswered_calls().into_iter();
+    pub(crate) fn resent_syscalls(&self) -> Vec<Arc<Syscall>> {
+        let all = self.dispatcher.connection.pending_syscalls().into_iter();
         all.filter(|(unique, _)| unique & RESENT_BIT != 0).map(|(_, call)| call).collect()
     }
 
     /// Attaches the connected file system `fs`, so that waiting and new kernel requests are
     /// answered from now on.
-    pub(crate) fn open(&mut self, fs: &FileSystem) {
-        let Server { connection, config, runtime, notes, .. } = &*self.server;
-        let shared = Shared::new(fs, connection, config, runtime, notes);
-        shared.inherit(std::mem::take(&mut self.mount_records));
+    pub(crate) fn attach_file_system(&mut self, fs: &FileSystem) {
+        let RequestDispatcher { connection, config, runtime, mount_journal, .. } =
+            &*self.dispatcher;
+        let shared = MountState::new(fs, connection, config, runtime, mount_journal);
+        shared.restore_from_journal(std::mem::take(&mut self.inherited_takeover_notes));
         let shared = Arc::new(shared);
-        shared.register_page_invalidation();
-        let _ = self.server.shared.set(shared);
+        shared.register_page_cache_invalidator();
+        let _ = self.dispatcher.mount_state.set(shared);
     }
 
     /// Returns when the file system is not mounted any more.
-    pub(crate) async fn ended(&mut self) -> io::Result<()> {
+    pub(crate) async fn wait_for_unmount(&mut self) -> io::Result<()> {
         self.thread_results.recv().await.unwrap_or(Ok(()))
     }
 }
@@ -130,77 +134,80 @@ impl Session {
 /// can't resend them. The exact ids are unknown, so all ids near the last journaled id are tried.
 /// The kernel's request ids go up in steps of two, and it ignores a reply to an id that isn't
 /// waiting.
-fn fail_unanswered(device: &Device, requests: Option<MountRecord>) {
+fn fail_unanswered_requests(device: &Device, requests: Option<MountJournalRecord>) {
     let (recent, unanswered) = match requests {
-        Some(MountRecord::Requests { recent, unanswered }) => (recent, unanswered),
+        Some(MountJournalRecord::Requests { recent, unanswered }) => (recent, unanswered),
         _ => (0, Vec::new()),
     };
-    let near = (recent.saturating_sub(JOURNAL_REQUESTS_EVERY_IDS).max(2)
-        ..recent + 2 * JOURNAL_REQUESTS_EVERY_IDS)
+    let near = (recent.saturating_sub(REQUEST_IDS_PER_CHECKPOINT).max(2)
+        ..recent + 2 * REQUEST_IDS_PER_CHECKPOINT)
         .step_by(2);
-    let failed = near.chain(unanswered).filter(|n| device.reply(*n, Err(libc::EIO))).count();
+    let failed = near.chain(unanswered).filter(|n| device.try_reply(*n, Err(libc::EIO))).count();
     tracing::warn!(
         failed,
         "this kernel can't send requests again (Linux 6.9 can): calls that were under way get EIO"
     );
 }
 
-impl Server {
+impl RequestDispatcher {
     fn read_requests(self: &Arc<Self>) -> io::Result<()> {
-        let mut buffer = Device::buffer();
+        let mut buffer = Device::alloc_request_buffer();
         while let Some(bytes) = self.connection.device.read(&mut buffer)? {
             let Some(request) = Request::parse(bytes) else {
                 return Err(io::Error::other("the descriptor is not one of /dev/fuse"));
             };
-            self.receive(bytes, request);
+            self.dispatch_request(bytes, request);
         }
         Ok(())
     }
 
-    fn receive(self: &Arc<Self>, bytes: &[u8], request: Request<'_>) {
+    fn dispatch_request(self: &Arc<Self>, bytes: &[u8], request: Request<'_>) {
         let device = &self.connection.device;
-        if !self.can_resend.load(Relaxed) {
+        if !self.can_kernel_resend_requests.load(Relaxed) {
             self.journal_unanswered_requests(request.unique & !1);
         }
         match &request.operation {
             Operation::Init(init) => {
-                self.can_resend.store(
-                    init.can_resend() && std::env::var_os(NO_RESEND_ENV_VAR).is_none(),
+                self.can_kernel_resend_requests.store(
+                    init.can_resend_unanswered_requests()
+                        && std::env::var_os(NO_RESEND_ENV_VAR).is_none(),
                     Relaxed,
                 );
-                let reply = init.reply(!self.config.local_locks);
+                let reply = init.negotiate_init_reply(!self.config.local_locks);
                 if reply.is_none() {
                     tracing::error!(version = ?init.version, "this kernel's FUSE is too old: a mount needs Linux 4.20");
                 }
-                device.reply(request.unique, reply.as_deref().ok_or(libc::EPROTO));
+                device.try_reply(request.unique, reply.as_deref().ok_or(libc::EPROTO));
             }
-            Operation::Destroy => drop(device.reply(request.unique, Ok(&[]))),
+            Operation::Destroy => drop(device.try_reply(request.unique, Ok(&[]))),
             Operation::Interrupt(unique) => match self.connection.interrupt(*unique) {
                 Some(watch) => drop(self.runtime.spawn(watch)),
                 // The interrupted request is unknown here: it is answered, or not recorded yet.
                 // After EAGAIN the kernel repeats the interrupt if that request still waits.
-                None => drop(device.reply(request.unique, Err(libc::EAGAIN))),
+                None => drop(device.try_reply(request.unique, Err(libc::EAGAIN))),
             },
             Operation::Forget(nodes) => {
-                self.shared.get().inspect(|shared| shared.forget(nodes));
+                self.mount_state.get().inspect(|shared| shared.forget_lookups(nodes));
             }
             // Without a journal, there is no telling whether the previous server process has
             // already carried out this resent change. So it fails instead of possibly being applied
             // twice.
             operation
-                if request.is_resent() && !self.has_session && operation.is_non_idempotent() =>
+                if request.is_resent()
+                    && !self.has_journaled_client_session
+                    && operation.is_non_idempotent() =>
             {
-                device.reply(request.unique, Err(libc::EIO));
+                device.try_reply(request.unique, Err(libc::EIO));
             }
             operation => {
-                let reply = self.connection.begin(&request);
-                match self.shared.get() {
+                let reply = self.connection.register_request(&request);
+                match self.mount_state.get() {
                     Some(s)
                         if !operation
-                            .file()
-                            .is_some_and(|file| s.fs.is_unjournaled_open_file(file)) =>
+                            .file_handle()
+                            .is_some_and(|file| s.fs.is_unjournaled_handle(file)) =>
                     {
-                        s.answer(request, reply);
+                        s.dispatch_request(request, reply);
                     }
                     _ => drop(
                         self.runtime.spawn(Arc::clone(self).answer_later(bytes.to_vec(), reply)),
@@ -210,14 +217,20 @@ impl Server {
         }
     }
 
-    fn journal_unanswered_requests(&self, recent: u64) {
-        if recent >= self.last_journaled_request_id.load(Relaxed) + JOURNAL_REQUESTS_EVERY_IDS {
-            let mut note = self.requests.lock().unwrap_or_else(PoisonError::into_inner);
-            let recent = self.last_journaled_request_id.fetch_max(recent, Relaxed).max(recent);
+    fn journal_unanswered_requests(&self, recent_request_id: u64) {
+        if recent_request_id
+            >= self.last_journaled_request_id.load(Relaxed) + REQUEST_IDS_PER_CHECKPOINT
+        {
+            let mut note =
+                self.unanswered_requests_note.lock().unwrap_or_else(PoisonError::into_inner);
+            let recent_request_id = self
+                .last_journaled_request_id
+                .fetch_max(recent_request_id, Relaxed)
+                .max(recent_request_id);
             let unanswered =
-                self.connection.unanswered_calls().into_iter().map(|(unique, _)| unique);
-            self.notes.write(&mut note, || MountRecord::Requests {
-                recent,
+                self.connection.pending_syscalls().into_iter().map(|(unique, _)| unique);
+            self.mount_journal.write_record(&mut note, || MountJournalRecord::Requests {
+                recent: recent_request_id,
                 unanswered: unanswered.collect(),
             });
         }
@@ -231,39 +244,42 @@ impl Server {
         // timeout, because they have state to clean up.
         let must_run = request.is_resent()
             || matches!(request.operation, Operation::Flush(..) | Operation::Release(_));
-        let (call, timeout) = (Arc::clone(&reply.call), ebb_client::Config::default().timeout);
+        let (call, timeout) =
+            (Arc::clone(&reply.syscall), ebb_client::Config::default().call_timeout);
         tokio::select! {
             biased;
-            _ = self.shared.wait() => {}
-            () = call.interrupted(), if !must_run => return reply.error(libc::EINTR),
+            _ = self.mount_state.wait() => {}
+            () = call.interrupted(), if !must_run => return reply.send_errno(libc::EINTR),
             () = tokio::time::sleep(timeout) => {
                 tracing::error!("a call has failed: the cluster has not answered this mount's new process yet");
-                call.interrupt();
-                reply.send(Err(libc::EIO));
+                call.try_interrupt();
+                reply.try_send(Err(libc::EIO));
                 if !must_run {
                     return;
                 }
             }
         }
         drop(call);
-        let shared = self.shared.wait().await;
+        let shared = self.mount_state.wait().await;
         if let Some(file) =
-            request.operation.file().filter(|file| shared.fs.is_unjournaled_open_file(*file))
+            request.operation.file_handle().filter(|file| shared.fs.is_unjournaled_handle(*file))
         {
-            let _guard = shared.orphan_reopen_lock.lock().await;
-            if let Err(e) =
-                shared.fs.reopen_unjournaled_file(file, InodeId::from_st_ino(request.node)).await
+            let _guard = shared.file_reopen_lock.lock().await;
+            if let Err(e) = shared
+                .fs
+                .reopen_unjournaled_handle(file, InodeId::from_st_ino(request.fuse_node_id))
+                .await
             {
-                return reply.fail("reopen", &e);
+                return reply.log_and_send_error("reopen", &e);
             }
         }
-        shared.answer(request, reply);
+        shared.dispatch_request(request, reply);
     }
 }
 
 /// Waits until all `calls` are answered, but at most for a second, because a call may wait long for
 /// a file lock.
-pub(crate) async fn answered(calls: Vec<std::sync::Weak<SystemCall>>) {
+pub(crate) async fn wait_until_answered(calls: Vec<std::sync::Weak<Syscall>>) {
     for _ in 0..200 {
         if calls.iter().all(|call| call.strong_count() == 0) {
             return;

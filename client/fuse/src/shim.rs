@@ -3,13 +3,13 @@
 use crate::connection::{Connection, Reply};
 use crate::directory::DirStream;
 use crate::kernel_cache::KernelCache;
-use crate::models::ModelStreams;
+use crate::models::PageCachePreloader;
 use crate::mount::MountConfig;
-use crate::nodes::Nodes;
-use crate::notes::{MountRecord, Notes};
-use crate::stats::{Call, Meter, RunningCall};
-use crate::versions::Versions;
-use ebb_client::{FileSystem, InodeId, Note};
+use crate::nodes::FuseNodeTable;
+use crate::notes::{MountJournalRecord, MountJournalWriter};
+use crate::stats::{Call, FuseRequestMeter, FuseRequestTimer};
+use crate::versions::KernelFileVersionTable;
+use ebb_client::{FileSystem, InodeId, TakeoverNote};
 use futures::FutureExt;
 use std::collections::HashMap;
 use std::sync::atomic::AtomicU64;
@@ -18,111 +18,121 @@ use tokio::runtime::Handle;
 
 /// The future that answers a kernel request. It is first polled on the FUSE thread, and may
 /// continue as a tokio task.
-pub(crate) trait Work: Future<Output = ()> + Send + 'static {}
-impl<F: Future<Output = ()> + Send + 'static> Work for F {}
+pub(crate) trait RequestFuture: Future<Output = ()> + Send + 'static {}
+impl<F: Future<Output = ()> + Send + 'static> RequestFuture for F {}
 
-type Streams = HashMap<u64, Arc<tokio::sync::Mutex<DirStream>>>;
+type DirStreamsByHandle = HashMap<u64, Arc<tokio::sync::Mutex<DirStream>>>;
 
-pub(crate) struct Shared {
+pub(crate) struct MountState {
     pub(crate) fs: FileSystem,
-    pub(crate) versions: Versions,
-    pub(crate) models: ModelStreams,
-    pub(crate) nodes: Arc<Nodes>,
+    pub(crate) kernel_file_versions: KernelFileVersionTable,
+    pub(crate) preloader: PageCachePreloader,
+    pub(crate) fuse_nodes: Arc<FuseNodeTable>,
     /// For each thread whose last open or truncate got ESTALE to force a new path look-up (R72):
     /// the inode of that call. The thread's retry on the same inode is allowed.
-    pub(crate) refused_inode_by_thread: Mutex<HashMap<u32, InodeId>>,
-    streams: Mutex<Streams>,
-    pub(crate) next_stream: AtomicU64,
-    pub(crate) kernel: KernelCache,
-    pub(crate) meter: Arc<Meter>,
-    pub(crate) notes: Notes,
+    pub(crate) estale_inode_by_thread: Mutex<HashMap<u32, InodeId>>,
+    dir_streams: Mutex<DirStreamsByHandle>,
+    pub(crate) next_dir_handle: AtomicU64,
+    pub(crate) kernel_cache: KernelCache,
+    pub(crate) request_meter: Arc<FuseRequestMeter>,
+    pub(crate) mount_journal: MountJournalWriter,
     /// Held while a file that the previous server process had opened is opened again, so that only
     /// one such reopen runs at a time.
-    pub(crate) orphan_reopen_lock: tokio::sync::Mutex<()>,
+    pub(crate) file_reopen_lock: tokio::sync::Mutex<()>,
     pub(crate) runtime: Handle,
 }
 
-impl Shared {
+impl MountState {
     pub(crate) fn new(
         fs: &FileSystem,
         connection: &Arc<Connection>,
         config: &MountConfig,
         runtime: &Handle,
-        notes: &Notes,
+        notes: &MountJournalWriter,
     ) -> Self {
-        let nodes = Arc::new(Nodes::new(notes.clone()));
+        let fuse_nodes = Arc::new(FuseNodeTable::new(notes.clone()));
         Self {
             fs: fs.clone(),
-            versions: Versions::default(),
-            models: ModelStreams::default(),
-            refused_inode_by_thread: Mutex::default(),
-            streams: Mutex::default(),
-            next_stream: AtomicU64::new(ebb_client::first_number()),
-            kernel: KernelCache::new(fs, connection, &nodes),
-            nodes,
-            meter: Arc::clone(&config.meter),
-            notes: notes.clone(),
-            orphan_reopen_lock: tokio::sync::Mutex::default(),
+            kernel_file_versions: KernelFileVersionTable::default(),
+            preloader: PageCachePreloader::default(),
+            estale_inode_by_thread: Mutex::default(),
+            dir_streams: Mutex::default(),
+            next_dir_handle: AtomicU64::new(ebb_client::first_id_from_boot_clock()),
+            kernel_cache: KernelCache::new(fs, connection, &fuse_nodes),
+            fuse_nodes,
+            request_meter: Arc::clone(&config.request_meter),
+            mount_journal: notes.clone(),
+            file_reopen_lock: tokio::sync::Mutex::default(),
             runtime: runtime.clone(),
         }
     }
 
     /// Restores the directory nodes and the open directories from the journal records of the
     /// mount's previous server process.
-    pub(crate) fn inherit(&self, mount_records: Vec<(MountRecord, Note)>) {
+    pub(crate) fn restore_from_journal(
+        &self,
+        mount_records: Vec<(MountJournalRecord, TakeoverNote)>,
+    ) {
         for (mount_records, note) in mount_records {
             match mount_records {
-                MountRecord::Nodes(nodes) => self.nodes.inherit(&nodes, note),
-                MountRecord::Page { stream, first, names } => {
-                    let inherited = DirStream::inherited(first, &names, note);
-                    self.streams().insert(stream, Arc::new(inherited.into()));
+                MountJournalRecord::Nodes(nodes) => {
+                    self.fuse_nodes.restore_hash_bucket(&nodes, note)
                 }
-                MountRecord::Requests { .. } => {}
+                MountJournalRecord::Page { stream, first, names } => {
+                    let inherited = DirStream::from_takeover_note(first, &names, note);
+                    self.lock_dir_streams().insert(stream, Arc::new(inherited.into()));
+                }
+                MountJournalRecord::Requests { .. } => {}
             }
         }
     }
 
-    pub(crate) fn streams(&self) -> std::sync::MutexGuard<'_, Streams> {
-        self.streams.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn lock_dir_streams(&self) -> std::sync::MutexGuard<'_, DirStreamsByHandle> {
+        self.dir_streams.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Handles a FORGET: the kernel has dropped look-ups of FUSE nodes. `nodes` has each node id
     /// with the number of dropped look-ups.
-    pub(crate) fn forget(&self, nodes: &[(u64, u64)]) {
+    pub(crate) fn forget_lookups(&self, nodes: &[(u64, u64)]) {
         for (node, lookups) in nodes {
-            if self.nodes.forget(*node, *lookups) {
-                self.versions.forget(InodeId::from_st_ino(*node));
+            if self.fuse_nodes.forget(*node, *lookups) {
+                self.kernel_file_versions.forget(InodeId::from_st_ino(*node));
             }
         }
     }
 
     /// Counts a kernel request of the kind `call` in the stats, and runs `f`, which answers the
     /// request.
-    pub(crate) fn start<F: Work>(
+    pub(crate) fn start_request<F: RequestFuture>(
         self: &Arc<Self>,
         call: Call,
         reply: Reply,
         f: impl FnOnce(Arc<Self>, Reply) -> F,
     ) {
-        self.resume(self.meter.begin(call), reply, f);
+        self.continue_request_async(self.request_meter.begin_request(call), reply, f);
     }
 
     /// Runs `f` to answer a kernel request that is already counted in the stats, but could not be
     /// answered at once.
-    pub(crate) fn resume<F: Work>(
+    pub(crate) fn continue_request_async<F: RequestFuture>(
         self: &Arc<Self>,
-        call: RunningCall,
+        call: FuseRequestTimer,
         reply: Reply,
         f: impl FnOnce(Arc<Self>, Reply) -> F,
     ) {
-        let (meter, system_call) = (Arc::clone(&self.meter), Arc::clone(&reply.call));
+        let (meter, system_call) = (Arc::clone(&self.request_meter), Arc::clone(&reply.syscall));
         // This uses `map`, because an async block would store the inner future twice, and so double
         // the size of the task.
-        self.spawn(|shared| system_call.run(f(shared, reply)).map(move |()| meter.end(call)));
+        self.spawn_background_task(|shared| {
+            system_call.scope(f(shared, reply)).map(move |()| meter.end_request(call))
+        });
     }
 
     /// Starts background work, which is not counted as a call.
-    pub(crate) fn spawn<F: Work>(self: &Arc<Self>, f: impl FnOnce(Arc<Self>) -> F) {
-        ebb_client::begin(&self.runtime, f(Arc::clone(self)));
+    pub(crate) fn spawn_background_task<F: RequestFuture>(
+        self: &Arc<Self>,
+        f: impl FnOnce(Arc<Self>) -> F,
+    ) {
+        ebb_client::poll_inline_then_spawn(&self.runtime, f(Arc::clone(self)));
     }
 }

@@ -1,9 +1,10 @@
 //! Handles inodes that other clients have changed or removed while the kernel still uses them.
 
-use crate::nodes::file_node;
-use crate::shim::Shared;
+use crate::nodes::current_fuse_node_id;
+use crate::shim::MountState;
 use ebb_client::{
-    Attr, ClientError, FileKind, InodeId, OpenFlags, OpenedFile, Result, SetAttr, Time, TimeChange,
+    Attr, ClientError, FileKind, InodeId, OpenFlags, OpenResult, Result, SetAttr, TimeChange,
+    UnixNanos,
 };
 use std::collections::HashMap;
 use std::sync::{Arc, MutexGuard, PoisonError};
@@ -11,29 +12,29 @@ use std::time::SystemTime;
 
 /// Maximum number of threads for which the mount remembers that their last open or truncate got
 /// ESTALE.
-const REFUSED_THREADS_MAX: usize = 10_000;
+const ESTALE_RETRY_THREADS_MAX: usize = 10_000;
 
 /// Whether the error means that the inode no longer exists.
-fn is_gone(e: &ClientError) -> bool {
+fn is_missing_inode_error(e: &ClientError) -> bool {
     matches!(e.errno(), libc::ESTALE | libc::ENOENT)
 }
 
-impl Shared {
+impl MountState {
     /// Registers the callback that drops the kernel's cached pages of an open file when another
     /// client changes the file (R153).
-    pub(crate) fn register_page_invalidation(self: &Arc<Self>) {
+    pub(crate) fn register_page_cache_invalidator(self: &Arc<Self>) {
         // The callback holds only a weak reference: the file system outlives the mount, and must
         // not keep /dev/fuse open.
         let mount = Arc::downgrade(self);
-        self.fs.on_changed_bytes(Box::new(move |inode, end| {
+        self.fs.add_data_change_callback(Box::new(move |inode, end| {
             let mount = mount.upgrade();
             Box::pin(async move {
                 let Some(mount) = mount else { return };
-                mount.models.stop_stream(inode).await;
+                mount.preloader.stop_preload(inode).await;
                 if let Some((attr, last)) = end {
-                    mount.store_last_byte(&attr, last).await;
+                    mount.extend_kernel_file_size(&attr, last).await;
                 }
-                mount.kernel.forget_pages(inode).await;
+                mount.kernel_cache.invalidate_pages(inode).await;
             })
         }));
     }
@@ -41,33 +42,33 @@ impl Shared {
     /// Opens a file. If the file's S3 object was replaced since the kernel got this FUSE node id,
     /// the open first fails with ESTALE. The kernel then looks the path up again, and gets a node
     /// id without the old pages (R134).
-    pub(crate) async fn open(
+    pub(crate) async fn open_file(
         &self,
         node: u64,
         thread: u32,
         flags: OpenFlags,
         append: bool,
-    ) -> Result<OpenedFile> {
+    ) -> Result<OpenResult> {
         let inode = InodeId::from_st_ino(node);
-        let is_again = self.was_refused(inode, thread);
+        let is_again = self.take_is_estale_retry(inode, thread);
         if (flags.write || flags.truncate) && !is_again {
-            self.refuse_if_unlinked(inode, thread).await?;
+            self.force_relookup_if_unlinked(inode, thread).await?;
         }
         let file = match append && flags.write && !flags.truncate {
             true => self.fs.open_to_append(inode).await?,
             false => self.fs.open(inode, flags).await?,
         };
-        if is_again || node == file_node(&file.attr) {
+        if is_again || node == current_fuse_node_id(&file.attr) {
             return Ok(file);
         }
-        self.release_unless_taken(false, inode, file.handle).await;
-        Err(self.refuse_once(inode, thread))
+        self.close_file_if_reply_rejected(false, inode, file.handle).await;
+        Err(self.force_relookup_with_estale(inode, thread))
     }
 
     /// Handles truncate(2), which finds the file by its path, like an open.
     pub(crate) async fn truncate(&self, inode: InodeId, thread: u32, set: SetAttr) -> Result<Attr> {
-        if !self.was_refused(inode, thread) {
-            self.refuse_if_unlinked(inode, thread).await?;
+        if !self.take_is_estale_retry(inode, thread) {
+            self.force_relookup_if_unlinked(inode, thread).await?;
         }
         self.fs.setattr(inode, set).await
     }
@@ -75,9 +76,9 @@ impl Shared {
     /// Fails with ESTALE if the file has been unlinked, because data written to it would be lost
     /// (docs/change/PROTOCOL.md, R72). The kernel may have found the file by a cached name that
     /// another client has just removed.
-    async fn refuse_if_unlinked(&self, inode: InodeId, thread: u32) -> Result<()> {
+    async fn force_relookup_if_unlinked(&self, inode: InodeId, thread: u32) -> Result<()> {
         match self.fs.getattr(inode).await?.nlink {
-            0 => Err(self.refuse_once(inode, thread)),
+            0 => Err(self.force_relookup_with_estale(inode, thread)),
             _ => Ok(()),
         }
     }
@@ -85,9 +86,9 @@ impl Shared {
     /// Returns ESTALE, after which the kernel looks up the whole path again, and records that
     /// `thread` got this error. If the same thread then asks for the same inode again, it reaches
     /// the file through a descriptor (`/proc/self/fd`), and that call is allowed.
-    fn refuse_once(&self, inode: InodeId, thread: u32) -> ClientError {
-        let mut refused_inode_by_thread = self.refused_inode_by_thread();
-        if refused_inode_by_thread.len() >= REFUSED_THREADS_MAX {
+    fn force_relookup_with_estale(&self, inode: InodeId, thread: u32) -> ClientError {
+        let mut refused_inode_by_thread = self.lock_estale_inode_by_thread();
+        if refused_inode_by_thread.len() >= ESTALE_RETRY_THREADS_MAX {
             refused_inode_by_thread.clear();
         }
         refused_inode_by_thread.insert(thread, inode);
@@ -96,25 +97,25 @@ impl Shared {
 
     /// Whether the last open or truncate of `thread` got ESTALE for this inode, so that this call
     /// is the kernel's retry. Clears that record.
-    fn was_refused(&self, inode: InodeId, thread: u32) -> bool {
-        self.refused_inode_by_thread().remove(&thread) == Some(inode)
+    fn take_is_estale_retry(&self, inode: InodeId, thread: u32) -> bool {
+        self.lock_estale_inode_by_thread().remove(&thread) == Some(inode)
     }
 
-    fn refused_inode_by_thread(&self) -> MutexGuard<'_, HashMap<u32, InodeId>> {
-        self.refused_inode_by_thread.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_estale_inode_by_thread(&self) -> MutexGuard<'_, HashMap<u32, InodeId>> {
+        self.estale_inode_by_thread.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// If the error `e` means that the directory `inode` was removed while a process has it open,
     /// returns the directory's last attributes. Returns `None` if the client has only lost access
     /// to the directory: it must not appear empty then, because a backup of it would be empty, too.
     pub(crate) async fn removed_dir_attr(&self, inode: InodeId, e: &ClientError) -> Option<Attr> {
-        let last = self.nodes.removed_dir_attr(inode).filter(|_| is_gone(e))?;
+        let last = self.fuse_nodes.removed_dir_attr(inode).filter(|_| is_missing_inode_error(e))?;
         self.fs.is_stale_due_to_removal(inode, last.volume).await.ok()?.then_some(last)
     }
 
     /// Returns `found`, unless it is the error for a removed directory that a process still has
     /// open. Then returns that directory's last attributes, with `set` applied.
-    pub(crate) async fn or_removed_dir_attr(
+    pub(crate) async fn recover_attr_if_dir_removed(
         &self,
         inode: InodeId,
         found: Result<Attr>,
@@ -134,8 +135,9 @@ fn apply_setattr(a: &mut Attr, set: &SetAttr) {
     if *set == SetAttr::default() {
         return;
     }
-    let now =
-        SystemTime::UNIX_EPOCH.elapsed().map_or(a.ctime, |since| Time(since.as_nanos() as i64));
+    let now = SystemTime::UNIX_EPOCH
+        .elapsed()
+        .map_or(a.ctime, |since| UnixNanos(since.as_nanos() as i64));
     let at = |t: TimeChange| match t {
         TimeChange::Now => now,
         TimeChange::At(t) => t,
@@ -143,5 +145,5 @@ fn apply_setattr(a: &mut Attr, set: &SetAttr) {
     a.mode = set.mode_after_change(a.mode, FileKind::Directory);
     (a.uid, a.gid) = (set.uid.unwrap_or(a.uid), set.gid.unwrap_or(a.gid));
     (a.atime, a.mtime) = (set.atime.map_or(a.atime, at), set.mtime.map_or(a.mtime, at));
-    a.ctime = now.max(Time(a.ctime.0.saturating_add(1)));
+    a.ctime = now.max(UnixNanos(a.ctime.0.saturating_add(1)));
 }

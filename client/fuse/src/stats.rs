@@ -13,19 +13,19 @@ use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::time::Instant;
 
 /// The name of the extended attribute from which `ebb stats` reads a mount's stats.
-pub(crate) const XATTR: &str = "system.ebb.stats";
+pub(crate) const STATS_XATTR: &str = "system.ebb.stats";
 /// An extended attribute for tests: `1` at a directory that is delegated to this mount, else `0`.
-pub(crate) const DELEGATED_XATTR: &str = "system.ebb.delegated";
+pub(crate) const IS_DELEGATED_XATTR: &str = "system.ebb.delegated";
 /// The kernel's maximum size for the value of an extended attribute.
 const XATTR_BYTES_MAX: usize = 64 << 10;
 
 /// The upper bounds of the latency histogram's buckets, in µs. One more bucket counts all slower
 /// calls.
-pub const BOUNDS_US: [u64; 13] = [
+pub const LATENCY_BUCKET_BOUNDS_US: [u64; 13] = [
     10, 30, 100, 300, 1_000, 3_000, 10_000, 30_000, 100_000, 300_000, 1_000_000, 3_000_000,
     10_000_000,
 ];
-const BUCKETS: usize = BOUNDS_US.len() + 1;
+const LATENCY_BUCKET_COUNT: usize = LATENCY_BUCKET_BOUNDS_US.len() + 1;
 
 macro_rules! calls {
     ($($call:ident)*) => {
@@ -44,33 +44,33 @@ calls! {
 
 /// The count and the latencies of the kernel's requests of one kind, such as `lookup`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Calls {
+pub struct FuseRequestStats {
     /// Number of calls that have begun, including those still running.
     pub count: u64,
     /// The total time of the calls that have ended, in µs.
     pub total_us: u64,
-    /// A histogram of the calls that have ended, with the bounds [`BOUNDS_US`].
-    pub buckets: [u64; BUCKETS],
+    /// A histogram of the calls that have ended, with the bounds [`LATENCY_BUCKET_BOUNDS_US`].
+    pub buckets: [u64; LATENCY_BUCKET_COUNT],
 }
 
-impl Calls {
+impl FuseRequestStats {
     /// Number of calls that have ended.
-    pub fn ended(&self) -> u64 {
+    pub fn completed_count(&self) -> u64 {
         self.buckets.iter().sum()
     }
 
     /// An upper bound, in µs, for the latency of the fastest `percent` percent of the calls.
     /// `None`: that percentile is above the histogram's last bound.
-    pub fn within_us(&self, percent: u64) -> Option<u64> {
-        let (wanted, mut seen) = ((self.ended() * percent).div_ceil(100), 0);
+    pub fn latency_percentile_us(&self, percent: u64) -> Option<u64> {
+        let (wanted, mut seen) = ((self.completed_count() * percent).div_ceil(100), 0);
         let bucket = self.buckets.iter().position(|count| {
             seen += count;
             seen >= wanted
         });
-        BOUNDS_US.get(bucket?).copied()
+        LATENCY_BUCKET_BOUNDS_US.get(bucket?).copied()
     }
 
-    fn since(&self, earlier: &Self) -> Self {
+    fn delta_since(&self, earlier: &Self) -> Self {
         Self {
             count: self.count.saturating_sub(earlier.count),
             total_us: self.total_us.saturating_sub(earlier.total_us),
@@ -87,7 +87,7 @@ pub struct MountStats {
     /// The time that the stats cover, in ms.
     pub elapsed_ms: u64,
     /// The kernel's calls, by their names in FUSE. Kinds without a call are left out.
-    pub calls: BTreeMap<String, Calls>,
+    pub calls: BTreeMap<String, FuseRequestStats>,
     /// The client's requests to the cluster, and the sizes of its buffers.
     #[serde(flatten)]
     pub client: ClientStats,
@@ -101,83 +101,92 @@ impl MountStats {
     /// Reads the stats of the mount at a mount point.
     pub fn read(mount_point: &Path) -> io::Result<Self> {
         let mut text = vec![0; XATTR_BYTES_MAX];
-        let bytes = rustix::fs::getxattr(mount_point, XATTR, &mut text[..])?;
+        let bytes = rustix::fs::getxattr(mount_point, STATS_XATTR, &mut text[..])?;
         Ok(serde_json::from_slice(&text[..bytes])?)
     }
 
     /// The difference between these stats and an `earlier` sample. Memory sizes are not subtracted:
     /// they are those of `self`.
     #[must_use]
-    pub fn since(&self, earlier: &Self) -> Self {
+    pub fn delta_since(&self, earlier: &Self) -> Self {
         let calls = self.calls.iter().map(|(name, calls)| {
-            (name.clone(), calls.since(earlier.calls.get(name).unwrap_or(&Calls::default())))
+            (
+                name.clone(),
+                calls.delta_since(earlier.calls.get(name).unwrap_or(&FuseRequestStats::default())),
+            )
         });
         Self {
             elapsed_ms: self.elapsed_ms.saturating_sub(earlier.elapsed_ms),
-            calls: calls.filter(|(_, calls)| *calls != Calls::default()).collect(),
-            client: self.client.since(&earlier.client),
+            calls: calls.filter(|(_, calls)| *calls != FuseRequestStats::default()).collect(),
+            client: self.client.delta_since(&earlier.client),
             ..*self
         }
     }
 }
 
 #[derive(Debug, Default)]
-struct Counter {
-    count: AtomicU64,
-    total_ns: AtomicU64,
-    buckets: [AtomicU64; BUCKETS],
+struct FuseRequestCounters {
+    started_count: AtomicU64,
+    total_latency_ns: AtomicU64,
+    latency_buckets: [AtomicU64; LATENCY_BUCKET_COUNT],
 }
 
 /// Counts and times the kernel's requests to one mount, by kind of request.
 #[derive(Debug)]
-pub struct Meter {
-    mounted: Instant,
-    counters: [Counter; CALLS.len()],
+pub struct FuseRequestMeter {
+    mounted_at: Instant,
+    counters_by_kind: [FuseRequestCounters; CALLS.len()],
 }
 
-impl Default for Meter {
+impl Default for FuseRequestMeter {
     fn default() -> Self {
-        Self { mounted: Instant::now(), counters: std::array::from_fn(|_| Counter::default()) }
+        Self {
+            mounted_at: Instant::now(),
+            counters_by_kind: std::array::from_fn(|_| FuseRequestCounters::default()),
+        }
     }
 }
 
 /// A call in progress.
 #[derive(Debug)]
 #[must_use]
-pub(crate) struct RunningCall(Call, Instant);
+pub(crate) struct FuseRequestTimer(Call, Instant);
 
-impl Meter {
+impl FuseRequestMeter {
     /// Counts a kernel request when it starts. So a program that reads the stats right after its
     /// call has returned always finds that call counted.
-    pub(crate) fn begin(&self, call: Call) -> RunningCall {
-        self.counters[call as usize].count.fetch_add(1, Relaxed);
-        RunningCall(call, Instant::now())
+    pub(crate) fn begin_request(&self, call: Call) -> FuseRequestTimer {
+        self.counters_by_kind[call as usize].started_count.fetch_add(1, Relaxed);
+        FuseRequestTimer(call, Instant::now())
     }
 
     /// Records the time of a call.
-    pub(crate) fn end(&self, RunningCall(call, at): RunningCall) {
-        let (counter, took) = (&self.counters[call as usize], at.elapsed());
-        let bucket =
-            BOUNDS_US.partition_point(|bound| u128::from(*bound) * 1_000 < took.as_nanos());
-        counter.total_ns.fetch_add(took.as_nanos() as u64, Relaxed);
-        counter.buckets[bucket].fetch_add(1, Relaxed);
+    pub(crate) fn end_request(&self, FuseRequestTimer(call, at): FuseRequestTimer) {
+        let (counter, took) = (&self.counters_by_kind[call as usize], at.elapsed());
+        let bucket = LATENCY_BUCKET_BOUNDS_US
+            .partition_point(|bound| u128::from(*bound) * 1_000 < took.as_nanos());
+        counter.total_latency_ns.fetch_add(took.as_nanos() as u64, Relaxed);
+        counter.latency_buckets[bucket].fetch_add(1, Relaxed);
     }
 
     /// The stats since the mount began.
-    pub fn stats(&self, fs: &FileSystem) -> MountStats {
-        let used = CALLS.iter().zip(&self.counters).filter(|(_, c)| c.count.load(Relaxed) > 0);
+    pub fn mount_stats(&self, fs: &FileSystem) -> MountStats {
+        let used = CALLS
+            .iter()
+            .zip(&self.counters_by_kind)
+            .filter(|(_, c)| c.started_count.load(Relaxed) > 0);
         let calls = used.map(|(call, counter)| {
-            let calls = Calls {
-                buckets: counter.buckets.each_ref().map(|count| count.load(Relaxed)),
-                total_us: counter.total_ns.load(Relaxed) / 1_000,
-                count: counter.count.load(Relaxed),
+            let calls = FuseRequestStats {
+                buckets: counter.latency_buckets.each_ref().map(|count| count.load(Relaxed)),
+                total_us: counter.total_latency_ns.load(Relaxed) / 1_000,
+                count: counter.started_count.load(Relaxed),
             };
             (format!("{call:?}").to_lowercase(), calls)
         });
-        let (resident_bytes, resident_bytes_max) = ebb_http::metrics::resident_bytes();
+        let (resident_bytes, resident_bytes_max) = ebb_http::metrics::current_and_peak_rss_bytes();
         MountStats {
             pid: std::process::id(),
-            elapsed_ms: self.mounted.elapsed().as_millis() as u64,
+            elapsed_ms: self.mounted_at.elapsed().as_millis() as u64,
             calls: calls.collect(),
             client: fs.stats(),
             resident_bytes,
@@ -192,9 +201,9 @@ mod tests {
 
     #[test]
     fn a_percentile_is_the_bound_of_its_bucket() {
-        let mut calls = Calls::default();
-        (calls.buckets[1], calls.buckets[4], calls.buckets[BUCKETS - 1]) = (98, 1, 1);
-        let within = [50, 98, 99, 100].map(|percent| calls.within_us(percent));
+        let mut calls = FuseRequestStats::default();
+        (calls.buckets[1], calls.buckets[4], calls.buckets[LATENCY_BUCKET_COUNT - 1]) = (98, 1, 1);
+        let within = [50, 98, 99, 100].map(|percent| calls.latency_percentile_us(percent));
         assert_eq!(within, [Some(30), Some(30), Some(1_000), None]);
     }
 }

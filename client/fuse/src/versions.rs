@@ -4,14 +4,14 @@
 //! At an open, the kernel may keep its cached pages only if the file has not changed since they
 //! were read. If another client has changed the file, the kernel must also drop the old attributes.
 
-use ebb_client::{Attr, FileHandle, InodeId, Time};
+use ebb_client::{Attr, FileHandle, InodeId, UnixNanos};
 use ebb_metaplane_protocol::object::Etag;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// Maximum number of files whose cached versions are recorded. When it is reached, all records are
 /// dropped, which costs a few cache misses.
-const RECORDED_FILES_MAX: usize = 100_000;
+const VERSION_TRACKED_FILES_MAX: usize = 100_000;
 /// Maximum number of recorded opens of one file that are waiting for their first read. Beyond it
 /// the oldest open is dropped, and its reads no longer confirm that the old pages are gone.
 const RECORDED_OPENS_PER_FILE_MAX: usize = 16;
@@ -19,29 +19,29 @@ const RECORDED_OPENS_PER_FILE_MAX: usize = 16;
 /// Identifies a version of a file's bytes by lineage, etag and ctime: equal keys mean equal bytes.
 /// Each commit, truncate and change by another tool changes the etag or the lineage. The ctime is
 /// included because it changes earlier: a commit may report a write before that write's bytes.
-type VersionKey = (u64, Etag, Time);
+type FileVersion = (u64, Etag, UnixNanos);
 
-fn key(a: &Attr) -> VersionKey {
-    (a.lineage.0, a.etag, a.ctime)
+fn file_version(a: &Attr) -> FileVersion {
+    (a.object_lineage.0, a.etag, a.ctime)
 }
 
 #[derive(Default)]
-struct KernelVersions {
+struct KernelCachedVersions {
     /// The version of the attributes that the kernel got last.
-    sent_attrs_version: Option<VersionKey>,
+    cached_attrs_version: Option<FileVersion>,
     /// The file version that the kernel's cached pages belong to. `None` if that is unknown, for
     /// example after a write by this client.
-    pages_version: Option<VersionKey>,
+    cached_pages_version: Option<FileVersion>,
     /// The file version that the cached pages will have once the kernel has dropped the old pages,
     /// and the opens that make the kernel drop them. The kernel does that only after the reply to
     /// such an open. Until then, no other open may tell the kernel to keep its pages.
-    pending_pages_version: Option<(VersionKey, Vec<FileHandle>)>,
+    pending_pages_version: Option<(FileVersion, Vec<FileHandle>)>,
 }
 
 /// Whether the kernel's cached pages and attributes of a file are still valid when the file is
 /// opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct CacheValidityAtOpen {
+pub(crate) struct KernelCacheValidity {
     /// The kernel's pages are still valid.
     pub(crate) keep_cache: bool,
     /// The kernel's attributes are old.
@@ -49,85 +49,91 @@ pub(crate) struct CacheValidityAtOpen {
 }
 
 #[derive(Default)]
-pub(crate) struct Versions {
-    entries: Mutex<HashMap<InodeId, KernelVersions>>,
+pub(crate) struct KernelFileVersionTable {
+    versions_by_inode: Mutex<HashMap<InodeId, KernelCachedVersions>>,
 }
 
-impl Versions {
-    fn entries(&self) -> MutexGuard<'_, HashMap<InodeId, KernelVersions>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
+impl KernelFileVersionTable {
+    fn lock_versions(&self) -> MutexGuard<'_, HashMap<InodeId, KernelCachedVersions>> {
+        self.versions_by_inode.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn with<T>(&self, inode: InodeId, f: impl FnOnce(&mut KernelVersions) -> T) -> T {
-        let mut entries = self.entries();
-        if entries.len() >= RECORDED_FILES_MAX && !entries.contains_key(&inode) {
+    fn with_inode_entry<T>(
+        &self,
+        inode: InodeId,
+        f: impl FnOnce(&mut KernelCachedVersions) -> T,
+    ) -> T {
+        let mut entries = self.lock_versions();
+        if entries.len() >= VERSION_TRACKED_FILES_MAX && !entries.contains_key(&inode) {
             entries.clear();
         }
         f(entries.entry(inode).or_default())
     }
 
     /// Records the version of attributes that the kernel gets.
-    pub(crate) fn record(&self, a: &Attr) {
-        self.with(a.inode, |e| e.sent_attrs_version = Some(key(a)));
+    pub(crate) fn record_sent_attrs(&self, a: &Attr) {
+        self.with_inode_entry(a.inode, |e| e.cached_attrs_version = Some(file_version(a)));
     }
 
     /// Records a write of this client. The kernel's pages then match no known version.
     pub(crate) fn record_write(&self, inode: InodeId) {
-        self.with(inode, |e| (e.pages_version, e.pending_pages_version) = (None, None));
+        self.with_inode_entry(inode, |e| {
+            (e.cached_pages_version, e.pending_pages_version) = (None, None)
+        });
     }
 
     /// Records an open of a file with the attributes `a`, and returns whether the kernel's caches
     /// of the file are still valid. For a new file lock, `file` is `None`, and the caller drops the
     /// pages itself.
-    pub(crate) fn opened(
+    pub(crate) fn record_open(
         &self,
         a: &Attr,
         file: Option<FileHandle>,
         write: bool,
-    ) -> CacheValidityAtOpen {
-        self.with(a.inode, |e| {
-            let now = key(a);
-            let keep_cache = e.pages_version == Some(now);
+    ) -> KernelCacheValidity {
+        self.with_inode_entry(a.inode, |e| {
+            let now = file_version(a);
+            let keep_cache = e.cached_pages_version == Some(now);
             let are_attrs_outdated =
-                e.sent_attrs_version.is_some_and(|sent_attrs_version| sent_attrs_version != now);
-            e.pages_version.take_if(|_| write || !keep_cache);
+                e.cached_attrs_version.is_some_and(|sent_attrs_version| sent_attrs_version != now);
+            e.cached_pages_version.take_if(|_| write || !keep_cache);
             e.pending_pages_version.take_if(|(next, _)| write || *next != now);
             if !write && !keep_cache {
                 let (_, opens) = e.pending_pages_version.get_or_insert((now, Vec::new()));
                 opens.extend(file);
                 opens.drain(..opens.len().saturating_sub(RECORDED_OPENS_PER_FILE_MAX));
             }
-            CacheValidityAtOpen { keep_cache, are_attrs_outdated }
+            KernelCacheValidity { keep_cache, are_attrs_outdated }
         })
     }
 
     /// Records a read through the handle `file`. A read proves that the kernel has completed that
     /// handle's open, and so has dropped the outdated pages.
-    pub(crate) fn read(&self, inode: InodeId, file: FileHandle) {
+    pub(crate) fn record_read(&self, inode: InodeId, file: FileHandle) {
         self.confirm_pending_pages_version(inode, |(_, opens)| opens.contains(&file));
     }
 
     /// Records that the kernel has dropped a file's outdated pages after a file lock, at which the
     /// file had the attributes `a`.
     pub(crate) fn record_pages_dropped(&self, a: &Attr) {
-        self.confirm_pending_pages_version(a.inode, |(next, _)| *next == key(a));
+        self.confirm_pending_pages_version(a.inode, |(next, _)| *next == file_version(a));
     }
 
     fn confirm_pending_pages_version(
         &self,
         inode: InodeId,
-        is_so: impl Fn(&(VersionKey, Vec<FileHandle>)) -> bool,
+        is_confirmed: impl Fn(&(FileVersion, Vec<FileHandle>)) -> bool,
     ) {
-        if let Some(e) = self.entries().get_mut(&inode)
-            && let Some((next, _)) = e.pending_pages_version.take_if(|next| is_so(next))
+        if let Some(e) = self.lock_versions().get_mut(&inode)
+            && let Some((next, _)) = e.pending_pages_version.take_if(|next| is_confirmed(next))
         {
-            e.pages_version = Some(next);
+            e.cached_pages_version = Some(next);
         }
     }
 
     /// Drops the record of an inode that the kernel has forgotten.
     pub(crate) fn forget(&self, inode: InodeId) {
-        self.entries().remove(&inode);
+        self.lock_versions().remove(&inode);
     }
 }
 
@@ -136,15 +142,20 @@ mod tests {
     use super::*;
 
     fn file(size: u64, ctime: i64) -> Attr {
-        Attr { size, ctime: Time(ctime), ..Attr::blank(InodeId(5), ebb_client::FileKind::File) }
+        Attr {
+            size,
+            ctime: UnixNanos(ctime),
+            ..Attr::blank(InodeId(5), ebb_client::FileKind::File)
+        }
     }
 
     #[test]
     fn pages_are_kept_only_while_the_file_is_the_same() {
-        let k = Versions::default();
-        let keeps =
-            |ctime, n, write| k.opened(&file(10, ctime), Some(FileHandle(n)), write).keep_cache;
-        let read = |n| k.read(InodeId(5), FileHandle(n));
+        let k = KernelFileVersionTable::default();
+        let keeps = |ctime, n, write| {
+            k.record_open(&file(10, ctime), Some(FileHandle(n)), write).keep_cache
+        };
+        let read = |n| k.record_read(InodeId(5), FileHandle(n));
         assert!(!keeps(1, 1, false), "never seen");
         read(1);
         assert!(keeps(1, 2, false));
@@ -163,10 +174,13 @@ mod tests {
 
     #[test]
     fn old_attributes_are_noticed() {
-        let k = Versions::default();
-        assert!(!k.opened(&file(10, 1), None, false).are_attrs_outdated, "the kernel has none");
-        k.record(&file(10, 1));
-        assert!(!k.opened(&file(10, 1), None, false).are_attrs_outdated);
-        assert!(k.opened(&file(20, 2), None, false).are_attrs_outdated);
+        let k = KernelFileVersionTable::default();
+        assert!(
+            !k.record_open(&file(10, 1), None, false).are_attrs_outdated,
+            "the kernel has none"
+        );
+        k.record_sent_attrs(&file(10, 1));
+        assert!(!k.record_open(&file(10, 1), None, false).are_attrs_outdated);
+        assert!(k.record_open(&file(20, 2), None, false).are_attrs_outdated);
     }
 }

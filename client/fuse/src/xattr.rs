@@ -3,8 +3,8 @@
 //! other than root don't see names in `trusted.`.
 
 use crate::connection::Reply;
-use crate::kernel::Body;
-use crate::shim::Shared;
+use crate::kernel::ReplyBody;
+use crate::shim::MountState;
 use crate::stats::{self, Call};
 use ebb_client::{HEADERS_XATTR, InodeId, Result, XattrMode};
 use std::sync::Arc;
@@ -23,13 +23,15 @@ fn xattr_mode_of_flags(flags: i32) -> Option<XattrMode> {
 /// `size` is 0. ERANGE if they don't fit.
 fn reply_with_value_or_size(what: &str, bytes: Result<Vec<u8>>, size: u32, reply: Reply) {
     match bytes {
-        Ok(bytes) if size == 0 => drop(reply.ok(&Body::size(bytes.len() as u32))),
-        Ok(bytes) if bytes.len() > size as usize => reply.error(libc::ERANGE),
-        bytes => reply.with(what, bytes),
+        Ok(bytes) if size == 0 => {
+            drop(reply.try_send_ok(&ReplyBody::from_byte_count(bytes.len() as u32)))
+        }
+        Ok(bytes) if bytes.len() > size as usize => reply.send_errno(libc::ERANGE),
+        bytes => reply.send_result(what, bytes),
     }
 }
 
-impl Shared {
+impl MountState {
     pub(crate) fn set_xattr(
         self: &Arc<Self>,
         inode: InodeId,
@@ -38,28 +40,28 @@ impl Shared {
         flags: i32,
         reply: Reply,
     ) {
-        let Some(how) = xattr_mode_of_flags(flags) else { return reply.error(libc::EINVAL) };
+        let Some(how) = xattr_mode_of_flags(flags) else { return reply.send_errno(libc::EINVAL) };
         let (name, value) = (name.to_vec(), value.to_vec());
-        self.start(Call::Setxattr, reply, async move |s, reply| {
+        self.start_request(Call::Setxattr, reply, async move |s, reply| {
             let changed = s.fs.set_xattr(inode, &name, &value, how).await;
             match changed {
                 Err(e) if s.removed_dir_attr(inode, &e).await.is_some() => {
-                    reply.error(libc::ENOENT)
+                    reply.send_errno(libc::ENOENT)
                 }
-                changed => reply.done("setxattr", changed.map(drop)),
+                changed => reply.send_empty_result("setxattr", changed.map(drop)),
             }
         });
     }
 
     pub(crate) fn remove_xattr(self: &Arc<Self>, inode: InodeId, name: &[u8], reply: Reply) {
         let name = name.to_vec();
-        self.start(Call::Removexattr, reply, async move |s, reply| {
+        self.start_request(Call::Removexattr, reply, async move |s, reply| {
             let changed = s.fs.remove_xattr(inode, &name).await;
             match changed {
                 Err(e) if s.removed_dir_attr(inode, &e).await.is_some() => {
-                    reply.error(libc::ENOENT)
+                    reply.send_errno(libc::ENOENT)
                 }
-                changed => reply.done("removexattr", changed.map(drop)),
+                changed => reply.send_empty_result("removexattr", changed.map(drop)),
             }
         });
     }
@@ -71,18 +73,18 @@ impl Shared {
         size: u32,
         reply: Reply,
     ) {
-        if name == stats::XATTR.as_bytes() {
-            let text = serde_json::to_vec(&self.meter.stats(&self.fs));
+        if name == stats::STATS_XATTR.as_bytes() {
+            let text = serde_json::to_vec(&self.request_meter.mount_stats(&self.fs));
             return reply_with_value_or_size("getxattr", Ok(text.unwrap_or_default()), size, reply);
-        } else if name == stats::DELEGATED_XATTR.as_bytes() {
+        } else if name == stats::IS_DELEGATED_XATTR.as_bytes() {
             let digit = if self.fs.is_delegated(inode) { b"1" } else { b"0" };
             return reply_with_value_or_size("getxattr", Ok(digit.to_vec()), size, reply);
         }
         let name = name.to_vec();
-        self.start(Call::Getxattr, reply, async move |s, reply| {
+        self.start_request(Call::Getxattr, reply, async move |s, reply| {
             match s.fs.xattr(inode, &name).await {
                 Err(e) if s.removed_dir_attr(inode, &e).await.is_some() => {
-                    reply.error(libc::ENODATA)
+                    reply.send_errno(libc::ENODATA)
                 }
                 value => reply_with_value_or_size("getxattr", value, size, reply),
             }
@@ -96,7 +98,7 @@ impl Shared {
         size: u32,
         reply: Reply,
     ) {
-        self.start(Call::Listxattr, reply, async move |s, reply| {
+        self.start_request(Call::Listxattr, reply, async move |s, reply| {
             let names = s.fs.xattrs(inode).await.map(|xattrs| {
                 // The attribute with an S3 object's HTTP headers is not listed, so that `cp -a`
                 // doesn't copy it.

@@ -7,14 +7,14 @@ use crate::error::from_client_error;
 use crate::front::RequestContext;
 use crate::lock;
 use crate::server::{Gateway, client_config};
-use crate::tree::CallerFileSystem;
-use ebb_client::{Attr, ClientError, FileSystem, WriteShare};
+use crate::tree::S3RequestHandler;
+use ebb_client::{Attr, ClientError, FileSystem, UserWriteBudget};
 use ebb_dataplane_protocol::VolumeId;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::token::{Caveat, Claims, Token};
 use ebb_http::access::RequireSignature;
-use ebb_metaplane_protocol::rights::Rights;
-pub(crate) use ebb_metaplane_protocol::user_table::Right;
+use ebb_metaplane_protocol::rights::TokenRights;
+pub(crate) use ebb_metaplane_protocol::user_table::AccessRight;
 use ebb_metaplane_protocol::{FsError, Query, QueryReply};
 use hyper::header::AUTHORIZATION;
 use s3s::access::{S3Access, S3AccessContext};
@@ -27,7 +27,7 @@ use std::time::{Duration, Instant, SystemTime};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 /// The user name of requests that are signed with the operator's key. No real user can have it.
-pub(crate) const OPERATOR: &str = "ebb:operator";
+pub(crate) const OPERATOR_USER_NAME: &str = "ebb:operator";
 /// The prefix of the operator's access key.
 const OPERATOR_KEY_PREFIX: &str = "EBBGW";
 /// How long a token's rights are cached, before the leader is asked again.
@@ -37,31 +37,34 @@ const CACHED_RIGHTS_AGE_MAX: Duration = Duration::from_secs(2);
 const LEADER_CALLS_PER_USER_MAX: usize = 128;
 /// Maximum number of one user's concurrent listings. Each listing can take several MB of memory
 /// while it is built.
-const LISTINGS_PER_USER_MAX: usize = 32;
+const CONCURRENT_LISTS_PER_USER_MAX: usize = 32;
 /// Maximum number of tokens whose rights are cached. A full cache is cleared.
 const CACHED_TOKENS_MAX: usize = 4_096;
 
 /// The credentials of an S3 client.
 #[derive(Clone)]
-pub struct S3Key {
+pub struct S3Credentials {
     /// The access key id, which S3 clients take from `AWS_ACCESS_KEY_ID`.
-    pub access: String,
+    pub access_key_id: String,
     /// The secret key, which S3 clients take from `AWS_SECRET_ACCESS_KEY`.
-    pub secret: String,
+    pub secret_access_key: String,
 }
 
-impl S3Key {
+impl S3Credentials {
     /// Returns the operator's S3 credentials, which may do everything at a gateway. They are
     /// derived from the cluster key, and don't reveal the cluster key.
-    pub fn of_operator(key: &ClusterKey) -> Self {
+    pub fn for_operator(key: &ClusterKey) -> Self {
         let name = hex::encode_upper(&key.sign(&[b"ebb-gateway-access"])[..8]);
         let secret = hex::encode(key.sign(&[b"ebb-gateway-secret"]));
-        Self { access: format!("{OPERATOR_KEY_PREFIX}{name}"), secret }
+        Self { access_key_id: format!("{OPERATOR_KEY_PREFIX}{name}"), secret_access_key: secret }
     }
 
     /// Returns the S3 credentials that have the same rights as `token`.
-    pub fn of_token(token: &Token) -> Self {
-        Self { access: token.claims().access_key(), secret: hex::encode(token.secret()) }
+    pub fn from_token(token: &Token) -> Self {
+        Self {
+            access_key_id: token.claims().access_key(),
+            secret_access_key: hex::encode(token.secret()),
+        }
     }
 }
 
@@ -80,18 +83,18 @@ pub(crate) fn now_s() -> u64 {
 pub(crate) struct Caller {
     pub(crate) name: Arc<str>,
     /// The token's claims and rights. `None` for the operator, who has all rights.
-    token: Option<Arc<(Claims, Mutex<RequestRights>)>>,
+    token_claims_and_rights: Option<Arc<(Claims, Mutex<RequestRights>)>>,
     limits: Arc<UserLimits>,
 }
 
 /// The rights of a token, and when the leader was asked for them.
-type CachedRights = (Arc<Rights>, Instant);
+type CachedRights = (Arc<TokenRights>, Instant);
 
 /// The rights of a request's token, and the rights that the request has used so far. The request is
 /// aborted if the token loses a right that was used.
 struct RequestRights {
     cached_rights: CachedRights,
-    used_rights: BTreeSet<(VolumeId, Right)>,
+    rights_used_so_far: BTreeSet<(VolumeId, AccessRight)>,
 }
 
 /// One user's concurrency limits, so that no user takes all of a shared resource.
@@ -99,12 +102,14 @@ struct UserLimits {
     leader_call_permits: Semaphore,
     listing_permits: Semaphore,
     xml_parse_permits: Arc<Semaphore>,
-    write_buffer_share: Arc<WriteShare>,
+    user_write_budget: Arc<UserWriteBudget>,
 }
 
 impl Caller {
-    fn rights(&self) -> Option<Arc<Rights>> {
-        self.token.as_ref().map(|token| Arc::clone(&lock(&token.1).cached_rights.0))
+    fn rights(&self) -> Option<Arc<TokenRights>> {
+        self.token_claims_and_rights
+            .as_ref()
+            .map(|token| Arc::clone(&lock(&token.1).cached_rights.0))
     }
 
     /// Waits until the user may begin another listing.
@@ -114,11 +119,11 @@ impl Caller {
 
     /// Returns the user's quota of the gateway's write buffer. `None` for the operator, who may use
     /// the whole buffer.
-    pub(crate) fn write_buffer_share(&self) -> Option<&Arc<WriteShare>> {
-        self.token.as_ref().map(|_| &self.limits.write_buffer_share)
+    pub(crate) fn user_write_budget(&self) -> Option<&Arc<UserWriteBudget>> {
+        self.token_claims_and_rights.as_ref().map(|_| &self.limits.user_write_budget)
     }
 
-    fn require_right(has: Option<Right>, wanted: Right) -> S3Result<()> {
+    fn require_right(has: Option<AccessRight>, wanted: AccessRight) -> S3Result<()> {
         match has {
             None => Err(s3_error!(AccessDenied, "this is in no volume of the token")),
             Some(right) if right < wanted => {
@@ -130,66 +135,73 @@ impl Caller {
 
     /// Fails unless the caller has the `wanted` right on an inode. Records that the request uses
     /// this right.
-    pub(crate) fn check_right(&self, attr: &Attr, wanted: Right) -> S3Result<()> {
-        let Some(token) = &self.token else { return Ok(()) };
+    pub(crate) fn check_right(&self, attr: &Attr, wanted: AccessRight) -> S3Result<()> {
+        let Some(token) = &self.token_claims_and_rights else { return Ok(()) };
         let mut rights_in_use = lock(&token.1);
         Self::require_right(rights_in_use.cached_rights.0.right_in(attr.volume), wanted)?;
-        rights_in_use.used_rights.insert((attr.volume, wanted));
+        rights_in_use.rights_used_so_far.insert((attr.volume, wanted));
         Ok(())
     }
 
     /// Fails unless the caller has the `wanted` right at the path `names`, which need not exist.
     /// Handlers call this before any lookup, so that a token causes no lookup outside of its
     /// volumes, and can't tell which keys exist outside of them.
-    pub(crate) fn check_right_at(&self, names: &[String], wanted: Right) -> S3Result<()> {
+    pub(crate) fn check_right_at_path(
+        &self,
+        names: &[String],
+        wanted: AccessRight,
+    ) -> S3Result<()> {
         let Some(rights) = self.rights() else { return Ok(()) };
         let own = rights.volume_at(&names.join("/")).map(|volume| volume.right);
-        Self::require_right(own.max(rights.right_everywhere), wanted)
+        Self::require_right(own.max(rights.cluster_wide_right), wanted)
     }
 
     /// Returns the entries that the caller may see in a folder above the caller's volumes: only the
     /// names that lead to those volumes. Returns `None` if the caller may read the whole folder.
-    pub(crate) fn entries_leading_to_volumes(&self, names: &[String]) -> Option<Vec<String>> {
-        let rights = self.rights().filter(|_| self.check_right_at(names, Right::Read).is_err())?;
-        Some(rights.names_in(&names.join("/")).into_iter().map(str::to_owned).collect())
+    pub(crate) fn visible_names_above_volumes(&self, names: &[String]) -> Option<Vec<String>> {
+        let rights = self
+            .rights()
+            .filter(|_| self.check_right_at_path(names, AccessRight::Read).is_err())?;
+        Some(rights.visible_names_in_dir(&names.join("/")).into_iter().map(str::to_owned).collect())
     }
 }
 
 /// The operator's key, the cache of tokens' rights, and the users' limits.
 pub(crate) struct AccessControl {
-    operator: S3Key,
+    operator_credentials: S3Credentials,
     /// The cached rights of each token. The key is the text of the token's claims, without the
     /// expiry time.
     cached_rights: Mutex<HashMap<String, CachedRights>>,
     /// The concurrency limits of each user who has sent a request. The map is bounded, because the
     /// cluster's user table is.
-    limits: Mutex<HashMap<String, Arc<UserLimits>>>,
+    limits_by_user: Mutex<HashMap<String, Arc<UserLimits>>>,
 }
 
 impl AccessControl {
     pub(crate) fn new(key: &ClusterKey) -> Self {
         Self {
-            operator: S3Key::of_operator(key),
+            operator_credentials: S3Credentials::for_operator(key),
             cached_rights: Mutex::default(),
-            limits: Mutex::default(),
+            limits_by_user: Mutex::default(),
         }
     }
 
-    fn caller(&self, name: &str, token: Option<(Claims, CachedRights)>) -> Caller {
+    fn new_caller(&self, name: &str, token: Option<(Claims, CachedRights)>) -> Caller {
         let new = || UserLimits {
             leader_call_permits: Semaphore::new(LEADER_CALLS_PER_USER_MAX),
-            listing_permits: Semaphore::new(LISTINGS_PER_USER_MAX),
+            listing_permits: Semaphore::new(CONCURRENT_LISTS_PER_USER_MAX),
             xml_parse_permits: Arc::new(Semaphore::new(1)),
-            write_buffer_share: Arc::new(WriteShare::of(&client_config())),
+            user_write_budget: Arc::new(UserWriteBudget::from_config(&client_config())),
         };
-        let limits =
-            Arc::clone(lock(&self.limits).entry(name.into()).or_insert_with(|| new().into()));
+        let limits = Arc::clone(
+            lock(&self.limits_by_user).entry(name.into()).or_insert_with(|| new().into()),
+        );
         let rights_in_use = |cached_rights| {
-            Mutex::new(RequestRights { cached_rights, used_rights: BTreeSet::new() })
+            Mutex::new(RequestRights { cached_rights, rights_used_so_far: BTreeSet::new() })
         };
         let token =
             token.map(|(claims, cached_rights)| Arc::new((claims, rights_in_use(cached_rights))));
-        Caller { name: name.into(), token, limits }
+        Caller { name: name.into(), token_claims_and_rights: token, limits }
     }
 }
 
@@ -209,7 +221,7 @@ impl Gateway {
     ) -> ebb_client::Result<CachedRights> {
         let mut without_expiry = claims.clone();
         without_expiry.caveats.retain(|caveat| !matches!(caveat, Caveat::Until(_)));
-        let text = without_expiry.text();
+        let text = without_expiry.to_text();
         let cached_rights = lock(&self.access.cached_rights).get(&text).cloned();
         if let Some(cached_rights) =
             cached_rights.filter(|(_, asked)| asked.elapsed() < CACHED_RIGHTS_AGE_MAX)
@@ -234,18 +246,23 @@ impl Gateway {
     /// token has expired, or has lost a right that the request has used. A request can last for
     /// hours.
     async fn recheck_rights(&self, fs: &FileSystem, caller: &Caller) -> ebb_client::Result<()> {
-        let Some((claims, rights_in_use)) = caller.token.as_deref() else { return Ok(()) };
+        let Some((claims, rights_in_use)) = caller.token_claims_and_rights.as_deref() else {
+            return Ok(());
+        };
         if lock(rights_in_use).cached_rights.1.elapsed() < CACHED_RIGHTS_AGE_MAX {
             return Ok(());
         }
-        if claims.until() <= now_s() {
+        if claims.expires_at_unix_s() <= now_s() {
             return Err(access_denied_error(TOKEN_EXPIRED_MESSAGE));
         }
         Box::pin(self.refresh_rights(fs, caller)).await
     }
 
     /// Checks the caller's rights periodically, and returns the error once access is denied.
-    pub(crate) async fn wait_for_denial(self: Arc<Self>, context: RequestContext) -> S3Error {
+    pub(crate) async fn wait_for_access_revocation(
+        self: Arc<Self>,
+        context: RequestContext,
+    ) -> S3Error {
         loop {
             tokio::time::sleep(CACHED_RIGHTS_AGE_MAX / 2).await;
             if let Some(caller) = context.caller()
@@ -266,11 +283,13 @@ impl Gateway {
         fs: &FileSystem,
         caller: &Caller,
     ) -> ebb_client::Result<()> {
-        let Some((claims, rights_in_use)) = caller.token.as_deref() else { return Ok(()) };
+        let Some((claims, rights_in_use)) = caller.token_claims_and_rights.as_deref() else {
+            return Ok(());
+        };
         let cached_rights = self.rights_of(fs, claims).await?;
         let mut rights_in_use = lock(rights_in_use);
         if rights_in_use
-            .used_rights
+            .rights_used_so_far
             .iter()
             .any(|(volume, right)| cached_rights.0.right_in(*volume) < Some(*right))
         {
@@ -281,7 +300,7 @@ impl Gateway {
     }
 }
 
-impl CallerFileSystem {
+impl S3RequestHandler {
     /// Refreshes the caller's cached rights if they are old. Fails if the token has expired, or has
     /// lost a right that this request has used.
     pub(crate) async fn recheck_rights(&self) -> ebb_client::Result<()> {
@@ -308,12 +327,12 @@ pub(crate) struct S3AuthHooks(pub(crate) Arc<Gateway>);
 #[async_trait::async_trait]
 impl S3Auth for S3AuthHooks {
     async fn get_secret_key(&self, access_key: &str) -> S3Result<SecretKey> {
-        let operator = &self.0.access.operator;
-        if access_key == operator.access {
-            return Ok(operator.secret.as_str().into());
+        let operator = &self.0.access.operator_credentials;
+        if access_key == operator.access_key_id {
+            return Ok(operator.secret_access_key.as_str().into());
         }
         match Claims::of_access_key(access_key) {
-            Ok(claims) => Ok(hex::encode(claims.secret(&self.0.key)).into()),
+            Ok(claims) => Ok(hex::encode(claims.secret(&self.0.cluster_key)).into()),
             Err(_) => Err(s3_error!(InvalidAccessKeyId, "`ebb env` prints the key for a gateway")),
         }
     }
@@ -332,10 +351,10 @@ impl S3Access for S3AuthHooks {
         RequireSignature.check(cx).await?;
         let context: RequestContext = cx.extensions_mut().get().cloned().unwrap_or_default();
         let access_key = cx.credentials().map_or("", |key| &key.access_key);
-        let caller = if access_key == self.0.access.operator.access {
-            context.set_user(OPERATOR.into(), None);
-            context.admit_within_user_limit(&self.0, &OPERATOR.into())?;
-            self.0.access.caller(OPERATOR, None)
+        let caller = if access_key == self.0.access.operator_credentials.access_key_id {
+            context.set_user_and_audit_info(OPERATOR_USER_NAME.into(), None);
+            context.reserve_user_request_slot(&self.0, &OPERATOR_USER_NAME.into())?;
+            self.0.access.new_caller(OPERATOR_USER_NAME, None)
         } else {
             let claims = Claims::of_access_key(access_key).map_err(|_| s3_error!(AccessDenied))?;
             let path = match cx.s3_path() {
@@ -344,17 +363,20 @@ impl S3Access for S3AuthHooks {
                 S3Path::Object { bucket, key } => format!("{bucket}/{key}"),
             };
             let user: Arc<str> = claims.user.as_str().into();
-            context.set_user(Arc::clone(&user), Some((cx.s3_op().name().to_owned(), path)));
-            if claims.until() <= now_s() {
+            context.set_user_and_audit_info(
+                Arc::clone(&user),
+                Some((cx.s3_op().name().to_owned(), path)),
+            );
+            if claims.expires_at_unix_s() <= now_s() {
                 return Err(s3_error!(ExpiredToken, "{TOKEN_EXPIRED_MESSAGE}"));
             }
-            context.admit_within_user_limit(&self.0, &user)?;
+            context.reserve_user_request_slot(&self.0, &user)?;
             let cached_rights =
                 self.0.rights_of(self.0.fs().await?, &claims).await.map_err(from_client_error)?;
-            self.0.access.caller(&user, Some((claims, cached_rights)))
+            self.0.access.new_caller(&user, Some((claims, cached_rights)))
         };
         if !matches!(cx.s3_op().name(), "PutObject" | "UploadPart") {
-            context.limit_xml_parsing(Arc::clone(&caller.limits.xml_parse_permits));
+            context.set_xml_parse_semaphore(Arc::clone(&caller.limits.xml_parse_permits));
         }
         context.set_caller(caller.clone());
         cx.extensions_mut().insert(caller);

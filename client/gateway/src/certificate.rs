@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(crate) struct Certificate {
-    files: [PathBuf; 2],
+    chain_and_key_paths: [PathBuf; 2],
     state: Mutex<LoadedCertificate>,
 }
 
@@ -45,14 +45,14 @@ fn parse_tls_config(
 
 impl Certificate {
     pub(crate) fn load(certificate: PathBuf, private_key: PathBuf) -> Result<Self, String> {
-        let files = [certificate, private_key];
-        let pem_contents = read_pem_files(&files);
+        let chain_and_key_paths = [certificate, private_key];
+        let pem_contents = read_pem_files(&chain_and_key_paths);
         let state = LoadedCertificate {
             read_at: Instant::now(),
             config: parse_tls_config(&pem_contents)?,
             pem_contents,
         };
-        Ok(Self { files, state: Mutex::new(state) })
+        Ok(Self { chain_and_key_paths, state: Mutex::new(state) })
     }
 
     /// The TLS configuration from the last valid pair of certificate and key. A renewal replaces
@@ -60,7 +60,7 @@ impl Certificate {
     pub(crate) fn config(&self) -> Arc<ServerConfig> {
         let mut state = lock(&self.state);
         if state.read_at.elapsed() >= RELOAD_INTERVAL {
-            let pem_contents = read_pem_files(&self.files);
+            let pem_contents = read_pem_files(&self.chain_and_key_paths);
             if pem_contents != state.pem_contents {
                 match parse_tls_config(&pem_contents) {
                     Ok(config) => state.config = config,

@@ -1,15 +1,15 @@
 //! Completes a multipart upload (R129): checks the list of parts, stops all writers, copies the
 //! parts that are not at their final offsets, and links the file into the tree.
 
-use crate::access::Right;
+use crate::access::AccessRight;
 use crate::error::from_client_error;
-use crate::headers::{new_object, saturating_i64, to_s3_etag};
+use crate::headers::{build_object_metadata, saturating_i64, to_s3_etag};
 use crate::lock;
 use crate::multipart::part_etag;
 use crate::put::WritePreconditions;
 use crate::sums::{ChecksumAlgorithm, ObjectChecksum, field, with_checksum};
-use crate::tree::{CallerFileSystem, OpenFile};
-use crate::uploads::{CompletedUpload, Part, Upload, no_such_upload};
+use crate::tree::{OpenFile, S3RequestHandler};
+use crate::uploads::{CompletedUpload, Upload, UploadedPart, no_such_upload};
 use ebb_bucket::PART_BYTES_MIN;
 use ebb_metaplane_protocol::object::Etag;
 use futures::TryStreamExt;
@@ -27,19 +27,19 @@ use std::time::Duration;
 const KEEP_ALIVE_START_DELAY: Duration = Duration::from_secs(10);
 
 /// The parts, checksum, size and preconditions that a CompleteMultipartUpload request declares.
-struct CompleteRequest {
+struct UploadCompletionRequest {
     parts: Vec<CompletedPart>,
-    sum: Option<ObjectChecksum>,
+    checksum: Option<ObjectChecksum>,
     size: Option<i64>,
-    conditions: WritePreconditions,
+    preconditions: WritePreconditions,
 }
 
 /// Validates the client's list of parts. Returns these parts, and the etag and checksum of the
 /// resulting object.
 fn validate_parts(
     upload: &Upload,
-    declared: &mut CompleteRequest,
-) -> S3Result<(Vec<Part>, CompletedUpload)> {
+    declared: &mut UploadCompletionRequest,
+) -> S3Result<(Vec<UploadedPart>, CompletedUpload)> {
     let state = lock(&upload.state);
     if state.has_failed_write {
         return Err(s3_error!(NoSuchUpload, "a write of this upload has failed: begin it again"));
@@ -56,79 +56,95 @@ fn validate_parts(
     for listed in &mut declared.parts {
         let number = listed.part_number.unwrap_or(0);
         let part = u16::try_from(number).ok().and_then(|number| state.parts.get(&number));
-        let is_same = |part: &&Part| {
-            let Part { received, .. } = part;
+        let is_same = |part: &&UploadedPart| {
+            let UploadedPart { content_summary, .. } = part;
             let is_other = |sum: &ObjectChecksum| {
-                field!(listed, sum.algorithm).as_ref().is_some_and(|text| *text != sum.text)
+                field!(listed, sum.algorithm).as_ref().is_some_and(|text| *text != sum.base64_value)
             };
-            !received.sum.iter().any(is_other)
-                && listed.e_tag.as_ref().is_some_and(|etag| etag.weak_cmp(&part_etag(received)))
+            !content_summary.checksum.iter().any(is_other)
+                && listed
+                    .e_tag
+                    .as_ref()
+                    .is_some_and(|etag| etag.weak_cmp(&part_etag(content_summary)))
         };
         let why =
             || s3_error!(InvalidPart, "there is no part {number} with this etag and checksum");
         parts.push(part.filter(is_same).ok_or_else(why)?.clone());
     }
-    if parts.iter().rev().skip(1).any(|part| part.received.size < PART_BYTES_MIN) {
+    if parts.iter().rev().skip(1).any(|part| part.content_summary.size < PART_BYTES_MIN) {
         return Err(s3_error!(EntityTooSmall, "each part but the last must have 5 MiB"));
     }
-    let size: u64 = parts.iter().map(|part| part.received.size).sum();
+    let size: u64 = parts.iter().map(|part| part.content_summary.size).sum();
     if declared.size.is_some_and(|claimed| claimed != saturating_i64(size)) {
         return Err(s3_error!(InvalidRequest, "the parts have {size} bytes"));
     }
-    let sums = parts.iter().map(|part| Some((part.received.sum.as_ref()?, part.received.size)));
+    let sums = parts
+        .iter()
+        .map(|part| Some((part.content_summary.checksum.as_ref()?, part.content_summary.size)));
     let sums: Option<Vec<_>> = sums.collect();
     // A client may name the checksum's algorithm only in Complete, and not when it creates the
     // upload.
-    let late = declared.sum.as_ref().map(|sum| (sum.algorithm, !sum.text.contains('-')));
-    let sum =
-        upload.algorithm.or(late).zip(sums).and_then(|((algorithm, is_full_object), sums)| {
+    let late =
+        declared.checksum.as_ref().map(|sum| (sum.algorithm, !sum.base64_value.contains('-')));
+    let sum = upload.checksum_algorithm_and_type.or(late).zip(sums).and_then(
+        |((algorithm, is_full_object), sums)| {
             let are_alike = sums.iter().all(|(sum, _)| sum.algorithm == algorithm);
-            are_alike.then(|| ObjectChecksum::of_parts(algorithm, is_full_object, &sums))
-        });
-    let bare =
-        |sum: &ObjectChecksum| (sum.algorithm, sum.text.split('-').next().map(str::to_owned));
-    if declared.sum.as_ref().is_some_and(|claimed| Some(bare(claimed)) != sum.as_ref().map(bare)) {
+            are_alike.then(|| ObjectChecksum::from_parts(algorithm, is_full_object, &sums))
+        },
+    );
+    let bare = |sum: &ObjectChecksum| {
+        (sum.algorithm, sum.base64_value.split('-').next().map(str::to_owned))
+    };
+    if declared
+        .checksum
+        .as_ref()
+        .is_some_and(|claimed| Some(bare(claimed)) != sum.as_ref().map(bare))
+    {
         return Err(s3_error!(BadDigest, "the parts do not match the object's checksum"));
     }
-    let md5 = parts.iter().fold(Md5::new(), |md5, part| md5.chain_update(part.received.md5));
-    let etag = Etag { hash: md5.finalize().into(), parts: parts.len() as u16 };
-    Ok((parts, CompletedUpload { etag, sum }))
+    let md5 = parts.iter().fold(Md5::new(), |md5, part| md5.chain_update(part.content_summary.md5));
+    let etag = Etag { hash: md5.finalize().into(), part_count: parts.len() as u16 };
+    Ok((parts, CompletedUpload { etag, checksum: sum }))
 }
 
-impl CallerFileSystem {
+impl S3RequestHandler {
     /// Returns a file that consists of exactly `parts`. That is the upload's own file if the parts
     /// are already at their final offsets, and else a new file into which the parts are copied. The
     /// upload must no longer accept writes.
     async fn assemble_parts_into_file(
         &self,
         upload: &Upload,
-        parts: &[Part],
+        parts: &[UploadedPart],
     ) -> S3Result<Arc<OpenFile>> {
         let mut size = 0;
-        let mut offset = |part: &Part| {
-            size += part.received.size;
-            size - part.received.size
+        let mut offset = |part: &UploadedPart| {
+            size += part.content_summary.size;
+            size - part.content_summary.size
         };
         let parts: Vec<_> = parts.iter().map(|part| (offset(part), part)).collect();
-        let is_in_place = lock(&upload.state).allocator.end <= size
-            && parts
-                .iter()
-                .all(|(at, part)| part.place.is_in_overflow_file || part.place.at == *at);
+        let is_in_place = lock(&upload.state).allocator.in_place_parts_end_offset <= size
+            && parts.iter().all(|(at, part)| {
+                part.location.is_in_overflow_file || part.location.file_offset == *at
+            });
         let assembled_file = match is_in_place {
-            true => Arc::clone(&upload.file),
+            true => Arc::clone(&upload.in_place_parts_file),
             false => {
                 self.create_object_tmpfile(&upload.path, &WritePreconditions::default()).await?
             }
         };
-        for (mut at, Part { place, received, .. }) in parts {
-            let from = match upload.overflow_file.get().filter(|_| place.is_in_overflow_file) {
+        for (mut at, UploadedPart { location: place, content_summary, .. }) in parts {
+            let from = match upload.overflow_parts_file.get().filter(|_| place.is_in_overflow_file)
+            {
                 Some(overflow_file) => overflow_file,
                 None if is_in_place => continue,
-                None => &upload.file,
+                None => &upload.in_place_parts_file,
             };
-            let mut pieces = self.stream_file_range(from, place.at..place.at + received.size);
+            let mut pieces = self.stream_file_range(
+                from,
+                place.file_offset..place.file_offset + content_summary.size,
+            );
             while let Some(piece) = pieces.try_next().await.map_err(from_client_error)? {
-                self.write(&assembled_file, at, &piece).await.map_err(from_client_error)?;
+                self.write_to_file(&assembled_file, at, &piece).await.map_err(from_client_error)?;
                 at += piece.len() as u64;
             }
         }
@@ -139,16 +155,18 @@ impl CallerFileSystem {
         self,
         id: String,
         upload: Arc<Upload>,
-        mut declared: CompleteRequest,
+        mut declared: UploadCompletionRequest,
     ) -> S3Result<CompletedUpload> {
         let uploads = &self.gateway.uploads;
         let mut assembled_file = upload.assembled_file.lock().await;
         if uploads.get(&id, &upload.target).is_err() {
-            return uploads.outcome(&id, &upload.target).ok_or_else(no_such_upload);
+            return uploads.completed_upload(&id, &upload.target).ok_or_else(no_such_upload);
         }
         // An error up to and including the validation of the parts leaves the upload open and
         // unchanged.
-        declared.conditions.check(self.find(&upload.path, Right::Write).await?.1.as_ref())?;
+        declared.preconditions.check_and_get_replace_condition(
+            self.resolve_object_path(&upload.path, AccessRight::Write).await?.1.as_ref(),
+        )?;
         let (parts, outcome) = {
             let mut is_open = upload.is_open.write().await;
             let chosen = validate_parts(&upload, &mut declared)?;
@@ -168,12 +186,19 @@ impl CallerFileSystem {
             }
         };
         *assembled_file = Some((outcome.clone(), Arc::clone(&file)));
+        let sizes: Vec<_> = parts
+            .iter()
+            .map(|p| (p.content_summary.size, p.content_summary.checksum.as_ref()))
+            .collect();
         let sizes: Vec<_> =
-            parts.iter().map(|p| (p.received.size, p.received.sum.as_ref())).collect();
-        let sizes: Vec<_> =
-            sizes.into_iter().map(|(n, s)| (n, outcome.sum.as_ref().and(s))).collect();
-        let object = new_object(upload.headers.clone(), outcome.etag, outcome.sum.as_ref(), &sizes);
-        match self.publish_object(&file, &object, &upload.path, &declared.conditions).await {
+            sizes.into_iter().map(|(n, s)| (n, outcome.checksum.as_ref().and(s))).collect();
+        let object = build_object_metadata(
+            upload.headers.clone(),
+            outcome.etag,
+            outcome.checksum.as_ref(),
+            &sizes,
+        );
+        match self.publish_object(&file, &object, &upload.path, &declared.preconditions).await {
             Ok(_) => uploads.end(&id, Some((upload.target.clone(), outcome.clone()))),
             Err(e) => {
                 // After 404, 409 or 412 the upload stays open, and the client may try again. After
@@ -193,20 +218,25 @@ impl CallerFileSystem {
         request: S3Request<CompleteMultipartUploadInput>,
     ) -> S3Result<CompleteMultipartUploadOutput> {
         let (algorithm, mut input) =
-            (ChecksumAlgorithm::of_request(&request.headers)?, request.input);
+            (ChecksumAlgorithm::from_request_headers(&request.headers)?, request.input);
         let sum = algorithm.and_then(|algorithm| {
-            Some(ObjectChecksum { algorithm, text: field!(input, algorithm).take()? })
+            Some(ObjectChecksum { algorithm, base64_value: field!(input, algorithm).take()? })
         });
         let parts = input.multipart_upload.and_then(|list| list.parts).unwrap_or_default();
         if parts.is_empty() {
             return Err(s3_error!(MalformedXML, "an upload needs at least one part"));
         }
-        let conditions =
+        let preconditions =
             WritePreconditions { if_match: input.if_match, if_none_match: input.if_none_match };
-        let declared = CompleteRequest { parts, sum, size: input.mpu_object_size, conditions };
+        let declared = UploadCompletionRequest {
+            parts,
+            checksum: sum,
+            size: input.mpu_object_size,
+            preconditions,
+        };
         let (id, target) = (input.upload_id, self.upload_target(&input.bucket, &input.key));
         let found = self.find_upload(&id, &input.bucket, &input.key).await;
-        let reply = move |CompletedUpload { etag, sum }| {
+        let reply = move |CompletedUpload { etag, checksum: sum }| {
             let output = CompleteMultipartUploadOutput {
                 location: Some(format!("/{}/{}", input.bucket, input.key)),
                 bucket: Some(input.bucket),
@@ -220,7 +250,9 @@ impl CallerFileSystem {
         let upload = match found {
             Ok(upload) => upload,
             Err(e) if *e.code() != s3s::S3ErrorCode::NoSuchUpload => return Err(e),
-            Err(e) => return self.gateway.uploads.outcome(&id, &target).map(reply).ok_or(e),
+            Err(e) => {
+                return self.gateway.uploads.completed_upload(&id, &target).map(reply).ok_or(e);
+            }
         };
         // Complete the upload in a separate task, so that the work finishes even if the client
         // disconnects and the reply's body is dropped.

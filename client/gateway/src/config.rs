@@ -49,13 +49,13 @@ pub struct GatewayConfig {
     pub ready_file: Option<PathBuf>,
     /// The OIDC providers whose JWTs are exchanged for tokens.
     #[serde(default)]
-    pub issuers: Vec<Issuer>,
+    pub issuers: Vec<OidcIssuerConfig>,
 }
 
 /// An OIDC provider.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Issuer {
+pub struct OidcIssuerConfig {
     /// The `iss` claim of the provider's JWTs.
     pub issuer: String,
     /// The value that the `aud` claim of these JWTs must contain.

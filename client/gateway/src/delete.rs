@@ -1,15 +1,15 @@
 //! Deletes objects and buckets. A folder that has no marker (an empty object `folder/`) is removed
 //! when the last object below the folder is deleted (R127).
 
-use crate::access::Right;
+use crate::access::AccessRight;
 use crate::error::{from_client_error, is_not_found, too_many_conflicts_error};
 use crate::get::check_version;
 use crate::headers::{etag_of, saturating_i64, timestamp};
-use crate::keys::Path;
+use crate::keys::ObjectPath;
 use crate::read::object_size_bytes;
-use crate::tree::{CONFLICT_ATTEMPTS_MAX, CallerFileSystem, pause_before_retry};
+use crate::tree::{CONFLICT_ATTEMPTS_MAX, S3RequestHandler, pause_before_retry};
 use ebb_client::{ClientError, InodeId};
-use ebb_http::conditions::check_write;
+use ebb_http::conditions::check_write_preconditions;
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::object::DeleteTarget;
 use futures::StreamExt;
@@ -23,38 +23,48 @@ const KEYS_PER_REQUEST_MAX: usize = 1_000;
 const CONCURRENT_DELETES_MAX: usize = 32;
 
 /// The preconditions of a delete: the object's etag, size and modification time.
-struct DeleteConditions {
+struct DeletePreconditions {
     etag: Option<ETagCondition>,
     size: Option<i64>,
-    time: Option<Timestamp>,
+    last_modified: Option<Timestamp>,
 }
 
-impl CallerFileSystem {
+impl S3RequestHandler {
     /// Deletes the object at `path` if it meets `conditions`. As in S3, a missing object is no
     /// error.
-    async fn delete_object_at(&self, path: &Path, conditions: &DeleteConditions) -> S3Result<()> {
-        let DeleteConditions { etag, size, time } = conditions;
+    async fn delete_object_at(
+        &self,
+        path: &ObjectPath,
+        conditions: &DeletePreconditions,
+    ) -> S3Result<()> {
+        let DeletePreconditions { etag, size, last_modified: time } = conditions;
         let has_conditions = etag.is_some() || size.is_some() || time.is_some();
         for attempt in 0..CONFLICT_ATTEMPTS_MAX {
             pause_before_retry(attempt).await;
-            let (folders, found) = self.find(path, Right::Write).await?;
+            let (folders, found) = self.resolve_object_path(path, AccessRight::Write).await?;
             let Some(attr) = found else { return Ok(()) };
-            check_write(Some(&etag_of(&attr).to_string()), etag.as_ref(), None)?;
+            check_write_preconditions(Some(&etag_of(&attr).to_string()), etag.as_ref(), None)?;
             if size.is_some_and(|size| size != saturating_i64(object_size_bytes(&attr)))
                 || time.as_ref().is_some_and(|time| *time != timestamp(attr.mtime))
             {
                 return Err(s3_error!(PreconditionFailed, "the object has another size or time"));
             }
-            let (dir, what) = match (path.is_folder_marker, folders.ancestor_inodes.last()) {
+            let (dir, what) = match (path.is_dir_marker, folders.ancestor_inodes.last()) {
                 (true, Some(parent)) => {
                     // Deleting a folder's marker (the object `folder/`) may remove the folder, so
                     // the caller needs the right to write the parent folder.
-                    self.resolve_folders(path.split().0, 0, Right::Write).await?;
+                    self.resolve_folders(path.parents_and_name().0, 0, AccessRight::Write).await?;
                     (*parent, DeleteTarget::Marker)
                 }
-                _ => (folders.dir.inode, DeleteTarget::File(has_conditions.then_some(attr.etag))),
+                _ => (
+                    folders.deepest_existing_dir.inode,
+                    DeleteTarget::File(has_conditions.then_some(attr.etag)),
+                ),
             };
-            match self.call_within_user_limit(self.fs.delete(dir, path.split().1, what)).await {
+            match self
+                .call_within_user_limit(self.fs.delete(dir, path.parents_and_name().1, what))
+                .await
+            {
                 // Another request has changed the name in the meantime: try again.
                 Err(ClientError::Fs(
                     FsError::Exists | FsError::IsDirectory | FsError::NotEmpty,
@@ -71,11 +81,11 @@ impl CallerFileSystem {
 
     pub(crate) async fn delete(self, input: DeleteObjectInput) -> S3Result<DeleteObjectOutput> {
         check_version(input.version_id.as_deref())?;
-        let path = self.path(&input.bucket, &input.key)?;
-        let conditions = DeleteConditions {
+        let path = self.key_to_path(&input.bucket, &input.key)?;
+        let conditions = DeletePreconditions {
             etag: input.if_match,
             size: input.if_match_size,
-            time: input.if_match_last_modified_time,
+            last_modified: input.if_match_last_modified_time,
         };
         self.delete_object_at(&path, &conditions).await.map(|()| DeleteObjectOutput::default())
     }
@@ -87,18 +97,18 @@ impl CallerFileSystem {
         if input.delete.objects.len() > KEYS_PER_REQUEST_MAX {
             return Err(s3_error!(MalformedXML, "at most {KEYS_PER_REQUEST_MAX} keys"));
         }
-        self.check_bucket(&input.bucket).await?;
+        self.check_bucket_accessible(&input.bucket).await?;
         let (tree, bucket) = (&self, &input.bucket);
         let each = input.delete.objects.into_iter().map(|object| async move {
             let ObjectIdentifier { e_tag, key, last_modified_time, size, version_id } = object;
             let removed = async {
                 check_version(version_id.as_deref())?;
-                let conditions = DeleteConditions {
+                let conditions = DeletePreconditions {
                     etag: e_tag.map(ETagCondition::ETag),
                     size,
-                    time: last_modified_time,
+                    last_modified: last_modified_time,
                 };
-                tree.delete_object_at(&tree.path(bucket, &key)?, &conditions).await
+                tree.delete_object_at(&tree.key_to_path(bucket, &key)?, &conditions).await
             };
             let removed = removed.await;
             let result = removed.as_ref().map_or_else(|e| e.code().as_str(), |()| "ok");
@@ -126,11 +136,11 @@ impl CallerFileSystem {
     }
 
     pub(crate) async fn delete_bucket(&self, bucket: &str) -> S3Result<()> {
-        if bucket == self.gateway.buckets.cluster_bucket {
+        if bucket == self.gateway.bucket_mapper.cluster_bucket {
             return Err(s3_error!(AccessDenied, "the cluster's own bucket can't be deleted here"));
         }
-        self.resolve_folders(&[], 0, Right::Write).await?;
-        self.resolve_folders(&[bucket.to_owned()], 1, Right::Write).await?;
+        self.resolve_folders(&[], 0, AccessRight::Write).await?;
+        self.resolve_folders(&[bucket.to_owned()], 1, AccessRight::Write).await?;
         match self.call_within_user_limit(self.fs.rmdir(InodeId::ROOT, bucket.as_bytes())).await {
             Err(ClientError::Fs(FsError::NotEmpty)) => Err(s3_error!(BucketNotEmpty)),
             Err(e) if is_not_found(&e) => Err(s3_error!(NoSuchBucket)),

@@ -7,7 +7,7 @@
 use crate::access::{Caller, S3AuthHooks};
 use crate::server::Gateway;
 use crate::service::Service;
-use crate::shares::Share;
+use crate::shares::FairShareReservation;
 use crate::{lock, peers, sts, upload_lists};
 use bytes::Bytes;
 use ebb_http::access::{OnAuthenticated, is_form_upload};
@@ -32,7 +32,7 @@ use tokio::time::{Instant, Sleep};
 
 /// Number of body bytes that the S3 library s3s may buffer for each request without being charged
 /// to the gateway's memory limit.
-const UNCHARGED_BUFFER_BYTES: usize = 128 << 10;
+const BUFFER_BYTES_WITHOUT_RESERVATION: usize = 128 << 10;
 /// Maximum size in bytes of an XML request body. A list of 10,000 parts with checksums has about 2
 /// MiB.
 const XML_BODY_BYTES_MAX: usize = 4 << 20;
@@ -49,23 +49,23 @@ pub(crate) struct RequestContext(Arc<Mutex<RequestState>>);
 
 #[derive(Default)]
 struct RequestState {
-    from: Option<SocketAddr>,
+    client_address: Option<SocketAddr>,
     /// The user who has signed the request.
     user: Option<Arc<str>>,
     caller: Option<Caller>,
     /// The request's action and path, for the audit log.
-    audit_record: Option<(String, String)>,
+    audited_action_and_path: Option<(String, String)>,
     /// The request's slot in the gateway's limit on concurrent requests. Dropping it frees the
     /// slot.
-    request_share: Option<Share>,
+    request_slot: Option<FairShareReservation>,
     /// Whether the request body was polled. If so, hyper has sent "100 Continue" to a client that
     /// expects it.
     was_body_polled: bool,
     /// Number of the request body's bytes that the S3 library s3s currently buffers.
     buffered_bytes: usize,
     /// The request's reservation of gateway memory, for the buffered bytes above
-    /// [`UNCHARGED_BUFFER_BYTES`].
-    buffer_memory_share: Option<Share>,
+    /// [`BUFFER_BYTES_WITHOUT_RESERVATION`].
+    buffer_reservation: Option<FairShareReservation>,
     body_error: Option<S3Error>,
     /// The user's semaphore that lets only one large XML body be parsed at a time. `None` if the
     /// body isn't XML.
@@ -78,10 +78,14 @@ fn too_many_requests_error() -> S3Error {
 
 impl RequestContext {
     /// Records the user who has signed the request, and the request's action and path for the audit
-    /// log. If `audit_record` is `None`, as for the operator, the request is not audited.
-    pub(crate) fn set_user(&self, user: Arc<str>, audit_record: Option<(String, String)>) {
+    /// log. If `audited_action_and_path` is `None`, as for the operator, the request is not audited.
+    pub(crate) fn set_user_and_audit_info(
+        &self,
+        user: Arc<str>,
+        action_and_path: Option<(String, String)>,
+    ) {
         let mut state = lock(&self.0);
-        (state.user, state.audit_record) = (Some(user), audit_record);
+        (state.user, state.audited_action_and_path) = (Some(user), action_and_path);
     }
 
     /// Records the caller, so that its rights can be checked again while the body arrives.
@@ -95,16 +99,16 @@ impl RequestContext {
 
     /// Counts the request against the user's limit of concurrent requests. Fails with `SlowDown` if
     /// the limit is reached.
-    pub(crate) fn admit_within_user_limit(
+    pub(crate) fn reserve_user_request_slot(
         &self,
         gateway: &Gateway,
         user: &Arc<str>,
     ) -> S3Result<()> {
         let request_share =
-            gateway.request_limit.take(user, 1).ok_or_else(too_many_requests_error)?;
+            gateway.request_limit.try_reserve(user, 1).ok_or_else(too_many_requests_error)?;
         let mut state = lock(&self.0);
-        (state.request_share, state.buffer_memory_share) =
-            (Some(request_share), Some(gateway.buffer_memory_limit.share(user)));
+        (state.request_slot, state.buffer_reservation) =
+            (Some(request_share), Some(gateway.buffer_memory_limit.new_empty_reservation(user)));
         Ok(())
     }
 
@@ -112,25 +116,26 @@ impl RequestContext {
     /// given, it is logged instead of the request's own path.
     pub(crate) fn audit(&self, path: Option<&str>, source: Option<&str>, result: &str) {
         let state = lock(&self.0);
-        if state.user.is_none() || state.audit_record.is_some() {
-            let (user, from) = (state.user.as_deref(), state.from.map(|from| from.to_string()));
+        if state.user.is_none() || state.audited_action_and_path.is_some() {
+            let (user, from) =
+                (state.user.as_deref(), state.client_address.map(|from| from.to_string()));
             let (action, own) =
-                state.audit_record.as_ref().map_or(("request", ""), |(a, p)| (a, p));
+                state.audited_action_and_path.as_ref().map_or(("request", ""), |(a, p)| (a, p));
             let (user, path) = (user.unwrap_or_default(), path.unwrap_or(own));
-            tracing::info!(target: ebb_rpc::AUDIT, user, action, path, source, result, from);
+            tracing::info!(target: ebb_rpc::AUDIT_LOG_TARGET, user, action, path, source, result, from);
         }
     }
 
     /// Records that the request's body, if any, is XML, so that a large body is parsed only while
     /// holding the semaphore `permit`.
-    pub(crate) fn limit_xml_parsing(&self, permit: Arc<Semaphore>) {
+    pub(crate) fn set_xml_parse_semaphore(&self, permit: Arc<Semaphore>) {
         lock(&self.0).xml_parse_permits = Some(permit);
     }
 
     /// Drives `work`, the request's future in the S3 library s3s. s3s parses a whole XML body in
     /// one poll, which blocks the thread. So a user's requests with large XML bodies are polled one
     /// at a time, while another thread takes over the runtime's other tasks.
-    async fn poll_with_xml_parse_limit<T>(&self, work: impl Future<Output = T>) -> T {
+    async fn run_with_xml_parse_limit<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
             let semaphore = {
@@ -138,7 +143,7 @@ impl RequestContext {
                 state
                     .xml_parse_permits
                     .clone()
-                    .filter(|_| state.buffered_bytes > UNCHARGED_BUFFER_BYTES)
+                    .filter(|_| state.buffered_bytes > BUFFER_BYTES_WITHOUT_RESERVATION)
             };
             let mut permit = None;
             if let Some(semaphore) = semaphore {
@@ -164,7 +169,7 @@ impl RequestContext {
         // Subtract 1 KiB more for the framing of an `aws-chunked` chunk, which was counted on
         // arrival but never reaches the handler.
         state.buffered_bytes = state.buffered_bytes.saturating_sub(bytes + 1_024);
-        state.resize_buffer_memory_share();
+        state.try_resize_buffer_reservation();
     }
 
     fn charge_buffered_bytes(&self, bytes: usize) -> S3Result<()> {
@@ -172,7 +177,7 @@ impl RequestContext {
         state.buffered_bytes += bytes;
         let why =
             || s3_error!(SlowDown, "no memory for this body now: send smaller chunks or parts");
-        state.resize_buffer_memory_share().then_some(()).ok_or_else(why)
+        state.try_resize_buffer_reservation().then_some(()).ok_or_else(why)
     }
 
     /// Stores an error of the request body, to be sent as the reply. Returns a placeholder for the
@@ -186,11 +191,11 @@ impl RequestContext {
 impl RequestState {
     /// Resizes the request's reservation of gateway memory to match its buffered bytes. Returns
     /// `false` if the memory limit doesn't allow that.
-    fn resize_buffer_memory_share(&mut self) -> bool {
-        let buffer_memory_share = self.buffered_bytes.saturating_sub(UNCHARGED_BUFFER_BYTES);
-        self.buffer_memory_share
+    fn try_resize_buffer_reservation(&mut self) -> bool {
+        let bytes_to_reserve = self.buffered_bytes.saturating_sub(BUFFER_BYTES_WITHOUT_RESERVATION);
+        self.buffer_reservation
             .as_mut()
-            .map_or(buffer_memory_share == 0, |share| share.set(buffer_memory_share))
+            .map_or(bytes_to_reserve == 0, |share| share.try_resize(bytes_to_reserve))
     }
 }
 
@@ -202,7 +207,7 @@ struct LimitedBody {
     is_idle_timer_running: bool,
     /// Completes when the caller's token loses a right that the request needs. The handler can't
     /// detect that itself while the S3 library s3s is still collecting a chunk.
-    access_denial: Mutex<Fuse<BoxFuture<'static, S3Error>>>,
+    access_revocation_future: Mutex<Fuse<BoxFuture<'static, S3Error>>>,
     /// Whether the client has sent `Expect: 100-continue`, and has not yet been told to send the
     /// body.
     expects_continue: bool,
@@ -221,7 +226,8 @@ impl hyper::body::Body for LimitedBody {
         this.expects_continue = false;
         let Some(body) = &mut this.body else { return Poll::Ready(None) };
         let Poll::Ready(next) = Pin::new(body).poll_frame(cx) else {
-            if let Poll::Ready(access_denial) = lock(&this.access_denial).poll_unpin(cx) {
+            if let Poll::Ready(access_denial) = lock(&this.access_revocation_future).poll_unpin(cx)
+            {
                 return Poll::Ready(Some(Err(this.context.record_body_error(access_denial))));
             }
             if !std::mem::replace(&mut this.is_idle_timer_running, true) {
@@ -322,19 +328,19 @@ impl HttpFrontend {
     /// Returns the HTTP request handler for one of the gateway's ports. `may_forward` is true for
     /// the port of S3 clients, whose requests may be forwarded to another gateway. It is false for
     /// the port on which other gateways connect.
-    pub(crate) fn answer(self: &Arc<Self>, may_forward: bool) -> RequestHandler {
+    pub(crate) fn request_handler(self: &Arc<Self>, can_forward_to_peer: bool) -> RequestHandler {
         let front = Arc::clone(self);
         Box::new(move |request| {
             Box::pin(RunToCompletion(Some(Box::pin(
-                Arc::clone(&front).reply(request, may_forward),
+                Arc::clone(&front).handle_request(request, can_forward_to_peer),
             ))))
         })
     }
 
-    async fn reply(
+    async fn handle_request(
         self: Arc<Self>,
         mut request: hyper::Request<Incoming>,
-        may_forward: bool,
+        can_forward_to_peer: bool,
     ) -> Result<HttpResponse, HttpError> {
         let (context, expects_continue) =
             (RequestContext::default(), request.headers().contains_key(EXPECT));
@@ -342,16 +348,17 @@ impl HttpFrontend {
         if sts::is_sts_request(&request) {
             return Ok(Box::pin(sts::handle_sts_request(&self.gateway, request, from)).await);
         }
-        if !may_forward
+        if !can_forward_to_peer
             && let Some(page) = upload_lists::answer_peer_page_request(&self.gateway, &request)
         {
             request.extensions().get().into_iter().for_each(|OnAuthenticated(proved)| proved());
             return Ok(page);
         }
-        lock(&context.0).from = from;
+        lock(&context.0).client_address = from;
         let source = request.headers().get("x-amz-copy-source").cloned();
-        let owner =
-            may_forward.then(|| peers::remote_upload_owner(&self.gateway, request.uri())).flatten();
+        let owner = can_forward_to_peer
+            .then(|| peers::remote_upload_owner(&self.gateway, request.uri()))
+            .flatten();
         let mut reply = if is_form_upload(request.method(), request.headers()) {
             error_response(s3_error!(NotImplemented, "forms can't upload: use a presigned PUT"))?
         } else if let Some((owner, user)) = owner {
@@ -359,8 +366,8 @@ impl HttpFrontend {
             // request can have obtained the id.
             request.extensions().get().into_iter().for_each(|OnAuthenticated(proved)| proved());
             let passing = async {
-                context.admit_within_user_limit(&self.gateway, &user)?;
-                peers::forward_to_upload_owner(&self.gateway.key, owner, request).await
+                context.reserve_user_request_slot(&self.gateway, &user)?;
+                peers::forward_to_upload_owner(&self.gateway.cluster_key, owner, request).await
             };
             match Box::pin(passing).await {
                 Ok(reply) => {
@@ -380,15 +387,15 @@ impl HttpFrontend {
                     context: context.clone(),
                     idle_timer: Box::pin(tokio::time::sleep(BODY_IDLE_TIMEOUT)),
                     is_idle_timer_running: false,
-                    access_denial: Arc::clone(&self.gateway)
-                        .wait_for_denial(context.clone())
+                    access_revocation_future: Arc::clone(&self.gateway)
+                        .wait_for_access_revocation(context.clone())
                         .boxed()
                         .fuse()
                         .into(),
                     expects_continue,
                 }),
             });
-            context.poll_with_xml_parse_limit(self.service.call(request)).await?
+            context.run_with_xml_parse_limit(self.service.call(request)).await?
         };
         let (was_body_polled, body_error) = {
             let mut state = lock(&context.0);
@@ -398,13 +405,13 @@ impl HttpFrontend {
             reply = error_response(body_error)?;
         }
         if let Some(bytes) =
-            reply.body().bytes().filter(|bytes| bytes.len() > UNCHARGED_BUFFER_BYTES)
+            reply.body().bytes().filter(|bytes| bytes.len() > BUFFER_BYTES_WITHOUT_RESERVATION)
         {
             // Charge a large reply to the user's memory limit: a listing can have 6 MB, which stay
             // in memory until the client reads them.
             let user = lock(&context.0).user.clone().unwrap_or_default();
-            match self.gateway.buffer_memory_limit.take(&user, bytes.len()) {
-                Some(share) => *reply.body_mut() = Body::from(share.attach_to_bytes(bytes)),
+            match self.gateway.buffer_memory_limit.try_reserve(&user, bytes.len()) {
+                Some(share) => *reply.body_mut() = Body::from(share.release_when_bytes_drop(bytes)),
                 None => {
                     reply = error_response(s3_error!(SlowDown, "no memory for this reply now"))?
                 }

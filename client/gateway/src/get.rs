@@ -5,10 +5,10 @@ use crate::headers::{
     etag_of, part_range_and_checksum, saturating_i64, stored_checksum, timestamp, to_reply_headers,
     to_s3_etag,
 };
-use crate::read::{Object, ObjectByteStream};
+use crate::read::{ObjectByteStream, ObjectSnapshot};
 use crate::sums::{ObjectChecksum, with_checksum};
-use crate::tree::CallerFileSystem;
-use ebb_http::conditions::ReadConditions;
+use crate::tree::S3RequestHandler;
+use ebb_http::conditions::ReadPreconditions;
 use futures::StreamExt;
 use hyper::header::{CONTENT_RANGE, ETAG, HeaderValue, IF_RANGE};
 use hyper::{HeaderMap, StatusCode};
@@ -29,9 +29,9 @@ pub(crate) fn check_version(version: Option<&str>) -> S3Result<()> {
 
 /// The range, part and conditions of a GET or HEAD.
 struct ReadRequest<'a> {
-    conditions: ReadConditions<'a>,
+    preconditions: ReadPreconditions<'a>,
     range: Option<Range>,
-    part: Option<i32>,
+    part_number: Option<i32>,
     wants_checksum: bool,
     headers: &'a HeaderMap,
 }
@@ -41,7 +41,7 @@ macro_rules! read_request {
     ($request:expr) => {{
         let input = &$request.input;
         check_version(input.version_id.as_deref())?;
-        let conditions = ReadConditions {
+        let conditions = ReadPreconditions {
             if_match: input.if_match.as_ref(),
             if_none_match: input.if_none_match.as_ref(),
             if_modified_since: input.if_modified_since.as_ref(),
@@ -60,8 +60,8 @@ fn insert_header(headers: &mut HeaderMap, name: &'static str, value: impl ToStri
 }
 
 /// Checks the request's conditions. Returns the byte range to send, and the reply's headers.
-fn reply_range_and_headers(
-    object: &Object,
+fn select_range_and_reply_headers(
+    object: &ObjectSnapshot,
     key: &str,
     read_request: &ReadRequest<'_>,
 ) -> S3Result<(std::ops::Range<u64>, HeaderMap)> {
@@ -69,19 +69,20 @@ fn reply_range_and_headers(
     let mut headers = to_reply_headers(&object.headers, key);
     insert_header(&mut headers, "etag", format_args!("\"{etag}\""));
     let stale = S3ErrorCode::NotModified;
-    read_request.conditions.check(&etag.to_string(), object.attr.mtime.0, stale).map_err(
-        |mut e| {
+    read_request
+        .preconditions
+        .check_against_object(&etag.to_string(), object.attr.mtime.0, stale)
+        .map_err(|mut e| {
             e.set_headers(headers.get(ETAG).map(|etag| (ETAG, etag.clone())).into_iter().collect());
             e
-        },
-    )?;
+        })?;
     // With `If-Range`, honour the range only if the etag still matches: a client that resumes a
     // download must not get the rest of another object.
     let is_same =
         read_request.headers.get(IF_RANGE).is_none_or(|etag| Some(etag) == headers.get(ETAG));
     let sum = stored_checksum(&object.headers).filter(|_| read_request.wants_checksum);
     let kind = sum.as_ref().map(ObjectChecksum::kind);
-    let (range, sum) = match (read_request.range.filter(|_| is_same), read_request.part) {
+    let (range, sum) = match (read_request.range.filter(|_| is_same), read_request.part_number) {
         (None, None) => (None, sum),
         (Some(range), None) => {
             let range = range.check(size).ok().filter(|range| !range.is_empty());
@@ -92,9 +93,10 @@ fn reply_range_and_headers(
             let part = part_range_and_checksum(&object.headers, u64::try_from(number).unwrap_or(0));
             let part = part.filter(|(range, _)| range.end <= size);
             let (range, text) = part.ok_or_else(|| s3_error!(InvalidPart))?;
-            insert_header(&mut headers, "x-amz-mp-parts-count", etag.parts);
-            let sum =
-                sum.zip(text).map(|(sum, text)| ObjectChecksum { text: text.to_owned(), ..sum });
+            insert_header(&mut headers, "x-amz-mp-parts-count", etag.part_count);
+            let sum = sum
+                .zip(text)
+                .map(|(sum, text)| ObjectChecksum { base64_value: text.to_owned(), ..sum });
             (Some(range), sum)
         }
         (None, Some(1)) => (Some(0..size), sum),
@@ -102,7 +104,7 @@ fn reply_range_and_headers(
         (Some(_), Some(_)) => return Err(s3_error!(InvalidRequest, "give a range or a part")),
     };
     if let Some((sum, kind)) = sum.zip(kind) {
-        insert_header(&mut headers, sum.algorithm.header(), sum.text);
+        insert_header(&mut headers, sum.algorithm.header(), sum.base64_value);
         insert_header(&mut headers, "x-amz-checksum-type", kind);
     }
     if let Some(range) = range.as_ref().filter(|range| !range.is_empty()) {
@@ -115,7 +117,7 @@ fn reply_range_and_headers(
 
 /// Returns the streaming body of a GET reply. If a read fails, or the caller loses the right to
 /// read, the connection is closed, and the client sees a short body.
-fn streaming_reply_body(tree: CallerFileSystem, pieces: ObjectByteStream) -> StreamingBlob {
+fn streaming_reply_body(tree: S3RequestHandler, pieces: ObjectByteStream) -> StreamingBlob {
     let pieces = futures::stream::try_unfold((tree, pieces), async |(tree, mut pieces)| {
         tree.recheck_rights().await.map_err(from_client_error)?;
         let piece = pieces.next().await.transpose().map_err(from_client_error)?;
@@ -128,17 +130,18 @@ fn streaming_reply_body(tree: CallerFileSystem, pieces: ObjectByteStream) -> Str
     }))
 }
 
-impl CallerFileSystem {
+impl S3RequestHandler {
     pub(crate) async fn get(
         &self,
         request: S3Request<GetObjectInput>,
     ) -> S3Result<S3Response<GetObjectOutput>> {
         let (input, read_request) = (&request.input, read_request!(request));
-        let path = self.path(&input.bucket, &input.key)?;
+        let path = self.key_to_path(&input.bucket, &input.key)?;
         let mut is_repeated = false;
         let (object, range, mut headers, pieces) = loop {
-            let object = self.object(&path, true).await?;
-            let (range, headers) = reply_range_and_headers(&object, &input.key, &read_request)?;
+            let object = self.lookup_object(&path, true).await?;
+            let (range, headers) =
+                select_range_and_reply_headers(&object, &input.key, &read_request)?;
             // Read the first piece before sending the status, so that a failure can still be an
             // error reply.
             let mut pieces = self.stream_object_range(&object, range.clone());
@@ -174,8 +177,9 @@ impl CallerFileSystem {
         request: S3Request<HeadObjectInput>,
     ) -> S3Result<S3Response<HeadObjectOutput>> {
         let (input, read_request) = (&request.input, read_request!(request));
-        let object = self.object(&self.path(&input.bucket, &input.key)?, false).await?;
-        let (range, headers) = reply_range_and_headers(&object, &input.key, &read_request)?;
+        let object =
+            self.lookup_object(&self.key_to_path(&input.bucket, &input.key)?, false).await?;
+        let (range, headers) = select_range_and_reply_headers(&object, &input.key, &read_request)?;
         let output = HeadObjectOutput {
             content_length: Some(saturating_i64(range.end - range.start)),
             last_modified: Some(timestamp(object.attr.mtime)),
@@ -189,12 +193,13 @@ impl CallerFileSystem {
         Ok(reply)
     }
 
-    pub(crate) async fn attributes(
+    pub(crate) async fn get_object_attributes(
         &self,
         input: GetObjectAttributesInput,
     ) -> S3Result<GetObjectAttributesOutput> {
         check_version(input.version_id.as_deref())?;
-        let object = self.object(&self.path(&input.bucket, &input.key)?, false).await?;
+        let object =
+            self.lookup_object(&self.key_to_path(&input.bucket, &input.key)?, false).await?;
         let names = input.object_attributes.iter().flat_map(|names| names.as_str().split(','));
         let names: Vec<_> = names.map(str::trim).collect();
         let checksum = stored_checksum(&object.headers).map(|sum| {
@@ -203,7 +208,7 @@ impl CallerFileSystem {
         });
         let etag = etag_of(&object.attr);
         let parts = part_range_and_checksum(&object.headers, 1).map(|_| GetObjectAttributesParts {
-            total_parts_count: Some(etag.parts.into()),
+            total_parts_count: Some(etag.part_count.into()),
             ..Default::default()
         });
         let class = StorageClass::from_static(StorageClass::STANDARD);

@@ -3,12 +3,13 @@
 
 use crate::lock;
 use crate::sums::ObjectChecksum;
-use crate::tree::CallerFileSystem;
-use ebb_client::{Attr, FileKind, InodeId, Time};
+use crate::tree::S3RequestHandler;
+use ebb_client::{Attr, FileKind, InodeId, UnixNanos};
 use ebb_metaplane_protocol::object::{
-    CHECKSUM_HEADER, Etag, HEADERS_XATTR, Headers, NewObject, PARTS_HEADER, STORED_HTTP_HEADERS,
+    CHECKSUM_HEADER, Etag, GatewayPutMetadata, HEADERS_XATTR, PARTS_HEADER, S3ObjectHeaders,
+    STORED_HTTP_HEADERS,
 };
-use ebb_metaplane_protocol::xattr::{XATTRS_TEXT_BYTES_MAX, text_bytes};
+use ebb_metaplane_protocol::xattr::{XATTRS_TEXT_BYTES_MAX, encoded_xattrs_len};
 use hyper::HeaderMap;
 use hyper::header::{CONTENT_TYPE, HeaderName, HeaderValue};
 use s3s::dto::{ETag, Timestamp};
@@ -19,7 +20,7 @@ use std::sync::{Arc, Mutex};
 
 /// Number of bytes in an object's stored headers that are reserved for the gateway's own entries: a
 /// checksum, and the etag to which the checksum belongs.
-const RESERVED_RECORD_BYTES: usize = 160;
+const CHECKSUM_XATTR_RESERVE_BYTES: usize = 160;
 /// Maximum number of files whose headers are cached. A full cache is cleared.
 const CACHED_FILES_MAX: usize = 16_384;
 const USER_METADATA_PREFIX: &str = "x-amz-meta-";
@@ -32,14 +33,14 @@ pub(crate) fn to_s3_etag(etag: Etag) -> ETag {
 /// bytes.
 pub(crate) fn etag_of(attr: &Attr) -> Etag {
     match attr.kind {
-        FileKind::Directory => Etag::of_object("d41d8cd98f00b204e9800998ecf8427e"),
+        FileKind::Directory => Etag::from_s3_etag("d41d8cd98f00b204e9800998ecf8427e"),
         _ => attr.etag,
     }
 }
 
 /// Converts a file's time to an S3 timestamp. The time is rounded down to whole seconds, so that a
 /// listing and a HEAD agree.
-pub(crate) fn timestamp(time: Time) -> Timestamp {
+pub(crate) fn timestamp(time: UnixNanos) -> Timestamp {
     let at = time::OffsetDateTime::from_unix_timestamp(time.0.div_euclid(1_000_000_000).max(0));
     at.unwrap_or(time::OffsetDateTime::UNIX_EPOCH).into()
 }
@@ -48,14 +49,16 @@ pub(crate) fn saturating_i64(number: u64) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-fn stored_size_bytes(headers: &Headers, etag: Etag) -> usize {
-    text_bytes(&Vec::from_iter(headers.record(etag).map(|record| (HEADERS_XATTR.to_vec(), record))))
+fn stored_size_bytes(headers: &S3ObjectHeaders, etag: Etag) -> usize {
+    encoded_xattrs_len(&Vec::from_iter(
+        headers.to_xattr_value(etag).map(|record| (HEADERS_XATTR.to_vec(), record)),
+    ))
 }
 
 /// Extracts the request headers that are to be stored with the object. Fails if a header asks for a
 /// feature that the gateway doesn't have, or if the headers are too large.
-pub(crate) fn headers_to_store(request: &HeaderMap) -> S3Result<Headers> {
-    let mut headers = Headers::default();
+pub(crate) fn headers_to_store(request: &HeaderMap) -> S3Result<S3ObjectHeaders> {
+    let mut headers = S3ObjectHeaders::default();
     for (name, value) in request {
         let name = name.as_str();
         let unsupported =
@@ -80,7 +83,8 @@ pub(crate) fn headers_to_store(request: &HeaderMap) -> S3Result<Headers> {
             headers.0.insert(stored_name, value);
         }
     }
-    if stored_size_bytes(&headers, Etag::default()) + RESERVED_RECORD_BYTES > XATTRS_TEXT_BYTES_MAX
+    if stored_size_bytes(&headers, Etag::default()) + CHECKSUM_XATTR_RESERVE_BYTES
+        > XATTRS_TEXT_BYTES_MAX
     {
         return Err(s3_error!(MetadataTooLarge, "headers and metadata may have about 1,300 bytes"));
     }
@@ -90,19 +94,22 @@ pub(crate) fn headers_to_store(request: &HeaderMap) -> S3Result<Headers> {
 /// Builds the metadata to store with a new object: etag, headers, checksum, and the list of parts.
 /// If the extended attribute has too little space, the parts' checksums are left out first, and
 /// then the parts' sizes.
-pub(crate) fn new_object(
-    mut headers: Headers,
+pub(crate) fn build_object_metadata(
+    mut headers: S3ObjectHeaders,
     etag: Etag,
     sum: Option<&ObjectChecksum>,
     parts: &[(u64, Option<&ObjectChecksum>)],
-) -> NewObject {
+) -> GatewayPutMetadata {
     headers.0.retain(|name, _| !name.starts_with("ebb-"));
-    let with_sums = parts.iter().map(|(size, sum)| Some(format!("{size}x1x{}", (*sum)?.text)));
+    let with_sums =
+        parts.iter().map(|(size, sum)| Some(format!("{size}x1x{}", (*sum)?.base64_value)));
     let with_sums: Option<Vec<_>> = with_sums.collect();
     let runs = parts.chunk_by(|a, b| a.0 == b.0).map(|run| format!("{}x{}", run[0].0, run.len()));
     let texts = [Some(runs.collect()), with_sums].into_iter().flatten();
     let texts = texts.filter(|_| !parts.is_empty()).map(|runs| (PARTS_HEADER, runs.join(";")));
-    for (name, text) in sum.map(|sum| (CHECKSUM_HEADER, sum.record())).into_iter().chain(texts) {
+    for (name, text) in
+        sum.map(|sum| (CHECKSUM_HEADER, sum.to_stored_text())).into_iter().chain(texts)
+    {
         let mut more = headers.clone();
         more.0.insert(name.to_owned(), text);
         // The list of parts may fill only half of the space: the rest stays for extended attributes
@@ -112,18 +119,18 @@ pub(crate) fn new_object(
             headers = more;
         }
     }
-    NewObject { etag, headers: headers.record(etag) }
+    GatewayPutMetadata { etag, encoded_headers: headers.to_xattr_value(etag) }
 }
 
-pub(crate) fn stored_checksum(headers: &Headers) -> Option<ObjectChecksum> {
-    ObjectChecksum::of_record(headers.0.get(CHECKSUM_HEADER)?)
+pub(crate) fn stored_checksum(headers: &S3ObjectHeaders) -> Option<ObjectChecksum> {
+    ObjectChecksum::from_stored_text(headers.0.get(CHECKSUM_HEADER)?)
 }
 
 /// Returns the byte range of part `number` (from 1) of an object, and the part's checksum if that
 /// was stored. The stored headers have the parts' sizes run-length encoded, as
 /// `SIZExCOUNT[xCHECKSUM];…`.
 pub(crate) fn part_range_and_checksum(
-    headers: &Headers,
+    headers: &S3ObjectHeaders,
     number: u64,
 ) -> Option<(Range<u64>, Option<&str>)> {
     let (mut start, mut before) = (0u64, number.checked_sub(1)?);
@@ -142,7 +149,7 @@ pub(crate) fn part_range_and_checksum(
 
 /// Converts an object's stored headers into the HTTP headers of a GET or HEAD reply. The default
 /// content type is guessed from `key`.
-pub(crate) fn to_reply_headers(headers: &Headers, key: &str) -> HeaderMap {
+pub(crate) fn to_reply_headers(headers: &S3ObjectHeaders, key: &str) -> HeaderMap {
     let mut reply = HeaderMap::new();
     let usual = ebb_bucket::content_type(key).unwrap_or("binary/octet-stream");
     reply.insert(CONTENT_TYPE, HeaderValue::from_static(usual));
@@ -161,19 +168,21 @@ pub(crate) fn to_reply_headers(headers: &Headers, key: &str) -> HeaderMap {
 /// A cache of the headers of recently read files, because the client library doesn't cache extended
 /// attributes. The key includes the ctime, which each change of an attribute raises.
 #[derive(Default)]
-pub(crate) struct HeaderCache(Mutex<HashMap<(InodeId, Time, Etag), Arc<Headers>>>);
+pub(crate) struct ObjectHeaderCache(
+    Mutex<HashMap<(InodeId, UnixNanos, Etag), Arc<S3ObjectHeaders>>>,
+);
 
-impl CallerFileSystem {
-    pub(crate) async fn headers(&self, attr: &Attr) -> ebb_client::Result<Arc<Headers>> {
-        if !attr.xattrs {
+impl S3RequestHandler {
+    pub(crate) async fn headers(&self, attr: &Attr) -> ebb_client::Result<Arc<S3ObjectHeaders>> {
+        if !attr.has_xattrs {
             return Ok(Arc::default());
         }
-        let (known, version) = (&self.gateway.headers.0, (attr.inode, attr.ctime, attr.etag));
+        let (known, version) = (&self.gateway.header_cache.0, (attr.inode, attr.ctime, attr.etag));
         if let Some(headers) = lock(known).get(&version) {
             return Ok(Arc::clone(headers));
         }
         let xattrs = self.call_within_user_limit(self.fs.xattrs(attr.inode)).await?;
-        let headers = Arc::new(Headers::of(&xattrs, attr.etag));
+        let headers = Arc::new(S3ObjectHeaders::from_xattrs(&xattrs, attr.etag));
         let mut known = lock(known);
         if known.len() >= CACHED_FILES_MAX {
             known.clear();
@@ -190,10 +199,14 @@ mod tests {
     #[test]
     fn each_part_is_found_where_it_is() {
         let sizes = [7, 7, 7, 5, 7, 1];
-        let object =
-            new_object(Headers::default(), Etag::default(), None, &sizes.map(|n| (n, None)));
-        let xattrs = vec![(HEADERS_XATTR.to_vec(), object.headers.expect("a record"))];
-        let headers = Headers::of(&xattrs, object.etag);
+        let object = build_object_metadata(
+            S3ObjectHeaders::default(),
+            Etag::default(),
+            None,
+            &sizes.map(|n| (n, None)),
+        );
+        let xattrs = vec![(HEADERS_XATTR.to_vec(), object.encoded_headers.expect("a record"))];
+        let headers = S3ObjectHeaders::from_xattrs(&xattrs, object.etag);
         let found: Vec<_> =
             (0..8).filter_map(|n| Some(part_range_and_checksum(&headers, n)?.0)).collect();
         assert_eq!(found, [0..7, 7..14, 14..21, 21..26, 26..33, 33..34]);

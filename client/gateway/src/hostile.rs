@@ -4,7 +4,7 @@
 //! the first call to the cluster, which fails at once. It is sent twice: as it is, and with a valid
 //! signature.
 
-use crate::access::S3Key;
+use crate::access::S3Credentials;
 use crate::config::GatewayConfig;
 use crate::front::HttpFrontend;
 use crate::server::Gateway;
@@ -25,9 +25,9 @@ static GATEWAY: LazyLock<(Runtime, RequestHandler)> = LazyLock::new(|| {
     let own = ([127, 0, 0, 1], 0).into();
     let config = GatewayConfig::new(own, vec!["nowhere".into()], "".into(), "s3://ebb".into());
     let mut gateway = Gateway::new(&config, key(), own, own).expect("a valid configuration");
-    gateway.cluster_timeout = Duration::ZERO;
+    gateway.cluster_call_timeout = Duration::ZERO;
     let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
-    (runtime, HttpFrontend::new(Arc::new(gateway), config.domain).answer(true))
+    (runtime, HttpFrontend::new(Arc::new(gateway), config.domain).request_handler(true))
 });
 
 /// The status of the first reply. `None`: the connection was closed without one.
@@ -53,8 +53,10 @@ fn signed(request: &[u8]) -> Option<Vec<u8>> {
     let mut first = lines.next()?.split(' ');
     let (method, url) = (first.next()?, format!("http://h{}", first.next()?));
     let headers: Vec<_> = lines.filter_map(|line| line.split_once(": ")).collect();
-    let S3Key { access, secret } = S3Key::of_operator(&key());
-    let identity = aws_credential_types::Credentials::new(access, secret, None, None, "").into();
+    let S3Credentials { access_key_id, secret_access_key } = S3Credentials::for_operator(&key());
+    let identity =
+        aws_credential_types::Credentials::new(access_key_id, secret_access_key, None, None, "")
+            .into();
     let mut settings = sigv4::SigningSettings::default();
     settings.percent_encoding_mode = sigv4::PercentEncodingMode::Single;
     settings.uri_path_normalization_mode = sigv4::UriPathNormalizationMode::Disabled;

@@ -13,7 +13,7 @@ use serde_json::Value;
 /// Number of seconds by which the clock of a JWT's issuer may be ahead of this machine's clock.
 const CLOCK_SKEW_S_MAX: u64 = 60;
 
-enum Key {
+enum JwtPublicKey {
     Rsa(RsaPublicKeyComponents<Vec<u8>>),
     /// An ECDSA public key on the curve P-256, as an uncompressed point.
     P256(Vec<u8>),
@@ -21,23 +21,24 @@ enum Key {
 
 /// The public keys that verify the JWTs of one issuer.
 #[derive(Default)]
-pub(crate) struct IssuerKeys(Vec<Key>);
+pub(crate) struct IssuerKeys(Vec<JwtPublicKey>);
 
 impl IssuerKeys {
     /// Parses a JSON Web Key Set (RFC 7517). Keeps only the RSA and P-256 keys that are meant for
     /// signing.
-    pub(crate) fn of_json(text: &[u8]) -> Result<Self, String> {
+    pub(crate) fn from_jwks_json(text: &[u8]) -> Result<Self, String> {
         let set: Value = serde_json::from_slice(text).map_err(|e| e.to_string())?;
         let for_signing = |key: &&Value| key["use"].as_str().is_none_or(|to| to == "sig");
         let keys = set["keys"].as_array().into_iter().flatten().filter(for_signing);
         let keys = keys.filter_map(|key| {
             let bytes = |name: &str| BASE64.decode(key[name].as_str()?).ok();
             match (key["kty"].as_str()?, key["crv"].as_str()) {
-                ("RSA", _) => {
-                    Some(Key::Rsa(RsaPublicKeyComponents { n: bytes("n")?, e: bytes("e")? }))
-                }
+                ("RSA", _) => Some(JwtPublicKey::Rsa(RsaPublicKeyComponents {
+                    n: bytes("n")?,
+                    e: bytes("e")?,
+                })),
                 ("EC", Some("P-256")) => {
-                    Some(Key::P256([vec![4], bytes("x")?, bytes("y")?].concat()))
+                    Some(JwtPublicKey::P256([vec![4], bytes("x")?, bytes("y")?].concat()))
                 }
                 _ => None,
             }
@@ -80,11 +81,11 @@ impl<'a> Jwt<'a> {
         now_s: u64,
     ) -> Result<(String, u64), &'static str> {
         let (signed_text, signature) = (self.signed_text.as_bytes(), &self.signature);
-        let has_signed = |key: &Key| match (self.header["alg"].as_str(), key) {
-            (Some("RS256"), Key::Rsa(key)) => {
+        let has_signed = |key: &JwtPublicKey| match (self.header["alg"].as_str(), key) {
+            (Some("RS256"), JwtPublicKey::Rsa(key)) => {
                 key.verify(&RSA_PKCS1_2048_8192_SHA256, signed_text, signature).is_ok()
             }
-            (Some("ES256"), Key::P256(point)) => {
+            (Some("ES256"), JwtPublicKey::P256(point)) => {
                 UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, point)
                     .verify(signed_text, signature)
                     .is_ok()

@@ -9,29 +9,29 @@ use s3s::{S3Result, s3_error};
 
 /// The buckets that the gateway shows. The cluster's own bucket (`cluster_bucket`) is the whole
 /// tree. Any other bucket name means the top-level folder of that name.
-pub(crate) struct Buckets {
+pub(crate) struct BucketPathMapper {
     pub(crate) cluster_bucket: String,
     /// The key prefix under which the cluster stores its files in its S3 bucket: empty, or ending
     /// in `/`.
-    prefix: String,
+    cluster_key_prefix: String,
 }
 
 /// The path in the file system that an object's bucket and key map to.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Path {
+pub(crate) struct ObjectPath {
     /// The path's components, starting below the root directory. There is at least one component.
-    pub(crate) names: Vec<String>,
+    pub(crate) components: Vec<String>,
     /// How many leading components stand for the bucket: 0 for the cluster's own bucket, else 1.
-    pub(crate) bucket_depth: usize,
+    pub(crate) bucket_root_depth: usize,
     /// The key ends in `/`, so it names a folder's *marker*: the empty object that S3 tools use for
     /// a directory.
-    pub(crate) is_folder_marker: bool,
+    pub(crate) is_dir_marker: bool,
 }
 
-impl Path {
+impl ObjectPath {
     /// Splits the path into its parent folders and its last name.
-    pub(crate) fn split(&self) -> (&[String], &[u8]) {
-        self.names.split_last().map_or((&[], b""), |(name, dirs)| (dirs, name.as_bytes()))
+    pub(crate) fn parents_and_name(&self) -> (&[String], &[u8]) {
+        self.components.split_last().map_or((&[], b""), |(name, dirs)| (dirs, name.as_bytes()))
     }
 }
 
@@ -39,26 +39,26 @@ pub(crate) fn is_valid_file_name(name: &str) -> bool {
     !matches!(name, "" | "." | "..") && name.len() <= NAME_BYTES_MAX && !name.contains('\0')
 }
 
-impl Buckets {
-    pub(crate) fn of_url(url: &str) -> Option<Self> {
+impl BucketPathMapper {
+    pub(crate) fn from_cluster_bucket_url(url: &str) -> Option<Self> {
         let config = ebb_bucket::BucketConfig::from_url(url)?;
         let prefix = config.prefix.trim_matches('/');
         let prefix = if prefix.is_empty() { String::new() } else { format!("{prefix}/") };
-        Some(Self { cluster_bucket: config.bucket, prefix })
+        Some(Self { cluster_bucket: config.bucket, cluster_key_prefix: prefix })
     }
 
     /// Returns the path components of the folder that `bucket` maps to, and the prefix that all
     /// keys in `bucket` must have.
-    pub(crate) fn bucket_path_and_key_prefix(&self, bucket: &str) -> (Vec<String>, &str) {
+    pub(crate) fn root_folder_and_key_prefix(&self, bucket: &str) -> (Vec<String>, &str) {
         if bucket == self.cluster_bucket {
-            (Vec::new(), &self.prefix)
+            (Vec::new(), &self.cluster_key_prefix)
         } else {
             (vec![bucket.into()], "")
         }
     }
 
-    pub(crate) fn path(&self, bucket: &str, key: &str) -> S3Result<Path> {
-        let (mut names, prefix) = self.bucket_path_and_key_prefix(bucket);
+    pub(crate) fn key_to_path(&self, bucket: &str, key: &str) -> S3Result<ObjectPath> {
+        let (mut names, prefix) = self.root_folder_and_key_prefix(bucket);
         let Some(below) = key.strip_prefix(prefix) else {
             return Err(s3_error!(AccessDenied, "the cluster has only the keys below {prefix}"));
         };
@@ -76,7 +76,11 @@ impl Buckets {
         if names[0].as_bytes() == RESERVED_DIR_NAME {
             return Err(s3_error!(AccessDenied, "the keys below .ebb/ are the cluster's own"));
         }
-        Ok(Path { names, bucket_depth, is_folder_marker: below.ends_with('/') })
+        Ok(ObjectPath {
+            components: names,
+            bucket_root_depth: bucket_depth,
+            is_dir_marker: below.ends_with('/'),
+        })
     }
 }
 
@@ -86,8 +90,9 @@ mod tests {
 
     #[test]
     fn a_key_is_exactly_one_path_or_is_refused() {
-        let buckets = Buckets::of_url("s3://own/pre").expect("a URL");
-        let names = |bucket, key: &str| buckets.path(bucket, key).ok().map(|path| path.names);
+        let buckets = BucketPathMapper::from_cluster_bucket_url("s3://own/pre").expect("a URL");
+        let names =
+            |bucket, key: &str| buckets.key_to_path(bucket, key).ok().map(|path| path.components);
         assert_eq!(names("own", "pre/a/b").expect("a path"), ["a", "b"]);
         assert_eq!(names("top", ".ebb/ ../").expect("a path"), ["top", ".ebb", " .."]);
         for bad in ["a/../b", "..", "./a", "/a", "a//b", "a//", "/", "", "a\0", &"x".repeat(256)] {

@@ -50,8 +50,8 @@ mod tree;
 mod upload_lists;
 mod uploads;
 
-pub use access::{S3Key, is_gateway_key};
-pub use config::{GatewayConfig, Issuer};
+pub use access::{S3Credentials, is_gateway_key};
+pub use config::{GatewayConfig, OidcIssuerConfig};
 pub use login::log_in;
 pub use server::{Server, StartError};
 

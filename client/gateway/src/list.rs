@@ -22,37 +22,37 @@ const BYTE_AFTER_ALL_UTF8: u8 = 0xff;
 
 /// A batch of a folder's entries, and the name after which the next batch starts (`None` after the
 /// last batch).
-pub(crate) type EntryBatch = (Vec<(String, Attr)>, Option<Vec<u8>>);
+pub(crate) type EntriesAndNextCursor = (Vec<(String, Attr)>, Option<Vec<u8>>);
 
 /// The source of directory entries: the cluster, or a model in tests.
-pub(crate) trait Folders {
+pub(crate) trait FolderReader {
     /// Returns up to `limit` entries of the folder `dir`, whose S3 key is `key`. Only entries that
     /// sort after the name `after`, and that the caller may see, are returned.
-    fn entries(
+    fn list_entries(
         &self,
         key: &str,
         dir: InodeId,
         after: &[u8],
         limit: usize,
-    ) -> impl Future<Output = S3Result<EntryBatch>> + Send;
+    ) -> impl Future<Output = S3Result<EntriesAndNextCursor>> + Send;
 
     /// Returns the attributes of the folder `dir` if it has a marker (an empty object `folder/`).
     /// Call this only after `entries` for the same folder, which may discover the marker.
-    fn marker(&self, dir: &Attr) -> impl Future<Output = S3Result<Option<Attr>>> + Send;
+    fn dir_marker_attr(&self, dir: &Attr) -> impl Future<Output = S3Result<Option<Attr>>> + Send;
 }
 
 /// The parameters of a listing.
-pub(crate) struct Query<'a> {
+pub(crate) struct ListQuery<'a> {
     pub(crate) prefix: &'a str,
     /// The delimiter at which keys are rolled up into common prefixes. Empty: no delimiter.
     pub(crate) delimiter: &'a str,
     /// Only keys that sort after this are listed.
     pub(crate) start_after: Vec<u8>,
     /// Maximum number of keys and common prefixes in the page, together.
-    pub(crate) max: usize,
+    pub(crate) max_keys: usize,
 }
 
-impl Query<'_> {
+impl ListQuery<'_> {
     /// Returns the common prefix into which S3 rolls `key` up: the key up to the first delimiter
     /// after the query's prefix. `None`: the key is listed itself.
     pub(crate) fn common_prefix_of<'k>(&self, key: &'k str) -> Option<&'k str> {
@@ -62,14 +62,14 @@ impl Query<'_> {
 
     /// Returns the `start_after` with which a listing continues after `entry`, the last entry of
     /// the previous page. If `entry` is a common prefix, the value skips all keys with that prefix.
-    pub(crate) fn resume_after(&self, entry: &str) -> Vec<u8> {
+    pub(crate) fn next_start_after(&self, entry: &str) -> Vec<u8> {
         let is_group = self.common_prefix_of(entry) == Some(entry);
         entry.bytes().chain(is_group.then_some(BYTE_AFTER_ALL_UTF8)).collect()
     }
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Page {
+pub(crate) struct ListingPage {
     pub(crate) objects: Vec<(String, Attr)>,
     pub(crate) common_prefixes: Vec<String>,
     /// The page's last key or common prefix, if the listing is truncated. The next page starts
@@ -86,7 +86,7 @@ struct FolderCursor {
     entries: VecDeque<(String, Attr)>,
     /// The name after which the folder's next batch of entries is fetched. `None`: all entries were
     /// fetched.
-    next: Option<Vec<u8>>,
+    next_fetch_after_name: Option<Vec<u8>>,
     /// Subfolders that were seen but not yet entered, because their keys (`name/…`) sort after
     /// later names. Each name has a trailing slash. The last element sorts first.
     deferred_subfolders: Vec<(String, Attr)>,
@@ -97,35 +97,33 @@ struct FolderCursor {
 fn name_just_before(name: &[u8]) -> Vec<u8> {
     match name.split_last() {
         Some((0, rest)) => rest.to_vec(),
-        Some((last_listed_key, rest)) => {
-            [rest, &[last_listed_key - 1, BYTE_AFTER_ALL_UTF8]].concat()
-        }
+        Some((last_byte, rest)) => [rest, &[last_byte - 1, BYTE_AFTER_ALL_UTF8]].concat(),
         None => Vec::new(),
     }
 }
 
 struct PageBuilder<'a, F> {
     folders: &'a F,
-    query: Query<'a>,
+    query: ListQuery<'a>,
     folder_stack: Vec<FolderCursor>,
-    page: Page,
+    page: ListingPage,
     last_listed_key: String,
 }
 
-impl<F: Folders + Sync> PageBuilder<'_, F> {
+impl<F: FolderReader + Sync> PageBuilder<'_, F> {
     /// Adds a key, or its common prefix, to the page. Returns `false` if the page is full.
-    fn add_to_page(&mut self, key: String, attr: Attr) -> bool {
+    fn try_add_key(&mut self, key: String, attr: Attr) -> bool {
         if key.as_bytes() <= self.query.start_after.as_slice()
             || !key.starts_with(self.query.prefix)
         {
             return true;
         }
-        if self.page.objects.len() + self.page.common_prefixes.len() >= self.query.max {
+        if self.page.objects.len() + self.page.common_prefixes.len() >= self.query.max_keys {
             self.page.truncated_after = Some(std::mem::take(&mut self.last_listed_key));
             return false;
         }
         self.last_listed_key = self.query.common_prefix_of(&key).unwrap_or(&key).to_owned();
-        self.query.start_after = self.query.resume_after(&self.last_listed_key);
+        self.query.start_after = self.query.next_start_after(&self.last_listed_key);
         if self.query.common_prefix_of(&key).is_some() {
             self.page.common_prefixes.push(self.last_listed_key.clone());
             self.folder_stack.retain(|level| !level.key.starts_with(&self.last_listed_key));
@@ -139,13 +137,13 @@ impl<F: Folders + Sync> PageBuilder<'_, F> {
         // Request two entries more than the page has space for. The first extra entry shows whether
         // this page is the last. The second shows whether a folder must be deferred behind a later
         // name.
-        (self.query.max + 2 - self.page.objects.len() - self.page.common_prefixes.len())
+        (self.query.max_keys + 2 - self.page.objects.len() - self.page.common_prefixes.len())
             .min(ENTRIES_PER_FETCH_MAX)
     }
 
     /// Descends into a folder. Returns `false` if the page is full.
     async fn enter_folder(&mut self, key: String, dir: Attr, is_bucket: bool) -> S3Result<bool> {
-        let Query { prefix, start_after, .. } = &self.query;
+        let ListQuery { prefix, start_after, .. } = &self.query;
         let is_above = key.as_bytes() > start_after.as_slice();
         let within = start_after.strip_prefix(key.as_bytes());
         let is_passed = !is_above && within.is_none_or(|rest| rest == [BYTE_AFTER_ALL_UTF8]);
@@ -153,7 +151,7 @@ impl<F: Folders + Sync> PageBuilder<'_, F> {
             return Ok(true);
         }
         if is_above && !is_bucket && self.query.common_prefix_of(&key).is_some() {
-            return Ok(self.add_to_page(key, dir));
+            return Ok(self.try_add_key(key, dir));
         }
         let name_prefix = prefix.as_bytes().strip_prefix(key.as_bytes()).unwrap_or_default();
         let from = within.unwrap_or_default().max(name_prefix);
@@ -164,8 +162,10 @@ impl<F: Folders + Sync> PageBuilder<'_, F> {
         // `start_after`, so only candidates up to the maximum length of a name are tried.
         let ends = name_prefix.len().max(1)..first.len().min(NAME_BYTES_MAX + 1);
         for end in ends.filter(|end| first[*end] < b'/') {
-            let (found, _) =
-                self.folders.entries(&key, dir.inode, &name_just_before(&first[..end]), 1).await?;
+            let (found, _) = self
+                .folders
+                .list_entries(&key, dir.inode, &name_just_before(&first[..end]), 1)
+                .await?;
             let is_it = |(name, attr): &(String, Attr)| {
                 name.as_bytes() == &first[..end] && attr.kind == FileKind::Directory
             };
@@ -173,15 +173,16 @@ impl<F: Folders + Sync> PageBuilder<'_, F> {
                 .extend(found.into_iter().find(is_it).map(|(name, attr)| (name + "/", attr)));
         }
         let last_taken_name = name_just_before(first);
-        let (entries, next) = self
+        let (entries, next_fetch_after_name) = self
             .folders
-            .entries(&key, dir.inode, &last_taken_name, self.entries_to_fetch())
+            .list_entries(&key, dir.inode, &last_taken_name, self.entries_to_fetch())
             .await?;
         let shows_marker = !is_bucket && is_above && key.starts_with(prefix);
-        let marker = if shows_marker { self.folders.marker(&dir).await? } else { None };
+        let marker = if shows_marker { self.folders.dir_marker_attr(&dir).await? } else { None };
         let is_deep = self.folder_stack.len() >= CACHED_FOLDER_DEPTH_MAX;
         if let Some(above) = self.folder_stack.last_mut().filter(|_| is_deep) {
-            (above.entries, above.next) = (VecDeque::new(), Some(above.last_taken_name.clone()));
+            (above.entries, above.next_fetch_after_name) =
+                (VecDeque::new(), Some(above.last_taken_name.clone()));
         }
         let (inode, entries) = (dir.inode, entries.into());
         self.folder_stack.push(FolderCursor {
@@ -189,32 +190,32 @@ impl<F: Folders + Sync> PageBuilder<'_, F> {
             key: key.clone(),
             last_taken_name,
             entries,
-            next,
+            next_fetch_after_name,
             deferred_subfolders,
         });
-        Ok(marker.is_none_or(|marker| self.add_to_page(key, marker)))
+        Ok(marker.is_none_or(|marker| self.try_add_key(key, marker)))
     }
 
     /// Processes the next entry. Returns `false` if the page is full or the listing has ended.
-    async fn process_next_entry(&mut self) -> S3Result<bool> {
+    async fn try_advance_listing(&mut self) -> S3Result<bool> {
         let wanted = self.entries_to_fetch();
         let Some(level) = self.folder_stack.last_mut() else { return Ok(false) };
         if level.entries.is_empty()
-            && let Some(after) = level.next.take()
+            && let Some(after) = level.next_fetch_after_name.take()
         {
             let (entries, next) =
-                self.folders.entries(&level.key, level.inode, &after, wanted).await?;
-            (level.entries, level.next) = (entries.into(), next);
+                self.folders.list_entries(&level.key, level.inode, &after, wanted).await?;
+            (level.entries, level.next_fetch_after_name) = (entries.into(), next);
             return Ok(true);
         }
         let name_prefix = self.query.prefix.strip_prefix(&level.key).unwrap_or_default();
         if level.entries.front().is_some_and(|(name, _)| !name.starts_with(name_prefix)) {
-            (level.entries, level.next) = (VecDeque::new(), None);
+            (level.entries, level.next_fetch_after_name) = (VecDeque::new(), None);
         }
         let coming = level.entries.front().map(|(name, _)| name);
         if let Some((name, dir)) = level
             .deferred_subfolders
-            .pop_if(|(deferred_subfolders, _)| coming.is_none_or(|c| *deferred_subfolders < *c))
+            .pop_if(|(subfolder_name, _)| coming.is_none_or(|c| *subfolder_name < *c))
         {
             let key = format!("{}{name}", level.key);
             return self.enter_folder(key, dir, false).await;
@@ -229,26 +230,26 @@ impl<F: Folders + Sync> PageBuilder<'_, F> {
             return Ok(true);
         }
         let key = format!("{}{name}", level.key);
-        Ok(self.add_to_page(key, attr))
+        Ok(self.try_add_key(key, attr))
     }
 }
 
 /// Lists one page of the keys below the folder `dir`, whose own key is `key`. The part of the
 /// query's prefix beyond `key` must have no slash. `is_bucket` says that `dir` is the bucket's top
 /// folder, which is not listed as an object itself.
-pub(crate) async fn page(
-    folders: &(impl Folders + Sync),
+pub(crate) async fn list_page(
+    folders: &(impl FolderReader + Sync),
     key: String,
     dir: Attr,
     is_bucket: bool,
-    query: Query<'_>,
-) -> S3Result<Page> {
+    query: ListQuery<'_>,
+) -> S3Result<ListingPage> {
     let (folder_stack, page, last_listed_key) = Default::default();
     let mut walk = PageBuilder { folders, query, folder_stack, page, last_listed_key };
     // As in S3, `max-keys=0` returns an empty page that is not marked as truncated.
-    let mut goes_on = walk.query.max > 0 && walk.enter_folder(key, dir, is_bucket).await?;
+    let mut goes_on = walk.query.max_keys > 0 && walk.enter_folder(key, dir, is_bucket).await?;
     while goes_on {
-        goes_on = walk.process_next_entry().await?;
+        goes_on = walk.try_advance_listing().await?;
     }
     Ok(walk.page)
 }

@@ -8,9 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Default)]
 struct Model(BTreeMap<u64, BTreeMap<String, Attr>>);
 
-fn attr(inode: u64, kind: FileKind, is_implied_dir: bool) -> Attr {
+fn attr(inode: u64, kind: FileKind, is_dir_without_s3_marker: bool) -> Attr {
     let (mode, uid, gid, nlink, size, atime, mtime, ctime, etag) = Default::default();
-    let (generation, content, lineage, dirty, xattrs, in_job, volume) = Default::default();
+    let (write_generation, content_id, object_lineage, is_dirty, has_xattrs, is_in_job_dir, volume) =
+        Default::default();
     let inode = InodeId(inode);
     Attr {
         inode,
@@ -24,25 +25,25 @@ fn attr(inode: u64, kind: FileKind, is_implied_dir: bool) -> Attr {
         mtime,
         ctime,
         etag,
-        is_implied_dir,
-        generation,
-        content,
-        lineage,
-        dirty,
-        xattrs,
-        in_job,
+        is_dir_without_s3_marker,
+        write_generation,
+        content_id,
+        object_lineage,
+        is_dirty,
+        has_xattrs,
+        is_in_job_dir,
         volume,
     }
 }
 
-impl Folders for Model {
-    async fn entries(
+impl FolderReader for Model {
+    async fn list_entries(
         &self,
         _key: &str,
         dir: InodeId,
         after: &[u8],
         limit: usize,
-    ) -> S3Result<EntryBatch> {
+    ) -> S3Result<EntriesAndNextCursor> {
         let mut rest = self.0[&dir.0].iter().filter(|(name, _)| name.as_bytes() > after);
         let page =
             rest.by_ref().take(limit.min(3)).map(|(name, attr)| (name.clone(), attr.clone()));
@@ -51,8 +52,8 @@ impl Folders for Model {
         Ok((page, next))
     }
 
-    async fn marker(&self, dir: &Attr) -> S3Result<Option<Attr>> {
-        Ok(Some(dir.clone()).filter(|dir| !dir.is_implied_dir))
+    async fn dir_marker_attr(&self, dir: &Attr) -> S3Result<Option<Attr>> {
+        Ok(Some(dir.clone()).filter(|dir| !dir.is_dir_without_s3_marker))
     }
 }
 
@@ -113,8 +114,8 @@ async fn pages_joined_are_the_sorted_keys() {
         let delimiter = ["", "/", "/", "-", "a/", "/a"][random.below(6)];
         let start = keys.iter().nth(random.below(keys.len() * 2 + 1)).cloned().unwrap_or_default();
         let start = if random.below(3) == 0 { start + &random.name() } else { start };
-        let max = 1 + random.below(6);
-        let query = |start_after| Query { prefix: &prefix, delimiter, start_after, max };
+        let max_keys = 1 + random.below(6);
+        let query = |start_after| ListQuery { prefix: &prefix, delimiter, start_after, max_keys };
         let mut wanted: Vec<&str> = Vec::new();
         for key in keys.iter().filter(|key| key.starts_with(&prefix) && **key > start) {
             let end = key[prefix.len()..].find(delimiter).filter(|_| !delimiter.is_empty());
@@ -123,7 +124,7 @@ async fn pages_joined_are_the_sorted_keys() {
         wanted.dedup();
         let (mut found, mut start_after) = (Vec::new(), start.clone().into_bytes());
         loop {
-            let page = page(&model, top.to_owned(), root.clone(), true, query(start_after))
+            let page = list_page(&model, top.to_owned(), root.clone(), true, query(start_after))
                 .await
                 .expect("a page");
             assert!(
@@ -131,11 +132,11 @@ async fn pages_joined_are_the_sorted_keys() {
             );
             let keys = page.objects.into_iter().map(|(key, _)| key);
             let entries: BTreeSet<_> = keys.chain(page.common_prefixes).collect();
-            assert!(entries.len() == max || page.truncated_after.is_none(), "seed {seed}");
+            assert!(entries.len() == max_keys || page.truncated_after.is_none(), "seed {seed}");
             found.extend(entries);
             assert!(found.len() <= wanted.len(), "seed {seed}: {found:?}, not {wanted:?}");
             let Some(last) = page.truncated_after else { break };
-            start_after = query(Vec::new()).resume_after(&last);
+            start_after = query(Vec::new()).next_start_after(&last);
         }
         assert_eq!(found, wanted, "seed {seed}: {prefix:?} {delimiter:?} after {start:?}");
     }

@@ -1,13 +1,13 @@
 //! The handlers of ListObjects, ListObjectsV2, ListObjectVersions and ListBuckets.
 
-use crate::access::Right;
+use crate::access::AccessRight;
 use crate::error::{from_client_error, is_not_found};
 use crate::get::NULL_VERSION_ID;
 use crate::headers::{etag_of, saturating_i64, timestamp, to_s3_etag};
 use crate::keys::is_valid_file_name;
-use crate::list::{self, EntryBatch, Folders, Page, Query};
+use crate::list::{self, EntriesAndNextCursor, FolderReader, ListQuery, ListingPage};
 use crate::read::object_size_bytes;
-use crate::tree::CallerFileSystem;
+use crate::tree::S3RequestHandler;
 use ebb_client::{Attr, FileKind, InodeId};
 use ebb_http::url::url_encode;
 use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
@@ -26,29 +26,33 @@ pub(crate) fn page_size(asked: Option<i32>) -> S3Result<usize> {
 
 /// URL-encodes the keys and prefixes of a listing, if the client asked for that.
 #[derive(Clone, Copy)]
-pub(crate) struct KeyEncoder(bool);
+pub(crate) struct OptionalUrlEncoder(bool);
 
-impl KeyEncoder {
+impl OptionalUrlEncoder {
     pub(crate) fn new(encoding: Option<&EncodingType>) -> Self {
         Self(encoding.is_some_and(|e| e.as_str() == EncodingType::URL))
     }
 
-    pub(crate) fn of(self, text: Option<&str>) -> Option<String> {
+    pub(crate) fn encode(self, text: Option<&str>) -> Option<String> {
         text.map(|text| if self.0 { url_encode(text) } else { text.to_owned() })
     }
 
-    pub(crate) fn prefixes(self, common_prefixes: &[String]) -> Option<Vec<CommonPrefix>> {
+    pub(crate) fn encode_prefixes(self, common_prefixes: &[String]) -> Option<Vec<CommonPrefix>> {
         Some(
             common_prefixes
                 .iter()
-                .map(|group| CommonPrefix { prefix: self.of(Some(group)) })
+                .map(|group| CommonPrefix { prefix: self.encode(Some(group)) })
                 .collect(),
         )
     }
 
-    fn objects(self, page: &Page, owner: Option<Owner>) -> impl Iterator<Item = Object> {
+    fn encode_objects(
+        self,
+        page: &ListingPage,
+        owner: Option<Owner>,
+    ) -> impl Iterator<Item = Object> {
         page.objects.iter().map(move |(key, attr)| Object {
-            key: self.of(Some(key)),
+            key: self.encode(Some(key)),
             e_tag: Some(to_s3_etag(etag_of(attr))),
             size: Some(saturating_i64(object_size_bytes(attr))),
             last_modified: Some(timestamp(attr.mtime)),
@@ -59,7 +63,7 @@ impl KeyEncoder {
     }
 }
 
-/// Makes a [`Query`] from the input of any of the three requests that list objects.
+/// Makes a [`ListQuery`] from the input of any of the three requests that list objects.
 macro_rules! query {
     ($input:expr) => {
         Query {
@@ -72,40 +76,43 @@ macro_rules! query {
 }
 
 /// The folders of a bucket, as a caller sees them.
-struct VisibleFolders<'a>(&'a CallerFileSystem, &'a str);
+struct CallerBucketReader<'a>(&'a S3RequestHandler, &'a str);
 
-impl Folders for VisibleFolders<'_> {
-    async fn entries(
+impl FolderReader for CallerBucketReader<'_> {
+    async fn list_entries(
         &self,
         key: &str,
         dir: InodeId,
         after: &[u8],
         limit: usize,
-    ) -> S3Result<EntryBatch> {
-        let (mut names, top) = self.0.gateway.buckets.bucket_path_and_key_prefix(self.1);
+    ) -> S3Result<EntriesAndNextCursor> {
+        let (mut names, top) = self.0.gateway.bucket_mapper.root_folder_and_key_prefix(self.1);
         let below = key.strip_prefix(top).unwrap_or_default();
         names.extend(below.split_terminator('/').map(str::to_owned));
-        self.0.entries(&names, dir, after, limit).await
+        self.0.list_visible_entries(&names, dir, after, limit).await
     }
 
-    async fn marker(&self, dir: &Attr) -> S3Result<Option<Attr>> {
+    async fn dir_marker_attr(&self, dir: &Attr) -> S3Result<Option<Attr>> {
         let Self(tree, _) = self;
-        if tree.caller.check_right(dir, Right::Read).is_err() {
+        if tree.caller.check_right(dir, AccessRight::Read).is_err() {
             return Ok(None);
         }
-        if !dir.is_implied_dir {
+        if !dir.is_dir_without_s3_marker {
             return Ok(Some(dir.clone()));
         }
         // Fetch the folder's attributes again: the cluster's first listing of this folder in the S3
         // bucket may have just found a marker (an empty object `folder/`).
         match tree.getattr(dir.inode).await {
             Err(e) if is_not_found(&e) => Ok(None),
-            dir => Ok(Some(dir.map_err(from_client_error)?).filter(|dir| !dir.is_implied_dir)),
+            dir => {
+                Ok(Some(dir.map_err(from_client_error)?)
+                    .filter(|dir| !dir.is_dir_without_s3_marker))
+            }
         }
     }
 }
 
-impl CallerFileSystem {
+impl S3RequestHandler {
     pub(crate) fn owner(&self) -> Owner {
         Owner {
             display_name: Some(self.caller.name.to_string()),
@@ -116,14 +123,14 @@ impl CallerFileSystem {
     /// Returns up to `limit` entries after the name `after` in the folder `dir`, whose path is
     /// `names`. If the folder is above the caller's volumes, returns only the entries that lead to
     /// those volumes.
-    async fn entries(
+    async fn list_visible_entries(
         &self,
         names: &[String],
         dir: InodeId,
         after: &[u8],
         limit: usize,
-    ) -> S3Result<EntryBatch> {
-        if let Some(allowed) = self.caller.entries_leading_to_volumes(names) {
+    ) -> S3Result<EntriesAndNextCursor> {
+        if let Some(allowed) = self.caller.visible_names_above_volumes(names) {
             let mut rest = allowed.into_iter().filter(|name| name.as_bytes() > after);
             let (mut entries, mut last) = (Vec::new(), None);
             for name in rest.by_ref().take(limit) {
@@ -139,8 +146,9 @@ impl CallerFileSystem {
                 page => page.map_err(from_client_error)?,
             };
         let next = entries.last().filter(|_| !end).map(|entry| entry.name.clone());
-        let seen =
-            entries.into_iter().filter(|e| self.caller.check_right(&e.attr, Right::Read).is_ok());
+        let seen = entries
+            .into_iter()
+            .filter(|e| self.caller.check_right(&e.attr, AccessRight::Read).is_ok());
         let named = seen.filter_map(|e| Some((String::from_utf8(e.name).ok()?, e.attr)));
         Ok((named.collect(), next))
     }
@@ -154,23 +162,24 @@ impl CallerFileSystem {
     ) -> S3Result<Option<Attr>> {
         if self
             .caller
-            .entries_leading_to_volumes(names)
+            .visible_names_above_volumes(names)
             .is_none_or(|allowed| allowed.is_empty() && !names.is_empty())
         {
-            let folders = self.resolve_folders(names, bucket_depth, Right::Read).await?;
-            return Ok((folders.ancestor_inodes.len() == names.len()).then_some(folders.dir));
+            let folders = self.resolve_folders(names, bucket_depth, AccessRight::Read).await?;
+            return Ok((folders.ancestor_inodes.len() == names.len())
+                .then_some(folders.deepest_existing_dir));
         }
         self.fs.resolve(names.join("/").as_bytes()).await.map(Some).map_err(from_client_error)
     }
 
-    pub(crate) async fn check_bucket(&self, bucket: &str) -> S3Result<()> {
-        let (names, _) = self.gateway.buckets.bucket_path_and_key_prefix(bucket);
+    pub(crate) async fn check_bucket_accessible(&self, bucket: &str) -> S3Result<()> {
+        let (names, _) = self.gateway.bucket_mapper.root_folder_and_key_prefix(bucket);
         self.resolve_folder_to_list(&names, names.len()).await.map(drop)
     }
 
-    async fn page(&self, bucket: &str, query: Query<'_>) -> S3Result<Page> {
+    async fn list_objects_page(&self, bucket: &str, query: ListQuery<'_>) -> S3Result<ListingPage> {
         let _permit = self.caller.listing_permit().await;
-        let (mut names, top) = self.gateway.buckets.bucket_path_and_key_prefix(bucket);
+        let (mut names, top) = self.gateway.bucket_mapper.root_folder_and_key_prefix(bucket);
         let bucket_depth = names.len();
         let below = query.prefix.strip_prefix(top).unwrap_or_default();
         let dirs = &below[..below.rfind('/').map_or(0, |slash| slash + 1)];
@@ -178,13 +187,13 @@ impl CallerFileSystem {
         if !names.iter().all(|name| is_valid_file_name(name))
             || names.first().is_some_and(|first| first.as_bytes() == RESERVED_DIR_NAME)
         {
-            return self.check_bucket(bucket).await.map(|()| Page::default());
+            return self.check_bucket_accessible(bucket).await.map(|()| ListingPage::default());
         }
         let Some(dir) = self.resolve_folder_to_list(&names, bucket_depth).await? else {
-            return Ok(Page::default());
+            return Ok(ListingPage::default());
         };
-        list::page(
-            &VisibleFolders(self, bucket),
+        list::list_page(
+            &CallerBucketReader(self, bucket),
             format!("{top}{dirs}"),
             dir,
             dirs.is_empty(),
@@ -202,23 +211,24 @@ impl CallerFileSystem {
                         hex::decode(token).ok().and_then(|last| String::from_utf8(last).ok());
                     let why =
                         || s3_error!(InvalidArgument, "not a continuation token of a gateway");
-                    query.resume_after(&last.ok_or_else(why)?)
+                    query.next_start_after(&last.ok_or_else(why)?)
                 }
                 None => input.start_after.clone().unwrap_or_default().into_bytes(),
             };
-        let (max, encoder) = (query.max as i32, KeyEncoder::new(input.encoding_type.as_ref()));
-        let page = self.page(&input.bucket, query).await?;
+        let (max, encoder) =
+            (query.max_keys as i32, OptionalUrlEncoder::new(input.encoding_type.as_ref()));
+        let page = self.list_objects_page(&input.bucket, query).await?;
         let owner = (input.fetch_owner == Some(true)).then(|| self.owner());
         Ok(ListObjectsV2Output {
             key_count: Some((page.objects.len() + page.common_prefixes.len()) as i32),
-            contents: Some(encoder.objects(&page, owner).collect()),
-            common_prefixes: encoder.prefixes(&page.common_prefixes),
+            contents: Some(encoder.encode_objects(&page, owner).collect()),
+            common_prefixes: encoder.encode_prefixes(&page.common_prefixes),
             is_truncated: Some(page.truncated_after.is_some()),
             next_continuation_token: page.truncated_after.map(hex::encode),
             max_keys: Some(max),
-            prefix: encoder.of(input.prefix.as_deref().or(Some(""))),
-            delimiter: encoder.of(input.delimiter.as_deref().filter(|d| !d.is_empty())),
-            start_after: encoder.of(input.start_after.as_deref()),
+            prefix: encoder.encode(input.prefix.as_deref().or(Some(""))),
+            delimiter: encoder.encode(input.delimiter.as_deref().filter(|d| !d.is_empty())),
+            start_after: encoder.encode(input.start_after.as_deref()),
             name: Some(input.bucket),
             continuation_token: input.continuation_token,
             encoding_type: input.encoding_type,
@@ -228,18 +238,19 @@ impl CallerFileSystem {
 
     pub(crate) async fn list_v1(&self, input: ListObjectsInput) -> S3Result<ListObjectsOutput> {
         let (mut query, marker) = (query!(input), input.marker.as_deref().unwrap_or_default());
-        query.start_after = query.resume_after(marker);
-        let (max, encoder) = (query.max as i32, KeyEncoder::new(input.encoding_type.as_ref()));
-        let page = self.page(&input.bucket, query).await?;
+        query.start_after = query.next_start_after(marker);
+        let (max, encoder) =
+            (query.max_keys as i32, OptionalUrlEncoder::new(input.encoding_type.as_ref()));
+        let page = self.list_objects_page(&input.bucket, query).await?;
         Ok(ListObjectsOutput {
-            contents: Some(encoder.objects(&page, Some(self.owner())).collect()),
-            common_prefixes: encoder.prefixes(&page.common_prefixes),
+            contents: Some(encoder.encode_objects(&page, Some(self.owner())).collect()),
+            common_prefixes: encoder.encode_prefixes(&page.common_prefixes),
             is_truncated: Some(page.truncated_after.is_some()),
-            next_marker: encoder.of(page.truncated_after.as_deref()),
+            next_marker: encoder.encode(page.truncated_after.as_deref()),
             max_keys: Some(max),
-            prefix: encoder.of(input.prefix.as_deref().or(Some(""))),
-            delimiter: encoder.of(input.delimiter.as_deref().filter(|d| !d.is_empty())),
-            marker: encoder.of(Some(marker)),
+            prefix: encoder.encode(input.prefix.as_deref().or(Some(""))),
+            delimiter: encoder.encode(input.delimiter.as_deref().filter(|d| !d.is_empty())),
+            marker: encoder.encode(Some(marker)),
             name: Some(input.bucket),
             encoding_type: input.encoding_type,
             ..Default::default()
@@ -253,10 +264,11 @@ impl CallerFileSystem {
         input: ListObjectVersionsInput,
     ) -> S3Result<ListObjectVersionsOutput> {
         let (mut query, marker) = (query!(input), input.key_marker.as_deref().unwrap_or_default());
-        query.start_after = query.resume_after(marker);
-        let (max, encoder) = (query.max as i32, KeyEncoder::new(input.encoding_type.as_ref()));
-        let page = self.page(&input.bucket, query).await?;
-        let versions = encoder.objects(&page, Some(self.owner())).map(|object| {
+        query.start_after = query.next_start_after(marker);
+        let (max, encoder) =
+            (query.max_keys as i32, OptionalUrlEncoder::new(input.encoding_type.as_ref()));
+        let page = self.list_objects_page(&input.bucket, query).await?;
+        let versions = encoder.encode_objects(&page, Some(self.owner())).map(|object| {
             let Object { key, e_tag, size, last_modified, owner, .. } = object;
             let (is_latest, version_id) = (Some(true), Some(NULL_VERSION_ID.into()));
             ObjectVersion {
@@ -272,14 +284,14 @@ impl CallerFileSystem {
         });
         Ok(ListObjectVersionsOutput {
             versions: Some(versions.collect()),
-            common_prefixes: encoder.prefixes(&page.common_prefixes),
+            common_prefixes: encoder.encode_prefixes(&page.common_prefixes),
             is_truncated: Some(page.truncated_after.is_some()),
-            next_key_marker: encoder.of(page.truncated_after.as_deref()),
+            next_key_marker: encoder.encode(page.truncated_after.as_deref()),
             next_version_id_marker: page.truncated_after.map(|_| NULL_VERSION_ID.into()),
             max_keys: Some(max),
-            prefix: encoder.of(input.prefix.as_deref().or(Some(""))),
-            delimiter: encoder.of(input.delimiter.as_deref().filter(|d| !d.is_empty())),
-            key_marker: encoder.of(Some(marker)),
+            prefix: encoder.encode(input.prefix.as_deref().or(Some(""))),
+            delimiter: encoder.encode(input.delimiter.as_deref().filter(|d| !d.is_empty())),
+            key_marker: encoder.encode(Some(marker)),
             version_id_marker: input.version_id_marker,
             name: Some(input.bucket),
             encoding_type: input.encoding_type,
@@ -296,16 +308,19 @@ impl CallerFileSystem {
         let max = input.max_buckets.unwrap_or(BUCKETS_PER_PAGE_MAX).clamp(1, BUCKETS_PER_PAGE_MAX)
             as usize;
         let after = input.continuation_token.unwrap_or_default();
-        let (own, prefix) =
-            (&self.gateway.buckets.cluster_bucket, input.prefix.as_deref().unwrap_or_default());
+        let (own, prefix) = (
+            &self.gateway.bucket_mapper.cluster_bucket,
+            input.prefix.as_deref().unwrap_or_default(),
+        );
         let is_asked = |name: &String| *name > after && name.starts_with(prefix);
         let root = self.fs.getattr(InodeId::ROOT).await.map_err(from_client_error)?;
         let mut found = Vec::from_iter(is_asked(own).then(|| (own.clone(), root)));
         let mut next = Some(after.clone().into_bytes());
         while let Some(from) = next.take().filter(|_| found.len() <= max + 1) {
             let entries;
-            (entries, next) =
-                self.entries(&[], InodeId::ROOT, &from, ENTRIES_PER_PAGE_MAX as usize).await?;
+            (entries, next) = self
+                .list_visible_entries(&[], InodeId::ROOT, &from, ENTRIES_PER_PAGE_MAX as usize)
+                .await?;
             found.extend(entries.into_iter().filter(|(name, attr)| {
                 let is_bucket =
                     attr.kind == FileKind::Directory && s3s::path::check_bucket_name(name);

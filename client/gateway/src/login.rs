@@ -17,7 +17,7 @@ const REPLY_BYTES_MAX: usize = 64 << 10;
 
 type BoxedError = Box<dyn std::error::Error + Send + Sync>;
 
-async fn post(
+async fn send_http_request(
     stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
     request: hyper::Request<Full<Bytes>>,
 ) -> Result<Bytes, BoxedError> {
@@ -45,7 +45,7 @@ async fn post_assume_role_request(url: &str, jwt: &str) -> Result<Bytes, BoxedEr
     let port = authority.port_u16().unwrap_or(if scheme == "http" { 80 } else { 443 });
     let stream = TcpStream::connect((host, port)).await?;
     if scheme == "http" {
-        return post(stream, request).await;
+        return send_http_request(stream, request).await;
     }
     let mut roots = rustls::RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
@@ -55,7 +55,8 @@ async fn post_assume_role_request(url: &str, jwt: &str) -> Result<Bytes, BoxedEr
         .with_root_certificates(roots)
         .with_no_client_auth();
     let tls = tokio_rustls::TlsConnector::from(Arc::new(config));
-    post(tls.connect(ServerName::try_from(host.to_owned())?, stream).await?, request).await
+    send_http_request(tls.connect(ServerName::try_from(host.to_owned())?, stream).await?, request)
+        .await
 }
 
 /// Exchanges a JWT for a token, at the gateway with this URL. The error is a message for the user.

@@ -6,16 +6,18 @@ use ebb_rpc::LeaderClient;
 use std::sync::Arc;
 
 pub(crate) struct GatewayMetrics {
-    pub(crate) leader: LeaderClient,
-    pub(crate) replies: Arc<ReplyCounters>,
+    pub(crate) meta_leader_client: LeaderClient,
+    pub(crate) reply_counters: Arc<ReplyCounters>,
 }
 
 impl MetricsSource for GatewayMetrics {
     fn write(&self, sheet: &mut MetricSet) {
-        ebb_http::metrics::replies(sheet, &self.replies);
+        ebb_http::metrics::replies(sheet, &self.reply_counters);
     }
 
-    fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async { ebb_http::metrics::voters(&self.leader).await.map(drop) })
+    fn check_ready(&self) -> BoxFuture<'_, Result<(), String>> {
+        Box::pin(async {
+            ebb_http::metrics::fetch_voter_statuses(&self.meta_leader_client).await.map(drop)
+        })
     }
 }

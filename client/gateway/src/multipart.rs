@@ -1,16 +1,16 @@
 //! Handles the requests of a multipart upload (R129), except CompleteMultipartUpload, which is in
 //! [`crate::complete`].
 
-use crate::access::Right;
+use crate::access::AccessRight;
 use crate::error::from_client_error;
 use crate::headers::{self, saturating_i64, timestamp, to_s3_etag};
-use crate::listings::{KeyEncoder, page_size};
+use crate::listings::{OptionalUrlEncoder, page_size};
 use crate::put::WritePreconditions;
 use crate::receive::{IncomingContent, VerifiedContent, source_conditions};
 use crate::sums::{ChecksumAlgorithm, with_checksum};
-use crate::tree::{CallerFileSystem, OpenFile};
-use crate::upload_lists::{ListedUpload, MergedUploadCursor, UploadPageRequest};
-use crate::uploads::{Part, Upload, UploadTarget, no_such_upload};
+use crate::tree::{OpenFile, S3RequestHandler};
+use crate::upload_lists::{AllGatewaysUploadCursor, ListedUpload, UploadPageRequest};
+use crate::uploads::{Upload, UploadTarget, UploadedPart, no_such_upload};
 use crate::{lock, peers};
 use ebb_bucket::{PART_BYTES_MIN, PART_NUMBER_MAX};
 use ebb_metaplane_protocol::object::Etag;
@@ -22,10 +22,10 @@ use std::time::{Duration, SystemTime};
 /// How long the upload of a later part waits to learn the length of part 1, from which the later
 /// part's file offset is computed. Clients send the first parts concurrently, so part 1 may arrive
 /// second.
-const FIRST_PART_TIMEOUT: Duration = Duration::from_millis(250);
+const FIRST_PART_LENGTH_WAIT_MAX: Duration = Duration::from_millis(250);
 
 pub(crate) fn part_etag(part: &VerifiedContent) -> ETag {
-    to_s3_etag(Etag { hash: part.md5, parts: 0 })
+    to_s3_etag(Etag { hash: part.md5, part_count: 0 })
 }
 
 /// Parses the range `bytes=FIRST-LAST` of an UploadPartCopy whose source has `size` bytes. No range
@@ -45,7 +45,7 @@ impl Upload {
     /// Runs `write`, a write to one of the upload's files, unless the upload is being completed or
     /// aborted. A failure marks the whole upload as broken, because the client library reports a
     /// failed write to only one caller, who may be writing another part.
-    async fn write_if_upload_is_open(
+    async fn run_write_if_upload_is_open(
         &self,
         write: impl Future<Output = ebb_client::Result<()>>,
     ) -> S3Result<()> {
@@ -64,18 +64,19 @@ impl Upload {
     /// is so small that it may be the last.
     async fn part_stride_bytes(&self, number: u16, length: u64) -> Option<u64> {
         if number > 1 {
-            let mut stride = self.stride.subscribe();
+            let mut stride = self.part_stride_bytes.subscribe();
             let _ =
-                tokio::time::timeout(FIRST_PART_TIMEOUT, stride.wait_for(Option::is_some)).await;
+                tokio::time::timeout(FIRST_PART_LENGTH_WAIT_MAX, stride.wait_for(Option::is_some))
+                    .await;
         }
         if number == 1 || length >= PART_BYTES_MIN {
-            self.stride.send_modify(|stride| *stride = stride.or(Some(length)));
+            self.part_stride_bytes.send_modify(|stride| *stride = stride.or(Some(length)));
         }
-        *self.stride.borrow()
+        *self.part_stride_bytes.borrow()
     }
 }
 
-impl CallerFileSystem {
+impl S3RequestHandler {
     pub(crate) fn upload_target(&self, bucket: &str, key: &str) -> UploadTarget {
         UploadTarget { user: self.caller.name.clone(), bucket: bucket.into(), key: key.into() }
     }
@@ -88,8 +89,9 @@ impl CallerFileSystem {
         bucket: &str,
         key: &str,
     ) -> S3Result<Arc<Upload>> {
-        let path = self.path(bucket, key)?;
-        self.resolve_folders(path.split().0, path.bucket_depth, Right::Write).await?;
+        let path = self.key_to_path(bucket, key)?;
+        self.resolve_folders(path.parents_and_name().0, path.bucket_root_depth, AccessRight::Write)
+            .await?;
         self.gateway.uploads.get(id, &self.upload_target(bucket, key))
     }
 
@@ -98,36 +100,41 @@ impl CallerFileSystem {
         request: S3Request<CreateMultipartUploadInput>,
     ) -> S3Result<CreateMultipartUploadOutput> {
         let (headers, input) = (headers::headers_to_store(&request.headers)?, request.input);
-        let path = self.path(&input.bucket, &input.key)?;
-        if path.is_folder_marker {
+        let path = self.key_to_path(&input.bucket, &input.key)?;
+        if path.is_dir_marker {
             return Err(s3_error!(InvalidRequest, "a key that ends in / can have no bytes"));
         }
         let algorithm =
-            input.checksum_algorithm.as_ref().map(|a| ChecksumAlgorithm::of_name(a.as_str()));
+            input.checksum_algorithm.as_ref().map(|a| ChecksumAlgorithm::from_name(a.as_str()));
         let algorithm = algorithm.transpose()?;
         let is_full_object = match &input.checksum_type {
             Some(kind) => kind.as_str() == ChecksumType::FULL_OBJECT,
             None => algorithm == Some(ChecksumAlgorithm::Crc64Nvme),
         };
-        if is_full_object && algorithm.and_then(ChecksumAlgorithm::crc).is_none() {
+        if is_full_object && algorithm.and_then(ChecksumAlgorithm::crc_and_width_bytes).is_none() {
             return Err(s3_error!(InvalidRequest, "FULL_OBJECT needs a CRC"));
         }
         let upload = Upload {
             target: self.upload_target(&input.bucket, &input.key),
             caller: self.caller.clone(),
-            file: self.create_object_tmpfile(&path, &WritePreconditions::default()).await?,
+            in_place_parts_file: self
+                .create_object_tmpfile(&path, &WritePreconditions::default())
+                .await?,
             path,
             headers,
-            algorithm: algorithm.map(|algorithm| (algorithm, is_full_object)),
-            begun: SystemTime::now(),
-            overflow_file: Default::default(),
-            stride: Default::default(),
+            checksum_algorithm_and_type: algorithm.map(|algorithm| (algorithm, is_full_object)),
+            initiated_at: SystemTime::now(),
+            overflow_parts_file: Default::default(),
+            part_stride_bytes: Default::default(),
             is_open: true.into(),
             state: Default::default(),
             assembled_file: Default::default(),
         };
-        let id =
-            peers::new_upload_id(&self.gateway.key, self.gateway.uploads.owner, &self.caller.name)?;
+        let id = peers::new_upload_id(
+            &self.gateway.cluster_key,
+            self.gateway.uploads.own_peer_address,
+            &self.caller.name,
+        )?;
         self.gateway.uploads.add(id.clone(), upload)?;
         let kind = if is_full_object { ChecksumType::FULL_OBJECT } else { ChecksumType::COMPOSITE };
         Ok(CreateMultipartUploadOutput {
@@ -152,31 +159,35 @@ impl CallerFileSystem {
         let number = number.filter(|number| (1..=PART_NUMBER_MAX).contains(&u32::from(*number)));
         let number = number.ok_or_else(|| s3_error!(InvalidArgument, "parts are 1 to 10,000"))?;
         let length = source.length.ok_or_else(|| s3_error!(MissingContentLength))?;
-        if let Some((algorithm, _)) = upload.algorithm
+        if let Some((algorithm, _)) = upload.checksum_algorithm_and_type
             && *source.algorithm.get_or_insert(algorithm) != algorithm
         {
             return Err(s3_error!(InvalidRequest, "the upload's checksum is {}", algorithm.name()));
         }
-        self.gateway.uploads.count_part(id)?;
+        self.gateway.uploads.reserve_part_slot(id)?;
         let stride = upload.part_stride_bytes(number, length).await;
-        let place = lock(&upload.state).allocator.allocate_location(number, length, stride);
-        let file: &OpenFile = match place.is_in_overflow_file {
+        let location = lock(&upload.state).allocator.allocate_location(number, length, stride);
+        let file: &OpenFile = match location.is_in_overflow_file {
             true => {
                 let any = WritePreconditions::default();
                 upload
-                    .overflow_file
+                    .overflow_parts_file
                     .get_or_try_init(|| self.create_object_tmpfile(&upload.path, &any))
                     .await?
             }
-            false => &upload.file,
+            false => &upload.in_place_parts_file,
         };
-        while let Some((at, piece)) = source.next().await? {
-            // Check the rights outside of `write_if_upload_is_open`, where any failure would mark
+        while let Some((at, piece)) = source.next_offset_and_bytes().await? {
+            // Check the rights outside of `run_write_if_upload_is_open`, where any failure would mark
             // the upload as broken. After a token expires, the user may continue the upload with a
             // new token.
             self.recheck_rights().await.map_err(from_client_error)?;
             upload
-                .write_if_upload_is_open(self.fs.write(file.handle, place.at + at, &piece))
+                .run_write_if_upload_is_open(self.fs.write(
+                    file.handle,
+                    location.file_offset + at,
+                    &piece,
+                ))
                 .await?;
         }
         let received = source.finish()?;
@@ -184,11 +195,15 @@ impl CallerFileSystem {
         let durable = async {
             // `fsync` also commits the file's size, so that the part counts in its volume's quota.
             self.fs.fsync(file.handle).await?;
-            let part = Part { place, received: received.clone(), time: SystemTime::now() };
+            let part = UploadedPart {
+                location,
+                content_summary: received.clone(),
+                uploaded_at: SystemTime::now(),
+            };
             lock(&upload.state).parts.insert(number, part);
             Ok(())
         };
-        upload.write_if_upload_is_open(durable).await.map(|()| received)
+        upload.run_write_if_upload_is_open(durable).await.map(|()| received)
     }
 
     pub(crate) async fn put_part(
@@ -196,11 +211,11 @@ impl CallerFileSystem {
         mut request: S3Request<UploadPartInput>,
     ) -> S3Result<UploadPartOutput> {
         let body = request.input.body.take();
-        let (source, input) = (IncomingContent::of_body(&request, body)?, request.input);
+        let (source, input) = (IncomingContent::from_request_body(&request, body)?, request.input);
         let upload = self.find_upload(&input.upload_id, &input.bucket, &input.key).await?;
         let part = self.write_part(&input.upload_id, &upload, input.part_number, source).await?;
         let output = UploadPartOutput { e_tag: Some(part_etag(&part)), ..Default::default() };
-        Ok(with_checksum!(output, part.sum))
+        Ok(with_checksum!(output, part.checksum))
     }
 
     pub(crate) async fn copy_part(
@@ -212,7 +227,7 @@ impl CallerFileSystem {
         let (_, object) =
             self.open_copy_source(&request.headers, source_conditions!(input)).await?;
         let range = parse_copy_source_range(input.copy_source_range.as_deref(), object.size)?;
-        let source = IncomingContent::of_copy(
+        let source = IncomingContent::from_copy_source(
             self.stream_object_range(&object, range.clone()),
             range.end - range.start,
         )?;
@@ -222,7 +237,7 @@ impl CallerFileSystem {
             last_modified: Some(timestamp(object.attr.mtime)),
             ..Default::default()
         };
-        let copy_part_result = Some(with_checksum!(result, part.sum));
+        let copy_part_result = Some(with_checksum!(result, part.checksum));
         Ok(UploadPartCopyOutput { copy_part_result, ..Default::default() })
     }
 
@@ -245,14 +260,17 @@ impl CallerFileSystem {
         let parts = rest.by_ref().take(max).map(|(number, part)| {
             let listed = dto::Part {
                 part_number: Some((*number).into()),
-                e_tag: Some(part_etag(&part.received)),
-                size: Some(saturating_i64(part.received.size)),
-                last_modified: Some(part.time.into()),
+                e_tag: Some(part_etag(&part.content_summary)),
+                size: Some(saturating_i64(part.content_summary.size)),
+                last_modified: Some(part.uploaded_at.into()),
                 ..Default::default()
             };
             with_checksum!(
                 listed,
-                part.received.sum.as_ref().filter(|_| upload.algorithm.is_some())
+                part.content_summary
+                    .checksum
+                    .as_ref()
+                    .filter(|_| upload.checksum_algorithm_and_type.is_some())
             )
         });
         let parts: Vec<_> = parts.collect();
@@ -276,14 +294,14 @@ impl CallerFileSystem {
         input: ListMultipartUploadsInput,
     ) -> S3Result<ListMultipartUploadsOutput> {
         let _permit = self.caller.listing_permit().await;
-        self.check_bucket(&input.bucket).await?;
-        let (max, encoder) =
-            (page_size(input.max_uploads)?, KeyEncoder::new(input.encoding_type.as_ref()));
-        let query = crate::list::Query {
+        self.check_bucket_accessible(&input.bucket).await?;
+        let (max_keys, encoder) =
+            (page_size(input.max_uploads)?, OptionalUrlEncoder::new(input.encoding_type.as_ref()));
+        let query = crate::list::ListQuery {
             prefix: input.prefix.as_deref().unwrap_or_default(),
             delimiter: input.delimiter.as_deref().unwrap_or_default(),
             start_after: Vec::new(),
-            max,
+            max_keys,
         };
         let marker = input.key_marker.as_deref().unwrap_or_default();
         let (mut uploads, mut groups, mut last) = (Vec::new(), Vec::new(), None);
@@ -295,7 +313,7 @@ impl CallerFileSystem {
             after_key: marker.to_owned(),
             after_id: input.upload_id_marker.clone().unwrap_or_default(),
         };
-        let mut all = MergedUploadCursor::new(&self.gateway, request).await?;
+        let mut all = AllGatewaysUploadCursor::new(&self.gateway, request).await?;
         while let Some(ListedUpload { key, id, begun }) = all.next().await? {
             let group = query.common_prefix_of(&key).map(str::to_owned);
             let is_later = input.upload_id_marker.as_ref().is_some_and(|after| id > *after);
@@ -304,13 +322,18 @@ impl CallerFileSystem {
                 None => key.as_str() > marker || (key == marker && is_later),
             };
             let is_allowed = async {
-                let path = self.path(&input.bucket, &key)?;
-                self.resolve_folders(path.split().0, path.bucket_depth, Right::Read).await
+                let path = self.key_to_path(&input.bucket, &key)?;
+                self.resolve_folders(
+                    path.parents_and_name().0,
+                    path.bucket_root_depth,
+                    AccessRight::Read,
+                )
+                .await
             };
             if !is_new || is_allowed.await.is_err() {
                 continue;
             }
-            is_truncated = uploads.len() + groups.len() >= max;
+            is_truncated = uploads.len() + groups.len() >= max_keys;
             if is_truncated {
                 break;
             }
@@ -318,7 +341,7 @@ impl CallerFileSystem {
             match group {
                 Some(group) => groups.push(group),
                 None => uploads.push(MultipartUpload {
-                    key: encoder.of(Some(&key)),
+                    key: encoder.encode(Some(&key)),
                     upload_id: Some(id),
                     initiated: Some(begun.into()),
                     owner: Some(self.owner()),
@@ -329,14 +352,14 @@ impl CallerFileSystem {
         let (next_key, next_upload_id_marker) = last.filter(|_| is_truncated).unzip();
         Ok(ListMultipartUploadsOutput {
             uploads: Some(uploads),
-            common_prefixes: encoder.prefixes(&groups),
+            common_prefixes: encoder.encode_prefixes(&groups),
             is_truncated: Some(is_truncated),
-            next_key_marker: encoder.of(next_key.as_deref()),
+            next_key_marker: encoder.encode(next_key.as_deref()),
             next_upload_id_marker,
-            max_uploads: Some(max as i32),
-            prefix: encoder.of(input.prefix.as_deref()),
-            delimiter: encoder.of(input.delimiter.as_deref()),
-            key_marker: encoder.of(Some(marker)),
+            max_uploads: Some(max_keys as i32),
+            prefix: encoder.encode(input.prefix.as_deref()),
+            delimiter: encoder.encode(input.delimiter.as_deref()),
+            key_marker: encoder.encode(Some(marker)),
             upload_id_marker: input.upload_id_marker,
             bucket: Some(input.bucket),
             encoding_type: input.encoding_type,

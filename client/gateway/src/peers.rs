@@ -11,7 +11,7 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_metaplane_protocol::admin::{AdminCall, AdminReply};
-use ebb_rpc::tls::{client_config, public_key};
+use ebb_rpc::tls::{client_config_for_server_key, public_key};
 use hyper::body::Incoming;
 use hyper::header::EXPECT;
 use hyper_util::rt::TokioIo;
@@ -42,15 +42,16 @@ pub(crate) fn gateway_session_label(for_clients: SocketAddr, for_peers: SocketAd
 pub(crate) async fn other_gateway_addresses(gateway: &Gateway) -> S3Result<BTreeSet<SocketAddr>> {
     let (cluster, call) =
         (gateway.fs().await?.cluster(), AdminCall::Labels(SESSION_LABEL_PREFIX.into()));
-    let reply =
-        Box::pin(cluster.admin(call, gateway.cluster_timeout)).await.map_err(from_client_error)?;
+    let reply = Box::pin(cluster.send_admin_call(call, gateway.cluster_call_timeout))
+        .await
+        .map_err(from_client_error)?;
     let AdminReply::Labels(labels) = reply else {
         return Err(s3_error!(InternalError, "the leader has not named the gateways"));
     };
     let all = labels
         .iter()
         .filter_map(|label| label.split_once(SESSION_LABEL_PEER_SEPARATOR)?.1.parse().ok());
-    Ok(all.filter(|address| *address != gateway.uploads.owner).collect())
+    Ok(all.filter(|address| *address != gateway.uploads.own_peer_address).collect())
 }
 
 /// Creates the id for a new multipart upload of `user` at the gateway `owner`. The id begins with a
@@ -78,8 +79,8 @@ pub(crate) fn remote_upload_owner(
 ) -> Option<(SocketAddr, Arc<str>)> {
     let mut query = form_urlencoded::parse(uri.query()?.as_bytes());
     let (_, id) = query.find(|(name, _)| name == "uploadId")?;
-    verify_and_decode_upload_id(&gateway.key, &id)
-        .filter(|(owner, _)| *owner != gateway.uploads.owner)
+    verify_and_decode_upload_id(&gateway.cluster_key, &id)
+        .filter(|(owner, _)| *owner != gateway.uploads.own_peer_address)
 }
 
 pub(crate) async fn forward_to_upload_owner(
@@ -93,7 +94,7 @@ pub(crate) async fn forward_to_upload_owner(
     if !signed.and_then(|value| value.to_str().ok()).is_some_and(|text| text.contains("expect")) {
         request.headers_mut().remove(EXPECT);
     }
-    match send(key, owner, request).await {
+    match send_to_peer_gateway(key, owner, request).await {
         Ok(reply) => Ok(reply.map(Body::from)),
         Err(e) if e.kind() == ErrorKind::ConnectionRefused => {
             Err(s3_error!(NoSuchUpload, "the upload has ended with its gateway: begin it again"))
@@ -103,7 +104,7 @@ pub(crate) async fn forward_to_upload_owner(
 }
 
 /// Sends a request to another gateway, within the cluster's TLS.
-pub(crate) async fn send<B>(
+pub(crate) async fn send_to_peer_gateway<B>(
     key: &ClusterKey,
     peer: SocketAddr,
     request: hyper::Request<B>,
@@ -116,7 +117,7 @@ where
     let connect = async {
         let stream = TcpStream::connect(peer).await?;
         stream.set_nodelay(true)?;
-        let tls = tokio_rustls::TlsConnector::from(client_config(public_key(key))?);
+        let tls = tokio_rustls::TlsConnector::from(client_config_for_server_key(public_key(key))?);
         // rustls needs a server name. An IP address serves as one, and is not sent as SNI.
         tls.connect(Ipv4Addr::UNSPECIFIED.into(), stream).await
     };

@@ -2,23 +2,23 @@
 //! linked into the directory tree when the bytes are verified and durable (R128). So no client sees
 //! a partial object, and a failed request changes nothing.
 
-use crate::access::Right;
+use crate::access::AccessRight;
 use crate::error::{
     file_folder_conflict_error, from_client_error, is_not_found, too_many_conflicts_error,
 };
 use crate::headers::{
-    self, etag_of, new_object, saturating_i64, stored_checksum, timestamp, to_s3_etag,
+    self, build_object_metadata, etag_of, saturating_i64, stored_checksum, timestamp, to_s3_etag,
 };
-use crate::keys::Path;
+use crate::keys::ObjectPath;
 use crate::receive::{IncomingContent, source_conditions};
 use crate::sums::{ChecksumAlgorithm, ObjectChecksum, with_checksum};
 use crate::tree::{
-    CONFLICT_ATTEMPTS_MAX, CallerFileSystem, OpenFile, inherited_mode_and_owner, pause_before_retry,
+    CONFLICT_ATTEMPTS_MAX, OpenFile, S3RequestHandler, inherited_mode_and_owner, pause_before_retry,
 };
-use ebb_client::{Attr, ClientError, FileKind, Replace, SetAttr, TimeChange};
-use ebb_http::conditions::check_write;
+use ebb_client::{Attr, ClientError, FileKind, ReplaceCondition, SetAttr, TimeChange};
+use ebb_http::conditions::check_write_preconditions;
 use ebb_metaplane_protocol::FsError;
-use ebb_metaplane_protocol::object::{DeleteTarget, Etag, Headers, NewObject};
+use ebb_metaplane_protocol::object::{DeleteTarget, Etag, GatewayPutMetadata, S3ObjectHeaders};
 use s3s::dto::*;
 use s3s::{S3Request, S3Result, s3_error};
 use std::sync::Arc;
@@ -34,41 +34,54 @@ impl WritePreconditions {
     /// Checks the preconditions against `found`, the object that currently has the key. Returns
     /// what the later link operation must still find under that key, so that check and replacement
     /// are atomic.
-    pub(crate) fn check(&self, found: Option<&Attr>) -> S3Result<Replace> {
+    pub(crate) fn check_and_get_replace_condition(
+        &self,
+        found: Option<&Attr>,
+    ) -> S3Result<ReplaceCondition> {
         if self.if_match.is_none() && self.if_none_match.is_none() {
-            return Ok(Replace::Any);
+            return Ok(ReplaceCondition::Any);
         }
         let etag = found.map(|attr| etag_of(attr).to_string());
-        check_write(etag.as_deref(), self.if_match.as_ref(), self.if_none_match.as_ref())?;
-        Ok(found.map_or(Replace::Nothing, |attr| Replace::Version(attr.inode, attr.ctime)))
+        check_write_preconditions(
+            etag.as_deref(),
+            self.if_match.as_ref(),
+            self.if_none_match.as_ref(),
+        )?;
+        Ok(found.map_or(ReplaceCondition::Nothing, |attr| {
+            ReplaceCondition::Version(attr.inode, attr.ctime)
+        }))
     }
 }
 
-impl CallerFileSystem {
+impl S3RequestHandler {
     /// Checks that the caller may put an object at `path`, and creates the unnamed temporary file
     /// for the object's content. The parent folders need not exist yet.
     pub(crate) async fn create_object_tmpfile(
         &self,
-        path: &Path,
+        path: &ObjectPath,
         conditions: &WritePreconditions,
     ) -> S3Result<Arc<OpenFile>> {
         for attempt in 0..CONFLICT_ATTEMPTS_MAX {
             pause_before_retry(attempt).await;
-            let (folders, found) = self.find(path, Right::Write).await?;
-            conditions.check(found.as_ref())?;
+            let (folders, found) = self.resolve_object_path(path, AccessRight::Write).await?;
+            conditions.check_and_get_replace_condition(found.as_ref())?;
             if folders.is_blocked_by_file {
                 return Err(file_folder_conflict_error());
             }
-            let name = path.names.get(folders.ancestor_inodes.len()).cloned().unwrap_or_default();
+            let name =
+                path.components.get(folders.ancestor_inodes.len()).cloned().unwrap_or_default();
             let file = match self
-                .call_within_user_limit(self.fs.begin_file(&folders.dir, name.as_bytes()))
+                .call_within_user_limit(
+                    self.fs
+                        .create_tmpfile_to_publish(&folders.deepest_existing_dir, name.as_bytes()),
+                )
                 .await
             {
                 Err(e) if is_not_found(&e) => continue,
                 made => OpenFile::new(&self.fs, &made.map_err(from_client_error)?),
             };
-            if let Some(share) = self.caller.write_buffer_share() {
-                self.fs.write_within(file.handle, share).map_err(from_client_error)?;
+            if let Some(share) = self.caller.user_write_budget() {
+                self.fs.set_user_write_budget(file.handle, share).map_err(from_client_error)?;
             }
             return Ok(file);
         }
@@ -80,8 +93,8 @@ impl CallerFileSystem {
     pub(crate) async fn publish_object(
         &self,
         file: &OpenFile,
-        object: &NewObject,
-        path: &Path,
+        object: &GatewayPutMetadata,
+        path: &ObjectPath,
         conditions: &WritePreconditions,
     ) -> S3Result<Attr> {
         let published = self.link_tmpfile_at_path(file, object, path, conditions).await;
@@ -94,23 +107,25 @@ impl CallerFileSystem {
     async fn link_tmpfile_at_path(
         &self,
         file: &OpenFile,
-        object: &NewObject,
-        path: &Path,
+        object: &GatewayPutMetadata,
+        path: &ObjectPath,
         conditions: &WritePreconditions,
     ) -> S3Result<Attr> {
-        let (_, name) = path.split();
+        let (_, name) = path.parents_and_name();
         for attempt in 0..CONFLICT_ATTEMPTS_MAX {
             pause_before_retry(attempt).await;
-            let (folders, found) = self.find(path, Right::Write).await?;
-            let replace = conditions.check(found.as_ref())?;
-            let dir = match folders.ancestor_inodes.len() + 1 == path.names.len() {
-                true => folders.dir,
-                false => self.make_folders(path.split().0, path.bucket_depth).await?,
+            let (folders, found) = self.resolve_object_path(path, AccessRight::Write).await?;
+            let replace_condition = conditions.check_and_get_replace_condition(found.as_ref())?;
+            let dir = match folders.ancestor_inodes.len() + 1 == path.components.len() {
+                true => folders.deepest_existing_dir,
+                false => {
+                    self.make_folders(path.parents_and_name().0, path.bucket_root_depth).await?
+                }
             };
             let (mode, owner) = inherited_mode_and_owner(&dir, FileKind::File);
-            let new = ebb_client::NewFile { mode, owner, replace };
+            let new = ebb_client::NewFile { mode, owner, replace_condition };
             match self
-                .call_within_user_limit(self.fs.name_object(
+                .call_within_user_limit(self.fs.publish_tmpfile_as_s3_object(
                     file.handle,
                     dir.inode,
                     name,
@@ -145,15 +160,15 @@ impl CallerFileSystem {
 
     /// Handles the PUT of a folder marker (an empty object `folder/`): creates the folder if
     /// necessary, and marks it as an object of its own.
-    pub(crate) async fn put_folder_marker(
+    pub(crate) async fn put_dir_marker(
         &self,
-        path: &Path,
+        path: &ObjectPath,
         conditions: &WritePreconditions,
     ) -> S3Result<Attr> {
         for attempt in 0..CONFLICT_ATTEMPTS_MAX {
             pause_before_retry(attempt).await;
-            let (folders, found) = self.find(path, Right::Write).await?;
-            conditions.check(found.as_ref())?;
+            let (folders, found) = self.resolve_object_path(path, AccessRight::Write).await?;
+            conditions.check_and_get_replace_condition(found.as_ref())?;
             if folders.is_blocked_by_file {
                 return Err(file_folder_conflict_error());
             }
@@ -163,7 +178,7 @@ impl CallerFileSystem {
             // Create the folders without marker objects, and then set the last folder's mtime,
             // which gives only that folder a marker. A mkdir would give the parent folder a marker,
             // too.
-            let dir = self.make_folders(&path.names, path.bucket_depth).await?;
+            let dir = self.make_folders(&path.components, path.bucket_root_depth).await?;
             let set = SetAttr { mtime: Some(TimeChange::Now), ..SetAttr::default() };
             let made = self.call_within_user_limit(self.fs.setattr(dir.inode, set)).await;
             match made {
@@ -174,16 +189,16 @@ impl CallerFileSystem {
         Err(too_many_conflicts_error())
     }
 
-    async fn store_object(
+    async fn write_object(
         self,
-        path: Path,
+        path: ObjectPath,
         mut source: IncomingContent,
-        headers: Headers,
+        headers: S3ObjectHeaders,
         conditions: WritePreconditions,
     ) -> S3Result<(Attr, Etag, Option<ObjectChecksum>)> {
-        if path.is_folder_marker {
-            self.find(&path, Right::Write).await?;
-            while let Some((_, piece)) = source.next().await? {
+        if path.is_dir_marker {
+            self.resolve_object_path(&path, AccessRight::Write).await?;
+            while let Some((_, piece)) = source.next_offset_and_bytes().await? {
                 if !piece.is_empty() {
                     return Err(s3_error!(
                         InvalidRequest,
@@ -191,18 +206,22 @@ impl CallerFileSystem {
                     ));
                 }
             }
-            let sum = source.finish()?.sum;
-            let marker = self.put_folder_marker(&path, &conditions).await?;
+            let sum = source.finish()?.checksum;
+            let marker = self.put_dir_marker(&path, &conditions).await?;
             return Ok((marker.clone(), etag_of(&marker), sum));
         }
         let file = self.create_object_tmpfile(&path, &conditions).await?;
-        while let Some((at, piece)) = source.next().await? {
-            self.write(&file, at, &piece).await.map_err(from_client_error)?;
+        while let Some((at, piece)) = source.next_offset_and_bytes().await? {
+            self.write_to_file(&file, at, &piece).await.map_err(from_client_error)?;
         }
         let received = source.finish()?;
-        let etag = Etag { hash: received.md5, parts: 0 };
-        let object = new_object(headers, etag, received.sum.as_ref(), &[]);
-        Ok((self.publish_object(&file, &object, &path, &conditions).await?, etag, received.sum))
+        let etag = Etag { hash: received.md5, part_count: 0 };
+        let object = build_object_metadata(headers, etag, received.checksum.as_ref(), &[]);
+        Ok((
+            self.publish_object(&file, &object, &path, &conditions).await?,
+            etag,
+            received.checksum,
+        ))
     }
 
     pub(crate) async fn put(
@@ -210,12 +229,12 @@ impl CallerFileSystem {
         mut request: S3Request<PutObjectInput>,
     ) -> S3Result<PutObjectOutput> {
         let body = request.input.body.take();
-        let source = IncomingContent::of_body(&request, body)?;
+        let source = IncomingContent::from_request_body(&request, body)?;
         let headers = headers::headers_to_store(&request.headers)?;
         let PutObjectInput { bucket, key, if_match, if_none_match, .. } = request.input;
         let (path, conditions) =
-            (self.path(&bucket, &key)?, WritePreconditions { if_match, if_none_match });
-        let (attr, etag, sum) = self.store_object(path, source, headers, conditions).await?;
+            (self.key_to_path(&bucket, &key)?, WritePreconditions { if_match, if_none_match });
+        let (attr, etag, sum) = self.write_object(path, source, headers, conditions).await?;
         let output = PutObjectOutput {
             e_tag: Some(to_s3_etag(etag)),
             size: Some(saturating_i64(crate::read::object_size_bytes(&attr))),
@@ -230,26 +249,26 @@ impl CallerFileSystem {
         request: S3Request<CopyObjectInput>,
     ) -> S3Result<CopyObjectOutput> {
         let input = &request.input;
-        let path = self.path(&input.bucket, &input.key)?;
+        let path = self.key_to_path(&input.bucket, &input.key)?;
         let (from, object) =
             self.open_copy_source(&request.headers, source_conditions!(input)).await?;
         let asked = headers::headers_to_store(&request.headers)?;
         let headers = match input.metadata_directive.as_ref().map(MetadataDirective::as_str) {
             Some(MetadataDirective::REPLACE) => asked,
-            _ if from.names == path.names => {
+            _ if from.components == path.components => {
                 return Err(s3_error!(
                     InvalidRequest,
                     "a copy to itself must replace the metadata"
                 ));
             }
-            _ => Headers::clone(&object.headers),
+            _ => S3ObjectHeaders::clone(&object.headers),
         };
-        let mut source = IncomingContent::of_copy(
+        let mut source = IncomingContent::from_copy_source(
             self.stream_object_range(&object, 0..object.size),
             object.size,
         )?;
         source.algorithm = match &input.checksum_algorithm {
-            Some(name) => Some(ChecksumAlgorithm::of_name(name.as_str())?),
+            Some(name) => Some(ChecksumAlgorithm::from_name(name.as_str())?),
             None => stored_checksum(&object.headers).map(|sum| sum.algorithm),
         };
         // Parse `If-Match` and `If-None-Match` here, because the S3 library s3s doesn't parse them
@@ -263,7 +282,7 @@ impl CallerFileSystem {
             if_match: condition("if-match")?,
             if_none_match: condition("if-none-match")?,
         };
-        let (attr, etag, sum) = self.store_object(path, source, headers, conditions).await?;
+        let (attr, etag, sum) = self.write_object(path, source, headers, conditions).await?;
         let result = CopyObjectResult {
             e_tag: Some(to_s3_etag(etag)),
             last_modified: Some(timestamp(attr.mtime)),

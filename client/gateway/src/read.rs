@@ -4,15 +4,15 @@
 //! until it is sent. When that memory is used up, a stream continues with one small piece at a
 //! time. So slow clients can slow others down, but never block them.
 
-use crate::access::Right;
+use crate::access::AccessRight;
 use crate::error::{from_client_error, is_not_found, too_many_conflicts_error};
-use crate::keys::Path;
+use crate::keys::ObjectPath;
 use crate::shares::FairShareLimit;
-use crate::tree::{CONFLICT_ATTEMPTS_MAX, CallerFileSystem, OpenFile, pause_before_retry};
+use crate::tree::{CONFLICT_ATTEMPTS_MAX, OpenFile, S3RequestHandler, pause_before_retry};
 use bytes::Bytes;
 use ebb_client::{Advice, Attr, ClientError, FileKind, OpenFlags};
-use ebb_metaplane_protocol::attr::device_text;
-use ebb_metaplane_protocol::object::Headers;
+use ebb_metaplane_protocol::attr::format_device_number;
+use ebb_metaplane_protocol::object::S3ObjectHeaders;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesOrdered, Stream, StreamExt};
 use s3s::{S3Result, s3_error};
@@ -29,9 +29,9 @@ const LOW_MEMORY_READ_SIZE_BYTES: u64 = 64 << 10;
 const READS_IN_FLIGHT_MAX: usize = 8;
 
 /// A snapshot of an object's attributes and headers, with access to its content.
-pub(crate) struct Object {
+pub(crate) struct ObjectSnapshot {
     pub(crate) attr: Attr,
-    pub(crate) headers: Arc<Headers>,
+    pub(crate) headers: Arc<S3ObjectHeaders>,
     pub(crate) size: u64,
     /// The open file, if the object is a regular file and was opened for reading.
     file: Option<Arc<OpenFile>>,
@@ -43,21 +43,31 @@ pub(crate) struct Object {
 pub(crate) fn object_size_bytes(attr: &Attr) -> u64 {
     match attr.kind {
         FileKind::Directory => 0,
-        FileKind::CharDevice | FileKind::BlockDevice => device_text(attr.size as u32).len() as u64,
+        FileKind::CharDevice | FileKind::BlockDevice => {
+            format_device_number(attr.size as u32).len() as u64
+        }
         _ => attr.size,
     }
 }
 
-impl CallerFileSystem {
+impl S3RequestHandler {
     /// Looks up the object at `path`. If `opens` is set, also opens the object's file, so that the
     /// content stays readable even if the object is replaced.
-    pub(crate) async fn object(&self, path: &Path, opens: bool) -> S3Result<Object> {
+    pub(crate) async fn lookup_object(
+        &self,
+        path: &ObjectPath,
+        opens_file: bool,
+    ) -> S3Result<ObjectSnapshot> {
         for attempt in 0..CONFLICT_ATTEMPTS_MAX {
             pause_before_retry(attempt).await;
-            let attr = self.find(path, Right::Read).await?.1.ok_or_else(|| s3_error!(NoSuchKey))?;
+            let attr = self
+                .resolve_object_path(path, AccessRight::Read)
+                .await?
+                .1
+                .ok_or_else(|| s3_error!(NoSuchKey))?;
             let (fs, inode) = (&self.fs, attr.inode);
             let opened = match attr.kind {
-                FileKind::File if opens => {
+                FileKind::File if opens_file => {
                     let opened =
                         self.call_within_user_limit(fs.open(inode, OpenFlags::default())).await;
                     opened
@@ -68,14 +78,14 @@ impl CallerFileSystem {
                     .await
                     .map(|target| (attr, None, target)),
                 FileKind::CharDevice | FileKind::BlockDevice => {
-                    Ok((attr.clone(), None, device_text(attr.size as u32)))
+                    Ok((attr.clone(), None, format_device_number(attr.size as u32)))
                 }
                 _ => Ok((attr, None, Vec::new())),
             };
             let found = async {
                 let (attr, file, content) = opened?;
                 let (headers, size) = (self.headers(&attr).await?, object_size_bytes(&attr));
-                Ok(Object { attr, headers, size, file, content: content.into() })
+                Ok(ObjectSnapshot { attr, headers, size, file, content: content.into() })
             };
             match found.await {
                 // The object was replaced or deleted after the lookup: try again.
@@ -89,7 +99,7 @@ impl CallerFileSystem {
     /// Returns a stream of the bytes in `range` of `object`, which must have been opened.
     pub(crate) fn stream_object_range(
         &self,
-        object: &Object,
+        object: &ObjectSnapshot,
         range: Range<u64>,
     ) -> ObjectByteStream {
         match &object.file {
@@ -155,7 +165,7 @@ impl ObjectByteStream {
             let share = self
                 .readahead_limit_and_user
                 .0
-                .take(&self.readahead_limit_and_user.1, piece(READ_SIZE_BYTES) as usize);
+                .try_reserve(&self.readahead_limit_and_user.1, piece(READ_SIZE_BYTES) as usize);
             let length = match &share {
                 Some(_) => piece(READ_SIZE_BYTES),
                 None if self.reads_in_flight.is_empty() => piece(LOW_MEMORY_READ_SIZE_BYTES),
@@ -169,7 +179,7 @@ impl ObjectByteStream {
                     // A short read means that another client has truncated the file, so the
                     // announced length can't be sent.
                     _ if bytes.len() as u64 != length => Err(ClientError::Stale),
-                    Some(share) => Ok(share.attach_to_bytes(bytes)),
+                    Some(share) => Ok(share.release_when_bytes_drop(bytes)),
                     None => Ok(bytes),
                 }
             }));

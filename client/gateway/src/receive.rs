@@ -6,13 +6,13 @@ use crate::error::from_client_error;
 use crate::front::RequestContext;
 use crate::get::check_version;
 use crate::headers::etag_of;
-use crate::read::{Object, ObjectByteStream};
+use crate::read::{ObjectByteStream, ObjectSnapshot};
 use crate::sums::{ChecksumAlgorithm, Hasher, ObjectChecksum};
-use crate::tree::CallerFileSystem;
+use crate::tree::S3RequestHandler;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
 use bytes::Bytes;
-use ebb_http::conditions::ReadConditions;
+use ebb_http::conditions::ReadPreconditions;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use md5::{Digest, Md5};
 use s3s::dto::{CopySource, StreamingBlob};
@@ -27,15 +27,15 @@ pub(crate) struct IncomingContent {
     pub(crate) length: Option<u64>,
     /// The algorithm of the checksum to compute over the bytes, if any.
     pub(crate) algorithm: Option<ChecksumAlgorithm>,
-    md5: Option<Vec<u8>>,
+    declared_md5: Option<Vec<u8>>,
     /// The checksum that the client has sent in a header.
-    sum: Option<String>,
+    declared_checksum: Option<String>,
     /// The request's trailing headers. The outer option is `Some` if the client has announced a
     /// checksum in a trailer.
     trailers: Option<Option<TrailingHeaders>>,
     context: Option<RequestContext>,
     /// Number of bytes received so far. The next two fields hash these bytes.
-    size: u64,
+    received_bytes: u64,
     md5_hasher: Md5,
     hasher: Option<Hasher>,
 }
@@ -45,7 +45,7 @@ pub(crate) struct IncomingContent {
 pub(crate) struct VerifiedContent {
     pub(crate) size: u64,
     pub(crate) md5: [u8; 16],
-    pub(crate) sum: Option<ObjectChecksum>,
+    pub(crate) checksum: Option<ObjectChecksum>,
 }
 
 fn body_too_large_error() -> s3s::S3Error {
@@ -57,26 +57,35 @@ impl IncomingContent {
         if length.is_some_and(|length| length > BODY_BYTES_MAX) {
             return Err(body_too_large_error());
         }
-        let (algorithm, md5, sum, trailers, context, size, md5_hasher, hasher) = Default::default();
+        let (
+            algorithm,
+            declared_md5,
+            declared_checksum,
+            trailers,
+            context,
+            received_bytes,
+            md5_hasher,
+            hasher,
+        ) = Default::default();
         Ok(Self {
             pieces,
             length,
             algorithm,
-            md5,
-            sum,
+            declared_md5,
+            declared_checksum,
             trailers,
             context,
-            size,
+            received_bytes,
             md5_hasher,
             hasher,
         })
     }
 
-    pub(crate) fn of_copy(pieces: ObjectByteStream, length: u64) -> S3Result<Self> {
+    pub(crate) fn from_copy_source(pieces: ObjectByteStream, length: u64) -> S3Result<Self> {
         Self::new(pieces.map_err(from_client_error).boxed(), Some(length))
     }
 
-    pub(crate) fn of_body<T>(
+    pub(crate) fn from_request_body<T>(
         request: &S3Request<T>,
         body: Option<StreamingBlob>,
     ) -> S3Result<Self> {
@@ -103,12 +112,12 @@ impl IncomingContent {
             let md5 = BASE64.decode(text).ok().filter(|md5| md5.len() == 16);
             md5.ok_or_else(|| s3_error!(InvalidDigest, "Content-MD5 is 16 bytes in base64"))
         });
-        let algorithm = ChecksumAlgorithm::of_request(headers)?;
+        let algorithm = ChecksumAlgorithm::from_request_headers(headers)?;
         let has_trailer = headers.contains_key("x-amz-trailer") && algorithm.is_some();
         Ok(Self {
             algorithm,
-            md5: md5.transpose()?,
-            sum: algorithm.and_then(|algorithm| text(algorithm.header())),
+            declared_md5: md5.transpose()?,
+            declared_checksum: algorithm.and_then(|algorithm| text(algorithm.header())),
             trailers: has_trailer.then(|| request.trailing_headers.clone()),
             context: request.extensions.get().cloned(),
             ..Self::new(pieces.boxed(), length.transpose()?)?
@@ -117,15 +126,15 @@ impl IncomingContent {
 
     /// Returns the next buffer of the body, with its offset in the body. Fails if the body is
     /// longer than declared.
-    pub(crate) async fn next(&mut self) -> S3Result<Option<(u64, Bytes)>> {
+    pub(crate) async fn next_offset_and_bytes(&mut self) -> S3Result<Option<(u64, Bytes)>> {
         let Some(piece) = self.pieces.try_next().await? else { return Ok(None) };
-        let at = self.size;
-        self.size += piece.len() as u64;
+        let at = self.received_bytes;
+        self.received_bytes += piece.len() as u64;
         match self.length {
-            Some(length) if self.size > length => {
+            Some(length) if self.received_bytes > length => {
                 return Err(s3_error!(IncompleteBody, "the body is longer than declared"));
             }
-            None if self.size > BODY_BYTES_MAX => return Err(body_too_large_error()),
+            None if self.received_bytes > BODY_BYTES_MAX => return Err(body_too_large_error()),
             _ => {}
         }
         self.context.iter().for_each(|context| context.release_buffered_bytes(piece.len()));
@@ -138,26 +147,30 @@ impl IncomingContent {
 
     /// Verifies the length and the checksums of the body, after all of it was received.
     pub(crate) fn finish(self) -> S3Result<VerifiedContent> {
-        let (size, md5): (_, [u8; 16]) = (self.size, self.md5_hasher.finalize().into());
+        let (size, md5): (_, [u8; 16]) = (self.received_bytes, self.md5_hasher.finalize().into());
         if let Some(length) = self.length.filter(|length| *length != size) {
             return Err(s3_error!(IncompleteBody, "the body has {size} bytes, not {length}"));
         }
-        if self.md5.is_some_and(|claimed| claimed != md5) {
+        if self.declared_md5.is_some_and(|claimed| claimed != md5) {
             return Err(s3_error!(BadDigest, "the body does not match its Content-MD5"));
         }
         let sum = self.hasher.or(self.algorithm.map(Hasher::new)).map(Hasher::finish);
-        if let Some(ObjectChecksum { algorithm, text }) = &sum {
+        if let Some(ObjectChecksum { algorithm, base64_value }) = &sum {
             let name = algorithm.header();
             // If an announced trailer is missing, the empty string makes the comparison fail.
             let in_trailer = self.trailers.map(|trailers| {
                 let trailers = trailers.and_then(|trailers| trailers.take()).unwrap_or_default();
                 trailers.get(name).and_then(|v| v.to_str().ok()).unwrap_or_default().to_owned()
             });
-            if [self.sum, in_trailer].iter().flatten().any(|claimed| claimed != text) {
+            if [self.declared_checksum, in_trailer]
+                .iter()
+                .flatten()
+                .any(|claimed| claimed != base64_value)
+            {
                 return Err(s3_error!(BadDigest, "the body does not match its {name}"));
             }
         }
-        Ok(VerifiedContent { size, md5, sum })
+        Ok(VerifiedContent { size, md5, checksum: sum })
     }
 }
 
@@ -165,7 +178,7 @@ impl IncomingContent {
 /// UploadPartCopy.
 macro_rules! source_conditions {
     ($input:expr) => {
-        ebb_http::conditions::ReadConditions {
+        ebb_http::conditions::ReadPreconditions {
             if_match: $input.copy_source_if_match.as_ref(),
             if_none_match: $input.copy_source_if_none_match.as_ref(),
             if_modified_since: $input.copy_source_if_modified_since.as_ref(),
@@ -175,13 +188,13 @@ macro_rules! source_conditions {
 }
 pub(crate) use source_conditions;
 
-impl CallerFileSystem {
+impl S3RequestHandler {
     /// Opens the source object of a copy. Fails unless the caller may read that object (R126).
     pub(crate) async fn open_copy_source(
         &self,
         request: &hyper::HeaderMap,
-        conditions: ReadConditions<'_>,
-    ) -> S3Result<(crate::keys::Path, Object)> {
+        conditions: ReadPreconditions<'_>,
+    ) -> S3Result<(crate::keys::ObjectPath, ObjectSnapshot)> {
         // Decode `+` in the source's key as a space, as AWS S3 does and the library s3s doesn't.
         // s5cmd relies on that.
         let text = request.get("x-amz-copy-source").and_then(|value| value.to_str().ok());
@@ -190,10 +203,14 @@ impl CallerFileSystem {
             return Err(s3_error!(NotImplemented, "the source of a copy is BUCKET/KEY"));
         };
         check_version(version_id.as_deref())?;
-        let path = self.path(bucket, key)?;
-        let object = self.object(&path, true).await?;
+        let path = self.key_to_path(bucket, key)?;
+        let object = self.lookup_object(&path, true).await?;
         let etag = etag_of(&object.attr).to_string();
-        conditions.check(&etag, object.attr.mtime.0, S3ErrorCode::PreconditionFailed)?;
+        conditions.check_against_object(
+            &etag,
+            object.attr.mtime.0,
+            S3ErrorCode::PreconditionFailed,
+        )?;
         Ok((path, object))
     }
 }

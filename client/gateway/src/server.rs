@@ -5,18 +5,18 @@ use crate::certificate::Certificate;
 use crate::config::GatewayConfig;
 use crate::error::from_client_error;
 use crate::front::HttpFrontend;
-use crate::headers::HeaderCache;
-use crate::keys::Buckets;
+use crate::headers::ObjectHeaderCache;
+use crate::keys::BucketPathMapper;
 use crate::metrics::GatewayMetrics;
 use crate::shares::FairShareLimit;
-use crate::sts::Issuers;
+use crate::sts::OidcIssuers;
 use crate::uploads::Uploads;
 use ebb_client::{ClientError, Cluster, FileSystem};
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
-use ebb_http::metrics::Monitor;
-use ebb_http::port::{self, Port, ReplyCounters, RequestHandler};
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
+use ebb_http::metrics::MetricsServer;
+use ebb_http::port::{self, HttpListenerConfig, ReplyCounters, RequestHandler};
 use ebb_metaplane_protocol::FsError;
-use ebb_rpc::{Identity, LeaderClient};
+use ebb_rpc::{CallerIdentity, LeaderClient};
 use s3s::S3Result;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -74,17 +74,17 @@ pub(crate) fn client_config() -> ebb_client::Config {
 
 /// The state that all requests share.
 pub(crate) struct Gateway {
-    pub(crate) key: ClusterKey,
-    meta: Vec<String>,
-    label: String,
+    pub(crate) cluster_key: ClusterKey,
+    meta_addresses: Vec<String>,
+    session_label: String,
     /// Timeout of calls to the cluster.
-    pub(crate) cluster_timeout: Duration,
+    pub(crate) cluster_call_timeout: Duration,
     fs: OnceCell<FileSystem>,
     pub(crate) access: AccessControl,
-    pub(crate) buckets: Buckets,
-    pub(crate) headers: HeaderCache,
+    pub(crate) bucket_mapper: BucketPathMapper,
+    pub(crate) header_cache: ObjectHeaderCache,
     pub(crate) uploads: Uploads,
-    pub(crate) issuers: Issuers,
+    pub(crate) oidc_issuers: OidcIssuers,
     /// Limits the number of requests in progress, and divides that limit fairly among users.
     pub(crate) request_limit: FairShareLimit,
     /// Limits the memory for request bodies that the S3 library s3s buffers, and for large replies
@@ -99,25 +99,26 @@ impl Gateway {
     /// connect to `for_peers`.
     pub(crate) fn new(
         config: &GatewayConfig,
-        key: ClusterKey,
+        cluster_key: ClusterKey,
         address: SocketAddr,
         for_peers: SocketAddr,
     ) -> Result<Self, String> {
         let no_bucket = || format!("bucket {:?} is not s3://BUCKET[/PREFIX]", config.bucket);
         Ok(Self {
-            meta: config.meta.clone(),
-            label: crate::peers::gateway_session_label(address, for_peers),
-            cluster_timeout: ebb_client::Config::default().timeout,
+            meta_addresses: config.meta.clone(),
+            session_label: crate::peers::gateway_session_label(address, for_peers),
+            cluster_call_timeout: ebb_client::Config::default().call_timeout,
             fs: OnceCell::new(),
-            access: AccessControl::new(&key),
-            buckets: Buckets::of_url(&config.bucket).ok_or_else(no_bucket)?,
-            headers: HeaderCache::default(),
+            access: AccessControl::new(&cluster_key),
+            bucket_mapper: BucketPathMapper::from_cluster_bucket_url(&config.bucket)
+                .ok_or_else(no_bucket)?,
+            header_cache: ObjectHeaderCache::default(),
             uploads: Uploads::new(for_peers),
-            issuers: Issuers::load(config.issuers.clone())?,
+            oidc_issuers: OidcIssuers::load(config.issuers.clone())?,
             request_limit: FairShareLimit::new(CONNECTIONS_MAX),
             buffer_memory_limit: FairShareLimit::new(BUFFERED_BYTES_MAX),
             readahead_memory_limit: FairShareLimit::new(READAHEAD_BYTES_MAX),
-            key,
+            cluster_key,
         })
     }
 
@@ -125,9 +126,14 @@ impl Gateway {
     /// gateway costs the cluster nothing, and a gateway can start while the cluster is unreachable.
     pub(crate) async fn fs(&self) -> S3Result<&FileSystem> {
         let connect = || async {
-            let config = ebb_client::Config { timeout: self.cluster_timeout, ..client_config() };
-            let cluster =
-                Cluster::connect(self.meta.clone(), self.key.clone(), &self.label, config);
+            let config =
+                ebb_client::Config { call_timeout: self.cluster_call_timeout, ..client_config() };
+            let cluster = Cluster::connect(
+                self.meta_addresses.clone(),
+                self.cluster_key.clone(),
+                &self.session_label,
+                config,
+            );
             Ok(FileSystem::new(&cluster.await?))
         };
         match self.fs.get() {
@@ -141,7 +147,7 @@ impl Gateway {
     /// owner can't abort another user's uploads.
     async fn abort_stale_uploads(&self) {
         let Some(fs) = self.fs.get() else { return };
-        for (id, caller) in self.uploads.abort_idle_and_list_others() {
+        for (id, caller) in self.uploads.abort_idle_and_list_remaining() {
             match self.refresh_rights(fs, &caller).await {
                 Ok(()) => {}
                 Err(ClientError::Fs(FsError::Denied(_))) => self.uploads.end(&id, None),
@@ -155,9 +161,9 @@ impl Gateway {
 pub struct Server {
     gateway: Arc<Gateway>,
     address: SocketAddr,
-    monitor: Monitor,
+    metrics_server: MetricsServer,
     certificate: Option<Arc<Certificate>>,
-    stop: watch::Sender<bool>,
+    shutdown_sender: watch::Sender<bool>,
     tasks: JoinSet<()>,
 }
 
@@ -188,12 +194,12 @@ async fn advertised_ip(config: &GatewayConfig) -> std::io::Result<IpAddr> {
 
 /// Returns the settings of a listening port for clients outside of the cluster. The port uses TLS
 /// if there is a certificate.
-fn public_port(
-    answer: RequestHandler,
+fn public_port_config(
+    request_handler: RequestHandler,
     connections_max: usize,
     certificate: Option<Arc<Certificate>>,
-) -> Port {
-    let mut port = Port { answer, connections_max, tls: None };
+) -> HttpListenerConfig {
+    let mut port = HttpListenerConfig { request_handler, connections_max, tls: None };
     if let Some(certificate) = certificate {
         port.tls = Some(Box::new(move || certificate.config()));
     }
@@ -226,23 +232,28 @@ impl Server {
         let within = if config.advertise.is_some() { config.listen.ip() } else { own };
         let within = if within.is_loopback() { own } else { within };
         let (peers, peer_address) = listen((within, config.peer_port).into())?;
-        let monitor = Monitor::open("gateway", config.metrics).await?;
+        let metrics_server = MetricsServer::start("gateway", config.metrics).await?;
         let replies = Arc::<ReplyCounters>::default();
-        let leader =
-            LeaderClient::new(config.meta.clone(), Identity::new(key.clone(), Role::Client));
-        monitor.watch(GatewayMetrics { leader, replies: Arc::clone(&replies) });
+        let meta_leader_client = LeaderClient::new(
+            config.meta.clone(),
+            CallerIdentity::new(key.clone(), CallerRole::Client),
+        );
+        metrics_server.set_metrics_source(GatewayMetrics {
+            meta_leader_client,
+            reply_counters: Arc::clone(&replies),
+        });
         let for_peers = (own, peer_address.port()).into();
         let gateway = Arc::new(Gateway::new(&config, key, address, for_peers).map_err(bad)?);
         let front = HttpFrontend::new(Arc::clone(&gateway), config.domain);
-        let of_cluster = ebb_rpc::tls::server_config(&gateway.key);
-        let answer = replies.count(front.answer(true));
-        let for_clients = public_port(answer, CONNECTIONS_MAX, certificate.clone());
-        let for_peers = Port {
-            answer: front.answer(false),
+        let of_cluster = ebb_rpc::tls::server_config(&gateway.cluster_key);
+        let answer = replies.instrument_handler(front.request_handler(true));
+        let for_clients = public_port_config(answer, CONNECTIONS_MAX, certificate.clone());
+        let for_peers = HttpListenerConfig {
+            request_handler: front.request_handler(false),
             connections_max: CONNECTIONS_MAX,
             tls: Some(Box::new(move || Arc::clone(&of_cluster))),
         };
-        let (stop, mut stopped) = watch::channel(false);
+        let (shutdown_sender, mut stopped) = watch::channel(false);
         let mut tasks = JoinSet::new();
         tasks.spawn(port::serve(clients, for_clients, stopped.clone()));
         tasks.spawn(port::serve(peers, for_peers, stopped.clone()));
@@ -252,7 +263,7 @@ impl Server {
                 tokio::select! { () = swept.abort_stale_uploads() => {}, _ = stopped.changed() => return }
             }
         });
-        Ok(Self { gateway, address, monitor, certificate, stop, tasks })
+        Ok(Self { gateway, address, metrics_server, certificate, shutdown_sender, tasks })
     }
 
     /// Serves `answer` on an additional address, with the gateway's TLS certificate. Returns the
@@ -264,9 +275,12 @@ impl Server {
         answer: impl FnOnce(&ClusterKey) -> RequestHandler,
     ) -> Result<SocketAddr, StartError> {
         let (listener, address) = listen(address)?;
-        let port =
-            public_port(answer(&self.gateway.key), connections_max, self.certificate.clone());
-        self.tasks.spawn(port::serve(listener, port, self.stop.subscribe()));
+        let port = public_port_config(
+            answer(&self.gateway.cluster_key),
+            connections_max,
+            self.certificate.clone(),
+        );
+        self.tasks.spawn(port::serve(listener, port, self.shutdown_sender.subscribe()));
         Ok(address)
     }
 
@@ -277,13 +291,13 @@ impl Server {
 
     /// The address for metrics, if the configuration has one.
     pub fn metrics_address(&self) -> Option<SocketAddr> {
-        self.monitor.address()
+        self.metrics_server.address()
     }
 
     /// Stops the gateway: finishes the requests in progress, and closes the session with the
     /// cluster, which discards unfinished multipart uploads.
     pub async fn shutdown(mut self) {
-        let _ = self.stop.send(true);
+        let _ = self.shutdown_sender.send(true);
         while self.tasks.join_next().await.is_some() {}
         if let Some(fs) = self.gateway.fs.get() {
             // A timeout is harmless: each acknowledged PUT is durable, and the session expires by

@@ -1,12 +1,12 @@
 //! Dispatches each S3 operation that the gateway supports to its handler. All other operations
 //! return NotImplemented, the default of the library s3s.
 //!
-//! Each operation begins with [`CallerFileSystem::of`], which gets the request's caller.
+//! Each operation begins with [`S3RequestHandler::from_request`], which gets the request's caller.
 
-use crate::keys::Path;
+use crate::keys::ObjectPath;
 use crate::put::WritePreconditions;
 use crate::server::Gateway;
-use crate::tree::CallerFileSystem;
+use crate::tree::S3RequestHandler;
 use s3s::dto::*;
 use s3s::{S3, S3Request, S3Response, S3Result};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ fn empty_response<T: Default>((): ()) -> S3Response<T> {
 #[async_trait::async_trait]
 impl S3 for Service {
     async fn list_buckets(&self, request: S3Request<ListBucketsInput>) -> Reply<ListBucketsOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         tree.list_buckets(request.input).await.map(S3Response::new)
     }
 
@@ -30,52 +30,53 @@ impl S3 for Service {
         &self,
         request: S3Request<CreateBucketInput>,
     ) -> Reply<CreateBucketOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         let bucket = request.input.bucket;
         let location = Some(format!("/{bucket}"));
         // As in the AWS region us-east-1, creating a bucket that the caller already has is no
         // error.
-        if tree.check_bucket(&bucket).await.is_err() {
+        if tree.check_bucket_accessible(&bucket).await.is_err() {
             if bucket.contains(".-") || bucket.contains("-.") {
                 return Err(s3s::s3_error!(InvalidBucketName, "a hyphen can't be beside a period"));
             }
-            let path = Path { names: vec![bucket], bucket_depth: 0, is_folder_marker: true };
-            tree.put_folder_marker(&path, &WritePreconditions::default()).await?;
+            let path =
+                ObjectPath { components: vec![bucket], bucket_root_depth: 0, is_dir_marker: true };
+            tree.put_dir_marker(&path, &WritePreconditions::default()).await?;
         }
         Ok(S3Response::new(CreateBucketOutput { location }))
     }
 
     async fn head_bucket(&self, request: S3Request<HeadBucketInput>) -> Reply<HeadBucketOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
-        tree.check_bucket(&request.input.bucket).await.map(empty_response)
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
+        tree.check_bucket_accessible(&request.input.bucket).await.map(empty_response)
     }
 
     async fn get_bucket_location(
         &self,
         request: S3Request<GetBucketLocationInput>,
     ) -> Reply<GetBucketLocationOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
-        tree.check_bucket(&request.input.bucket).await.map(empty_response)
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
+        tree.check_bucket_accessible(&request.input.bucket).await.map(empty_response)
     }
 
     async fn get_bucket_versioning(
         &self,
         request: S3Request<GetBucketVersioningInput>,
     ) -> Reply<GetBucketVersioningOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
-        tree.check_bucket(&request.input.bucket).await.map(empty_response)
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
+        tree.check_bucket_accessible(&request.input.bucket).await.map(empty_response)
     }
 
     async fn delete_bucket(
         &self,
         request: S3Request<DeleteBucketInput>,
     ) -> Reply<DeleteBucketOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         tree.delete_bucket(&request.input.bucket).await.map(empty_response)
     }
 
     async fn list_objects(&self, request: S3Request<ListObjectsInput>) -> Reply<ListObjectsOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         tree.list_v1(request.input).await.map(S3Response::new)
     }
 
@@ -83,7 +84,7 @@ impl S3 for Service {
         &self,
         request: S3Request<ListObjectsV2Input>,
     ) -> Reply<ListObjectsV2Output> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         tree.list_v2(request.input).await.map(S3Response::new)
     }
 
@@ -91,17 +92,17 @@ impl S3 for Service {
         &self,
         request: S3Request<ListObjectVersionsInput>,
     ) -> Reply<ListObjectVersionsOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         tree.list_versions(request.input).await.map(S3Response::new)
     }
 
     async fn get_object(&self, request: S3Request<GetObjectInput>) -> Reply<GetObjectOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         tree.get(request).await
     }
 
     async fn head_object(&self, request: S3Request<HeadObjectInput>) -> Reply<HeadObjectOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         tree.head(request).await
     }
 
@@ -109,28 +110,29 @@ impl S3 for Service {
         &self,
         request: S3Request<GetObjectAttributesInput>,
     ) -> Reply<GetObjectAttributesOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
-        tree.attributes(request.input).await.map(S3Response::new)
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
+        tree.get_object_attributes(request.input).await.map(S3Response::new)
     }
 
     async fn get_object_tagging(
         &self,
         request: S3Request<GetObjectTaggingInput>,
     ) -> Reply<GetObjectTaggingOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         // Objects have no tags, so return an empty set. The operation exists because the AWS CLI
         // asks for tags before it copies a large object.
-        tree.object(&tree.path(&request.input.bucket, &request.input.key)?, false).await?;
+        tree.lookup_object(&tree.key_to_path(&request.input.bucket, &request.input.key)?, false)
+            .await?;
         Ok(empty_response(()))
     }
 
     async fn put_object(&self, request: S3Request<PutObjectInput>) -> Reply<PutObjectOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         tree.put(request).await.map(S3Response::new)
     }
 
     async fn copy_object(&self, request: S3Request<CopyObjectInput>) -> Reply<CopyObjectOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         tree.copy(request).await.map(S3Response::new)
     }
 
@@ -138,7 +140,7 @@ impl S3 for Service {
         &self,
         request: S3Request<DeleteObjectInput>,
     ) -> Reply<DeleteObjectOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         tree.delete(request.input).await.map(S3Response::new)
     }
 
@@ -146,7 +148,7 @@ impl S3 for Service {
         &self,
         request: S3Request<DeleteObjectsInput>,
     ) -> Reply<DeleteObjectsOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         tree.delete_many(request.input).await.map(S3Response::new)
     }
 
@@ -154,12 +156,12 @@ impl S3 for Service {
         &self,
         request: S3Request<CreateMultipartUploadInput>,
     ) -> Reply<CreateMultipartUploadOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         tree.create_upload(request).await.map(S3Response::new)
     }
 
     async fn upload_part(&self, request: S3Request<UploadPartInput>) -> Reply<UploadPartOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         tree.put_part(request).await.map(S3Response::new)
     }
 
@@ -167,7 +169,7 @@ impl S3 for Service {
         &self,
         request: S3Request<UploadPartCopyInput>,
     ) -> Reply<UploadPartCopyOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         tree.copy_part(request).await.map(S3Response::new)
     }
 
@@ -175,7 +177,7 @@ impl S3 for Service {
         &self,
         request: S3Request<CompleteMultipartUploadInput>,
     ) -> Reply<CompleteMultipartUploadOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         tree.complete_multipart_upload(request).await.map(S3Response::new)
     }
 
@@ -183,12 +185,12 @@ impl S3 for Service {
         &self,
         request: S3Request<AbortMultipartUploadInput>,
     ) -> Reply<AbortMultipartUploadOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         tree.abort_upload(request.input).await.map(empty_response)
     }
 
     async fn list_parts(&self, request: S3Request<ListPartsInput>) -> Reply<ListPartsOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         tree.list_parts(request.input).await.map(S3Response::new)
     }
 
@@ -196,7 +198,7 @@ impl S3 for Service {
         &self,
         request: S3Request<ListMultipartUploadsInput>,
     ) -> Reply<ListMultipartUploadsOutput> {
-        let tree = CallerFileSystem::of(&self.0, &request).await?;
+        let tree = S3RequestHandler::from_request(&self.0, &request).await?;
         tree.list_uploads(request.input).await.map(S3Response::new)
     }
 }

@@ -2,96 +2,104 @@
 //! already holds a quarter of the limit gets nothing of the last free quarter, so one user can't
 //! starve the others. No call blocks.
 
-use crate::access::OPERATOR;
+use crate::access::OPERATOR_USER_NAME;
 use crate::lock;
 use bytes::Bytes;
-use ebb_dataplane_protocol::share::has_capacity;
+use ebb_dataplane_protocol::share::fair_share_allows_entry;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex};
 
 #[derive(Clone)]
 pub(crate) struct FairShareLimit {
-    max: usize,
-    used_amounts: Arc<Mutex<UsedAmounts>>,
+    capacity: usize,
+    usage: Arc<Mutex<FairShareUsage>>,
 }
 
 #[derive(Default)]
-struct UsedAmounts {
+struct FairShareUsage {
     total_amount: usize,
-    by_user: HashMap<Arc<str>, usize>,
+    amount_by_user: HashMap<Arc<str>, usize>,
 }
 
 /// A reservation of part of a shared limit, held by one request or upload. The reservation is
 /// released on drop.
-pub(crate) struct Share {
-    of: FairShareLimit,
-    user: Arc<str>,
+pub(crate) struct FairShareReservation {
+    limit: FairShareLimit,
+    user_name: Arc<str>,
     amount: usize,
 }
 
 impl FairShareLimit {
-    pub(crate) fn new(max: usize) -> Self {
-        Self { max, used_amounts: Arc::default() }
+    pub(crate) fn new(capacity: usize) -> Self {
+        Self { capacity, usage: Arc::default() }
     }
 
     /// Returns a reservation of zero units for `user`, which can grow later.
-    pub(crate) fn share(&self, user: &Arc<str>) -> Share {
-        Share { of: self.clone(), user: Arc::clone(user), amount: 0 }
+    pub(crate) fn new_empty_reservation(&self, user: &Arc<str>) -> FairShareReservation {
+        FairShareReservation { limit: self.clone(), user_name: Arc::clone(user), amount: 0 }
     }
 
-    pub(crate) fn take(&self, user: &Arc<str>, amount: usize) -> Option<Share> {
-        let mut share = self.share(user);
-        share.set(amount).then_some(share)
+    pub(crate) fn try_reserve(
+        &self,
+        user: &Arc<str>,
+        amount: usize,
+    ) -> Option<FairShareReservation> {
+        let mut share = self.new_empty_reservation(user);
+        share.try_resize(amount).then_some(share)
     }
 }
 
-impl Share {
+impl FairShareReservation {
     /// Resizes this reservation to `amount`. Returns `false`, and changes nothing, if the limit
     /// doesn't allow that.
-    pub(crate) fn set(&mut self, amount: usize) -> bool {
+    pub(crate) fn try_resize(&mut self, amount: usize) -> bool {
         if amount == self.amount {
             return true;
         }
-        let (max, mut used_amounts) = (self.of.max, lock(&self.of.used_amounts));
+        let (max, mut used_amounts) = (self.limit.capacity, lock(&self.limit.usage));
         let total_amount = used_amounts.total_amount - self.amount + amount;
-        let own = used_amounts.by_user.get(&self.user).unwrap_or(&0) - self.amount + amount;
-        let is_fair = || has_capacity(max, total_amount - 1, own - 1) || *self.user == *OPERATOR;
+        let own =
+            used_amounts.amount_by_user.get(&self.user_name).unwrap_or(&0) - self.amount + amount;
+        let is_fair = || {
+            fair_share_allows_entry(max, total_amount - 1, own - 1)
+                || *self.user_name == *OPERATOR_USER_NAME
+        };
         if amount > self.amount && (total_amount > max || !is_fair()) {
             return false;
         }
         match own {
-            0 => used_amounts.by_user.remove(&self.user),
-            own => used_amounts.by_user.insert(Arc::clone(&self.user), own),
+            0 => used_amounts.amount_by_user.remove(&self.user_name),
+            own => used_amounts.amount_by_user.insert(Arc::clone(&self.user_name), own),
         };
         (used_amounts.total_amount, self.amount) = (total_amount, amount);
         true
     }
 
     pub(crate) fn try_grow_by_one(&mut self) -> bool {
-        self.set(self.amount + 1)
+        self.try_resize(self.amount + 1)
     }
 
     /// Attaches this reservation to `bytes`, so that the reservation is released when the buffer is
     /// dropped.
-    pub(crate) fn attach_to_bytes(self, bytes: Bytes) -> Bytes {
-        Bytes::from_owner(BytesWithShare { bytes, _share: self })
+    pub(crate) fn release_when_bytes_drop(self, bytes: Bytes) -> Bytes {
+        Bytes::from_owner(BytesWithReservation { bytes, _memory_reservation: self })
     }
 }
 
-struct BytesWithShare {
+struct BytesWithReservation {
     bytes: Bytes,
-    _share: Share,
+    _memory_reservation: FairShareReservation,
 }
 
-impl AsRef<[u8]> for BytesWithShare {
+impl AsRef<[u8]> for BytesWithReservation {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl Drop for Share {
+impl Drop for FairShareReservation {
     fn drop(&mut self) {
-        self.set(0);
+        self.try_resize(0);
     }
 }
 
@@ -102,11 +110,12 @@ mod tests {
     #[test]
     fn one_user_leaves_a_quarter_to_others() {
         let shares = FairShareLimit::new(100);
-        let all_of = |user: &str| Vec::from_iter((0..).map_while(|_| shares.take(&user.into(), 1)));
+        let all_of =
+            |user: &str| Vec::from_iter((0..).map_while(|_| shares.try_reserve(&user.into(), 1)));
         let used_amounts = ["a", "b", "c"].map(all_of);
         assert_eq!(used_amounts.each_ref().map(Vec::len), [75, 25, 0]);
         drop(used_amounts);
-        assert_eq!(all_of(OPERATOR).len(), 100);
-        assert!(lock(&shares.used_amounts).by_user.is_empty());
+        assert_eq!(all_of(OPERATOR_USER_NAME).len(), 100);
+        assert!(lock(&shares.usage).amount_by_user.is_empty());
     }
 }

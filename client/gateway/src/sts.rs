@@ -3,13 +3,13 @@
 //! The token belongs to the user whose login matches the JWT's issuer and subject, and expires with
 //! the JWT. The role in the request is ignored.
 
-use crate::access::{S3Key, now_s};
-use crate::config::Issuer;
+use crate::access::{S3Credentials, now_s};
+use crate::config::OidcIssuerConfig;
 use crate::error::{custom_s3_error, from_client_error};
 use crate::jwt::{IssuerKeys, Jwt};
 use crate::server::Gateway;
 use ebb_dataplane_protocol::token::{Caveat, Token};
-use ebb_metaplane_protocol::user_table::Login;
+use ebb_metaplane_protocol::user_table::OidcIdentity;
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use http_body_util::{BodyExt, Limited};
 use hyper::StatusCode;
@@ -26,23 +26,23 @@ const BODY_BYTES_MAX: usize = 32 << 10;
 /// Timeout for reading the body, and for each call to the leader.
 const LOGIN_STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The file with an issuer's keys is read again after this time.
-const KEYS_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+const ISSUER_KEYS_RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An issuer's keys, and when they were read.
-type CachedKeys = Mutex<(Arc<IssuerKeys>, Instant)>;
+type CachedIssuerKeys = Mutex<(Arc<IssuerKeys>, Instant)>;
 
 /// The OIDC providers in the gateway's configuration, each with its cached public keys.
-pub(crate) struct Issuers(Vec<(Issuer, CachedKeys)>);
+pub(crate) struct OidcIssuers(Vec<(OidcIssuerConfig, CachedIssuerKeys)>);
 
-fn read_issuer_keys(issuer: &Issuer) -> Result<Arc<IssuerKeys>, String> {
+fn read_issuer_keys(issuer: &OidcIssuerConfig) -> Result<Arc<IssuerKeys>, String> {
     let text = std::fs::read(&issuer.keys_file).map_err(|e| e.to_string());
-    let keys = text.and_then(|text| IssuerKeys::of_json(&text)).map(Arc::new);
+    let keys = text.and_then(|text| IssuerKeys::from_jwks_json(&text)).map(Arc::new);
     keys.map_err(|e| format!("keys_file {}: {e}", issuer.keys_file.display()))
 }
 
-impl Issuers {
-    pub(crate) fn load(issuers: Vec<Issuer>) -> Result<Self, String> {
-        let one = |issuer: Issuer| match issuer.audience.is_empty() {
+impl OidcIssuers {
+    pub(crate) fn load(issuers: Vec<OidcIssuerConfig>) -> Result<Self, String> {
+        let one = |issuer: OidcIssuerConfig| match issuer.audience.is_empty() {
             true => Err(format!("the issuer {} needs an audience", issuer.issuer)),
             false => {
                 read_issuer_keys(&issuer).map(|keys| (issuer, Mutex::new((keys, Instant::now()))))
@@ -53,13 +53,13 @@ impl Issuers {
 
     /// Verifies a JWT. Returns the identity in it (issuer and subject), and its expiry in seconds
     /// since 1970.
-    fn check(&self, text: &str) -> Result<(Login, u64), String> {
+    fn verify_jwt(&self, text: &str) -> Result<(OidcIdentity, u64), String> {
         let jwt = Jwt::parse(text)?;
         let found = self.0.iter().find(|(issuer, _)| issuer.issuer == jwt.issuer());
         let (issuer, known) = found.ok_or("the gateway's configuration lacks this issuer")?;
         let keys = {
             let mut known = crate::lock(known);
-            if known.1.elapsed() >= KEYS_RELOAD_INTERVAL {
+            if known.1.elapsed() >= ISSUER_KEYS_RELOAD_INTERVAL {
                 // If the file can't be read, use no keys: a key that was removed from the file must
                 // not stay in use.
                 *known = (
@@ -72,7 +72,7 @@ impl Issuers {
             Arc::clone(&known.0)
         };
         let (subject, end) = jwt.verify(&keys, &issuer.audience, now_s())?;
-        Ok((Login { issuer: issuer.issuer.clone(), subject }, end))
+        Ok((OidcIdentity { issuer: issuer.issuer.clone(), subject }, end))
     }
 }
 
@@ -88,25 +88,31 @@ fn invalid_identity_token_error(why: impl Into<String>) -> S3Error {
     custom_s3_error(StatusCode::BAD_REQUEST, "InvalidIdentityToken", why.into())
 }
 
-async fn token_for_login(gateway: &Gateway, login: &Login, end: u64) -> S3Result<Token> {
+async fn issue_token_for_login(
+    gateway: &Gateway,
+    login: &OidcIdentity,
+    expires_at_s: u64,
+) -> S3Result<Token> {
     let cluster = gateway.fs().await?.cluster();
-    let reply =
-        cluster.admin(AdminCall::Users, LOGIN_STEP_TIMEOUT).await.map_err(from_client_error)?;
+    let reply = cluster
+        .send_admin_call(AdminCall::Users, LOGIN_STEP_TIMEOUT)
+        .await
+        .map_err(from_client_error)?;
     let users = if let AdminReply::Users(users) = reply { users } else { Vec::new() };
     let user = users.into_iter().find(|user| user.logins.contains(login));
     let why = || s3_error!(AccessDenied, "no user has this login: `ebb user add NAME --login`");
     let user = user.ok_or_else(why)?;
     // Create the token locally, not by `AdminCall::Token`. The metadata leader audits that call, so
     // a flood of logins would push the operators' actions out of its audit log.
-    let server = ebb_rpc::tls::public_key(&gateway.key);
-    let token = Token::new(&gateway.key, server, &user.name, user.epoch);
-    token.with_caveat(Caveat::Until(end)).map_err(S3Error::internal_error)
+    let server = ebb_rpc::tls::public_key(&gateway.cluster_key);
+    let token = Token::new(&gateway.cluster_key, server, &user.name, user.epoch);
+    token.with_caveat(Caveat::Until(expires_at_s)).map_err(S3Error::internal_error)
 }
 
 async fn exchange_jwt_for_token(
     gateway: &Gateway,
     request: hyper::Request<Incoming>,
-    proved: &mut Option<Login>,
+    proved: &mut Option<OidcIdentity>,
 ) -> S3Result<(Token, String)> {
     let (head, body) = request.into_parts();
     let body =
@@ -128,14 +134,15 @@ async fn exchange_jwt_for_token(
         ));
     }
     let jwt = field("WebIdentityToken").unwrap_or_default();
-    let (login, end) = gateway.issuers.check(jwt.trim()).map_err(invalid_identity_token_error)?;
+    let (login, end) =
+        gateway.oidc_issuers.verify_jwt(jwt.trim()).map_err(invalid_identity_token_error)?;
     let wanted = field("DurationSeconds").and_then(|text| text.parse().ok()).unwrap_or(u64::MAX);
     let end = end.min(now_s().saturating_add(wanted));
     let time =
         i64::try_from(end).ok().and_then(|s| time::OffsetDateTime::from_unix_timestamp(s).ok());
     let time = time.and_then(|time| time.format(&Rfc3339).ok());
     let time = time.ok_or_else(|| invalid_identity_token_error("its end is no time"))?;
-    Ok((token_for_login(gateway, proved.insert(login), end).await?, time))
+    Ok((issue_token_for_login(gateway, proved.insert(login), end).await?, time))
 }
 
 pub(crate) async fn handle_sts_request(
@@ -149,20 +156,23 @@ pub(crate) async fn handle_sts_request(
     let result = made.as_ref().map_or_else(|e| e.code().as_str(), |_| "ok");
     let from = from.map(|from| from.to_string());
     match login {
-        Some(Login { issuer, subject }) => {
-            tracing::info!(target: ebb_rpc::AUDIT_ADMIN, user, action = "login", issuer, subject, result, from);
+        Some(OidcIdentity { issuer, subject }) => {
+            tracing::info!(target: ebb_rpc::ADMIN_AUDIT_LOG_TARGET, user, action = "login", issuer, subject, result, from);
         }
         // A login without a valid JWT goes to the ordinary audit log, so that unauthenticated peers
         // can't push real logins out of the administrators' log.
-        None => tracing::info!(target: ebb_rpc::AUDIT, user, action = "login", result, from),
+        None => {
+            tracing::info!(target: ebb_rpc::AUDIT_LOG_TARGET, user, action = "login", result, from)
+        }
     }
     let (status, text) = match made {
         Ok((token, end)) => {
-            let S3Key { access, secret } = S3Key::of_token(&token);
+            let S3Credentials { access_key_id, secret_access_key } =
+                S3Credentials::from_token(&token);
             // S3 clients send the AWS session token with each request, so it must contain no
             // secret. It carries the only part of an Ebbtide token that the two keys lack: the
             // servers' public key.
-            let (session, user) = (hex::encode(token.server()), &token.claims().user);
+            let (session, user) = (hex::encode(token.server_public_key()), &token.claims().user);
             let text = format!(
                 "<AssumeRoleWithWebIdentityResponse xmlns=\"https://sts.amazonaws.com/doc/2011-06-15/\">\
                  <AssumeRoleWithWebIdentityResult><Credentials><AccessKeyId>{access}</AccessKeyId>\

@@ -34,7 +34,7 @@ impl ChecksumAlgorithm {
         self.header().trim_start_matches("x-amz-checksum-")
     }
 
-    pub(crate) fn of_name(name: &str) -> S3Result<Self> {
+    pub(crate) fn from_name(name: &str) -> S3Result<Self> {
         let found = Self::ALL.into_iter().find(|one| one.name().eq_ignore_ascii_case(name));
         found.ok_or_else(|| {
             s3_error!(InvalidRequest, "checksums are CRC32, CRC32C, CRC64NVME, SHA1 or SHA256")
@@ -42,7 +42,7 @@ impl ChecksumAlgorithm {
     }
 
     /// The algorithm of the checksum that a request has in a header, or announces as a trailer.
-    pub(crate) fn of_request(headers: &HeaderMap) -> S3Result<Option<Self>> {
+    pub(crate) fn from_request_headers(headers: &HeaderMap) -> S3Result<Option<Self>> {
         let trailers = headers.get_all("x-amz-trailer").iter();
         let trailers = trailers.map(|name| name.to_str().unwrap_or("x-amz-checksum-?"));
         let mut found = None;
@@ -52,7 +52,7 @@ impl ChecksumAlgorithm {
             if matches!(name, "algorithm" | "mode" | "type") {
                 continue;
             }
-            let algorithm = Self::of_name(name)?;
+            let algorithm = Self::from_name(name)?;
             if found.replace(algorithm).is_some_and(|other| other != algorithm) {
                 return Err(s3_error!(InvalidRequest, "a request may have one checksum"));
             }
@@ -62,7 +62,7 @@ impl ChecksumAlgorithm {
 
     /// The CRC algorithm, and its length in bytes; `None` for SHA. Only CRCs of parts can be
     /// combined into the checksum of the whole object.
-    pub(crate) fn crc(self) -> Option<(CrcAlgorithm, usize)> {
+    pub(crate) fn crc_and_width_bytes(self) -> Option<(CrcAlgorithm, usize)> {
         match self {
             Self::Crc32 => Some((CrcAlgorithm::Crc32IsoHdlc, 4)),
             Self::Crc32c => Some((CrcAlgorithm::Crc32Iscsi, 4)),
@@ -82,7 +82,7 @@ enum HashState {
 
 impl Hasher {
     pub(crate) fn new(algorithm: ChecksumAlgorithm) -> Self {
-        let state = match algorithm.crc() {
+        let state = match algorithm.crc_and_width_bytes() {
             Some((crc, bytes)) => HashState::Crc(Box::new(crc_fast::Digest::new(crc)), bytes),
             None if algorithm == ChecksumAlgorithm::Sha1 => HashState::Sha1(Box::default()),
             None => HashState::Sha256(Box::default()),
@@ -104,7 +104,7 @@ impl Hasher {
             HashState::Sha1(sha) => sha.finalize().to_vec(),
             HashState::Sha256(sha) => sha.finalize().to_vec(),
         };
-        ObjectChecksum { algorithm: self.0, text: BASE64.encode(bytes) }
+        ObjectChecksum { algorithm: self.0, base64_value: BASE64.encode(bytes) }
     }
 }
 
@@ -113,45 +113,54 @@ impl Hasher {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ObjectChecksum {
     pub(crate) algorithm: ChecksumAlgorithm,
-    pub(crate) text: String,
+    pub(crate) base64_value: String,
 }
 
 impl ObjectChecksum {
     /// The checksum of an object, from the checksums and sizes of its parts. With `is_full_object`
     /// and a CRC, the result is the checksum of all bytes. Otherwise it is a composite checksum.
-    pub(crate) fn of_parts(
+    pub(crate) fn from_parts(
         algorithm: ChecksumAlgorithm,
         is_full_object: bool,
         parts: &[(&ObjectChecksum, u64)],
     ) -> Self {
-        let parts = parts.iter().map(|(sum, size)| (BASE64.decode(&sum.text), *size));
+        let parts = parts.iter().map(|(sum, size)| (BASE64.decode(&sum.base64_value), *size));
         let parts: Vec<_> = parts.map(|(bytes, size)| (bytes.unwrap_or_default(), size)).collect();
-        if let Some((crc, bytes)) = algorithm.crc().filter(|_| is_full_object) {
+        if let Some((crc, bytes)) = algorithm.crc_and_width_bytes().filter(|_| is_full_object) {
             let whole = parts.iter().fold(0, |whole, (part, size)| {
                 let part = part.iter().fold(0, |number, byte| number << 8 | u64::from(*byte));
                 crc_fast::checksum_combine(crc, whole, part, *size)
             });
-            return Self { algorithm, text: BASE64.encode(&whole.to_be_bytes()[8 - bytes..]) };
+            return Self {
+                algorithm,
+                base64_value: BASE64.encode(&whole.to_be_bytes()[8 - bytes..]),
+            };
         }
         let mut hasher = Hasher::new(algorithm);
         parts.iter().for_each(|(bytes, _)| hasher.update(bytes));
-        Self { algorithm, text: format!("{}-{}", hasher.finish().text, parts.len()) }
+        Self {
+            algorithm,
+            base64_value: format!("{}-{}", hasher.finish().base64_value, parts.len()),
+        }
     }
 
     /// S3's name for the checksum's type.
     pub(crate) fn kind(&self) -> &'static str {
-        if self.text.contains('-') { "COMPOSITE" } else { "FULL_OBJECT" }
+        if self.base64_value.contains('-') { "COMPOSITE" } else { "FULL_OBJECT" }
     }
 
     /// Returns the checksum as `ALGORITHM.BASE64`, the form in which it is stored with an object's
     /// headers.
-    pub(crate) fn record(&self) -> String {
-        format!("{}.{}", self.algorithm.name(), self.text)
+    pub(crate) fn to_stored_text(&self) -> String {
+        format!("{}.{}", self.algorithm.name(), self.base64_value)
     }
 
-    pub(crate) fn of_record(record: &str) -> Option<Self> {
+    pub(crate) fn from_stored_text(record: &str) -> Option<Self> {
         let (name, text) = record.split_once('.')?;
-        Some(Self { algorithm: ChecksumAlgorithm::of_name(name).ok()?, text: text.to_owned() })
+        Some(Self {
+            algorithm: ChecksumAlgorithm::from_name(name).ok()?,
+            base64_value: text.to_owned(),
+        })
     }
 }
 
@@ -199,10 +208,10 @@ mod tests {
         let crcs = ["cbf43926", "e3069283", "ae8b14860a799888"];
         for (algorithm, check) in ChecksumAlgorithm::ALL.into_iter().zip(crcs) {
             let whole = sum(algorithm, b"123456789");
-            assert_eq!(hex::encode(BASE64.decode(&whole.text).expect("base64")), check);
+            assert_eq!(hex::encode(BASE64.decode(&whole.base64_value).expect("base64")), check);
             let [a, b, none] = [&b"12"[..], b"3456789", b""].map(|part| sum(algorithm, part));
             assert_eq!(
-                ObjectChecksum::of_parts(algorithm, true, &[(&a, 2), (&b, 7), (&none, 0)]),
+                ObjectChecksum::from_parts(algorithm, true, &[(&a, 2), (&b, 7), (&none, 0)]),
                 whole
             );
         }

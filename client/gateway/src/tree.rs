@@ -1,14 +1,16 @@
 //! Accesses the file system on behalf of one request's caller: looks up paths, and creates and
 //! removes the parent folders that object keys need (R127). Symbolic links are never followed.
 
-use crate::access::{Caller, Right};
+use crate::access::{AccessRight, Caller};
 use crate::error::{
     file_folder_conflict_error, from_client_error, is_not_found, too_many_conflicts_error,
 };
 use crate::front::RequestContext;
-use crate::keys::Path;
+use crate::keys::ObjectPath;
 use crate::server::Gateway;
-use ebb_client::{Attr, ClientError, FileHandle, FileKind, FileSystem, InodeId, OpenedFile, Owner};
+use ebb_client::{
+    Attr, ClientError, FileHandle, FileKind, FileOwner, FileSystem, InodeId, OpenResult,
+};
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::object::DeleteTarget;
 use s3s::{S3Request, S3Result, s3_error};
@@ -27,9 +29,9 @@ pub(crate) async fn pause_before_retry(attempt: u32) {
 }
 
 /// The mode and owner of a new file or folder, which it inherits from its parent `dir`.
-pub(crate) fn inherited_mode_and_owner(dir: &Attr, kind: FileKind) -> (u32, Owner) {
+pub(crate) fn inherited_mode_and_owner(dir: &Attr, kind: FileKind) -> (u32, FileOwner) {
     let mode = dir.mode & if kind == FileKind::Directory { 0o777 } else { 0o666 };
-    (mode, Owner { uid: dir.uid, gid: dir.gid })
+    (mode, FileOwner { uid: dir.uid, gid: dir.gid })
 }
 
 /// An open file, which is closed on drop. Closing a tmpfile removes it.
@@ -39,7 +41,7 @@ pub(crate) struct OpenFile {
 }
 
 impl OpenFile {
-    pub(crate) fn new(fs: &FileSystem, file: &OpenedFile) -> Arc<Self> {
+    pub(crate) fn new(fs: &FileSystem, file: &OpenResult) -> Arc<Self> {
         Arc::new(Self { fs: fs.clone(), handle: file.handle })
     }
 }
@@ -48,7 +50,7 @@ impl Drop for OpenFile {
     fn drop(&mut self) {
         let (fs, handle) = (self.fs.clone(), self.handle);
         let Ok(runtime) = tokio::runtime::Handle::try_current() else { return };
-        ebb_client::begin(&runtime, async move {
+        ebb_client::poll_inline_then_spawn(&runtime, async move {
             if let Err(error) = fs.release(handle).await {
                 tracing::debug!(%error, "closing a file");
             }
@@ -59,7 +61,7 @@ impl Drop for OpenFile {
 /// The result of resolving a path's folders, as far as they exist.
 pub(crate) struct ResolvedFolders {
     /// The deepest folder that exists.
-    pub(crate) dir: Attr,
+    pub(crate) deepest_existing_dir: Attr,
     /// The inodes of the ancestors of `dir`, beginning with the root directory.
     pub(crate) ancestor_inodes: Vec<InodeId>,
     /// Whether resolution stopped at a path component that exists, but is not a folder.
@@ -69,7 +71,7 @@ pub(crate) struct ResolvedFolders {
 /// The cluster's file system, with the caller and context of one request. All handlers are methods
 /// of this type.
 #[derive(Clone)]
-pub(crate) struct CallerFileSystem {
+pub(crate) struct S3RequestHandler {
     pub(crate) gateway: Arc<Gateway>,
     pub(crate) fs: FileSystem,
     pub(crate) caller: Caller,
@@ -77,8 +79,8 @@ pub(crate) struct CallerFileSystem {
     pub(crate) context: RequestContext,
 }
 
-impl CallerFileSystem {
-    pub(crate) async fn of<T: Sync>(
+impl S3RequestHandler {
+    pub(crate) async fn from_request<T: Sync>(
         gateway: &Arc<Gateway>,
         request: &S3Request<T>,
     ) -> S3Result<Self> {
@@ -87,8 +89,8 @@ impl CallerFileSystem {
         Ok(Self { gateway: Arc::clone(gateway), fs: gateway.fs().await?.clone(), caller, context })
     }
 
-    pub(crate) fn path(&self, bucket: &str, key: &str) -> S3Result<Path> {
-        self.gateway.buckets.path(bucket, key)
+    pub(crate) fn key_to_path(&self, bucket: &str, key: &str) -> S3Result<ObjectPath> {
+        self.gateway.bucket_mapper.key_to_path(bucket, key)
     }
 
     pub(crate) async fn lookup(&self, dir: InodeId, name: &[u8]) -> S3Result<Option<Attr>> {
@@ -104,7 +106,7 @@ impl CallerFileSystem {
 
     /// Writes `piece` to `file` at the offset `at`, after checking that the caller still has the
     /// right to write.
-    pub(crate) async fn write(
+    pub(crate) async fn write_to_file(
         &self,
         file: &OpenFile,
         at: u64,
@@ -116,14 +118,14 @@ impl CallerFileSystem {
 
     /// Resolves the folders of the path `names` from the root directory, as far as they exist. The
     /// caller needs `right` at that path, and in the deepest folder that exists. Fails with
-    /// `NoSuchBucket` unless the first `bucket_depth` components exist.
+    /// `NoSuchBucket` unless the first `bucket_root_depth` components exist.
     pub(crate) async fn resolve_folders(
         &self,
         names: &[String],
         bucket_depth: usize,
-        right: Right,
+        right: AccessRight,
     ) -> S3Result<ResolvedFolders> {
-        self.caller.check_right_at(names, right)?;
+        self.caller.check_right_at_path(names, right)?;
         let (mut at, mut ancestor_inodes, mut is_blocked_by_file) =
             (None::<Attr>, Vec::new(), false);
         for name in names {
@@ -145,24 +147,25 @@ impl CallerFileSystem {
         if ancestor_inodes.len() < bucket_depth {
             return Err(s3_error!(NoSuchBucket, "no top-level folder has this name"));
         }
-        Ok(ResolvedFolders { dir, ancestor_inodes, is_blocked_by_file })
+        Ok(ResolvedFolders { deepest_existing_dir: dir, ancestor_inodes, is_blocked_by_file })
     }
 
     /// Resolves an object's path. Returns its parent folders as far as they exist, and the object's
     /// attributes if the object exists.
-    pub(crate) async fn find(
+    pub(crate) async fn resolve_object_path(
         &self,
-        path: &Path,
-        right: Right,
+        path: &ObjectPath,
+        right: AccessRight,
     ) -> S3Result<(ResolvedFolders, Option<Attr>)> {
-        let (dirs, name) = path.split();
-        let names = if path.is_folder_marker { &path.names } else { dirs };
-        let folders = self.resolve_folders(names, path.bucket_depth, right).await?;
-        let found = match path.is_folder_marker {
+        let (dirs, name) = path.parents_and_name();
+        let names = if path.is_dir_marker { &path.components } else { dirs };
+        let folders = self.resolve_folders(names, path.bucket_root_depth, right).await?;
+        let found = match path.is_dir_marker {
             _ if folders.ancestor_inodes.len() < names.len() => None,
-            true => Some(folders.dir.clone()).filter(|dir| !dir.is_implied_dir),
+            true => Some(folders.deepest_existing_dir.clone())
+                .filter(|dir| !dir.is_dir_without_s3_marker),
             false => {
-                let found = self.lookup(folders.dir.inode, name).await?;
+                let found = self.lookup(folders.deepest_existing_dir.inode, name).await?;
                 found.filter(|attr| attr.kind != FileKind::Directory)
             }
         };
@@ -179,14 +182,18 @@ impl CallerFileSystem {
     ) -> S3Result<Attr> {
         'again: for attempt in 0..CONFLICT_ATTEMPTS_MAX {
             pause_before_retry(attempt).await;
-            let ResolvedFolders { mut dir, ancestor_inodes, is_blocked_by_file } =
-                self.resolve_folders(dirs, bucket_depth, Right::Write).await?;
+            let ResolvedFolders {
+                deepest_existing_dir: mut dir,
+                ancestor_inodes,
+                is_blocked_by_file,
+            } = self.resolve_folders(dirs, bucket_depth, AccessRight::Write).await?;
             if is_blocked_by_file {
                 return Err(file_folder_conflict_error());
             }
             for name in &dirs[ancestor_inodes.len()..] {
                 let (mode, owner) = inherited_mode_and_owner(&dir, FileKind::Directory);
-                let implied = self.fs.imply(dir.inode, name.as_bytes(), mode, owner);
+                let implied =
+                    self.fs.mkdir_without_s3_marker(dir.inode, name.as_bytes(), mode, owner);
                 dir = match self.call_within_user_limit(implied).await {
                     Ok(made) => made,
                     Err(ClientError::Fs(FsError::Exists)) => continue 'again,
@@ -201,19 +208,21 @@ impl CallerFileSystem {
 
     /// Removes the parent folders of `path` that are empty and have no marker object (`folder/`),
     /// the deepest first. The bucket's top folder stays.
-    pub(crate) async fn remove_empty_parent_folders(&self, path: &Path) {
-        let (dirs, _) = path.split();
-        let Ok(ResolvedFolders { dir, mut ancestor_inodes, .. }) =
-            self.resolve_folders(dirs, 0, Right::Write).await
+    pub(crate) async fn remove_empty_parent_folders(&self, path: &ObjectPath) {
+        let (dirs, _) = path.parents_and_name();
+        let Ok(ResolvedFolders { deepest_existing_dir, mut ancestor_inodes, .. }) =
+            self.resolve_folders(dirs, 0, AccessRight::Write).await
         else {
             return;
         };
-        let mut inode = dir.inode;
+        let mut inode = deepest_existing_dir.inode;
         while let Some(parent) =
-            ancestor_inodes.pop().filter(|_| ancestor_inodes.len() >= path.bucket_depth)
+            ancestor_inodes.pop().filter(|_| ancestor_inodes.len() >= path.bucket_root_depth)
         {
             let Ok(dir) = self.getattr(inode).await else { return };
-            if !dir.is_implied_dir || self.caller.check_right(&dir, Right::Write).is_err() {
+            if !dir.is_dir_without_s3_marker
+                || self.caller.check_right(&dir, AccessRight::Write).is_err()
+            {
                 return;
             }
             // Check that the folder is empty before trying to delete it. A failed delete would cost

@@ -26,7 +26,7 @@ const CONCURRENT_PEER_QUERIES_MAX: usize = 4;
 const PAGE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The HTTP header in which a gateway sends the MAC of the URL's query, which authenticates the
 /// request to another gateway.
-const MAC_HEADER: &str = "x-ebb-uploads";
+const UPLOAD_LIST_MAC_HEADER: &str = "x-ebb-uploads";
 const UPLOAD_LIST_MAC_CONTEXT: &[u8] = b"ebb-gateway-list-uploads";
 
 /// An upload in a listing. Uploads are ordered by key, and then by id.
@@ -54,7 +54,7 @@ impl UploadPageRequest {
             && (target.key.as_str(), id) > (self.after_key.as_str(), self.after_id.as_str())
     }
 
-    fn to_query(&self) -> String {
+    fn to_query_string(&self) -> String {
         form_urlencoded::Serializer::new(String::new())
             .append_pair("user", &self.user)
             .append_pair("bucket", &self.bucket)
@@ -64,7 +64,7 @@ impl UploadPageRequest {
             .finish()
     }
 
-    fn of_query(query: &str) -> Option<Self> {
+    fn from_query_string(query: &str) -> Option<Self> {
         let values = form_urlencoded::parse(query.as_bytes()).map(|(_, value)| value.into_owned());
         let [user, bucket, prefix, after_key, after_id] = Vec::from_iter(values).try_into().ok()?;
         Some(Self { user, bucket, prefix, after_key, after_id })
@@ -77,13 +77,13 @@ pub(crate) fn answer_peer_page_request<B>(
     gateway: &Gateway,
     request: &hyper::Request<B>,
 ) -> Option<HttpResponse> {
-    let mac = hex::decode(request.headers().get(MAC_HEADER)?).ok()?;
+    let mac = hex::decode(request.headers().get(UPLOAD_LIST_MAC_HEADER)?).ok()?;
     let query = request.uri().query()?;
     gateway
-        .key
+        .cluster_key
         .verify(&[UPLOAD_LIST_MAC_CONTEXT, query.as_bytes()], &mac.try_into().ok()?)
         .then_some(())?;
-    let page = gateway.uploads.list(&UploadPageRequest::of_query(query)?);
+    let page = gateway.uploads.list(&UploadPageRequest::from_query_string(query)?);
     Some(HttpResponse::new(Body::from(serde_json::to_vec(&page).ok()?)))
 }
 
@@ -94,10 +94,11 @@ async fn fetch_page_from_peer(
     query: &str,
 ) -> S3Result<Vec<ListedUpload>> {
     let page = async {
-        let mac = hex::encode(gateway.key.sign(&[UPLOAD_LIST_MAC_CONTEXT, query.as_bytes()]));
-        let request = hyper::Request::get(format!("/?{query}")).header(MAC_HEADER, mac);
+        let mac =
+            hex::encode(gateway.cluster_key.sign(&[UPLOAD_LIST_MAC_CONTEXT, query.as_bytes()]));
+        let request = hyper::Request::get(format!("/?{query}")).header(UPLOAD_LIST_MAC_HEADER, mac);
         let request = request.body(Empty::<Bytes>::new()).map_err(Error::other)?;
-        let reply = peers::send(&gateway.key, peer, request).await?;
+        let reply = peers::send_to_peer_gateway(&gateway.cluster_key, peer, request).await?;
         let body = reply.into_body().collect().await.map_err(Error::other)?;
         serde_json::from_slice(&body.to_bytes()).map_err(Error::other)
     };
@@ -111,7 +112,7 @@ async fn fetch_page_from_peer(
 }
 
 /// A cursor over the matching multipart uploads of all gateways, ordered by key and then by id.
-pub(crate) struct MergedUploadCursor<'a> {
+pub(crate) struct AllGatewaysUploadCursor<'a> {
     gateway: &'a Gateway,
     peers: Vec<SocketAddr>,
     /// The request for the next page. `None`: `page` is the last page.
@@ -119,7 +120,7 @@ pub(crate) struct MergedUploadCursor<'a> {
     page: std::vec::IntoIter<ListedUpload>,
 }
 
-impl<'a> MergedUploadCursor<'a> {
+impl<'a> AllGatewaysUploadCursor<'a> {
     pub(crate) async fn new(gateway: &'a Gateway, request: UploadPageRequest) -> S3Result<Self> {
         let peers = peers::other_gateway_addresses(gateway).await?.into_iter().collect();
         Ok(Self { gateway, peers, request: Some(request), page: Default::default() })
@@ -144,7 +145,7 @@ impl<'a> MergedUploadCursor<'a> {
     /// from each gateway is enough, because the first N uploads overall are among the first N of
     /// their own gateways.
     async fn merged_page(&self, request: &UploadPageRequest) -> S3Result<Vec<ListedUpload>> {
-        let (mut merged, query) = (self.gateway.uploads.list(request), request.to_query());
+        let (mut merged, query) = (self.gateway.uploads.list(request), request.to_query_string());
         let asks = Vec::from_iter(
             self.peers.iter().map(|peer| fetch_page_from_peer(self.gateway, *peer, &query)),
         );
@@ -174,7 +175,8 @@ mod tests {
         let query = |user| format!("user={user}&bucket=b&prefix=&key=&id=");
         let is_answered = |signer: &ClusterKey, user| {
             let mac = hex::encode(signer.sign(&[UPLOAD_LIST_MAC_CONTEXT, query("ada").as_bytes()]));
-            let request = hyper::Request::get(format!("/?{}", query(user))).header(MAC_HEADER, mac);
+            let request = hyper::Request::get(format!("/?{}", query(user)))
+                .header(UPLOAD_LIST_MAC_HEADER, mac);
             answer_peer_page_request(&gateway, &request.body(()).expect("a request")).is_some()
         };
         assert!(is_answered(&key, "ada"));

@@ -6,15 +6,15 @@
 //! the same bytes.
 
 use crate::access::Caller;
-use crate::keys::Path;
+use crate::keys::ObjectPath;
 use crate::lock;
 use crate::receive::VerifiedContent;
-use crate::shares::{FairShareLimit, Share};
+use crate::shares::{FairShareLimit, FairShareReservation};
 use crate::sums::{ChecksumAlgorithm, ObjectChecksum};
 use crate::tree::OpenFile;
 use crate::upload_lists::{ListedUpload, UPLOADS_PER_PAGE_MAX, UploadPageRequest};
 use ebb_dataplane_protocol::ids::FILE_BYTES_MAX;
-use ebb_metaplane_protocol::object::{Etag, Headers};
+use ebb_metaplane_protocol::object::{Etag, S3ObjectHeaders};
 use s3s::{S3Result, s3_error};
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
@@ -25,12 +25,12 @@ use tokio::sync::{OnceCell, RwLock, watch};
 /// Maximum number of unfinished multipart uploads at one gateway.
 const UNFINISHED_UPLOADS_MAX: usize = 4_096;
 /// Maximum number of parts in all unfinished multipart uploads of one gateway.
-const PARTS_MAX: usize = 400_000;
+const UNFINISHED_PARTS_PER_GATEWAY_MAX: usize = 400_000;
 /// A multipart upload is aborted if it gets no request for this long.
 const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 /// Maximum number of completed uploads whose results are remembered, so that a retried
 /// CompleteMultipartUpload gets the same reply.
-const REMEMBERED_COMPLETIONS_MAX: usize = 4_096;
+const REMEMBERED_COMPLETED_UPLOADS_MAX: usize = 4_096;
 /// Parts in an upload's overflow file begin at multiples of this number of bytes, so that no two
 /// parts share a block.
 const OVERFLOW_PART_ALIGNMENT_BYTES: u64 = 4_096;
@@ -40,14 +40,14 @@ const OVERFLOW_PART_ALIGNMENT_BYTES: u64 = 4_096;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PartLocation {
     pub(crate) is_in_overflow_file: bool,
-    pub(crate) at: u64,
+    pub(crate) file_offset: u64,
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Part {
-    pub(crate) place: PartLocation,
-    pub(crate) received: VerifiedContent,
-    pub(crate) time: SystemTime,
+pub(crate) struct UploadedPart {
+    pub(crate) location: PartLocation,
+    pub(crate) content_summary: VerifiedContent,
+    pub(crate) uploaded_at: SystemTime,
 }
 
 /// Assigns each part of a multipart upload a byte range, in the upload's main file or in its
@@ -56,11 +56,11 @@ pub(crate) struct Part {
 pub(crate) struct PartAllocator {
     /// The part numbers that already have a byte range in the main file. A repeated upload of such
     /// a part goes to the overflow file.
-    used: BTreeSet<u16>,
+    in_place_part_numbers: BTreeSet<u16>,
     /// The end offset of the last byte range that was assigned in the main file.
-    pub(crate) end: u64,
+    pub(crate) in_place_parts_end_offset: u64,
     /// The offset at which the next part in the overflow file begins.
-    overflow_end_offset: u64,
+    overflow_parts_end_offset: u64,
 }
 
 impl PartAllocator {
@@ -75,14 +75,15 @@ impl PartAllocator {
     ) -> PartLocation {
         let at = stride.filter(|stride| length <= *stride).map(|s| s * u64::from(number - 1));
         if let Some(at) = at.filter(|at| at + length <= FILE_BYTES_MAX)
-            && self.used.insert(number)
+            && self.in_place_part_numbers.insert(number)
         {
-            self.end = self.end.max(at + length);
-            return PartLocation { is_in_overflow_file: false, at };
+            self.in_place_parts_end_offset = self.in_place_parts_end_offset.max(at + length);
+            return PartLocation { is_in_overflow_file: false, file_offset: at };
         }
-        let at = self.overflow_end_offset;
-        self.overflow_end_offset = (at + length).next_multiple_of(OVERFLOW_PART_ALIGNMENT_BYTES);
-        PartLocation { is_in_overflow_file: true, at }
+        let file_offset = self.overflow_parts_end_offset;
+        self.overflow_parts_end_offset =
+            (file_offset + length).next_multiple_of(OVERFLOW_PART_ALIGNMENT_BYTES);
+        PartLocation { is_in_overflow_file: true, file_offset }
     }
 }
 
@@ -90,13 +91,13 @@ impl PartAllocator {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct CompletedUpload {
     pub(crate) etag: Etag,
-    pub(crate) sum: Option<ObjectChecksum>,
+    pub(crate) checksum: Option<ObjectChecksum>,
 }
 
 #[derive(Default)]
 pub(crate) struct UploadState {
     pub(crate) allocator: PartAllocator,
-    pub(crate) parts: BTreeMap<u16, Part>,
+    pub(crate) parts: BTreeMap<u16, UploadedPart>,
     /// Whether a write to the upload's files has failed. It is unknown which part lost data, so the
     /// upload can't be completed.
     pub(crate) has_failed_write: bool,
@@ -115,17 +116,17 @@ pub(crate) struct Upload {
     pub(crate) target: UploadTarget,
     /// The caller who began the upload.
     pub(crate) caller: Caller,
-    pub(crate) path: Path,
-    pub(crate) headers: Headers,
+    pub(crate) path: ObjectPath,
+    pub(crate) headers: S3ObjectHeaders,
     /// The checksum algorithm of the parts, and whether the object's checksum is of all its bytes
     /// (`FULL_OBJECT`), not composite.
-    pub(crate) algorithm: Option<(ChecksumAlgorithm, bool)>,
-    pub(crate) begun: SystemTime,
-    pub(crate) file: Arc<OpenFile>,
-    pub(crate) overflow_file: OnceCell<Arc<OpenFile>>,
-    /// The distance in bytes between the offsets of consecutive parts in `file`. `None` until a
+    pub(crate) checksum_algorithm_and_type: Option<(ChecksumAlgorithm, bool)>,
+    pub(crate) initiated_at: SystemTime,
+    pub(crate) in_place_parts_file: Arc<OpenFile>,
+    pub(crate) overflow_parts_file: OnceCell<Arc<OpenFile>>,
+    /// The distance in bytes between the offsets of consecutive parts in `in_place_parts_file`. `None` until a
     /// part's length has determined it.
-    pub(crate) stride: watch::Sender<Option<u64>>,
+    pub(crate) part_stride_bytes: watch::Sender<Option<u64>>,
     /// Whether parts may still be written. Each write holds a read lock.
     pub(crate) is_open: RwLock<bool>,
     pub(crate) state: Mutex<UploadState>,
@@ -136,9 +137,9 @@ pub(crate) struct Upload {
 
 struct OpenUploadEntry {
     upload: Arc<Upload>,
-    used: Instant,
-    _upload_count_share: Share,
-    parts: Share,
+    last_request_at: Instant,
+    _upload_count_reservation: FairShareReservation,
+    part_count_reservation: FairShareReservation,
 }
 
 #[derive(Default)]
@@ -146,7 +147,7 @@ struct UploadTable {
     open_uploads: HashMap<String, OpenUploadEntry>,
     /// The results of completed uploads, by upload id, in two maps with the newer first. When the
     /// newer map is full, it replaces the older map, which bounds the memory.
-    completed_uploads: [HashMap<String, (UploadTarget, CompletedUpload)>; 2],
+    recently_completed_by_id: [HashMap<String, (UploadTarget, CompletedUpload)>; 2],
 }
 
 fn too_many_uploads_error() -> s3s::S3Error {
@@ -155,10 +156,10 @@ fn too_many_uploads_error() -> s3s::S3Error {
 
 pub(crate) struct Uploads {
     /// The address at which other gateways reach this gateway. It is embedded in each upload id.
-    pub(crate) owner: SocketAddr,
+    pub(crate) own_peer_address: SocketAddr,
     table: Mutex<UploadTable>,
-    uploads: FairShareLimit,
-    parts: FairShareLimit,
+    upload_count_limit: FairShareLimit,
+    part_count_limit: FairShareLimit,
 }
 
 pub(crate) fn no_such_upload() -> s3s::S3Error {
@@ -166,22 +167,30 @@ pub(crate) fn no_such_upload() -> s3s::S3Error {
 }
 
 impl Uploads {
-    pub(crate) fn new(owner: SocketAddr) -> Self {
+    pub(crate) fn new(own_peer_address: SocketAddr) -> Self {
         Self {
-            owner,
+            own_peer_address,
             table: Mutex::default(),
-            uploads: FairShareLimit::new(UNFINISHED_UPLOADS_MAX),
-            parts: FairShareLimit::new(PARTS_MAX),
+            upload_count_limit: FairShareLimit::new(UNFINISHED_UPLOADS_MAX),
+            part_count_limit: FairShareLimit::new(UNFINISHED_PARTS_PER_GATEWAY_MAX),
         }
     }
 
     pub(crate) fn add(&self, id: String, upload: Upload) -> S3Result<()> {
-        let _upload_count_share =
-            self.uploads.take(&upload.target.user, 1).ok_or_else(too_many_uploads_error)?;
-        let (parts, used) = (self.parts.share(&upload.target.user), Instant::now());
+        let _upload_count_reservation = self
+            .upload_count_limit
+            .try_reserve(&upload.target.user, 1)
+            .ok_or_else(too_many_uploads_error)?;
+        let (part_count_reservation, last_request_at) =
+            (self.part_count_limit.new_empty_reservation(&upload.target.user), Instant::now());
         lock(&self.table).open_uploads.insert(
             id,
-            OpenUploadEntry { upload: Arc::new(upload), used, _upload_count_share, parts },
+            OpenUploadEntry {
+                upload: Arc::new(upload),
+                last_request_at,
+                _upload_count_reservation,
+                part_count_reservation,
+            },
         );
         Ok(())
     }
@@ -190,16 +199,20 @@ impl Uploads {
         let mut table = lock(&self.table);
         let entry = table.open_uploads.get_mut(id).filter(|entry| entry.upload.target == *target);
         let entry = entry.ok_or_else(no_such_upload)?;
-        entry.used = Instant::now();
+        entry.last_request_at = Instant::now();
         Ok(Arc::clone(&entry.upload))
     }
 
     /// Counts an attempt to write a part against the limit on parts. Fails with `SlowDown` if the
     /// limit is reached.
-    pub(crate) fn count_part(&self, id: &str) -> S3Result<()> {
+    pub(crate) fn reserve_part_slot(&self, id: &str) -> S3Result<()> {
         let mut table = lock(&self.table);
         let entry = table.open_uploads.get_mut(id).ok_or_else(no_such_upload)?;
-        entry.parts.try_grow_by_one().then_some(()).ok_or_else(too_many_uploads_error)
+        entry
+            .part_count_reservation
+            .try_grow_by_one()
+            .then_some(())
+            .ok_or_else(too_many_uploads_error)
     }
 
     /// Removes a multipart upload from the table. If the upload was completed, remembers `outcome`
@@ -207,15 +220,20 @@ impl Uploads {
     pub(crate) fn end(&self, id: &str, outcome: Option<(UploadTarget, CompletedUpload)>) {
         let mut table = lock(&self.table);
         table.open_uploads.remove(id);
-        if table.completed_uploads[0].len() >= REMEMBERED_COMPLETIONS_MAX / 2 {
-            table.completed_uploads[1] = std::mem::take(&mut table.completed_uploads[0]);
+        if table.recently_completed_by_id[0].len() >= REMEMBERED_COMPLETED_UPLOADS_MAX / 2 {
+            table.recently_completed_by_id[1] =
+                std::mem::take(&mut table.recently_completed_by_id[0]);
         }
-        table.completed_uploads[0].extend(outcome.map(|outcome| (id.to_owned(), outcome)));
+        table.recently_completed_by_id[0].extend(outcome.map(|outcome| (id.to_owned(), outcome)));
     }
 
-    pub(crate) fn outcome(&self, id: &str, target: &UploadTarget) -> Option<CompletedUpload> {
+    pub(crate) fn completed_upload(
+        &self,
+        id: &str,
+        target: &UploadTarget,
+    ) -> Option<CompletedUpload> {
         let table = lock(&self.table);
-        let (of, outcome) = table.completed_uploads.iter().find_map(|some| some.get(id))?;
+        let (of, outcome) = table.recently_completed_by_id.iter().find_map(|some| some.get(id))?;
         (of == target).then(|| outcome.clone())
     }
 
@@ -229,15 +247,19 @@ impl Uploads {
         found.sort_unstable_by_key(|(target, id, _)| (&target.key, *id));
         let first = found.into_iter().take(UPLOADS_PER_PAGE_MAX);
         first
-            .map(|(t, id, u)| ListedUpload { key: t.key.clone(), id: id.clone(), begun: u.begun })
+            .map(|(t, id, u)| ListedUpload {
+                key: t.key.clone(),
+                id: id.clone(),
+                begun: u.initiated_at,
+            })
             .collect()
     }
 
     /// Aborts the uploads that have been idle for too long. Returns the id of each remaining
     /// upload, with the caller who began that upload.
-    pub(crate) fn abort_idle_and_list_others(&self) -> Vec<(String, Caller)> {
+    pub(crate) fn abort_idle_and_list_remaining(&self) -> Vec<(String, Caller)> {
         let open_uploads = &mut lock(&self.table).open_uploads;
-        open_uploads.retain(|_, entry| entry.used.elapsed() < UPLOAD_IDLE_TIMEOUT);
+        open_uploads.retain(|_, entry| entry.last_request_at.elapsed() < UPLOAD_IDLE_TIMEOUT);
         open_uploads.iter().map(|(id, entry)| (id.clone(), entry.upload.caller.clone())).collect()
     }
 }
@@ -257,7 +279,11 @@ mod tests {
                 .iter()
                 .filter(|(other, _)| other.is_in_overflow_file == place.is_in_overflow_file)
             {
-                assert!(place.at + length <= other.at || other.at + size <= place.at, "{n}");
+                assert!(
+                    place.file_offset + length <= other.file_offset
+                        || other.file_offset + size <= place.file_offset,
+                    "{n}"
+                );
             }
             given.push((place, length));
         }

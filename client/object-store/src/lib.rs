@@ -36,7 +36,7 @@ pub use object_store;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use ebbtide::{Client, ErrorKind, Kind, Meta, Put, Writer};
+use ebbtide::{Client, ErrorKind, Kind, Meta, WriteOptions, Writer};
 use futures::stream::{self, BoxStream, StreamExt, TryStreamExt};
 use object_store::path::Path;
 use object_store::{
@@ -49,7 +49,7 @@ use std::sync::Arc;
 
 const STORE_NAME: &str = "Ebbtide";
 /// Maximum number of bytes in one item of the stream that a get returns.
-const STREAM_ITEM_BYTES: u64 = 4 << 20;
+const GET_STREAM_ITEM_BYTES_MAX: u64 = 4 << 20;
 /// Maximum number of deletes that run at the same time.
 const CONCURRENT_DELETES_MAX: usize = 16;
 
@@ -75,7 +75,7 @@ impl EbbtideStore {
 
     /// Runs `call`, which creates the object at `location`. If a directory without any files is in
     /// the way, removes that directory, and runs `call` again.
-    async fn retry_over_empty_dirs<T, F>(
+    async fn create_object_over_empty_dirs<T, F>(
         &self,
         location: &Path,
         call: impl Fn() -> F,
@@ -85,7 +85,7 @@ impl EbbtideStore {
     {
         match call().await {
             Err(e) if matches!(e.kind(), ErrorKind::IsDirectory | ErrorKind::AlreadyExists) => {
-                let was_cleared = self.remove_empty_dirs(location).await?;
+                let was_cleared = self.try_remove_empty_dir_tree(location).await?;
                 // After `IsDirectory` the call is repeated even if nothing was removed here,
                 // because another put may have removed the directory meanwhile.
                 if was_cleared || e.kind() == ErrorKind::IsDirectory {
@@ -100,7 +100,7 @@ impl EbbtideStore {
 
     /// Removes the directory tree at `location`, provided that it contains no files. Returns
     /// whether the name is free now.
-    async fn remove_empty_dirs(&self, location: &Path) -> ebbtide::Result<bool> {
+    async fn try_remove_empty_dir_tree(&self, location: &Path) -> ebbtide::Result<bool> {
         let removed = async {
             let mut dirs = vec![location.to_string()];
             let mut below = std::pin::pin!(self.client.walk(location.as_ref()));
@@ -133,25 +133,25 @@ impl EbbtideStore {
     async fn copy_or_rename_error(&self, from: &Path, to: &Path, e: ebbtide::Error) -> Error {
         match self.client.stat(from.as_ref()).await {
             Ok(meta) if meta.kind == Kind::File && e.kind() != ErrorKind::NotFound => {
-                put_error_at(to)(e)
+                put_error_mapper(to)(e)
             }
-            _ => error_at(from)(e),
+            _ => error_mapper(from)(e),
         }
     }
 }
 
-/// Converts the error of a put, like [`error_at`]. But a file or directory that blocks the object's
+/// Converts the error of a put, like [`error_mapper`]. But a file or directory that blocks the object's
 /// path gives `Error::Generic`, not `Error::NotFound`.
-fn put_error_at(location: &Path) -> impl Fn(ebbtide::Error) -> Error + '_ {
+fn put_error_mapper(location: &Path) -> impl Fn(ebbtide::Error) -> Error + '_ {
     move |e| match e.kind() {
         ErrorKind::IsDirectory | ErrorKind::NotDirectory => {
             Error::Generic { store: STORE_NAME, source: Box::new(e) }
         }
-        _ => error_at(location)(e),
+        _ => error_mapper(location)(e),
     }
 }
 
-fn error_at(location: &Path) -> impl Fn(ebbtide::Error) -> Error + '_ {
+fn error_mapper(location: &Path) -> impl Fn(ebbtide::Error) -> Error + '_ {
     move |e| {
         let (path, kind, source) = (location.to_string(), e.kind(), Box::new(e));
         match kind {
@@ -171,7 +171,7 @@ fn not_implemented(operation: &str) -> Error {
     Error::NotImplemented { operation: operation.into(), implementer: STORE_NAME.into() }
 }
 
-fn object(meta: Meta) -> Result<ObjectMeta> {
+fn to_object_meta(meta: Meta) -> Result<ObjectMeta> {
     Ok(ObjectMeta {
         location: Path::parse(&meta.path)?,
         last_modified: meta.modified.into(),
@@ -181,7 +181,7 @@ fn object(meta: Meta) -> Result<ObjectMeta> {
     })
 }
 
-fn put_result(meta: &Meta) -> PutResult {
+fn to_put_result(meta: &Meta) -> PutResult {
     let e_tag = Some(meta.version.to_string());
     PutResult { e_tag, version: None, extensions: Extensions::default() }
 }
@@ -194,7 +194,7 @@ fn reject_attributes(attributes: &Attributes) -> Result<()> {
 }
 
 /// The options for each put. With `sync`, an object's name is durable when its put returns.
-const DURABLE_PUT: Put = Put { if_absent: false, if_version: None, sync: true };
+const DURABLE_PUT: WriteOptions = WriteOptions { if_absent: false, if_version: None, sync: true };
 
 #[async_trait]
 impl ObjectStore for EbbtideStore {
@@ -207,7 +207,7 @@ impl ObjectStore for EbbtideStore {
         reject_attributes(&options.attributes)?;
         let how = match &options.mode {
             PutMode::Overwrite => DURABLE_PUT,
-            PutMode::Create => Put { if_absent: true, ..DURABLE_PUT },
+            PutMode::Create => WriteOptions { if_absent: true, ..DURABLE_PUT },
             PutMode::Update(version) => {
                 let version = version.e_tag.as_deref().map(str::parse).transpose();
                 // An etag that is not one of ours can't match the file's version.
@@ -215,21 +215,21 @@ impl ObjectStore for EbbtideStore {
                 let path = location.to_string();
                 let version = version.ok().flatten();
                 let version = version.ok_or(Error::Precondition { path, source: source.into() })?;
-                Put { if_version: Some(version), ..DURABLE_PUT }
+                WriteOptions { if_version: Some(version), ..DURABLE_PUT }
             }
         };
         let (client, data) = (&self.client, Bytes::from(payload));
         match self
-            .retry_over_empty_dirs(location, || {
+            .create_object_over_empty_dirs(location, || {
                 client.put_with(location.as_ref(), data.clone(), how)
             })
             .await
         {
-            Ok(meta) => Ok(put_result(&meta)),
+            Ok(meta) => Ok(to_put_result(&meta)),
             Err(e) if how.if_version.is_some() && e.kind() == ErrorKind::NotFound => {
                 Err(Error::Precondition { path: location.to_string(), source: Box::new(e) })
             }
-            Err(e) => Err(put_error_at(location)(e)),
+            Err(e) => Err(put_error_mapper(location)(e)),
         }
     }
 
@@ -239,9 +239,9 @@ impl ObjectStore for EbbtideStore {
         options: PutMultipartOptions,
     ) -> Result<Box<dyn MultipartUpload>> {
         reject_attributes(&options.attributes)?;
-        self.remove_empty_dirs(location).await.map_err(put_error_at(location))?;
+        self.try_remove_empty_dir_tree(location).await.map_err(put_error_mapper(location))?;
         let writer = self.client.writer_with(location.as_ref(), DURABLE_PUT).await;
-        let writer = Some(Arc::new(writer.map_err(put_error_at(location))?));
+        let writer = Some(Arc::new(writer.map_err(put_error_mapper(location))?));
         Ok(Box::new(Upload { location: location.clone(), writer, length: 0 }))
     }
 
@@ -249,19 +249,19 @@ impl ObjectStore for EbbtideStore {
         if options.version.is_some() {
             return Err(not_implemented("an object's older version"));
         }
-        let error_at = error_at(location);
+        let error_at = error_mapper(location);
         if options.head {
             let meta = self.client.stat(location.as_ref()).await.map_err(&error_at)?;
             if meta.kind != Kind::File {
                 let source = "a directory is not an object".into();
                 return Err(Error::NotFound { path: location.to_string(), source });
             }
-            let meta = object(meta)?;
+            let meta = to_object_meta(meta)?;
             options.check_preconditions(&meta)?;
-            return Ok(result(meta, 0..0, stream::empty().boxed()));
+            return Ok(build_get_result(meta, 0..0, stream::empty().boxed()));
         }
         let reader = self.client.reader(location.as_ref()).await.map_err(&error_at)?;
-        let meta = object(reader.meta().clone())?;
+        let meta = to_object_meta(reader.meta().clone())?;
         options.check_preconditions(&meta)?;
         let range = match &options.range {
             Some(range) => range
@@ -274,8 +274,9 @@ impl ObjectStore for EbbtideStore {
             if left.is_empty() {
                 return Ok(None);
             }
-            let end = left.end.min(left.start + STREAM_ITEM_BYTES);
-            let piece = reader.read_at(left.start..end).await.map_err(self::error_at(&location))?;
+            let end = left.end.min(left.start + GET_STREAM_ITEM_BYTES_MAX);
+            let piece =
+                reader.read_at(left.start..end).await.map_err(self::error_mapper(&location))?;
             if piece.is_empty() {
                 let source = format!("{location} became shorter while it was read").into();
                 return Err(Error::Generic { store: STORE_NAME, source });
@@ -283,11 +284,11 @@ impl ObjectStore for EbbtideStore {
             let left = left.start + piece.len() as u64..left.end;
             Ok(Some((piece, (reader, left, location))))
         });
-        Ok(result(meta, range, pieces.boxed()))
+        Ok(build_get_result(meta, range, pieces.boxed()))
     }
 
     async fn get_ranges(&self, location: &Path, ranges: &[Range<u64>]) -> Result<Vec<Bytes>> {
-        self.client.get_ranges(location.as_ref(), ranges).await.map_err(error_at(location))
+        self.client.get_ranges(location.as_ref(), ranges).await.map_err(error_mapper(location))
     }
 
     fn delete_stream(
@@ -299,7 +300,7 @@ impl ObjectStore for EbbtideStore {
             let client = client.clone();
             async move {
                 let location = location?;
-                client.delete(location.as_ref()).await.map_err(error_at(&location))?;
+                client.delete(location.as_ref()).await.map_err(error_mapper(&location))?;
                 Ok(location)
             }
         });
@@ -311,7 +312,8 @@ impl ObjectStore for EbbtideStore {
         let all = self.client.walk(prefix.as_ref());
         let objects =
             all.try_filter_map(async |meta| Ok(Some(meta).filter(|m| m.kind == Kind::File)));
-        let objects = objects.map(move |meta| meta.map_err(error_at(&prefix)).and_then(object));
+        let objects =
+            objects.map(move |meta| meta.map_err(error_mapper(&prefix)).and_then(to_object_meta));
         empty_if_not_found(objects.boxed())
     }
 
@@ -319,12 +321,13 @@ impl ObjectStore for EbbtideStore {
         let prefix = prefix.cloned().unwrap_or_default();
         let entries = self.client.list(prefix.as_ref());
         let (mut common_prefixes, mut objects) = (Vec::new(), Vec::new());
-        let mut entries =
-            empty_if_not_found(entries.map(move |entry| entry.map_err(error_at(&prefix))).boxed());
+        let mut entries = empty_if_not_found(
+            entries.map(move |entry| entry.map_err(error_mapper(&prefix))).boxed(),
+        );
         while let Some(meta) = entries.try_next().await? {
             match meta.kind {
                 Kind::Directory => common_prefixes.push(Path::parse(&meta.path)?),
-                Kind::File => objects.push(object(meta)?),
+                Kind::File => objects.push(to_object_meta(meta)?),
                 Kind::Other => {}
             }
         }
@@ -332,9 +335,9 @@ impl ObjectStore for EbbtideStore {
     }
 
     async fn copy_opts(&self, from: &Path, to: &Path, options: CopyOptions) -> Result<()> {
-        let how = Put { if_absent: options.mode == CopyMode::Create, ..DURABLE_PUT };
+        let how = WriteOptions { if_absent: options.mode == CopyMode::Create, ..DURABLE_PUT };
         match self
-            .retry_over_empty_dirs(to, || self.client.copy(from.as_ref(), to.as_ref(), how))
+            .create_object_over_empty_dirs(to, || self.client.copy(from.as_ref(), to.as_ref(), how))
             .await
         {
             Ok(_) => Ok(()),
@@ -345,14 +348,14 @@ impl ObjectStore for EbbtideStore {
     async fn rename_opts(&self, from: &Path, to: &Path, options: RenameOptions) -> Result<()> {
         let if_absent = options.target_mode == RenameTargetMode::Create;
         let rename = || self.client.rename_with(from.as_ref(), to.as_ref(), if_absent);
-        match self.retry_over_empty_dirs(to, rename).await {
+        match self.create_object_over_empty_dirs(to, rename).await {
             Ok(()) => Ok(()),
             Err(e) => Err(self.copy_or_rename_error(from, to, e).await),
         }
     }
 }
 
-fn result(
+fn build_get_result(
     meta: ObjectMeta,
     range: Range<u64>,
     pieces: BoxStream<'static, Result<Bytes>>,
@@ -399,7 +402,7 @@ impl MultipartUpload for Upload {
         Box::pin(async move {
             let writer = writer.ok_or(upload_ended_error)?;
             for piece in data {
-                writer.write_at(at, &piece).await.map_err(error_at(&location))?;
+                writer.write_at(at, &piece).await.map_err(error_mapper(&location))?;
                 at += piece.len() as u64;
             }
             Ok(())
@@ -409,7 +412,11 @@ impl MultipartUpload for Upload {
     async fn complete(&mut self) -> Result<PutResult> {
         let writer = self.writer.take().and_then(Arc::into_inner);
         let writer = writer.ok_or_else(|| self.upload_ended_error())?;
-        writer.finish().await.map(|meta| put_result(&meta)).map_err(put_error_at(&self.location))
+        writer
+            .finish()
+            .await
+            .map(|meta| to_put_result(&meta))
+            .map_err(put_error_mapper(&self.location))
     }
 
     async fn abort(&mut self) -> Result<()> {

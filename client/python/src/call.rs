@@ -2,9 +2,9 @@
 //! the call itself (`wait`), or the tokio runtime runs the call for an asyncio event loop
 //! (`start`).
 
-use crate::failure::{Failure, Result};
-use crate::process::{Process, ProcessLocal, lock, park_thread_if_terminating};
-use crate::raw::KeptAliveBuffers;
+use crate::failure::{CallError, Result};
+use crate::process::{ProcessLocal, ProcessRuntime, lock, park_thread_if_terminating};
+use crate::raw::BorrowedPythonBuffers;
 use ebbtide::{Bytes, Kind, Meta};
 use futures::future::{BoxFuture, FutureExt};
 use nix::sys::eventfd::{EfdFlags, EventFd};
@@ -27,7 +27,7 @@ const COPY_WITH_GIL_BYTES_MAX: usize = 256 << 10;
 
 /// A result that becomes a Python object once a thread has the GIL.
 pub(crate) trait IntoPythonResult: Send + 'static {
-    fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>>;
+    fn into_python_object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>>;
 }
 
 macro_rules! plain_outputs {
@@ -42,18 +42,18 @@ macro_rules! plain_outputs {
 plain_outputs!(u64, String, crate::file::Reader, crate::file::Writer);
 
 impl IntoPythonResult for () {
-    fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
+    fn into_python_object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
         Ok(py.None())
     }
 }
 
 impl IntoPythonResult for Bytes {
-    fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
+    fn into_python_object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
         if self.len() <= COPY_WITH_GIL_BYTES_MAX {
             return PyBytes::new(py, &self).into_py_any(py);
         }
-        let mut buffers = KeptAliveBuffers::default();
-        let (bytes, mut sink) = buffers.bytes(py, self.len() as u64)?;
+        let mut buffers = BorrowedPythonBuffers::default();
+        let (bytes, mut sink) = buffers.allocate_output_bytes(py, self.len() as u64)?;
         py.detach(move || sink.push(&self));
         Ok(bytes.into_any())
     }
@@ -61,7 +61,7 @@ impl IntoPythonResult for Bytes {
 
 /// Converts file metadata to a tuple with the fields of the Python class `ebbtide.Meta`.
 impl IntoPythonResult for Meta {
-    fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
+    fn into_python_object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let kind = match self.kind {
             Kind::File => pyo3::intern!(py, "file"),
             Kind::Directory => pyo3::intern!(py, "directory"),
@@ -76,10 +76,10 @@ impl IntoPythonResult for Meta {
 }
 
 impl<T: IntoPythonResult> IntoPythonResult for Vec<T> {
-    fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
+    fn into_python_object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
         let list = PyList::empty(py);
         for item in *self {
-            list.append(Box::new(item).object(py)?)?;
+            list.append(Box::new(item).into_python_object(py)?)?;
         }
         list.into_py_any(py)
     }
@@ -87,17 +87,17 @@ impl<T: IntoPythonResult> IntoPythonResult for Vec<T> {
 
 /// Converts a result to its value, or to an exception object that is returned and not raised.
 impl<T: IntoPythonResult> IntoPythonResult for Result<T> {
-    fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
+    fn into_python_object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
         match *self {
-            Ok(value) => Box::new(value).object(py),
+            Ok(value) => Box::new(value).into_python_object(py),
             Err(failure) => Ok(PyErr::from(failure).into_value(py).into_any()),
         }
     }
 }
 
 impl IntoPythonResult for Box<dyn IntoPythonResult> {
-    fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        (*self).object(py)
+    fn into_python_object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
+        (*self).into_python_object(py)
     }
 }
 
@@ -113,7 +113,7 @@ impl CallState {
         if let Self::Running(future) = self {
             let polled = std::panic::catch_unwind(AssertUnwindSafe(|| future.poll_unpin(cx)));
             *self =
-                Self::Done(std::task::ready!(polled.unwrap_or(Poll::Ready(Err(Failure::Panic)))));
+                Self::Done(std::task::ready!(polled.unwrap_or(Poll::Ready(Err(CallError::Panic)))));
         }
         Poll::Ready(())
     }
@@ -134,47 +134,54 @@ pub(crate) type ByteCounter = Arc<AtomicU64>;
 /// Python invokes `wait` or `start`.
 #[pyclass(frozen, module = "ebbtide._native")]
 pub(crate) struct Call {
-    process: &'static Process,
+    process_runtime: &'static ProcessRuntime,
     /// The call's future, or its result. The mutex is held during each poll, so once `cancel` has
     /// the lock, the future no longer touches Python's memory.
     state: ProcessLocal<Arc<Mutex<CallState>>>,
-    task: Mutex<Option<ProcessLocal<tokio::task::AbortHandle>>>,
-    transferred: Option<ByteCounter>,
+    task_abort_handle: Mutex<Option<ProcessLocal<tokio::task::AbortHandle>>>,
+    transferred_bytes: Option<ByteCounter>,
     /// The Python `bytes` object that a read fills, and then returns as its result.
-    result_bytes: Option<Py<PyBytes>>,
-    _buffers: KeptAliveBuffers,
+    result_py_bytes: Option<Py<PyBytes>>,
+    _borrowed_buffers: BorrowedPythonBuffers,
 }
 
 impl Call {
     pub(crate) fn new<T: IntoPythonResult>(
-        process: &'static Process,
+        process_runtime: &'static ProcessRuntime,
         work: impl Future<Output = Result<T>> + Send + 'static,
     ) -> Self {
         let work =
             work.map(|result| result.map(|value| Box::new(value) as Box<dyn IntoPythonResult>));
         let state = ProcessLocal::new(Arc::new(Mutex::new(CallState::Running(work.boxed()))));
-        let (task, buffers) = (Mutex::default(), KeptAliveBuffers::default());
-        Self { process, state, task, transferred: None, result_bytes: None, _buffers: buffers }
+        let (task_abort_handle, buffers) = (Mutex::default(), BorrowedPythonBuffers::default());
+        Self {
+            process_runtime,
+            state,
+            task_abort_handle,
+            transferred_bytes: None,
+            result_py_bytes: None,
+            _borrowed_buffers: buffers,
+        }
     }
 
     /// Keeps `buffers` alive for as long as the call, whose future uses their memory. The future
     /// counts its bytes in `transferred`.
-    pub(crate) fn with_buffers(
+    pub(crate) fn with_borrowed_buffers(
         mut self,
-        buffers: KeptAliveBuffers,
+        buffers: BorrowedPythonBuffers,
         transferred: ByteCounter,
     ) -> Self {
-        (self._buffers, self.transferred) = (buffers, Some(transferred));
+        (self._borrowed_buffers, self.transferred_bytes) = (buffers, Some(transferred));
         self
     }
 
     /// Makes `bytes` the result of the call, shortened to the part that the future has filled.
     pub(crate) fn with_result_bytes(mut self, bytes: Py<PyBytes>) -> Self {
-        self.result_bytes = Some(bytes);
+        self.result_py_bytes = Some(bytes);
         self
     }
 
-    fn state(&self) -> PyResult<&Arc<Mutex<CallState>>> {
+    fn state_unless_forked(&self) -> PyResult<&Arc<Mutex<CallState>>> {
         let forked = || PyRuntimeError::new_err("the call began before the fork: repeat it");
         self.state.get().ok_or_else(forked)
     }
@@ -183,7 +190,7 @@ impl Call {
     /// whether the call has ended. The thread parks with a timeout, because a tokio timer would
     /// also wake a thread of the runtime.
     fn poll_until_next_signal_check(&self, state: &Mutex<CallState>) -> bool {
-        let _runtime = self.process.runtime().enter();
+        let _runtime = self.process_runtime.runtime().enter();
         let waker = Waker::from(Arc::new(ThreadUnparker(std::thread::current())));
         let begun = Instant::now();
         while lock(state).poll(&mut Context::from_waker(&waker)).is_pending() {
@@ -205,7 +212,7 @@ impl Call {
     fn wait(&self, py: Python<'_>, tick: Option<&Bound<'_, PyAny>>) -> PyResult<Py<PyAny>> {
         park_thread_if_terminating(py);
         loop {
-            let state = self.state()?;
+            let state = self.state_unless_forked()?;
             if py.detach(|| self.poll_until_next_signal_check(state)) {
                 return self.result(py);
             }
@@ -223,15 +230,16 @@ impl Call {
     /// whose descriptor becomes readable.
     fn start(&self, py: Python<'_>, notifier: &Notifier, number: u64) -> PyResult<()> {
         park_thread_if_terminating(py);
-        let (state, notifier) = (Arc::clone(self.state()?), notifier.get()?);
-        let task = self.process.runtime().spawn(async move {
+        let (state, notifier) =
+            (Arc::clone(self.state_unless_forked()?), notifier.completion_queue()?);
+        let task = self.process_runtime.runtime().spawn(async move {
             std::future::poll_fn(|cx| lock(&state).poll(cx)).await;
             lock(&notifier.ended_call_numbers).push(number);
             // Ignore the error: the write fails only if the eventfd's counter is full, and then the
             // eventfd is readable anyway.
-            let _ = notifier.fd.write(1);
+            let _ = notifier.event_fd.write(1);
         });
-        *lock(&self.task) = Some(ProcessLocal::new(task.abort_handle()));
+        *lock(&self.task_abort_handle) = Some(ProcessLocal::new(task.abort_handle()));
         Ok(())
     }
 
@@ -239,7 +247,7 @@ impl Call {
     /// cancelled, or its result was already taken.
     fn result(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
         park_thread_if_terminating(py);
-        let mut state = lock(self.state()?);
+        let mut state = lock(self.state_unless_forked()?);
         let result = match std::mem::replace(&mut *state, CallState::Empty) {
             CallState::Done(result) => result,
             other => {
@@ -248,12 +256,12 @@ impl Call {
             }
         };
         drop(state);
-        match (result?, &self.result_bytes) {
+        match (result?, &self.result_py_bytes) {
             (_, Some(bytes)) => {
-                crate::raw::truncate_to_filled(bytes.bind(py).clone(), self.transferred() as usize)
+                crate::raw::truncate_py_bytes(bytes.bind(py).clone(), self.transferred() as usize)
                     .into_py_any(py)
             }
-            (output, None) => output.object(py),
+            (output, None) => output.into_python_object(py),
         }
     }
 
@@ -263,10 +271,10 @@ impl Call {
         let Some(state) = self.state.get() else { return };
         let mut state = lock(state);
         if matches!(*state, CallState::Running(_)) {
-            let _runtime = self.process.runtime().enter();
+            let _runtime = self.process_runtime.runtime().enter();
             *state = CallState::Empty;
             drop(state);
-            if let Some(task) = lock(&self.task).as_ref().and_then(ProcessLocal::get) {
+            if let Some(task) = lock(&self.task_abort_handle).as_ref().and_then(ProcessLocal::get) {
                 task.abort();
             }
         }
@@ -275,7 +283,7 @@ impl Call {
     /// Bytes that the call has read or written so far.
     #[getter]
     fn transferred(&self) -> u64 {
-        self.transferred.as_ref().map_or(0, |transferred| transferred.load(Relaxed))
+        self.transferred_bytes.as_ref().map_or(0, |transferred| transferred.load(Relaxed))
     }
 }
 
@@ -285,8 +293,8 @@ impl Drop for Call {
     }
 }
 
-struct NotifierState {
-    fd: EventFd,
+struct CallCompletionQueue {
+    event_fd: EventFd,
     /// The numbers that Python passed to `Call::start`, for the calls that have ended since the
     /// last `take`.
     ended_call_numbers: Mutex<Vec<u64>>,
@@ -295,10 +303,10 @@ struct NotifierState {
 /// An eventfd that becomes readable when calls have ended. An asyncio event loop watches the
 /// descriptor.
 #[pyclass(frozen, module = "ebbtide._native")]
-pub(crate) struct Notifier(ProcessLocal<Arc<NotifierState>>);
+pub(crate) struct Notifier(ProcessLocal<Arc<CallCompletionQueue>>);
 
 impl Notifier {
-    fn get(&self) -> PyResult<Arc<NotifierState>> {
+    fn completion_queue(&self) -> PyResult<Arc<CallCompletionQueue>> {
         let forked = || PyRuntimeError::new_err("this event loop belongs to the parent process");
         self.0.get().cloned().ok_or_else(forked)
     }
@@ -310,21 +318,21 @@ impl Notifier {
     fn new() -> PyResult<Self> {
         let fd = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK);
         let fd = fd.map_err(std::io::Error::from)?;
-        Ok(Self(ProcessLocal::new(Arc::new(NotifierState {
-            fd,
+        Ok(Self(ProcessLocal::new(Arc::new(CallCompletionQueue {
+            event_fd: fd,
             ended_call_numbers: Mutex::default(),
         }))))
     }
 
     fn fileno(&self) -> PyResult<i32> {
-        Ok(self.get()?.fd.as_raw_fd())
+        Ok(self.completion_queue()?.event_fd.as_raw_fd())
     }
 
     /// The numbers of the calls that have ended since the last `take`.
     fn take(&self) -> PyResult<Vec<u64>> {
-        let notifier = self.get()?;
+        let notifier = self.completion_queue()?;
         // Resets the eventfd. EAGAIN is harmless: no call has signalled since the last `take`.
-        let _ = notifier.fd.read();
+        let _ = notifier.event_fd.read();
         Ok(std::mem::take(&mut *lock(&notifier.ended_call_numbers)))
     }
 }

@@ -2,11 +2,11 @@
 //! connection gets a session of its own, at its first call.
 
 use crate::call::{ByteCounter, Call, IntoPythonResult};
-use crate::failure::{Failure, Result};
+use crate::failure::{CallError, Result};
 use crate::file::{Reader, SliceBounds, Writer};
-use crate::process::{Process, ProcessLocal, lock};
-use crate::raw::{KeptAliveBuffers, PythonInputBuffer};
-use ebbtide::{Bytes, Client, Config, ErrorKind, JobHints, Put, Secret};
+use crate::process::{ProcessLocal, ProcessRuntime, lock};
+use crate::raw::{BorrowedPythonBuffers, PythonInputBuffer};
+use ebbtide::{Bytes, Client, Config, ErrorKind, JobHints, Secret, WriteOptions};
 use futures::future::{BoxFuture, FutureExt, Shared, join_all};
 use futures::stream::{self, StreamExt, TryStreamExt};
 use pyo3::buffer::PyBuffer;
@@ -22,16 +22,16 @@ use tokio::sync::{OnceCell, Semaphore};
 /// Maximum number of files, and of byte ranges, that one batch call reads or writes concurrently.
 const CONCURRENT_TRANSFERS_MAX: usize = 64;
 /// `get` returns a range up to this size as `bytes`. For a larger range it returns the open file.
-const DIRECT_GET_BYTES_MAX: u64 = 1 << 20;
+const GET_IN_MEMORY_BYTES_MAX: u64 = 1 << 20;
 /// How long a connect waits for a cluster, unless the client's timeout is shorter.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for closing the session with the cluster. If it passes, the session is left to expire.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The addresses of a cluster's metadata servers, and the credential for the cluster. Mirrors the
-/// Python class `ClusterAccess` in `_types.py`.
+/// Python class `ClusterAddressesAndSecret` in `_types.py`.
 #[derive(FromPyObject)]
-struct ClusterAccess {
+struct ClusterAddressesAndSecret {
     servers: String,
     /// Whether the secret is a token. Otherwise it is the cluster's key.
     is_token: bool,
@@ -49,14 +49,14 @@ struct PutOptions {
 
 /// The expected resource needs of a job. Mirrors the Python class `JobHints` in `_types.py`.
 #[derive(FromPyObject)]
-struct Hints {
+struct JobResourceHints {
     latency_sensitive: bool,
     concurrency: u32,
     capacity_bytes: u64,
     peak_bytes_per_s: u64,
 }
 
-/// Finds the cluster and the secret, and returns the fields of [`ClusterAccess`]. The environment
+/// Finds the cluster and the secret, and returns the fields of [`ClusterAddressesAndSecret`]. The environment
 /// supplies the arguments that are `None`.
 #[pyfunction]
 pub(crate) fn find(
@@ -66,8 +66,8 @@ pub(crate) fn find(
     token_file: Option<PathBuf>,
     key_file: Option<PathBuf>,
 ) -> PyResult<(String, bool, String, Option<PathBuf>)> {
-    let lookup = ebbtide::Lookup { cluster, directory, token, token_file, key_file };
-    let config = Config::find(lookup).map_err(Failure::from)?;
+    let lookup = ebbtide::ConfigOverrides { cluster, directory, token, token_file, key_file };
+    let config = Config::find(lookup).map_err(CallError::from)?;
     Ok(match config.secret() {
         Secret::Key(key) => (config.servers(), false, key, None),
         Secret::Token(token, file) => (config.servers(), true, token, file),
@@ -78,7 +78,7 @@ pub(crate) fn find(
 /// call.
 pub(crate) struct Session {
     config: Config,
-    timeout: Duration,
+    call_timeout: Duration,
     client: OnceCell<Client>,
     /// Whether a put without `sync` was made, whose file may not be durable yet. If so, closing the
     /// session syncs first.
@@ -91,16 +91,16 @@ impl Session {
     async fn client(&self) -> Result<Client> {
         let connect = async || {
             if self.close_task.get().is_some() {
-                return Err(Failure::Os(libc::ECANCELED, "the client was closed".into()));
+                return Err(CallError::Os(libc::ECANCELED, "the client was closed".into()));
             }
-            let timeout = self.timeout.min(CONNECT_TIMEOUT);
+            let timeout = self.call_timeout.min(CONNECT_TIMEOUT);
             let connect = Client::connect(self.config.clone());
             let Ok(connected) = tokio::time::timeout(timeout, connect).await else {
                 let servers = self.config.servers();
                 let text = format!(
                     "{servers}: no reply in {timeout:?}; is the cluster running? (`ebb status`)"
                 );
-                return Err(Failure::Os(libc::ECONNREFUSED, text));
+                return Err(CallError::Os(libc::ECONNREFUSED, text));
             };
             Ok(connected?)
         };
@@ -126,7 +126,7 @@ impl Session {
             let _ = tokio::time::timeout(CLOSE_TIMEOUT, client.disconnect()).await;
             Ok(synced?)
         };
-        let task = || tokio::spawn(close).map(|ended| ended.unwrap_or(Err(Failure::Panic)));
+        let task = || tokio::spawn(close).map(|ended| ended.unwrap_or(Err(CallError::Panic)));
         self.close_task.get_or_init(|| task().boxed().shared()).clone().await
     }
 }
@@ -135,7 +135,7 @@ impl Session {
 #[pyclass(frozen, module = "ebbtide._native")]
 pub(crate) struct Connection {
     config: Config,
-    timeout: Duration,
+    call_timeout: Duration,
     /// The current session, if any. Only a thread that holds the GIL locks this mutex. A fork needs
     /// the GIL too, so a forked child never finds the mutex locked.
     session: Mutex<Option<ProcessLocal<Arc<Session>>>>,
@@ -144,8 +144,8 @@ pub(crate) struct Connection {
 impl Connection {
     /// Returns this process's session with the cluster. Creates a new session at the first call,
     /// after a fork, and after a close.
-    fn session(&self, py: Python<'_>) -> PyResult<(&'static Process, Arc<Session>)> {
-        let process = Process::get(py)?;
+    fn session(&self, py: Python<'_>) -> PyResult<(&'static ProcessRuntime, Arc<Session>)> {
+        let process = ProcessRuntime::get(py)?;
         let mut slot = lock(&self.session);
         let current = slot.as_ref().and_then(ProcessLocal::get);
         if let Some(session) = current.filter(|session| session.close_task.get().is_none()) {
@@ -153,7 +153,7 @@ impl Connection {
         }
         let session = Arc::new(Session {
             config: self.config.clone().label(format!("Python, pid {}", std::process::id())),
-            timeout: self.timeout,
+            call_timeout: self.call_timeout,
             client: OnceCell::new(),
             has_unsynced_puts: AtomicBool::new(false),
             close_task: OnceLock::new(),
@@ -163,7 +163,7 @@ impl Connection {
         Ok((process, session))
     }
 
-    fn call<T: IntoPythonResult, F: Future<Output = Result<T>> + Send>(
+    fn new_call_with_client<T: IntoPythonResult, F: Future<Output = Result<T>> + Send>(
         &self,
         py: Python<'_>,
         work: impl FnOnce(Client) -> F + Send + 'static,
@@ -174,7 +174,7 @@ impl Connection {
 
     /// Converts Python's put options to the library's. If the put doesn't sync, records that
     /// closing the session must sync.
-    fn prepare_put(&self, py: Python<'_>, options: PutOptions) -> PyResult<Put> {
+    fn prepare_put(&self, py: Python<'_>, options: PutOptions) -> PyResult<WriteOptions> {
         let PutOptions { if_absent, if_version, sync } = options;
         let if_version = if_version.map(|version| version.parse()).transpose();
         let if_version =
@@ -182,7 +182,7 @@ impl Connection {
         if !sync {
             self.session(py)?.1.has_unsynced_puts.store(true, Relaxed);
         }
-        Ok(Put { if_absent, if_version, sync })
+        Ok(WriteOptions { if_absent, if_version, sync })
     }
 }
 
@@ -191,11 +191,11 @@ async fn get(
     client: &Client,
     path: &str,
     span: SliceBounds,
-    process: &'static Process,
+    process: &'static ProcessRuntime,
 ) -> Result<Box<dyn IntoPythonResult>> {
     let reader = client.reader(path).await?;
     let range = span.to_byte_range(reader.meta().size);
-    if range.end - range.start > DIRECT_GET_BYTES_MAX {
+    if range.end - range.start > GET_IN_MEMORY_BYTES_MAX {
         return Ok(Box::new(Reader::new(process, reader)));
     }
     Ok(Box::new(reader.read_at(range).await?))
@@ -208,7 +208,7 @@ async fn get_ranges(
     spans: Vec<(usize, SliceBounds)>,
     reads: &Semaphore,
 ) -> Vec<(usize, Result<Bytes>)> {
-    let reader = &client.reader(&path).await.map_err(Failure::from);
+    let reader = &client.reader(&path).await.map_err(CallError::from);
     let read = async |(index, span): (usize, SliceBounds)| {
         let _permit = reads.acquire().await;
         let bytes = match reader {
@@ -227,8 +227,8 @@ async fn get_ranges(
 #[pymethods]
 impl Connection {
     #[new]
-    fn new(access: ClusterAccess, timeout: Duration) -> PyResult<Self> {
-        let ClusterAccess { servers, is_token, secret, token_file } = access;
+    fn new(access: ClusterAddressesAndSecret, call_timeout: Duration) -> PyResult<Self> {
+        let ClusterAddressesAndSecret { servers, is_token, secret, token_file } = access;
         let config = if is_token {
             // Prefer the token file, but fall back to the token's text: a worker process on another
             // machine may lack the file.
@@ -238,23 +238,23 @@ impl Connection {
         } else {
             Config::with_key(&servers, &secret)
         };
-        let config = config.map_err(Failure::from)?.timeout(timeout);
-        Ok(Self { config, timeout, session: Mutex::default() })
+        let config = config.map_err(CallError::from)?.timeout(call_timeout);
+        Ok(Self { config, call_timeout, session: Mutex::default() })
     }
 
     fn connect(&self, py: Python<'_>) -> PyResult<Call> {
-        self.call(py, async |_| Ok(()))
+        self.new_call_with_client(py, async |_| Ok(()))
     }
 
     /// Returns a call that closes the session, or `None` if this process has had no session.
     fn close(&self, py: Python<'_>) -> PyResult<Option<Call>> {
         let session = lock(&self.session).as_ref().and_then(ProcessLocal::get).cloned();
         let Some(session) = session else { return Ok(None) };
-        Ok(Some(Call::new(Process::get(py)?, async move { session.close().await })))
+        Ok(Some(Call::new(ProcessRuntime::get(py)?, async move { session.close().await })))
     }
 
     fn sync(&self, py: Python<'_>) -> PyResult<Call> {
-        self.call(py, async |client| Ok(client.sync().await?))
+        self.new_call_with_client(py, async |client| Ok(client.sync().await?))
     }
 
     fn put(
@@ -265,37 +265,38 @@ impl Connection {
         options: PutOptions,
     ) -> PyResult<Call> {
         let options = self.prepare_put(py, options)?;
-        let (mut buffers, transferred) = (KeptAliveBuffers::default(), ByteCounter::default());
-        let parts = parts.into_iter().map(|part| buffers.source(part));
+        let (mut buffers, transferred) = (BorrowedPythonBuffers::default(), ByteCounter::default());
+        let parts = parts.into_iter().map(|part| buffers.add_input_buffer(part));
         let (parts, counter) = (parts.collect::<PyResult<Vec<_>>>()?, Arc::clone(&transferred));
-        let call = self.call(py, async move |client| {
+        let call = self.new_call_with_client(py, async move |client| {
             let parts: Vec<_> = parts.iter().map(PythonInputBuffer::bytes).collect();
             Ok(client.put_parts(&path, &parts, options, |n| counter.store(n, Relaxed)).await?)
         });
-        Ok(call?.with_buffers(buffers, transferred))
+        Ok(call?.with_borrowed_buffers(buffers, transferred))
     }
 
     /// Returns a call that writes several files, and then makes them all durable with one sync.
     fn put_many(&self, py: Python<'_>, files: Vec<(String, PyBuffer<u8>)>) -> PyResult<Call> {
-        let (mut buffers, transferred) = (KeptAliveBuffers::default(), ByteCounter::default());
-        let files = files.into_iter().map(|(path, data)| Ok((path, buffers.source(data)?)));
+        let (mut buffers, transferred) = (BorrowedPythonBuffers::default(), ByteCounter::default());
+        let files =
+            files.into_iter().map(|(path, data)| Ok((path, buffers.add_input_buffer(data)?)));
         let (files, counter) = (files.collect::<PyResult<Vec<_>>>()?, Arc::clone(&transferred));
-        let call = self.call(py, async move |client| {
+        let call = self.new_call_with_client(py, async move |client| {
             let files: Vec<_> = files.iter().map(|(path, data)| (path, data.bytes())).collect();
             let remaining = &Mutex::new(files.into_iter());
             let next = || lock(remaining).next();
             let putter = async || {
                 while let Some((path, data)) = next() {
-                    client.put_parts(path, &[data], Put::default(), |_| ()).await?;
+                    client.put_parts(path, &[data], WriteOptions::default(), |_| ()).await?;
                     counter.fetch_add(data.len() as u64, Relaxed);
                 }
                 Ok(())
             };
             let putters: Vec<_> = (0..CONCURRENT_TRANSFERS_MAX / 4).map(|_| putter()).collect();
             let put: Result<()> = join_all(putters).await.into_iter().collect();
-            put.and(client.sync().await.map_err(Failure::from))
+            put.and(client.sync().await.map_err(CallError::from))
         });
-        Ok(call?.with_buffers(buffers, transferred))
+        Ok(call?.with_borrowed_buffers(buffers, transferred))
     }
 
     fn get(
@@ -305,8 +306,8 @@ impl Connection {
         start: Option<i64>,
         end: Option<i64>,
     ) -> PyResult<Call> {
-        let (process, span) = (Process::get(py)?, SliceBounds(start, end));
-        self.call(py, async move |client| get(&client, &path, span, process).await)
+        let (process, span) = (ProcessRuntime::get(py)?, SliceBounds(start, end));
+        self.new_call_with_client(py, async move |client| get(&client, &path, span, process).await)
     }
 
     /// Returns a call that reads several byte ranges. The call's result is a list with a `bytes` or
@@ -316,7 +317,7 @@ impl Connection {
         py: Python<'_>,
         ranges: Vec<(String, Option<i64>, Option<i64>)>,
     ) -> PyResult<Call> {
-        self.call(py, async move |client| {
+        self.new_call_with_client(py, async move |client| {
             let mut files = BTreeMap::<_, Vec<_>>::new();
             for (index, (path, start, end)) in ranges.into_iter().enumerate() {
                 files.entry(path).or_default().push((index, SliceBounds(start, end)));
@@ -331,57 +332,66 @@ impl Connection {
     }
 
     fn get_and_delete(&self, py: Python<'_>, path: String) -> PyResult<Call> {
-        self.call(py, async move |client| Ok(client.get_and_delete(&path).await?))
+        self.new_call_with_client(py, async move |client| Ok(client.get_and_delete(&path).await?))
     }
 
     fn reader(&self, py: Python<'_>, path: String) -> PyResult<Call> {
-        let process = Process::get(py)?;
-        self.call(py, async move |client| Ok(Reader::new(process, client.reader(&path).await?)))
+        let process = ProcessRuntime::get(py)?;
+        self.new_call_with_client(py, async move |client| {
+            Ok(Reader::new(process, client.reader(&path).await?))
+        })
     }
 
     fn writer(&self, py: Python<'_>, path: String, options: PutOptions) -> PyResult<Call> {
-        let (process, options) = (Process::get(py)?, self.prepare_put(py, options)?);
-        self.call(py, async move |client| {
+        let (process, options) = (ProcessRuntime::get(py)?, self.prepare_put(py, options)?);
+        self.new_call_with_client(py, async move |client| {
             Ok(Writer::new(process, client.writer_with(&path, options).await?))
         })
     }
 
     fn stat(&self, py: Python<'_>, path: String) -> PyResult<Call> {
-        self.call(py, async move |client| Ok(client.stat(&path).await?))
+        self.new_call_with_client(py, async move |client| Ok(client.stat(&path).await?))
     }
 
     fn wait_for(&self, py: Python<'_>, path: String, timeout: Option<Duration>) -> PyResult<Call> {
         let timeout = timeout.unwrap_or(Duration::MAX);
-        self.call(py, async move |client| match client.wait_for(&path, timeout).await {
-            Err(e) if e.kind() == ErrorKind::NotFound => {
-                Err(Failure::Os(libc::ETIMEDOUT, format!("{path}: not there after {timeout:?}")))
+        self.new_call_with_client(py, async move |client| {
+            match client.wait_for(&path, timeout).await {
+                Err(e) if e.kind() == ErrorKind::NotFound => Err(CallError::Os(
+                    libc::ETIMEDOUT,
+                    format!("{path}: not there after {timeout:?}"),
+                )),
+                found => Ok(found?),
             }
-            found => Ok(found?),
         })
     }
 
     fn list(&self, py: Python<'_>, path: String) -> PyResult<Call> {
-        self.call(py, async move |client| Ok(client.list(&path).try_collect::<Vec<_>>().await?))
+        self.new_call_with_client(py, async move |client| {
+            Ok(client.list(&path).try_collect::<Vec<_>>().await?)
+        })
     }
 
     fn walk(&self, py: Python<'_>, path: String) -> PyResult<Call> {
-        self.call(py, async move |client| Ok(client.walk(&path).try_collect::<Vec<_>>().await?))
+        self.new_call_with_client(py, async move |client| {
+            Ok(client.walk(&path).try_collect::<Vec<_>>().await?)
+        })
     }
 
     fn create_dir(&self, py: Python<'_>, path: String) -> PyResult<Call> {
-        self.call(py, async move |client| Ok(client.create_dir(&path).await?))
+        self.new_call_with_client(py, async move |client| Ok(client.create_dir(&path).await?))
     }
 
     fn delete(&self, py: Python<'_>, path: String) -> PyResult<Call> {
-        self.call(py, async move |client| Ok(client.delete(&path).await?))
+        self.new_call_with_client(py, async move |client| Ok(client.delete(&path).await?))
     }
 
     fn delete_dir(&self, py: Python<'_>, path: String) -> PyResult<Call> {
-        self.call(py, async move |client| Ok(client.delete_dir(&path).await?))
+        self.new_call_with_client(py, async move |client| Ok(client.delete_dir(&path).await?))
     }
 
     fn delete_all(&self, py: Python<'_>, path: String) -> PyResult<Call> {
-        self.call(py, async move |client| Ok(client.delete_all(&path).await?))
+        self.new_call_with_client(py, async move |client| Ok(client.delete_all(&path).await?))
     }
 
     fn rename(
@@ -391,7 +401,7 @@ impl Connection {
         target: String,
         if_absent: bool,
     ) -> PyResult<Call> {
-        self.call(py, async move |client| {
+        self.new_call_with_client(py, async move |client| {
             Ok(client.rename_with(&source, &target, if_absent).await?)
         })
     }
@@ -404,23 +414,28 @@ impl Connection {
         options: PutOptions,
     ) -> PyResult<Call> {
         let options = self.prepare_put(py, options)?;
-        self.call(py, async move |client| Ok(client.copy(&source, &target, options).await?))
+        self.new_call_with_client(py, async move |client| {
+            Ok(client.copy(&source, &target, options).await?)
+        })
     }
 
     /// Returns a call that begins a job. The call's result is the path of the job's directory.
-    fn begin_job(&self, py: Python<'_>, label: String, hints: Hints) -> PyResult<Call> {
-        let Hints { latency_sensitive, concurrency, capacity_bytes, peak_bytes_per_s } = hints;
+    fn begin_job(&self, py: Python<'_>, label: String, hints: JobResourceHints) -> PyResult<Call> {
+        let JobResourceHints { latency_sensitive, concurrency, capacity_bytes, peak_bytes_per_s } =
+            hints;
         let hints = JobHints { latency_sensitive, concurrency, capacity_bytes, peak_bytes_per_s };
-        self.call(py, async move |client| {
+        self.new_call_with_client(py, async move |client| {
             Ok(client.begin_job(&label, hints).await?.dir().to_owned())
         })
     }
 
     fn keep(&self, py: Python<'_>, job: String, source: String, target: String) -> PyResult<Call> {
-        self.call(py, async move |client| Ok(client.job_at(&job)?.keep(&source, &target).await?))
+        self.new_call_with_client(py, async move |client| {
+            Ok(client.job_at(&job)?.keep(&source, &target).await?)
+        })
     }
 
     fn end_job(&self, py: Python<'_>, job: String) -> PyResult<Call> {
-        self.call(py, async move |client| Ok(client.job_at(&job)?.end().await?))
+        self.new_call_with_client(py, async move |client| Ok(client.job_at(&job)?.end().await?))
     }
 }

@@ -7,11 +7,11 @@ use pyo3::prelude::*;
 pyo3::import_exception!(ebbtide._types, ChangedError);
 pyo3::import_exception!(ebbtide._types, UnknownResultError);
 
-pub(crate) type Result<T> = std::result::Result<T, Failure>;
+pub(crate) type Result<T> = std::result::Result<T, CallError>;
 
 /// Why a call failed. It has no Python objects, so any thread may make and drop it.
 #[derive(Clone)]
-pub(crate) enum Failure {
+pub(crate) enum CallError {
     Library(Error),
     /// Becomes a Python `OSError` with this errno and message. The errno selects the subclass.
     Os(i32, String),
@@ -20,19 +20,19 @@ pub(crate) enum Failure {
     Panic,
 }
 
-impl From<Error> for Failure {
+impl From<Error> for CallError {
     fn from(e: Error) -> Self {
         Self::Library(e)
     }
 }
 
-impl From<Failure> for PyErr {
-    fn from(failure: Failure) -> Self {
+impl From<CallError> for PyErr {
+    fn from(failure: CallError) -> Self {
         let e = match failure {
-            Failure::Library(e) => e,
-            Failure::Os(errno, text) => return PyOSError::new_err((errno, text)),
-            Failure::Value(text) => return PyValueError::new_err(text),
-            Failure::Panic => {
+            CallError::Library(e) => e,
+            CallError::Os(errno, text) => return PyOSError::new_err((errno, text)),
+            CallError::Value(text) => return PyValueError::new_err(text),
+            CallError::Panic => {
                 return PyRuntimeError::new_err(
                     "a bug in ebbtide: please report it, with the message on standard error",
                 );

@@ -2,9 +2,9 @@
 //! tracks the file position.
 
 use crate::call::{ByteCounter, Call, IntoPythonResult};
-use crate::failure::{Failure, Result};
-use crate::process::{Process, ProcessLocal};
-use crate::raw::{KeptAliveBuffers, PythonOutputBuffer};
+use crate::failure::{CallError, Result};
+use crate::process::{ProcessLocal, ProcessRuntime};
+use crate::raw::{BorrowedPythonBuffers, PythonOutputBuffer};
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
@@ -35,14 +35,14 @@ fn opened_before_fork_error() -> PyErr {
 /// A file that is open for reading.
 #[pyclass(frozen, module = "ebbtide._native")]
 pub(crate) struct Reader {
-    process: &'static Process,
+    process_runtime: &'static ProcessRuntime,
     file: ProcessLocal<Arc<ebbtide::Reader>>,
     meta: ebbtide::Meta,
 }
 
 impl Reader {
-    pub(crate) fn new(process: &'static Process, file: ebbtide::Reader) -> Self {
-        Self { process, meta: file.meta().clone(), file: ProcessLocal::new(Arc::new(file)) }
+    pub(crate) fn new(process_runtime: &'static ProcessRuntime, file: ebbtide::Reader) -> Self {
+        Self { process_runtime, meta: file.meta().clone(), file: ProcessLocal::new(Arc::new(file)) }
     }
 
     /// Returns a call that reads the file from `offset` into the buffer `sink`, until the buffer is
@@ -51,13 +51,13 @@ impl Reader {
         &self,
         offset: u64,
         mut sink: PythonOutputBuffer,
-        buffers: KeptAliveBuffers,
+        buffers: BorrowedPythonBuffers,
     ) -> PyResult<Call> {
         let file = self.file.get().cloned().ok_or_else(opened_before_fork_error)?;
         let range = offset..offset.saturating_add(sink.capacity() as u64);
         let transferred = ByteCounter::default();
         let counter = Arc::clone(&transferred);
-        let call = Call::new(self.process, async move {
+        let call = Call::new(self.process_runtime, async move {
             let take = |piece: &[u8]| {
                 sink.push(piece);
                 counter.store(sink.filled_bytes() as u64, Relaxed);
@@ -65,7 +65,7 @@ impl Reader {
             file.read_pieces(range, take).await?;
             Ok(sink.filled_bytes() as u64)
         });
-        Ok(call.with_buffers(buffers, transferred))
+        Ok(call.with_borrowed_buffers(buffers, transferred))
     }
 }
 
@@ -73,7 +73,7 @@ impl Reader {
 impl Reader {
     #[getter]
     fn meta(&self, py: Python<'_>) -> PyResult<Py<PyAny>> {
-        Box::new(self.meta.clone()).object(py)
+        Box::new(self.meta.clone()).into_python_object(py)
     }
 
     /// Whether this process opened the file. False in a forked child, which can't use the file.
@@ -85,36 +85,37 @@ impl Reader {
     /// Returns a call that reads at most `length` bytes from `offset`. The call's result is a new
     /// `bytes`.
     fn read(&self, py: Python<'_>, offset: u64, length: u64) -> PyResult<Call> {
-        let mut buffers = KeptAliveBuffers::default();
-        let (bytes, sink) = buffers.bytes(py, length.min(self.meta.size.saturating_sub(offset)))?;
+        let mut buffers = BorrowedPythonBuffers::default();
+        let (bytes, sink) =
+            buffers.allocate_output_bytes(py, length.min(self.meta.size.saturating_sub(offset)))?;
         Ok(self.read_into_sink(offset, sink, buffers)?.with_result_bytes(bytes))
     }
 
     /// Returns a call that reads from `offset` into `buffer`. The call's result is the number of
     /// bytes read.
     fn read_into(&self, offset: u64, buffer: PyBuffer<u8>) -> PyResult<Call> {
-        let mut buffers = KeptAliveBuffers::default();
-        self.read_into_sink(offset, buffers.sink(buffer)?, buffers)
+        let mut buffers = BorrowedPythonBuffers::default();
+        self.read_into_sink(offset, buffers.add_output_buffer(buffer)?, buffers)
     }
 }
 
 /// A new file, which gets its name at `finish`. Dropping the writer before that discards the file.
 #[pyclass(frozen, module = "ebbtide._native")]
 pub(crate) struct Writer {
-    process: &'static Process,
+    process_runtime: &'static ProcessRuntime,
     /// The file being written; `None` after `finish`. Each write holds the read lock, so `finish`
     /// waits for running writes.
     file: ProcessLocal<Arc<tokio::sync::RwLock<Option<ebbtide::Writer>>>>,
 }
 
 impl Writer {
-    pub(crate) fn new(process: &'static Process, file: ebbtide::Writer) -> Self {
-        Self { process, file: ProcessLocal::new(Arc::new(Some(file).into())) }
+    pub(crate) fn new(process_runtime: &'static ProcessRuntime, file: ebbtide::Writer) -> Self {
+        Self { process_runtime, file: ProcessLocal::new(Arc::new(Some(file).into())) }
     }
 }
 
 fn require_open_file<T>(file: Option<T>) -> Result<T> {
-    file.ok_or_else(|| Failure::Value("the file is closed".into()))
+    file.ok_or_else(|| CallError::Value("the file is closed".into()))
 }
 
 #[pymethods]
@@ -127,20 +128,20 @@ impl Writer {
 
     fn write(&self, offset: u64, data: PyBuffer<u8>) -> PyResult<Call> {
         let file = self.file.get().cloned().ok_or_else(opened_before_fork_error)?;
-        let (mut buffers, transferred) = (KeptAliveBuffers::default(), ByteCounter::default());
-        let (data, counter) = (buffers.source(data)?, Arc::clone(&transferred));
-        let call = Call::new(self.process, async move {
+        let (mut buffers, transferred) = (BorrowedPythonBuffers::default(), ByteCounter::default());
+        let (data, counter) = (buffers.add_input_buffer(data)?, Arc::clone(&transferred));
+        let call = Call::new(self.process_runtime, async move {
             let (file, data) = (file.read().await, data.bytes());
             require_open_file(file.as_ref())?.write_at(offset, data).await?;
             counter.store(data.len() as u64, Relaxed);
             Ok(())
         });
-        Ok(call.with_buffers(buffers, transferred))
+        Ok(call.with_borrowed_buffers(buffers, transferred))
     }
 
     fn finish(&self) -> PyResult<Call> {
         let file = self.file.get().cloned().ok_or_else(opened_before_fork_error)?;
-        Ok(Call::new(self.process, async move {
+        Ok(Call::new(self.process_runtime, async move {
             let file = require_open_file(file.write().await.take())?;
             Ok(file.finish().await?)
         }))

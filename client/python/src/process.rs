@@ -49,13 +49,13 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// The runtime of one process, and the sessions that it has to end at its exit.
-pub(crate) struct Process {
+pub(crate) struct ProcessRuntime {
     runtime: Runtime,
     sessions: Mutex<Vec<Weak<Session>>>,
 }
 
 struct ModuleState {
-    process: Option<ProcessLocal<&'static Process>>,
+    process: Option<ProcessLocal<&'static ProcessRuntime>>,
     /// Whether this process is a `multiprocessing` worker, which `Pool.terminate` may end with
     /// SIGTERM.
     is_pool_worker: bool,
@@ -67,12 +67,12 @@ static MODULE_STATE: Mutex<ModuleState> =
     Mutex::new(ModuleState { process: None, is_pool_worker: false });
 
 impl ModuleState {
-    fn process(&self) -> Option<&'static Process> {
+    fn process(&self) -> Option<&'static ProcessRuntime> {
         self.process.as_ref()?.get().copied()
     }
 }
 
-impl Process {
+impl ProcessRuntime {
     /// Returns the state of this process. The first call in a process starts the tokio runtime's
     /// threads.
     pub(crate) fn get(_gil: Python<'_>) -> PyResult<&'static Self> {
@@ -122,7 +122,7 @@ impl Process {
                 let ending =
                     async { tokio::time::timeout(SIGTERM_GRACE_PERIOD, self.disconnect()).await };
                 let _ = self.runtime.block_on(ending);
-                raw::terminate();
+                raw::raise_default_sigterm();
             }
         })?;
         raw::forward_sigterm(pipe.into());
@@ -133,7 +133,7 @@ impl Process {
 /// If SIGTERM has arrived, parks the calling thread until the process ends. Otherwise the thread's
 /// call could open a new session, or fail because its session was just closed.
 pub(crate) fn park_thread_if_terminating(py: Python<'_>) {
-    while raw::is_terminating() {
+    while raw::has_received_sigterm() {
         py.detach(std::thread::park);
     }
 }

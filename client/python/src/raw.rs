@@ -15,11 +15,11 @@ use std::sync::atomic::{AtomicI32, AtomicU32, Ordering::SeqCst};
 /// [`PythonOutputBuffer`] of these objects may go only into the future of the call that owns this
 /// value. The call drops its future first, so no pointer outlives its memory.
 #[derive(Default)]
-pub(crate) struct KeptAliveBuffers(Vec<Box<dyn Any + Send + Sync>>);
+pub(crate) struct BorrowedPythonBuffers(Vec<Box<dyn Any + Send + Sync>>);
 
 /// The address and length of a Python buffer whose bytes a call reads, such as the data of a put.
 pub(crate) struct PythonInputBuffer(*const u8, usize);
-// SAFETY: the buffer's memory doesn't move while the `KeptAliveBuffers` that holds the buffer
+// SAFETY: the buffer's memory doesn't move while the `BorrowedPythonBuffers` that holds the buffer
 // lives, and any thread may access it.
 unsafe impl Send for PythonInputBuffer {}
 
@@ -29,11 +29,11 @@ pub(crate) struct PythonOutputBuffer {
     capacity: usize,
     filled_bytes: usize,
 }
-// SAFETY: the buffer's memory doesn't move while the `KeptAliveBuffers` that holds the buffer
+// SAFETY: the buffer's memory doesn't move while the `BorrowedPythonBuffers` that holds the buffer
 // lives, and any thread may access it.
 unsafe impl Send for PythonOutputBuffer {}
 
-impl KeptAliveBuffers {
+impl BorrowedPythonBuffers {
     fn keep_buffer_alive(&mut self, buffer: PyBuffer<u8>) -> PyResult<(*mut u8, usize)> {
         if !buffer.is_c_contiguous() {
             return Err(PyValueError::new_err("the buffer isn't contiguous"));
@@ -43,11 +43,14 @@ impl KeptAliveBuffers {
         Ok(memory)
     }
 
-    pub(crate) fn source(&mut self, buffer: PyBuffer<u8>) -> PyResult<PythonInputBuffer> {
+    pub(crate) fn add_input_buffer(&mut self, buffer: PyBuffer<u8>) -> PyResult<PythonInputBuffer> {
         self.keep_buffer_alive(buffer).map(|(start, len)| PythonInputBuffer(start, len))
     }
 
-    pub(crate) fn sink(&mut self, buffer: PyBuffer<u8>) -> PyResult<PythonOutputBuffer> {
+    pub(crate) fn add_output_buffer(
+        &mut self,
+        buffer: PyBuffer<u8>,
+    ) -> PyResult<PythonOutputBuffer> {
         if buffer.readonly() {
             return Err(PyTypeError::new_err("the buffer is read-only"));
         }
@@ -61,7 +64,7 @@ impl KeptAliveBuffers {
     /// Allocates an uninitialised Python `bytes` of `len` bytes, and returns it with a
     /// [`PythonOutputBuffer`] that fills it. Python code may be given only the part that the sink
     /// has filled.
-    pub(crate) fn bytes(
+    pub(crate) fn allocate_output_bytes(
         &mut self,
         py: Python<'_>,
         len: u64,
@@ -87,9 +90,9 @@ impl KeptAliveBuffers {
     }
 }
 
-/// Returns the first `filled_bytes` bytes of an object from [`KeptAliveBuffers::bytes`]: the object
+/// Returns the first `filled_bytes` bytes of an object from [`BorrowedPythonBuffers::allocate_output_bytes`]: the object
 /// itself if it is completely filled, and else a copy.
-pub(crate) fn truncate_to_filled(
+pub(crate) fn truncate_py_bytes(
     bytes: Bound<'_, PyBytes>,
     filled_bytes: usize,
 ) -> Bound<'_, PyBytes> {
@@ -137,19 +140,19 @@ impl PythonOutputBuffer {
     }
 }
 
-static PID: AtomicU32 = AtomicU32::new(0);
+static CACHED_OWN_PID: AtomicU32 = AtomicU32::new(0);
 
 /// Returns the id of this process. The id is cached, because each call of the library checks it
 /// about ten times.
 pub(crate) fn pid() -> u32 {
-    PID.load(SeqCst)
+    CACHED_OWN_PID.load(SeqCst)
 }
 
 /// Caches the process id for [`pid`], and registers a fork handler that updates the id in each
 /// forked child.
 pub(crate) fn track_pid_across_forks() -> std::io::Result<()> {
     extern "C" fn cache_pid() {
-        PID.store(std::process::id(), SeqCst);
+        CACHED_OWN_PID.store(std::process::id(), SeqCst);
     }
     cache_pid();
     // SAFETY: the handler is async-signal-safe, and Python never unloads a module.
@@ -168,13 +171,13 @@ static SIGTERM_PIPE_FD: AtomicI32 = AtomicI32::new(-1);
 static TERMINATING_PID: AtomicU32 = AtomicU32::new(0);
 
 /// Whether SIGTERM has arrived, and the sessions are being ended.
-pub(crate) fn is_terminating() -> bool {
+pub(crate) fn has_received_sigterm() -> bool {
     let pid = TERMINATING_PID.load(SeqCst);
     pid != 0 && pid == std::process::id()
 }
 
 /// Ends the process as SIGTERM does without a handler.
-pub(crate) fn terminate() {
+pub(crate) fn raise_default_sigterm() {
     // SAFETY: both functions are async-signal-safe, and take no pointers.
     unsafe {
         libc::signal(libc::SIGTERM, libc::SIG_DFL);
@@ -187,7 +190,7 @@ extern "C" fn on_sigterm(_: libc::c_int) {
     // A forked child inherits the handler, but not the thread, so it ends at once. A second signal
     // also ends the process at once.
     if SIGTERM_HANDLER_PID.load(SeqCst) != pid || TERMINATING_PID.swap(pid, SeqCst) == pid {
-        return terminate();
+        return raise_default_sigterm();
     }
     // The handler must return: its thread may hold a lock that the end of a session needs.
     // SAFETY: `write` is async-signal-safe, and the byte is a constant.

@@ -10,46 +10,53 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
 use tokio::runtime::Handle;
 
-type Work = Pin<Box<dyn Future<Output = ()> + Send>>;
+type BoxedTaskFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-enum PollState {
+enum InlinePollState {
     /// The calling thread is polling the work.
     Polling,
     /// The work's waker was called while the calling thread was still polling the work.
     WokenDuringPoll,
     /// The work has returned `Pending`, and is stored here until its waker is called.
-    Parked(Work),
+    Parked(BoxedTaskFuture),
     /// The work has finished, or was spawned as a task of the runtime, which has its own wakers.
     DoneOrSpawned,
 }
 
-/// The waker that [`begin`] uses for the first poll of the work. The waker owns the work while the
+/// The waker that [`poll_inline_then_spawn`] uses for the first poll of the work. The waker owns the work while the
 /// work is parked.
-struct FirstPollWaker {
+struct SpawnOnWake {
     runtime: Handle,
-    state: Mutex<PollState>,
+    state: Mutex<InlinePollState>,
 }
 
-impl FirstPollWaker {
+impl SpawnOnWake {
     /// Replaces the poll state by the result of `to`, and returns the previous state.
-    fn replace_state(&self, to: impl FnOnce(&PollState) -> PollState) -> PollState {
+    fn replace_poll_state(
+        &self,
+        to: impl FnOnce(&InlinePollState) -> InlinePollState,
+    ) -> InlinePollState {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
         let next = to(&state);
         std::mem::replace(&mut state, next)
     }
 }
 
-impl Wake for FirstPollWaker {
+impl Wake for SpawnOnWake {
     fn wake(self: Arc<Self>) {
         self.wake_by_ref();
     }
 
     fn wake_by_ref(self: &Arc<Self>) {
-        let was = self.replace_state(|state| match state {
-            PollState::Polling | PollState::WokenDuringPoll => PollState::WokenDuringPoll,
-            PollState::Parked(_) | PollState::DoneOrSpawned => PollState::DoneOrSpawned,
+        let was = self.replace_poll_state(|state| match state {
+            InlinePollState::Polling | InlinePollState::WokenDuringPoll => {
+                InlinePollState::WokenDuringPoll
+            }
+            InlinePollState::Parked(_) | InlinePollState::DoneOrSpawned => {
+                InlinePollState::DoneOrSpawned
+            }
         });
-        if let PollState::Parked(work) = was {
+        if let InlinePollState::Parked(work) = was {
             // The runtime polls the new task at once, which registers the task's own waker in place
             // of this waker.
             self.runtime.spawn(work);
@@ -59,22 +66,24 @@ impl Wake for FirstPollWaker {
 
 /// Polls `work` on this thread. If it has to wait, it continues as a task of the runtime after its
 /// first wake.
-pub fn begin(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
+pub fn poll_inline_then_spawn(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
     let _entered = runtime.enter();
-    let mut work: Work = Box::pin(work);
-    let begun = Arc::new(FirstPollWaker {
+    let mut work: BoxedTaskFuture = Box::pin(work);
+    let begun = Arc::new(SpawnOnWake {
         runtime: runtime.clone(),
-        state: Mutex::new(PollState::Polling),
+        state: Mutex::new(InlinePollState::Polling),
     });
     let waker = Waker::from(Arc::clone(&begun));
     if let Poll::Ready(()) = work.as_mut().poll(&mut Context::from_waker(&waker)) {
-        begun.replace_state(|_| PollState::DoneOrSpawned);
+        begun.replace_poll_state(|_| InlinePollState::DoneOrSpawned);
         return;
     }
     let mut work = Some(work);
-    begun.replace_state(|state| match state {
-        PollState::Polling => work.take().map_or(PollState::DoneOrSpawned, PollState::Parked),
-        _ => PollState::DoneOrSpawned,
+    begun.replace_poll_state(|state| match state {
+        InlinePollState::Polling => {
+            work.take().map_or(InlinePollState::DoneOrSpawned, InlinePollState::Parked)
+        }
+        _ => InlinePollState::DoneOrSpawned,
     });
     if let Some(work) = work {
         runtime.spawn(work);
@@ -95,7 +104,7 @@ mod tests {
         let runtime = tokio::runtime::Runtime::new().expect("a runtime");
         let done = Arc::new(AtomicUsize::new(0));
         let counter = Arc::clone(&done);
-        begin(runtime.handle(), async move {
+        poll_inline_then_spawn(runtime.handle(), async move {
             counter.fetch_add(1, Ordering::Relaxed);
         });
         assert_eq!(done.load(Ordering::Relaxed), 1);
@@ -126,7 +135,7 @@ mod tests {
             let (first, answer) = oneshot::channel();
             let (second, other) = oneshot::channel();
             let (give, done) = (give.clone(), done.clone());
-            begin(runtime.handle(), async move {
+            poll_inline_then_spawn(runtime.handle(), async move {
                 let _ = give.send(first);
                 if n % 3 == 0 {
                     let _ = give.send(second);

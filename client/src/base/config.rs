@@ -4,12 +4,12 @@ use std::time::Duration;
 
 /// The default of [`Config::write_buffer_bytes`].
 const WRITE_BUFFER_BYTES_DEFAULT: usize = 64 << 20;
-/// The default of [`Config::write_window`].
-const WRITE_WINDOW_DEFAULT: usize = 16;
+/// The default of [`Config::writes_in_flight_max`].
+const WRITES_IN_FLIGHT_DEFAULT: usize = 16;
 /// The default of [`Config::read_cache_bytes`].
 const READ_CACHE_BYTES_DEFAULT: usize = 64 << 20;
-/// The default of [`Config::timeout`].
-const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
+/// The default of [`Config::call_timeout`].
+const CALL_TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
 /// How long a write waits for space on full data nodes while no flush to S3 makes progress. Then
 /// the write fails with ENOSPC.
 pub(crate) const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -33,52 +33,52 @@ pub struct Config {
     pub write_buffer_bytes: usize,
     /// Size in bytes at which a buffered range of written data (a segment) is sent to a data node.
     /// Must divide the size of a chunk.
-    pub segment_bytes: usize,
+    pub write_segment_bytes: usize,
     /// Maximum number of write requests in flight to data nodes, over all files.
-    pub write_window: usize,
+    pub writes_in_flight_max: usize,
     /// Age at which buffered data and attribute changes are sent without an fsync or close.
-    pub write_age_max: Duration,
+    pub write_back_delay: Duration,
     /// Maximum number of bytes of readahead data in memory, over all files.
     pub read_cache_bytes: usize,
     /// Maximum number of bytes that readahead fetches beyond the current read, in one file.
-    pub read_window_bytes: u64,
+    pub readahead_window_bytes: u64,
     /// Size in bytes of one readahead request. Must divide the size of a chunk.
-    pub read_block_bytes: u64,
+    pub readahead_request_bytes: u64,
     /// How long a call waits for servers before it fails with EIO. Must be longer than a leader
     /// election and a data node's restart.
-    pub timeout: Duration,
+    pub call_timeout: Duration,
     /// Whether system calls in a delegated directory may return before their changes are durable.
     /// This applies to creates, closes of small new files, removals and changes of attributes
     /// (docs/change/PROTOCOL.md, R143). A mount turns this on.
-    pub queues_changes: bool,
+    pub queues_metadata_changes: bool,
     /// Maximum age of the leader's last comparison of a file with its S3 object, for an open that
     /// uses a cached lease. After that, the open sends a request, so that changes by other S3 tools
     /// are noticed.
-    pub compare_age_max: Duration,
+    pub s3_revalidation_interval: Duration,
     /// Whether the client caches the bytes of small files after their close, while their leases
     /// last. A mount turns this off, because the kernel's page cache has the bytes.
-    pub keeps_small_files: bool,
-    /// Whether the client is in the process-wide list that [`crate::Cluster::close_all`] closes. A
+    pub caches_closed_small_files: bool,
+    /// Whether the client is in the process-wide list that [`crate::Cluster::close_all_sessions_in_process`] closes. A
     /// program that forks should turn this off: the child could inherit the list's lock while it is
     /// held.
-    pub is_listed: bool,
+    pub is_in_global_client_list: bool,
 }
 
 impl Default for Config {
     fn default() -> Self {
         Self {
             write_buffer_bytes: WRITE_BUFFER_BYTES_DEFAULT,
-            segment_bytes: 1 << 20,
-            write_window: WRITE_WINDOW_DEFAULT,
-            write_age_max: Duration::from_secs(1),
+            write_segment_bytes: 1 << 20,
+            writes_in_flight_max: WRITES_IN_FLIGHT_DEFAULT,
+            write_back_delay: Duration::from_secs(1),
             read_cache_bytes: READ_CACHE_BYTES_DEFAULT,
-            read_window_bytes: 8 << 20,
-            read_block_bytes: 1 << 20,
-            timeout: TIMEOUT_DEFAULT,
-            queues_changes: false,
-            compare_age_max: Duration::from_secs(1),
-            keeps_small_files: true,
-            is_listed: true,
+            readahead_window_bytes: 8 << 20,
+            readahead_request_bytes: 1 << 20,
+            call_timeout: CALL_TIMEOUT_DEFAULT,
+            queues_metadata_changes: false,
+            s3_revalidation_interval: Duration::from_secs(1),
+            caches_closed_small_files: true,
+            is_in_global_client_list: true,
         }
     }
 }

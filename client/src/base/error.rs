@@ -1,6 +1,6 @@
 //! Errors of the library, each with one errno.
 
-use ebb_dataplane_protocol::{RequestId, Status};
+use ebb_dataplane_protocol::{ReplyStatus, RequestId};
 use ebb_metaplane_protocol::{FsError, Response};
 use ebb_rpc::RpcError;
 
@@ -109,7 +109,7 @@ impl ClientError {
 
     /// Adds the request's id to the errors that an operator may have to trace. The servers' logs
     /// have the same id.
-    pub(crate) fn of_request(self, id: RequestId) -> Self {
+    pub(crate) fn with_request_id(self, id: RequestId) -> Self {
         let named = |why: String| format!("{why} (request {id})");
         match self {
             Self::Metadata(why) => Self::Metadata(named(why)),
@@ -125,7 +125,7 @@ impl ClientError {
 
     /// Whether the cluster refuses this client, because the client's key, token or wire version is
     /// wrong. Retries fail until that setting is corrected.
-    pub fn is_client_refused(&self) -> bool {
+    pub fn is_auth_or_version_error(&self) -> bool {
         matches!(self, Self::WrongKey(_) | Self::WireVersion(_) | Self::Fs(FsError::Denied(_)))
     }
 
@@ -142,7 +142,7 @@ impl ClientError {
 
 /// Builds the error for a reply whose type doesn't match the request. The cause is a bug, or a
 /// server of another version.
-pub(crate) fn unexpected(response: &Response) -> ClientError {
+pub(crate) fn unexpected_reply_error(response: &Response) -> ClientError {
     let kind = match response {
         Response::Op(_) | Response::Leased(..) => "an operation",
         Response::Query(_) => "a query",
@@ -159,7 +159,7 @@ impl From<RpcError> for ClientError {
         match e {
             RpcError::WrongKey { .. } => Self::WrongKey(e.to_string()),
             RpcError::WireVersion { .. } => Self::WireVersion(e.to_string()),
-            RpcError::Status { status: Status::Forbidden, message, .. } => {
+            RpcError::Status { status: ReplyStatus::Forbidden, message, .. } => {
                 FsError::Denied(message).into()
             }
             other => Self::Metadata(other.to_string()),

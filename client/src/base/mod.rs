@@ -12,10 +12,10 @@ pub(crate) mod deadline;
 pub(crate) mod error;
 pub(crate) mod stats;
 
-use ebb_metaplane_protocol::attr::Time;
+use ebb_metaplane_protocol::attr::UnixNanos;
 
 /// The current wall-clock time of this machine, in nanoseconds since the Unix epoch.
-pub(crate) fn now() -> Time {
+pub(crate) fn now() -> UnixNanos {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
-    Time(since.map_or(0, |d| i64::try_from(d.as_nanos()).unwrap_or(i64::MAX)))
+    UnixNanos(since.map_or(0, |d| i64::try_from(d.as_nanos()).unwrap_or(i64::MAX)))
 }

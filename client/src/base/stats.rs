@@ -9,7 +9,7 @@ use std::time::Instant;
 
 /// The totals of a client's requests of one kind: number, latency and bytes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Requests {
+pub struct ClientRequestStats {
     /// The number of requests.
     pub count: u64,
     /// The sum of the requests' latencies, in µs.
@@ -18,8 +18,8 @@ pub struct Requests {
     pub bytes: u64,
 }
 
-impl Requests {
-    fn since(self, earlier: Self) -> Self {
+impl ClientRequestStats {
+    fn delta_since(self, earlier: Self) -> Self {
         Self {
             count: self.count.saturating_sub(earlier.count),
             total_us: self.total_us.saturating_sub(earlier.total_us),
@@ -32,19 +32,19 @@ impl Requests {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientStats {
     /// Read-only requests that were sent to the metadata leader.
-    pub leader_queries: Requests,
+    pub leader_queries: ClientRequestStats,
     /// Requests that change metadata and were sent to the metadata leader.
-    pub leader_changes: Requests,
+    pub leader_changes: ClientRequestStats,
     /// Reads sent to data nodes. Prefetches of small files that are sent together count as one
     /// read.
-    pub node_reads: Requests,
+    pub node_reads: ClientRequestStats,
     /// Writes sent to data nodes.
-    pub node_writes: Requests,
+    pub node_writes: ClientRequestStats,
     /// Reads that missed the data node's cache. The node fetched the data from S3, or from the node
     /// that held the data before the cluster was resized.
-    pub s3_reads: Requests,
+    pub s3_reads: ClientRequestStats,
     /// Waits for the flush of a write-through file to S3.
-    pub s3_stores: Requests,
+    pub s3_stores: ClientRequestStats,
     /// Look-ups that the cache of names and attributes answered.
     pub metadata_hits: u64,
     /// Look-ups that the cache of names and attributes could not answer.
@@ -70,14 +70,14 @@ impl ClientStats {
     /// The difference between these stats and an `earlier` sample. Buffer sizes are not subtracted:
     /// they are those of `self`.
     #[must_use]
-    pub fn since(&self, earlier: &Self) -> Self {
+    pub fn delta_since(&self, earlier: &Self) -> Self {
         Self {
-            leader_queries: self.leader_queries.since(earlier.leader_queries),
-            leader_changes: self.leader_changes.since(earlier.leader_changes),
-            node_reads: self.node_reads.since(earlier.node_reads),
-            node_writes: self.node_writes.since(earlier.node_writes),
-            s3_reads: self.s3_reads.since(earlier.s3_reads),
-            s3_stores: self.s3_stores.since(earlier.s3_stores),
+            leader_queries: self.leader_queries.delta_since(earlier.leader_queries),
+            leader_changes: self.leader_changes.delta_since(earlier.leader_changes),
+            node_reads: self.node_reads.delta_since(earlier.node_reads),
+            node_writes: self.node_writes.delta_since(earlier.node_writes),
+            s3_reads: self.s3_reads.delta_since(earlier.s3_reads),
+            s3_stores: self.s3_stores.delta_since(earlier.s3_stores),
             metadata_hits: self.metadata_hits.saturating_sub(earlier.metadata_hits),
             metadata_misses: self.metadata_misses.saturating_sub(earlier.metadata_misses),
             recalls: self.recalls.saturating_sub(earlier.recalls),
@@ -87,7 +87,9 @@ impl ClientStats {
 
     /// All request counters as rows for a table: who received the requests, their kind, and the
     /// totals.
-    pub fn requests(&self) -> [(&'static str, &'static str, Requests); 6] {
+    pub fn request_stats_by_target_and_kind(
+        &self,
+    ) -> [(&'static str, &'static str, ClientRequestStats); 6] {
         [
             ("leader", "query", self.leader_queries),
             ("leader", "change", self.leader_changes),
@@ -99,37 +101,38 @@ impl ClientStats {
     }
 }
 
-/// The atomic counters for one kind of request. [`Requests`] is a snapshot of them.
+/// The atomic counters for one kind of request. [`ClientRequestStats`] is a snapshot of them.
 #[derive(Debug, Default)]
-pub(crate) struct Counter {
-    count: AtomicU64,
-    total_us: AtomicU64,
-    bytes: AtomicU64,
+pub(crate) struct ClientRequestCounters {
+    request_count: AtomicU64,
+    total_latency_us: AtomicU64,
+    file_data_bytes: AtomicU64,
 }
 
-impl Counter {
+impl ClientRequestCounters {
     /// Counts a request that was sent at `sent`, has just ended, and carried `bytes` of file data.
-    pub(crate) fn add(&self, sent: Instant, bytes: u64) {
-        self.count.fetch_add(1, Relaxed);
-        self.total_us.fetch_add(sent.elapsed().as_micros() as u64, Relaxed);
-        self.bytes.fetch_add(bytes, Relaxed);
+    pub(crate) fn record_request(&self, sent: Instant, bytes: u64) {
+        self.request_count.fetch_add(1, Relaxed);
+        self.total_latency_us.fetch_add(sent.elapsed().as_micros() as u64, Relaxed);
+        self.file_data_bytes.fetch_add(bytes, Relaxed);
     }
 
-    pub(crate) fn read(&self) -> Requests {
-        let [count, total_us, bytes] = [&self.count, &self.total_us, &self.bytes];
+    pub(crate) fn snapshot(&self) -> ClientRequestStats {
+        let [count, total_us, bytes] =
+            [&self.request_count, &self.total_latency_us, &self.file_data_bytes];
         let (count, total_us) = (count.load(Relaxed), total_us.load(Relaxed));
-        Requests { count, total_us, bytes: bytes.load(Relaxed) }
+        ClientRequestStats { count, total_us, bytes: bytes.load(Relaxed) }
     }
 }
 
 /// The counters behind [`ClientStats`].
 #[derive(Debug, Default)]
-pub(crate) struct Counters {
-    pub(crate) leader_queries: Counter,
-    pub(crate) leader_changes: Counter,
-    pub(crate) node_reads: Counter,
-    pub(crate) node_writes: Counter,
-    pub(crate) s3_reads: Counter,
-    pub(crate) s3_stores: Counter,
+pub(crate) struct ClientStatsCounters {
+    pub(crate) leader_queries: ClientRequestCounters,
+    pub(crate) leader_mutations: ClientRequestCounters,
+    pub(crate) data_node_reads: ClientRequestCounters,
+    pub(crate) data_node_writes: ClientRequestCounters,
+    pub(crate) s3_reads: ClientRequestCounters,
+    pub(crate) write_through_flushes: ClientRequestCounters,
     pub(crate) delegation_recalls: AtomicU64,
 }

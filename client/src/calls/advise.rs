@@ -7,7 +7,7 @@ use crate::Result;
 use crate::calls::fs::FileSystem;
 use crate::open::file::FileHandle;
 use crate::open::inode::OpenInode;
-use crate::open::readahead::{Pattern, PatternDetector};
+use crate::open::readahead::{ReadPattern, ReadPatternDetector};
 use crate::open::transfer;
 use ebb_dataplane_protocol::{CHUNK_BYTES, ChunkIndex};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -41,9 +41,9 @@ pub enum Advice {
 }
 
 impl FileSystem {
-    /// Creates a [`Reader`] for an open file, which reads without the client's readahead.
-    pub fn reader(&self, handle: FileHandle) -> Result<Reader> {
-        Ok(Reader(Arc::clone(&self.file(handle)?.inode)))
+    /// Creates a [`NoReadaheadReader`] for an open file, which reads without the client's readahead.
+    pub fn reader_without_readahead(&self, handle: FileHandle) -> Result<NoReadaheadReader> {
+        Ok(NoReadaheadReader(Arc::clone(&self.file(handle)?.inode)))
     }
 
     /// Takes advice for an open file, and returns at once. [`Advice::WillNeed`] and
@@ -55,23 +55,27 @@ impl FileSystem {
     pub fn advise(&self, handle: FileHandle, range: Range<u64>, advice: Advice) -> Result<()> {
         let file = self.file(handle)?;
         let reads = |pattern| {
-            let mut detector = file.detector.lock().unwrap_or_else(PoisonError::into_inner);
-            *detector = PatternDetector::of(pattern);
+            let mut detector =
+                file.read_pattern_detector.lock().unwrap_or_else(PoisonError::into_inner);
+            *detector = ReadPatternDetector::with_advised_pattern(pattern);
         };
         match advice {
-            Advice::Normal => reads(Pattern::Unknown),
-            Advice::Sequential => reads(Pattern::Sequential),
-            Advice::Random => reads(Pattern::Random),
+            Advice::Normal => reads(ReadPattern::Unknown),
+            Advice::Sequential => reads(ReadPattern::Sequential),
+            Advice::Random => reads(ReadPattern::Random),
             Advice::Exactly => {
                 let is_whole = range.start == 0 && range.end >= file.inode.state().size();
-                reads(Pattern::CallerReadsAhead { to_end: is_whole });
+                reads(ReadPattern::CallerReadsAhead { to_end: is_whole });
             }
             Advice::WillNeed => spawn_prefetch(&file.inode, range),
             Advice::DontNeed => {
-                let content = file.inode.state().content.take();
-                content.and_then(|c| self.shared.cluster.leased.contents.take(&c.version));
-                let freed = file.inode.state().blocks.invalidate(range.start, range.end);
-                self.shared.read_budget.give(freed as usize);
+                let content = file.inode.state().cached_content.take();
+                content.and_then(|c| {
+                    self.state.cluster.metadata_cache.small_file_cache.remove(&c.file_attr)
+                });
+                let freed =
+                    file.inode.state().readahead_blocks.invalidate_range(range.start, range.end);
+                self.state.read_budget.release(freed as usize);
             }
         }
         Ok(())
@@ -81,26 +85,33 @@ impl FileSystem {
 /// Reads an open file without readahead, for a caller that schedules its own reads in advance. The
 /// reader works until the file's last close.
 #[derive(Clone)]
-pub struct Reader(Arc<OpenInode>);
+pub struct NoReadaheadReader(Arc<OpenInode>);
 
-impl std::fmt::Debug for Reader {
+impl std::fmt::Debug for NoReadaheadReader {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_tuple("Reader").field(&self.0.id).finish()
     }
 }
 
-impl Reader {
+impl NoReadaheadReader {
     /// Reads a range of bytes. Returns fewer bytes only at the end of the file.
     pub async fn read(&self, range: Range<u64>) -> Result<bytes::Bytes> {
-        let detector = PatternDetector::of(Pattern::CallerReadsAhead { to_end: false }).into();
+        let detector = ReadPatternDetector::with_advised_pattern(ReadPattern::CallerReadsAhead {
+            to_end: false,
+        })
+        .into();
         self.0.read(&detector, range.start, range.end.saturating_sub(range.start)).await
     }
 
     /// Whether the file still has `size` bytes, and no handle of this client has it open for
     /// writing.
-    pub fn is_unchanged(&self, size: u64) -> bool {
+    pub fn is_unmodified_at_size(&self, size: u64) -> bool {
         let state = self.0.state();
-        state.size() == size && !state.phases.keys().any(|file| FileHandle(*file).is_for_writing())
+        state.size() == size
+            && !state
+                .registrations_by_open_file
+                .keys()
+                .any(|file| FileHandle(*file).is_for_writing())
     }
 
     /// Returns when the nodes have fetched the whole file from S3.
@@ -112,9 +123,9 @@ impl Reader {
 
 fn spawn_prefetch(inode: &Arc<OpenInode>, range: Range<u64>) {
     let end = range.end.min(inode.state().size());
-    let Ok(one) = Arc::clone(&inode.shared.prefetch_permits).try_acquire_owned() else { return };
+    let Ok(one) = Arc::clone(&inode.fs_state.prefetch_permits).try_acquire_owned() else { return };
     let weak = Arc::downgrade(inode);
-    inode.shared.runtime.spawn(async move {
+    inode.fs_state.runtime.spawn(async move {
         if let Err(e) = prefetch_all(weak, range.start..end).await {
             tracing::debug!(error = %e, "could not fetch data that will be needed");
         }
@@ -135,7 +146,7 @@ async fn prefetch_all(inode: Weak<OpenInode>, range: Range<u64>) -> Result<()> {
 /// closed meanwhile.
 async fn prefetch(inode: Weak<OpenInode>, part: Range<u64>) -> Result<()> {
     match inode.upgrade() {
-        Some(inode) => transfer::prefetch(&inode, part.start, part.end).await,
+        Some(inode) => transfer::prefetch_chunk_range(&inode, part.start, part.end).await,
         None => Ok(()),
     }
 }
@@ -143,7 +154,7 @@ async fn prefetch(inode: Weak<OpenInode>, part: Range<u64>) -> Result<()> {
 fn split_at_chunks(start: u64, end: u64) -> impl Iterator<Item = Range<u64>> {
     let mut at = start;
     std::iter::from_fn(move || {
-        let part = at..end.min(ChunkIndex::of_offset(at).start() + u64::from(CHUNK_BYTES));
+        let part = at..end.min(ChunkIndex::of_offset(at).start_offset() + u64::from(CHUNK_BYTES));
         at = part.end;
         (part.start < part.end).then_some(part)
     })

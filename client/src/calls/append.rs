@@ -1,30 +1,30 @@
-//! Calls that write at the current end of a file ([`crate::open::append`]).
+//! Calls that write at the current end of a file ([`crate::open::append_returning_offset`]).
 
 use crate::Result;
 use crate::calls::fs::FileSystem;
-use crate::open::append::Appended;
+use crate::open::append::AppendResult;
 use crate::open::file::FileHandle;
 
 impl FileSystem {
     /// Copies a write to the end of a file into the buffer, if that needs no waiting. `Ok(None)`:
-    /// nothing was copied, use [`Self::append`]. Never blocks.
-    pub fn try_append(&self, handle: FileHandle, data: &[u8]) -> Result<Option<Appended>> {
-        self.file_to_write(handle)?.inode.try_append(data)
+    /// nothing was copied, use [`Self::append_returning_offset`]. Never blocks.
+    pub fn try_append(&self, handle: FileHandle, data: &[u8]) -> Result<Option<AppendResult>> {
+        self.writable_file(handle)?.inode.try_append(data)
     }
 
     /// Writes `data` at the current end of a file, and returns the offset at which it was written.
     /// `data` must fit into the write buffer. Like [`Self::write`], this returns when the data is
     /// buffered.
-    pub async fn append(&self, handle: FileHandle, data: &[u8]) -> Result<u64> {
-        let file = self.file_to_write(handle)?;
+    pub async fn append_returning_offset(&self, handle: FileHandle, data: &[u8]) -> Result<u64> {
+        let file = self.writable_file(handle)?;
         loop {
-            let changed = file.inode.changed.notified();
+            let changed = file.inode.write_or_truncate_finished.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
             if let Some(appended) = file.inode.try_append(data)? {
                 return Ok(appended.offset);
             }
-            file.inode.acquire_append_claim().await?;
+            file.inode.acquire_append_lock().await?;
             if file.inode.state().is_truncating {
                 changed.await;
             } else {

@@ -4,12 +4,12 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
-use crate::known::contents::Content;
-use crate::known::leased::{OpenLease, Opening};
-use crate::lease::LeasedOpen;
-use crate::open::file::OpenedFile;
-use crate::open::grant::GrantState;
-use crate::open::phase::Phase;
+use crate::known::contents::CachedFileContent;
+use crate::known::leased::{OpenFileLease, ReadOpenPlan};
+use crate::lease::FileOpenedUnderLease;
+use crate::open::file::OpenResult;
+use crate::open::grant::CachedAccessGrant;
+use crate::open::phase::RegistrationAtLeader;
 use crate::open::prefetch::prefetch_small_files;
 use bytes::Bytes;
 use ebb_dataplane_protocol::InodeId;
@@ -19,23 +19,28 @@ use std::sync::atomic::Ordering::Relaxed;
 
 /// After this many opens in a row without a read, the bytes of small files are no longer
 /// prefetched. The kernel probably serves the reads from its page cache.
-const OPENS_WITHOUT_READ_MAX: u32 = 4;
+const UNREAD_OPENS_TO_STOP_PREFETCH: u32 = 4;
 
 impl FileSystem {
     /// Opens a file for reading under an open lease, which needs no entry in the metadata log.
     /// `None`: that isn't possible, and the caller must open the file with a handle.
-    pub(crate) async fn open_under_lease(&self, inode: InodeId) -> Result<Option<OpenedFile>> {
-        let cluster = &self.shared.cluster;
-        let (session, epoch) = cluster.session.current();
+    pub(crate) async fn open_with_open_lease(&self, inode: InodeId) -> Result<Option<OpenResult>> {
+        let cluster = &self.state.cluster;
+        let (session, epoch) = cluster.session.id_and_epoch();
         // If the file is in a delegated directory, drops what the delegation knows of the file, so
         // that the leader is asked from now on. Only the leader's grant has the file's inline data,
         // and the open may find that the S3 object was replaced.
-        cluster.queue().core.forget(inode);
-        let unread = self.shared.opens_since_last_read.fetch_add(1, Relaxed);
-        let (ticket, ahead) = match cluster.leased.open(inode, cluster.config.compare_age_max) {
-            Opening::Cached(leased_open) => return Ok(self.register_leased(*leased_open)),
-            Opening::Fetch(ticket, ahead) => (ticket, ahead),
-            Opening::NoLease => return Ok(None),
+        cluster.lock_change_queue().delegations.invalidate_cached_inode(inode);
+        let unread = self.state.opens_since_last_read.fetch_add(1, Relaxed);
+        let (ticket, ahead) = match cluster
+            .metadata_cache
+            .plan_read_open(inode, cluster.config.s3_revalidation_interval)
+        {
+            ReadOpenPlan::Cached(leased_open) => {
+                return Ok(self.register_file_with_open_lease(*leased_open));
+            }
+            ReadOpenPlan::Fetch(ticket, ahead) => (ticket, ahead),
+            ReadOpenPlan::NoLease => return Ok(None),
         };
         let mut fetched = match cluster.query_in_session(session, Query::Fetch(inode, ahead)).await
         {
@@ -43,100 +48,113 @@ impl FileSystem {
             Ok(_) | Err(ClientError::Fs(FsError::SessionExpired)) => return Ok(None),
             Err(e) => return Err(e),
         };
-        let leased_open = cluster.leased.store_fetched(ticket, &mut fetched);
-        if !fetched.prefetch.is_empty() && unread < OPENS_WITHOUT_READ_MAX {
-            fetched.prefetch.splice(..0, leased_open.iter().map(|own| own.file.clone()));
-            prefetch_small_files(&self.shared, &fetched.prefetch, epoch);
+        let leased_open = cluster.metadata_cache.store_open_reply(ticket, &mut fetched);
+        if !fetched.prefetched_files.is_empty() && unread < UNREAD_OPENS_TO_STOP_PREFETCH {
+            fetched
+                .prefetched_files
+                .splice(..0, leased_open.iter().map(|own| own.attr_and_grant.clone()));
+            prefetch_small_files(&self.state, &fetched.prefetched_files, epoch);
         }
-        Ok(leased_open.and_then(|leased_open| self.register_leased(leased_open)))
+        Ok(leased_open.and_then(|leased_open| self.register_file_with_open_lease(leased_open)))
     }
 
     /// Looks a name up and opens its file under a lease, with one request. `None`: the caller must
     /// look the name up and open the file in the usual way. The name may be cached by now.
-    pub(crate) async fn open_name_under_lease(
+    pub(crate) async fn open_name_with_open_lease(
         &self,
         dir: InodeId,
         name: &[u8],
-    ) -> Result<Option<OpenedFile>> {
-        let cluster = &self.shared.cluster;
-        let (session, _) = cluster.session.current();
+    ) -> Result<Option<OpenResult>> {
+        let cluster = &self.state.cluster;
+        let (session, _) = cluster.session.id_and_epoch();
         let query = Query::FetchName { parent: dir, name: name.to_vec() };
         let is_known =
-            cluster.synthetic_path(dir).is_some() || cluster.cached_reply(&query).is_some();
+            cluster.synthetic_dir_path(dir).is_some() || cluster.cached_reply(&query).is_some();
         if is_known {
             return Ok(None);
         }
-        let asked = cluster.leased.begin_query();
+        let asked = cluster.metadata_cache.mark_request_start();
         match cluster.query_in_session(session, query.clone()).await? {
             QueryReply::Fetched(Some(mut fetched)) => {
-                let leased_open = cluster.leased.store_named(asked, dir, name, &mut fetched);
-                Ok(leased_open.and_then(|leased_open| self.register_leased(leased_open)))
+                let leased_open =
+                    cluster.metadata_cache.store_open_by_name_reply(asked, dir, name, &mut fetched);
+                Ok(leased_open
+                    .and_then(|leased_open| self.register_file_with_open_lease(leased_open)))
             }
-            reply => cluster.leased.store(asked, &query, reply).map(|_| None),
+            reply => cluster.metadata_cache.store_query_reply(asked, &query, reply).map(|_| None),
         }
     }
 
     /// All bytes of a file, if the cache has them. `None` for an open file, which may have newer
     /// writes.
     pub(crate) fn cached_bytes(&self, inode: InodeId) -> Option<Bytes> {
-        let (cluster, is_open) = (&self.shared.cluster, self.shared.inode(inode).is_some());
-        let bytes = (!is_open)
-            .then(|| cluster.leased.small_file_bytes(inode, cluster.config.compare_age_max))??;
-        self.shared.opens_since_last_read.store(0, Relaxed);
+        let (cluster, is_open) = (&self.state.cluster, self.state.inode(inode).is_some());
+        let bytes = (!is_open).then(|| {
+            cluster
+                .metadata_cache
+                .small_file_content(inode, cluster.config.s3_revalidation_interval)
+        })??;
+        self.state.opens_since_last_read.store(0, Relaxed);
         Some(bytes)
     }
 
     /// Registers an open file that uses an open lease instead of a handle. `None`: the lease was
     /// recalled meanwhile, or there is a new leader.
-    fn register_leased(
+    fn register_file_with_open_lease(
         &self,
-        LeasedOpen { file, lease, ticket }: LeasedOpen,
-    ) -> Option<OpenedFile> {
-        let (cluster, id) = (&self.shared.cluster, file.attr.inode);
-        let (session, epoch) = cluster.session.current();
-        let grant = GrantState::new(file.grant, epoch).ok().filter(|g| g.grant.session == session);
+        FileOpenedUnderLease { attr_and_grant: file, lease, request_start }: FileOpenedUnderLease,
+    ) -> Option<OpenResult> {
+        let (cluster, id) = (&self.state.cluster, file.attr.inode);
+        let (session, epoch) = cluster.session.id_and_epoch();
+        let grant = CachedAccessGrant::new(file.grant, epoch)
+            .ok()
+            .filter(|g| g.decoded_grant.session == session);
         let Some(grant) = grant else {
-            cluster.leased.end_open_lease(id);
+            cluster.metadata_cache.end_open_lease(id);
             return None;
         };
-        let content = match grant.grant.whole_inline_data() {
+        let content = match grant.decoded_grant.unmodified_inline_data() {
             Some(data) => {
-                let content = Content::of_inline_data(&file.attr, data);
-                if cluster.config.keeps_small_files {
-                    cluster.leased.contents.keep(&content);
+                let content = CachedFileContent::from_inline_data(&file.attr, data);
+                if cluster.config.caches_closed_small_files {
+                    cluster.metadata_cache.small_file_cache.insert(&content);
                 }
                 Some(content)
             }
-            None if cluster.config.keeps_small_files => cluster.leased.contents.of(&file.attr),
-            None => cluster.leased.contents.take(&file.attr),
+            None if cluster.config.caches_closed_small_files => {
+                cluster.metadata_cache.small_file_cache.get_or_insert(&file.attr)
+            }
+            None => cluster.metadata_cache.small_file_cache.remove(&file.attr),
         };
-        let inode = self.attach_open_inode(&file.attr, file.attr.lineage);
+        let inode = self.acquire_open_inode(&file.attr, file.attr.object_lineage);
         {
             let mut state = inode.state();
             state.update_attr(&file.attr);
-            state.content = content;
-            if state.grant.as_ref().is_none_or(|old| grant.is_at_least_as_new_as(old)) {
-                state.grant = Some(Arc::new(grant));
+            state.cached_content = content;
+            if state.access_grant.as_ref().is_none_or(|old| grant.is_at_least_as_new_as(old)) {
+                state.access_grant = Some(Arc::new(grant));
             }
         }
-        let open_lease = OpenLease { lease, ticket };
+        let open_lease = OpenFileLease { lease, request_start };
         let (handle, attr) = self.register_file(
-            self.shared.new_file(false),
+            self.state.allocate_file_handle(false),
             Arc::clone(&inode),
-            Phase::Leased(open_lease),
+            RegistrationAtLeader::Leased(open_lease),
         );
         // The open lease is checked only after the file is registered. So a recall either is seen
         // by this check, or finds the open file.
-        if cluster.session.current().1 == epoch && cluster.leased.may_use(&open_lease, id) {
-            return Some(OpenedFile { handle, attr, created: false });
+        if cluster.session.id_and_epoch().1 == epoch
+            && cluster.metadata_cache.is_open_lease_valid(&open_lease, id)
+        {
+            return Some(OpenResult { handle, attr, created: false });
         }
-        let file = self.shared.files().remove(&handle.0);
+        let file = self.state.open_files_by_handle().remove(&handle.0);
         // Ending the phase releases the open lease, or the handle that a recall may have given the
         // file meanwhile.
         if let Some(file) = file {
-            self.shared.end_phase(&file);
+            self.state.unregister_open_file(&file);
         }
-        self.detach_open_inode(&inode);
+        self.release_open_inode(&inode);
         None
     }
 }

@@ -8,35 +8,42 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
-use crate::journal::call::SystemCall;
-use crate::journal::saved::Record;
+use crate::journal::call::Syscall;
+use crate::journal::saved::ClientJournalRecord;
 use crate::open::file::{FileHandle, OpenFile};
-use crate::open::owners::{LockHolder, Note};
+use crate::open::owners::{LockHolder, LockHolderUpdate};
 use ebb_metaplane_protocol::attr::Attr;
-use ebb_metaplane_protocol::lock::{LOCKED_REASON, Lock, LockMode, Locked};
+use ebb_metaplane_protocol::lock::{
+    ConflictingLock, LockMode, RETRY_REASON_LOCKED, RangeLockRequest,
+};
 use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
 use std::sync::Arc;
 use std::time::Duration;
 
 /// Pause before a lock request is repeated, if the request can't wait at the leader or the cluster
 /// is unreachable.
-const LOCK_RETRY_PAUSE: Duration = Duration::from_millis(50);
+const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Builds the lock request that releases all of `owner`'s locks on a file.
-fn whole_file_unlock(owner: u64) -> Lock {
-    Lock { owner, start: 0, end: u64::MAX, mode: LockMode::Unlock, pid: 0 }
+fn whole_file_unlock(owner: u64) -> RangeLockRequest {
+    RangeLockRequest { owner, first_byte: 0, last_byte: u64::MAX, mode: LockMode::Unlock, pid: 0 }
 }
 
 impl FileSystem {
     /// Locks or unlocks a range of an open file. Without `wait`, returns [`FsError::Locked`] if
-    /// another owner has a conflicting lock. With `wait`, an interrupt of the [`crate::SystemCall`]
+    /// another owner has a conflicting lock. With `wait`, an interrupt of the [`crate::Syscall`]
     /// ends the wait with [`ClientError::Interrupted`]. Returns [`FsError::Deadlock`] if
     /// the owner of a conflicting lock waits for a lock of this owner, directly or through others.
     /// After a lock, returns the file's current attributes; after an unlock, `None`.
-    pub async fn lock(&self, handle: FileHandle, lock: Lock, wait: bool) -> Result<Option<Attr>> {
+    pub async fn lock(
+        &self,
+        handle: FileHandle,
+        lock: RangeLockRequest,
+        wait: bool,
+    ) -> Result<Option<Attr>> {
         let file = self.file(handle)?;
         let inode = &file.inode;
-        let has_some = self.shared.locks.has_locks_of_owner(inode.id, lock.owner);
+        let has_some = self.state.locks.has_locks_of_owner(inode.id, lock.owner);
         if lock.mode == LockMode::Unlock && !has_some {
             return Ok(None);
         }
@@ -44,8 +51,8 @@ impl FileSystem {
         if has_some {
             // Commits first, because the next owner of the lock must see what was written while
             // this owner held it.
-            inode.drain().await;
-            committed = inode.commit().await;
+            inode.drain_write_buffer().await;
+            committed = inode.commit_size_and_attrs().await;
         }
         if lock.mode != LockMode::Unlock {
             committed.clone()?;
@@ -54,48 +61,55 @@ impl FileSystem {
         // already have got the lock. An interrupt must not fail a call whose lock is held, so the
         // first attempt runs as a separate call that can't be interrupted.
         let mut is_held = false;
-        if let Some(call) = SystemCall::current().filter(|call| call.is_repeated) {
+        if let Some(call) = Syscall::current().filter(|call| call.is_resent_by_kernel) {
             let once = Box::pin(self.try_lock(&file, lock, false));
-            is_held = SystemCall::new(call.id(), false).run(once).await.is_ok();
+            is_held = Syscall::new(call.id(), false).scope(once).await.is_ok();
         }
         while !is_held {
             match self.try_lock(&file, lock, wait).await {
-                Err(ClientError::Fs(FsError::Again { why, .. })) if why == LOCKED_REASON => {}
+                Err(ClientError::Fs(FsError::Again { why, .. })) if why == RETRY_REASON_LOCKED => {}
                 Err(ClientError::Fs(FsError::Locked)) if wait => {
-                    tokio::time::sleep(LOCK_RETRY_PAUSE).await
+                    tokio::time::sleep(LOCK_RETRY_DELAY).await
                 }
                 Err(e) => return Err(e),
                 Ok(()) => is_held = true,
             }
         }
         if lock.mode == LockMode::Unlock {
-            file.peek_failure()?;
+            file.peek_write_failure()?;
             return committed.map(|()| None);
         }
         inode.drop_readahead_blocks();
-        self.shared.getattr(inode.id).await.map(Some)
+        self.state.getattr(inode.id).await.map(Some)
     }
 
-    async fn try_lock(&self, file: &OpenFile, lock: Lock, wait: bool) -> Result<()> {
+    async fn try_lock(&self, file: &OpenFile, lock: RangeLockRequest, wait: bool) -> Result<()> {
         let inode = &file.inode;
-        let locks = &self.shared.locks;
-        let locker = LockHolder { owner: lock.owner, file: file.id };
-        let permit = if wait { locks.waits.try_acquire().ok() } else { None };
-        let deadline = self.shared.cluster.deadline();
+        let locks = &self.state.locks;
+        let locker = LockHolder { owner: lock.owner, file_handle: file.id };
+        let permit = if wait { locks.blocking_request_permits.try_acquire().ok() } else { None };
+        let deadline = self.state.cluster.new_call_deadline();
         // The metadata plane ends a session's locks on a file when the session's last handle of the
         // file is released. So each open of the file first gets a real handle.
-        inode.take_handles(deadline).await?;
-        let remote = inode.current_session_handle(false, deadline).await?;
+        inode.acquire_remote_handles(deadline).await?;
+        let remote = inode.get_or_open_remote_handle(false, deadline).await?;
         let op = Op::Lock { inode: inode.id, file: file.id, lock, wait: permit.is_some() };
-        let cluster = &self.shared.cluster;
+        let cluster = &self.state.cluster;
         let send = || {
-            cluster.mutate_without_retry_for(op, Some(remote.epoch), deadline, Some(LOCKED_REASON))
+            cluster.mutate_metadata_no_retry_on(
+                op,
+                Some(remote.session_epoch),
+                deadline,
+                Some(RETRY_REASON_LOCKED),
+            )
         };
         if lock.mode == LockMode::Unlock {
-            let sent = locks.next_number();
+            let sent = locks.allocate_lock_request_number();
             match send().await {
-                Ok(_) if (lock.start, lock.end) == (0, u64::MAX) => {
-                    locks.forget(inode, |other, noted| other.owner == lock.owner && noted < sent);
+                Ok(_) if (lock.first_byte, lock.last_byte) == (0, u64::MAX) => {
+                    locks.remove_holders_without_locks(inode, |other, noted| {
+                        other.owner == lock.owner && noted < sent
+                    });
                 }
                 // `SessionExpired` counts as success, because the locks have ended with the
                 // session.
@@ -106,7 +120,7 @@ impl FileSystem {
         }
         // The lock is recorded before the request is sent: if the reply is lost, the lock may
         // exist, and the close must release it.
-        let note = self.note_lock(file, locker);
+        let note = self.record_lock_holder(file, locker);
         let answer = send().await;
         match &answer {
             // These errors prove that the lock was not granted, so a record that was made only for
@@ -114,23 +128,27 @@ impl FileSystem {
             Err(ClientError::Fs(
                 FsError::Locked | FsError::NoLocks | FsError::Deadlock | FsError::Invalid(_),
             )) => {
-                if note.is_first {
-                    locks.forget(inode, |_, noted| noted == note.number);
+                if note.is_new_holder {
+                    locks.remove_holders_without_locks(inode, |_, noted| {
+                        noted == note.lock_request_number
+                    });
                 }
             }
             Err(ClientError::Fs(FsError::SessionExpired)) => {
                 // The session has expired, and all its locks are lost. The caller tries again; that
                 // attempt fails with ESTALE if the file had locks.
-                return Err(
-                    FsError::Again { retry_after_ms: 0, why: LOCKED_REASON.to_owned() }.into()
-                );
+                return Err(FsError::Again {
+                    retry_after_ms: 0,
+                    why: RETRY_REASON_LOCKED.to_owned(),
+                }
+                .into());
             }
             // Records the lock again, because another thread of the same owner may have unlocked
             // everything, and removed the record, while this request waited.
-            _ => _ = self.note_lock(file, locker),
+            _ => _ = self.record_lock_holder(file, locker),
         }
         if answer.is_ok() {
-            inode.state().lock_epoch = Some(remote.epoch);
+            inode.state().session_epoch_of_file_locks = Some(remote.session_epoch);
         }
         // A killed program doesn't wait for this request, so its file may have been closed already.
         // Then no later close would release the new lock, so it is released here.
@@ -142,16 +160,20 @@ impl FileSystem {
     }
 
     /// Records, in memory and in the journal, that `locker` may hold a lock on the file.
-    fn note_lock(&self, file: &OpenFile, locker: LockHolder) -> Note {
-        let record = Record::Locker { file: locker.file, owner: locker.owner };
-        let entry = || Some(self.shared.cluster.journal.as_ref()?.add(&record));
-        self.shared.locks.note(file.inode.id, locker, entry)
+    fn record_lock_holder(&self, file: &OpenFile, locker: LockHolder) -> LockHolderUpdate {
+        let record = ClientJournalRecord::Locker { file: locker.file_handle, owner: locker.owner };
+        let entry = || Some(self.state.cluster.journal.as_ref()?.add_record(&record));
+        self.state.locks.record_possible_lock_holder(file.inode.id, locker, entry)
     }
 
     /// Returns a lock of another owner that conflicts with `lock`, if there is one (F_GETLK).
-    pub async fn locked(&self, handle: FileHandle, lock: Lock) -> Result<Option<Locked>> {
+    pub async fn find_conflicting_lock(
+        &self,
+        handle: FileHandle,
+        lock: RangeLockRequest,
+    ) -> Result<Option<ConflictingLock>> {
         let file = self.file(handle)?;
-        match self.shared.cluster.query(Query::Locked(file.inode.id, lock)).await? {
+        match self.state.cluster.query(Query::Locked(file.inode.id, lock)).await? {
             QueryReply::Locked(locked) => Ok(locked),
             _ => Err(ClientError::Metadata("no lock in the reply".into())),
         }
@@ -166,11 +188,11 @@ impl FileSystem {
     /// last one (R74). The last close ends the locks that belong to the open file (flock,
     /// F_OFD_SETLK), but the kernel reports that close late. So until [`Self::release`], another
     /// client's attempt to lock the file waits for a moment instead of failing.
-    pub async fn announce_possible_last_close(&self, handle: FileHandle) -> Result<()> {
+    pub async fn notify_leader_of_close(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         let inode = file.inode.id;
-        if self.shared.locks.has_locks_through_file(inode, file.id) {
-            self.shared.cluster.query(Query::AnnounceClose(inode)).await?;
+        if self.state.locks.has_locks_via_handle(inode, file.id) {
+            self.state.cluster.query(Query::AnnounceClose(inode)).await?;
         }
         Ok(())
     }
@@ -180,19 +202,25 @@ impl FileSystem {
     pub(crate) async fn release_locks(&self, file: &OpenFile) {
         let inode = file.inode.id;
         let op = Op::ReleaseLocks { inode, file: file.id };
-        let (cluster, (_, epoch)) = (&self.shared.cluster, self.shared.cluster.session.current());
-        if cluster.mutate(op.clone(), None).await.is_err_and(|error| error.is_outage()) {
+        let (cluster, (_, epoch)) =
+            (&self.state.cluster, self.state.cluster.session.id_and_epoch());
+        if cluster.mutate_metadata(op.clone(), None).await.is_err_and(|error| error.is_outage()) {
             // Retries in the background. The session may outlive the outage, and the locks would
             // stay as long as the file has other handles.
             let cluster = Arc::downgrade(cluster);
             tokio::spawn(async move {
                 while let Some(cluster) = cluster.upgrade().filter(|c| !c.session.is_closed())
-                    && cluster.mutate(op.clone(), Some(epoch)).await.is_err_and(|e| e.is_outage())
+                    && cluster
+                        .mutate_metadata(op.clone(), Some(epoch))
+                        .await
+                        .is_err_and(|e| e.is_outage())
                 {
-                    tokio::time::sleep(LOCK_RETRY_PAUSE).await;
+                    tokio::time::sleep(LOCK_RETRY_DELAY).await;
                 }
             });
         }
-        self.shared.locks.forget(&file.inode, |locker, _| locker.file == file.id);
+        self.state
+            .locks
+            .remove_holders_without_locks(&file.inode, |locker, _| locker.file_handle == file.id);
     }
 }

@@ -5,11 +5,11 @@ use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
 use crate::calls::tmpfile::NewFile;
-use crate::delegated::New;
-use crate::open::file::Owner;
+use crate::delegated::NewInodeSpec;
+use crate::open::file::FileOwner;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::InlineData;
-use ebb_metaplane_protocol::op::{Publish, Replace, Source};
+use ebb_metaplane_protocol::op::{NewFileContentSource, PublishFileRequest, ReplaceCondition};
 use ebb_metaplane_protocol::{Attr, FileKind, FsError, Op};
 use std::time::{Duration, Instant};
 
@@ -26,7 +26,7 @@ impl FileSystem {
     /// wait for that. If this client dies first, neither the file nor any later change exists. If
     /// the queued put fails, each later change and sync fails with [`ClientError::ChangesLost`].
     #[boxed]
-    pub async fn put_small(
+    pub async fn put_small_file(
         &self,
         dir: &Attr,
         name: &[u8],
@@ -34,42 +34,55 @@ impl FileSystem {
         new_file: NewFile,
         wait: bool,
     ) -> Result<Attr> {
-        let NewFile { mode, owner: Owner { uid, gid }, replace } = new_file;
+        let NewFile { mode, owner: FileOwner { uid, gid }, replace_condition } = new_file;
         if data.len() > InlineData::BYTES_MAX {
             return Err(FsError::TooLarge.into());
         }
         // Only a put of a new name can be queued. A conditional put on a version needs an existing
         // file, so it always goes to the leader.
-        if !wait && !matches!(replace, Replace::Version(..)) {
-            let new = New { kind: FileKind::File, mode, uid, gid, inline_data: Some(&data) };
-            let queued = self
-                .queue_change_in_dir(dir.inode, |core, now| core.make(dir.inode, name, new, now));
+        if !wait && !matches!(replace_condition, ReplaceCondition::Version(..)) {
+            let new =
+                NewInodeSpec { kind: FileKind::File, mode, uid, gid, inline_data: Some(&data) };
+            let queued = self.queue_change_in_dir(dir.inode, |core, now| {
+                core.try_queue_create(dir.inode, name, new, now)
+            });
             if let Some(attr) = queued.await? {
                 return Ok(attr);
             }
         }
         let mode = mode & 0o7777;
-        let (cluster, kind) = (&self.shared.cluster, usize::from(dir.in_job));
-        let inline_table_full_until = cluster.queue().inline_table_full_until[kind];
+        let (cluster, kind) = (&self.state.cluster, usize::from(dir.is_in_job_dir));
+        let inline_table_full_until = cluster.lock_change_queue().inline_data_backoff_until[kind];
         if inline_table_full_until.is_none_or(|until| until <= Instant::now()) {
-            let (parent, name, source) =
-                (dir.inode, name.to_vec(), Source::InlineData(InlineData(data.clone())));
-            let op = Op::Publish(Publish { replace, parent, name, mode, uid, gid, source });
-            match self.shared.mutate_for_attr(op).await {
+            let (parent_dir, name, content_source) = (
+                dir.inode,
+                name.to_vec(),
+                NewFileContentSource::InlineData(InlineData(data.clone())),
+            );
+            let op = Op::Publish(PublishFileRequest {
+                replace_condition,
+                parent_dir,
+                name,
+                mode,
+                uid,
+                gid,
+                content_source,
+            });
+            match self.state.mutate_returning_attr(op).await {
                 Err(ClientError::Fs(FsError::TooLarge)) => {
-                    cluster.queue().inline_table_full_until[kind] =
+                    cluster.lock_change_queue().inline_data_backoff_until[kind] =
                         Some(Instant::now() + INLINE_TABLE_FULL_BACKOFF);
                 }
                 result => return result,
             }
         }
-        let handle = Box::pin(self.begin_file(dir, name)).await?.handle;
+        let handle = Box::pin(self.create_tmpfile_to_publish(dir, name)).await?.handle;
         let named = async {
             self.write(handle, 0, &data).await?;
-            self.name_file(handle, dir.inode, name, NewFile { mode, ..new_file }).await
+            self.publish_file(handle, dir.inode, name, NewFile { mode, ..new_file }).await
         };
         let named = Box::pin(named).await;
-        // An error of the release can be ignored: either `name_file` has committed the file, or the
+        // An error of the release can be ignored: either `publish_file` has committed the file, or the
         // caller gets the error in `named`.
         let _ = self.release(handle).await;
         named

@@ -4,18 +4,18 @@
 use crate::Result;
 use crate::base::error::ClientError;
 use crate::calls::fs::FileSystem;
-use crate::open::file::{FileHandle, OpenFlags, OpenedFile, Owner};
+use crate::open::file::{FileHandle, FileOwner, OpenFlags, OpenResult};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, SetAttr, TimeChange};
-use ebb_metaplane_protocol::job::TmpfilePurpose;
-use ebb_metaplane_protocol::object::NewObject;
-use ebb_metaplane_protocol::op::{Publish, Replace, Source};
-use ebb_metaplane_protocol::shards::{shard_of_entry, shard_of_inode};
+use ebb_metaplane_protocol::job::TmpfileDestination;
+use ebb_metaplane_protocol::object::GatewayPutMetadata;
+use ebb_metaplane_protocol::op::{NewFileContentSource, PublishFileRequest, ReplaceCondition};
+use ebb_metaplane_protocol::shards::{shard_of_dir_entry, shard_of_inode};
 use ebb_metaplane_protocol::{FsError, Op};
 
 /// Maximum number of times that a tmpfile is copied to another metadata shard, if its target
 /// directory keeps moving between shards.
-const CROSS_SHARD_COPIES_MAX: usize = 8;
+const CROSS_SHARD_COPY_ATTEMPTS_MAX: usize = 8;
 
 /// The options for a file that appears complete in one step: mode, owner, and what it may replace.
 #[derive(Clone, Copy, Debug)]
@@ -23,57 +23,61 @@ pub struct NewFile {
     /// Permission bits.
     pub mode: u32,
     /// The user and group that own the new file.
-    pub owner: Owner,
+    pub owner: FileOwner,
     /// Which existing file of the same name the new file may replace.
-    pub replace: Replace,
+    pub replace_condition: ReplaceCondition,
 }
 
 impl FileSystem {
-    /// Creates a tmpfile for [`Self::name_file`], and opens it for writing. Until it has a name, no
+    /// Creates a tmpfile for [`Self::publish_file`], and opens it for writing. Until it has a name, no
     /// other client can see it. If the handle is released before that, the file is removed.
     ///
     /// `dir` and `name` choose the file's metadata shard. They should be where the file will get
     /// its name, or the name of a directory that is created later and will contain the file.
-    pub async fn begin_file(&self, dir: &Attr, name: &[u8]) -> Result<OpenedFile> {
-        self.reserve_tmpfile(TmpfilePurpose::of(dir), dir.inode, name).await
+    pub async fn create_tmpfile_to_publish(&self, dir: &Attr, name: &[u8]) -> Result<OpenResult> {
+        self.create_tmpfile_at_leader(TmpfileDestination::from_dir_attr(dir), dir.inode, name).await
     }
 
-    /// Gives a file of [`Self::begin_file`] its name, after everything written is durable. Other
+    /// Gives a file of [`Self::create_tmpfile_to_publish`] its name, after everything written is durable. Other
     /// clients see the complete file at once, in the place of an existing one if `new.replace`
     /// allows it. Returns the file's attributes. The name is durable when this returns.
-    pub async fn name_file(
+    pub async fn publish_file(
         &self,
         handle: FileHandle,
         parent: InodeId,
         name: &[u8],
         new: NewFile,
     ) -> Result<Attr> {
-        self.name_tmpfile(handle, parent, name, new, None).await
+        self.publish_tmpfile_across_shards(handle, parent, name, new, None).await
     }
 
-    /// Like [`Self::name_file`]. `object` has the etag and the headers of a PUT through the
+    /// Like [`Self::publish_file`]. `object` has the etag and the headers of a PUT through the
     /// gateway.
-    pub(crate) async fn name_tmpfile(
+    pub(crate) async fn publish_tmpfile_across_shards(
         &self,
         handle: FileHandle,
         parent: InodeId,
         name: &[u8],
         new: NewFile,
-        object: Option<&NewObject>,
+        object: Option<&GatewayPutMetadata>,
     ) -> Result<Attr> {
-        let mut named = self.publish_tmpfile(handle, parent, name, new, object).await;
-        let shard = |file| shard_of_inode(file, self.shared.cluster.meta.shards());
+        let mut named = self.publish_tmpfile_in_own_shard(handle, parent, name, new, object).await;
+        let shard = |file| shard_of_inode(file, self.state.cluster.meta.shard_count());
         let mut refused = self.inode_of(handle)?;
         // EXDEV means that the directory is in another metadata shard than the tmpfile. Then the
         // file is copied to a tmpfile in that shard, and the copy gets the name.
-        for _ in 0..CROSS_SHARD_COPIES_MAX {
+        for _ in 0..CROSS_SHARD_COPY_ATTEMPTS_MAX {
             let Err(ClientError::Fs(FsError::CrossDevice)) = named else { break };
-            let copy = self.reserve_tmpfile(TmpfilePurpose::Bucket, parent, name).await?;
+            let copy =
+                self.create_tmpfile_at_leader(TmpfileDestination::Bucket, parent, name).await?;
             let has_moved = shard(copy.attr.inode) != shard(refused);
             refused = copy.attr.inode;
             if has_moved {
                 named = match Box::pin(self.copy_content(handle, copy.handle)).await {
-                    Ok(_) => self.publish_tmpfile(copy.handle, parent, name, new, object).await,
+                    Ok(_) => {
+                        self.publish_tmpfile_in_own_shard(copy.handle, parent, name, new, object)
+                            .await
+                    }
                     Err(e) => Err(e),
                 };
             }
@@ -87,52 +91,60 @@ impl FileSystem {
         named
     }
 
-    async fn publish_tmpfile(
+    async fn publish_tmpfile_in_own_shard(
         &self,
         handle: FileHandle,
-        parent: InodeId,
+        parent_dir: InodeId,
         name: &[u8],
         new: NewFile,
-        object: Option<&NewObject>,
+        object: Option<&GatewayPutMetadata>,
     ) -> Result<Attr> {
-        let NewFile { mode, owner: Owner { uid, gid }, replace } = new;
-        let file = self.file_to_write(handle)?;
+        let NewFile { mode, owner: FileOwner { uid, gid }, replace_condition } = new;
+        let file = self.writable_file(handle)?;
         let inode = &file.inode;
-        inode.drain().await;
-        file.peek_failure()?;
+        inode.drain_write_buffer().await;
+        file.peek_write_failure()?;
         let op_of = |commit, handle| {
             let (name, object) = (name.to_vec(), object.cloned().map(Box::new));
-            let source = Source::Reserved { handle, commit, object };
-            Op::Publish(Publish { replace, parent, name, mode, uid, gid, source })
+            let content_source = NewFileContentSource::Reserved { handle, commit, object };
+            Op::Publish(PublishFileRequest {
+                replace_condition,
+                parent_dir,
+                name,
+                mode,
+                uid,
+                gid,
+                content_source,
+            })
         };
-        let deadline = self.shared.cluster.deadline();
-        let one = crate::base::deadline::lock_until(&inode.commit_lock, deadline).await?;
+        let deadline = self.state.cluster.new_call_deadline();
+        let one = crate::base::deadline::lock_with_deadline(&inode.commit_lock, deadline).await?;
         {
             let (mut state, now) = (inode.state(), crate::base::now());
-            state.set.atime.get_or_insert(TimeChange::At(now));
-            state.note_write(now);
+            state.deferred_setattr.atime.get_or_insert(TimeChange::At(now));
+            state.record_write(now);
         }
-        inode.commit_as(&op_of, deadline).await?;
+        inode.commit_size_and_attrs_with_op(&op_of, deadline).await?;
         drop(one);
         inode.flush_if_write_through().await?;
         Ok(inode.state().effective_attr())
     }
 
-    async fn reserve_tmpfile(
+    async fn create_tmpfile_at_leader(
         &self,
-        purpose: TmpfilePurpose,
+        purpose: TmpfileDestination,
         dir: InodeId,
         name: &[u8],
-    ) -> Result<OpenedFile> {
-        let cluster = &self.shared.cluster;
+    ) -> Result<OpenResult> {
+        let cluster = &self.state.cluster;
         let op = Op::CreateTmpfile {
             purpose,
-            shard: shard_of_entry(dir, name, cluster.meta.shards()),
+            shard: shard_of_dir_entry(dir, name, cluster.meta.shard_count()),
             dir,
         };
         let flags = OpenFlags { write: true, ..OpenFlags::default() };
-        let (reply, epoch) = cluster.mutate(op, None).await?;
-        self.opened(reply, epoch, flags)
+        let (reply, epoch) = cluster.mutate_metadata(op, None).await?;
+        self.register_file_from_reply(reply, epoch, flags)
     }
 
     /// Creates a file without a name, and opens it for writing (O_TMPFILE). The file is removed
@@ -141,18 +153,18 @@ impl FileSystem {
         &self,
         dir: InodeId,
         mode: u32,
-        owner: Owner,
-    ) -> Result<OpenedFile> {
-        if let Some(file) = self.replayed_open() {
+        owner: FileOwner,
+    ) -> Result<OpenResult> {
+        if let Some(file) = self.take_file_of_resent_syscall() {
             return Ok(file);
         }
-        let mut file = self.begin_file(&self.getattr(dir).await?, b"").await?;
+        let mut file = self.create_tmpfile_to_publish(&self.getattr(dir).await?, b"").await?;
         let (mode, uid, gid) = (Some(mode), Some(owner.uid), Some(owner.gid));
         let set = SetAttr { mode, uid, gid, ..SetAttr::default() };
         match self.setattr(file.attr.inode, set).await {
             Ok(attr) => file.attr = attr,
             Err(e) => return self.release(file.handle).await.and(Err(e)),
         }
-        Ok(self.journal_open_file(file))
+        Ok(self.record_open_file_in_journal(file))
     }
 }

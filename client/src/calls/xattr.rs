@@ -18,7 +18,7 @@ impl FileSystem {
         if self.is_known_without_xattrs(inode) {
             return Ok(Xattrs::new());
         }
-        match self.shared.cluster.query(Query::Xattrs(inode)).await? {
+        match self.state.cluster.query(Query::Xattrs(inode)).await? {
             QueryReply::Xattrs(xattrs) => Ok(xattrs),
             _ => Err(ClientError::Metadata("no extended attributes in the reply".into())),
         }
@@ -27,7 +27,7 @@ impl FileSystem {
     /// Whether an inode is write-through: its changes are in the bucket when their calls return.
     /// That is so if the inode, or a directory above it, has `user.ebb.durability=through`.
     pub async fn is_write_through(&self, inode: InodeId) -> Result<bool> {
-        let reply = self.shared.cluster.query(Query::IsWriteThrough(inode)).await?;
+        let reply = self.state.cluster.query(Query::IsWriteThrough(inode)).await?;
         Ok(reply == QueryReply::IsWriteThrough(true))
     }
 
@@ -66,25 +66,25 @@ impl FileSystem {
     ) -> Result<Attr> {
         check_name(name)?;
         let op = Op::SetXattr { inode, name: name.to_vec(), value, how };
-        self.shared.mutate_for_attr(op).await
+        self.state.mutate_returning_attr(op).await
     }
 
     /// Whether cached attributes show that the inode has no extended attributes, so that no request
     /// is needed.
     fn is_known_without_xattrs(&self, inode: InodeId) -> bool {
-        let cluster = &self.shared.cluster;
-        if let Some(open) = self.shared.inode(inode) {
+        let cluster = &self.state.cluster;
+        if let Some(open) = self.state.inode(inode) {
             let state = open.state();
             // While this client writes the file, the open inode's attributes are trusted for a
             // short time, even without a lease.
-            let own = state.can_defer_attrs()
+            let own = state.can_defer_setattr_to_commit()
                 && !state.is_attr_outdated
                 && state.attr_fetched_at.elapsed() < ATTR_AGE_MAX;
-            if own && !state.last_known_attr().xattrs {
+            if own && !state.last_known_attr().has_xattrs {
                 return true;
             }
         }
         let known = cluster.cached_reply(&Query::GetAttr(inode));
-        matches!(known, Some(Ok(QueryReply::Attr(attr))) if !attr.xattrs)
+        matches!(known, Some(Ok(QueryReply::Attr(attr))) if !attr.has_xattrs)
     }
 }

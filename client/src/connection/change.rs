@@ -1,15 +1,15 @@
 //! Sends changes to the metadata plane, each exactly once (I7), and cancels them (R131).
 
 use crate::Result;
-use crate::base::error::{ClientError, unexpected};
-use crate::connection::cluster::{Shared, pause_before_retry};
-use crate::journal::call::{SystemCall, begin_effect, effect_of};
-use crate::journal::saved::Purpose;
-use crate::journal::sequence::Ticket;
-use crate::known::leased::Forgotten;
+use crate::base::error::{ClientError, unexpected_reply_error};
+use crate::connection::cluster::{ClusterClientState, pause_before_retry};
+use crate::journal::call::{Syscall, syscall_effect_of, try_mark_syscall_side_effect};
+use crate::journal::saved::MutationPurpose;
+use crate::journal::sequence::UnansweredSequenceGuard;
+use crate::known::leased::InvalidatedForMutation;
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{InodeId, RequestId, Sequence, SessionId};
-use ebb_metaplane_protocol::batch::DELEGATED_REASON;
+use ebb_metaplane_protocol::batch::RETRY_REASON_DIR_DELEGATED;
 use ebb_metaplane_protocol::lock::LockMode;
 use ebb_metaplane_protocol::shards::shard_of_op;
 use ebb_metaplane_protocol::{AdminCall, FsError, Op, OpReply, Query, Request, Response};
@@ -25,67 +25,76 @@ const WRITE_THROUGH_FLUSH_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 const WRITE_THROUGH_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Pause before the request to flush a write-through file is repeated, for example while the file
 /// moves between metadata shards.
-const WRITE_THROUGH_RETRY_PAUSE: Duration = Duration::from_millis(50);
+const WRITE_THROUGH_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The options for sending one change to the metadata plane. See
-/// [`Shared::mutate_without_retry_for`] for the fields.
+/// [`ClusterClientState::mutate_metadata_no_retry_on`] for the fields.
 #[derive(Clone, Copy)]
 pub(crate) struct SendOptions {
-    pub(crate) purpose: Purpose,
+    pub(crate) mutation_purpose: MutationPurpose,
     pub(crate) required_session_epoch: Option<u64>,
     pub(crate) deadline: Instant,
-    pub(crate) reason: Option<&'static str>,
+    pub(crate) no_retry_reason: Option<&'static str>,
 }
 
-impl Shared {
+impl ClusterClientState {
     /// Sends a change to the metadata plane, exactly once (I7). Returns the reply, and the epoch of
     /// the session in which the change was made. After the reply `Again`, the change is sent again
     /// with the same sequence number: either it was not made, or its reply is still held back (a
     /// truncate, R14). If the session has expired, the change is sent in a new session, unless
     /// `required_session_epoch` is set because the change names a handle of the old session.
-    pub(crate) async fn mutate(
+    pub(crate) async fn mutate_metadata(
         &self,
         op: Op,
         required_session_epoch: Option<u64>,
     ) -> Result<(OpReply, u64)> {
-        self.mutate_with_deadline(op, required_session_epoch, self.deadline()).await
+        self.mutate_metadata_with_deadline(op, required_session_epoch, self.new_call_deadline())
+            .await
     }
 
-    /// Like [`Self::mutate`], with a deadline that the caller shares among several calls.
-    pub(crate) async fn mutate_with_deadline(
+    /// Like [`Self::mutate_metadata`], with a deadline that the caller shares among several calls.
+    pub(crate) async fn mutate_metadata_with_deadline(
         &self,
         op: Op,
         required_session_epoch: Option<u64>,
         deadline: Instant,
     ) -> Result<(OpReply, u64)> {
-        self.mutate_without_retry_for(op, required_session_epoch, deadline, None).await
+        self.mutate_metadata_no_retry_on(op, required_session_epoch, deadline, None).await
     }
 
-    /// Like [`Self::mutate_with_deadline`], but if the leader replies `Again` (retry later) with
+    /// Like [`Self::mutate_metadata_with_deadline`], but if the leader replies `Again` (retry later) with
     /// the text `reason`, that reply is returned as an error instead of being retried.
     #[boxed]
-    pub(crate) async fn mutate_without_retry_for(
+    pub(crate) async fn mutate_metadata_no_retry_on(
         &self,
         op: Op,
         required_session_epoch: Option<u64>,
         deadline: Instant,
-        reason: Option<&'static str>,
+        no_retry_reason: Option<&'static str>,
     ) -> Result<(OpReply, u64)> {
-        let effect = effect_of(&op);
+        let effect = syscall_effect_of(&op);
         let locks = matches!(&op, Op::Lock { lock, .. } if lock.mode != LockMode::Unlock);
-        let mut how =
-            SendOptions { purpose: Purpose::Repeatable, required_session_epoch, deadline, reason };
-        let Some(call) = SystemCall::current().filter(|_| effect.is_some() || locks) else {
-            return self.send_change(&mut self.ticket(how.purpose), &op, how).await;
+        let mut how = SendOptions {
+            mutation_purpose: MutationPurpose::Repeatable,
+            required_session_epoch,
+            deadline,
+            no_retry_reason,
         };
-        how.purpose = effect.map_or(how.purpose, |effect| Purpose::Call(call.id(), effect));
-        let (session, epoch) = self.session.current();
-        let earlier = call.prior_effects(|earlier| {
-            let at = earlier.changes.iter().position(|(made, _)| Some(*made) == effect)?;
-            Some(earlier.changes.remove(at).1)
+        let Some(call) = Syscall::current().filter(|_| effect.is_some() || locks) else {
+            return self
+                .send_mutation(&mut self.allocate_request_sequence(how.mutation_purpose), &op, how)
+                .await;
+        };
+        how.mutation_purpose = effect
+            .map_or(how.mutation_purpose, |effect| MutationPurpose::Syscall(call.id(), effect));
+        let (session, epoch) = self.session.id_and_epoch();
+        let earlier = call.with_already_applied_effects(|earlier| {
+            let at = earlier.mutations.iter().position(|(made, _)| Some(*made) == effect)?;
+            Some(earlier.mutations.remove(at).1)
         });
         let mut ticket = match earlier {
-            None => begin_effect().map(|()| self.ticket(how.purpose))?,
+            None => try_mark_syscall_side_effect()
+                .map(|()| self.allocate_request_sequence(how.mutation_purpose))?,
             Some(ticket) => {
                 how.required_session_epoch = Some(epoch);
                 ticket.ok_or(ClientError::OutcomeLost(RequestId::of_read(session)))?
@@ -93,26 +102,26 @@ impl Shared {
         };
         let sent = tokio::select! {
             biased;
-            result = self.send_change(&mut ticket, &op, how) => Some(result),
+            result = self.send_mutation(&mut ticket, &op, how) => Some(result),
             () = call.interrupted() => None,
         };
         let result = match sent {
             Some(result) => result,
-            None => match self.cancel(session, ticket.sequence(), deadline).await {
-                Ok(Some(_)) => self.send_change(&mut ticket, &op, how).await,
+            None => match self.cancel_mutation(session, ticket.sequence(), deadline).await {
+                Ok(Some(_)) => self.send_mutation(&mut ticket, &op, how).await,
                 Ok(None) => Err(ClientError::Interrupted),
                 Err(e) => Err(e),
             },
         };
         if effect.is_some() {
-            call.keep(ticket);
+            call.retain_request_sequence(ticket);
         }
         result
     }
 
     /// Waits until the bucket has all committed data of a write-through file. The wait lasts as
     /// long as the upload, provided that the metadata plane keeps answering.
-    pub(crate) async fn store(&self, inode: InodeId) -> Result<()> {
+    pub(crate) async fn flush_to_s3_and_wait(&self, inode: InodeId) -> Result<()> {
         let request = Request::Admin(AdminCall::Store { inode });
         let watch = async {
             loop {
@@ -124,13 +133,13 @@ impl Shared {
             loop {
                 let sent = std::time::Instant::now();
                 let called = self.meta.call(&request, WRITE_THROUGH_FLUSH_TIMEOUT).await;
-                self.counters.s3_stores.add(sent, 0);
+                self.request_counters.write_through_flushes.record_request(sent, 0);
                 match called? {
                     Response::Admin(Err(FsError::Again { .. } | FsError::Elsewhere { .. })) => {
-                        tokio::time::sleep(WRITE_THROUGH_RETRY_PAUSE).await;
+                        tokio::time::sleep(WRITE_THROUGH_RETRY_DELAY).await;
                     }
                     Response::Admin(reply) => return Ok(reply.map(drop)?),
-                    other => return Err(unexpected(&other)),
+                    other => return Err(unexpected_reply_error(&other)),
                 }
             }
         };
@@ -142,41 +151,47 @@ impl Shared {
 
     /// Allocates the sequence number for a new change, and records it in the journal if there is
     /// one.
-    pub(crate) fn ticket(&self, purpose: Purpose) -> Ticket {
-        self.meta_sequences.begin_for(purpose, self.journal.as_ref())
+    pub(crate) fn allocate_request_sequence(
+        &self,
+        purpose: MutationPurpose,
+    ) -> UnansweredSequenceGuard {
+        self.metadata_request_sequences.allocate_journaled(purpose, self.journal.as_ref())
     }
 
     /// Cancels the change with this sequence number (R131). Returns `None` if the change was not
     /// made, and never will be. Otherwise returns the change's reply. That reply may arrive before
     /// other clients can see the change, so it must not be passed to a program.
     #[boxed]
-    pub(crate) async fn cancel(
+    pub(crate) async fn cancel_mutation(
         &self,
         session: SessionId,
         sequence: Sequence,
         deadline: Instant,
     ) -> Result<Option<OpReply>> {
         let mut made = None;
-        for shard in 0..self.meta.shards() {
-            let (answered_below, op) = (self.meta_sequences.answered_below(), Op::Cancel { shard });
+        for shard in 0..self.meta.shard_count() {
+            let (lowest_unanswered_sequence, op) = (
+                self.metadata_request_sequences.lowest_unanswered_sequence(),
+                Op::Cancel { shard },
+            );
             let (dropped, recall_exempt) = Default::default();
             let request = Request::Mutate {
                 session,
                 sequence,
-                answered_below,
+                lowest_unanswered_sequence,
                 op,
                 dropped_from_cache: dropped,
                 recall_exempt,
             };
             let reply = loop {
-                match self.meta.shard(shard).call(&request, deadline.left()).await? {
+                match self.meta.shard(shard).call(&request, deadline.time_remaining()).await? {
                     Response::Op(Ok(reply)) | Response::Leased(reply, _) => break Some(reply),
                     Response::Op(Err(e @ (FsError::Again { .. } | FsError::ShuttingDown))) => {
                         pause_before_retry(deadline, e).await?;
                     }
                     Response::Op(Err(e @ FsError::SessionExpired)) => return Err(e.into()),
                     Response::Op(Err(_)) => break None,
-                    other => return Err(unexpected(&other)),
+                    other => return Err(unexpected_reply_error(&other)),
                 }
             };
             made = made.or(reply);
@@ -186,76 +201,99 @@ impl Shared {
 
     /// Sends a change, with retries, until the leader has made or refused it. A retry may replace
     /// `ticket` by a new sequence number.
-    pub(crate) async fn send_change(
+    pub(crate) async fn send_mutation(
         &self,
-        ticket: &mut Ticket,
+        ticket: &mut UnansweredSequenceGuard,
         op: &Op,
         how: SendOptions,
     ) -> Result<(OpReply, u64)> {
-        if let Some(refusal) = self.synthetic.as_ref().and_then(|synthetic| synthetic.refusal(op)) {
+        if let Some(refusal) =
+            self.synthetic_dirs.as_ref().and_then(|synthetic| synthetic.read_only_error_for(op))
+        {
             return Err(refusal.into());
         }
-        let mut pending = self.prepare_request(op, how.deadline).await?;
+        let mut pending = self.begin_mutation(op, how.deadline).await?;
         let mut in_doubt = None;
-        let sent = self.send_until_decided(ticket, op, how, &mut pending.forgotten, &mut in_doubt);
+        let sent = self.retry_mutation_until_final_reply(
+            ticket,
+            op,
+            how,
+            &mut pending.cache_invalidations,
+            &mut in_doubt,
+        );
         let result = sent.await;
-        pending.is_decided = result.is_ok() || in_doubt.is_none();
+        pending.is_outcome_known = result.is_ok() || in_doubt.is_none();
         result
     }
 
-    /// Runs the retry loop of [`Self::send_change`]. Sets `in_doubt` to the request's id if an
+    /// Runs the retry loop of [`Self::send_mutation`]. Sets `in_doubt` to the request's id if an
     /// attempt got no reply, and so may have been applied.
     #[boxed]
-    pub(crate) async fn send_until_decided(
+    pub(crate) async fn retry_mutation_until_final_reply(
         &self,
-        ticket: &mut Ticket,
+        ticket: &mut UnansweredSequenceGuard,
         op: &Op,
         how: SendOptions,
-        forgotten: &mut Forgotten,
+        forgotten: &mut InvalidatedForMutation,
         in_doubt: &mut Option<RequestId>,
     ) -> Result<(OpReply, u64)> {
-        let SendOptions { purpose, required_session_epoch, deadline, reason } = how;
+        let SendOptions {
+            mutation_purpose: purpose,
+            required_session_epoch,
+            deadline,
+            no_retry_reason: reason,
+        } = how;
         // The request's start time is taken before the wait for queued changes. If more changes are
         // queued during that wait, the cache then refuses the reply, which may lack them.
-        let asked = self.leased.begin_query();
+        let asked = self.metadata_cache.mark_request_start();
         // Waits for queued changes only once, before the first attempt. A retry must not wait
         // again: a later batch may itself be waiting for this change's reply (R19).
-        match op.touches().is_invisible_to_others || matches!(op, Op::Batch(_)) {
+        match op.effects().is_invisible_to_other_sessions || matches!(op, Op::Batch(_)) {
             true => {
-                self.wait_for_queue(Some(shard_of_op(op, self.meta.shards())), deadline).await?
+                self.wait_for_queued_batches(
+                    Some(shard_of_op(op, self.meta.shard_count())),
+                    deadline,
+                )
+                .await?
             }
             false => self.sync_queue(deadline).await?,
         }
         loop {
-            let (session, epoch) = self.session.current();
+            let (session, epoch) = self.session.id_and_epoch();
             if required_session_epoch.is_some_and(|wanted| wanted != epoch) {
                 return Err(FsError::SessionExpired.into());
             }
             let request = Request::Mutate {
                 session,
                 sequence: ticket.sequence(),
-                answered_below: self.meta_sequences.answered_below(),
+                lowest_unanswered_sequence: self
+                    .metadata_request_sequences
+                    .lowest_unanswered_sequence(),
                 op: op.clone(),
-                dropped_from_cache: forgotten.dropped.clone(),
-                recall_exempt: forgotten.recall_exempt.clone(),
+                dropped_from_cache: forgotten.dropped_leases.clone(),
+                recall_exempt: forgotten.recall_exemptions.clone(),
             };
             let id = RequestId(session, ticket.sequence());
-            let span = tracing::debug_span!(target: RequestId::LOG, "mutate", request = %id);
-            tracing::debug!(target: RequestId::LOG, parent: &span, ?op, "sent");
+            let span = tracing::debug_span!(target: RequestId::LOG_TARGET, "mutate", request = %id);
+            tracing::debug!(target: RequestId::LOG_TARGET, parent: &span, ?op, "sent");
             let sent = std::time::Instant::now();
-            let called = self.meta.call_in_doubt(&request, deadline.left()).instrument(span).await;
-            self.counters.leader_changes.add(sent, 0);
+            let called = self
+                .meta
+                .call_and_detect_lost_reply(&request, deadline.time_remaining())
+                .instrument(span)
+                .await;
+            self.request_counters.leader_mutations.record_request(sent, 0);
             if !matches!(called, Ok((_, false))) {
                 *in_doubt = Some(id);
             }
-            let (response, doubt) = called.map_err(|e| ClientError::from(e).of_request(id))?;
+            let (response, doubt) = called.map_err(|e| ClientError::from(e).with_request_id(id))?;
             let reply = match response {
                 Response::Op(reply) => reply,
                 Response::Leased(reply, changed) => {
-                    self.leased.store_changed(forgotten, asked, op, &changed);
+                    self.metadata_cache.store_mutation_reply(forgotten, asked, op, &changed);
                     Ok(reply)
                 }
-                other => return Err(unexpected(&other)),
+                other => return Err(unexpected_reply_error(&other)),
             };
             match reply {
                 Err(FsError::Again { retry_after_ms, why }) if reason == Some(&why) => {
@@ -271,17 +309,16 @@ impl Shared {
                     // replies after the oldest unanswered sequence number, and refuses changes when
                     // it has too many. A rename keeps its number, because it may have begun in
                     // another metadata shard.
-                    let waits_for_delegation =
-                        matches!(&e, FsError::Again { why, .. } if why == DELEGATED_REASON);
-                    if waits_for_delegation && in_doubt.is_none() && !op.touches().is_rename() {
-                        *ticket = self.ticket(purpose);
+                    let waits_for_delegation = matches!(&e, FsError::Again { why, .. } if why == RETRY_REASON_DIR_DELEGATED);
+                    if waits_for_delegation && in_doubt.is_none() && !op.effects().is_rename() {
+                        *ticket = self.allocate_request_sequence(purpose);
                     }
-                    pause_before_retry(deadline, e).await.map_err(|e| e.of_request(id))?;
+                    pause_before_retry(deadline, e).await.map_err(|e| e.with_request_id(id))?;
                 }
                 // The inode kept moving between metadata shards, and no shard has made the change.
                 // So it is safe to retry with a new sequence number.
                 Err(FsError::Elsewhere { .. }) if Instant::now() < deadline => {
-                    *ticket = self.ticket(purpose);
+                    *ticket = self.allocate_request_sequence(purpose);
                 }
                 Err(FsError::SessionExpired) => {
                     self.reopen_session(epoch, deadline).await?;
@@ -290,7 +327,7 @@ impl Shared {
                     // since, so the call fails.
                     if doubt
                         && required_session_epoch.is_none()
-                        && !op.touches().is_invisible_to_others
+                        && !op.effects().is_invisible_to_other_sessions
                     {
                         return Err(ClientError::OutcomeLost(id));
                     }
@@ -298,7 +335,7 @@ impl Shared {
                         return Err(FsError::SessionExpired.into());
                     }
                 }
-                Err(e) if reason.is_none() => return Err(ClientError::from(e).of_request(id)),
+                Err(e) if reason.is_none() => return Err(ClientError::from(e).with_request_id(id)),
                 reply => return Ok((reply?, epoch)),
             }
         }

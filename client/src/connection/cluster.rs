@@ -2,29 +2,29 @@
 
 use crate::Result;
 use crate::base::config::Config;
-use crate::base::error::{ClientError, unexpected};
-use crate::base::stats::Counters;
+use crate::base::error::{ClientError, unexpected_reply_error};
+use crate::base::stats::ClientStatsCounters;
 use crate::connection::map::MapCache;
-use crate::connection::pool::Pool;
-use crate::connection::queue::BatchQueue;
+use crate::connection::pool::DataNodeConnectionPool;
+use crate::connection::queue::MetadataChangeQueue;
 use crate::connection::session::Session;
 use crate::connection::synthetic_dirs::SyntheticDirs;
-use crate::connection::watch::watch;
-use crate::journal::call::unless_interrupted_before_effect;
+use crate::connection::watch::run_watch_loop;
+use crate::journal::call::run_interruptible_until_side_effect;
 use crate::journal::file::Journal;
-use crate::journal::saved::SavedSession;
-use crate::journal::sequence::{SequenceAllocator, first_number};
+use crate::journal::saved::SessionRecord;
+use crate::journal::sequence::{RequestSequenceAllocator, first_id_from_boot_clock};
 use crate::known::leased::MetadataCache;
-use crate::lease::Counts as LeaseCounts;
+use crate::lease::MetadataCacheStats as LeaseCounts;
 use async_recursion::async_recursion as boxed;
-use ebb_dataplane_protocol::auth::Role;
+use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::{ClusterId, ClusterMap, InodeId, MapVersion, RequestId, SessionId};
 use ebb_metaplane_protocol::shards::shard_of_request;
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, Query, QueryReply, Request, Response,
 };
 use ebb_rpc::awake::Instant;
-use ebb_rpc::{Credential, Identity, MetaClient};
+use ebb_rpc::{CallerIdentity, Credential, MetaClient};
 use std::sync::{Arc, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 use tokio::runtime::Handle;
@@ -33,32 +33,32 @@ use tokio::task::JoinHandle;
 /// A client of a cluster. Clones are cheap, and share the session.
 #[derive(Clone)]
 pub struct Cluster {
-    pub(crate) shared: Arc<Shared>,
+    pub(crate) state: Arc<ClusterClientState>,
 }
 
 /// The state that all clones of a [`Cluster`] share.
-pub(crate) struct Shared {
+pub(crate) struct ClusterClientState {
     /// A weak reference to this struct, from which the background tasks of the change queue are
     /// started.
-    pub(crate) me: Weak<Self>,
+    pub(crate) weak_self: Weak<Self>,
     pub(crate) runtime: Handle,
     pub(crate) config: Config,
     credential: Credential,
     /// The directories above the token's volumes, which exist only in this client. `None` for a
     /// client that has the cluster key instead of a token.
-    pub(crate) synthetic: Option<SyntheticDirs>,
-    pub(crate) label: String,
+    pub(crate) synthetic_dirs: Option<SyntheticDirs>,
+    pub(crate) session_label: String,
     pub(crate) meta: MetaClient,
     pub(crate) session: Session,
     pub(crate) map: MapCache,
-    pub(crate) pool: Pool,
+    pub(crate) data_node_connections: DataNodeConnectionPool,
     pub(crate) journal: Option<Arc<Journal>>,
-    pub(crate) meta_sequences: SequenceAllocator,
-    pub(crate) data_sequences: SequenceAllocator,
-    pub(crate) batches: BatchQueue,
+    pub(crate) metadata_request_sequences: RequestSequenceAllocator,
+    pub(crate) data_request_sequences: RequestSequenceAllocator,
+    pub(crate) change_queue: MetadataChangeQueue,
     /// Attributes and names that are cached under leases.
-    pub(crate) leased: Arc<MetadataCache>,
-    pub(crate) counters: Counters,
+    pub(crate) metadata_cache: Arc<MetadataCache>,
+    pub(crate) request_counters: ClientStatsCounters,
     watch_task: OnceLock<JoinHandle<()>>,
 }
 
@@ -66,34 +66,35 @@ pub(crate) struct Shared {
 /// dead process's session.
 #[derive(Clone)]
 pub(crate) struct JournalSetup {
-    pub(crate) journal: Arc<Journal>,
+    pub(crate) mount_journal: Arc<Journal>,
     /// The session of the mount's previous server process, if the journal has one.
-    pub(crate) session: Option<SavedSession>,
+    pub(crate) previous_session: Option<SessionRecord>,
     /// Until this time the kernel may still use what it cached under the leases of the previous
     /// server process.
-    pub(crate) cached_until: std::time::Instant,
+    pub(crate) kernel_cache_expires_at: std::time::Instant,
 }
 
-/// All connected clients of this process, so that [`Cluster::close_all`] can close them.
-static PROCESS_CLIENTS: std::sync::Mutex<Vec<Weak<Shared>>> = std::sync::Mutex::new(Vec::new());
+/// All connected clients of this process, so that [`Cluster::close_all_sessions_in_process`] can close them.
+static PROCESS_CLIENTS: std::sync::Mutex<Vec<Weak<ClusterClientState>>> =
+    std::sync::Mutex::new(Vec::new());
 
-impl Shared {
-    fn stop_watching(&self) {
+impl ClusterClientState {
+    fn stop_watch_task(&self) {
         self.watch_task.get().inspect(|task| task.abort());
     }
 }
 
-impl Drop for Shared {
+impl Drop for ClusterClientState {
     fn drop(&mut self) {
-        self.stop_watching();
+        self.stop_watch_task();
     }
 }
 
 impl std::fmt::Debug for Cluster {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Cluster")
-            .field("metadata", &self.shared.meta.addresses())
-            .field("session", &self.shared.session.current().0)
+            .field("metadata", &self.state.meta.addresses())
+            .field("session", &self.state.session.id_and_epoch().0)
             .finish_non_exhaustive()
     }
 }
@@ -108,71 +109,76 @@ impl Cluster {
         label: &str,
         config: Config,
     ) -> Result<Self> {
-        Self::connect_with(addresses, credential.into(), label, config, None).await
+        Self::connect_with_journal_setup(addresses, credential.into(), label, config, None).await
     }
 
     #[boxed]
-    pub(crate) async fn connect_with(
+    pub(crate) async fn connect_with_journal_setup(
         addresses: Vec<String>,
         credential: Credential,
         label: &str,
         config: Config,
         setup: Option<JournalSetup>,
     ) -> Result<Self> {
-        let earlier = setup.as_ref().and_then(|setup| setup.session);
-        let meta = MetaClient::new(addresses, Identity::new(credential.clone(), Role::Client));
-        let mut synthetic = None;
+        let earlier = setup.as_ref().and_then(|setup| setup.previous_session);
+        let meta =
+            MetaClient::new(addresses, CallerIdentity::new(credential.clone(), CallerRole::Client));
+        let mut synthetic_dirs = None;
         if credential.token().is_some() {
             let rights = Request::Query { session: SessionId(0), query: Query::Rights(None) };
-            synthetic = match meta.call(&rights, config.timeout).await? {
+            synthetic_dirs = match meta.call(&rights, config.call_timeout).await? {
                 Response::Query(Ok(QueryReply::Rights(rights))) => Some(SyntheticDirs::new(rights)),
                 Response::Query(Err(e)) => return Err(e.into()),
-                other => return Err(unexpected(&other)),
+                other => return Err(unexpected_reply_error(&other)),
             };
         }
-        let session = Session::open(&meta, earlier, label, config.timeout).await?;
+        let session = Session::open(&meta, earlier, label, config.call_timeout).await?;
         let map = MapCache::default();
-        map.refresh(&meta, MapVersion(0), false, Instant::now() + config.timeout).await?;
-        let used = earlier.map(|_| first_number());
-        let until = setup.as_ref().map(|setup| setup.cached_until);
-        let leased = Arc::new(MetadataCache::new(used.zip(until)));
-        let journal = setup.map(|setup| setup.journal);
-        let shared = Arc::new_cyclic(|me| Shared {
-            me: Weak::clone(me),
+        map.refresh(&meta, MapVersion(0), false, Instant::now() + config.call_timeout).await?;
+        let used = earlier.map(|_| first_id_from_boot_clock());
+        let until = setup.as_ref().map(|setup| setup.kernel_cache_expires_at);
+        let metadata_cache = Arc::new(MetadataCache::new(used.zip(until)));
+        let journal = setup.map(|setup| setup.mount_journal);
+        let shared = Arc::new_cyclic(|me| ClusterClientState {
+            weak_self: Weak::clone(me),
             runtime: Handle::current(),
             config,
-            batches: BatchQueue::new(synthetic.is_some(), Arc::clone(&leased), journal.clone()),
+            change_queue: MetadataChangeQueue::new(
+                synthetic_dirs.is_some(),
+                Arc::clone(&metadata_cache),
+                journal.clone(),
+            ),
             credential,
-            synthetic,
-            label: label.to_owned(),
+            synthetic_dirs,
+            session_label: label.to_owned(),
             meta,
             session,
             map,
-            pool: Pool::default(),
+            data_node_connections: DataNodeConnectionPool::default(),
             journal,
-            meta_sequences: SequenceAllocator::after(used.unwrap_or(0)),
-            data_sequences: SequenceAllocator::after(used.unwrap_or(0)),
-            leased,
-            counters: Counters::default(),
+            metadata_request_sequences: RequestSequenceAllocator::starting_after(used.unwrap_or(0)),
+            data_request_sequences: RequestSequenceAllocator::starting_after(used.unwrap_or(0)),
+            metadata_cache,
+            request_counters: ClientStatsCounters::default(),
             watch_task: OnceLock::new(),
         });
-        shared.watch_task.get_or_init(|| tokio::spawn(watch(Arc::downgrade(&shared))));
-        if shared.config.is_listed {
+        shared.watch_task.get_or_init(|| tokio::spawn(run_watch_loop(Arc::downgrade(&shared))));
+        if shared.config.is_in_global_client_list {
             let mut all = PROCESS_CLIENTS.lock().unwrap_or_else(PoisonError::into_inner);
             all.retain(|other| other.strong_count() > 0);
             all.push(Arc::downgrade(&shared));
         }
-        Ok(Self { shared })
+        Ok(Self { state: shared })
     }
 
     /// Ends all sessions of this process, without a flush. For a program that ends at a signal:
     /// otherwise other clients wait for its directories and locks until the sessions expire.
     #[boxed]
-    pub async fn close_all() {
+    pub async fn close_all_sessions_in_process() {
         let all =
             std::mem::take(&mut *PROCESS_CLIENTS.lock().unwrap_or_else(PoisonError::into_inner));
         let all: Vec<Self> =
-            all.iter().filter_map(|s| Some(Self { shared: s.upgrade()? })).collect();
+            all.iter().filter_map(|s| Some(Self { state: s.upgrade()? })).collect();
         // Errors are ignored: a session that can't be closed expires by itself.
         futures::future::join_all(all.iter().map(Self::close).collect::<Vec<_>>()).await;
     }
@@ -180,73 +186,73 @@ impl Cluster {
     /// Ends the session: its handles are released, and its grants become invalid. The caller must
     /// flush before that.
     pub async fn close(&self) -> Result<()> {
-        self.shared.stop_watching();
-        self.shared.leased.reset();
-        self.shared.session.close(&self.shared.meta, Duration::from_secs(5)).await
+        self.state.stop_watch_task();
+        self.state.metadata_cache.reset();
+        self.state.session.close(&self.state.meta, Duration::from_secs(5)).await
     }
 
     /// The session's number in `ebb status`. It changes if the session expires.
     pub fn session(&self) -> SessionId {
-        self.shared.session.current().0
+        self.state.session.id_and_epoch().0
     }
 
     /// Whether `inode` is a synthetic directory: a directory above the volumes of the client's
     /// token, which exists only in this client. The cluster doesn't know its inode number.
     pub fn is_synthetic_dir(&self, inode: InodeId) -> bool {
-        self.shared.synthetic_path(inode).is_some()
+        self.state.synthetic_dir_path(inode).is_some()
     }
 
     /// The last cluster map that this client has seen.
     pub fn map(&self) -> Arc<ClusterMap> {
-        self.shared.map.get()
+        self.state.map.get()
     }
 
     /// Fetches the cluster map if there is a newer one.
     pub async fn refresh_map(&self) -> Result<Arc<ClusterMap>> {
         let have = self.map().version;
-        self.shared.map.refresh(&self.shared.meta, have, false, self.shared.deadline()).await
+        self.state.map.refresh(&self.state.meta, have, false, self.state.new_call_deadline()).await
     }
 
     /// Sends an administrative request to the leader, after waiting until all queued changes are
     /// durable.
-    pub async fn admin(&self, call: AdminCall, timeout: Duration) -> Result<AdminReply> {
-        self.shared.sync_queue(self.shared.deadline()).await?;
-        match self.shared.meta.call(&Request::Admin(call), timeout).await? {
+    pub async fn send_admin_call(&self, call: AdminCall, timeout: Duration) -> Result<AdminReply> {
+        self.state.sync_queue(self.state.new_call_deadline()).await?;
+        match self.state.meta.call(&Request::Admin(call), timeout).await? {
             Response::Admin(reply) => Ok(reply?),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_reply_error(&other)),
         }
     }
 
     /// Hits and misses of the metadata cache.
     pub fn lease_counts(&self) -> LeaseCounts {
-        self.shared.leased.counts()
+        self.state.metadata_cache.stats()
     }
 
     /// Sends a linearizable read of metadata to the leader, and repeats it while the reply is
     /// `Again` (retry later).
     pub async fn query(&self, query: Query) -> Result<QueryReply> {
-        self.shared.query(query).await
+        self.state.query(query).await
     }
 }
 
 /// Maximum pause before a retry after the reply `Again`. Also the pause before a retry while S3 is
 /// unavailable.
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
 /// How long the leader may need to find that S3 is still unavailable. No retry starts with less
 /// time left before the deadline, because its timeout error would blame the leader instead of S3.
-const S3_ATTEMPT_DURATION: Duration = Duration::from_secs(14);
+const S3_ATTEMPT_DURATION_MAX: Duration = Duration::from_secs(14);
 
-impl Shared {
+impl ClusterClientState {
     /// The deadline of a call that begins now.
-    pub(crate) fn deadline(&self) -> Instant {
-        Instant::now() + self.config.timeout
+    pub(crate) fn new_call_deadline(&self) -> Instant {
+        Instant::now() + self.config.call_timeout
     }
 
     /// Answers a linearizable read of metadata from the cache, or else sends it to the leader.
     /// Repeats the request while the reply is `Again` (retry later).
     pub(crate) async fn query(&self, query: Query) -> Result<QueryReply> {
-        if let Some(synthetic) = &self.synthetic
-            && let Some(reply) = self.query_synthetic(synthetic, &query).await?
+        if let Some(synthetic) = &self.synthetic_dirs
+            && let Some(reply) = self.query_synthetic_dir(synthetic, &query).await?
         {
             return Ok(reply);
         }
@@ -255,8 +261,8 @@ impl Shared {
 
     /// The path of `inode`, if it is a directory above the token's volumes that exists only in this
     /// client. `None` for a real inode.
-    pub(crate) fn synthetic_path(&self, inode: InodeId) -> Option<String> {
-        self.synthetic.as_ref()?.path_of(inode)
+    pub(crate) fn synthetic_dir_path(&self, inode: InodeId) -> Option<String> {
+        self.synthetic_dirs.as_ref()?.path_of_inode(inode)
     }
 
     /// Like [`Self::query`], for a query that isn't about a synthetic directory.
@@ -264,16 +270,16 @@ impl Shared {
         if let Some(known) = self.cached_reply(&query) {
             return known;
         }
-        let deadline = self.deadline();
+        let deadline = self.new_call_deadline();
         loop {
-            let asked = self.leased.begin_query();
-            let session = self.session.current().0;
+            let asked = self.metadata_cache.mark_request_start();
+            let session = self.session.id_and_epoch().0;
             if let Some(reply) =
-                unless_interrupted_before_effect(self.send_query_once(session, &query, deadline))
+                run_interruptible_until_side_effect(self.send_query_once(session, &query, deadline))
                     .await?
             {
-                let reply = self.leased.store(asked, &query, reply);
-                self.note_reply(&query, &reply, asked.at());
+                let reply = self.metadata_cache.store_query_reply(asked, &query, reply);
+                self.record_lookup_result(&query, &reply, asked.started_at());
                 return reply;
             }
         }
@@ -287,10 +293,10 @@ impl Shared {
         session: SessionId,
         query: Query,
     ) -> Result<QueryReply> {
-        let deadline = self.deadline();
+        let deadline = self.new_call_deadline();
         loop {
             if let Some(reply) =
-                unless_interrupted_before_effect(self.send_query_once(session, &query, deadline))
+                run_interruptible_until_side_effect(self.send_query_once(session, &query, deadline))
                     .await?
             {
                 return Ok(reply);
@@ -311,48 +317,59 @@ impl Shared {
         // `Rights` and `StatFs` needn't wait: they show no name in a delegated directory, and their
         // replies aren't cached.
         if !matches!(query, Query::Resolve { .. } | Query::Rights(_) | Query::StatFs) {
-            self.wait_for_queue(Some(shard_of_request(&request, self.meta.shards())), deadline)
-                .await?;
+            self.wait_for_queued_batches(
+                Some(shard_of_request(&request, self.meta.shard_count())),
+                deadline,
+            )
+            .await?;
         }
         let id = RequestId::of_read(session);
-        tracing::debug!(target: RequestId::LOG, request = %id, ?query, "asking");
+        tracing::debug!(target: RequestId::LOG_TARGET, request = %id, ?query, "asking");
         let sent = std::time::Instant::now();
-        let called = self.meta.call(&request, deadline.left()).await;
-        self.counters.leader_queries.add(sent, 0);
+        let called = self.meta.call(&request, deadline.time_remaining()).await;
+        self.request_counters.leader_queries.record_request(sent, 0);
         let reply = match called {
             Ok(Response::Query(Err(e @ (FsError::Again { .. } | FsError::S3Unavailable(_))))) => {
                 pause_before_retry(deadline, e).await.map(|()| None)
             }
             Ok(Response::Query(reply)) => reply.map(Some).map_err(ClientError::from),
-            Ok(other) => Err(unexpected(&other)),
+            Ok(other) => Err(unexpected_reply_error(&other)),
             Err(e) => Err(e.into()),
         };
-        reply.map_err(|e| e.of_request(id))
+        reply.map_err(|e| e.with_request_id(id))
     }
 
     /// Opens a new session in place of the expired session with this `epoch`, unless another task
     /// has already done so. Drops all state of the old session.
     pub(crate) async fn reopen_session(&self, epoch: u64, deadline: Instant) -> Result<()> {
-        if self.session.reopen(&self.meta, &self.label, epoch, deadline).await? {
-            tracing::warn!(label = self.label, "the session had expired, and a new one was opened");
-            self.map.forget();
-            self.meta.reset_membership();
-            self.pool.clear();
-            self.leased.reset();
+        if self.session.reopen(&self.meta, &self.session_label, epoch, deadline).await? {
+            tracing::warn!(
+                label = self.session_label,
+                "the session had expired, and a new one was opened"
+            );
+            self.map.clear();
+            self.meta.reset_membership_log_index();
+            self.data_node_connections.close_all();
+            self.metadata_cache.reset();
         }
         Ok(())
     }
 
     /// The identity that the client presents when it connects to a data node. If `session` was just
     /// replaced, the credential belongs to the new session, and the node refuses the connection.
-    pub(crate) fn identity(&self, cluster: ClusterId, session: SessionId, lane: u32) -> Identity {
-        let (user, pass) = self.session.pass();
-        Identity {
+    pub(crate) fn identity_for_data_node(
+        &self,
+        cluster: ClusterId,
+        session: SessionId,
+        connection_index: u32,
+    ) -> CallerIdentity {
+        let (user, pass) = self.session.data_node_credential();
+        CallerIdentity {
             cluster,
             session,
-            lane,
-            offers_plaintext: true,
-            ..Identity::new(self.credential.for_data_nodes(user, pass), Role::Client)
+            connection_index,
+            offers_to_skip_tls: true,
+            ..CallerIdentity::new(self.credential.for_data_nodes(user, pass), CallerRole::Client)
         }
     }
 }
@@ -362,10 +379,10 @@ impl Shared {
 pub(crate) async fn pause_before_retry(deadline: Instant, refusal: FsError) -> Result<()> {
     let (pause, attempt) = match refusal {
         FsError::Again { retry_after_ms: ms, .. } => {
-            (Duration::from_millis(ms.max(5).into()).min(RETRY_PAUSE_MAX), Duration::ZERO)
+            (Duration::from_millis(ms.max(5).into()).min(RETRY_DELAY_MAX), Duration::ZERO)
         }
-        FsError::S3Unavailable(_) => (RETRY_PAUSE_MAX, S3_ATTEMPT_DURATION),
-        _ => (RETRY_PAUSE_MAX, Duration::ZERO),
+        FsError::S3Unavailable(_) => (RETRY_DELAY_MAX, S3_ATTEMPT_DURATION_MAX),
+        _ => (RETRY_DELAY_MAX, Duration::ZERO),
     };
     if Instant::now() + pause + attempt >= deadline {
         return Err(refusal.into());

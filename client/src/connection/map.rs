@@ -1,8 +1,8 @@
 //! The last known cluster map. It is fetched again when a node or a grant has a newer version.
 
 use crate::Result;
-use crate::base::deadline::lock_until;
-use crate::base::error::{ClientError, unexpected};
+use crate::base::deadline::lock_with_deadline;
+use crate::base::error::{ClientError, unexpected_reply_error};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion};
 use ebb_metaplane_protocol::{Query, QueryReply, Request, Response};
@@ -24,7 +24,7 @@ impl MapCache {
 
     /// Drops the cached cluster map. The cluster may have been restarted, and then its map versions
     /// begin again at a lower number.
-    pub(crate) fn forget(&self) {
+    pub(crate) fn clear(&self) {
         *self.map.write().unwrap_or_else(PoisonError::into_inner) = Arc::default();
     }
 
@@ -39,7 +39,7 @@ impl MapCache {
         wake: bool,
         deadline: Instant,
     ) -> Result<Arc<ClusterMap>> {
-        let _guard = lock_until(&self.fetch_lock, deadline).await?;
+        let _guard = lock_with_deadline(&self.fetch_lock, deadline).await?;
         let current = self.get();
         if current.version > have {
             return Ok(current);
@@ -48,7 +48,7 @@ impl MapCache {
         match meta
             .call(
                 &Request::Query { session: ebb_dataplane_protocol::SessionId(0), query },
-                deadline.left(),
+                deadline.time_remaining(),
             )
             .await?
         {
@@ -63,7 +63,7 @@ impl MapCache {
                 }
                 _ => Err(ClientError::Metadata("no map in the reply".into())),
             },
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_reply_error(&other)),
         }
     }
 }

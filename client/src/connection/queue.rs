@@ -1,25 +1,29 @@
 //! The queue of changes in delegated directories (docs/change/PROTOCOL.md, R49 and R143).
-//! [`Delegated`] makes the decisions, without I/O. This module adds the lock, the clocks, and the
+//! [`DelegationTable`] makes the decisions, without I/O. This module adds the lock, the clocks, and the
 //! calls that wait for the queue. [`crate::connection::sender`] has the background tasks.
 //!
 //! Lock order: the queue's lock is taken before the locks of open inodes and of the cache.
 
 use crate::Result;
 use crate::base::error::ClientError;
-use crate::connection::cluster::Shared;
-use crate::delegated::{Decided, Delegated, KERNEL_CACHE_TTL, Now, Observer, Queue};
+use crate::connection::cluster::ClusterClientState;
+use crate::delegated::{
+    ChangeBatchQueue, ClockReadings, DelegationTable, KERNEL_CACHE_TTL, QueueChangeOutcome,
+    QueuedChangeObserver,
+};
 use crate::journal::batches::JournaledBatch;
-use crate::journal::call::{SystemCall, unless_interrupted};
-use crate::journal::file::{Entry, Journal};
-use crate::journal::saved::Record;
-use crate::journal::sequence::first_number;
-use crate::known::leased::{Forgotten, MetadataCache, NamedInodes};
+use crate::journal::call::{Syscall, run_interruptible};
+use crate::journal::file::{Journal, JournalRecordGuard};
+use crate::journal::saved::ClientJournalRecord;
+use crate::journal::sequence::first_id_from_boot_clock;
+use crate::known::leased::{InvalidatedForMutation, MetadataCache, OpTargetInodes};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::batch::{
-    ALL_DELEGATIONS, BATCH_BYTES_MAX, Batch, Change, TOKEN_BATCH_BYTES_MAX,
+    ALL_DELEGATED_DIRS_WILDCARD, CHANGE_BATCH_BYTES_MAX, ChangeBatch, DelegatedChange,
+    TOKEN_USER_BATCH_BYTES_MAX,
 };
 use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
-use ebb_metaplane_protocol::query::{KnownPart, PAGE_ENTRIES_MAX};
+use ebb_metaplane_protocol::query::{AttrCompleteness, DIR_PAGE_ENTRIES_MAX};
 use ebb_metaplane_protocol::shards::{shard_of_op, shard_of_root_name};
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::xattr::REPLICAS_XATTR;
@@ -39,96 +43,103 @@ const BLOCK_CHANGES_AFTER_NO_REPLY: Duration = Duration::from_millis(100);
 const BYPASS_QUEUE_AFTER_NO_REPLY: Duration = Duration::from_secs(1);
 /// After queued changes were lost, a mount fails further changes and syncs for this long, counted
 /// from the first call that got the error.
-const LOSS_REPORT_TIME: Duration = Duration::from_secs(5);
+const LOST_CHANGES_REPORT_PERIOD: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
     /// Marks the task that sends the batches of queued changes. That task's requests must not wait
     /// for the queue, or the task would wait for itself.
-    pub(crate) static IS_SENDER: ();
+    pub(crate) static IS_BATCH_SENDER_TASK: ();
 }
 
-pub(crate) type Core = Delegated<QueueObserver>;
+pub(crate) type ClientDelegationTable = DelegationTable<ChangeQueueObserver>;
 
 /// What the client tracks about a batch of queued changes until the batch has its reply, or is
 /// lost.
-pub(crate) struct PendingBatch {
+pub(crate) struct PendingChangeBatch {
     /// The times at which the batch's first change and its last change were queued.
-    pub(crate) made: (Instant, Instant),
+    pub(crate) first_and_last_queued_at: (Instant, Instant),
     /// The leases (inode and lease number) that the client has given up because of the batch's
     /// changes. The batch's request reports them to the leader.
-    pub(crate) dropped: Vec<(InodeId, u64)>,
+    pub(crate) dropped_lease_numbers: Vec<(InodeId, u64)>,
     /// The directories of this batch that belong to jobs. The leader drops changes in them if the
     /// job has ended, which is not an error (R87).
     pub(crate) changed_job_dirs: BTreeSet<InodeId>,
     shard: u8,
     /// Whether the batch has a real change, as opposed to only returns of delegations.
     has_changes: bool,
-    last_dir: InodeId,
-    copy: Option<JournaledBatch>,
+    last_changed_dir: InodeId,
+    journal_copy: Option<JournaledBatch>,
 }
 
 /// Observes each change that is queued: invalidates the affected entries of the metadata cache, and
 /// appends the change to the journal.
-pub(crate) struct QueueObserver {
-    leased: Arc<MetadataCache>,
+pub(crate) struct ChangeQueueObserver {
+    metadata_cache: Arc<MetadataCache>,
     journal: Option<Arc<Journal>>,
     /// The batches that have no reply yet, by batch number.
-    pub(crate) pending: BTreeMap<u64, PendingBatch>,
+    pub(crate) pending_batches_by_number: BTreeMap<u64, PendingChangeBatch>,
 }
 
-impl Observer for QueueObserver {
-    fn queued(&mut self, batch: &Batch, change: &Change) {
+impl QueuedChangeObserver for ChangeQueueObserver {
+    fn on_change_queued(&mut self, batch: &ChangeBatch, change: &DelegatedChange) {
         let now = Instant::now();
-        let pending = self.pending.entry(batch.number).or_insert_with(|| PendingBatch {
-            made: (now, now),
-            dropped: Vec::new(),
-            changed_job_dirs: BTreeSet::new(),
-            shard: batch.shard,
-            has_changes: false,
-            last_dir: change.dir,
-            copy: self.journal.as_ref().map(|journal| JournaledBatch::new(journal, batch)),
-        });
-        (pending.made.1, pending.last_dir) = (now, change.dir);
-        pending.has_changes |= !change.is_return();
-        self.leased.invalidate_for_queued(change, &mut pending.dropped);
-        pending.copy.iter_mut().for_each(|copy| copy.append(change));
+        let pending =
+            self.pending_batches_by_number.entry(batch.batch_number).or_insert_with(|| {
+                PendingChangeBatch {
+                    first_and_last_queued_at: (now, now),
+                    dropped_lease_numbers: Vec::new(),
+                    changed_job_dirs: BTreeSet::new(),
+                    shard: batch.shard,
+                    has_changes: false,
+                    last_changed_dir: change.dir,
+                    journal_copy: self
+                        .journal
+                        .as_ref()
+                        .map(|journal| JournaledBatch::new(journal, batch)),
+                }
+            });
+        (pending.first_and_last_queued_at.1, pending.last_changed_dir) = (now, change.dir);
+        pending.has_changes |= !change.is_delegation_return();
+        self.metadata_cache
+            .invalidate_for_queued_change(change, &mut pending.dropped_lease_numbers);
+        pending.journal_copy.iter_mut().for_each(|copy| copy.append_change(change));
     }
 }
 
 /// The record that queued changes were lost, after their system calls had already returned success.
-struct LostChanges {
+struct LostQueuedChanges {
     error: ClientError,
     /// When a system call first received the error about the lost changes.
     first_reported_at: Option<Instant>,
-    _copy: Option<Entry>,
+    _journal_record: Option<JournalRecordGuard>,
 }
 
-pub(crate) struct QueueState {
-    pub(crate) core: Core,
+pub(crate) struct ChangeQueueState {
+    pub(crate) delegations: ClientDelegationTable,
     /// Whether the background task that sends batches is running.
     pub(crate) is_sender_task_running: bool,
     /// Whether the background task that returns delegations is running.
-    pub(crate) is_return_task_running: bool,
+    pub(crate) is_delegation_return_task_running: bool,
     /// The highest batch number for which a call is waiting. Batches up to this number are sent
     /// without the usual delay.
-    pub(crate) last_awaited_batch: u64,
+    pub(crate) highest_awaited_batch_number: u64,
     /// When the batch in flight was sent.
-    pub(crate) sent: Option<Instant>,
+    pub(crate) in_flight_batch_sent_at: Option<Instant>,
     /// After the metadata plane has refused inline data for lack of space, small files go to the
     /// data nodes until this time. Index 0 is for files outside of jobs, index 1 for files in jobs.
-    pub(crate) inline_table_full_until: [Option<Instant>; 2],
+    pub(crate) inline_data_backoff_until: [Option<Instant>; 2],
     /// Whether the leader has recalled a delegation that is not returned yet. Another client may be
     /// waiting, so the return is sent without delay.
-    pub(crate) has_recall: bool,
-    failure: Option<LostChanges>,
+    pub(crate) has_pending_delegation_recall: bool,
+    lost_changes: Option<LostQueuedChanges>,
     /// Directories in which queued changes were lost, and in which no call has reported that loss
     /// yet.
     pub(crate) dirs_with_lost_changes: BTreeSet<InodeId>,
     /// The error with which the leader refuses the batch in flight, such as an expired token. The
     /// batch is sent again until the token is valid.
-    pub(crate) denial_error: Option<ClientError>,
+    pub(crate) batch_auth_error: Option<ClientError>,
     /// The range of batch numbers from the first lost batch to the last lost batch.
-    pub(crate) lost: Option<RangeInclusive<u64>>,
+    pub(crate) lost_batch_numbers: Option<RangeInclusive<u64>>,
     /// Whether a request was sent without waiting for the queued changes. The cache may then hold a
     /// reply that lacks a queued change, and is reset after the batch.
     pub(crate) was_queue_bypassed: bool,
@@ -136,185 +147,215 @@ pub(crate) struct QueueState {
     pub(crate) is_stopping: bool,
 }
 
-impl QueueState {
+impl ChangeQueueState {
     /// Records that queued changes were lost, so that later changes and syncs fail. Call this
     /// before the lost batches are erased from the journal.
-    pub(crate) fn note_loss(&mut self, error: &ClientError) {
+    pub(crate) fn record_lost_changes(&mut self, error: &ClientError) {
         tracing::error!(%error, "the last changes of this client may be lost");
-        let record = Record::ChangesLost(self.core.queue.ended());
-        self.failure = Some(LostChanges {
+        let record = ClientJournalRecord::ChangesLost(
+            self.delegations.batch_queue.last_finished_batch_number(),
+        );
+        self.lost_changes = Some(LostQueuedChanges {
             error: ClientError::ChangesLost(error.to_string()),
             first_reported_at: None,
-            _copy: self.core.observer.journal.as_ref().map(|j| j.add(&record)),
+            _journal_record: self
+                .delegations
+                .change_observer
+                .journal
+                .as_ref()
+                .map(|j| j.add_record(&record)),
         });
     }
 
     /// If queued changes in `dir` were lost, makes the next change or sync fail. The error is
     /// raised once for each such directory, because the first report may have gone to another
     /// program.
-    pub(crate) fn report_loss_in(&mut self, dir: InodeId) {
+    pub(crate) fn raise_error_if_dir_lost_changes(&mut self, dir: InodeId) {
         if self.dirs_with_lost_changes.remove(&dir) {
-            self.note_loss(&ClientError::UnsyncedLost);
+            self.record_lost_changes(&ClientError::UnsyncedLost);
         }
     }
 
     /// Returns the number of unconfirmed batches that have changes, and whether calls currently
     /// fail because queued changes were lost.
-    pub(crate) fn batch_stats(&self) -> (u64, bool) {
-        let batches = self.core.observer.pending.values().filter(|pending| pending.has_changes);
-        (batches.count() as u64, self.failure.is_some())
+    pub(crate) fn batch_count_and_has_lost_changes(&self) -> (u64, bool) {
+        let batches = self
+            .delegations
+            .change_observer
+            .pending_batches_by_number
+            .values()
+            .filter(|pending| pending.has_changes);
+        (batches.count() as u64, self.lost_changes.is_some())
     }
 
     /// Whether the batch in flight has had no reply for `time`.
-    fn is_stuck(&self, time: Duration) -> bool {
-        self.sent.is_some_and(|sent| sent.elapsed() > time)
+    fn is_batch_unanswered_longer_than(&self, time: Duration) -> bool {
+        self.in_flight_batch_sent_at.is_some_and(|sent| sent.elapsed() > time)
     }
 }
 
 /// The queue of changes in delegated directories, and the notifications between callers and the
 /// queue's background tasks.
-pub(crate) struct BatchQueue {
-    state: Mutex<QueueState>,
+pub(crate) struct MetadataChangeQueue {
+    state: Mutex<ChangeQueueState>,
     /// Wakes the task that sends batches.
-    pub(crate) is_due: Notify,
+    pub(crate) sender_wakeup: Notify,
     /// Wakes the task that returns delegations.
-    pub(crate) is_recalled: Notify,
+    pub(crate) delegation_return_wakeup: Notify,
     /// Wakes waiting callers when a batch has its reply, or was given up.
-    pub(crate) ended: Notify,
+    pub(crate) batch_ended_notify: Notify,
 }
 
-impl BatchQueue {
+impl MetadataChangeQueue {
     pub(crate) fn new(
         is_token: bool,
-        leased: Arc<MetadataCache>,
+        metadata_cache: Arc<MetadataCache>,
         journal: Option<Arc<Journal>>,
     ) -> Self {
-        let queue = Queue::new(
-            first_number(),
-            if is_token { TOKEN_BATCH_BYTES_MAX } else { BATCH_BYTES_MAX },
+        let queue = ChangeBatchQueue::new(
+            first_id_from_boot_clock(),
+            if is_token { TOKEN_USER_BATCH_BYTES_MAX } else { CHANGE_BATCH_BYTES_MAX },
         );
-        let core = Core::new(queue, QueueObserver { leased, journal, pending: BTreeMap::new() });
+        let delegations = ClientDelegationTable::new(
+            queue,
+            ChangeQueueObserver {
+                metadata_cache,
+                journal,
+                pending_batches_by_number: BTreeMap::new(),
+            },
+        );
         let (
             is_sender_task_running,
-            is_return_task_running,
-            last_awaited_batch,
-            sent,
-            inline_table_full_until,
-            failure,
+            is_delegation_return_task_running,
+            highest_awaited_batch_number,
+            in_flight_batch_sent_at,
+            inline_data_backoff_until,
+            lost_changes,
         ) = Default::default();
         let (
-            has_recall,
+            has_pending_delegation_recall,
             dirs_with_lost_changes,
-            denial_error,
-            lost,
+            batch_auth_error,
+            lost_batch_numbers,
             was_queue_bypassed,
             is_stopping,
         ) = Default::default();
-        let state = QueueState {
-            core,
+        let state = ChangeQueueState {
+            delegations,
             is_sender_task_running,
-            is_return_task_running,
-            last_awaited_batch,
-            sent,
-            inline_table_full_until,
-            has_recall,
-            failure,
+            is_delegation_return_task_running,
+            highest_awaited_batch_number,
+            in_flight_batch_sent_at,
+            inline_data_backoff_until,
+            has_pending_delegation_recall,
+            lost_changes,
             dirs_with_lost_changes,
-            denial_error,
-            lost,
+            batch_auth_error,
+            lost_batch_numbers,
             was_queue_bypassed,
             is_stopping,
         };
-        let (is_due, is_recalled, ended) = Default::default();
-        Self { state: Mutex::new(state), is_due, is_recalled, ended }
+        let (sender_wakeup, delegation_return_wakeup, batch_ended_notify) = Default::default();
+        Self {
+            state: Mutex::new(state),
+            sender_wakeup,
+            delegation_return_wakeup,
+            batch_ended_notify,
+        }
     }
 }
 
 /// A guard for a change that is being sent as a request of its own, not in a batch. When it is
 /// dropped, the affected inodes may be cached again.
-pub(crate) struct PendingRequest<'a> {
-    shared: &'a Shared,
-    number: u64,
-    pub(crate) forgotten: Forgotten,
+pub(crate) struct PendingMutationGuard<'a> {
+    cluster: &'a ClusterClientState,
+    mutation_number: u64,
+    pub(crate) cache_invalidations: InvalidatedForMutation,
     /// Whether the change's result is known: the leader has made the change, or has answered every
     /// attempt.
-    pub(crate) is_decided: bool,
+    pub(crate) is_outcome_known: bool,
 }
 
-impl Drop for PendingRequest<'_> {
+impl Drop for PendingMutationGuard<'_> {
     fn drop(&mut self) {
-        self.shared.queue().core.end_request(self.number);
-        if !self.forgotten.recall_exempt.is_empty() {
-            if !self.is_decided {
+        self.cluster.lock_change_queue().delegations.end_mutation(self.mutation_number);
+        if !self.cache_invalidations.recall_exemptions.is_empty() {
+            if !self.is_outcome_known {
                 // The change may still be applied later, and the request told the leader not to
                 // recall this client's leases on its inodes (R84). So the cache could become stale
                 // unnoticed. A reset begins a new lease epoch, which ends that exemption.
-                self.shared.leased.reset();
+                self.cluster.metadata_cache.reset();
             }
-            self.shared.leased.end_change(&mut self.forgotten, |_| {});
+            self.cluster.metadata_cache.end_local_mutation(&mut self.cache_invalidations, |_| {});
         }
     }
 }
 
-impl Shared {
-    pub(crate) fn queue(&self) -> MutexGuard<'_, QueueState> {
-        let mut state = self.batches.state.lock().unwrap_or_else(PoisonError::into_inner);
-        state.core.in_session(self.session.current().0, self.meta.shards());
+impl ClusterClientState {
+    pub(crate) fn lock_change_queue(&self) -> MutexGuard<'_, ChangeQueueState> {
+        let mut state = self.change_queue.state.lock().unwrap_or_else(PoisonError::into_inner);
+        state.delegations.set_session(self.session.id_and_epoch().0, self.meta.shard_count());
         state
     }
 
     /// How long the client may still use its delegations: the remaining time of its lease in their
     /// metadata shard. `None` if it has no delegation or no lease. Also refreshes the delegation's
     /// copy of the attributes of `inode` from the metadata cache.
-    fn delegation_time_left(&self, state: &mut QueueState, inode: InodeId) -> Option<Duration> {
-        let shard = state.core.shard()?;
-        state.core.learn(inode, || self.leased.attr(inode));
-        self.leased.lease_remaining(shard)
+    fn delegation_time_left(
+        &self,
+        state: &mut ChangeQueueState,
+        inode: InodeId,
+    ) -> Option<Duration> {
+        let shard = state.delegations.shard_of_delegated_dirs()?;
+        state.delegations.refresh_dir_attr_if_stale(inode, || self.metadata_cache.attr(inode));
+        self.metadata_cache.lease_remaining(shard)
     }
 
     /// Answers a query without a request, from a delegated directory or from the metadata cache.
     /// `None`: the leader must be asked.
     pub(crate) fn cached_reply(&self, query: &Query) -> Option<Result<QueryReply>> {
-        self.reply_from_delegation(query).or_else(|| self.leased.cached_reply(query))
+        self.answer_from_delegated_dirs(query).or_else(|| self.metadata_cache.cached_reply(query))
     }
 
-    fn reply_from_delegation(&self, query: &Query) -> Option<Result<QueryReply>> {
-        let (mut state, now) = (self.queue(), Instant::now());
+    fn answer_from_delegated_dirs(&self, query: &Query) -> Option<Result<QueryReply>> {
+        let (mut state, now) = (self.lock_change_queue(), Instant::now());
         let inode = match query {
-            _ if state.core.count() == 0 => return None,
+            _ if state.delegations.delegated_dir_count() == 0 => return None,
             Query::GetAttr(inode) => *inode,
             Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } => {
                 self.delegation_time_left(&mut state, *parent)?;
-                match state.core.entry(*parent, name, now) {
+                match state.delegations.lookup_if_known(*parent, name, now) {
                     Some(None) => return Some(Err(FsError::NotFound.into())),
                     Some(inode) => inode?,
-                    None => self.leased.inode_at(*parent, std::slice::from_ref(name))?,
+                    None => self.metadata_cache.inode_at(*parent, std::slice::from_ref(name))?,
                 }
             }
             Query::ReadDir { inode, after, limit } | Query::ReadNames { inode, after, limit } => {
                 self.delegation_time_left(&mut state, *inode)?;
-                let limit = (*limit).clamp(1, PAGE_ENTRIES_MAX) as usize;
-                let (entries, end) = state.core.page(*inode, after, limit, now)?;
+                let limit = (*limit).clamp(1, DIR_PAGE_ENTRIES_MAX) as usize;
+                let (entries, end) = state.delegations.list_dir_page(*inode, after, limit, now)?;
                 let is_enough = matches!(query, Query::ReadNames { .. })
-                    || entries.iter().all(|entry| entry.known == KnownPart::Attrs);
+                    || entries
+                        .iter()
+                        .all(|entry| entry.attr_completeness == AttrCompleteness::Attrs);
                 return is_enough.then_some(Ok(QueryReply::Page { entries, end }));
             }
             _ => return None,
         };
         self.delegation_time_left(&mut state, inode)?;
-        state.core.attr(inode, now).cloned().map(QueryReply::Attr).map(Ok)
+        state.delegations.attr(inode, now).cloned().map(QueryReply::Attr).map(Ok)
     }
 
     /// How long the kernel may cache an inode's attributes or names that come from a delegation.
     /// `is_known` says whether the delegation has them.
-    pub(crate) fn kernel_ttl(
+    pub(crate) fn kernel_ttl_under_delegation(
         &self,
         inode: InodeId,
-        is_known: impl FnOnce(&Core, Instant) -> bool,
+        is_known: impl FnOnce(&ClientDelegationTable, Instant) -> bool,
     ) -> Option<Duration> {
-        let (mut state, now) = (self.queue(), Instant::now());
+        let (mut state, now) = (self.lock_change_queue(), Instant::now());
         let left = self.delegation_time_left(&mut state, inode)?;
-        (is_known(&state.core, now) && state.core.allow_kernel_cache(inode, now))
+        (is_known(&state.delegations, now) && state.delegations.allow_kernel_cache(inode, now))
             .then_some(left.min(KERNEL_CACHE_TTL))
     }
 
@@ -322,205 +363,254 @@ impl Shared {
     /// number, waits for the reply to that batch.
     pub(crate) async fn request_delegation(
         &self,
-        request: impl FnOnce(&mut Core, Instant) -> Option<u64>,
+        request: impl FnOnce(&mut ClientDelegationTable, Instant) -> Option<u64>,
     ) -> Result<()> {
         let batch = {
-            let mut state = self.queue();
-            if state.is_stuck(BYPASS_QUEUE_AFTER_NO_REPLY) {
+            let mut state = self.lock_change_queue();
+            if state.is_batch_unanswered_longer_than(BYPASS_QUEUE_AFTER_NO_REPLY) {
                 return Ok(());
             }
-            let batch = request(&mut state.core, Instant::now());
-            self.start_tasks(&mut state);
+            let batch = request(&mut state.delegations, Instant::now());
+            self.start_change_queue_tasks(&mut state);
             batch
         };
         let Some(batch) = batch else { return Ok(()) };
-        Box::pin(unless_interrupted(self.wait_for(batch, |_| true, self.deadline()))).await
+        Box::pin(run_interruptible(self.wait_for_batch_reply(
+            batch,
+            |_| true,
+            self.new_call_deadline(),
+        )))
+        .await
     }
 
     /// Runs `decide`, which tries to queue a change of `inode` or of a name in it. Waits and
     /// retries while the queue is full. Returns the inode's attributes, or `None` if the change
     /// needs a request of its own.
-    pub(crate) async fn decide(
+    pub(crate) async fn try_queue_change(
         &self,
         inode: InodeId,
-        mut decide: impl FnMut(&mut Core, Now) -> Decided,
+        mut decide: impl FnMut(&mut ClientDelegationTable, ClockReadings) -> QueueChangeOutcome,
     ) -> Result<Option<Attr>> {
         // The kernel repeats this call after the mount's previous server died, and that server may
         // already have sent it as a request. Queueing it could apply the change twice.
-        if SystemCall::current().is_some_and(|call| call.is_repeated) {
+        if Syscall::current().is_some_and(|call| call.is_resent_by_kernel) {
             return Ok(None);
         }
         loop {
-            match self.decide_now(inode, &mut decide) {
-                Decided::Made(attr) => return Ok(Some(attr)),
-                Decided::Ask => return Ok(None),
-                Decided::After(batch) => {
-                    let must_wait = |state: &mut QueueState| state.core.covers(inode);
-                    let ended = self.wait_for(batch, must_wait, self.deadline());
-                    Box::pin(unless_interrupted(ended)).await?;
+            match self.try_queue_change_once(inode, &mut decide) {
+                QueueChangeOutcome::Made(attr) => return Ok(Some(attr)),
+                QueueChangeOutcome::Ask => return Ok(None),
+                QueueChangeOutcome::After(batch) => {
+                    let must_wait =
+                        |state: &mut ChangeQueueState| state.delegations.is_under_delegation(inode);
+                    let ended =
+                        self.wait_for_batch_reply(batch, must_wait, self.new_call_deadline());
+                    Box::pin(run_interruptible(ended)).await?;
                 }
             }
         }
     }
 
-    fn decide_now(
+    fn try_queue_change_once(
         &self,
         inode: InodeId,
-        decide: impl FnOnce(&mut Core, Now) -> Decided,
-    ) -> Decided {
-        let (mut state, instant) = (self.queue(), Instant::now());
-        state.report_loss_in(inode);
-        let is_open = state.failure.is_none() && !state.is_stopping && state.core.covers(inode);
+        decide: impl FnOnce(&mut ClientDelegationTable, ClockReadings) -> QueueChangeOutcome,
+    ) -> QueueChangeOutcome {
+        let (mut state, monotonic) = (self.lock_change_queue(), Instant::now());
+        state.raise_error_if_dir_lost_changes(inode);
+        let is_open = state.lost_changes.is_none()
+            && !state.is_stopping
+            && state.delegations.is_under_delegation(inode);
         if !is_open || self.delegation_time_left(&mut state, inode).is_none() {
-            return Decided::Ask;
+            return QueueChangeOutcome::Ask;
         }
-        if state.is_stuck(BLOCK_CHANGES_AFTER_NO_REPLY) {
-            return Decided::After(state.core.queue.ended() + 1);
+        if state.is_batch_unanswered_longer_than(BLOCK_CHANGES_AFTER_NO_REPLY) {
+            return QueueChangeOutcome::After(
+                state.delegations.batch_queue.last_finished_batch_number() + 1,
+            );
         }
-        let decided = decide(&mut state.core, Now { instant, day: crate::base::now() });
-        if let Decided::Made(Attr { in_job: true, .. }) = decided
-            && let Some(pending) = state.core.observer.pending.values_mut().next_back()
+        let decided = decide(
+            &mut state.delegations,
+            ClockReadings { monotonic, wall_clock: crate::base::now() },
+        );
+        if let QueueChangeOutcome::Made(Attr { is_in_job_dir: true, .. }) = decided
+            && let Some(pending) =
+                state.delegations.change_observer.pending_batches_by_number.values_mut().next_back()
         {
-            pending.changed_job_dirs.insert(pending.last_dir);
+            pending.changed_job_dirs.insert(pending.last_changed_dir);
         }
-        self.start_tasks(&mut state);
+        self.start_change_queue_tasks(&mut state);
         decided
     }
 
     /// Prepares for a change that is sent as a request; call this before sending. Gives up the
     /// leases and delegations that the leader would otherwise have to recall from this client
     /// (R84).
-    pub(crate) async fn prepare_request(
+    pub(crate) async fn begin_mutation(
         &self,
         op: &Op,
         deadline: awake::Instant,
-    ) -> Result<PendingRequest<'_>> {
-        let touches = op.touches();
-        let sets_copies = matches!(op, Op::SetXattr { name, .. } if name == REPLICAS_XATTR);
+    ) -> Result<PendingMutationGuard<'_>> {
+        let touches = op.effects();
+        let sets_replica_count = matches!(op, Op::SetXattr { name, .. } if name == REPLICAS_XATTR);
         let (number, open, named) = loop {
             let batch = {
-                let mut state = self.queue();
-                let may_return = touches.unlinked_name().is_some() || sets_copies;
-                match state
-                    .core
-                    .wanting()
-                    .filter(|_| may_return && !state.is_stuck(BYPASS_QUEUE_AFTER_NO_REPLY))
-                {
+                let mut state = self.lock_change_queue();
+                let may_return = touches.unlinked_name().is_some() || sets_replica_count;
+                match state.delegations.delegation_request_batch_number().filter(|_| {
+                    may_return
+                        && !state.is_batch_unanswered_longer_than(BYPASS_QUEUE_AFTER_NO_REPLY)
+                }) {
                     Some(batch) => batch,
                     None => {
-                        touches.names().for_each(|place| state.report_loss_in(place.dir));
-                        let named = NamedInodes::of(&touches, |place| {
-                            state.core.remembers(place).or_else(|| self.leased.cached_inode(place))
+                        touches
+                            .affected_names()
+                            .for_each(|place| state.raise_error_if_dir_lost_changes(place.dir));
+                        let named = OpTargetInodes::resolve_op_names(&touches, |place| {
+                            state
+                                .delegations
+                                .last_known_inode(place)
+                                .or_else(|| self.metadata_cache.cached_inode(place))
                         });
-                        if matches!(op, Op::EndJob { .. }) && state.core.count() > 0 {
-                            state.core.recall(
-                                shard_of_root_name(RESERVED_DIR_NAME, self.meta.shards()),
-                                ALL_DELEGATIONS,
+                        if matches!(op, Op::EndJob { .. })
+                            && state.delegations.delegated_dir_count() > 0
+                        {
+                            state.delegations.handle_recall(
+                                shard_of_root_name(RESERVED_DIR_NAME, self.meta.shard_count()),
+                                ALL_DELEGATED_DIRS_WILDCARD,
                             );
                         }
-                        let ends = if sets_copies { touches.inode } else { named.ends };
-                        let (number, open) = state.core.begin_request(&touches, ends);
-                        self.start_tasks(&mut state);
+                        let ends = if sets_replica_count {
+                            touches.target_inode
+                        } else {
+                            named.unlinked_inode
+                        };
+                        let (number, open) = state.delegations.begin_mutation(&touches, ends);
+                        self.start_change_queue_tasks(&mut state);
                         break (number, open, named);
                     }
                 }
             };
-            Box::pin(self.wait_for(batch, |_| false, deadline)).await?;
+            Box::pin(self.wait_for_batch_reply(batch, |_| false, deadline)).await?;
         };
-        let mut pending = PendingRequest {
-            shared: self,
-            number,
-            forgotten: Forgotten::default(),
-            is_decided: false,
+        let mut pending = PendingMutationGuard {
+            cluster: self,
+            mutation_number: number,
+            cache_invalidations: InvalidatedForMutation::default(),
+            is_outcome_known: false,
         };
         for file in open {
-            self.leased.take_handles(file).await?;
-            let mut state = self.queue();
-            touches.names().for_each(|place| state.core.needs_no_handle(place.dir, file));
+            self.metadata_cache.acquire_remote_handles(file).await?;
+            let mut state = self.lock_change_queue();
+            touches
+                .affected_names()
+                .for_each(|place| state.delegations.untrack_handleless_file(place.dir, file));
         }
-        pending.forgotten =
-            self.leased.begin_change(&touches, named, shard_of_op(op, self.meta.shards()));
+        pending.cache_invalidations = self.metadata_cache.begin_local_mutation(
+            &touches,
+            named,
+            shard_of_op(op, self.meta.shard_count()),
+        );
         Ok(pending)
     }
 
     /// If `query` is a look-up in a delegated directory, tells the delegation whether the leader
     /// has found the name. Ignores all other queries.
-    pub(crate) fn note_reply(&self, query: &Query, reply: &Result<QueryReply>, sent: Instant) {
+    pub(crate) fn record_lookup_result(
+        &self,
+        query: &Query,
+        reply: &Result<QueryReply>,
+        sent: Instant,
+    ) {
         if let Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } = query
             && let Ok(_) | Err(ClientError::Fs(FsError::NotFound)) = reply
         {
-            self.queue().core.looked_up(NameInDir { dir: *parent, name }, reply.is_ok(), sent);
+            self.lock_change_queue().delegations.record_lookup_reply(
+                NameInDir { dir: *parent, name },
+                reply.is_ok(),
+                sent,
+            );
         }
     }
 
     /// Waits until all batches that are queued now have their replies. If the batch in flight has
     /// had no reply for a second, keeps waiting only if the queue has changes for the metadata
     /// shard `shard` (for `None`: for any shard).
-    pub(crate) async fn wait_for_queue(
+    pub(crate) async fn wait_for_queued_batches(
         &self,
         shard: Option<u8>,
         deadline: awake::Instant,
     ) -> Result<()> {
         let last = {
-            let queue = &self.queue().core.queue;
-            Some(queue.begun()).filter(|last| *last > queue.ended())
+            let queue = &self.lock_change_queue().delegations.batch_queue;
+            Some(queue.last_created_batch_number())
+                .filter(|last| *last > queue.last_finished_batch_number())
         };
-        let Some(last) = last.filter(|_| IS_SENDER.try_get().is_err()) else { return Ok(()) };
-        let must_wait = |state: &mut QueueState| {
-            let is_own =
-                |p: &PendingBatch| p.has_changes && shard.is_none_or(|shard| shard == p.shard);
-            let must_wait = state.core.observer.pending.values().any(is_own);
-            state.was_queue_bypassed |= !must_wait && shard.is_some() && self.meta.shards() > 1;
+        let Some(last) = last.filter(|_| IS_BATCH_SENDER_TASK.try_get().is_err()) else {
+            return Ok(());
+        };
+        let must_wait = |state: &mut ChangeQueueState| {
+            let is_own = |p: &PendingChangeBatch| {
+                p.has_changes && shard.is_none_or(|shard| shard == p.shard)
+            };
+            let must_wait =
+                state.delegations.change_observer.pending_batches_by_number.values().any(is_own);
+            state.was_queue_bypassed |=
+                !must_wait && shard.is_some() && self.meta.shard_count() > 1;
             must_wait
         };
-        Box::pin(self.wait_for(last, must_wait, deadline)).await
+        Box::pin(self.wait_for_batch_reply(last, must_wait, deadline)).await
     }
 
     /// Waits until all queued changes are durable. Fails if queued changes were lost, because a
     /// later change must not be applied without the earlier ones.
     pub(crate) async fn sync_queue(&self, deadline: awake::Instant) -> Result<()> {
-        self.wait_for_queue(None, deadline).await?;
-        let failure = &mut self.queue().failure;
+        self.wait_for_queued_batches(None, deadline).await?;
+        let failure = &mut self.lock_change_queue().lost_changes;
         // For a program that uses the library, a loss of changes fails all later calls. For a
         // mount, the error ends after a few seconds, because the mount also serves other programs,
         // and can't reconnect.
         failure.take_if(|failure| {
-            SystemCall::current().is_some()
+            Syscall::current().is_some()
                 && failure.first_reported_at.get_or_insert(Instant::now()).elapsed()
-                    > LOSS_REPORT_TIME
+                    > LOST_CHANGES_REPORT_PERIOD
         });
         failure.as_ref().map_or(Ok(()), |failure| Err(failure.error.clone()))
     }
 
     /// Waits until the batch with the number `batch` has its reply. If the batch in flight has had
     /// no reply for a second, keeps waiting only while `must_wait` returns true.
-    async fn wait_for(
+    async fn wait_for_batch_reply(
         &self,
         batch: u64,
-        must_wait: impl Fn(&mut QueueState) -> bool,
+        must_wait: impl Fn(&mut ChangeQueueState) -> bool,
         deadline: awake::Instant,
     ) -> Result<()> {
         let mut has_waited = false;
         loop {
-            let ended = self.batches.ended.notified();
+            let ended = self.change_queue.batch_ended_notify.notified();
             {
-                let mut state = self.queue();
-                if state.core.queue.ended() >= batch
-                    || state.is_stuck(BYPASS_QUEUE_AFTER_NO_REPLY) && !must_wait(&mut state)
+                let mut state = self.lock_change_queue();
+                if state.delegations.batch_queue.last_finished_batch_number() >= batch
+                    || state.is_batch_unanswered_longer_than(BYPASS_QUEUE_AFTER_NO_REPLY)
+                        && !must_wait(&mut state)
                 {
                     return Ok(());
                 }
-                state.last_awaited_batch = state.last_awaited_batch.max(batch);
-                if let Some(denial_error) = state.denial_error.clone().filter(|_| has_waited) {
+                state.highest_awaited_batch_number = state.highest_awaited_batch_number.max(batch);
+                if let Some(denial_error) = state.batch_auth_error.clone().filter(|_| has_waited) {
                     return Err(denial_error);
                 }
             }
             if awake::Instant::now() >= deadline {
                 return Err(ClientError::Metadata("no reply for earlier changes".into()));
             }
-            self.batches.is_due.notify_one();
-            let _ =
-                tokio::time::timeout(deadline.left().min(BYPASS_QUEUE_AFTER_NO_REPLY), ended).await;
+            self.change_queue.sender_wakeup.notify_one();
+            let _ = tokio::time::timeout(
+                deadline.time_remaining().min(BYPASS_QUEUE_AFTER_NO_REPLY),
+                ended,
+            )
+            .await;
             has_waited = true;
         }
     }

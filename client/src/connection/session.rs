@@ -2,10 +2,10 @@
 //! (PROTOCOL §5). `watch.rs` keeps the session alive.
 
 use crate::Result;
-use crate::base::deadline::lock_until;
-use crate::base::error::{ClientError, unexpected};
-use crate::journal::file::Entry;
-use crate::journal::saved::{Record, SavedSession};
+use crate::base::deadline::lock_with_deadline;
+use crate::base::error::{ClientError, unexpected_reply_error};
+use crate::journal::file::JournalRecordGuard;
+use crate::journal::saved::{ClientJournalRecord, SessionRecord};
 use ebb_dataplane_protocol::{SessionId, UserId};
 use ebb_metaplane_protocol::{FsError, Request, Response, SessionCall, SessionReply};
 use ebb_rpc::MetaClient;
@@ -14,7 +14,7 @@ use std::sync::{Mutex, OnceLock, PoisonError};
 use std::time::Duration;
 
 /// Maximum number of bytes for the metadata servers' addresses in the session's journal record.
-const ADDRESSES_BYTES_MAX: usize = 800;
+const SAVED_META_ADDRESSES_BYTES_MAX: usize = 800;
 
 /// The client's current session with the metadata plane. Its *epoch* counts the sessions that this
 /// client has had. Handles, grants and connections carry the epoch, so that those of an expired
@@ -24,21 +24,21 @@ pub(crate) struct Session {
     /// Whether the client was closed, and must not open a new session. The mutex is also held while
     /// an expired session is replaced.
     is_closed: tokio::sync::Mutex<bool>,
-    entry: OnceLock<Mutex<Entry>>,
+    journal_record: OnceLock<Mutex<JournalRecordGuard>>,
 }
 
 #[derive(Clone, Copy)]
 struct SessionState {
-    client: u128,
+    client_id: u128,
     id: SessionId,
-    epoch: u64,
+    session_epoch: u64,
     ttl: Duration,
-    pass: (UserId, [u8; 32]),
+    data_node_credential: (UserId, [u8; 32]),
 }
 
 /// Asks the leader for a session. With the identity `client` of an earlier process, the leader
 /// returns that process's session if it is still alive.
-async fn open(
+async fn request_session(
     meta: &MetaClient,
     client: Option<u128>,
     label: &str,
@@ -51,21 +51,21 @@ async fn open(
     let call = SessionCall::Open { client, label: label.to_owned() };
     match meta.call(&Request::Session(call), timeout).await? {
         Response::Session(reply) => match reply? {
-            SessionReply::Opened { session, ttl_ms, shards, pass } => {
+            SessionReply::Opened { session, ttl_ms, shards, data_node_credential } => {
                 meta.set_shard_count(shards);
                 Ok(SessionState {
-                    client,
+                    client_id: client,
                     id: session,
-                    epoch: 1,
+                    session_epoch: 1,
                     ttl: Duration::from_millis(ttl_ms.max(30)),
-                    pass,
+                    data_node_credential,
                 })
             }
             SessionReply::Done | SessionReply::Watch(_) => {
                 Err(ClientError::Metadata("no session in the reply".into()))
             }
         },
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_reply_error(&other)),
     }
 }
 
@@ -74,49 +74,54 @@ impl Session {
     /// continues that session, with the same epoch.
     pub(crate) async fn open(
         meta: &MetaClient,
-        earlier: Option<SavedSession>,
+        earlier: Option<SessionRecord>,
         label: &str,
         timeout: Duration,
     ) -> Result<Self> {
-        let mut state = match open(meta, earlier.map(|e| e.client), label, timeout).await {
-            // The previous process's session belongs to another token, so a new session is opened
-            // instead.
-            Err(ClientError::Fs(FsError::Denied(_))) if earlier.is_some() => {
-                open(meta, None, label, timeout).await?
-            }
-            opened => opened?,
-        };
+        let mut state =
+            match request_session(meta, earlier.map(|e| e.client_id), label, timeout).await {
+                // The previous process's session belongs to another token, so a new session is opened
+                // instead.
+                Err(ClientError::Fs(FsError::Denied(_))) if earlier.is_some() => {
+                    request_session(meta, None, label, timeout).await?
+                }
+                opened => opened?,
+            };
         if let Some(earlier) = earlier {
-            state.epoch = earlier.epoch + u64::from(earlier.id != state.id);
+            state.session_epoch = earlier.session_epoch + u64::from(earlier.id != state.id);
         }
-        Ok(Self { state: Mutex::new(state), is_closed: Default::default(), entry: OnceLock::new() })
+        Ok(Self {
+            state: Mutex::new(state),
+            is_closed: Default::default(),
+            journal_record: OnceLock::new(),
+        })
     }
 
     /// Builds the journal record with which the mount's next server process finds this session and
     /// the metadata servers.
-    pub(crate) fn record(&self, meta: &MetaClient) -> Record {
-        let (SessionState { client, id, epoch, .. }, mut space) =
-            (self.state(), ADDRESSES_BYTES_MAX);
+    pub(crate) fn to_journal_record(&self, meta: &MetaClient) -> ClientJournalRecord {
+        let (SessionState { client_id, id, session_epoch, .. }, mut space) =
+            (self.state(), SAVED_META_ADDRESSES_BYTES_MAX);
         let fits = |address: &String| {
             space.checked_sub(address.len() + 8).map(|left| space = left).is_some()
         };
         let addresses = meta.known_addresses().into_iter().take_while(fits).collect();
-        Record::Session(SavedSession { client, id, epoch }, addresses)
+        ClientJournalRecord::Session(SessionRecord { client_id, id, session_epoch }, addresses)
     }
 
-    /// Writes the session to this journal entry, and keeps the entry, so that [`Self::save`]
+    /// Writes the session to this journal entry, and keeps the entry, so that [`Self::save_to_journal`]
     /// updates it later.
-    pub(crate) fn save_in(&self, entry: Entry, meta: &MetaClient) {
-        self.entry.get_or_init(|| Mutex::new(entry));
-        self.save(meta);
+    pub(crate) fn attach_journal_record(&self, entry: JournalRecordGuard, meta: &MetaClient) {
+        self.journal_record.get_or_init(|| Mutex::new(entry));
+        self.save_to_journal(meta);
     }
 
-    pub(crate) fn save(&self, meta: &MetaClient) {
-        if let Some(entry) = self.entry.get() {
+    pub(crate) fn save_to_journal(&self, meta: &MetaClient) {
+        if let Some(entry) = self.journal_record.get() {
             // The record is built while the entry is locked, so that a concurrent save can't
             // overwrite it with older state.
             let entry = entry.lock().unwrap_or_else(PoisonError::into_inner);
-            entry.write(&self.record(meta));
+            entry.overwrite(&self.to_journal_record(meta));
         }
     }
 
@@ -126,9 +131,9 @@ impl Session {
 
     /// Returns the current session's id, and its epoch: a counter that grows each time this
     /// client's session is replaced.
-    pub(crate) fn current(&self) -> (SessionId, u64) {
+    pub(crate) fn id_and_epoch(&self) -> (SessionId, u64) {
         let s = self.state();
-        (s.id, s.epoch)
+        (s.id, s.session_epoch)
     }
 
     /// How long the leader keeps the session alive if the client doesn't renew it.
@@ -141,8 +146,8 @@ impl Session {
     }
 
     /// The credential that a client without the cluster key shows to data nodes.
-    pub(crate) fn pass(&self) -> (UserId, [u8; 32]) {
-        self.state().pass
+    pub(crate) fn data_node_credential(&self) -> (UserId, [u8; 32]) {
+        self.state().data_node_credential
     }
 
     /// Opens a new session in place of the expired session with this `epoch`. Returns `false` if
@@ -154,27 +159,27 @@ impl Session {
         epoch: u64,
         deadline: Instant,
     ) -> Result<bool> {
-        let is_closed = lock_until(&self.is_closed, deadline).await?;
+        let is_closed = lock_with_deadline(&self.is_closed, deadline).await?;
         if *is_closed {
             return Err(ClientError::Metadata("this client was closed".into()));
         }
-        if self.state().epoch != epoch {
+        if self.state().session_epoch != epoch {
             return Ok(false);
         }
-        let opened = open(meta, None, label, deadline.left()).await?;
+        let opened = request_session(meta, None, label, deadline.time_remaining()).await?;
         *self.state.lock().unwrap_or_else(PoisonError::into_inner) =
-            SessionState { epoch: epoch + 1, ..opened };
-        self.save(meta);
+            SessionState { session_epoch: epoch + 1, ..opened };
+        self.save_to_journal(meta);
         Ok(true)
     }
 
     pub(crate) async fn close(&self, meta: &MetaClient, timeout: Duration) -> Result<()> {
-        *lock_until(&self.is_closed, Instant::now() + timeout).await? = true;
+        *lock_with_deadline(&self.is_closed, Instant::now() + timeout).await? = true;
         let request = Request::Session(SessionCall::Close(self.state().id));
         match meta.call(&request, timeout).await? {
             Response::Session(Ok(_) | Err(FsError::SessionExpired)) => Ok(()),
             Response::Session(Err(e)) => Err(e.into()),
-            other => Err(unexpected(&other)),
+            other => Err(unexpected_reply_error(&other)),
         }
     }
 }

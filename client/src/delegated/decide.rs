@@ -1,32 +1,37 @@
 //! The changes that the holder of a delegation makes without a request. The holder never refuses a
 //! change: if the change might fail, the caller sends it to the leader as a request.
 
-use super::{BUCKET_KNOWLEDGE_TTL, CachedInode, Delegated, DelegatedDir, Now, Observer};
+use super::{
+    CachedInode, ClockReadings, DelegatedDir, DelegationTable, QueuedChangeObserver,
+    S3_REVALIDATION_INTERVAL,
+};
 use ebb_dataplane_protocol::{ContentId, Generation, InlineData, InodeId, Lineage, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::attr::{
-    Attr, FileKind, SetAttr, Time, TimeChange, inherited_mode_and_gid,
+    Attr, FileKind, SetAttr, TimeChange, UnixNanos, inherited_mode_and_gid,
 };
-use ebb_metaplane_protocol::batch::{Change, ChangeKind, DelegatedAttrs, origin_on_devices};
+use ebb_metaplane_protocol::batch::{
+    DelegatedChange, DelegatedChangeKind, DelegatedInodeAttrs, non_memory_pool_and_shard,
+};
 use ebb_metaplane_protocol::object::Etag;
-use ebb_metaplane_protocol::query::KnownPart;
+use ebb_metaplane_protocol::query::AttrCompleteness;
 use std::time::Instant;
 
 /// Maximum number of delegated directories.
 const DELEGATED_DIRS_MAX: usize = 8_192;
 /// Maximum number of names in all delegated directories.
-const NAMES_MAX: usize = 1_000_000;
+const DELEGATED_NAMES_TOTAL_MAX: usize = 1_000_000;
 /// Maximum number of inodes with cached attributes. At the limit, the attributes of closed files
 /// are dropped.
 const CACHED_INODES_MAX: usize = 65_536;
 /// Maximum number of files in one delegated directory that are open without a handle at the leader.
-const HANDLELESS_FILES_PER_DIR_MAX: usize = 64;
+const HANDLELESS_OPENS_PER_DIR_MAX: usize = 64;
 /// Maximum length of the target of a symbolic link that is created without a request. A link with a
 /// longer target needs a request.
 const SYMLINK_TARGET_BYTES_MAX: usize = 1_024;
 
 /// The result of an attempt to make a change without a request.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Decided {
+pub enum QueueChangeOutcome {
     /// The change was queued. The value has the attributes of the inode that was created, changed
     /// or removed.
     Made(Attr),
@@ -38,7 +43,7 @@ pub enum Decided {
 
 /// The description of an inode that is to be created in a delegated directory.
 #[derive(Clone, Copy, Debug)]
-pub struct New<'a> {
+pub struct NewInodeSpec<'a> {
     /// A file, a directory or a symbolic link.
     pub kind: FileKind,
     /// Permission bits.
@@ -54,7 +59,7 @@ pub struct New<'a> {
 
 /// Whether `name` is a valid name for a directory entry. It must be UTF-8, because it becomes part
 /// of an S3 key.
-fn is_name(name: &[u8]) -> bool {
+fn is_valid_entry_name(name: &[u8]) -> bool {
     !matches!(name, b"" | b"." | b"..")
         && name.len() <= NAME_BYTES_MAX
         && !name.iter().any(|byte| matches!(byte, b'/' | 0))
@@ -63,11 +68,11 @@ fn is_name(name: &[u8]) -> bool {
 
 /// The new ctime of an inode after a change at the time `at`. The result is always later than the
 /// old `ctime`, by the same rule as at the leader.
-fn later(ctime: Time, at: Time) -> Time {
-    at.max(Time(ctime.0.saturating_add(1)))
+fn next_ctime(ctime: UnixNanos, at: UnixNanos) -> UnixNanos {
+    at.max(UnixNanos(ctime.0.saturating_add(1)))
 }
 
-impl New<'_> {
+impl NewInodeSpec<'_> {
     fn is_valid(&self) -> bool {
         match (self.kind, self.inline_data) {
             (FileKind::File, inline_data) => {
@@ -75,13 +80,13 @@ impl New<'_> {
             }
             (FileKind::Directory, None) => true,
             (FileKind::Symlink, Some(to)) => {
-                self.kind.is_valid_inline_content(to) && to.len() <= SYMLINK_TARGET_BYTES_MAX
+                self.kind.is_valid_content_for_kind(to) && to.len() <= SYMLINK_TARGET_BYTES_MAX
             }
             _ => false,
         }
     }
 
-    fn attr(&self, inode: InodeId, dir: &Attr, at: Time) -> Attr {
+    fn initial_attr(&self, inode: InodeId, dir: &Attr, at: UnixNanos) -> Attr {
         let (mode, gid) =
             inherited_mode_and_gid(dir.mode, dir.gid, self.kind, self.mode & 0o7777, self.gid);
         Attr {
@@ -95,14 +100,14 @@ impl New<'_> {
             atime: at,
             mtime: at,
             ctime: at,
-            etag: Etag::default().next(inode, at),
-            is_implied_dir: false,
-            generation: Generation(0),
-            content: ContentId(u64::from(self.kind == FileKind::File)),
-            lineage: Lineage(1),
-            dirty: true,
-            xattrs: false,
-            in_job: dir.in_job,
+            etag: Etag::default().derive_after_write(inode, at),
+            is_dir_without_s3_marker: false,
+            write_generation: Generation(0),
+            content_id: ContentId(u64::from(self.kind == FileKind::File)),
+            object_lineage: Lineage(1),
+            is_dirty: true,
+            has_xattrs: false,
+            is_in_job_dir: dir.is_in_job_dir,
             volume: dir.volume,
         }
     }
@@ -111,231 +116,290 @@ impl New<'_> {
 impl DelegatedDir {
     /// Updates the directory's times and link count after an entry was added or removed. `subdirs`
     /// is the change in the number of subdirectories. Returns the new mtime.
-    fn touch(&mut self, at: Time, subdirs: i32) -> Time {
+    fn update_times_and_nlink(&mut self, at: UnixNanos, subdir_count_delta: i32) -> UnixNanos {
         let attr = &mut self.attr;
-        attr.ctime = later(attr.ctime, at);
-        attr.nlink = attr.nlink.saturating_add_signed(subdirs);
-        (attr.mtime, attr.dirty, attr.is_implied_dir) = (attr.ctime, true, false);
+        attr.ctime = next_ctime(attr.ctime, at);
+        attr.nlink = attr.nlink.saturating_add_signed(subdir_count_delta);
+        (attr.mtime, attr.is_dirty, attr.is_dir_without_s3_marker) = (attr.ctime, true, false);
         attr.mtime
     }
 }
 
-impl<O: Observer> Delegated<O> {
+impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// The timestamp for a queued change: the client's wall-clock time, clamped to the range that
     /// the leader's clock can have now.
-    fn time(&self, now: Now) -> Time {
-        let Some((leader, sent, received)) = self.clock else { return now.day };
-        let since = |then| now.instant.saturating_duration_since(then).as_nanos() as i64;
-        let at = |then| Time(leader.0.saturating_add(since(then)));
-        now.day.max(at(received)).min(at(sent))
+    fn timestamp_for_change(&self, now: ClockReadings) -> UnixNanos {
+        let Some((leader, sent, received)) = self.leader_clock_sample else {
+            return now.wall_clock;
+        };
+        let since = |then| now.monotonic.saturating_duration_since(then).as_nanos() as i64;
+        let at = |then| UnixNanos(leader.0.saturating_add(since(then)));
+        now.wall_clock.max(at(received)).min(at(sent))
     }
 
-    pub(super) fn has_capacity(&self) -> bool {
-        self.held.len() < DELEGATED_DIRS_MAX && self.names < NAMES_MAX
+    pub(super) fn has_room_for_more_entries(&self) -> bool {
+        self.delegated_dirs.len() < DELEGATED_DIRS_MAX
+            && self.total_dir_entry_count < DELEGATED_NAMES_TOTAL_MAX
     }
 
     /// Checks whether a change can be queued in `dir` now. If not, returns what the caller must do
     /// instead: wait, or send a request.
-    fn queueing_obstacle(&self, dir: InodeId) -> Option<Decided> {
-        match (self.held.get(&dir), self.wanting) {
-            (None | Some(DelegatedDir { is_closing: true, .. }), _) => Some(Decided::Ask),
+    fn outcome_if_cannot_queue(&self, dir: InodeId) -> Option<QueueChangeOutcome> {
+        match (self.delegated_dirs.get(&dir), self.delegation_request_batch_number) {
+            (None | Some(DelegatedDir { is_being_returned: true, .. }), _) => {
+                Some(QueueChangeOutcome::Ask)
+            }
             // A request for delegations is in flight. Its reply may bring this directory's listing
             // again, which would lack a change that is queued now. So the change waits.
-            (_, Some(batch)) => Some(Decided::After(batch)),
-            _ => self.queue.is_full().then(|| Decided::After(self.queue.ended() + 1)),
+            (_, Some(batch)) => Some(QueueChangeOutcome::After(batch)),
+            _ => self.batch_queue.is_full().then(|| {
+                QueueChangeOutcome::After(self.batch_queue.last_finished_batch_number() + 1)
+            }),
         }
     }
 
-    fn queue_change(&mut self, change: Change, now: Instant) {
-        self.last_removal =
-            matches!(change.act, ChangeKind::Remove { .. }).then_some((change.dir, now));
+    fn queue_change(&mut self, change: DelegatedChange, now: Instant) {
+        self.last_unlink_dir_and_time =
+            matches!(change.kind, DelegatedChangeKind::Remove { .. }).then_some((change.dir, now));
         // Marks the delegated ancestors as used, too, so that they aren't returned as idle: a
         // program that works through a tree comes back to them.
         let mut next = Some(change.dir);
-        while let Some(held) = next.and_then(|dir| self.held.get_mut(&dir)) {
-            held.used = now;
-            next = self.nodes.get(&held.attr.inode).map(|node| node.dir);
+        while let Some(held) = next.and_then(|dir| self.delegated_dirs.get_mut(&dir)) {
+            held.last_used_at = now;
+            next = self.cached_inodes.get(&held.attr.inode).map(|node| node.parent_dir);
         }
-        self.worked = Some((now, now));
-        self.push(change);
+        self.idle_timer_instants = Some((now, now));
+        self.enqueue_in_delegation_shard(change);
     }
 
     /// Tries to create a file, a directory or a symbolic link in a delegated directory, without a
     /// request.
-    pub fn make(&mut self, dir: InodeId, name: &[u8], new: New<'_>, now: Now) -> Decided {
-        if let Some(queueing_obstacle) = self.queueing_obstacle(dir) {
+    pub fn try_queue_create(
+        &mut self,
+        dir: InodeId,
+        name: &[u8],
+        new: NewInodeSpec<'_>,
+        now: ClockReadings,
+    ) -> QueueChangeOutcome {
+        if let Some(queueing_obstacle) = self.outcome_if_cannot_queue(dir) {
             return queueing_obstacle;
         }
-        let (time, has_capacity) = (self.time(now), self.has_capacity());
+        let (time, has_capacity) =
+            (self.timestamp_for_change(now), self.has_room_for_more_entries());
         let (is_dir, kind) = (new.kind == FileKind::Directory, new.kind);
         let fits = |held: &&mut DelegatedDir| {
-            name.len() < held.key_headroom
-                && held.open.len() < HANDLELESS_FILES_PER_DIR_MAX
-                && !held.names.contains_key(name)
+            name.len() < held.s3_key_headroom_bytes
+                && held.handleless_open_files.len() < HANDLELESS_OPENS_PER_DIR_MAX
+                && !held.entries.contains_key(name)
         };
-        let is_valid = has_capacity && is_name(name) && new.is_valid();
-        let Some(held) = self.held.get_mut(&dir).filter(|held| is_valid && fits(held)) else {
-            return Decided::Ask;
+        let is_valid = has_capacity && is_valid_entry_name(name) && new.is_valid();
+        let Some(held) = self.delegated_dirs.get_mut(&dir).filter(|held| is_valid && fits(held))
+        else {
+            return QueueChangeOutcome::Ask;
         };
         let shard_state = &mut self.shard_state;
-        let Some(number) = shard_state.numbers.first() else {
-            let next = self.queue.ended() + 1;
-            return if next <= self.queue.begun() { Decided::After(next) } else { Decided::Ask };
+        let Some(number) = shard_state.reserved_inodes.first() else {
+            let next = self.batch_queue.last_finished_batch_number() + 1;
+            return if next <= self.batch_queue.last_created_batch_number() {
+                QueueChangeOutcome::After(next)
+            } else {
+                QueueChangeOutcome::Ask
+            };
         };
-        shard_state.next = number + 1;
-        shard_state.numbers.skip_to(shard_state.next);
-        let avoids_memory = self.is_memory_short && kind == FileKind::File;
-        let origin = if avoids_memory { origin_on_devices(dir) } else { dir.origin() };
-        let inode = InodeId(number).with_origin(origin);
-        let (attr, at) = (new.attr(inode, &held.attr, time), held.touch(time, is_dir.into()));
+        shard_state.next_inode_number = number + 1;
+        shard_state.reserved_inodes.discard_numbers_below(shard_state.next_inode_number);
+        let avoids_memory = self.is_memory_node_space_low && kind == FileKind::File;
+        let origin =
+            if avoids_memory { non_memory_pool_and_shard(dir) } else { dir.pool_and_shard() };
+        let inode = InodeId(number).with_pool_and_shard(origin);
+        let (attr, at) = (
+            new.initial_attr(inode, &held.attr, time),
+            held.update_times_and_nlink(time, is_dir.into()),
+        );
         let awaits_inline_data = kind == FileKind::File && new.inline_data.is_none();
-        held.names.insert(name.to_vec(), Some(inode));
+        held.entries.insert(name.to_vec(), Some(inode));
         // The leader compares a directory with the S3 bucket whenever a batch creates a name in it,
         // but the batch's reply doesn't wait for that. So a create only prolongs the validity of a
         // recent comparison; it can't make an old comparison valid again.
-        if now.instant < held.compared_with_bucket_at.max(held.looked_up) + BUCKET_KNOWLEDGE_TTL {
-            held.compared_with_bucket_at = held.compared_with_bucket_at.max(now.instant);
+        if now.monotonic
+            < held.revalidated_at.max(held.last_negative_lookup_at) + S3_REVALIDATION_INTERVAL
+        {
+            held.revalidated_at = held.revalidated_at.max(now.monotonic);
         }
-        held.open.extend(awaits_inline_data.then(|| (inode, name.to_vec())));
+        held.handleless_open_files.extend(awaits_inline_data.then(|| (inode, name.to_vec())));
         if is_dir {
-            let below =
-                DelegatedDir::new(attr.clone(), held.key_headroom - name.len() - 1, now.instant);
-            self.held.insert(inode, below);
+            let below = DelegatedDir::new(
+                attr.clone(),
+                held.s3_key_headroom_bytes - name.len() - 1,
+                now.monotonic,
+            );
+            self.delegated_dirs.insert(inode, below);
         }
-        self.names += 1;
-        let (known, since) = (KnownPart::Attrs, now.instant);
-        self.add_node(CachedInode { dir, attr: attr.clone(), known, since, awaits_inline_data });
+        self.total_dir_entry_count += 1;
+        let (valid_attr_fields, cached_at) = (AttrCompleteness::Attrs, now.monotonic);
+        self.cache_inode(CachedInode {
+            parent_dir: dir,
+            attr: attr.clone(),
+            valid_attr_fields,
+            cached_at,
+            awaits_inline_data,
+        });
         let (name, inline_data) =
             (name.to_vec(), new.inline_data.map(|inline_data| InlineData(inline_data.to_vec())));
-        let act =
-            ChangeKind::Make { name, at, kind, stat: DelegatedAttrs::from(&attr), inline_data };
-        self.queue_change(Change { dir, inode, act }, now.instant);
-        Decided::Made(attr)
+        let act = DelegatedChangeKind::Make {
+            name,
+            at,
+            kind,
+            stat: DelegatedInodeAttrs::from(&attr),
+            inline_data,
+        };
+        self.queue_change(DelegatedChange { dir, inode, kind: act }, now.monotonic);
+        QueueChangeOutcome::Made(attr)
     }
 
-    pub(super) fn add_node(&mut self, node: CachedInode) {
-        if self.nodes.len() >= CACHED_INODES_MAX {
-            self.nodes
-                .retain(|inode, node| node.awaits_inline_data || self.held.contains_key(inode));
+    pub(super) fn cache_inode(&mut self, node: CachedInode) {
+        if self.cached_inodes.len() >= CACHED_INODES_MAX {
+            self.cached_inodes.retain(|inode, node| {
+                node.awaits_inline_data || self.delegated_dirs.contains_key(inode)
+            });
         }
-        self.nodes.insert(node.attr.inode, node);
+        self.cached_inodes.insert(node.attr.inode, node);
     }
 
     /// Changes the mode, the owner or the times of an inode.
-    pub fn set(&mut self, inode: InodeId, set: &SetAttr, now: Now) -> Decided {
-        let is_change = set.size.is_none() && *set != SetAttr::default();
-        let Some(old) = self.attr(inode, now.instant).filter(|_| is_change) else {
-            return Decided::Ask;
+    pub fn set(
+        &mut self,
+        inode: InodeId,
+        attr_changes: &SetAttr,
+        now: ClockReadings,
+    ) -> QueueChangeOutcome {
+        let is_change = attr_changes.size.is_none() && *attr_changes != SetAttr::default();
+        let Some(old) = self.attr(inode, now.monotonic).filter(|_| is_change) else {
+            return QueueChangeOutcome::Ask;
         };
-        let ctime = self.time(now);
+        let ctime = self.timestamp_for_change(now);
         let time = |change| if let TimeChange::At(at) = change { at } else { ctime };
-        let stat = DelegatedAttrs {
-            mode: set.mode_after_change(old.mode, old.kind),
-            uid: set.uid.unwrap_or(old.uid),
-            gid: set.gid.unwrap_or(old.gid),
-            atime: set.atime.map_or(old.atime, time),
-            mtime: set.mtime.map_or(old.mtime, time),
+        let stat = DelegatedInodeAttrs {
+            mode: attr_changes.mode_after_change(old.mode, old.kind),
+            uid: attr_changes.uid.unwrap_or(old.uid),
+            gid: attr_changes.gid.unwrap_or(old.gid),
+            atime: attr_changes.atime.map_or(old.atime, time),
+            mtime: attr_changes.mtime.map_or(old.mtime, time),
             ctime,
         };
-        self.queue_stat_change(inode, stat, || None, now)
+        self.try_queue_attr_change(inode, stat, || None, now)
     }
 
     /// Whether a file was created without inline data, and can still get it.
     pub fn awaits_inline_data(&self, file: InodeId) -> bool {
-        self.nodes.get(&file).is_some_and(|node| node.awaits_inline_data)
+        self.cached_inodes.get(&file).is_some_and(|node| node.awaits_inline_data)
     }
 
     /// Queues the attributes and the content of a new file that [`Self::awaits_inline_data`]. The
     /// content has at most [`InlineData::BYTES_MAX`] bytes. If `inline_data` returns `None`, only
     /// the attributes are queued, and the file can still get its content later.
-    pub fn fill(
+    pub fn try_queue_inline_data(
         &mut self,
         file: InodeId,
-        stat: DelegatedAttrs,
+        stat: DelegatedInodeAttrs,
         inline_data: impl FnOnce() -> Option<InlineData>,
-        now: Now,
-    ) -> Decided {
-        let stat = DelegatedAttrs { ctime: stat.ctime.min(self.time(now)), ..stat };
+        now: ClockReadings,
+    ) -> QueueChangeOutcome {
+        let stat =
+            DelegatedInodeAttrs { ctime: stat.ctime.min(self.timestamp_for_change(now)), ..stat };
         if self.awaits_inline_data(file) {
-            self.queue_stat_change(file, stat, inline_data, now)
+            self.try_queue_attr_change(file, stat, inline_data, now)
         } else {
-            Decided::Ask
+            QueueChangeOutcome::Ask
         }
     }
 
-    fn queue_stat_change(
+    fn try_queue_attr_change(
         &mut self,
         inode: InodeId,
-        stat: DelegatedAttrs,
+        stat: DelegatedInodeAttrs,
         inline_data: impl FnOnce() -> Option<InlineData>,
-        now: Now,
-    ) -> Decided {
-        let Some(dir) = self.nodes.get(&inode).map(|node| node.dir) else { return Decided::Ask };
-        let own = || self.queueing_obstacle(inode).filter(|_| self.holds(inode));
-        if let Some(queueing_obstacle) = self.queueing_obstacle(dir).or_else(own) {
+        now: ClockReadings,
+    ) -> QueueChangeOutcome {
+        let Some(dir) = self.cached_inodes.get(&inode).map(|node| node.parent_dir) else {
+            return QueueChangeOutcome::Ask;
+        };
+        let own = || self.outcome_if_cannot_queue(inode).filter(|_| self.is_dir_delegated(inode));
+        if let Some(queueing_obstacle) = self.outcome_if_cannot_queue(dir).or_else(own) {
             return queueing_obstacle;
         }
-        let (Some(node), inline_data) = (self.nodes.get_mut(&inode), inline_data()) else {
-            return Decided::Ask;
+        let (Some(node), inline_data) = (self.cached_inodes.get_mut(&inode), inline_data()) else {
+            return QueueChangeOutcome::Ask;
         };
-        let attr = self.held.get_mut(&inode).map_or(&mut node.attr, |held| &mut held.attr);
+        let attr =
+            self.delegated_dirs.get_mut(&inode).map_or(&mut node.attr, |held| &mut held.attr);
         (attr.mode, attr.uid, attr.gid) = (stat.mode, stat.uid, stat.gid);
-        (attr.atime, attr.mtime, attr.dirty) = (stat.atime, stat.mtime, true);
-        attr.is_implied_dir = false;
+        (attr.atime, attr.mtime, attr.is_dirty) = (stat.atime, stat.mtime, true);
+        attr.is_dir_without_s3_marker = false;
         // The ctime stays if a new file is closed empty and unchanged, because a program may have
         // read that ctime already.
         if inline_data.as_ref().is_none_or(|inline_data| !inline_data.0.is_empty())
             || stat.ctime > attr.ctime
         {
-            attr.ctime = later(attr.ctime, stat.ctime);
+            attr.ctime = next_ctime(attr.ctime, stat.ctime);
         }
         if let Some(inline_data) = &inline_data {
             attr.size = inline_data.0.len() as u64;
-            attr.etag = Etag::default().next(inode, attr.ctime);
-            (node.awaits_inline_data, node.since) = (false, now.instant);
+            attr.etag = Etag::default().derive_after_write(inode, attr.ctime);
+            (node.awaits_inline_data, node.cached_at) = (false, now.monotonic);
         }
         let attr = attr.clone();
-        let act = ChangeKind::Set {
-            lineage: attr.lineage,
-            stat: DelegatedAttrs::from(&attr),
+        let kind = DelegatedChangeKind::Set {
+            lineage: attr.object_lineage,
+            stat: DelegatedInodeAttrs::from(&attr),
             inline_data,
         };
-        self.queue_change(Change { dir, inode, act }, now.instant);
-        Decided::Made(attr)
+        self.queue_change(DelegatedChange { dir, inode, kind }, now.monotonic);
+        QueueChangeOutcome::Made(attr)
     }
 
     /// Tries to remove an entry of a delegated directory without a request: an empty directory if
     /// `is_dir`, otherwise any other inode. `is_open` says whether this client has an inode open;
     /// removing an open file needs a request.
-    pub fn remove(
+    pub fn try_queue_remove(
         &mut self,
         dir: InodeId,
         name: &[u8],
         is_dir: bool,
         is_open: impl FnOnce(InodeId) -> bool,
-        now: Now,
-    ) -> Decided {
-        if let Some(queueing_obstacle) = self.queueing_obstacle(dir) {
+        now: ClockReadings,
+    ) -> QueueChangeOutcome {
+        if let Some(queueing_obstacle) = self.outcome_if_cannot_queue(dir) {
             return queueing_obstacle;
         }
         let may_go = |attr: &&Attr| match attr.kind {
-            _ if self.is_delete_denied && !attr.in_job => false,
+            _ if self.is_s3_delete_denied && !attr.is_in_job_dir => false,
             FileKind::Directory => {
-                is_dir && self.held.get(&attr.inode).is_some_and(|held| held.names.is_empty())
+                is_dir
+                    && self
+                        .delegated_dirs
+                        .get(&attr.inode)
+                        .is_some_and(|held| held.entries.is_empty())
             }
             _ => !is_dir && !is_open(attr.inode),
         };
-        let node = self.entry(dir, name, now.instant).and_then(|inode| self.nodes.get(&inode?));
-        let (attr, time) = (node.map(|node| &node.attr).filter(may_go).cloned(), self.time(now));
-        let (Some(attr), Some(held)) = (attr, self.held.get_mut(&dir)) else { return Decided::Ask };
-        held.names.remove(name);
-        held.expected_removals += usize::from(is_dir);
-        let at = held.touch(time, -i32::from(is_dir));
-        self.names -= 1;
-        self.nodes.remove(&attr.inode);
-        self.held.remove(&attr.inode);
-        let act = ChangeKind::Remove { name: name.to_vec(), at, lineage: attr.lineage };
-        self.queue_change(Change { dir, inode: attr.inode, act }, now.instant);
-        Decided::Made(attr)
+        let node = self
+            .lookup_if_known(dir, name, now.monotonic)
+            .and_then(|inode| self.cached_inodes.get(&inode?));
+        let (attr, time) =
+            (node.map(|node| &node.attr).filter(may_go).cloned(), self.timestamp_for_change(now));
+        let (Some(attr), Some(held)) = (attr, self.delegated_dirs.get_mut(&dir)) else {
+            return QueueChangeOutcome::Ask;
+        };
+        held.entries.remove(name);
+        held.expected_rmdir_count += usize::from(is_dir);
+        let at = held.update_times_and_nlink(time, -i32::from(is_dir));
+        self.total_dir_entry_count -= 1;
+        self.cached_inodes.remove(&attr.inode);
+        self.delegated_dirs.remove(&attr.inode);
+        let kind =
+            DelegatedChangeKind::Remove { name: name.to_vec(), at, lineage: attr.object_lineage };
+        self.queue_change(DelegatedChange { dir, inode: attr.inode, kind }, now.monotonic);
+        QueueChangeOutcome::Made(attr)
     }
 }

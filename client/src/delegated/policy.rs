@@ -1,159 +1,190 @@
 //! Decides when a client asks for a delegation, and when it returns one. Both go through the queue,
 //! so a late reply can't bring back a delegation that has ended.
 
-use super::{BUCKET_KNOWLEDGE_TTL, CachedInode, Delegated, DelegatedDir, Observer, ShardState};
+use super::{
+    CachedInode, DelegatedDir, DelegationTable, QueuedChangeObserver, S3_REVALIDATION_INTERVAL,
+    ShardDelegationState,
+};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
 use ebb_metaplane_protocol::batch::{
-    ALL_DELEGATIONS, Batch, BatchReply, Change, DELEGATED_ENTRIES_MAX, IN_KERNEL_MAX,
-    KEY_HEADROOM_BYTES, Listing, WANTED_DIRS_MAX, WantedDelegations,
+    ALL_DELEGATED_DIRS_WILDCARD, BatchReply, ChangeBatch, DELEGATED_ENTRIES_PER_BATCH_MAX,
+    DELEGATED_S3_KEY_HEADROOM_BYTES, DELEGATION_REQUEST_DIRS_MAX, DELEGATION_RETURN_INODES_MAX,
+    DelegatedChange, DelegatedDirListing, DelegationRequest,
 };
 use ebb_metaplane_protocol::shards::shard_of_inode;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
 /// A delegation is returned after this time without a change.
-pub const IDLE: Duration = Duration::from_millis(250);
+pub const DELEGATION_IDLE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Maximum time spent waiting for a server, or for the bytes of a new file, that is not counted as
 /// idle time of a delegation.
-pub const WAIT_MAX: Duration = Duration::from_secs(3);
+pub const IDLE_TIMER_PAUSE_MAX: Duration = Duration::from_secs(3);
 /// A client asks for a delegation after this many consecutive changes in a directory, and again
 /// each time their number has doubled.
-const CHANGE_STREAK_MIN: u32 = 4;
+const CHANGE_STREAK_TO_DELEGATE_MIN: u32 = 4;
 /// Once a directory has had this many consecutive changes, the client asks for its delegation again
 /// at each multiple of this number.
 const CHANGE_STREAK_RETRY_STEP: u32 = 256;
 /// For each consecutive change in a directory, the client accepts a delegation whose listing has
 /// this many more names. So a large directory is delegated only after many changes.
-const NAMES_PER_CHANGE: u32 = 64;
+const LISTING_LIMIT_GROWTH_PER_CHANGE: u32 = 64;
 /// Maximum number of directories for which consecutive changes are counted.
-const DIRS_WITH_STREAK_MAX: usize = 4_096;
+const DIRS_WITH_CHANGE_STREAK_MAX: usize = 4_096;
 
 impl DelegatedDir {
-    pub(super) fn new(attr: Attr, key_headroom: usize, now: Instant) -> Self {
+    pub(super) fn new(attr: Attr, s3_key_headroom_bytes: usize, now: Instant) -> Self {
         Self {
             attr,
-            is_attr_exact: true,
-            names: BTreeMap::new(),
-            open: BTreeMap::new(),
-            key_headroom,
-            listed: now,
+            is_attr_current: true,
+            entries: BTreeMap::new(),
+            handleless_open_files: BTreeMap::new(),
+            s3_key_headroom_bytes,
+            listed_at: now,
             listing_requested_at: now,
-            compared_with_bucket_at: now,
-            looked_up: now,
-            used: now,
-            in_kernel: VecDeque::new(),
-            expected_removals: 0,
-            is_closing: false,
+            revalidated_at: now,
+            last_negative_lookup_at: now,
+            last_used_at: now,
+            kernel_cache_expiries: VecDeque::new(),
+            expected_rmdir_count: 0,
+            is_being_returned: false,
             is_recalled: false,
         }
     }
 
-    pub(super) fn expire_in_kernel(&mut self, now: Instant) {
-        while self.in_kernel.pop_front_if(|(end, _)| *end <= now).is_some() {}
+    pub(super) fn drop_expired_kernel_cache_entries(&mut self, now: Instant) {
+        while self.kernel_cache_expiries.pop_front_if(|(end, _)| *end <= now).is_some() {}
     }
 
     fn recall(&mut self) {
-        (self.is_closing, self.is_recalled) = (true, true);
+        (self.is_being_returned, self.is_recalled) = (true, true);
     }
 
     /// The inodes that the directory's return has to list. `None`: the return waits until they have
     /// expired in the kernel, because no request of this client can be waiting for it, or because
     /// they are too many.
-    fn in_kernel_at_return(&self, has_request: bool) -> Option<Vec<InodeId>> {
+    fn kernel_cached_inodes_for_return(&self, has_pending_mutation: bool) -> Option<Vec<InodeId>> {
         // The leader may have changed these inodes by itself, and reads of other clients don't wait
         // for a grace period. So another client's recall is no reason to return early.
-        if !(self.is_recalled && has_request) {
-            return self.in_kernel.is_empty().then(Vec::new);
+        if !(self.is_recalled && has_pending_mutation) {
+            return self.kernel_cache_expiries.is_empty().then(Vec::new);
         }
-        let inodes = BTreeSet::from_iter(self.in_kernel.iter().map(|(_, inode)| *inode));
-        (inodes.len() <= IN_KERNEL_MAX).then(|| Vec::from_iter(inodes))
+        let inodes =
+            BTreeSet::from_iter(self.kernel_cache_expiries.iter().map(|(_, inode)| *inode));
+        (inodes.len() <= DELEGATION_RETURN_INODES_MAX).then(|| Vec::from_iter(inodes))
     }
 }
 
-impl<O: Observer> Delegated<O> {
+impl<O: QueuedChangeObserver> DelegationTable<O> {
     /// Counts a change of names in `dir` that is about to be made, and asks for the directory's
     /// delegation if there were enough changes. Returns the number of the batch to wait for, whose
     /// reply may bring the delegation.
-    pub fn before_change(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
-        if self.holds(dir) {
-            return self.before_lookup(dir, now);
+    pub fn request_delegation_if_busy_dir(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
+        if self.is_dir_delegated(dir) {
+            return self.prefetch_delegations_for_rm_tree(dir, now);
         }
         // A program that has emptied a delegated directory is likely to continue in its parent.
-        let emptied = self
-            .last_removal
-            .take_if(|(last, _)| self.held.get(last).is_some_and(|held| held.names.is_empty()));
-        let streak = self.streak(dir).wrapping_add(1).max(emptied.map_or(0, |_| CHANGE_STREAK_MIN));
-        self.set_streak(dir, streak, now);
+        let emptied = self.last_unlink_dir_and_time.take_if(|(last, _)| {
+            self.delegated_dirs.get(last).is_some_and(|held| held.entries.is_empty())
+        });
+        let streak = self
+            .dir_change_streak(dir)
+            .wrapping_add(1)
+            .max(emptied.map_or(0, |_| CHANGE_STREAK_TO_DELEGATE_MIN));
+        self.set_dir_change_streak(dir, streak, now);
         let is_due = streak.is_power_of_two() || streak.is_multiple_of(CHANGE_STREAK_RETRY_STEP);
-        if streak < CHANGE_STREAK_MIN || !is_due || dir == InodeId::ROOT {
+        if streak < CHANGE_STREAK_TO_DELEGATE_MIN || !is_due || dir == InodeId::ROOT {
             return None;
         }
-        let names_max = streak.saturating_mul(NAMES_PER_CHANGE).min(DELEGATED_ENTRIES_MAX);
+        let total_dir_entries_max = streak
+            .saturating_mul(LISTING_LIMIT_GROWTH_PER_CHANGE)
+            .min(DELEGATED_ENTRIES_PER_BATCH_MAX);
         // A program that descends from a delegated directory is likely to descend further.
-        let includes_subdirs = self.nodes.contains_key(&dir);
-        self.want(WantedDelegations { dirs: vec![dir], includes_subdirs, names_max })
+        let includes_subdirs = self.cached_inodes.contains_key(&dir);
+        self.queue_delegation_request(DelegationRequest {
+            dirs: vec![dir],
+            includes_subdirs,
+            total_dir_entries_max,
+        })
     }
 
-    fn streak(&self, dir: InodeId) -> u32 {
+    fn dir_change_streak(&self, dir: InodeId) -> u32 {
         // A subdirectory of a delegated directory starts just below the threshold, so that its
         // first change asks for its delegation.
-        let inherited = if self.nodes.contains_key(&dir) { CHANGE_STREAK_MIN - 1 } else { 0 };
-        self.streaks.get(&dir).map_or(inherited, |(streak, _)| *streak)
+        let inherited = if self.cached_inodes.contains_key(&dir) {
+            CHANGE_STREAK_TO_DELEGATE_MIN - 1
+        } else {
+            0
+        };
+        self.change_streak_by_dir.get(&dir).map_or(inherited, |(streak, _)| *streak)
     }
 
-    fn set_streak(&mut self, dir: InodeId, streak: u32, now: Instant) {
-        if self.streaks.len() >= DIRS_WITH_STREAK_MAX {
-            self.streaks.clear();
+    fn set_dir_change_streak(&mut self, dir: InodeId, streak: u32, now: Instant) {
+        if self.change_streak_by_dir.len() >= DIRS_WITH_CHANGE_STREAK_MAX {
+            self.change_streak_by_dir.clear();
         }
-        self.streaks.insert(dir, (streak, now));
+        self.change_streak_by_dir.insert(dir, (streak, now));
     }
 
     /// Records that `dir` was created in `parent` by a request. The new directory inherits its
     /// parent's count of consecutive changes, so that it is delegated sooner.
-    pub fn made_by_request(&mut self, parent: InodeId, dir: InodeId, now: Instant) {
-        let streak = if self.holds(parent) { CHANGE_STREAK_MIN } else { self.streak(parent) };
-        self.set_streak(dir, streak.min(CHANGE_STREAK_MIN - 1), now);
+    pub fn inherit_parent_change_streak(&mut self, parent: InodeId, dir: InodeId, now: Instant) {
+        let streak = if self.is_dir_delegated(parent) {
+            CHANGE_STREAK_TO_DELEGATE_MIN
+        } else {
+            self.dir_change_streak(parent)
+        };
+        self.set_dir_change_streak(dir, streak.min(CHANGE_STREAK_TO_DELEGATE_MIN - 1), now);
     }
 
     /// Asks in advance for the delegations that a recursive removal will need next, if a program is
     /// removing a tree. Returns the number of the batch to wait for. Must be called before a
     /// listing, and before a lookup in a delegated directory.
-    pub fn before_lookup(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
-        let (last, _) = self.last_removal.filter(|(_, at)| now < *at + IDLE)?;
-        let Some(held) = self.held.get_mut(&dir) else {
-            let dirs = self.next_to_remove(dir)?;
-            return self.want(WantedDelegations {
+    pub fn prefetch_delegations_for_rm_tree(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
+        let (last, _) =
+            self.last_unlink_dir_and_time.filter(|(_, at)| now < *at + DELEGATION_IDLE_TIMEOUT)?;
+        let Some(held) = self.delegated_dirs.get_mut(&dir) else {
+            let dirs = self.predict_next_dirs_to_remove(dir)?;
+            return self.queue_delegation_request(DelegationRequest {
                 dirs,
                 includes_subdirs: true,
-                names_max: DELEGATED_ENTRIES_MAX,
+                total_dir_entries_max: DELEGATED_ENTRIES_PER_BATCH_MAX,
             });
         };
-        if last != dir || held.is_closing || now < held.listing_requested_at + BUCKET_KNOWLEDGE_TTL
+        if last != dir
+            || held.is_being_returned
+            || now < held.listing_requested_at + S3_REVALIDATION_INTERVAL
         {
             return None;
         }
         held.listing_requested_at = now;
-        self.want(WantedDelegations {
+        self.queue_delegation_request(DelegationRequest {
             dirs: vec![dir],
             includes_subdirs: false,
-            names_max: DELEGATED_ENTRIES_MAX,
+            total_dir_entries_max: DELEGATED_ENTRIES_PER_BATCH_MAX,
         })
     }
 
     /// The directories that a recursive removal will probably visit next, depth first. `first` is a
     /// subdirectory of a delegated directory, and begins the list.
-    fn next_to_remove(&self, first: InodeId) -> Option<Vec<InodeId>> {
-        self.held.get(&self.nodes.get(&first)?.dir).filter(|parent| !parent.is_closing)?;
+    fn predict_next_dirs_to_remove(&self, first: InodeId) -> Option<Vec<InodeId>> {
+        self.delegated_dirs
+            .get(&self.cached_inodes.get(&first)?.parent_dir)
+            .filter(|parent| !parent.is_being_returned)?;
         let is_wanted = |inode: &&InodeId| {
             let is_dir = |node: &CachedInode| node.attr.kind == FileKind::Directory;
-            self.nodes.get(inode).is_some_and(is_dir) && !self.holds(**inode)
+            self.cached_inodes.get(inode).is_some_and(is_dir) && !self.is_dir_delegated(**inode)
         };
         let (mut dirs, mut at) = (vec![first], first);
-        while let Some(parent) = self.nodes.get(&at).and_then(|node| self.held.get(&node.dir)) {
-            let later = parent.names.values().flatten().skip_while(|inode| **inode != at).skip(1);
-            let most = parent.expected_removals.min(WANTED_DIRS_MAX - dirs.len());
-            dirs.extend(later.take(DELEGATED_ENTRIES_MAX as usize).filter(is_wanted).take(most));
+        while let Some(parent) =
+            self.cached_inodes.get(&at).and_then(|node| self.delegated_dirs.get(&node.parent_dir))
+        {
+            let later = parent.entries.values().flatten().skip_while(|inode| **inode != at).skip(1);
+            let most = parent.expected_rmdir_count.min(DELEGATION_REQUEST_DIRS_MAX - dirs.len());
+            dirs.extend(
+                later.take(DELEGATED_ENTRIES_PER_BATCH_MAX as usize).filter(is_wanted).take(most),
+            );
             at = parent.attr.inode;
         }
         Some(dirs)
@@ -161,232 +192,278 @@ impl<O: Observer> Delegated<O> {
 
     /// Selects the metadata shard for the next batches. Returns `false` if the client still has
     /// delegations or batches in another shard.
-    fn enter(&mut self, shard: u8) -> bool {
-        let is_free = !self.shard_state.may_hold && self.queue.ended() == self.queue.begun();
+    fn try_select_delegation_shard(&mut self, shard: u8) -> bool {
+        let is_free = !self.shard_state.may_hold_delegations
+            && self.batch_queue.last_finished_batch_number()
+                == self.batch_queue.last_created_batch_number();
         if is_free && shard != self.shard_state.shard {
-            self.shard_state = ShardState { shard, ..ShardState::default() };
+            self.shard_state = ShardDelegationState { shard, ..ShardDelegationState::default() };
         }
         shard == self.shard_state.shard
     }
 
-    fn want(&mut self, wanted: WantedDelegations) -> Option<u64> {
-        let shard = shard_of_inode(*wanted.dirs.first()?, self.shards);
-        let is_busy = self.wanting.is_some() || self.shard_state.is_recalled || self.is_return_due;
-        if is_busy || !self.has_capacity() || !self.enter(shard) {
+    fn queue_delegation_request(&mut self, wanted: DelegationRequest) -> Option<u64> {
+        let shard = shard_of_inode(*wanted.dirs.first()?, self.shard_count);
+        let is_busy = self.delegation_request_batch_number.is_some()
+            || self.shard_state.are_all_delegations_recalled
+            || self.has_deferred_delegation_return;
+        if is_busy || !self.has_room_for_more_entries() || !self.try_select_delegation_shard(shard)
+        {
             return None;
         }
-        self.queue.want(self.session, shard, wanted);
-        self.wanting = Some(self.queue.begun());
-        self.wanting
+        self.batch_queue.request_delegations(self.session, shard, wanted);
+        self.delegation_request_batch_number = Some(self.batch_queue.last_created_batch_number());
+        self.delegation_request_batch_number
     }
 
     /// Handles the reply to the batch in flight, which was first sent at `sent`. If `reply` is
     /// `None`, the batch is lost, and the client gives up all delegations.
-    pub fn ended(&mut self, batch: &Batch, reply: Option<BatchReply>, sent: Instant, now: Instant) {
-        self.discount_wait(now);
-        self.queue.end();
-        let has_asked = self.wanting.take_if(|number| *number == batch.number).is_some();
+    pub fn handle_batch_reply(
+        &mut self,
+        batch: &ChangeBatch,
+        reply: Option<BatchReply>,
+        sent: Instant,
+        now: Instant,
+    ) {
+        self.pause_idle_timers_while_waiting(now);
+        self.batch_queue.finish_batch_in_flight();
+        let has_asked = self
+            .delegation_request_batch_number
+            .take_if(|number| *number == batch.batch_number)
+            .is_some();
         match reply {
             _ if batch.session != self.session => {}
-            None => self.give_up(),
+            None => self.abandon_all_delegations(),
             Some(_) if batch.shard != self.shard_state.shard => {}
             Some(BatchReply {
-                applied,
+                outcome: applied,
                 listings,
-                now: leader,
-                is_delete_denied,
-                is_memory_short,
+                leader_time: leader,
+                is_s3_delete_denied,
+                is_memory_node_space_low,
             }) => {
-                self.is_memory_short = is_memory_short;
-                (self.clock, self.is_delete_denied) = (Some((leader, sent, now)), is_delete_denied);
+                self.is_memory_node_space_low = is_memory_node_space_low;
+                (self.leader_clock_sample, self.is_s3_delete_denied) =
+                    (Some((leader, sent, now)), is_s3_delete_denied);
                 let shard_state = &mut self.shard_state;
-                shard_state.may_hold |= !applied.delegated_dirs.is_empty();
-                shard_state.numbers = applied.numbers;
-                shard_state.numbers.skip_to(shard_state.next);
-                let is_recalled =
-                    shard_state.may_hold && applied.is_recalled || shard_state.is_recalled;
+                shard_state.may_hold_delegations |= !applied.delegated_dirs.is_empty();
+                shard_state.reserved_inodes = applied.reserved_inodes;
+                shard_state.reserved_inodes.discard_numbers_below(shard_state.next_inode_number);
+                let is_recalled = shard_state.may_hold_delegations
+                    && applied.are_delegations_recalled
+                    || shard_state.are_all_delegations_recalled;
                 listings.into_iter().for_each(|new| {
-                    self.install(new, batch.wanted_delegations.includes_subdirs, now)
+                    self.install_delegated_listing(
+                        new,
+                        batch.delegation_request.includes_subdirs,
+                        now,
+                    )
                 });
                 if is_recalled {
-                    self.recall(batch.shard, ALL_DELEGATIONS);
+                    self.handle_recall(batch.shard, ALL_DELEGATED_DIRS_WILDCARD);
                 }
                 if !applied.dirs_with_dropped_changes.is_empty() {
-                    self.give_up();
+                    self.abandon_all_delegations();
                 }
             }
         }
         if has_asked {
-            let mut requests = std::mem::take(&mut self.requests);
-            requests.values().for_each(|request| self.forget_touched(request));
+            let mut requests = std::mem::take(&mut self.pending_mutations_by_number);
+            requests.values().for_each(|request| self.invalidate_affected_entries(request));
             requests.retain(|_, request| !request.has_ended);
-            self.requests = requests;
+            self.pending_mutations_by_number = requests;
         }
     }
 
-    fn install(
+    fn install_delegated_listing(
         &mut self,
-        Listing { attr, entries }: Listing,
+        DelegatedDirListing { dir_attr, entries }: DelegatedDirListing,
         expects_removals: bool,
         now: Instant,
     ) {
-        let (dir, mut held) = (attr.inode, DelegatedDir::new(attr, KEY_HEADROOM_BYTES, now));
-        held.expected_removals = if expects_removals { WANTED_DIRS_MAX } else { 0 };
+        let (dir, mut held) =
+            (dir_attr.inode, DelegatedDir::new(dir_attr, DELEGATED_S3_KEY_HEADROOM_BYTES, now));
+        held.expected_rmdir_count = if expects_removals { DELEGATION_REQUEST_DIRS_MAX } else { 0 };
         if let Some(DelegatedDir {
-            open,
-            in_kernel,
-            is_closing,
+            handleless_open_files,
+            kernel_cache_expiries,
+            is_being_returned,
             is_recalled,
-            expected_removals,
+            expected_rmdir_count,
             ..
-        }) = self.take_held(dir)
+        }) = self.remove_delegated_dir(dir)
         {
             held = DelegatedDir {
-                open,
-                in_kernel,
-                is_closing,
+                handleless_open_files,
+                kernel_cache_expiries,
+                is_being_returned,
                 is_recalled,
-                expected_removals,
+                expected_rmdir_count,
                 ..held
             };
         }
         for entry in entries {
-            let (attr, known) = (entry.attr, entry.known);
+            let (attr, valid_attr_fields) = (entry.attr, entry.attr_completeness);
             // A file with several hard links is not cached, because other clients can change it
             // through its other names.
             let is_covered = attr.nlink == 1 || attr.kind == FileKind::Directory;
-            held.names.insert(entry.name, is_covered.then_some(attr.inode));
+            held.entries.insert(entry.name, is_covered.then_some(attr.inode));
             if is_covered {
-                self.add_node(CachedInode {
-                    dir,
+                self.cache_inode(CachedInode {
+                    parent_dir: dir,
                     attr,
-                    known,
-                    since: now,
+                    valid_attr_fields,
+                    cached_at: now,
                     awaits_inline_data: false,
                 });
             }
         }
-        self.names += held.names.len();
-        self.streaks.remove(&dir);
-        self.held.insert(dir, held);
-        self.worked = Some((now, now));
+        self.total_dir_entry_count += held.entries.len();
+        self.change_streak_by_dir.remove(&dir);
+        self.delegated_dirs.insert(dir, held);
+        self.idle_timer_instants = Some((now, now));
     }
 
-    fn take_held(&mut self, dir: InodeId) -> Option<DelegatedDir> {
-        let held = self.held.remove(&dir)?;
-        self.names -= held.names.len();
-        held.names.values().flatten().for_each(|inode| _ = self.nodes.remove(inode));
+    fn remove_delegated_dir(&mut self, dir: InodeId) -> Option<DelegatedDir> {
+        let held = self.delegated_dirs.remove(&dir)?;
+        self.total_dir_entry_count -= held.entries.len();
+        held.entries.values().flatten().for_each(|inode| _ = self.cached_inodes.remove(inode));
         Some(held)
     }
 
-    /// Handles the leader's recall of the delegation of `dir`, or with [`ALL_DELEGATIONS`] of all
-    /// delegations in the metadata shard. The caller must call [`Self::tend`] afterwards.
-    pub fn recall(&mut self, shard: u8, dir: InodeId) {
-        if !self.enter(shard) {
+    /// Handles the leader's recall of the delegation of `dir`, or with [`ALL_DELEGATED_DIRS_WILDCARD`] of all
+    /// delegations in the metadata shard. The caller must call [`Self::return_due_delegations`] afterwards.
+    pub fn handle_recall(&mut self, shard: u8, dir: InodeId) {
+        if !self.try_select_delegation_shard(shard) {
             // This client has no delegations in that metadata shard, but the mount's previous
             // server process may have had some. All are returned.
-            self.push_in(shard, Change::delegation_return(ALL_DELEGATIONS));
-        } else if dir == ALL_DELEGATIONS {
-            (self.shard_state.may_hold, self.shard_state.is_recalled) = (true, true);
-            self.held.values_mut().for_each(DelegatedDir::recall);
-        } else if let Some(held) = self.held.get_mut(&dir) {
+            self.enqueue_in_shard(
+                shard,
+                DelegatedChange::delegation_return(ALL_DELEGATED_DIRS_WILDCARD),
+            );
+        } else if dir == ALL_DELEGATED_DIRS_WILDCARD {
+            (
+                self.shard_state.may_hold_delegations,
+                self.shard_state.are_all_delegations_recalled,
+            ) = (true, true);
+            self.delegated_dirs.values_mut().for_each(DelegatedDir::recall);
+        } else if let Some(held) = self.delegated_dirs.get_mut(&dir) {
             held.recall();
-        } else if self.wanting.is_none() {
+        } else if self.delegation_request_batch_number.is_none() {
             // The client doesn't hold the directory, so it confirms the return at once. While a
             // request for delegations is in flight, the recall may have overtaken its reply; then
             // it is ignored, and the leader repeats it.
-            self.push(Change::delegation_return(dir));
+            self.enqueue_in_delegation_shard(DelegatedChange::delegation_return(dir));
         }
     }
 
     /// Whether a delegation is about to be returned.
-    pub fn is_returning(&self) -> bool {
-        self.held.values().any(|held| held.is_closing)
+    pub fn is_returning_any_delegation(&self) -> bool {
+        self.delegated_dirs.values().any(|held| held.is_being_returned)
     }
 
     /// Starts to return all delegations, and drops their cached attributes. Queued changes were
     /// lost, so only the leader knows what exists.
-    fn give_up(&mut self) {
-        self.recall(self.shard_state.shard, ALL_DELEGATIONS);
-        self.nodes.clear();
-        self.held.values_mut().for_each(|held| held.is_attr_exact = false);
+    fn abandon_all_delegations(&mut self) {
+        self.handle_recall(self.shard_state.shard, ALL_DELEGATED_DIRS_WILDCARD);
+        self.cached_inodes.clear();
+        self.delegated_dirs.values_mut().for_each(|held| held.is_attr_current = false);
     }
 
     /// Gives back the delegation of a directory that a request is about to remove, provided that
     /// the kernel can't have cached a name in it.
-    pub(super) fn return_empty(&mut self, dir: InodeId) {
-        let is_empty =
-            |held: &DelegatedDir| held.names.values().all(Option::is_none) && held.open.is_empty();
-        if self.wanting.is_none() && self.held.get(&dir).is_some_and(is_empty) {
-            self.take_held(dir);
-            self.push(Change::delegation_return(dir));
+    pub(super) fn return_delegation_if_empty(&mut self, dir: InodeId) {
+        let is_empty = |held: &DelegatedDir| {
+            held.entries.values().all(Option::is_none) && held.handleless_open_files.is_empty()
+        };
+        if self.delegation_request_batch_number.is_none()
+            && self.delegated_dirs.get(&dir).is_some_and(is_empty)
+        {
+            self.remove_delegated_dir(dir);
+            self.enqueue_in_delegation_shard(DelegatedChange::delegation_return(dir));
         }
     }
 
-    /// Whether [`Self::tend`] must still be called: the client may have delegations to return, or
+    /// Whether [`Self::return_due_delegations`] must still be called: the client may have delegations to return, or
     /// counts of changes to expire.
-    pub fn needs_tending(&self) -> bool {
-        !self.streaks.is_empty() || self.shard_state.may_hold
+    pub fn needs_periodic_maintenance(&self) -> bool {
+        !self.change_streak_by_dir.is_empty() || self.shard_state.may_hold_delegations
     }
 
     /// While the client waits for the leader or for a new file's bytes, its delegations must not
     /// become idle. This subtracts the time since the previous call from their idle times.
-    fn discount_wait(&mut self, now: Instant) {
-        let Some((worked, accounted)) = &mut self.worked else { return };
-        let end = now.min(*worked + WAIT_MAX);
+    fn pause_idle_timers_while_waiting(&mut self, now: Instant) {
+        let Some((worked, accounted)) = &mut self.idle_timer_instants else { return };
+        let end = now.min(*worked + IDLE_TIMER_PAUSE_MAX);
         let waited = end.saturating_duration_since(std::mem::replace(accounted, now));
-        let is_asking = self.queue.is_sending() || !self.requests.is_empty();
-        if is_asking || self.held.values().any(|held| !held.open.is_empty()) {
-            self.held.values_mut().for_each(|held| held.used += waited);
-            self.last_removal.iter_mut().for_each(|(_, at)| *at += waited);
+        let is_asking =
+            self.batch_queue.has_batch_in_flight() || !self.pending_mutations_by_number.is_empty();
+        if is_asking
+            || self.delegated_dirs.values().any(|held| !held.handleless_open_files.is_empty())
+        {
+            self.delegated_dirs.values_mut().for_each(|held| held.last_used_at += waited);
+            self.last_unlink_dir_and_time.iter_mut().for_each(|(_, at)| *at += waited);
         }
     }
 
     /// Forgets the counts of changes in idle directories. The directory of the latest change isn't
     /// idle while requests follow each other: on a slow link, the requests for one file take longer
-    /// than [`IDLE`].
-    fn end_streaks(&mut self, now: Instant) {
-        if !self.requests.is_empty() {
-            self.request_seen_at = Some(now);
+    /// than [`DELEGATION_IDLE_TIMEOUT`].
+    fn expire_idle_change_streaks(&mut self, now: Instant) {
+        if !self.pending_mutations_by_number.is_empty() {
+            self.pending_mutation_seen_at = Some(now);
         }
-        let is_waiting = self.request_seen_at.is_some_and(|at| now < at + IDLE);
-        let latest = self.streaks.values().map(|(_, last)| *last).max().filter(|_| is_waiting);
-        let limit = |last| if Some(last) == latest { WAIT_MAX } else { IDLE };
-        self.streaks.retain(|_, (_, last)| now < *last + limit(*last));
+        let is_waiting =
+            self.pending_mutation_seen_at.is_some_and(|at| now < at + DELEGATION_IDLE_TIMEOUT);
+        let latest =
+            self.change_streak_by_dir.values().map(|(_, last)| *last).max().filter(|_| is_waiting);
+        let limit = |last| {
+            if Some(last) == latest { IDLE_TIMER_PAUSE_MAX } else { DELEGATION_IDLE_TIMEOUT }
+        };
+        self.change_streak_by_dir.retain(|_, (_, last)| now < *last + limit(*last));
     }
 
     /// Returns the recalled and the idle delegations to the leader. A directory with open files
-    /// must wait until those files have handles ([`Self::needs_no_handle`]). The result lists these
+    /// must wait until those files have handles ([`Self::untrack_handleless_file`]). The result lists these
     /// files, as pairs of directory and file.
-    pub fn tend(&mut self, now: Instant) -> Vec<(InodeId, InodeId)> {
-        self.discount_wait(now);
-        self.end_streaks(now);
+    pub fn return_due_delegations(&mut self, now: Instant) -> Vec<(InodeId, InodeId)> {
+        self.pause_idle_timers_while_waiting(now);
+        self.expire_idle_change_streaks(now);
         let (mut open, mut due) = (Vec::new(), Vec::new());
-        for (dir, held) in &mut self.held {
-            held.is_closing |= self.wanting.is_none() && now >= held.used + IDLE;
-            held.expire_in_kernel(now);
-            if held.is_closing {
-                open.extend(held.open.keys().map(|file| (*dir, *file)));
+        for (dir, held) in &mut self.delegated_dirs {
+            held.is_being_returned |= self.delegation_request_batch_number.is_none()
+                && now >= held.last_used_at + DELEGATION_IDLE_TIMEOUT;
+            held.drop_expired_kernel_cache_entries(now);
+            if held.is_being_returned {
+                open.extend(held.handleless_open_files.keys().map(|file| (*dir, *file)));
                 let in_kernel = held
-                    .in_kernel_at_return(!self.requests.is_empty())
-                    .filter(|_| held.open.is_empty());
+                    .kernel_cached_inodes_for_return(!self.pending_mutations_by_number.is_empty())
+                    .filter(|_| held.handleless_open_files.is_empty());
                 due.extend(in_kernel.map(|inodes| (*dir, inodes)));
             }
         }
-        self.is_return_due = self.wanting.is_some() && !due.is_empty();
-        if self.wanting.is_some() {
+        self.has_deferred_delegation_return =
+            self.delegation_request_batch_number.is_some() && !due.is_empty();
+        if self.delegation_request_batch_number.is_some() {
             return open;
         }
-        due.iter().for_each(|(dir, _)| _ = self.take_held(*dir));
+        due.iter().for_each(|(dir, _)| _ = self.remove_delegated_dir(*dir));
         for (dir, in_kernel) in due {
             // The return of all directories follows, but it lists no inodes.
-            if !self.held.is_empty() || !in_kernel.is_empty() {
-                self.push(Change::returns_early(dir, in_kernel));
+            if !self.delegated_dirs.is_empty() || !in_kernel.is_empty() {
+                self.enqueue_in_delegation_shard(DelegatedChange::early_delegation_return(
+                    dir, in_kernel,
+                ));
             }
         }
-        if self.held.is_empty() && self.shard_state.may_hold {
-            (self.shard_state.may_hold, self.shard_state.is_recalled) = (false, false);
-            self.push(Change::delegation_return(ALL_DELEGATIONS));
+        if self.delegated_dirs.is_empty() && self.shard_state.may_hold_delegations {
+            (
+                self.shard_state.may_hold_delegations,
+                self.shard_state.are_all_delegations_recalled,
+            ) = (false, false);
+            self.enqueue_in_delegation_shard(DelegatedChange::delegation_return(
+                ALL_DELEGATED_DIRS_WILDCARD,
+            ));
         }
         open
     }

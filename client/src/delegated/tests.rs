@@ -4,57 +4,68 @@
 
 use super::*;
 use ebb_metaplane_protocol::batch::{
-    ALL_DELEGATIONS, BATCH_BYTES_MAX, BatchOutcome, BatchReply, IN_KERNEL_MAX, Listing,
+    ALL_DELEGATED_DIRS_WILDCARD, BatchOutcome, BatchReply, CHANGE_BATCH_BYTES_MAX,
+    DELEGATION_RETURN_INODES_MAX, DelegatedDirListing,
 };
 use ebb_metaplane_protocol::shards::shard_of_inode;
 use std::collections::BTreeSet;
 
 /// A directory of one of two metadata shards.
 fn dir_in(shard: u8) -> InodeId {
-    let mut all = (0..).map(|origin| InodeId(9).with_origin(origin));
+    let mut all = (0..).map(|origin| InodeId(9).with_pool_and_shard(origin));
     all.find(|dir| shard_of_inode(*dir, 2) == shard).expect("an origin")
 }
 
 /// Makes changes in a directory until the client asks for it, and lets it have the directory.
-fn ask(core: &mut Delegated, dir: InodeId, now: Instant) -> Option<()> {
-    core.in_session(SessionId(1), 2);
-    (0..999).find_map(|_| core.before_change(dir, now))?;
+fn ask(core: &mut DelegationTable, dir: InodeId, now: Instant) -> Option<()> {
+    core.set_session(SessionId(1), 2);
+    (0..999).find_map(|_| core.request_delegation_if_busy_dir(dir, now))?;
     let attr = Attr { inode: dir, kind: FileKind::Directory, ..crate::lease::tests::attr(0, 0) };
-    let numbers = ReservedInodeNumbers(vec![(100, 200)]);
-    let applied = BatchOutcome { delegated_dirs: vec![dir], numbers, ..BatchOutcome::default() };
-    let (batch, listings) = (core.queue.take()?, vec![Listing { attr, entries: Vec::new() }]);
-    core.ended(&batch, Some(BatchReply { applied, listings, ..BatchReply::default() }), now, now);
+    let reserved_inodes = ReservedInodeRanges(vec![(100, 200)]);
+    let outcome =
+        BatchOutcome { delegated_dirs: vec![dir], reserved_inodes, ..BatchOutcome::default() };
+    let (batch, listings) = (
+        core.batch_queue.take_next_batch()?,
+        vec![DelegatedDirListing { dir_attr: attr, entries: Vec::new() }],
+    );
+    core.handle_batch_reply(
+        &batch,
+        Some(BatchReply { outcome, listings, ..BatchReply::default() }),
+        now,
+        now,
+    );
     Some(())
 }
 
 #[test]
 fn a_client_has_delegations_in_one_metadata_shard_at_a_time() {
-    let (mut core, now) = (Delegated::new(Queue::new(0, 999), ()), Instant::now());
+    let (mut core, now) = (DelegationTable::new(ChangeBatchQueue::new(0, 999), ()), Instant::now());
     ask(&mut core, dir_in(0), now).expect("it asks");
     assert_eq!(ask(&mut core, dir_in(1), now), None);
-    core.tend(now + IDLE);
-    let batch = core.queue.take().expect("a return");
+    core.return_due_delegations(now + DELEGATION_IDLE_TIMEOUT);
+    let batch = core.batch_queue.take_next_batch().expect("a return");
     assert_eq!(
         (batch.shard, &batch.changes[..]),
-        (0, &[Change::delegation_return(ALL_DELEGATIONS)][..])
+        (0, &[DelegatedChange::delegation_return(ALL_DELEGATED_DIRS_WILDCARD)][..])
     );
     assert_eq!(ask(&mut core, dir_in(1), now), None, "the first shard may be away");
-    core.ended(&batch, Some(BatchReply::default()), now, now);
+    core.handle_batch_reply(&batch, Some(BatchReply::default()), now, now);
     ask(&mut core, dir_in(1), now).expect("it asks");
 }
 
 #[test]
 fn a_client_that_waits_for_a_reply_is_not_idle_for_some_seconds() {
     for (waits_ms, held_ms) in [(0, 250), (1_000, 1_250), (60_000, 3_250)] {
-        let (mut core, now) = (Delegated::new(Queue::new(0, 999), ()), Instant::now());
+        let (mut core, now) =
+            (DelegationTable::new(ChangeBatchQueue::new(0, 999), ()), Instant::now());
         ask(&mut core, dir_in(0), now).expect("it asks");
-        let (request, _) = core.begin_request(&Touches::default(), None);
+        let (request, _) = core.begin_mutation(&OpEffects::default(), None);
         let returned = (0..9_000).step_by(10).find(|ms| {
-            core.tend(now + Duration::from_millis(*ms));
+            core.return_due_delegations(now + Duration::from_millis(*ms));
             if *ms == waits_ms {
-                core.end_request(request);
+                core.end_mutation(request);
             }
-            core.count() == 0
+            core.delegated_dir_count() == 0
         });
         assert_eq!(returned, Some(held_ms));
     }
@@ -63,15 +74,16 @@ fn a_client_that_waits_for_a_reply_is_not_idle_for_some_seconds() {
 #[test]
 fn a_client_asks_for_a_delegation_although_each_request_is_slow() {
     for (is_waiting, asks_at) in [(true, Some(3)), (false, None)] {
-        let (mut core, now) = (Delegated::new(Queue::new(0, 999), ()), Instant::now());
-        core.in_session(SessionId(1), 2);
+        let (mut core, now) =
+            (DelegationTable::new(ChangeBatchQueue::new(0, 999), ()), Instant::now());
+        core.set_session(SessionId(1), 2);
         let listing_requested_at = (0..9).find(|second| {
             let now = now + Duration::from_secs(*second);
-            let batch = core.before_change(dir_in(0), now);
-            let request = is_waiting.then(|| core.begin_request(&Touches::default(), None).0);
-            core.tend(now + Duration::from_millis(900));
-            request.into_iter().for_each(|request| core.end_request(request));
-            core.tend(now + Duration::from_millis(990));
+            let batch = core.request_delegation_if_busy_dir(dir_in(0), now);
+            let request = is_waiting.then(|| core.begin_mutation(&OpEffects::default(), None).0);
+            core.return_due_delegations(now + Duration::from_millis(900));
+            request.into_iter().for_each(|request| core.end_mutation(request));
+            core.return_due_delegations(now + Duration::from_millis(990));
             batch.is_some()
         });
         assert_eq!(listing_requested_at, asks_at);
@@ -82,31 +94,53 @@ fn a_client_asks_for_a_delegation_although_each_request_is_slow() {
 fn a_directory_that_is_recalled_during_a_request_is_returned_at_once() {
     let (dir, now) = (dir_in(0), Instant::now());
     let returns_with = |files: usize, recalled: Option<InodeId>, has_request: bool, at: Instant| {
-        let mut core = Delegated::new(Queue::new(0, BATCH_BYTES_MAX), ());
+        let mut core = DelegationTable::new(ChangeBatchQueue::new(0, CHANGE_BATCH_BYTES_MAX), ());
         ask(&mut core, dir, now).expect("it asks");
         let mut inodes = BTreeSet::from([dir]);
         for n in 0..files {
             let attr = crate::lease::tests::attr(1_000 + n, 0);
             inodes.insert(attr.inode);
-            let known = KnownPart::Attrs;
-            core.add_node(CachedInode { dir, attr, known, since: now, awaits_inline_data: false });
+            let valid_attr_fields = AttrCompleteness::Attrs;
+            core.cache_inode(CachedInode {
+                parent_dir: dir,
+                attr,
+                valid_attr_fields,
+                cached_at: now,
+                awaits_inline_data: false,
+            });
         }
-        assert!(inodes.iter().all(|inode| core.allow_kernel_cache(*inode, now + IDLE)));
+        assert!(
+            inodes
+                .iter()
+                .all(|inode| core.allow_kernel_cache(*inode, now + DELEGATION_IDLE_TIMEOUT))
+        );
         if has_request {
-            core.begin_request(&Touches::default(), None);
+            core.begin_mutation(&OpEffects::default(), None);
         }
-        recalled.into_iter().for_each(|recalled| core.recall(0, recalled));
+        recalled.into_iter().for_each(|recalled| core.handle_recall(0, recalled));
         // Closes the directory: a client that waits for a request isn't idle.
-        core.forget(dir);
-        core.tend(at + IDLE);
-        let listed = Change::returns_early(dir, Vec::from_iter(inodes));
-        let changes = core.queue.take()?.changes;
-        assert_eq!(changes.last(), Some(&Change::delegation_return(ALL_DELEGATIONS)));
+        core.invalidate_cached_inode(dir);
+        core.return_due_delegations(at + DELEGATION_IDLE_TIMEOUT);
+        let listed = DelegatedChange::early_delegation_return(dir, Vec::from_iter(inodes));
+        let changes = core.batch_queue.take_next_batch()?.changes;
+        assert_eq!(
+            changes.last(),
+            Some(&DelegatedChange::delegation_return(ALL_DELEGATED_DIRS_WILDCARD))
+        );
         Some(changes.contains(&listed))
     };
     assert_eq!(returns_with(3, Some(dir), true, now), Some(true));
-    assert_eq!(returns_with(IN_KERNEL_MAX - 1, Some(ALL_DELEGATIONS), true, now), Some(true));
-    let waiting = [(3, None, true), (3, Some(dir), false), (IN_KERNEL_MAX, Some(dir), true)];
+    assert_eq!(
+        returns_with(
+            DELEGATION_RETURN_INODES_MAX - 1,
+            Some(ALL_DELEGATED_DIRS_WILDCARD),
+            true,
+            now
+        ),
+        Some(true)
+    );
+    let waiting =
+        [(3, None, true), (3, Some(dir), false), (DELEGATION_RETURN_INODES_MAX, Some(dir), true)];
     for (files, recalled, has_request) in waiting {
         let at = |time| returns_with(files, recalled, has_request, time);
         assert_eq!(at(now), None, "it waits for the kernel");

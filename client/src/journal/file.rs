@@ -3,10 +3,10 @@
 //!
 //! The journal is a set of records, not a log. Each record has a slot inside one memory page, so it
 //! is written whole or not at all, even if the process is killed. Longer data is in an *extent*, a
-//! 1 MiB area that is written before the record that refers to it. Dropping an [`Entry`] erases its
+//! 1 MiB area that is written before the record that refers to it. Dropping an [`JournalRecordGuard`] erases its
 //! record.
 
-use crate::journal::saved::Record;
+use crate::journal::saved::ClientJournalRecord;
 use ebb_dataplane_protocol::codec;
 use nix::fcntl::{FallocateFlags, fallocate};
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -21,51 +21,54 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 
 /// The first bytes of a journal file, which name its format version. The version must change
 /// whenever the encoding of any record changes.
-pub const JOURNAL_FORMAT: &str = "ebb-journal-5";
+pub const JOURNAL_FORMAT_MAGIC: &str = "ebb-journal-5";
 /// Size of the slot that holds one journal record: the record's length (4 bytes), then the record.
-const SLOT_BYTES: usize = 1 << 10;
+const RECORD_SLOT_BYTES: usize = 1 << 10;
 /// Size of an extent, an area of the journal for data that doesn't fit into a record. Only the
 /// pages that were written take memory.
-pub(crate) const EXTENT_BYTES: usize = 1 << 20;
+pub(crate) const PAYLOAD_SLOT_BYTES: usize = 1 << 20;
 /// The offset in the journal file at which the record slots end and the data extents begin.
-const EXTENTS_START_OFFSET: u64 = 1 << 30;
+const PAYLOAD_SLOTS_START_OFFSET: u64 = 1 << 30;
 /// Number of extents, at the start of the data area, that are reserved for sequential writes
 /// ("streams"). These extents keep their memory pages between uses, until the client is idle.
-const STREAM_EXTENT_COUNT: u32 = 32;
+const RESIDENT_PAYLOAD_SLOT_COUNT: u32 = 32;
 /// Maximum size of a note (bytes that the mount stores for its next server) that fits into a record
 /// slot. A longer note goes into an extent.
-const NOTE_IN_SLOT_BYTES_MAX: usize = 900;
+const TAKEOVER_NOTE_IN_RECORD_BYTES_MAX: usize = 900;
 
 /// Allocates the numbers of the journal's record slots or data extents. The lowest free number is
 /// taken first.
-struct Allocator {
-    next: u32,
-    free: BTreeSet<u32>,
+struct SlotAllocator {
+    next_unused_slot: u32,
+    free_slots: BTreeSet<u32>,
 }
 
-impl Allocator {
-    fn from(first: u32, used: &BTreeSet<u32>) -> Self {
-        let next = used.last().map_or(first, |last| first.max(last + 1));
-        Self { next, free: (first..next).filter(|n| !used.contains(n)).collect() }
+impl SlotAllocator {
+    fn with_used_slots(first_slot: u32, used: &BTreeSet<u32>) -> Self {
+        let next = used.last().map_or(first_slot, |last| first_slot.max(last + 1));
+        Self {
+            next_unused_slot: next,
+            free_slots: (first_slot..next).filter(|n| !used.contains(n)).collect(),
+        }
     }
 
-    fn take(&mut self) -> u32 {
-        self.free.pop_first().unwrap_or_else(|| {
-            self.next += 1;
-            self.next - 1
+    fn allocate(&mut self) -> u32 {
+        self.free_slots.pop_first().unwrap_or_else(|| {
+            self.next_unused_slot += 1;
+            self.next_unused_slot - 1
         })
     }
 }
 
 struct FreeSpace {
-    slots: Allocator,
-    extents: Allocator,
+    record_slot_allocator: SlotAllocator,
+    payload_slot_allocator: SlotAllocator,
     /// The numbers of the free extents that are reserved for sequential writes. The most recently
     /// used extent is last.
-    free_stream_extents: Vec<u32>,
+    free_resident_payload_slots: Vec<u32>,
     /// Number of maintenance ticks since an extent for sequential writes was last allocated.
     /// `None`: the memory pages of those extents were freed.
-    idle_ticks: Option<u32>,
+    resident_slots_idle_tick_count: Option<u32>,
 }
 
 /// The journal of a mount: a file in memory from which the next server process continues if this
@@ -75,8 +78,8 @@ pub struct Journal {
     space: Mutex<FreeSpace>,
     /// Number of further writes that reach the journal file; 0 if the journal is frozen. Tests set
     /// this to simulate a crash at any write.
-    writes_until_frozen: AtomicU64,
-    at_frozen_write: OnceLock<Box<dyn Fn() + Send + Sync>>,
+    writes_until_read_only: AtomicU64,
+    rejected_write_hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
 
 impl std::fmt::Debug for Journal {
@@ -96,7 +99,7 @@ impl AsFd for Journal {
 #[derive(Debug)]
 pub struct InheritedJournal {
     pub(crate) journal: Arc<Journal>,
-    pub(crate) records: Vec<(Record, Entry)>,
+    pub(crate) records_with_guards: Vec<(ClientJournalRecord, JournalRecordGuard)>,
 }
 
 impl Journal {
@@ -110,61 +113,66 @@ impl Journal {
     /// replaced by an empty journal. Fails if the file holds something other than a journal.
     pub fn open(file: OwnedFd) -> io::Result<InheritedJournal> {
         let file = File::from(file);
-        let records = match read_records(&file)? {
+        let records = match read_records_with_slots(&file)? {
             Some(records) => records,
             None => {
                 file.set_len(0)?;
-                file.write_all_at(JOURNAL_FORMAT.as_bytes(), 0)?;
+                file.write_all_at(JOURNAL_FORMAT_MAGIC.as_bytes(), 0)?;
                 Vec::new()
             }
         };
         let slots = records.iter().map(|(_, slot)| *slot).collect();
-        let extents = records.iter().filter_map(|(record, _)| record.extent()).collect();
+        let payload_slots =
+            records.iter().filter_map(|(record, _)| record.payload_slot_index()).collect();
         let space = FreeSpace {
-            slots: Allocator::from(1, &slots),
-            extents: Allocator::from(STREAM_EXTENT_COUNT, &extents),
-            free_stream_extents: (0..STREAM_EXTENT_COUNT)
-                .filter(|n| !extents.contains(n))
+            record_slot_allocator: SlotAllocator::with_used_slots(1, &slots),
+            payload_slot_allocator: SlotAllocator::with_used_slots(
+                RESIDENT_PAYLOAD_SLOT_COUNT,
+                &payload_slots,
+            ),
+            free_resident_payload_slots: (0..RESIDENT_PAYLOAD_SLOT_COUNT)
+                .filter(|n| !payload_slots.contains(n))
                 .collect(),
-            idle_ticks: Some(0),
+            resident_slots_idle_tick_count: Some(0),
         };
         let journal = Arc::new(Self {
             file,
             space: Mutex::new(space),
-            writes_until_frozen: u64::MAX.into(),
-            at_frozen_write: OnceLock::new(),
+            writes_until_read_only: u64::MAX.into(),
+            rejected_write_hook: OnceLock::new(),
         });
-        let entry = |slot| Entry { journal: Arc::clone(&journal), slot };
+        let entry = |slot_index| JournalRecordGuard { journal: Arc::clone(&journal), slot_index };
         let records = records.into_iter().map(|(record, slot)| (record, entry(slot))).collect();
-        Ok(InheritedJournal { journal, records })
+        Ok(InheritedJournal { journal, records_with_guards: records })
     }
 
     /// Stops all writes, so that the next server finds the journal as it is now. Call this before
     /// the process exits, because dropped values erase their records.
-    pub fn freeze(&self) {
-        self.freeze_after(0);
+    pub fn set_read_only(&self) {
+        self.set_read_only_after_writes(0);
     }
 
-    /// Freezes the journal ([`Self::freeze`]) after `writes` more writes.
-    pub fn freeze_after(&self, writes: u64) {
-        self.writes_until_frozen.store(writes, Ordering::SeqCst);
+    /// Freezes the journal ([`Self::set_read_only`]) after `writes` more writes.
+    pub fn set_read_only_after_writes(&self, write_count: u64) {
+        self.writes_until_read_only.store(write_count, Ordering::SeqCst);
     }
 
     /// Sets a function that is called in place of each write to a frozen journal. Tests pass a
     /// function that never returns, to simulate a crash at that write.
-    pub fn at_frozen_write(&self, die: impl Fn() + Send + Sync + 'static) {
-        let _ = self.at_frozen_write.set(Box::new(die));
+    pub fn set_rejected_write_hook(&self, die: impl Fn() + Send + Sync + 'static) {
+        let _ = self.rejected_write_hook.set(Box::new(die));
     }
 
     /// Whether the journal is frozen, so that it may lack later writes.
-    pub fn is_frozen(&self) -> bool {
-        self.writes_until_frozen.load(Ordering::SeqCst) == 0
+    pub fn is_read_only(&self) -> bool {
+        self.writes_until_read_only.load(Ordering::SeqCst) == 0
     }
 
-    fn try_count_write(&self) -> bool {
+    fn count_write_unless_read_only(&self) -> bool {
         let less = |left: u64| left.checked_sub(1);
-        let left = self.writes_until_frozen.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less);
-        left.map_err(|_| self.at_frozen_write.get().map(|die| die())).is_ok()
+        let left =
+            self.writes_until_read_only.fetch_update(Ordering::SeqCst, Ordering::SeqCst, less);
+        left.map_err(|_| self.rejected_write_hook.get().map(|die| die())).is_ok()
     }
 
     fn space(&self) -> MutexGuard<'_, FreeSpace> {
@@ -172,7 +180,7 @@ impl Journal {
     }
 
     fn write(&self, at: u64, bytes: &[u8]) {
-        if self.try_count_write()
+        if self.count_write_unless_read_only()
             && let Err(e) = self.file.write_all_at(bytes, at)
         {
             self.disable(&e.to_string());
@@ -182,7 +190,7 @@ impl Journal {
     /// Turns the journal off after a failed write, and empties its file. The mount's next server
     /// process must not trust a journal that lacks a record.
     fn disable(&self, why: &str) {
-        self.freeze();
+        self.set_read_only();
         let _ = self.file.set_len(0);
         tracing::error!(
             why,
@@ -190,10 +198,13 @@ impl Journal {
         );
     }
 
-    fn free_pages(&self, extents: std::ops::Range<u32>) {
+    fn free_payload_slot_pages(&self, payload_slots: std::ops::Range<u32>) {
         let how = FallocateFlags::FALLOC_FL_PUNCH_HOLE | FallocateFlags::FALLOC_FL_KEEP_SIZE;
-        let (at, bytes) = (extent_offset(extents.start), extents.len() * EXTENT_BYTES);
-        if self.try_count_write() {
+        let (at, bytes) = (
+            payload_slot_file_offset(payload_slots.start),
+            payload_slots.len() * PAYLOAD_SLOT_BYTES,
+        );
+        if self.count_write_unless_read_only() {
             // An error is ignored: the pages then stay allocated, and are used again with their
             // extent.
             let _ = fallocate(&self.file, how, at as i64, bytes as i64);
@@ -204,14 +215,16 @@ impl Journal {
     /// last eight calls. Called at each maintenance tick.
     pub(crate) fn free_idle_pages(&self) {
         let mut space = self.space();
-        space.idle_ticks = match space.idle_ticks {
+        space.resident_slots_idle_tick_count = match space.resident_slots_idle_tick_count {
             Some(ticks)
-                if ticks < 8 || space.free_stream_extents.len() < STREAM_EXTENT_COUNT as usize =>
+                if ticks < 8
+                    || space.free_resident_payload_slots.len()
+                        < RESIDENT_PAYLOAD_SLOT_COUNT as usize =>
             {
                 Some(ticks.saturating_add(1))
             }
             Some(_) => {
-                self.free_pages(0..STREAM_EXTENT_COUNT);
+                self.free_payload_slot_pages(0..RESIDENT_PAYLOAD_SLOT_COUNT);
                 None
             }
             None => None,
@@ -219,65 +232,82 @@ impl Journal {
     }
 
     /// Writes a new record.
-    pub(crate) fn add(self: &Arc<Self>, record: &Record) -> Entry {
-        let entry = Entry { journal: Arc::clone(self), slot: self.space().slots.take() };
-        entry.write(record);
+    pub(crate) fn add_record(self: &Arc<Self>, record: &ClientJournalRecord) -> JournalRecordGuard {
+        let entry = JournalRecordGuard {
+            journal: Arc::clone(self),
+            slot_index: self.space().record_slot_allocator.allocate(),
+        };
+        entry.overwrite(record);
         entry
     }
 
     /// Allocates an extent for data. With `is_for_stream`, prefers an extent that is reserved for
     /// sequential writes, whose memory pages are still allocated if the client wrote recently.
-    pub(crate) fn new_extent(self: &Arc<Self>, is_for_stream: bool) -> Extent {
+    pub(crate) fn allocate_payload_slot(
+        self: &Arc<Self>,
+        prefers_resident: bool,
+    ) -> JournalPayloadSlot {
         let mut space = self.space();
-        let stream = if is_for_stream { space.free_stream_extents.pop() } else { None };
-        if stream.is_some() {
-            space.idle_ticks = Some(0);
+        let resident_slot =
+            if prefers_resident { space.free_resident_payload_slots.pop() } else { None };
+        if resident_slot.is_some() {
+            space.resident_slots_idle_tick_count = Some(0);
         }
-        let number = stream.unwrap_or_else(|| space.extents.take());
-        self.extent(number)
+        let number = resident_slot.unwrap_or_else(|| space.payload_slot_allocator.allocate());
+        self.restore_payload_slot(number)
     }
 
     /// Takes ownership of the extent with this number, to which a record of the previous process
     /// refers. Call this only once for each record, because a dropped extent is freed.
-    pub(crate) fn extent(self: &Arc<Self>, number: u32) -> Extent {
-        Extent { journal: Arc::clone(self), number }
+    pub(crate) fn restore_payload_slot(self: &Arc<Self>, slot_index: u32) -> JournalPayloadSlot {
+        JournalPayloadSlot { journal: Arc::clone(self), slot_index }
     }
 
     /// Stores up to 1 MiB of the caller's own bytes in the journal, for the mount's next server
     /// process. They stay until the returned [`Note`] is dropped.
-    pub fn note(self: &Arc<Self>, bytes: &[u8]) -> Note {
-        let (record, extent) = self.note_record(bytes);
-        Note { entry: self.add(&record), extent }
+    pub fn add_takeover_note(self: &Arc<Self>, bytes: &[u8]) -> TakeoverNote {
+        let (record, payload_slot) = self.build_takeover_note_record(bytes);
+        TakeoverNote { record_guard: self.add_record(&record), overflow_payload_slot: payload_slot }
     }
 
-    fn note_record(self: &Arc<Self>, bytes: &[u8]) -> (Record, Option<Extent>) {
-        if bytes.len() <= NOTE_IN_SLOT_BYTES_MAX {
-            return (Record::Note(bytes.to_vec()), None);
+    fn build_takeover_note_record(
+        self: &Arc<Self>,
+        bytes: &[u8],
+    ) -> (ClientJournalRecord, Option<JournalPayloadSlot>) {
+        if bytes.len() <= TAKEOVER_NOTE_IN_RECORD_BYTES_MAX {
+            return (ClientJournalRecord::Note(bytes.to_vec()), None);
         }
-        let extent = self.new_extent(false);
-        extent.write(0, bytes);
-        (Record::LongNote { extent: extent.number, len: bytes.len() as u32 }, Some(extent))
+        let payload_slot = self.allocate_payload_slot(false);
+        payload_slot.write_at(0, bytes);
+        (
+            ClientJournalRecord::LongNote {
+                payload_slot_index: payload_slot.slot_index,
+                len: bytes.len() as u32,
+            },
+            Some(payload_slot),
+        )
     }
 }
 
 /// Reads all records of a journal file, each with its slot number. `None`: the file is empty,
 /// damaged, or of another version.
-fn read_records(file: &File) -> io::Result<Option<Vec<(Record, u32)>>> {
+fn read_records_with_slots(file: &File) -> io::Result<Option<Vec<(ClientJournalRecord, u32)>>> {
     if file.metadata()?.len() == 0 {
         return Ok(None);
     }
     // Finds the end of the last written slot. The search skips holes, because a slot may have been
     // allocated and never written while a higher slot was.
     let (mut end, mut from) = (0, 0);
-    while let Some(data) =
-        lseek(file, from, Whence::SeekData).ok().filter(|at| (*at as u64) < EXTENTS_START_OFFSET)
+    while let Some(data) = lseek(file, from, Whence::SeekData)
+        .ok()
+        .filter(|at| (*at as u64) < PAYLOAD_SLOTS_START_OFFSET)
     {
         from = lseek(file, data, Whence::SeekHole)?;
-        end = EXTENTS_START_OFFSET.min(from as u64);
+        end = PAYLOAD_SLOTS_START_OFFSET.min(from as u64);
     }
     let mut slots = vec![0; end as usize];
     file.read_exact_at(&mut slots, 0)?;
-    let mut slots = slots.chunks(SLOT_BYTES);
+    let mut slots = slots.chunks(RECORD_SLOT_BYTES);
     let format = slots.next().and_then(|head| head.split(|b| *b == 0).next()).unwrap_or_default();
     if !format.starts_with(b"ebb-journal-") {
         return Err(io::Error::other("the file is neither empty nor a mount's journal"));
@@ -290,16 +320,16 @@ fn read_records(file: &File) -> io::Result<Option<Vec<(Record, u32)>>> {
         }
     };
     let records: Option<Vec<_>> = slots.zip(1..).map(decode).collect();
-    let records = records.filter(|_| format == JOURNAL_FORMAT.as_bytes());
+    let records = records.filter(|_| format == JOURNAL_FORMAT_MAGIC.as_bytes());
     if records.is_none() {
         let found = String::from_utf8_lossy(format);
-        tracing::error!(%found, own = JOURNAL_FORMAT, "the journal is damaged, or of another version: unsynced writes and locks are lost");
+        tracing::error!(%found, own = JOURNAL_FORMAT_MAGIC, "the journal is damaged, or of another version: unsynced writes and locks are lost");
     }
     Ok(records.map(|records| records.into_iter().flatten().collect()))
 }
 
-fn extent_offset(extent: u32) -> u64 {
-    EXTENTS_START_OFFSET + u64::from(extent) * EXTENT_BYTES as u64
+fn payload_slot_file_offset(payload_slot: u32) -> u64 {
+    PAYLOAD_SLOTS_START_OFFSET + u64::from(payload_slot) * PAYLOAD_SLOT_BYTES as u64
 }
 
 impl InheritedJournal {
@@ -310,103 +340,115 @@ impl InheritedJournal {
 
     /// Whether the mount's previous server process has left a session in the journal.
     pub fn has_session(&self) -> bool {
-        self.records.iter().any(|(record, _)| matches!(record, Record::Session(..)))
+        self.records_with_guards
+            .iter()
+            .any(|(record, _)| matches!(record, ClientJournalRecord::Session(..)))
     }
 
     /// Removes and returns the byte strings that the previous server process has stored with
-    /// [`Journal::note`].
-    pub fn take_notes(&mut self) -> io::Result<Vec<(Vec<u8>, Note)>> {
-        let is_note =
-            |(r, _): &mut (Record, _)| matches!(r, Record::Note(_) | Record::LongNote { .. });
-        let read = |(record, entry)| match record {
-            Record::LongNote { extent, len } => {
-                let extent = self.journal.extent(extent);
-                Ok((extent.read(len as usize)?, Note { entry, extent: Some(extent) }))
+    /// [`Journal::add_takeover_note`].
+    pub fn remove_takeover_notes(&mut self) -> io::Result<Vec<(Vec<u8>, TakeoverNote)>> {
+        let is_note = |(r, _): &mut (ClientJournalRecord, _)| {
+            matches!(r, ClientJournalRecord::Note(_) | ClientJournalRecord::LongNote { .. })
+        };
+        let read = |(record, record_guard)| match record {
+            ClientJournalRecord::LongNote { payload_slot_index: payload_slot, len } => {
+                let payload_slot = self.journal.restore_payload_slot(payload_slot);
+                Ok((
+                    payload_slot.read(len as usize)?,
+                    TakeoverNote { record_guard, overflow_payload_slot: Some(payload_slot) },
+                ))
             }
-            Record::Note(bytes) => Ok((bytes, Note { entry, extent: None })),
+            ClientJournalRecord::Note(bytes) => {
+                Ok((bytes, TakeoverNote { record_guard, overflow_payload_slot: None }))
+            }
             _ => Err(io::Error::other("not a note")),
         };
-        self.records.extract_if(.., is_note).map(read).collect()
+        self.records_with_guards.extract_if(.., is_note).map(read).collect()
     }
 }
 
 /// Owns one record in the journal. Dropping the entry erases the record.
 #[derive(Debug)]
-pub(crate) struct Entry {
+pub(crate) struct JournalRecordGuard {
     journal: Arc<Journal>,
-    slot: u32,
+    slot_index: u32,
 }
 
-impl Entry {
-    fn slot_offset(&self) -> u64 {
-        u64::from(self.slot) * SLOT_BYTES as u64
+impl JournalRecordGuard {
+    fn slot_file_offset(&self) -> u64 {
+        u64::from(self.slot_index) * RECORD_SLOT_BYTES as u64
     }
 
     /// Replaces the record.
-    pub(crate) fn write(&self, record: &Record) {
+    pub(crate) fn overwrite(&self, record: &ClientJournalRecord) {
         let bytes = codec::encode(record);
         let slot = [&(bytes.len() as u32).to_le_bytes(), &bytes[..]].concat();
-        match slot.len() <= SLOT_BYTES && self.slot_offset() < EXTENTS_START_OFFSET {
-            true => self.journal.write(self.slot_offset(), &slot),
+        match slot.len() <= RECORD_SLOT_BYTES
+            && self.slot_file_offset() < PAYLOAD_SLOTS_START_OFFSET
+        {
+            true => self.journal.write(self.slot_file_offset(), &slot),
             false => self.journal.disable("a record doesn't fit"),
         }
     }
 }
 
-impl Drop for Entry {
+impl Drop for JournalRecordGuard {
     fn drop(&mut self) {
-        self.journal.write(self.slot_offset(), &[0; 4]);
-        self.journal.space().slots.free.insert(self.slot);
+        self.journal.write(self.slot_file_offset(), &[0; 4]);
+        self.journal.space().record_slot_allocator.free_slots.insert(self.slot_index);
     }
 }
 
 /// A 1 MiB area of the journal, for data that doesn't fit into a record. Must be dropped after the
 /// record that refers to it.
 #[derive(Debug)]
-pub(crate) struct Extent {
+pub(crate) struct JournalPayloadSlot {
     journal: Arc<Journal>,
-    pub(crate) number: u32,
+    pub(crate) slot_index: u32,
 }
 
-impl Extent {
-    pub(crate) fn write(&self, at: usize, bytes: &[u8]) {
-        match at + bytes.len() <= EXTENT_BYTES {
-            true => self.journal.write(extent_offset(self.number) + at as u64, bytes),
+impl JournalPayloadSlot {
+    pub(crate) fn write_at(&self, at: usize, bytes: &[u8]) {
+        match at + bytes.len() <= PAYLOAD_SLOT_BYTES {
+            true => {
+                self.journal.write(payload_slot_file_offset(self.slot_index) + at as u64, bytes)
+            }
             false => self.journal.disable("data doesn't fit into an extent"),
         }
     }
 
     pub(crate) fn read(&self, len: usize) -> io::Result<Vec<u8>> {
-        let mut bytes = vec![0; len.min(EXTENT_BYTES)];
-        self.journal.file.read_exact_at(&mut bytes, extent_offset(self.number))?;
+        let mut bytes = vec![0; len.min(PAYLOAD_SLOT_BYTES)];
+        self.journal.file.read_exact_at(&mut bytes, payload_slot_file_offset(self.slot_index))?;
         Ok(bytes)
     }
 }
 
-impl Drop for Extent {
+impl Drop for JournalPayloadSlot {
     fn drop(&mut self) {
-        if self.number < STREAM_EXTENT_COUNT {
-            return self.journal.space().free_stream_extents.push(self.number);
+        if self.slot_index < RESIDENT_PAYLOAD_SLOT_COUNT {
+            return self.journal.space().free_resident_payload_slots.push(self.slot_index);
         }
-        self.journal.free_pages(self.number..self.number + 1);
-        self.journal.space().extents.free.insert(self.number);
+        self.journal.free_payload_slot_pages(self.slot_index..self.slot_index + 1);
+        self.journal.space().payload_slot_allocator.free_slots.insert(self.slot_index);
     }
 }
 
 /// Owns a byte string that the mount has stored in the journal for its next server process.
 /// Dropping the note erases the bytes.
 #[derive(Debug)]
-pub struct Note {
-    entry: Entry,
-    extent: Option<Extent>,
+pub struct TakeoverNote {
+    record_guard: JournalRecordGuard,
+    overflow_payload_slot: Option<JournalPayloadSlot>,
 }
 
-impl Note {
+impl TakeoverNote {
     /// Replaces the bytes atomically: the next server finds either the old or the new ones.
-    pub fn write(&mut self, bytes: &[u8]) {
-        let (record, extent) = self.entry.journal.note_record(bytes);
-        self.entry.write(&record);
-        self.extent = extent;
+    pub fn overwrite(&mut self, bytes: &[u8]) {
+        let (record, payload_slot) = self.record_guard.journal.build_takeover_note_record(bytes);
+        self.record_guard.overwrite(&record);
+        self.overflow_payload_slot = payload_slot;
     }
 }
 
@@ -420,13 +462,13 @@ pub(crate) mod tests {
 
     /// Opens the journal again, as the next server would.
     pub(crate) fn again(journal: &Journal) -> InheritedJournal {
-        journal.freeze();
+        journal.set_read_only();
         Journal::open(journal.as_fd().try_clone_to_owned().expect("a descriptor"))
             .expect("a journal")
     }
 
     fn notes(journal: &Journal) -> Vec<Vec<u8>> {
-        let notes = again(journal).take_notes().expect("notes");
+        let notes = again(journal).remove_takeover_notes().expect("notes");
         notes.into_iter().map(|(bytes, _)| bytes).collect()
     }
 
@@ -436,9 +478,9 @@ pub(crate) mod tests {
         let mut seen = BTreeSet::new();
         for writes in 0..10 {
             let journal = empty();
-            let mut note = journal.note(&versions[0]);
-            journal.freeze_after(writes);
-            versions[1..].iter().for_each(|next| note.write(next));
+            let mut note = journal.add_takeover_note(&versions[0]);
+            journal.set_read_only_after_writes(writes);
+            versions[1..].iter().for_each(|next| note.overwrite(next));
             drop(note);
             let found = notes(&journal).pop();
             assert!(found.iter().all(|found| versions.contains(found)), "after {writes} writes");
@@ -450,7 +492,7 @@ pub(crate) mod tests {
     #[test]
     fn a_journal_of_another_version_is_begun_again_and_another_file_is_left_alone() {
         let journal = empty();
-        let _note = journal.note(b"old");
+        let _note = journal.add_takeover_note(b"old");
         journal.file.write_all_at(b"ebb-journal-0", 0).expect("a write");
         assert!(notes(&journal).is_empty());
         journal.file.write_all_at(b"a letter", 0).expect("a write");
@@ -465,11 +507,13 @@ pub(crate) mod tests {
         use std::os::unix::fs::MetadataExt;
         let journal = empty();
         let bytes = || journal.file.metadata().expect("its size").blocks() * 512;
-        for is_for_stream in [true, false] {
-            journal.new_extent(is_for_stream).write(0, &vec![1; EXTENT_BYTES]);
+        for prefers_resident in [true, false] {
+            journal
+                .allocate_payload_slot(prefers_resident)
+                .write_at(0, &vec![1; PAYLOAD_SLOT_BYTES]);
         }
-        assert!(bytes() >= EXTENT_BYTES as u64, "a stream's next segment finds its pages");
+        assert!(bytes() >= PAYLOAD_SLOT_BYTES as u64, "a stream's next segment finds its pages");
         (0..10).for_each(|_| journal.free_idle_pages());
-        assert!(bytes() < EXTENT_BYTES as u64);
+        assert!(bytes() < PAYLOAD_SLOT_BYTES as u64);
     }
 }

@@ -1,11 +1,11 @@
 //! A cache for the bytes of small files that were opened under a lease (docs/change/PROTOCOL.md,
 //! R170).
 //!
-//! A [`Content`] holds the bytes of one version of a file, read under the grant that came with that
+//! A [`CachedFileContent`] holds the bytes of one version of a file, read under the grant that came with that
 //! version. The bytes are used only while the metadata cache has that same version under a lease.
 
 use crate::base::config::READAHEAD_AGE_MAX;
-use crate::lease::Recent;
+use crate::lease::TwoGenerationCache;
 use bytes::Bytes;
 use ebb_metaplane_protocol::attr::Attr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -23,22 +23,22 @@ const CONTENT_AGE_MAX: Duration = Duration::from_secs(60);
 
 /// The lock on a cache entry whose bytes are being fetched. Readers of the file wait until it is
 /// dropped.
-pub(crate) type ContentFillGuard = OwnedMutexGuard<Option<Bytes>>;
+pub(crate) type ContentFetchGuard = OwnedMutexGuard<Option<Bytes>>;
 
 /// The cached bytes of one version of a small file. `bytes` holds `None` until they are fetched.
 #[derive(Clone)]
-pub(crate) struct Content {
-    pub(crate) version: Attr,
+pub(crate) struct CachedFileContent {
+    pub(crate) file_attr: Attr,
     /// When this cache entry was created. The bytes were fetched at or after this time.
-    pub(crate) since: Instant,
+    pub(crate) created_at: Instant,
     pub(crate) bytes: Arc<tokio::sync::Mutex<Option<Bytes>>>,
 }
 
-impl Content {
+impl CachedFileContent {
     /// The content of a file whose grant has all its bytes as inline data.
-    pub(crate) fn of_inline_data(version: &Attr, data: &[u8]) -> Self {
+    pub(crate) fn from_inline_data(version: &Attr, data: &[u8]) -> Self {
         let bytes = Arc::new(Some(Bytes::copy_from_slice(data)).into());
-        Self { version: version.clone(), since: Instant::now(), bytes }
+        Self { file_attr: version.clone(), created_at: Instant::now(), bytes }
     }
 
     /// Whether these cached bytes are valid for a file with the attributes `attr`. Each commit,
@@ -46,51 +46,54 @@ impl Content {
     /// makes no commit. So the bytes of a clean file also become invalid when its write generation
     /// changes, and those of a dirty file after [`READAHEAD_AGE_MAX`].
     pub(crate) fn matches_version(&self, attr: &Attr) -> bool {
-        let version = |a: &Attr| (a.inode, a.lineage, a.generation, a.etag, a.ctime);
-        version(&self.version) == version(attr)
-            && (!self.version.dirty || self.since.elapsed() < READAHEAD_AGE_MAX)
+        let version = |a: &Attr| (a.inode, a.object_lineage, a.write_generation, a.etag, a.ctime);
+        version(&self.file_attr) == version(attr)
+            && (!self.file_attr.is_dirty || self.created_at.elapsed() < READAHEAD_AGE_MAX)
     }
 }
 
 /// The cache of the bytes of small files, by inode.
 #[derive(Default)]
-pub(crate) struct Contents(Mutex<Recent<Content>>);
+pub(crate) struct SmallFileCache(Mutex<TwoGenerationCache<CachedFileContent>>);
 
-impl Contents {
-    fn all(&self) -> MutexGuard<'_, Recent<Content>> {
+impl SmallFileCache {
+    fn lock_entries(&self) -> MutexGuard<'_, TwoGenerationCache<CachedFileContent>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the cache entry for the file version in `attr`, and creates an unfilled entry if
     /// there is none. `None`: the file is empty, or too large to cache.
-    pub(crate) fn of(&self, attr: &Attr) -> Option<Content> {
+    pub(crate) fn get_or_insert(&self, attr: &Attr) -> Option<CachedFileContent> {
         if !(1..=CACHED_FILE_BYTES_MAX).contains(&attr.size) {
             return None;
         }
         if let Some(content) =
-            self.all().get(attr.inode).filter(|content| content.matches_version(attr))
+            self.lock_entries().get(attr.inode).filter(|content| content.matches_version(attr))
         {
             return Some(content.clone());
         }
-        let content =
-            Content { version: attr.clone(), since: Instant::now(), bytes: Arc::default() };
-        self.keep(&content);
+        let content = CachedFileContent {
+            file_attr: attr.clone(),
+            created_at: Instant::now(),
+            bytes: Arc::default(),
+        };
+        self.insert(&content);
         Some(content)
     }
 
     /// Inserts `content` into the cache, replacing any earlier entry of the same file.
-    pub(crate) fn keep(&self, content: &Content) {
-        let (mut all, Attr { inode, size, .. }) = (self.all(), &content.version);
+    pub(crate) fn insert(&self, content: &CachedFileContent) {
+        let (mut all, Attr { inode, size, .. }) = (self.lock_entries(), &content.file_attr);
         // The old entry is removed first. Otherwise the cache would keep counting the old version's
         // size, which may be smaller.
         all.remove(*inode);
         all.insert(*inode, content.clone(), *size as usize + ENTRY_OVERHEAD_BYTES);
-        all.trim(Instant::now(), CONTENT_CACHE_BYTES_MAX, CONTENT_AGE_MAX);
+        all.rotate_if_due(Instant::now(), CONTENT_CACHE_BYTES_MAX, CONTENT_AGE_MAX);
     }
 
     /// The file's bytes, if the cache has them for the version in `attr`.
     pub(crate) fn bytes_of(&self, attr: &Attr) -> Option<Bytes> {
-        let all = self.all();
+        let all = self.lock_entries();
         all.get(attr.inode)
             .filter(|content| content.matches_version(attr))?
             .bytes
@@ -101,18 +104,18 @@ impl Contents {
 
     /// Removes the file's entry from the cache. Returns the entry if it belongs to the version in
     /// `attr`.
-    pub(crate) fn take(&self, attr: &Attr) -> Option<Content> {
-        self.all().remove(attr.inode).filter(|content| content.matches_version(attr))
+    pub(crate) fn remove(&self, attr: &Attr) -> Option<CachedFileContent> {
+        self.lock_entries().remove(attr.inode).filter(|content| content.matches_version(attr))
     }
 
     /// Locks the content of this version for a fetch. `None`: the bytes are cached, another task
     /// fetches them, or the file is empty or too large.
-    pub(crate) fn fill(&self, attr: &Attr) -> Option<ContentFillGuard> {
-        self.of(attr)?.bytes.try_lock_owned().ok().filter(|bytes| bytes.is_none())
+    pub(crate) fn try_lock_for_fetch(&self, attr: &Attr) -> Option<ContentFetchGuard> {
+        self.get_or_insert(attr)?.bytes.try_lock_owned().ok().filter(|bytes| bytes.is_none())
     }
 
     /// Drops the cached files that have reached the maximum age.
-    pub(crate) fn expire(&self) {
-        self.all().trim(Instant::now(), CONTENT_CACHE_BYTES_MAX, CONTENT_AGE_MAX);
+    pub(crate) fn evict_expired(&self) {
+        self.lock_entries().rotate_if_due(Instant::now(), CONTENT_CACHE_BYTES_MAX, CONTENT_AGE_MAX);
     }
 }

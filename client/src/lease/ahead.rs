@@ -9,93 +9,103 @@
 //! `git status` lists nothing first, but looks names up in sorted order. Such lookups form their
 //! own streak, and prefetch the next entries of their directory.
 
-use super::cache::Entry;
-use super::{Cache, Ticket};
+use super::cache::CachedDirEntry;
+use super::{LeasedMetadataCache, RequestStart};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::FileKind;
-use ebb_metaplane_protocol::lease::Lease;
-use ebb_metaplane_protocol::query::{DirEntry, PREFETCH_FILES_MAX, Prefetch};
+use ebb_metaplane_protocol::lease::CacheLease;
+use ebb_metaplane_protocol::query::{DirEntry, PREFETCH_FILES_MAX, PrefetchRequest};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
 /// A gap of this length between two opens or lookups ends a streak (a series in directory order).
-const STREAK_GAP_MAX: Duration = Duration::from_secs(1);
+const SEQUENTIAL_ACCESS_GAP_MAX: Duration = Duration::from_secs(1);
 /// Minimum number of consecutive opens in listing order, before an open prefetches further files.
-const OPEN_STREAK_MIN: u32 = 2;
+const OPENS_BEFORE_PREFETCH_MIN: u32 = 2;
 /// Minimum number of consecutive lookups in name order, before a lookup prefetches further entries.
 /// It is higher than for opens, because resolving any path takes a few lookups.
-const LOOKUP_STREAK_MIN: u32 = 8;
+const LOOKUPS_BEFORE_PREFETCH_MIN: u32 = 8;
 /// Maximum number of cached directory entries that one open examines to choose files for
 /// prefetching.
 const ENTRIES_SCANNED_PER_OPEN_MAX: usize = 512;
 
 /// Counts consecutive opens in the order of listings, or consecutive lookups in the order of names.
 #[derive(Default)]
-pub(super) struct Streak {
-    length: u32,
-    last: Option<Instant>,
+pub(super) struct SequentialAccessCounter {
+    access_count: u32,
+    last_access_at: Option<Instant>,
 }
 
-impl Streak {
-    fn length_at(&self, now: Instant) -> u32 {
-        let is_recent = |at| now.saturating_duration_since(at) < STREAK_GAP_MAX;
-        if self.last.is_some_and(is_recent) { self.length } else { 0 }
+impl SequentialAccessCounter {
+    fn access_count_at(&self, now: Instant) -> u32 {
+        let is_recent = |at| now.saturating_duration_since(at) < SEQUENTIAL_ACCESS_GAP_MAX;
+        if self.last_access_at.is_some_and(is_recent) { self.access_count } else { 0 }
     }
 
-    fn count(&mut self, follows: bool, now: Instant) {
-        let length = self.length_at(now);
-        self.length = if follows { (length + 1).min(PREFETCH_FILES_MAX) } else { length / 2 };
-        self.last = Some(now);
+    fn record_access(&mut self, is_sequential: bool, now: Instant) {
+        let length = self.access_count_at(now);
+        self.access_count =
+            if is_sequential { (length + 1).min(PREFETCH_FILES_MAX) } else { length / 2 };
+        self.last_access_at = Some(now);
     }
 }
 
-impl Cache {
+impl LeasedMetadataCache {
     /// Counts a lookup that missed the cache, to detect lookups in name order. Must be called
     /// before the reply is stored.
-    pub fn looked_up(&mut self, dir: InodeId, name: &[u8], exists: bool, now: Instant) {
-        let names = self.dirs.get(&dir).map(|dir| &dir.names);
+    pub fn record_lookup_miss(&mut self, dir: InodeId, name: &[u8], exists: bool, now: Instant) {
+        let names = self.dirs.get(&dir).map(|dir| &dir.entry_and_shard_by_name);
         let next = names.and_then(|n| n.range::<[u8], _>((Excluded(name), Unbounded)).next());
         let next = next.and_then(|(_, (entry, _))| self.kind_of(entry));
-        let is_last = next.is_none_or(|(inode, _)| self.good_attr(inode, now).is_none());
-        self.lookup_streak.count(exists && is_last, now);
+        let is_last = next.is_none_or(|(inode, _)| self.unexpired_attr(inode, now).is_none());
+        self.sequential_lookup_counter.record_access(exists && is_last, now);
     }
 
     /// The number of following directory entries that the next lookup request should prefetch. 0
     /// unless recent lookups came in name order.
-    pub fn entries_ahead(&self, now: Instant) -> u32 {
-        Some(self.lookup_streak.length_at(now))
-            .filter(|length| *length >= LOOKUP_STREAK_MIN)
+    pub fn dir_entries_to_prefetch(&self, now: Instant) -> u32 {
+        Some(self.sequential_lookup_counter.access_count_at(now))
+            .filter(|length| *length >= LOOKUPS_BEFORE_PREFETCH_MIN)
             .unwrap_or(0)
     }
 
     /// Counts an open for reading, to detect opens in listing order. Must be called before
     /// [`Self::open_cached`].
-    pub fn opens(&mut self, inode: InodeId, now: Instant) {
-        let is_recent = |at: Instant| now.saturating_duration_since(at) < STREAK_GAP_MAX;
-        let opened = |file| self.open_leases.cached.get(file).map(|cached| cached.opened);
-        let follows = match opened(inode) {
+    pub fn record_read_open(&mut self, inode: InodeId, now: Instant) {
+        let is_recent = |at: Instant| now.saturating_duration_since(at) < SEQUENTIAL_ACCESS_GAP_MAX;
+        let opened =
+            |file| self.open_leases.cached_leases.get(file).map(|cached| cached.last_opened_at);
+        let is_sequential = match opened(inode) {
             Some(None) => true,
             Some(Some(at)) if is_recent(at) => return,
-            _ => self.file_before(inode).and_then(opened).flatten().is_some_and(is_recent),
+            _ => self
+                .previous_file_in_listing(inode)
+                .and_then(opened)
+                .flatten()
+                .is_some_and(is_recent),
         };
-        self.open_streak.count(follows, now);
+        self.sequential_open_counter.record_access(is_sequential, now);
     }
 
     /// An inode's directory and name, if that directory was listed.
-    fn listed_place(&self, inode: InodeId) -> Option<(InodeId, &[u8])> {
-        let (dir, name) = self.attrs.get(&inode)?.place.as_ref()?;
-        self.dirs.get(dir)?.was_listed.then_some((*dir, name))
+    fn parent_and_name_from_listing(&self, inode: InodeId) -> Option<(InodeId, &[u8])> {
+        let (dir, name) = self.attrs.get(&inode)?.parent_and_name.as_ref()?;
+        self.dirs.get(dir)?.has_entries_from_listing.then_some((*dir, name))
     }
 
-    fn kind_of(&self, entry: &Entry) -> Option<(InodeId, FileKind)> {
-        let Entry::Present(inode) = entry else { return None };
+    fn kind_of(&self, entry: &CachedDirEntry) -> Option<(InodeId, FileKind)> {
+        let CachedDirEntry::Present(inode) = entry else { return None };
         Some((*inode, self.attrs.get(inode)?.attr.kind))
     }
 
     /// The regular file that precedes `inode` in its directory's cached listing.
-    fn file_before(&self, inode: InodeId) -> Option<InodeId> {
-        let (dir, name) = self.listed_place(inode)?;
-        let before = self.dirs.get(&dir)?.names.range::<[u8], _>((Unbounded, Excluded(name)));
+    fn previous_file_in_listing(&self, inode: InodeId) -> Option<InodeId> {
+        let (dir, name) = self.parent_and_name_from_listing(inode)?;
+        let before = self
+            .dirs
+            .get(&dir)?
+            .entry_and_shard_by_name
+            .range::<[u8], _>((Unbounded, Excluded(name)));
         let mut before =
             before.rev().take(ENTRIES_SCANNED_PER_OPEN_MAX).filter_map(|(_, e)| self.kind_of(&e.0));
         before.find(|(_, kind)| *kind == FileKind::File).map(|(file, _)| file)
@@ -104,18 +114,23 @@ impl Cache {
     /// Chooses what the request to open `inode` prefetches: the next files without a cached open
     /// lease, and the next directories without a cached listing. `age_max` is as in
     /// [`Self::open_cached`].
-    pub fn ahead_of(&self, inode: InodeId, now: Instant, age_max: Duration) -> Prefetch {
-        if self.open_streak.length < OPEN_STREAK_MIN {
-            return Prefetch::default();
+    pub fn plan_open_prefetch(
+        &self,
+        inode: InodeId,
+        now: Instant,
+        age_max: Duration,
+    ) -> PrefetchRequest {
+        if self.sequential_open_counter.access_count < OPENS_BEFORE_PREFETCH_MIN {
+            return PrefetchRequest::default();
         }
-        let files = (2 * self.open_streak.length).min(PREFETCH_FILES_MAX);
-        let (mut next, mut at) = (Vec::new(), self.listed_place(inode));
+        let files_max = (2 * self.sequential_open_counter.access_count).min(PREFETCH_FILES_MAX);
+        let (mut next, mut at) = (Vec::new(), self.parent_and_name_from_listing(inode));
         for _ in 0..ENTRIES_SCANNED_PER_OPEN_MAX {
-            let Some((dir, after)) = at.filter(|_| next.len() < files as usize) else { break };
-            let names = self.dirs.get(&dir).map(|dir| &dir.names);
+            let Some((dir, after)) = at.filter(|_| next.len() < files_max as usize) else { break };
+            let names = self.dirs.get(&dir).map(|dir| &dir.entry_and_shard_by_name);
             let entry = names.and_then(|n| n.range::<[u8], _>((Excluded(after), Unbounded)).next());
             let Some((name, (entry, _))) = entry else {
-                at = self.listed_place(dir);
+                at = self.parent_and_name_from_listing(dir);
                 continue;
             };
             at = Some((dir, name));
@@ -123,25 +138,25 @@ impl Cache {
                 Some((file, FileKind::File)) if !self.has_cached_lease(file, now, age_max) => {
                     next.push(file);
                 }
-                Some((below, FileKind::Directory)) if self.is_listed(below, now) => {
+                Some((below, FileKind::Directory)) if self.has_complete_listing(below, now) => {
                     at = Some((below, b""));
                 }
                 Some((below, FileKind::Directory)) => next.push(below),
                 _ => {}
             }
         }
-        Prefetch { next, files }
+        PrefetchRequest { candidate_inodes: next, files_max }
     }
 
     /// Caches the complete directory listings that the reply to an open has prefetched.
     pub fn store_listings(
         &mut self,
-        ticket: Ticket,
-        lease: Lease,
+        request_start: RequestStart,
+        lease: CacheLease,
         all: &[(InodeId, Vec<DirEntry>)],
     ) {
         for (dir, entries) in all {
-            self.store_page(ticket, lease, *dir, entries, true);
+            self.store_listing_entries(request_start, lease, *dir, entries, true);
         }
     }
 }

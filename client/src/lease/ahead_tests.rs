@@ -1,4 +1,4 @@
-//! Programs read random trees through a [`Cache`]. The tests count their requests, and the files
+//! Programs read random trees through a [`LeasedMetadataCache`]. The tests count their requests, and the files
 //! that were fetched in vain.
 
 #![expect(clippy::disallowed_methods, reason = "only the clock makes a first `Instant`")]
@@ -8,9 +8,9 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::SignedGrant;
 use ebb_dataplane_protocol::seeds::seeds;
 use ebb_metaplane_protocol::attr::FileKind;
-use ebb_metaplane_protocol::lease::{Lease, OPEN_LEASES_PER_SESSION_MAX, WatchReply};
+use ebb_metaplane_protocol::lease::{CacheLease, OPEN_LEASES_PER_SESSION_MAX, WatchReply};
 use ebb_metaplane_protocol::query::{
-    DirEntry, KnownPart, LeasedFile, LeasedPage, PREFETCH_FILES_MAX,
+    AttrCompleteness, DirEntry, FileWithOpenLease, LeasedDirPage, PREFETCH_FILES_MAX,
 };
 use rand::rngs::StdRng;
 use rand::seq::SliceRandom;
@@ -23,14 +23,14 @@ const TOP: InodeId = InodeId(2);
 const FILES: usize = 2_000;
 const AGE_MAX: Duration = Duration::from_secs(1);
 
-pub(super) fn leased_file(inode: InodeId) -> LeasedFile {
-    let grant = SignedGrant { bytes: Vec::new(), mac: Default::default() };
-    LeasedFile { attr: super::tests::attr(inode.0 as usize, 0), grant }
+pub(super) fn leased_file(inode: InodeId) -> FileWithOpenLease {
+    let grant = SignedGrant { encoded_grant: Vec::new(), mac: Default::default() };
+    FileWithOpenLease { attr: super::tests::attr(inode.0 as usize, 0), grant }
 }
 
 struct Program {
     tree: BTreeMap<InodeId, Vec<DirEntry>>,
-    cache: Cache,
+    cache: LeasedMetadataCache,
     now: Instant,
     requests: u64,
     fetched: BTreeSet<InodeId>,
@@ -48,27 +48,36 @@ impl Program {
                 tree.insert(attr.inode, Vec::new());
             }
             let name = format!("{}-{number}", rng.random::<u16>()).into_bytes();
-            tree.entry(dir).or_default().push(DirEntry { name, attr, known: KnownPart::Attrs });
+            tree.entry(dir).or_default().push(DirEntry {
+                name,
+                attr,
+                attr_completeness: AttrCompleteness::Attrs,
+            });
         }
         tree.values_mut().for_each(|entries| entries.sort_by(|a, b| a.name.cmp(&b.name)));
-        let (mut cache, now) = (Cache::default(), Instant::now());
-        let (watch, answer) =
-            (cache.watch(0), WatchReply { epoch: 1, lease_ms: 60_000, ..WatchReply::default() });
-        cache.answered(0, &watch, now, &answer);
+        let (mut cache, now) = (LeasedMetadataCache::default(), Instant::now());
+        let (watch, answer) = (
+            cache.build_watch_call(0),
+            WatchReply { cache_epoch: 1, cache_lease_ms: 60_000, ..WatchReply::default() },
+        );
+        cache.handle_watch_reply(0, &watch, now, &answer);
         Self { tree, cache, now, requests: 0, fetched: BTreeSet::new() }
     }
 
-    fn request(&mut self) -> (Ticket, Lease) {
+    fn request(&mut self) -> (RequestStart, CacheLease) {
         self.requests += 1;
-        (self.cache.asks(self.now), Lease { epoch: 1, number: 1 + self.requests })
+        (
+            self.cache.mark_request_start(self.now),
+            CacheLease { cache_epoch: 1, lease_number: 1 + self.requests },
+        )
     }
 
-    fn page(&self, dir: InodeId, lease: Lease) -> LeasedPage {
-        LeasedPage {
+    fn page(&self, dir: InodeId, cache_lease: CacheLease) -> LeasedDirPage {
+        LeasedDirPage {
             entries: self.tree[&dir].clone(),
-            end: true,
-            lease,
-            is_checked_against_s3: true,
+            is_last_page: true,
+            cache_lease,
+            is_revalidated: true,
         }
     }
 
@@ -77,32 +86,36 @@ impl Program {
             assert_eq!(entries, self.tree[&dir]);
         } else {
             let (ticket, lease) = self.request();
-            self.cache.store_listed(ticket, dir, b"", &self.page(dir, lease));
+            self.cache.store_readdir_reply(ticket, dir, b"", &self.page(dir, lease));
         }
         self.tree[&dir].clone()
     }
 
     fn read(&mut self, file: InodeId) {
         self.now += Duration::from_micros(200);
-        self.cache.opens(file, self.now);
+        self.cache.record_read_open(file, self.now);
         if self.cache.open_cached(file, self.now, AGE_MAX).is_none() {
-            let mut ahead = self.cache.ahead_of(file, self.now, AGE_MAX);
+            let mut ahead = self.cache.plan_open_prefetch(file, self.now, AGE_MAX);
             let (ticket, lease) = self.request();
-            ahead.next.reverse();
-            while let Some(next) = ahead.next.pop().filter(|_| ahead.files > 0) {
+            ahead.candidate_inodes.reverse();
+            while let Some(next) = ahead.candidate_inodes.pop().filter(|_| ahead.files_max > 0) {
                 if let Some(entries) = self.tree.get(&next) {
                     self.cache.store_listings(ticket, lease, &[(next, entries.clone())]);
-                    ahead.next.extend(entries.iter().rev().map(|entry| entry.attr.inode));
+                    ahead
+                        .candidate_inodes
+                        .extend(entries.iter().rev().map(|entry| entry.attr.inode));
                 } else {
-                    assert!(self.cache.store_leased_file(ticket, lease, &leased_file(next)));
+                    assert!(self.cache.try_store_open_lease(ticket, lease, &leased_file(next)));
                     self.fetched.insert(next);
-                    ahead.files -= 1;
+                    ahead.files_max -= 1;
                 }
             }
-            assert!(self.cache.store_leased_file(ticket, lease, &leased_file(file)));
-            self.cache.open_fetched(leased_file(file), self.now).expect("its open lease is cached");
+            assert!(self.cache.try_store_open_lease(ticket, lease, &leased_file(file)));
+            self.cache
+                .open_under_new_lease(leased_file(file), self.now)
+                .expect("its open lease is cached");
         }
-        self.cache.end_lease_use(file);
+        self.cache.release_open_lease(file);
     }
 
     /// As grep does, or with `files_first` as Python's `os.walk`.
@@ -170,9 +183,9 @@ fn few_files_are_fetched_for_a_program_that_picks_files_or_stops() {
 #[test]
 fn a_listing_ends_with_a_change_a_recall_or_its_second() {
     let ends: [fn(&mut Program); 5] = [
-        |p| _ = p.cache.forgets_name(TOP, b"a new name"),
-        |p| _ = p.cache.forgets_name(p.tree[&TOP][0].attr.inode, b""),
-        |p| _ = p.cache.forgets(&[TOP]),
+        |p| _ = p.cache.invalidate_dir_entry(TOP, b"a new name"),
+        |p| _ = p.cache.invalidate_dir_entry(p.tree[&TOP][0].attr.inode, b""),
+        |p| _ = p.cache.invalidate_inodes(&[TOP]),
         |p| _ = p.cache.reset(),
         |p| p.now += Duration::from_secs(1),
     ];
@@ -184,26 +197,26 @@ fn a_listing_ends_with_a_change_a_recall_or_its_second() {
         assert!(p.cache.listing(TOP, 1, p.now).is_none(), "it is longer than the page");
         end(&mut p);
         assert!(p.cache.listing(TOP, 1_000, p.now).is_none(), "case {case}");
-        p.cache.store_listed(ticket, TOP, b"", &p.page(TOP, lease));
+        p.cache.store_readdir_reply(ticket, TOP, b"", &p.page(TOP, lease));
         assert!(p.cache.listing(TOP, 1_000, p.now).is_none(), "case {case}, with a late reply");
     }
 }
 
 #[test]
 fn only_a_whole_page_that_was_compared_is_a_listing() {
-    type Change = fn(&mut LeasedPage);
+    type Change = fn(&mut LeasedDirPage);
     let parts: [(&[u8], Change); 4] = [
         (b"after", |_| ()),
-        (b"", |page| page.end = false),
-        (b"", |page| page.is_checked_against_s3 = false),
-        (b"", |page| page.entries[0].known = KnownPart::Kind),
+        (b"", |page| page.is_last_page = false),
+        (b"", |page| page.is_revalidated = false),
+        (b"", |page| page.entries[0].attr_completeness = AttrCompleteness::Kind),
     ];
     for (case, (after, change)) in parts.into_iter().enumerate() {
         let mut p = Program::new(&mut StdRng::seed_from_u64(1));
         let (ticket, lease) = p.request();
         let mut page = p.page(TOP, lease);
         change(&mut page);
-        p.cache.store_listed(ticket, TOP, after, &page);
+        p.cache.store_readdir_reply(ticket, TOP, after, &page);
         assert!(p.cache.listing(TOP, 1_000, p.now).is_none(), "case {case}");
     }
 }
@@ -214,13 +227,13 @@ fn cached_open_leases_are_bounded_and_each_is_returned() {
     let (files, mut returned) = (OPEN_LEASES_PER_SESSION_MAX as u64, 0);
     for file in 0..files {
         p.read(InodeId(1_000_000 + file));
-        returned += p.cache.watch(0).returned_open_leases.len() as u64;
+        returned += p.cache.build_watch_call(0).returned_open_leases.len() as u64;
         assert!(file - returned <= files / 2, "{file} open leases, {returned} returned");
     }
     for _ in 0..10 {
         p.now += Duration::from_secs(30);
-        p.cache.expire(p.now);
-        returned += p.cache.watch(0).returned_open_leases.len() as u64;
+        p.cache.evict_expired_open_leases(p.now);
+        returned += p.cache.build_watch_call(0).returned_open_leases.len() as u64;
     }
     assert_eq!(returned, files);
 }
@@ -236,9 +249,9 @@ fn only_look_ups_in_the_order_of_names_fetch_entries() {
             let fetches = |number: &usize| {
                 let (name, attr) = (number.to_string().into_bytes(), tests::attr(*number, 0));
                 let (ticket, lease) = program.request();
-                program.cache.looked_up(TOP, &name, true, program.now);
-                program.cache.store_entry(ticket, lease, TOP, &name, Some(&attr));
-                program.cache.entries_ahead(program.now) > 0
+                program.cache.record_lookup_miss(TOP, &name, true, program.now);
+                program.cache.store_dir_entry(ticket, lease, TOP, &name, Some(&attr));
+                program.cache.dir_entries_to_prefetch(program.now) > 0
             };
             let count = numbers.into_iter().filter(fetches).count();
             assert!(if is_sorted { count > 990 } else { count < 10 }, "seed {seed}: {count}");

@@ -7,8 +7,8 @@
 use super::tests::attr;
 use super::*;
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::lease::{Lease, Watch, WatchReply};
-use ebb_voter::leases::{Leases, RecallExemption};
+use ebb_metaplane_protocol::lease::{CacheLease, WatchReply, WatchRequest};
+use ebb_voter::leases::{CacheLeaseTable, RecallExemption};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::time::{Duration, Instant};
@@ -46,11 +46,11 @@ struct Op {
 }
 
 enum Message {
-    Lookup { dir: usize, ticket: Ticket },
-    Found { dir: usize, ticket: Ticket, version: u64, lease: Lease },
+    Lookup { dir: usize, ticket: RequestStart },
+    Found { dir: usize, ticket: RequestStart, version: u64, lease: CacheLease },
     Op(Op),
-    Watch { shard: u8, watch: Watch, sent: Instant },
-    WatchReply { shard: u8, watch: Watch, sent: Instant, answer: WatchReply },
+    Watch { shard: u8, watch: WatchRequest, sent: Instant },
+    WatchReply { shard: u8, watch: WatchRequest, sent: Instant, answer: WatchReply },
 }
 
 #[derive(Clone, Copy)]
@@ -62,7 +62,7 @@ struct KernelName {
 
 #[derive(Default)]
 struct Mount {
-    cache: Cache,
+    cache: LeasedMetadataCache,
     kernel: [Option<KernelName>; DIRS],
     /// Until when the kernel may use names that the cache has dropped.
     used_until: Option<Instant>,
@@ -90,7 +90,7 @@ struct Sim {
     rng: StdRng,
     without: Break,
     now: Instant,
-    leaders: [Leases; 2],
+    leaders: [CacheLeaseTable; 2],
     shard_of: [u8; DIRS],
     versions: [u64; DIRS],
     mounts: Vec<Mount>,
@@ -110,8 +110,10 @@ fn session(mount: usize) -> SessionId {
 
 impl Sim {
     fn new(seed: u64, mounts: usize, without: Break) -> Self {
-        let mut leaders: [Leases; 2] = Default::default();
-        (0..).zip(&mut leaders).for_each(|(shard, leases)| leases.lead(shard, 1));
+        let mut leaders: [CacheLeaseTable; 2] = Default::default();
+        (0..)
+            .zip(&mut leaders)
+            .for_each(|(shard, leases)| leases.reset_if_new_leader_term(shard, 1));
         Self {
             rng: StdRng::seed_from_u64(seed),
             without,
@@ -134,13 +136,13 @@ impl Sim {
 
     fn watch(&mut self, m: usize, shard: u8) {
         let (mount, sent) = (&mut self.mounts[m], self.now);
-        let is_ignored = self.without == Break::EarlyEpoch && mount.cache.epoch(shard) == 0;
+        let is_ignored = self.without == Break::EarlyEpoch && mount.cache.cache_epoch(shard) == 0;
         let used_until = mount.used_until.filter(|_| !is_ignored);
         if !mount.is_watching[usize::from(shard)]
-            && let Ok(mut watch) = mount.cache.watch_with_grace(shard, used_until, sent)
+            && let Ok(mut watch) = mount.cache.try_build_watch_call(shard, used_until, sent)
         {
             if self.without == Break::NoGrace {
-                watch.grace_ms = 0;
+                watch.kernel_cache_grace_ms = 0;
             }
             mount.is_watching[usize::from(shard)] = true;
             self.send(m, Message::Watch { shard, watch, sent });
@@ -154,7 +156,7 @@ impl Sim {
             Message::Lookup { dir, .. } | Message::Op(Op { dir, .. }) if is_moving(dir) => {}
             Message::Lookup { dir, ticket } => {
                 let leader = &mut self.leaders[usize::from(self.shard_of[dir])];
-                if leader.is_settled(id(dir))
+                if leader.has_no_pending_invalidation(id(dir))
                     && let Some(lease) = leader.grant(session(m), &[id(dir)], now)
                 {
                     let version = self.versions[dir];
@@ -163,8 +165,10 @@ impl Sim {
             }
             Message::Found { dir, ticket, version, lease } => {
                 let file = attr(1_000 + version as usize, version);
-                mount.cache.store_entry(ticket, lease, id(dir), NAME, Some(&file));
-                if mount.cache.lease_on_name(id(dir), NAME, file.inode, now) > Some(IN_KERNEL) {
+                mount.cache.store_dir_entry(ticket, lease, id(dir), NAME, Some(&file));
+                if mount.cache.name_lease_remaining(id(dir), NAME, file.inode, now)
+                    > Some(IN_KERNEL)
+                {
                     let (until, resets) = (now + IN_KERNEL, mount.resets);
                     mount.kernel[dir] = Some(KernelName { version, until, resets });
                 }
@@ -172,11 +176,19 @@ impl Sim {
             Message::Op(op) => {
                 let shard = usize::from(self.shard_of[op.dir]);
                 let dirs = match self.without {
-                    Break::AnyEpoch => RecallExemption::sent_in(mount.cache.epoch(shard as u8)),
-                    _ => RecallExemption::sent_in(op.epochs[shard]),
+                    Break::AnyEpoch => RecallExemption::entry_exempting_no_inode(
+                        mount.cache.cache_epoch(shard as u8),
+                    ),
+                    _ => RecallExemption::entry_exempting_no_inode(op.epochs[shard]),
                 };
-                let own = RecallExemption { session: session(m), dirs: dirs.as_slice() };
-                let changes = self.leaders[shard].applied(&[], &[id(op.dir)], Some(own), now);
+                let own =
+                    RecallExemption { session: session(m), dirs_with_cache_epoch: dirs.as_slice() };
+                let changes = self.leaders[shard].invalidate_caches_for_command(
+                    &[],
+                    &[id(op.dir)],
+                    Some(own),
+                    now,
+                );
                 self.versions[op.dir] += u64::from(!op.moves);
                 self.waiting.push(Waiting {
                     mount: m,
@@ -192,9 +204,9 @@ impl Sim {
             Message::WatchReply { shard, watch, sent, answer } => {
                 mount.is_watching[usize::from(shard)] = false;
                 if self.without != Break::ClearedSilently {
-                    mount.forgotten(&mount.cache.dirs_cleared_by(shard, &answer));
+                    mount.forgotten(&mount.cache.dirs_invalidated_by_reply(shard, &answer));
                 }
-                mount.cache.answered(shard, &watch, sent, &answer);
+                mount.cache.handle_watch_reply(shard, &watch, sent, &answer);
                 mount.forgotten(&answer.recalled_inodes);
             }
         }
@@ -218,10 +230,14 @@ impl Sim {
         }
         if op.moves {
             let from = usize::from(self.shard_of[op.dir]);
-            let mut in_grace = self.leaders[from].in_grace(session(author));
+            let mut in_grace = self.leaders[from].inodes_in_kernel_cache_grace(session(author));
             in_grace.retain(|inode| *inode == id(op.dir));
             if self.without != Break::NotCarried {
-                self.leaders[1 - from].begin_grace(session(author), &in_grace, self.now);
+                self.leaders[1 - from].begin_kernel_cache_grace(
+                    session(author),
+                    &in_grace,
+                    self.now,
+                );
             }
             self.shard_of[op.dir] ^= 1;
         }
@@ -242,13 +258,14 @@ impl Sim {
                 mount.resets += 1;
             }
             n @ 1..15 => {
-                let (epochs, resets) = ([0, 1].map(|shard| mount.cache.epoch(shard)), mount.resets);
+                let (epochs, resets) =
+                    ([0, 1].map(|shard| mount.cache.cache_epoch(shard)), mount.resets);
                 if !is_alone || !epochs.contains(&0) {
                     self.send(m, Message::Op(Op { dir, moves: n < 6, epochs, resets }));
                 }
             }
             15..100 => {
-                let ticket = mount.cache.asks(self.now);
+                let ticket = mount.cache.mark_request_start(self.now);
                 self.send(m, Message::Lookup { dir, ticket });
             }
             _ => {}
@@ -259,7 +276,8 @@ impl Sim {
         }
         // Commands end in their order, so a move comes after all that its old shard has applied.
         while let Some(at) = self.waiting.iter().position(|w| {
-            !self.leaders[usize::from(self.shard_of[w.op.dir])].is_pending(&w.changes)
+            !self.leaders[usize::from(self.shard_of[w.op.dir])]
+                .is_any_invalidation_pending(&w.changes)
         }) {
             let waiting = self.waiting.remove(at);
             self.end(waiting)?;
@@ -273,7 +291,7 @@ impl Sim {
     }
 
     fn kernel_waits(&self) -> u64 {
-        self.leaders.iter().map(Leases::kernel_waits).sum()
+        self.leaders.iter().map(CacheLeaseTable::kernel_cache_expiry_wait_count).sum()
     }
 }
 

@@ -1,7 +1,7 @@
 //! The client's cache of metadata, which it may use while it has a lease (docs/change/PROTOCOL.md,
 //! R52 to R55 and R59). No I/O and no clock. The messages are in [`ebb_metaplane_protocol::lease`].
 //!
-//! A lookup first asks the [`Cache`] (`cache`). On a miss the caller takes a [`Ticket`], sends the
+//! A lookup first asks the [`LeasedMetadataCache`] (`cache`). On a miss the caller takes a [`RequestStart`], sends the
 //! request, and stores the reply with the ticket; the cache refuses a reply that a recall may have
 //! overtaken. Replies to the client's watch calls extend the lease, and name the inodes to drop.
 //!
@@ -24,6 +24,6 @@ mod recent;
 #[cfg(test)]
 pub(crate) mod tests;
 
-pub use cache::{Cache, Counts, Ticket};
-pub use open_leases::LeasedOpen;
-pub use recent::Recent;
+pub use cache::{LeasedMetadataCache, MetadataCacheStats, RequestStart};
+pub use open_leases::FileOpenedUnderLease;
+pub use recent::TwoGenerationCache;

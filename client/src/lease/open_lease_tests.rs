@@ -8,8 +8,8 @@ use super::*;
 use ebb_dataplane_protocol::hash::HashSet;
 use ebb_dataplane_protocol::seeds::seeds;
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, Lease, Watch, WatchReply};
-use ebb_voter::leases::{Leases, OpenLeaseTable};
+use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, CacheLease, WatchReply, WatchRequest};
+use ebb_voter::leases::{CacheLeaseTable, OpenLeaseTable};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -52,19 +52,19 @@ enum Message {
     /// The first file is that of the open.
     Fetch {
         files: Vec<InodeId>,
-        ask: (u64, Ticket),
+        ask: (u64, RequestStart),
     },
     OpenLeaseTable {
         files: Vec<InodeId>,
-        ask: (u64, Ticket),
-        lease: Option<Lease>,
+        ask: (u64, RequestStart),
+        lease: Option<CacheLease>,
     },
     Watch {
-        watch: Watch,
+        watch: WatchRequest,
         sent: Instant,
     },
     WatchReply {
-        watch: Watch,
+        watch: WatchRequest,
         sent: Instant,
         answer: WatchReply,
     },
@@ -81,20 +81,20 @@ enum Message {
 
 #[derive(Clone, Copy)]
 enum Hold {
-    Leased(Lease),
+    Leased(CacheLease),
     Asked,
     /// Has an open lease, and asks for a handle in its place.
-    Taking(Lease),
+    Taking(CacheLease),
     Handle,
 }
 
 #[derive(Default)]
 struct Client {
-    cache: Cache,
+    cache: LeasedMetadataCache,
     open: BTreeMap<u64, (InodeId, Hold)>,
     wanted: HashSet<InodeId>,
     paused: Option<Instant>,
-    calling: Option<(Watch, Instant)>,
+    calling: Option<(WatchRequest, Instant)>,
 }
 
 /// A file in the log.
@@ -110,7 +110,7 @@ struct Sim {
     rng: StdRng,
     without: Break,
     now: Instant,
-    leases: Leases,
+    leases: CacheLeaseTable,
     open_leases: OpenLeaseTable,
     term: u64,
     serves_from: Instant,
@@ -136,7 +136,7 @@ impl Sim {
             rng: StdRng::seed_from_u64(seed),
             without,
             now,
-            leases: Leases::default(),
+            leases: CacheLeaseTable::default(),
             open_leases: OpenLeaseTable::default(),
             term: 0,
             serves_from: now,
@@ -170,8 +170,8 @@ impl Sim {
 
     fn lead(&mut self) {
         self.term += 1;
-        self.leases.lead(0, self.term);
-        self.open_leases.lead(self.term);
+        self.leases.reset_if_new_leader_term(0, self.term);
+        self.open_leases.reset_if_new_leader_term(self.term);
         self.serves_from = self.now + CACHE_LEASE_DURATION;
     }
 
@@ -188,7 +188,7 @@ impl Sim {
                     self.files.iter().filter(|f| f.1.named).map(|f| *f.0).collect();
                 if let Some(file) = named.choose(&mut self.rng) {
                     self.files.entry(*file).or_default().named = false;
-                    self.leases.applied(&[], &[*file], None, self.now);
+                    self.leases.invalidate_caches_for_command(&[], &[*file], None, self.now);
                 }
             }
             45..60 if self.files.values().filter(|f| f.named).count() < FILES => {
@@ -205,7 +205,7 @@ impl Sim {
             // Cached open leases get old, or make room for others.
             75..85 => {
                 if let Some(file) = self.any_file() {
-                    self.clients[client].cache.withdraw(file);
+                    self.clients[client].cache.drop_cached_open_lease(file);
                 }
             }
             _ => {}
@@ -232,7 +232,7 @@ impl Sim {
         if self.without == Break::EndsWithLease {
             for c in 0..CLIENTS {
                 if self.leases.grant(session(c), &[], self.now).is_none() {
-                    self.open_leases.forget(session(c));
+                    self.open_leases.remove_session(session(c));
                 }
             }
         }
@@ -244,14 +244,16 @@ impl Sim {
         if self.now < self.serves_from {
             return;
         }
-        if self.open_leases.is_new() {
+        if self.open_leases.are_prior_term_holders_unknown() {
             let all = (0..CLIENTS).map(session);
             let none = self.without == Break::EarlierForgotten;
-            self.open_leases.earlier(self.term, all.filter(|_| !none));
+            self.open_leases.set_prior_term_lease_holders(self.term, all.filter(|_| !none));
         }
         let unnamed = self.files.iter().filter(|f| !f.1.named && !f.1.reaped).map(|f| *f.0);
         for file in unnamed.collect::<Vec<_>>() {
-            if self.open_leases.may_go(file, |_| ()) || self.without == Break::NobodyAsked {
+            if self.open_leases.is_deletable_else_recall_leases(file, |_| ())
+                || self.without == Break::NobodyAsked
+            {
                 let at = self.now + self.ms(100);
                 self.reaps.push((at, file));
             }
@@ -288,14 +290,14 @@ impl Sim {
     fn open(&mut self, client: usize) {
         let files: Vec<InodeId> = (0..3).filter_map(|_| self.any_file()).collect();
         let c = &mut self.clients[client];
-        let Some(&file) = files.first().filter(|_| c.cache.epoch(0) != 0) else { return };
+        let Some(&file) = files.first().filter(|_| c.cache.cache_epoch(0) != 0) else { return };
         self.last += 1;
         if let Some(opened) = c.cache.open_cached(file, self.now, AGE_MAX) {
             c.open.insert(self.last, (file, Hold::Leased(opened.lease)));
             self.counts[3] += 1;
             return;
         }
-        let ask = (self.last, c.cache.asks(self.now));
+        let ask = (self.last, c.cache.mark_request_start(self.now));
         c.open.insert(self.last, (file, Hold::Asked));
         self.send(client, Message::Fetch { files, ask });
     }
@@ -305,7 +307,7 @@ impl Sim {
         let Some(local) = locals.choose(&mut self.rng) else { return };
         let c = &mut self.clients[client];
         match c.open.remove(local) {
-            Some((file, Hold::Leased(_) | Hold::Taking(_))) => c.cache.end_lease_use(file),
+            Some((file, Hold::Leased(_) | Hold::Taking(_))) => c.cache.release_open_lease(file),
             Some((file, Hold::Handle)) => self.release(client, file),
             // A client that gives up an open doesn't wait for the reply.
             Some((_, Hold::Asked)) | None => {}
@@ -327,29 +329,28 @@ impl Sim {
         if let Some((watch, sent)) = &c.calling
             && now >= *sent + CACHE_LEASE_DURATION
         {
-            c.cache.not_sent(watch);
+            c.cache.requeue_returned_open_leases(watch);
             c.calling = None;
         }
         let mut out = Vec::new();
-        let epoch = c.cache.epoch(0);
+        let epoch = c.cache.cache_epoch(0);
         for (local, (file, hold)) in &mut c.open {
             if let Hold::Leased(lease) = *hold
-                && (lease.epoch != epoch || c.wanted.contains(file))
+                && (lease.cache_epoch != epoch || c.wanted.contains(file))
             {
                 *hold = Hold::Taking(lease);
                 out.push(Message::Open { file: *file, local: *local });
                 if without == Break::HandleComesLater {
-                    c.cache.end_lease_use(*file);
+                    c.cache.release_open_lease(*file);
                 }
             }
         }
-        let old =
-            |hold: &Hold| matches!(hold, Hold::Leased(l) | Hold::Taking(l) if l.epoch != epoch);
+        let old = |hold: &Hold| matches!(hold, Hold::Leased(l) | Hold::Taking(l) if l.cache_epoch != epoch);
         if epoch != 0 && !c.open.values().any(|(_, hold)| old(hold)) {
-            c.cache.settled(epoch);
+            c.cache.mark_all_open_leases_in_epoch(epoch);
         }
         if c.calling.is_none() {
-            let watch = c.cache.watch(0);
+            let watch = c.cache.build_watch_call(0);
             c.calling = Some((watch.clone(), now));
             out.push(Message::Watch { watch, sent: now });
         }
@@ -367,7 +368,9 @@ impl Sim {
                 let may = serves && files.first() == Some(&own);
                 let lease = may.then(|| self.leases.grant(session(client), &files, now)).flatten();
                 files.retain(|f| {
-                    lease.is_some_and(|l| self.open_leases.grant(session(client), *f, l.number))
+                    lease.is_some_and(|l| {
+                        self.open_leases.try_grant_open_lease(session(client), *f, l.lease_number)
+                    })
                 });
                 self.send(client, Message::OpenLeaseTable { files, ask, lease });
             }
@@ -378,21 +381,21 @@ impl Sim {
                 c.open.remove(&local);
                 let Some(lease) = lease else { return };
                 if without == Break::UsedUnasked {
-                    ticket = c.cache.asks(now);
+                    ticket = c.cache.mark_request_start(now);
                 }
                 for file in files {
-                    if !c.cache.store_leased_file(ticket, lease, &leased_file(file)) {
+                    if !c.cache.try_store_open_lease(ticket, lease, &leased_file(file)) {
                         continue;
                     }
                     if file == own && !c.open.contains_key(&local) {
                         c.cache
-                            .open_fetched(leased_file(file), now)
+                            .open_under_new_lease(leased_file(file), now)
                             .expect("its open lease is cached");
                         c.open.insert(local, (file, Hold::Leased(lease)));
                         self.counts[0] += 1;
                     }
                     if without == Break::CachedLeaseIsNoUse {
-                        c.cache.end_lease_use(file);
+                        c.cache.release_open_lease(file);
                     }
                 }
             }
@@ -403,24 +406,30 @@ impl Sim {
                 if without == Break::NoNumbers {
                     watch.returned_open_leases.iter_mut().for_each(|r| r.1 = u64::MAX);
                 }
-                self.open_leases.returned(session(client), &watch.returned_open_leases);
+                self.open_leases
+                    .release_returned_leases(session(client), &watch.returned_open_leases);
                 let mut answer = self.leases.watch(session(client), &watch, now);
-                if watch.open_leases_epoch != 0 && watch.open_leases_epoch == answer.epoch
+                if watch.cache_epoch_of_open_leases != 0
+                    && watch.cache_epoch_of_open_leases == answer.cache_epoch
                     || without == Break::SettledEarly
                 {
-                    self.open_leases.settled(session(client), answer.epoch);
+                    self.open_leases.release_leases_older_than(session(client), answer.cache_epoch);
                 }
-                answer.recalled_open_leases = self.open_leases.wanted(session(client));
+                answer.recalled_open_leases =
+                    self.open_leases.next_recalls_to_send(session(client));
                 self.send(client, Message::WatchReply { watch, sent, answer });
             }
             Message::WatchReply { watch, sent, answer } => {
                 let c = &mut self.clients[client];
-                if c.calling.as_ref().is_none_or(|(w, _)| w.call_number != watch.call_number) {
+                if c.calling
+                    .as_ref()
+                    .is_none_or(|(w, _)| w.watch_call_number != watch.watch_call_number)
+                {
                     return;
                 }
                 c.calling = None;
-                c.cache.answered(0, &watch, sent, &answer);
-                c.cache.wanted(&answer.recalled_open_leases);
+                c.cache.handle_watch_reply(0, &watch, sent, &answer);
+                c.cache.handle_open_lease_recall(&answer.recalled_open_leases);
                 c.wanted = answer.recalled_open_leases.iter().map(|w| w.0).collect();
             }
             Message::Open { file, local } => {
@@ -436,14 +445,14 @@ impl Sim {
                     Some((_, hold @ Hold::Taking(_))) if exists => {
                         *hold = Hold::Handle;
                         if without != Break::HandleComesLater {
-                            c.cache.end_lease_use(file);
+                            c.cache.release_open_lease(file);
                         }
                         self.counts[1] += 1;
                     }
                     _ if exists => self.release(client, file),
                     Some(_) => {
                         c.open.remove(&local);
-                        c.cache.end_lease_use(file);
+                        c.cache.release_open_lease(file);
                     }
                     None => {}
                 }

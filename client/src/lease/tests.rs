@@ -6,9 +6,11 @@
 use super::*;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{ContentId, Generation, InodeId, Lineage, SessionId};
-use ebb_metaplane_protocol::attr::{Attr, FileKind, Time};
-use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, Lease, SHARD_SHIFT, Watch, WatchReply};
-use ebb_voter::leases::{Leases, RecallExemption};
+use ebb_metaplane_protocol::attr::{Attr, FileKind, UnixNanos};
+use ebb_metaplane_protocol::lease::{
+    CACHE_LEASE_DURATION, CacheLease, LEASE_NUMBER_SHARD_SHIFT, WatchReply, WatchRequest,
+};
+use ebb_voter::leases::{CacheLeaseTable, RecallExemption};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::time::Duration;
@@ -31,17 +33,17 @@ pub(crate) fn attr(inode: usize, version: u64) -> Attr {
         gid: 0,
         nlink: 1,
         size: version,
-        atime: Time(0),
-        mtime: Time(0),
-        ctime: Time(0),
+        atime: UnixNanos(0),
+        mtime: UnixNanos(0),
+        ctime: UnixNanos(0),
         etag: Default::default(),
-        is_implied_dir: false,
-        generation: Generation(0),
-        content: ContentId(0),
-        lineage: Lineage(0),
-        dirty: false,
-        xattrs: false,
-        in_job: false,
+        is_dir_without_s3_marker: false,
+        write_generation: Generation(0),
+        content_id: ContentId(0),
+        object_lineage: Lineage(0),
+        is_dirty: false,
+        has_xattrs: false,
+        is_in_job_dir: false,
         volume: Default::default(),
     }
 }
@@ -91,12 +93,39 @@ enum Break {
 
 #[derive(Clone)]
 enum Message {
-    Query { id: usize, ticket: Ticket },
-    Told { id: usize, ticket: Ticket, saw: Vec<Version>, lease: Option<Lease> },
-    Op { id: usize, ticket: Ticket, dropped: Vec<(InodeId, u64)>, exempted: Vec<(InodeId, u64)> },
-    Done { id: usize, ticket: Ticket, saw: Vec<Version>, lease: Option<Lease> },
-    Watch { shard: usize, watch: Watch, sent: Instant },
-    WatchReply { shard: usize, watch: Watch, sent: Instant, answer: WatchReply },
+    Query {
+        id: usize,
+        ticket: RequestStart,
+    },
+    Told {
+        id: usize,
+        ticket: RequestStart,
+        saw: Vec<Version>,
+        lease: Option<CacheLease>,
+    },
+    Op {
+        id: usize,
+        ticket: RequestStart,
+        dropped: Vec<(InodeId, u64)>,
+        exempted: Vec<(InodeId, u64)>,
+    },
+    Done {
+        id: usize,
+        ticket: RequestStart,
+        saw: Vec<Version>,
+        lease: Option<CacheLease>,
+    },
+    Watch {
+        shard: usize,
+        watch: WatchRequest,
+        sent: Instant,
+    },
+    WatchReply {
+        shard: usize,
+        watch: WatchRequest,
+        sent: Instant,
+        answer: WatchReply,
+    },
 }
 
 /// An item and its version.
@@ -124,7 +153,7 @@ struct Sim {
     without: Break,
     now: Instant,
     /// One per shard.
-    leases: [Leases; SHARDS],
+    leases: [CacheLeaseTable; SHARDS],
     terms: [u64; SHARDS],
     serves_from: [Instant; SHARDS],
     /// The shard that has each inode.
@@ -134,7 +163,7 @@ struct Sim {
     /// For inodes on their way to the other shard: the changes that the move waits for.
     moving: [Option<Vec<u64>>; INODES],
     versions: [u64; ITEMS],
-    clients: Vec<Cache>,
+    clients: Vec<LeasedMetadataCache>,
     paused: [Instant; CLIENTS],
     /// Each client has at most one call to each shard in flight.
     calling: [[Option<u64>; SHARDS]; CLIENTS],
@@ -191,8 +220,10 @@ fn reply_of(asked: usize) -> InodeId {
 impl Sim {
     fn new(seed: u64, without: Break) -> Self {
         let now = Instant::now();
-        let mut leases: [Leases; SHARDS] = Default::default();
-        (0..).zip(&mut leases).for_each(|(shard, leases)| leases.lead(shard, 1));
+        let mut leases: [CacheLeaseTable; SHARDS] = Default::default();
+        (0..)
+            .zip(&mut leases)
+            .for_each(|(shard, leases)| leases.reset_if_new_leader_term(shard, 1));
         let has_one_shard = seed % 4 == 3;
         Self {
             rng: StdRng::seed_from_u64(seed),
@@ -205,7 +236,7 @@ impl Sim {
             has_one_shard,
             moving: Default::default(),
             versions: [1; ITEMS],
-            clients: (0..CLIENTS).map(|_| Cache::default()).collect(),
+            clients: (0..CLIENTS).map(|_| LeasedMetadataCache::default()).collect(),
             paused: [now; CLIENTS],
             calling: [[None; SHARDS]; CLIENTS],
             asked: Vec::new(),
@@ -279,7 +310,7 @@ impl Sim {
             // No shard can answer for both.
             return;
         }
-        let ticket = self.clients[client].asks(self.now);
+        let ticket = self.clients[client].mark_request_start(self.now);
         self.send(client, Message::Query { id: asked, ticket });
     }
 
@@ -294,27 +325,28 @@ impl Sim {
         for &item in &changes {
             let inode = id(inode_of(item));
             match name_of(item) {
-                None => dropped.extend(cache.forgets(&[inode])),
+                None => dropped.extend(cache.invalidate_inodes(&[inode])),
                 Some(name) => {
-                    let lease = cache.forgets_name(inode, &name).filter(|(_, keeps)| !keeps);
+                    let lease =
+                        cache.invalidate_dir_entry(inode, &name).filter(|(_, keeps)| !keeps);
                     dropped.extend(lease.map(|(number, _)| (inode, number)));
                 }
             }
         }
         let mut inodes = ids(&changes);
-        let exempted = inodes.iter().map(|id| cache.begin_change(*id, shard as u8));
+        let exempted = inodes.iter().map(|id| cache.begin_local_mutation(*id, shard as u8));
         // Without an epoch, this simulation's first inode would stand for all.
         let exempted =
-            Vec::from_iter(exempted.filter(|exempted| *exempted != RecallExemption::ALL));
+            Vec::from_iter(exempted.filter(|exempted| *exempted != RecallExemption::ALL_INODES));
         if self.without == Break::CachedWhileChanging {
-            cache.end_change(&std::mem::take(&mut inodes), |_| {});
+            cache.end_local_mutation(&std::mem::take(&mut inodes), |_| {});
         }
         // A change of a name also changes the directory's times.
         let times: Vec<usize> = changes.iter().map(|i| inode_of(*i) * (1 + NAMES)).collect();
         changes.extend(times);
         changes.sort_unstable();
         changes.dedup();
-        let ticket = cache.asks(self.now);
+        let ticket = cache.mark_request_start(self.now);
         let asked = self.begin(reads, changes);
         self.asked[asked].in_flight = Some((client, inodes));
         let op = Message::Op { id: asked, ticket, dropped, exempted };
@@ -333,7 +365,7 @@ impl Sim {
             self.clients[client].reset();
             self.calling[client] = [None; SHARDS];
         }
-        self.clients[client].end_change(&inodes, |_| {});
+        self.clients[client].end_local_mutation(&inodes, |_| {});
     }
 
     /// The present versions.
@@ -342,7 +374,7 @@ impl Sim {
     }
 
     /// A lease on the present state of items.
-    fn grant(&mut self, shard: usize, client: usize, items: &[usize]) -> Option<Lease> {
+    fn grant(&mut self, shard: usize, client: usize, items: &[usize]) -> Option<CacheLease> {
         let targets = self.see(items).into_iter().filter(|(i, _)| name_of(*i).is_some());
         let all: Vec<InodeId> =
             ids(items).into_iter().chain(targets.map(|v| target(v).inode)).collect();
@@ -353,8 +385,8 @@ impl Sim {
         if self.calling[client][shard].is_some() {
             return;
         }
-        let watch = self.clients[client].watch(shard as u8);
-        self.calling[client][shard] = Some(watch.call_number);
+        let watch = self.clients[client].build_watch_call(shard as u8);
+        self.calling[client][shard] = Some(watch.watch_call_number);
         let sent = self.now;
         if self.rng.random_range(0..5) == 0 {
             self.send(client, Message::Watch { shard, watch: watch.clone(), sent });
@@ -366,7 +398,8 @@ impl Sim {
     fn move_away(&mut self, inode: usize) {
         let from = self.place[inode];
         if self.moving[inode].is_none() && self.now >= self.serves_from[from] {
-            let waits = self.leases[from].applied(&[], &[id(inode)], None, self.now);
+            let waits =
+                self.leases[from].invalidate_caches_for_command(&[], &[id(inode)], None, self.now);
             self.moving[inode] = Some(waits);
         }
     }
@@ -375,9 +408,10 @@ impl Sim {
     fn arrive_elsewhere(&mut self, inode: usize) {
         let (from, to) = (self.place[inode], 1 - self.place[inode]);
         let Some(waits) = &self.moving[inode] else { return };
-        let settled = !self.leases[from].is_pending(waits) && self.now >= self.serves_from[from];
+        let settled = !self.leases[from].is_any_invalidation_pending(waits)
+            && self.now >= self.serves_from[from];
         if (settled || self.without == Break::MovesDoNotWait) && self.now >= self.serves_from[to] {
-            self.leases[to].applied(&[], &[id(inode)], None, self.now);
+            self.leases[to].invalidate_caches_for_command(&[], &[id(inode)], None, self.now);
             (self.place[inode], self.moving[inode]) = (to, None);
             self.moves += 1;
         }
@@ -420,8 +454,10 @@ impl Sim {
                 let lease = self.grant(shard, client, &reads);
                 let waits = match self.without {
                     Break::QueriesDoNotWait => vec![],
-                    Break::ReadsNotNoted => self.leases[shard].changes_of(&ids(&reads)),
-                    _ => self.leases[shard].note_read(&ids(&reads)),
+                    Break::ReadsNotNoted => {
+                        self.leases[shard].pending_invalidation_ids_of(&ids(&reads))
+                    }
+                    _ => self.leases[shard].invalidations_blocking_read(&ids(&reads)),
                 };
                 let told = Message::Told { id: asked, ticket, saw: self.see(&reads), lease };
                 self.waiting.push((shard, waits, client, told));
@@ -431,17 +467,18 @@ impl Sim {
                     dropped.iter_mut().for_each(|d| d.1 |= u64::MAX >> 8);
                 }
                 if self.without == Break::NumbersWithoutShard {
-                    let ours = (shard as u64) << SHARD_SHIFT;
+                    let ours = (shard as u64) << LEASE_NUMBER_SHARD_SHIFT;
                     dropped.iter_mut().for_each(|d| d.1 = d.1 & u64::MAX >> 8 | ours);
                 }
-                self.leases[shard].dropped(session(client), &dropped);
+                self.leases[shard].release_dropped_leases(session(client), &dropped);
                 let mut exempt = client;
                 if self.without == Break::ExemptThoughOthersChange {
                     // For any session, and for any change.
                     exempt = self.rng.random_range(0..CLIENTS);
-                    exempted = vec![RecallExemption::ALL];
+                    exempted = vec![RecallExemption::ALL_INODES];
                 }
-                let exemption = RecallExemption { session: session(exempt), dirs: &exempted };
+                let exemption =
+                    RecallExemption { session: session(exempt), dirs_with_cache_epoch: &exempted };
                 let mut waits = self.apply(shard, asked, exemption);
                 if self.without == Break::OpsDoNotWait {
                     waits.clear();
@@ -451,14 +488,14 @@ impl Sim {
             }
             Message::Watch { mut watch, sent, .. } => {
                 if self.without == Break::LateCall {
-                    watch.call_number += self.rng.random_range(0..1_000_000);
+                    watch.watch_call_number += self.rng.random_range(0..1_000_000);
                 }
                 let mut answer = self.leases[shard].watch(session(client), &watch, self.now);
                 if answer.recalled_inodes.is_empty() {
                     // Delayed for a while, as in the real server; the reply has the recalls that
                     // came meanwhile.
-                    (answer.recalled_inodes, answer.last_recall_number) =
-                        self.leases[shard].recalls(session(client), answer.epoch);
+                    (answer.recalled_inodes, answer.last_recall_number) = self.leases[shard]
+                        .next_recalls_to_send(session(client), answer.cache_epoch);
                 }
                 self.recalls += answer.recalled_inodes.len() as u64;
                 self.send(client, Message::WatchReply { shard, watch, sent, answer });
@@ -476,7 +513,12 @@ impl Sim {
                 Break::RetriesDoNotWait => vec![],
                 _ => vec![reply],
             };
-            return self.leases[shard].applied(&read_inodes, &[], None, self.now);
+            return self.leases[shard].invalidate_caches_for_command(
+                &read_inodes,
+                &[],
+                None,
+                self.now,
+            );
         }
         let (reads, changes) = (reads.clone(), changes.clone());
         let saw = self.see(&reads);
@@ -486,7 +528,12 @@ impl Sim {
         };
         let mut changed = ids(&changes);
         changed.push(reply);
-        let waits = self.leases[shard].applied(&read_inodes, &changed, Some(exemption), self.now);
+        let waits = self.leases[shard].invalidate_caches_for_command(
+            &read_inodes,
+            &changed,
+            Some(exemption),
+            self.now,
+        );
         changes.iter().for_each(|&i| self.versions[i] += 1);
         let made = self.see(&changes);
         let asked = &mut self.asked[asked];
@@ -503,7 +550,8 @@ impl Sim {
             let inode = inode_of(*i);
             self.place[inode] == shard
                 && self.moving[inode].is_none()
-                && (self.leases[shard].is_settled(id(inode)) || self.without == Break::ToldTooSoon)
+                && (self.leases[shard].has_no_pending_invalidation(id(inode))
+                    || self.without == Break::ToldTooSoon)
         };
         if items.iter().all(here) {
             *lease = self.grant(shard, client, &items);
@@ -517,7 +565,7 @@ impl Sim {
         match message {
             Message::Told { id: asked, mut ticket, saw, lease } => {
                 if self.without == Break::CachedThoughRecalled {
-                    ticket = cache.asks(self.now);
+                    ticket = cache.mark_request_start(self.now);
                 }
                 keep(cache, ticket, lease, &saw);
                 if self.asked[asked].returned.is_none() {
@@ -527,12 +575,12 @@ impl Sim {
             }
             Message::Done { id, ticket, saw, lease } => {
                 let Some((_, inodes)) = self.asked[id].in_flight.take() else { return };
-                cache.end_change(&inodes, |cache| keep(cache, ticket, lease, &saw));
+                cache.end_local_mutation(&inodes, |cache| keep(cache, ticket, lease, &saw));
                 self.end(id);
             }
             Message::WatchReply { shard, watch, sent, mut answer } => {
                 // The reply to a repetition belongs to the same call.
-                if self.calling[client][shard] != Some(watch.call_number)
+                if self.calling[client][shard] != Some(watch.watch_call_number)
                     && self.without != Break::LateCall
                 {
                     return;
@@ -543,9 +591,9 @@ impl Sim {
                     answer.recalled_inodes.clear();
                 }
                 if self.without == Break::EpochKept {
-                    cache.take_epoch(shard as u8, answer.epoch);
+                    cache.take_epoch(shard as u8, answer.cache_epoch);
                 }
-                cache.answered(shard as u8, &watch, sent, &answer);
+                cache.handle_watch_reply(shard as u8, &watch, sent, &answer);
             }
             _ => {}
         }
@@ -561,7 +609,7 @@ impl Sim {
             0 => {
                 let shard = self.rng.random_range(0..SHARDS);
                 self.terms[shard] += 1;
-                self.leases[shard].lead(shard as u8, self.terms[shard]);
+                self.leases[shard].reset_if_new_leader_term(shard as u8, self.terms[shard]);
                 self.serves_from[shard] = self.now + CACHE_LEASE_DURATION;
                 // Replies of the earlier leader are refused; the clients send their requests again.
                 let (refused, rest) =
@@ -605,7 +653,7 @@ impl Sim {
         (0..INODES).for_each(|inode| self.arrive_elsewhere(inode));
         for n in (0..self.waiting.len()).rev() {
             let (shard, waits, ..) = &self.waiting[n];
-            if !self.leases[*shard].is_pending(waits) {
+            if !self.leases[*shard].is_any_invalidation_pending(waits) {
                 let (shard, _, client, mut message) = self.waiting.swap_remove(n);
                 self.tell(shard, client, &mut message);
                 self.send(client, message);
@@ -699,15 +747,20 @@ impl Sim {
 }
 
 /// Puts items of a reply into a client's cache.
-fn keep(cache: &mut Cache, ticket: Ticket, lease: Option<Lease>, saw: &[Version]) {
+fn keep(
+    cache: &mut LeasedMetadataCache,
+    ticket: RequestStart,
+    lease: Option<CacheLease>,
+    saw: &[Version],
+) {
     let Some(lease) = lease else { return };
     for &(item, version) in saw {
         let inode = inode_of(item);
         match name_of(item) {
-            None => cache.store(ticket, lease, &attr(inode, version)),
+            None => cache.store_attr(ticket, lease, &attr(inode, version)),
             Some(name) => {
                 let there = target((item, version));
-                cache.store_entry(ticket, lease, id(inode), &name, Some(&there));
+                cache.store_dir_entry(ticket, lease, id(inode), &name, Some(&there));
             }
         }
     }
@@ -773,16 +826,16 @@ fn every_part_of_the_rules_is_needed() {
 
 #[test]
 fn a_client_that_confirms_recalls_slowly_loses_its_lease() {
-    let (mut leader, mut now, session) = (Leases::default(), Instant::now(), SessionId(1));
-    leader.lead(0, 1);
-    let mut watch = Watch { call_number: 1, ..Watch::default() };
-    watch.epoch = leader.watch(session, &watch, now).epoch;
+    let (mut leader, mut now, session) = (CacheLeaseTable::default(), Instant::now(), SessionId(1));
+    leader.reset_if_new_leader_term(0, 1);
+    let mut watch = WatchRequest { watch_call_number: 1, ..WatchRequest::default() };
+    watch.cache_epoch = leader.watch(session, &watch, now).cache_epoch;
     let inodes: Vec<InodeId> = (1..20_000).map(InodeId).collect();
     leader.grant(session, &inodes, now).expect("leased");
-    let (changes, began) = (leader.applied(&[], &inodes, None, now), now);
-    while leader.is_pending(&changes) {
-        watch.call_number += 1;
-        watch.last_completed_recall = leader.watch(session, &watch, now).last_recall_number;
+    let (changes, began) = (leader.invalidate_caches_for_command(&[], &inodes, None, now), now);
+    while leader.is_any_invalidation_pending(&changes) {
+        watch.watch_call_number += 1;
+        watch.completed_recall_number = leader.watch(session, &watch, now).last_recall_number;
         now += CACHE_LEASE_DURATION / 2;
         leader.expire(now);
     }

@@ -7,148 +7,164 @@
 //! returned after each write.
 
 use crate::Result;
-use crate::base::deadline::lock_until;
+use crate::base::deadline::lock_with_deadline;
 use crate::base::error::ClientError;
 use crate::open::inode::{InodeState, OpenInode};
-use crate::open::shared::Shared;
+use crate::open::shared::FileSystemState;
 use crate::open::writer::{UnsentSegments, check_end_offset};
-use ebb_metaplane_protocol::lock::{APPEND_LOCK_FILE, LockMode, end};
+use ebb_metaplane_protocol::lock::{APPEND_LOCK_DUMMY_FILE_ID, LockMode, new_append_lock_request};
 use ebb_metaplane_protocol::{FsError, Op};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// The exclusive right to append to a file, which the leader has given to this client.
-pub(crate) struct AppendClaim {
+pub(crate) struct AppendLock {
     /// Epoch of the session that has the claim.
-    epoch: u64,
-    claimed_at: Instant,
+    session_epoch: u64,
+    acquired_at: Instant,
     last_used_at: Instant,
     /// Other clients have the file open for writing.
-    is_shared: bool,
+    has_other_writers: bool,
     /// Whether other clients may have changed the file's size since the metadata plane reported it.
     /// If so, the next append asks for the size again.
     is_end_offset_outdated: bool,
 }
 
-impl AppendClaim {
-    pub(crate) fn new(epoch: u64, is_shared: bool) -> Self {
+impl AppendLock {
+    pub(crate) fn new(session_epoch: u64, has_other_writers: bool) -> Self {
         let now = Instant::now();
-        Self { epoch, claimed_at: now, last_used_at: now, is_shared, is_end_offset_outdated: false }
+        Self {
+            session_epoch,
+            acquired_at: now,
+            last_used_at: now,
+            has_other_writers,
+            is_end_offset_outdated: false,
+        }
     }
 
     /// Creates the append claim that comes with the reply to an open. If other clients write the
     /// file, they may change its size before the first append, so that append asks for the size
     /// again (R71).
-    pub(crate) fn of_open(epoch: u64, is_shared: bool) -> Self {
+    pub(crate) fn from_open_reply(epoch: u64, is_shared: bool) -> Self {
         Self { is_end_offset_outdated: is_shared, ..Self::new(epoch, is_shared) }
     }
 }
 
 /// The result of an append that was copied into the write buffer.
 #[derive(Debug)]
-pub struct Appended {
+pub struct AppendResult {
     /// The file offset at which the appended data begins.
     pub offset: u64,
     /// The buffered segments that this append has made ready. Dropping the value sends them.
-    pub unsent: UnsentSegments,
+    pub unsent_segments: UnsentSegments,
 }
 
 impl InodeState {
     /// Whether this client has a current claim to append in the session of `epoch`: it knows the
     /// file's end offset, and no other client can change that.
-    fn has_current_append_claim(&self, epoch: u64) -> bool {
-        self.append_claim.as_ref().is_some_and(|c| c.epoch == epoch && !c.is_end_offset_outdated)
+    fn has_current_append_lock(&self, epoch: u64) -> bool {
+        self.append_lock
+            .as_ref()
+            .is_some_and(|c| c.session_epoch == epoch && !c.is_end_offset_outdated)
     }
 
     /// Whether the claim to append should be returned to the leader: the claim is older than `age`,
     /// or was not used for `idle`.
-    pub(crate) fn is_append_claim_due_for_return(&self, age: Duration, idle: Duration) -> bool {
-        self.append_claim
+    pub(crate) fn is_append_lock_due_for_release(&self, age: Duration, idle: Duration) -> bool {
+        self.append_lock
             .as_ref()
-            .is_some_and(|c| c.claimed_at.elapsed() >= age || c.last_used_at.elapsed() >= idle)
+            .is_some_and(|c| c.acquired_at.elapsed() >= age || c.last_used_at.elapsed() >= idle)
     }
 }
 
 impl OpenInode {
     /// Copies `data` into the write buffer at the file's end offset, if that needs no waiting.
     /// Never blocks. `Ok(None)`: nothing was copied.
-    pub(crate) fn try_append(self: &Arc<Self>, data: &[u8]) -> Result<Option<Appended>> {
-        if let Some(offset) = crate::journal::call::replayed_write_offset() {
-            return Ok(Some(Appended { offset, unsent: UnsentSegments::new(self, Vec::new()) }));
+    pub(crate) fn try_append(self: &Arc<Self>, data: &[u8]) -> Result<Option<AppendResult>> {
+        if let Some(offset) = crate::journal::call::already_written_offset() {
+            return Ok(Some(AppendResult {
+                offset,
+                unsent_segments: UnsentSegments::new(self, Vec::new()),
+            }));
         }
-        let (_, epoch) = self.shared.cluster.session.current();
+        let (_, epoch) = self.fs_state.cluster.session.id_and_epoch();
         let mut state = self.state();
-        if state.stale {
+        if state.is_stale {
             return Err(ClientError::Stale);
         }
         let offset = state.size();
         check_end_offset(offset, data.len())?;
         if state.is_truncating
-            || !state.has_current_append_claim(epoch)
+            || !state.has_current_append_lock(epoch)
             || !self.try_reserve_buffer(data.len())
         {
             return Ok(None);
         }
         let ready = self.buffer_write(&mut state, offset, data)?;
         let mut is_shared = false;
-        if let Some(claim) = &mut state.append_claim {
-            claim.last_used_at = Instant::now();
-            is_shared = claim.is_shared;
-            claim.is_end_offset_outdated = is_shared;
+        if let Some(append_lock) = &mut state.append_lock {
+            append_lock.last_used_at = Instant::now();
+            is_shared = append_lock.has_other_writers;
+            append_lock.is_end_offset_outdated = is_shared;
         }
         drop(state);
         if is_shared {
-            self.spawn_append_claim_return();
+            self.spawn_append_lock_release();
         }
-        Ok(Some(Appended { offset, unsent: UnsentSegments::new(self, ready) }))
+        Ok(Some(AppendResult { offset, unsent_segments: UnsentSegments::new(self, ready) }))
     }
 
     /// Asks the leader for the exclusive right to append to the file, unless this client already
     /// has that claim.
-    pub(crate) async fn acquire_append_claim(self: &Arc<Self>) -> Result<()> {
-        let deadline = self.shared.cluster.deadline();
-        let ending = self.shared.append_claim_lock(self.id);
-        let _guard = lock_until(&ending, deadline).await?;
-        let (_, epoch) = self.shared.cluster.session.current();
-        if self.state().has_current_append_claim(epoch) {
+    pub(crate) async fn acquire_append_lock(self: &Arc<Self>) -> Result<()> {
+        let deadline = self.fs_state.cluster.new_call_deadline();
+        let append_mutex = self.fs_state.append_mutex(self.id);
+        let _guard = lock_with_deadline(&append_mutex, deadline).await?;
+        let (_, epoch) = self.fs_state.cluster.session.id_and_epoch();
+        if self.state().has_current_append_lock(epoch) {
             return Ok(());
         }
         // The leader's reply has the file's true size only if this client's earlier writes are
         // committed.
-        self.drain().await;
-        self.commit().await?;
+        self.drain_write_buffer().await;
+        self.commit_size_and_attrs().await?;
         let (opened, epoch) = self
-            .ask_for_handle(true, deadline, |handle| Op::Append {
+            .send_op_with_handle(true, deadline, |handle| Op::Append {
                 inode: self.id,
                 handle: Some(handle),
             })
             .await?;
-        self.install_opened(&opened, epoch)?;
-        self.state().append_claim = Some(AppendClaim::new(epoch, opened.has_other_writers));
+        self.apply_open_reply(&opened, epoch)?;
+        self.state().append_lock = Some(AppendLock::new(epoch, opened.has_other_writers));
         Ok(())
     }
 
     /// Commits all writes, and then gives the exclusive right to append back to the leader.
-    pub(crate) async fn return_append_claim(self: &Arc<Self>) -> Result<()> {
-        let deadline = self.shared.cluster.deadline();
-        let ending = self.shared.append_claim_lock(self.id);
-        let _guard = lock_until(&ending, deadline).await?;
-        let Some(claim) = self.state().append_claim.take() else { return Ok(()) };
-        self.drain().await;
-        let committed = self.commit().await;
-        let current = self.shared.inode(self.id);
-        if current.is_some_and(|i| !Arc::ptr_eq(&i, self) && i.state().append_claim.is_some()) {
+    pub(crate) async fn release_append_lock(self: &Arc<Self>) -> Result<()> {
+        let deadline = self.fs_state.cluster.new_call_deadline();
+        let append_mutex = self.fs_state.append_mutex(self.id);
+        let _guard = lock_with_deadline(&append_mutex, deadline).await?;
+        let Some(append_lock) = self.state().append_lock.take() else { return Ok(()) };
+        self.drain_write_buffer().await;
+        let committed = self.commit_size_and_attrs().await;
+        let current = self.fs_state.inode(self.id);
+        if current.is_some_and(|i| !Arc::ptr_eq(&i, self) && i.state().append_lock.is_some()) {
             // The file's S3 object was replaced, and the file was opened again. The claim to append
             // now belongs to that newer open inode, so it is not returned.
             return committed;
         }
         let op = Op::Lock {
             inode: self.id,
-            file: APPEND_LOCK_FILE,
-            lock: end(LockMode::Unlock),
+            file: APPEND_LOCK_DUMMY_FILE_ID,
+            lock: new_append_lock_request(LockMode::Unlock),
             wait: false,
         };
-        match self.shared.cluster.mutate_with_deadline(op, Some(claim.epoch), deadline).await {
+        match self
+            .fs_state
+            .cluster
+            .mutate_metadata_with_deadline(op, Some(append_lock.session_epoch), deadline)
+            .await
+        {
             // These errors count as success: the claim to append has already ended, with the
             // session or with the file's last handle.
             Ok(_) | Err(ClientError::Fs(FsError::SessionExpired | FsError::Stale)) => committed,
@@ -156,23 +172,26 @@ impl OpenInode {
         }
     }
 
-    /// Runs [`Self::return_append_claim`] in the background.
-    pub(crate) fn spawn_append_claim_return(self: &Arc<Self>) {
+    /// Runs [`Self::release_append_lock`] in the background.
+    pub(crate) fn spawn_append_lock_release(self: &Arc<Self>) {
         let inode = Arc::clone(self);
-        self.shared.runtime.spawn(async move {
-            if let Err(e) = inode.return_append_claim().await {
+        self.fs_state.runtime.spawn(async move {
+            if let Err(e) = inode.release_append_lock().await {
                 tracing::debug!(inode = inode.id.0, error = %e, "could not return the claim to the file's end");
             }
         });
     }
 }
 
-impl Shared {
+impl FileSystemState {
     /// Returns the inode's claim to append if the claim is old, or was not used for one `tick`.
     /// Other clients may be waiting for it.
-    pub(crate) fn return_append_claim_if_due(&self, inode: &Arc<OpenInode>, tick: Duration) {
-        if inode.state().is_append_claim_due_for_return(self.cluster.config.write_age_max, tick) {
-            inode.spawn_append_claim_return();
+    pub(crate) fn release_append_lock_if_due(&self, inode: &Arc<OpenInode>, idle_max: Duration) {
+        if inode
+            .state()
+            .is_append_lock_due_for_release(self.cluster.config.write_back_delay, idle_max)
+        {
+            inode.spawn_append_lock_release();
         }
     }
 }

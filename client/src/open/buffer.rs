@@ -6,9 +6,9 @@
 //! sent. They never change and never overlap, because a dirty segment is not sent while an
 //! overlapping segment is in flight. So writes to one byte keep their order, even after retries.
 
-use crate::journal::file::{Entry, Extent, Journal};
-use crate::journal::saved::{Record, SavedSegment};
-use crate::journal::sequence::{SequenceAllocator, Ticket};
+use crate::journal::file::{Journal, JournalPayloadSlot, JournalRecordGuard};
+use crate::journal::saved::{ClientJournalRecord, WriteSegmentRecord};
+use crate::journal::sequence::{RequestSequenceAllocator, UnansweredSequenceGuard};
 use bytes::Bytes;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -29,32 +29,32 @@ struct DirtySegment {
     id: SegmentId,
     data: Vec<u8>,
     created_at: Instant,
-    copy: Option<JournaledSegment>,
+    journal_copy: Option<JournaledSegment>,
 }
 
 struct InFlightSegment {
     id: SegmentId,
     data: Bytes,
-    copy: Option<JournaledSegment>,
+    journal_copy: Option<JournaledSegment>,
     /// The sequence number under which the mount's previous server process may already have sent
     /// this segment. The segment is sent again under the same number.
-    inherited: Option<Ticket>,
+    restored_request_sequence: Option<UnansweredSequenceGuard>,
 }
 
 /// The journal's copy of one segment of the write buffer: its record, and the extent with its
 /// bytes.
 pub(crate) struct JournaledSegment {
-    pub(crate) saved: SavedSegment,
-    pub(crate) entry: Entry,
-    pub(crate) extent: Extent,
+    pub(crate) record: WriteSegmentRecord,
+    pub(crate) record_guard: JournalRecordGuard,
+    pub(crate) payload_slot: JournalPayloadSlot,
 }
 
 impl JournaledSegment {
-    fn change(&mut self, change: impl FnOnce(&mut SavedSegment)) {
-        let before = self.saved;
-        change(&mut self.saved);
-        if self.saved != before {
-            self.entry.write(&Record::Segment(self.saved));
+    fn change(&mut self, update_record: impl FnOnce(&mut WriteSegmentRecord)) {
+        let before = self.record;
+        update_record(&mut self.record);
+        if self.record != before {
+            self.record_guard.overwrite(&ClientJournalRecord::Segment(self.record));
         }
     }
 }
@@ -62,29 +62,29 @@ impl JournaledSegment {
 /// The write buffer of one file: its unsent ("dirty") segments and its segments in flight, each
 /// keyed by file offset.
 pub(crate) struct WriteBuffer {
-    segment_bytes: u64,
-    dirty: BTreeMap<u64, DirtySegment>,
-    in_flight: BTreeMap<u64, InFlightSegment>,
+    segment_bytes_max: u64,
+    dirty_by_offset: BTreeMap<u64, DirtySegment>,
+    in_flight_by_offset: BTreeMap<u64, InFlightSegment>,
     next_id: SegmentId,
     /// Unsent segments up to this number are sent as soon as possible, even if they are not full.
-    last_due_segment: SegmentId,
+    last_segment_to_force_send: SegmentId,
     /// Whether the file's first short write stays in the buffer instead of being sent at once,
     /// because it may become inline data.
-    is_early_first_write_disabled: bool,
+    is_early_first_send_disabled: bool,
     /// The mount's journal, and the number that identifies this open inode in the journal.
-    journal: Option<(Arc<Journal>, u64)>,
+    journal_and_key: Option<(Arc<Journal>, u64)>,
 }
 
 impl WriteBuffer {
-    pub(crate) fn new(segment_bytes: usize, journal: Option<(Arc<Journal>, u64)>) -> Self {
+    pub(crate) fn new(segment_bytes: usize, journal_and_key: Option<(Arc<Journal>, u64)>) -> Self {
         Self {
-            journal,
-            segment_bytes: segment_bytes.max(1) as u64,
-            dirty: BTreeMap::new(),
-            in_flight: BTreeMap::new(),
+            journal_and_key,
+            segment_bytes_max: segment_bytes.max(1) as u64,
+            dirty_by_offset: BTreeMap::new(),
+            in_flight_by_offset: BTreeMap::new(),
             next_id: 1,
-            last_due_segment: 0,
-            is_early_first_write_disabled: false,
+            last_segment_to_force_send: 0,
+            is_early_first_send_disabled: false,
         }
     }
 
@@ -94,13 +94,13 @@ impl WriteBuffer {
         let mut at = 0usize;
         while at < data.len() {
             let start = offset + at as u64;
-            let boundary = (start / self.segment_bytes + 1) * self.segment_bytes;
+            let boundary = (start / self.segment_bytes_max + 1) * self.segment_bytes_max;
             let len = ((boundary - start) as usize).min(data.len() - at);
             grown += self.write_within_segment(start, &data[at..at + len], boundary, now);
             at += len;
         }
-        if self.dirty.len() > DIRTY_SEGMENTS_MAX {
-            self.mark_all_due();
+        if self.dirty_by_offset.len() > DIRTY_SEGMENTS_MAX {
+            self.force_send_all_segments();
         }
         grown
     }
@@ -118,24 +118,28 @@ impl WriteBuffer {
         // Finds the unsent segment that starts at or before this write, and that the write overlaps
         // or continues.
         let before = self
-            .dirty
+            .dirty_by_offset
             .range_mut(..=start)
             .next_back()
             .filter(|(s, d)| {
-                **s + d.data.len() as u64 >= start && **s + self.segment_bytes >= boundary
+                **s + d.data.len() as u64 >= start && **s + self.segment_bytes_max >= boundary
             })
             .map(|(s, _)| *s);
-        let next = self.dirty.range(start..end).find(|(s, _)| Some(**s) != before).map(|(s, _)| *s);
+        let next = self
+            .dirty_by_offset
+            .range(start..end)
+            .find(|(s, _)| Some(**s) != before)
+            .map(|(s, _)| *s);
         match (before, next) {
             (Some(s), None) => {
-                let d = self.dirty.get_mut(&s).expect("just found");
+                let d = self.dirty_by_offset.get_mut(&s).expect("just found");
                 let from = (start - s) as usize;
                 let old = d.data.len();
                 let inside = (old - from).min(data.len());
                 d.data[from..from + inside].copy_from_slice(&data[..inside]);
                 d.data.extend_from_slice(&data[inside..]);
-                if let Some(copy) = &mut d.copy {
-                    copy.extent.write(from, data);
+                if let Some(copy) = &mut d.journal_copy {
+                    copy.payload_slot.write_at(from, data);
                     copy.change(|saved| saved.len = d.data.len() as u32);
                 }
                 d.data.len() - old
@@ -156,14 +160,16 @@ impl WriteBuffer {
                 let keys: Vec<u64> = before
                     .into_iter()
                     .chain(
-                        self.dirty
+                        self.dirty_by_offset
                             .range(start..end)
                             .map(|(s, _)| *s)
                             .filter(|s| Some(*s) != before),
                     )
                     .collect();
-                let parts: Vec<(u64, DirtySegment)> =
-                    keys.iter().filter_map(|s| self.dirty.remove(s).map(|d| (*s, d))).collect();
+                let parts: Vec<(u64, DirtySegment)> = keys
+                    .iter()
+                    .filter_map(|s| self.dirty_by_offset.remove(s).map(|d| (*s, d)))
+                    .collect();
                 let old: usize = parts.iter().map(|(_, d)| d.data.len()).sum();
                 let last = parts.iter().map(|(s, d)| s + d.data.len() as u64).fold(end, u64::max);
                 let created_at = parts.iter().map(|(_, d)| d.created_at).min().unwrap_or(now);
@@ -183,24 +189,30 @@ impl WriteBuffer {
         }
     }
 
-    fn insert(&mut self, start: u64, data: Vec<u8>, created_at: Instant) {
-        let copy = self.journal.as_ref().map(|(journal, number)| {
-            let is_in_order = start.is_multiple_of(self.segment_bytes);
-            let extent = journal.new_extent(is_in_order || data.len() >= STREAMING_WRITE_BYTES_MIN);
-            extent.write(0, &data);
+    fn insert(&mut self, file_offset: u64, data: Vec<u8>, created_at: Instant) {
+        let journal_copy = self.journal_and_key.as_ref().map(|(journal, number)| {
+            let is_in_order = file_offset.is_multiple_of(self.segment_bytes_max);
+            let payload_slot = journal
+                .allocate_payload_slot(is_in_order || data.len() >= STREAMING_WRITE_BYTES_MIN);
+            payload_slot.write_at(0, &data);
             let (number, len) = (*number, data.len() as u32);
-            let saved = SavedSegment {
-                number,
-                start,
+            let record = WriteSegmentRecord {
+                inode_journal_key: number,
+                file_offset,
                 len,
-                extent: extent.number,
+                payload_slot_index: payload_slot.slot_index,
                 is_in_flight: false,
-                sequence: None,
+                request_sequence: None,
             };
-            JournaledSegment { saved, entry: journal.add(&Record::Segment(saved)), extent }
+            JournaledSegment {
+                record,
+                record_guard: journal.add_record(&ClientJournalRecord::Segment(record)),
+                payload_slot,
+            }
         });
         let id = self.new_id();
-        self.dirty.insert(start, DirtySegment { id, data, created_at, copy });
+        self.dirty_by_offset
+            .insert(file_offset, DirtySegment { id, data, created_at, journal_copy });
     }
 
     fn new_id(&mut self) -> SegmentId {
@@ -212,40 +224,55 @@ impl WriteBuffer {
     /// Bytes from the offset `end` on belong to a write call that had not returned, and are
     /// dropped. Returns the segments that must be sent now, and the total size of all restored
     /// segments.
-    pub(crate) fn inherit(
+    pub(crate) fn restore_from_journal(
         &mut self,
         mut copies: Vec<JournaledSegment>,
         end: u64,
-        sequences: &SequenceAllocator,
+        sequences: &RequestSequenceAllocator,
         now: Instant,
     ) -> std::io::Result<(Vec<(u64, Bytes)>, usize)> {
         let (mut ready, mut bytes) = (Vec::new(), 0);
         // If the process died during a merge, the journal has the merged segment and its parts. The
         // merged segment is the longest, so it comes first, and the parts are skipped.
-        copies.sort_by_key(|copy| std::cmp::Reverse(copy.saved.len));
+        copies.sort_by_key(|copy| std::cmp::Reverse(copy.record.len));
         let mut restored: Vec<JournaledSegment> = Vec::new();
         for copy in copies {
-            let is_part = |whole: &SavedSegment, part: &SavedSegment| {
+            let is_part = |whole: &WriteSegmentRecord, part: &WriteSegmentRecord| {
                 !part.is_in_flight
                     && !whole.is_in_flight
-                    && (whole.start..whole.start + u64::from(whole.len)).contains(&part.start)
+                    && (whole.file_offset..whole.file_offset + u64::from(whole.len))
+                        .contains(&part.file_offset)
             };
-            if copy.saved.start < end && !restored.iter().any(|k| is_part(&k.saved, &copy.saved)) {
+            if copy.record.file_offset < end
+                && !restored.iter().any(|k| is_part(&k.record, &copy.record))
+            {
                 restored.push(copy);
             }
         }
         for mut copy in restored {
-            copy.change(|saved| saved.len = u64::from(saved.len).min(end - saved.start) as u32);
-            let SavedSegment { start, len, is_in_flight, sequence, .. } = copy.saved;
-            let (id, data, copy) = (self.new_id(), copy.extent.read(len as usize)?, Some(copy));
+            copy.change(|saved| {
+                saved.len = u64::from(saved.len).min(end - saved.file_offset) as u32
+            });
+            let WriteSegmentRecord { file_offset, len, is_in_flight, request_sequence, .. } =
+                copy.record;
+            let (id, data, copy) =
+                (self.new_id(), copy.payload_slot.read(len as usize)?, Some(copy));
             bytes += data.len();
             if is_in_flight {
-                let (data, inherited) =
-                    (Bytes::from(data), sequence.map(|s| sequences.inherit(s, None)));
-                ready.push((sequence.is_none(), start, data.clone()));
-                self.in_flight.insert(start, InFlightSegment { id, data, copy, inherited });
+                let (data, restored_request_sequence) = (
+                    Bytes::from(data),
+                    request_sequence.map(|s| sequences.restore_unanswered(s, None)),
+                );
+                ready.push((request_sequence.is_none(), file_offset, data.clone()));
+                self.in_flight_by_offset.insert(
+                    file_offset,
+                    InFlightSegment { id, data, journal_copy: copy, restored_request_sequence },
+                );
             } else {
-                self.dirty.insert(start, DirtySegment { id, data, created_at: now, copy });
+                self.dirty_by_offset.insert(
+                    file_offset,
+                    DirtySegment { id, data, created_at: now, journal_copy: copy },
+                );
             }
         }
         // Segments that already have a sequence number are sent first. A data node remembers only a
@@ -256,46 +283,55 @@ impl WriteBuffer {
     }
 
     /// Returns the sequence number for sending the in-flight segment at the offset `start`, and
-    /// records the number in the journal. The ticket must live until [`Self::complete_segment`].
-    pub(crate) fn ticket(&mut self, start: u64, sequences: &SequenceAllocator) -> Ticket {
-        let Some(in_flight) = self.in_flight.get_mut(&start) else { return sequences.begin() };
-        let ticket = in_flight.inherited.take().unwrap_or_else(|| sequences.begin());
-        if let Some(copy) = &mut in_flight.copy {
-            copy.change(|saved| saved.sequence = Some(ticket.sequence()));
+    /// records the number in the journal. The ticket must live until [`Self::remove_in_flight_segment`].
+    pub(crate) fn assign_request_sequence(
+        &mut self,
+        start: u64,
+        sequences: &RequestSequenceAllocator,
+    ) -> UnansweredSequenceGuard {
+        let Some(in_flight) = self.in_flight_by_offset.get_mut(&start) else {
+            return sequences.allocate();
+        };
+        let sequence_guard =
+            in_flight.restored_request_sequence.take().unwrap_or_else(|| sequences.allocate());
+        if let Some(copy) = &mut in_flight.journal_copy {
+            copy.change(|saved| saved.request_sequence = Some(sequence_guard.sequence()));
         }
-        ticket
+        sequence_guard
     }
 
     /// Marks the file's very first segment for sending at once, if the segment is short. Most new
     /// files are written in one call and then closed. This way their data is sent while the program
     /// still sets times and modes. Later writes are collected as usual.
     pub(crate) fn send_first_write_early(&mut self) {
-        let first =
-            self.next_id == 2 && self.last_due_segment == 0 && !self.is_early_first_write_disabled;
-        if first && self.dirty.values().all(|d| d.data.len() < STREAMING_WRITE_BYTES_MIN) {
-            self.mark_all_due();
+        let first = self.next_id == 2
+            && self.last_segment_to_force_send == 0
+            && !self.is_early_first_send_disabled;
+        if first && self.dirty_by_offset.values().all(|d| d.data.len() < STREAMING_WRITE_BYTES_MIN)
+        {
+            self.force_send_all_segments();
         }
     }
 
     /// Turns [`Self::send_first_write_early`] off. Used for a new file whose bytes may be sent as
     /// inline data instead.
-    pub(crate) fn disable_early_first_write(&mut self) {
-        self.is_early_first_write_disabled = true;
+    pub(crate) fn disable_early_first_send(&mut self) {
+        self.is_early_first_send_disabled = true;
     }
 
     /// Marks all buffered segments for sending, even those that aren't full. Returns the newest
     /// segment's number, for [`Self::has_segments_up_to`].
-    pub(crate) fn mark_all_due(&mut self) -> SegmentId {
-        self.last_due_segment = self.next_id - 1;
-        self.last_due_segment
+    pub(crate) fn force_send_all_segments(&mut self) -> SegmentId {
+        self.last_segment_to_force_send = self.next_id - 1;
+        self.last_segment_to_force_send
     }
 
     /// Marks all buffered segments for sending, if any unsent segment was created at or before
     /// `limit`. Returns whether that was so.
-    pub(crate) fn mark_all_due_if_older(&mut self, limit: Instant) -> bool {
-        let old = self.dirty.values().any(|d| d.created_at <= limit);
+    pub(crate) fn force_send_all_if_any_older(&mut self, limit: Instant) -> bool {
+        let old = self.dirty_by_offset.values().any(|d| d.created_at <= limit);
         if old {
-            self.mark_all_due();
+            self.force_send_all_segments();
         }
         old
     }
@@ -305,24 +341,32 @@ impl WriteBuffer {
     pub(crate) fn take_sendable_segments(&mut self) -> Vec<(u64, Bytes)> {
         let mut out = Vec::new();
         let ready: Vec<u64> = self
-            .dirty
+            .dirty_by_offset
             .iter()
             .filter(|(start, d)| {
                 let end = **start + d.data.len() as u64;
-                let full = end.is_multiple_of(self.segment_bytes);
-                (full || d.id <= self.last_due_segment) && !self.overlaps_in_flight(**start, end)
+                let full = end.is_multiple_of(self.segment_bytes_max);
+                (full || d.id <= self.last_segment_to_force_send)
+                    && !self.overlaps_in_flight(**start, end)
             })
             .map(|(start, _)| *start)
             .collect();
         for start in ready {
-            if let Some(DirtySegment { id, data, mut copy, .. }) = self.dirty.remove(&start) {
+            if let Some(DirtySegment { id, data, journal_copy: mut copy, .. }) =
+                self.dirty_by_offset.remove(&start)
+            {
                 let data = Bytes::from(data);
                 if let Some(copy) = &mut copy {
                     copy.change(|saved| saved.is_in_flight = true);
                 }
-                self.in_flight.insert(
+                self.in_flight_by_offset.insert(
                     start,
-                    InFlightSegment { id, data: data.clone(), copy, inherited: None },
+                    InFlightSegment {
+                        id,
+                        data: data.clone(),
+                        journal_copy: copy,
+                        restored_request_sequence: None,
+                    },
                 );
                 out.push((start, data));
             }
@@ -331,32 +375,33 @@ impl WriteBuffer {
     }
 
     fn overlaps_in_flight(&self, start: u64, end: u64) -> bool {
-        self.in_flight
+        self.in_flight_by_offset
             .range(..end)
             .next_back()
             .is_some_and(|(s, f)| s + f.data.len() as u64 > start)
     }
 
     /// Removes an in-flight segment that was acknowledged or has failed. Returns its length.
-    pub(crate) fn complete_segment(&mut self, start: u64) -> usize {
-        self.in_flight.remove(&start).map_or(0, |f| f.data.len())
+    pub(crate) fn remove_in_flight_segment(&mut self, file_offset: u64) -> usize {
+        self.in_flight_by_offset.remove(&file_offset).map_or(0, |f| f.data.len())
     }
 
     /// Whether a segment with a number up to `mark` is still unsent or in flight.
-    pub(crate) fn has_segments_up_to(&self, mark: SegmentId) -> bool {
-        self.dirty.values().any(|d| d.id <= mark) || self.in_flight.values().any(|f| f.id <= mark)
+    pub(crate) fn has_segments_up_to(&self, last_segment: SegmentId) -> bool {
+        self.dirty_by_offset.values().any(|d| d.id <= last_segment)
+            || self.in_flight_by_offset.values().any(|f| f.id <= last_segment)
     }
 
     /// Whether no segment is being sent.
     pub(crate) fn has_nothing_in_flight(&self) -> bool {
-        self.in_flight.is_empty()
+        self.in_flight_by_offset.is_empty()
     }
 
     /// The file's content according to the unsent segments: their bytes from offset 0 on, with
     /// zeros in the gaps.
     pub(crate) fn contiguous_bytes(&self) -> Vec<u8> {
-        let mut all = Vec::with_capacity(self.end() as usize);
-        for (start, segment) in &self.dirty {
+        let mut all = Vec::with_capacity(self.end_offset() as usize);
+        for (start, segment) in &self.dirty_by_offset {
             all.resize(*start as usize, 0);
             all.extend_from_slice(&segment.data);
         }
@@ -364,29 +409,31 @@ impl WriteBuffer {
     }
 
     /// Drops the dirty segments. Returns their total size.
-    pub(crate) fn clear(&mut self) -> usize {
-        std::mem::take(&mut self.dirty).values().map(|segment| segment.data.len()).sum()
+    pub(crate) fn discard_dirty_segments(&mut self) -> usize {
+        std::mem::take(&mut self.dirty_by_offset).values().map(|segment| segment.data.len()).sum()
     }
 
     /// Whether nothing is buffered.
     pub(crate) fn is_empty(&self) -> bool {
-        self.dirty.is_empty() && self.in_flight.is_empty()
+        self.dirty_by_offset.is_empty() && self.in_flight_by_offset.is_empty()
     }
 
     /// The end offset (exclusive) of the buffered data in the file. 0 if the buffer is empty.
-    pub(crate) fn end(&self) -> u64 {
-        let dirty = self.dirty.last_key_value().map_or(0, |(s, d)| s + d.data.len() as u64);
-        let in_flight = self.in_flight.last_key_value().map_or(0, |(s, f)| s + f.data.len() as u64);
+    pub(crate) fn end_offset(&self) -> u64 {
+        let dirty =
+            self.dirty_by_offset.last_key_value().map_or(0, |(s, d)| s + d.data.len() as u64);
+        let in_flight =
+            self.in_flight_by_offset.last_key_value().map_or(0, |(s, f)| s + f.data.len() as u64);
         dirty.max(in_flight)
     }
 
     /// The buffered bytes within `start..end`, as pairs of offset and data. A read copies them over
     /// the data node's reply, in this order: later pairs are newer.
-    pub(crate) fn overlay(&self, start: u64, end: u64) -> Vec<(u64, Bytes)> {
+    pub(crate) fn buffered_data_in_range(&self, start: u64, end: u64) -> Vec<(u64, Bytes)> {
         let mut out = Vec::new();
         // The segments of each map are disjoint, so the search can stop at the first one that ends
         // before `start`.
-        for (s, f) in self.in_flight.range(..end).rev() {
+        for (s, f) in self.in_flight_by_offset.range(..end).rev() {
             let f_end = s + f.data.len() as u64;
             if f_end <= start {
                 break;
@@ -394,7 +441,7 @@ impl WriteBuffer {
             let (from, to) = (start.max(*s), end.min(f_end));
             out.push((from, f.data.slice((from - s) as usize..(to - s) as usize)));
         }
-        for (s, d) in self.dirty.range(..end).rev() {
+        for (s, d) in self.dirty_by_offset.range(..end).rev() {
             let d_end = s + d.data.len() as u64;
             if d_end <= start {
                 break;
@@ -434,13 +481,13 @@ mod tests {
                         held += buffer.write(at as u64, &data, Instant::now());
                     }
                     6 => {
-                        buffer.mark_all_due();
+                        buffer.force_send_all_segments();
                     }
                     7 => flights.extend(buffer.take_sendable_segments()),
                     _ if !flights.is_empty() => {
                         let (at, data) = flights.swap_remove(rng.random_range(0..flights.len()));
                         node[at as usize..at as usize + data.len()].copy_from_slice(&data);
-                        held -= buffer.complete_segment(at);
+                        held -= buffer.remove_in_flight_segment(at);
                     }
                     _ => {}
                 }
@@ -448,21 +495,22 @@ mod tests {
                 let (a, b) = (rng.random_range(0..1024u64), rng.random_range(0..1024u64));
                 let (a, b) = (a.min(b), a.max(b));
                 let mut seen = node[a as usize..b as usize].to_vec();
-                for (s, bytes) in buffer.overlay(a, b) {
+                for (s, bytes) in buffer.buffered_data_in_range(a, b) {
                     let at = (s - a) as usize;
                     seen[at..at + bytes.len()].copy_from_slice(&bytes);
                 }
                 assert_eq!(seen, model[a as usize..b as usize], "seed {seed} step {step}");
-                let total: usize = buffer.dirty.values().map(|d| d.data.len()).sum::<usize>()
-                    + buffer.in_flight.values().map(|f| f.data.len()).sum::<usize>();
+                let total: usize =
+                    buffer.dirty_by_offset.values().map(|d| d.data.len()).sum::<usize>()
+                        + buffer.in_flight_by_offset.values().map(|f| f.data.len()).sum::<usize>();
                 assert_eq!(total, held, "seed {seed} step {step}: bytes are counted");
             }
-            let mark = buffer.mark_all_due();
+            let mark = buffer.force_send_all_segments();
             while buffer.has_segments_up_to(mark) {
                 flights.extend(buffer.take_sendable_segments());
                 let (at, data) = flights.pop().expect("a pending segment is in flight");
                 node[at as usize..at as usize + data.len()].copy_from_slice(&data);
-                buffer.complete_segment(at);
+                buffer.remove_in_flight_segment(at);
             }
             assert!(buffer.is_empty(), "seed {seed}");
             assert_eq!(node, model, "seed {seed}");
@@ -482,19 +530,27 @@ mod tests {
             for life in 1..=6 {
                 let found = again(&journal);
                 journal = found.journal;
-                let copy = |(record, entry)| match record {
-                    Record::Segment(saved) => {
-                        JournaledSegment { saved, entry, extent: journal.extent(saved.extent) }
-                    }
+                let copy = |(record, record_guard)| match record {
+                    ClientJournalRecord::Segment(record) => JournaledSegment {
+                        record,
+                        record_guard,
+                        payload_slot: journal.restore_payload_slot(record.payload_slot_index),
+                    },
                     other => panic!("{other:?}"),
                 };
-                let copies = found.records.into_iter().map(copy).collect();
-                let (sequences, now) = (SequenceAllocator::after(life << 20), Instant::now());
+                let copies = found.records_with_guards.into_iter().map(copy).collect();
+                let (sequences, now) =
+                    (RequestSequenceAllocator::starting_after(life << 20), Instant::now());
                 let mut buffer = WriteBuffer::new(SEGMENT, Some((Arc::clone(&journal), 1)));
                 let is_last = life == 6;
-                journal.freeze_after(if is_last { u64::MAX } else { rng.random_range(1..150) });
-                let (mut flights, _) = buffer.inherit(copies, end, &sequences, now).expect("data");
-                while !journal.is_frozen()
+                journal.set_read_only_after_writes(if is_last {
+                    u64::MAX
+                } else {
+                    rng.random_range(1..150)
+                });
+                let (mut flights, _) =
+                    buffer.restore_from_journal(copies, end, &sequences, now).expect("data");
+                while !journal.is_read_only()
                     && (unreturned.is_some() || !is_last || !buffer.is_empty())
                 {
                     if unreturned.is_some() || !is_last && rng.random_bool(0.6) {
@@ -505,20 +561,20 @@ mod tests {
                         });
                         buffer.write(*at as u64, data, now);
                         flights.extend(buffer.take_sendable_segments());
-                        if !journal.is_frozen() {
+                        if !journal.is_read_only() {
                             model[*at..*at + data.len()].copy_from_slice(data);
-                            (end, unreturned) = (buffer.end(), None);
+                            (end, unreturned) = (buffer.end_offset(), None);
                         }
                     } else if flights.is_empty() {
-                        buffer.mark_all_due();
+                        buffer.force_send_all_segments();
                         flights.extend(buffer.take_sendable_segments());
                     } else {
                         let (at, data) = flights.swap_remove(rng.random_range(0..flights.len()));
-                        let ticket = buffer.ticket(at, &sequences);
-                        if !journal.is_frozen() && applied.insert(ticket.sequence()) {
+                        let sequence_guard = buffer.assign_request_sequence(at, &sequences);
+                        if !journal.is_read_only() && applied.insert(sequence_guard.sequence()) {
                             node[at as usize..][..data.len()].copy_from_slice(&data);
                         }
-                        buffer.complete_segment(at);
+                        buffer.remove_in_flight_segment(at);
                     }
                 }
             }
@@ -558,7 +614,7 @@ mod tests {
     #[test]
     fn a_first_write_that_may_become_inline_data_stays_in_the_buffer() {
         let mut b = WriteBuffer::new(1 << 20, None);
-        b.disable_early_first_write();
+        b.disable_early_first_send();
         b.write(0, &[1; 10], Instant::now());
         b.send_first_write_early();
         assert!(b.take_sendable_segments().is_empty());
@@ -568,15 +624,15 @@ mod tests {
     fn a_segment_waits_for_an_overlapping_flight() {
         let mut b = WriteBuffer::new(SEGMENT, None);
         b.write(0, &[1; 10], Instant::now());
-        b.mark_all_due();
+        b.force_send_all_segments();
         assert_eq!(b.take_sendable_segments().len(), 1);
         b.write(5, &[2; 10], Instant::now());
-        let mark = b.mark_all_due();
+        let mark = b.force_send_all_segments();
         assert!(b.take_sendable_segments().is_empty(), "the older write is not acknowledged");
-        assert_eq!(b.complete_segment(0), 10);
+        assert_eq!(b.remove_in_flight_segment(0), 10);
         assert_eq!(b.take_sendable_segments().len(), 1);
         assert!(b.has_segments_up_to(mark));
-        b.complete_segment(5);
+        b.remove_in_flight_segment(5);
         assert!(!b.has_segments_up_to(mark));
     }
 }

@@ -1,16 +1,16 @@
 //! An open file: one open of an inode, by one program.
 
 use crate::Result;
-use crate::journal::file::Entry;
+use crate::journal::file::JournalRecordGuard;
 use crate::open::inode::OpenInode;
-use crate::open::readahead::PatternDetector;
+use crate::open::readahead::ReadPatternDetector;
 use ebb_metaplane_protocol::attr::Attr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock};
 
 /// The user and group that own a new file or directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Owner {
+pub struct FileOwner {
     /// The owner's user id.
     pub uid: u32,
     /// The owner's group id.
@@ -43,7 +43,7 @@ pub struct OpenFlags {
 
 /// The result of an open or a create: the new handle, and the file's attributes.
 #[derive(Clone, Debug)]
-pub struct OpenedFile {
+pub struct OpenResult {
     /// Identifies the open file in later calls.
     pub handle: FileHandle,
     /// Attributes as of the open, with this client's own unflushed writes.
@@ -57,34 +57,38 @@ pub(crate) struct OpenFile {
     /// The number in the file's [`FileHandle`].
     pub(crate) id: u64,
     pub(crate) inode: Arc<OpenInode>,
-    pub(crate) write: bool,
-    pub(crate) detector: Mutex<PatternDetector>,
+    pub(crate) is_open_for_write: bool,
+    pub(crate) read_pattern_detector: Mutex<ReadPatternDetector>,
     /// The number of the inode's failed background writes that this handle needn't report: they
     /// were reported already, or happened before the open.
-    pub(crate) seen_failures: AtomicU64,
+    pub(crate) reported_write_failure_count: AtomicU64,
     /// The file's record in the journal.
-    pub(crate) entry: OnceLock<Entry>,
+    pub(crate) journal_record: OnceLock<JournalRecordGuard>,
 }
 
 impl OpenFile {
     /// Returns the error of a failed background write, if this handle has not reported it yet, and
     /// marks the error as reported. So fsync returns each error once per handle.
-    pub(crate) fn take_failure(&self) -> Result<()> {
+    pub(crate) fn take_write_failure(&self) -> Result<()> {
         let state = self.inode.state();
-        let before = self.seen_failures.swap(state.failures, Ordering::AcqRel);
-        match &state.failure {
-            Some(e) if state.failures > before => Err(e.clone()),
+        let before =
+            self.reported_write_failure_count.swap(state.write_failure_count, Ordering::AcqRel);
+        match &state.last_write_error {
+            Some(e) if state.write_failure_count > before => Err(e.clone()),
             _ => Ok(()),
         }
     }
 
-    /// Like [`Self::take_failure`], but the error still counts as not reported. Writes and closes
+    /// Like [`Self::take_write_failure`], but the error still counts as not reported. Writes and closes
     /// use this. A close isn't enough as a report, because a child process also closes its parent's
     /// descriptors, and no program reads that result.
-    pub(crate) fn peek_failure(&self) -> Result<()> {
+    pub(crate) fn peek_write_failure(&self) -> Result<()> {
         let state = self.inode.state();
-        match &state.failure {
-            Some(e) if state.failures > self.seen_failures.load(Ordering::Acquire) => {
+        match &state.last_write_error {
+            Some(e)
+                if state.write_failure_count
+                    > self.reported_write_failure_count.load(Ordering::Acquire) =>
+            {
                 Err(e.clone())
             }
             _ => Ok(()),

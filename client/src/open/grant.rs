@@ -1,44 +1,49 @@
 //! The grant under which a file's chunks are read and written, and how the client gets a new one.
 
 use crate::Result;
-use crate::base::deadline::lock_until;
+use crate::base::deadline::lock_with_deadline;
 use crate::base::error::ClientError;
-use crate::open::inode::{OpenInode, SessionHandle};
-use crate::open::phase::Phase;
+use crate::open::inode::{OpenInode, RemoteFileHandle};
+use crate::open::phase::RegistrationAtLeader;
 use async_recursion::async_recursion as boxed;
-use ebb_dataplane_protocol::{Grant, GrantMode, HandleId, SignedGrant};
-use ebb_metaplane_protocol::op::{OpenMode, Opened};
+use ebb_dataplane_protocol::{FileAccessGrant, GrantMode, HandleId, SignedGrant};
+use ebb_metaplane_protocol::op::{OpenFileReply, OpenMode};
 use ebb_metaplane_protocol::{FsError, Op, OpReply};
 use ebb_rpc::awake::Instant;
 use std::sync::Arc;
 
 /// A grant (the leader's signed permission to read or write a file on the data nodes), in its
 /// signed and its decoded form.
-pub(crate) struct GrantState {
-    pub(crate) signed: SignedGrant,
-    pub(crate) grant: Grant,
+pub(crate) struct CachedAccessGrant {
+    pub(crate) signed_grant: SignedGrant,
+    pub(crate) decoded_grant: FileAccessGrant,
     /// The epoch of the client's session for which the grant was issued.
-    pub(crate) epoch: u64,
+    pub(crate) session_epoch: u64,
 }
 
-impl GrantState {
-    pub(crate) fn new(signed: SignedGrant, epoch: u64) -> Result<Self> {
-        let grant = signed.decode_unverified().map_err(|e| ClientError::Metadata(e.to_string()))?;
-        Ok(Self { signed, grant, epoch })
+impl CachedAccessGrant {
+    pub(crate) fn new(signed_grant: SignedGrant, session_epoch: u64) -> Result<Self> {
+        let decoded_grant =
+            signed_grant.decode_unverified().map_err(|e| ClientError::Metadata(e.to_string()))?;
+        Ok(Self { signed_grant, decoded_grant, session_epoch })
     }
 
     /// Whether the grant allows a write up to the end offset `write_end`. For `None`, whether it
     /// allows a read, which every grant does.
-    pub(crate) fn allows(&self, write_end: Option<u64>) -> bool {
+    pub(crate) fn allows_access(&self, write_end: Option<u64>) -> bool {
         match write_end {
             None => true,
-            Some(end) => self.grant.mode == GrantMode::Write && end <= self.grant.alloc_limit,
+            Some(end) => {
+                self.decoded_grant.mode == GrantMode::Write
+                    && end <= self.decoded_grant.write_offset_limit
+            }
         }
     }
 
     /// Whether this grant is at least as new as `other`.
     pub(crate) fn is_at_least_as_new_as(&self, other: &Self) -> bool {
-        (self.epoch, self.grant.tag()) >= (other.epoch, other.grant.tag())
+        (self.session_epoch, self.decoded_grant.version())
+            >= (other.session_epoch, other.decoded_grant.version())
     }
 }
 
@@ -46,41 +51,41 @@ impl OpenInode {
     /// Returns a grant for a read or write: the cached grant if that is sufficient, otherwise a new
     /// grant from the leader. `write_end` is a write's end offset, or `None` for a read. `refused`
     /// is a grant that a data node has refused, and that is not used again.
-    pub(crate) async fn grant(
+    pub(crate) async fn get_or_request_grant(
         &self,
         write_end: Option<u64>,
-        refused: Option<&Arc<GrantState>>,
+        refused: Option<&Arc<CachedAccessGrant>>,
         deadline: Instant,
-    ) -> Result<Arc<GrantState>> {
+    ) -> Result<Arc<CachedAccessGrant>> {
         match self.usable_cached_grant(write_end, refused)? {
             Some(grant) => Ok(grant),
-            None => self.regrant(write_end, refused, deadline).await,
+            None => self.renew_grant(write_end, refused, deadline).await,
         }
     }
 
     #[boxed]
-    async fn regrant(
+    async fn renew_grant(
         &self,
         write_end: Option<u64>,
-        refused: Option<&Arc<GrantState>>,
+        refused: Option<&Arc<CachedAccessGrant>>,
         deadline: Instant,
-    ) -> Result<Arc<GrantState>> {
-        let _guard = lock_until(&self.grant_lock, deadline).await?;
+    ) -> Result<Arc<CachedAccessGrant>> {
+        let _guard = lock_with_deadline(&self.grant_request_lock, deadline).await?;
         if let Some(grant) = self.usable_cached_grant(write_end, refused)? {
             return Ok(grant);
         }
         let write = write_end.is_some();
         // If this has to open a new handle, the reply brings a grant, too, and no further request
         // is needed.
-        self.current_session_handle(write, deadline).await?;
+        self.get_or_open_remote_handle(write, deadline).await?;
         if let Some(grant) = self.usable_cached_grant(write_end, refused)? {
             return Ok(grant);
         }
         let regrant =
             |handle| Op::Regrant { handle, write, write_end: write_end.unwrap_or_default() };
-        let (opened, epoch) = self.ask_for_handle(write, deadline, regrant).await?;
-        let grant = self.install_opened(&opened, epoch)?;
-        if !grant.allows(write_end) {
+        let (opened, epoch) = self.send_op_with_handle(write, deadline, regrant).await?;
+        let grant = self.apply_open_reply(&opened, epoch)?;
+        if !grant.allows_access(write_end) {
             return Err(ClientError::Metadata(
                 "the metadata plane returned a grant with fewer rights than requested".into(),
             ));
@@ -90,18 +95,23 @@ impl OpenInode {
 
     /// Sends the operation that `op` builds from a valid handle of this file, and returns its
     /// reply, which has a grant. Retries if the session expires.
-    pub(crate) async fn ask_for_handle(
+    pub(crate) async fn send_op_with_handle(
         &self,
         write: bool,
         deadline: Instant,
         op: impl Fn(HandleId) -> Op,
-    ) -> Result<(Box<Opened>, u64)> {
+    ) -> Result<(Box<OpenFileReply>, u64)> {
         // If the session expires during an attempt, the next attempt opens a handle in the new
         // session. Three attempts are enough for that.
         for _ in 0..3 {
-            let remote = self.current_session_handle(write, deadline).await?;
+            let remote = self.get_or_open_remote_handle(write, deadline).await?;
             let op = op(remote.handle);
-            match self.shared.cluster.mutate_with_deadline(op, Some(remote.epoch), deadline).await {
+            match self
+                .fs_state
+                .cluster
+                .mutate_metadata_with_deadline(op, Some(remote.session_epoch), deadline)
+                .await
+            {
                 Ok((OpReply::Opened(opened), epoch)) => return Ok((opened, epoch)),
                 Ok(_) => return Err(ClientError::Metadata("no grant in the reply".into())),
                 Err(ClientError::Fs(FsError::SessionExpired)) => continue,
@@ -120,30 +130,33 @@ impl OpenInode {
 
     /// Whether this client has closed the handle meanwhile. Then an error for the handle doesn't
     /// mean that the file is gone.
-    fn is_handle_released(&self, remote: &SessionHandle) -> bool {
+    fn is_handle_released(&self, remote: &RemoteFileHandle) -> bool {
         let state = self.state();
-        let mut handles = state.phases.values().filter_map(Phase::handle);
-        !handles.any(|r| r.handle == remote.handle && r.epoch == remote.epoch)
+        let mut handles = state
+            .registrations_by_open_file
+            .values()
+            .filter_map(RegistrationAtLeader::remote_handle);
+        !handles.any(|r| r.handle == remote.handle && r.session_epoch == remote.session_epoch)
     }
 
     /// The cached grant, if it is of the current session, allows the request, and was not refused.
     fn usable_cached_grant(
         &self,
         write_end: Option<u64>,
-        refused: Option<&Arc<GrantState>>,
-    ) -> Result<Option<Arc<GrantState>>> {
-        let (_, epoch) = self.shared.cluster.session.current();
+        refused: Option<&Arc<CachedAccessGrant>>,
+    ) -> Result<Option<Arc<CachedAccessGrant>>> {
+        let (_, epoch) = self.fs_state.cluster.session.id_and_epoch();
         self.fail_if_locks_lost(epoch)?;
         let state = self.state();
-        if state.stale {
+        if state.is_stale {
             return Err(ClientError::Stale);
         }
         Ok(state
-            .grant
+            .access_grant
             .as_ref()
             .filter(|g| {
-                g.epoch == epoch
-                    && g.allows(write_end)
+                g.session_epoch == epoch
+                    && g.allows_access(write_end)
                     && !refused.is_some_and(|b| Arc::ptr_eq(b, g))
             })
             .cloned())
@@ -152,39 +165,48 @@ impl OpenInode {
     /// Returns a handle for this file that is valid in the current session. If the inode has none,
     /// for example after the session has expired, opens a new handle. Fails with ESTALE if the
     /// file's S3 object was replaced meanwhile (PROTOCOL §5).
-    pub(crate) async fn current_session_handle(
+    pub(crate) async fn get_or_open_remote_handle(
         &self,
         write: bool,
         deadline: Instant,
-    ) -> Result<SessionHandle> {
-        let (_, epoch) = self.shared.cluster.session.current();
+    ) -> Result<RemoteFileHandle> {
+        let (_, epoch) = self.fs_state.cluster.session.id_and_epoch();
         self.fail_if_locks_lost(epoch)?;
         let old = {
             let state = self.state();
-            let handles = state.phases.values().filter_map(Phase::handle);
+            let handles = state
+                .registrations_by_open_file
+                .values()
+                .filter_map(RegistrationAtLeader::remote_handle);
             // A handle for writing is preferred. A write grant on a reader's handle would delay the
             // file's flush to S3 (R107).
-            if let Some(r) = handles.filter(|r| r.epoch == epoch).min_by_key(|r| !r.write) {
+            if let Some(r) =
+                handles.filter(|r| r.session_epoch == epoch).min_by_key(|r| !r.is_open_for_write)
+            {
                 return Ok(r);
             }
-            state.phases.keys().next_back().copied()
+            state.registrations_by_open_file.keys().next_back().copied()
         };
-        let Some(local) = old else { return Err(ClientError::BadHandle) };
+        let Some(file_handle) = old else { return Err(ClientError::BadHandle) };
         let remote = self.open_new_handle(write, deadline).await?.ok_or(ClientError::Stale)?;
         let old = {
             let mut state = self.state();
             // The new handle must belong to an open file, so that it is released later. If the
             // chosen open file was closed meanwhile, another open file of the inode gets the
             // handle.
-            let owner = state.phases.contains_key(&local).then_some(local);
-            let owner = owner.or_else(|| state.phases.keys().next_back().copied());
-            owner.and_then(|owner| state.phases.insert(owner, Phase::Handle(remote)))
+            let owner =
+                state.registrations_by_open_file.contains_key(&file_handle).then_some(file_handle);
+            let owner =
+                owner.or_else(|| state.registrations_by_open_file.keys().next_back().copied());
+            owner.and_then(|owner| {
+                state.registrations_by_open_file.insert(owner, RegistrationAtLeader::Handle(remote))
+            })
         };
         let Some(old) = old else {
-            self.shared.release_phase(self.id, Phase::Handle(remote));
+            self.fs_state.release_handle_or_lease(self.id, RegistrationAtLeader::Handle(remote));
             return Err(ClientError::BadHandle);
         };
-        self.shared.release_phase(self.id, old);
+        self.fs_state.release_handle_or_lease(self.id, old);
         Ok(remote)
     }
 
@@ -193,13 +215,13 @@ impl OpenInode {
     #[boxed]
     pub(crate) async fn open_new_handle(
         &self,
-        write: bool,
+        is_open_for_write: bool,
         deadline: Instant,
-    ) -> Result<Option<SessionHandle>> {
-        let open = OpenMode { write, truncate: false };
+    ) -> Result<Option<RemoteFileHandle>> {
+        let open = OpenMode { write: is_open_for_write, truncate: false };
         let op = Op::Open { inode: self.id, open };
         let (opened, epoch) =
-            match self.shared.cluster.mutate_with_deadline(op, None, deadline).await {
+            match self.fs_state.cluster.mutate_metadata_with_deadline(op, None, deadline).await {
                 Ok((OpReply::Opened(opened), epoch)) => (opened, epoch),
                 Ok(_) => return Err(ClientError::Metadata("no handle in the reply".into())),
                 Err(ClientError::Fs(FsError::Stale | FsError::NotFound)) => {
@@ -208,11 +230,12 @@ impl OpenInode {
                 }
                 Err(e) => return Err(e),
             };
-        let remote = SessionHandle { handle: opened.handle, epoch, write };
-        match self.install_opened(&opened, epoch) {
+        let remote =
+            RemoteFileHandle { handle: opened.handle, session_epoch: epoch, is_open_for_write };
+        match self.apply_open_reply(&opened, epoch) {
             Ok(_) => Ok(Some(remote)),
             Err(ClientError::Stale) => {
-                self.shared.queue_release(remote);
+                self.fs_state.queue_handle_release(remote);
                 Ok(None)
             }
             Err(e) => Err(e),
@@ -222,21 +245,25 @@ impl OpenInode {
     /// Stores the attributes and the grant from the leader's reply to an open. If the file's S3
     /// object was replaced (a new lineage), the inode's handles become stale instead, so that data
     /// of two objects is never mixed (PROTOCOL §9).
-    pub(crate) fn install_opened(&self, opened: &Opened, epoch: u64) -> Result<Arc<GrantState>> {
-        let grant = Arc::new(GrantState::new(opened.grant.clone(), epoch)?);
+    pub(crate) fn apply_open_reply(
+        &self,
+        opened: &OpenFileReply,
+        epoch: u64,
+    ) -> Result<Arc<CachedAccessGrant>> {
+        let grant = Arc::new(CachedAccessGrant::new(opened.grant.clone(), epoch)?);
         // The cached bytes of a small file must not be used from now on. This reply may precede a
         // lock, after which the file must be read again, or it may bring a newer grant.
-        self.shared.cluster.leased.drop_cached_open(&opened.attr);
+        self.fs_state.cluster.metadata_cache.drop_open_lease_and_content(&opened.attr);
         let mut state = self.state();
-        state.content = None;
-        if opened.lineage != state.lineage {
-            state.stale = true;
+        state.cached_content = None;
+        if opened.object_lineage != state.object_lineage {
+            state.is_stale = true;
             return Err(ClientError::Stale);
         }
         state.update_attr(&opened.attr);
         state.is_write_through |= opened.is_write_through;
-        if state.grant.as_ref().is_none_or(|old| grant.is_at_least_as_new_as(old)) {
-            state.grant = Some(Arc::clone(&grant));
+        if state.access_grant.as_ref().is_none_or(|old| grant.is_at_least_as_new_as(old)) {
+            state.access_grant = Some(Arc::clone(&grant));
         }
         Ok(grant)
     }

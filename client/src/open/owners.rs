@@ -3,7 +3,7 @@
 
 use crate::Result;
 use crate::base::error::ClientError;
-use crate::journal::file::Entry;
+use crate::journal::file::JournalRecordGuard;
 use crate::open::inode::OpenInode;
 use ebb_dataplane_protocol::InodeId;
 use std::collections::{BTreeMap, HashMap};
@@ -20,7 +20,7 @@ const WAITING_LOCK_REQUESTS_MAX: usize = 32;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct LockHolder {
     pub(crate) owner: u64,
-    pub(crate) file: u64,
+    pub(crate) file_handle: u64,
 }
 
 /// The record that a lock owner may hold locks on a file.
@@ -29,17 +29,17 @@ struct LockHolderRecord {
     /// process are one owner, so another thread may take a lock while an unlock is in flight. The
     /// unlock's reply proves that the owner has no locks only if this number is older than that
     /// request.
-    number: u64,
-    entry: Option<Entry>,
+    lock_request_number: u64,
+    journal_record: Option<JournalRecordGuard>,
 }
 
-/// The result of recording a possible lock with [`Locks::note`]: the record's number, and whether
+/// The result of recording a possible lock with [`FileLockTracker::record_possible_lock_holder`]: the record's number, and whether
 /// the record is new.
 #[derive(Clone, Copy)]
-pub(crate) struct Note {
-    pub(crate) number: u64,
+pub(crate) struct LockHolderUpdate {
+    pub(crate) lock_request_number: u64,
     /// Whether the lock owner had no record for this open file before.
-    pub(crate) is_first: bool,
+    pub(crate) is_new_holder: bool,
 }
 
 type LockHoldersByInode = HashMap<InodeId, BTreeMap<LockHolder, LockHolderRecord>>;
@@ -47,78 +47,87 @@ type LockHoldersByInode = HashMap<InodeId, BTreeMap<LockHolder, LockHolderRecord
 /// The lock owners of this client that may hold file locks, by inode. The locked ranges are only in
 /// the metadata plane's log. This table lets a close skip the unlock request if there can be no
 /// lock.
-pub(crate) struct Locks {
-    lock_holders: Mutex<LockHoldersByInode>,
+pub(crate) struct FileLockTracker {
+    holders_by_inode: Mutex<LockHoldersByInode>,
     /// The next number for a record of a possible lock. No number is used twice.
-    next: AtomicU64,
+    next_lock_request_number: AtomicU64,
     /// Limits the lock requests that wait at the leader.
-    pub(crate) waits: Semaphore,
+    pub(crate) blocking_request_permits: Semaphore,
 }
 
-impl Default for Locks {
+impl Default for FileLockTracker {
     fn default() -> Self {
         Self {
-            lock_holders: Mutex::default(),
-            next: 1.into(),
-            waits: Semaphore::new(WAITING_LOCK_REQUESTS_MAX),
+            holders_by_inode: Mutex::default(),
+            next_lock_request_number: 1.into(),
+            blocking_request_permits: Semaphore::new(WAITING_LOCK_REQUESTS_MAX),
         }
     }
 }
 
-impl Locks {
-    fn lock_holders(&self) -> MutexGuard<'_, LockHoldersByInode> {
-        self.lock_holders.lock().unwrap_or_else(PoisonError::into_inner)
+impl FileLockTracker {
+    fn holders_by_inode(&self) -> MutexGuard<'_, LockHoldersByInode> {
+        self.holders_by_inode.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Whether an owner may have locks on a file.
     pub(crate) fn has_locks_of_owner(&self, inode: InodeId, owner: u64) -> bool {
-        let own = LockHolder { owner, file: 0 }..=LockHolder { owner, file: u64::MAX };
-        self.lock_holders().get(&inode).is_some_and(|all| all.range(own).next().is_some())
+        let own =
+            LockHolder { owner, file_handle: 0 }..=LockHolder { owner, file_handle: u64::MAX };
+        self.holders_by_inode().get(&inode).is_some_and(|all| all.range(own).next().is_some())
     }
 
     /// Whether any lock owner may hold locks that were taken through the open file with the handle
     /// number `file`.
-    pub(crate) fn has_locks_through_file(&self, inode: InodeId, file: u64) -> bool {
-        self.lock_holders()
+    pub(crate) fn has_locks_via_handle(&self, inode: InodeId, file_handle: u64) -> bool {
+        self.holders_by_inode()
             .get(&inode)
-            .is_some_and(|all| all.keys().any(|locker| locker.file == file))
+            .is_some_and(|all| all.keys().any(|locker| locker.file_handle == file_handle))
     }
 
     /// Allocates a number that is higher than those of all lock records so far.
-    pub(crate) fn next_number(&self) -> u64 {
-        self.next.fetch_add(1, Ordering::Relaxed)
+    pub(crate) fn allocate_lock_request_number(&self) -> u64 {
+        self.next_lock_request_number.fetch_add(1, Ordering::Relaxed)
     }
 
     /// Records that a lock owner may hold locks on `inode`. If there was no such record yet,
     /// `entry` is called to write one to the journal.
-    pub(crate) fn note(
+    pub(crate) fn record_possible_lock_holder(
         &self,
         inode: InodeId,
         locker: LockHolder,
-        entry: impl FnOnce() -> Option<Entry>,
-    ) -> Note {
-        let mut lock_holders = self.lock_holders();
-        let (all, number) = (lock_holders.entry(inode).or_default(), self.next_number());
+        entry: impl FnOnce() -> Option<JournalRecordGuard>,
+    ) -> LockHolderUpdate {
+        let mut lock_holders = self.holders_by_inode();
+        let (all, lock_request_number) =
+            (lock_holders.entry(inode).or_default(), self.allocate_lock_request_number());
         let known = all.remove(&locker);
-        let is_first = known.is_none();
+        let is_new_holder = known.is_none();
         all.insert(
             locker,
-            LockHolderRecord { number, entry: known.map_or_else(entry, |known| known.entry) },
+            LockHolderRecord {
+                lock_request_number,
+                journal_record: known.map_or_else(entry, |known| known.journal_record),
+            },
         );
-        Note { number, is_first }
+        LockHolderUpdate { lock_request_number, is_new_holder }
     }
 
     /// Removes the records of the lock owners that are known to hold no locks on `inode`.
     /// `has_none` decides that, from the owner and the number of its record.
-    pub(crate) fn forget(&self, inode: &OpenInode, has_none: impl Fn(LockHolder, u64) -> bool) {
-        let mut lock_holders = self.lock_holders();
+    pub(crate) fn remove_holders_without_locks(
+        &self,
+        inode: &OpenInode,
+        has_no_locks: impl Fn(LockHolder, u64) -> bool,
+    ) {
+        let mut lock_holders = self.holders_by_inode();
         let Some(all) = lock_holders.get_mut(&inode.id) else { return };
-        all.retain(|locker, noted| !has_none(*locker, noted.number));
+        all.retain(|locker, noted| !has_no_locks(*locker, noted.lock_request_number));
         if all.is_empty() {
             lock_holders.remove(&inode.id);
             // The inode has no locks left, so an expired session no longer makes it stale. The
             // table's mutex is still held, so no new lock can be recorded in between.
-            inode.state().lock_epoch = None;
+            inode.state().session_epoch_of_file_locks = None;
         }
     }
 }
@@ -128,8 +137,8 @@ impl OpenInode {
     /// before `epoch`. Those locks were lost with that session.
     pub(crate) fn fail_if_locks_lost(&self, epoch: u64) -> Result<()> {
         let mut state = self.state();
-        if state.lock_epoch.is_some_and(|of| of != epoch) {
-            state.stale = true;
+        if state.session_epoch_of_file_locks.is_some_and(|of| of != epoch) {
+            state.is_stale = true;
             return Err(ClientError::Stale);
         }
         Ok(())

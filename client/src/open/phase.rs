@@ -16,13 +16,13 @@
 //! another reads it under a lease. So the grant, the buffer and the cached bytes, which all open
 //! files of an inode share, are in no phase.
 
-use crate::known::leased::OpenLease;
-use crate::open::inode::SessionHandle;
+use crate::known::leased::OpenFileLease;
+use crate::open::inode::RemoteFileHandle;
 
 /// The mechanism by which the metadata plane keeps an open file from being deleted: a delegation,
 /// an open lease or a handle.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Phase {
+pub(crate) enum RegistrationAtLeader {
     /// The file was created without a request, and its directory's delegation protects it.
     Queued {
         /// Whether the file's content can still be queued as inline data at the close
@@ -31,27 +31,27 @@ pub(crate) enum Phase {
     },
     /// The file is open for reading under an open lease, which is recorded only in the leader's
     /// memory, not in its log.
-    Leased(OpenLease),
+    Leased(OpenFileLease),
     /// The file has a handle in the metadata plane's log. If the handle's session has expired, a
     /// new handle replaces it at the next use.
-    Handle(SessionHandle),
+    Handle(RemoteFileHandle),
     /// The mount's previous server process has opened the file, and the current session has no
     /// handle for it: the old session has expired, or the file is gone. Nothing keeps the file from
     /// being deleted until it gets a handle.
     Restored,
 }
 
-impl Phase {
+impl RegistrationAtLeader {
     /// The file's handle, which may be of an expired session.
-    pub(crate) fn handle(&self) -> Option<SessionHandle> {
+    pub(crate) fn remote_handle(&self) -> Option<RemoteFileHandle> {
         match self {
             Self::Handle(handle) => Some(*handle),
             Self::Queued { .. } | Self::Leased(_) | Self::Restored => None,
         }
     }
 
-    pub(crate) fn lacks_handle(&self) -> bool {
-        self.handle().is_none()
+    pub(crate) fn lacks_remote_handle(&self) -> bool {
+        self.remote_handle().is_none()
     }
 
     pub(crate) fn is_leased(&self) -> bool {
@@ -59,7 +59,7 @@ impl Phase {
     }
 
     /// Whether the metadata plane has no record of this open: neither a handle nor an open lease.
-    pub(crate) fn is_local(&self) -> bool {
+    pub(crate) fn is_unknown_to_leader(&self) -> bool {
         match self {
             Self::Queued { .. } | Self::Restored => true,
             Self::Leased(_) | Self::Handle(_) => false,

@@ -4,15 +4,17 @@
 //! All requests to one core are sent together, and none is retried. If a prefetch fails, the file's
 //! first read sends its own request, and reports any error.
 
-use crate::connection::cluster::Shared;
-use crate::connection::pool::Address;
-use crate::known::contents::ContentFillGuard;
-use crate::open::grant::GrantState;
-use crate::open::transfer::{SMALL_READ_LANE, data_request_context, exchange, verify_read_reply};
+use crate::connection::cluster::ClusterClientState;
+use crate::connection::pool::DataNodeCoreAddress;
+use crate::known::contents::ContentFetchGuard;
+use crate::open::grant::CachedAccessGrant;
+use crate::open::transfer::{
+    SMALL_READ_CONNECTION_INDEX, data_request_context, send_request_with_grant, verify_read_reply,
+};
 use bytes::Bytes;
-use ebb_dataplane_protocol::header::FLAG_MISSED;
-use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreRef, Header, Opcode, Status};
-use ebb_metaplane_protocol::query::LeasedFile;
+use ebb_dataplane_protocol::header::FLAG_CACHE_MISS;
+use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreRef, Header, Opcode, ReplyStatus};
+use ebb_metaplane_protocol::query::FileWithOpenLease;
 use ebb_rpc::Frame;
 use futures::stream::{FuturesUnordered, StreamExt};
 use std::collections::BTreeMap;
@@ -25,20 +27,21 @@ const PREFETCH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The prepared request that prefetches all bytes of one small file, with the cache entry that gets
 /// them.
-struct Prefetch {
-    grant: GrantState,
+struct SmallFilePrefetch {
+    access_grant: CachedAccessGrant,
     request: Frame,
-    filling: ContentFillGuard,
+    cache_entry_guard: ContentFetchGuard,
 }
 
 /// Starts to prefetch the bytes of each of `files` that is small and not cached yet. `epoch`
 /// identifies the session that has their open leases.
 pub(crate) fn prefetch_small_files(
-    shared: &crate::open::shared::Shared,
-    files: &[LeasedFile],
+    shared: &crate::open::shared::FileSystemState,
+    files: &[FileWithOpenLease],
     epoch: u64,
 ) {
-    let (cluster, mut by_core) = (&shared.cluster, BTreeMap::<CoreRef, Vec<Prefetch>>::new());
+    let (cluster, mut by_core) =
+        (&shared.cluster, BTreeMap::<CoreRef, Vec<SmallFilePrefetch>>::new());
     let map = cluster.map.get();
     for file in files {
         if let Some((core, prefetch)) = plan_prefetch(cluster, &map, file, epoch) {
@@ -56,45 +59,52 @@ pub(crate) fn prefetch_small_files(
 /// it. `None`: the file needs no prefetch, or its placement group has no primary in the cluster
 /// map.
 fn plan_prefetch(
-    cluster: &Shared,
+    cluster: &ClusterClientState,
     map: &ClusterMap,
-    file: &LeasedFile,
+    file: &FileWithOpenLease,
     epoch: u64,
-) -> Option<(CoreRef, Prefetch)> {
+) -> Option<(CoreRef, SmallFilePrefetch)> {
     let (inode, chunk) = (file.attr.inode, ChunkIndex(0));
-    let grant = GrantState::new(file.grant.clone(), epoch).ok();
-    let grant = grant.filter(|grant| grant.grant.whole_inline_data().is_none())?;
-    let filling = cluster.leased.contents.fill(&file.attr)?;
+    let grant = CachedAccessGrant::new(file.grant.clone(), epoch).ok();
+    let grant = grant.filter(|grant| grant.decoded_grant.unmodified_inline_data().is_none())?;
+    let cache_entry_guard =
+        cluster.metadata_cache.small_file_cache.try_lock_for_fetch(&file.attr)?;
     // A cluster map older than the grant's minimum version may name the wrong primary, so then
     // nothing is prefetched (R22).
     let (pg, entry) =
-        map.pg_of(inode, chunk).filter(|_| map.version >= grant.grant.min_map_version)?;
-    let length = file.attr.size as u32;
-    let header = Header { pg, inode, chunk, length, ..Header::request(Opcode::Read, 0) };
+        map.pg_of(inode, chunk).filter(|_| map.version >= grant.decoded_grant.min_map_version)?;
+    let length_in_chunk = file.attr.size as u32;
+    let header = Header { pg, inode, chunk, length_in_chunk, ..Header::request(Opcode::Read, 0) };
     let body = Bytes::copy_from_slice(&data_request_context(&grant, map, entry).encode());
     let request = Frame::new(header, body, Bytes::new());
-    Some((entry.primary()?, Prefetch { grant, request, filling }))
+    Some((entry.primary()?, SmallFilePrefetch { access_grant: grant, request, cache_entry_guard }))
 }
 
 async fn prefetch_from_core(
-    cluster: Arc<Shared>,
+    cluster: Arc<ClusterClientState>,
     map: Arc<ClusterMap>,
     core: CoreRef,
     epoch: u64,
-    prefetches: Vec<Prefetch>,
+    prefetches: Vec<SmallFilePrefetch>,
 ) -> Option<()> {
-    let (session, _) = Some(cluster.session.current()).filter(|(_, now)| *now == epoch)?;
-    let identity = || cluster.identity(map.cluster, session, SMALL_READ_LANE);
-    let address = map.address(core).map(|(host, port)| Address { host, port })?;
-    let link =
-        cluster.pool.link(&map, core, address, SMALL_READ_LANE, epoch, identity).await.ok()?;
-    let read = async |Prefetch { grant, request, mut filling }| {
-        let length = u64::from(request.header.length);
-        let (status, reply, _) = exchange(&link, &grant, request).await.ok()?;
-        let bytes = verify_read_reply(&reply, 0, length).ok().filter(|_| status == Status::Ok)?;
+    let (session, _) = Some(cluster.session.id_and_epoch()).filter(|(_, now)| *now == epoch)?;
+    let identity =
+        || cluster.identity_for_data_node(map.cluster, session, SMALL_READ_CONNECTION_INDEX);
+    let address = map.address(core).map(|(host, port)| DataNodeCoreAddress { host, port })?;
+    let link = cluster
+        .data_node_connections
+        .get_or_connect(&map, core, address, SMALL_READ_CONNECTION_INDEX, epoch, identity)
+        .await
+        .ok()?;
+    let read = async |SmallFilePrefetch { access_grant, request, mut cache_entry_guard }| {
+        let length = u64::from(request.header.length_in_chunk);
+        let (status, reply, _) =
+            send_request_with_grant(&link, &access_grant, request).await.ok()?;
+        let bytes =
+            verify_read_reply(&reply, 0, length).ok().filter(|_| status == ReplyStatus::Ok)?;
         // The bytes are copied, so that the cache doesn't pin the reply's larger buffer: the reply
         // has whole blocks, and may share its buffer with other replies.
-        *filling = Some(Bytes::copy_from_slice(&bytes));
+        *cache_entry_guard = Some(Bytes::copy_from_slice(&bytes));
         Some(reply.header)
     };
     let (sent, mut all, mut missed) = (Instant::now(), 0, 0);
@@ -102,11 +112,11 @@ async fn prefetch_from_core(
     while let Some(reply) = replies.next().await {
         let Some(reply) = reply else { continue };
         all += u64::from(reply.payload_bytes);
-        missed += if reply.has(FLAG_MISSED) { u64::from(reply.payload_bytes) } else { 0 };
+        missed += if reply.has_flag(FLAG_CACHE_MISS) { u64::from(reply.payload_bytes) } else { 0 };
     }
-    cluster.counters.node_reads.add(sent, all);
+    cluster.request_counters.data_node_reads.record_request(sent, all);
     if missed > 0 {
-        cluster.counters.s3_reads.add(sent, missed);
+        cluster.request_counters.s3_reads.record_request(sent, missed);
     }
     Some(())
 }

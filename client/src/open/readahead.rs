@@ -1,7 +1,7 @@
 //! Decides when and how far to read ahead, and caches the blocks that were read. Does no I/O.
 //!
-//! Each open file has a [`PatternDetector`], which sees all its reads. After
-//! [`SEQUENTIAL_BYTES_MIN`] bytes in a row, the detector opens a *window*: the number of bytes to
+//! Each open file has a [`ReadPatternDetector`], which sees all its reads. After
+//! [`READAHEAD_TRIGGER_BYTES`] bytes in a row, the detector opens a *window*: the number of bytes to
 //! fetch beyond the current read. The window doubles with each read that advances, up to the
 //! configured limit. A seek closes it. Advice from the program overrides the detection.
 //!
@@ -10,20 +10,20 @@
 //! it is too old, or when its memory is needed for another read.
 
 use bytes::Bytes;
-use ebb_dataplane_protocol::header::{FLAG_RANDOM, FLAG_SEQUENTIAL};
+use ebb_dataplane_protocol::header::{FLAG_RANDOM_READ, FLAG_SEQUENTIAL_READ};
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Instant;
 
 /// Maximum distance from the expected offset at which a read still counts as sequential. The kernel
 /// sends several reads of a sequential reader at once, and they arrive in any order.
-const REORDER_BYTES_MAX: u64 = 4 << 20;
+const READ_REORDER_TOLERANCE_BYTES: u64 = 4 << 20;
 /// Number of bytes that must be read sequentially before readahead starts.
-const SEQUENTIAL_BYTES_MIN: u64 = 256 << 10;
+const READAHEAD_TRIGGER_BYTES: u64 = 256 << 10;
 
 /// The access pattern that a reader has announced with [`crate::Advice`], if any.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Pattern {
+pub(crate) enum ReadPattern {
     /// The reader has given no advice, so the pattern is detected from its reads.
     #[default]
     Unknown,
@@ -39,8 +39,8 @@ pub(crate) enum Pattern {
 /// Detects whether the reads through one open file are sequential, and decides how far to read
 /// ahead.
 #[derive(Debug, Default)]
-pub(crate) struct PatternDetector {
-    pattern: Pattern,
+pub(crate) struct ReadPatternDetector {
+    pattern: ReadPattern,
     /// The offset at which the next sequential read is expected: the end offset of the furthest
     /// read since the last seek.
     next_offset: u64,
@@ -50,9 +50,9 @@ pub(crate) struct PatternDetector {
     readahead_bytes: u64,
 }
 
-impl PatternDetector {
+impl ReadPatternDetector {
     /// Creates a detector for a reader that has announced `pattern`.
-    pub(crate) fn of(pattern: Pattern) -> Self {
+    pub(crate) fn with_advised_pattern(pattern: ReadPattern) -> Self {
         Self { pattern, ..Self::default() }
     }
 
@@ -60,25 +60,33 @@ impl PatternDetector {
     /// sequential or random. 0: the node detects the pattern itself.
     pub(crate) fn read_hint_flags(&self) -> u16 {
         match self.pattern {
-            Pattern::Random => FLAG_RANDOM,
-            Pattern::Sequential | Pattern::CallerReadsAhead { to_end: true } => FLAG_SEQUENTIAL,
-            Pattern::Unknown if self.readahead_bytes > 0 => FLAG_SEQUENTIAL,
-            Pattern::Unknown | Pattern::CallerReadsAhead { to_end: false } => 0,
+            ReadPattern::Random => FLAG_RANDOM_READ,
+            ReadPattern::Sequential | ReadPattern::CallerReadsAhead { to_end: true } => {
+                FLAG_SEQUENTIAL_READ
+            }
+            ReadPattern::Unknown if self.readahead_bytes > 0 => FLAG_SEQUENTIAL_READ,
+            ReadPattern::Unknown | ReadPattern::CallerReadsAhead { to_end: false } => 0,
         }
     }
 
     /// Records a read. Returns how many bytes after its end should be read ahead.
-    pub(crate) fn observe(&mut self, offset: u64, len: u64, block: u64, window_max: u64) -> u64 {
+    pub(crate) fn update_readahead_window(
+        &mut self,
+        offset: u64,
+        len: u64,
+        block_bytes: u64,
+        window_max: u64,
+    ) -> u64 {
         match self.pattern {
-            Pattern::Unknown => {}
-            Pattern::Sequential => return window_max.max(block),
-            Pattern::Random | Pattern::CallerReadsAhead { .. } => return 0,
+            ReadPattern::Unknown => {}
+            ReadPattern::Sequential => return window_max.max(block_bytes),
+            ReadPattern::Random | ReadPattern::CallerReadsAhead { .. } => return 0,
         }
-        let near = offset <= self.next_offset.saturating_add(REORDER_BYTES_MAX)
-            && offset.saturating_add(REORDER_BYTES_MAX) >= self.next_offset;
+        let near = offset <= self.next_offset.saturating_add(READ_REORDER_TOLERANCE_BYTES)
+            && offset.saturating_add(READ_REORDER_TOLERANCE_BYTES) >= self.next_offset;
         let forward = offset + len > self.next_offset;
-        let contiguous =
-            offset == self.next_offset || (self.sequential_bytes >= SEQUENTIAL_BYTES_MIN && near);
+        let contiguous = offset == self.next_offset
+            || (self.sequential_bytes >= READAHEAD_TRIGGER_BYTES && near);
         if contiguous {
             self.sequential_bytes = self.sequential_bytes.saturating_add(len);
             if forward {
@@ -89,23 +97,23 @@ impl PatternDetector {
             self.readahead_bytes = 0;
             self.next_offset = offset + len;
         }
-        if self.sequential_bytes < SEQUENTIAL_BYTES_MIN {
+        if self.sequential_bytes < READAHEAD_TRIGGER_BYTES {
             return 0;
         }
         if forward {
             self.readahead_bytes =
-                (self.readahead_bytes * 2).clamp(2 * block, window_max.max(block));
+                (self.readahead_bytes * 2).clamp(2 * block_bytes, window_max.max(block_bytes));
         }
         self.readahead_bytes
     }
 }
 
 /// A readahead block, which may still be in flight.
-pub(crate) struct Block<F> {
+pub(crate) struct ReadaheadBlock<F> {
     /// The range of the file that the block covers.
     pub(crate) range: Range<u64>,
     /// Resolves to the bytes of that range.
-    pub(crate) fetch: F,
+    pub(crate) data_future: F,
     /// Bytes of the block that were not returned to a reader yet.
     unread_bytes: u64,
     created_at: Instant,
@@ -116,14 +124,14 @@ pub(crate) struct Block<F> {
 
 /// The readahead blocks of one file, keyed by their start offset.
 pub(crate) struct ReadaheadBlocks<F> {
-    entries: BTreeMap<u64, Block<F>>,
+    entries: BTreeMap<u64, ReadaheadBlock<F>>,
     /// Counts uses, to find the least recently used block.
-    use_counter: u64,
+    lru_clock: u64,
 }
 
 impl<F> Default for ReadaheadBlocks<F> {
     fn default() -> Self {
-        Self { entries: BTreeMap::new(), use_counter: 0 }
+        Self { entries: BTreeMap::new(), lru_clock: 0 }
     }
 }
 
@@ -139,15 +147,15 @@ impl<F: Clone> ReadaheadBlocks<F> {
         take: u64,
         oldest: Option<Instant>,
     ) -> (Option<F>, u64) {
-        self.use_counter += 1;
-        let use_counter = self.use_counter;
+        self.lru_clock += 1;
+        let use_counter = self.lru_clock;
         let Some(e) = self.entries.get_mut(&start) else { return (None, 0) };
         if e.range.end < end || oldest.is_some_and(|oldest| e.created_at < oldest) {
             return (None, self.remove_block(start));
         }
         e.last_use_tick = use_counter;
         e.unread_bytes = e.unread_bytes.saturating_sub(take);
-        let fetch = e.fetch.clone();
+        let fetch = e.data_future.clone();
         let freed = if e.unread_bytes == 0 { self.remove_block(start) } else { 0 };
         (Some(fetch), freed)
     }
@@ -156,22 +164,22 @@ impl<F: Clone> ReadaheadBlocks<F> {
         self.entries.contains_key(&start)
     }
 
-    pub(crate) fn insert(&mut self, range: Range<u64>, fetch: F, now: Instant) {
-        self.use_counter += 1;
+    pub(crate) fn insert(&mut self, range: Range<u64>, data_future: F, now: Instant) {
+        self.lru_clock += 1;
         let unread_bytes = range.end - range.start;
-        let last_use_tick = self.use_counter;
+        let last_use_tick = self.lru_clock;
         self.entries.insert(
             range.start,
-            Block { range, fetch, unread_bytes, created_at: now, last_use_tick },
+            ReadaheadBlock { range, data_future, unread_bytes, created_at: now, last_use_tick },
         );
     }
 
-    fn remove_block(&mut self, start: u64) -> u64 {
-        self.entries.remove(&start).map_or(0, |e| e.range.end - e.range.start)
+    fn remove_block(&mut self, start_offset: u64) -> u64 {
+        self.entries.remove(&start_offset).map_or(0, |e| e.range.end - e.range.start)
     }
 
     /// Drops blocks that overlap a written range. Returns the freed bytes.
-    pub(crate) fn invalidate(&mut self, start: u64, end: u64) -> u64 {
+    pub(crate) fn invalidate_range(&mut self, start: u64, end: u64) -> u64 {
         let hit: Vec<u64> = self
             .entries
             .range(..end)
@@ -189,14 +197,14 @@ impl<F: Clone> ReadaheadBlocks<F> {
     }
 
     /// Drops the block that was unused for the longest time. Returns the freed bytes, 0 if none.
-    pub(crate) fn evict_one(&mut self) -> u64 {
+    pub(crate) fn evict_least_recently_used(&mut self) -> u64 {
         let oldest = self.entries.iter().min_by_key(|(_, e)| e.last_use_tick).map(|(s, _)| *s);
         oldest.map_or(0, |s| self.remove_block(s))
     }
 
     /// Drops the readahead blocks that were created before `limit`. Returns the number of freed
     /// bytes.
-    pub(crate) fn expire(&mut self, limit: Instant) -> u64 {
+    pub(crate) fn evict_older_than(&mut self, limit: Instant) -> u64 {
         let old: Vec<u64> =
             self.entries.iter().filter(|(_, e)| e.created_at < limit).map(|(s, _)| *s).collect();
         old.into_iter().map(|s| self.remove_block(s)).sum()
@@ -236,9 +244,11 @@ mod tests {
                     offsets.swap(i, i + 1);
                 }
             }
-            let mut d = PatternDetector::default();
-            let windows: Vec<u64> =
-                offsets.iter().map(|o| d.observe(*o, 128 * 1024, MIB, 8 * MIB)).collect();
+            let mut d = ReadPatternDetector::default();
+            let windows: Vec<u64> = offsets
+                .iter()
+                .map(|o| d.update_readahead_window(*o, 128 * 1024, MIB, 8 * MIB))
+                .collect();
             assert!(windows[8..].iter().all(|w| *w > 0), "seed {seed}: {windows:?}");
             assert_eq!(windows.last(), Some(&(8 * MIB)), "seed {seed}");
         }
@@ -246,21 +256,21 @@ mod tests {
 
     #[test]
     fn advice_overrides_the_observed_read_pattern() {
-        let mut d = PatternDetector::of(Pattern::Sequential);
+        let mut d = ReadPatternDetector::with_advised_pattern(ReadPattern::Sequential);
         for at in [900 * MIB, 0, 77] {
-            assert_eq!(d.observe(at, 4096, MIB, 8 * MIB), 8 * MIB);
-            assert_eq!(d.read_hint_flags(), FLAG_SEQUENTIAL);
+            assert_eq!(d.update_readahead_window(at, 4096, MIB, 8 * MIB), 8 * MIB);
+            assert_eq!(d.read_hint_flags(), FLAG_SEQUENTIAL_READ);
         }
-        let mut d = PatternDetector::of(Pattern::Random);
+        let mut d = ReadPatternDetector::with_advised_pattern(ReadPattern::Random);
         for at in 0..100 {
-            assert_eq!(d.observe(at * MIB, MIB, MIB, 8 * MIB), 0);
-            assert_eq!(d.read_hint_flags(), FLAG_RANDOM);
+            assert_eq!(d.update_readahead_window(at * MIB, MIB, MIB, 8 * MIB), 0);
+            assert_eq!(d.read_hint_flags(), FLAG_RANDOM_READ);
         }
-        let mut d = PatternDetector::default();
-        assert_eq!((d.observe(0, 4096, MIB, 8 * MIB), d.read_hint_flags()), (0, 0));
-        d.observe(4096, MIB, MIB, 8 * MIB);
-        assert_eq!(d.read_hint_flags(), FLAG_SEQUENTIAL, "its reads are sequential");
-        d.observe(700 * MIB, 4096, MIB, 8 * MIB);
+        let mut d = ReadPatternDetector::default();
+        assert_eq!((d.update_readahead_window(0, 4096, MIB, 8 * MIB), d.read_hint_flags()), (0, 0));
+        d.update_readahead_window(4096, MIB, MIB, 8 * MIB);
+        assert_eq!(d.read_hint_flags(), FLAG_SEQUENTIAL_READ, "its reads are sequential");
+        d.update_readahead_window(700 * MIB, 4096, MIB, 8 * MIB);
         assert_eq!(d.read_hint_flags(), 0);
     }
 
@@ -268,10 +278,14 @@ mod tests {
     fn random_reads_never_read_ahead() {
         for seed in 0..100 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let mut d = PatternDetector::default();
+            let mut d = ReadPatternDetector::default();
             for _ in 0..1000 {
                 let at = rng.random_range(0..1u64 << 20) * 4096;
-                assert_eq!(d.observe(at, 4096, MIB, 8 * MIB), 0, "seed {seed} at {at}");
+                assert_eq!(
+                    d.update_readahead_window(at, 4096, MIB, 8 * MIB),
+                    0,
+                    "seed {seed} at {at}"
+                );
             }
         }
     }
@@ -291,7 +305,7 @@ mod tests {
                     }
                     2 => {
                         let at = start + rng.random_range(0..MIB);
-                        held -= blocks.invalidate(at, at + 1);
+                        held -= blocks.invalidate_range(at, at + 1);
                         assert!(!blocks.contains(start), "seed {seed}");
                     }
                     3 => {
@@ -299,7 +313,7 @@ mod tests {
                         held -= freed;
                         assert!(got.is_none_or(|s| s == start), "seed {seed}");
                     }
-                    _ => held -= blocks.evict_one(),
+                    _ => held -= blocks.evict_least_recently_used(),
                 }
             }
             assert_eq!(held, blocks.clear(), "seed {seed}");

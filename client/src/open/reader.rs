@@ -8,9 +8,9 @@
 use crate::Result;
 use crate::base::config::READAHEAD_AGE_MAX;
 use crate::base::error::ClientError;
-use crate::known::contents::Content;
-use crate::open::inode::{Fetch, InodeState, OpenInode};
-use crate::open::readahead::{PatternDetector, apply_buffered_writes};
+use crate::known::contents::CachedFileContent;
+use crate::open::inode::{InodeState, OpenInode, ReadaheadFuture};
+use crate::open::readahead::{ReadPatternDetector, apply_buffered_writes};
 use crate::open::transfer;
 use async_recursion::async_recursion as boxed;
 use bytes::{Bytes, BytesMut};
@@ -23,9 +23,9 @@ use std::time::Instant;
 use tokio::task::JoinHandle;
 
 /// A part of a read: a slice of a readahead block, or a range to request.
-enum ReadPart {
+enum ReadSegmentSource {
     Block {
-        fetch: Fetch,
+        fetch: ReadaheadFuture,
         skip: usize,
         len: usize,
     },
@@ -34,7 +34,7 @@ enum ReadPart {
     Request {
         start: u64,
         end: u64,
-        hint: u16,
+        hint_flags: u16,
     },
 }
 
@@ -50,13 +50,13 @@ impl OpenInode {
     /// Reads up to `len` bytes at `offset`; fewer only at the end of the file.
     pub(crate) async fn read(
         self: &Arc<Self>,
-        detector: &std::sync::Mutex<PatternDetector>,
+        detector: &std::sync::Mutex<ReadPatternDetector>,
         offset: u64,
         len: u64,
     ) -> Result<Bytes> {
-        self.shared.opens_since_last_read.store(0, Relaxed);
-        if let Some(content) = self.content() {
-            let size = content.version.size;
+        self.fs_state.opens_since_last_read.store(0, Relaxed);
+        if let Some(content) = self.current_cached_content() {
+            let size = content.file_attr.size;
             let (start, end) = (offset.min(size), offset.saturating_add(len).min(size));
             return match start < end {
                 true => Ok(self.read_whole(&content).await?.slice(start as usize..end as usize)),
@@ -65,29 +65,29 @@ impl OpenInode {
         }
         let (overlay, parts, start, end) = {
             let mut state = self.state();
-            if state.stale {
+            if state.is_stale {
                 return Err(ClientError::Stale);
             }
             let end = offset.saturating_add(len).min(state.size());
             if offset >= end {
                 return Ok(Bytes::new());
             }
-            let overlay = state.buffer.overlay(offset, end);
+            let overlay = state.buffer.buffered_data_in_range(offset, end);
             if let [(s, bytes)] = &overlay[..]
                 && *s == offset
                 && bytes.len() as u64 == end - offset
             {
                 return Ok(bytes.clone());
             }
-            let config = &self.shared.cluster.config;
-            let (block, window) = (config.read_block_bytes, config.read_window_bytes);
+            let config = &self.fs_state.cluster.config;
+            let (block, window) = (config.readahead_request_bytes, config.readahead_window_bytes);
             let mut detector = detector.lock().unwrap_or_else(PoisonError::into_inner);
-            let ahead = detector.observe(offset, end - offset, block, window);
-            let hint = detector.read_hint_flags();
+            let ahead = detector.update_readahead_window(offset, end - offset, block, window);
+            let hint_flags = detector.read_hint_flags();
             drop(detector);
             let parts = match ahead {
-                0 => plan_read_by_chunk(offset, end, hint),
-                ahead => self.plan_read_with_readahead(&mut state, offset, end, ahead, hint),
+                0 => split_read_by_chunk(offset, end, hint_flags),
+                ahead => self.plan_read_with_readahead(&mut state, offset, end, ahead, hint_flags),
             };
             (overlay, parts, offset, end)
         };
@@ -109,36 +109,42 @@ impl OpenInode {
 
     /// The cached bytes of a small file, if they are current, and this client has neither changed
     /// nor locked the file.
-    fn content(&self) -> Option<Content> {
+    fn current_cached_content(&self) -> Option<CachedFileContent> {
         let content = {
             let state = self.state();
-            let is_plain = !state.stale && state.changes == 0 && state.lock_epoch.is_none();
+            let is_plain = !state.is_stale
+                && state.local_change_count == 0
+                && state.session_epoch_of_file_locks.is_none();
             state
-                .content
+                .cached_content
                 .as_ref()
                 .filter(|c| is_plain && c.matches_version(state.last_known_attr()))?
                 .clone()
         };
-        self.shared.cluster.leased.is_current(&content).then_some(content)
+        self.fs_state.cluster.metadata_cache.is_current(&content).then_some(content)
     }
 
     /// The bytes of a cached small file. Fetches them if no other task has.
     #[boxed]
-    async fn read_whole(&self, content: &Content) -> Result<Bytes> {
+    async fn read_whole(&self, content: &CachedFileContent) -> Result<Bytes> {
         let mut bytes = content.bytes.lock().await;
         if let Some(bytes) = &*bytes {
             return Ok(bytes.clone());
         }
-        let read = transfer::read(self, 0, content.version.size, 0).await?;
+        let read = transfer::read_chunk_range(self, 0, content.file_attr.size, 0).await?;
         // The bytes are copied, so that the cache doesn't pin the reply's larger buffer: the reply
         // has whole blocks, and may share its buffer with other replies.
         Ok(bytes.insert(Bytes::copy_from_slice(&read)).clone())
     }
 
-    async fn fetch(&self, part: ReadPart) -> Result<Bytes> {
+    async fn fetch(&self, part: ReadSegmentSource) -> Result<Bytes> {
         match part {
-            ReadPart::Request { start, end, hint } => transfer::read(self, start, end, hint).await,
-            ReadPart::Block { fetch, skip, len } => Ok(fetch.await?.slice(skip..skip + len)),
+            ReadSegmentSource::Request { start, end, hint_flags } => {
+                transfer::read_chunk_range(self, start, end, hint_flags).await
+            }
+            ReadSegmentSource::Block { fetch, skip, len } => {
+                Ok(fetch.await?.slice(skip..skip + len))
+            }
         }
     }
 
@@ -150,10 +156,10 @@ impl OpenInode {
         offset: u64,
         end: u64,
         ahead: u64,
-        hint: u16,
-    ) -> Vec<ReadPart> {
-        let config = &self.shared.cluster.config;
-        let block = config.read_block_bytes;
+        hint_flags: u16,
+    ) -> Vec<ReadSegmentSource> {
+        let config = &self.fs_state.cluster.config;
+        let block = config.readahead_request_bytes;
         let size = state.size();
         let oldest = Instant::now().checked_sub(READAHEAD_AGE_MAX);
         let mut parts = Vec::new();
@@ -161,27 +167,27 @@ impl OpenInode {
         while at < end {
             let first = at / block * block;
             let upto = end.min(first + block);
-            let (mut found, freed) = state.blocks.get(first, upto, upto - at, oldest);
-            self.shared.read_budget.give(freed as usize);
-            if found.is_none() && self.start_block_fetch(state, first, size, true, hint) {
-                let (begun, freed) = state.blocks.get(first, upto, upto - at, None);
-                self.shared.read_budget.give(freed as usize);
+            let (mut found, freed) = state.readahead_blocks.get(first, upto, upto - at, oldest);
+            self.fs_state.read_budget.release(freed as usize);
+            if found.is_none() && self.start_block_fetch(state, first, size, true, hint_flags) {
+                let (begun, freed) = state.readahead_blocks.get(first, upto, upto - at, None);
+                self.fs_state.read_budget.release(freed as usize);
                 found = begun;
             }
             parts.push(match found {
-                Some(fetch) => ReadPart::Block {
+                Some(fetch) => ReadSegmentSource::Block {
                     fetch,
                     skip: (at - first) as usize,
                     len: (upto - at) as usize,
                 },
-                None => ReadPart::Request { start: at, end: upto, hint },
+                None => ReadSegmentSource::Request { start: at, end: upto, hint_flags },
             });
             at = upto;
         }
         let mut next = end.div_ceil(block) * block;
         while next < size && next < end + ahead {
-            if !state.blocks.contains(next)
-                && !self.start_block_fetch(state, next, size, false, hint)
+            if !state.readahead_blocks.contains(next)
+                && !self.start_block_fetch(state, next, size, false, hint_flags)
             {
                 break;
             }
@@ -199,28 +205,29 @@ impl OpenInode {
         first: u64,
         size: u64,
         demanded: bool,
-        hint: u16,
+        hint_flags: u16,
     ) -> bool {
-        let end = size.min(first + self.shared.cluster.config.read_block_bytes);
+        let end = size.min(first + self.fs_state.cluster.config.readahead_request_bytes);
         if end <= first {
             return false;
         }
         let len = (end - first) as usize;
-        while !self.shared.read_budget.try_take(len) {
-            let freed = if demanded { state.blocks.evict_one() } else { 0 };
+        while !self.fs_state.read_budget.try_reserve(len) {
+            let freed =
+                if demanded { state.readahead_blocks.evict_least_recently_used() } else { 0 };
             if freed == 0 {
                 return false;
             }
-            self.shared.read_budget.give(freed as usize);
+            self.fs_state.read_budget.release(freed as usize);
         }
         // The task must not keep the inode alive, because the inode owns the task.
         let weak = Arc::downgrade(self);
-        let task = self.shared.runtime.spawn(async move {
+        let task = self.fs_state.runtime.spawn(async move {
             let inode = weak.upgrade().ok_or(ClientError::BadHandle)?;
-            transfer::read(&inode, first, end, hint).await
+            transfer::read_chunk_range(&inode, first, end, hint_flags).await
         });
         let mut task = AbortOnDrop(task);
-        let fetch: Fetch = async move {
+        let fetch: ReadaheadFuture = async move {
             match (&mut task.0).await {
                 Ok(result) => result,
                 Err(e) => Err(ClientError::Metadata(format!("a readahead task failed: {e}"))),
@@ -228,18 +235,18 @@ impl OpenInode {
         }
         .boxed()
         .shared();
-        state.blocks.insert(first..end, fetch, Instant::now());
+        state.readahead_blocks.insert(first..end, fetch, Instant::now());
         true
     }
 }
 
 /// Splits the byte range `offset..end` into one read request for each chunk that it touches.
-fn plan_read_by_chunk(offset: u64, end: u64, hint: u16) -> Vec<ReadPart> {
+fn split_read_by_chunk(offset: u64, end: u64, hint_flags: u16) -> Vec<ReadSegmentSource> {
     let mut parts = Vec::new();
     let mut start = offset;
     while start < end {
-        let upto = end.min(ChunkIndex::of_offset(start).start() + u64::from(CHUNK_BYTES));
-        parts.push(ReadPart::Request { start, end: upto, hint });
+        let upto = end.min(ChunkIndex::of_offset(start).start_offset() + u64::from(CHUNK_BYTES));
+        parts.push(ReadSegmentSource::Request { start, end: upto, hint_flags });
         start = upto;
     }
     parts
@@ -254,8 +261,8 @@ mod tests {
         let chunk = u64::from(CHUNK_BYTES);
         for (a, b) in [(0, 1), (0, chunk), (chunk - 1, chunk + 1), (5, 3 * chunk + 7)] {
             let mut at = a;
-            for part in plan_read_by_chunk(a, b, 0) {
-                let ReadPart::Request { start, end, .. } = part else { panic!("asked") };
+            for part in split_read_by_chunk(a, b, 0) {
+                let ReadSegmentSource::Request { start, end, .. } = part else { panic!("asked") };
                 assert_eq!(start, at);
                 assert_eq!(start / chunk, (end - 1) / chunk);
                 at = end;

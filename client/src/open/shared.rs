@@ -6,11 +6,11 @@ use crate::base::budget::MemoryBudget;
 use crate::base::config::READAHEAD_AGE_MAX;
 use crate::base::error::ClientError;
 use crate::connection::cluster::{self};
-use crate::known::leased::{InvalidationCause, OpenFiles};
+use crate::known::leased::{CacheInvalidationCause, OpenFileTable};
 use crate::open::file::{FileHandle, OpenFile};
-use crate::open::inode::{OpenInode, SessionHandle};
-use crate::open::owners::Locks;
-use crate::open::refresh::RefreshShared;
+use crate::open::inode::{OpenInode, RemoteFileHandle};
+use crate::open::owners::FileLockTracker;
+use crate::open::refresh::OpenFileRefresher;
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_metaplane_protocol::attr::Attr;
@@ -35,8 +35,8 @@ fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 /// The state that all clones of a file system share.
-pub(crate) struct Shared {
-    pub(crate) cluster: Arc<cluster::Shared>,
+pub(crate) struct FileSystemState {
+    pub(crate) cluster: Arc<cluster::ClusterClientState>,
     pub(crate) runtime: Handle,
     pub(crate) write_budget: MemoryBudget,
     pub(crate) read_budget: MemoryBudget,
@@ -44,99 +44,101 @@ pub(crate) struct Shared {
     /// [`crate::Advice::WillNeed`].
     pub(crate) prefetch_permits: Arc<Semaphore>,
     /// Limits the number of write requests in flight to data nodes.
-    pub(crate) window: Semaphore,
-    inodes: Mutex<HashMap<InodeId, Arc<OpenInode>>>,
-    files: Mutex<HashMap<u64, Arc<OpenFile>>>,
+    pub(crate) write_request_permits: Semaphore,
+    open_inodes: Mutex<HashMap<InodeId, Arc<OpenInode>>>,
+    open_files_by_handle: Mutex<HashMap<u64, Arc<OpenFile>>>,
     /// The next number for an open file or an open inode.
-    next_number: AtomicU64,
+    next_handle_or_journal_key: AtomicU64,
     /// The first handle number of this process. Files with lower numbers were opened by earlier
     /// server processes of the mount.
-    pub(crate) first_number: u64,
+    pub(crate) first_file_handle: u64,
     /// Handles that were closed here, but not yet released at the metadata plane. The maintenance
     /// task sends them in one request; they are sent earlier if there are many.
-    pending_releases: Mutex<Vec<SessionHandle>>,
+    handles_to_release: Mutex<Vec<RemoteFileHandle>>,
     /// Number of opens for reading since the last read. If it is high, the kernel serves the reads
     /// from its page cache, and prefetching is useless.
     pub(crate) opens_since_last_read: AtomicU32,
-    pub(crate) locks: Locks,
-    pub(crate) refreshes: RefreshShared,
+    pub(crate) locks: FileLockTracker,
+    pub(crate) refresher: OpenFileRefresher,
     /// One mutex for each file, so that only one task at a time acquires or returns the right to
     /// append to that file.
-    append_claim_locks: Mutex<HashMap<InodeId, Arc<tokio::sync::Mutex<()>>>>,
+    append_mutexes_by_inode: Mutex<HashMap<InodeId, Arc<tokio::sync::Mutex<()>>>>,
     /// When this client last removed or replaced a name. Link counts that were fetched before that
     /// time may be too high.
-    last_name_removed_at: Mutex<Option<Instant>>,
+    last_local_unlink_at: Mutex<Option<Instant>>,
 }
 
 pub(crate) fn missing_attr_error() -> ClientError {
     ClientError::Metadata("no attributes in the reply".into())
 }
 
-impl Shared {
+impl FileSystemState {
     /// Creates the shared state of a file system, and starts its maintenance task on the current
     /// runtime.
-    pub(crate) fn new(cluster: &Arc<cluster::Shared>) -> Arc<Self> {
+    pub(crate) fn new(cluster: &Arc<cluster::ClusterClientState>) -> Arc<Self> {
         let config = &cluster.config;
-        let first_number = crate::journal::sequence::first_number() << 1;
+        let first_number = crate::journal::sequence::first_id_from_boot_clock() << 1;
         let shared = Arc::new(Self {
             runtime: Handle::current(),
             write_budget: MemoryBudget::new(config.write_buffer_bytes),
             read_budget: MemoryBudget::new(config.read_cache_bytes),
             prefetch_permits: Arc::new(Semaphore::new(CONCURRENT_PREFETCH_RANGES_MAX)),
-            window: Semaphore::new(config.write_window.max(1)),
-            inodes: Mutex::default(),
-            files: Mutex::default(),
-            next_number: AtomicU64::new(first_number),
-            first_number,
-            pending_releases: Mutex::default(),
+            write_request_permits: Semaphore::new(config.writes_in_flight_max.max(1)),
+            open_inodes: Mutex::default(),
+            open_files_by_handle: Mutex::default(),
+            next_handle_or_journal_key: AtomicU64::new(first_number),
+            first_file_handle: first_number,
+            handles_to_release: Mutex::default(),
             opens_since_last_read: AtomicU32::new(0),
-            locks: Locks::default(),
-            refreshes: RefreshShared::default(),
-            append_claim_locks: Mutex::default(),
-            last_name_removed_at: Mutex::default(),
+            locks: FileLockTracker::default(),
+            refresher: OpenFileRefresher::default(),
+            append_mutexes_by_inode: Mutex::default(),
+            last_local_unlink_at: Mutex::default(),
             cluster: Arc::clone(cluster),
         });
         tokio::spawn(run_maintenance(Arc::downgrade(&shared)));
         let files = Arc::downgrade(&shared);
-        cluster.leased.on_invalidation(Box::new(move |inodes, why| {
+        cluster.metadata_cache.on_invalidation(Box::new(move |inodes, why| {
             let shared = files.upgrade()?;
-            if why == InvalidationCause::Others {
+            if why == CacheInvalidationCause::Others {
                 for open in inodes.iter().filter_map(|inode| shared.inode(*inode)) {
                     open.state().is_attr_outdated = true;
                 }
             }
             None
         }));
-        cluster.leased.add_open_files(Arc::downgrade(&shared) as Weak<dyn OpenFiles>);
+        cluster
+            .metadata_cache
+            .add_open_file_table(Arc::downgrade(&shared) as Weak<dyn OpenFileTable>);
         shared
     }
 
     /// Allocates a number for an open file or an open inode, which no earlier server process has
     /// used. The number is even, because a handle's lowest bit marks a writer.
-    pub(crate) fn next_open_number(&self) -> u64 {
-        self.next_number.fetch_add(2, Ordering::Relaxed)
+    pub(crate) fn allocate_handle_or_journal_key(&self) -> u64 {
+        self.next_handle_or_journal_key.fetch_add(2, Ordering::Relaxed)
     }
 
-    pub(crate) fn new_file(&self, write: bool) -> FileHandle {
-        FileHandle(self.next_open_number() | u64::from(write))
+    pub(crate) fn allocate_file_handle(&self, write: bool) -> FileHandle {
+        FileHandle(self.allocate_handle_or_journal_key() | u64::from(write))
     }
 
-    pub(crate) fn inodes(&self) -> MutexGuard<'_, HashMap<InodeId, Arc<OpenInode>>> {
-        lock(&self.inodes)
+    pub(crate) fn open_inodes(&self) -> MutexGuard<'_, HashMap<InodeId, Arc<OpenInode>>> {
+        lock(&self.open_inodes)
     }
 
-    pub(crate) fn files(&self) -> MutexGuard<'_, HashMap<u64, Arc<OpenFile>>> {
-        lock(&self.files)
+    pub(crate) fn open_files_by_handle(&self) -> MutexGuard<'_, HashMap<u64, Arc<OpenFile>>> {
+        lock(&self.open_files_by_handle)
     }
 
     pub(crate) fn inode(&self, id: InodeId) -> Option<Arc<OpenInode>> {
-        self.inodes().get(&id).cloned()
+        self.open_inodes().get(&id).cloned()
     }
 
     /// The mutex that a task holds while it acquires or returns the right to append to the file
     /// `id`.
-    pub(crate) fn append_claim_lock(&self, id: InodeId) -> Arc<tokio::sync::Mutex<()>> {
-        let mut append_claim_locks = lock(&self.append_claim_locks);
+    pub(crate) fn append_mutex(&self, id: InodeId) -> Arc<tokio::sync::Mutex<()>> {
+        let mut append_claim_locks = lock(&self.append_mutexes_by_inode);
         // Removes locks that no task uses.
         append_claim_locks.retain(|other, mutex| *other == id || Arc::strong_count(mutex) > 1);
         Arc::clone(append_claim_locks.entry(id).or_default())
@@ -149,7 +151,7 @@ impl Shared {
             None => attr,
             Some(open) => {
                 let mut state = open.state();
-                if state.lineage != attr.lineage {
+                if state.object_lineage != attr.object_lineage {
                     return attr;
                 }
                 state.update_attr(&attr);
@@ -170,35 +172,37 @@ impl Shared {
     }
 
     /// Whether this client has removed no name since `seen`.
-    pub(crate) fn no_name_removed_since(&self, seen: Instant) -> bool {
-        lock(&self.last_name_removed_at).is_none_or(|went| went < seen)
+    pub(crate) fn is_after_last_local_unlink(&self, instant: Instant) -> bool {
+        lock(&self.last_local_unlink_at).is_none_or(|unlinked_at| unlinked_at < instant)
     }
 
     /// Records that a name was removed or replaced, or may have been.
-    pub(crate) fn note_name_removed(&self) {
-        *lock(&self.last_name_removed_at) = Some(Instant::now());
+    pub(crate) fn record_local_unlink(&self) {
+        *lock(&self.last_local_unlink_at) = Some(Instant::now());
     }
 
     /// Sends an operation whose reply has the attributes of an inode.
-    pub(crate) async fn mutate_for_attr(&self, op: Op) -> Result<Attr> {
-        match self.cluster.mutate(op, None).await?.0 {
+    pub(crate) async fn mutate_returning_attr(&self, op: Op) -> Result<Attr> {
+        match self.cluster.mutate_metadata(op, None).await?.0 {
             OpReply::Attr(attr) => Ok(self.merge_attr(attr)),
-            OpReply::WriteThrough(attr) => self.cluster.store(attr.inode).await.map(|()| attr),
+            OpReply::WriteThrough(attr) => {
+                self.cluster.flush_to_s3_and_wait(attr.inode).await.map(|()| attr)
+            }
             _ => Err(missing_attr_error()),
         }
     }
 
-    pub(crate) async fn op(&self, op: Op) -> Result<()> {
-        self.cluster.mutate(op, None).await.map(|_| ())
+    pub(crate) async fn op(&self, mutate_discarding_reply: Op) -> Result<()> {
+        self.cluster.mutate_metadata(mutate_discarding_reply, None).await.map(|_| ())
     }
 
     /// Sends all buffered writes of all files, because a writer waits for buffer space.
     pub(crate) fn send_all_buffers(&self) {
-        let open: Vec<_> = self.inodes().values().cloned().collect();
+        let open: Vec<_> = self.open_inodes().values().cloned().collect();
         for inode in open {
             let ready = {
                 let mut state = inode.state();
-                state.buffer.mark_all_due();
+                state.buffer.force_send_all_segments();
                 state.buffer.take_sendable_segments()
             };
             inode.send_segments(ready);
@@ -207,24 +211,24 @@ impl Shared {
 
     /// Queues a closed handle for release at the metadata plane, in a later request with others.
     /// The handle must have nothing left to commit.
-    pub(crate) fn queue_release(self: &Arc<Self>, remote: SessionHandle) {
+    pub(crate) fn queue_handle_release(self: &Arc<Self>, remote: RemoteFileHandle) {
         let many = {
-            let mut pending_releases = lock(&self.pending_releases);
+            let mut pending_releases = lock(&self.handles_to_release);
             pending_releases.push(remote);
             pending_releases.len() >= HANDLES_PER_RELEASE_MAX / 2
         };
         if many {
-            self.send_releases();
+            self.send_handle_releases();
         }
     }
 
     /// Sends closed handles to the metadata plane. Handles of an expired session are already gone;
     /// handles that can't be sent end with the session.
-    fn send_releases(self: &Arc<Self>) {
-        let closed = std::mem::take(&mut *lock(&self.pending_releases));
-        let (_, epoch) = self.cluster.session.current();
+    fn send_handle_releases(self: &Arc<Self>) {
+        let closed = std::mem::take(&mut *lock(&self.handles_to_release));
+        let (_, epoch) = self.cluster.session.id_and_epoch();
         let handles: Vec<_> =
-            closed.iter().filter(|r| r.epoch == epoch).map(|r| r.handle).collect();
+            closed.iter().filter(|r| r.session_epoch == epoch).map(|r| r.handle).collect();
         if handles.is_empty() {
             return;
         }
@@ -232,7 +236,7 @@ impl Shared {
         self.runtime.spawn(async move {
             for part in handles.chunks(HANDLES_PER_RELEASE_MAX) {
                 let op = Op::Release { handles: part.to_vec() };
-                if let Err(e) = shared.cluster.mutate(op, Some(epoch)).await {
+                if let Err(e) = shared.cluster.mutate_metadata(op, Some(epoch)).await {
                     tracing::debug!(error = %e, "closed handles stay at the metadata plane until the session ends");
                 }
             }
@@ -242,34 +246,34 @@ impl Shared {
 
 /// The file system's periodic task. It sends and commits writes that were buffered for too long,
 /// drops old readahead data, and checks open files for changes by other clients.
-async fn run_maintenance(shared: Weak<Shared>) {
+async fn run_maintenance(shared: Weak<FileSystemState>) {
     let mut ticks = tokio::time::interval(MAINTENANCE_INTERVAL);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;
         let Some(shared) = shared.upgrade() else { return };
-        shared.send_releases();
+        shared.send_handle_releases();
         shared.refresh_open_files();
         shared.cluster.journal.as_ref().inspect(|journal| journal.free_idle_pages());
-        let open: Vec<_> = shared.inodes().values().cloned().collect();
+        let open: Vec<_> = shared.open_inodes().values().cloned().collect();
         let config = &shared.cluster.config;
         for inode in open {
-            let (commit_due, ready) = match Instant::now().checked_sub(config.write_age_max) {
+            let (commit_due, ready) = match Instant::now().checked_sub(config.write_back_delay) {
                 None => (false, Vec::new()),
                 Some(limit) => {
                     let mut state = inode.state();
-                    let due = state.buffer.mark_all_due_if_older(limit);
+                    let due = state.buffer.force_send_all_if_any_older(limit);
                     let ready =
                         if due { state.buffer.take_sendable_segments() } else { Vec::new() };
-                    (state.uncommitted_since.is_some_and(|since| since <= limit), ready)
+                    (state.oldest_uncommitted_change_at.is_some_and(|since| since <= limit), ready)
                 }
             };
             inode.send_segments(ready);
-            shared.return_append_claim_if_due(&inode, MAINTENANCE_INTERVAL);
+            shared.release_append_lock_if_due(&inode, MAINTENANCE_INTERVAL);
             if let Some(limit) = Instant::now().checked_sub(READAHEAD_AGE_MAX) {
-                inode.state().content.take_if(|content| content.since < limit);
-                let freed = inode.state().blocks.expire(limit);
-                shared.read_budget.give(freed as usize);
+                inode.state().cached_content.take_if(|content| content.created_at < limit);
+                let freed = inode.state().readahead_blocks.evict_older_than(limit);
+                shared.read_budget.release(freed as usize);
             }
             // If a commit is running, none is started: that commit includes the old changes. If it
             // fails, the next tick tries again.
@@ -278,8 +282,9 @@ async fn run_maintenance(shared: Weak<Shared>) {
                 tokio::spawn(async move {
                     // Waits briefly for buffered writes, so that the commit includes them. Readers
                     // on other clients learn only of committed writes.
-                    let _ = tokio::time::timeout(MAINTENANCE_INTERVAL, inode.drain()).await;
-                    if let Err(e) = inode.commit().await {
+                    let _ = tokio::time::timeout(MAINTENANCE_INTERVAL, inode.drain_write_buffer())
+                        .await;
+                    if let Err(e) = inode.commit_size_and_attrs().await {
                         tracing::warn!(inode = inode.id.0, error = %e, "commit failed");
                     }
                 });
@@ -288,19 +293,19 @@ async fn run_maintenance(shared: Weak<Shared>) {
     }
 }
 
-impl OpenFiles for Shared {
-    fn recall_open_leases(
+impl OpenFileTable for FileSystemState {
+    fn return_recalled_open_leases(
         self: Arc<Self>,
-        wanted: &HashSet<InodeId>,
+        recalled: &HashSet<InodeId>,
         epoch: u64,
     ) -> BoxFuture<'_, Result<()>> {
-        Box::pin(async move { self.return_open_leases(wanted, epoch).await })
+        Box::pin(async move { self.return_open_leases(recalled, epoch).await })
     }
 
-    fn acquire_handles(self: Arc<Self>, file: InodeId) -> BoxFuture<'static, Result<()>> {
+    fn acquire_remote_handles(self: Arc<Self>, file: InodeId) -> BoxFuture<'static, Result<()>> {
         Box::pin(async move {
             let Some(open) = self.inode(file) else { return Ok(()) };
-            open.take_handles(self.cluster.deadline()).await
+            open.acquire_remote_handles(self.cluster.new_call_deadline()).await
         })
     }
 }

@@ -1,11 +1,11 @@
 //! Maps each status of a data node to what the client does next (PROTOCOL §2–6).
 
-use ebb_dataplane_protocol::Status;
+use ebb_dataplane_protocol::ReplyStatus;
 use std::time::Duration;
 
 /// What to do after a data request whose reply was not `Ok`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Action {
+pub(crate) enum RetryAction {
     /// Send the grant to the data node's core, which doesn't have it, and then send the request
     /// again.
     Present,
@@ -37,44 +37,47 @@ pub(crate) enum Action {
 }
 
 /// Pause before a retry, if the data node's reply doesn't ask for a particular pause.
-const RETRY_PAUSE_DEFAULT: Duration = Duration::from_millis(20);
+const RETRY_DELAY_DEFAULT: Duration = Duration::from_millis(20);
 /// Maximum pause before a retry, even if the data node asks for a longer pause.
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
-fn pause(retry_after_ms: u32) -> Duration {
+fn retry_delay(retry_after_ms: u32) -> Duration {
     match retry_after_ms {
-        0 => RETRY_PAUSE_DEFAULT,
-        ms => Duration::from_millis(ms.into()).min(RETRY_PAUSE_MAX),
+        0 => RETRY_DELAY_DEFAULT,
+        ms => Duration::from_millis(ms.into()).min(RETRY_DELAY_MAX),
     }
 }
 
 /// Returns the action for a status, or `None` for `Ok`.
-pub(crate) fn action(status: Status, retry_after_ms: u32) -> Option<Action> {
+pub(crate) fn retry_action_for_status(
+    status: ReplyStatus,
+    retry_after_ms: u32,
+) -> Option<RetryAction> {
     Some(match status {
-        Status::Ok => return None,
-        Status::NeedGrant => Action::Present,
-        Status::StaleLayout | Status::StaleGeneration => Action::Regrant,
-        Status::StaleEpoch => Action::MapAndRegrant,
-        Status::NoLease => Action::WaitThenMap(pause(retry_after_ms)),
-        Status::Frozen => Action::WaitThenMap(pause(retry_after_ms)),
-        Status::Busy => Action::Wait(pause(retry_after_ms)),
-        Status::S3Unavailable => Action::Wait(pause(retry_after_ms.max(250))),
-        Status::NoSpace => Action::WaitForSpace(pause(retry_after_ms.max(100))),
-        Status::BackingChanged => Action::BackingChanged,
-        Status::S3Refused => {
-            Action::Refused("S3 refuses to read the file's object; `ebb status` has its answer")
+        ReplyStatus::Ok => return None,
+        ReplyStatus::NeedGrant => RetryAction::Present,
+        ReplyStatus::StaleLayout | ReplyStatus::StaleGeneration => RetryAction::Regrant,
+        ReplyStatus::StaleEpoch => RetryAction::MapAndRegrant,
+        ReplyStatus::NoLease => RetryAction::WaitThenMap(retry_delay(retry_after_ms)),
+        ReplyStatus::Frozen => RetryAction::WaitThenMap(retry_delay(retry_after_ms)),
+        ReplyStatus::Busy => RetryAction::Wait(retry_delay(retry_after_ms)),
+        ReplyStatus::S3Unavailable => RetryAction::Wait(retry_delay(retry_after_ms.max(250))),
+        ReplyStatus::NoSpace => RetryAction::WaitForSpace(retry_delay(retry_after_ms.max(100))),
+        ReplyStatus::BackingChanged => RetryAction::BackingChanged,
+        ReplyStatus::S3Refused => RetryAction::Refused(
+            "S3 refuses to read the file's object; `ebb status` has its answer",
+        ),
+        ReplyStatus::Archived => {
+            RetryAction::Refused("the file's object is archived: restore it with an S3 tool")
         }
-        Status::Archived => {
-            Action::Refused("the file's object is archived: restore it with an S3 tool")
-        }
-        Status::Corrupt => Action::SendAgain,
-        Status::Superseded => Action::Reconnect,
-        Status::Forbidden | Status::Internal => Action::RetryLimited,
-        Status::Io
-        | Status::BadRequest
-        | Status::NotLeader
-        | Status::Answered
-        | Status::NotHere => Action::Fail,
+        ReplyStatus::Corrupt => RetryAction::SendAgain,
+        ReplyStatus::Superseded => RetryAction::Reconnect,
+        ReplyStatus::Forbidden | ReplyStatus::Internal => RetryAction::RetryLimited,
+        ReplyStatus::Io
+        | ReplyStatus::BadRequest
+        | ReplyStatus::NotLeader
+        | ReplyStatus::Answered
+        | ReplyStatus::NotHere => RetryAction::Fail,
     })
 }
 
@@ -85,20 +88,27 @@ mod tests {
     #[test]
     fn only_ok_is_success_and_every_other_status_has_an_action() {
         for number in 0..64 {
-            let Some(status) = Status::from_u16(number) else { continue };
-            assert_eq!(action(status, 0).is_none(), status == Status::Ok, "{status:?}");
+            let Some(status) = ReplyStatus::from_u16(number) else { continue };
+            assert_eq!(
+                retry_action_for_status(status, 0).is_none(),
+                status == ReplyStatus::Ok,
+                "{status:?}"
+            );
         }
     }
 
     #[test]
     fn pauses_are_bounded_for_any_hint_of_the_server() {
-        for status in [Status::Busy, Status::Frozen, Status::NoLease, Status::NoSpace] {
-            let Some(Action::Wait(d) | Action::WaitThenMap(d) | Action::WaitForSpace(d)) =
-                action(status, u32::MAX)
+        for status in
+            [ReplyStatus::Busy, ReplyStatus::Frozen, ReplyStatus::NoLease, ReplyStatus::NoSpace]
+        {
+            let Some(
+                RetryAction::Wait(d) | RetryAction::WaitThenMap(d) | RetryAction::WaitForSpace(d),
+            ) = retry_action_for_status(status, u32::MAX)
             else {
                 panic!("{status:?} waits");
             };
-            assert!(d <= RETRY_PAUSE_MAX && !d.is_zero());
+            assert!(d <= RETRY_DELAY_MAX && !d.is_zero());
         }
     }
 }

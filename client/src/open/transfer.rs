@@ -10,19 +10,21 @@
 use crate::Result;
 use crate::base::config::{BULK_CONNECTIONS_PER_CORE, NO_SPACE_TIMEOUT, REQUEST_TIMEOUT};
 use crate::base::error::ClientError;
-use crate::connection::cluster::Shared;
-use crate::connection::pool::{Address, Link};
-use crate::open::grant::GrantState;
+use crate::connection::cluster::ClusterClientState;
+use crate::connection::pool::{DataNodeConnection, DataNodeCoreAddress};
+use crate::open::grant::CachedAccessGrant;
 use crate::open::inode::OpenInode;
-use crate::open::status::{Action, action};
+use crate::open::status::{RetryAction, retry_action_for_status};
 use async_recursion::async_recursion as boxed;
 use bytes::{Bytes, BytesMut};
-use ebb_dataplane_protocol::checksum::piece_checksums;
-use ebb_dataplane_protocol::data::{DataContext, WriteReply, decode_checksums, encode_checksums};
-use ebb_dataplane_protocol::header::{FLAG_JOB, FLAG_PREFETCH};
+use ebb_dataplane_protocol::checksum::per_block_checksums;
+use ebb_dataplane_protocol::data::{
+    DataRequestContext, WriteReply, decode_checksums, encode_checksums,
+};
+use ebb_dataplane_protocol::header::{FLAG_PREFETCH, FLAG_WRITE_TO_JOB_FILE};
 use ebb_dataplane_protocol::{
     BLOCK_BYTES, CHUNK_BYTES, ChunkIndex, ClusterMap, CoreRef, Generation, Header, Opcode, PgEntry,
-    PgEpoch, PgId, RequestId, Sequence, Status, crc32c,
+    PgEpoch, PgId, ReplyStatus, RequestId, Sequence, crc32c,
 };
 use ebb_metaplane_protocol::{FsError, Query, QueryReply};
 use ebb_rpc::awake::Instant;
@@ -36,76 +38,87 @@ use tracing::Instrument;
 const SMALL_READ_BYTES: u64 = 64 << 10;
 /// The index, among the connections to one core of a data node, of the connection that is reserved
 /// for small reads.
-pub(crate) const SMALL_READ_LANE: u32 = BULK_CONNECTIONS_PER_CORE;
+pub(crate) const SMALL_READ_CONNECTION_INDEX: u32 = BULK_CONNECTIONS_PER_CORE;
 /// Maximum number of attempts of a request that gets `BackingChanged`, `Forbidden`, `Internal` or
 /// `Corrupt`. Then the request fails with EIO.
 const RETRIES_MAX: u32 = 6;
 /// The first pause before a retry after a lost connection. Each further pause is twice as long, up
 /// to the maximum below.
-const RETRY_PAUSE_MIN: Duration = Duration::from_millis(10);
-const RETRY_PAUSE_MAX: Duration = Duration::from_millis(500);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
+const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
 /// Maximum pause between retries while the cluster starts data nodes from zero. It can be short,
 /// because all waiting requests of a client share one request for the cluster map.
-const NODE_START_PAUSE_MAX: Duration = Duration::from_millis(50);
+const SCALE_FROM_ZERO_RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
 /// After this time without a reply, the client checks the cluster map. A data node that hangs keeps
 /// its connections open, and another node may have taken over its placement groups.
-const MAP_CHECK_AFTER: Duration = Duration::from_secs(1);
+const PRIMARY_CHANGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which a write that waits for space checks whether flushes make progress.
-const SPACE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const FLUSH_PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads `start..end`, which lies in one chunk. The result has exactly that length, and its
 /// checksums were compared. `hint`: header flags that tell the node of the reads that will follow.
-pub(crate) async fn read(inode: &OpenInode, start: u64, end: u64, hint: u16) -> Result<Bytes> {
-    let mut t = Transfer::new(inode, start, end, None);
-    t.flags = hint;
+pub(crate) async fn read_chunk_range(
+    inode: &OpenInode,
+    start: u64,
+    end: u64,
+    hint_flags: u16,
+) -> Result<Bytes> {
+    let mut t = ChunkTransfer::new(inode, start, end, None);
+    t.header_flags = hint_flags;
     loop {
-        tracing::debug!(target: RequestId::LOG, request = %t.id(), inode = inode.id.0, start, end, "reading");
-        let (frame, _) = t.run().await?;
+        tracing::debug!(target: RequestId::LOG_TARGET, request = %t.id(), inode = inode.id.0, start, end, "reading");
+        let (frame, _) = t.send_with_retries().await?;
         match verify_read_reply(&frame, start, end) {
             Ok(bytes) => return Ok(bytes),
             Err(why) => {
                 tracing::warn!(inode = inode.id.0, start, end, why, "damaged read reply");
-                t.retry_limited(why.to_owned()).await?;
+                t.back_off_with_retry_limit(why.to_owned()).await?;
             }
         }
     }
 }
 
 /// Makes the node fetch the missing parts of `start..end`, which lies in one chunk, into its cache.
-pub(crate) async fn prefetch(inode: &OpenInode, start: u64, end: u64) -> Result<()> {
-    let mut t = Transfer::new(inode, start, end, None);
-    t.flags = FLAG_PREFETCH;
-    t.run().await.map(drop)
+pub(crate) async fn prefetch_chunk_range(inode: &OpenInode, start: u64, end: u64) -> Result<()> {
+    let mut t = ChunkTransfer::new(inode, start, end, None);
+    t.header_flags = FLAG_PREFETCH;
+    t.send_with_retries().await.map(drop)
 }
 
 /// Writes `data` at the file offset `start`; the range must lie in one chunk. Returns the file's
 /// write generation under which the data node has stored the data.
-pub(crate) async fn write(
+pub(crate) async fn write_chunk_range(
     inode: &OpenInode,
     start: u64,
     data: Bytes,
-    sequence: Sequence,
+    request_sequence: Sequence,
 ) -> Result<Generation> {
     let end = start + data.len() as u64;
-    let crcs = encode_checksums(&piece_checksums(start % u64::from(CHUNK_BYTES), &data));
-    let mut t = Transfer::new(inode, start, end, Some(WritePayload { data, crcs, sequence }));
-    if inode.state().last_known_attr().in_job {
-        t.flags = FLAG_JOB;
+    let encoded_block_crcs =
+        encode_checksums(&per_block_checksums(start % u64::from(CHUNK_BYTES), &data));
+    let mut t = ChunkTransfer::new(
+        inode,
+        start,
+        end,
+        Some(WritePayload { data, encoded_block_crcs, request_sequence }),
+    );
+    if inode.state().last_known_attr().is_in_job_dir {
+        t.header_flags = FLAG_WRITE_TO_JOB_FILE;
     }
     loop {
-        let span = tracing::debug_span!(target: RequestId::LOG, "write", request = %t.id());
-        tracing::debug!(target: RequestId::LOG, parent: &span, inode = inode.id.0, start, end, "sent");
-        let (frame, grant) = t.run().instrument(span).await?;
+        let span = tracing::debug_span!(target: RequestId::LOG_TARGET, "write", request = %t.id());
+        tracing::debug!(target: RequestId::LOG_TARGET, parent: &span, inode = inode.id.0, start, end, "sent");
+        let (frame, grant) = t.send_with_retries().instrument(span).await?;
         // Returns the write generation from the reply, not from the grant: a repeated write belongs
         // to the generation of its first attempt. The write's end offset must be committed under
         // that generation (R19), or the commit would undo a truncate that came between the
         // attempts.
         if let Some(reply) = WriteReply::decode(&frame.body) {
-            return Ok(reply.generation);
+            return Ok(reply.write_generation);
         }
-        t.in_doubt_grant = Some(grant);
+        t.grant_of_unanswered_write = Some(grant);
         t.record_unanswered_attempt();
-        t.retry_limited("the reply to a write has no generation".to_owned()).await?;
+        t.back_off_with_retry_limit("the reply to a write has no generation".to_owned()).await?;
     }
 }
 
@@ -116,8 +129,8 @@ pub(crate) fn verify_read_reply(
     start: u64,
     end: u64,
 ) -> std::result::Result<Bytes, &'static str> {
-    let chunk = ChunkIndex::of_offset(start).start();
-    let first = chunk + u64::from(frame.header.offset);
+    let chunk = ChunkIndex::of_offset(start).start_offset();
+    let first = chunk + u64::from(frame.header.offset_in_chunk);
     let last = first + frame.payload.len() as u64;
     if first > start || last < end || !first.is_multiple_of(u64::from(BLOCK_BYTES)) {
         return Err("the reply does not cover the range");
@@ -137,43 +150,43 @@ pub(crate) fn verify_read_reply(
 }
 
 pub(crate) fn data_request_context(
-    grant: &GrantState,
+    grant: &CachedAccessGrant,
     map: &ClusterMap,
     entry: &PgEntry,
-) -> DataContext {
-    DataContext {
-        generation: grant.grant.generation,
-        layout_version: grant.grant.layout.version,
-        map_version: map.version,
+) -> DataRequestContext {
+    DataRequestContext {
+        write_generation: grant.decoded_grant.write_generation,
+        layout_version: grant.decoded_grant.layout.version,
+        cluster_map_version: map.version,
         pg_epoch: entry.epoch,
-        content: grant.grant.layout.content,
-        session: grant.grant.session,
-        ..DataContext::default()
+        content_id: grant.decoded_grant.layout.content_id,
+        session: grant.decoded_grant.session,
+        ..DataRequestContext::default()
     }
 }
 
 /// Sends a request, and returns the status, the reply and its `retry_after_ms`. If the connection
 /// has not carried the grant yet, the grant goes first, without a wait in between.
-pub(crate) async fn exchange(
-    link: &Link,
-    grant: &GrantState,
+pub(crate) async fn send_request_with_grant(
+    link: &DataNodeConnection,
+    grant: &CachedAccessGrant,
     request: Frame,
-) -> std::result::Result<(Status, Frame, u32), RpcError> {
+) -> std::result::Result<(ReplyStatus, Frame, u32), RpcError> {
     let inode = request.header.inode;
-    let tag = grant.grant.tag();
+    let tag = grant.decoded_grant.version();
     if link.was_grant_sent(inode, tag) {
-        let [frame] = link.connection.call_all([request]).await?;
+        let [frame] = link.rpc_connection.call_pipelined([request]).await?;
         let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
         return Ok((status, frame, retry));
     }
     // The grant is marked as sent before the reply arrives, so that other requests on this
     // connection needn't send it again.
-    link.mark_grant_sent(inode, Some(tag));
-    let [presented, frame] = link.present_and_call(&grant.signed, request).await?;
+    link.set_sent_grant_version(inode, Some(tag));
+    let [presented, frame] = link.send_grant_and_request(&grant.signed_grant, request).await?;
     let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
-    if presented.header.status != Status::Ok {
-        link.mark_grant_sent(inode, None);
-        if status == Status::NeedGrant {
+    if presented.header.status != ReplyStatus::Ok {
+        link.set_sent_grant_version(inode, None);
+        if status == ReplyStatus::NeedGrant {
             return Ok((presented.header.status, frame, presented.header.retry_after_ms));
         }
     }
@@ -183,93 +196,94 @@ pub(crate) async fn exchange(
 /// The data of a write request, with its checksums and its sequence number.
 struct WritePayload {
     data: Bytes,
-    crcs: Vec<u8>,
-    sequence: Sequence,
+    encoded_block_crcs: Vec<u8>,
+    request_sequence: Sequence,
 }
 
 /// One read or write, with the state of its retries.
-struct Transfer<'a> {
+struct ChunkTransfer<'a> {
     inode: &'a OpenInode,
-    shared: &'a Shared,
-    start: u64,
-    end: u64,
+    cluster: &'a ClusterClientState,
+    start_offset: u64,
+    end_offset: u64,
     write_payload: Option<WritePayload>,
     /// Flags of the request's header.
-    flags: u16,
+    header_flags: u16,
     deadline: Instant,
     /// The state of the wait for free space on the data nodes. `None` until the first `NoSpace`
     /// reply.
-    space_wait: Option<SpaceWait>,
+    free_space_wait_state: Option<FreeSpaceWaitState>,
     /// The grant that a data node has last refused. The next attempt needs another grant.
-    refused_grant: Option<Arc<GrantState>>,
+    grant_refused_by_node: Option<Arc<CachedAccessGrant>>,
     /// The grant of an attempt that got no reply. The write must be repeated under the same grant.
-    in_doubt_grant: Option<Arc<GrantState>>,
+    grant_of_unanswered_write: Option<Arc<CachedAccessGrant>>,
     /// The placement group's epoch at the last attempt.
-    last_attempt_epoch: PgEpoch,
+    pg_epoch_of_last_attempt: PgEpoch,
     /// The placement group's epoch at the first attempt that got no reply. If the placement group
     /// has lost its record of applied writes since that epoch, the primary can't know whether this
     /// write was applied (R27).
-    first_unanswered_epoch: Option<PgEpoch>,
+    pg_epoch_of_first_lost_reply: Option<PgEpoch>,
     failed_attempts: u32,
-    refused_grant_count: u32,
-    pause: Duration,
+    grant_refusal_count: u32,
+    next_retry_delay: Duration,
 }
 
 /// The state of a write that waits for free space on the data nodes.
-struct SpaceWait {
+struct FreeSpaceWaitState {
     /// When the write fails with ENOSPC, unless flushes make progress.
-    until: Instant,
-    polled_at: Instant,
+    deadline: Instant,
+    flush_progress_polled_at: Instant,
     /// The cluster's dirty bytes and its count of upload steps at the last poll. A change in either
     /// shows that flushes to S3 make progress.
     last_flush_progress: Option<(u64, u64)>,
 }
 
-impl<'a> Transfer<'a> {
+impl<'a> ChunkTransfer<'a> {
     fn new(
         inode: &'a OpenInode,
-        start: u64,
-        end: u64,
+        start_offset: u64,
+        end_offset: u64,
         write_payload: Option<WritePayload>,
     ) -> Self {
-        let shared = &inode.shared.cluster;
+        let cluster = &inode.fs_state.cluster;
         Self {
             inode,
-            shared,
-            start,
-            end,
+            cluster,
+            start_offset,
+            end_offset,
             write_payload,
-            flags: 0,
-            deadline: Instant::now() + shared.config.timeout,
-            space_wait: None,
-            refused_grant: None,
-            in_doubt_grant: None,
-            last_attempt_epoch: PgEpoch(0),
-            first_unanswered_epoch: None,
+            header_flags: 0,
+            deadline: Instant::now() + cluster.config.call_timeout,
+            free_space_wait_state: None,
+            grant_refused_by_node: None,
+            grant_of_unanswered_write: None,
+            pg_epoch_of_last_attempt: PgEpoch(0),
+            pg_epoch_of_first_lost_reply: None,
             failed_attempts: 0,
-            refused_grant_count: 0,
-            pause: RETRY_PAUSE_MIN,
+            grant_refusal_count: 0,
+            next_retry_delay: RETRY_DELAY_MIN,
         }
     }
 
     /// Records that the last attempt of a write got no reply, and so may have been applied. This
     /// stays true even if later attempts are refused.
     fn record_unanswered_attempt(&mut self) {
-        self.first_unanswered_epoch.get_or_insert(self.last_attempt_epoch);
+        self.pg_epoch_of_first_lost_reply.get_or_insert(self.pg_epoch_of_last_attempt);
     }
 
     /// The request's id for logs and errors. A write that got no reply keeps the id of the session
     /// in which it was sent.
     fn id(&self) -> RequestId {
-        let sent_by = self.in_doubt_grant.as_ref().map(|grant| grant.grant.session);
-        let session = sent_by.unwrap_or_else(|| self.shared.session.current().0);
+        let sent_by =
+            self.grant_of_unanswered_write.as_ref().map(|grant| grant.decoded_grant.session);
+        let session = sent_by.unwrap_or_else(|| self.cluster.session.id_and_epoch().0);
         match &self.write_payload {
-            Some(out) => RequestId(session, out.sequence),
+            Some(out) => RequestId(session, out.request_sequence),
             None => RequestId::of_read(session),
         }
     }
 
-    fn write_lost_error(&self) -> ClientError {
+    fn lost_write_error(&self) -> ClientError {
         ClientError::WriteLost { inode: self.inode.id.0, request: self.id() }
     }
 
@@ -277,13 +291,13 @@ impl<'a> Transfer<'a> {
         ClientError::Data {
             what: if self.write_payload.is_some() { "write" } else { "read" },
             inode: self.inode.id.0,
-            start: self.start,
-            end: self.end,
+            start: self.start_offset,
+            end: self.end_offset,
             why: format!("{why} (request {})", self.id()),
         }
     }
 
-    async fn wait(&self, pause: Duration, why: String) -> Result<()> {
+    async fn sleep_before_retry(&self, pause: Duration, why: String) -> Result<()> {
         if Instant::now() + pause >= self.deadline {
             return Err(self.transfer_error(why));
         }
@@ -294,69 +308,82 @@ impl<'a> Transfer<'a> {
     /// Pauses before a retry, twice as long as the previous time. Used after a lost connection, or
     /// while a data node is missing. Fails with `why` at the deadline.
     async fn wait_with_backoff(&mut self, why: String) -> Result<()> {
-        let pause = self.pause;
-        self.pause = (pause * 2).min(RETRY_PAUSE_MAX);
-        self.wait(pause, why).await
+        let pause = self.next_retry_delay;
+        self.next_retry_delay = (pause * 2).min(RETRY_DELAY_MAX);
+        self.sleep_before_retry(pause, why).await
     }
 
     /// Counts a failed attempt and waits, or fails after [`RETRIES_MAX`] attempts.
-    async fn retry_limited(&mut self, why: String) -> Result<()> {
+    async fn back_off_with_retry_limit(&mut self, why: String) -> Result<()> {
         self.failed_attempts += 1;
         if self.failed_attempts >= RETRIES_MAX {
             return Err(self.transfer_error(why));
         }
-        self.wait(RETRY_PAUSE_MIN * (1 << self.failed_attempts), why).await
+        self.sleep_before_retry(RETRY_DELAY_MIN * (1 << self.failed_attempts), why).await
     }
 
-    async fn map_newer_than(&self, map: &ClusterMap, wake: bool) -> Result<Arc<ClusterMap>> {
-        let deadline = self.deadline.max(Instant::now() + RETRY_PAUSE_MAX);
-        self.shared.map.refresh(&self.shared.meta, map.version, wake, deadline).await
+    async fn fetch_newer_cluster_map(
+        &self,
+        map: &ClusterMap,
+        starts_nodes: bool,
+    ) -> Result<Arc<ClusterMap>> {
+        let deadline = self.deadline.max(Instant::now() + RETRY_DELAY_MAX);
+        self.cluster.map.refresh(&self.cluster.meta, map.version, starts_nodes, deadline).await
     }
 
     /// Chooses which of the connections to the data node's core carries this request. Small reads
     /// have their own connection, so that they don't wait behind a large reply, and so that many of
     /// them share a system call on both sides.
-    fn lane(&self, chunk: ChunkIndex) -> u32 {
-        let small = self.write_payload.is_none() && self.end - self.start <= SMALL_READ_BYTES;
-        if small { SMALL_READ_LANE } else { chunk.0 % BULK_CONNECTIONS_PER_CORE }
+    fn connection_index(&self, chunk: ChunkIndex) -> u32 {
+        let small =
+            self.write_payload.is_none() && self.end_offset - self.start_offset <= SMALL_READ_BYTES;
+        if small { SMALL_READ_CONNECTION_INDEX } else { chunk.0 % BULK_CONNECTIONS_PER_CORE }
     }
 
     /// Sends the request until the reply is `Ok`. Each request allocates and copies this future, so
     /// rare steps are boxed to keep it small.
     #[boxed]
-    async fn run(&mut self) -> Result<(Frame, Arc<GrantState>)> {
+    async fn send_with_retries(&mut self) -> Result<(Frame, Arc<CachedAccessGrant>)> {
         loop {
-            let grant = match &self.in_doubt_grant {
-                Some(grant) if grant.epoch == self.shared.session.current().1 => Arc::clone(grant),
-                Some(_) => return Err(self.write_lost_error()),
+            let grant = match &self.grant_of_unanswered_write {
+                Some(grant) if grant.session_epoch == self.cluster.session.id_and_epoch().1 => {
+                    Arc::clone(grant)
+                }
+                Some(_) => return Err(self.lost_write_error()),
                 None => {
-                    let write_end = self.write_payload.as_ref().map(|_| self.end);
-                    self.inode.grant(write_end, self.refused_grant.as_ref(), self.deadline).await?
+                    let write_end = self.write_payload.as_ref().map(|_| self.end_offset);
+                    self.inode
+                        .get_or_request_grant(
+                            write_end,
+                            self.grant_refused_by_node.as_ref(),
+                            self.deadline,
+                        )
+                        .await?
                 }
             };
-            let mut map = self.shared.map.get();
-            if map.version < grant.grant.min_map_version {
-                map = self.map_newer_than(&map, false).await?;
-                if map.version < grant.grant.min_map_version {
+            let mut map = self.cluster.map.get();
+            if map.version < grant.decoded_grant.min_map_version {
+                map = self.fetch_newer_cluster_map(&map, false).await?;
+                if map.version < grant.decoded_grant.min_map_version {
                     self.wait_with_backoff("the cluster map is older than the grant".into())
                         .await?;
                     continue;
                 }
             }
-            let chunk = ChunkIndex::of_offset(self.start);
+            let chunk = ChunkIndex::of_offset(self.start_offset);
             let Some((pg, entry)) = map.pg_of(self.inode.id, chunk) else {
                 self.wait_with_backoff("the cluster is not formatted yet".into()).await?;
-                self.map_newer_than(&map, false).await?;
+                self.fetch_newer_cluster_map(&map, false).await?;
                 continue;
             };
-            if self.first_unanswered_epoch.is_some_and(|sent| entry.windows_since > sent) {
-                return Err(self.write_lost_error());
+            if self.pg_epoch_of_first_lost_reply.is_some_and(|sent| entry.windows_since > sent) {
+                return Err(self.lost_write_error());
             }
             let Some(primary) = entry.primary() else {
                 // The placement group has no primary, because the cluster is scaled to zero. This
                 // request for the cluster map makes the cluster start data nodes.
-                self.map_newer_than(&map, true).await?;
-                self.pause = self.pause.min(NODE_START_PAUSE_MAX);
+                self.fetch_newer_cluster_map(&map, true).await?;
+                self.next_retry_delay = self.next_retry_delay.min(SCALE_FROM_ZERO_RETRY_DELAY_MAX);
                 self.wait_with_backoff(
                     "no data node has this part of the file: the cluster may be starting nodes"
                         .into(),
@@ -365,38 +392,44 @@ impl<'a> Transfer<'a> {
                 continue;
             };
             let Some((host, port)) = map.address(primary) else {
-                self.map_newer_than(&map, false).await?;
+                self.fetch_newer_cluster_map(&map, false).await?;
                 self.wait_with_backoff(format!("node {} is not in the map", primary.node)).await?;
                 continue;
             };
-            let (address, lane) = (Address { host, port }, self.lane(chunk));
-            let (session, epoch) = self.shared.session.current();
-            if epoch != grant.epoch {
+            let (address, connection_index) =
+                (DataNodeCoreAddress { host, port }, self.connection_index(chunk));
+            let (session, epoch) = self.cluster.session.id_and_epoch();
+            if epoch != grant.session_epoch {
                 continue;
             }
-            let identity = || self.shared.identity(map.cluster, session, lane);
-            let link =
-                match self.shared.pool.link(&map, primary, address, lane, epoch, identity).await {
-                    Ok(link) => link,
-                    Err(e @ RpcError::WrongKey { .. }) => return Err(e.into()),
-                    Err(e) => {
-                        self.wait_with_backoff(e.to_string()).await?;
-                        self.map_newer_than(&map, false).await?;
-                        continue;
-                    }
-                };
-            self.last_attempt_epoch = entry.epoch;
+            let identity =
+                || self.cluster.identity_for_data_node(map.cluster, session, connection_index);
+            let link = match self
+                .cluster
+                .data_node_connections
+                .get_or_connect(&map, primary, address, connection_index, epoch, identity)
+                .await
+            {
+                Ok(link) => link,
+                Err(e @ RpcError::WrongKey { .. }) => return Err(e.into()),
+                Err(e) => {
+                    self.wait_with_backoff(e.to_string()).await?;
+                    self.fetch_newer_cluster_map(&map, false).await?;
+                    continue;
+                }
+            };
+            self.pg_epoch_of_last_attempt = entry.epoch;
             let sent = std::time::Instant::now();
             let answer = tokio::select! {
                 biased;
-                answer = self.exchange(&link, &grant, &map, pg, entry) => answer,
+                answer = self.send_once(&link, &grant, &map, pg, entry) => answer,
                 e = self.wait_for_timeout_or_new_primary(&link, &map, pg, primary) => Err(e),
             };
             self.count_attempt(sent, answer.as_ref().ok().map(|(_, frame, _)| &frame.header));
             match answer {
                 Ok((status, frame, retry)) => {
-                    self.in_doubt_grant = None;
-                    match action(status, retry) {
+                    self.grant_of_unanswered_write = None;
+                    match retry_action_for_status(status, retry) {
                         None => return Ok((frame, grant)),
                         Some(a) => {
                             self.handle_refusal(a, status, &frame, &link, grant, &map).await?
@@ -404,13 +437,13 @@ impl<'a> Transfer<'a> {
                     }
                 }
                 Err(e) => {
-                    if self.write_payload.is_some() && e.may_have_happened() {
-                        self.in_doubt_grant = Some(grant);
+                    if self.write_payload.is_some() && e.may_have_taken_effect() {
+                        self.grant_of_unanswered_write = Some(grant);
                         self.record_unanswered_attempt();
                     }
                     link.close();
                     self.wait_with_backoff(e.to_string()).await?;
-                    self.map_newer_than(&map, false).await?;
+                    self.fetch_newer_cluster_map(&map, false).await?;
                 }
             }
         }
@@ -418,14 +451,18 @@ impl<'a> Transfer<'a> {
 
     /// Adds a finished attempt to the client's stats of reads or writes.
     fn count_attempt(&self, sent: std::time::Instant, reply: Option<&Header>) {
-        let (counters, done) = (&self.shared.counters, reply.filter(|r| r.status == Status::Ok));
+        let (counters, done) =
+            (&self.cluster.request_counters, reply.filter(|r| r.status == ReplyStatus::Ok));
         if self.write_payload.is_some() {
-            return counters.node_writes.add(sent, done.map_or(0, |_| self.end - self.start));
+            return counters
+                .data_node_writes
+                .record_request(sent, done.map_or(0, |_| self.end_offset - self.start_offset));
         }
         let bytes = done.map_or(0, |reply| reply.payload_bytes.into());
-        counters.node_reads.add(sent, bytes);
-        if done.is_some_and(|reply| reply.has(ebb_dataplane_protocol::header::FLAG_MISSED)) {
-            counters.s3_reads.add(sent, bytes);
+        counters.data_node_reads.record_request(sent, bytes);
+        if done.is_some_and(|reply| reply.has_flag(ebb_dataplane_protocol::header::FLAG_CACHE_MISS))
+        {
+            counters.s3_reads.record_request(sent, bytes);
         }
     }
 
@@ -434,17 +471,21 @@ impl<'a> Transfer<'a> {
     /// only one timer.
     async fn wait_for_timeout_or_new_primary(
         &self,
-        link: &Link,
+        link: &DataNodeConnection,
         map: &ClusterMap,
         pg: PgId,
         from: CoreRef,
     ) -> RpcError {
-        tokio::time::sleep(MAP_CHECK_AFTER).await;
-        let wait_for_new_primary = self.wait_for_new_primary(map, pg, from);
-        match ebb_rpc::awake::timeout(REQUEST_TIMEOUT - MAP_CHECK_AFTER, wait_for_new_primary).await
+        tokio::time::sleep(PRIMARY_CHANGE_POLL_INTERVAL).await;
+        let new_primary = self.wait_for_new_primary(map, pg, from);
+        match ebb_rpc::awake::timeout_excluding_stalls(
+            REQUEST_TIMEOUT - PRIMARY_CHANGE_POLL_INTERVAL,
+            new_primary,
+        )
+        .await
         {
-            Ok(()) => link.abandoned_error(),
-            Err(_) => link.connection.timeout_error(REQUEST_TIMEOUT),
+            Ok(()) => link.connection_closed_error(),
+            Err(_) => link.rpc_connection.timeout_error(REQUEST_TIMEOUT),
         }
     }
 
@@ -455,51 +496,52 @@ impl<'a> Transfer<'a> {
         let mut known = map.version;
         loop {
             if let Ok(map) =
-                self.shared.map.refresh(&self.shared.meta, known, false, self.deadline).await
+                self.cluster.map.refresh(&self.cluster.meta, known, false, self.deadline).await
             {
-                if map.group(pg).and_then(PgEntry::primary) != Some(from) {
+                if map.pg(pg).and_then(PgEntry::primary) != Some(from) {
                     return;
                 }
                 known = map.version;
             }
-            tokio::time::sleep(MAP_CHECK_AFTER).await;
+            tokio::time::sleep(PRIMARY_CHANGE_POLL_INTERVAL).await;
         }
     }
 
     /// Sends the read or write request once, and returns the status, the reply and its
     /// `retry_after_ms`.
-    async fn exchange(
+    async fn send_once(
         &self,
-        link: &Link,
-        grant: &GrantState,
+        link: &DataNodeConnection,
+        grant: &CachedAccessGrant,
         map: &ClusterMap,
         pg: PgId,
         entry: &PgEntry,
-    ) -> std::result::Result<(Status, Frame, u32), RpcError> {
-        let chunk = ChunkIndex::of_offset(self.start);
+    ) -> std::result::Result<(ReplyStatus, Frame, u32), RpcError> {
+        let chunk = ChunkIndex::of_offset(self.start_offset);
         let opcode = if self.write_payload.is_some() { Opcode::Write } else { Opcode::Read };
         let header = Header {
             pg,
             inode: self.inode.id,
             chunk,
-            offset: (self.start - chunk.start()) as u32,
-            length: (self.end - self.start) as u32,
-            flags: self.flags,
+            offset_in_chunk: (self.start_offset - chunk.start_offset()) as u32,
+            length_in_chunk: (self.end_offset - self.start_offset) as u32,
+            flags: self.header_flags,
             ..Header::request(opcode, 0)
         };
         let mut context = data_request_context(grant, map, entry);
         let (body, payload) = match &self.write_payload {
             None => (Bytes::copy_from_slice(&context.encode()), Bytes::new()),
             Some(out) => {
-                context.sequence = out.sequence;
-                context.answered_below = self.shared.data_sequences.answered_below();
-                let mut body = BytesMut::with_capacity(64 + out.crcs.len());
+                context.request_sequence = out.request_sequence;
+                context.lowest_unanswered_sequence =
+                    self.cluster.data_request_sequences.lowest_unanswered_sequence();
+                let mut body = BytesMut::with_capacity(64 + out.encoded_block_crcs.len());
                 body.extend_from_slice(&context.encode());
-                body.extend_from_slice(&out.crcs);
+                body.extend_from_slice(&out.encoded_block_crcs);
                 (body.freeze(), out.data.clone())
             }
         };
-        exchange(link, grant, Frame::new(header, body, payload)).await
+        send_request_with_grant(link, grant, Frame::new(header, body, payload)).await
     }
 
     /// Handles a refused attempt by carrying out `action` (see `status.rs`), so that the next
@@ -507,62 +549,64 @@ impl<'a> Transfer<'a> {
     #[boxed]
     async fn handle_refusal(
         &mut self,
-        action: Action,
-        status: Status,
+        action: RetryAction,
+        status: ReplyStatus,
         frame: &Frame,
-        link: &Link,
-        grant: Arc<GrantState>,
+        link: &DataNodeConnection,
+        grant: Arc<CachedAccessGrant>,
         map: &ClusterMap,
     ) -> Result<()> {
         let message =
             String::from_utf8_lossy(&frame.body[..frame.body.len().min(200)]).into_owned();
         let why = format!("{status:?} {message}").trim_end().to_owned();
-        tracing::debug!(target: RequestId::LOG, request = %self.id(), start = self.start, ?status, ?action, "refused");
+        tracing::debug!(target: RequestId::LOG_TARGET, request = %self.id(), start = self.start_offset, ?status, ?action, "refused");
         match action {
-            Action::Present => {
-                link.mark_grant_sent(self.inode.id, None);
+            RetryAction::Present => {
+                link.set_sent_grant_version(self.inode.id, None);
                 // If the data node asks for the grant a second time, it already holds a different
                 // grant for the file, which only a newer grant replaces. So a new grant is fetched.
-                if self.refused_grant_count > 0 {
-                    self.refused_grant = Some(grant);
+                if self.grant_refusal_count > 0 {
+                    self.grant_refused_by_node = Some(grant);
                 }
-                self.pause_before_regrant(why).await?;
+                self.back_off_after_grant_refusal(why).await?;
             }
-            Action::Regrant => {
-                self.refused_grant = Some(grant);
-                self.pause_before_regrant(why).await?;
+            RetryAction::Regrant => {
+                self.grant_refused_by_node = Some(grant);
+                self.back_off_after_grant_refusal(why).await?;
             }
-            Action::MapAndRegrant => {
-                self.map_newer_than(map, false).await?;
-                self.refused_grant = Some(grant);
-                self.pause_before_regrant(why).await?;
+            RetryAction::MapAndRegrant => {
+                self.fetch_newer_cluster_map(map, false).await?;
+                self.grant_refused_by_node = Some(grant);
+                self.back_off_after_grant_refusal(why).await?;
             }
-            Action::Wait(pause) => self.wait(pause, why).await?,
-            Action::WaitThenMap(pause) => {
-                self.wait(pause, why).await?;
-                self.map_newer_than(map, false).await?;
+            RetryAction::Wait(pause) => self.sleep_before_retry(pause, why).await?,
+            RetryAction::WaitThenMap(pause) => {
+                self.sleep_before_retry(pause, why).await?;
+                self.fetch_newer_cluster_map(map, false).await?;
             }
-            Action::WaitForSpace(pause) => self.wait_for_space(pause).await?,
-            Action::BackingChanged => {
+            RetryAction::WaitForSpace(pause) => self.wait_for_space(pause).await?,
+            RetryAction::BackingChanged => {
                 // Has the leader compare the file with its S3 object. If another tool has changed
                 // the object, the request for the next grant fails with `Stale`. If this cluster
                 // changed it, by a flush or a rename, the next grant has the new layout.
-                let _ = self.shared.query(Query::CompareWithS3(self.inode.id)).await;
-                self.refused_grant = Some(grant);
-                self.retry_limited(why).await?;
+                let _ = self.cluster.query(Query::CompareWithS3(self.inode.id)).await;
+                self.grant_refused_by_node = Some(grant);
+                self.back_off_with_retry_limit(why).await?;
             }
-            Action::SendAgain => self.retry_limited(why).await?,
-            Action::RetryLimited => {
-                self.refused_grant = Some(grant);
-                self.retry_limited(why).await?;
+            RetryAction::SendAgain => self.back_off_with_retry_limit(why).await?,
+            RetryAction::RetryLimited => {
+                self.grant_refused_by_node = Some(grant);
+                self.back_off_with_retry_limit(why).await?;
             }
-            Action::Reconnect => {
+            RetryAction::Reconnect => {
                 link.close();
                 self.wait_with_backoff(why).await?;
             }
-            Action::Fail => return Err(self.transfer_error(why)),
-            Action::Refused(why) => {
-                return Err(ClientError::from(FsError::S3Refused(why.into())).of_request(self.id()));
+            RetryAction::Fail => return Err(self.transfer_error(why)),
+            RetryAction::Refused(why) => {
+                return Err(
+                    ClientError::from(FsError::S3Refused(why.into())).with_request_id(self.id())
+                );
             }
         }
         Ok(())
@@ -571,47 +615,52 @@ impl<'a> Transfer<'a> {
     /// Counts a refused grant, and pauses before the next attempt. One or two refusals are normal,
     /// and get no pause. More refusals come from a race with seals or truncates by other clients;
     /// then each pause is longer.
-    async fn pause_before_regrant(&mut self, why: String) -> Result<()> {
-        self.refused_grant_count += 1;
-        match self.refused_grant_count {
+    async fn back_off_after_grant_refusal(&mut self, why: String) -> Result<()> {
+        self.grant_refusal_count += 1;
+        match self.grant_refusal_count {
             0..=2 => Ok(()),
-            n => self.wait((RETRY_PAUSE_MIN * n.min(50)).min(RETRY_PAUSE_MAX), why).await,
+            n => {
+                self.sleep_before_retry((RETRY_DELAY_MIN * n.min(50)).min(RETRY_DELAY_MAX), why)
+                    .await
+            }
         }
     }
 
     async fn wait_for_space(&mut self, pause: Duration) -> Result<()> {
         let now = Instant::now();
-        let space_wait = self.space_wait.get_or_insert(SpaceWait {
-            until: now + NO_SPACE_TIMEOUT,
-            polled_at: now,
+        let space_wait = self.free_space_wait_state.get_or_insert(FreeSpaceWaitState {
+            deadline: now + NO_SPACE_TIMEOUT,
+            flush_progress_polled_at: now,
             last_flush_progress: None,
         });
         // If another write to this file has just failed for lack of space, this write fails at
         // once: it was queued behind that write, and so has waited long enough.
         let lacked = self.inode.state().last_no_space_at;
-        if now >= space_wait.until || lacked.is_some_and(|at| at.elapsed() < SPACE_POLL_INTERVAL) {
+        if now >= space_wait.deadline
+            || lacked.is_some_and(|at| at.elapsed() < FLUSH_PROGRESS_POLL_INTERVAL)
+        {
             return Err(ClientError::NoSpace(self.id()));
         }
         tokio::time::sleep(pause).await;
         if space_wait.last_flush_progress.is_none()
-            || space_wait.polled_at.elapsed() >= SPACE_POLL_INTERVAL
+            || space_wait.flush_progress_polled_at.elapsed() >= FLUSH_PROGRESS_POLL_INTERVAL
         {
-            space_wait.polled_at = Instant::now();
-            if let Ok(QueryReply::StatFs(s)) = self.shared.query(Query::StatFs).await {
+            space_wait.flush_progress_polled_at = Instant::now();
+            if let Ok(QueryReply::StatFs(s)) = self.cluster.query(Query::StatFs).await {
                 // Full data nodes take no new data, so any change in these counters means that
                 // flushes to S3 make progress. Then the timeout starts again.
-                let last_flush_progress = (s.dirty_bytes, s.upload_steps);
+                let flush_progress = (s.dirty_bytes, s.upload_progress_count);
                 if space_wait
                     .last_flush_progress
-                    .replace(last_flush_progress)
-                    .is_some_and(|before| before != last_flush_progress)
+                    .replace(flush_progress)
+                    .is_some_and(|before| before != flush_progress)
                 {
-                    space_wait.until = Instant::now() + NO_SPACE_TIMEOUT;
-                    self.deadline = self.deadline.max(space_wait.until + RETRY_PAUSE_MAX);
+                    space_wait.deadline = Instant::now() + NO_SPACE_TIMEOUT;
+                    self.deadline = self.deadline.max(space_wait.deadline + RETRY_DELAY_MAX);
                 }
             }
         }
-        self.deadline = self.deadline.max(space_wait.until + RETRY_PAUSE_MAX);
+        self.deadline = self.deadline.max(space_wait.deadline + RETRY_DELAY_MAX);
         Ok(())
     }
 }
@@ -622,9 +671,9 @@ mod tests {
     use rand::rngs::StdRng;
     use rand::{Rng, SeedableRng};
 
-    fn reply(offset: u32, payload: Vec<u8>) -> Frame {
+    fn reply(offset_in_chunk: u32, payload: Vec<u8>) -> Frame {
         let crcs: Vec<u32> = payload.chunks(BLOCK_BYTES as usize).map(crc32c).collect();
-        let header = Header { offset, ..Header::request(Opcode::Read, 1) };
+        let header = Header { offset_in_chunk, ..Header::request(Opcode::Read, 1) };
         Frame::new(header, encode_checksums(&crcs).into(), payload.into())
     }
 

@@ -2,11 +2,13 @@
 //! background.
 
 use crate::Result;
-use crate::base::begin::begin;
+use crate::base::begin::poll_inline_then_spawn;
 use crate::base::budget::MemoryBudget;
 use crate::base::config::Config;
 use crate::base::error::ClientError;
-use crate::journal::call::{begin_effect, replayed_write_offset, unless_interrupted_before_effect};
+use crate::journal::call::{
+    already_written_offset, run_interruptible_until_side_effect, try_mark_syscall_side_effect,
+};
 use crate::open::buffer::SegmentId;
 use crate::open::inode::{InodeState, OpenInode};
 use crate::open::transfer;
@@ -22,24 +24,27 @@ use tokio::sync::Semaphore;
 const SEND_WITHOUT_TASK_BYTES_MAX: usize = 64 << 10;
 
 /// Segments of the write buffer that are ready to be sent, as pairs of file offset and data.
-pub(crate) type SendableSegments = Vec<(u64, Bytes)>;
+pub(crate) type SendableWriteSegments = Vec<(u64, Bytes)>;
 
 /// A per-user limit on a client's write buffer and on its writes in flight. It protects other users
 /// of the same client, because a user can make their own writes wait for a grant indefinitely
 /// (R126).
 #[derive(Debug)]
-pub struct WriteShare {
-    bytes: MemoryBudget,
-    window: Semaphore,
+pub struct UserWriteBudget {
+    buffer_budget: MemoryBudget,
+    write_request_permits: Semaphore,
 }
 
-impl WriteShare {
+impl UserWriteBudget {
     /// Creates a per-user limit of three quarters of the write buffer and of the writes in flight
     /// that `config` allows.
-    pub fn of(config: &Config) -> Self {
+    pub fn from_config(config: &Config) -> Self {
         let part = |all: usize| (all - all / 4).max(1);
-        let window = Semaphore::new(part(config.write_window));
-        Self { bytes: MemoryBudget::new(part(config.write_buffer_bytes)), window }
+        let write_request_permits = Semaphore::new(part(config.writes_in_flight_max));
+        Self {
+            buffer_budget: MemoryBudget::new(part(config.write_buffer_bytes)),
+            write_request_permits,
+        }
     }
 }
 
@@ -48,24 +53,24 @@ impl WriteShare {
 #[must_use]
 pub struct UnsentSegments {
     inode: Arc<OpenInode>,
-    ready: SendableSegments,
+    segments: SendableWriteSegments,
 }
 
 impl std::fmt::Debug for UnsentSegments {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Unsent").field("segments", &self.ready.len()).finish_non_exhaustive()
+        f.debug_struct("Unsent").field("segments", &self.segments.len()).finish_non_exhaustive()
     }
 }
 
 impl UnsentSegments {
-    pub(crate) fn new(inode: &Arc<OpenInode>, ready: SendableSegments) -> Self {
-        Self { inode: Arc::clone(inode), ready }
+    pub(crate) fn new(inode: &Arc<OpenInode>, segments: SendableWriteSegments) -> Self {
+        Self { inode: Arc::clone(inode), segments }
     }
 }
 
 impl Drop for UnsentSegments {
     fn drop(&mut self) {
-        let ready = std::mem::take(&mut self.ready);
+        let ready = std::mem::take(&mut self.segments);
         self.inode.send_segments(ready);
     }
 }
@@ -74,25 +79,25 @@ impl OpenInode {
     /// Reserves `bytes` in the client's write buffer, and in the user's share of that buffer.
     /// Returns `false`, and reserves nothing, if either is full.
     pub(crate) fn try_reserve_buffer(&self, bytes: usize) -> bool {
-        let own = self.share.get().map(|share| &share.bytes);
-        if !own.is_none_or(|own| own.try_take(bytes)) {
+        let own = self.user_write_budget.get().map(|share| &share.buffer_budget);
+        if !own.is_none_or(|own| own.try_reserve(bytes)) {
             return false;
         }
-        let is_taken = self.shared.write_budget.try_take(bytes);
+        let is_taken = self.fs_state.write_budget.try_reserve(bytes);
         if let Some(own) = own.filter(|_| !is_taken) {
-            own.give(bytes);
+            own.release(bytes);
         }
         is_taken
     }
 
     /// Waits for space in the write buffer, and reserves it.
     pub(crate) async fn reserve_buffer(&self, bytes: usize) -> Result<()> {
-        let own = self.share.get().map(|share| &share.bytes);
+        let own = self.user_write_budget.get().map(|share| &share.buffer_budget);
         // No space is reserved during the wait, so that an interrupted caller leaks no reservation.
         while !self.try_reserve_buffer(bytes) {
-            for budget in own.into_iter().chain([&self.shared.write_budget]) {
-                unless_interrupted_before_effect(
-                    budget.wait_for(bytes, || self.shared.send_all_buffers()).map(Ok),
+            for budget in own.into_iter().chain([&self.fs_state.write_budget]) {
+                run_interruptible_until_side_effect(
+                    budget.wait_for_space(bytes, || self.fs_state.send_all_buffers()).map(Ok),
                 )
                 .await?;
             }
@@ -101,8 +106,8 @@ impl OpenInode {
     }
 
     pub(crate) fn release_buffer(&self, bytes: usize) {
-        self.share.get().inspect(|share| share.bytes.give(bytes));
-        self.shared.write_budget.give(bytes);
+        self.user_write_budget.get().inspect(|share| share.buffer_budget.release(bytes));
+        self.fs_state.write_budget.release(bytes);
     }
 
     /// Copies a write into the buffer if there is space and no truncate runs. Never blocks, so a
@@ -113,11 +118,11 @@ impl OpenInode {
         data: &[u8],
     ) -> Result<Option<UnsentSegments>> {
         check_end_offset(offset, data.len())?;
-        if replayed_write_offset().is_some() {
-            return Ok(Some(UnsentSegments::new(self, SendableSegments::new())));
+        if already_written_offset().is_some() {
+            return Ok(Some(UnsentSegments::new(self, SendableWriteSegments::new())));
         }
         let mut state = self.state();
-        if state.stale {
+        if state.is_stale {
             return Err(ClientError::Stale);
         }
         if state.is_truncating || !self.try_reserve_buffer(data.len()) {
@@ -130,27 +135,29 @@ impl OpenInode {
     /// Copies a write into the buffer. Waits for space, and for a running truncate.
     pub(crate) async fn write(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<()> {
         check_end_offset(offset, data.len())?;
-        if replayed_write_offset().is_some() {
+        if already_written_offset().is_some() {
             return Ok(());
         }
         // The data is buffered in pieces of one segment, so that a write can be larger than the
         // whole buffer.
-        for (i, piece) in data.chunks(self.shared.cluster.config.segment_bytes.max(1)).enumerate() {
-            let at = offset + (i * self.shared.cluster.config.segment_bytes.max(1)) as u64;
-            self.write_piece(at, piece).await?;
+        for (i, piece) in
+            data.chunks(self.fs_state.cluster.config.write_segment_bytes.max(1)).enumerate()
+        {
+            let at = offset + (i * self.fs_state.cluster.config.write_segment_bytes.max(1)) as u64;
+            self.write_up_to_one_segment(at, piece).await?;
         }
         Ok(())
     }
 
-    async fn write_piece(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<()> {
+    async fn write_up_to_one_segment(self: &Arc<Self>, offset: u64, data: &[u8]) -> Result<()> {
         self.reserve_buffer(data.len()).await?;
         loop {
-            let changed = self.changed.notified();
+            let changed = self.write_or_truncate_finished.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
             {
                 let mut state = self.state();
-                if state.stale {
+                if state.is_stale {
                     drop(state);
                     self.release_buffer(data.len());
                     return Err(ClientError::Stale);
@@ -173,14 +180,14 @@ impl OpenInode {
         state: &mut InodeState,
         offset: u64,
         data: &[u8],
-    ) -> Result<SendableSegments> {
-        begin_effect().inspect_err(|_| self.release_buffer(data.len()))?;
-        state.record_writing_call(offset);
+    ) -> Result<SendableWriteSegments> {
+        try_mark_syscall_side_effect().inspect_err(|_| self.release_buffer(data.len()))?;
+        state.record_write_syscall(offset);
         let grown = state.buffer.write(offset, data, Instant::now());
-        state.note_write(crate::base::now());
+        state.record_write(crate::base::now());
         // A write sets the mtime to now, so it cancels a deferred mtime from an earlier utimes.
-        state.set.mtime = None;
-        if state.is_new {
+        state.deferred_setattr.mtime = None;
+        if state.is_create_uncommitted {
             state.buffer.send_first_write_early();
         }
         self.release_buffer(data.len() - grown);
@@ -189,42 +196,48 @@ impl OpenInode {
 
     /// Starts to send the `ready` segments to the data nodes. The caller must not hold the lock on
     /// the inode's state, because the sending takes that lock.
-    pub(crate) fn send_segments(self: &Arc<Self>, ready: SendableSegments) {
+    pub(crate) fn send_segments(self: &Arc<Self>, ready: SendableWriteSegments) {
         for (start, data) in ready {
             let len = data.len();
-            let sending = Arc::clone(self).send(start, data);
+            let sending = Arc::clone(self).send_segment_to_node(start, data);
             if len <= SEND_WITHOUT_TASK_BYTES_MAX {
-                begin(&self.shared.runtime, sending);
+                poll_inline_then_spawn(&self.fs_state.runtime, sending);
             } else {
-                self.shared.runtime.spawn(sending);
+                self.fs_state.runtime.spawn(sending);
             }
         }
     }
 
-    async fn send(self: Arc<Self>, start: u64, data: Bytes) {
+    async fn send_segment_to_node(self: Arc<Self>, start: u64, data: Bytes) {
         let end = start + data.len() as u64;
-        let (result, ticket) = {
+        let (result, sequence_guard) = {
             // The results can be ignored: `acquire` fails only on a closed semaphore, and these are
             // never closed.
-            let _own = match self.share.get() {
-                Some(share) => Some(share.window.acquire().await),
+            let _own = match self.user_write_budget.get() {
+                Some(share) => Some(share.write_request_permits.acquire().await),
                 None => None,
             };
-            let _permit = self.shared.window.acquire().await;
-            let ticket = self.state().buffer.ticket(start, &self.shared.cluster.data_sequences);
-            (transfer::write(&self, start, data, ticket.sequence()).await, ticket)
+            let _permit = self.fs_state.write_request_permits.acquire().await;
+            let sequence_guard = self
+                .state()
+                .buffer
+                .assign_request_sequence(start, &self.fs_state.cluster.data_request_sequences);
+            (
+                transfer::write_chunk_range(&self, start, data, sequence_guard.sequence()).await,
+                sequence_guard,
+            )
         };
         let (completed, freed, ready) = {
             let mut state = self.state();
             // Drops the readahead blocks of this range. They may predate the write, and from now on
             // reads no longer get the written bytes from the buffer.
-            let freed = state.blocks.invalidate(start, end);
+            let freed = state.readahead_blocks.invalidate_range(start, end);
             match result {
                 Ok(generation) => {
-                    let known = state.ends.entry(generation).or_default();
+                    let known = state.uncommitted_end_offsets.entry(generation).or_default();
                     *known = end.max(*known);
-                    state.note_uncommitted();
-                    state.last_ack_change_number = state.changes;
+                    state.record_uncommitted_change();
+                    state.change_count_at_last_write_ack = state.local_change_count;
                 }
                 Err(e) => {
                     tracing::error!(inode = self.id.0, start, end, error = %e, "a write has failed");
@@ -233,28 +246,32 @@ impl OpenInode {
             }
             // The write's end offset or failure must be in the journal before the segment is erased
             // from it. Otherwise a crash in between would lose the write unnoticed.
-            state.save();
-            (state.buffer.complete_segment(start), freed, state.buffer.take_sendable_segments())
+            state.save_to_journal();
+            (
+                state.buffer.remove_in_flight_segment(start),
+                freed,
+                state.buffer.take_sendable_segments(),
+            )
         };
-        drop(ticket);
+        drop(sequence_guard);
         self.send_segments(ready);
         self.release_buffer(completed);
-        self.shared.read_budget.give(freed as usize);
-        self.changed.notify_waiters();
+        self.fs_state.read_budget.release(freed as usize);
+        self.write_or_truncate_finished.notify_waiters();
     }
 
     /// Sends everything written so far, and waits until it is acknowledged or has failed.
-    pub(crate) async fn drain(self: &Arc<Self>) {
-        let (mark, ready): (SegmentId, _) = {
+    pub(crate) async fn drain_write_buffer(self: &Arc<Self>) {
+        let (last_segment, ready): (SegmentId, _) = {
             let mut state = self.state();
-            (state.buffer.mark_all_due(), state.buffer.take_sendable_segments())
+            (state.buffer.force_send_all_segments(), state.buffer.take_sendable_segments())
         };
         self.send_segments(ready);
         loop {
-            let changed = self.changed.notified();
+            let changed = self.write_or_truncate_finished.notified();
             tokio::pin!(changed);
             changed.as_mut().enable();
-            if !self.state().buffer.has_segments_up_to(mark) {
+            if !self.state().buffer.has_segments_up_to(last_segment) {
                 return;
             }
             changed.await;

@@ -5,22 +5,22 @@ use crate::base::error::ClientError;
 use crate::calls::advise::Advice;
 use crate::calls::fs::FileSystem;
 use crate::calls::tmpfile::NewFile;
-use crate::open::file::{FileHandle, OpenFlags, OpenedFile, Owner};
+use crate::open::file::{FileHandle, FileOwner, OpenFlags, OpenResult};
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr, TimeChange};
-use ebb_metaplane_protocol::op::Replace;
+use ebb_metaplane_protocol::op::ReplaceCondition;
 
 /// The numbers of files, directories and bytes that [`FileSystem::copy`] has copied.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Copied {
+pub struct CopyStats {
     /// Number of files, symbolic links and special files that were copied.
-    pub files: u64,
+    pub file_count: u64,
     /// Number of directories that were copied.
-    pub directories: u64,
+    pub directory_count: u64,
     /// Total size of the copied files, in bytes.
-    pub bytes: u64,
+    pub total_bytes: u64,
 }
 
 /// Removes a partial copy, under its temporary name, if the call that makes the copy is cancelled.
@@ -29,7 +29,7 @@ struct PartialCopyGuard(Option<(FileSystem, InodeId, Vec<u8>)>);
 impl Drop for PartialCopyGuard {
     fn drop(&mut self) {
         let Some((fs, dir, name)) = self.0.take() else { return };
-        fs.shared.runtime.clone().spawn(async move {
+        fs.state.runtime.clone().spawn(async move {
             if let Err(e) = fs.remove_tree(dir, &name).await {
                 tracing::debug!(error = %e, "cannot remove a cancelled copy");
             }
@@ -45,8 +45,8 @@ impl FileSystem {
     /// If this process dies while it copies a directory, a partial copy may stay beside the target,
     /// as `.ebb-copy-…`. The copy of a single file leaves nothing behind.
     #[boxed]
-    pub async fn copy(&self, from: &[u8], to: &[u8]) -> Result<Copied> {
-        let source = self.resolve_following(from).await?;
+    pub async fn copy(&self, from: &[u8], to: &[u8]) -> Result<CopyStats> {
+        let source = self.resolve_following_symlinks(from).await?;
         let (parent, name) = self.resolve_parent(to).await?;
         // Refuses a copy onto the source itself, or onto a directory with entries. The final rename
         // would refuse the latter, too, but only after all the copying.
@@ -63,9 +63,9 @@ impl FileSystem {
             _ => {}
         }
         if source.kind == FileKind::File {
-            let file = self.begin_file(&parent, &name).await?;
-            let bytes = self.copy_file(&source, file, Some((parent.inode, &name))).await?;
-            return Ok(Copied { files: 1, directories: 0, bytes });
+            let file = self.create_tmpfile_to_publish(&parent, &name).await?;
+            let total_bytes = self.copy_file(&source, file, Some((parent.inode, &name))).await?;
+            return Ok(CopyStats { file_count: 1, directory_count: 0, total_bytes });
         }
         let mut random = [0; 8];
         getrandom::fill(&mut random)
@@ -86,28 +86,28 @@ impl FileSystem {
         copied
     }
 
-    async fn copy_tree(&self, source: Attr, target: InodeId, name: &[u8]) -> Result<Copied> {
-        let mut copied = Copied::default();
+    async fn copy_tree(&self, source: Attr, target: InodeId, name: &[u8]) -> Result<CopyStats> {
+        let mut copied = CopyStats::default();
         let mut left = vec![(source, target, name.to_vec())];
         let mut times = Vec::new();
         while let Some((source, dir, name)) = left.pop() {
-            let owner = Owner { uid: source.uid, gid: source.gid };
+            let owner = FileOwner { uid: source.uid, gid: source.gid };
             if source.inode == target {
                 return Err(
                     FsError::Invalid("a directory can't be copied into itself".into()).into()
                 );
             }
-            copied.files += u64::from(source.kind != FileKind::Directory);
+            copied.file_count += u64::from(source.kind != FileKind::Directory);
             match source.kind {
                 FileKind::File | FileKind::HardLink => {
                     let flags = OpenFlags { write: true, truncate: false, exclusive: true };
                     let file = self.create(dir, &name, source.mode, owner, flags).await?;
-                    copied.bytes += self.copy_file(&source, file, None).await?;
+                    copied.total_bytes += self.copy_file(&source, file, None).await?;
                 }
                 FileKind::Directory => {
-                    copied.directories += 1;
+                    copied.directory_count += 1;
                     let made = self.mkdir(dir, &name, source.mode, owner).await?.inode;
-                    times.push((made, mtime_of(&source)));
+                    times.push((made, mtime_update_from(&source)));
                     let entries = self.list(source.inode).await?;
                     left.extend(entries.into_iter().map(|e| (e.attr, made, e.name)));
                 }
@@ -119,7 +119,7 @@ impl FileSystem {
                     // For a device file, the `size` attribute holds the device number.
                     let device = source.size as u32;
                     let made = self.mknod(dir, &name, kind, device, source.mode, owner).await?;
-                    times.push((made.inode, mtime_of(&source)));
+                    times.push((made.inode, mtime_update_from(&source)));
                 }
             }
         }
@@ -135,7 +135,8 @@ impl FileSystem {
         self.advise(from, 0..u64::MAX, Advice::Sequential)?;
         let mut at = 0;
         loop {
-            let block = self.read(from, at, self.shared.cluster.config.read_block_bytes).await?;
+            let block =
+                self.read(from, at, self.state.cluster.config.readahead_request_bytes).await?;
             if block.is_empty() {
                 return Ok(at);
             }
@@ -150,7 +151,7 @@ impl FileSystem {
     async fn copy_file(
         &self,
         source: &Attr,
-        to: OpenedFile,
+        to: OpenResult,
         place: Option<(InodeId, &[u8])>,
     ) -> Result<u64> {
         let copied: Result<u64> = async {
@@ -160,11 +161,12 @@ impl FileSystem {
             let bytes = bytes?;
             let mut inode = to.attr.inode;
             if let Some((parent, name)) = place {
-                let owner = Owner { uid: source.uid, gid: source.gid };
-                let new = NewFile { mode: source.mode, owner, replace: Replace::Any };
-                inode = self.name_file(to.handle, parent, name, new).await?.inode;
+                let owner = FileOwner { uid: source.uid, gid: source.gid };
+                let new =
+                    NewFile { mode: source.mode, owner, replace_condition: ReplaceCondition::Any };
+                inode = self.publish_file(to.handle, parent, name, new).await?.inode;
             }
-            self.setattr(inode, mtime_of(source)).await?;
+            self.setattr(inode, mtime_update_from(source)).await?;
             self.flush(to.handle).await?;
             Ok(bytes)
         }
@@ -174,6 +176,6 @@ impl FileSystem {
     }
 }
 
-fn mtime_of(source: &Attr) -> SetAttr {
+fn mtime_update_from(source: &Attr) -> SetAttr {
     SetAttr { mtime: Some(TimeChange::At(source.mtime)), ..SetAttr::default() }
 }

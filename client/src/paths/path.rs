@@ -6,7 +6,7 @@ use crate::base::error::ClientError;
 use crate::calls::advise::Advice;
 use crate::calls::files::error_unless_file;
 use crate::calls::fs::FileSystem;
-use crate::open::file::{FileHandle, OpenFlags, OpenedFile, Owner};
+use crate::open::file::{FileHandle, FileOwner, OpenFlags, OpenResult};
 use bytes::Bytes;
 use ebb_dataplane_protocol::{InodeId, MapVersion, SessionId, VolumeId};
 use ebb_metaplane_protocol::attr::{Attr, FileKind};
@@ -71,14 +71,15 @@ impl FileSystem {
     /// Linux does.
     pub async fn enoent_if_dir_removed<T>(&self, dirs: &[InodeId], result: Result<T>) -> Result<T> {
         if result.as_ref().is_err_and(|e| e.errno() == nix::libc::ESTALE) {
-            for dir in dirs.iter().filter(|dir| self.shared.cluster.synthetic_path(**dir).is_none())
+            for dir in
+                dirs.iter().filter(|dir| self.state.cluster.synthetic_dir_path(**dir).is_none())
             {
                 // Asks the leader, not the cache: the directory's removal may still be waiting for
                 // the recall of this client's lease, and the cache would show the directory as
                 // existing.
-                let cluster = &self.shared.cluster;
+                let cluster = &self.state.cluster;
                 let found = cluster
-                    .query_in_session(cluster.session.current().0, Query::GetAttr(*dir))
+                    .query_in_session(cluster.session.id_and_epoch().0, Query::GetAttr(*dir))
                     .await;
                 if let Err(ClientError::Fs(FsError::Stale)) = found
                     && self.is_stale_due_to_removal(*dir, VolumeId::NONE).await?
@@ -97,8 +98,8 @@ impl FileSystem {
     #[async_recursion::async_recursion]
     pub async fn is_stale_due_to_removal(&self, inode: InodeId, volume: VolumeId) -> Result<bool> {
         // The leader is asked, because the cached map and rights may be out of date.
-        let ask = |query| self.shared.cluster.query_in_session(SessionId(0), query);
-        if self.shared.cluster.synthetic.is_some()
+        let ask = |query| self.state.cluster.query_in_session(SessionId(0), query);
+        if self.state.cluster.synthetic_dirs.is_some()
             && volume != VolumeId::NONE
             && let QueryReply::Rights(rights) = ask(Query::Rights(None)).await?
             && rights.right_in(volume).is_none()
@@ -106,7 +107,9 @@ impl FileSystem {
             return Ok(false);
         }
         match ask(Query::Map { known_version: MapVersion(0), wake: false }).await? {
-            QueryReply::Map(Some(map)) => Ok(inode.incarnation() == u64::from(map.incarnation.0)),
+            QueryReply::Map(Some(map)) => {
+                Ok(inode.cluster_incarnation() == u64::from(map.incarnation.0))
+            }
             _ => Err(ClientError::Metadata("no map in the reply".into())),
         }
     }
@@ -131,7 +134,7 @@ impl FileSystem {
     }
 
     /// The inode at a path. Follows symbolic links.
-    pub async fn resolve_following(&self, path: &[u8]) -> Result<Attr> {
+    pub async fn resolve_following_symlinks(&self, path: &[u8]) -> Result<Attr> {
         let mut todo = components(path)?;
         let mut links = 0;
         // Fast path: most paths have no symbolic links, so the path is first resolved without
@@ -177,13 +180,13 @@ impl FileSystem {
         let Some(name) = parts.pop() else {
             return Err(ClientError::Path("the root has no parent".into()));
         };
-        let known = |dir| self.shared.cluster.cached_reply(&Query::GetAttr(dir));
+        let known = |dir| self.state.cluster.cached_reply(&Query::GetAttr(dir));
         if let Some(Ok(QueryReply::Attr(parent))) = self.cached_inode(&parts).and_then(known)
             && parent.kind == FileKind::Directory
         {
             return Ok((parent, name));
         }
-        let parent = self.resolve_following(&parts.join(&b'/')).await?;
+        let parent = self.resolve_following_symlinks(&parts.join(&b'/')).await?;
         if parent.kind != FileKind::Directory {
             return Err(FsError::NotDirectory.into());
         }
@@ -192,26 +195,28 @@ impl FileSystem {
 
     /// The inode at a path, if the cache has all names on the way.
     fn cached_inode(&self, path: &[Vec<u8>]) -> Option<InodeId> {
-        let cluster = &self.shared.cluster;
-        let top =
-            cluster.synthetic.as_ref().and_then(|synthetic| synthetic.cached_volume_root(path));
+        let cluster = &self.state.cluster;
+        let top = cluster
+            .synthetic_dirs
+            .as_ref()
+            .and_then(|synthetic| synthetic.cached_volume_root_and_depth(path));
         let (from, depth) = top.unwrap_or((InodeId::ROOT, 0));
-        cluster.leased.inode_at(from, &path[depth..])
+        cluster.metadata_cache.inode_at(from, &path[depth..])
     }
 
     /// Opens the file at `path` for reading. If the file is replaced between the look-up and the
     /// open, the new file is opened.
-    pub async fn open_path(&self, path: &[u8]) -> Result<OpenedFile> {
+    pub async fn open_path(&self, path: &[u8]) -> Result<OpenResult> {
         if self.cached_inode(&components(path)?).is_none() {
             let (dir, name) = self.resolve_parent(path).await?;
-            let leased_open = Box::pin(self.open_name_under_lease(dir.inode, &name)).await;
+            let leased_open = Box::pin(self.open_name_with_open_lease(dir.inode, &name)).await;
             if let Some(file) = self.enoent_if_dir_removed(&[dir.inode], leased_open).await? {
                 return Ok(file);
             }
         }
         let mut attempt = 1;
         loop {
-            match self.open_inode(&self.resolve_following(path).await?).await {
+            match self.open_inode(&self.resolve_following_symlinks(path).await?).await {
                 Err(e) if e.errno() == nix::libc::ESTALE && attempt < OPEN_ATTEMPTS_MAX => {
                     attempt += 1
                 }
@@ -220,7 +225,7 @@ impl FileSystem {
         }
     }
 
-    async fn open_inode(&self, attr: &Attr) -> Result<OpenedFile> {
+    async fn open_inode(&self, attr: &Attr) -> Result<OpenResult> {
         match error_unless_file(attr.kind) {
             Some(e) => Err(e.into()),
             None => self.open(attr.inode, OpenFlags::default()).await,
@@ -237,21 +242,21 @@ impl FileSystem {
             tokio::task::consume_budget().await;
             return Ok(bytes);
         }
-        match self.read_opened(self.open_path(path).await?).await {
+        match self.read_all_and_close(self.open_path(path).await?).await {
             // Another S3 tool has replaced the file, or the file was lost with its data node. A
             // second open by path finds the new file, or fails.
-            Err(ClientError::Stale) => self.read_opened(self.open_path(path).await?).await,
+            Err(ClientError::Stale) => self.read_all_and_close(self.open_path(path).await?).await,
             result => result,
         }
     }
 
     /// Like [`Self::read_file`], by inode.
-    pub async fn read_inode(&self, attr: &Attr) -> Result<Bytes> {
-        self.read_opened(self.open_inode(attr).await?).await
+    pub async fn read_file_by_inode(&self, attr: &Attr) -> Result<Bytes> {
+        self.read_all_and_close(self.open_inode(attr).await?).await
     }
 
-    async fn read_opened(&self, file: OpenedFile) -> Result<Bytes> {
-        if file.attr.size > self.shared.cluster.config.read_block_bytes {
+    async fn read_all_and_close(&self, file: OpenResult) -> Result<Bytes> {
+        if file.attr.size > self.state.cluster.config.readahead_request_bytes {
             self.advise(file.handle, 0..file.attr.size, Advice::Sequential)?;
         }
         let result = self.read_range(file.handle, 0..file.attr.size).await;
@@ -262,7 +267,7 @@ impl FileSystem {
 
     /// Reads a range of any length into one buffer; less at the end of the file.
     pub async fn read_range(&self, handle: FileHandle, range: Range<u64>) -> Result<Bytes> {
-        let block = self.shared.cluster.config.read_block_bytes;
+        let block = self.state.cluster.config.readahead_request_bytes;
         let end = range.end.min(self.file(handle)?.inode.state().size());
         let length = end.saturating_sub(range.start);
         if length <= block {
@@ -271,19 +276,22 @@ impl FileSystem {
         let mut all = Vec::new();
         all.try_reserve_exact(length as usize)
             .map_err(|_| FsError::Invalid(format!("{length} bytes don't fit into memory")))?;
-        self.read_pieces(handle, range.start..end, |piece| all.extend_from_slice(piece)).await?;
+        self.read_range_with_callback(handle, range.start..end, |piece| {
+            all.extend_from_slice(piece)
+        })
+        .await?;
         Ok(all.into())
     }
 
     /// Gives the bytes of a range to `take`, in order and piece by piece; fewer at the end of the
     /// file.
-    pub async fn read_pieces(
+    pub async fn read_range_with_callback(
         &self,
         handle: FileHandle,
         range: Range<u64>,
         mut take: impl FnMut(&[u8]),
     ) -> Result<()> {
-        let block = self.shared.cluster.config.read_block_bytes;
+        let block = self.state.cluster.config.readahead_request_bytes;
         let (mut at, end) = (range.start, range.end);
         while at < end {
             // Each piece ends at the boundary of a readahead block, because a read within one block
@@ -309,7 +317,7 @@ impl FileSystem {
         path: &[u8],
         data: &[u8],
         mode: u32,
-        owner: Owner,
+        owner: FileOwner,
     ) -> Result<Attr> {
         let (parent, name) = self.resolve_parent(path).await?;
         let flags = OpenFlags { write: true, truncate: true, exclusive: false };
@@ -394,37 +402,37 @@ impl FileSystem {
         if !is_dir {
             return Ok(());
         }
-        struct WalkLevel {
+        struct DirWalkCursor {
             inode: InodeId,
-            path: Vec<u8>,
+            dir_path: Vec<u8>,
             page: std::vec::IntoIter<DirEntry>,
-            last: Vec<u8>,
-            end: bool,
+            last_listed_name: Vec<u8>,
+            is_last_page: bool,
         }
-        let level = |inode, path| WalkLevel {
+        let level = |inode, dir_path| DirWalkCursor {
             inode,
-            path,
+            dir_path,
             page: Vec::new().into_iter(),
-            last: Vec::new(),
-            end: false,
+            last_listed_name: Vec::new(),
+            is_last_page: false,
         };
         let mut stack = vec![level(inode, Vec::new())];
         while let Some(top) = stack.last_mut() {
             let Some(entry) = top.page.next() else {
-                if top.end {
+                if top.is_last_page {
                     stack.pop();
                     continue;
                 }
                 let (page, end) =
-                    self.readdir(top.inode, &top.last, DIR_ENTRIES_PER_REQUEST).await?;
-                top.end = end || page.is_empty();
+                    self.readdir(top.inode, &top.last_listed_name, DIR_ENTRIES_PER_REQUEST).await?;
+                top.is_last_page = end || page.is_empty();
                 if let Some(last) = page.last() {
-                    top.last.clone_from(&last.name);
+                    top.last_listed_name.clone_from(&last.name);
                 }
                 top.page = page.into_iter();
                 continue;
             };
-            let mut path = top.path.clone();
+            let mut path = top.dir_path.clone();
             if !path.is_empty() {
                 path.push(b'/');
             }

@@ -8,7 +8,7 @@ mod proxy;
 pub use proxy::Rules;
 
 use ebb_client::{Cluster, Config, FileSystem};
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::{ClusterId, CoreId, CoreRef, NodeId, NodeState, PgId, SessionId};
 use ebb_local_s3::{EmbeddedServer, ServerConfig};
 use ebb_metaplane_protocol::{
@@ -76,13 +76,16 @@ pub async fn until<T, F: Future<Output = Option<T>>>(what: &str, mut ask: impl F
 }
 
 /// The options of a put with the mode 644.
-pub fn new_file(owner: ebb_client::Owner, replace: ebb_client::Replace) -> ebb_client::NewFile {
-    ebb_client::NewFile { mode: 0o644, owner, replace }
+pub fn new_file(
+    owner: ebb_client::FileOwner,
+    replace_condition: ebb_client::ReplaceCondition,
+) -> ebb_client::NewFile {
+    ebb_client::NewFile { mode: 0o644, owner, replace_condition }
 }
 
 /// The settings of a client that queues its changes.
 pub fn queueing() -> Config {
-    Config { queues_changes: true, ..Config::default() }
+    Config { queues_metadata_changes: true, ..Config::default() }
 }
 
 impl TestCluster {
@@ -163,7 +166,9 @@ impl TestCluster {
         meta.timings.usage_scan_ms = usage_scan_ms;
         meta.ready_file = Some(ready.clone());
         let meta = tokio::spawn(async move {
-            ebb_metaplane::run(meta, told(stopped)).await.expect("the metadata server runs");
+            ebb_metaplane::run_metadata_server(meta, told(stopped))
+                .await
+                .expect("the metadata server runs");
         });
         let address = until("the metadata server serves", || async {
             let text = std::fs::read_to_string(&ready).ok()?;
@@ -200,7 +205,7 @@ impl TestCluster {
                 key_file: key_file.clone(),
                 meta: vec![address.clone()],
                 scrub_bytes_per_s: ebb_dataplane::config::SCRUB_BYTES_PER_S,
-                scrub_rest_s: ebb_dataplane::config::SCRUB_REST_S,
+                scrub_rest_s: ebb_dataplane::config::SCRUB_REST_BETWEEN_PASSES_S,
                 metrics: None,
                 encrypt: true,
                 name: None,
@@ -223,14 +228,14 @@ impl TestCluster {
         .await;
         for node in &map.nodes {
             let call = AdminCall::SetNodeState { node: node.id, state: NodeState::Active };
-            admin.admin(call, TIMEOUT).await.expect("a node becomes active");
+            admin.send_admin_call(call, TIMEOUT).await.expect("a node becomes active");
         }
         if nodes > 0 {
             for pg in 0..map.pgs.len() as u16 {
                 let node = map.nodes[usize::from(pg) % nodes].id;
                 let to = vec![CoreRef { node, core: CoreId(0) }];
                 let call = AdminCall::MovePg { pg: PgId(pg), to };
-                admin.admin(call, TIMEOUT).await.expect("a group gets its holder");
+                admin.send_admin_call(call, TIMEOUT).await.expect("a group gets its holder");
             }
             until("the groups are placed", || async {
                 let map = admin.refresh_map().await.ok()?;
@@ -246,7 +251,7 @@ impl TestCluster {
         let admin = self.connect("mover").await;
         let to: Vec<CoreRef> = to.into_iter().collect();
         let call = AdminCall::MovePg { pg, to: to.clone() };
-        admin.admin(call, TIMEOUT).await.expect("a group moves");
+        admin.send_admin_call(call, TIMEOUT).await.expect("a group moves");
         until("the group is there", || async {
             let map = admin.refresh_map().await.ok()?;
             let entry = &map.pgs[usize::from(pg.0)];
@@ -292,9 +297,9 @@ impl TestCluster {
     async fn leased_with(&self, label: &str, config: Config) -> FileSystem {
         let fs = FileSystem::new(&self.connect_with(label, config).await);
         until("the root is remembered", || async {
-            let before = fs.cluster().lease_counts().hits;
+            let before = fs.cluster().lease_counts().hit_count;
             fs.getattr(ebb_client::InodeId::ROOT).await.expect("the root");
-            (fs.cluster().lease_counts().hits > before).then_some(())
+            (fs.cluster().lease_counts().hit_count > before).then_some(())
         })
         .await;
         fs
@@ -317,7 +322,7 @@ impl TestCluster {
     pub async fn lose_node(&mut self, node: NodeId) -> ebb_dataplane::NodeConfig {
         let is = |n: &Node| -> Option<bool> {
             let text = std::fs::read_to_string(n.config.ready_file.as_ref()?).ok()?;
-            let ready: ebb_dataplane::Ready = serde_json::from_str(&text).ok()?;
+            let ready: ebb_dataplane::NodeReadyInfo = serde_json::from_str(&text).ok()?;
             Some(ready.node == node.0)
         };
         let i = self.nodes.iter().position(|n| is(n) == Some(true)).expect("it runs");
@@ -353,14 +358,14 @@ impl TestCluster {
             let s = self.status().await;
             let outage = s.cut_off.iter().find(|c| c.node == lost)?;
             let free = |pg: &PgId| !outage.waiting.contains(pg);
-            let left: Vec<PgId> = s.map.groups_of(lost).map(|g| g.0).filter(free).collect();
+            let left: Vec<PgId> = s.map.pgs_of_node(lost).map(|g| g.0).filter(free).collect();
             if left.is_empty() {
                 return Some(s);
             }
             for pg in left {
                 let call =
                     AdminCall::MovePg { pg, to: vec![CoreRef { node: to, core: CoreId(0) }] };
-                admin.admin(call, TIMEOUT).await.expect("begun");
+                admin.send_admin_call(call, TIMEOUT).await.expect("begun");
             }
             None
         })
@@ -371,7 +376,7 @@ impl TestCluster {
 
     /// A client of the metadata plane without a session.
     pub fn meta_client(&self) -> ebb_rpc::MetaClient {
-        let identity = ebb_rpc::Identity::new(self.key.clone(), Role::Client);
+        let identity = ebb_rpc::CallerIdentity::new(self.key.clone(), CallerRole::Client);
         ebb_rpc::MetaClient::new(vec![self.address.clone()], identity)
     }
 

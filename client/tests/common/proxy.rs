@@ -3,13 +3,13 @@
 //! everything else unchanged. It has the cluster's key, and so is no relay: it makes a handshake
 //! with each side.
 
-use ebb_dataplane_protocol::auth::{ClusterKey, Hello};
-use ebb_dataplane_protocol::data::CONTEXT_BYTES;
+use ebb_dataplane_protocol::auth::{ClusterKey, HelloRequest};
+use ebb_dataplane_protocol::data::DATA_REQUEST_CONTEXT_BYTES;
 use ebb_dataplane_protocol::header::HEADER_BYTES;
 use ebb_dataplane_protocol::{ClusterId, Opcode, SessionId};
-use ebb_rpc::Identity;
+use ebb_rpc::CallerIdentity;
 use ebb_rpc::blocking::Stream;
-use ebb_rpc::handshake::Port;
+use ebb_rpc::handshake::ListenerAuth;
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -169,12 +169,19 @@ fn join(
 ) -> Option<(TcpStream, TcpStream)> {
     let (client, node) = (client.into_std().ok()?, std::net::TcpStream::connect(to).ok()?);
     client.set_nonblocking(false).ok()?;
-    let (client, hello) = Stream::accept(client, &Port::new(key.clone(), cluster), true).ok()?;
-    let Hello { role, session, lane, peer, .. } = hello;
-    let offers_plaintext = hello.ends.is_some();
-    let identity = Identity { session, lane, peer, offers_plaintext, ..Identity::new(key, role) };
+    let (client, hello) =
+        Stream::accept(client, &ListenerAuth::new(key.clone(), cluster), true).ok()?;
+    let HelloRequest { caller_role, session, connection_index, peer: peer_core_ids, .. } = hello;
+    let offers_to_skip_tls = hello.addresses_for_skipping_tls.is_some();
+    let identity = CallerIdentity {
+        session,
+        connection_index,
+        peer_core_ids,
+        offers_to_skip_tls,
+        ..CallerIdentity::new(key, caller_role)
+    };
     let node = Stream::connect(node, &identity).ok()?;
-    if !offers_plaintext {
+    if !offers_to_skip_tls {
         let ways = [(client.try_clone().ok()?, node.try_clone().ok()?), (node, client)];
         for (mut from, mut to) in ways {
             std::thread::spawn(move || {
@@ -185,7 +192,7 @@ fn join(
         return None;
     }
     let of_tokio = |stream: Stream| {
-        let socket = stream.into_clear()?;
+        let socket = stream.into_plaintext_socket()?;
         socket.set_nonblocking(true).ok()?;
         TcpStream::from_std(socket).ok()
     };
@@ -215,8 +222,8 @@ impl Frame {
     }
     /// The session, if the frame is a write.
     fn writer(&self) -> Option<SessionId> {
-        let write =
-            self.0[5] == Opcode::Write as u8 && self.0.len() >= HEADER_BYTES + CONTEXT_BYTES;
+        let write = self.0[5] == Opcode::Write as u8
+            && self.0.len() >= HEADER_BYTES + DATA_REQUEST_CONTEXT_BYTES;
         // The session is the sixth field of the context.
         write.then(|| SessionId(self.u64_at(HEADER_BYTES + 40)))
     }

@@ -5,12 +5,12 @@
 
 use std::process::ExitCode;
 
-use ebb_bucket::{Bucket, BucketConfig, Condition, ListRequest, Metadata, S3Error, probe};
+use ebb_bucket::{Bucket, BucketConfig, ListRequest, Metadata, S3Error, WritePrecondition, probe};
 
 async fn plain(bucket: &Bucket) -> Result<(), S3Error> {
     let key = ".ebb/plain/a b+c%é/1";
     let metadata: Metadata = [("color".to_owned(), "blue".to_owned())].into();
-    let etag = bucket.put(key, b"0123456789", &metadata, &Condition::None).await?;
+    let etag = bucket.put(key, b"0123456789", &metadata, &WritePrecondition::None).await?;
     let info = bucket.head(key).await?;
     println!("head            {info:?}");
     println!("same etag       {}", info.etag == etag);
@@ -27,20 +27,21 @@ async fn plain(bucket: &Bucket) -> Result<(), S3Error> {
     println!("parts           {:?}", listed.map(|parts| parts.len()));
     let listed = bucket.list_multipart_uploads(".ebb/").await;
     println!("uploads         {:?}", listed.map(|uploads| uploads.len()));
-    let big =
-        bucket.complete_multipart(".ebb/plain/big", &upload, &parts, &Condition::None).await?;
+    let big = bucket
+        .complete_multipart(".ebb/plain/big", &upload, &parts, &WritePrecondition::None)
+        .await?;
     println!("complete        {big}");
     let tail = bucket.get_bytes(".ebb/plain/big", Some(&big), 5 << 20..6 << 20).await?;
     println!("tail            {}", tail[..] == b"0123"[..]);
     bucket
-        .copy(key, Some(&etag), ".ebb/plain/copy", Some(&Metadata::new()), &Condition::None)
+        .copy(key, Some(&etag), ".ebb/plain/copy", Some(&Metadata::new()), &WritePrecondition::None)
         .await?;
     println!("copy metadata   {:?}", bucket.head(".ebb/plain/copy").await?.metadata);
     let request =
         ListRequest { prefix: ".ebb/plain/".into(), max_keys: Some(2), ..Default::default() };
     let page = bucket.list(&request).await?;
     let keys: Vec<_> = page.objects.iter().map(|o| o.key.as_str()).collect();
-    println!("list            {keys:?} next {}", page.next.is_some());
+    println!("list            {keys:?} next {}", page.next_continuation_token.is_some());
     for key in [key, ".ebb/plain/big", ".ebb/plain/copy", ".ebb/plain/absent"] {
         bucket.delete(key, None).await?;
     }
@@ -63,11 +64,11 @@ async fn main() -> ExitCode {
         if let Err(error) = plain(&bucket).await {
             println!("plain operations stop at: {error}");
         }
-        probe::probe(&bucket, "example").await
+        probe::probe_s3_capabilities(&bucket, "example").await
     };
     match all.await {
         Ok(found) => {
-            println!("{found:#?}\nmissing: {:?}", found.missing());
+            println!("{found:#?}\nmissing: {:?}", found.unsupported_precondition_names());
             ExitCode::SUCCESS
         }
         Err(error) => {

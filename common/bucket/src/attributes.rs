@@ -13,39 +13,39 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{checksums::EBB_CRC, types::Metadata};
+use crate::{checksums::CHECKSUMS_METADATA_KEY, types::Metadata};
 
-const PERMISSIONS_ENTRY: &str = "file-permissions";
-const OWNER_ENTRY: &str = "file-owner";
-const GROUP_ENTRY: &str = "file-group";
-const MTIME_ENTRY: &str = "file-mtime";
-const ATIME_ENTRY: &str = "file-atime";
+const PERMISSIONS_METADATA_KEY: &str = "file-permissions";
+const OWNER_METADATA_KEY: &str = "file-owner";
+const GROUP_METADATA_KEY: &str = "file-group";
+const MTIME_METADATA_KEY: &str = "file-mtime";
+const ATIME_METADATA_KEY: &str = "file-atime";
 /// The name of the object metadata entry that says which program wrote the object.
-pub const AGENT_ENTRY: &str = "user-agent";
+pub const USER_AGENT_METADATA_KEY: &str = "user-agent";
 const EBB_USER_AGENT: &str = "ebbtide";
-/// The name of the object metadata entry that holds the [`EbbTag`].
-pub const EBB_TAG_ENTRY: &str = "ebb";
+/// The name of the object metadata entry that holds the [`ObjectOriginTag`].
+pub const ORIGIN_TAG_METADATA_KEY: &str = "ebb";
 /// The name of the object metadata entry that marks the objects of a hard-linked file as one file
 /// (docs/change/PROTOCOL.md, R58).
-pub const EBB_LINK: &str = "ebb-link";
+pub const HARD_LINK_METADATA_KEY: &str = "ebb-link";
 /// The name of the object metadata entry that holds all extended attributes as one text
 /// (docs/use/SEMANTICS.md).
-pub const XATTRS_ENTRY: &str = "ebb-xattrs";
+pub const XATTRS_METADATA_KEY: &str = "ebb-xattrs";
 
 /// The names of the object metadata entries that Ebbtide writes, in the order in which they are
-/// dropped if they don't all fit. The [`EbbTag`] is dropped last: without the tag, a lost reply can
+/// dropped if they don't all fit. The [`ObjectOriginTag`] is dropped last: without the tag, a lost reply can
 /// make Ebbtide take its own object for another writer's.
-pub const OWN_METADATA_ENTRIES: [&str; 10] = [
-    EBB_CRC,
-    AGENT_ENTRY,
-    ATIME_ENTRY,
-    EBB_LINK,
-    XATTRS_ENTRY,
-    MTIME_ENTRY,
-    GROUP_ENTRY,
-    OWNER_ENTRY,
-    PERMISSIONS_ENTRY,
-    EBB_TAG_ENTRY,
+pub const EBBTIDE_METADATA_KEYS: [&str; 10] = [
+    CHECKSUMS_METADATA_KEY,
+    USER_AGENT_METADATA_KEY,
+    ATIME_METADATA_KEY,
+    HARD_LINK_METADATA_KEY,
+    XATTRS_METADATA_KEY,
+    MTIME_METADATA_KEY,
+    GROUP_METADATA_KEY,
+    OWNER_METADATA_KEY,
+    PERMISSIONS_METADATA_KEY,
+    ORIGIN_TAG_METADATA_KEY,
 ];
 
 const S_IFMT: u32 = 0o170000;
@@ -105,15 +105,15 @@ impl FileKind {
     Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize,
 )]
 #[serde(transparent)]
-pub struct Timestamp(pub i64);
+pub struct TimestampNanos(pub i64);
 
-impl fmt::Display for Timestamp {
+impl fmt::Display for TimestampNanos {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}ns", self.0)
     }
 }
 
-impl From<std::time::SystemTime> for Timestamp {
+impl From<std::time::SystemTime> for TimestampNanos {
     fn from(time: std::time::SystemTime) -> Self {
         let nanos = match time.duration_since(std::time::UNIX_EPOCH) {
             Ok(after) => i64::try_from(after.as_nanos()).unwrap_or(i64::MAX),
@@ -125,20 +125,20 @@ impl From<std::time::SystemTime> for Timestamp {
 
 /// The attributes of one file, directory or link.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Attributes {
+pub struct PosixAttributes {
     pub kind: FileKind,
     /// Permission bits with setuid, setgid and sticky; no type bits.
     pub permissions: u32,
     pub uid: u32,
     pub gid: u32,
-    pub mtime: Timestamp,
-    pub atime: Timestamp,
+    pub mtime: TimestampNanos,
+    pub atime: TimestampNanos,
 }
 
-impl Attributes {
+impl PosixAttributes {
     /// Returns the attributes for an object whose metadata has none. A `key` that ends in `/` gives
     /// a directory. `modified` is the object's Last-Modified time.
-    pub fn default_for(key: &str, modified: Timestamp) -> Self {
+    pub fn default_for(key: &str, modified: TimestampNanos) -> Self {
         let (kind, permissions) =
             if key.ends_with('/') { (FileKind::Directory, 0o755) } else { (FileKind::File, 0o644) };
         Self { kind, permissions, uid: 0, gid: 0, mtime: modified, atime: modified }
@@ -150,7 +150,7 @@ impl Attributes {
     }
 
     /// Reads the attributes in the metadata. Missing values come from `fallback`.
-    pub fn from_metadata(key: &str, metadata: &Metadata, fallback: &Attributes) -> Self {
+    pub fn from_metadata(key: &str, metadata: &Metadata, fallback: &PosixAttributes) -> Self {
         let mut found = Self {
             // Only the key decides whether the object is a directory, whatever the metadata says: a
             // directory's key ends in `/`.
@@ -160,42 +160,43 @@ impl Attributes {
         let default = Self::default_for(key, fallback.mtime);
         found.permissions =
             if fallback.kind == found.kind { fallback.permissions } else { default.permissions };
-        if let Some(mode) = metadata.get(PERMISSIONS_ENTRY).and_then(|text| parse_mode(text)) {
+        if let Some(mode) = metadata.get(PERMISSIONS_METADATA_KEY).and_then(|text| parse_mode(text))
+        {
             if found.kind == FileKind::File {
                 found.kind = FileKind::of_type_bits(mode);
             }
             found.permissions = mode & PERMISSION_BITS;
         }
-        if let Some(uid) = metadata.get(OWNER_ENTRY).and_then(|text| parse_id(text)) {
+        if let Some(uid) = metadata.get(OWNER_METADATA_KEY).and_then(|text| parse_id(text)) {
             found.uid = uid;
         }
-        if let Some(gid) = metadata.get(GROUP_ENTRY).and_then(|text| parse_id(text)) {
+        if let Some(gid) = metadata.get(GROUP_METADATA_KEY).and_then(|text| parse_id(text)) {
             found.gid = gid;
         }
-        if let Some(time) = metadata.get(MTIME_ENTRY).and_then(|text| parse_time(text)) {
+        if let Some(time) = metadata.get(MTIME_METADATA_KEY).and_then(|text| parse_time(text)) {
             found.mtime = time;
             found.atime = time;
         }
-        if let Some(time) = metadata.get(ATIME_ENTRY).and_then(|text| parse_time(text)) {
+        if let Some(time) = metadata.get(ATIME_METADATA_KEY).and_then(|text| parse_time(text)) {
             found.atime = time;
         }
         found
     }
 
     /// Adds the attributes to an object's metadata.
-    pub fn write_to(&self, metadata: &mut Metadata) {
+    pub fn write_to_metadata(&self, metadata: &mut Metadata) {
         let mode = self.mode();
-        metadata.insert(PERMISSIONS_ENTRY.into(), format!("{mode:07o}"));
-        metadata.insert(OWNER_ENTRY.into(), self.uid.to_string());
-        metadata.insert(GROUP_ENTRY.into(), self.gid.to_string());
-        metadata.insert(MTIME_ENTRY.into(), self.mtime.to_string());
-        metadata.insert(ATIME_ENTRY.into(), self.atime.to_string());
-        metadata.insert(AGENT_ENTRY.into(), EBB_USER_AGENT.into());
+        metadata.insert(PERMISSIONS_METADATA_KEY.into(), format!("{mode:07o}"));
+        metadata.insert(OWNER_METADATA_KEY.into(), self.uid.to_string());
+        metadata.insert(GROUP_METADATA_KEY.into(), self.gid.to_string());
+        metadata.insert(MTIME_METADATA_KEY.into(), self.mtime.to_string());
+        metadata.insert(ATIME_METADATA_KEY.into(), self.atime.to_string());
+        metadata.insert(USER_AGENT_METADATA_KEY.into(), EBB_USER_AGENT.into());
     }
 
     pub fn to_metadata(&self) -> Metadata {
         let mut metadata = Metadata::new();
-        self.write_to(&mut metadata);
+        self.write_to_metadata(&mut metadata);
         metadata
     }
 }
@@ -216,7 +217,7 @@ fn parse_mode(text: &str) -> Option<u32> {
 
 /// Parses a timestamp in Ebbtide's format "…ns", or in the formats of other tools: "…ms", and plain
 /// seconds with an optional fraction.
-fn parse_time(text: &str) -> Option<Timestamp> {
+fn parse_time(text: &str) -> Option<TimestampNanos> {
     let text = text.trim();
     let nanos = if let Some(nanos) = text.strip_suffix("ns") {
         nanos.trim().parse::<i128>().ok()?
@@ -232,7 +233,7 @@ fn parse_time(text: &str) -> Option<Timestamp> {
         let sign = if whole.starts_with('-') { -1 } else { 1 };
         seconds.checked_mul(NANOS_PER_SECOND)?.checked_add(sign * nine.parse::<i128>().ok()?)?
     };
-    i64::try_from(nanos).ok().map(Timestamp)
+    i64::try_from(nanos).ok().map(TimestampNanos)
 }
 
 /// Marks an object as written by Ebbtide, and identifies the attempt that wrote the object
@@ -240,25 +241,25 @@ fn parse_time(text: &str) -> Option<Timestamp> {
 /// 8). If a HEAD after a lost reply returns the nonce of a logged
 /// attempt, that attempt succeeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
-pub struct EbbTag {
+pub struct ObjectOriginTag {
     pub cluster: u128,
     pub inode: u64,
     pub generation: u64,
     pub nonce: u128,
 }
 
-impl EbbTag {
+impl ObjectOriginTag {
     /// Version of the tag's text format.
     const VERSION: &'static str = "1";
 
     /// Reads the tag from an object's metadata. `None` if the tag is missing or damaged: the object
     /// then counts as another program's.
     pub fn from_metadata(metadata: &Metadata) -> Option<Self> {
-        Self::parse(metadata.get(EBB_TAG_ENTRY)?)
+        Self::parse(metadata.get(ORIGIN_TAG_METADATA_KEY)?)
     }
 
-    pub fn write_to(&self, metadata: &mut Metadata) {
-        metadata.insert(EBB_TAG_ENTRY.into(), self.to_string());
+    pub fn write_to_metadata(&self, metadata: &mut Metadata) {
+        metadata.insert(ORIGIN_TAG_METADATA_KEY.into(), self.to_string());
     }
 
     pub fn parse(text: &str) -> Option<Self> {
@@ -280,7 +281,7 @@ impl EbbTag {
     }
 }
 
-impl fmt::Display for EbbTag {
+impl fmt::Display for ObjectOriginTag {
     /// Formats the tag as `1.CLUSTER.INODE.GENERATION.NONCE`, all in hexadecimal.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
@@ -313,8 +314,8 @@ mod tests {
         }
     }
 
-    fn fallback() -> Attributes {
-        Attributes { uid: 7, gid: 8, ..Attributes::default_for("f", Timestamp(5)) }
+    fn fallback() -> PosixAttributes {
+        PosixAttributes { uid: 7, gid: 8, ..PosixAttributes::default_for("f", TimestampNanos(5)) }
     }
 
     #[test]
@@ -330,44 +331,44 @@ mod tests {
                 5 => (FileKind::CharDevice, "a/c"),
                 _ => (FileKind::BlockDevice, "a/b"),
             };
-            let wanted = Attributes {
+            let wanted = PosixAttributes {
                 kind,
                 permissions: (random.next() % 0o10000) as u32,
                 uid: random.next() as u32,
                 gid: random.next() as u32,
-                mtime: Timestamp(random.next() as i64),
-                atime: Timestamp(random.next() as i64),
+                mtime: TimestampNanos(random.next() as i64),
+                atime: TimestampNanos(random.next() as i64),
             };
-            let found = Attributes::from_metadata(key, &wanted.to_metadata(), &fallback());
+            let found = PosixAttributes::from_metadata(key, &wanted.to_metadata(), &fallback());
             assert_eq!(found, wanted, "seed {seed}");
         }
     }
 
     #[test]
     fn the_form_is_that_of_awss_file_services() {
-        let wanted = Attributes {
+        let wanted = PosixAttributes {
             kind: FileKind::File,
             permissions: 0o644,
             uid: 500,
             gid: 501,
-            mtime: Timestamp(1_595_002_920_000_000_000),
-            atime: Timestamp(1_595_002_921_000_000_000),
+            mtime: TimestampNanos(1_595_002_920_000_000_000),
+            atime: TimestampNanos(1_595_002_921_000_000_000),
         };
         let metadata = wanted.to_metadata();
         assert_eq!(metadata["file-permissions"], "0100644");
         assert_eq!(metadata["file-owner"], "500");
         assert_eq!(metadata["file-group"], "501");
         assert_eq!(metadata["file-mtime"], "1595002920000000000ns");
-        let link = Attributes { kind: FileKind::Symlink, permissions: 0o777, ..wanted };
+        let link = PosixAttributes { kind: FileKind::Symlink, permissions: 0o777, ..wanted };
         assert_eq!(link.to_metadata()["file-permissions"], "0120777");
         assert_eq!(link.mode(), 0o120777);
     }
 
     #[test]
     fn broken_and_foreign_values_fall_back() {
-        let with = |name: &str, value: &str| -> Attributes {
+        let with = |name: &str, value: &str| -> PosixAttributes {
             let metadata = [(name.to_owned(), value.to_owned())].into();
-            Attributes::from_metadata("f", &metadata, &fallback())
+            PosixAttributes::from_metadata("f", &metadata, &fallback())
         };
         for (name, value) in [
             ("file-permissions", "rwxr-xr-x"),
@@ -388,7 +389,7 @@ mod tests {
         assert_eq!(with("file-mtime", "1595002920").mtime.0, 1_595_002_920_000_000_000);
         assert_eq!(with("file-mtime", "1595002920.25").mtime.0, 1_595_002_920_250_000_000);
         assert_eq!(with("file-mtime", "1595002920000ms").mtime.0, 1_595_002_920_000_000_000);
-        let directory = Attributes::from_metadata("d/", &Metadata::new(), &fallback());
+        let directory = PosixAttributes::from_metadata("d/", &Metadata::new(), &fallback());
         assert_eq!((directory.kind, directory.permissions), (FileKind::Directory, 0o755));
     }
 
@@ -396,15 +397,15 @@ mod tests {
     fn tags_survive_their_text() {
         for seed in 1..=2000u64 {
             let mut random = Random(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15));
-            let tag = EbbTag {
+            let tag = ObjectOriginTag {
                 cluster: random.wide(),
                 inode: random.next(),
                 generation: random.next() >> (random.next() % 64),
                 nonce: random.wide(),
             };
             let mut metadata = Metadata::new();
-            tag.write_to(&mut metadata);
-            assert_eq!(EbbTag::from_metadata(&metadata), Some(tag), "seed {seed}");
+            tag.write_to_metadata(&mut metadata);
+            assert_eq!(ObjectOriginTag::from_metadata(&metadata), Some(tag), "seed {seed}");
         }
     }
 
@@ -422,7 +423,7 @@ mod tests {
             "1.a..c.d",
             "1.a.10000000000000000.c.d",
         ] {
-            assert_eq!(EbbTag::parse(bad), None, "{bad}");
+            assert_eq!(ObjectOriginTag::parse(bad), None, "{bad}");
         }
     }
 }

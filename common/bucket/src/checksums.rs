@@ -19,7 +19,7 @@ use crate::types::{Etag, METADATA_BYTES_MAX, Metadata, metadata_bytes};
 /// Bytes of a *unit*, the range that one checksum covers. An object's last unit may be shorter.
 pub const CHECKSUM_UNIT_BYTES: u64 = 256 << 10;
 /// The name of the object metadata entry that holds the object's checksums.
-pub const EBB_CRC: &str = "ebb-crc";
+pub const CHECKSUMS_METADATA_KEY: &str = "ebb-crc";
 /// Version of the text format of an object's checksums.
 const CHECKSUMS_FORMAT_VERSION: &str = "1";
 
@@ -32,17 +32,17 @@ pub struct Checksums {
 
 impl Checksums {
     pub(crate) fn of(pieces: &[Bytes]) -> Self {
-        let (mut md5, mut units) = (Md5::new(), Units::default());
+        let (mut md5, mut units) = (Md5::new(), CrcListHasher::default());
         for piece in pieces {
             md5.update(piece);
-            units.take(piece);
+            units.update(piece);
         }
-        Self { md5: md5.finalize().into(), crcs: units.end() }
+        Self { md5: md5.finalize().into(), crcs: units.finish() }
     }
 
     /// Reads the checksums of an object of `size` bytes from its metadata.
     pub fn from_metadata(metadata: &Metadata, size: u64) -> Option<Self> {
-        let mut fields = metadata.get(EBB_CRC)?.trim().split('.');
+        let mut fields = metadata.get(CHECKSUMS_METADATA_KEY)?.trim().split('.');
         let (version, md5, crcs) = (fields.next()?, fields.next()?, fields.next()?);
         if version != CHECKSUMS_FORMAT_VERSION || fields.next().is_some() {
             return None;
@@ -56,8 +56,8 @@ impl Checksums {
     }
 
     /// Adds the checksums to an object's metadata, unless they do not fit or the object is empty.
-    pub fn write_to(&self, metadata: &mut Metadata) {
-        metadata.remove(EBB_CRC);
+    pub fn write_to_metadata(&self, metadata: &mut Metadata) {
+        metadata.remove(CHECKSUMS_METADATA_KEY);
         if self.crcs.is_empty() {
             return;
         }
@@ -67,9 +67,9 @@ impl Checksums {
             base64::encode(self.md5),
             base64::encode(bytes)
         );
-        metadata.insert(EBB_CRC.to_owned(), text);
+        metadata.insert(CHECKSUMS_METADATA_KEY.to_owned(), text);
         if metadata_bytes(metadata) > METADATA_BYTES_MAX {
-            metadata.remove(EBB_CRC);
+            metadata.remove(CHECKSUMS_METADATA_KEY);
         }
     }
 
@@ -91,32 +91,32 @@ impl Checksums {
 
 /// Computes the CRC-32C of each 256 KiB of an object while the bytes arrive.
 #[derive(Debug, Default)]
-pub(crate) struct Units {
+pub(crate) struct CrcListHasher {
     finished_crcs: Vec<u32>,
-    crc: u32,
+    unfinished_crc: u32,
     /// Number of bytes in the current, incomplete unit of 256 KiB.
-    current_unit_bytes: u64,
+    bytes_in_unfinished_crc: u64,
 }
 
-impl Units {
-    fn take(&mut self, mut piece: &[u8]) {
+impl CrcListHasher {
+    fn update(&mut self, mut piece: &[u8]) {
         while !piece.is_empty() {
-            let left = usize::try_from(CHECKSUM_UNIT_BYTES - self.current_unit_bytes)
+            let left = usize::try_from(CHECKSUM_UNIT_BYTES - self.bytes_in_unfinished_crc)
                 .unwrap_or(usize::MAX);
             let (now, later) = piece.split_at(piece.len().min(left));
-            self.crc = crc32c::crc32c_append(self.crc, now);
-            self.current_unit_bytes += now.len() as u64;
-            if self.current_unit_bytes == CHECKSUM_UNIT_BYTES {
-                self.finished_crcs.push(std::mem::take(&mut self.crc));
-                self.current_unit_bytes = 0;
+            self.unfinished_crc = crc32c::crc32c_append(self.unfinished_crc, now);
+            self.bytes_in_unfinished_crc += now.len() as u64;
+            if self.bytes_in_unfinished_crc == CHECKSUM_UNIT_BYTES {
+                self.finished_crcs.push(std::mem::take(&mut self.unfinished_crc));
+                self.bytes_in_unfinished_crc = 0;
             }
             piece = later;
         }
     }
 
-    fn end(mut self) -> Vec<u32> {
-        if self.current_unit_bytes > 0 {
-            self.finished_crcs.push(self.crc);
+    fn finish(mut self) -> Vec<u32> {
+        if self.bytes_in_unfinished_crc > 0 {
+            self.finished_crcs.push(self.unfinished_crc);
         }
         self.finished_crcs
     }
@@ -148,7 +148,7 @@ pub(crate) enum ChecksumVerifier {
     /// range.
     Units {
         skip: u64,
-        found: Units,
+        found: CrcListHasher,
         known: Vec<Option<u32>>,
         is_certain: bool,
     },
@@ -161,13 +161,13 @@ impl ChecksumVerifier {
         let is_certain = known.etag() == *etag;
         let from_first =
             known.crcs.into_iter().skip(range.start.div_ceil(CHECKSUM_UNIT_BYTES) as usize);
-        Self::units(from_first.map(Some), is_certain, range, size)
+        Self::from_crc_list(from_first.map(Some), is_certain, range, size)
     }
 
     /// Starts to verify a range of an object of `size` bytes. `known` has the checksum of each 256
     /// KiB, from the first unit that begins in the range. `is_certain` says that these checksums
     /// certainly belong to this version of the object.
-    pub(crate) fn units(
+    pub(crate) fn from_crc_list(
         known: impl Iterator<Item = Option<u32>>,
         is_certain: bool,
         range: &Range<u64>,
@@ -181,12 +181,12 @@ impl ChecksumVerifier {
         };
         let known = known.take(end.saturating_sub(first) as usize).collect();
         let skip = first * CHECKSUM_UNIT_BYTES - range.start;
-        Self::Units { skip, found: Units::default(), known, is_certain }
+        Self::Units { skip, found: CrcListHasher::default(), known, is_certain }
     }
 
     /// Starts to verify a whole object against its etag, for lack of other checksums. The etag is
     /// not an MD5 for multipart objects, for some encrypted objects, and on some servers.
-    pub(crate) fn whole(etag: &Etag) -> Self {
+    pub(crate) fn from_md5_etag(etag: &Etag) -> Self {
         let text = etag.as_str();
         match text.len() == 32 && text.bytes().all(|b| b.is_ascii_hexdigit()) {
             true => Self::Whole { md5: Md5::new(), etag: etag.clone() },
@@ -194,7 +194,7 @@ impl ChecksumVerifier {
         }
     }
 
-    pub(crate) fn take(&mut self, mut piece: &[u8]) {
+    pub(crate) fn update(&mut self, mut piece: &[u8]) {
         match self {
             Self::Nothing => {}
             Self::Whole { md5, .. } => md5.update(piece),
@@ -202,13 +202,13 @@ impl ChecksumVerifier {
                 let before = usize::try_from(*skip).unwrap_or(usize::MAX).min(piece.len());
                 *skip -= before as u64;
                 piece = &piece[before..];
-                found.take(piece);
+                found.update(piece);
             }
         }
     }
 
     /// Finishes the comparison after the last byte, and returns whether the bytes match.
-    pub(crate) fn end(self) -> ChecksumVerdict {
+    pub(crate) fn finish(self) -> ChecksumVerdict {
         match self {
             Self::Nothing => ChecksumVerdict::Right,
             Self::Whole { md5, etag } => {
@@ -219,7 +219,7 @@ impl ChecksumVerifier {
                 }
             }
             Self::Units { found, known, is_certain, .. } => {
-                let found = found.end();
+                let found = found.finish();
                 if found
                     .iter()
                     .zip(&known)
@@ -251,7 +251,7 @@ mod tests {
             let found = Checksums::of(&pieces);
             assert_eq!(found.crcs, body.chunks(unit).map(crc32c::crc32c).collect::<Vec<_>>());
             let mut metadata = Metadata::new();
-            found.write_to(&mut metadata);
+            found.write_to_metadata(&mut metadata);
             assert_eq!(Checksums::from_metadata(&metadata, size as u64), Some(found));
             assert_eq!(Checksums::from_metadata(&metadata, (size + unit) as u64), None);
         }
@@ -261,13 +261,13 @@ mod tests {
     fn they_never_make_metadata_too_long() {
         let found = Checksums::of(&[Bytes::from(vec![7; 64 * CHECKSUM_UNIT_BYTES as usize])]);
         let mut metadata: Metadata = [("note".to_owned(), "x".repeat(1_600))].into();
-        found.write_to(&mut metadata);
-        assert!(metadata.contains_key(EBB_CRC));
+        found.write_to_metadata(&mut metadata);
+        assert!(metadata.contains_key(CHECKSUMS_METADATA_KEY));
         metadata.insert("note".to_owned(), "x".repeat(1_700));
-        found.write_to(&mut metadata);
-        assert!(!metadata.contains_key(EBB_CRC), "old checksums are removed too");
+        found.write_to_metadata(&mut metadata);
+        assert!(!metadata.contains_key(CHECKSUMS_METADATA_KEY), "old checksums are removed too");
         let mut empty = Metadata::new();
-        Checksums::of(&[]).write_to(&mut empty);
+        Checksums::of(&[]).write_to_metadata(&mut empty);
         assert_eq!(empty, Metadata::new());
     }
 }

@@ -7,7 +7,7 @@ use std::{fmt, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use crate::attributes::{Attributes, Timestamp};
+use crate::attributes::{PosixAttributes, TimestampNanos};
 
 /// The default of [`BucketConfig::concurrency`].
 const CONCURRENCY_DEFAULT: usize = 64;
@@ -43,7 +43,7 @@ pub struct BucketConfig {
     pub read_attempts: u32,
     /// Send `Content-MD5` with every upload, so that the server refuses bytes that were changed in
     /// transit. This costs one MD5 pass over the data.
-    #[serde(default = "yes")]
+    #[serde(default = "default_true")]
     pub content_md5: bool,
     /// Nothing is written to the bucket, and no credentials are needed if it is public.
     #[serde(default)]
@@ -120,16 +120,16 @@ impl Default for Timeouts {
 }
 
 impl Timeouts {
-    pub fn connect(&self) -> Duration {
+    pub fn connect_timeout(&self) -> Duration {
         Duration::from_millis(self.connect_ms)
     }
-    pub fn request(&self) -> Duration {
+    pub fn request_timeout(&self) -> Duration {
         Duration::from_millis(self.request_ms)
     }
-    pub fn throttled(&self) -> Duration {
+    pub fn slowdown_retry_timeout(&self) -> Duration {
         Duration::from_millis(self.throttled_ms)
     }
-    pub fn idle(&self) -> Duration {
+    pub fn body_idle_timeout(&self) -> Duration {
         Duration::from_millis(self.idle_ms)
     }
 }
@@ -166,7 +166,7 @@ fn dir_mode_default() -> u32 {
 fn parts_max_default() -> u32 {
     crate::types::PART_NUMBER_MAX
 }
-fn yes() -> bool {
+fn default_true() -> bool {
     true
 }
 
@@ -240,10 +240,10 @@ impl BucketConfig {
 
     /// Returns the configured default attributes for an object whose metadata has none. `modified`
     /// is the object's Last-Modified time.
-    pub fn attributes_for(&self, key: &str, modified: Timestamp) -> Attributes {
+    pub fn attributes_for(&self, key: &str, modified: TimestampNanos) -> PosixAttributes {
         let permissions = if key.ends_with('/') { self.dir_mode } else { self.file_mode };
-        let plain = Attributes::default_for(key, modified);
-        Attributes { permissions, uid: self.uid, gid: self.gid, ..plain }
+        let plain = PosixAttributes::default_for(key, modified);
+        PosixAttributes { permissions, uid: self.uid, gid: self.gid, ..plain }
     }
 
     /// Parses `s3://BUCKET` or `s3://BUCKET/PREFIX`; `None` if the URL is neither.

@@ -3,7 +3,7 @@
 //! The error's kind keeps I3: after a 5xx or a lost reply, a mutation is `Ambiguous`. The object
 //! may or may not have changed, so the caller must check it. No code turns such an error into
 //! success. `client::classify` chooses the kind; callers match on `kind`, never on the text.
-//! [`ErrorKind::advice`] is the one place that sorts the kinds into "try again" and "never".
+//! [`ErrorKind::retry_advice`] is the one place that sorts the kinds into "try again" and "never".
 
 use crate::operation::Operation;
 
@@ -50,7 +50,7 @@ pub enum ErrorKind {
 
 /// What a caller does after a failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Advice {
+pub enum RetryAdvice {
     /// The failure is transient: wait, and send the request again.
     TryAgain,
     /// S3 will give the same answer until a person changes something.
@@ -60,13 +60,13 @@ pub enum Advice {
 }
 
 impl ErrorKind {
-    pub fn advice(self) -> Advice {
+    pub fn retry_advice(self) -> RetryAdvice {
         use ErrorKind::*;
         match self {
-            Throttled | Server | Timeout | Late | Connect | Credentials => Advice::TryAgain,
-            Denied | Archived | Tls | NoSuchBucket | Invalid => Advice::Never,
+            Throttled | Server | Timeout | Late | Connect | Credentials => RetryAdvice::TryAgain,
+            Denied | Archived | Tls | NoSuchBucket | Invalid => RetryAdvice::Never,
             NotFound | PreconditionFailed | Conflict | Ambiguous | Integrity | Corrupt => {
-                Advice::CheckObject
+                RetryAdvice::CheckObject
             }
         }
     }
@@ -74,7 +74,7 @@ impl ErrorKind {
 
 /// A failed S3 call.
 #[derive(Debug, Clone, thiserror::Error)]
-#[error("S3 {op} of {}: {kind:?}: {message}", name_of(.key))]
+#[error("S3 {op} of {}: {kind:?}: {message}", describe_key_or_bucket(.key))]
 pub struct S3Error {
     pub kind: ErrorKind,
     pub op: Operation,
@@ -83,7 +83,7 @@ pub struct S3Error {
     pub message: String,
 }
 
-fn name_of(key: &str) -> String {
+fn describe_key_or_bucket(key: &str) -> String {
     if key.is_empty() { "the bucket".into() } else { format!("'{key}'") }
 }
 
@@ -110,11 +110,11 @@ impl S3Error {
     /// Whether the same request may succeed later without anybody's help. For a mutation this is
     /// true only if the request certainly had no effect.
     pub fn is_transient(&self) -> bool {
-        self.kind.advice() == Advice::TryAgain
+        self.kind.retry_advice() == RetryAdvice::TryAgain
     }
 
     /// Whether the same request will keep failing until an operator fixes the cause.
     pub fn is_permanent(&self) -> bool {
-        self.kind.advice() == Advice::Never
+        self.kind.retry_advice() == RetryAdvice::Never
     }
 }

@@ -27,12 +27,12 @@ mod outcome;
 pub mod probe;
 pub mod types;
 
-pub use attributes::{Attributes, EbbTag, FileKind, Timestamp};
+pub use attributes::{FileKind, ObjectOriginTag, PosixAttributes, TimestampNanos};
 pub use checksums::Checksums;
-pub use client::{Bucket, CHECKSUMMED_PART_BYTES, GetBody, SHORT_LIVED_TTL, UploadBody};
+pub use client::{Bucket, CHECKSUMMED_PART_BYTES, GetBody, SHORT_LIVED_SIGNATURE_TTL, UploadBody};
 pub use config::{BucketConfig, EtagForm, StaticCredentials, Timeouts};
 pub use content_type::content_type;
-pub use error::{Advice, ErrorKind, S3Error};
+pub use error::{ErrorKind, RetryAdvice, S3Error};
 pub use operation::Operation;
-pub use probe::Conditions;
+pub use probe::S3Capabilities;
 pub use types::*;

@@ -42,7 +42,7 @@ impl Operation {
 
     /// Returns the IAM actions that a policy must allow for this operation, as AWS and MinIO name
     /// them.
-    pub fn rights(self) -> &'static str {
+    pub fn required_iam_actions(self) -> &'static str {
         use Operation::*;
         match self {
             Get | Head => "s3:GetObject",

@@ -1,15 +1,15 @@
 //! Translates between S3 and the planes' protocol, for data nodes and the metadata leader (I3).
 
 use crate::error::{ErrorKind, S3Error};
-use crate::types::{Condition, Etag};
-use ebb_dataplane_protocol::control::{PutCondition, StoreOutcome};
+use crate::types::{Etag, WritePrecondition};
+use ebb_dataplane_protocol::control::{PutPrecondition, S3UploadOutcome};
 
-impl From<&PutCondition> for Condition {
-    fn from(condition: &PutCondition) -> Self {
+impl From<&PutPrecondition> for WritePrecondition {
+    fn from(condition: &PutPrecondition) -> Self {
         match condition {
-            PutCondition::None => Self::None,
-            PutCondition::IfAbsent => Self::IfAbsent,
-            PutCondition::IfMatch(etag) => Self::IfMatch(Etag::new(etag)),
+            PutPrecondition::None => Self::None,
+            PutPrecondition::IfAbsent => Self::IfAbsent,
+            PutPrecondition::IfMatch(etag) => Self::IfMatch(Etag::new(etag)),
         }
     }
 }
@@ -17,22 +17,22 @@ impl From<&PutCondition> for Condition {
 impl S3Error {
     /// Converts the error of an S3 mutation into the outcome that data nodes and the leader report:
     /// the mutation certainly had no effect, or may have had one.
-    pub fn outcome(&self) -> StoreOutcome {
+    pub fn outcome(&self) -> S3UploadOutcome {
         use ErrorKind::*;
         match self.kind {
-            Ambiguous => StoreOutcome::Ambiguous,
-            PreconditionFailed | Conflict | NotFound => StoreOutcome::ConditionFailed,
-            _ if self.is_permanent() => StoreOutcome::Refused(self.to_string()),
-            _ => StoreOutcome::Failed(self.to_string()),
+            Ambiguous => S3UploadOutcome::Ambiguous,
+            PreconditionFailed | Conflict | NotFound => S3UploadOutcome::ConditionFailed,
+            _ if self.is_permanent() => S3UploadOutcome::Refused(self.to_string()),
+            _ => S3UploadOutcome::Failed(self.to_string()),
         }
     }
 
     /// Returns the outcome of a mutation that was never sent, because an earlier request failed
     /// with this error.
-    pub fn outcome_of_unsent(&self) -> StoreOutcome {
+    pub fn outcome_for_unsent_mutation(&self) -> S3UploadOutcome {
         match self.is_permanent() {
-            true => StoreOutcome::Refused(self.to_string()),
-            false => StoreOutcome::Failed(self.to_string()),
+            true => S3UploadOutcome::Refused(self.to_string()),
+            false => S3UploadOutcome::Failed(self.to_string()),
         }
     }
 }

@@ -20,7 +20,7 @@ use crate::{
     config::EtagForm,
     error::{ErrorKind, S3Error},
     operation::Operation,
-    types::{Condition, Etag, Metadata, PROBE_PREFIX, Part, UploadId},
+    types::{Etag, Metadata, PROBE_PREFIX, Part, UploadId, WritePrecondition},
 };
 
 /// Maximum number of attempts to test UploadPartCopy. If all replies are ambiguous, the server
@@ -31,7 +31,7 @@ const PART_COPY_ATTEMPTS: usize = 3;
 /// permissions that are missing. A condition is also `false` if the server refuses the whole
 /// request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub struct Conditions {
+pub struct S3Capabilities {
     pub put_if_absent: bool,
     pub put_if_match: bool,
     pub get_if_match: bool,
@@ -53,7 +53,7 @@ pub struct Conditions {
     pub abort_denied: bool,
     /// The credentials lack s3:GetObjectTagging.
     pub tags_denied: bool,
-    /// Whether the server accepts the backdated requests of [`Bucket::short_lived`], and refuses
+    /// Whether the server accepts the backdated requests of [`Bucket::with_short_lived_signatures`], and refuses
     /// them once they have expired.
     pub short_lived_requests: bool,
     /// Whether the server has real folders, as SeaweedFS does. On such a server a key that ends in
@@ -62,9 +62,9 @@ pub struct Conditions {
     pub bare_markers: bool,
 }
 
-impl Conditions {
+impl S3Capabilities {
     /// All conditions, as the embedded server and AWS support them.
-    pub const ALL: Self = Self {
+    pub const FULL_SUPPORT: Self = Self {
         put_if_absent: true,
         put_if_match: true,
         get_if_match: true,
@@ -84,7 +84,7 @@ impl Conditions {
     };
 
     /// Returns the names of the unsupported conditions that have no workaround, for warnings.
-    pub fn missing(&self) -> Vec<&'static str> {
+    pub fn unsupported_precondition_names(&self) -> Vec<&'static str> {
         let all = [
             ("put_if_absent", self.put_if_absent),
             ("put_if_match", self.put_if_match),
@@ -105,16 +105,18 @@ impl Conditions {
 /// time must pass different values of `who`. Afterwards `bucket` sends `If-Match` in the form that
 /// the server accepts.
 #[boxed]
-pub async fn probe(bucket: &Bucket, who: &str) -> Result<Conditions, S3Error> {
+pub async fn probe_s3_capabilities(bucket: &Bucket, who: &str) -> Result<S3Capabilities, S3Error> {
     let (mut form, mut found) =
         (EtagForm::Quoted, test_with_etag_form(bucket, who, EtagForm::Quoted).await?);
     if !(found.put_if_match && found.complete_if_match) {
         let bare = test_with_etag_form(bucket, who, EtagForm::Bare).await?;
-        if bare.missing().len() < found.missing().len() {
+        if bare.unsupported_precondition_names().len()
+            < found.unsupported_precondition_names().len()
+        {
             (form, found) = (EtagForm::Bare, bare);
         }
     }
-    bucket.set_etag_form(form);
+    bucket.set_if_match_etag_form(form);
     Ok(found)
 }
 
@@ -123,8 +125,8 @@ async fn test_with_etag_form(
     bucket: &Bucket,
     who: &str,
     form: EtagForm,
-) -> Result<Conditions, S3Error> {
-    let (bucket, mut random) = (&bucket.probing(form), [0u8; 8]);
+) -> Result<S3Capabilities, S3Error> {
+    let (bucket, mut random) = (&bucket.for_capability_probe(form), [0u8; 8]);
     getrandom::fill(&mut random).map_err(|e| {
         let text = format!("no random bytes for a test key: {e}");
         S3Error::new(ErrorKind::Invalid, Operation::Put, PROBE_PREFIX, text)
@@ -132,15 +134,16 @@ async fn test_with_etag_form(
     let folder = format!("{PROBE_PREFIX}{}/", hex::encode(random));
     let delete_denied = is_denied(bucket.delete(&format!("{folder}delete"), None).await)?;
     let folder = if delete_denied { format!("{PROBE_PREFIX}{who}/") } else { folder };
-    let run = Probe { bucket, folder, delete_denied, abort_denied: AtomicBool::new(false) };
-    let found = run.run_all_tests().await;
+    let run =
+        S3CapabilityProbe { bucket, folder, delete_denied, abort_denied: AtomicBool::new(false) };
+    let found = run.detect_capabilities().await;
     let swept = run.delete_test_objects().await;
     let found = found?;
     swept?;
     Ok(found)
 }
 
-struct Probe<'a> {
+struct S3CapabilityProbe<'a> {
     bucket: &'a Bucket,
     folder: String,
     delete_denied: bool,
@@ -156,13 +159,13 @@ fn is_denied(reply: Result<(), S3Error>) -> Result<bool, S3Error> {
 }
 
 /// An etag that no test object has.
-fn unmatched_etag() -> Etag {
+fn etag_of_no_object() -> Etag {
     Etag::new("00000000000000000000000000000000")
 }
 
 /// Whether the server refused a test request because of its condition. Errors that are unrelated to
 /// the condition are returned.
-fn was_refused<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
+fn was_request_refused<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
     match reply {
         Ok(_) => Ok(false),
         Err(e) => match e.kind {
@@ -176,7 +179,7 @@ fn was_refused<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
 
 /// Whether the server carried out a test request. Also `false` if the server doesn't support the
 /// request.
-fn was_carried_out<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
+fn was_request_accepted<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
     match reply {
         Ok(_) => Ok(true),
         Err(e) => match e.kind {
@@ -189,7 +192,7 @@ fn was_carried_out<T>(reply: Result<T, S3Error>) -> Result<bool, S3Error> {
     }
 }
 
-impl Probe<'_> {
+impl S3CapabilityProbe<'_> {
     fn key(&self, name: &str) -> String {
         format!("{}{name}", self.folder)
     }
@@ -197,7 +200,7 @@ impl Probe<'_> {
     /// Stores a new test object under `name`, and returns its etag.
     async fn put_test_object(&self, name: &str) -> Result<Etag, S3Error> {
         let body = Bytes::from(format!("probe of {name}"));
-        self.bucket.put(&self.key(name), body, &Metadata::new(), &Condition::None).await
+        self.bucket.put(&self.key(name), body, &Metadata::new(), &WritePrecondition::None).await
     }
 
     /// Whether the test object `name` still exists with this etag.
@@ -211,18 +214,27 @@ impl Probe<'_> {
 
     /// Tests a condition of PUT: the server must refuse a PUT with the false condition `bad`. If
     /// `good` is set, the server must also accept a PUT with a true If-Match.
-    async fn test_put(&self, name: &str, bad: Condition, good: bool) -> Result<bool, S3Error> {
+    async fn supports_conditional_put(
+        &self,
+        name: &str,
+        false_precondition: WritePrecondition,
+        tests_true_if_match: bool,
+    ) -> Result<bool, S3Error> {
         let etag = self.put_test_object(name).await?;
         let (key, none) = (self.key(name), Metadata::new());
         let other = Bytes::from_static(b"another body");
-        let no = was_refused(self.bucket.put(&key, other.clone(), &none, &bad).await)?;
-        if !no || !self.still_has_etag(name, &etag).await? {
+        let is_refused = was_request_refused(
+            self.bucket.put(&key, other.clone(), &none, &false_precondition).await,
+        )?;
+        if !is_refused || !self.still_has_etag(name, &etag).await? {
             return Ok(false);
         }
-        if !good {
+        if !tests_true_if_match {
             return Ok(true);
         }
-        was_carried_out(self.bucket.put(&key, other, &none, &Condition::IfMatch(etag)).await)
+        was_request_accepted(
+            self.bucket.put(&key, other, &none, &WritePrecondition::IfMatch(etag)).await,
+        )
     }
 
     async fn start_upload(&self, name: &str) -> Result<(UploadId, Vec<Part>), S3Error> {
@@ -235,7 +247,7 @@ impl Probe<'_> {
 
     /// Aborts a test's multipart upload. If the credentials may not abort uploads, completes the
     /// upload instead.
-    async fn end_upload(
+    async fn abort_or_complete_upload(
         &self,
         key: &str,
         upload: &UploadId,
@@ -243,75 +255,108 @@ impl Probe<'_> {
     ) -> Result<(), S3Error> {
         if is_denied(self.bucket.abort_multipart(key, upload).await)? {
             self.abort_denied.store(true, Ordering::Relaxed);
-            was_carried_out(
-                self.bucket.complete_multipart(key, upload, parts, &Condition::None).await,
+            was_request_accepted(
+                self.bucket.complete_multipart(key, upload, parts, &WritePrecondition::None).await,
             )?;
         }
         Ok(())
     }
 
-    async fn test_complete(&self, name: &str, bad: Condition, good: bool) -> Result<bool, S3Error> {
+    async fn supports_conditional_complete(
+        &self,
+        name: &str,
+        false_precondition: WritePrecondition,
+        tests_true_if_match: bool,
+    ) -> Result<bool, S3Error> {
         let etag = self.put_test_object(name).await?;
         let key = self.key(name);
         let (upload, parts) = self.start_upload(name).await?;
-        let reply = self.bucket.complete_multipart(&key, &upload, &parts, &bad).await;
-        let no = was_refused(reply)?;
-        let mut honoured = no && self.still_has_etag(name, &etag).await?;
-        if no {
-            self.end_upload(&key, &upload, &parts).await?;
+        let reply =
+            self.bucket.complete_multipart(&key, &upload, &parts, &false_precondition).await;
+        let is_refused = was_request_refused(reply)?;
+        let mut honoured = is_refused && self.still_has_etag(name, &etag).await?;
+        if is_refused {
+            self.abort_or_complete_upload(&key, &upload, &parts).await?;
         }
-        if honoured && good {
+        if honoured && tests_true_if_match {
             // Stores the test object anew, because `end` has replaced it if the credentials may not
             // abort uploads.
             let etag = self.put_test_object(name).await?;
             let (upload, parts) = self.start_upload(name).await?;
-            let condition = Condition::IfMatch(etag);
+            let condition = WritePrecondition::IfMatch(etag);
             let reply = self.bucket.complete_multipart(&key, &upload, &parts, &condition).await;
-            honoured = was_carried_out(reply)?;
+            honoured = was_request_accepted(reply)?;
             if !honoured {
-                self.end_upload(&key, &upload, &parts).await?;
+                self.abort_or_complete_upload(&key, &upload, &parts).await?;
             }
         }
         Ok(honoured)
     }
 
-    async fn test_copy_source(&self) -> Result<bool, S3Error> {
+    async fn supports_copy_source_if_match(&self) -> Result<bool, S3Error> {
         let (from, to) = (self.key("copy-source"), self.key("copied"));
-        was_refused(
-            self.bucket.copy(&from, Some(&unmatched_etag()), &to, None, &Condition::None).await,
+        was_request_refused(
+            self.bucket
+                .copy(&from, Some(&etag_of_no_object()), &to, None, &WritePrecondition::None)
+                .await,
         )
     }
 
-    async fn test_copy(&self, name: &str, source: &Etag, bad: Condition) -> Result<bool, S3Error> {
+    async fn supports_conditional_copy(
+        &self,
+        name: &str,
+        source: &Etag,
+        false_precondition: WritePrecondition,
+    ) -> Result<bool, S3Error> {
         let etag = self.put_test_object(name).await?;
         let (from, to) = (self.key("copy-source"), self.key(name));
-        let reply = self.bucket.copy(&from, Some(source), &to, None, &bad).await;
-        Ok(was_refused(reply)? && self.still_has_etag(name, &etag).await?)
+        let reply = self.bucket.copy(&from, Some(source), &to, None, &false_precondition).await;
+        Ok(was_request_refused(reply)? && self.still_has_etag(name, &etag).await?)
     }
 
     /// Runs all tests of the S3 server concurrently. Each test has its own keys, except for the
     /// shared source of copies.
-    async fn run_all_tests(&self) -> Result<Conditions, S3Error> {
+    async fn detect_capabilities(&self) -> Result<S3Capabilities, S3Error> {
         let source = &self.put_test_object("copy-source").await?;
         let tests: [BoxFuture<'_, Result<bool, S3Error>>; 14] = [
-            Box::pin(self.test_put("put-absent", Condition::IfAbsent, false)),
-            Box::pin(self.test_put("put-match", Condition::IfMatch(unmatched_etag()), true)),
-            Box::pin(self.test_get()),
-            Box::pin(async { Ok(!self.delete_denied && self.test_delete().await?) }),
-            Box::pin(self.test_complete("complete-absent", Condition::IfAbsent, false)),
-            Box::pin(self.test_complete(
-                "complete-match",
-                Condition::IfMatch(unmatched_etag()),
+            Box::pin(self.supports_conditional_put(
+                "put-absent",
+                WritePrecondition::IfAbsent,
+                false,
+            )),
+            Box::pin(self.supports_conditional_put(
+                "put-match",
+                WritePrecondition::IfMatch(etag_of_no_object()),
                 true,
             )),
-            Box::pin(self.test_copy_source()),
-            Box::pin(self.test_copy("copy-absent", source, Condition::IfAbsent)),
-            Box::pin(self.test_copy("copy-match", source, Condition::IfMatch(unmatched_etag()))),
-            Box::pin(self.part_copy()),
-            Box::pin(self.part_copy_if_match(source)),
-            Box::pin(self.short_lived_requests()),
+            Box::pin(self.supports_get_if_match()),
+            Box::pin(async { Ok(!self.delete_denied && self.supports_delete_if_match().await?) }),
+            Box::pin(self.supports_conditional_complete(
+                "complete-absent",
+                WritePrecondition::IfAbsent,
+                false,
+            )),
+            Box::pin(self.supports_conditional_complete(
+                "complete-match",
+                WritePrecondition::IfMatch(etag_of_no_object()),
+                true,
+            )),
+            Box::pin(self.supports_copy_source_if_match()),
+            Box::pin(self.supports_conditional_copy(
+                "copy-absent",
+                source,
+                WritePrecondition::IfAbsent,
+            )),
+            Box::pin(self.supports_conditional_copy(
+                "copy-match",
+                source,
+                WritePrecondition::IfMatch(etag_of_no_object()),
+            )),
+            Box::pin(self.supports_part_copy()),
+            Box::pin(self.supports_part_copy_if_match(source)),
+            Box::pin(self.supports_short_lived_signatures()),
             Box::pin(async { self.bucket.are_tags_denied(&self.key("copy-source")).await }),
-            Box::pin(self.bare_markers()),
+            Box::pin(self.has_dir_markers_without_metadata()),
         ];
         // Each test runs to its end even if another fails, so that no test leaves a multipart
         // upload behind.
@@ -323,7 +368,7 @@ impl Probe<'_> {
         let (copy_source_if_match, copy_if_absent, copy_if_match) = (next()?, next()?, next()?);
         let (part_copy, part_copy_if_match) = (next()?, next()?);
         let (short_lived_requests, tags_denied) = (next()?, next()?);
-        Ok(Conditions {
+        Ok(S3Capabilities {
             short_lived_requests,
             tags_denied,
             bare_markers: next()?,
@@ -343,27 +388,28 @@ impl Probe<'_> {
         })
     }
 
-    async fn test_get(&self) -> Result<bool, S3Error> {
+    async fn supports_get_if_match(&self) -> Result<bool, S3Error> {
         let etag = self.put_test_object("get").await?;
         let key = self.key("get");
-        let bad = self.bucket.get(&key, Some(&unmatched_etag()), None).await;
+        let bad = self.bucket.get(&key, Some(&etag_of_no_object()), None).await;
         if bad.as_ref().is_err_and(|e| e.kind == ErrorKind::Integrity) {
             // The server ignored If-Match and sent the object. Only the client's own comparison of
             // etags caused the error.
             return Ok(false);
         }
         let good = self.bucket.get(&key, Some(&etag), None).await.map(drop);
-        Ok(was_refused(bad.map(drop))? && was_carried_out(good)?)
+        Ok(was_request_refused(bad.map(drop))? && was_request_accepted(good)?)
     }
 
-    async fn test_delete(&self) -> Result<bool, S3Error> {
+    async fn supports_delete_if_match(&self) -> Result<bool, S3Error> {
         let etag = self.put_test_object("delete").await?;
         let key = self.key("delete");
-        let no = was_refused(self.bucket.delete(&key, Some(&unmatched_etag())).await)?;
-        if !no || !self.still_has_etag("delete", &etag).await? {
+        let is_refused =
+            was_request_refused(self.bucket.delete(&key, Some(&etag_of_no_object())).await)?;
+        if !is_refused || !self.still_has_etag("delete", &etag).await? {
             return Ok(false);
         }
-        was_carried_out(self.bucket.delete(&key, Some(&etag)).await)
+        was_request_accepted(self.bucket.delete(&key, Some(&etag)).await)
     }
 
     /// Copies one part into a new upload, and ends the upload. Returns the reply to the copy.
@@ -381,7 +427,12 @@ impl Probe<'_> {
                 reply = copy().await;
             }
         }
-        self.end_upload(&to, &upload, reply.as_ref().map_or(&[], std::slice::from_ref)).await?;
+        self.abort_or_complete_upload(
+            &to,
+            &upload,
+            reply.as_ref().map_or(&[], std::slice::from_ref),
+        )
+        .await?;
         // An ambiguous reply counts as "not supported": a server that doesn't know UploadPartCopy
         // may take the request for an UploadPart without bytes.
         Ok(reply.map_err(|e| match e.is_ambiguous() {
@@ -390,20 +441,22 @@ impl Probe<'_> {
         }))
     }
 
-    async fn part_copy(&self) -> Result<bool, S3Error> {
-        was_carried_out(self.copy_part("parts", None).await?)
+    async fn supports_part_copy(&self) -> Result<bool, S3Error> {
+        was_request_accepted(self.copy_part("parts", None).await?)
     }
 
-    async fn part_copy_if_match(&self, source: &Etag) -> Result<bool, S3Error> {
-        Ok(was_refused(self.copy_part("parts-match", Some(&unmatched_etag())).await?)?
-            && was_carried_out(self.copy_part("parts-match", Some(source)).await?)?)
+    async fn supports_part_copy_if_match(&self, source: &Etag) -> Result<bool, S3Error> {
+        Ok(was_request_refused(self.copy_part("parts-match", Some(&etag_of_no_object())).await?)?
+            && was_request_accepted(self.copy_part("parts-match", Some(source)).await?)?)
     }
 
-    async fn short_lived_requests(&self) -> Result<bool, S3Error> {
+    async fn supports_short_lived_signatures(&self) -> Result<bool, S3Error> {
         let (from, to) = (&self.key("copy-source"), &self.key("brief"));
-        let copy =
-            |by: Bucket| async move { by.copy(from, None, to, None, &Condition::None).await };
-        let Some((short_lived, expired)) = self.bucket.short_lived().zip(self.bucket.expired())
+        let copy = |by: Bucket| async move {
+            by.copy(from, None, to, None, &WritePrecondition::None).await
+        };
+        let Some((short_lived, expired)) =
+            self.bucket.with_short_lived_signatures().zip(self.bucket.with_expired_signatures())
         else {
             return Ok(false);
         };
@@ -416,19 +469,23 @@ impl Probe<'_> {
         // previous leader, and one slow reply must not change the result.
         let mut works = copy(short_lived).await.is_ok();
         for _ in 0..2 {
-            let Some(short_lived) = self.bucket.short_lived().filter(|_| !works) else { break };
+            let Some(short_lived) = self.bucket.with_short_lived_signatures().filter(|_| !works)
+            else {
+                break;
+            };
             works = copy(short_lived).await.is_ok();
         }
         Ok(is_refused && works)
     }
 
-    async fn bare_markers(&self) -> Result<bool, S3Error> {
+    async fn has_dir_markers_without_metadata(&self) -> Result<bool, S3Error> {
         let (key, name) = (self.key("marker/"), "probe");
         let metadata = Metadata::from([(name.to_owned(), "kept".to_owned())]);
         // A server that refuses directory markers can still store files, so the refusal doesn't
         // fail the probe.
-        if !was_carried_out(self.bucket.put(&key, Bytes::new(), &metadata, &Condition::None).await)?
-        {
+        if !was_request_accepted(
+            self.bucket.put(&key, Bytes::new(), &metadata, &WritePrecondition::None).await,
+        )? {
             return Ok(false);
         }
         let found = self.bucket.head(&key).await;

@@ -44,7 +44,7 @@ impl Etag {
     }
 
     /// Whether the object was uploaded in parts.
-    pub fn is_of_parts(&self) -> bool {
+    pub fn is_multipart(&self) -> bool {
         self.0.contains('-')
     }
 
@@ -121,7 +121,7 @@ pub struct ListedPart {
 
 /// The condition on the destination key under which a mutation happens.
 #[derive(Debug, Clone, PartialEq, Eq, Default, Serialize, Deserialize)]
-pub enum Condition {
+pub enum WritePrecondition {
     #[default]
     None,
     /// The key must not exist: `If-None-Match: *`.
@@ -145,10 +145,10 @@ pub struct ObjectInfo {
 pub struct ListRequest {
     pub prefix: String,
     pub delimiter: Option<String>,
-    /// Lists only keys after this key. Servers ignore this field when `continuation` is given.
+    /// Lists only keys after this key. Servers ignore this field when `continuation_token` is given.
     pub start_after: Option<String>,
-    /// The continuation token from the previous page ([`ListPage::next`]).
-    pub continuation: Option<String>,
+    /// The continuation token from the previous page ([`ListPage::next_continuation_token`]).
+    pub continuation_token: Option<String>,
     /// Maximum number of keys and common prefixes in the page. The server's limit of 1000 also
     /// applies.
     pub max_keys: Option<u32>,
@@ -168,7 +168,7 @@ pub struct ListPage {
     pub objects: Vec<ListedObject>,
     pub prefixes: Vec<String>,
     /// The continuation token for the next page. `None`: this is the last page.
-    pub next: Option<String>,
+    pub next_continuation_token: Option<String>,
 }
 
 /// A multipart upload that is neither completed nor aborted.

@@ -35,7 +35,7 @@ async fn a_page_of_keys_is_empty_only_at_the_end() {
     let steps = vec![Step("", token(1)), Step("token=1", token(2)), Step("token=2", key.into())];
     let bucket = scripted("ListBucketResult", steps).await;
     let page = bucket.list(&ListRequest::default()).await.expect("a page");
-    assert_eq!((page.objects.len(), page.next), (1, None));
+    assert_eq!((page.objects.len(), page.next_continuation_token), (1, None));
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! The cluster key, and the two messages that follow TLS on every port (I12; R110, R112).
 //!
-//! The caller sends [`Hello`], and the server replies with [`Welcome`]. No other request is served
+//! The caller sends [`HelloRequest`], and the server replies with [`HelloReply`]. No other request is served
 //! before that. TLS and the order of the steps are in ebb-rpc.
 
 use crate::ids::{ClusterId, NodeId, SessionId, UserId};
@@ -58,13 +58,13 @@ impl ClusterKey {
     }
 
     /// The private Ed25519 key with which all servers authenticate in TLS.
-    pub fn server_seed(&self) -> [u8; 32] {
+    pub fn tls_server_private_key(&self) -> [u8; 32] {
         self.sign(&[b"ebb-tls-server"])
     }
 
     /// Derives the *pass* of a session: the secret with which a user's client authenticates to data
     /// nodes (R117).
-    pub fn pass(&self, session: SessionId, user: UserId) -> [u8; MAC_BYTES] {
+    pub fn derive_data_node_credential(&self, session: SessionId, user: UserId) -> [u8; MAC_BYTES] {
         self.sign(&[b"ebb-pass", &session.0.to_le_bytes(), &user.0.to_le_bytes()])
     }
 
@@ -90,7 +90,7 @@ impl ClusterKey {
 
 /// The caller's kind of process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum Role {
+pub enum CallerRole {
     /// A client (library, mount, command).
     Client,
     /// The metadata plane; may send `Control`.
@@ -110,13 +110,13 @@ pub enum Role {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PeerHello {
     /// The caller.
-    pub from: CoreRef,
+    pub caller_core: CoreRef,
     /// Identity of the caller's store.
-    pub store: u128,
+    pub caller_store_id: u128,
     /// Random identity of the caller's process.
-    pub boot: u128,
+    pub caller_boot_id: u128,
     /// The called core.
-    pub to: CoreRef,
+    pub callee_core: CoreRef,
     /// The identity of the called node's store, according to the caller's cluster map.
     pub callee_store_id: u128,
 }
@@ -124,21 +124,21 @@ pub struct PeerHello {
 /// A caller's proof that it may use the cluster: a MAC of the connection's *channel binding*, a
 /// secret that TLS gives to both ends. So the proof can't be replayed on another connection.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum Proof {
+pub enum AuthProof {
     /// Proves the cluster key: the MAC is computed with that key.
     Key([u8; MAC_BYTES]),
-    /// Proves a token with these claims ([`Claims::text`]): the MAC is computed with the token's
+    /// Proves a token with these claims ([`Claims::to_text`]): the MAC is computed with the token's
     /// secret. Metadata servers accept this proof.
     Token(String, [u8; MAC_BYTES]),
     /// Proves a session of this user: the MAC is computed with the secret that the metadata server
-    /// issued for [`Hello::session`] ([`ClusterKey::pass`]). Data nodes accept this proof.
+    /// issued for [`HelloRequest::session`] ([`ClusterKey::derive_data_node_credential`]). Data nodes accept this proof.
     Pass(UserId, [u8; MAC_BYTES]),
 }
 
-impl Proof {
+impl AuthProof {
     /// Computes the MAC of a connection's TLS channel binding. `secret` is the cluster key, a
-    /// token's secret, or a session's secret ([`ClusterKey::pass`]).
-    pub fn mac(secret: &ClusterKey, binding: &[u8; 32]) -> [u8; MAC_BYTES] {
+    /// token's secret, or a session's secret ([`ClusterKey::derive_data_node_credential`]).
+    pub fn mac_of_tls_channel_binding(secret: &ClusterKey, binding: &[u8; 32]) -> [u8; MAC_BYTES] {
         secret.sign(&[b"ebb-hello", binding])
     }
 }
@@ -148,7 +148,7 @@ impl Proof {
 pub struct LiveSessions {
     /// The version of this list. It changes when a token's session ends, and when the user table
     /// changes.
-    pub version: u64,
+    pub list_version: u64,
     /// The number of the newest session at this version. The list says nothing about later
     /// sessions.
     pub newest_session_number: u64,
@@ -159,7 +159,7 @@ pub struct LiveSessions {
 impl LiveSessions {
     /// Whether `session` was opened with a token and is known to have ended.
     pub fn has_ended(&self, session: SessionId) -> bool {
-        session.is_of_token()
+        session.is_token_authenticated()
             && session.number() <= self.newest_session_number
             && self.live.binary_search(&session).is_err()
     }
@@ -185,13 +185,13 @@ impl ConnectionAddresses {
 
 /// First frame of every connection, inside TLS.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Hello {
+pub struct HelloRequest {
     /// Authenticates the caller.
-    pub proof: Proof,
+    pub auth_proof: AuthProof,
     /// The cluster that the caller expects; zero means any (at the first contact).
     pub cluster: ClusterId,
     /// The caller's role.
-    pub role: Role,
+    pub caller_role: CallerRole,
     /// The caller's session, or 0. A core keeps one live connection per session and lane: when a
     /// newer connection is authenticated, the core closes the older connection before it accepts a
     /// write (PROTOCOL §5).
@@ -199,49 +199,54 @@ pub struct Hello {
     /// The caller's node id if it is a data node.
     pub node: NodeId,
     /// The index of this connection among the session's parallel connections to this core.
-    pub lane: u32,
-    /// Identifies the calling core; set only for [`Role::Node`]. A core keeps one live connection
+    pub connection_index: u32,
+    /// Identifies the calling core; set only for [`CallerRole::Node`]. A core keeps one live connection
     /// per calling core and lane: when a newer connection is authenticated, the core closes the
     /// older connection before it accepts a request.
     pub peer: Option<PeerHello>,
     /// If set, the caller proposes to continue without TLS. The value is the connection's two
     /// addresses as the caller sees them.
-    pub ends: Option<ConnectionAddresses>,
+    pub addresses_for_skipping_tls: Option<ConnectionAddresses>,
 }
 
-impl Hello {
+impl HelloRequest {
     /// Whether the caller's proof is valid for this cluster key and this connection. Only the role
     /// `Client` may use a token or a session's secret.
     pub fn is_authenticated(&self, key: &ClusterKey, binding: &[u8; 32]) -> bool {
         let is_by = |secret: &ClusterKey, mac| secret.verify(&[b"ebb-hello", binding], mac);
-        match &self.proof {
-            Proof::Key(mac) => is_by(key, mac),
-            _ if self.role != Role::Client => false,
-            Proof::Token(claims, mac) => Claims::of_text(claims)
+        match &self.auth_proof {
+            AuthProof::Key(mac) => is_by(key, mac),
+            _ if self.caller_role != CallerRole::Client => false,
+            AuthProof::Token(claims, mac) => Claims::parse(claims)
                 .is_ok_and(|claims| is_by(&ClusterKey::new(claims.secret(key)), mac)),
-            Proof::Pass(user, mac) => is_by(&ClusterKey::new(key.pass(self.session, *user)), mac),
+            AuthProof::Pass(user, mac) => {
+                is_by(&ClusterKey::new(key.derive_data_node_credential(self.session, *user)), mac)
+            }
         }
     }
 
     /// Whether a data node agrees to continue without TLS (R112). `here` is the connection as the
     /// node sees it, and `encrypt` is the node's setting. The node never agrees behind a relay,
     /// which it detects because the two sides see different addresses.
-    pub fn may_skip_tls(&self, here: &ConnectionAddresses, encrypt: bool) -> bool {
-        let Some(there) = &self.ends else { return false };
-        let is_for_data = matches!(self.role, Role::Client | Role::Node);
-        let is_direct = (here.caller, here.server) == (there.caller, there.server);
+    pub fn can_skip_tls(&self, seen_by_node: &ConnectionAddresses, encrypt: bool) -> bool {
+        let Some(seen_by_caller) = &self.addresses_for_skipping_tls else { return false };
+        let is_for_data = matches!(self.caller_role, CallerRole::Client | CallerRole::Node);
+        let is_direct = (seen_by_node.caller, seen_by_node.server)
+            == (seen_by_caller.caller, seen_by_caller.server);
         // Loopback addresses alone don't prove that the peer is local: each network namespace has
         // its own, and a relay may connect two namespaces.
-        let is_local = here.server.ip().is_loopback()
-            && here.network_namespace.is_some()
-            && here.network_namespace == there.network_namespace;
-        is_for_data && is_direct && (is_local || !encrypt && !here.server.ip().is_loopback())
+        let is_local = seen_by_node.server.ip().is_loopback()
+            && seen_by_node.network_namespace.is_some()
+            && seen_by_node.network_namespace == seen_by_caller.network_namespace;
+        is_for_data
+            && is_direct
+            && (is_local || !encrypt && !seen_by_node.server.ip().is_loopback())
     }
 }
 
-/// The server's reply to [`Hello`].
+/// The server's reply to [`HelloRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Welcome {
+pub struct HelloReply {
     /// The cluster the server belongs to.
     pub cluster: ClusterId,
     /// Whether all later frames on the connection are sent without TLS.
@@ -255,28 +260,38 @@ mod tests {
     #[test]
     fn a_proof_needs_its_secret_and_its_connection_and_only_the_key_makes_a_server() {
         let (key, session) = (ClusterKey::new([7; 32]), SessionId(4));
-        let claims = Claims { user: "ada".into(), epoch: 1, caveats: Vec::new() };
-        let mac = |secret| Proof::mac(&ClusterKey::new(secret), &[1; 32]);
-        for proof in [
-            Proof::Key(mac([7; 32])),
-            Proof::Token(claims.text(), mac(claims.secret(&key))),
-            Proof::Pass(UserId(1), mac(key.pass(session, UserId(1)))),
+        let claims = Claims { user: "ada".into(), revocation_epoch: 1, caveats: Vec::new() };
+        let mac =
+            |secret| AuthProof::mac_of_tls_channel_binding(&ClusterKey::new(secret), &[1; 32]);
+        for auth_proof in [
+            AuthProof::Key(mac([7; 32])),
+            AuthProof::Token(claims.to_text(), mac(claims.secret(&key))),
+            AuthProof::Pass(UserId(1), mac(key.derive_data_node_credential(session, UserId(1)))),
         ] {
-            let (cluster, role, node) = (ClusterId(0), Role::Client, NodeId(0));
-            let (peer, ends) = (None, None);
-            let hello = Hello { proof, cluster, role, session, node, lane: 0, peer, ends };
+            let (cluster, caller_role, node) = (ClusterId(0), CallerRole::Client, NodeId(0));
+            let (peer, addresses_for_skipping_tls) = (None, None);
+            let hello = HelloRequest {
+                auth_proof,
+                cluster,
+                caller_role,
+                session,
+                node,
+                connection_index: 0,
+                peer,
+                addresses_for_skipping_tls,
+            };
             assert!(hello.is_authenticated(&key, &[1; 32]));
             assert!(!hello.is_authenticated(&ClusterKey::new([8; 32]), &[1; 32]));
             assert!(!hello.is_authenticated(&key, &[2; 32]));
-            let server = Hello { role: Role::Meta, ..hello.clone() };
+            let server = HelloRequest { caller_role: CallerRole::Meta, ..hello.clone() };
             assert_eq!(
                 server.is_authenticated(&key, &[1; 32]),
-                matches!(hello.proof, Proof::Key(_))
+                matches!(hello.auth_proof, AuthProof::Key(_))
             );
-            let next = Hello { session: SessionId(5), ..hello.clone() };
+            let next = HelloRequest { session: SessionId(5), ..hello.clone() };
             assert_eq!(
                 next.is_authenticated(&key, &[1; 32]),
-                !matches!(hello.proof, Proof::Pass(..))
+                !matches!(hello.auth_proof, AuthProof::Pass(..))
             );
         }
     }
@@ -293,31 +308,42 @@ mod tests {
             )
         };
         // The answers of a node that encrypts, and of one with `encrypt = false`.
-        let answers = |role, there: Option<&ConnectionAddresses>, here: &ConnectionAddresses| {
-            let (session, node, ends) = (SessionId(1), NodeId(0), there.cloned());
-            let (proof, cluster) = (Proof::Key([0; 32]), ClusterId(0));
-            let hello = Hello { proof, cluster, role, session, node, lane: 0, peer: None, ends };
-            [true, false].map(|encrypt| hello.may_skip_tls(here, encrypt))
-        };
+        let answers =
+            |caller_role, there: Option<&ConnectionAddresses>, here: &ConnectionAddresses| {
+                let (session, node, addresses_for_skipping_tls) =
+                    (SessionId(1), NodeId(0), there.cloned());
+                let (auth_proof, cluster) = (AuthProof::Key([0; 32]), ClusterId(0));
+                let hello = HelloRequest {
+                    auth_proof,
+                    cluster,
+                    caller_role,
+                    session,
+                    node,
+                    connection_index: 0,
+                    peer: None,
+                    addresses_for_skipping_tls,
+                };
+                [true, false].map(|encrypt| hello.can_skip_tls(here, encrypt))
+            };
         let local = ends("127.0.0.1:9", "127.0.0.1:1", "a");
         let mapped = ends("[::ffff:127.0.0.1]:9", "[::ffff:127.0.0.1]:1", "a");
-        assert_eq!(answers(Role::Client, Some(&local), &local), [true, true]);
-        assert_eq!(answers(Role::Node, Some(&local), &mapped), [true, true]);
-        assert_eq!(answers(Role::Client, None, &local), [false, false]);
-        assert_eq!(answers(Role::Meta, Some(&local), &local), [false, false]);
+        assert_eq!(answers(CallerRole::Client, Some(&local), &local), [true, true]);
+        assert_eq!(answers(CallerRole::Node, Some(&local), &mapped), [true, true]);
+        assert_eq!(answers(CallerRole::Client, None, &local), [false, false]);
+        assert_eq!(answers(CallerRole::Meta, Some(&local), &local), [false, false]);
         let unknown = ends("127.0.0.1:9", "127.0.0.1:1", "");
-        assert_eq!(answers(Role::Client, Some(&unknown), &unknown), [false, false]);
+        assert_eq!(answers(CallerRole::Client, Some(&unknown), &unknown), [false, false]);
         for relayed in [
             ends("127.0.0.1:8", "127.0.0.1:1", "a"),
             ends("127.0.0.1:9", "127.0.0.2:1", "a"),
             ends("127.0.0.1:9", "127.0.0.1:1", "b"),
         ] {
-            assert_eq!(answers(Role::Client, Some(&local), &relayed), [false, false]);
+            assert_eq!(answers(CallerRole::Client, Some(&local), &relayed), [false, false]);
         }
         let far = ends("10.0.0.1:9", "10.0.0.2:1", "a");
         let here = |caller| ends(caller, "10.0.0.2:1", "b");
-        assert_eq!(answers(Role::Client, Some(&far), &here("10.0.0.1:9")), [false, true]);
-        assert_eq!(answers(Role::Client, Some(&far), &here("10.0.0.3:9")), [false, false]);
+        assert_eq!(answers(CallerRole::Client, Some(&far), &here("10.0.0.1:9")), [false, true]);
+        assert_eq!(answers(CallerRole::Client, Some(&far), &here("10.0.0.3:9")), [false, false]);
     }
 
     #[test]

@@ -14,7 +14,10 @@ pub fn crc32c_append(crc: u32, bytes: &[u8]) -> u32 {
 
 /// Splits `[offset, offset + len)` at block boundaries. A write carries one checksum per piece. The
 /// first and last piece may be shorter than a block. Returns ranges relative to the start.
-pub fn block_pieces(offset: u64, len: usize) -> impl Iterator<Item = std::ops::Range<usize>> {
+pub fn split_at_block_boundaries(
+    offset: u64,
+    len: usize,
+) -> impl Iterator<Item = std::ops::Range<usize>> {
     let mut at = 0usize;
     std::iter::from_fn(move || {
         if at >= len {
@@ -30,8 +33,8 @@ pub fn block_pieces(offset: u64, len: usize) -> impl Iterator<Item = std::ops::R
 
 /// Computes a write's checksums: one CRC-32C for each part of `payload` between block boundaries.
 /// The payload starts at byte `offset` of its chunk.
-pub fn piece_checksums(offset: u64, payload: &[u8]) -> Vec<u32> {
-    block_pieces(offset, payload.len()).map(|r| crc32c(&payload[r])).collect()
+pub fn per_block_checksums(offset: u64, payload: &[u8]) -> Vec<u32> {
+    split_at_block_boundaries(offset, payload.len()).map(|r| crc32c(&payload[r])).collect()
 }
 
 #[cfg(test)]
@@ -50,7 +53,7 @@ mod tests {
             [(0u64, 0usize), (0, 1), (0, 4096), (1, 4096), (4095, 2), (100, 20_000)]
         {
             let mut at = 0;
-            for piece in block_pieces(offset, len) {
+            for piece in split_at_block_boundaries(offset, len) {
                 assert_eq!(piece.start, at);
                 assert!(piece.end > piece.start);
                 let first = (offset + piece.start as u64) / 4096;

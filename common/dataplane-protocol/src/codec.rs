@@ -12,7 +12,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 #[error("malformed {what}: {reason}")]
 pub struct Malformed {
     /// The type that was expected.
-    pub what: &'static str,
+    pub expected_type_name: &'static str,
     /// The validator's message.
     pub reason: String,
 }
@@ -20,14 +20,14 @@ pub struct Malformed {
 /// The highest alignment of any archived type.
 const ARCHIVE_ALIGNMENT_BYTES: usize = 16;
 /// Extra capacity for names and similar fields, so that most records need no reallocation.
-const EXTRA_CAPACITY_BYTES: usize = 96;
+const ENCODE_BUFFER_HEADROOM_BYTES: usize = 96;
 
 /// Serialises a value. This fails only if memory runs out.
 pub fn encode<T>(value: &T) -> Vec<u8>
 where
     T: for<'a> Serialize<HighSerializer<Vec<u8>, ArenaHandle<'a>, Rancor>>,
 {
-    let out = Vec::with_capacity(size_of::<T::Archived>() + EXTRA_CAPACITY_BYTES);
+    let out = Vec::with_capacity(size_of::<T::Archived>() + ENCODE_BUFFER_HEADROOM_BYTES);
     to_bytes_in::<_, Rancor>(value, out).expect("serialising to memory cannot fail")
 }
 
@@ -47,7 +47,7 @@ where
         rkyv::from_bytes::<T, Rancor>(&aligned)
     };
     decoded.map_err(|e| Malformed {
-        what: std::any::type_name::<T>().rsplit("::").next().unwrap_or("value"),
+        expected_type_name: std::any::type_name::<T>().rsplit("::").next().unwrap_or("value"),
         reason: e.to_string(),
     })
 }

@@ -1,5 +1,5 @@
 //! Requests of the metadata plane to a core, over the core's own port, for role `Meta` only.
-//! [`Control::Stats`] is also allowed for role `Controller`, for operators' tools. Every request is
+//! [`ControlRequest::Stats`] is also allowed for role `Controller`, for operators' tools. Every request is
 //! idempotent: the leader repeats it until it gets a reply, also after a crash of either side.
 
 use crate::grant::{ByteRange, SignedGrant};
@@ -14,7 +14,7 @@ pub const USAGE_SCAN_FILES_MAX: usize = 4_096;
 /// Writes to files of jobs wait while a core's space for dirty data is fuller than this, in
 /// thousandths ([`CoreStats::pressure_permille`]). The remaining space is reserved for other files,
 /// even while S3 is unavailable (R90).
-pub const JOB_WRITES_PRESSURE_PERMILLE_MAX: u16 = 900;
+pub const JOB_WRITE_SPACE_PRESSURE_MAX: u16 = 900;
 
 /// Maximum number of write deduplication entries in one message, when a placement group moves to
 /// another core.
@@ -22,13 +22,13 @@ pub const DEDUP_ENTRIES_PER_PAGE_MAX: usize = 1024;
 
 /// A request of the metadata leader to one core of a data node.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
-pub enum Control {
+pub enum ControlRequest {
     /// Seals a generation of each inode for a flush (PROTOCOL §3). The core journals the next
     /// generation as the minimum, refuses writes of the sealed and older generations, and pins
     /// their blocks. A repeated seal returns the same pins. Applies to each placement group below
     /// the inode's allocation limit that the core leads in this cluster map or a newer one. Reply
     /// [`ControlReply::Sealed`].
-    Seal(MapVersion, Vec<SealItem>),
+    Seal(MapVersion, Vec<InodeSealRequest>),
     /// Uploads whole files to S3, each as one object. Each file has at most one stripe, which is on
     /// this core. Reply [`ControlReply::Stored`], with one result per file.
     PutObjects(Vec<PutObject>),
@@ -37,20 +37,20 @@ pub enum Control {
     UploadPart(UploadPart),
     /// Reports committed flushes (I3). Dirty extents up to the flushed generation become clean
     /// under the new content id. So do clean extents of the old content, truncated at
-    /// `valid_bytes`. Pins up to that generation are dropped. Applies to the placement groups that
+    /// `new_object_valid_bytes`. Pins up to that generation are dropped. Applies to the placement groups that
     /// the core leads in this cluster map or a newer one. If a group has changed its primary since
     /// that map, the reply is `Refused`, and the sender must find the new primaries. Otherwise
     /// reply [`ControlReply::Done`].
-    FlushDone(MapVersion, Vec<FlushDone>),
+    FlushDone(MapVersion, Vec<FlushCommitNotification>),
     /// Reports aborted flushes: the core drops each inode's pins up to the given generation. The
     /// extents stay dirty, and the minimum generation doesn't change. The cluster map version means
-    /// the same as in [`Control::FlushDone`]. Reply `Done`.
+    /// the same as in [`ControlRequest::FlushDone`]. Reply `Done`.
     FlushAborted(MapVersion, Vec<(InodeId, Generation)>),
     /// Installs the newer file layouts in these read grants: the core journals the pending
     /// truncates and drops the truncated data. Reply `Done`.
     ApplyLayouts(Vec<SignedGrant>),
     /// Drops all data and state of deleted inodes. The cluster map version means the same as in
-    /// [`Control::FlushDone`]. Reply `Done`.
+    /// [`ControlRequest::FlushDone`]. Reply `Done`.
     DropInodes(MapVersion, Vec<InodeId>),
     /// Drops clean chunks of these inodes, or of all inodes if the list is empty. Reply `Done`.
     EvictClean(Vec<InodeId>),
@@ -98,27 +98,27 @@ pub enum Control {
     AwaitMap(MapVersion),
 }
 
-/// One inode of a [`Control::Seal`].
+/// One inode of a [`ControlRequest::Seal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct SealItem {
+pub struct InodeSealRequest {
     /// The inode.
     pub inode: InodeId,
     /// The generation to seal: later writes of this generation are refused.
-    pub generation: Generation,
+    pub generation_to_seal: Generation,
     /// The inode's allocation limit in bytes: no grant ever allowed a write past it.
-    pub alloc_limit: u64,
+    pub write_offset_limit: u64,
 }
 
 /// What a core holds of a sealed inode.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct SealedItem {
+pub struct InodeSealReply {
     /// The inode.
     pub inode: InodeId,
     /// The sealed generation.
-    pub generation: Generation,
+    pub sealed_generation: Generation,
     /// The file's byte ranges that are dirty on this core in the sealed generation or an older one.
     /// Adjacent ranges are merged.
-    pub extents: Vec<ByteRange>,
+    pub dirty_ranges: Vec<ByteRange>,
     /// The highest end offset that was written on this core up to the sealed generation, and not
     /// truncated since. 0 if nothing was written.
     pub written_end_offset: u64,
@@ -126,7 +126,7 @@ pub struct SealedItem {
 
 /// The precondition of an S3 request that writes or deletes an object.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum PutCondition {
+pub enum PutPrecondition {
     /// No precondition: the S3 server supports none, or the key was looked up just before.
     None,
     /// The key must not exist.
@@ -140,11 +140,11 @@ pub enum PutCondition {
 pub struct PutObject {
     /// When the PUT's signature expires, in seconds since 1970 by S3's clock. S3 refuses the
     /// request afterwards (R32).
-    pub expires_s: Option<u64>,
+    pub signature_expires_at_unix_s: Option<u64>,
     /// The file to upload.
     pub inode: InodeId,
     /// The sealed generation.
-    pub generation: Generation,
+    pub sealed_generation: Generation,
     /// A grant with mode `Read`. Its layout names the existing object, which has the clean ranges.
     pub grant: SignedGrant,
     /// The S3 key to write.
@@ -154,7 +154,7 @@ pub struct PutObject {
     /// The object's metadata, including the nonce that identifies this attempt.
     pub metadata: Vec<(String, String)>,
     /// Condition of the PUT.
-    pub condition: PutCondition,
+    pub precondition: PutPrecondition,
 }
 
 /// Uploads one stripe as a part of a multipart upload.
@@ -163,7 +163,7 @@ pub struct UploadPart {
     /// The inode.
     pub inode: InodeId,
     /// The sealed generation.
-    pub generation: Generation,
+    pub sealed_generation: Generation,
     /// A grant with mode `Read`. Its layout names the existing object, which has the clean ranges.
     pub grant: SignedGrant,
     /// Key of the upload.
@@ -180,7 +180,7 @@ pub struct UploadPart {
 
 /// The result of one S3 mutation.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum StoreOutcome {
+pub enum S3UploadOutcome {
     /// S3 confirmed the request.
     Stored {
         /// The object's (or part's) etag.
@@ -207,21 +207,21 @@ pub enum StoreOutcome {
 
 /// A report to a core that a flush is committed, so that S3 has the file up to a generation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct FlushDone {
+pub struct FlushCommitNotification {
     /// The inode.
     pub inode: InodeId,
     /// The flushed generation.
-    pub generation: Generation,
+    pub flushed_generation: Generation,
     /// The new content id of the object.
-    pub content: ContentId,
+    pub new_content_id: ContentId,
     /// The content id before the flush. Clean chunks with any other content id are dropped.
-    pub old_content: ContentId,
+    pub old_content_id: ContentId,
     /// Number of bytes of the new S3 object that belong to the file. Clean data past this offset is
     /// dropped.
-    pub valid_bytes: u64,
+    pub new_object_valid_bytes: u64,
     /// Number of bytes of the old content that belonged to the file when the new object was
     /// written.
-    pub old_valid_bytes: u64,
+    pub old_object_valid_bytes: u64,
 }
 
 /// An entry of a session's deduplication window: a write that was applied, and that the client may
@@ -231,11 +231,11 @@ pub struct DedupEntry {
     /// The session that wrote.
     pub session: SessionId,
     /// The client has the replies to all its writes with a lower sequence number than this.
-    pub answered_below_sequence: Sequence,
+    pub lowest_unanswered_sequence: Sequence,
     /// Sequence number of the write.
-    pub sequence: Sequence,
+    pub request_sequence: Sequence,
     /// The generation under which the write was applied.
-    pub generation: Generation,
+    pub write_generation: Generation,
     /// The inode that was written.
     pub inode: InodeId,
     /// The chunk that was written. When a placement group is copied, the entry goes with this
@@ -249,11 +249,11 @@ pub struct PgDirtyState {
     /// Bytes of dirty data.
     pub dirty_bytes: u64,
     /// Number of inodes with blocks that are pinned for a flush.
-    pub pins: u64,
+    pub flush_pinned_inode_count: u64,
     /// Inodes with dirty data, at most [`INODES_PER_REQUEST_MAX`] of them.
     pub dirty_inodes: Vec<InodeId>,
     /// Whether the placement group is frozen, and so refuses writes.
-    pub frozen: bool,
+    pub is_frozen: bool,
 }
 
 /// Counters of a core.
@@ -299,7 +299,7 @@ pub struct CoreStats {
     pub syncs: u64,
     /// The total duration of the measured syncs, in ms.
     pub sync_ms: u64,
-    /// The duration of recent syncs, in ms ([`crate::stats::SyncTimes::recent_ms`]).
+    /// The duration of recent syncs, in ms ([`crate::stats::DiskSyncLatency::recent_sync_latency_ms`]).
     pub recent_sync_ms: u64,
     /// Number of reads that were answered from the cache on the device.
     pub hits: u64,
@@ -358,7 +358,7 @@ pub struct CoreStats {
     pub pressure_permille: u16,
 }
 
-/// A reply to [`Control`].
+/// A reply to [`ControlRequest`].
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 #[expect(clippy::large_enum_variant, reason = "short-lived; one at a time")]
 pub enum ControlReply {
@@ -367,17 +367,17 @@ pub enum ControlReply {
     /// Not done, with the reason.
     Refused(String),
     /// Reply to `Seal`.
-    Sealed(Vec<SealedItem>),
+    Sealed(Vec<InodeSealReply>),
     /// Reply to `PutObjects`, in order.
-    Stored(Vec<StoreOutcome>),
+    Stored(Vec<S3UploadOutcome>),
     /// Reply to `UploadPart`.
-    Part(StoreOutcome),
+    Part(S3UploadOutcome),
     /// Reply to `Windows`.
     Windows(Vec<DedupEntry>),
     /// Reply to `PgStatus`.
     Pg(PgDirtyState),
     /// A page of a usage scan.
-    UsageScan(UsageScan),
+    UsageScan(FileUsageScanPage),
     /// Reply to `Stats`.
     Stats(CoreStats),
     /// A file's usage, and the chunk at which the next request begins (`None` at the file's end).
@@ -388,10 +388,10 @@ pub enum ControlReply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct UsageScanCursor {
     /// The first inode that the next page covers.
-    pub from: InodeId,
+    pub first_inode: InodeId,
     /// Selects which small files are in the sample. The caller chooses a random value for the first
     /// page.
-    pub sample_phase: u64,
+    pub sampling_phase_bytes: u64,
 }
 
 /// The space that a file takes on a core. In a sample, one entry also represents other small files.
@@ -407,9 +407,9 @@ pub struct FileUsage {
 
 /// A page of a usage scan: files that a core holds (docs/change/PROTOCOL.md, R124).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct UsageScan {
+pub struct FileUsageScanPage {
     /// The space that each reported file takes.
     pub files: Vec<FileUsage>,
     /// Where the next page starts. `None`: this is the last page.
-    pub next: Option<UsageScanCursor>,
+    pub next_page_cursor: Option<UsageScanCursor>,
 }

@@ -1,56 +1,56 @@
 //! Bodies of the frequent requests, fixed little-endian.
 //!
 //! **Read**: the header names inode, chunk, offset, length (any bytes); the body is a
-//! [`DataContext`]. The reply's header names the *block-aligned range* that it carries; its body is
+//! [`DataRequestContext`]. The reply's header names the *block-aligned range* that it carries; its body is
 //! one CRC-32C per block (from the index, I10), its payload the blocks. Holes and bytes past the
 //! backing object are zeros (I4). The caller truncates the data at the file's size.
 //!
-//! **Write**: the header names the exact byte range; the body is a [`DataContext`] followed by one
-//! CRC-32C per piece of [`crate::checksum::block_pieces`]; the payload is the bytes. `Ok` means
+//! **Write**: the header names the exact byte range; the body is a [`DataRequestContext`] followed by one
+//! CRC-32C per piece of [`crate::checksum::split_at_block_boundaries`]; the payload is the bytes. `Ok` means
 //! durable on every in-sync replica (I1); the reply's body is a [`WriteReply`].
 
 use crate::ids::*;
 
-/// Bytes of an encoded [`DataContext`].
-pub const CONTEXT_BYTES: usize = 64;
+/// Bytes of an encoded [`DataRequestContext`].
+pub const DATA_REQUEST_CONTEXT_BYTES: usize = 64;
 
 /// The part of a read or write request that lets the core detect a stale caller and a repeated
 /// write (PROTOCOL §2, §4–6, §9).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct DataContext {
+pub struct DataRequestContext {
     /// Generation of the caller's grant. A write is stored under this generation.
-    pub generation: Generation,
+    pub write_generation: Generation,
     /// Version of the file layout in the caller's grant.
     pub layout_version: LayoutVersion,
     /// Version of the caller's cluster map; never older than its grant's.
-    pub map_version: MapVersion,
+    pub cluster_map_version: MapVersion,
     /// The placement group's epoch in the caller's cluster map.
     pub pg_epoch: PgEpoch,
     /// The content id of the clean data that the caller expects. Used only for reads.
-    pub content: ContentId,
+    pub content_id: ContentId,
     /// The caller's session.
     pub session: SessionId,
     /// The write's sequence number, unique in the session. A retry has the same number. Used only
     /// for writes.
-    pub sequence: Sequence,
+    pub request_sequence: Sequence,
     /// The client has the replies to all its writes with a lower sequence number, so the core may
     /// drop those writes from its deduplication window.
-    pub answered_below: Sequence,
+    pub lowest_unanswered_sequence: Sequence,
 }
 
-impl DataContext {
+impl DataRequestContext {
     /// Encodes the context.
-    pub fn encode(&self) -> [u8; CONTEXT_BYTES] {
-        let mut b = [0u8; CONTEXT_BYTES];
+    pub fn encode(&self) -> [u8; DATA_REQUEST_CONTEXT_BYTES] {
+        let mut b = [0u8; DATA_REQUEST_CONTEXT_BYTES];
         let fields = [
-            self.generation.0,
+            self.write_generation.0,
             self.layout_version.0,
-            self.map_version.0,
+            self.cluster_map_version.0,
             self.pg_epoch.0,
-            self.content.0,
+            self.content_id.0,
             self.session.0,
-            self.sequence.0,
-            self.answered_below.0,
+            self.request_sequence.0,
+            self.lowest_unanswered_sequence.0,
         ];
         for (slot, v) in b.as_chunks_mut::<8>().0.iter_mut().zip(fields) {
             *slot = v.to_le_bytes();
@@ -60,18 +60,18 @@ impl DataContext {
 
     /// Parses a context and returns it with the rest of the body. `None` if the body is too short.
     pub fn decode(body: &[u8]) -> Option<(Self, &[u8])> {
-        let (head, rest) = body.split_at_checked(CONTEXT_BYTES)?;
+        let (head, rest) = body.split_at_checked(DATA_REQUEST_CONTEXT_BYTES)?;
         let v = |i: usize| u64::from_le_bytes(head[i * 8..i * 8 + 8].try_into().expect("8 bytes"));
         Some((
             Self {
-                generation: Generation(v(0)),
+                write_generation: Generation(v(0)),
                 layout_version: LayoutVersion(v(1)),
-                map_version: MapVersion(v(2)),
+                cluster_map_version: MapVersion(v(2)),
                 pg_epoch: PgEpoch(v(3)),
-                content: ContentId(v(4)),
+                content_id: ContentId(v(4)),
                 session: SessionId(v(5)),
-                sequence: Sequence(v(6)),
-                answered_below: Sequence(v(7)),
+                request_sequence: Sequence(v(6)),
+                lowest_unanswered_sequence: Sequence(v(7)),
             },
             rest,
         ))
@@ -84,17 +84,17 @@ pub struct WriteReply {
     /// The generation under which the write was applied; for a repeated write, the generation of
     /// the first attempt. The client commits the write's end offset under this generation (R15,
     /// R19).
-    pub generation: Generation,
+    pub write_generation: Generation,
 }
 
 impl WriteReply {
     /// The reply's bytes.
     pub fn encode(&self) -> Vec<u8> {
-        self.generation.0.to_le_bytes().to_vec()
+        self.write_generation.0.to_le_bytes().to_vec()
     }
     /// Parses the body of a write's reply. `None` if the body isn't exactly 8 bytes long.
     pub fn decode(body: &[u8]) -> Option<Self> {
-        Some(Self { generation: Generation(u64::from_le_bytes(body.try_into().ok()?)) })
+        Some(Self { write_generation: Generation(u64::from_le_bytes(body.try_into().ok()?)) })
     }
 }
 
@@ -102,25 +102,25 @@ impl WriteReply {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerRead {
     /// The content id in the caller's layout.
-    pub content: ContentId,
+    pub content_id: ContentId,
     /// Number of bytes of the S3 object that belong to the file, by the caller's layout. Later
     /// bytes read as zeros.
-    pub valid_bytes: u64,
+    pub object_valid_bytes: u64,
 }
 
 impl PeerRead {
     /// The body's bytes.
     pub fn encode(&self) -> [u8; 16] {
         let mut b = [0u8; 16];
-        b[..8].copy_from_slice(&self.content.0.to_le_bytes());
-        b[8..].copy_from_slice(&self.valid_bytes.to_le_bytes());
+        b[..8].copy_from_slice(&self.content_id.0.to_le_bytes());
+        b[8..].copy_from_slice(&self.object_valid_bytes.to_le_bytes());
         b
     }
     /// Parses the body of the request. `None` if the body isn't exactly 16 bytes long.
     pub fn decode(body: &[u8]) -> Option<Self> {
         let body: [u8; 16] = body.try_into().ok()?;
         let v = |i: usize| u64::from_le_bytes(std::array::from_fn(|n| body[i + n]));
-        Some(Self { content: ContentId(v(0)), valid_bytes: v(8) })
+        Some(Self { content_id: ContentId(v(0)), object_valid_bytes: v(8) })
     }
 }
 
@@ -141,23 +141,23 @@ mod tests {
 
     #[test]
     fn contexts_round_trip_and_short_ones_are_refused() {
-        let c = DataContext {
-            generation: Generation(1),
+        let c = DataRequestContext {
+            write_generation: Generation(1),
             layout_version: LayoutVersion(2),
-            map_version: MapVersion(3),
+            cluster_map_version: MapVersion(3),
             pg_epoch: PgEpoch(4),
-            content: ContentId(5),
+            content_id: ContentId(5),
             session: SessionId(6),
-            sequence: Sequence(7),
-            answered_below: Sequence(8),
+            request_sequence: Sequence(7),
+            lowest_unanswered_sequence: Sequence(8),
         };
         let mut body = c.encode().to_vec();
         body.extend(encode_checksums(&[9, 10]));
-        let (back, rest) = DataContext::decode(&body).expect("long enough");
+        let (back, rest) = DataRequestContext::decode(&body).expect("long enough");
         assert_eq!(back, c);
         assert_eq!(decode_checksums(rest), Some(vec![9, 10]));
-        assert!(DataContext::decode(&body[..63]).is_none());
-        let reply = WriteReply { generation: Generation(11) };
+        assert!(DataRequestContext::decode(&body[..63]).is_none());
+        let reply = WriteReply { write_generation: Generation(11) };
         assert_eq!(WriteReply::decode(&reply.encode()), Some(reply));
         assert_eq!(WriteReply::decode(&[]), None);
     }

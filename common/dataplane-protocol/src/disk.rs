@@ -1,9 +1,9 @@
 //! The free space that all servers leave on a disk, because the metadata may be on it.
 
 /// Space for the metadata log up to its next snapshot, and for transactions on the metadata state.
-const RESERVE_BYTES: u64 = 256 << 20;
+const METADATA_DISK_RESERVE_BYTES: u64 = 256 << 20;
 
 /// Returns the bytes to leave free on a disk of this size: 256 MiB, or a quarter of a small disk.
-pub fn reserve_bytes(disk_bytes: u64) -> u64 {
-    RESERVE_BYTES.min(disk_bytes / 4)
+pub fn disk_bytes_to_keep_free(disk_bytes: u64) -> u64 {
+    METADATA_DISK_RESERVE_BYTES.min(disk_bytes / 4)
 }

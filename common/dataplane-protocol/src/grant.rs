@@ -20,13 +20,13 @@ pub struct BackingObject {
     pub length: u64,
     /// The offset from which a truncate has removed the object's bytes from the file. No read and
     /// no part copy goes past min(length, limit).
-    pub limit: u64,
+    pub truncated_to_bytes: u64,
 }
 
 impl BackingObject {
     /// Bytes of the object that are part of the file.
     pub fn valid_bytes(&self) -> u64 {
-        self.length.min(self.limit)
+        self.length.min(self.truncated_to_bytes)
     }
 }
 
@@ -47,14 +47,14 @@ impl std::fmt::Debug for InlineData {
     }
 }
 
-/// A truncate that nodes have yet to apply. It removes the bytes from `at` on that were written
+/// A truncate that nodes have yet to apply. It removes the bytes from `new_size_bytes` on that were written
 /// under generations up to `generation`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Archive, Serialize, Deserialize)]
 pub struct PendingTruncate {
     /// The highest generation that the truncate affects.
-    pub generation: Generation,
+    pub last_affected_generation: Generation,
     /// The first byte of the file that is removed.
-    pub at: u64,
+    pub new_size_bytes: u64,
 }
 
 /// A half-open range of bytes of a file.
@@ -74,17 +74,17 @@ pub struct FileLayout {
     /// that it uses.
     pub version: LayoutVersion,
     /// Identifies the clean content. A clean chunk with another content id is stale.
-    pub content: ContentId,
+    pub content_id: ContentId,
     /// Increases when another writer replaces the object in S3.
-    pub lineage: Lineage,
+    pub object_lineage: Lineage,
     /// The newest generation whose writes are in the S3 object.
-    pub clean_generation: Generation,
+    pub last_flushed_generation: Generation,
     /// The S3 object with the file's clean bytes, if the file has an object.
-    pub backing: Option<BackingObject>,
+    pub backing_object: Option<BackingObject>,
     /// Truncates that not every primary has journaled yet, oldest first.
     pub truncates: Vec<PendingTruncate>,
     /// Length of the inline data, which takes the place of an object. 0 if the file has none.
-    pub inline_bytes: u32,
+    pub inline_data_bytes: u32,
     /// The file's inline data. The metadata state machine and its log store layouts with this field
     /// empty, and a data node refuses a layout in which it wasn't filled in.
     pub inline_data: InlineData,
@@ -92,13 +92,15 @@ pub struct FileLayout {
 
 impl FileLayout {
     /// Bytes of the file that are in its object or its inline data.
-    pub fn valid_bytes(&self) -> u64 {
-        self.backing.as_ref().map_or(self.inline_bytes.into(), BackingObject::valid_bytes)
+    pub fn object_or_inline_valid_bytes(&self) -> u64 {
+        self.backing_object
+            .as_ref()
+            .map_or(self.inline_data_bytes.into(), BackingObject::valid_bytes)
     }
 
     /// Whether the file has inline data, but this copy of the layout doesn't contain the bytes.
-    pub fn lacks_inline_data(&self) -> bool {
-        self.inline_data.0.len() != self.inline_bytes as usize
+    pub fn is_inline_data_omitted(&self) -> bool {
+        self.inline_data.0.len() != self.inline_data_bytes as usize
     }
 }
 
@@ -115,7 +117,7 @@ pub enum GrantMode {
 
 /// Permission to read or write an inode on the data nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Grant {
+pub struct FileAccessGrant {
     /// The cluster in which the grant is valid.
     pub cluster: ClusterId,
     /// The inode.
@@ -123,7 +125,7 @@ pub struct Grant {
     /// Whether the grant allows only reads, or also writes.
     pub mode: GrantMode,
     /// Writes carry this generation; reads may return dirty data of any generation.
-    pub generation: Generation,
+    pub write_generation: Generation,
     /// The session that the grant is for.
     pub session: SessionId,
     /// The file's layout when the grant was issued.
@@ -134,39 +136,39 @@ pub struct Grant {
     pub min_map_version: MapVersion,
     /// The file offset at or below which all writes must end. The limit grows by doubling. Seals
     /// and truncates go only to the placement groups of the stripes below the limit.
-    pub alloc_limit: u64,
+    pub write_offset_limit: u64,
 }
 
 /// The fields of a grant that requests are checked against, ordered by age. Core and client each
 /// keep only the grant with the greatest tag for each inode and session. That is the grant issued
 /// last, or the write grant if two grants have the same limits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct GrantTag {
-    /// The version of the grant's file layout ([`Grant::layout`]).
-    pub layout: LayoutVersion,
-    /// The generation that writes carry ([`Grant::generation`]).
-    pub generation: Generation,
-    /// The file offset at or below which writes must end ([`Grant::alloc_limit`]).
-    pub alloc_limit: u64,
-    /// The cluster map's version when the grant was issued ([`Grant::min_map_version`]).
+pub struct GrantVersion {
+    /// The version of the grant's file layout ([`FileAccessGrant::layout`]).
+    pub layout_version: LayoutVersion,
+    /// The generation that writes carry ([`FileAccessGrant::write_generation`]).
+    pub write_generation: Generation,
+    /// The file offset at or below which writes must end ([`FileAccessGrant::write_offset_limit`]).
+    pub write_offset_limit: u64,
+    /// The cluster map's version when the grant was issued ([`FileAccessGrant::min_map_version`]).
     pub min_map_version: MapVersion,
-    /// Whether the grant allows writes ([`Grant::mode`]).
+    /// Whether the grant allows writes ([`FileAccessGrant::mode`]).
     pub mode: GrantMode,
 }
 
-impl Grant {
+impl FileAccessGrant {
     /// All bytes of the file, if it has inline data and was neither written nor truncated since.
-    pub fn whole_inline_data(&self) -> Option<&[u8]> {
+    pub fn unmodified_inline_data(&self) -> Option<&[u8]> {
         Some(self.layout.inline_data.0.as_slice())
-            .filter(|data| !data.is_empty() && self.alloc_limit == 0)
+            .filter(|data| !data.is_empty() && self.write_offset_limit == 0)
     }
 
     /// Returns the fields of the grant that requests are checked against.
-    pub fn tag(&self) -> GrantTag {
-        GrantTag {
-            layout: self.layout.version,
-            generation: self.generation,
-            alloc_limit: self.alloc_limit,
+    pub fn version(&self) -> GrantVersion {
+        GrantVersion {
+            layout_version: self.layout.version,
+            write_generation: self.write_generation,
+            write_offset_limit: self.write_offset_limit,
             min_map_version: self.min_map_version,
             mode: self.mode,
         }
@@ -176,8 +178,8 @@ impl Grant {
 /// A grant and the metadata plane's MAC over its bytes.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct SignedGrant {
-    /// The encoded [`Grant`].
-    pub bytes: Vec<u8>,
+    /// The encoded [`FileAccessGrant`].
+    pub encoded_grant: Vec<u8>,
     /// HMAC-SHA256 of the bytes with the cluster key.
     pub mac: [u8; MAC_BYTES],
 }
@@ -196,22 +198,22 @@ pub enum BadGrant {
 
 impl SignedGrant {
     /// Signs a grant.
-    pub fn sign(grant: &Grant, key: &ClusterKey) -> Self {
-        let bytes = codec::encode(grant);
-        let mac = key.sign(&[b"ebb-grant", &bytes]);
-        Self { bytes, mac }
+    pub fn sign(grant: &FileAccessGrant, key: &ClusterKey) -> Self {
+        let encoded_grant = codec::encode(grant);
+        let mac = key.sign(&[b"ebb-grant", &encoded_grant]);
+        Self { encoded_grant, mac }
     }
     /// Checks the MAC, then decodes the grant.
-    pub fn open(&self, key: &ClusterKey) -> Result<Grant, BadGrant> {
-        if !key.verify(&[b"ebb-grant", &self.bytes], &self.mac) {
+    pub fn verify_and_decode(&self, key: &ClusterKey) -> Result<FileAccessGrant, BadGrant> {
+        if !key.verify(&[b"ebb-grant", &self.encoded_grant], &self.mac) {
             return Err(BadGrant::Forged);
         }
-        Ok(codec::decode(&self.bytes)?)
+        Ok(codec::decode(&self.encoded_grant)?)
     }
     /// Decodes the grant without checking the MAC. Clients use this, because they trust the
     /// metadata server that sent the grant.
-    pub fn decode_unverified(&self) -> Result<Grant, Malformed> {
-        codec::decode(&self.bytes)
+    pub fn decode_unverified(&self) -> Result<FileAccessGrant, Malformed> {
+        codec::decode(&self.encoded_grant)
     }
 }
 
@@ -222,23 +224,23 @@ mod tests {
     #[test]
     fn a_forged_or_altered_grant_never_opens() {
         let key = ClusterKey::new([1; 32]);
-        let grant = Grant {
+        let grant = FileAccessGrant {
             cluster: ClusterId(5),
             inode: InodeId(9),
             mode: GrantMode::Write,
-            generation: Generation(3),
+            write_generation: Generation(3),
             session: SessionId(4),
             layout: FileLayout::default(),
             min_map_version: MapVersion(1),
-            alloc_limit: STRIPE_BYTES,
+            write_offset_limit: STRIPE_BYTES,
         };
         let signed = SignedGrant::sign(&grant, &key);
-        assert_eq!(signed.open(&key).expect("own signature"), grant);
-        assert!(signed.open(&ClusterKey::new([2; 32])).is_err());
-        for i in 0..signed.bytes.len() {
+        assert_eq!(signed.verify_and_decode(&key).expect("own signature"), grant);
+        assert!(signed.verify_and_decode(&ClusterKey::new([2; 32])).is_err());
+        for i in 0..signed.encoded_grant.len() {
             let mut bad = signed.clone();
-            bad.bytes[i] ^= 1;
-            assert!(matches!(bad.open(&key), Err(BadGrant::Forged)));
+            bad.encoded_grant[i] ^= 1;
+            assert!(matches!(bad.verify_and_decode(&key), Err(BadGrant::Forged)));
         }
     }
 }

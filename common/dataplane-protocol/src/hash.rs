@@ -6,27 +6,27 @@ use foldhash::fast::{FixedState, FoldHasher, RandomState};
 use std::hash::BuildHasher;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-static SEED: AtomicU64 = AtomicU64::new(0);
+static PROCESS_HASH_SEED: AtomicU64 = AtomicU64::new(0);
 
 /// Sets the seed of all tables that this process makes from now on. A server calls it at its start
 /// with a random value: users choose offsets and numbers, and must not be able to make them
 /// collide.
-pub fn set_seed(seed: u64) {
-    SEED.store(seed, Ordering::Relaxed);
+pub fn set_process_hash_seed(seed: u64) {
+    PROCESS_HASH_SEED.store(seed, Ordering::Relaxed);
 }
 
-/// A fast hasher with the seed of [`set_seed`]. Simulations never set that seed, so tables iterate
+/// A fast hasher with the seed of [`set_process_hash_seed`]. Simulations never set that seed, so tables iterate
 /// in the same order in every run.
 #[derive(Clone, Debug)]
-pub struct ProcessSeeded(FixedState);
+pub struct ProcessSeededBuildHasher(FixedState);
 
-impl Default for ProcessSeeded {
+impl Default for ProcessSeededBuildHasher {
     fn default() -> Self {
-        Self(FixedState::with_seed(SEED.load(Ordering::Relaxed)))
+        Self(FixedState::with_seed(PROCESS_HASH_SEED.load(Ordering::Relaxed)))
     }
 }
 
-impl BuildHasher for ProcessSeeded {
+impl BuildHasher for ProcessSeededBuildHasher {
     type Hasher = FoldHasher<'static>;
 
     #[inline]
@@ -37,14 +37,14 @@ impl BuildHasher for ProcessSeeded {
 
 /// A hash map for small keys such as ids. The standard library's hasher costs several times as
 /// much.
-pub type HashMap<K, V> = std::collections::HashMap<K, V, ProcessSeeded>;
+pub type HashMap<K, V> = std::collections::HashMap<K, V, ProcessSeededBuildHasher>;
 
 /// A set with the hasher of [`HashMap`].
-pub type HashSet<K> = std::collections::HashSet<K, ProcessSeeded>;
+pub type HashSet<K> = std::collections::HashSet<K, ProcessSeededBuildHasher>;
 
 /// A hash map for keys that contain file names, which users choose. Each table has its own random
 /// seed, so no decision may depend on the order of iteration.
-pub type RandomMap<K, V> = std::collections::HashMap<K, V, RandomState>;
+pub type RandomlySeededHashMap<K, V> = std::collections::HashMap<K, V, RandomState>;
 
 #[cfg(test)]
 mod tests {
@@ -52,10 +52,10 @@ mod tests {
 
     #[test]
     fn a_seed_changes_the_hashes_of_later_tables_only() {
-        let earlier = ProcessSeeded::default();
+        let earlier = ProcessSeededBuildHasher::default();
         let hash = earlier.hash_one(7u64);
-        set_seed(1);
-        assert_ne!(ProcessSeeded::default().hash_one(7u64), hash);
+        set_process_hash_seed(1);
+        assert_ne!(ProcessSeededBuildHasher::default().hash_one(7u64), hash);
         assert_eq!(earlier.hash_one(7u64), hash);
     }
 }

@@ -17,7 +17,7 @@
 
 use crate::checksum::crc32c;
 use crate::ids::{ChunkIndex, InodeId, PgId};
-use crate::status::Status;
+use crate::status::ReplyStatus;
 
 /// Bytes of a header.
 pub const HEADER_BYTES: usize = 64;
@@ -26,42 +26,42 @@ pub const MAGIC: u32 = u32::from_le_bytes(*b"EBB1");
 /// Version of the wire protocol.
 pub const WIRE_VERSION: u8 = 38;
 /// Maximum length of a frame's body on a data node's port, in bytes.
-pub const BODY_BYTES_MAX_DATA: u32 = 256 << 10;
+pub const DATA_NODE_BODY_BYTES_MAX: u32 = 256 << 10;
 /// Maximum length of a frame's body on a metadata server's port, in bytes.
-pub const BODY_BYTES_MAX_META: u32 = 4 << 20;
+pub const METADATA_SERVER_BODY_BYTES_MAX: u32 = 4 << 20;
 /// Maximum length of a frame's payload in bytes: one chunk.
 pub const PAYLOAD_BYTES_MAX: u32 = crate::ids::CHUNK_BYTES;
 /// Flag: this frame answers a request.
 pub const FLAG_REPLY: u16 = 1;
 /// Flag of a read: the caller will read the following bytes next. This is a hint, like the next
 /// two: a server that doesn't know it may ignore it.
-pub const FLAG_SEQUENTIAL: u16 = 2;
+pub const FLAG_SEQUENTIAL_READ: u16 = 2;
 /// Flag of a read: the caller will not read the following bytes next.
-pub const FLAG_RANDOM: u16 = 4;
+pub const FLAG_RANDOM_READ: u16 = 4;
 /// Flag of a read: fetch the range into the cache. The reply has no data; it means that the whole
 /// range was processed.
 pub const FLAG_PREFETCH: u16 = 8;
 /// Flag of a write: the file belongs to a job, so the write must not use the space that is reserved
 /// for other files (R90).
-pub const FLAG_JOB: u16 = 16;
+pub const FLAG_WRITE_TO_JOB_FILE: u16 = 16;
 /// Flag of a read's reply: the node's cache lacked some of the data. Only for statistics.
-pub const FLAG_MISSED: u16 = 32;
+pub const FLAG_CACHE_MISS: u16 = 32;
 /// The kind of request. A reply carries the opcode of its request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Opcode {
     // --- every port: the handshake of `auth` -------------------------------
-    /// First frame of a connection: body [`crate::auth::Hello`]; reply [`crate::auth::Welcome`].
+    /// First frame of a connection: body [`crate::auth::Hello`]; reply [`crate::auth::HelloReply`].
     Hello = 0x01,
     /// Checks that the peer is alive; empty body.
     Ping = 0x03,
     // --- data ports, clients -----------------------------------------------
     /// Presents a signed grant: body is a [`crate::grant::SignedGrant`] encoded by `codec`.
     PresentGrant = 0x10,
-    /// Reads a range: body [`crate::data::DataContext`]; reply: the blocks' checksums in the body,
+    /// Reads a range: body [`crate::data::DataRequestContext`]; reply: the blocks' checksums in the body,
     /// the blocks in the payload.
     Read = 0x11,
-    /// Writes a range: body [`crate::data::DataContext`] + piece checksums, payload the bytes;
+    /// Writes a range: body [`crate::data::DataRequestContext`] + piece checksums, payload the bytes;
     /// reply [`crate::data::WriteReply`].
     Write = 0x12,
     // --- data ports, metadata plane: bodies are `control::Control` ---------
@@ -136,7 +136,7 @@ pub enum BadHeader {
 pub struct Header {
     /// The kind of request.
     pub opcode: Opcode,
-    /// [`FLAG_REPLY`], [`FLAG_JOB`] and the hints of reads; other bits are ignored.
+    /// [`FLAG_REPLY`], [`FLAG_WRITE_TO_JOB_FILE`] and the hints of reads; other bits are ignored.
     pub flags: u16,
     /// Chosen by the caller, echoed in the reply.
     pub request_id: u64,
@@ -145,7 +145,7 @@ pub struct Header {
     /// Bytes of the payload.
     pub payload_bytes: u32,
     /// Outcome (replies; `Ok` in requests).
-    pub status: Status,
+    pub status: ReplyStatus,
     /// Placement group of the chunk.
     pub pg: PgId,
     /// Bits for optional protocol features that this frame uses. Always 0 in this version.
@@ -155,9 +155,9 @@ pub struct Header {
     /// The chunk.
     pub chunk: ChunkIndex,
     /// First byte in the chunk.
-    pub offset: u32,
+    pub offset_in_chunk: u32,
     /// Bytes requested or carried.
-    pub length: u32,
+    pub length_in_chunk: u32,
     /// The delay before a retry, in ms. Set in replies with status `Busy`, `Frozen` or `NoLease`.
     pub retry_after_ms: u32,
     /// CRC-32C of the body.
@@ -173,13 +173,13 @@ impl Header {
             request_id,
             body_bytes: 0,
             payload_bytes: 0,
-            status: Status::Ok,
+            status: ReplyStatus::Ok,
             pg: PgId(0),
             features: 0,
             inode: InodeId(0),
             chunk: ChunkIndex(0),
-            offset: 0,
-            length: 0,
+            offset_in_chunk: 0,
+            length_in_chunk: 0,
             retry_after_ms: 0,
             body_crc: 0,
         }
@@ -187,7 +187,7 @@ impl Header {
 
     /// Builds the header of the reply to this request, with the given status and the request's byte
     /// range.
-    pub const fn reply(&self, status: Status) -> Self {
+    pub const fn reply(&self, status: ReplyStatus) -> Self {
         Self {
             flags: FLAG_REPLY,
             status,
@@ -201,14 +201,14 @@ impl Header {
 
     /// Stores in a metadata server's reply the Raft log index of the last membership change that
     /// the server knows. The index takes the place of the inode field.
-    pub const fn with_membership_index(mut self, index: u64) -> Self {
+    pub const fn with_membership_log_index(mut self, index: u64) -> Self {
         self.inode = InodeId(index);
         self
     }
 
     /// Returns the Raft log index of the last membership change that the replying metadata server
     /// knows; 0: not set.
-    pub const fn membership_index(&self) -> u64 {
+    pub const fn membership_log_index(&self) -> u64 {
         self.inode.0
     }
 
@@ -218,7 +218,7 @@ impl Header {
     }
 
     /// Whether a flag is set.
-    pub const fn has(&self, flag: u16) -> bool {
+    pub const fn has_flag(&self, flag: u16) -> bool {
         self.flags & flag != 0
     }
 
@@ -230,7 +230,7 @@ impl Header {
     }
 
     /// Sets the payload's length.
-    pub const fn with_payload(mut self, bytes: u32) -> Self {
+    pub const fn with_payload_len(mut self, bytes: u32) -> Self {
         self.payload_bytes = bytes;
         self
     }
@@ -242,12 +242,12 @@ impl Header {
 
     /// Encodes the header.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
-        self.encode_as(WIRE_VERSION)
+        self.encode_with_wire_version(WIRE_VERSION)
     }
 
     /// Encodes the header with another wire version, so that a peer of that version can read why it
     /// is refused.
-    pub fn encode_as(&self, version: u8) -> [u8; HEADER_BYTES] {
+    pub fn encode_with_wire_version(&self, version: u8) -> [u8; HEADER_BYTES] {
         let mut b = [0u8; HEADER_BYTES];
         b[0..4].copy_from_slice(&MAGIC.to_le_bytes());
         b[4] = version;
@@ -261,8 +261,8 @@ impl Header {
         b[28..32].copy_from_slice(&self.features.to_le_bytes());
         b[32..40].copy_from_slice(&self.inode.0.to_le_bytes());
         b[40..44].copy_from_slice(&self.chunk.0.to_le_bytes());
-        b[44..48].copy_from_slice(&self.offset.to_le_bytes());
-        b[48..52].copy_from_slice(&self.length.to_le_bytes());
+        b[44..48].copy_from_slice(&self.offset_in_chunk.to_le_bytes());
+        b[48..52].copy_from_slice(&self.length_in_chunk.to_le_bytes());
         b[52..56].copy_from_slice(&self.retry_after_ms.to_le_bytes());
         b[56..60].copy_from_slice(&self.body_crc.to_le_bytes());
         let crc = crc32c(&b[0..60]);
@@ -290,13 +290,13 @@ impl Header {
             request_id: u64_at(8),
             body_bytes: u32_at(16),
             payload_bytes: u32_at(20),
-            status: Status::from_u16(u16_at(24)).ok_or(BadHeader::Status(u16_at(24)))?,
+            status: ReplyStatus::from_u16(u16_at(24)).ok_or(BadHeader::Status(u16_at(24)))?,
             pg: PgId(u16_at(26)),
             features: u32_at(28),
             inode: InodeId(u64_at(32)),
             chunk: ChunkIndex(u32_at(40)),
-            offset: u32_at(44),
-            length: u32_at(48),
+            offset_in_chunk: u32_at(44),
+            length_in_chunk: u32_at(48),
             retry_after_ms: u32_at(52),
             body_crc: u32_at(56),
         };
@@ -306,7 +306,9 @@ impl Header {
         if h.payload_bytes > PAYLOAD_BYTES_MAX {
             return Err(BadHeader::PayloadTooLong(h.payload_bytes));
         }
-        if u64::from(h.offset) + u64::from(h.length) > u64::from(crate::ids::CHUNK_BYTES) {
+        if u64::from(h.offset_in_chunk) + u64::from(h.length_in_chunk)
+            > u64::from(crate::ids::CHUNK_BYTES)
+        {
             return Err(BadHeader::Range);
         }
         Ok(h)
@@ -319,10 +321,10 @@ mod tests {
 
     #[test]
     fn every_flipped_bit_is_refused_or_changes_nothing() {
-        let mut h = Header::request(Opcode::Write, 7).with_body(b"abc").with_payload(4096);
+        let mut h = Header::request(Opcode::Write, 7).with_body(b"abc").with_payload_len(4096);
         h.inode = InodeId(99);
-        h.offset = 4096;
-        h.length = 4096;
+        h.offset_in_chunk = 4096;
+        h.length_in_chunk = 4096;
         let good = h.encode();
         assert_eq!(Header::decode(&good, 100), Ok(h));
         for bit in 0..HEADER_BYTES * 8 {

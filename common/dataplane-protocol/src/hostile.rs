@@ -6,19 +6,23 @@
 //! mutations of the inputs in the normal test suite. `tests/fuzz/` runs the same functions under
 //! libFuzzer. Servers don't use this module.
 
-use crate::auth::{ClusterKey, ConnectionAddresses, Hello, Proof, Role, Welcome};
+use crate::auth::{
+    AuthProof, CallerRole, ClusterKey, ConnectionAddresses, HelloReply, HelloRequest,
+};
 use crate::codec;
-use crate::control::{Control, ControlReply, CoreStats, DedupEntry, FlushDone, SealItem};
-use crate::data::{DataContext, WriteReply, decode_checksums, encode_checksums};
+use crate::control::{
+    ControlReply, ControlRequest, CoreStats, DedupEntry, FlushCommitNotification, InodeSealRequest,
+};
+use crate::data::{DataRequestContext, WriteReply, decode_checksums, encode_checksums};
 use crate::grant::{
-    BackingObject, ByteRange, FileLayout, Grant, GrantMode, PendingTruncate, SignedGrant,
+    BackingObject, ByteRange, FileAccessGrant, FileLayout, GrantMode, PendingTruncate, SignedGrant,
 };
 use crate::header::{HEADER_BYTES, Header, Opcode};
 use crate::ids::*;
 use crate::map::{ClusterMap, CoreRef, NodeInfo, NodeState, PgEntry};
 use crate::replica::{ReplicationMessage, ReplicationOp};
 use crate::token::{Caveat, Claims, Token};
-use crate::{Status, crc32c};
+use crate::{ReplyStatus, crc32c};
 use rkyv::api::high::{HighDeserializer, HighSerializer, HighValidator};
 use rkyv::bytecheck::CheckBytes;
 use rkyv::rancor::Error as Rancor;
@@ -171,7 +175,7 @@ pub fn header(bytes: &[u8]) {
         if let Ok(h) = Header::decode(&b, 1 << 18) {
             assert_eq!(h.encode(), b, "a header has one encoding");
             assert!(h.body_and_payload_bytes() <= (1 << 18) + (4 << 20), "lengths are limited");
-            let _ = (h.reply(Status::Io), h.is_reply());
+            let _ = (h.reply(ReplyStatus::Io), h.is_reply());
         }
         let crc = crc32c(&b[..60]);
         b[60..].copy_from_slice(&crc.to_le_bytes());
@@ -180,7 +184,7 @@ pub fn header(bytes: &[u8]) {
 
 /// Checks the fixed bodies of frequent requests.
 pub fn data(bytes: &[u8]) {
-    if let Some((context, rest)) = DataContext::decode(bytes) {
+    if let Some((context, rest)) = DataRequestContext::decode(bytes) {
         assert_eq!([&context.encode()[..], rest].concat(), bytes);
     }
     if let Some(reply) = WriteReply::decode(bytes) {
@@ -193,7 +197,7 @@ pub fn data(bytes: &[u8]) {
 
 /// Checks requests of the metadata plane and of primaries to a core, their replies, and the map.
 pub fn control(bytes: &[u8]) {
-    archive::<Control>(bytes);
+    archive::<ControlRequest>(bytes);
     archive::<ControlReply>(bytes);
     archive::<ClusterMap>(bytes);
     archive::<ReplicationMessage>(bytes);
@@ -202,21 +206,22 @@ pub fn control(bytes: &[u8]) {
         assert!(found.is_none_or(|(pg, _)| usize::from(pg.0) < map.pgs.len()));
         let primary = found.and_then(|(_, entry)| entry.primary());
         let _ = primary.and_then(|core| map.address(core));
-        assert!(map.groups_of(NodeId(1)).count() <= map.pgs.len());
+        assert!(map.pgs_of_node(NodeId(1)).count() <= map.pgs.len());
     }
 }
 
 /// Checks grants, both as received (never trusted) and with a correct signature.
 pub fn grant(bytes: &[u8]) {
     let key = ClusterKey::new([7; 32]);
-    archive::<Grant>(bytes);
+    archive::<FileAccessGrant>(bytes);
     if let Ok(signed) = codec::decode::<SignedGrant>(bytes) {
-        let mine = SignedGrant { mac: key.sign(&[b"ebb-grant", &signed.bytes]), ..signed.clone() };
+        let mine =
+            SignedGrant { mac: key.sign(&[b"ebb-grant", &signed.encoded_grant]), ..signed.clone() };
         if mine.mac != signed.mac {
-            assert!(signed.open(&key).is_err(), "a forged grant opened");
+            assert!(signed.verify_and_decode(&key).is_err(), "a forged grant opened");
         }
-        if let Ok(grant) = mine.open(&key) {
-            let _ = grant.layout.backing.as_ref().map(BackingObject::valid_bytes);
+        if let Ok(grant) = mine.verify_and_decode(&key) {
+            let _ = grant.layout.backing_object.as_ref().map(BackingObject::valid_bytes);
         }
         let _ = signed.decode_unverified();
     }
@@ -225,9 +230,9 @@ pub fn grant(bytes: &[u8]) {
 /// Checks the messages of the handshake.
 pub fn auth(bytes: &[u8]) {
     archive::<crate::auth::LiveSessions>(bytes);
-    archive::<Hello>(bytes);
-    archive::<Welcome>(bytes);
-    if let Ok(hello) = codec::decode::<Hello>(bytes) {
+    archive::<HelloRequest>(bytes);
+    archive::<HelloReply>(bytes);
+    if let Ok(hello) = codec::decode::<HelloRequest>(bytes) {
         let key = ClusterKey::new([7; 32]);
         assert!(!hello.is_authenticated(&key, &[1; 32]), "an unsigned proof was accepted");
     }
@@ -238,71 +243,90 @@ pub fn auth(bytes: &[u8]) {
     }
 }
 
-fn some_grant() -> Grant {
-    let backing =
-        BackingObject { key: "a/b".into(), etag: "\"e\"".into(), length: 9000, limit: 8000 };
-    let truncate = PendingTruncate { generation: Generation(2), at: 4096 };
-    let layout =
-        FileLayout { backing: Some(backing), truncates: vec![truncate], ..FileLayout::default() };
-    Grant {
+fn some_grant() -> FileAccessGrant {
+    let backing = BackingObject {
+        key: "a/b".into(),
+        etag: "\"e\"".into(),
+        length: 9000,
+        truncated_to_bytes: 8000,
+    };
+    let truncate =
+        PendingTruncate { last_affected_generation: Generation(2), new_size_bytes: 4096 };
+    let layout = FileLayout {
+        backing_object: Some(backing),
+        truncates: vec![truncate],
+        ..FileLayout::default()
+    };
+    FileAccessGrant {
         cluster: ClusterId(5),
         inode: InodeId(9),
         mode: GrantMode::Write,
-        generation: Generation(3),
+        write_generation: Generation(3),
         session: SessionId(4),
         layout,
         min_map_version: MapVersion(1),
-        alloc_limit: STRIPE_BYTES,
+        write_offset_limit: STRIPE_BYTES,
     }
 }
 
 fn headers() -> Vec<Vec<u8>> {
-    let write = Header { offset: 4096, length: 4096, ..Header::request(Opcode::Write, 7) };
-    let write = write.with_body(b"abc").with_payload(4096);
-    vec![write.encode().to_vec(), write.reply(Status::Busy).encode().to_vec()]
+    let write = Header {
+        offset_in_chunk: 4096,
+        length_in_chunk: 4096,
+        ..Header::request(Opcode::Write, 7)
+    };
+    let write = write.with_body(b"abc").with_payload_len(4096);
+    vec![write.encode().to_vec(), write.reply(ReplyStatus::Busy).encode().to_vec()]
 }
 
 fn datas() -> Vec<Vec<u8>> {
-    let context = DataContext {
-        generation: Generation(1),
+    let context = DataRequestContext {
+        write_generation: Generation(1),
         layout_version: LayoutVersion(2),
-        map_version: MapVersion(3),
+        cluster_map_version: MapVersion(3),
         pg_epoch: PgEpoch(4),
-        content: ContentId(5),
+        content_id: ContentId(5),
         session: SessionId(6),
-        sequence: Sequence(7),
-        answered_below: Sequence(6),
+        request_sequence: Sequence(7),
+        lowest_unanswered_sequence: Sequence(6),
     };
-    let reply = WriteReply { generation: Generation(1) };
+    let reply = WriteReply { write_generation: Generation(1) };
     vec![[&context.encode()[..], &encode_checksums(&[1, 2])].concat(), reply.encode()]
 }
 
 fn controls() -> Vec<Vec<u8>> {
-    let (inode, generation) = (InodeId(1), Generation(2));
+    let (inode, write_generation) = (InodeId(1), Generation(2));
     let entry = DedupEntry {
         session: SessionId(1),
-        answered_below_sequence: Sequence(2),
-        sequence: Sequence(3),
-        generation,
+        lowest_unanswered_sequence: Sequence(2),
+        request_sequence: Sequence(3),
+        write_generation,
         inode,
         chunk: ChunkIndex(4),
     };
-    let done = FlushDone {
+    let done = FlushCommitNotification {
         inode,
-        generation,
-        content: ContentId(3),
-        old_content: ContentId(2),
-        valid_bytes: 10,
-        old_valid_bytes: 20,
+        flushed_generation: write_generation,
+        new_content_id: ContentId(3),
+        old_content_id: ContentId(2),
+        new_object_valid_bytes: 10,
+        old_object_valid_bytes: 20,
     };
     let signed = SignedGrant::sign(&some_grant(), &ClusterKey::new([7; 32]));
     let range = ByteRange { start: 0, end: 10 };
     let calls = [
-        Control::Seal(MapVersion(1), vec![SealItem { inode, generation, alloc_limit: 9 }]),
-        Control::FlushDone(MapVersion(1), vec![done]),
-        Control::ApplyLayouts(vec![signed.clone()]),
-        Control::TakeWindows(PgId(1), PgEpoch(2), vec![entry]),
-        Control::Warm(signed, range),
+        ControlRequest::Seal(
+            MapVersion(1),
+            vec![InodeSealRequest {
+                inode,
+                generation_to_seal: write_generation,
+                write_offset_limit: 9,
+            }],
+        ),
+        ControlRequest::FlushDone(MapVersion(1), vec![done]),
+        ControlRequest::ApplyLayouts(vec![signed.clone()]),
+        ControlRequest::TakeWindows(PgId(1), PgEpoch(2), vec![entry]),
+        ControlRequest::Warm(signed, range),
     ];
     let stats = ControlReply::Stats(CoreStats::default());
     let core = CoreRef { node: NodeId(1), core: CoreId(0) };
@@ -330,9 +354,10 @@ fn controls() -> Vec<Vec<u8>> {
         }],
     };
     let mut all: Vec<_> = calls.iter().map(codec::encode).collect();
-    let ship = ReplicationOp::Stage { inode, chunk: ChunkIndex(1), crcs: vec![1, 2, 3] };
+    let op = ReplicationOp::Stage { inode, chunk: ChunkIndex(1), crcs: vec![1, 2, 3] };
     let (pg, epoch, map_version) = (PgId(1), PgEpoch(2), MapVersion(3));
-    let shipped = ReplicationMessage { pg, epoch, map_version, stream: 4, position: 5, ship };
+    let shipped =
+        ReplicationMessage { pg, epoch, map_version, stream_id: 4, position_in_stream: 5, op };
     all.extend([codec::encode(&stats), codec::encode(&map), codec::encode(&shipped)]);
     all
 }
@@ -345,27 +370,27 @@ fn grants() -> Vec<Vec<u8>> {
 
 fn handshakes() -> Vec<Vec<u8>> {
     let at = ([127, 0, 0, 1], 7401).into();
-    let hello = Hello {
-        proof: Proof::Key([4; 32]),
+    let hello = HelloRequest {
+        auth_proof: AuthProof::Key([4; 32]),
         cluster: ClusterId(5),
-        role: Role::Client,
+        caller_role: CallerRole::Client,
         session: SessionId(2),
         node: NodeId(3),
-        lane: 1,
+        connection_index: 1,
         peer: None,
-        ends: None,
+        addresses_for_skipping_tls: None,
     };
     vec![
         codec::encode(&hello),
-        codec::encode(&Hello {
-            proof: Proof::Token("ada 5\nread-only".into(), [4; 32]),
+        codec::encode(&HelloRequest {
+            auth_proof: AuthProof::Token("ada 5\nread-only".into(), [4; 32]),
             ..hello.clone()
         }),
-        codec::encode(&Hello {
-            ends: Some(ConnectionAddresses::new(at, at, Some("net".into()))),
+        codec::encode(&HelloRequest {
+            addresses_for_skipping_tls: Some(ConnectionAddresses::new(at, at, Some("net".into()))),
             ..hello
         }),
-        codec::encode(&Welcome { cluster: ClusterId(5), skips_tls: true }),
+        codec::encode(&HelloReply { cluster: ClusterId(5), skips_tls: true }),
         ClusterKey::new([5; 32]).to_hex().into_bytes(),
     ]
 }
@@ -380,12 +405,12 @@ fn some_token() -> Token {
 /// never yield the secret of a known token.
 pub fn token(bytes: &[u8]) {
     let Ok(text) = std::str::from_utf8(bytes) else { return };
-    if let Ok(token) = Token::of_text(text) {
-        assert_eq!(token.text(), text.trim());
+    if let Ok(token) = Token::parse(text) {
+        assert_eq!(token.to_text(), text.trim());
         let is_signed = token.claims().secret(&ClusterKey::new([7; 32])) == token.secret();
         assert!(!is_signed || token.claims() == some_token().claims(), "a forged token");
     }
-    if let Ok(claims) = Claims::of_text(text) {
+    if let Ok(claims) = Claims::parse(text) {
         assert_eq!(Claims::of_access_key(&claims.access_key()), Ok(claims));
     }
     if let Ok(claims) = Claims::of_access_key(text) {
@@ -395,7 +420,7 @@ pub fn token(bytes: &[u8]) {
 
 fn tokens() -> Vec<Vec<u8>> {
     let token = some_token();
-    [token.text(), token.claims().text(), token.claims().access_key()]
+    [token.to_text(), token.claims().to_text(), token.claims().access_key()]
         .map(String::into_bytes)
         .into()
 }

@@ -8,9 +8,9 @@ pub const BLOCK_BYTES: u32 = 4096;
 pub const CHUNK_BYTES: u32 = 4 << 20;
 /// Chunks in a stripe, the unit of placement. One node holds a whole stripe, so that it can upload
 /// it as one multipart part.
-pub const STRIPE_CHUNKS: u32 = 4;
+pub const CHUNKS_PER_STRIPE: u32 = 4;
 /// Bytes in a stripe (16 MiB): also the multipart part size and the limit of a single PUT.
-pub const STRIPE_BYTES: u64 = CHUNK_BYTES as u64 * STRIPE_CHUNKS as u64;
+pub const STRIPE_BYTES: u64 = CHUNK_BYTES as u64 * CHUNKS_PER_STRIPE as u64;
 /// Largest file: 5 TiB, which is S3's limit for an object.
 pub const FILE_BYTES_MAX: u64 = 5 << 40;
 /// Longest name of a directory entry, in bytes (NAME_MAX).
@@ -111,19 +111,19 @@ impl std::fmt::Display for ClusterId {
 }
 
 impl SessionId {
-    const TOKEN_SESSION_FLAG: u64 = 1 << 52;
+    const TOKEN_AUTHENTICATED_FLAG: u64 = 1 << 52;
 
     /// Builds the id of a session that was opened with a token, from the session's number.
-    pub const fn of_token(number: u64) -> Self {
-        Self(number | Self::TOKEN_SESSION_FLAG)
+    pub const fn new_token_authenticated(number: u64) -> Self {
+        Self(number | Self::TOKEN_AUTHENTICATED_FLAG)
     }
     /// Whether the session was opened with a token instead of the cluster key.
-    pub const fn is_of_token(self) -> bool {
-        self.0 & Self::TOKEN_SESSION_FLAG != 0
+    pub const fn is_token_authenticated(self) -> bool {
+        self.0 & Self::TOKEN_AUTHENTICATED_FLAG != 0
     }
     /// The session's number, which counts up with each session of a cluster.
     pub const fn number(self) -> u64 {
-        self.0 & !Self::TOKEN_SESSION_FLAG
+        self.0 & !Self::TOKEN_AUTHENTICATED_FLAG
     }
 }
 
@@ -139,7 +139,7 @@ impl VolumeId {
     const JOB_NUMBER_BITS: u32 = 40;
 
     /// Builds the volume id of a job from the job's owner and number.
-    pub const fn of_job(owner: UserId, job: u64) -> Self {
+    pub const fn for_job(owner: UserId, job: u64) -> Self {
         Self(
             Self::JOB_VOLUME_FLAG
                 | (owner.0 as u64) << Self::JOB_NUMBER_BITS
@@ -147,16 +147,16 @@ impl VolumeId {
         )
     }
     /// A pseudo volume for all jobs of a user together. No inode is in it.
-    pub const fn of_jobs(owner: UserId) -> Self {
-        Self::of_job(owner, 0)
+    pub const fn all_jobs_pseudo_volume(owner: UserId) -> Self {
+        Self::for_job(owner, 0)
     }
     /// Whether this is the volume of a single job.
-    pub fn is_job(self) -> bool {
-        self.job_owner().is_some_and(|owner| self != Self::of_jobs(owner))
+    pub fn is_job_volume(self) -> bool {
+        self.owner_if_job_volume().is_some_and(|owner| self != Self::all_jobs_pseudo_volume(owner))
     }
     /// Returns the owner of the job that this volume id stands for. `None`: the volume belongs to
     /// no job.
-    pub fn job_owner(self) -> Option<UserId> {
+    pub fn owner_if_job_volume(self) -> Option<UserId> {
         (self.0 & Self::JOB_VOLUME_FLAG != 0)
             .then_some(UserId(((self.0 ^ Self::JOB_VOLUME_FLAG) >> Self::JOB_NUMBER_BITS) as u32))
     }
@@ -166,52 +166,53 @@ impl InodeId {
     /// The root directory of the name space.
     pub const ROOT: InodeId = InodeId(1);
     /// Number of bits of an inode id that hold the counter.
-    pub const COUNTER_BITS: u32 = 36;
+    pub const INODE_COUNTER_BITS: u32 = 36;
     /// Number of bits of an inode id that hold the cluster's incarnation.
-    pub const INCARNATION_BITS: u32 = 16;
-    /// Number of bits of an inode id that hold the pool and the metadata shard ([`Self::origin`]).
-    const ORIGIN_BITS: u32 = 12;
-    /// Number of bits at fixed positions in `st_ino` ([`Self::number`]): the pool, the metadata
+    pub const CLUSTER_INCARNATION_BITS: u32 = 16;
+    /// Number of bits of an inode id that hold the pool and the metadata shard ([`Self::pool_and_shard`]).
+    const POOL_AND_SHARD_BITS: u32 = 12;
+    /// Number of bits at fixed positions in `st_ino` ([`Self::to_st_ino`]): the pool, the metadata
     /// shard, and the bit length of the incarnation.
-    const ST_INO_FIXED_BITS: u32 = Self::ORIGIN_BITS + 4;
+    const ST_INO_LOW_FIELDS_BITS: u32 = Self::POOL_AND_SHARD_BITS + 4;
 
     /// Builds an id; `origin` is taken modulo 4096, `counter` must fit 36 bits.
-    pub const fn new(origin: u16, incarnation: Incarnation, counter: u64) -> Self {
-        assert!(counter < 1 << Self::COUNTER_BITS, "inode counter exhausted");
+    pub const fn new(pool_and_shard: u16, incarnation: Incarnation, counter: u64) -> Self {
+        assert!(counter < 1 << Self::INODE_COUNTER_BITS, "inode counter exhausted");
         Self(
-            ((origin as u64 & 0xfff) << (Self::COUNTER_BITS + Self::INCARNATION_BITS))
-                | ((incarnation.0 as u64) << Self::COUNTER_BITS)
+            ((pool_and_shard as u64 & 0xfff)
+                << (Self::INODE_COUNTER_BITS + Self::CLUSTER_INCARNATION_BITS))
+                | ((incarnation.0 as u64) << Self::INODE_COUNTER_BITS)
                 | counter,
         )
     }
 
     /// The upper 12 bits: the pool and the metadata shard in which the inode was made.
-    pub const fn origin(self) -> u16 {
-        (self.0 >> (Self::COUNTER_BITS + Self::INCARNATION_BITS)) as u16
+    pub const fn pool_and_shard(self) -> u16 {
+        (self.0 >> (Self::INODE_COUNTER_BITS + Self::CLUSTER_INCARNATION_BITS)) as u16
     }
     /// Returns the same inode id with other upper 12 bits, which name the pool and the metadata
     /// shard.
     #[must_use]
-    pub const fn with_origin(self, origin: u16) -> Self {
-        let shift = Self::COUNTER_BITS + Self::INCARNATION_BITS;
-        Self((origin as u64 & 0xfff) << shift | self.0 & ((1 << shift) - 1))
+    pub const fn with_pool_and_shard(self, pool_and_shard: u16) -> Self {
+        let shift = Self::INODE_COUNTER_BITS + Self::CLUSTER_INCARNATION_BITS;
+        Self((pool_and_shard as u64 & 0xfff) << shift | self.0 & ((1 << shift) - 1))
     }
     /// The pool in which the file was created: the upper four bits. Only valid if the cluster has
-    /// pools ([`PgCount::is_pooled`]).
-    pub const fn pool(self) -> u16 {
-        self.origin() >> 8
+    /// pools ([`PgCount::has_multiple_pg_pools`]).
+    pub const fn pg_pool_index(self) -> u16 {
+        self.pool_and_shard() >> 8
     }
     /// The incarnation of the cluster that created the inode; 0 for the root directory.
-    pub const fn incarnation(self) -> u64 {
-        self.0 >> Self::COUNTER_BITS & ((1 << Self::INCARNATION_BITS) - 1)
+    pub const fn cluster_incarnation(self) -> u64 {
+        self.0 >> Self::INODE_COUNTER_BITS & ((1 << Self::CLUSTER_INCARNATION_BITS) - 1)
     }
 
     /// Returns the exclusive upper limit of the inode counter in this incarnation. Below the limit,
-    /// [`Self::number`] fits into 64 bits.
-    pub const fn counter_limit(incarnation: Incarnation) -> u64 {
+    /// [`Self::to_st_ino`] fits into 64 bits.
+    pub const fn inode_counter_limit(incarnation: Incarnation) -> u64 {
         let free_bits =
-            u64::BITS - Self::ST_INO_FIXED_BITS - significant_bits(incarnation.0 as u64);
-        1 << if free_bits < Self::COUNTER_BITS { free_bits } else { Self::COUNTER_BITS }
+            u64::BITS - Self::ST_INO_LOW_FIELDS_BITS - significant_bits(incarnation.0 as u64);
+        1 << if free_bits < Self::INODE_COUNTER_BITS { free_bits } else { Self::INODE_COUNTER_BITS }
     }
 
     /// The inode number that programs see (`st_ino`). JavaScript and others store it in a double,
@@ -221,47 +222,49 @@ impl InodeId {
     /// its thousandth.
     ///
     /// Each id has its own number, which is the same on every mount.
-    pub const fn number(self) -> u64 {
+    pub const fn to_st_ino(self) -> u64 {
         if self.0 == Self::ROOT.0 {
             return Self::ROOT.0;
         }
-        let counter = self.0 & ((1 << Self::COUNTER_BITS) - 1);
-        let bits = significant_bits(self.incarnation());
-        let upper = (counter << bits | self.incarnation()) << 4 | (bits - 1) as u64;
-        upper << Self::ORIGIN_BITS | self.origin() as u64
+        let counter = self.0 & ((1 << Self::INODE_COUNTER_BITS) - 1);
+        let bits = significant_bits(self.cluster_incarnation());
+        let upper = (counter << bits | self.cluster_incarnation()) << 4 | (bits - 1) as u64;
+        upper << Self::POOL_AND_SHARD_BITS | self.pool_and_shard() as u64
     }
 
     /// The other inode numbers that [`Self::from_st_ino`] maps to this id. They store the
     /// incarnation in more bits than it needs, or have bits above the counter. The root directory
     /// has no other numbers.
-    pub fn other_st_inos(self) -> impl Iterator<Item = u64> {
-        let counter = self.0 & ((1 << Self::COUNTER_BITS) - 1);
-        let lengths = significant_bits(self.incarnation())..=Self::INCARNATION_BITS;
+    pub fn st_ino_aliases(self) -> impl Iterator<Item = u64> {
+        let counter = self.0 & ((1 << Self::INODE_COUNTER_BITS) - 1);
+        let lengths = significant_bits(self.cluster_incarnation())..=Self::CLUSTER_INCARNATION_BITS;
         let numbers = lengths.flat_map(move |bits| {
-            let spare =
-                (u64::BITS - Self::ST_INO_FIXED_BITS - Self::COUNTER_BITS).saturating_sub(bits);
+            let spare = (u64::BITS - Self::ST_INO_LOW_FIELDS_BITS - Self::INODE_COUNTER_BITS)
+                .saturating_sub(bits);
             (0..1 << spare).map(move |above: u64| {
-                let upper = (above << Self::COUNTER_BITS | counter) << bits | self.incarnation();
-                (upper << 4 | u64::from(bits - 1)) << Self::ORIGIN_BITS | u64::from(self.origin())
+                let upper = (above << Self::INODE_COUNTER_BITS | counter) << bits
+                    | self.cluster_incarnation();
+                (upper << 4 | u64::from(bits - 1)) << Self::POOL_AND_SHARD_BITS
+                    | u64::from(self.pool_and_shard())
             })
         });
         numbers.filter(move |n| {
-            self != Self::ROOT && *n != self.number() && Self::from_st_ino(*n) == self
+            self != Self::ROOT && *n != self.to_st_ino() && Self::from_st_ino(*n) == self
         })
     }
 
-    /// Converts an `st_ino` number back into the inode id: the reverse of [`Self::number`]. An
+    /// Converts an `st_ino` number back into the inode id: the reverse of [`Self::to_st_ino`]. An
     /// invalid number gives an arbitrary id.
     pub const fn from_st_ino(number: u64) -> Self {
         if number == Self::ROOT.0 {
             return Self::ROOT;
         }
-        let bits = (number >> Self::ORIGIN_BITS & 0xf) as u32 + 1;
-        let upper = number >> Self::ST_INO_FIXED_BITS;
-        let counter = upper >> bits & ((1 << Self::COUNTER_BITS) - 1);
+        let bits = (number >> Self::POOL_AND_SHARD_BITS & 0xf) as u32 + 1;
+        let upper = number >> Self::ST_INO_LOW_FIELDS_BITS;
+        let counter = upper >> bits & ((1 << Self::INODE_COUNTER_BITS) - 1);
         let incarnation = Incarnation((upper & ((1 << bits) - 1)) as u16);
-        let origin = number & ((1 << Self::ORIGIN_BITS) - 1);
-        Self::new(origin as u16, incarnation, counter)
+        let pool_and_shard = number & ((1 << Self::POOL_AND_SHARD_BITS) - 1);
+        Self::new(pool_and_shard as u16, incarnation, counter)
     }
 }
 
@@ -283,12 +286,12 @@ impl ChunkIndex {
         Self((offset / CHUNK_BYTES as u64) as u32)
     }
     /// First byte of this chunk in its file.
-    pub const fn start(self) -> u64 {
+    pub const fn start_offset(self) -> u64 {
         self.0 as u64 * CHUNK_BYTES as u64
     }
     /// The stripe that this chunk belongs to.
     pub const fn stripe(self) -> StripeIndex {
-        StripeIndex(self.0 / STRIPE_CHUNKS)
+        StripeIndex(self.0 / CHUNKS_PER_STRIPE)
     }
 }
 
@@ -298,7 +301,7 @@ impl StripeIndex {
         Self((offset / STRIPE_BYTES) as u32)
     }
     /// First byte of this stripe in its file.
-    pub const fn start(self) -> u64 {
+    pub const fn start_offset(self) -> u64 {
         self.0 as u64 * STRIPE_BYTES
     }
     /// Number of stripes that cover `bytes` bytes.
@@ -315,7 +318,7 @@ const fn splitmix64(mut z: u64) -> u64 {
 }
 
 /// How many placement groups a cluster has: the same number in each of its pools. A file's pool is
-/// the upper four bits of its inode id. [`Copies::of_pool`] says how many copies each pool has.
+/// the upper four bits of its inode id. [`ReplicationPolicy::of_pool`] says how many copies each pool has.
 ///
 /// Clusters from before pools existed, and those with more than [`PgCount::PER_POOL_MAX`] groups,
 /// have one pool. Stored in 16 bits (superblock, cluster map): the groups of a pool, and the
@@ -325,10 +328,10 @@ pub struct PgCount(u16);
 
 impl PgCount {
     /// Number of pools in a cluster that has several pools.
-    pub const POOLS: u16 = 16;
+    pub const PG_POOL_COUNT: u16 = 16;
     /// The pool of placement groups for latency-sensitive jobs. Memory nodes hold groups of no
     /// other pool (PROTOCOL R92).
-    pub const MEMORY_POOL: u16 = Self::POOLS - 1;
+    pub const MEMORY_POOL_INDEX: u16 = Self::PG_POOL_COUNT - 1;
     /// Maximum number of placement groups per pool, in a cluster with several pools.
     pub const PER_POOL_MAX: u16 = 256;
     const HAS_POOLS_FLAG: u16 = 1 << 15;
@@ -355,7 +358,7 @@ impl PgCount {
         self.0
     }
     /// Whether the cluster has several pools, and inode ids name them.
-    pub const fn is_pooled(self) -> bool {
+    pub const fn has_multiple_pg_pools(self) -> bool {
         self.0 & Self::HAS_POOLS_FLAG != 0
     }
     /// Number of placement groups in each pool.
@@ -364,12 +367,12 @@ impl PgCount {
     }
     /// Number of placement groups in all pools together. All group ids are below this number.
     pub const fn total(self) -> u16 {
-        let pools = if self.is_pooled() { Self::POOLS } else { 1 };
+        let pools = if self.has_multiple_pg_pools() { Self::PG_POOL_COUNT } else { 1 };
         self.per_pool().saturating_mul(pools)
     }
     /// The pool of an inode's data.
-    pub const fn pool_of(self, inode: InodeId) -> u16 {
-        if self.is_pooled() { inode.pool() } else { 0 }
+    pub const fn pg_pool_index_of(self, inode: InodeId) -> u16 {
+        if self.has_multiple_pg_pools() { inode.pg_pool_index() } else { 0 }
     }
 }
 
@@ -382,27 +385,27 @@ impl From<u16> for PgCount {
 
 /// How many copies a pool's data has, and how many of them a write needs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Copies {
+pub struct ReplicationPolicy {
     /// In-sync members that a placement group should have.
-    pub replicas: u8,
+    pub replica_count: u8,
     /// Minimum number of in-sync members for writes. With fewer members, writes wait (R42).
     pub min_in_sync: u8,
 }
 
-impl Copies {
+impl ReplicationPolicy {
     /// Maximum number of copies that a pool's data can have.
-    pub const REPLICAS_MAX: u8 = 5;
+    pub const REPLICA_COUNT_MAX: u8 = 5;
 
     /// Returns the pool for files with this replication setting. Each valid setting has its own
     /// fixed pool, so that no table is needed. `None`: `min_in_sync` is zero, above `replicas` or
-    /// above four, or `replicas` is above [`Self::REPLICAS_MAX`].
-    pub const fn pool(self) -> Option<u16> {
-        let (replicas, least) = (self.replicas as u16, self.min_in_sync as u16);
-        if least == 0 || least > replicas || self.replicas > Self::REPLICAS_MAX {
+    /// above four, or `replicas` is above [`Self::REPLICA_COUNT_MAX`].
+    pub const fn pg_pool_index(self) -> Option<u16> {
+        let (replicas, least) = (self.replica_count as u16, self.min_in_sync as u16);
+        if least == 0 || least > replicas || self.replica_count > Self::REPLICA_COUNT_MAX {
             return None;
         }
         match replicas * (replicas - 1) / 2 + least {
-            PgCount::MEMORY_POOL => None,
+            PgCount::MEMORY_POOL_INDEX => None,
             pool => Some(pool),
         }
     }
@@ -410,29 +413,29 @@ impl Copies {
     /// Returns the replication setting of a pool. `None` for pool 0, which uses the cluster's
     /// default (`--replicas`), and for invalid pool numbers.
     pub fn of_pool(pool: u16) -> Option<Self> {
-        if pool == PgCount::MEMORY_POOL {
-            return Some(Self { replicas: 1, min_in_sync: 1 });
+        if pool == PgCount::MEMORY_POOL_INDEX {
+            return Some(Self { replica_count: 1, min_in_sync: 1 });
         }
-        let all = (1..=Self::REPLICAS_MAX).flat_map(|replicas| {
-            (1..=replicas).map(move |min_in_sync| Self { replicas, min_in_sync })
+        let all = (1..=Self::REPLICA_COUNT_MAX).flat_map(|replica_count| {
+            (1..=replica_count).map(move |min_in_sync| Self { replica_count, min_in_sync })
         });
-        all.into_iter().find(|copies| copies.pool() == Some(pool))
+        all.into_iter().find(|copies| copies.pg_pool_index() == Some(pool))
     }
 }
 
 impl PgId {
     /// The placement group of a stripe: `pool * groups + hash(inode, stripe) mod groups`. This
     /// function is part of the format: after a change of it, stored data isn't found.
-    pub fn of(inode: InodeId, stripe: StripeIndex, count: impl Into<PgCount>) -> Self {
-        let count = count.into();
+    pub fn of_stripe(inode: InodeId, stripe: StripeIndex, pg_count: impl Into<PgCount>) -> Self {
+        let pg_count = pg_count.into();
         let h =
             splitmix64(splitmix64(inode.0.wrapping_add(0x9e37_79b9_7f4a_7c15)) ^ stripe.0 as u64);
-        let within = (h % count.per_pool() as u64) as u16;
-        Self(count.pool_of(inode) * count.per_pool() + within)
+        let within = (h % pg_count.per_pool() as u64) as u16;
+        Self(pg_count.pg_pool_index_of(inode) * pg_count.per_pool() + within)
     }
     /// The placement group of a chunk.
-    pub fn of_chunk(inode: InodeId, chunk: ChunkIndex, count: impl Into<PgCount>) -> Self {
-        Self::of(inode, chunk.stripe(), count)
+    pub fn of_chunk(inode: InodeId, chunk: ChunkIndex, pg_count: impl Into<PgCount>) -> Self {
+        Self::of_stripe(inode, chunk.stripe(), pg_count)
     }
 }
 
@@ -443,7 +446,7 @@ pub struct RequestId(pub SessionId, pub Sequence);
 
 impl RequestId {
     /// The target of the log lines that follow each request: `EBB_LOG=request=debug`.
-    pub const LOG: &str = "request";
+    pub const LOG_TARGET: &str = "request";
 
     /// Returns the request id of a read or a query. These have no sequence number, so the id is
     /// `SESSION-0`.
@@ -472,13 +475,13 @@ mod tests {
     fn inode_numbers_are_exact_in_a_double_and_each_ids_own() {
         const EXACT: u64 = 1 << 53;
         let round_trip = |id: InodeId| {
-            assert_eq!(InodeId::from_st_ino(id.number()), id, "{id:#x?}");
-            id.number()
+            assert_eq!(InodeId::from_st_ino(id.to_st_ino()), id, "{id:#x?}");
+            id.to_st_ino()
         };
         assert_eq!(round_trip(InodeId::ROOT), 1, "the kernel's number of a root");
         for shard in [0, 1, 0x7f, 0xff, 0xfff] {
             for incarnation in (0..=u16::MAX).step_by(7).chain([1, u16::MAX]).map(Incarnation) {
-                let end = InodeId::counter_limit(incarnation);
+                let end = InodeId::inode_counter_limit(incarnation);
                 assert!(end >= 1 << 32);
                 for counter in [2, 3, 1 << 20, end / 3, end - 1] {
                     let number = round_trip(InodeId::new(shard, incarnation, counter));
@@ -486,10 +489,10 @@ mod tests {
                     assert!(number < EXACT || counter > 1 << 21, "{incarnation}, {counter}");
                 }
             }
-            let first = InodeId::new(shard, Incarnation(1), (1 << InodeId::COUNTER_BITS) - 1);
-            assert!(first.number() < EXACT);
+            let first = InodeId::new(shard, Incarnation(1), (1 << InodeId::INODE_COUNTER_BITS) - 1);
+            assert!(first.to_st_ino() < EXACT);
             let thousandth = InodeId::new(shard, Incarnation(1_000), (1 << 27) - 1);
-            assert!(thousandth.number() < EXACT);
+            assert!(thousandth.to_st_ino() < EXACT);
         }
         // Numbers that the kernel, or a program with a file handle, may ask for.
         for number in [0, 2, 0xffff, EXACT, u64::MAX] {
@@ -499,16 +502,17 @@ mod tests {
 
     #[test]
     fn every_pool_but_the_first_and_the_last_stands_for_its_own_copies() {
-        assert_eq!(Copies::of_pool(0), None);
-        let copies: Vec<_> =
-            (1..PgCount::MEMORY_POOL).map(|p| Copies::of_pool(p).expect("all used")).collect();
+        assert_eq!(ReplicationPolicy::of_pool(0), None);
+        let copies: Vec<_> = (1..PgCount::MEMORY_POOL_INDEX)
+            .map(|p| ReplicationPolicy::of_pool(p).expect("all used"))
+            .collect();
         for (i, c) in copies.iter().enumerate() {
-            assert_eq!(c.pool(), Some(i as u16 + 1));
+            assert_eq!(c.pg_pool_index(), Some(i as u16 + 1));
             assert!(!copies[..i].contains(c));
         }
-        assert_eq!(Copies::of_pool(PgCount::POOLS), None);
-        for (replicas, min_in_sync) in [(0, 0), (2, 0), (2, 3), (5, 5), (6, 1), (255, 255)] {
-            assert_eq!(Copies { replicas, min_in_sync }.pool(), None);
+        assert_eq!(ReplicationPolicy::of_pool(PgCount::PG_POOL_COUNT), None);
+        for (replica_count, min_in_sync) in [(0, 0), (2, 0), (2, 3), (5, 5), (6, 1), (255, 255)] {
+            assert_eq!(ReplicationPolicy { replica_count, min_in_sync }.pg_pool_index(), None);
         }
     }
 
@@ -518,10 +522,10 @@ mod tests {
         assert_eq!((count.per_pool(), count.total()), (64, 1024));
         for counter in 0..500 {
             let ids = [0, 3 << 8 | 0x7f, 15 << 8].map(|s| InodeId::new(s, Incarnation(1), counter));
-            let [first, fourth, last] = ids.map(|i| PgId::of(i, StripeIndex(2), count).0);
+            let [first, fourth, last] = ids.map(|i| PgId::of_stripe(i, StripeIndex(2), count).0);
             assert!(first < 64 && (192..256).contains(&fourth) && (960..1024).contains(&last));
             // Clusters without pools ignore the pool bits.
-            assert!(PgId::of(ids[2], StripeIndex(2), 64).0 < 64);
+            assert!(PgId::of_stripe(ids[2], StripeIndex(2), 64).0 < 64);
         }
         // Too many groups for several pools.
         assert_eq!((PgCount::new(4096).total(), PgCount::new(256).total()), (4096, 4096));

@@ -38,10 +38,10 @@ pub mod token;
 
 pub use checksum::{crc32c, crc32c_append};
 pub use grant::{
-    BackingObject, ByteRange, FileLayout, Grant, GrantMode, GrantTag, InlineData, PendingTruncate,
-    SignedGrant,
+    BackingObject, ByteRange, FileAccessGrant, FileLayout, GrantMode, GrantVersion, InlineData,
+    PendingTruncate, SignedGrant,
 };
 pub use header::{Header, Opcode};
 pub use ids::*;
-pub use map::{ClusterMap, CoreRef, Medium, NodeInfo, NodeState, PgEntry};
-pub use status::Status;
+pub use map::{ClusterMap, CoreRef, NodeInfo, NodeState, PgEntry, StorageMedium};
+pub use status::ReplyStatus;

@@ -72,7 +72,7 @@ pub struct NodeInfo {
 /// Where a node keeps its data. The medium is encoded in the identity of the node's store, so it
 /// never changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Medium {
+pub enum StorageMedium {
     /// The node stores data on a device, so the data survives a reboot.
     Device,
     /// The node keeps data in memory, so a reboot loses the data. A memory node holds only files of
@@ -80,7 +80,7 @@ pub enum Medium {
     Memory,
 }
 
-impl Medium {
+impl StorageMedium {
     /// The upper 64 bits of the identity of every store in memory. They distinguish memory nodes
     /// from nodes with devices.
     const MEMORY_STORE_ID_PREFIX: u128 = u64::from_be_bytes(*b"inmemory") as u128;
@@ -96,11 +96,11 @@ impl Medium {
 
 impl NodeInfo {
     /// Where the node keeps its data.
-    pub const fn medium(&self) -> Medium {
-        if self.store >> 64 == Medium::MEMORY_STORE_ID_PREFIX {
-            Medium::Memory
+    pub const fn storage_medium(&self) -> StorageMedium {
+        if self.store >> 64 == StorageMedium::MEMORY_STORE_ID_PREFIX {
+            StorageMedium::Memory
         } else {
-            Medium::Device
+            StorageMedium::Device
         }
     }
 }
@@ -170,7 +170,7 @@ impl PgEntry {
         self.members.first().copied()
     }
     /// All cores that have data of the placement group: the in-sync members, then the syncing ones.
-    pub fn holders(&self) -> impl Iterator<Item = CoreRef> {
+    pub fn in_sync_and_syncing_members(&self) -> impl Iterator<Item = CoreRef> {
         self.members.iter().chain(&self.syncing).copied()
     }
     /// Whether the placement group has another member beside the primary, in-sync or syncing.
@@ -205,7 +205,7 @@ pub struct ClusterMap {
     /// has all groups.
     pub per_pool: u16,
     /// The placement groups, pool by pool, up to the last pool that a directory asked for. Unused
-    /// pools in between have groups without members, which [`Self::groups`] skips.
+    /// pools in between have groups without members, which [`Self::pgs_in_use`] skips.
     pub pgs: Vec<PgEntry>,
 }
 
@@ -229,40 +229,43 @@ impl ClusterMap {
         Some((id, self.pgs.get(usize::from(id.0))?))
     }
     /// The placement group with this id, if its pool is in use.
-    pub fn group(&self, pg: PgId) -> Option<&PgEntry> {
-        self.pgs.get(usize::from(pg.0)).filter(|_| self.is_pool_in_use(pg))
+    pub fn pg(&self, pg: PgId) -> Option<&PgEntry> {
+        self.pgs.get(usize::from(pg.0)).filter(|_| self.is_pg_pool_in_use(pg))
     }
     /// The placement groups of all pools in use.
-    pub fn groups(&self) -> impl Iterator<Item = (PgId, &PgEntry)> {
+    pub fn pgs_in_use(&self) -> impl Iterator<Item = (PgId, &PgEntry)> {
         let all = self.pgs.iter().take(usize::from(u16::MAX)).enumerate();
-        all.map(|(i, entry)| (PgId(i as u16), entry)).filter(|(pg, _)| self.is_pool_in_use(*pg))
+        all.map(|(i, entry)| (PgId(i as u16), entry)).filter(|(pg, _)| self.is_pg_pool_in_use(*pg))
     }
     /// Returns the replication setting of the placement group's pool. `None`: the cluster's default
     /// applies.
-    pub fn copies(&self, pg: PgId) -> Option<Copies> {
-        match (pg.0.checked_div(self.per_pool)?, self.group(pg).map(|e| e.min_in_sync)) {
+    pub fn replication_policy(&self, pg: PgId) -> Option<ReplicationPolicy> {
+        match (pg.0.checked_div(self.per_pool)?, self.pg(pg).map(|e| e.min_in_sync)) {
             // Before wire version 21, the number of today's memory pool meant five copies. A
             // cluster from that time keeps its five copies.
-            (PgCount::MEMORY_POOL, Some(5)) => Some(Copies { replicas: 5, min_in_sync: 5 }),
-            (pool, _) => Copies::of_pool(pool),
+            (PgCount::MEMORY_POOL_INDEX, Some(5)) => {
+                Some(ReplicationPolicy { replica_count: 5, min_in_sync: 5 })
+            }
+            (pool, _) => ReplicationPolicy::of_pool(pool),
         }
     }
     /// Whether a memory node may hold the placement group. Other nodes may hold any group.
-    pub fn is_memory_group(&self, pg: PgId) -> bool {
-        pg.0.checked_div(self.per_pool) == Some(PgCount::MEMORY_POOL) && self.replicas(pg, 0) == 1
+    pub fn is_memory_pool_pg(&self, pg: PgId) -> bool {
+        pg.0.checked_div(self.per_pool) == Some(PgCount::MEMORY_POOL_INDEX)
+            && self.replica_count_or_default(pg, 0) == 1
     }
     /// Whether the node keeps its data in memory instead of on a device.
     pub fn is_memory_node(&self, node: NodeId) -> bool {
-        self.node(node).is_some_and(|n| n.medium() == Medium::Memory)
+        self.node(node).is_some_and(|n| n.storage_medium() == StorageMedium::Memory)
     }
     /// Returns the number of in-sync members that a placement group should have: the setting of the
     /// group's pool, or else the cluster's default `own`.
-    pub fn replicas(&self, pg: PgId, own: u8) -> u8 {
-        self.copies(pg).map_or(own, |copies| copies.replicas)
+    pub fn replica_count_or_default(&self, pg: PgId, default_count: u8) -> u8 {
+        self.replication_policy(pg).map_or(default_count, |copies| copies.replica_count)
     }
     /// Whether the placement group's pool is in use. Groups of a pool that was opened have
     /// `min_in_sync` set.
-    fn is_pool_in_use(&self, pg: PgId) -> bool {
+    fn is_pg_pool_in_use(&self, pg: PgId) -> bool {
         let asked = |e: &PgEntry| e.min_in_sync > 0;
         self.per_pool == 0
             || pg.0 < self.per_pool
@@ -278,19 +281,19 @@ impl ClusterMap {
         Some((&node.host, *node.ports.get(usize::from(core.core.0))?))
     }
     /// Placement groups of which the node is a member, in-sync or syncing.
-    pub fn groups_of(&self, node: NodeId) -> impl Iterator<Item = (PgId, &PgEntry)> {
+    pub fn pgs_of_node(&self, node: NodeId) -> impl Iterator<Item = (PgId, &PgEntry)> {
         self.pgs
             .iter()
             .take(usize::from(u16::MAX))
             .enumerate()
-            .filter(move |(_, pg)| pg.holders().any(|m| m.node == node))
+            .filter(move |(_, pg)| pg.in_sync_and_syncing_members().any(|m| m.node == node))
             .map(|(i, pg)| (PgId(i as u16), pg))
     }
     /// The placement groups whose in-sync members are all on this node.
-    pub fn groups_only_on(&self, node: NodeId) -> impl Iterator<Item = (PgId, &PgEntry)> {
+    pub fn pgs_in_sync_only_on_node(&self, node: NodeId) -> impl Iterator<Item = (PgId, &PgEntry)> {
         let alone =
             move |pg: &PgEntry| !pg.members.is_empty() && pg.members.iter().all(|m| m.node == node);
-        self.groups_of(node).filter(move |(_, pg)| alone(pg))
+        self.pgs_of_node(node).filter(move |(_, pg)| alone(pg))
     }
 }
 
@@ -303,7 +306,7 @@ mod tests {
         let map = ClusterMap { pgs: vec![PgEntry::default(); 70_000], ..ClusterMap::default() };
         assert_eq!(map.pg_count().total(), i16::MAX as u16);
         assert!(map.pg_of(InodeId(1), ChunkIndex(2)).is_some());
-        assert_eq!(map.groups_of(NodeId(0)).count(), 0);
+        assert_eq!(map.pgs_of_node(NodeId(0)).count(), 0);
     }
 
     #[test]
@@ -314,7 +317,7 @@ mod tests {
             let map = ClusterMap { per_pool, pgs, ..ClusterMap::default() };
             let found = [0, 15].map(|pool| map.pg_of(chunk(pool).0, chunk(pool).1).is_some());
             assert!(per_pool == 256 || found[0], "{per_pool}");
-            assert_eq!(map.groups().count().min(1), 1);
+            assert_eq!(map.pgs_in_use().count().min(1), 1);
         }
     }
 }

@@ -7,16 +7,16 @@
 //! ([`ReplicationOp::Begin`] to [`ReplicationOp::End`]). Blocks are sent as the payload, their
 //! checksums in the body.
 
-use crate::control::{DedupEntry, FlushDone};
+use crate::control::{DedupEntry, FlushCommitNotification};
 use crate::grant::PendingTruncate;
 use crate::ids::*;
 use crate::map::CoreRef;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Maximum number of blocks in one [`ReplicationOp::Stage`] message.
-pub const STAGE_BLOCKS_MAX: usize = 256;
+pub const BLOCKS_PER_BACKFILL_MESSAGE_MAX: usize = 256;
 /// Maximum number of chunks that one [`ReplicationOp::Inode`] message lists.
-pub const CHUNKS_PER_INODE_MESSAGE_MAX: usize = 16_384;
+pub const CHUNKS_PER_BACKFILL_MESSAGE_MAX: usize = 16_384;
 
 /// One message of the replication stream from a placement group's primary to another member.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
@@ -29,11 +29,11 @@ pub struct ReplicationMessage {
     pub map_version: MapVersion,
     /// The number of the replication stream, chosen by the primary. Each stream begins with
     /// [`ReplicationOp::Begin`].
-    pub stream: u64,
+    pub stream_id: u64,
     /// The message's position in the replication stream, from 0.
-    pub position: u64,
+    pub position_in_stream: u64,
     /// The mutation.
-    pub ship: ReplicationOp,
+    pub op: ReplicationOp,
 }
 
 /// The content of a replication message: a mutation, or a step in copying a whole placement group
@@ -64,10 +64,10 @@ pub enum ReplicationOp {
         crcs: Vec<u32>,
     },
     /// One extent list of a chunk at the primary. It replaces the member's list.
-    Chunk(CopiedExtentList),
+    Chunk(BackfillExtentList),
     /// The inode's state in this placement group that belongs to no chunk. Sent after the chunks,
     /// and ends the copy of the inode.
-    InodeState(CopiedInodeState),
+    InodeState(BackfillInodeState),
     /// Ends the copy: the member drops everything that the copy did not include.
     End,
     /// A client's write, which the primary has extended to whole blocks.
@@ -75,7 +75,7 @@ pub enum ReplicationOp {
     /// Seals a generation of an inode, as `Control::Seal` does.
     Seal(InodeId, Generation),
     /// Reports a committed flush, as `Control::FlushDone` does.
-    FlushDone(FlushDone),
+    FlushDone(FlushCommitNotification),
     /// Reports an aborted flush, as `Control::FlushAborted` does.
     FlushAborted(InodeId, Generation),
     /// Installs a newer layout of a file.
@@ -85,9 +85,9 @@ pub enum ReplicationOp {
         /// Version of the layout.
         version: LayoutVersion,
         /// The content id in the new layout.
-        content: ContentId,
+        content_id: ContentId,
         /// Number of bytes of the S3 object that belong to the file.
-        valid_bytes: u64,
+        object_valid_bytes: u64,
         /// The layout's pending truncates.
         truncates: Vec<PendingTruncate>,
     },
@@ -106,29 +106,29 @@ pub struct ReplicatedWrite {
     pub chunk: ChunkIndex,
     /// The offset in the chunk of the first byte that the client wrote. The payload starts at the
     /// block that contains this byte.
-    pub offset: u32,
+    pub offset_in_chunk: u32,
     /// Bytes that the client wrote.
     pub len: u32,
     /// The generation under which the write was applied.
-    pub generation: Generation,
+    pub write_generation: Generation,
     /// The writer's session.
     pub session: SessionId,
     /// Sequence number of the write.
-    pub sequence: Sequence,
+    pub request_sequence: Sequence,
     /// The client has the replies to all its writes with a lower sequence number than this.
-    pub answered_below: Sequence,
+    pub lowest_unanswered_sequence: Sequence,
     /// One CRC-32C per block.
     pub crcs: Vec<u32>,
 }
 
 impl ReplicatedWrite {
     /// Builds the deduplication entry by which a member recognises a retry of this write.
-    pub fn entry(&self) -> DedupEntry {
+    pub fn to_dedup_entry(&self) -> DedupEntry {
         DedupEntry {
             session: self.session,
-            answered_below_sequence: self.answered_below,
-            sequence: self.sequence,
-            generation: self.generation,
+            lowest_unanswered_sequence: self.lowest_unanswered_sequence,
+            request_sequence: self.request_sequence,
+            write_generation: self.write_generation,
             inode: self.inode,
             chunk: self.chunk,
         }
@@ -138,16 +138,16 @@ impl ReplicatedWrite {
 /// An extent list of a chunk that is copied to another member: the chunk's dirty blocks, or the
 /// blocks pinned for a sealed generation.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct CopiedExtentList {
+pub struct BackfillExtentList {
     /// The inode.
     pub inode: InodeId,
     /// The chunk.
     pub chunk: ChunkIndex,
     /// The sealed generation for which the blocks are pinned. `None`: the list has the chunk's
     /// current data.
-    pub pinned_generation: Option<Generation>,
+    pub sealed_generation: Option<Generation>,
     /// The extents, sorted and without overlaps.
-    pub extents: Vec<CopiedExtent>,
+    pub extents: Vec<BackfillExtent>,
     /// This is the last list of the chunk. The member frees staged blocks that no list uses, and
     /// drops pins of generations that were not named.
     ///
@@ -159,65 +159,65 @@ pub struct CopiedExtentList {
 /// A range of blocks in a chunk, and where its data is among the blocks that
 /// [`ReplicationOp::Stage`] transferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct CopiedExtent {
+pub struct BackfillExtent {
     /// The index of the extent's first block within the chunk.
     pub first_block_index: u16,
     /// Number of blocks in the extent.
-    pub blocks: u16,
+    pub block_count: u16,
     /// Valid bytes of the last block.
     pub last_block_bytes: u16,
     /// The generation under which the blocks were written.
-    pub generation: Generation,
+    pub write_generation: Generation,
     /// The index of the extent's first block among those that [`ReplicationOp::Stage`] transferred.
-    pub first_staged_block: u16,
+    pub index_in_transferred_blocks: u16,
 }
 
 /// The state of an inode in one placement group: minimum generation, layout version, seals and
 /// high-water marks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct CopiedInodeState {
+pub struct BackfillInodeState {
     /// The inode.
     pub inode: InodeId,
     /// The lowest generation that may write, as raised by seals, truncates and fences.
-    pub min_generation: Generation,
+    pub min_writable_generation: Generation,
     /// Version of the newest layout.
-    pub layout: LayoutVersion,
+    pub layout_version: LayoutVersion,
     /// The newest content id.
-    pub content: ContentId,
+    pub content_id: ContentId,
     /// Each sealed generation, with the highest end offset written up to that generation.
-    pub seals: Vec<(Generation, u64)>,
+    pub end_offset_by_sealed_generation: Vec<(Generation, u64)>,
     /// Each unflushed generation, with the highest end offset written in that generation.
     pub written_end_offsets: Vec<(Generation, u64)>,
 }
 
 /// Maximum number of membership requests of each kind in one heartbeat. Further requests follow in
 /// later heartbeats.
-pub const MEMBERSHIP_REQUESTS_MAX: usize = 1024;
+pub const MEMBERSHIP_REQUESTS_PER_HEARTBEAT_MAX: usize = 1024;
 
 /// Membership changes that a node's cores request, as primaries of their placement groups. Each
 /// heartbeat repeats the requests until they are done or obsolete. A request changes nothing by
 /// itself: a command of the metadata plane changes the members, and only if the group is still in
 /// the request's epoch (R43).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct MembershipRequests {
+pub struct PgMembershipRequests {
     /// Syncing members that should become in-sync, last in the member order (R47). They have
     /// acknowledged the end of the copy and every mutation since, and the primary already waits for
     /// their acknowledgements.
-    pub in_sync: Vec<MembershipRequest>,
+    pub members_to_mark_in_sync: Vec<PgMembershipRequest>,
     /// Members that should be removed: the primary needs their acknowledgements but can't reach
     /// them, or they have long lacked space and the placement group can do without them (R56). The
     /// metadata plane removes these members, unless it finds that the primary itself is cut off.
     /// Until that decision, the primary acknowledges no write.
-    pub unreachable: Vec<MembershipRequest>,
+    pub members_to_remove: Vec<PgMembershipRequest>,
     /// Cores that request a new primary term in all their placement groups, so that they can forget
     /// the minimum generations of files without data (R96). Each request is valid for the cluster
     /// map version that the core has.
-    pub new_primary_terms: Vec<(CoreRef, MapVersion)>,
+    pub primary_term_requests: Vec<(CoreRef, MapVersion)>,
 }
 
 /// A request to change the state of one member of a placement group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
-pub struct MembershipRequest {
+pub struct PgMembershipRequest {
     /// The placement group.
     pub pg: PgId,
     /// The epoch in which the request is valid.

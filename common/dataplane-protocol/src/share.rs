@@ -3,16 +3,20 @@
 /// Whether a user who has `own` entries may add one to a table in which `used` of `size` entries
 /// are taken. The last quarter of the table is reserved for users who have less than a quarter. So
 /// one user alone can take three quarters, and no more.
-pub const fn has_capacity(size: usize, used: usize, own: usize) -> bool {
-    let quarter = size.div_ceil(4);
-    own < quarter || used + quarter < size
+pub const fn fair_share_allows_entry(
+    table_capacity: usize,
+    total_entries: usize,
+    user_entries: usize,
+) -> bool {
+    let quarter = table_capacity.div_ceil(4);
+    user_entries < quarter || total_entries + quarter < table_capacity
 }
 
 #[test]
 fn one_user_leaves_a_quarter_to_the_others() {
     for size in 2..100_usize {
-        let taken = (0..size).take_while(|n| has_capacity(size, *n, *n)).count();
+        let taken = (0..size).take_while(|n| fair_share_allows_entry(size, *n, *n)).count();
         assert_eq!(taken, (size - size.div_ceil(4)).max(1), "of {size}");
-        assert!(has_capacity(size, size - 1, 0));
+        assert!(fair_share_allows_entry(size, size - 1, 0));
     }
 }

@@ -8,9 +8,9 @@ pub const SLOW_SYNC_MS: u64 = 100;
 const RECENT_SYNCS_MAX: usize = 9;
 /// Minimum number of recent syncs for a meaningful median. With fewer syncs, the median is reported
 /// as 0.
-const SYNCS_FOR_MEDIAN_MIN: usize = 3;
+const MEDIAN_SAMPLE_COUNT_MIN: usize = 3;
 /// Maximum age of a sync that counts for the median, in ms.
-const SYNC_AGE_MAX_MS: u64 = 30_000;
+const RECENT_SYNC_AGE_MAX_MS: u64 = 30_000;
 /// A sync that is still running after this time is reported instead of the median.
 const STUCK_SYNC_MS: u64 = 5_000;
 
@@ -72,28 +72,28 @@ impl S3Requests {
 
 /// Measures the duration of one disk's syncs, one sync at a time.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct SyncTimes {
+pub struct DiskSyncLatency {
     /// Number of completed syncs.
     pub count: u64,
     /// Total duration of the completed syncs, in ms.
     pub total_ms: u64,
     /// When the sync in progress began.
-    started_at_ms: Option<u64>,
+    current_sync_started_at_ms: Option<u64>,
     /// The most recent syncs, as (end time, duration) in ms.
-    recent_syncs: [Option<(u64, u64)>; RECENT_SYNCS_MAX],
+    recent_sync_samples: [Option<(u64, u64)>; RECENT_SYNCS_MAX],
 }
 
-impl SyncTimes {
+impl DiskSyncLatency {
     /// Records the start of a sync.
-    pub fn begin(&mut self, now_ms: u64) {
-        self.started_at_ms = Some(now_ms);
+    pub fn record_sync_start(&mut self, now_ms: u64) {
+        self.current_sync_started_at_ms = Some(now_ms);
     }
 
     /// Records the end of the sync in progress.
-    pub fn end(&mut self, now_ms: u64) {
-        let Some(started_at_ms) = self.started_at_ms.take() else { return };
+    pub fn record_sync_end(&mut self, now_ms: u64) {
+        let Some(started_at_ms) = self.current_sync_started_at_ms.take() else { return };
         let took_ms = now_ms.saturating_sub(started_at_ms);
-        self.recent_syncs[self.count as usize % RECENT_SYNCS_MAX] = Some((now_ms, took_ms));
+        self.recent_sync_samples[self.count as usize % RECENT_SYNCS_MAX] = Some((now_ms, took_ms));
         self.count += 1;
         self.total_ms += took_ms;
     }
@@ -101,15 +101,16 @@ impl SyncTimes {
     /// The median duration of recent syncs, or the age of a stuck sync if that is longer. The
     /// median is 0 if there were too few recent syncs. So neither one slow sync nor idleness makes
     /// a disk count as slow.
-    pub fn recent_ms(&self, now_ms: u64) -> u64 {
-        let is_recent = |(end_ms, _): &&(u64, u64)| now_ms < end_ms + SYNC_AGE_MAX_MS;
+    pub fn recent_sync_latency_ms(&self, now_ms: u64) -> u64 {
+        let is_recent = |(end_ms, _): &&(u64, u64)| now_ms < end_ms + RECENT_SYNC_AGE_MAX_MS;
         let mut times: Vec<u64> =
-            self.recent_syncs.iter().flatten().filter(is_recent).map(|s| s.1).collect();
+            self.recent_sync_samples.iter().flatten().filter(is_recent).map(|s| s.1).collect();
         times.sort_unstable();
         let median =
-            if times.len() < SYNCS_FOR_MEDIAN_MIN { 0 } else { times[(times.len() - 1) / 2] };
-        let running_ms =
-            self.started_at_ms.map(|started_at_ms| now_ms.saturating_sub(started_at_ms));
+            if times.len() < MEDIAN_SAMPLE_COUNT_MIN { 0 } else { times[(times.len() - 1) / 2] };
+        let running_ms = self
+            .current_sync_started_at_ms
+            .map(|started_at_ms| now_ms.saturating_sub(started_at_ms));
         median.max(running_ms.filter(|ms| *ms >= STUCK_SYNC_MS).unwrap_or(0))
     }
 }
@@ -120,14 +121,17 @@ mod tests {
 
     #[test]
     fn a_disk_is_slow_only_while_most_of_its_syncs_are() {
-        let (mut times, mut now_ms) = (SyncTimes::default(), 0);
+        let (mut times, mut now_ms) = (DiskSyncLatency::default(), 0);
         let mut after = |syncs: &[u64]| {
             for took_ms in syncs {
-                times.begin(now_ms);
+                times.record_sync_start(now_ms);
                 now_ms += took_ms;
-                times.end(now_ms);
+                times.record_sync_end(now_ms);
             }
-            (times.recent_ms(now_ms), times.recent_ms(now_ms + SYNC_AGE_MAX_MS))
+            (
+                times.recent_sync_latency_ms(now_ms),
+                times.recent_sync_latency_ms(now_ms + RECENT_SYNC_AGE_MAX_MS),
+            )
         };
         assert_eq!(after(&[900]), (0, 0), "one sync says nothing");
         assert_eq!(after(&[1; 8]), (1, 0));
@@ -138,8 +142,11 @@ mod tests {
 
     #[test]
     fn a_sync_that_never_ends_counts() {
-        let mut times = SyncTimes::default();
-        times.begin(10);
-        assert_eq!([times.recent_ms(1_010), times.recent_ms(60_010)], [0, 60_000]);
+        let mut times = DiskSyncLatency::default();
+        times.record_sync_start(10);
+        assert_eq!(
+            [times.recent_sync_latency_ms(1_010), times.recent_sync_latency_ms(60_010)],
+            [0, 60_000]
+        );
     }
 }

@@ -3,7 +3,7 @@
 /// Status of a reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u16)]
-pub enum Status {
+pub enum ReplyStatus {
     /// Done; a write is durable.
     Ok = 0,
     /// Malformed request; the connection closes.
@@ -57,7 +57,7 @@ pub enum Status {
     Archived = 21,
 }
 
-impl Status {
+impl ReplyStatus {
     /// The status with this number.
     pub const fn from_u16(v: u16) -> Option<Self> {
         Some(match v {

@@ -14,7 +14,7 @@ use sha2::{Digest, Sha256};
 /// handshake and into an HTTP header.
 pub const CLAIMS_BYTES_MAX: usize = 2048;
 /// Maximum length of a user's name, in bytes.
-pub const USER_BYTES_MAX: usize = 64;
+pub const USER_NAME_BYTES_MAX: usize = 64;
 /// The prefix of a token's text, which names the format version.
 const TOKEN_TEXT_PREFIX: &str = "ebb1.";
 /// The prefix of an S3 access key that encodes a token's claims.
@@ -38,7 +38,7 @@ pub enum BadToken {
 /// Whether a user may have this name: letters, digits, `.`, `_`, `-` and `@`.
 pub fn is_user_name(name: &str) -> bool {
     let is_plain = |b: u8| b.is_ascii_alphanumeric() || b"._-@".contains(&b);
-    (1..=USER_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain)
+    (1..=USER_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain)
 }
 
 /// Whether a volume may have this path. It has no slash at either end.
@@ -59,7 +59,7 @@ pub enum Caveat {
 }
 
 impl Caveat {
-    fn text(&self) -> String {
+    fn to_text(&self) -> String {
         match self {
             Self::Volumes(paths) => format!("volumes {}", paths.join("\t")),
             Self::ReadOnly => "read-only".into(),
@@ -67,7 +67,7 @@ impl Caveat {
         }
     }
 
-    fn of_text(text: &str) -> Result<Self, BadToken> {
+    fn parse(text: &str) -> Result<Self, BadToken> {
         match text.split_once(' ') {
             None if text == "read-only" => Ok(Self::ReadOnly),
             Some(("until", time)) => time.parse().map(Self::Until).map_err(|_| BadToken::Form),
@@ -79,8 +79,8 @@ impl Caveat {
         }
     }
 
-    fn sign(&self, before: [u8; MAC_BYTES]) -> [u8; MAC_BYTES] {
-        ClusterKey::new(before).sign(&[b"ebb-caveat", self.text().as_bytes()])
+    fn extend_mac_chain(&self, before: [u8; MAC_BYTES]) -> [u8; MAC_BYTES] {
+        ClusterKey::new(before).sign(&[b"ebb-caveat", self.to_text().as_bytes()])
     }
 }
 
@@ -90,42 +90,42 @@ pub struct Claims {
     /// The user's name.
     pub user: String,
     /// The user's epoch when the token was made. Revoking the user's tokens begins a new epoch.
-    pub epoch: u64,
+    pub revocation_epoch: u64,
     /// The token's restrictions, in the order in which they were added.
     pub caveats: Vec<Caveat>,
 }
 
 impl Claims {
-    fn first_line(&self) -> String {
-        format!("{} {}", self.user, self.epoch)
+    fn format_user_and_epoch(&self) -> String {
+        format!("{} {}", self.user, self.revocation_epoch)
     }
 
     /// Formats the claims as text: one line for user and epoch, and one line for each caveat.
-    pub fn text(&self) -> String {
-        self.caveats.iter().fold(self.first_line(), |text, c| text + "\n" + &c.text())
+    pub fn to_text(&self) -> String {
+        self.caveats.iter().fold(self.format_user_and_epoch(), |text, c| text + "\n" + &c.to_text())
     }
 
-    /// Parses the result of [`Self::text`]. Any other spelling of the same claims is refused.
-    pub fn of_text(text: &str) -> Result<Self, BadToken> {
+    /// Parses the result of [`Self::to_text`]. Any other spelling of the same claims is refused.
+    pub fn parse(text: &str) -> Result<Self, BadToken> {
         if text.len() > CLAIMS_BYTES_MAX {
             return Err(BadToken::TooLong);
         }
         let mut lines = text.split('\n');
         let (user, epoch) = lines.next().and_then(|l| l.split_once(' ')).ok_or(BadToken::Form)?;
         let epoch = epoch.parse().map_err(|_| BadToken::Form)?;
-        let caveats = lines.map(Caveat::of_text).collect::<Result<_, _>>()?;
-        let claims = Self { user: user.to_owned(), epoch, caveats };
-        (is_user_name(user) && claims.text() == text).then_some(claims).ok_or(BadToken::Form)
+        let caveats = lines.map(Caveat::parse).collect::<Result<_, _>>()?;
+        let claims = Self { user: user.to_owned(), revocation_epoch: epoch, caveats };
+        (is_user_name(user) && claims.to_text() == text).then_some(claims).ok_or(BadToken::Form)
     }
 
     fn of_base64(text: &str) -> Result<Self, BadToken> {
         let bytes = BASE64.decode(text).map_err(|_| BadToken::Form)?;
-        Self::of_text(str::from_utf8(&bytes).map_err(|_| BadToken::Form)?)
+        Self::parse(str::from_utf8(&bytes).map_err(|_| BadToken::Form)?)
     }
 
     /// The claims as an access key of S3: letters, digits, `-` and `_`.
     pub fn access_key(&self) -> String {
-        format!("{ACCESS_KEY_PREFIX}{}", BASE64.encode(self.text()))
+        format!("{ACCESS_KEY_PREFIX}{}", BASE64.encode(self.to_text()))
     }
 
     /// Parses the claims from an S3 access key: the reverse of [`Self::access_key`].
@@ -135,22 +135,22 @@ impl Claims {
 
     /// The secret that the holder of a token with these claims has.
     pub fn secret(&self, key: &ClusterKey) -> [u8; MAC_BYTES] {
-        let first = key.sign(&[b"ebb-token", self.first_line().as_bytes()]);
-        self.caveats.iter().fold(first, |mac, caveat| caveat.sign(mac))
+        let first = key.sign(&[b"ebb-token", self.format_user_and_epoch().as_bytes()]);
+        self.caveats.iter().fold(first, |mac, caveat| caveat.extend_mac_chain(mac))
     }
 
     /// When the token ends, in seconds since 1970; `u64::MAX`: never.
-    pub fn until(&self) -> u64 {
+    pub fn expires_at_unix_s(&self) -> u64 {
         let end = |c: &Caveat| if let Caveat::Until(end) = c { *end } else { u64::MAX };
         self.caveats.iter().map(end).min().unwrap_or(u64::MAX)
     }
 
     /// Returns an identity that a token shares with its renewals: a hash of the claims without
     /// their expiry time (R117).
-    pub fn principal(&self) -> u128 {
+    pub fn token_identity_hash(&self) -> u128 {
         let mut lasting = self.clone();
         lasting.caveats.retain(|c| !matches!(c, Caveat::Until(_)));
-        let hash = Sha256::digest(lasting.text());
+        let hash = Sha256::digest(lasting.to_text());
         hash.into_iter().take(16).fold(0, |sum, byte| sum << 8 | u128::from(byte))
     }
 }
@@ -160,7 +160,7 @@ impl Claims {
 pub struct Token {
     claims: Claims,
     secret: [u8; MAC_BYTES],
-    server: [u8; 32],
+    server_public_key: [u8; 32],
 }
 
 impl std::fmt::Debug for Token {
@@ -171,23 +171,30 @@ impl std::fmt::Debug for Token {
 
 impl Token {
     /// A token without caveats. `server` is the public key that the cluster's servers show in TLS.
-    pub fn new(key: &ClusterKey, server: [u8; 32], user: &str, epoch: u64) -> Self {
-        let claims = Claims { user: user.to_owned(), epoch, caveats: Vec::new() };
-        Self { secret: claims.secret(key), claims, server }
+    pub fn new(
+        key: &ClusterKey,
+        server_public_key: [u8; 32],
+        user: &str,
+        revocation_epoch: u64,
+    ) -> Self {
+        let claims = Claims { user: user.to_owned(), revocation_epoch, caveats: Vec::new() };
+        Self { secret: claims.secret(key), claims, server_public_key }
     }
 
     /// Rebuilds a token from the parts that a gateway has sent.
-    pub fn of_parts(claims: Claims, secret: [u8; MAC_BYTES], server: [u8; 32]) -> Self {
-        Self { claims, secret, server }
+    pub fn of_parts(claims: Claims, secret: [u8; MAC_BYTES], server_public_key: [u8; 32]) -> Self {
+        Self { claims, secret, server_public_key }
     }
 
     /// Restricts the token by one more caveat. Any holder can do so, without a server.
     pub fn with_caveat(mut self, caveat: Caveat) -> Result<Self, BadToken> {
-        self.secret = caveat.sign(self.secret);
+        self.secret = caveat.extend_mac_chain(self.secret);
         self.claims.caveats.push(caveat);
         // Refuse claims that don't survive formatting and parsing: a path with a line break would
         // be read as further caveats.
-        (Claims::of_text(&self.claims.text())? == self.claims).then_some(self).ok_or(BadToken::Form)
+        (Claims::parse(&self.claims.to_text())? == self.claims)
+            .then_some(self)
+            .ok_or(BadToken::Form)
     }
 
     /// Returns the token's public part: user, epoch and caveats.
@@ -201,25 +208,27 @@ impl Token {
     }
 
     /// Returns the public key with which the cluster's servers authenticate in TLS.
-    pub fn server(&self) -> [u8; 32] {
-        self.server
+    pub fn server_public_key(&self) -> [u8; 32] {
+        self.server_public_key
     }
 
     /// Formats the whole token, including its secret, as one word of letters, digits, `.`, `-` and
     /// `_`.
-    pub fn text(&self) -> String {
-        let keys = BASE64.encode([self.secret, self.server].concat());
-        format!("{TOKEN_TEXT_PREFIX}{}.{keys}", BASE64.encode(self.claims.text()))
+    pub fn to_text(&self) -> String {
+        let keys = BASE64.encode([self.secret, self.server_public_key].concat());
+        format!("{TOKEN_TEXT_PREFIX}{}.{keys}", BASE64.encode(self.claims.to_text()))
     }
 
-    /// Parses a token: the reverse of [`Self::text`]. Ignores surrounding white space.
-    pub fn of_text(text: &str) -> Result<Self, BadToken> {
+    /// Parses a token: the reverse of [`Self::to_text`]. Ignores surrounding white space.
+    pub fn parse(text: &str) -> Result<Self, BadToken> {
         let parts =
             text.trim().strip_prefix(TOKEN_TEXT_PREFIX).and_then(|rest| rest.split_once('.'));
         let (claims, keys) = parts.ok_or(BadToken::Form)?;
         let keys = BASE64.decode(keys).map_err(|_| BadToken::Form)?;
-        let (&[secret, server], []) = keys.as_chunks() else { return Err(BadToken::Form) };
-        Ok(Self { claims: Claims::of_base64(claims)?, secret, server })
+        let (&[secret, server_public_key], []) = keys.as_chunks() else {
+            return Err(BadToken::Form);
+        };
+        Ok(Self { claims: Claims::of_base64(claims)?, secret, server_public_key })
     }
 }
 
@@ -238,15 +247,18 @@ mod tests {
     fn a_holder_adds_caveats_and_removes_none() {
         let key = ClusterKey::new([7; 32]);
         let token = narrowed(&key);
-        assert_eq!(Token::of_text(&format!("{}\n", token.text())), Ok(token.clone()));
+        assert_eq!(Token::parse(&format!("{}\n", token.to_text())), Ok(token.clone()));
         assert_eq!(Claims::of_access_key(&token.claims.access_key()).as_ref(), Ok(&token.claims));
-        assert_eq!((token.claims.secret(&key), token.claims.until()), (token.secret, 9));
+        assert_eq!(
+            (token.claims.secret(&key), token.claims.expires_at_unix_s()),
+            (token.secret, 9)
+        );
         assert_ne!(token.claims.secret(&ClusterKey::new([8; 32])), token.secret);
         let changes: [fn(&mut Claims); 5] = [
             |c| drop(c.caveats.pop()),
             |c| drop(c.caveats.remove(0)),
             |c| c.caveats[1] = Caveat::Until(10),
-            |c| c.epoch += 1,
+            |c| c.revocation_epoch += 1,
             |c| c.user.push('m'),
         ];
         for change in changes {
@@ -259,16 +271,17 @@ mod tests {
     #[test]
     fn only_the_end_leaves_the_principal_as_it_is() {
         let token = Token::new(&ClusterKey::new([7; 32]), [3; 32], "ada", 5);
-        let with = |caveat| token.clone().with_caveat(caveat).expect("valid").claims.principal();
-        assert_eq!(with(Caveat::Until(1)), token.claims.principal());
-        assert_ne!(with(Caveat::ReadOnly), token.claims.principal());
+        let with =
+            |caveat| token.clone().with_caveat(caveat).expect("valid").claims.token_identity_hash();
+        assert_eq!(with(Caveat::Until(1)), token.claims.token_identity_hash());
+        assert_ne!(with(Caveat::ReadOnly), token.claims.token_identity_hash());
     }
 
     #[test]
     fn claims_that_are_unknown_or_ambiguous_are_refused() {
-        assert_eq!(Claims::of_text("ada 5\nonly mondays"), Err(BadToken::UnknownCaveat));
+        assert_eq!(Claims::parse("ada 5\nonly mondays"), Err(BadToken::UnknownCaveat));
         for text in ["", "ada", "ada 05", "ada +5", "a/b 5", "ada 5\nvolumes a/../b", "ada 5\n"] {
-            assert!(Claims::of_text(text).is_err(), "{text:?}");
+            assert!(Claims::parse(text).is_err(), "{text:?}");
         }
         let token = Token::new(&ClusterKey::new([7; 32]), [3; 32], "ada", 5);
         for path in ["a\nread-only", "a\tb", "/a", &"a/".repeat(2000)] {

@@ -19,7 +19,7 @@ fn etag_matches(condition: &ETagCondition, etag: &str) -> bool {
 
 /// Checks If-Match and If-None-Match for a PUT, a CompleteMultipartUpload, a DELETE or the
 /// destination of a copy. `current` is the existing object's etag, if there is an object.
-pub fn check_write(
+pub fn check_write_preconditions(
     current: Option<&str>,
     if_match: Option<&ETagCondition>,
     if_none_match: Option<&ETagCondition>,
@@ -43,18 +43,23 @@ pub fn check_write(
 
 /// The four conditions of a read, or of a copy's source.
 #[derive(Default)]
-pub struct ReadConditions<'a> {
+pub struct ReadPreconditions<'a> {
     pub if_match: Option<&'a ETagCondition>,
     pub if_none_match: Option<&'a ETagCondition>,
     pub if_modified_since: Option<&'a Timestamp>,
     pub if_unmodified_since: Option<&'a Timestamp>,
 }
 
-impl ReadConditions<'_> {
+impl ReadPreconditions<'_> {
     /// Checks the conditions against an object's etag and modification time, in the order of
     /// RFC 9110. `stale` is the error for a failed If-None-Match or If-Modified-Since: 304 for a
     /// read, 412 for a copy.
-    pub fn check(&self, etag: &str, modified_ns: i64, stale: S3ErrorCode) -> S3Result<()> {
+    pub fn check_against_object(
+        &self,
+        etag: &str,
+        modified_ns: i64,
+        not_modified_code: S3ErrorCode,
+    ) -> S3Result<()> {
         // Compares whole seconds, because HTTP dates have no fractions.
         let modified = modified_ns.div_euclid(1_000_000_000);
         let seconds = |t: &Timestamp| OffsetDateTime::from(t.clone()).unix_timestamp();
@@ -70,7 +75,7 @@ impl ReadConditions<'_> {
             None => self.if_modified_since.is_some_and(|t| modified <= seconds(t)),
         };
         if is_unmodified {
-            return Err(s3s::S3Error::with_message(stale, "nothing newer"));
+            return Err(s3s::S3Error::with_message(not_modified_code, "nothing newer"));
         }
         Ok(())
     }
@@ -101,11 +106,14 @@ mod tests {
     fn writes_answer_as_aws_does() {
         let (a, any) = (tag("a"), ETagCondition::Any);
         let failed = Some(S3ErrorCode::PreconditionFailed);
-        assert_eq!(code(check_write(None, None, None)), None);
-        assert_eq!(code(check_write(Some("a"), Some(&a), None)), None);
-        assert_eq!(code(check_write(Some("b"), Some(&a), None)), failed);
-        assert_eq!(code(check_write(None, Some(&a), None)), Some(S3ErrorCode::NoSuchKey));
-        assert_eq!(code(check_write(None, None, Some(&any))), None);
-        assert_eq!(code(check_write(Some("a"), None, Some(&any))), failed);
+        assert_eq!(code(check_write_preconditions(None, None, None)), None);
+        assert_eq!(code(check_write_preconditions(Some("a"), Some(&a), None)), None);
+        assert_eq!(code(check_write_preconditions(Some("b"), Some(&a), None)), failed);
+        assert_eq!(
+            code(check_write_preconditions(None, Some(&a), None)),
+            Some(S3ErrorCode::NoSuchKey)
+        );
+        assert_eq!(code(check_write_preconditions(None, None, Some(&any))), None);
+        assert_eq!(code(check_write_preconditions(Some("a"), None, Some(&any))), failed);
     }
 }

@@ -43,7 +43,7 @@ use crate::access::OnAuthenticated;
 const READ_BYTES_MAX: usize = 128 * 1024;
 /// Maximum size in bytes of a request's line and headers, which are read before the client is
 /// authenticated. S3 allows 8 KiB of headers.
-const HEAD_BYTES_MAX: usize = 16 * 1024;
+const REQUEST_HEADERS_BYTES_MAX: usize = 16 * 1024;
 /// An idle connection is closed after this time. Clients close theirs earlier (the AWS SDK after 90
 /// s), so a request seldom meets a connection that is being closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
@@ -51,15 +51,15 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 const STALLED_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that a connection gets to finish its last reply, when it is closed to admit a new
 /// connection.
-const EVICTION_GRACE_PERIOD: Duration = Duration::from_secs(1);
+const CONNECTION_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of evicted connections that may be finishing their last reply at the same time.
 /// Each of them delays the next accept.
-const GRACEFUL_EVICTIONS_MAX: usize = 4;
+const DRAINING_CONNECTIONS_MAX: usize = 4;
 /// How long a shutdown waits for requests in progress.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
 /// The pause after a failed accept, for example for lack of file descriptors. Also the pause
 /// between two checks for a free connection slot.
-const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The function with which a server answers each HTTP request.
 pub type RequestHandler = Box<
@@ -69,10 +69,10 @@ pub type RequestHandler = Box<
 >;
 
 /// The settings of an HTTP port: request handler, connection limit and TLS.
-pub struct Port {
+pub struct HttpListenerConfig {
     /// The request handler. Each request has two extensions: [`OnAuthenticated`], and the client's
     /// `SocketAddr`.
-    pub answer: RequestHandler,
+    pub request_handler: RequestHandler,
     pub connections_max: usize,
     /// Returns the TLS configuration for a new connection. `None`: the port serves plain HTTP.
     pub tls: Option<Box<dyn Fn() -> Arc<rustls::ServerConfig> + Send + Sync>>,
@@ -81,32 +81,32 @@ pub struct Port {
 /// The connections that the port may close to admit a new connection.
 #[derive(Default)]
 struct EvictableConnections {
-    last_queue_key: u64,
+    last_enqueue_number: u64,
     /// Two queues, oldest first: unauthenticated connections, and authenticated connections that
     /// are idle. Notifying an entry closes its connection.
-    queues: [BTreeMap<u64, Arc<Notify>>; 2],
+    queues_by_auth_state: [BTreeMap<u64, Arc<Notify>>; 2],
     /// Counts, by its clones, the evicted connections that are still finishing a reply.
-    graceful_evictions: Arc<()>,
+    draining_connection_counter: Arc<()>,
 }
 
 impl EvictableConnections {
     /// Picks the connection to close in a port with at most `size` connections, and removes it from
     /// its queue.
-    fn take_next_to_evict(&mut self, size: usize) -> Option<Arc<Notify>> {
-        let [unauthenticated, idle] = &mut self.queues;
-        let queues = if unauthenticated.len() * 4 >= size || idle.is_empty() {
+    fn pop_eviction_candidate(&mut self, connections_max: usize) -> Option<Arc<Notify>> {
+        let [unauthenticated, idle] = &mut self.queues_by_auth_state;
+        let queue = if unauthenticated.len() * 4 >= connections_max || idle.is_empty() {
             unauthenticated
         } else {
             idle
         };
-        queues.pop_first().map(|(_, evict)| evict)
+        queue.pop_first().map(|(_, evict)| evict)
     }
 }
 
 /// One connection's entry in the queues of connections that the port may close.
-struct ConnectionSlot {
-    evictable: Arc<Mutex<EvictableConnections>>,
-    evict: Arc<Notify>,
+struct ConnectionEvictionEntry {
+    eviction_queues: Arc<Mutex<EvictableConnections>>,
+    eviction_signal: Arc<Notify>,
     /// Whether the connection has sent a signed request, and its key in a queue of
     /// [`EvictableConnections`] while it is queued.
     state: Mutex<(bool, Option<u64>)>,
@@ -116,36 +116,38 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl ConnectionSlot {
+impl ConnectionEvictionEntry {
     /// Marks the connection as authenticated and busy, so that the port won't close it until
     /// [`Self::mark_idle`] is called.
     fn mark_authenticated_and_busy(&self) {
         let mut state = lock(&self.state);
-        if let (was_proved, Some(number)) = std::mem::replace(&mut *state, (true, None)) {
-            lock(&self.evictable).queues[usize::from(was_proved)].remove(&number);
+        if let (was_authenticated, Some(number)) = std::mem::replace(&mut *state, (true, None)) {
+            lock(&self.eviction_queues).queues_by_auth_state[usize::from(was_authenticated)]
+                .remove(&number);
         }
     }
 
     fn mark_idle(&self) {
         let mut state = lock(&self.state);
         if state.1.is_none() {
-            let mut evictable = lock(&self.evictable);
-            evictable.last_queue_key += 1;
-            let number = evictable.last_queue_key;
-            evictable.queues[usize::from(state.0)].insert(number, Arc::clone(&self.evict));
+            let mut evictable = lock(&self.eviction_queues);
+            evictable.last_enqueue_number += 1;
+            let number = evictable.last_enqueue_number;
+            evictable.queues_by_auth_state[usize::from(state.0)]
+                .insert(number, Arc::clone(&self.eviction_signal));
             state.1 = Some(number);
         }
     }
 }
 
-impl Drop for ConnectionSlot {
+impl Drop for ConnectionEvictionEntry {
     fn drop(&mut self) {
         self.mark_authenticated_and_busy();
     }
 }
 
 /// The body of a reply. Dropping the body marks its connection as idle.
-struct ReplyBody(Body, Arc<ConnectionSlot>);
+struct ReplyBody(Body, Arc<ConnectionEvictionEntry>);
 
 impl Drop for ReplyBody {
     fn drop(&mut self) {
@@ -174,7 +176,11 @@ impl hyper::body::Body for ReplyBody {
 }
 
 /// Serves until `stop` is true, and then finishes the requests in progress.
-pub async fn serve(listener: TcpListener, port: Port, mut stop: watch::Receiver<bool>) {
+pub async fn serve(
+    listener: TcpListener,
+    port: HttpListenerConfig,
+    mut stop: watch::Receiver<bool>,
+) {
     let permits = Arc::new(Semaphore::new(port.connections_max));
     let (port, evictable) = (Arc::new(port), Arc::<Mutex<EvictableConnections>>::default());
     let mut connections = JoinSet::new();
@@ -183,10 +189,10 @@ pub async fn serve(listener: TcpListener, port: Port, mut stop: watch::Receiver<
         let next = async {
             let stream = listener.accept().await?.0;
             while permits.available_permits() == 0 {
-                if let Some(evict) = lock(&evictable).take_next_to_evict(port.connections_max) {
+                if let Some(evict) = lock(&evictable).pop_eviction_candidate(port.connections_max) {
                     evict.notify_one();
                 }
-                let _ = tokio::time::timeout(ACCEPT_PAUSE, permits.acquire()).await;
+                let _ = tokio::time::timeout(ACCEPT_RETRY_DELAY, permits.acquire()).await;
             }
             let permit = Arc::clone(&permits).acquire_owned().await.map_err(io::Error::other)?;
             Ok::<_, io::Error>((stream, permit))
@@ -195,8 +201,8 @@ pub async fn serve(listener: TcpListener, port: Port, mut stop: watch::Receiver<
             () = wait_for_stop(&mut stop) => break,
             accepted = next => match accepted {
                 Ok((stream, permit)) => {
-                    let (evict, state) = Default::default();
-                    let slot = ConnectionSlot { evictable: Arc::clone(&evictable), evict, state };
+                    let (eviction_signal, state) = Default::default();
+                    let slot = ConnectionEvictionEntry { eviction_queues: Arc::clone(&evictable), eviction_signal, state };
                     let slot = Arc::new(slot);
                     slot.mark_idle();
                     let serving = serve_connection(stream, slot, Arc::clone(&port), stop.clone());
@@ -209,7 +215,7 @@ pub async fn serve(listener: TcpListener, port: Port, mut stop: watch::Receiver<
                 }
                 Err(error) => {
                     tracing::warn!(%error, "cannot accept a connection");
-                    tokio::time::sleep(ACCEPT_PAUSE).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 }
             },
         }
@@ -231,8 +237,8 @@ async fn wait_for_stop(stop: &mut watch::Receiver<bool>) {
 
 async fn serve_connection(
     stream: TcpStream,
-    slot: Arc<ConnectionSlot>,
-    port: Arc<Port>,
+    slot: Arc<ConnectionEvictionEntry>,
+    port: Arc<HttpListenerConfig>,
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
     use nix::sys::socket::{setsockopt, sockopt::TcpUserTimeout};
@@ -241,22 +247,24 @@ async fn serve_connection(
     // receive window closed.
     setsockopt(&stream, TcpUserTimeout, &(STALLED_REPLY_TIMEOUT.as_millis() as u32))?;
     let from = stream.peer_addr()?;
-    let Some(tls) = &port.tls else { return serve_requests(stream, from, slot, &port, stop).await };
+    let Some(tls) = &port.tls else {
+        return serve_http_requests(stream, from, slot, &port, stop).await;
+    };
     let handshake =
         tokio::time::timeout(IDLE_TIMEOUT, tokio_rustls::TlsAcceptor::from(tls()).accept(stream));
     let stream = tokio::select! {
         stream = Box::pin(handshake) => stream??,
-        () = slot.evict.notified() => return Ok(()),
+        () = slot.eviction_signal.notified() => return Ok(()),
         () = wait_for_stop(&mut stop) => return Ok(()),
     };
-    Box::pin(serve_requests(stream, from, slot, &port, stop)).await
+    Box::pin(serve_http_requests(stream, from, slot, &port, stop)).await
 }
 
-async fn serve_requests(
+async fn serve_http_requests(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     from: std::net::SocketAddr,
-    slot: Arc<ConnectionSlot>,
-    port: &Port,
+    slot: Arc<ConnectionEvictionEntry>,
+    port: &HttpListenerConfig,
     mut stop: watch::Receiver<bool>,
 ) -> io::Result<()> {
     let of_proof = Arc::clone(&slot);
@@ -264,7 +272,7 @@ async fn serve_requests(
     let handler = service_fn(|mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(proved.clone());
         request.extensions_mut().insert(from);
-        let (answered, slot) = ((port.answer)(request), Arc::clone(&slot));
+        let (answered, slot) = ((port.request_handler)(request), Arc::clone(&slot));
         async move {
             answered.await.map(|reply| with_date_header(reply).map(|body| ReplyBody(body, slot)))
         }
@@ -272,18 +280,19 @@ async fn serve_requests(
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT)
-        .max_header_size(HEAD_BYTES_MAX)
+        .max_header_size(REQUEST_HEADERS_BYTES_MAX)
         .max_buf_size(READ_BYTES_MAX)
         .serve_connection(TokioIo::new(stream), handler);
     tokio::pin!(connection);
     let (timeout, graceful_evictions) = tokio::select! {
         ended = connection.as_mut() => return ended.map_err(io::Error::other),
-        () = slot.evict.notified() => {
-            (EVICTION_GRACE_PERIOD, Arc::clone(&lock(&slot.evictable).graceful_evictions))
+        () = slot.eviction_signal.notified() => {
+            (CONNECTION_DRAIN_TIMEOUT, Arc::clone(&lock(&slot.eviction_queues).draining_connection_counter))
         }
         () = wait_for_stop(&mut stop) => (SHUTDOWN_TIMEOUT, Arc::default()),
     };
-    if !lock(&slot.state).0 || Arc::strong_count(&graceful_evictions) > 1 + GRACEFUL_EVICTIONS_MAX {
+    if !lock(&slot.state).0 || Arc::strong_count(&graceful_evictions) > 1 + DRAINING_CONNECTIONS_MAX
+    {
         return Ok(());
     }
     connection.as_mut().graceful_shutdown();
@@ -308,13 +317,13 @@ fn with_date_header(mut reply: HttpResponse) -> HttpResponse {
 pub struct ReplyCounters {
     /// Number of replies in each status class, from 2xx to 5xx.
     replies_by_status_class: [AtomicU64; 4],
-    waited_us: AtomicU64,
+    total_latency_us: AtomicU64,
 }
 
 impl ReplyCounters {
     /// Wraps a request handler so that its replies are counted. A request that ends in a closed
     /// connection counts as 5xx.
-    pub fn count(self: &Arc<Self>, answer: RequestHandler) -> RequestHandler {
+    pub fn instrument_handler(self: &Arc<Self>, answer: RequestHandler) -> RequestHandler {
         let replies = Arc::clone(self);
         Box::new(move |request| {
             let (begun, answered, replies) =
@@ -324,14 +333,14 @@ impl ReplyCounters {
                 let class = reply.as_ref().map_or(5, |reply| reply.status().as_u16() / 100);
                 replies.replies_by_status_class[usize::from(class.clamp(2, 5) - 2)]
                     .fetch_add(1, Relaxed);
-                replies.waited_us.fetch_add(begun.elapsed().as_micros() as u64, Relaxed);
+                replies.total_latency_us.fetch_add(begun.elapsed().as_micros() as u64, Relaxed);
                 reply
             })
         })
     }
 
     /// Returns each status class ("2xx" to "5xx") with its number of replies.
-    pub fn by_class(&self) -> impl Iterator<Item = (&'static str, u64)> {
+    pub fn counts_by_status_class(&self) -> impl Iterator<Item = (&'static str, u64)> {
         ["2xx", "3xx", "4xx", "5xx"]
             .into_iter()
             .zip(self.replies_by_status_class.iter().map(|n| n.load(Relaxed)))
@@ -339,7 +348,7 @@ impl ReplyCounters {
 
     /// Returns the total time from the arrival of a request's headers until the reply's headers
     /// were ready, over all requests.
-    pub fn total_wait_time(&self) -> Duration {
-        Duration::from_micros(self.waited_us.load(Relaxed))
+    pub fn total_latency(&self) -> Duration {
+        Duration::from_micros(self.total_latency_us.load(Relaxed))
     }
 }

@@ -1,24 +1,24 @@
 //! Requests of the controller and of operators.
 
-use crate::attr::Time;
+use crate::attr::UnixNanos;
 use crate::bill::BillLine;
 use crate::check::{CheckProgress, Repair, StrayDataReport};
-use crate::dump::{DumpPage, LoadStep, Record};
-use crate::history::History;
+use crate::dump::{DumpLoadStep, DumpPage, DumpRecord};
+use crate::history::ClusterLoadHistory;
 use crate::job::JobTotals;
-use crate::placement::{assign_unreplicated_groups, members_of};
-use crate::user_table::{Change, User, VolumeStatus};
+use crate::placement::{assign_unreplicated_pgs, choose_replica_cores};
+use crate::user_table::{User, UserTableChange, VolumeStatus};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::stats::S3Requests;
 use ebb_dataplane_protocol::{
-    ClusterMap, CoreRef, InodeId, Medium, NodeId, NodeInfo, NodeState, PgEntry, PgId,
+    ClusterMap, CoreRef, InodeId, NodeId, NodeInfo, NodeState, PgEntry, PgId, StorageMedium,
 };
 use rkyv::{Archive, Deserialize, Serialize};
 use std::time::Duration;
 
 /// The leader undoes a shutdown that isn't final if `ebb down` makes no call for this long
 /// (PROTOCOL R102).
-pub const UNCONFIRMED_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+pub const SHUTDOWN_CONFIRM_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request of an operator or the controller.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -42,7 +42,7 @@ pub enum AdminCall {
     },
     /// From now on the controller chooses the number of data nodes (`ebb scale auto`); persisted.
     /// Reply `Done`.
-    EnableAutoSizing(SizingLimits),
+    EnableAutoSizing(AutoscaleLimits),
     /// Sets the number of data nodes to the controller's choice. Refused unless automatic sizing
     /// (`EnableAutoSizing`) is on, because an operator may just have set a number by hand. Reply
     /// `Done`.
@@ -92,7 +92,7 @@ pub enum AdminCall {
     },
     /// `ebb down`: refuses new grants, creates and joins, then flushes everything. Reply
     /// [`AdminReply::Flushed`]. When nothing remains dirty, the caller sends `ConfirmShutdown`. The
-    /// leader undoes a shutdown after [`UNCONFIRMED_SHUTDOWN_TIMEOUT`] without either call.
+    /// leader undoes a shutdown after [`SHUTDOWN_CONFIRM_CALL_TIMEOUT`] without either call.
     Shutdown {
         /// Whether to discard dirty data instead of flushing it.
         abandon: bool,
@@ -139,7 +139,7 @@ pub enum AdminCall {
     Dump(Option<(u64, Vec<u8>)>),
     /// Loads part of a dump, in order; at most [`crate::dump::RECORDS_PER_PAGE_MAX`] records. Reply
     /// `Done`.
-    Load(LoadStep, Vec<Record>),
+    Load(DumpLoadStep, Vec<DumpRecord>),
     /// Lists the Raft voters, and how far each voter has replicated the log. Reply
     /// [`AdminReply::Voters`].
     Voters,
@@ -162,7 +162,7 @@ pub enum AdminCall {
     /// covers only the shard that gets the call. Reply [`AdminReply::Shards`].
     Shards,
     /// Changes users or volumes. The reply comes when the bucket has the change. Reply `Done`.
-    Change(Change),
+    Change(UserTableChange),
     /// Lists all users. Reply [`AdminReply::Users`].
     Users,
     /// Lists the volumes that the caller may use. Reply [`AdminReply::Volumes`].
@@ -173,7 +173,7 @@ pub enum AdminCall {
     /// lines. Reply [`AdminReply::Usage`].
     Usage {
         /// The start of the billing period, which is rounded down to a whole hour.
-        since: Time,
+        since: UnixNanos,
         /// Restricts the bill to the user of this name.
         user: Option<String>,
     },
@@ -243,30 +243,30 @@ pub struct FlushReport {
     /// Whether uploads to S3 made progress during this call. Only a shutdown sets this flag.
     pub is_uploading: bool,
     /// S3 refuses one of the remaining files for a permanent reason.
-    pub is_refused: bool,
+    pub is_refused_by_s3: bool,
     /// Number of inodes that were stored in S3.
-    pub flushed: u64,
+    pub flushed_inode_count: u64,
     /// Bytes uploaded.
-    pub bytes: u64,
+    pub uploaded_bytes: u64,
     /// Inodes that are still dirty.
-    pub remaining: u64,
+    pub dirty_inode_count: u64,
     /// Up to 20 files that could not be stored, as (path, reason).
-    pub failed: Vec<(String, String)>,
+    pub failed_paths_and_reasons: Vec<(String, String)>,
 }
 
 impl FlushReport {
     /// Adds the outcome of another flush.
-    pub fn add(&mut self, other: Self) {
-        self.flushed += other.flushed;
-        self.bytes += other.bytes;
-        self.remaining += other.remaining;
-        self.failed.extend(other.failed);
+    pub fn merge(&mut self, other: Self) {
+        self.flushed_inode_count += other.flushed_inode_count;
+        self.uploaded_bytes += other.uploaded_bytes;
+        self.dirty_inode_count += other.dirty_inode_count;
+        self.failed_paths_and_reasons.extend(other.failed_paths_and_reasons);
     }
 }
 
 /// A file of which a node may have the only copy.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
-pub struct StrandedFile {
+pub struct FileAtRiskOfLoss {
     /// The file's path, or its inode number if the file has no name.
     pub path: String,
     /// The file's size in bytes, as its writers reported it.
@@ -280,7 +280,7 @@ pub struct StrandedFile {
 #[derive(
     Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
-pub struct AbandonReport {
+pub struct NodeAbandonReport {
     /// Whether the data was given up.
     pub done: bool,
     /// Number of placement groups that the node holds.
@@ -290,12 +290,12 @@ pub struct AbandonReport {
     /// Number of files that are lost completely, because S3 never had them.
     pub lost: u64,
     /// Up to 1000 of the reverted and lost files.
-    pub files: Vec<StrandedFile>,
+    pub files: Vec<FileAtRiskOfLoss>,
 }
 
-impl AbandonReport {
+impl NodeAbandonReport {
     /// Adds the report of another metadata shard.
-    pub fn add(&mut self, other: Self) {
+    pub fn merge(&mut self, other: Self) {
         self.reverted += other.reverted;
         self.lost += other.lost;
         self.files.extend(other.files);
@@ -337,7 +337,7 @@ pub struct NodeStatus {
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
-pub struct SizingLimits {
+pub struct AutoscaleLimits {
     /// Minimum number of data nodes.
     pub min: u32,
     /// Maximum number of data nodes; 0: the controller's default.
@@ -346,7 +346,7 @@ pub struct SizingLimits {
     pub dry_run: bool,
 }
 
-impl SizingLimits {
+impl AutoscaleLimits {
     /// Upper limit of `min` and `max`.
     pub const NODES_MAX: u32 = (1 << 24) - 1;
 
@@ -385,12 +385,14 @@ pub struct PgStateCounts {
 impl PgStateCounts {
     /// Counts the placement groups of a cluster map by state. `replicas` is the cluster's default
     /// number of members per group.
-    pub fn of(map: &ClusterMap, replicas: u8) -> Self {
+    pub fn from_cluster_map(map: &ClusterMap, replicas: u8) -> Self {
         let mut states = Self::default();
-        for (pg, e) in map.groups() {
+        for (pg, e) in map.pgs_in_use() {
             let counter = match e.members.len() {
                 0 => &mut states.unheld,
-                n if n >= usize::from(map.replicas(pg, replicas)) => &mut states.in_sync,
+                n if n >= usize::from(map.replica_count_or_default(pg, replicas)) => {
+                    &mut states.in_sync
+                }
                 _ if e.syncing.is_empty() => &mut states.degraded,
                 _ => &mut states.syncing,
             };
@@ -403,24 +405,24 @@ impl PgStateCounts {
 impl ClusterStatus {
     /// Counts the placement groups whose members differ from those that [`crate::placement`] wants.
     /// These groups are moving, or wait for an unreachable node.
-    pub fn count_misplaced_groups(&self) -> usize {
+    pub fn count_misplaced_pgs(&self) -> usize {
         let active: Vec<&NodeInfo> =
             self.map.nodes.iter().filter(|n| n.state == NodeState::Active).collect();
-        let spread = assign_unreplicated_groups(&self.map, &active);
-        let wanted = |pg: PgId| match self.map.replicas(pg, self.replicas) {
+        let spread = assign_unreplicated_pgs(&self.map, &active);
+        let wanted = |pg: PgId| match self.map.replica_count_or_default(pg, self.replicas) {
             0 | 1 => spread.get(&pg).copied().into_iter().collect(),
-            copies => members_of(pg, &active, usize::from(copies)),
+            copies => choose_replica_cores(pg, &active, usize::from(copies)),
         };
         let away = |(pg, entry): &(PgId, &PgEntry)| {
             !entry.syncing.is_empty() || entry.members != wanted(*pg)
         };
         let is_held = |entry: &PgEntry| entry.primary().and_then(|p| self.map.address(p)).is_some();
-        self.map.groups().filter(|g| is_held(g.1)).filter(away).count()
+        self.map.pgs_in_use().filter(|g| is_held(g.1)).filter(away).count()
     }
 
     /// Counts the placement groups of `node` in which a member lacks a complete copy. This includes
     /// replicated groups that the node has yet to join.
-    pub fn count_unsynced_groups(&self, node: NodeId) -> usize {
+    pub fn count_unsynced_pgs_of_node(&self, node: NodeId) -> usize {
         let active: Vec<&NodeInfo> =
             self.map.nodes.iter().filter(|n| n.state == NodeState::Active).collect();
         // A backup that has restarted stays a member while it catches up, so the cluster map
@@ -433,17 +435,18 @@ impl ClusterStatus {
         let is_silent = |member: &CoreRef| self.cut_off.iter().any(|c| c.node == member.node);
         let is_unsynced = |(pg, entry): &(PgId, &PgEntry)| {
             let Some(primary) = entry.primary() else { return false };
-            let copies = usize::from(self.map.replicas(*pg, self.replicas));
-            let wanted = if copies > 1 { members_of(*pg, &active, copies) } else { Vec::new() };
-            let is_own =
-                entry.holders().any(|m| m.node == node) || wanted.iter().any(|m| m.node == node);
+            let copies = usize::from(self.map.replica_count_or_default(*pg, self.replicas));
+            let wanted =
+                if copies > 1 { choose_replica_cores(*pg, &active, copies) } else { Vec::new() };
+            let is_own = entry.in_sync_and_syncing_members().any(|m| m.node == node)
+                || wanted.iter().any(|m| m.node == node);
             is_own
                 && (!entry.syncing.is_empty()
                     || entry.members.len() < wanted.len()
                     || entry.members.iter().any(is_silent)
                     || entry.members.len() > 1 && is_copying(primary))
         };
-        self.map.groups().filter(is_unsynced).count()
+        self.map.pgs_in_use().filter(is_unsynced).count()
     }
 
     /// The nodes that have registered under a name, the oldest first.
@@ -455,15 +458,15 @@ impl ClusterStatus {
     }
 
     /// The name of a node; empty if there is no such node.
-    pub fn name_of(&self, node: NodeId) -> &str {
+    pub fn node_name(&self, node: NodeId) -> &str {
         self.nodes.iter().find(|n| n.node == node).map_or("", |n| &n.name)
     }
 
     /// Returns a copy of the status that lists only the nodes of one storage medium. The placement
     /// groups are not filtered.
     #[must_use]
-    pub fn with_only_medium(&self, medium: Medium) -> Self {
-        let stays = |node| self.map.is_memory_node(node) == (medium == Medium::Memory);
+    pub fn with_only_medium(&self, medium: StorageMedium) -> Self {
+        let stays = |node| self.map.is_memory_node(node) == (medium == StorageMedium::Memory);
         let mut part = self.clone();
         part.map.nodes.retain(|n| stays(n.id));
         part.nodes.retain(|n| stays(n.node));
@@ -493,7 +496,7 @@ pub struct ClusterStatus {
     pub wake_wanted: bool,
     /// The limits of automatic sizing, and the reason for the wanted number of nodes. `None`: an
     /// operator set the number by hand.
-    pub sizing: Option<(SizingLimits, String)>,
+    pub sizing: Option<(AutoscaleLimits, String)>,
     /// The placement groups that are moving to other cores.
     pub moves: Vec<PgId>,
     /// The status of each data node.
@@ -522,7 +525,7 @@ pub struct ClusterStatus {
     /// Changes that are overdue for S3, and conflicts with other writers of the bucket. Some of
     /// `warnings` are made from this field.
     #[serde(skip)]
-    pub unstored: UnstoredChanges,
+    pub unstored: WriteBackProblems,
     /// Last S3 error and its age in ms.
     pub s3_error: Option<(String, u64)>,
     /// Whether the last S3 request of the leader or of a data node failed, and did so recently.
@@ -568,7 +571,7 @@ pub struct RequestTotals {
 
 impl RequestTotals {
     /// Sums up the counters of one process's cores, and adds the process's S3 requests.
-    pub fn of(cores: &[CoreStats], s3: S3Requests) -> Self {
+    pub fn from_core_stats(cores: &[CoreStats], s3: S3Requests) -> Self {
         let sum = |of: fn(&CoreStats) -> u64| cores.iter().map(of).fold(0, u64::saturating_add);
         Self {
             reads: sum(|c| c.reads),
@@ -583,7 +586,7 @@ impl RequestTotals {
 
     /// Combines each counter with the same counter of `other`.
     #[must_use]
-    pub fn zip(self, other: Self, with: fn(u64, u64) -> u64) -> Self {
+    pub fn combine_with(self, other: Self, with: fn(u64, u64) -> u64) -> Self {
         Self {
             reads: with(self.reads, other.reads),
             writes: with(self.writes, other.writes),
@@ -598,31 +601,31 @@ impl RequestTotals {
 
 /// Changes that are overdue for S3, and conflicts with other writers of the bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct UnstoredChanges {
+pub struct WriteBackProblems {
     /// One message for operators about each of the oldest files and keys that are overdue for S3.
-    pub overdue: Vec<String>,
+    pub overdue_flush_warnings: Vec<String>,
     /// Whether S3 refuses a change until a person fixes the cause.
-    pub is_refused: bool,
+    pub is_refused_by_s3: bool,
     /// The most recent conflicts with other programs that write to the bucket.
-    pub conflicts: Vec<Conflict>,
+    pub key_conflicts: Vec<S3KeyConflict>,
 }
 
 /// A file that was renamed, because another program put an object at the file's S3 key.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Conflict {
+pub struct S3KeyConflict {
     /// What happened, with the paths.
-    pub text: String,
+    pub description: String,
     /// Whether the file's data is lost: the file was renamed, and another program replaced its
     /// object before S3 had copied the object to the new key.
-    pub is_lost: bool,
+    pub is_data_lost: bool,
 }
 
-impl UnstoredChanges {
+impl WriteBackProblems {
     /// Adds the overdue changes and conflicts of another metadata shard.
-    pub fn add(&mut self, other: Self) {
-        self.overdue.extend(other.overdue);
-        self.is_refused |= other.is_refused;
-        self.conflicts.extend(other.conflicts);
+    pub fn merge(&mut self, other: Self) {
+        self.overdue_flush_warnings.extend(other.overdue_flush_warnings);
+        self.is_refused_by_s3 |= other.is_refused_by_s3;
+        self.key_conflicts.extend(other.key_conflicts);
     }
 }
 
@@ -636,7 +639,7 @@ pub enum AdminReply {
     /// Outcome of a flush.
     Flushed(FlushReport),
     /// What was lost by giving up a data node, or what would be lost.
-    Abandoned(AbandonReport),
+    Abandoned(NodeAbandonReport),
     /// The voters.
     Voters(Vec<VoterStatus>),
     /// Progress of a check.
@@ -662,7 +665,7 @@ pub enum AdminReply {
         renames: u64,
     },
     /// The cluster's load and sizing decisions of the last hour.
-    History(History),
+    History(ClusterLoadHistory),
     /// Labels of sessions.
     Labels(Vec<String>),
 }

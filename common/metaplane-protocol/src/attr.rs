@@ -21,7 +21,7 @@ use rkyv::{Archive, Deserialize, Serialize};
     serde::Serialize,
     serde::Deserialize,
 )]
-pub struct Time(pub i64);
+pub struct UnixNanos(pub i64);
 
 /// Maximum number of names of one file (its hard links). Each has its own object in the bucket.
 pub const LINKS_MAX: u32 = 1_000;
@@ -69,14 +69,14 @@ impl FileKind {
     }
 
     /// Whether the content is a short text in the inode: the target of a symbolic link, the number
-    /// of a device ([`device_text`]), or nothing. The object in the bucket has the same text. Data
+    /// of a device ([`format_device_number`]), or nothing. The object in the bucket has the same text. Data
     /// nodes store nothing of such an inode.
-    pub const fn is_inline(self) -> bool {
+    pub const fn has_content_in_inode(self) -> bool {
         self.is_special() || matches!(self, Self::Symlink)
     }
 
     /// [`Attr::size`] of an inode of this kind with the content `text`.
-    pub fn inline_size(self, text: &[u8]) -> u64 {
+    pub fn stat_size_from_content(self, text: &[u8]) -> u64 {
         match self {
             Self::CharDevice | Self::BlockDevice => parse_device_number(text).map_or(0, u64::from),
             _ => text.len() as u64,
@@ -84,8 +84,8 @@ impl FileKind {
     }
 
     /// Whether `text` is valid content for an inode of this kind. Always false for kinds that don't
-    /// keep their content in the inode ([`Self::is_inline`]).
-    pub fn is_valid_inline_content(self, text: &[u8]) -> bool {
+    /// keep their content in the inode ([`Self::has_content_in_inode`]).
+    pub fn is_valid_content_for_kind(self, text: &[u8]) -> bool {
         match self {
             Self::Symlink => !text.is_empty() && !text.contains(&0),
             Self::Fifo | Self::Socket => text.is_empty(),
@@ -97,17 +97,17 @@ impl FileKind {
 
 /// Major and minor number of a device, from the 32 bits of Linux and FUSE: 12 bits major, 20 bits
 /// minor.
-pub const fn device_numbers(device: u32) -> (u32, u32) {
+pub const fn device_major_minor(device: u32) -> (u32, u32) {
     ((device >> 8) & 0xfff, (device & 0xff) | ((device >> 12) & 0xf_ff00))
 }
 
 /// Formats a device number as "MAJOR:MINOR".
-pub fn device_text(device: u32) -> Vec<u8> {
-    let (major, minor) = device_numbers(device);
+pub fn format_device_number(device: u32) -> Vec<u8> {
+    let (major, minor) = device_major_minor(device);
     format!("{major}:{minor}").into_bytes()
 }
 
-/// Parses "MAJOR:MINOR" into a device number: the reverse of [`device_text`].
+/// Parses "MAJOR:MINOR" into a device number: the reverse of [`format_device_number`].
 pub fn parse_device_number(text: &[u8]) -> Option<u32> {
     let (major, minor) = str::from_utf8(text).ok()?.split_once(':')?;
     let number = |t: &str, max: u32| t.parse().ok().filter(|n: &u32| *n <= max);
@@ -134,31 +134,31 @@ pub struct Attr {
     /// ([`parse_device_number`]).
     pub size: u64,
     /// Last access, as a client set it explicitly (reads don't update it).
-    pub atime: Time,
+    pub atime: UnixNanos,
     /// Time of the last change of the content.
-    pub mtime: Time,
+    pub mtime: UnixNanos,
     /// Time of the last change of the inode.
-    pub ctime: Time,
+    pub ctime: UnixNanos,
     /// The etag that S3 clients see for the file's content.
     pub etag: Etag,
     /// Whether the inode is a directory without a marker object in S3, which exists only because
     /// there are keys below it.
-    pub is_implied_dir: bool,
+    pub is_dir_without_s3_marker: bool,
     /// The inode's current generation, which orders writes against flushes and truncates.
-    pub generation: Generation,
+    pub write_generation: Generation,
     /// Identifies the version of the file's content that S3 has. Data nodes tag cached chunks with
     /// this id.
-    pub content: ContentId,
+    pub content_id: ContentId,
     /// Changes when another program replaces the file's object in S3.
-    pub lineage: Lineage,
+    pub object_lineage: Lineage,
     /// Whether S3 lacks the inode's latest data, attributes or name. A client's cache
     /// (docs/change/PROTOCOL.md, R52) keeps the value from the time of its request, which may be
     /// outdated.
-    pub dirty: bool,
+    pub is_dirty: bool,
     /// Whether the inode has extended attributes ([`crate::xattr`]).
-    pub xattrs: bool,
+    pub has_xattrs: bool,
     /// Whether the inode is in a job's directory (docs/use/JOBS.md).
-    pub in_job: bool,
+    pub is_in_job_dir: bool,
     /// The volume that contains the inode. Just after a volume was created, this may still be the
     /// previous volume.
     pub volume: VolumeId,
@@ -175,17 +175,17 @@ impl Attr {
             gid: 0,
             nlink: 0,
             size: 0,
-            atime: Time(0),
-            mtime: Time(0),
-            ctime: Time(0),
-            generation: Default::default(),
-            content: Default::default(),
-            lineage: Default::default(),
-            dirty: false,
-            xattrs: false,
-            in_job: false,
+            atime: UnixNanos(0),
+            mtime: UnixNanos(0),
+            ctime: UnixNanos(0),
+            write_generation: Default::default(),
+            content_id: Default::default(),
+            object_lineage: Default::default(),
+            is_dirty: false,
+            has_xattrs: false,
+            is_in_job_dir: false,
             etag: Default::default(),
-            is_implied_dir: false,
+            is_dir_without_s3_marker: false,
             volume: Default::default(),
         }
     }
@@ -266,7 +266,7 @@ pub enum TimeChange {
     /// The current time by the metadata leader's clock.
     Now,
     /// An explicit time that the client chose.
-    At(Time),
+    At(UnixNanos),
 }
 
 #[cfg(test)]
@@ -279,7 +279,7 @@ mod tests {
         for (device, text) in
             [(0x0801, "8:1"), (0x0103, "1:3"), (0, "0:0"), (0xffff_ffff, "4095:1048575")]
         {
-            assert_eq!(device_text(device), text.as_bytes());
+            assert_eq!(format_device_number(device), text.as_bytes());
             assert_eq!(parse_device_number(text.as_bytes()), Some(device));
         }
         for bad in ["", "1", "1:", ":1", "4096:0", "0:1048576", "1:2:3", "-1:2", "a:b"] {
@@ -288,7 +288,7 @@ mod tests {
         let mut device = 1u32;
         for _ in 0..1000 {
             device = device.wrapping_mul(2_654_435_761).rotate_left(7);
-            assert_eq!(parse_device_number(&device_text(device)), Some(device));
+            assert_eq!(parse_device_number(&format_device_number(device)), Some(device));
         }
     }
 }

@@ -2,8 +2,8 @@
 //! the leader
 //! later (docs/change/PROTOCOL.md, R143). `client/src/delegated` makes them.
 
-use crate::attr::{Attr, FileKind, Time};
-use crate::op::Name;
+use crate::attr::{Attr, FileKind, UnixNanos};
+use crate::op::EntryName;
 use crate::query::DirEntry;
 use ebb_dataplane_protocol::{InlineData, InodeId, Lineage, PgCount, SessionId};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -11,34 +11,36 @@ use std::collections::BTreeSet;
 
 /// Maximum number of changes in one batch.
 pub const CHANGES_PER_BATCH_MAX: usize = 512;
-/// Maximum size of a batch in bytes ([`Change::bytes`]).
-pub const BATCH_BYTES_MAX: usize = 768 << 10;
+/// Maximum size of a batch in bytes ([`DelegatedChange::encoded_bytes_max`]).
+pub const CHANGE_BATCH_BYTES_MAX: usize = 768 << 10;
 /// Maximum size in bytes of a batch from a client with a token. Such clients have a lower limit for
 /// all requests.
-pub const TOKEN_BATCH_BYTES_MAX: usize = 160 << 10;
+pub const TOKEN_USER_BATCH_BYTES_MAX: usize = 160 << 10;
 /// Maximum number of directories whose delegation one batch can request.
-pub const WANTED_DIRS_MAX: usize = 32;
+pub const DELEGATION_REQUEST_DIRS_MAX: usize = 32;
 /// Maximum total number of entries in the directories that are delegated in reply to one batch.
-pub const DELEGATED_ENTRIES_MAX: u32 = 4_096;
+pub const DELEGATED_ENTRIES_PER_BATCH_MAX: u32 = 4_096;
 /// Maximum number of bytes by which the S3 key of a locally created file may be longer than the key
 /// prefix of the delegated directory.
-pub const KEY_HEADROOM_BYTES: usize = 400;
+pub const DELEGATED_S3_KEY_HEADROOM_BYTES: usize = 400;
 /// A placeholder for a directory id that means all delegations of a session in a metadata shard.
 /// The root directory's id is free for this purpose, because the root is never delegated.
-pub const ALL_DELEGATIONS: InodeId = InodeId::ROOT;
+pub const ALL_DELEGATED_DIRS_WILDCARD: InodeId = InodeId::ROOT;
 /// The text of an `Again` error when the directory is delegated to another session.
-pub const DELEGATED_REASON: &str = "delegated";
+pub const RETRY_REASON_DIR_DELEGATED: &str = "delegated";
 /// Size of a change in bytes, without its name and its inline data.
 const CHANGE_OVERHEAD_BYTES: usize = 160;
-/// Maximum number of inodes that one [`ChangeKind::Return`] lists.
-pub const IN_KERNEL_MAX: usize = 1_000;
-/// Maximum number of inodes that all returns of a batch can list within [`BATCH_BYTES_MAX`].
-pub const IN_KERNEL_PER_BATCH_MAX: usize = BATCH_BYTES_MAX / CHANGE_OVERHEAD_BYTES;
-const _: () = assert!((1 + IN_KERNEL_MAX) * CHANGE_OVERHEAD_BYTES <= TOKEN_BATCH_BYTES_MAX);
+/// Maximum number of inodes that one [`DelegatedChangeKind::Return`] lists.
+pub const DELEGATION_RETURN_INODES_MAX: usize = 1_000;
+/// Maximum number of inodes that all returns of a batch can list within [`CHANGE_BATCH_BYTES_MAX`].
+pub const RETURNED_INODES_PER_BATCH_MAX: usize = CHANGE_BATCH_BYTES_MAX / CHANGE_OVERHEAD_BYTES;
+const _: () = assert!(
+    (1 + DELEGATION_RETURN_INODES_MAX) * CHANGE_OVERHEAD_BYTES <= TOKEN_USER_BATCH_BYTES_MAX
+);
 
 /// The attributes of an inode that a client sets locally while it holds the directory's delegation.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct DelegatedAttrs {
+pub struct DelegatedInodeAttrs {
     /// Permission bits.
     pub mode: u32,
     /// The owner's user id.
@@ -46,14 +48,14 @@ pub struct DelegatedAttrs {
     /// The owning group's id.
     pub gid: u32,
     /// Time of the last access.
-    pub atime: Time,
+    pub atime: UnixNanos,
     /// Time of the last change of the content.
-    pub mtime: Time,
+    pub mtime: UnixNanos,
     /// Time of the last change of the inode.
-    pub ctime: Time,
+    pub ctime: UnixNanos,
 }
 
-impl From<&Attr> for DelegatedAttrs {
+impl From<&Attr> for DelegatedInodeAttrs {
     fn from(&Attr { mode, uid, gid, atime, mtime, ctime, .. }: &Attr) -> Self {
         Self { mode, uid, gid, atime, mtime, ctime }
     }
@@ -61,30 +63,30 @@ impl From<&Attr> for DelegatedAttrs {
 
 /// A change in a delegated directory.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Change {
+pub struct DelegatedChange {
     /// The delegated directory.
     pub dir: InodeId,
     /// The inode that the change creates, modifies or removes.
     pub inode: InodeId,
     /// The kind of change, with its arguments.
-    pub act: ChangeKind,
+    pub kind: DelegatedChangeKind,
 }
 
-/// What a [`Change`] does.
+/// What a [`DelegatedChange`] does.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum ChangeKind {
+pub enum DelegatedChangeKind {
     /// Creates the inode. The client builds the inode id from a number reserved for its session
-    /// ([`ReservedInodeNumbers`]) and the directory's [`InodeId::origin`]. A new directory is
+    /// ([`ReservedInodeRanges`]) and the directory's [`InodeId::pool_and_shard`]. A new directory is
     /// delegated to the session.
     Make {
         /// The name of the new inode.
-        name: Name,
+        name: EntryName,
         /// The new mtime and ctime of the directory.
-        at: Time,
+        at: UnixNanos,
         /// A file, a directory or a symbolic link.
         kind: FileKind,
         /// The attributes of the new inode.
-        stat: DelegatedAttrs,
+        stat: DelegatedInodeAttrs,
         /// The inline data of a file, or the target of a link. `None`: the file is still open, and
         /// a later `Set` may bring its inline data.
         inline_data: Option<InlineData>,
@@ -95,7 +97,7 @@ pub enum ChangeKind {
         /// replaced.
         lineage: Lineage,
         /// The new attributes.
-        stat: DelegatedAttrs,
+        stat: DelegatedInodeAttrs,
         /// The content of a small file that an earlier change created while the file was still
         /// open.
         inline_data: Option<InlineData>,
@@ -104,114 +106,115 @@ pub enum ChangeKind {
     /// below the name.
     Remove {
         /// The name.
-        name: Name,
+        name: EntryName,
         /// The new mtime and ctime of the directory.
-        at: Time,
+        at: UnixNanos,
         /// The inode's lineage as the client knows it. Another value means that the object was
         /// replaced.
         lineage: Lineage,
     },
-    /// Returns the delegation of the directory. If the directory is [`ALL_DELEGATIONS`], returns
+    /// Returns the delegation of the directory. If the directory is [`ALL_DELEGATED_DIRS_WILDCARD`], returns
     /// all delegations.
     Return {
         /// The inodes that the holder's kernel may still have cached: the directory, and files in
-        /// it. At most [`IN_KERNEL_MAX`]. The leader gives them a grace period (R171), and leaves
+        /// it. At most [`DELEGATION_RETURN_INODES_MAX`]. The leader gives them a grace period (R171), and leaves
         /// them out of the log.
-        in_kernel: Vec<InodeId>,
+        kernel_cached_inodes: Vec<InodeId>,
     },
 }
 
-impl Change {
+impl DelegatedChange {
     /// Builds the change that returns the delegation of `dir`, or all delegations if `dir` is
-    /// [`ALL_DELEGATIONS`].
+    /// [`ALL_DELEGATED_DIRS_WILDCARD`].
     pub fn delegation_return(dir: InodeId) -> Self {
-        Self::returns_early(dir, Vec::new())
+        Self::early_delegation_return(dir, Vec::new())
     }
 
     /// The return of a delegation, while the holder's kernel may still use these inodes.
-    pub fn returns_early(dir: InodeId, in_kernel: Vec<InodeId>) -> Self {
-        Self { dir, inode: dir, act: ChangeKind::Return { in_kernel } }
+    pub fn early_delegation_return(dir: InodeId, kernel_cached_inodes: Vec<InodeId>) -> Self {
+        Self { dir, inode: dir, kind: DelegatedChangeKind::Return { kernel_cached_inodes } }
     }
 
     /// Whether the change returns a delegation.
-    pub fn is_return(&self) -> bool {
-        matches!(self.act, ChangeKind::Return { .. })
+    pub fn is_delegation_return(&self) -> bool {
+        matches!(self.kind, DelegatedChangeKind::Return { .. })
     }
 
     /// The name that the change adds or removes.
-    pub fn name(&self) -> Option<&[u8]> {
-        match &self.act {
-            ChangeKind::Make { name, .. } | ChangeKind::Remove { name, .. } => Some(name),
-            ChangeKind::Set { .. } | ChangeKind::Return { .. } => None,
+    pub fn entry_name(&self) -> Option<&[u8]> {
+        match &self.kind {
+            DelegatedChangeKind::Make { name, .. } | DelegatedChangeKind::Remove { name, .. } => {
+                Some(name)
+            }
+            DelegatedChangeKind::Set { .. } | DelegatedChangeKind::Return { .. } => None,
         }
     }
 
     /// The inline data of the change's file, or the target of its link.
     pub fn inline_data(&self) -> Option<&InlineData> {
-        match &self.act {
-            ChangeKind::Make { inline_data, .. } | ChangeKind::Set { inline_data, .. } => {
-                inline_data.as_ref()
-            }
-            ChangeKind::Remove { .. } | ChangeKind::Return { .. } => None,
+        match &self.kind {
+            DelegatedChangeKind::Make { inline_data, .. }
+            | DelegatedChangeKind::Set { inline_data, .. } => inline_data.as_ref(),
+            DelegatedChangeKind::Remove { .. } | DelegatedChangeKind::Return { .. } => None,
         }
     }
 
     /// An upper bound on the size of the change in a request.
-    pub fn bytes(&self) -> usize {
-        if let ChangeKind::Return { in_kernel } = &self.act {
+    pub fn encoded_bytes_max(&self) -> usize {
+        if let DelegatedChangeKind::Return { kernel_cached_inodes } = &self.kind {
             // The leader checks each of these inodes, so each counts as a change.
-            return CHANGE_OVERHEAD_BYTES * (1 + in_kernel.len());
+            return CHANGE_OVERHEAD_BYTES * (1 + kernel_cached_inodes.len());
         }
         CHANGE_OVERHEAD_BYTES
-            + self.name().map_or(0, <[u8]>::len)
+            + self.entry_name().map_or(0, <[u8]>::len)
             + self.inline_data().map_or(0, |data| data.0.len())
     }
 }
 
 /// The directories that a client asks to have delegated.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct WantedDelegations {
-    /// The directories, at most [`WANTED_DIRS_MAX`]. A file system call of the client is waiting
+pub struct DelegationRequest {
+    /// The directories, at most [`DELEGATION_REQUEST_DIRS_MAX`]. A file system call of the client is waiting
     /// for the first directory.
     pub dirs: Vec<InodeId>,
     /// Whether the leader should also delegate the subdirectories, depth first.
     pub includes_subdirs: bool,
     /// Maximum total number of entries in the delegated directories; at most
-    /// [`DELEGATED_ENTRIES_MAX`].
-    pub names_max: u32,
+    /// [`DELEGATED_ENTRIES_PER_BATCH_MAX`].
+    pub total_dir_entries_max: u32,
 }
 
 /// A client's local changes for one metadata shard, in the order in which the client made them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Batch {
+pub struct ChangeBatch {
     /// The session in which the changes were made. 0: the session that sends the request.
     pub session: SessionId,
     /// The metadata shard.
     pub shard: u8,
     /// The batch's number, which rises within a session. The state machine uses it to ignore a
     /// batch that is sent again.
-    pub number: u64,
-    /// The changes: at most [`CHANGES_PER_BATCH_MAX`], with at most [`BATCH_BYTES_MAX`] bytes in
+    pub batch_number: u64,
+    /// The changes: at most [`CHANGES_PER_BATCH_MAX`], with at most [`CHANGE_BATCH_BYTES_MAX`] bytes in
     /// total.
-    pub changes: Vec<Change>,
+    pub changes: Vec<DelegatedChange>,
     /// The directories to delegate to the session after the changes are applied.
-    pub wanted_delegations: WantedDelegations,
+    pub delegation_request: DelegationRequest,
     /// The leader sets this flag when it accepts no new names. The state machine then recalls all
     /// delegations of the session.
-    pub must_recall_delegations: bool,
+    pub must_recall_all_delegations: bool,
 }
 
-impl Batch {
+impl ChangeBatch {
     /// Whether the batch is late: its changes were made in an earlier session than `sender`.
-    pub fn is_from_earlier_session(&self, sender: SessionId) -> bool {
+    pub fn is_from_ended_session(&self, sender: SessionId) -> bool {
         ![SessionId(0), sender].contains(&self.session)
     }
 
     /// The inodes that its returns list, without duplicates. Those that don't fit into a batch of
     /// `bytes_max` are left out.
-    pub fn in_kernel(&self, bytes_max: usize) -> BTreeSet<InodeId> {
-        let lists = self.changes.iter().filter_map(|change| match &change.act {
-            ChangeKind::Return { in_kernel } => Some(in_kernel),
+    pub fn kernel_cached_inodes(&self, bytes_max: usize) -> BTreeSet<InodeId> {
+        let lists = self.changes.iter().filter_map(|change| match &change.kind {
+            DelegatedChangeKind::Return { kernel_cached_inodes } => Some(kernel_cached_inodes),
             _ => None,
         });
         lists.flatten().copied().take(bytes_max / CHANGE_OVERHEAD_BYTES).collect()
@@ -219,20 +222,22 @@ impl Batch {
 
     /// Splits the changes into slices. A slice is either one return, or consecutive other changes
     /// in the same directory.
-    pub fn by_directory(&self) -> impl Iterator<Item = &[Change]> {
-        self.changes.chunk_by(|a, b| a.dir == b.dir && !a.is_return() && !b.is_return())
+    pub fn split_by_directory(&self) -> impl Iterator<Item = &[DelegatedChange]> {
+        self.changes.chunk_by(|a, b| {
+            a.dir == b.dir && !a.is_delegation_return() && !b.is_delegation_return()
+        })
     }
 
     /// Adds a change. If it sets attributes or inline data of the same inode as the last change,
     /// the two are merged where possible.
-    pub fn push(&mut self, mut change: Change) {
-        if let ChangeKind::Set { stat: new, inline_data: given, .. } = &mut change.act
+    pub fn push(&mut self, mut change: DelegatedChange) {
+        if let DelegatedChangeKind::Set { stat: new, inline_data: given, .. } = &mut change.kind
             && let Some(last) = self.changes.last_mut().filter(|last| last.inode == change.inode)
             // The etag is derived from the ctime of a `Make`, or of the change that brings inline
             // data. So only such a change may be merged into a `Make`.
-            && (given.is_some() || matches!(last.act, ChangeKind::Set { .. }))
-            && matches!(last.act, ChangeKind::Make { kind: FileKind::File, .. } | ChangeKind::Set { .. })
-            && let ChangeKind::Make { stat, inline_data, .. } | ChangeKind::Set { stat, inline_data, .. } = &mut last.act
+            && (given.is_some() || matches!(last.kind, DelegatedChangeKind::Set { .. }))
+            && matches!(last.kind, DelegatedChangeKind::Make { kind: FileKind::File, .. } | DelegatedChangeKind::Set { .. })
+            && let DelegatedChangeKind::Make { stat, inline_data, .. } | DelegatedChangeKind::Set { stat, inline_data, .. } = &mut last.kind
             && inline_data.is_none()
         {
             (*stat, *inline_data) = (*new, given.take());
@@ -243,11 +248,11 @@ impl Batch {
 }
 
 /// Inode numbers that are reserved for one session, as ascending, half-open ranges. The numbers
-/// lack the upper bits of an inode id ([`InodeId::origin`]).
+/// lack the upper bits of an inode id ([`InodeId::pool_and_shard`]).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct ReservedInodeNumbers(pub Vec<(u64, u64)>);
+pub struct ReservedInodeRanges(pub Vec<(u64, u64)>);
 
-impl ReservedInodeNumbers {
+impl ReservedInodeRanges {
     /// The lowest number.
     pub fn first(&self) -> Option<u64> {
         self.0.first().map(|(start, _)| *start)
@@ -264,7 +269,7 @@ impl ReservedInodeNumbers {
     }
 
     /// Drops the numbers below `next`.
-    pub fn skip_to(&mut self, next: u64) {
+    pub fn discard_numbers_below(&mut self, next: u64) {
         self.0.retain(|(_, end)| *end > next);
         if let Some((start, _)) = self.0.first_mut() {
             *start = next.max(*start);
@@ -272,10 +277,10 @@ impl ReservedInodeNumbers {
     }
 
     /// Removes `number` and all lower numbers. Returns whether `number` was in one of the ranges.
-    pub fn take(&mut self, number: u64) -> bool {
-        self.skip_to(number);
+    pub fn try_take_number(&mut self, number: u64) -> bool {
+        self.discard_numbers_below(number);
         let is_there = self.first() == Some(number);
-        self.skip_to(number.saturating_add(1));
+        self.discard_numbers_below(number.saturating_add(1));
         is_there
     }
 }
@@ -284,11 +289,11 @@ impl ReservedInodeNumbers {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct BatchOutcome {
     /// All inode numbers that are now reserved for the session.
-    pub numbers: ReservedInodeNumbers,
+    pub reserved_inodes: ReservedInodeRanges,
     /// The requested directories that are now delegated to the session.
     pub delegated_dirs: Vec<InodeId>,
     /// The session has to return all delegations.
-    pub is_recalled: bool,
+    pub are_delegations_recalled: bool,
     /// The directories in which changes were dropped, because the directory's job has ended or the
     /// change was invalid.
     pub dirs_with_dropped_changes: Vec<InodeId>,
@@ -299,9 +304,9 @@ pub struct BatchOutcome {
 
 /// The attributes and entries of a directory that was just delegated.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Listing {
+pub struct DelegatedDirListing {
     /// The directory's attributes.
-    pub attr: Attr,
+    pub dir_attr: Attr,
     /// All entries of the directory.
     pub entries: Vec<DirEntry>,
 }
@@ -310,21 +315,25 @@ pub struct Listing {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct BatchReply {
     /// The state machine's result, which it remembers for retries.
-    pub applied: BatchOutcome,
+    pub outcome: BatchOutcome,
     /// The contents of the newly delegated directories.
-    pub listings: Vec<Listing>,
+    pub listings: Vec<DelegatedDirListing>,
     /// The leader's time.
-    pub now: Time,
+    pub leader_time: UnixNanos,
     /// Whether S3 refuses deletes. The client must then send each removal as a request of its own
     /// (docs/change/PROTOCOL.md, R106).
-    pub is_delete_denied: bool,
+    pub is_s3_delete_denied: bool,
     /// Whether a memory node is half full. The client then places new files on nodes with devices
-    /// ([`origin_on_devices`]).
-    pub is_memory_short: bool,
+    /// ([`non_memory_pool_and_shard`]).
+    pub is_memory_node_space_low: bool,
 }
 
-/// The upper bits of the inode id ([`InodeId::origin`]) for a new file in `dir` that must not be
+/// The upper bits of the inode id ([`InodeId::pool_and_shard`]) for a new file in `dir` that must not be
 /// placed on a memory node.
-pub fn origin_on_devices(dir: InodeId) -> u16 {
-    if dir.pool() == PgCount::MEMORY_POOL { dir.origin() & 0xFF } else { dir.origin() }
+pub fn non_memory_pool_and_shard(dir: InodeId) -> u16 {
+    if dir.pg_pool_index() == PgCount::MEMORY_POOL_INDEX {
+        dir.pool_and_shard() & 0xFF
+    } else {
+        dir.pool_and_shard()
+    }
 }

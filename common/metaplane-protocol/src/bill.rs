@@ -1,6 +1,6 @@
 //! The bill: storage used over time, in bytes times milliseconds, by volume and hour (R124).
 
-use crate::attr::Time;
+use crate::attr::UnixNanos;
 use ebb_dataplane_protocol::{UserId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -8,7 +8,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub const BILL_LINES_MAX: usize = 10_000;
 
 /// Converts a time to whole hours since 1970.
-pub fn hour_of(time: Time) -> u64 {
+pub fn hours_since_epoch(time: UnixNanos) -> u64 {
     (time.0 / 3_600_000_000_000).max(0) as u64
 }
 
@@ -26,7 +26,7 @@ pub fn hour_of(time: Time) -> u64 {
     serde::Serialize,
     serde::Deserialize,
 )]
-pub struct UsageByteMs {
+pub struct ByteMillisUsage {
     /// The exact size of the volume's files, wherever their bytes are, in byte-milliseconds.
     pub stored: u128,
     /// The volume's blocks on devices of data nodes, with all copies, in byte-milliseconds.
@@ -36,7 +36,7 @@ pub struct UsageByteMs {
     pub memory: u128,
 }
 
-impl UsageByteMs {
+impl ByteMillisUsage {
     /// The sum of two usages.
     #[must_use]
     pub fn plus(self, other: Self) -> Self {
@@ -45,7 +45,7 @@ impl UsageByteMs {
 
     /// The usage that was added since the earlier value `before`.
     #[must_use]
-    pub fn since(self, before: Self) -> Self {
+    pub fn increase_since(self, before: Self) -> Self {
         self.combine_with(before, u128::saturating_sub)
     }
 
@@ -57,11 +57,11 @@ impl UsageByteMs {
 
 /// The bytes of a volume that data nodes hold now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct CachedBytes {
+pub struct VolumeCachedBytes {
     /// Bytes on the devices of data nodes.
-    pub device: u64,
+    pub device_bytes: u64,
     /// Bytes in memory nodes.
-    pub memory: u64,
+    pub memory_bytes: u64,
 }
 
 /// A line of the bill.
@@ -84,7 +84,7 @@ pub struct BillLine {
     /// The path of the volume or the job, with a slash at its start.
     pub path: String,
     /// The storage that the volume or job has used.
-    pub used: UsageByteMs,
+    pub used: ByteMillisUsage,
 }
 
 /// A metadata shard's lines of the bill that may not be stored in the bucket yet, grouped by hour
@@ -92,4 +92,4 @@ pub struct BillLine {
 pub type BillLinesByHour = Vec<(u64, Vec<BillLine>)>;
 
 /// The result of a usage scan: the bytes that data nodes hold of each volume.
-pub type UsageScan = Vec<(VolumeId, CachedBytes)>;
+pub type CachedBytesByVolume = Vec<(VolumeId, VolumeCachedBytes)>;

@@ -5,7 +5,7 @@
 //! by then, never deletes a name or a byte that something else needs, and has no further effect
 //! when repeated.
 
-use crate::op::Name;
+use crate::op::EntryName;
 use ebb_dataplane_protocol::{CoreRef, HandleId, InodeId, PgId, SessionId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
@@ -97,9 +97,9 @@ pub enum Invariant {
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Finding {
     /// The invariant that is violated.
-    pub rule: Invariant,
+    pub invariant: Invariant,
     /// Where and how the invariant is violated, as a text for operators.
-    pub what: String,
+    pub description: String,
     /// The proposed repair. `None`: the right state can't be known.
     pub repair: Option<Repair>,
 }
@@ -112,7 +112,7 @@ pub enum Repair {
     Derive(InodeId),
     /// Fixes a directory entry: deletes the entry if it has no inode, or makes it the inode's name
     /// if the inode has no other name.
-    Name(InodeId, Name),
+    Name(InodeId, EntryName),
     /// Restores an inode's name, or names it `lost+found-<id>` in the root directory if that name
     /// is taken. Deletes an inode without name and handle.
     Orphan(InodeId),
@@ -164,7 +164,7 @@ pub enum Repair {
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
-pub struct CheckedCounts {
+pub struct FsckScanCounts {
     /// Records of any table.
     pub records: u64,
     /// Number of inodes read.
@@ -177,9 +177,9 @@ pub struct CheckedCounts {
     pub dirty: u64,
 }
 
-impl CheckedCounts {
+impl FsckScanCounts {
     /// Adds the counts of another metadata shard.
-    pub fn add(&mut self, other: &Self) {
+    pub fn merge(&mut self, other: &Self) {
         self.records += other.records;
         self.inodes += other.inodes;
         self.names += other.names;
@@ -220,23 +220,37 @@ pub struct StrayDataReport {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct CheckProgress {
     /// The number that identifies this check. The caller passes it in its next call to continue.
-    pub check: u64,
+    pub check_id: u64,
     /// Counts of the records that the check has read so far.
-    pub checked: CheckedCounts,
+    pub scan_counts: FsckScanCounts,
     /// Approximate total number of records to check; 0: unknown.
-    pub records: u64,
+    pub estimated_total_records: u64,
     /// Findings since the previous call.
     pub findings: Vec<Finding>,
     /// Number of findings that were omitted, because there were too many to keep.
-    pub omitted_findings: u64,
+    pub omitted_finding_count: u64,
     /// Whether the check has ended.
-    pub done: bool,
+    pub is_done: bool,
 }
 
 impl CheckProgress {
     /// A copy without the findings.
     pub fn clone_without_findings(&self) -> Self {
-        let Self { check, checked, records, omitted_findings, done, .. } = *self;
-        Self { check, checked, records, findings: Vec::new(), omitted_findings, done }
+        let Self {
+            check_id,
+            scan_counts,
+            estimated_total_records,
+            omitted_finding_count,
+            is_done,
+            ..
+        } = *self;
+        Self {
+            check_id,
+            scan_counts,
+            estimated_total_records,
+            findings: Vec::new(),
+            omitted_finding_count,
+            is_done,
+        }
     }
 }

@@ -1,17 +1,17 @@
 //! The commands of the Raft log, and the replies of the state machine. Deterministic: the leader
 //! puts time and random numbers into the entry.
 
-use crate::admin::SizingLimits;
-use crate::attr::{Attr, Time};
+use crate::admin::AutoscaleLimits;
+use crate::attr::{Attr, UnixNanos};
 use crate::check::Repair;
-use crate::dump::{LoadStep, Record};
+use crate::dump::{DumpLoadStep, DumpRecord};
 use crate::error::{FsError, FsResult};
 use crate::flush::*;
 use crate::job::JobInfo;
 use crate::node::NodeCall;
-use crate::op::{Name, Op};
-use crate::rights::Holder;
-use crate::shards::{OutboxMessage, Shard};
+use crate::op::{EntryName, Op};
+use crate::rights::SessionTokenInfo;
+use crate::shards::{ShardIdentity, ShardMessage};
 use crate::user_table::UserTable;
 use ebb_dataplane_protocol::control::DedupEntry;
 use ebb_dataplane_protocol::*;
@@ -21,23 +21,23 @@ use rkyv::{Archive, Deserialize, Serialize};
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct LogEntry {
     /// The leader's clock when it proposed the entry. The state machine's clock never goes back.
-    pub now: Time,
+    pub leader_time: UnixNanos,
     /// The commands, applied in order, each atomic. One write of the log stores them all.
     pub commands: Vec<Command>,
 }
 
 /// The settings of a cluster that say what clients may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct AccessSettings {
+pub struct FsAccessSettings {
     /// Only files of jobs can be changed (PROTOCOL R105).
-    pub read_only: bool,
+    pub is_read_only: bool,
     /// Permission bits, uid and gid of the root directory, which has no object in S3 to store them.
-    pub root: (u32, u32, u32),
+    pub root_mode_uid_gid: (u32, u32, u32),
 }
 
-impl Default for AccessSettings {
+impl Default for FsAccessSettings {
     fn default() -> Self {
-        Self { read_only: false, root: (0o755, 0, 0) }
+        Self { is_read_only: false, root_mode_uid_gid: (0o755, 0, 0) }
     }
 }
 
@@ -56,7 +56,7 @@ pub enum Command {
         /// Whether the root directory's entries must be listed from S3.
         lists_root_from_s3: bool,
         /// What clients may do.
-        access: AccessSettings,
+        access: FsAccessSettings,
     },
     /// A client's mutation.
     Client {
@@ -66,7 +66,7 @@ pub enum Command {
         sequence: Sequence,
         /// The client has the replies to all its requests with a lower sequence number, so the
         /// state machine may delete its copies of those replies.
-        answered_below: Sequence,
+        lowest_unanswered_sequence: Sequence,
         /// The operation.
         op: Op,
     },
@@ -77,7 +77,7 @@ pub enum Command {
         /// A description of the client, shown in `ebb status`.
         label: String,
         /// The token that the client authenticated with. `None`: the client has the cluster key.
-        holder: Option<Holder>,
+        holder: Option<SessionTokenInfo>,
     },
     /// Ends sessions that were closed or have expired: deletes their handles, and fences the files
     /// that they had open for writing, so that late writes are refused (PROTOCOL §4).
@@ -124,7 +124,7 @@ pub enum Command {
         /// The placement group's new members, primary first.
         members: Vec<CoreRef>,
         /// The state machine's count of applied commands after the lost node's lease had ended.
-        applied_count_at_lease_end: u64,
+        command_sequence_at_lease_end: u64,
     },
     /// Gives up the dirty data of those listed inodes of which an unreachable node may have the
     /// only copy. Skips the other listed inodes.
@@ -132,7 +132,7 @@ pub enum Command {
         /// The data node.
         node: NodeId,
         /// The state machine's count of applied commands after the node's lease had ended.
-        applied_count_at_lease_end: u64,
+        command_sequence_at_lease_end: u64,
         /// The inodes whose dirty data may be given up.
         inodes: Vec<InodeId>,
     },
@@ -142,7 +142,7 @@ pub enum Command {
         /// The data node.
         node: NodeId,
         /// The state machine's count of applied commands after the node's lease had ended.
-        applied_count_at_lease_end: u64,
+        command_sequence_at_lease_end: u64,
     },
     /// Sets the cluster's default replication of dirty data (R42). `min_in_sync` is also written
     /// into the cluster map.
@@ -212,7 +212,7 @@ pub enum Command {
     /// Records that all primaries have sealed the generation being flushed. Each inode goes from
     /// state Sealing to Flushing, and the next generation may be granted to writers. Plans the S3
     /// requests and logs their nonces. Reply [`CommandReply::Plans`].
-    FlushSealed(Vec<SealedInode>),
+    FlushSealed(Vec<InodeSealResult>),
     /// Aborts flushes whose seals failed or took too long. Each inode is dirty again, in the next
     /// generation.
     FlushAbort(Vec<InodeId>),
@@ -222,8 +222,8 @@ pub enum Command {
     /// Reports the highest written end offset of each file that was fenced because its writer's
     /// session ended (PROTOCOL §4). The file grows to that offset, unless a later truncate clips
     /// it.
-    Fenced(Vec<SealedInode>),
-    /// Deletes queued messages to primaries ([`crate::flush::PrimaryNotice`]) that every primary
+    Fenced(Vec<InodeSealResult>),
+    /// Deletes queued messages to primaries ([`crate::flush::NotificationToPrimary`]) that every primary
     /// has acknowledged. The numbers are their keys in the queue.
     NoticesDone(Vec<u64>),
     /// Begins to delete S3 objects, given as (key, nonce): logs each nonce, and marks the key as
@@ -234,32 +234,32 @@ pub enum Command {
     /// request took effect after all (R32). Works like `KeyBegin`.
     FinalCheckBegin(Vec<(String, u128)>),
     /// Records the results of deletes and lookups of S3 keys, each with the nonce of its request.
-    KeyDone(Vec<(u128, AttemptResult)>),
+    KeyDone(Vec<(u128, S3MutationResult)>),
     /// Adds the objects that an S3 LIST or HEAD found to a directory (PROTOCOL §10).
     Ingest {
         /// The directory.
         dir: InodeId,
         /// The state machine's count of applied commands when the S3 request began. Entries whose
         /// key this cluster has changed since then are outdated, and are skipped.
-        applied_count_at_listing: u64,
+        command_sequence_at_listing: u64,
         /// The entries that S3 returned.
-        entries: Vec<IngestEntry>,
+        entries: Vec<DirEntryFromS3>,
         /// The range of the listing that the entries cover. `None`: the entries come from single
         /// HEADs.
-        page: Option<IngestPage>,
+        page: Option<S3ListingPageRange>,
     },
     /// Completes the attributes of inodes that were known only from an S3 listing, with the results
     /// of HEAD requests.
-    SetIngestAttrs(Vec<(InodeId, String, IngestAttrs)>),
+    SetIngestAttrs(Vec<(InodeId, String, AttrsFromS3Object)>),
     /// Applies changes that other programs made to objects in the bucket, which the leader found by
     /// comparing files with S3.
-    Adopt(Vec<OutsideChange>),
+    Adopt(Vec<OutsideS3Change>),
     /// Records that flushes found a file's existing S3 object replaced or deleted, so that its
     /// clean bytes are not where they should be.
-    BaseChanged(Vec<BaseChange>),
+    BaseChanged(Vec<BackingObjectChange>),
     /// Records that the dirty ranges of a file were saved as separate S3 objects, because the
     /// object with the file's clean bytes is lost.
-    Rescued(Rescue),
+    Rescued(RescuedDirtyRanges),
     /// Continues pending directory renames: marks up to this many inodes below the renamed
     /// directories, so that their objects get moved to the new S3 keys.
     ContinueDirRenames(u32),
@@ -267,11 +267,11 @@ pub enum Command {
     /// `KeyDone` that reports the lookup. Unless the lookup finds its object, a request may still
     /// take effect later. While the leader waits for that, it repeats the command with the
     /// remaining time, so the next leader needn't start the wait anew.
-    RecordLostReplies(Vec<LostReply>),
+    RecordLostReplies(Vec<LostS3ReplyRecord>),
     /// Applies repairs that `ebb fsck` proposed. Skips those that are no longer needed.
     Repair(Vec<Repair>),
     /// Loads a part of a dump.
-    Load(LoadStep, Vec<Record>),
+    Load(DumpLoadStep, Vec<DumpRecord>),
     /// Allows this session to open files under a lease ([`crate::query::Query::Fetch`]). From then
     /// on, a file that loses its last name stays until `DeleteUnlinked`.
     AllowOpenLeases(SessionId),
@@ -282,7 +282,7 @@ pub enum Command {
     /// removed.
     UpdateVolumeIds(u32),
     /// Reports the bytes of each volume that data nodes hold, and brings the bill up to date.
-    UsageScan(crate::bill::UsageScan),
+    UsageScan(crate::bill::CachedBytesByVolume),
     /// Ends the write grants of these files. The files may be deleted already (PROTOCOL R123).
     EndGrants(Vec<InodeId>),
     /// Deletes the bill's lines of this hour, because the bucket has them now.
@@ -310,9 +310,9 @@ pub enum Command {
     /// bucket (PROTOCOL R77).
     UnmappableGone(Vec<String>),
     /// Records that a flush has started this multipart upload in S3 (R97).
-    UploadBegun(crate::flush::Upload),
+    UploadBegun(crate::flush::MultipartUploadRef),
     /// Records that this multipart upload was completed or aborted.
-    UploadEnded(crate::flush::Upload),
+    UploadEnded(crate::flush::MultipartUploadRef),
     /// Takes back the changes of these inodes, and the deletes of these keys (R98).
     Revert {
         /// The inodes. An inode is reverted only if S3 has all its bytes.
@@ -321,7 +321,7 @@ pub enum Command {
         deletes: Vec<String>,
     },
     /// Turns automatic sizing on, or off.
-    SetSizing(Option<SizingLimits>),
+    SetSizing(Option<AutoscaleLimits>),
     /// Sets the wanted number of nodes. Refused unless automatic sizing is on.
     Resize(u32),
     /// Ends the jobs that are no longer held. Then removes up to this many directory entries of
@@ -341,7 +341,7 @@ pub enum Command {
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum ShardCommand {
     /// Sets which metadata shard this is. Comes before `Format`, and can't be changed.
-    SetShardIdentity(Shard),
+    SetShardIdentity(ShardIdentity),
     /// Copies the cluster map and the wanted number of nodes from the first metadata shard.
     CopyClusterState {
         /// The cluster map; `None`: no newer one.
@@ -358,7 +358,7 @@ pub enum ShardCommand {
         /// A description of the client, shown in `ebb status`.
         label: String,
         /// The token that the client authenticated with. `None`: the client has the cluster key.
-        holder: Option<Holder>,
+        holder: Option<SessionTokenInfo>,
     },
     /// Creates the placement groups of this pool, because another metadata shard needs them.
     OpenPool(u16),
@@ -367,7 +367,7 @@ pub enum ShardCommand {
     RegisterShard(u8, String),
     /// Prepares a rename from this metadata shard to another: the first phase of a two-phase commit
     /// (PROTOCOL R64).
-    Prepare(Prepare),
+    Prepare(PrepareCrossShardRename),
     /// Commits, in the destination shard, a rename that the source shard has prepared. The commit
     /// counts as the client's operation. Reply [`CommandReply::Committed`].
     Commit {
@@ -382,9 +382,9 @@ pub enum ShardCommand {
         sequence: Sequence,
         /// The client has the replies to all its requests with a lower sequence number, so the
         /// state machine may delete its copies of those replies.
-        answered_below: Sequence,
+        lowest_unanswered_sequence: Sequence,
         /// The new directory and name.
-        place: (InodeId, Name),
+        place: (InodeId, EntryName),
         /// The rename's flags, as in [`Op::Rename`].
         flags: u32,
     },
@@ -398,7 +398,7 @@ pub enum ShardCommand {
     /// knows the outcome.
     Forget(Vec<u128>),
     /// Applies messages from the outbox of the metadata shard with this number.
-    TakeMessages(u8, Vec<OutboxMessage>),
+    TakeMessages(u8, Vec<ShardMessage>),
     /// Deletes the messages with these numbers from this metadata shard's outbox, because their
     /// receivers have applied them.
     MessagesTaken(Vec<u64>),
@@ -412,7 +412,7 @@ pub enum ShardCommand {
         sequence: Sequence,
         /// The client has the replies to all its requests with a lower sequence number, so the
         /// state machine may delete its copies of those replies.
-        answered_below: Sequence,
+        lowest_unanswered_sequence: Sequence,
         /// The error to reply with.
         error: FsError,
     },
@@ -420,24 +420,24 @@ pub enum ShardCommand {
 
 /// The rename that [`ShardCommand::Prepare`] prepares.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Prepare {
+pub struct PrepareCrossShardRename {
     /// Random id of the transaction.
-    pub tx: u128,
+    pub transaction_id: u128,
     /// The destination metadata shard, which commits or aborts the transaction.
-    pub to: u8,
+    pub destination_shard: u8,
     /// The old directory.
-    pub parent: InodeId,
+    pub source_dir: InodeId,
     /// The old name.
-    pub name: Name,
+    pub source_name: EntryName,
 }
 
 /// Progress of a directory's listing.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct IngestPage {
+pub struct S3ListingPageRange {
     /// The position in the S3 listing at which this page starts; empty for the first page.
-    pub from: String,
+    pub start_cursor: String,
     /// Start of the next page; `None`: the directory is complete.
-    pub next: Option<String>,
+    pub next_cursor: Option<String>,
 }
 
 /// The state machine's result of a client's operation. The server turns it into an `OpReply`, and
@@ -455,7 +455,7 @@ pub enum OpOutcome {
         /// The handle of the open file.
         handle: HandleId,
         /// The grant to sign.
-        grant: Grant,
+        grant: FileAccessGrant,
         /// Whether Create made the file.
         created: bool,
     },
@@ -479,7 +479,7 @@ pub enum CommandReply {
     /// An internal command was refused; the text has the reason.
     Refused(String),
     /// Flushes that have begun.
-    Tickets(Vec<FlushTicket>),
+    Tickets(Vec<StartedFlush>),
     /// The plan for each sealed inode's flush, in the order of the command's inodes.
     Plans(Vec<FlushPlan>),
     /// The S3 keys whose request the leader may now send.

@@ -1,12 +1,12 @@
 //! A namespace outside of a cluster: `ebb meta dump` and `ebb meta load`.
 //!
-//! A dump is text, one JSON document per line: a [`Head`], a [`Record`] per name with directories
+//! A dump is text, one JSON document per line: a [`DumpHeader`], a [`DumpRecord`] per name with directories
 //! before their entries, and an [`End`] with the CRC-32C of all bytes before its line. It describes
 //! names and their objects in the bucket, not the tables of the state machine, so it stays valid
 //! when these change. It has no data that only data nodes had, but marks such files
-//! ([`Record::unstored`]).
+//! ([`DumpRecord::unstored`]).
 
-use crate::attr::{FileKind, Time};
+use crate::attr::{FileKind, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Version of the dump format. A reader refuses a dump with a higher version.
@@ -27,7 +27,7 @@ fn is_zero(n: &u32) -> bool {
 
 /// The first line of a dump.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct Head {
+pub struct DumpHeader {
     /// The version of the dump's format: [`DUMP_VERSION`].
     pub ebb_dump: u32,
     /// The cluster's id, as text.
@@ -40,10 +40,10 @@ pub struct Head {
 
 /// The last line of a dump, which proves that the dump is complete.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
-pub struct End {
+pub struct DumpTrailer {
     /// Number of records in the dump.
     pub end: u64,
-    /// Number of files whose latest data was only on data nodes ([`Record::unstored`]).
+    /// Number of files whose latest data was only on data nodes ([`DumpRecord::unstored`]).
     pub unstored: u64,
     /// CRC-32C of all lines before, line feeds included.
     pub crc32c: u32,
@@ -62,7 +62,7 @@ pub struct End {
     serde::Deserialize,
 )]
 #[serde(deny_unknown_fields)]
-pub struct Object {
+pub struct DumpedS3Object {
     /// The object's S3 key.
     pub key: String,
     /// The object's etag.
@@ -86,7 +86,7 @@ pub struct Object {
     serde::Deserialize,
 )]
 #[serde(deny_unknown_fields)]
-pub struct Record {
+pub struct DumpRecord {
     /// The path from the root directory, without a slash at either end. The root directory has an
     /// empty path.
     pub path: String,
@@ -103,17 +103,17 @@ pub struct Record {
     /// The file's size in bytes; 0 for a directory.
     pub size: u64,
     /// Last access, ns since 1970.
-    pub atime: Time,
+    pub atime: UnixNanos,
     /// Time of the last change of the content.
-    pub mtime: Time,
+    pub mtime: UnixNanos,
     /// Time of the last change of the inode.
-    pub ctime: Time,
+    pub ctime: UnixNanos,
     /// Target of a symbolic link.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub target: Vec<u8>,
     /// The S3 object with the file's bytes, or the directory's marker object.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub object: Option<Object>,
+    pub object: Option<DumpedS3Object>,
     /// Whether the file is known only from an S3 listing, so that its attributes must still be read
     /// from the object.
     #[serde(default, skip_serializing_if = "is_false")]
@@ -131,7 +131,7 @@ pub struct Record {
     #[serde(default, skip_serializing_if = "is_false")]
     pub listed: bool,
     /// The object has metadata of other programs
-    /// ([`crate::flush::IngestAttrs::has_foreign_metadata`]).
+    /// ([`crate::flush::AttrsFromS3Object::has_foreign_metadata`]).
     #[serde(default, skip_serializing_if = "is_false")]
     pub foreign: bool,
     /// Extended attributes, in the text form of an object's metadata ([`crate::xattr::text`]).
@@ -143,22 +143,22 @@ pub struct Record {
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct DumpPage {
     /// The number that identifies this dump. The caller passes it to get the next page.
-    pub dump: u64,
+    pub dump_id: u64,
     /// The cluster's id, as text.
-    pub cluster: String,
+    pub cluster_id: String,
     /// When the dump began.
-    pub started_at: Time,
+    pub started_at: UnixNanos,
     /// Number of inodes.
-    pub inodes: u64,
+    pub inode_count: u64,
     /// The records of this page. A directory comes before its entries.
-    pub records: Vec<Record>,
+    pub records: Vec<DumpRecord>,
     /// Where the next page begins; `None`: this is the last one.
-    pub next: Option<Vec<u8>>,
+    pub next_cursor: Option<Vec<u8>>,
 }
 
 /// The steps of loading a dump into an empty namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum LoadStep {
+pub enum DumpLoadStep {
     /// Begins the load: from now on only load commands are accepted. Refused unless the namespace
     /// is empty and has no session. If a load is unfinished, this step continues it.
     Begin,

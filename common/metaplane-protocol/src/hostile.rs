@@ -2,9 +2,9 @@
 //! requests, replies, and the Raft log. No server uses this module.
 
 use crate::check::Repair;
-use crate::dump::{LoadStep, Object, Record};
-use crate::lease::{CacheUpdate, Lease, Watch, WatchReply};
-use crate::lock::{Lock, LockMode};
+use crate::dump::{DumpLoadStep, DumpRecord, DumpedS3Object};
+use crate::lease::{CacheLease, CacheUpdate, WatchReply, WatchRequest};
+use crate::lock::{LockMode, RangeLockRequest};
 use crate::*;
 use ebb_dataplane_protocol::hostile::{Decoder, archive};
 use ebb_dataplane_protocol::{Generation, HandleId, InodeId, codec};
@@ -36,21 +36,21 @@ fn create() -> Op {
 }
 
 fn publish() -> Op {
-    Op::Publish(op::Publish {
-        replace: op::Replace::Version(InodeId(4), Time(5)),
-        parent: InodeId(1),
+    Op::Publish(op::PublishFileRequest {
+        replace_condition: op::ReplaceCondition::Version(InodeId(4), UnixNanos(5)),
+        parent_dir: InodeId(1),
         name: b"name".to_vec(),
         mode: 0o644,
         uid: 1,
         gid: 2,
-        source: op::Source::Reserved {
+        content_source: op::NewFileContentSource::Reserved {
             handle: HandleId(3),
             object: None,
-            commit: op::CommitWrite {
+            commit: op::WriteCommitRequest {
                 inode: InodeId(2),
-                end_offsets: vec![(Generation(1), 4096)],
-                mtime: Some(Time(5)),
-                set: attr::SetAttr::default(),
+                end_offsets_by_generation: vec![(Generation(1), 4096)],
+                mtime: Some(UnixNanos(5)),
+                attr_changes: attr::SetAttr::default(),
             },
         },
     })
@@ -59,22 +59,36 @@ fn publish() -> Op {
 fn batch() -> Op {
     let (name, inline_data) =
         (b"name".to_vec(), ebb_dataplane_protocol::InlineData(b"bytes".to_vec()));
-    let (kind, stat) = (attr::FileKind::File, batch::DelegatedAttrs::default());
-    let act =
-        batch::ChangeKind::Make { name, at: Time(5), kind, stat, inline_data: Some(inline_data) };
-    let made = batch::Change { dir: InodeId(2), inode: InodeId(7), act };
-    let changes = vec![made, batch::Change::returns_early(InodeId(2), vec![InodeId(3)])];
-    let wanted_delegations =
-        batch::WantedDelegations { dirs: vec![InodeId(3)], includes_subdirs: true, names_max: 9 };
-    Op::Batch(batch::Batch { number: 8, changes, wanted_delegations, ..Default::default() })
+    let (kind, stat) = (attr::FileKind::File, batch::DelegatedInodeAttrs::default());
+    let act = batch::DelegatedChangeKind::Make {
+        name,
+        at: UnixNanos(5),
+        kind,
+        stat,
+        inline_data: Some(inline_data),
+    };
+    let made = batch::DelegatedChange { dir: InodeId(2), inode: InodeId(7), kind: act };
+    let changes =
+        vec![made, batch::DelegatedChange::early_delegation_return(InodeId(2), vec![InodeId(3)])];
+    let delegation_request = batch::DelegationRequest {
+        dirs: vec![InodeId(3)],
+        includes_subdirs: true,
+        total_dir_entries_max: 9,
+    };
+    Op::Batch(batch::ChangeBatch {
+        batch_number: 8,
+        changes,
+        delegation_request,
+        ..Default::default()
+    })
 }
 
 fn commit() -> Op {
-    Op::Commit(op::CommitWrite {
+    Op::Commit(op::WriteCommitRequest {
         inode: InodeId(2),
-        end_offsets: vec![(Generation(1), 4096), (Generation(2), 9)],
-        mtime: Some(Time(5)),
-        set: attr::SetAttr::default(),
+        end_offsets_by_generation: vec![(Generation(1), 4096), (Generation(2), 9)],
+        mtime: Some(UnixNanos(5)),
+        attr_changes: attr::SetAttr::default(),
     })
 }
 
@@ -83,18 +97,18 @@ fn set_xattr() -> Op {
     Op::SetXattr { inode: InodeId(2), name, value, how: xattr::XattrMode::Create }
 }
 
-fn record() -> Record {
-    let object = Object { key: "a/b".into(), etag: "e".into(), length: 5, valid: 4 };
-    Record {
+fn record() -> DumpRecord {
+    let object = DumpedS3Object { key: "a/b".into(), etag: "e".into(), length: 5, valid: 4 };
+    DumpRecord {
         path: "a/b".into(),
         kind: FileKind::File,
         mode: 0o644,
         uid: 1,
         gid: 2,
         size: 4,
-        atime: Time(1),
-        mtime: Time(2),
-        ctime: Time(3),
+        atime: UnixNanos(1),
+        mtime: UnixNanos(2),
+        ctime: UnixNanos(3),
         target: Vec::new(),
         object: Some(object),
         unseen: false,
@@ -111,7 +125,7 @@ fn requests() -> Vec<Vec<u8>> {
     let mutate = |op| Request::Mutate {
         session: SessionId(1),
         sequence: Sequence(2),
-        answered_below: Sequence(2),
+        lowest_unanswered_sequence: Sequence(2),
         op,
         dropped_from_cache: vec![(InodeId(3), 9)],
         recall_exempt: vec![(InodeId(4), 8)],
@@ -124,14 +138,20 @@ fn requests() -> Vec<Vec<u8>> {
         mutate(publish()),
         mutate(batch()),
         mutate(Op::CreateTmpfile {
-            purpose: crate::job::TmpfilePurpose::Job,
+            purpose: crate::job::TmpfileDestination::Job,
             shard: 1,
             dir: InodeId(2),
         }),
         mutate(Op::Lock {
             inode: InodeId(2),
             file: 7,
-            lock: Lock { owner: 3, start: 4, end: 5, mode: LockMode::Exclusive, pid: 6 },
+            lock: RangeLockRequest {
+                owner: 3,
+                first_byte: 4,
+                last_byte: 5,
+                mode: LockMode::Exclusive,
+                pid: 6,
+            },
             wait: true,
         }),
         mutate(Op::ReleaseLocks { inode: InodeId(2), file: 7 }),
@@ -141,13 +161,13 @@ fn requests() -> Vec<Vec<u8>> {
         Request::Session(open),
         Request::Session(SessionCall::Watch(
             SessionId(1),
-            Watch {
-                epoch: 1,
-                call_number: 2,
-                last_completed_recall: 3,
-                grace_ms: 7,
+            WatchRequest {
+                cache_epoch: 1,
+                watch_call_number: 2,
+                completed_recall_number: 3,
+                kernel_cache_grace_ms: 7,
                 returned_open_leases: vec![(InodeId(4), 5)],
-                open_leases_epoch: 6,
+                cache_epoch_of_open_leases: 6,
             },
         )),
         Request::Admin(AdminCall::Repair(vec![
@@ -155,7 +175,7 @@ fn requests() -> Vec<Vec<u8>> {
             Repair::Key("a/b".into()),
             Repair::Record(b"Habc".to_vec()),
         ])),
-        Request::Admin(AdminCall::Load(LoadStep::Records, vec![record()])),
+        Request::Admin(AdminCall::Load(DumpLoadStep::Records, vec![record()])),
         Request::Admin(AdminCall::Dump(Some((1, vec![7; 9])))),
     ]
     .iter()
@@ -168,14 +188,14 @@ fn responses() -> Vec<Vec<u8>> {
         session: SessionId(1),
         ttl_ms: 9,
         shards: 2,
-        pass: (Default::default(), [1; 32]),
+        data_node_credential: (Default::default(), [1; 32]),
     };
     let recalled_inodes = vec![InodeId(4), InodeId(5)];
     let recalled_open_leases = vec![(InodeId(8), 9)];
     let recalled_delegations = vec![InodeId(6)];
     let watch_reply = WatchReply {
-        epoch: 1,
-        lease_ms: 1_000,
+        cache_epoch: 1,
+        cache_lease_ms: 1_000,
         recalled_inodes,
         last_recall_number: 7,
         recalled_open_leases,
@@ -192,9 +212,9 @@ fn responses() -> Vec<Vec<u8>> {
         Response::Leased(
             OpReply::Done,
             Box::new(CacheUpdate {
-                lease: Lease { epoch: 1, number: 2 },
+                lease: CacheLease { cache_epoch: 1, lease_number: 2 },
                 attrs: Vec::new(),
-                entry: None,
+                new_entry_attr: None,
             }),
         ),
     ]
@@ -207,7 +227,7 @@ fn log_entries() -> Vec<Vec<u8>> {
     let client = |op| Command::Client {
         session: SessionId(1),
         sequence: Sequence(2),
-        answered_below: Sequence(2),
+        lowest_unanswered_sequence: Sequence(2),
         op,
     };
     let commands = vec![
@@ -218,7 +238,7 @@ fn log_entries() -> Vec<Vec<u8>> {
         Command::EndSessions(vec![SessionId(4)]),
     ];
     let reply = CommandReply::Keys(vec!["a".into()]);
-    vec![codec::encode(&LogEntry { now: Time(1), commands }), codec::encode(&reply)]
+    vec![codec::encode(&LogEntry { leader_time: UnixNanos(1), commands }), codec::encode(&reply)]
 }
 
 /// This crate's decoders.

@@ -45,12 +45,12 @@ pub mod user_table;
 pub mod xattr;
 
 pub use admin::{AdminCall, AdminReply, ClusterStatus};
-pub use attr::{Attr, FileKind, Time};
+pub use attr::{Attr, FileKind, UnixNanos};
 pub use command::{Command, CommandReply, LogEntry};
 pub use error::{FsError, FsResult};
 pub use job::{JobHints, JobInfo, JobTotals};
 pub use node::{NodeCall, NodeReply};
-pub use op::{Op, OpReply, Opened};
+pub use op::{Op, OpReply, OpenFileReply};
 pub use query::{Query, QueryReply};
 
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId, UserId};
@@ -67,7 +67,7 @@ pub enum Request {
         sequence: Sequence,
         /// The client has the replies to all its requests with a lower sequence number, so the
         /// server may delete its copies of those replies.
-        answered_below: Sequence,
+        lowest_unanswered_sequence: Sequence,
         /// The operation.
         op: Op,
         /// Inodes that the client removed from its cache before this operation, each with the
@@ -145,14 +145,14 @@ pub enum SessionCall {
     /// Says what the client removed from its cache, and asks what to remove next ([`lease`]). The
     /// reply may take up to [`lease::WATCH_REPLY_DELAY_MAX`]. It renews the session, and must come
     /// well within `ttl_ms`.
-    Watch(SessionId, lease::Watch),
+    Watch(SessionId, lease::WatchRequest),
 }
 
 impl SessionCall {
     /// Builds the call that renews the session of a tool without a cache. The call gets no lease,
     /// and is answered at once.
     pub fn renewal(session: SessionId) -> Self {
-        Self::Watch(session, lease::Watch::default())
+        Self::Watch(session, lease::WatchRequest::default())
     }
 }
 
@@ -169,7 +169,7 @@ pub enum SessionReply {
         shards: u8,
         /// The credential that a client without the cluster key shows to data nodes
         /// (docs/change/PROTOCOL.md, R117).
-        pass: (UserId, [u8; 32]),
+        data_node_credential: (UserId, [u8; 32]),
     },
     /// The session is closed.
     Done,

@@ -3,7 +3,7 @@
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The text of an `Again` error when a lock request has to wait for another owner's lock.
-pub const LOCKED_REASON: &str = "locked";
+pub const RETRY_REASON_LOCKED: &str = "locked";
 
 /// Kind of a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -18,14 +18,14 @@ pub enum LockMode {
 
 /// A request to lock or unlock a range.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Lock {
+pub struct RangeLockRequest {
     /// The owner, within its session. Locks of one owner never conflict with each other.
     pub owner: u64,
     /// The offset of the range's first byte.
-    pub start: u64,
+    pub first_byte: u64,
     /// The offset of the range's last byte. `u64::MAX`: the end of the file, however long the file
     /// becomes.
-    pub end: u64,
+    pub last_byte: u64,
     /// The kind of lock.
     pub mode: LockMode,
     /// The id of the locking process, which other processes on the same client can see.
@@ -38,22 +38,22 @@ pub const APPEND_LOCK_OWNER: u64 = u64::MAX;
 
 /// The open file number of an append lock. It names no open file, because an append lock belongs to
 /// the whole session.
-pub const APPEND_LOCK_FILE: u64 = 0;
+pub const APPEND_LOCK_DUMMY_FILE_ID: u64 = 0;
 
 /// Builds the request that takes a file's append lock for a session, or releases that lock.
-pub const fn end(mode: LockMode) -> Lock {
-    Lock { owner: APPEND_LOCK_OWNER, start: 0, end: u64::MAX, mode, pid: 0 }
+pub const fn new_append_lock_request(mode: LockMode) -> RangeLockRequest {
+    RangeLockRequest { owner: APPEND_LOCK_OWNER, first_byte: 0, last_byte: u64::MAX, mode, pid: 0 }
 }
 
 /// A conflicting lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Locked {
+pub struct ConflictingLock {
     /// The offset of the first locked byte.
-    pub start: u64,
+    pub first_byte: u64,
     /// The offset of the last locked byte.
-    pub end: u64,
+    pub last_byte: u64,
     /// Whether the lock is exclusive. If false, the lock is shared.
-    pub exclusive: bool,
+    pub is_exclusive: bool,
     /// The id of the process that holds the lock; 0 if that process is on another client.
-    pub pid: u32,
+    pub holder_pid: u32,
 }

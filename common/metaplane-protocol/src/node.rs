@@ -1,9 +1,9 @@
 //! Requests of data nodes.
 
-use crate::attr::Time;
+use crate::attr::UnixNanos;
 use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::control::CoreStats;
-use ebb_dataplane_protocol::replica::MembershipRequests;
+use ebb_dataplane_protocol::replica::PgMembershipRequests;
 use ebb_dataplane_protocol::stats::S3Requests;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion, NodeId, PgId};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -47,7 +47,7 @@ pub enum NodeCall {
         dirty_groups: Vec<PgId>,
         /// Membership changes that the node's cores request for the placement groups of which they
         /// are primary.
-        membership_requests: MembershipRequests,
+        membership_requests: PgMembershipRequests,
         /// The node's last S3 request that failed or got no reply, as (description, age in ms).
         s3_error: Option<(String, u64)>,
         /// Counters of the S3 requests that this process has sent.
@@ -55,9 +55,9 @@ pub enum NodeCall {
         /// The last request to S3 failed.
         s3_failing: bool,
         /// A counter that grows while the node's uploads to S3 make progress.
-        upload_steps: u64,
+        upload_progress_count: u64,
         /// The node's wall-clock time.
-        wall_clock: Time,
+        wall_clock: UnixNanos,
         /// The version of the list of live sessions ([`LiveSessions`]) that the node has, if any.
         sessions: Option<u64>,
     },

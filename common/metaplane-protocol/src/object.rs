@@ -4,15 +4,15 @@
 //! The headers are one extended attribute, [`HEADERS_XATTR`]. Its value is names and values in
 //! turn, with `|` between them; within them `~0` stands for `~`, and `~1` for `|`.
 
-use crate::attr::Time;
+use crate::attr::UnixNanos;
 use crate::xattr::Xattrs;
 use ebb_dataplane_protocol::InodeId;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The extended attribute with a file's [`Headers`]. Mounts don't list it.
+/// The extended attribute with a file's [`S3ObjectHeaders`]. Mounts don't list it.
 pub const HEADERS_XATTR: &[u8] = b"trusted.ebb.s3";
-/// The header that records the etag of the content that the [`CONTENT_BOUND_HEADERS`] headers
+/// The header that records the etag of the content that the [`HEADERS_CLEARED_ON_WRITE`] headers
 /// describe.
 const CONTENT_ETAG_HEADER: &str = "ebb-of";
 /// The name of the stored header with the checksum that an S3 client sent with its upload.
@@ -21,9 +21,9 @@ pub const CHECKSUM_HEADER: &str = "ebb-sum";
 pub const PARTS_HEADER: &str = "ebb-parts";
 /// The headers that describe an object's content or its modification, from Ebbtide and from other
 /// tools. They are dropped when the content changes.
-pub const CONTENT_BOUND_HEADERS: [&str; 5] =
+pub const HEADERS_CLEARED_ON_WRITE: [&str; 5] =
     [CHECKSUM_HEADER, PARTS_HEADER, "md5chksum", "mtime", "s3cmd-attrs"];
-/// The standard HTTP headers that are stored with an object. In [`Headers`] their names have a
+/// The standard HTTP headers that are stored with an object. In [`S3ObjectHeaders`] their names have a
 /// leading colon.
 pub const STORED_HTTP_HEADERS: [&str; 6] = [
     "cache-control",
@@ -41,58 +41,58 @@ pub struct Etag {
     pub hash: [u8; 16],
     /// Number of parts of the upload; 0: none. A synthetic etag has 1, so that no client takes it
     /// for an MD5.
-    pub parts: u16,
+    pub part_count: u16,
 }
 
 impl Etag {
     /// Builds an etag for content whose MD5 is unknown, from the FNV-1a hash of `seeds`.
-    fn synthetic(seeds: &[&[u8]]) -> Self {
+    fn from_hash_of(seeds: &[&[u8]]) -> Self {
         let step = |hash: u128, byte: &u8| {
             (hash ^ u128::from(*byte)).wrapping_mul(0x0100_0000_0000_0000_0000_013b)
         };
         let hash = seeds.iter().copied().flatten();
         let hash = hash.fold(0x6c62_272e_07bb_0142_62b8_2175_6295_c58d, step);
-        Self { hash: hash.to_be_bytes(), parts: 1 }
+        Self { hash: hash.to_be_bytes(), part_count: 1 }
     }
 
     /// The etag of an inode after a change of its bytes.
     #[must_use]
-    pub fn next(self, inode: InodeId, at: Time) -> Self {
-        Self::synthetic(&[&self.hash, &inode.0.to_le_bytes(), &at.0.to_le_bytes()])
+    pub fn derive_after_write(self, inode: InodeId, at: UnixNanos) -> Self {
+        Self::from_hash_of(&[&self.hash, &inode.0.to_le_bytes(), &at.0.to_le_bytes()])
     }
 
     /// Parses the etag of an object in the bucket. An etag of an unusual form is replaced by a hash
     /// of its text.
-    pub fn of_object(text: &str) -> Self {
+    pub fn from_s3_etag(text: &str) -> Self {
         let (hash, parts) = text.split_once('-').unwrap_or((text, "0"));
         let parsed = u128::from_str_radix(hash, 16).ok().zip(parts.parse().ok());
-        let parsed = parsed.map(|(hash, parts)| Self { hash: hash.to_be_bytes(), parts });
+        let parsed = parsed.map(|(hash, part_count)| Self { hash: hash.to_be_bytes(), part_count });
         let same = parsed.filter(|etag| etag.to_string() == text);
-        same.unwrap_or_else(|| Self::synthetic(&[text.as_bytes()]))
+        same.unwrap_or_else(|| Self::from_hash_of(&[text.as_bytes()]))
     }
 
     /// Whether S3 clients will take this etag for the MD5 of the content.
     pub fn is_md5(self) -> bool {
-        self.parts == 0
+        self.part_count == 0
     }
 }
 
 impl std::fmt::Display for Etag {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:032x}", u128::from_be_bytes(self.hash))?;
-        if self.is_md5() { Ok(()) } else { write!(f, "-{}", self.parts) }
+        if self.is_md5() { Ok(()) } else { write!(f, "-{}", self.part_count) }
     }
 }
 
 /// The headers of an object. User metadata has its name without `x-amz-meta-`. Names that begin
 /// with `ebb-` are the gateway's own.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Headers(pub BTreeMap<String, String>);
+pub struct S3ObjectHeaders(pub BTreeMap<String, String>);
 
-impl Headers {
+impl S3ObjectHeaders {
     /// Reads the headers from a file's extended attributes. Omits headers that describe other
     /// content than the content with this etag.
-    pub fn of(xattrs: &Xattrs, etag: Etag) -> Self {
+    pub fn from_xattrs(xattrs: &Xattrs, etag: Etag) -> Self {
         let record = xattrs.iter().find(|(name, _)| name == HEADERS_XATTR);
         let text = record.and_then(|(_, value)| str::from_utf8(value).ok()).unwrap_or_default();
         let mut fields = text.split('|').map(|field| field.replace("~1", "|").replace("~0", "~"));
@@ -101,15 +101,15 @@ impl Headers {
             headers.insert(name, value);
         }
         if headers.remove(CONTENT_ETAG_HEADER).is_none_or(|of| of != etag.to_string()) {
-            headers.retain(|name, _| !CONTENT_BOUND_HEADERS.contains(&name.as_str()));
+            headers.retain(|name, _| !HEADERS_CLEARED_ON_WRITE.contains(&name.as_str()));
         }
         Self(headers)
     }
 
     /// Encodes the headers as the value of the extended attribute [`HEADERS_XATTR`], for the
     /// content with this etag. `None`: there are no headers.
-    pub fn record(&self, etag: Etag) -> Option<Vec<u8>> {
-        let of = CONTENT_BOUND_HEADERS
+    pub fn to_xattr_value(&self, etag: Etag) -> Option<Vec<u8>> {
+        let of = HEADERS_CLEARED_ON_WRITE
             .iter()
             .any(|name| self.0.contains_key(*name))
             .then(|| etag.to_string());
@@ -122,11 +122,11 @@ impl Headers {
 
 /// The etag and headers that an S3 PUT through the gateway gives a file.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct NewObject {
+pub struct GatewayPutMetadata {
     /// The new file's etag.
     pub etag: Etag,
-    /// The new file's headers, encoded by [`Headers::record`].
-    pub headers: Option<Vec<u8>>,
+    /// The new file's headers, encoded by [`S3ObjectHeaders::to_xattr_value`].
+    pub encoded_headers: Option<Vec<u8>>,
 }
 
 /// What [`Op::Delete`](crate::Op::Delete) removes.
@@ -150,23 +150,30 @@ mod tests {
     fn an_etag_of_the_bucket_is_shown_as_it_is_or_never_taken_for_an_md5() {
         let md5 = "0123456789abcdef0123456789abcdef";
         for same in [md5.to_owned(), format!("{md5}-1"), format!("{md5}-10000")] {
-            assert_eq!(Etag::of_object(&same).to_string(), same);
+            assert_eq!(Etag::from_s3_etag(&same).to_string(), same);
         }
         let odd = ["", "1", "0x8DB", &md5.to_uppercase(), &format!("{md5}-0"), &format!("{md5}-x")];
         let made: std::collections::BTreeSet<_> =
-            odd.iter().map(|text| Etag::of_object(text).to_string()).collect();
+            odd.iter().map(|text| Etag::from_s3_etag(text).to_string()).collect();
         assert!(made.len() == odd.len() && made.iter().all(|etag| etag.ends_with("-1")));
     }
 
     #[test]
     fn headers_survive_their_record_and_those_about_bytes_end_with_the_bytes() {
         let pairs = [("a|", "~1|~"), ("empty", ""), ("mtime", "5"), (":expires", "0")];
-        let mut headers = Headers(pairs.map(|(n, v)| (n.to_owned(), v.to_owned())).into());
+        let mut headers = S3ObjectHeaders(pairs.map(|(n, v)| (n.to_owned(), v.to_owned())).into());
         let etag = Etag::default();
-        let xattrs = vec![(HEADERS_XATTR.to_vec(), headers.record(etag).expect("not empty"))];
-        assert_eq!(Headers::of(&xattrs, etag), headers);
+        let xattrs =
+            vec![(HEADERS_XATTR.to_vec(), headers.to_xattr_value(etag).expect("not empty"))];
+        assert_eq!(S3ObjectHeaders::from_xattrs(&xattrs, etag), headers);
         headers.0.remove("mtime");
-        assert_eq!(Headers::of(&xattrs, etag.next(InodeId(2), Time(0))), headers);
-        assert_eq!(Headers::default().record(etag), None);
+        assert_eq!(
+            S3ObjectHeaders::from_xattrs(
+                &xattrs,
+                etag.derive_after_write(InodeId(2), UnixNanos(0))
+            ),
+            headers
+        );
+        assert_eq!(S3ObjectHeaders::default().to_xattr_value(etag), None);
     }
 }

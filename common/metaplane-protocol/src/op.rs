@@ -1,10 +1,10 @@
 //! Operations of a client that change the namespace. Each is one log entry, atomic, exactly once.
 
-use crate::attr::{Attr, FileKind, SetAttr, Time};
-use crate::batch::{Batch, BatchReply};
-use crate::job::{JobHints, JobInfo, TmpfilePurpose};
-use crate::lock::Lock;
-use crate::object::{DeleteTarget, NewObject};
+use crate::attr::{Attr, FileKind, SetAttr, UnixNanos};
+use crate::batch::{BatchReply, ChangeBatch};
+use crate::job::{JobHints, JobInfo, TmpfileDestination};
+use crate::lock::RangeLockRequest;
+use crate::object::{DeleteTarget, GatewayPutMetadata};
 use crate::xattr::XattrMode;
 use ebb_dataplane_protocol::{Generation, HandleId, InlineData, InodeId, Lineage, SignedGrant};
 use rkyv::{Archive, Deserialize, Serialize};
@@ -15,7 +15,7 @@ pub const RENAME_NOREPLACE: u32 = 1;
 pub const RENAME_EXCHANGE: u32 = 2;
 
 /// The name of a directory entry: 1 to 255 bytes, without `/` and NUL.
-pub type Name = Vec<u8>;
+pub type EntryName = Vec<u8>;
 
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
@@ -35,7 +35,7 @@ pub enum Op {
         /// The directory.
         parent: InodeId,
         /// The name in the directory.
-        name: Name,
+        name: EntryName,
         /// Permission bits.
         mode: u32,
         /// The owner's user id.
@@ -69,7 +69,7 @@ pub enum Op {
     },
     /// Reports the end offsets and the time of the client's writes, on close or fsync. Reply
     /// [`OpReply::Attr`].
-    Commit(CommitWrite),
+    Commit(WriteCommitRequest),
     /// Changes attributes, for chmod, chown, utimens and truncate. Reply [`OpReply::Attr`].
     SetAttr {
         /// The inode.
@@ -82,7 +82,7 @@ pub enum Op {
         /// The directory.
         parent: InodeId,
         /// The name in the directory.
-        name: Name,
+        name: EntryName,
         /// Permission bits.
         mode: u32,
         /// The owner's user id.
@@ -96,14 +96,14 @@ pub enum Op {
         /// The directory.
         parent: InodeId,
         /// The name in the directory.
-        name: Name,
+        name: EntryName,
     },
     /// Removes an empty directory. Reply [`OpReply::Done`].
     Rmdir {
         /// The directory.
         parent: InodeId,
         /// The name in the directory.
-        name: Name,
+        name: EntryName,
     },
     /// Renames a file or directory. An existing target is removed in the same log entry, which also
     /// takes care of the target's S3 key and dirty data (I6). Reply [`OpReply::Done`].
@@ -111,11 +111,11 @@ pub enum Op {
         /// Old directory.
         parent: InodeId,
         /// Old name.
-        name: Name,
+        name: EntryName,
         /// New directory.
         new_parent: InodeId,
         /// New name.
-        new_name: Name,
+        new_name: EntryName,
         /// A combination of [`RENAME_NOREPLACE`] and [`RENAME_EXCHANGE`].
         flags: u32,
     },
@@ -131,7 +131,7 @@ pub enum Op {
     /// name. Reply [`OpReply::Opened`].
     CreateTmpfile {
         /// Whether the file is meant for a job's directory.
-        purpose: TmpfilePurpose,
+        purpose: TmpfileDestination,
         /// The metadata shard that is asked first. A file gets its name in the shard that made it.
         shard: u8,
         /// The directory that the file is for. The file belongs to the directory's volume, and gets
@@ -141,7 +141,7 @@ pub enum Op {
     },
     /// Gives a name to a complete file, so that the file appears atomically with all its bytes.
     /// Reply [`OpReply::Attr`].
-    Publish(Publish),
+    Publish(PublishFileRequest),
     /// Locks or unlocks a range of a file that the session has open. If another owner's lock
     /// conflicts: `Again` with `wait`, else [`FsError::Locked`](crate::FsError::Locked). Reply
     /// [`OpReply::Done`].
@@ -152,7 +152,7 @@ pub enum Op {
         /// session never reuses such a number.
         file: u64,
         /// The range, and the kind of lock.
-        lock: Lock,
+        lock: RangeLockRequest,
         /// Whether to wait on a conflict. The leader then replies when the lock is free.
         wait: bool,
     },
@@ -164,7 +164,7 @@ pub enum Op {
         /// Directory of the new name.
         parent: InodeId,
         /// The new name.
-        name: Name,
+        name: EntryName,
     },
     /// Sets or removes an extended attribute ([`crate::xattr`]). `Exists` or `NoAttribute` if `how`
     /// doesn't allow it; `NoSpace` if the inode's attributes would not fit into an object's
@@ -173,22 +173,22 @@ pub enum Op {
         /// The inode.
         inode: InodeId,
         /// The name of the extended attribute.
-        name: Name,
+        name: EntryName,
         /// The attribute's new value; `None` removes the attribute.
         value: Option<Vec<u8>>,
         /// Whether the attribute must exist, or must not. To be removed, it must exist.
         how: XattrMode,
     },
-    /// Makes a symbolic link, a named pipe, a socket or a device ([`FileKind::is_inline`]). Reply
+    /// Makes a symbolic link, a named pipe, a socket or a device ([`FileKind::has_content_in_inode`]). Reply
     /// [`OpReply::Attr`].
     Mknod {
         /// The directory.
         parent: InodeId,
         /// The name in the directory.
-        name: Name,
+        name: EntryName,
         /// The kind of inode to create.
         kind: FileKind,
-        /// The target of a link, or a [`device_text`](crate::attr::device_text); else empty.
+        /// The target of a link, or a [`format_device_number`](crate::attr::device_text); else empty.
         content: Vec<u8>,
         /// Permission bits.
         mode: u32,
@@ -245,7 +245,7 @@ pub enum Op {
         /// The directory.
         parent: InodeId,
         /// The name in the directory.
-        name: Name,
+        name: EntryName,
         /// Permission bits.
         mode: u32,
         /// The owner's user id.
@@ -259,7 +259,7 @@ pub enum Op {
         /// The directory.
         parent: InodeId,
         /// The name in the directory.
-        name: Name,
+        name: EntryName,
         /// The kind of inode that the name must refer to.
         what: DeleteTarget,
     },
@@ -272,7 +272,7 @@ pub enum Op {
     },
     /// Applies the changes that the client made locally in its delegated directories, and requests
     /// more delegations (R143). Reply [`OpReply::Batched`].
-    Batch(Batch),
+    Batch(ChangeBatch),
     /// Unlocks the ranges that the session's owners have locked through an open file (R74). Reply
     /// [`OpReply::Done`].
     ReleaseLocks {
@@ -285,26 +285,26 @@ pub enum Op {
 
 /// Which existing file a new file may replace. Any other existing file gives `Exists`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum Replace {
+pub enum ReplaceCondition {
     /// The new file may replace no file.
     Nothing,
     /// The new file may replace any file, as in a rename.
     Any,
     /// The new file may replace only this inode, and only if the inode still has this ctime. Fails
     /// with `NotFound` if the name doesn't exist.
-    Version(InodeId, Time),
+    Version(InodeId, UnixNanos),
 }
 
 /// The arguments of [`Op::Publish`], which makes a file appear atomically with all its bytes
 /// (docs/change/PROTOCOL.md, R50).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Publish {
+pub struct PublishFileRequest {
     /// What the file may replace.
-    pub replace: Replace,
+    pub replace_condition: ReplaceCondition,
     /// The directory.
-    pub parent: InodeId,
+    pub parent_dir: InodeId,
     /// The name in the directory.
-    pub name: Name,
+    pub name: EntryName,
     /// Permission bits.
     pub mode: u32,
     /// The owner's user id.
@@ -312,12 +312,12 @@ pub struct Publish {
     /// The owning group's id.
     pub gid: u32,
     /// Where the file's bytes are.
-    pub source: Source,
+    pub content_source: NewFileContentSource,
 }
 
 /// Where the bytes of a [`Publish`] are.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum Source {
+pub enum NewFileContentSource {
     /// The bytes are in the request, as inline data (R142). Fails with `TooLarge` above
     /// [`InlineData::BYTES_MAX`], or if the table of inline data is full.
     InlineData(InlineData),
@@ -326,10 +326,10 @@ pub enum Source {
         /// A handle of the tmpfile.
         handle: HandleId,
         /// The end offsets and the time of the writes to the tmpfile.
-        commit: CommitWrite,
+        commit: WriteCommitRequest,
         /// The etag and headers, if the file comes from a PUT through the S3 gateway. The parent
         /// directory then gets no marker object.
-        object: Option<Box<NewObject>>,
+        object: Option<Box<GatewayPutMetadata>>,
     },
 }
 
@@ -337,9 +337,10 @@ impl Op {
     /// The inline data of the file that the operation publishes, if any.
     pub fn inline_data(&self) -> Option<&InlineData> {
         match self {
-            Self::Publish(Publish { source: Source::InlineData(inline_data), .. }) => {
-                Some(inline_data)
-            }
+            Self::Publish(PublishFileRequest {
+                content_source: NewFileContentSource::InlineData(inline_data),
+                ..
+            }) => Some(inline_data),
             _ => None,
         }
     }
@@ -352,21 +353,21 @@ pub const HANDLES_PER_RELEASE_MAX: usize = 256;
 /// offset, after later truncates have clipped each offset. So a close never regrows a file that
 /// another client has truncated.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct CommitWrite {
+pub struct WriteCommitRequest {
     /// The inode.
     pub inode: InodeId,
     /// For each generation in which the client wrote, the highest end offset of its acknowledged
     /// writes.
-    pub end_offsets: Vec<(Generation, u64)>,
+    pub end_offsets_by_generation: Vec<(Generation, u64)>,
     /// Time of the last change. It becomes the ctime, and also the mtime unless `set` has one.
-    pub mtime: Option<Time>,
+    pub mtime: Option<UnixNanos>,
     /// Attribute changes sent with this commit (never a size).
-    pub set: SetAttr,
+    pub attr_changes: SetAttr,
 }
 
 /// An opened file.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Opened {
+pub struct OpenFileReply {
     /// The file's attributes after the open.
     pub attr: Attr,
     /// The handle.
@@ -374,10 +375,10 @@ pub struct Opened {
     /// The grant to read or write the file on data nodes, as the client asked.
     pub grant: SignedGrant,
     /// Whether Create made the file.
-    pub created: bool,
+    pub is_newly_created: bool,
     /// The file's lineage at the open. The handle becomes stale when the lineage changes, because
     /// another program has replaced the object.
-    pub lineage: Lineage,
+    pub object_lineage: Lineage,
     /// Whether other sessions have the file open for writing. Set only in the reply to
     /// [`Op::Append`].
     pub has_other_writers: bool,
@@ -395,7 +396,7 @@ pub enum OpReply {
     /// The inode after the change.
     Attr(Attr),
     /// An opened file.
-    Opened(Box<Opened>),
+    Opened(Box<OpenFileReply>),
     /// A job that the session holds.
     Job(Box<JobInfo>),
     /// The attributes of a write-through file after a commit or a put. The client has to end each

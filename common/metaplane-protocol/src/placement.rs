@@ -1,9 +1,9 @@
 //! Which cores should have which placement groups.
 //!
-//! * Groups with one copy: [`assign_unreplicated_groups`] gives each core its exact share, and
+//! * Groups with one copy: [`assign_unreplicated_pgs`] gives each core its exact share, and
 //!   moves as few groups as that takes. The fullest core decides when the cluster must grow, so an
 //!   uneven spread costs nodes.
-//! * Groups with several copies: [`members_of`] uses weighted rendezvous hashing. Its result
+//! * Groups with several copies: [`choose_replica_cores`] uses weighted rendezvous hashing. Its result
 //!   doesn't depend on the present members, which change many times during one move.
 //! * Memory nodes get the groups of latency-sensitive jobs, and no others (PROTOCOL R92).
 //!
@@ -14,25 +14,22 @@
 //! Ravishankar, "Using Name-Based Mappings to Increase Hit Rates" (1998), in the weighted form of
 //! Schindelhauer and Schomaker (2005).
 
-use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, Medium, NodeInfo, PgId};
+use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, NodeInfo, PgId, StorageMedium};
 use std::collections::BTreeMap;
 
 /// Assigns each unreplicated placement group to a core. The result is empty if there are no nodes.
 ///
 /// In each pool, a core keeps its first groups up to its share. The other groups go to cores that
 /// have less than their share. The result stays the same while these moves are carried out.
-pub fn assign_unreplicated_groups(
-    map: &ClusterMap,
-    nodes: &[&NodeInfo],
-) -> BTreeMap<PgId, CoreRef> {
+pub fn assign_unreplicated_pgs(map: &ClusterMap, nodes: &[&NodeInfo]) -> BTreeMap<PgId, CoreRef> {
     let per_pool = usize::from(map.pg_count().per_pool().max(1));
-    let groups: Vec<_> = map.groups().map(|(pg, entry)| (pg, entry.primary())).collect();
+    let groups: Vec<_> = map.pgs_in_use().map(|(pg, entry)| (pg, entry.primary())).collect();
     let (memory, devices): (Vec<&NodeInfo>, Vec<_>) =
-        nodes.iter().partition(|node| node.medium() == Medium::Memory);
+        nodes.iter().partition(|node| node.storage_medium() == StorageMedium::Memory);
     let mut placed = BTreeMap::new();
     for pool in groups.chunks(per_pool) {
-        let is_in_memory = !memory.is_empty() && map.is_memory_group(pool[0].0);
-        let shares = group_counts_per_core(per_pool, if is_in_memory { &memory } else { &devices });
+        let is_in_memory = !memory.is_empty() && map.is_memory_pool_pg(pool[0].0);
+        let shares = pg_counts_per_core(per_pool, if is_in_memory { &memory } else { &devices });
         let (mut vacancies, mut surplus) = (shares.clone(), Vec::new());
         for &(pg, now) in pool {
             match now.and_then(|core| Some((core, vacancies.get_mut(&core)?))) {
@@ -57,7 +54,7 @@ pub fn assign_unreplicated_groups(
 
 /// How many of `groups` each core should have. Nodes count by capacity. With this method
 /// (Sainte-Laguë, 1910) no share grows when a node joins, and none shrinks when a node leaves.
-fn group_counts_per_core(groups: usize, nodes: &[&NodeInfo]) -> BTreeMap<CoreRef, usize> {
+fn pg_counts_per_core(groups: usize, nodes: &[&NodeInfo]) -> BTreeMap<CoreRef, usize> {
     let mut counts: Vec<_> = nodes.iter().map(|node| (*node, 0_usize)).collect();
     let claim =
         |(node, has): &(&NodeInfo, usize)| node.capacity_bytes.max(1) as f64 / (2 * has + 1) as f64;
@@ -99,7 +96,7 @@ fn rendezvous_score(pg: PgId, member: CoreRef, weight: f64) -> f64 {
 
 /// The core with the best score for a placement group; `None` without nodes. Nodes count by
 /// capacity.
-fn best_core_for_group(pg: PgId, nodes: &[&NodeInfo]) -> Option<CoreRef> {
+fn best_core_for_pg(pg: PgId, nodes: &[&NodeInfo]) -> Option<CoreRef> {
     let mut best: Option<(f64, CoreRef)> = None;
     for node in nodes {
         let weight = node.capacity_bytes.max(1) as f64 / node.ports.len().max(1) as f64;
@@ -116,10 +113,10 @@ fn best_core_for_group(pg: PgId, nodes: &[&NodeInfo]) -> Option<CoreRef> {
 
 /// Returns the `count` cores with the best scores for a placement group, each on a different node.
 /// The first core should be the group's primary.
-pub fn members_of(pg: PgId, nodes: &[&NodeInfo], count: usize) -> Vec<CoreRef> {
+pub fn choose_replica_cores(pg: PgId, nodes: &[&NodeInfo], count: usize) -> Vec<CoreRef> {
     let mut best: Vec<(f64, CoreRef)> = Vec::with_capacity(nodes.len());
-    for node in nodes.iter().filter(|node| node.medium() == Medium::Device) {
-        let Some(member) = best_core_for_group(pg, &[node]) else { continue };
+    for node in nodes.iter().filter(|node| node.storage_medium() == StorageMedium::Device) {
+        let Some(member) = best_core_for_pg(pg, &[node]) else { continue };
         let weight = node.capacity_bytes.max(1) as f64 / node.ports.len().max(1) as f64;
         best.push((rendezvous_score(pg, member, weight), member));
     }
@@ -146,7 +143,7 @@ mod tests {
 
     fn place(nodes: &[NodeInfo]) -> HashMap<PgId, CoreRef> {
         let refs: Vec<_> = nodes.iter().collect();
-        (0..4096).map(|i| (PgId(i), best_core_for_group(PgId(i), &refs).expect("nodes"))).collect()
+        (0..4096).map(|i| (PgId(i), best_core_for_pg(PgId(i), &refs).expect("nodes"))).collect()
     }
 
     #[test]
@@ -164,12 +161,11 @@ mod tests {
         assert!((0.17..0.23).contains(&share), "got {share}, not a fifth");
     }
 
-    /// Carries out the moves of [`assign_unreplicated_groups`] in a random order. Returns old and
+    /// Carries out the moves of [`assign_unreplicated_pgs`] in a random order. Returns old and
     /// new core of each.
     fn settle(map: &mut ClusterMap, seed: u64) -> Vec<(Option<CoreRef>, CoreRef)> {
-        let wanted = |map: &ClusterMap| {
-            assign_unreplicated_groups(map, &map.nodes.iter().collect::<Vec<_>>())
-        };
+        let wanted =
+            |map: &ClusterMap| assign_unreplicated_pgs(map, &map.nodes.iter().collect::<Vec<_>>());
         let goal = wanted(map);
         let mut order: Vec<_> = goal.iter().collect();
         order.sort_by_key(|(pg, _)| splitmix64(seed ^ u64::from(pg.0)));
@@ -214,7 +210,7 @@ mod tests {
 
     #[test]
     fn a_larger_node_has_a_larger_share() {
-        let shares = group_counts_per_core(64, &[&node(1, 1, 100), &node(2, 2, 300)]);
+        let shares = pg_counts_per_core(64, &[&node(1, 1, 100), &node(2, 2, 300)]);
         assert_eq!(shares.into_values().collect::<Vec<_>>(), [16, 24, 24]);
     }
 
@@ -227,7 +223,7 @@ mod tests {
 
     #[test]
     fn a_group_has_no_primary_without_nodes() {
-        assert_eq!(best_core_for_group(PgId(1), &[]), None);
+        assert_eq!(best_core_for_pg(PgId(1), &[]), None);
     }
 
     #[test]
@@ -236,17 +232,21 @@ mod tests {
         let refs: Vec<_> = nodes.iter().collect();
         let mut held: HashMap<NodeId, u32> = HashMap::default();
         for pg in (0..4096).map(PgId) {
-            let members = members_of(pg, &refs, 2);
+            let members = choose_replica_cores(pg, &refs, 2);
             assert_eq!(members.len(), 2);
             assert_ne!(members[0].node, members[1].node);
-            assert_eq!(Some(members[0]), best_core_for_group(pg, &refs));
+            assert_eq!(Some(members[0]), best_core_for_pg(pg, &refs));
             let without: Vec<_> =
                 refs.iter().copied().filter(|n| n.id != members[0].node).collect();
-            assert_eq!(Some(members[1]), best_core_for_group(pg, &without), "the next primary");
+            assert_eq!(Some(members[1]), best_core_for_pg(pg, &without), "the next primary");
             members.iter().for_each(|m| *held.entry(m.node).or_default() += 1);
         }
         assert!(held.values().all(|n| (1800..2300).contains(n)), "{held:?}");
-        assert_eq!(members_of(PgId(1), &refs[..1], 2).len(), 1, "there are no more nodes");
-        assert!(members_of(PgId(1), &[], 2).is_empty());
+        assert_eq!(
+            choose_replica_cores(PgId(1), &refs[..1], 2).len(),
+            1,
+            "there are no more nodes"
+        );
+        assert!(choose_replica_cores(PgId(1), &[], 2).is_empty());
     }
 }

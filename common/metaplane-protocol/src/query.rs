@@ -2,16 +2,16 @@
 
 use crate::attr::Attr;
 use crate::job::JobInfo;
-use crate::lease::Lease;
-use crate::lock::{Lock, Locked};
-use crate::op::Name;
-use crate::rights::Rights;
+use crate::lease::CacheLease;
+use crate::lock::{ConflictingLock, RangeLockRequest};
+use crate::op::EntryName;
+use crate::rights::TokenRights;
 use crate::xattr::Xattrs;
 use ebb_dataplane_protocol::{ClusterMap, HandleId, InodeId, Lineage, MapVersion, SignedGrant};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Maximum number of entries in one page of a directory.
-pub const PAGE_ENTRIES_MAX: u32 = 1000;
+pub const DIR_PAGE_ENTRIES_MAX: u32 = 1000;
 
 /// Maximum number of files that are prefetched with another file.
 pub const PREFETCH_FILES_MAX: u32 = 64;
@@ -25,7 +25,7 @@ pub enum Query {
         /// The directory.
         parent: InodeId,
         /// The name in the directory.
-        name: Name,
+        name: EntryName,
         /// How many following entries to prefetch, at most [`PREFETCH_FILES_MAX`]. If not 0, the
         /// reply may be a [`QueryReply::LeasedPage`] with the entry and some of those after it.
         prefetch: u32,
@@ -34,7 +34,7 @@ pub enum Query {
     /// [`QueryReply::Attr`].
     Resolve {
         /// The names that make up the path.
-        path: Vec<Name>,
+        path: Vec<EntryName>,
     },
     /// Reads an inode's attributes. Reply [`QueryReply::Attr`].
     GetAttr(InodeId),
@@ -44,8 +44,8 @@ pub enum Query {
         /// The directory.
         inode: InodeId,
         /// The page starts after this name. An empty name gives the first page.
-        after: Name,
-        /// Maximum number of entries in the page. Capped at [`PAGE_ENTRIES_MAX`].
+        after: EntryName,
+        /// Maximum number of entries in the page. Capped at [`DIR_PAGE_ENTRIES_MAX`].
         limit: u32,
     },
     /// Reads the target of a symbolic link. Reply [`QueryReply::Link`].
@@ -67,7 +67,7 @@ pub enum Query {
     CompareWithS3(InodeId),
     /// Finds a lock on the file that conflicts with the given lock, as F_GETLK does. Reply
     /// [`QueryReply::Locked`].
-    Locked(InodeId, Lock),
+    Locked(InodeId, RangeLockRequest),
     /// Announces that the client closed a descriptor of a file with locks, so that a release of the
     /// locks may follow. For a moment, the leader doesn't refuse other clients because of this
     /// session's locks on the file (docs/change/PROTOCOL.md, R74). Reply [`QueryReply::Locked`]
@@ -83,7 +83,7 @@ pub enum Query {
     /// leases on files that may be
     /// opened next. Only for sessions with a cache. Reply
     /// [`QueryReply::Fetched`].
-    Fetch(InodeId, Prefetch),
+    Fetch(InodeId, PrefetchRequest),
     /// Looks up a name and opens its file like [`Query::Fetch`]. The lease also covers the
     /// directory entry. If the file can't be opened under a lease, the reply is that of
     /// [`Query::Lookup`].
@@ -91,22 +91,22 @@ pub enum Query {
         /// The directory.
         parent: InodeId,
         /// The name in the directory.
-        name: Name,
+        name: EntryName,
     },
     /// All jobs, oldest first ([`crate::job`]). Reply [`QueryReply::Jobs`].
     Jobs,
     /// Reads a page of a directory like [`Query::ReadDir`], but sends no HEAD requests to S3. So
-    /// entries may lack attributes ([`KnownPart`]).
+    /// entries may lack attributes ([`AttrCompleteness`]).
     ReadNames {
         /// The directory.
         inode: InodeId,
         /// The page starts after this name. An empty name gives the first page.
-        after: Name,
-        /// Maximum number of entries in the page. Capped at [`PAGE_ENTRIES_MAX`].
+        after: EntryName,
+        /// Maximum number of entries in the page. Capped at [`DIR_PAGE_ENTRIES_MAX`].
         limit: u32,
     },
     /// Asks what the caller's token allows now. An operator may instead pass the claims of another
-    /// token ([`Claims::text`](ebb_dataplane_protocol::token::Claims::text)). Fails with `Denied`
+    /// token ([`Claims::to_text`](ebb_dataplane_protocol::token::Claims::text)). Fails with `Denied`
     /// if the token was revoked or has expired. Reply [`QueryReply::Rights`].
     Rights(Option<String>),
     /// Asks how many bytes of a file the data nodes hold. Starts no data node, and sends no request
@@ -128,13 +128,13 @@ pub enum Query {
 
 /// What a [`Query::Fetch`] prefetches. The leader may send less.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Prefetch {
+pub struct PrefetchRequest {
     /// Files to get open leases on, and directories to list and descend into, depth first. Only the
     /// first [`PREFETCH_FILES_MAX`] count.
-    pub next: Vec<InodeId>,
+    pub candidate_inodes: Vec<InodeId>,
     /// Maximum number of files to prefetch, and also of directories to list. Capped at
     /// [`PREFETCH_FILES_MAX`].
-    pub files: u32,
+    pub files_max: u32,
 }
 
 /// A handle of a session.
@@ -145,15 +145,15 @@ pub struct OpenHandle {
     /// The handle.
     pub handle: HandleId,
     /// The file's lineage when the handle was opened.
-    pub lineage: Lineage,
+    pub object_lineage: Lineage,
     /// Whether the handle has ever had a write grant.
-    pub write: bool,
+    pub has_had_write_grant: bool,
 }
 
 /// How much of a [`DirEntry`] is certain. S3's listing shows only an object's size and time; the
 /// other attributes are defaults until a HEAD has shown them (docs/change/PROTOCOL.md, R108).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum KnownPart {
+pub enum AttrCompleteness {
     /// Only the name is certain: the object may be a file, a symbolic link or a special file.
     Name,
     /// The name and the kind of inode are certain.
@@ -166,11 +166,11 @@ pub enum KnownPart {
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct DirEntry {
     /// The name in the directory.
-    pub name: Name,
+    pub name: EntryName,
     /// The inode's attributes.
     pub attr: Attr,
     /// Which of the attributes are certain, and not just defaults.
-    pub known: KnownPart,
+    pub attr_completeness: AttrCompleteness,
 }
 
 /// Replies to [`Query`]s.
@@ -180,10 +180,10 @@ pub enum QueryReply {
     Attr(Attr),
     /// Attributes with a lease for the client's cache. After [`Query::Lookup`] the lease also
     /// covers the entry; `None`: no such entry.
-    Leased(Option<Attr>, Lease),
+    Leased(Option<Attr>, CacheLease),
     /// The attributes of the root directory, whose entries are spread over several metadata shards,
     /// with a lease from each shard.
-    LeasedRoot(Attr, Vec<Lease>),
+    LeasedRoot(Attr, Vec<CacheLease>),
     /// A page of a directory.
     Page {
         /// Entries in name order.
@@ -192,7 +192,7 @@ pub enum QueryReply {
         end: bool,
     },
     /// A page, with a lease for the client's cache.
-    LeasedPage(LeasedPage),
+    LeasedPage(LeasedDirPage),
     /// Target of a link.
     Link(Vec<u8>),
     /// The cluster map; `None`: the caller's version is current.
@@ -200,42 +200,42 @@ pub enum QueryReply {
     /// Space and counts.
     StatFs(StatFs),
     /// The conflicting lock.
-    Locked(Option<Locked>),
+    Locked(Option<ConflictingLock>),
     /// Extended attributes, at most [`XATTRS_TEXT_BYTES_MAX`](crate::xattr::XATTRS_TEXT_BYTES_MAX).
     Xattrs(Xattrs),
     /// Whether the inode is write-through.
     IsWriteThrough(bool),
     /// The file that was opened under a lease. `None`: the client must open the file with a handle
     /// instead.
-    Fetched(Option<Box<Fetched>>),
+    Fetched(Option<Box<OpenWithLeaseReply>>),
     /// All jobs, at most [`JOBS_MAX`](crate::job::JOBS_MAX).
     Jobs(Vec<JobInfo>),
     /// What a token allows.
-    Rights(Rights),
+    Rights(TokenRights),
     /// Attributes, and the bytes of the file that data nodes have. `None`: a node doesn't answer.
     BytesOnNodes(Attr, Option<u64>),
-    /// A page of the session's handles. A page with fewer than [`PAGE_ENTRIES_MAX`] is the last
+    /// A page of the session's handles. A page with fewer than [`DIR_PAGE_ENTRIES_MAX`] is the last
     /// page.
     Handles(Vec<OpenHandle>),
 }
 
 /// A page of a directory that a client may cache.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
-pub struct LeasedPage {
+pub struct LeasedDirPage {
     /// Entries in name order.
     pub entries: Vec<DirEntry>,
     /// Whether this is the last page.
-    pub end: bool,
+    pub is_last_page: bool,
     /// The lease under which the client may cache the directory, its entries and their attributes.
-    pub lease: Lease,
+    pub cache_lease: CacheLease,
     /// Whether the directory's files were compared with S3 so recently that an open needs no
     /// further check.
-    pub is_checked_against_s3: bool,
+    pub is_revalidated: bool,
 }
 
 /// A file with an open lease: the client may open it for reading without a handle.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
-pub struct LeasedFile {
+pub struct FileWithOpenLease {
     /// The inode's attributes.
     pub attr: Attr,
     /// The grant to read the file from data nodes.
@@ -245,23 +245,23 @@ pub struct LeasedFile {
 /// The reply to [`Query::Fetch`]. All files and listings in it come from one state of the
 /// namespace, and were compared with S3 so recently that an open needs no further check.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
-pub struct Fetched {
+pub struct OpenWithLeaseReply {
     /// The lease under which the client may cache the whole reply. The open leases in the reply
     /// have the same number.
-    pub lease: Lease,
+    pub cache_lease: CacheLease,
     /// The file of the query.
-    pub file: LeasedFile,
+    pub opened_file: FileWithOpenLease,
     /// Prefetched files, which the client may open next without a request.
-    pub prefetch: Vec<LeasedFile>,
-    /// Directories, each with all its entries; at most [`PAGE_ENTRIES_MAX`] entries in all.
-    pub listings: Vec<(InodeId, Vec<DirEntry>)>,
+    pub prefetched_files: Vec<FileWithOpenLease>,
+    /// Directories, each with all its entries; at most [`DIR_PAGE_ENTRIES_MAX`] entries in all.
+    pub prefetched_dirs: Vec<(InodeId, Vec<DirEntry>)>,
 }
 
 /// The capacity and usage of the file system, for statfs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct StatFs {
     /// Number of inodes in the metadata.
-    pub inodes: u64,
+    pub used_inode_count: u64,
     /// Bytes of all known files.
     pub used_bytes: u64,
     /// Bytes of the nodes' devices.
@@ -270,5 +270,5 @@ pub struct StatFs {
     pub dirty_bytes: u64,
     /// A counter that grows while uploads of large files make progress. `dirty_bytes` doesn't show
     /// that progress, because it falls only when an upload is complete.
-    pub upload_steps: u64,
+    pub upload_progress_count: u64,
 }

@@ -4,10 +4,10 @@
 //! can't be added without saying what it needs.
 
 use crate::admin::AdminCall;
-use crate::lock::{APPEND_LOCK_OWNER, LockMode, end};
-use crate::op::{Op, Source};
+use crate::lock::{APPEND_LOCK_OWNER, LockMode, new_append_lock_request};
+use crate::op::{NewFileContentSource, Op};
 use crate::query::Query;
-use crate::user_table::{Change, Right, UserTable, is_within};
+use crate::user_table::{AccessRight, UserTable, UserTableChange, is_path_within};
 use crate::{FsError, FsResult, xattr};
 use ebb_dataplane_protocol::token::{Caveat, Claims};
 use ebb_dataplane_protocol::{HandleId, InodeId, UserId, VolumeId};
@@ -24,44 +24,45 @@ pub struct AllowedVolume {
     /// The volume's path from the root directory, without a slash at either end.
     pub path: String,
     /// What the token may do in the volume.
-    pub right: Right,
+    pub right: AccessRight,
 }
 
 /// What a token allows: its user's rights in the user table, restricted by the token's caveats.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Rights {
+pub struct TokenRights {
     /// The user's number.
     pub user: UserId,
     /// The version of the user table.
     pub user_table_version: u64,
     /// What the token may do in the whole file system. Only an admin's token has such a right.
-    pub right_everywhere: Option<Right>,
+    pub cluster_wide_right: Option<AccessRight>,
     /// What the token may do with its user's jobs.
-    pub jobs: Option<Right>,
+    pub own_jobs_right: Option<AccessRight>,
     /// The volumes that the token may use, in the order of their numbers.
     pub volumes: Vec<AllowedVolume>,
 }
 
 /// Returns the error for a write with a token that may only read the volume.
-pub fn read_only() -> FsError {
+pub fn read_only_token_error() -> FsError {
     FsError::Denied("the token may only read here".into())
 }
 
 impl UserTable {
     /// Computes the rights of a token whose secret the caller has verified. Doesn't check the
-    /// expiry: the caller checks [`Claims::until`].
-    pub fn rights(&self, claims: &Claims) -> FsResult<Rights> {
+    /// expiry: the caller checks [`Claims::expires_at_unix_s`].
+    pub fn rights(&self, claims: &Claims) -> FsResult<TokenRights> {
         // No user has epoch 0. That epoch marks a token that only opens the web page.
-        if claims.epoch == 0 {
+        if claims.revocation_epoch == 0 {
             let why = "this token opens only the web page: `ebb token create` makes one for files";
             return Err(FsError::Denied(why.into()));
         }
-        let user = self.user(&claims.user).ok().filter(|u| u.epoch == claims.epoch);
+        let user =
+            self.user_by_name(&claims.user).ok().filter(|u| u.epoch == claims.revocation_epoch);
         let Some(user) = user.filter(|user| !user.is_revoked) else {
             return Err(FsError::Denied("the token was revoked: ask for a new one".into()));
         };
         let is_read_only = claims.caveats.contains(&Caveat::ReadOnly);
-        let most = if is_read_only { Right::Read } else { Right::Write };
+        let most = if is_read_only { AccessRight::Read } else { AccessRight::Write };
         let lists = claims.caveats.iter().filter_map(|caveat| match caveat {
             Caveat::Volumes(paths) => Some(paths),
             Caveat::ReadOnly | Caveat::Until(_) => None,
@@ -70,10 +71,10 @@ impl UserTable {
         let is_listed = |path: &str| lists.iter().all(|list| list.iter().any(|p| p == path));
         let mut volumes = Vec::new();
         for volume in &self.volumes {
-            let right = user.is_admin.then_some(Right::Write).or(volume.right_of(user.id));
+            let right = user.is_admin.then_some(AccessRight::Write).or(volume.right_of(user.id));
             let (Some(right), path) = (right, &volume.path) else { continue };
             let mut listed = lists.iter().copied().flatten();
-            if let Some(inside) = listed.find(|p| *p != path && is_within(p, path)) {
+            if let Some(inside) = listed.find(|p| *p != path && is_path_within(p, path)) {
                 return Err(FsError::Denied(format!(
                     "the token names /{inside}, but tokens are for whole volumes, such as /{path}"
                 )));
@@ -87,57 +88,62 @@ impl UserTable {
             }
         }
         volumes.sort_unstable_by_key(|volume| volume.id);
-        Ok(Rights {
+        Ok(TokenRights {
             user: user.id,
             user_table_version: self.version,
-            right_everywhere: (user.is_admin && lists.is_empty()).then_some(most),
-            jobs: is_listed(JOBS_PATH).then_some(most),
+            cluster_wide_right: (user.is_admin && lists.is_empty()).then_some(most),
+            own_jobs_right: is_listed(JOBS_PATH).then_some(most),
             volumes,
         })
     }
 
     /// Whether a session's user has lost a right since the session was opened. The session must
     /// then end (R118).
-    pub fn has_lost_right_since(&self, opener: &Holder) -> bool {
-        self.user_of(opener.user).is_none_or(|user| opener.user_table_version < user.lost_at)
+    pub fn has_user_lost_rights_since(&self, session_token: &SessionTokenInfo) -> bool {
+        self.user_by_id(session_token.user)
+            .is_none_or(|user| session_token.user_table_version < user.lost_at)
     }
 
     /// Whether a token without an operator's rights may make this change. The owner of a volume may
     /// grant rights in it. The owner may not revoke a right, because that would end the other
     /// user's sessions (R118).
-    pub fn may_owner_make_change(&self, rights: &Rights, change: &Change) -> bool {
-        let Change::Share { path, user, right } = change else { return false };
-        let Ok(volume) = self.volume(path) else { return false };
-        let before = self.user(user).ok().and_then(|user| volume.right_of(user.id));
-        let may_write = rights.right_in(volume.id) == Some(Right::Write);
+    pub fn is_allowed_for_volume_owner(
+        &self,
+        rights: &TokenRights,
+        change: &UserTableChange,
+    ) -> bool {
+        let UserTableChange::Share { path, user, right } = change else { return false };
+        let Ok(volume) = self.volume_by_path(path) else { return false };
+        let before = self.user_by_name(user).ok().and_then(|user| volume.right_of(user.id));
+        let may_write = rights.right_in(volume.id) == Some(AccessRight::Write);
         volume.owner == rights.user && may_write && *right >= before
     }
 }
 
-impl Rights {
+impl TokenRights {
     /// Whether the token may do all that a client with the cluster key may.
     pub fn is_operator(&self) -> bool {
-        self.right_everywhere == Some(Right::Write)
+        self.cluster_wide_right == Some(AccessRight::Write)
     }
 
     /// What the token may do with an inode of this volume ([`Attr::volume`](crate::Attr::volume)).
-    pub fn right_in(&self, volume: VolumeId) -> Option<Right> {
-        let own = match volume.job_owner() {
-            Some(owner) => self.jobs.filter(|_| owner == self.user),
+    pub fn right_in(&self, volume: VolumeId) -> Option<AccessRight> {
+        let own = match volume.owner_if_job_volume() {
+            Some(owner) => self.own_jobs_right.filter(|_| owner == self.user),
             None => {
                 let at = self.volumes.binary_search_by_key(&volume, |allowed| allowed.id);
                 at.ok().map(|at| self.volumes[at].right)
             }
         };
-        own.max(self.right_everywhere)
+        own.max(self.cluster_wide_right)
     }
 
     /// Checks that the token has the `wanted` right in this volume. If the token may not even read
     /// the volume, the error is `Stale`, the same as for an inode that doesn't exist.
-    pub fn check(&self, volume: VolumeId, wanted: Right) -> FsResult<()> {
+    pub fn check(&self, volume: VolumeId, wanted: AccessRight) -> FsResult<()> {
         match self.right_in(volume) {
             None => Err(FsError::Stale),
-            Some(right) if right < wanted => Err(read_only()),
+            Some(right) if right < wanted => Err(read_only_token_error()),
             Some(_) => Ok(()),
         }
     }
@@ -145,13 +151,13 @@ impl Rights {
     /// Finds the volume that contains `path`, among those that the token may use. Paths have no
     /// slash at either end.
     pub fn volume_at(&self, path: &str) -> Option<&AllowedVolume> {
-        self.volumes.iter().find(|volume| is_within(path, &volume.path))
+        self.volumes.iter().find(|volume| is_path_within(path, &volume.path))
     }
 
     /// Returns the sorted names in `dir` that lead down to the token's volumes. `dir` is a
     /// directory outside of all volumes.
-    pub fn names_in(&self, dir: &str) -> Vec<&str> {
-        let below = self.volumes.iter().filter(|v| v.path != dir && is_within(&v.path, dir));
+    pub fn visible_names_in_dir(&self, dir: &str) -> Vec<&str> {
+        let below = self.volumes.iter().filter(|v| v.path != dir && is_path_within(&v.path, dir));
         let rests = below.map(|volume| volume.path[dir.len()..].trim_start_matches('/'));
         let mut names: Vec<&str> = rests.filter_map(|rest| rest.split('/').next()).collect();
         names.sort_unstable();
@@ -162,13 +168,13 @@ impl Rights {
 
 /// The token with which a session was opened.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Holder {
+pub struct SessionTokenInfo {
     /// The token's user.
     pub user: UserId,
-    /// A hash that identifies the token across renewals ([`Claims::principal`]).
-    pub principal: u128,
-    /// When the token expires, in seconds since 1970 ([`Claims::until`]).
-    pub until: u64,
+    /// A hash that identifies the token across renewals ([`Claims::token_identity_hash`]).
+    pub token_identity_hash: u128,
+    /// When the token expires, in seconds since 1970 ([`Claims::expires_at_unix_s`]).
+    pub expires_at_unix_s: u64,
     /// The version of the user table that allowed the session.
     pub user_table_version: u64,
 }
@@ -177,9 +183,9 @@ pub struct Holder {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RequiredRight {
     /// A right in an inode's volume.
-    Inode(InodeId, Right),
+    Inode(InodeId, AccessRight),
     /// A right in the volume of the file that one of the session's handles has open.
-    Handle(HandleId, Right),
+    Handle(HandleId, AccessRight),
     /// The right to hold or end the job with this number.
     Job(u64),
     /// The right to begin a job.
@@ -192,8 +198,8 @@ impl Op {
     /// Returns the permissions that a token needs for this operation. The first inode in the list
     /// selects the metadata shard.
     pub fn required_rights(&self) -> Vec<RequiredRight> {
-        let write = |inode: &InodeId| RequiredRight::Inode(*inode, Right::Write);
-        let right = |writes| if writes { Right::Write } else { Right::Read };
+        let write = |inode: &InodeId| RequiredRight::Inode(*inode, AccessRight::Write);
+        let right = |writes| if writes { AccessRight::Write } else { AccessRight::Read };
         match self {
             Self::Create { parent, .. }
             | Self::Mkdir { parent, .. }
@@ -209,14 +215,16 @@ impl Op {
             Self::Batch(_) => Vec::new(),
             Self::Rename { parent, new_parent, .. } => vec![write(new_parent), write(parent)],
             Self::Link { inode, parent, .. } => vec![write(parent), write(inode)],
-            Self::Publish(p) => match &p.source {
-                Source::InlineData(_) => vec![write(&p.parent)],
+            Self::Publish(p) => match &p.content_source {
+                NewFileContentSource::InlineData(_) => vec![write(&p.parent_dir)],
                 // Only a gateway may set an etag and headers. Otherwise a user could forge an MD5
                 // or a checksum.
-                Source::Reserved { object: Some(_), .. } => {
-                    vec![write(&p.parent), RequiredRight::Operator("the PUT of a gateway")]
+                NewFileContentSource::Reserved { object: Some(_), .. } => {
+                    vec![write(&p.parent_dir), RequiredRight::Operator("the PUT of a gateway")]
                 }
-                Source::Reserved { commit, .. } => vec![write(&p.parent), write(&commit.inode)],
+                NewFileContentSource::Reserved { commit, .. } => {
+                    vec![write(&p.parent_dir), write(&commit.inode)]
+                }
             },
             Self::Open { inode, open } => {
                 vec![RequiredRight::Inode(*inode, right(open.write || open.truncate))]
@@ -225,13 +233,13 @@ impl Op {
                 vec![RequiredRight::Handle(*handle, right(*write))]
             }
             Self::Append { inode, handle } => {
-                let handle = handle.map(|handle| RequiredRight::Handle(handle, Right::Write));
+                let handle = handle.map(|handle| RequiredRight::Handle(handle, AccessRight::Write));
                 handle.into_iter().chain([write(inode)]).collect()
             }
             Self::Commit(commit) => {
                 vec![write(&commit.inode)]
             }
-            Self::SetXattr { inode, name, .. } if xattr::is_for_operators(name) => {
+            Self::SetXattr { inode, name, .. } if xattr::is_operator_only_xattr(name) => {
                 vec![write(inode), RequiredRight::Operator("this attribute")]
             }
             Self::SetAttr { inode, .. }
@@ -240,12 +248,13 @@ impl Op {
             // The append lock stops all other writers, so a token may take it only through
             // `Append`, which needs the right to write.
             Self::Lock { lock, .. }
-                if lock.owner == APPEND_LOCK_OWNER && *lock != end(LockMode::Unlock) =>
+                if lock.owner == APPEND_LOCK_OWNER
+                    && *lock != new_append_lock_request(LockMode::Unlock) =>
             {
                 vec![RequiredRight::Operator("this owner of a lock")]
             }
             Self::Lock { inode, .. } | Self::ReleaseLocks { inode, .. } => {
-                vec![RequiredRight::Inode(*inode, Right::Read)]
+                vec![RequiredRight::Inode(*inode, AccessRight::Read)]
             }
             Self::BeginJob { .. } => vec![RequiredRight::NewJob],
             Self::HoldJob { job, .. } | Self::EndJob { job } => vec![RequiredRight::Job(*job)],
@@ -265,7 +274,7 @@ impl Op {
     }
 
     /// Whether the operation's reply may contain a write grant.
-    pub fn grants_write(&self) -> bool {
+    pub fn may_return_write_grant(&self) -> bool {
         match self {
             Self::Create { open, .. } | Self::Open { open, .. } => open.write,
             Self::Regrant { write, .. } => *write,
@@ -292,7 +301,7 @@ impl Query {
             | Self::Xattrs(inode)
             | Self::IsWriteThrough(inode)
             | Self::BytesOnNodes(inode)
-            | Self::Fetch(inode, _) => Some(RequiredRight::Inode(*inode, Right::Read)),
+            | Self::Fetch(inode, _) => Some(RequiredRight::Inode(*inode, AccessRight::Read)),
             Self::Rights(Some(_)) => Some(RequiredRight::Operator("the rights of another token")),
             // These queries need no right: the leader limits the reply to what the token may see.
             Self::Resolve { .. } | Self::Jobs | Self::Rights(None) => None,
@@ -306,10 +315,10 @@ impl AdminCall {
     pub fn required_rights(&self) -> Option<RequiredRight> {
         match self {
             Self::Store { inode } | Self::Warm { inode } => {
-                Some(RequiredRight::Inode(*inode, Right::Read))
+                Some(RequiredRight::Inode(*inode, AccessRight::Read))
             }
             Self::Flush { inode, .. } | Self::Evict { inode } | Self::Clear { inode } => {
-                Some(RequiredRight::Inode(*inode, Right::Write))
+                Some(RequiredRight::Inode(*inode, AccessRight::Write))
             }
             // These calls need no right: the leader limits the reply to what the token may see.
             Self::Volumes | Self::Usage { .. } => None,

@@ -8,15 +8,15 @@
 //! Callers needn't know how many shards there are: a server that isn't responsible replies
 //! [`FsError::Elsewhere`], which names the shard and their number.
 
-use crate::admin::{AbandonReport, UnstoredChanges, VoterStatus};
-use crate::attr::{Attr, Time};
-use crate::command::Prepare;
+use crate::admin::{NodeAbandonReport, VoterStatus, WriteBackProblems};
+use crate::attr::{Attr, UnixNanos};
+use crate::command::PrepareCrossShardRename;
 use crate::job::{JobTotals, RESERVED_DIR_NAME};
-use crate::lease::Lease;
-use crate::op::{Name, Op};
+use crate::lease::CacheLease;
+use crate::op::{EntryName, Op};
 use crate::placement::splitmix64;
 use crate::query::{DirEntry, Query};
-use crate::rights::Holder;
+use crate::rights::SessionTokenInfo;
 use crate::user_table::{UserTable, VolumeUsageInShard};
 use crate::{FsError, FsResult, Request, Response};
 use ebb_dataplane_protocol::{
@@ -34,38 +34,38 @@ pub const HANDLE_SHARD_SHIFT: u32 = 56;
 
 /// A metadata shard's number, and how many shards there are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Shard {
+pub struct ShardIdentity {
     /// This metadata shard's number, below `count`.
-    pub own: u8,
+    pub index: u8,
     /// Number of metadata shards.
-    pub count: u8,
+    pub shard_count: u8,
 }
 
-impl Shard {
+impl ShardIdentity {
     /// The metadata shard of a cluster that has only one.
-    pub const ONLY: Self = Self { own: 0, count: 1 };
+    pub const SINGLE_SHARD: Self = Self { index: 0, shard_count: 1 };
 
     /// Whether there are other metadata shards.
-    pub const fn has_others(self) -> bool {
-        self.count > 1
+    pub const fn has_other_shards(self) -> bool {
+        self.shard_count > 1
     }
     /// Whether this is metadata shard 0, from which the other shards copy the cluster map and the
     /// user table.
-    pub const fn is_first(self) -> bool {
-        self.own == 0
+    pub const fn is_first_shard(self) -> bool {
+        self.index == 0
     }
     /// Whether this metadata shard knows only some of the inode's entries. That is true only of the
     /// root directory, and only if there are several shards.
-    pub const fn has_only_part_of(self, inode: InodeId) -> bool {
-        self.has_others() && inode.0 == InodeId::ROOT.0
+    pub const fn is_dir_split_across_shards(self, inode: InodeId) -> bool {
+        self.has_other_shards() && inode.0 == InodeId::ROOT.0
     }
     /// Returns the numbers of all other metadata shards.
-    pub fn others(self) -> impl Iterator<Item = u8> {
-        (0..self.count).filter(move |s| *s != self.own)
+    pub fn other_shard_indexes(self) -> impl Iterator<Item = u8> {
+        (0..self.shard_count).filter(move |s| *s != self.index)
     }
     /// The error that names the responsible metadata shard.
-    pub const fn elsewhere(self, shard: u8) -> FsError {
-        FsError::Elsewhere { shard, count: self.count }
+    pub const fn redirect_error(self, shard: u8) -> FsError {
+        FsError::Elsewhere { shard, count: self.shard_count }
     }
 }
 
@@ -81,7 +81,7 @@ pub fn shard_of_root_name(name: &[u8], count: u8) -> u8 {
 
 /// The metadata shard in which an inode was made.
 pub const fn shard_of_inode(inode: InodeId, count: u8) -> u8 {
-    let shard = (inode.origin() & 0xff) as u8;
+    let shard = (inode.pool_and_shard() & 0xff) as u8;
     // In a cluster with one metadata shard these bits may hold any value, so a value out of range
     // means shard 0.
     if inode.0 == InodeId::ROOT.0 || shard >= count { 0 } else { shard }
@@ -94,7 +94,7 @@ pub const fn shard_of_handle(handle: HandleId, count: u8) -> u8 {
 }
 
 /// The only metadata shard that may change the object at a key of the bucket.
-pub fn shard_of_key(key: &str, count: u8) -> u8 {
+pub fn shard_of_s3_key(key: &str, count: u8) -> u8 {
     match key.strip_prefix(".ebb/") {
         Some(own) => {
             own.rsplit_once('.').and_then(|(_, shard)| shard.parse().ok()).unwrap_or_default()
@@ -105,16 +105,16 @@ pub fn shard_of_key(key: &str, count: u8) -> u8 {
 
 /// Returns the metadata shard that is responsible for a name in a directory. The result is outdated
 /// if the directory was renamed into another shard.
-pub fn shard_of_entry(dir: InodeId, name: &[u8], count: u8) -> u8 {
+pub fn shard_of_dir_entry(dir: InodeId, name: &[u8], count: u8) -> u8 {
     if dir == InodeId::ROOT { shard_of_root_name(name, count) } else { shard_of_inode(dir, count) }
 }
 
 /// The metadata shard that an operation is sent to first.
 pub fn shard_of_op(op: &Op, count: u8) -> u8 {
-    let t = op.touches();
+    let t = op.effects();
     // The added name comes first, because the metadata shard of the new name carries out a rename.
-    match (t.added_name.or(t.removed_name), t.handle, t.inode) {
-        (Some(place), ..) => shard_of_entry(place.dir, place.name, count),
+    match (t.added_name.or(t.removed_name), t.target_handle, t.target_inode) {
+        (Some(place), ..) => shard_of_dir_entry(place.dir, place.name, count),
         (None, Some(handle), _) => shard_of_handle(handle, count),
         (None, None, Some(inode)) => shard_of_inode(inode, count),
         (None, None, None) => match op {
@@ -127,16 +127,22 @@ pub fn shard_of_op(op: &Op, count: u8) -> u8 {
 
 /// Splits an operation on a list of handles into one operation per metadata shard. `None`: the
 /// operation has no list.
-pub fn split(op: &Op, count: u8) -> Option<Vec<Op>> {
-    fn parts<T: Copy>(all: &[T], shard: impl Fn(T) -> u8, op: fn(Vec<T>) -> Op) -> Vec<Op> {
+pub fn split_op_by_shard(op: &Op, count: u8) -> Option<Vec<Op>> {
+    fn group_into_ops_by_shard<T: Copy>(
+        all: &[T],
+        shard: impl Fn(T) -> u8,
+        op: fn(Vec<T>) -> Op,
+    ) -> Vec<Op> {
         let mut parts: BTreeMap<u8, Vec<T>> = BTreeMap::new();
         all.iter().for_each(|one| parts.entry(shard(*one)).or_default().push(*one));
         parts.into_values().map(op).collect()
     }
     match op {
-        Op::Release { handles } => {
-            Some(parts(handles, |h| shard_of_handle(h, count), |handles| Op::Release { handles }))
-        }
+        Op::Release { handles } => Some(group_into_ops_by_shard(
+            handles,
+            |h| shard_of_handle(h, count),
+            |handles| Op::Release { handles },
+        )),
         // No wildcard: a new operation with a list must not go to the metadata shard of its first
         // item.
         Op::Create { .. } | Op::Mkdir { .. } | Op::Mknod { .. } => None,
@@ -160,7 +166,7 @@ pub fn shard_of_request(request: &Request, count: u8) -> u8 {
         Request::Mutate { op, .. } => shard_of_op(op, count),
         Request::Query { query, .. } => match query {
             Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } => {
-                shard_of_entry(*parent, name, count)
+                shard_of_dir_entry(*parent, name, count)
             }
             Query::Resolve { path } => {
                 path.first().map_or(0, |name| shard_of_root_name(name, count))
@@ -188,7 +194,7 @@ pub fn shard_of_request(request: &Request, count: u8) -> u8 {
 
 /// If the response redirects to another metadata shard, returns that shard and the number of
 /// shards.
-pub const fn elsewhere(response: &Response) -> Option<(u8, u8)> {
+pub const fn redirect_shard_and_count(response: &Response) -> Option<(u8, u8)> {
     match response {
         Response::Op(Err(FsError::Elsewhere { shard, count }))
         | Response::Query(Err(FsError::Elsewhere { shard, count }))
@@ -199,11 +205,11 @@ pub const fn elsewhere(response: &Response) -> Option<(u8, u8)> {
 
 /// The client whose request moves a name to another shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Renamer {
+pub struct RenamingClient {
     /// Its session.
     pub session: SessionId,
     /// The epoch that its cache had in the old shard when it sent the request; 0: none.
-    pub epoch: u64,
+    pub cache_epoch: u64,
 }
 
 /// Requests of metadata servers to other metadata shards; role `Meta` only.
@@ -269,7 +275,7 @@ pub enum ShardCall {
         /// The data node.
         node: NodeId,
         /// The metadata shard's count of applied commands when the node's lease ended.
-        applied_count_at_lease_end: u64,
+        command_sequence_at_lease_end: u64,
         /// The version of the cluster map that shows which placement groups only this node has. The
         /// call waits until the metadata shard has this version.
         map: MapVersion,
@@ -284,15 +290,15 @@ pub enum ShardCall {
     Drain,
     /// Prepares a rename to another metadata shard: the first phase of a two-phase commit. Reply
     /// `Payload`.
-    Prepare(Prepare, Renamer),
+    Prepare(PrepareCrossShardRename, RenamingClient),
     /// Ends a prepared transaction: committed (`true`) or aborted. The client is named if its
     /// request has just committed the transaction. Reply `Done`.
-    Finish(u128, bool, Option<Renamer>),
+    Finish(u128, bool, Option<RenamingClient>),
     /// Asks whether the metadata shard has committed a rename transaction. If not, the shard will
     /// never commit it. Reply `Decided`.
     Decide(u128),
     /// Delivers messages from the outbox of the metadata shard with this number. Reply `Done`.
-    Messages(u8, Vec<OutboxMessage>),
+    Messages(u8, Vec<ShardMessage>),
     /// Recalls the open leases on files that have left this metadata shard and were unlinked since
     /// (R95). Reply `Inodes`: the files on which a session may still have an open lease.
     RecallOpenLeases(Vec<InodeId>),
@@ -302,7 +308,7 @@ pub enum ShardCall {
     /// Reads a page of the root directory's entries that this metadata shard has. Reply `Names`.
     Names {
         /// The page starts after this name. An empty name gives the first page.
-        after: Name,
+        after: EntryName,
         /// Maximum number of names.
         limit: u32,
         /// Whether to fetch the attributes that S3's listing lacks.
@@ -313,18 +319,18 @@ pub enum ShardCall {
 /// A message to another metadata shard about an inode that was renamed into that shard. The sender
 /// repeats the message until the receiver has applied it (PROTOCOL R66).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct OutboxMessage {
+pub struct ShardMessage {
     /// The message's number, which rises with each message of the sending metadata shard.
-    pub number: u64,
+    pub message_sequence: u64,
     /// The receiving metadata shard.
-    pub to: u8,
+    pub destination_shard: u8,
     /// The event that the message reports.
-    pub fact: OutboxEvent,
+    pub event: ShardMessageEvent,
 }
 
-/// The event that an [`OutboxMessage`] reports to another metadata shard.
+/// The event that an [`ShardMessage`] reports to another metadata shard.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum OutboxEvent {
+pub enum ShardMessageEvent {
     /// The inode was deleted.
     Ended(InodeId),
     /// The sender no longer needs the inode's object at this key.
@@ -341,9 +347,9 @@ pub enum OutboxEvent {
     Closed(SessionId, HandleId),
 }
 
-impl OutboxEvent {
+impl ShardMessageEvent {
     /// Returns the S3 key whose object the sender no longer needs, if the message is `Released`.
-    pub fn released_key(&self) -> Option<&str> {
+    pub fn unneeded_s3_key(&self) -> Option<&str> {
         match self {
             Self::Released { key, .. } => Some(key),
             Self::Ended(_) | Self::Closed(..) => None,
@@ -353,55 +359,55 @@ impl OutboxEvent {
 
 /// The state that the other metadata shards copy from the first.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
-pub struct FirstShardState {
+pub struct ClusterWideState {
     /// The cluster map, if it is newer than the caller's.
     pub map: Option<ClusterMap>,
     /// The user table, if it is newer than the caller's.
     pub user_table: Option<UserTable>,
     /// Incarnation of the cluster.
-    pub incarnation: Incarnation,
+    pub cluster_incarnation: Incarnation,
     /// Whether this cluster may change the bucket.
     pub owns_bucket: bool,
     /// Whether a node is nearly full of dirty data.
-    pub is_dirty_space_short: bool,
+    pub has_space_pressure: bool,
     /// Whether new files of latency-sensitive jobs should go to devices.
-    pub is_memory_short: bool,
+    pub is_memory_node_space_low: bool,
     /// The wanted number of data nodes, and the last wanted number that was above zero.
-    pub nodes: (u32, u32),
+    pub desired_and_last_nonzero_nodes: (u32, u32),
 }
 
 /// Statistics of a metadata shard: its data and its pending work.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct ShardCounts {
+pub struct ShardStats {
     /// Known inodes, the metadata shard's own root included.
-    pub inodes: u64,
+    pub inode_count: u64,
     /// Total size of the metadata shard's files, in bytes.
     pub used_bytes: u64,
     /// Inodes that S3 does not hold yet.
-    pub dirty_inodes: u64,
+    pub dirty_inode_count: u64,
     /// When the oldest dirty inode became dirty.
-    pub dirty_oldest: Option<Time>,
+    pub oldest_dirtied_at: Option<UnixNanos>,
     /// Number of S3 keys with a pending delete or lookup.
-    pub pending_keys: u64,
+    pub pending_s3_key_op_count: u64,
     /// Files whose data was lost with an abandoned node.
-    pub lost_files: u64,
+    pub lost_file_count: u64,
     /// Number of renames from other metadata shards into this shard.
-    pub renames: u64,
+    pub incoming_cross_shard_rename_count: u64,
     /// The counters of the metadata shard's leader, by name.
     pub counters: Vec<(String, u64)>,
     /// The voter id and the process id of the metadata shard's leader.
-    pub leader: (u64, u32),
+    pub leader_id_and_pid: (u64, u32),
     /// Counters of the S3 requests of the leader's process, for all metadata shards in that
     /// process.
     pub s3_requests: ebb_dataplane_protocol::stats::S3Requests,
     /// Recent duration of a sync of the leader's log, in ms.
-    pub recent_sync_ms: u64,
+    pub recent_sync_latency_ms: u64,
     /// Totals over the metadata shard's jobs.
     pub jobs: JobTotals,
     /// A flush of this metadata shard needs data nodes, and there are none.
-    pub wake_wanted: bool,
+    pub needs_data_nodes: bool,
     /// The metadata shard's changes that are overdue for S3, and its conflicts with other writers.
-    pub unstored: UnstoredChanges,
+    pub write_back_problems: WriteBackProblems,
     /// The metadata shard's warnings for operators.
     pub warnings: Vec<String>,
 }
@@ -414,9 +420,9 @@ pub enum ShardReply {
     /// A number, whose meaning the call's documentation gives.
     Number(u64),
     /// The state of the first shard.
-    FirstShardState(Box<FirstShardState>),
+    FirstShardState(Box<ClusterWideState>),
     /// A session's client, label and token; `None`: the session has ended.
-    Session(Option<(u128, String, Option<Holder>)>),
+    Session(Option<(u128, String, Option<SessionTokenInfo>)>),
     /// A part of the bill.
     Hours(crate::bill::BillLinesByHour),
     /// The usage of each volume in the metadata shard.
@@ -433,17 +439,17 @@ pub enum ShardReply {
     /// the metadata shard knows the inode at all.
     Dirty(Vec<(bool, bool)>),
     /// What was lost by giving up a data node, or what would be lost.
-    Abandoned(AbandonReport),
+    Abandoned(NodeAbandonReport),
     /// The metadata shard's statistics.
-    Counts(ShardCounts),
+    Counts(ShardStats),
     /// The encoded records of all inodes that a prepared rename moves to the other metadata shard.
-    /// Also those of its inodes on which the [`Renamer`] has a grace period in the old shard
+    /// Also those of its inodes on which the [`RenamingClient`] has a grace period in the old shard
     /// (R171).
     Payload(Vec<u8>, Vec<InodeId>),
     /// Whether the transaction was committed.
     Decided(bool),
     /// The root directory's attributes.
-    Root(Attr, Option<Lease>),
+    Root(Attr, Option<CacheLease>),
     /// A page of the root directory's names.
     Names {
         /// The entries, in name order.
@@ -454,7 +460,7 @@ pub enum ShardReply {
 }
 
 /// Returns the error for a reply of the wrong kind, which means a bug or a peer of another version.
-pub fn unexpected<T>(reply: &ShardReply) -> FsResult<T> {
+pub fn unexpected_shard_reply_error<T>(reply: &ShardReply) -> FsResult<T> {
     Err(FsError::Io(format!("a metadata shard sent a reply of another kind: {reply:?}")))
 }
 
@@ -492,10 +498,10 @@ mod tests {
         for name in ["a", "b", "data", "x y"] {
             let shard = shard_of_root_name(name.as_bytes(), 5);
             for key in [name.to_owned(), format!("{name}/"), format!("{name}/deep/er")] {
-                assert_eq!(shard_of_key(&key, 5), shard);
+                assert_eq!(shard_of_s3_key(&key, 5), shard);
             }
         }
-        assert_eq!(shard_of_key(".ebb/tmp/00000000000000ff", 5), 0);
-        assert_eq!(shard_of_key(".ebb/tmp/00000000000000ff.3", 5), 3);
+        assert_eq!(shard_of_s3_key(".ebb/tmp/00000000000000ff", 5), 0);
+        assert_eq!(shard_of_s3_key(".ebb/tmp/00000000000000ff.3", 5), 3);
     }
 }

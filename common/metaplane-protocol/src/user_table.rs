@@ -7,7 +7,7 @@
 use crate::job::RESERVED_DIR_NAME;
 use crate::{FsError, FsResult};
 use ebb_dataplane_protocol::codec;
-use ebb_dataplane_protocol::token::{USER_BYTES_MAX, is_user_name, is_volume_path};
+use ebb_dataplane_protocol::token::{USER_NAME_BYTES_MAX, is_user_name, is_volume_path};
 use ebb_dataplane_protocol::{UserId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 /// fit.
 pub const USER_TABLE_BYTES_MAX: usize = 512 << 10;
 /// Maximum length of a volume's path, in bytes. It leaves half of an S3 key for the names below.
-const PATH_BYTES_MAX: usize = 512;
+const VOLUME_PATH_BYTES_MAX: usize = 512;
 
 /// Limits of a volume; `u64::MAX`: none.
 #[derive(
@@ -31,14 +31,14 @@ const PATH_BYTES_MAX: usize = 512;
     serde::Serialize,
     serde::Deserialize,
 )]
-pub struct Limits {
+pub struct QuotaLimits {
     /// Maximum total size of the files, in bytes.
     pub bytes: u64,
     /// Maximum number of directory entries.
     pub names: u64,
 }
 
-impl Default for Limits {
+impl Default for QuotaLimits {
     fn default() -> Self {
         Self { bytes: u64::MAX, names: u64::MAX }
     }
@@ -60,7 +60,7 @@ impl Default for Limits {
     serde::Deserialize,
 )]
 #[serde(rename_all = "lowercase")]
-pub enum Right {
+pub enum AccessRight {
     /// The user may list, read and lock files.
     Read,
     /// The user may also change every file, whatever the file's owner and mode are.
@@ -79,7 +79,7 @@ pub enum Right {
     serde::Serialize,
     serde::Deserialize,
 )]
-pub struct Login {
+pub struct OidcIdentity {
     /// The `iss` claim in the provider's tokens.
     pub issuer: String,
     /// The `sub` claim in the provider's tokens, which identifies the user.
@@ -115,9 +115,9 @@ pub struct User {
     /// Whether the user is revoked, and so gets no token.
     pub is_revoked: bool,
     /// The OpenID Connect identities that can log in as this user.
-    pub logins: Vec<Login>,
+    pub logins: Vec<OidcIdentity>,
     /// The quota for all of the user's jobs together.
-    pub job_limits: Limits,
+    pub job_limits: QuotaLimits,
 }
 
 /// A directory with its own rights and quota.
@@ -141,23 +141,23 @@ pub struct Volume {
     /// the volume.
     pub owner: UserId,
     /// The rights of other users.
-    pub shares: Vec<(UserId, Right)>,
+    pub shares: Vec<(UserId, AccessRight)>,
     /// The volume's quota.
-    pub limits: Limits,
+    pub limits: QuotaLimits,
 }
 
 impl Volume {
     /// Returns a user's right in the volume as its owner or through a share. Ignores whether the
     /// user is an admin.
-    pub fn right_of(&self, user: UserId) -> Option<Right> {
+    pub fn right_of(&self, user: UserId) -> Option<AccessRight> {
         let shared = || self.shares.iter().find(|(id, _)| *id == user).map(|(_, right)| *right);
-        (self.owner == user).then_some(Right::Write).or_else(shared)
+        (self.owner == user).then_some(AccessRight::Write).or_else(shared)
     }
 }
 
 /// Whether `path` is `dir`, or below it. Paths have no slash at either end; the root directory's is
 /// empty.
-pub fn is_within(path: &str, dir: &str) -> bool {
+pub fn is_path_within(path: &str, dir: &str) -> bool {
     let rest = path.strip_prefix(dir);
     dir.is_empty() || rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
 }
@@ -189,7 +189,7 @@ pub struct UserTable {
 
 /// A change of the user table. Each change is safe to repeat.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub enum Change {
+pub enum UserTableChange {
     /// Adds a user, or changes one. A revoked user may get tokens again.
     AddUser {
         /// The user's name.
@@ -197,10 +197,10 @@ pub enum Change {
         /// Whether the user is an admin. `None` keeps the setting; a new user is then no admin.
         is_admin: Option<bool>,
         /// OpenID Connect identities to add to the user.
-        logins: Vec<Login>,
+        logins: Vec<OidcIdentity>,
         /// The quota for all of the user's jobs. `None` keeps the quota; a new user then has no
         /// limits.
-        job_limits: Option<Limits>,
+        job_limits: Option<QuotaLimits>,
     },
     /// Ends all tokens, logins and sessions of the user with this name. The user's files stay.
     Revoke(String),
@@ -211,7 +211,7 @@ pub enum Change {
         /// The owner's name.
         owner: Option<String>,
         /// The volume's quota.
-        limits: Limits,
+        limits: QuotaLimits,
     },
     /// Makes the volume of this path an ordinary directory. Its files stay.
     RemoveVolume(String),
@@ -225,7 +225,7 @@ pub enum Change {
         /// The user's name.
         user: String,
         /// The user's new right. `None` takes all access away.
-        right: Option<Right>,
+        right: Option<AccessRight>,
     },
     /// Sets the quota of a volume. A limit that is `None` stays unchanged.
     Limit {
@@ -238,19 +238,19 @@ pub enum Change {
     },
 }
 
-fn invalid<T>(why: String) -> FsResult<T> {
+fn invalid_argument_error<T>(why: String) -> FsResult<T> {
     Err(FsError::Invalid(why))
 }
 
 impl UserTable {
     /// Finds the user with this name.
-    pub fn user(&self, name: &str) -> FsResult<&User> {
+    pub fn user_by_name(&self, name: &str) -> FsResult<&User> {
         let found = self.users.iter().find(|user| user.name == name);
         found.ok_or_else(|| FsError::Invalid(format!("no user {name:?}: `ebb user add` adds one")))
     }
 
     /// Finds the user with this id.
-    pub fn user_of(&self, id: UserId) -> Option<&User> {
+    pub fn user_by_id(&self, id: UserId) -> Option<&User> {
         self.users.get((id.0 as usize).checked_sub(1)?)
     }
 
@@ -262,13 +262,13 @@ impl UserTable {
     }
 
     /// Finds the volume with exactly this path.
-    pub fn volume(&self, path: &str) -> FsResult<&Volume> {
+    pub fn volume_by_path(&self, path: &str) -> FsResult<&Volume> {
         Ok(&self.volumes[self.volume_index(path)?])
     }
 
     /// Returns a copy of the user table with `change` applied at time `now_ms`. The version stays
     /// the same if the change has no effect.
-    pub fn with_change(&self, change: &Change, now_ms: u64) -> FsResult<Self> {
+    pub fn with_change(&self, change: &UserTableChange, now_ms: u64) -> FsResult<Self> {
         let mut next = self.clone();
         let version = now_ms.max(self.version.saturating_add(1));
         next.apply(change, version)?;
@@ -279,25 +279,27 @@ impl UserTable {
         let bytes = |user_table: &Self| codec::encode(user_table).len();
         if bytes(&next) > USER_TABLE_BYTES_MAX.max(bytes(self)) {
             let most = USER_TABLE_BYTES_MAX >> 10;
-            return invalid(format!("users, volumes and shares take {most} KiB already"));
+            return invalid_argument_error(format!(
+                "users, volumes and shares take {most} KiB already"
+            ));
         }
         for user in &mut next.users {
-            let was_admin = self.user_of(user.id).is_some_and(|before| before.is_admin);
+            let was_admin = self.user_by_id(user.id).is_some_and(|before| before.is_admin);
             let after = |v: &Volume| next.volumes.iter().find(|n| n.id == v.id)?.right_of(user.id);
             let loses = |v: &Volume| v.right_of(user.id).is_some_and(|r| Some(r) > after(v));
-            let loses =
-                self.volumes.iter().any(loses) && !matches!(change, Change::DeleteVolume(_));
+            let loses = self.volumes.iter().any(loses)
+                && !matches!(change, UserTableChange::DeleteVolume(_));
             if was_admin && !user.is_admin || loses {
                 user.lost_at = version;
             }
         }
-        next.check().map(|()| next)
+        next.check_invariants().map(|()| next)
     }
 
-    fn apply(&mut self, change: &Change, version: u64) -> FsResult<()> {
+    fn apply(&mut self, change: &UserTableChange, version: u64) -> FsResult<()> {
         match change {
-            Change::AddUser { name, is_admin, logins, job_limits } => {
-                if self.user(name).is_err() {
+            UserTableChange::AddUser { name, is_admin, logins, job_limits } => {
+                if self.user_by_name(name).is_err() {
                     self.users.push(User {
                         id: UserId(self.users.len() as u32 + 1),
                         name: name.clone(),
@@ -306,31 +308,31 @@ impl UserTable {
                         is_admin: false,
                         is_revoked: false,
                         logins: Vec::new(),
-                        job_limits: Limits::default(),
+                        job_limits: QuotaLimits::default(),
                     });
                 }
-                let user = self.user_mut(name)?;
+                let user = self.user_by_name_mut(name)?;
                 user.is_revoked = false;
                 user.is_admin = is_admin.unwrap_or(user.is_admin);
                 user.job_limits = job_limits.unwrap_or(user.job_limits);
                 user.logins.retain(|login| !logins.contains(login));
                 user.logins.extend(logins.iter().cloned());
             }
-            Change::Revoke(name) => {
-                let user = self.user_mut(name)?;
+            UserTableChange::Revoke(name) => {
+                let user = self.user_by_name_mut(name)?;
                 if !user.is_revoked {
                     (user.epoch, user.lost_at) = (version, version);
                     (user.is_revoked, user.is_admin) = (true, false);
                     user.logins.clear();
                 }
             }
-            Change::CreateVolume { path, owner, limits } => {
-                let owner = owner.as_ref().map(|name| self.user(name)).transpose()?;
+            UserTableChange::CreateVolume { path, owner, limits } => {
+                let owner = owner.as_ref().map(|name| self.user_by_name(name)).transpose()?;
                 let owner = owner.map_or(UserId::OPERATOR, |user| user.id);
-                match self.volume(path) {
+                match self.volume_by_path(path) {
                     Ok(there) if (there.owner, there.limits) == (owner, *limits) => {}
                     Ok(_) => {
-                        return invalid(format!(
+                        return invalid_argument_error(format!(
                             "/{path} is a volume already, with another owner or quota"
                         ));
                     }
@@ -341,20 +343,22 @@ impl UserTable {
                     }
                 }
             }
-            Change::RemoveVolume(path) | Change::DeleteVolume(path) => {
+            UserTableChange::RemoveVolume(path) | UserTableChange::DeleteVolume(path) => {
                 self.volumes.remove(self.volume_index(path)?);
             }
-            Change::Share { path, user, right } => {
-                let (id, at) = (self.user(user)?.id, self.volume_index(path)?);
+            UserTableChange::Share { path, user, right } => {
+                let (id, at) = (self.user_by_name(user)?.id, self.volume_index(path)?);
                 let volume = &mut self.volumes[at];
                 if volume.owner == id {
-                    return invalid(format!("{user} owns /{path}, and so may always write there"));
+                    return invalid_argument_error(format!(
+                        "{user} owns /{path}, and so may always write there"
+                    ));
                 }
                 volume.shares.retain(|(other, _)| *other != id);
                 volume.shares.extend(right.map(|right| (id, right)));
                 volume.shares.sort_unstable();
             }
-            Change::Limit { path, bytes, names } => {
+            UserTableChange::Limit { path, bytes, names } => {
                 let at = self.volume_index(path)?;
                 let limits = &mut self.volumes[at].limits;
                 limits.bytes = bytes.unwrap_or(limits.bytes);
@@ -364,46 +368,56 @@ impl UserTable {
         Ok(())
     }
 
-    fn user_mut(&mut self, name: &str) -> FsResult<&mut User> {
-        let at = self.user(name)?.id.0 as usize - 1;
+    fn user_by_name_mut(&mut self, name: &str) -> FsResult<&mut User> {
+        let at = self.user_by_name(name)?.id.0 as usize - 1;
         Ok(&mut self.users[at])
     }
 
     /// Checks the invariants that the other methods rely on. A table that was read from the bucket
     /// needs this check.
-    pub fn check(&self) -> FsResult<()> {
+    pub fn check_invariants(&self) -> FsResult<()> {
         let (mut names, mut logins) = (BTreeSet::new(), BTreeSet::new());
         for (at, user) in self.users.iter().enumerate() {
             if !is_user_name(&user.name) {
-                return invalid(format!(
-                    "a user's name has 1 to {USER_BYTES_MAX} letters, digits, '.', '_', '-' and '@'"
+                return invalid_argument_error(format!(
+                    "a user's name has 1 to {USER_NAME_BYTES_MAX} letters, digits, '.', '_', '-' and '@'"
                 ));
             }
             if user.id.0 as usize != at + 1 || !names.insert(&user.name) {
-                return invalid(format!("user {} has a wrong number, or exists twice", user.name));
+                return invalid_argument_error(format!(
+                    "user {} has a wrong number, or exists twice",
+                    user.name
+                ));
             }
-            for Login { issuer, subject } in &user.logins {
+            for OidcIdentity { issuer, subject } in &user.logins {
                 if !logins.insert((issuer, subject)) {
-                    return invalid(format!("{subject} of {issuer} is the login of another user"));
+                    return invalid_argument_error(format!(
+                        "{subject} of {issuer} is the login of another user"
+                    ));
                 }
             }
         }
         let (mut ids, mut prefixes) = (BTreeSet::new(), BTreeSet::new());
         for Volume { id, path, .. } in &self.volumes {
             let is_reserved = path.split('/').next().map(str::as_bytes) == Some(RESERVED_DIR_NAME);
-            if !is_volume_path(path) || is_reserved || path.len() > PATH_BYTES_MAX {
-                return invalid(format!(
+            if !is_volume_path(path) || is_reserved || path.len() > VOLUME_PATH_BYTES_MAX {
+                return invalid_argument_error(format!(
                     "{path:?} can't be a volume: that is a directory below the root and outside of \
-                     /.ebb, with a path of at most {PATH_BYTES_MAX} bytes"
+                     /.ebb, with a path of at most {VOLUME_PATH_BYTES_MAX} bytes"
                 ));
             }
-            let is_given = (1..=self.last_volume.0).contains(&id.0) && id.job_owner().is_none();
+            let is_given =
+                (1..=self.last_volume.0).contains(&id.0) && id.owner_if_job_volume().is_none();
             if !is_given || !ids.insert(id) || !prefixes.insert(format!("{path}/")) {
-                return invalid(format!("/{path} has a wrong number, or is a volume twice"));
+                return invalid_argument_error(format!(
+                    "/{path} has a wrong number, or is a volume twice"
+                ));
             }
         }
         match prefixes.iter().zip(prefixes.iter().skip(1)).find(|(a, b)| b.starts_with(*a)) {
-            Some((a, b)) => invalid(format!("volumes don't nest: /{b} would be in /{a}")),
+            Some((a, b)) => {
+                invalid_argument_error(format!("volumes don't nest: /{b} would be in /{a}"))
+            }
             None => Ok(()),
         }
     }
@@ -418,9 +432,9 @@ pub struct VolumeStatus {
     pub owner: Option<String>,
     /// The other users with access, and their rights. A caller who is neither the owner nor an
     /// operator sees only their own share.
-    pub shares: Vec<(String, Right)>,
+    pub shares: Vec<(String, AccessRight)>,
     /// The volume's quota.
-    pub limits: Limits,
+    pub limits: QuotaLimits,
     /// Total size of the volume's files, in bytes.
     pub bytes: u64,
     /// Number of directory entries in the volume.
@@ -435,9 +449,9 @@ pub struct VolumeUsageInShard {
     /// The volume.
     pub id: VolumeId,
     /// Total size of the volume's files in this metadata shard, in bytes.
-    pub bytes: u64,
+    pub used_bytes: u64,
     /// Number of the volume's directory entries in this metadata shard.
-    pub names: u64,
+    pub dir_entry_count: u64,
     /// Whether `bytes` and `names` are final. If false, the volume's files are still being counted.
-    pub counted: bool,
+    pub is_usage_count_complete: bool,
 }

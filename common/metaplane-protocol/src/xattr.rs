@@ -9,7 +9,7 @@
 use crate::{FsError, FsResult};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
-use ebb_dataplane_protocol::Copies;
+use ebb_dataplane_protocol::ReplicationPolicy;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The attributes of a file: names and values, in the order of the names.
@@ -31,30 +31,32 @@ pub const REPLICAS_XATTR: &[u8] = b"user.ebb.replicas";
 
 /// Parses a value of [`REPLICAS_XATTR`]: one to five copies, and how many copies must be in sync.
 /// `None`: the value is invalid.
-pub fn copies_of_text(value: &[u8]) -> Option<Copies> {
+pub fn parse_replicas_xattr(value: &[u8]) -> Option<ReplicationPolicy> {
     let (replicas, least) = match value {
         [replicas] => (replicas, &b'1'),
         [replicas, b'/', least] => (replicas, least),
         _ => return None,
     };
     let digit = |d: &u8| char::from(*d).to_digit(10).map(|d| d as u8);
-    let copies = Copies { replicas: digit(replicas)?, min_in_sync: digit(least)? };
-    copies.pool().map(|_| copies)
+    let copies = ReplicationPolicy { replica_count: digit(replicas)?, min_in_sync: digit(least)? };
+    copies.pg_pool_index().map(|_| copies)
 }
 
 /// Formats a number of copies as a value of [`REPLICAS_XATTR`].
-pub fn copies_text(copies: Copies) -> String {
+pub fn format_replicas_xattr(copies: ReplicationPolicy) -> String {
     match copies {
-        Copies { replicas, min_in_sync: 1 } => replicas.to_string(),
-        Copies { replicas, min_in_sync } => format!("{replicas}/{min_in_sync}"),
+        ReplicationPolicy { replica_count, min_in_sync: 1 } => replica_count.to_string(),
+        ReplicationPolicy { replica_count: replicas, min_in_sync } => {
+            format!("{replicas}/{min_in_sync}")
+        }
     }
 }
 
 /// Returns the number of copies that a directory's attribute [`REPLICAS_XATTR`] sets for new files.
-pub fn copies_of(xattrs: &Xattrs) -> Option<Copies> {
+pub fn replicas_setting(xattrs: &Xattrs) -> Option<ReplicationPolicy> {
     let (_, value) = xattrs.iter().find(|(name, _)| name == REPLICAS_XATTR)?;
     // An earlier version allowed `5/5`, so a bucket may still have that value. It is read as `5/4`.
-    copies_of_text(if value == b"5/5" { b"5/4" } else { value })
+    parse_replicas_xattr(if value == b"5/5" { b"5/4" } else { value })
 }
 
 /// The attribute that set a quota in earlier versions. Setting it is refused now, so that no script
@@ -62,20 +64,22 @@ pub fn copies_of(xattrs: &Xattrs) -> Option<Copies> {
 const OBSOLETE_QUOTA_XATTR: &[u8] = b"trusted.ebb.quota";
 
 /// Whether a token needs an operator's rights to change this attribute (docs/change/PROTOCOL.md,
-/// R120). [`REPLICAS_XATTR`] and [`OUTSIDE_CHANGES_XATTR`] need them because they consume shared
+/// R120). [`REPLICAS_XATTR`] and [`S3_REVALIDATION_INTERVAL_XATTR`] need them because they consume shared
 /// resources: space on nodes, and requests to S3.
-pub fn is_for_operators(name: &[u8]) -> bool {
-    name.starts_with(b"trusted.") || name == REPLICAS_XATTR || name == OUTSIDE_CHANGES_XATTR
+pub fn is_operator_only_xattr(name: &[u8]) -> bool {
+    name.starts_with(b"trusted.")
+        || name == REPLICAS_XATTR
+        || name == S3_REVALIDATION_INTERVAL_XATTR
 }
 
 /// The directory attribute that limits how long clients may see the old state of an object that
 /// another program changed in the bucket. Values: a duration such as `30s`, `open` (each open asks
 /// S3), or `never` (S3 isn't asked again).
-pub const OUTSIDE_CHANGES_XATTR: &[u8] = b"user.ebb.outside";
+pub const S3_REVALIDATION_INTERVAL_XATTR: &[u8] = b"user.ebb.outside";
 
-/// Parses a value of [`OUTSIDE_CHANGES_XATTR`] into milliseconds: 0 for `open`, `u64::MAX` for
+/// Parses a value of [`S3_REVALIDATION_INTERVAL_XATTR`] into milliseconds: 0 for `open`, `u64::MAX` for
 /// `never`. `None`: the value is invalid.
-pub fn outside_ms_of_text(value: &[u8]) -> Option<u64> {
+pub fn parse_revalidation_interval_ms(value: &[u8]) -> Option<u64> {
     match value {
         b"open" => Some(0),
         b"never" => Some(u64::MAX),
@@ -86,24 +90,24 @@ pub fn outside_ms_of_text(value: &[u8]) -> Option<u64> {
     }
 }
 
-/// Returns the value of [`OUTSIDE_CHANGES_XATTR`] in a directory's attributes, in milliseconds.
-pub fn outside_ms_of(xattrs: &Xattrs) -> Option<u64> {
-    let (_, value) = xattrs.iter().find(|(name, _)| name == OUTSIDE_CHANGES_XATTR)?;
-    outside_ms_of_text(value)
+/// Returns the value of [`S3_REVALIDATION_INTERVAL_XATTR`] in a directory's attributes, in milliseconds.
+pub fn revalidation_interval_setting_ms(xattrs: &Xattrs) -> Option<u64> {
+    let (_, value) = xattrs.iter().find(|(name, _)| name == S3_REVALIDATION_INTERVAL_XATTR)?;
+    parse_revalidation_interval_ms(value)
 }
 
 /// The directory attribute that says whether the size and time in S3's listing are enough for all
 /// files below the directory. If it is `true`, `stat` and an open for reading send no HEAD.
 pub const LISTING_IS_ENOUGH_XATTR: &[u8] = b"user.ebb.listing_is_enough";
 
-fn bool_of_text(value: &[u8]) -> Option<bool> {
+fn parse_bool_xattr(value: &[u8]) -> Option<bool> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
 /// The value of [`LISTING_IS_ENOUGH_XATTR`] that a directory's attributes set.
-pub fn listing_is_enough_of(xattrs: &Xattrs) -> Option<bool> {
+pub fn listing_is_enough_setting(xattrs: &Xattrs) -> Option<bool> {
     let (_, value) = xattrs.iter().find(|(name, _)| name == LISTING_IS_ENOUGH_XATTR)?;
-    bool_of_text(value)
+    parse_bool_xattr(value)
 }
 
 /// The directory attribute that selects write-through. With `through`, calls that change files
@@ -111,7 +115,7 @@ pub fn listing_is_enough_of(xattrs: &Xattrs) -> Option<bool> {
 /// restores write-back there.
 pub const DURABILITY_XATTR: &[u8] = b"user.ebb.durability";
 
-fn is_write_through_of_text(value: &[u8]) -> Option<bool> {
+fn parse_write_through_xattr(value: &[u8]) -> Option<bool> {
     match value {
         b"through" => Some(true),
         b"back" => Some(false),
@@ -121,9 +125,9 @@ fn is_write_through_of_text(value: &[u8]) -> Option<bool> {
 
 /// Whether a directory's attributes set [`DURABILITY_XATTR`] to `through`. `None`: they don't set
 /// it.
-pub fn is_write_through_of(xattrs: &Xattrs) -> Option<bool> {
+pub fn write_through_setting(xattrs: &Xattrs) -> Option<bool> {
     let (_, value) = xattrs.iter().find(|(name, _)| name == DURABILITY_XATTR)?;
-    is_write_through_of_text(value)
+    parse_write_through_xattr(value)
 }
 
 /// Condition for setting an attribute.
@@ -159,7 +163,7 @@ pub fn check_name(name: &[u8]) -> FsResult<()> {
 }
 
 /// Sets one attribute, or removes it (`value` is `None`). On an error nothing has changed.
-pub fn change(
+pub fn set_or_remove_xattr(
     xattrs: &mut Xattrs,
     name: &[u8],
     value: Option<&[u8]>,
@@ -167,7 +171,7 @@ pub fn change(
 ) -> FsResult<()> {
     check_name(name)?;
     let at = xattrs.binary_search_by(|(n, _)| n.as_slice().cmp(name));
-    if name == REPLICAS_XATTR && value.is_some_and(|v| copies_of_text(v).is_none()) {
+    if name == REPLICAS_XATTR && value.is_some_and(|v| parse_replicas_xattr(v).is_none()) {
         return Err(FsError::Invalid(
             "user.ebb.replicas is a number of copies, 1 to 5, or with the 1 to 4 that writes need: 3/2"
                 .into(),
@@ -176,15 +180,17 @@ pub fn change(
     if name == OBSOLETE_QUOTA_XATTR && value.is_some() {
         return Err(FsError::Invalid("a quota belongs to a volume: see `ebb volume`".into()));
     }
-    if name == OUTSIDE_CHANGES_XATTR && value.is_some_and(|v| outside_ms_of_text(v).is_none()) {
+    if name == S3_REVALIDATION_INTERVAL_XATTR
+        && value.is_some_and(|v| parse_revalidation_interval_ms(v).is_none())
+    {
         return Err(FsError::Invalid(
             "user.ebb.outside is how old outside changes may be: 30s, or open, or never".into(),
         ));
     }
-    if name == LISTING_IS_ENOUGH_XATTR && value.is_some_and(|v| bool_of_text(v).is_none()) {
+    if name == LISTING_IS_ENOUGH_XATTR && value.is_some_and(|v| parse_bool_xattr(v).is_none()) {
         return Err(FsError::Invalid("user.ebb.listing_is_enough is true or false".into()));
     }
-    if name == DURABILITY_XATTR && value.is_some_and(|v| is_write_through_of_text(v).is_none()) {
+    if name == DURABILITY_XATTR && value.is_some_and(|v| parse_write_through_xattr(v).is_none()) {
         return Err(FsError::Invalid("user.ebb.durability is through or back".into()));
     }
     let Some(value) = value else {
@@ -201,22 +207,22 @@ pub fn change(
         (Ok(at), _) => value.clone_into(&mut next[at].1),
         (Err(at), _) => next.insert(at, (name.to_vec(), value.to_vec())),
     }
-    if text_bytes(&next) > XATTRS_TEXT_BYTES_MAX {
+    if encoded_xattrs_len(&next) > XATTRS_TEXT_BYTES_MAX {
         return Err(FsError::NoSpace);
     }
     *xattrs = next;
     Ok(())
 }
 
-/// Returns the length in bytes of the text that [`text`] would produce.
-pub fn text_bytes(xattrs: &Xattrs) -> usize {
+/// Returns the length in bytes of the text that [`encode_xattrs`] would produce.
+pub fn encoded_xattrs_len(xattrs: &Xattrs) -> usize {
     let items: usize = xattrs.iter().map(|(name, value)| encoded_xattr_len(name, value) + 1).sum();
     items.saturating_sub(1)
 }
 
 /// Encodes a file's extended attributes in the text form that is stored in S3 metadata and dumps.
-pub fn text(xattrs: &Xattrs) -> String {
-    let mut text = String::with_capacity(text_bytes(xattrs));
+pub fn encode_xattrs(xattrs: &Xattrs) -> String {
+    let mut text = String::with_capacity(encoded_xattrs_len(xattrs));
     for (name, value) in xattrs {
         if !text.is_empty() {
             text.push(',');
@@ -235,7 +241,7 @@ pub fn text(xattrs: &Xattrs) -> String {
 
 /// Parses the text form of extended attributes. `None`: the text is invalid, or longer than
 /// [`XATTRS_TEXT_BYTES_MAX`].
-pub fn of_text(text: &str) -> Option<Xattrs> {
+pub fn decode_xattrs(text: &str) -> Option<Xattrs> {
     if text.len() > XATTRS_TEXT_BYTES_MAX {
         return None;
     }
@@ -331,7 +337,7 @@ mod tests {
     }
 
     fn set(xattrs: &mut Xattrs, name: &[u8], value: &[u8]) -> FsResult<()> {
-        change(xattrs, name, Some(value), XattrMode::Any)
+        set_or_remove_xattr(xattrs, name, Some(value), XattrMode::Any)
     }
 
     #[test]
@@ -344,7 +350,7 @@ mod tests {
                 let known = random.below(model.len() as u64 + 1) as usize;
                 let name = model.keys().nth(known).cloned().unwrap_or_else(|| random.name());
                 if random.below(4) == 0 {
-                    let gone = change(&mut xattrs, &name, None, XattrMode::Any);
+                    let gone = set_or_remove_xattr(&mut xattrs, &name, None, XattrMode::Any);
                     let was = model.remove(&name).ok_or(FsError::NoAttribute);
                     assert_eq!(gone, was.map(drop), "seed {seed}");
                 } else {
@@ -353,7 +359,7 @@ mod tests {
                     let value = random.bytes(most, binary);
                     let mut next = model.clone();
                     next.insert(name.clone(), value.clone());
-                    let fits = text(&next.clone().into_iter().collect()).len();
+                    let fits = encode_xattrs(&next.clone().into_iter().collect()).len();
                     if fits <= XATTRS_TEXT_BYTES_MAX {
                         set(&mut xattrs, &name, &value).expect("fits");
                         model = next;
@@ -363,10 +369,10 @@ mod tests {
                     }
                 }
                 assert_eq!(xattrs, model.clone().into_iter().collect::<Xattrs>(), "seed {seed}");
-                let text = text(&xattrs);
-                assert_eq!(text.len(), text_bytes(&xattrs), "seed {seed}: {text}");
+                let text = encode_xattrs(&xattrs);
+                assert_eq!(text.len(), encoded_xattrs_len(&xattrs), "seed {seed}: {text}");
                 assert!(text.bytes().all(|b| b.is_ascii_graphic()), "seed {seed}: {text}");
-                assert_eq!(of_text(&text), Some(xattrs.clone()), "seed {seed}: {text}");
+                assert_eq!(decode_xattrs(&text), Some(xattrs.clone()), "seed {seed}: {text}");
             }
         }
         assert!(refused > 100, "the limit was met");
@@ -384,7 +390,7 @@ mod tests {
                 let value = random.bytes(20, binary);
                 set(&mut xattrs, &name, &value).expect("fits");
             }
-            let mut bytes = text(&xattrs).into_bytes();
+            let mut bytes = encode_xattrs(&xattrs).into_bytes();
             for _ in 0..random.below(3) {
                 let at = random.below(bytes.len() as u64 + 1) as usize;
                 let byte = b"%,=:?A9z \xff"[random.below(10) as usize];
@@ -394,10 +400,10 @@ mod tests {
                     _ => bytes.truncate(at),
                 }
             }
-            let Some(found) = of_text(&String::from_utf8_lossy(&bytes)) else { continue };
+            let Some(found) = decode_xattrs(&String::from_utf8_lossy(&bytes)) else { continue };
             read += 1;
-            assert!(found.is_sorted() && text_bytes(&found) <= bytes.len(), "seed {seed}");
-            assert_eq!(of_text(&text(&found)), Some(found), "seed {seed}");
+            assert!(found.is_sorted() && encoded_xattrs_len(&found) <= bytes.len(), "seed {seed}");
+            assert_eq!(decode_xattrs(&encode_xattrs(&found)), Some(found), "seed {seed}");
         }
         assert!(read > 5_000, "{read}");
     }
@@ -411,7 +417,7 @@ mod tests {
         set(&mut xattrs, b"security.capability", &[0, 1, 2, 0xff]).expect("set");
         let expected =
             "security.capability:AAEC/w,user.a%3Db=xxxx%2Cy,user.empty=,user.note:MTAwJSDDpA";
-        assert_eq!(text(&xattrs), expected);
+        assert_eq!(encode_xattrs(&xattrs), expected);
     }
 
     #[test]
@@ -433,27 +439,33 @@ mod tests {
             "user.%00=x",
             "user.ä=x",
         ] {
-            assert_eq!(of_text(bad), None, "{bad}");
+            assert_eq!(decode_xattrs(bad), None, "{bad}");
         }
-        assert_eq!(of_text(""), Some(Xattrs::new()));
+        assert_eq!(decode_xattrs(""), Some(Xattrs::new()));
         let long = format!("user.a={}", "x".repeat(XATTRS_TEXT_BYTES_MAX));
-        assert_eq!(of_text(&long), None, "longer than any of ours");
+        assert_eq!(decode_xattrs(&long), None, "longer than any of ours");
     }
 
     #[test]
     fn copies_are_asked_for_in_a_few_characters() {
         for pool in 1..15 {
-            let copies = Copies::of_pool(pool).expect("a pool");
-            assert_eq!(copies_of_text(copies_text(copies).as_bytes()), Some(copies));
+            let copies = ReplicationPolicy::of_pool(pool).expect("a pool");
+            assert_eq!(
+                parse_replicas_xattr(format_replicas_xattr(copies).as_bytes()),
+                Some(copies)
+            );
         }
-        assert_eq!(copies_of_text(b"3/1"), copies_of_text(b"3"));
+        assert_eq!(parse_replicas_xattr(b"3/1"), parse_replicas_xattr(b"3"));
         let mut xattrs = Xattrs::new();
         for bad in ["", "0", "6", "3/", "3/0", "3/4", "5/5", "33", "3/22", " 3", "-1", "three"] {
             let refused = set(&mut xattrs, REPLICAS_XATTR, bad.as_bytes()).expect_err(bad);
             assert_eq!(refused.errno(), 22, "{bad}");
         }
         set(&mut xattrs, REPLICAS_XATTR, b"3/2").expect("set");
-        assert_eq!(copies_of(&xattrs), Some(Copies { replicas: 3, min_in_sync: 2 }));
+        assert_eq!(
+            replicas_setting(&xattrs),
+            Some(ReplicationPolicy { replica_count: 3, min_in_sync: 2 })
+        );
     }
 
     #[test]
@@ -467,7 +479,10 @@ mod tests {
         assert_eq!(errno(set(&mut xattrs, b"system.posix_acl_access", b"v")), Err(95));
         assert_eq!(errno(set(&mut xattrs, b"user.big", &vec![0; 65_537])), Err(7));
         assert_eq!(errno(set(&mut xattrs, b"user.big", &vec![0; 65_536])), Err(28));
-        assert_eq!(errno(change(&mut xattrs, b"user.b", None, XattrMode::Any)), Err(61));
+        assert_eq!(
+            errno(set_or_remove_xattr(&mut xattrs, b"user.b", None, XattrMode::Any)),
+            Err(61)
+        );
         assert_eq!(xattrs.len(), 1);
     }
 }

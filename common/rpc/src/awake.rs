@@ -2,7 +2,7 @@
 //!
 //! A process that was stopped, swapped out or frozen with its machine has received nothing
 //! meanwhile. By the machine's clock all its peers would have timed out. So a thread ticks, and
-//! this clock never gets more than [`AHEAD_OF_TICK_MAX`] ahead of the last tick. The time is thus
+//! this clock never gets more than [`CLOCK_ADVANCE_PER_TICK_MAX`] ahead of the last tick. The time is thus
 //! correct right after a stall, even before the next tick.
 //!
 //! An overloaded server also reads its peers' messages too late, or not at all. So in a server the
@@ -25,13 +25,13 @@ use std::time::Duration;
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum time by which the clock may run ahead of its last tick. So a stall of the process counts
 /// against timeouts for at most this time.
-const AHEAD_OF_TICK_MAX: Duration = Duration::from_secs(1);
+const CLOCK_ADVANCE_PER_TICK_MAX: Duration = Duration::from_secs(1);
 
-/// Maximum time that a task may need to be scheduled [`SCHEDULINGS_PER_CHECK`] times. Beyond it,
+/// Maximum time that a task may need to be scheduled [`TASK_YIELDS_PER_OVERLOAD_CHECK`] times. Beyond it,
 /// the tokio runtime counts as overloaded. Connecting and sending a heartbeat needs as many
 /// schedulings, and a data node has twice this time to do so.
 const SCHEDULING_DELAY_MAX: Duration = Duration::from_millis(500);
-const SCHEDULINGS_PER_CHECK: usize = 5;
+const TASK_YIELDS_PER_OVERLOAD_CHECK: usize = 5;
 /// Number of consecutive late ticks after which the server logs that it is overloaded. A single
 /// stall causes only one late tick.
 const LATE_TICKS_BEFORE_WARNING: u64 = 3;
@@ -45,69 +45,69 @@ const DEADLINE_RECHECK_PAUSE_MIN: Duration = Duration::from_millis(50);
 
 /// A clock that excludes the time in which the process was stalled. Callers pass in the system's
 /// monotonic time, in ns.
-struct AwakeClock {
+struct StallExcludingClock {
     /// Total duration of all stalls before the last tick, in ns.
-    stalled_ns: AtomicU64,
+    total_stalled_ns: AtomicU64,
     /// The reading at which the clock stops unless another tick comes first, in ns.
     stops_at_ns: AtomicU64,
 }
 
-impl AwakeClock {
+impl StallExcludingClock {
     fn new() -> Self {
         Self {
-            stalled_ns: AtomicU64::new(0),
-            stops_at_ns: AtomicU64::new(AHEAD_OF_TICK_MAX.as_nanos() as u64),
+            total_stalled_ns: AtomicU64::new(0),
+            stops_at_ns: AtomicU64::new(CLOCK_ADVANCE_PER_TICK_MAX.as_nanos() as u64),
         }
     }
 
     /// Returns the time that the process has run, and the total time of its stalls, in ns. The
     /// order of the loads keeps the clock from going back, wherever the calling thread is
     /// suspended.
-    fn read(&self, machine_ns: impl FnOnce() -> u64) -> (u64, u64) {
-        let (limit, stalled) = (self.stops_at_ns.load(SeqCst), self.stalled_ns.load(SeqCst));
-        let machine = machine_ns();
+    fn running_and_stalled_ns(&self, monotonic_ns: impl FnOnce() -> u64) -> (u64, u64) {
+        let (limit, stalled) = (self.stops_at_ns.load(SeqCst), self.total_stalled_ns.load(SeqCst));
+        let machine = monotonic_ns();
         let awake = machine.saturating_sub(stalled).min(limit);
         (awake, machine - awake)
     }
 
     /// Records that the process is running, which lets the clock advance further. Only one thread
     /// at a time may call this.
-    fn tick(&self, machine_ns: impl FnOnce() -> u64) {
-        let (awake, stalled) = self.read(machine_ns);
-        self.stalled_ns.store(stalled, SeqCst);
-        self.stops_at_ns.store(awake + AHEAD_OF_TICK_MAX.as_nanos() as u64, SeqCst);
+    fn tick(&self, monotonic_ns: impl FnOnce() -> u64) {
+        let (awake, stalled) = self.running_and_stalled_ns(monotonic_ns);
+        self.total_stalled_ns.store(stalled, SeqCst);
+        self.stops_at_ns.store(awake + CLOCK_ADVANCE_PER_TICK_MAX.as_nanos() as u64, SeqCst);
     }
 }
 
 /// The process-wide clock, and the state of the thread or task that ticks it.
 struct ProcessClock {
     started_at: std::time::Instant,
-    clock: AwakeClock,
+    clock: StallExcludingClock,
     /// Whether a tokio task ticks the clock, in place of the dedicated thread.
-    is_ticked_by_runtime: AtomicBool,
+    is_driven_by_tokio_task: AtomicBool,
     /// The id of the process that has started the ticking thread. A forked child sees another id
     /// than its own, and starts a new thread.
     tick_thread_pid: AtomicU32,
     /// The id of the process while one of its threads is ticking the clock, and otherwise 0. Serves
     /// as a lock that a forked child can ignore.
-    ticking_pid: AtomicU32,
+    tick_in_progress_pid: AtomicU32,
 }
 
 static PROCESS_CLOCK: LazyLock<ProcessClock> = LazyLock::new(|| ProcessClock {
     started_at: std::time::Instant::now(),
-    clock: AwakeClock::new(),
-    is_ticked_by_runtime: AtomicBool::new(false),
+    clock: StallExcludingClock::new(),
+    is_driven_by_tokio_task: AtomicBool::new(false),
     tick_thread_pid: AtomicU32::new(0),
-    ticking_pid: AtomicU32::new(0),
+    tick_in_progress_pid: AtomicU32::new(0),
 });
 
 impl ProcessClock {
-    fn machine_ns(&self) -> u64 {
+    fn monotonic_elapsed_ns(&self) -> u64 {
         self.started_at.elapsed().as_nanos() as u64
     }
 
-    fn read(&'static self) -> (u64, u64) {
-        let (awake, stalled) = self.clock.read(|| self.machine_ns());
+    fn running_and_stalled_ns(&'static self) -> (u64, u64) {
+        let (awake, stalled) = self.clock.running_and_stalled_ns(|| self.monotonic_elapsed_ns());
         if awake >= self.clock.stops_at_ns.load(SeqCst) || self.tick_thread_pid.load(SeqCst) == 0 {
             self.start_tick_thread();
         }
@@ -121,7 +121,7 @@ impl ProcessClock {
             return;
         }
         let ticks = std::thread::Builder::new().name("ebb-awake".into()).spawn(|| {
-            while !self.is_ticked_by_runtime.load(SeqCst) {
+            while !self.is_driven_by_tokio_task.load(SeqCst) {
                 self.tick();
                 std::thread::sleep(TICK_INTERVAL);
             }
@@ -135,9 +135,9 @@ impl ProcessClock {
     /// Ticks the clock, unless another thread of this process is doing so right now.
     fn tick(&self) {
         let pid = std::process::id();
-        if self.ticking_pid.swap(pid, SeqCst) != pid {
-            self.clock.tick(|| self.machine_ns());
-            self.ticking_pid.store(0, SeqCst);
+        if self.tick_in_progress_pid.swap(pid, SeqCst) != pid {
+            self.clock.tick(|| self.monotonic_elapsed_ns());
+            self.tick_in_progress_pid.store(0, SeqCst);
         }
     }
 }
@@ -145,9 +145,9 @@ impl ProcessClock {
 /// Makes the caller's tokio runtime tick the clock. From now on, time in which that runtime is
 /// blocked or overloaded doesn't count against timeouts either. Typical causes are logging to a
 /// disk that hangs, and too many clients. The runtime must live as long as the process.
-pub fn tick_from_runtime() {
+pub fn spawn_clock_tick_task() {
     tokio::spawn(async {
-        PROCESS_CLOCK.is_ticked_by_runtime.store(true, SeqCst);
+        PROCESS_CLOCK.is_driven_by_tokio_task.store(true, SeqCst);
         let mut late_ticks = 0;
         loop {
             if late_ticks % LATE_TICKS_PER_CLOCK_ADVANCE == 0 {
@@ -158,7 +158,7 @@ pub fn tick_from_runtime() {
             }
             let due = std::time::Instant::now() + TICK_INTERVAL;
             tokio::time::sleep(TICK_INTERVAL).await;
-            for _ in 1..SCHEDULINGS_PER_CHECK {
+            for _ in 1..TASK_YIELDS_PER_OVERLOAD_CHECK {
                 tokio::task::yield_now().await;
             }
             late_ticks = if due.elapsed() > SCHEDULING_DELAY_MAX { late_ticks + 1 } else { 0 };
@@ -168,7 +168,7 @@ pub fn tick_from_runtime() {
 
 /// Returns the total time for which this process has been stalled so far.
 pub fn total_stall_time() -> Duration {
-    Duration::from_nanos(PROCESS_CLOCK.read().1)
+    Duration::from_nanos(PROCESS_CLOCK.running_and_stalled_ns().1)
 }
 
 /// A point in time on a clock that stands still while this process is stalled.
@@ -178,7 +178,7 @@ pub struct Instant(Duration);
 impl Instant {
     /// The present time.
     pub fn now() -> Self {
-        Self(Duration::from_nanos(PROCESS_CLOCK.read().0))
+        Self(Duration::from_nanos(PROCESS_CLOCK.running_and_stalled_ns().0))
     }
 
     /// Returns the time that this process has run since this instant, without stalls.
@@ -187,7 +187,7 @@ impl Instant {
     }
 
     /// The time until this instant; zero if it has passed.
-    pub fn left(self) -> Duration {
+    pub fn time_remaining(self) -> Duration {
         self.0.saturating_sub(Self::now().0)
     }
 }
@@ -202,25 +202,28 @@ impl Add<Duration> for Instant {
 
 /// The error of [`timeout`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Elapsed;
+pub struct TimeoutExpiredError;
 
-/// Like [`tokio::time::timeout`], but time in which this process is stalled doesn't count.
-pub fn timeout<F: Future>(
+/// Like [`tokio::time::timeout_excluding_stalls`], but time in which this process is stalled doesn't count.
+pub fn timeout_excluding_stalls<F: Future>(
     limit: Duration,
     work: F,
-) -> impl Future<Output = Result<F::Output, Elapsed>> {
-    timeout_at(Instant::now() + limit, work)
+) -> impl Future<Output = Result<F::Output, TimeoutExpiredError>> {
+    timeout_at_excluding_stalls(Instant::now() + limit, work)
 }
 
-/// Like [`tokio::time::timeout_at`], but time in which this process is stalled doesn't count.
-pub async fn timeout_at<F: Future>(deadline: Instant, work: F) -> Result<F::Output, Elapsed> {
+/// Like [`tokio::time::timeout_at_excluding_stalls`], but time in which this process is stalled doesn't count.
+pub async fn timeout_at_excluding_stalls<F: Future>(
+    deadline: Instant,
+    work: F,
+) -> Result<F::Output, TimeoutExpiredError> {
     let mut work = std::pin::pin!(work);
-    let mut pause = deadline.left();
+    let mut pause = deadline.time_remaining();
     loop {
         match tokio::time::timeout(pause, &mut work).await {
             Ok(output) => return Ok(output),
-            Err(_) if deadline.left().is_zero() => return Err(Elapsed),
-            Err(_) => pause = deadline.left().max(DEADLINE_RECHECK_PAUSE_MIN),
+            Err(_) if deadline.time_remaining().is_zero() => return Err(TimeoutExpiredError),
+            Err(_) => pause = deadline.time_remaining().max(DEADLINE_RECHECK_PAUSE_MIN),
         }
     }
 }
@@ -233,14 +236,18 @@ mod tests {
 
     #[test]
     fn a_stall_counts_as_one_second_before_and_after_the_next_tick() {
-        let clock = AwakeClock::new();
+        let clock = StallExcludingClock::new();
         for ms in (0..=10_000).step_by(250) {
             clock.tick(|| ms * MS);
         }
-        assert_eq!(clock.read(|| 10_900 * MS), (10_900 * MS, 0), "a late tick is no stall");
-        assert_eq!(clock.read(|| 52_000 * MS), (11_000 * MS, 41_000 * MS));
+        assert_eq!(
+            clock.running_and_stalled_ns(|| 10_900 * MS),
+            (10_900 * MS, 0),
+            "a late tick is no stall"
+        );
+        assert_eq!(clock.running_and_stalled_ns(|| 52_000 * MS), (11_000 * MS, 41_000 * MS));
         clock.tick(|| 52_000 * MS);
-        assert_eq!(clock.read(|| 52_000 * MS), (11_000 * MS, 41_000 * MS));
-        assert_eq!(clock.read(|| 52_200 * MS), (11_200 * MS, 41_000 * MS));
+        assert_eq!(clock.running_and_stalled_ns(|| 52_000 * MS), (11_000 * MS, 41_000 * MS));
+        assert_eq!(clock.running_and_stalled_ns(|| 52_200 * MS), (11_200 * MS, 41_000 * MS));
     }
 }

@@ -1,9 +1,11 @@
 //! The handshake and TLS on a blocking socket, for benchmarks and tests that make frames by hand.
 
-use crate::handshake::{ClientHandshake, HANDSHAKE_BYTES_MAX, HandshakeError, Identity, Port};
-use crate::socket::lock;
+use crate::handshake::{
+    CallerIdentity, ClientHandshake, HANDSHAKE_BYTES_MAX, HandshakeError, ListenerAuth,
+};
+use crate::socket::lock_tls;
 use crate::tls::Tls;
-use ebb_dataplane_protocol::auth::Hello;
+use ebb_dataplane_protocol::auth::HelloRequest;
 use std::io::{self, BufRead, BufReader, IoSlice, Read, Write};
 use std::net::TcpStream;
 use std::sync::{Arc, Mutex};
@@ -30,13 +32,16 @@ impl Stream {
     }
 
     /// Runs the caller's side of the handshake.
-    pub fn connect(mut socket: TcpStream, identity: &Identity) -> Result<Self, HandshakeError> {
+    pub fn connect(
+        mut socket: TcpStream,
+        identity: &CallerIdentity,
+    ) -> Result<Self, HandshakeError> {
         let (Ok(local), Ok(server)) = (socket.local_addr(), socket.peer_addr()) else {
             return Err(HandshakeError::Closed);
         };
         let mut handshake = ClientHandshake::new(identity, local, server)?;
         loop {
-            let input = send_then_receive(&mut socket, &handshake.output());
+            let input = send_then_receive(&mut socket, &handshake.take_outgoing_bytes());
             if let Some(welcome) = handshake.receive(&input)? {
                 return Ok(Self::new(socket, handshake.finish(&welcome)));
             }
@@ -47,14 +52,15 @@ impl Stream {
     /// TLS.
     pub fn accept(
         mut socket: TcpStream,
-        port: &Port,
-        clear: bool,
-    ) -> Result<(Self, Hello), HandshakeError> {
-        let mut handshake = port.answer()?;
+        port: &ListenerAuth,
+        skips_tls: bool,
+    ) -> Result<(Self, HelloRequest), HandshakeError> {
+        let mut handshake = port.begin_handshake()?;
         loop {
-            let input = send_then_receive(&mut socket, &handshake.output());
+            let input = send_then_receive(&mut socket, &handshake.take_outgoing_bytes());
             if let Some(hello) = handshake.receive(&input)? {
-                let (reply, tls) = handshake.welcome(clear && hello.ends.is_some())?;
+                let (reply, tls) = handshake
+                    .accept_hello(skips_tls && hello.addresses_for_skipping_tls.is_some())?;
                 socket.write_all(&reply).map_err(|_| HandshakeError::Closed)?;
                 return Ok((Self::new(socket, tls), hello));
             }
@@ -72,7 +78,7 @@ impl Stream {
     }
 
     /// The plain socket, if the connection continues without TLS. Call this before any read.
-    pub fn into_clear(self) -> Option<TcpStream> {
+    pub fn into_plaintext_socket(self) -> Option<TcpStream> {
         self.tls.is_none().then(|| self.socket.into_inner())
     }
 }
@@ -83,7 +89,7 @@ impl Read for Stream {
         let capacity = plain.len();
         loop {
             let mut records = self.socket.buffer();
-            lock(tls).decrypt(&mut records, &mut plain)?;
+            lock_tls(tls).decrypt(&mut records, &mut plain)?;
             self.socket.consume(self.socket.buffer().len() - records.len());
             if plain.len() < capacity || capacity == 0 || self.socket.fill_buf()?.is_empty() {
                 return Ok(capacity - plain.len());
@@ -96,7 +102,7 @@ impl Write for Stream {
     fn write(&mut self, plain: &[u8]) -> io::Result<usize> {
         let Some(tls) = &self.tls else { return self.socket.get_mut().write(plain) };
         let mut records = Vec::new();
-        lock(tls).encrypt(&[IoSlice::new(plain)], &mut records)?;
+        lock_tls(tls).encrypt(&[IoSlice::new(plain)], &mut records)?;
         self.socket.get_mut().write_all(&records).map(|()| plain.len())
     }
 

@@ -6,15 +6,15 @@
 
 use crate::error::RpcError;
 use crate::frame::{CLIENT_READ_BUFFER_BYTES, Frame};
-use crate::handshake::{HandshakeError, Identity};
+use crate::handshake::{CallerIdentity, HandshakeError};
 use crate::socket::{ReadHalf, Socket};
 use crate::writer::FrameWriter;
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
-use ebb_dataplane_protocol::control::{Control, ControlReply};
+use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
 use ebb_dataplane_protocol::hash::HashMap;
-use ebb_dataplane_protocol::header::BODY_BYTES_MAX_META;
-use ebb_dataplane_protocol::{ClusterId, Header, Opcode, Status, codec};
+use ebb_dataplane_protocol::header::METADATA_SERVER_BODY_BYTES_MAX;
+use ebb_dataplane_protocol::{ClusterId, Header, Opcode, ReplyStatus, codec};
 use ebb_metaplane_protocol::shards::ShardCall;
 use ebb_metaplane_protocol::{Request, Response, SessionCall};
 use std::pin::pin;
@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 const CALLS_IN_FLIGHT_MAX: usize = 256;
 /// Number of a connection's calls in flight that are reserved for lease renewals, so that other
 /// metadata requests can't block those (R150).
-const CALLS_RESERVED_FOR_RENEWALS: usize = 16;
+const CALLS_RESERVED_FOR_LEASE_RENEWAL: usize = 16;
 
 /// Number of calls in flight from which a new request is queued, so that it shares a system call
 /// with the requests of other callers.
@@ -37,7 +37,7 @@ const CALLS_IN_FLIGHT_TO_BATCH_MIN: usize = 2;
 
 /// Number of times within a ping's timeout that the connection checks whether any bytes have
 /// arrived.
-const CHECKS_PER_PING_TIMEOUT: u32 = 4;
+const SILENCE_CHECKS_PER_PING_TIMEOUT: u32 = 4;
 
 /// A client's connection to one server port. It carries many calls at once.
 #[derive(Clone)]
@@ -67,7 +67,7 @@ struct ConnectionState {
     call_permits: Semaphore,
     /// Limits metadata requests other than lease renewals to fewer calls than `call_permits`
     /// allows, so that a renewal can always be sent.
-    non_renewal_permits: Semaphore,
+    non_renewal_call_permits: Semaphore,
     stop: CancellationToken,
 }
 
@@ -123,7 +123,7 @@ impl Connection {
     #[boxed]
     pub async fn connect(
         address: &str,
-        identity: &Identity,
+        identity: &CallerIdentity,
         timeout: Duration,
     ) -> Result<Self, RpcError> {
         let opening = async {
@@ -137,9 +137,9 @@ impl Connection {
             Socket::connect(stream, identity).await.map_err(|e| match e {
                 HandshakeError::WrongKey => RpcError::WrongKey { address },
                 HandshakeError::Version(theirs) => RpcError::WireVersion { address, theirs },
-                HandshakeError::Refused(why) if why == crate::handshake::INVALID_TOKEN => {
+                HandshakeError::Refused(why) if why == crate::handshake::INVALID_TOKEN_MESSAGE => {
                     RpcError::Status {
-                        status: ebb_dataplane_protocol::Status::Forbidden,
+                        status: ebb_dataplane_protocol::ReplyStatus::Forbidden,
                         retry_after_ms: 0,
                         message: why,
                     }
@@ -147,9 +147,10 @@ impl Connection {
                 e => RpcError::Handshake { address, reason: e.to_string() },
             })
         };
-        let (socket, cluster) = crate::awake::timeout(timeout, opening).await.map_err(|_| {
-            RpcError::Timeout { address: address.to_owned(), ms: timeout.as_millis() as u64 }
-        })??;
+        let (socket, cluster) =
+            crate::awake::timeout_excluding_stalls(timeout, opening).await.map_err(|_| {
+                RpcError::Timeout { address: address.to_owned(), ms: timeout.as_millis() as u64 }
+            })??;
         let is_encrypted = socket.is_encrypted();
         let (read, write) = socket.split(CLIENT_READ_BUFFER_BYTES);
         let stop = CancellationToken::new();
@@ -163,7 +164,9 @@ impl Connection {
             received_bytes: Arc::clone(&read.received_bytes),
             is_closed: AtomicBool::new(false),
             call_permits: Semaphore::new(CALLS_IN_FLIGHT_MAX),
-            non_renewal_permits: Semaphore::new(CALLS_IN_FLIGHT_MAX - CALLS_RESERVED_FOR_RENEWALS),
+            non_renewal_call_permits: Semaphore::new(
+                CALLS_IN_FLIGHT_MAX - CALLS_RESERVED_FOR_LEASE_RENEWAL,
+            ),
             stop,
         });
         tokio::spawn(read_replies(Arc::downgrade(&inner), inner.stop.clone(), read));
@@ -215,8 +218,8 @@ impl Connection {
         payload: Bytes,
         timeout: Duration,
     ) -> Result<Frame, RpcError> {
-        let call = self.call_all([Frame::new(header, body, payload)]);
-        let replies = crate::awake::timeout(timeout, call).await;
+        let call = self.call_pipelined([Frame::new(header, body, payload)]);
+        let replies = crate::awake::timeout_excluding_stalls(timeout, call).await;
         replies.map_err(|_| self.timeout_error(timeout))?.map(|[reply]| reply)
     }
 
@@ -227,7 +230,7 @@ impl Connection {
 
     /// Makes a few calls whose requests go out in one system call, in order. So the peer wakes up
     /// once for all of them. There is no timeout: the caller drops the future to stop waiting.
-    pub async fn call_all<const N: usize>(
+    pub async fn call_pipelined<const N: usize>(
         &self,
         mut frames: [Frame; N],
     ) -> Result<[Frame; N], RpcError> {
@@ -263,7 +266,7 @@ impl Connection {
     }
 
     /// Makes a call whose reply must be `Ok`. Any other status is an [`RpcError::Status`].
-    pub async fn call_ok(
+    pub async fn call_expecting_ok(
         &self,
         header: Header,
         body: Bytes,
@@ -281,17 +284,20 @@ impl Connection {
     /// On a slow link the ping and its reply wait behind large frames. So `timeout` counts only
     /// time in which no byte arrives (R144). While a request arrives, the server sends keepalives.
     pub async fn ping(&self, timeout: Duration) -> Result<Option<Frame>, RpcError> {
-        let ConnectionState { call_permits, non_renewal_permits, .. } = &*self.inner;
-        if call_permits.available_permits().min(non_renewal_permits.available_permits()) == 0 {
+        let ConnectionState { call_permits, non_renewal_call_permits, .. } = &*self.inner;
+        if call_permits.available_permits().min(non_renewal_call_permits.available_permits()) == 0 {
             return Ok(None);
         }
         let header = Header::request(Opcode::Ping, 0);
-        let mut call = pin!(self.call_all([Frame::new(header, Bytes::new(), Bytes::new())]));
+        let mut call = pin!(self.call_pipelined([Frame::new(header, Bytes::new(), Bytes::new())]));
         let mut silent_checks = 0;
-        while silent_checks < CHECKS_PER_PING_TIMEOUT {
+        while silent_checks < SILENCE_CHECKS_PER_PING_TIMEOUT {
             let before = self.inner.received_bytes.load(Ordering::Relaxed);
-            if let Ok(replies) =
-                crate::awake::timeout(timeout / CHECKS_PER_PING_TIMEOUT, &mut call).await
+            if let Ok(replies) = crate::awake::timeout_excluding_stalls(
+                timeout / SILENCE_CHECKS_PER_PING_TIMEOUT,
+                &mut call,
+            )
+            .await
             {
                 let [reply] = replies?;
                 return require_ok(reply).map(Some);
@@ -303,25 +309,29 @@ impl Connection {
     }
 
     /// Sends a control request to a core (role `Meta`).
-    pub async fn control(
+    pub async fn send_control_request(
         &self,
-        control: &Control,
+        control: &ControlRequest,
         timeout: Duration,
     ) -> Result<ControlReply, RpcError> {
         let header = Header::request(Opcode::Control, 0);
         let body = codec::encode(control).into();
-        let reply = self.call_ok(header, body, Bytes::new(), timeout).await?;
+        let reply = self.call_expecting_ok(header, body, Bytes::new(), timeout).await?;
         Ok(codec::decode(&reply.body)?)
     }
 
     /// Sends a metadata request to this server.
-    pub async fn meta(&self, request: &Request, timeout: Duration) -> Result<Response, RpcError> {
-        self.meta_with_membership_index(request, timeout).await.map(|(response, _)| response)
+    pub async fn call_metadata_server(
+        &self,
+        request: &Request,
+        timeout: Duration,
+    ) -> Result<Response, RpcError> {
+        self.call_and_get_membership_log_index(request, timeout).await.map(|(response, _)| response)
     }
 
-    /// Sends a metadata request like [`Self::meta`]. Also returns the Raft log index of the last
+    /// Sends a metadata request like [`Self::call_metadata_server`]. Also returns the Raft log index of the last
     /// membership change that the server knows.
-    pub(crate) async fn meta_with_membership_index(
+    pub(crate) async fn call_and_get_membership_log_index(
         &self,
         request: &Request,
         timeout: Duration,
@@ -329,23 +339,29 @@ impl Connection {
         let deadline = crate::awake::Instant::now() + timeout;
         let mut _permit = None;
         if !is_lease_renewal(request) {
-            let permit =
-                crate::awake::timeout_at(deadline, self.inner.non_renewal_permits.acquire()).await;
+            let permit = crate::awake::timeout_at_excluding_stalls(
+                deadline,
+                self.inner.non_renewal_call_permits.acquire(),
+            )
+            .await;
             _permit = permit.map_err(|_| self.timeout_error(timeout))?.ok();
         }
         let header = Header::request(Opcode::Meta, 0);
         let body = codec::encode(request).into();
-        let reply = match self.call_ok(header, body, Bytes::new(), deadline.left()).await {
+        let reply = match self
+            .call_expecting_ok(header, body, Bytes::new(), deadline.time_remaining())
+            .await
+        {
             Err(RpcError::Timeout { .. }) => return Err(self.timeout_error(timeout)),
             reply => reply?,
         };
-        Ok((codec::decode(&reply.body)?, reply.header.membership_index()))
+        Ok((codec::decode(&reply.body)?, reply.header.membership_log_index()))
     }
 }
 
 fn require_ok(reply: Frame) -> Result<Frame, RpcError> {
     match reply.header.status {
-        Status::Ok => Ok(reply),
+        ReplyStatus::Ok => Ok(reply),
         status => Err(RpcError::Status {
             status,
             retry_after_ms: reply.header.retry_after_ms,
@@ -375,7 +391,7 @@ async fn read_replies(
             () = stop.cancelled() => break,
             // A read is cancelled only together with the connection, so a half-read frame doesn't
             // matter.
-            frame = Frame::read(&mut read, BODY_BYTES_MAX_META) => frame,
+            frame = Frame::read(&mut read, METADATA_SERVER_BODY_BYTES_MAX) => frame,
         };
         let Some(inner) = inner.upgrade() else { break };
         match frame {

@@ -2,7 +2,7 @@
 //! (R115, R117).
 
 use ebb_dataplane_protocol::UserId;
-use ebb_dataplane_protocol::auth::{ClusterKey, Proof};
+use ebb_dataplane_protocol::auth::{AuthProof, ClusterKey};
 use ebb_dataplane_protocol::token::Token;
 use std::path::{Path, PathBuf};
 
@@ -44,18 +44,18 @@ impl From<Token> for Credential {
 
 fn read_token_file(file: &Path) -> Result<Token, String> {
     // A token that was passed as the file name must not appear in the error.
-    if file.to_str().is_some_and(|name| Token::of_text(name).is_ok()) {
+    if file.to_str().is_some_and(|name| Token::parse(name).is_ok()) {
         return Err("a token was given in place of a token file: put it into EBB_TOKEN".into());
     }
     let text = std::fs::read_to_string(file).map_err(|e| e.to_string());
-    let token = text.and_then(|text| Token::of_text(&text).map_err(|e| e.to_string()));
+    let token = text.and_then(|text| Token::parse(&text).map_err(|e| e.to_string()));
     token.map_err(|why| format!("token file {}: {why}", file.display()))
 }
 
 impl Credential {
     /// Reads a token from a file. The file is read again for each new connection, so a client keeps
     /// working if another program renews the token. The error names the file.
-    pub fn of_token_file(file: &Path) -> Result<Self, String> {
+    pub fn from_token_file(file: &Path) -> Result<Self, String> {
         let token = read_token_file(file)?;
         Ok(Self::Token { token, file: std::path::absolute(file).ok() })
     }
@@ -83,29 +83,38 @@ impl Credential {
     /// Returns the credential to use with data nodes: the session's secret `pass` for a caller with
     /// a token, and otherwise the same credential.
     #[must_use]
-    pub fn for_data_nodes(&self, user: UserId, pass: [u8; 32]) -> Self {
+    pub fn for_data_nodes(&self, user: UserId, session_secret: [u8; 32]) -> Self {
         match self.token() {
-            Some(token) => Self::Pass { user, pass: ClusterKey::new(pass), server: token.server() },
+            Some(token) => Self::Pass {
+                user,
+                pass: ClusterKey::new(session_secret),
+                server: token.server_public_key(),
+            },
             None => self.clone(),
         }
     }
 
-    pub(crate) fn server(&self) -> [u8; 32] {
+    pub(crate) fn server_public_key(&self) -> [u8; 32] {
         match self {
             Self::Key(key) => crate::tls::public_key(key),
-            Self::Token { token, .. } => token.server(),
+            Self::Token { token, .. } => token.server_public_key(),
             Self::Pass { server, .. } => *server,
         }
     }
 
-    pub(crate) fn proof(&self, binding: &[u8; 32]) -> Proof {
+    pub(crate) fn proof(&self, binding: &[u8; 32]) -> AuthProof {
         match self {
-            Self::Key(key) => Proof::Key(Proof::mac(key, binding)),
+            Self::Key(key) => AuthProof::Key(AuthProof::mac_of_tls_channel_binding(key, binding)),
             Self::Token { token, .. } => {
                 let secret = ClusterKey::new(token.secret());
-                Proof::Token(token.claims().text(), Proof::mac(&secret, binding))
+                AuthProof::Token(
+                    token.claims().to_text(),
+                    AuthProof::mac_of_tls_channel_binding(&secret, binding),
+                )
             }
-            Self::Pass { user, pass, .. } => Proof::Pass(*user, Proof::mac(pass, binding)),
+            Self::Pass { user, pass, .. } => {
+                AuthProof::Pass(*user, AuthProof::mac_of_tls_channel_binding(pass, binding))
+            }
         }
     }
 }

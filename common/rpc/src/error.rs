@@ -1,6 +1,6 @@
 //! Errors of calls.
 
-use ebb_dataplane_protocol::Status;
+use ebb_dataplane_protocol::ReplyStatus;
 use ebb_dataplane_protocol::codec::Malformed;
 use ebb_dataplane_protocol::header::WIRE_VERSION;
 
@@ -71,7 +71,7 @@ pub enum RpcError {
     #[error("refused with {status:?}: {message}")]
     Status {
         /// The status in the reply's header.
-        status: Status,
+        status: ReplyStatus,
         /// The pause before a retry in ms, or 0 if the peer named none.
         retry_after_ms: u32,
         /// The peer's error text.
@@ -93,12 +93,12 @@ pub enum RpcError {
 
 impl RpcError {
     /// Whether the request may have taken effect although there was no reply.
-    pub fn may_have_happened(&self) -> bool {
+    pub fn may_have_taken_effect(&self) -> bool {
         matches!(self, Self::Closed { .. } | Self::Timeout { .. } | Self::Malformed(_))
     }
 
     /// The status of the reply, if there was one.
-    pub fn status(&self) -> Option<Status> {
+    pub fn status(&self) -> Option<ReplyStatus> {
         match self {
             Self::Status { status, .. } => Some(*status),
             _ => None,

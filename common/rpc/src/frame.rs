@@ -2,7 +2,7 @@
 
 use bytes::{Bytes, BytesMut};
 use ebb_dataplane_protocol::header::{BadHeader, HEADER_BYTES};
-use ebb_dataplane_protocol::{BLOCK_BYTES, Header, Opcode, Status, crc32c};
+use ebb_dataplane_protocol::{BLOCK_BYTES, Header, Opcode, ReplyStatus, crc32c};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
@@ -16,14 +16,14 @@ pub(crate) const SERVER_READ_BUFFER_BYTES: usize = 16 << 10;
 
 /// Maximum length in bytes of a request's body from a client with a token. The largest valid
 /// request returns 8,192 open leases.
-const TOKEN_REQUEST_BODY_BYTES_MAX: u32 = 192 << 10;
+const TOKEN_USER_BODY_BYTES_MAX: u32 = 192 << 10;
 /// A connection with a token is closed if the transfer of one request or reply takes this long
 /// (R122).
-pub(crate) const USER_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const TOKEN_USER_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of payload bytes that are read at a time when checksums are needed. This many
 /// bytes are still in the CPU's cache when they are checksummed.
-const CHECKSUMMED_READ_BYTES_MAX: usize = 128 << 10;
+const READ_AND_CHECKSUM_STEP_BYTES: usize = 128 << 10;
 
 /// A frame: header, body, payload.
 #[derive(Clone, Debug)]
@@ -54,12 +54,12 @@ impl Frame {
     /// Makes a frame, and fills in the header's lengths and checksum.
     pub fn new(header: Header, body: Bytes, payload: Bytes) -> Self {
         let bytes = u32::try_from(payload.len()).expect("payloads are bounded by a chunk");
-        let header = header.with_body(&body).with_payload(bytes);
+        let header = header.with_body(&body).with_payload_len(bytes);
         Self { header, body, payload, block_crcs: Vec::new() }
     }
 
     /// A reply to `request` with an error text as its body.
-    pub fn refusal(request: &Header, status: Status, message: &str) -> Self {
+    pub fn refusal(request: &Header, status: ReplyStatus, message: &str) -> Self {
         Self::new(request.reply(status), Bytes::copy_from_slice(message.as_bytes()), Bytes::new())
     }
 
@@ -79,20 +79,22 @@ impl Frame {
 
     /// Reads a frame from a caller with a token, under stricter limits: the frame must have a small
     /// body and no payload, and must be complete soon after its header.
-    pub(crate) async fn read_from_token_client(
+    pub(crate) async fn read_from_token_user(
         from: &mut (impl AsyncRead + Unpin),
     ) -> Result<Option<Self>, ReadError> {
         let mut head = [0u8; HEADER_BYTES];
         if from.read_exact(&mut head).await.is_err() {
             return Ok(None);
         }
-        let header = Header::decode(&head, TOKEN_REQUEST_BODY_BYTES_MAX)?;
+        let header = Header::decode(&head, TOKEN_USER_BODY_BYTES_MAX)?;
         if header.payload_bytes > 0 {
             return Err(std::io::Error::other("a payload").into());
         }
-        let rest =
-            crate::awake::timeout(USER_FRAME_TIMEOUT, Self::read_body_and_payload(from, header))
-                .await;
+        let rest = crate::awake::timeout_excluding_stalls(
+            TOKEN_USER_FRAME_TIMEOUT,
+            Self::read_body_and_payload(from, header),
+        )
+        .await;
         rest.map_err(|_| std::io::Error::from(std::io::ErrorKind::TimedOut))?.map(Some)
     }
 
@@ -112,7 +114,7 @@ impl Frame {
     }
 
     /// The frame as two segments: header with body, and payload.
-    pub(crate) fn segments(self) -> (Bytes, Bytes) {
+    pub(crate) fn into_head_and_payload(self) -> (Bytes, Bytes) {
         let mut small = Vec::with_capacity(HEADER_BYTES + self.body.len());
         small.extend_from_slice(&self.header.encode());
         small.extend_from_slice(&self.body);
@@ -131,7 +133,7 @@ async fn read_exact(
         return Ok(Bytes::new());
     }
     let block = BLOCK_BYTES as usize;
-    let most = if sums.is_some() { CHECKSUMMED_READ_BYTES_MAX } else { usize::MAX };
+    let most = if sums.is_some() { READ_AND_CHECKSUM_STEP_BYTES } else { usize::MAX };
     let mut buf = BytesMut::with_capacity(len);
     while buf.len() < len {
         let want = (len - buf.len()).min(most);
@@ -169,10 +171,10 @@ mod tests {
         ] {
             let payload = Bytes::copy_from_slice(&bytes[..len]);
             for (opcode, summed) in [(Opcode::Read, true), (Opcode::Meta, false)] {
-                let header = Header::request(opcode, 1).reply(Status::Ok);
+                let header = Header::request(opcode, 1).reply(ReplyStatus::Ok);
                 let frame = Frame::new(header, Bytes::from_static(b"body"), payload.clone());
                 let (mut to, mut from) = tokio::io::duplex(at_once);
-                let sent = <[_; 2]>::from(frame.segments()).concat();
+                let sent = <[_; 2]>::from(frame.into_head_and_payload()).concat();
                 let writing = tokio::spawn(async move { to.write_all(&sent).await });
                 let read = Frame::read(&mut from, 100).await.expect("sound").expect("one");
                 assert!(read.payload == payload, "{len} bytes, {at_once} at once");

@@ -12,10 +12,12 @@
 use crate::credential::Credential;
 use crate::tls::{self, Tls, TlsError};
 use ebb_dataplane_protocol::auth::{
-    ClusterKey, ConnectionAddresses, Hello, PeerHello, Proof, Role, Welcome,
+    AuthProof, CallerRole, ClusterKey, ConnectionAddresses, HelloReply, HelloRequest, PeerHello,
 };
 use ebb_dataplane_protocol::header::{BadHeader, HEADER_BYTES, MAGIC, WIRE_VERSION};
-use ebb_dataplane_protocol::{ClusterId, Header, NodeId, Opcode, SessionId, Status, codec, crc32c};
+use ebb_dataplane_protocol::{
+    ClusterId, Header, NodeId, Opcode, ReplyStatus, SessionId, codec, crc32c,
+};
 use rustls::{AlertDescription, CertificateError, ServerConfig};
 use std::io::IoSlice;
 use std::net::SocketAddr;
@@ -26,57 +28,60 @@ pub const HANDSHAKE_BYTES_MAX: usize = 8192;
 /// Maximum length in bytes of the body of `Hello`, and of the reply's body.
 const HELLO_BODY_BYTES_MAX: u32 = 4096;
 /// The reason that a server gives for refusing a token whose secret doesn't match its claims.
-pub(crate) const INVALID_TOKEN: &str =
+pub(crate) const INVALID_TOKEN_MESSAGE: &str =
     "the token is damaged or forged: copy it again, or get a new one";
 /// The first byte of a TLS handshake.
 const TLS_HANDSHAKE_RECORD_TYPE: u8 = 22;
 
 /// How a caller identifies and authenticates itself in the handshake.
 #[derive(Clone, Debug)]
-pub struct Identity {
+pub struct CallerIdentity {
     /// The secret with which the caller authenticates.
     pub credential: Credential,
     /// The cluster that the caller expects. Zero means any cluster with this key.
     pub cluster: ClusterId,
     /// The caller's role.
-    pub role: Role,
+    pub role: CallerRole,
     /// The caller's session, 0 if none.
     pub session: SessionId,
     /// The caller's node id, if it is a data node.
     pub node: NodeId,
     /// The index of this connection among the session's parallel connections. The server closes the
     /// connection when a newer connection has the same index.
-    pub lane: u32,
+    pub connection_index: u32,
     /// Identifies the calling and the called core. Set only when a core calls a core of another
     /// node.
-    pub peer: Option<PeerHello>,
+    pub peer_core_ids: Option<PeerHello>,
     /// The connection is for file data, and continues without TLS if the node agrees (R112).
-    pub offers_plaintext: bool,
+    pub offers_to_skip_tls: bool,
 }
 
-impl Identity {
+impl CallerIdentity {
     /// Builds an identity without session, node or lane, for any cluster with this key. Connections
     /// with this identity stay encrypted. A credential other than the cluster key always gets the
     /// role `Client`.
-    pub fn new(credential: impl Into<Credential>, role: Role) -> Self {
+    pub fn new(credential: impl Into<Credential>, role: CallerRole) -> Self {
         let credential = credential.into();
-        let role = if matches!(credential, Credential::Key(_)) { role } else { Role::Client };
+        let role = if matches!(credential, Credential::Key(_)) { role } else { CallerRole::Client };
         Self {
             credential,
             cluster: ClusterId::default(),
             role,
             session: SessionId(0),
             node: NodeId(0),
-            lane: 0,
-            peer: None,
-            offers_plaintext: false,
+            connection_index: 0,
+            peer_core_ids: None,
+            offers_to_skip_tls: false,
         }
     }
 }
 
 /// Describes a connection by its two addresses, and by the kernel and network namespace of the
 /// calling thread.
-pub fn ends(caller: SocketAddr, server: SocketAddr) -> ConnectionAddresses {
+pub fn describe_connection_addresses(
+    caller: SocketAddr,
+    server: SocketAddr,
+) -> ConnectionAddresses {
     let boot = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").ok();
     let namespace = std::fs::read_link("/proc/thread-self/ns/net").ok();
     let network = boot.zip(namespace).map(|(boot, net)| format!("{boot}{}", net.display()));
@@ -136,12 +141,12 @@ struct HandshakeTransport {
     received_bytes: usize,
     /// The decrypted bytes of the other side's handshake frame that have arrived so far.
     frame: Vec<u8>,
-    output: Vec<u8>,
+    outgoing_bytes: Vec<u8>,
 }
 
 impl HandshakeTransport {
     fn new(tls: Tls) -> Self {
-        Self { tls, received_bytes: 0, frame: Vec::new(), output: Vec::new() }
+        Self { tls, received_bytes: 0, frame: Vec::new(), outgoing_bytes: Vec::new() }
     }
 
     /// Returns the other side's frame when it is complete.
@@ -151,7 +156,7 @@ impl HandshakeTransport {
             return Err(HandshakeError::Invalid("too many bytes for a handshake"));
         }
         self.tls.decrypt(&mut bytes, &mut self.frame)?;
-        self.tls.take_outgoing_records(&mut self.output);
+        self.tls.take_outgoing_records(&mut self.outgoing_bytes);
         let Some((head, body)) = self.frame.split_first_chunk() else { return Ok(None) };
         let header = Header::decode(head, HELLO_BODY_BYTES_MAX).map_err(|e| match e {
             BadHeader::Version(theirs) => HandshakeError::Version(theirs),
@@ -170,43 +175,50 @@ impl HandshakeTransport {
     }
 
     fn send(&mut self, head: &[u8; HEADER_BYTES], body: &[u8]) -> Result<(), TlsError> {
-        self.tls.encrypt(&[IoSlice::new(head), IoSlice::new(body)], &mut self.output)
+        self.tls.encrypt(&[IoSlice::new(head), IoSlice::new(body)], &mut self.outgoing_bytes)
     }
 }
 
 /// The caller's side of the handshake.
 #[derive(Debug)]
 pub struct ClientHandshake {
-    exchange: HandshakeTransport,
-    identity: Identity,
-    ends: Option<ConnectionAddresses>,
+    transport: HandshakeTransport,
+    identity: CallerIdentity,
+    addresses_for_skipping_tls: Option<ConnectionAddresses>,
     has_sent_hello: bool,
 }
 
 impl ClientHandshake {
     /// Begins a handshake on a socket with these addresses.
     pub fn new(
-        identity: &Identity,
+        identity: &CallerIdentity,
         local: SocketAddr,
         server: SocketAddr,
     ) -> Result<Self, HandshakeError> {
-        let mut exchange = HandshakeTransport::new(Tls::caller(identity.credential.server())?);
-        exchange.tls.take_outgoing_records(&mut exchange.output);
-        let ends = identity.offers_plaintext.then(|| ends(local, server));
-        Ok(Self { exchange, identity: identity.clone(), ends, has_sent_hello: false })
+        let mut transport =
+            HandshakeTransport::new(Tls::new_client(identity.credential.server_public_key())?);
+        transport.tls.take_outgoing_records(&mut transport.outgoing_bytes);
+        let ends =
+            identity.offers_to_skip_tls.then(|| describe_connection_addresses(local, server));
+        Ok(Self {
+            transport,
+            identity: identity.clone(),
+            addresses_for_skipping_tls: ends,
+            has_sent_hello: false,
+        })
     }
 
     /// Takes the bytes that must be sent to the server next. After an error, these bytes tell the
     /// server why the handshake failed.
-    pub fn output(&mut self) -> Vec<u8> {
-        self.exchange.tls.take_outgoing_records(&mut self.exchange.output);
-        std::mem::take(&mut self.exchange.output)
+    pub fn take_outgoing_bytes(&mut self) -> Vec<u8> {
+        self.transport.tls.take_outgoing_records(&mut self.transport.outgoing_bytes);
+        std::mem::take(&mut self.transport.outgoing_bytes)
     }
 
     /// Takes received bytes; an empty slice means that the connection has ended. Returns the
     /// server's reply at the end of the handshake.
-    pub fn receive(&mut self, bytes: &[u8]) -> Result<Option<Welcome>, HandshakeError> {
-        match (self.exchange.received_bytes, bytes.first()) {
+    pub fn receive(&mut self, bytes: &[u8]) -> Result<Option<HelloReply>, HandshakeError> {
+        match (self.transport.received_bytes, bytes.first()) {
             (0, None) => return Err(HandshakeError::NoAnswer),
             (_, None) => return Err(HandshakeError::Closed),
             // The first byte must begin a TLS handshake record or an alert record (21). `decrypt`
@@ -216,20 +228,22 @@ impl ClientHandshake {
             }
             _ => {}
         }
-        let Some((header, body)) = self.exchange.receive(bytes)? else {
-            if !self.has_sent_hello && !self.exchange.tls.is_handshaking() {
+        let Some((header, body)) = self.transport.receive(bytes)? else {
+            if !self.has_sent_hello && !self.transport.tls.is_handshaking() {
                 self.send_hello()?;
             }
             return Ok(None);
         };
-        if header.status != Status::Ok {
+        if header.status != ReplyStatus::Ok {
             let why = String::from_utf8_lossy(body).into_owned();
             return Err(wire_version_in_refusal(&why)
                 .map_or(HandshakeError::Refused(why), HandshakeError::Version));
         }
         let is_due = self.has_sent_hello && header.is_reply();
-        match codec::decode::<Welcome>(body) {
-            Ok(welcome) if is_due && (self.ends.is_some() || !welcome.skips_tls) => {
+        match codec::decode::<HelloReply>(body) {
+            Ok(welcome)
+                if is_due && (self.addresses_for_skipping_tls.is_some() || !welcome.skips_tls) =>
+            {
                 Ok(Some(welcome))
             }
             _ => Err(HandshakeError::Invalid("a reply that doesn't fit the hello")),
@@ -237,72 +251,94 @@ impl ClientHandshake {
     }
 
     fn send_hello(&mut self) -> Result<(), TlsError> {
-        let Identity { ref credential, cluster, role, session, node, lane, peer, .. } =
-            self.identity;
-        let proof = credential.proof(&self.exchange.tls.channel_binding()?);
-        let ends = self.ends.clone();
-        let body = codec::encode(&Hello { proof, cluster, role, session, node, lane, peer, ends });
+        let CallerIdentity {
+            ref credential,
+            cluster,
+            role: caller_role,
+            session,
+            node,
+            connection_index,
+            peer_core_ids,
+            ..
+        } = self.identity;
+        let auth_proof = credential.proof(&self.transport.tls.channel_binding()?);
+        let addresses_for_skipping_tls = self.addresses_for_skipping_tls.clone();
+        let body = codec::encode(&HelloRequest {
+            auth_proof,
+            cluster,
+            caller_role,
+            session,
+            node,
+            connection_index,
+            peer: peer_core_ids,
+            addresses_for_skipping_tls,
+        });
         self.has_sent_hello = true;
-        self.exchange.send(&Header::request(Opcode::Hello, 0).with_body(&body).encode(), &body)
+        self.transport.send(&Header::request(Opcode::Hello, 0).with_body(&body).encode(), &body)
     }
 
     /// Returns the TLS state for the rest of the connection, or `None` if it continues without TLS.
-    pub fn finish(self, welcome: &Welcome) -> Option<Tls> {
-        (!welcome.skips_tls).then_some(self.exchange.tls)
+    pub fn finish(self, welcome: &HelloReply) -> Option<Tls> {
+        (!welcome.skips_tls).then_some(self.transport.tls)
     }
 }
 
 /// The key and settings with which a server authenticates the callers of one port.
 #[derive(Clone, Debug)]
-pub struct Port {
-    key: ClusterKey,
+pub struct ListenerAuth {
+    cluster_key: ClusterKey,
     cluster: ClusterId,
-    config: Arc<ServerConfig>,
-    accepts_tokens: bool,
-    accepts_session_secrets: bool,
+    tls_config: Arc<ServerConfig>,
+    accepts_user_tokens: bool,
+    accepts_data_node_credentials: bool,
 }
 
-impl Port {
+impl ListenerAuth {
     /// Builds the settings of a port that accepts only callers with the cluster key.
-    pub fn new(key: ClusterKey, cluster: ClusterId) -> Self {
+    pub fn new(cluster_key: ClusterKey, cluster: ClusterId) -> Self {
         Self {
-            config: tls::server_config(&key),
-            key,
+            tls_config: tls::server_config(&cluster_key),
+            cluster_key,
             cluster,
-            accepts_tokens: false,
-            accepts_session_secrets: false,
+            accepts_user_tokens: false,
+            accepts_data_node_credentials: false,
         }
     }
 
     /// Makes the port also accept callers with a token. The server must then authorize each request
     /// of those callers (R116).
     #[must_use]
-    pub fn with_tokens(self) -> Self {
-        Self { accepts_tokens: true, ..self }
+    pub fn with_user_tokens(self) -> Self {
+        Self { accepts_user_tokens: true, ..self }
     }
 
     /// Makes the port also accept callers with the secret of a user's session. The server must then
     /// disconnect sessions that have ended (R118).
     #[must_use]
-    pub fn with_session_secrets(self) -> Self {
-        Self { accepts_session_secrets: true, ..self }
+    pub fn with_data_node_credentials(self) -> Self {
+        Self { accepts_data_node_credentials: true, ..self }
     }
 
     /// Begins the handshake of an accepted connection.
-    pub fn answer(&self) -> Result<ServerHandshake, HandshakeError> {
-        let exchange = HandshakeTransport::new(Tls::server(&self.config)?);
-        let hello = Header::request(Opcode::Hello, 0);
-        Ok(ServerHandshake { exchange, port: self.clone(), hello, non_tls_bytes: Vec::new() })
+    pub fn begin_handshake(&self) -> Result<ServerHandshake, HandshakeError> {
+        let transport = HandshakeTransport::new(Tls::new_server(&self.tls_config)?);
+        let caller_hello_header = Header::request(Opcode::Hello, 0);
+        Ok(ServerHandshake {
+            transport,
+            listener_auth: self.clone(),
+            caller_hello_header,
+            non_tls_bytes: Vec::new(),
+        })
     }
 }
 
 /// The server's side of the handshake.
 #[derive(Debug)]
 pub struct ServerHandshake {
-    exchange: HandshakeTransport,
-    port: Port,
+    transport: HandshakeTransport,
+    listener_auth: ListenerAuth,
     /// The header of the caller's hello.
-    hello: Header,
+    caller_hello_header: Header,
     /// The first bytes of a caller that doesn't speak TLS.
     non_tls_bytes: Vec<u8>,
 }
@@ -310,28 +346,28 @@ pub struct ServerHandshake {
 impl ServerHandshake {
     /// Takes the bytes that must be sent to the caller next. After an error, these bytes tell an
     /// ebb program why it was refused. Other programs get no bytes.
-    pub fn output(&mut self) -> Vec<u8> {
-        std::mem::take(&mut self.exchange.output)
+    pub fn take_outgoing_bytes(&mut self) -> Vec<u8> {
+        std::mem::take(&mut self.transport.outgoing_bytes)
     }
 
     /// Takes received bytes; an empty slice means that the connection has ended. Returns the hello
-    /// once the caller is authenticated. [`Self::welcome`] or [`Self::refuse`] must follow.
-    pub fn receive(&mut self, bytes: &[u8]) -> Result<Option<Hello>, HandshakeError> {
+    /// once the caller is authenticated. [`Self::accept_hello`] or [`Self::refuse_hello`] must follow.
+    pub fn receive(&mut self, bytes: &[u8]) -> Result<Option<HelloRequest>, HandshakeError> {
         let Some(&first) = bytes.first() else {
             let is_junk = !self.non_tls_bytes.is_empty();
             return Err(if is_junk { HandshakeError::NotTls } else { HandshakeError::Closed });
         };
-        if self.exchange.received_bytes == 0 && first != TLS_HANDSHAKE_RECORD_TYPE
+        if self.transport.received_bytes == 0 && first != TLS_HANDSHAKE_RECORD_TYPE
             || !self.non_tls_bytes.is_empty()
         {
             return self.receive_without_tls(bytes).map(|()| None);
         }
-        let (header, hello) = match self.exchange.receive(bytes) {
-            Ok(Some((header, body))) => (header, codec::decode::<Hello>(body)),
+        let (header, hello) = match self.transport.receive(bytes) {
+            Ok(Some((header, body))) => (header, codec::decode::<HelloRequest>(body)),
             Ok(None) => return Ok(None),
             Err(HandshakeError::Version(theirs)) => {
                 let (head, text) = version_refusal(theirs, 0);
-                self.exchange.send(&head, text.as_bytes())?;
+                self.transport.send(&head, text.as_bytes())?;
                 return Err(HandshakeError::Version(theirs));
             }
             Err(e) => return Err(e),
@@ -339,24 +375,28 @@ impl ServerHandshake {
         let (Ok(hello), false) = (hello, header.is_reply()) else {
             return Err(HandshakeError::Invalid("an unreadable hello"));
         };
-        self.hello = header;
-        let (is_taken, why) = match hello.proof {
-            Proof::Key(_) => (true, "wrong cluster key"),
-            Proof::Token(..) => (self.port.accepts_tokens, INVALID_TOKEN),
-            Proof::Pass(..) => (self.port.accepts_session_secrets, "wrong pass"),
+        self.caller_hello_header = header;
+        let (is_taken, why) = match hello.auth_proof {
+            AuthProof::Key(_) => (true, "wrong cluster key"),
+            AuthProof::Token(..) => (self.listener_auth.accepts_user_tokens, INVALID_TOKEN_MESSAGE),
+            AuthProof::Pass(..) => (self.listener_auth.accepts_data_node_credentials, "wrong pass"),
         };
         if !is_taken
-            || !hello.is_authenticated(&self.port.key, &self.exchange.tls.channel_binding()?)
+            || !hello.is_authenticated(
+                &self.listener_auth.cluster_key,
+                &self.transport.tls.channel_binding()?,
+            )
         {
-            self.refuse(why);
-            return Err(match hello.proof {
-                Proof::Key(_) => HandshakeError::WrongKey,
+            self.refuse_hello(why);
+            return Err(match hello.auth_proof {
+                AuthProof::Key(_) => HandshakeError::WrongKey,
                 _ => HandshakeError::Refused(why.into()),
             });
         }
-        if ![ClusterId::default(), self.port.cluster].contains(&hello.cluster) {
-            let why = format!("this is cluster {}, not {}", self.port.cluster, hello.cluster);
-            self.refuse(&why);
+        if ![ClusterId::default(), self.listener_auth.cluster].contains(&hello.cluster) {
+            let why =
+                format!("this is cluster {}, not {}", self.listener_auth.cluster, hello.cluster);
+            self.refuse_hello(&why);
             return Err(HandshakeError::Refused(why));
         }
         Ok(Some(hello))
@@ -376,24 +416,31 @@ impl ServerHandshake {
         };
         let request_id = head[8..].first_chunk().map_or(0, |id| u64::from_le_bytes(*id));
         let (head, text) = version_refusal(theirs, request_id);
-        self.exchange.output = [&head, text.as_bytes()].concat();
+        self.transport.outgoing_bytes = [&head, text.as_bytes()].concat();
         Err(HandshakeError::Version(theirs))
     }
 
     /// Queues a refusal of the caller's hello. The server must send [`Self::output`], and then
     /// close the connection.
-    pub fn refuse(&mut self, why: &str) {
-        let header = self.hello.reply(Status::Forbidden).with_body(why.as_bytes());
+    pub fn refuse_hello(&mut self, why: &str) {
+        let header =
+            self.caller_hello_header.reply(ReplyStatus::Forbidden).with_body(why.as_bytes());
         // If the refusal can't be encrypted, the caller only sees the connection close.
-        let _ = self.exchange.send(&header.encode(), why.as_bytes());
+        let _ = self.transport.send(&header.encode(), why.as_bytes());
     }
 
     /// Accepts the hello. Returns the last bytes to send, and the TLS state for the rest of the
     /// connection. With `clear` the connection continues without TLS, and there is no such state.
-    pub fn welcome(mut self, skips_tls: bool) -> Result<(Vec<u8>, Option<Tls>), HandshakeError> {
-        let body = codec::encode(&Welcome { cluster: self.port.cluster, skips_tls });
-        self.exchange.send(&self.hello.reply(Status::Ok).with_body(&body).encode(), &body)?;
-        Ok((self.output(), (!skips_tls).then_some(self.exchange.tls)))
+    pub fn accept_hello(
+        mut self,
+        skips_tls: bool,
+    ) -> Result<(Vec<u8>, Option<Tls>), HandshakeError> {
+        let body = codec::encode(&HelloReply { cluster: self.listener_auth.cluster, skips_tls });
+        self.transport.send(
+            &self.caller_hello_header.reply(ReplyStatus::Ok).with_body(&body).encode(),
+            &body,
+        )?;
+        Ok((self.take_outgoing_bytes(), (!skips_tls).then_some(self.transport.tls)))
     }
 }
 
@@ -403,8 +450,8 @@ fn version_refusal(theirs: u8, request_id: u64) -> ([u8; HEADER_BYTES], String) 
         "it speaks wire version {WIRE_VERSION}, this program {theirs}: install the same version of \
          ebb on both sides"
     );
-    let header = Header::request(Opcode::Hello, request_id).reply(Status::Forbidden);
-    (header.with_body(text.as_bytes()).encode_as(theirs), text)
+    let header = Header::request(Opcode::Hello, request_id).reply(ReplyStatus::Forbidden);
+    (header.with_body(text.as_bytes()).encode_with_wire_version(theirs), text)
 }
 
 /// Extracts the server's wire version from the text that [`version_refusal`] makes. The header of
@@ -424,30 +471,34 @@ mod tests {
 
     fn pair(callers_key: u8) -> (ClientHandshake, ServerHandshake) {
         let at = SocketAddr::from(([127, 0, 0, 1], 1));
-        let caller = ClientHandshake::new(&Identity::new(key(callers_key), Role::Client), at, at);
-        let server = Port::new(key(1), ClusterId(7)).answer();
+        let caller = ClientHandshake::new(
+            &CallerIdentity::new(key(callers_key), CallerRole::Client),
+            at,
+            at,
+        );
+        let server = ListenerAuth::new(key(1), ClusterId(7)).begin_handshake();
         (caller.expect("begun"), server.expect("begun"))
     }
 
     /// Both ends after TLS, and the caller's hello, which the server hasn't got.
     fn before_hello() -> (ClientHandshake, ServerHandshake, Vec<u8>) {
         let (mut caller, mut server) = pair(1);
-        assert_eq!(server.receive(&caller.output()).expect("TLS"), None);
+        assert_eq!(server.receive(&caller.take_outgoing_bytes()).expect("TLS"), None);
         caller.has_sent_hello = true;
-        assert_eq!(caller.receive(&server.output()).expect("TLS"), None);
-        assert_eq!(server.receive(&caller.output()).expect("TLS"), None);
-        let hello = Hello {
-            proof: Proof::Key(Proof::mac(
+        assert_eq!(caller.receive(&server.take_outgoing_bytes()).expect("TLS"), None);
+        assert_eq!(server.receive(&caller.take_outgoing_bytes()).expect("TLS"), None);
+        let hello = HelloRequest {
+            auth_proof: AuthProof::Key(AuthProof::mac_of_tls_channel_binding(
                 &key(1),
-                &caller.exchange.tls.channel_binding().expect("after TLS"),
+                &caller.transport.tls.channel_binding().expect("after TLS"),
             )),
             cluster: ClusterId(7),
-            role: Role::Meta,
+            caller_role: CallerRole::Meta,
             session: SessionId(0),
             node: NodeId(0),
-            lane: 0,
+            connection_index: 0,
             peer: None,
-            ends: None,
+            addresses_for_skipping_tls: None,
         };
         (caller, server, codec::encode(&hello))
     }
@@ -461,26 +512,32 @@ mod tests {
         let (mut caller, mut server) = pair(1);
         let mut hello = None;
         for _ in 0..2 {
-            for byte in caller.output() {
+            for byte in caller.take_outgoing_bytes() {
                 hello = server.receive(&[byte]).expect("valid");
             }
-            for byte in server.output() {
+            for byte in server.take_outgoing_bytes() {
                 assert_eq!(caller.receive(&[byte]).expect("valid"), None);
             }
         }
-        assert_eq!(hello.expect("proved").role, Role::Client);
-        let (reply, _) = server.welcome(false).expect("encrypted");
+        assert_eq!(hello.expect("proved").caller_role, CallerRole::Client);
+        let (reply, _) = server.accept_hello(false).expect("encrypted");
         let welcome = reply.iter().map(|byte| caller.receive(&[*byte]).expect("valid")).last();
-        assert_eq!(welcome, Some(Some(Welcome { cluster: ClusterId(7), skips_tls: false })));
+        assert_eq!(welcome, Some(Some(HelloReply { cluster: ClusterId(7), skips_tls: false })));
     }
 
     #[test]
     fn both_ends_learn_of_a_wrong_key_before_any_hello() {
         let (mut caller, mut server) = pair(2);
-        server.receive(&caller.output()).expect("TLS");
-        assert!(matches!(caller.receive(&server.output()), Err(HandshakeError::WrongKey)));
+        server.receive(&caller.take_outgoing_bytes()).expect("TLS");
+        assert!(matches!(
+            caller.receive(&server.take_outgoing_bytes()),
+            Err(HandshakeError::WrongKey)
+        ));
         assert!(!caller.has_sent_hello);
-        assert!(matches!(server.receive(&caller.output()), Err(HandshakeError::WrongKey)));
+        assert!(matches!(
+            server.receive(&caller.take_outgoing_bytes()),
+            Err(HandshakeError::WrongKey)
+        ));
     }
 
     #[test]
@@ -488,12 +545,15 @@ mod tests {
         use rustls::server::AlwaysResolvesServerRawPublicKeys;
         let (private, public) = (tls::server_key(&key(2)).0, tls::server_key(&key(1)).1);
         let forged = Arc::new(rustls::sign::CertifiedKey::new(vec![public], private));
-        let mut port = Port::new(key(2), ClusterId(7));
-        Arc::make_mut(&mut port.config).cert_resolver =
+        let mut port = ListenerAuth::new(key(2), ClusterId(7));
+        Arc::make_mut(&mut port.tls_config).cert_resolver =
             Arc::new(AlwaysResolvesServerRawPublicKeys::new(forged));
-        let (mut caller, mut server) = (pair(1).0, port.answer().expect("begun"));
-        server.receive(&caller.output()).expect("TLS");
-        assert!(matches!(caller.receive(&server.output()), Err(HandshakeError::Tls(_))));
+        let (mut caller, mut server) = (pair(1).0, port.begin_handshake().expect("begun"));
+        server.receive(&caller.take_outgoing_bytes()).expect("TLS");
+        assert!(matches!(
+            caller.receive(&server.take_outgoing_bytes()),
+            Err(HandshakeError::Tls(_))
+        ));
         assert!(!caller.has_sent_hello);
     }
 
@@ -502,17 +562,17 @@ mod tests {
         let (mut caller, mut server, hello) = before_hello();
         let (mut other_caller, mut other_server, _) = before_hello();
         for caller in [&mut caller, &mut other_caller] {
-            caller.exchange.send(&header_of(&hello).encode(), &hello).expect("encrypted");
+            caller.transport.send(&header_of(&hello).encode(), &hello).expect("encrypted");
         }
-        assert!(server.receive(&caller.output()).expect("its own").is_some());
-        let replayed = other_server.receive(&other_caller.output());
+        assert!(server.receive(&caller.take_outgoing_bytes()).expect("its own").is_some());
+        let replayed = other_server.receive(&other_caller.take_outgoing_bytes());
         assert!(matches!(replayed, Err(HandshakeError::WrongKey)), "{replayed:?}");
     }
 
     #[test]
     fn a_caller_stays_encrypted_unless_it_has_offered_otherwise() {
         let (mut caller, server, _) = before_hello();
-        let (reply, _) = server.welcome(true).expect("encrypted");
+        let (reply, _) = server.accept_hello(true).expect("encrypted");
         assert!(matches!(caller.receive(&reply), Err(HandshakeError::Invalid(_))));
     }
 
@@ -520,10 +580,13 @@ mod tests {
     fn a_later_version_is_told_in_its_own_frames() {
         let (mut caller, mut server, hello) = before_hello();
         let later = WIRE_VERSION + 1;
-        caller.exchange.send(&header_of(&hello).encode_as(later), &hello).expect("encrypted");
-        let refused = server.receive(&caller.output());
+        caller
+            .transport
+            .send(&header_of(&hello).encode_with_wire_version(later), &hello)
+            .expect("encrypted");
+        let refused = server.receive(&caller.take_outgoing_bytes());
         assert!(matches!(refused, Err(HandshakeError::Version(v)) if v == later), "{refused:?}");
-        let told = caller.receive(&server.output());
+        let told = caller.receive(&server.take_outgoing_bytes());
         assert!(matches!(told, Err(HandshakeError::Version(v)) if v == later), "{told:?}");
     }
 
@@ -532,8 +595,8 @@ mod tests {
         let (mut caller, mut server, _) = before_hello();
         let later = WIRE_VERSION + 1;
         let (_, text) = version_refusal(WIRE_VERSION, 0);
-        server.refuse(&text.replacen(&WIRE_VERSION.to_string(), &later.to_string(), 1));
-        let told = caller.receive(&server.output());
+        server.refuse_hello(&text.replacen(&WIRE_VERSION.to_string(), &later.to_string(), 1));
+        let told = caller.receive(&server.take_outgoing_bytes());
         assert!(matches!(told, Err(HandshakeError::Version(v)) if v == later), "{told:?}");
     }
 

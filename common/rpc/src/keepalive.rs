@@ -8,7 +8,7 @@ use crate::frame::Frame;
 use crate::socket::ReadHalf;
 use crate::writer::FrameWriter;
 use bytes::Bytes;
-use ebb_dataplane_protocol::{Header, Opcode, Status};
+use ebb_dataplane_protocol::{Header, Opcode, ReplyStatus};
 use futures::FutureExt;
 use std::future::{Future, poll_fn};
 use std::pin::pin;
@@ -20,7 +20,7 @@ use std::time::{Duration, Instant};
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(250);
 
 /// Sends the keepalives of one connection.
-pub(crate) struct Keepalives<'w> {
+pub(crate) struct KeepaliveSender<'w> {
     received_bytes: Arc<AtomicU64>,
     writer: &'w FrameWriter,
     /// When the last keepalive was sent or, before the first keepalive, when a frame was first seen
@@ -28,7 +28,7 @@ pub(crate) struct Keepalives<'w> {
     last_sent_at: Option<Instant>,
 }
 
-impl<'w> Keepalives<'w> {
+impl<'w> KeepaliveSender<'w> {
     pub(crate) fn new(read: &ReadHalf, writer: &'w FrameWriter) -> Self {
         Self { received_bytes: Arc::clone(&read.received_bytes), writer, last_sent_at: None }
     }
@@ -54,7 +54,7 @@ impl<'w> Keepalives<'w> {
             return;
         }
         self.last_sent_at = Some(now);
-        let header = Header::request(Opcode::Ping, 0).reply(Status::Ok);
+        let header = Header::request(Opcode::Ping, 0).reply(ReplyStatus::Ok);
         // A busy writer may drop the keepalive: the client then receives other bytes anyway.
         self.writer.send([Frame::new(header, Bytes::new(), Bytes::new())], false).now_or_never();
     }

@@ -39,12 +39,12 @@ pub use connection::Connection;
 pub use credential::Credential;
 pub use error::RpcError;
 pub use frame::Frame;
-pub use handshake::Identity;
+pub use handshake::CallerIdentity;
 pub use log_limiter::LogLimiter;
 pub use meta::LeaderClient;
 pub use shards::MetaClient;
 
 /// The target of `tracing` events for the audit trail (docs/change/PROTOCOL.md, R125).
-pub const AUDIT: &str = "ebb::audit";
+pub const AUDIT_LOG_TARGET: &str = "ebb::audit";
 /// The target of audit events for logins and for operators' calls.
-pub const AUDIT_ADMIN: &str = "ebb::audit::admin";
+pub const ADMIN_AUDIT_LOG_TARGET: &str = "ebb::audit::admin";

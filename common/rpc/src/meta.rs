@@ -10,9 +10,9 @@ use crate::connection::{Connection, WeakConnection};
 use crate::credential::Credential;
 use crate::error::RpcError;
 use crate::frame::Frame;
-use crate::handshake::Identity;
+use crate::handshake::CallerIdentity;
 use async_recursion::async_recursion as boxed;
-use ebb_dataplane_protocol::Status;
+use ebb_dataplane_protocol::ReplyStatus;
 use ebb_metaplane_protocol::{AdminCall, Request, Response};
 use std::collections::BTreeSet;
 use std::pin::Pin;
@@ -23,18 +23,18 @@ use tokio::sync::{Mutex, Notify};
 /// Timeout for connecting to a metadata server, including the handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout of one attempt of a call. It is long because a directory listing may take long.
-const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
+const CALL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Timeout for connecting to a metadata server if there are other servers to try.
-const CONNECT_TIMEOUT_WITH_ALTERNATIVES: Duration = Duration::from_secs(1);
+const FAILOVER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between pings to a metadata server while calls wait for that server. A ping without a
 /// timely reply closes the connection. If there are other servers to try, the ping's timeout is
 /// shorter than a data node's lease.
 const PING_INTERVAL: Duration = Duration::from_millis(500);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
-const PING_TIMEOUT_WITH_ALTERNATIVES: Duration = Duration::from_secs(1);
+const FAILOVER_PING_TIMEOUT: Duration = Duration::from_secs(1);
 /// An idle connection sends a ping only once in this many ping intervals. That is often enough to
 /// learn the addresses of new voters before the old voters are gone.
-const PING_INTERVALS_WHEN_IDLE: u32 = 10;
+const PING_INTERVALS_PER_IDLE_PING: u32 = 10;
 /// Maximum number of metadata server addresses that a client remembers (I9).
 const KNOWN_ADDRESSES_MAX: usize = 64;
 /// Maximum number of redirects to another leader that a call follows without a pause.
@@ -52,9 +52,9 @@ pub struct LeaderClient {
 
 struct LeaderClientState {
     addresses: Vec<String>,
-    identity: Identity,
-    current: Mutex<CurrentConnection>,
-    known: std::sync::Mutex<KnownServers>,
+    identity: CallerIdentity,
+    current_connection: Mutex<CurrentConnection>,
+    known_servers: std::sync::Mutex<KnownServers>,
     /// Notified when the voters have changed, or the leader is unknown.
     membership_changed: Arc<Notify>,
 }
@@ -75,24 +75,28 @@ struct CurrentConnection {
 struct UnusableServers {
     addresses: BTreeSet<String>,
     /// The address and wire version of a failed server that speaks another wire version, if any.
-    other_version: Option<(String, u8)>,
+    wire_version_mismatch: Option<(String, u8)>,
 }
 
 impl UnusableServers {
     /// Records a failed attempt. Returns the error with which the call should fail, if all `known`
     /// servers have failed and one of them has another wire version.
-    fn add(&mut self, error: &RpcError, known: &[String]) -> Option<RpcError> {
+    fn record_failure_or_give_up(
+        &mut self,
+        error: &RpcError,
+        known: &[String],
+    ) -> Option<RpcError> {
         match error {
             RpcError::WireVersion { address, theirs } => {
                 self.addresses.insert(address.clone());
-                self.other_version = Some((address.clone(), *theirs));
+                self.wire_version_mismatch = Some((address.clone(), *theirs));
             }
             RpcError::Connect { address, .. }
             | RpcError::Handshake { address, .. }
             | RpcError::Timeout { address, .. } => drop(self.addresses.insert(address.clone())),
             _ => *self = Self::default(),
         }
-        let (address, theirs) = self.other_version.clone()?;
+        let (address, theirs) = self.wire_version_mismatch.clone()?;
         let have_all_failed = known.iter().all(|address| self.addresses.contains(address));
         have_all_failed.then_some(RpcError::WireVersion { address, theirs })
     }
@@ -104,20 +108,20 @@ struct KnownServers {
     /// The present voters, from the last ping.
     voters: Vec<String>,
     /// The Raft log index of the newest membership change that `voters` reflects.
-    membership: u64,
+    membership_log_index: u64,
     /// Index of the address to try next.
     next_address_index: usize,
 }
 
 impl LeaderClientState {
-    fn known(&self) -> MutexGuard<'_, KnownServers> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_known_servers(&self) -> MutexGuard<'_, KnownServers> {
+        self.known_servers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records the Raft log index of the last membership change that a reply reported. A newer
     /// index than the known index triggers a ping, which fetches the voters' addresses.
-    fn note_membership_index(&self, membership: u64) {
-        if membership > self.known().membership {
+    fn record_membership_log_index(&self, membership: u64) {
+        if membership > self.lock_known_servers().membership_log_index {
             self.membership_changed.notify_one();
         }
     }
@@ -125,16 +129,16 @@ impl LeaderClientState {
     /// Updates the known addresses from the reply to a ping: the voters in the reply come first,
     /// then the addresses known before. Ignores a reply with an older membership than the known
     /// membership.
-    fn update_voters_from_ping(&self, there: &Frame) {
-        let text = String::from_utf8_lossy(&there.body);
+    fn update_voters_from_ping(&self, ping_reply: &Frame) {
+        let text = String::from_utf8_lossy(&ping_reply.body);
         let voters: Vec<String> =
             text.split(',').filter(|a| !a.is_empty()).map(str::to_owned).collect();
-        let mut known = self.known();
-        if there.header.membership_index() < known.membership {
+        let mut known = self.lock_known_servers();
+        if ping_reply.header.membership_log_index() < known.membership_log_index {
             return;
         }
-        if there.header.membership_index() > known.membership {
-            known.membership = there.header.membership_index();
+        if ping_reply.header.membership_log_index() > known.membership_log_index {
+            known.membership_log_index = ping_reply.header.membership_log_index();
             known.next_address_index = 0;
         }
         let before = std::mem::take(&mut known.addresses);
@@ -150,22 +154,22 @@ impl LeaderClientState {
 
 impl LeaderClient {
     /// A client of the servers at `addresses` (host:port each; at least one). Connects when used.
-    pub fn new(addresses: Vec<String>, identity: Identity) -> Self {
+    pub fn new(addresses: Vec<String>, identity: CallerIdentity) -> Self {
         let voters = Vec::new();
         let known = KnownServers {
             addresses: addresses.clone(),
             voters,
-            membership: 0,
+            membership_log_index: 0,
             next_address_index: 0,
         };
-        let (current, known) = (Mutex::default(), std::sync::Mutex::new(known));
+        let (current_connection, known) = (Mutex::default(), std::sync::Mutex::new(known));
         let membership_changed = Arc::default();
         Self {
             inner: Arc::new(LeaderClientState {
                 addresses,
                 identity,
-                current,
-                known,
+                current_connection,
+                known_servers: known,
                 membership_changed,
             }),
         }
@@ -178,18 +182,18 @@ impl LeaderClient {
 
     /// The addresses that the client would try now: first the known voters, then earlier addresses.
     pub fn known_addresses(&self) -> Vec<String> {
-        self.inner.known().addresses.clone()
+        self.inner.lock_known_servers().addresses.clone()
     }
 
     /// Accepts the next list of voters even if its log index is lower, because a new cluster starts
     /// a new log.
-    pub fn reset_membership(&self) {
-        self.inner.known().membership = 0;
+    pub fn reset_membership_log_index(&self) {
+        self.inner.lock_known_servers().membership_log_index = 0;
     }
 
     /// The address of the connected server. After a successful call this is the leader.
-    pub async fn leader(&self) -> Option<String> {
-        let current = self.inner.current.lock().await;
+    pub async fn leader_address(&self) -> Option<String> {
+        let current = self.inner.current_connection.lock().await;
         current.connection.as_ref().map(|c| c.address().to_owned())
     }
 
@@ -198,33 +202,35 @@ impl LeaderClient {
     /// version can be reached.
     #[boxed]
     pub async fn call(&self, request: &Request, timeout: Duration) -> Result<Response, RpcError> {
-        self.call_in_doubt(request, timeout).await.map(|(response, _)| response)
+        self.call_and_detect_lost_reply(request, timeout).await.map(|(response, _)| response)
     }
 
     /// Sends a request like [`Self::call`]. Also returns whether an earlier attempt may have taken
     /// effect, because that attempt was sent and not refused.
-    pub async fn call_in_doubt(
+    pub async fn call_and_detect_lost_reply(
         &self,
         request: &Request,
         timeout: Duration,
     ) -> Result<(Response, bool), RpcError> {
         let deadline = Instant::now() + timeout;
         let mut backoff = BACKOFF_MIN;
-        let mut hints = 0;
-        let (mut doubt, mut has_renewed) = (false, false);
+        let mut redirect_count = 0;
+        let (mut has_lost_reply, mut has_renewed) = (false, false);
         let mut unusable = UnusableServers::default();
         loop {
-            let error = match self.attempt_call(request, deadline, &mut doubt).await {
-                Ok(response) => return Ok((response, doubt)),
+            let error = match self.attempt_call(request, deadline, &mut has_lost_reply).await {
+                Ok(response) => return Ok((response, has_lost_reply)),
                 Err(e @ (RpcError::WrongKey { .. } | RpcError::Malformed(_))) => return Err(e),
                 Err(e) => e,
             };
-            if let Some(other_version) = unusable.add(&error, &self.known_addresses()) {
+            if let Some(other_version) =
+                unusable.record_failure_or_give_up(&error, &self.known_addresses())
+            {
                 return Err(other_version);
             }
             // The token may have expired. Retry once, because the token file may have a renewed
             // token.
-            if error.status() == Some(Status::Forbidden)
+            if error.status() == Some(ReplyStatus::Forbidden)
                 && let Credential::Token { file: Some(_), .. } = self.inner.identity.credential
                 && !std::mem::replace(&mut has_renewed, true)
             {
@@ -232,7 +238,10 @@ impl LeaderClient {
                 continue;
             }
             if let RpcError::Status { status, .. } = &error
-                && !matches!(status, Status::NotLeader | Status::Busy | Status::Superseded)
+                && !matches!(
+                    status,
+                    ReplyStatus::NotLeader | ReplyStatus::Busy | ReplyStatus::Superseded
+                )
             {
                 return Err(error);
             }
@@ -241,13 +250,13 @@ impl LeaderClient {
             if let RpcError::Status { status, message, .. } = &error
                 && is_redirect(*status)
                 && !message.is_empty()
-                && hints < IMMEDIATE_REDIRECTS_MAX
+                && redirect_count < IMMEDIATE_REDIRECTS_MAX
                 && Instant::now() < deadline
             {
-                hints += 1;
+                redirect_count += 1;
                 continue;
             }
-            hints = 0;
+            redirect_count = 0;
             if Instant::now() + backoff >= deadline {
                 return Err(RpcError::NoLeader {
                     addresses: self.known_addresses().join(","),
@@ -262,7 +271,7 @@ impl LeaderClient {
 
     /// Drops the connection if the token file now has another token than the connection used.
     async fn disconnect_if_token_renewed(&self) {
-        let mut current = self.inner.current.lock().await;
+        let mut current = self.inner.current_connection.lock().await;
         if current
             .credential
             .as_ref()
@@ -276,28 +285,28 @@ impl LeaderClient {
         &self,
         request: &Request,
         deadline: Instant,
-        doubt: &mut bool,
+        has_lost_reply: &mut bool,
     ) -> Result<Response, RpcError> {
         let connection = self.connection(deadline).await?;
-        let left = deadline.left().max(BACKOFF_MIN);
+        let left = deadline.time_remaining().max(BACKOFF_MIN);
         let timeout = match request {
             // These calls get the whole remaining time in one attempt. A retry would start a second
             // flush beside the first, and the first flush's report would be lost.
             Request::Admin(
                 AdminCall::Flush { .. } | AdminCall::Store { .. } | AdminCall::Clear { .. },
             ) => left,
-            _ => left.min(ATTEMPT_TIMEOUT),
+            _ => left.min(CALL_ATTEMPT_TIMEOUT),
         };
-        let result = connection.meta_with_membership_index(request, timeout).await;
+        let result = connection.call_and_get_membership_log_index(request, timeout).await;
         if let Ok((_, membership)) = &result {
-            self.inner.note_membership_index(*membership);
+            self.inner.record_membership_log_index(*membership);
         }
         let result = result.map(|(response, _)| response);
-        let refused = |e: &RpcError| matches!(e, RpcError::Status { status, .. } if *status != Status::Superseded);
-        *doubt |= result.as_ref().is_err_and(|e| !refused(e));
+        let refused = |e: &RpcError| matches!(e, RpcError::Status { status, .. } if *status != ReplyStatus::Superseded);
+        *has_lost_reply |= result.as_ref().is_err_and(|e| !refused(e));
         match &result {
             Err(RpcError::Status { status, message, .. }) if is_redirect(*status) => {
-                let mut current = self.inner.current.lock().await;
+                let mut current = self.inner.current_connection.lock().await;
                 current.connection = None;
                 current.leader_hint = (!message.is_empty()).then(|| message.clone());
                 if message.is_empty() {
@@ -308,26 +317,29 @@ impl LeaderClient {
             // A timeout closes the connection only if the attempt had its full time. The server may
             // be busy with a long listing, and other calls share the connection. Pings notice a
             // dead server.
-            Err(RpcError::Timeout { .. }) if left >= ATTEMPT_TIMEOUT => connection.close(),
+            Err(RpcError::Timeout { .. }) if left >= CALL_ATTEMPT_TIMEOUT => connection.close(),
             _ => {}
         }
         result
     }
 
     async fn connection(&self, deadline: Instant) -> Result<Connection, RpcError> {
-        let mut current = crate::awake::timeout_at(deadline, self.inner.current.lock())
-            .await
-            .map_err(|_| RpcError::Timeout {
-                address: self.known_addresses().join(","),
-                ms: CONNECT_TIMEOUT.as_millis() as u64,
-            })?;
+        let mut current = crate::awake::timeout_at_excluding_stalls(
+            deadline,
+            self.inner.current_connection.lock(),
+        )
+        .await
+        .map_err(|_| RpcError::Timeout {
+            address: self.known_addresses().join(","),
+            ms: CONNECT_TIMEOUT.as_millis() as u64,
+        })?;
         if let Some(c) = &current.connection
             && !c.is_closed()
         {
             return Ok(c.clone());
         }
         let (address, alone) = {
-            let mut known = self.inner.known();
+            let mut known = self.inner.lock_known_servers();
             let address = current.leader_hint.take().or_else(|| {
                 let i = known.next_address_index % known.addresses.len().max(1);
                 known.next_address_index = i + 1;
@@ -335,11 +347,11 @@ impl LeaderClient {
             });
             (address.unwrap_or_default(), known.addresses.len() <= 1)
         };
-        let limit = if alone { CONNECT_TIMEOUT } else { CONNECT_TIMEOUT_WITH_ALTERNATIVES };
-        let left = deadline.left().max(BACKOFF_MIN);
+        let limit = if alone { CONNECT_TIMEOUT } else { FAILOVER_CONNECT_TIMEOUT };
+        let left = deadline.time_remaining().max(BACKOFF_MIN);
         let last = current.credential.as_ref().unwrap_or(&self.inner.identity.credential);
         let credential = last.with_reread_token();
-        let identity = Identity { credential, ..self.inner.identity.clone() };
+        let identity = CallerIdentity { credential, ..self.inner.identity.clone() };
         let c = Connection::connect(&address, &identity, left.min(limit)).await?;
         current.credential = Some(identity.credential);
         current.connection = Some(c.clone());
@@ -374,8 +386,8 @@ fn fetch_voters_from_another_server(
 }
 
 /// Whether the status says that another server leads.
-fn is_redirect(status: Status) -> bool {
-    matches!(status, Status::NotLeader | Status::Superseded)
+fn is_redirect(status: ReplyStatus) -> bool {
+    matches!(status, ReplyStatus::NotLeader | ReplyStatus::Superseded)
 }
 
 /// Fetches the voters' addresses, at once and after each membership change. Closes the connection
@@ -397,16 +409,21 @@ async fn ping_and_track_voters(
             }
             return;
         };
-        if !changed_now && !connection.has_calls_in_flight() && turn % PING_INTERVALS_WHEN_IDLE != 0
+        if !changed_now
+            && !connection.has_calls_in_flight()
+            && turn % PING_INTERVALS_PER_IDLE_PING != 0
         {
             continue;
         }
-        let Some(alone) = inner.upgrade().map(|i| i.known().addresses.len() <= 1) else { return };
-        let limit = if alone { PING_TIMEOUT } else { PING_TIMEOUT_WITH_ALTERNATIVES };
+        let Some(alone) = inner.upgrade().map(|i| i.lock_known_servers().addresses.len() <= 1)
+        else {
+            return;
+        };
+        let limit = if alone { PING_TIMEOUT } else { FAILOVER_PING_TIMEOUT };
         match connection.ping(limit).await {
-            Ok(Some(there)) => {
+            Ok(Some(ping_reply)) => {
                 let Some(inner) = inner.upgrade() else { return };
-                inner.update_voters_from_ping(&there);
+                inner.update_voters_from_ping(&ping_reply);
             }
             Ok(None) => {}
             Err(error) => {
@@ -430,13 +447,15 @@ mod tests {
         let other = |address: &str| RpcError::WireVersion { address: address.into(), theirs: 1 };
         let silent = |address: &str| RpcError::Timeout { address: address.into(), ms: 1 };
         let follower = || RpcError::Status {
-            status: Status::NotLeader,
+            status: ReplyStatus::NotLeader,
             retry_after_ms: 0,
             message: "".into(),
         };
         let fails_at = |errors: &[RpcError]| {
             let mut unusable = UnusableServers::default();
-            errors.iter().position(|error| unusable.add(error, &known).is_some())
+            errors
+                .iter()
+                .position(|error| unusable.record_failure_or_give_up(error, &known).is_some())
         };
         assert_eq!(fails_at(&[other("a"), other("a"), silent("b"), other("c")]), Some(3));
         assert_eq!(fails_at(&[silent("a"), silent("b"), silent("c")]), None);

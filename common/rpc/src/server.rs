@@ -6,15 +6,15 @@
 //! (R150). Requests of one connection run concurrently up to a limit. Above it the port stops
 //! reading from the connection, which slows the sender.
 
-use crate::frame::{Frame, SERVER_READ_BUFFER_BYTES, USER_FRAME_TIMEOUT};
-use crate::handshake::Port;
-use crate::keepalive::Keepalives;
+use crate::frame::{Frame, SERVER_READ_BUFFER_BYTES, TOKEN_USER_FRAME_TIMEOUT};
+use crate::handshake::ListenerAuth;
+use crate::keepalive::KeepaliveSender;
 use crate::log_limiter::LogLimiter;
 use crate::socket::Socket;
-use crate::users::Users;
+use crate::users::UserLimiters;
 use crate::writer::FrameWriter;
 use ebb_dataplane_protocol::ClusterId;
-use ebb_dataplane_protocol::auth::{ClusterKey, Hello, Proof, Role};
+use ebb_dataplane_protocol::auth::{AuthProof, CallerRole, ClusterKey, HelloRequest};
 use ebb_dataplane_protocol::token::Claims;
 use futures::FutureExt;
 use std::collections::BTreeMap;
@@ -43,62 +43,62 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, Debug)]
 pub struct Peer {
     /// The client's hello, whose proof the handshake has verified.
-    pub hello: Arc<Hello>,
-    /// The claims of the client's token, and their [`Claims::principal`]. `None`: the client has
+    pub hello: Arc<HelloRequest>,
+    /// The claims of the client's token, and their [`Claims::token_identity_hash`]. `None`: the client has
     /// the cluster key.
-    pub token: Option<Arc<(Claims, u128)>>,
+    pub token_claims_and_hash: Option<Arc<(Claims, u128)>>,
     /// The client's IP address and port.
     pub address: SocketAddr,
     /// Number of the connection, unique in this process.
-    pub connection: u64,
+    pub connection_id: u64,
 }
 
 /// Counters of a port.
 #[derive(Debug, Default)]
-pub struct Counters {
+pub struct RpcServerCounters {
     /// Connections accepted.
-    pub accepted: AtomicU64,
+    pub accepted_connections: AtomicU64,
     /// Handshakes that failed: wrong key, another cluster, garbage, silence.
     pub refused_handshakes: AtomicU64,
     /// Connections closed because of a bad frame after the handshake.
     pub refused_frames: AtomicU64,
     /// Connections closed because there were too many.
-    pub over_limit: AtomicU64,
+    pub connections_over_limit: AtomicU64,
     /// Requests handled.
     pub requests: AtomicU64,
     refusal_log_limiter: LogLimiter,
 }
 
 /// The tasks of unauthenticated connections, by connection number. So the oldest comes first.
-type UnauthenticatedTasks = Mutex<BTreeMap<u64, AbortHandle>>;
+type UnauthenticatedTasksByConnection = Mutex<BTreeMap<u64, AbortHandle>>;
 
 /// The server's logic behind a port: answers requests, and says whether tokens are valid.
-pub trait Handler: Send + Sync + 'static {
+pub trait RpcRequestHandler: Send + Sync + 'static {
     /// Handles one request. The reply's header must be `request.header.reply(status)`.
     fn handle(&self, peer: Peer, frame: Frame) -> impl Future<Output = Frame> + Send;
 
     /// Whether a token is valid now. A connection with an invalid token stays open for a few
     /// seconds, so that the caller can learn the reason.
-    fn is_valid(&self, _claims: &Claims) -> bool {
+    fn is_token_valid(&self, _claims: &Claims) -> bool {
         false
     }
 }
 
 /// Serves a port until `shutdown` is cancelled. Then all connections are closed.
-pub async fn serve<H: Handler>(
+pub async fn serve<H: RpcRequestHandler>(
     listener: TcpListener,
     key: ClusterKey,
     cluster: ClusterId,
     body_bytes_max: u32,
     handler: Arc<H>,
-    counters: Arc<Counters>,
+    counters: Arc<RpcServerCounters>,
     shutdown: CancellationToken,
 ) {
-    let port = Port::new(key, cluster).with_tokens();
+    let port = ListenerAuth::new(key, cluster).with_user_tokens();
     let slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     let client_permits = Arc::new(Semaphore::new(CLIENT_CONNECTIONS_MAX));
-    let unauthenticated = Arc::new(UnauthenticatedTasks::default());
-    let users = Arc::new(Users::default());
+    let unauthenticated = Arc::new(UnauthenticatedTasksByConnection::default());
+    let users = Arc::new(UserLimiters::default());
     let mut connection = 0u64;
     loop {
         let accepted = tokio::select! {
@@ -114,9 +114,9 @@ pub async fn serve<H: Handler>(
                 continue;
             }
         };
-        counters.accepted.fetch_add(1, Ordering::Relaxed);
+        counters.accepted_connections.fetch_add(1, Ordering::Relaxed);
         if slots.available_permits() == 0 {
-            counters.over_limit.fetch_add(1, Ordering::Relaxed);
+            counters.connections_over_limit.fetch_add(1, Ordering::Relaxed);
             let oldest = unauthenticated.lock().unwrap_or_else(PoisonError::into_inner).pop_first();
             let Some((_, oldest)) = oldest else { continue };
             oldest.abort();
@@ -134,10 +134,10 @@ pub async fn serve<H: Handler>(
             let serving = ConnectionContext {
                 body_bytes_max,
                 handler,
-                counters,
-                unauthenticated: others,
-                users,
-                client_permits,
+                server_counters: counters,
+                unauthenticated_tasks: others,
+                user_limiters: users,
+                client_connection_permits: client_permits,
             };
             tokio::select! {
                 () = stop.cancelled() => {}
@@ -154,16 +154,16 @@ pub async fn serve<H: Handler>(
 struct ConnectionContext<H> {
     body_bytes_max: u32,
     handler: Arc<H>,
-    counters: Arc<Counters>,
-    unauthenticated: Arc<UnauthenticatedTasks>,
-    users: Arc<Users>,
-    client_permits: Arc<Semaphore>,
+    server_counters: Arc<RpcServerCounters>,
+    unauthenticated_tasks: Arc<UnauthenticatedTasksByConnection>,
+    user_limiters: Arc<UserLimiters>,
+    client_connection_permits: Arc<Semaphore>,
 }
 
-impl<H: Handler> ConnectionContext<H> {
+impl<H: RpcRequestHandler> ConnectionContext<H> {
     fn record_refused_handshake(&self, address: SocketAddr, reason: &str) {
-        self.counters.refused_handshakes.fetch_add(1, Ordering::Relaxed);
-        if let Some(others) = self.counters.refusal_log_limiter.try_log() {
+        self.server_counters.refused_handshakes.fetch_add(1, Ordering::Relaxed);
+        if let Some(others) = self.server_counters.refusal_log_limiter.try_acquire() {
             tracing::warn!(%address, reason, others, "handshake refused");
         }
     }
@@ -173,63 +173,77 @@ impl<H: Handler> ConnectionContext<H> {
         stream: TcpStream,
         address: SocketAddr,
         connection: u64,
-        port: &Port,
+        port: &ListenerAuth,
     ) {
         let _ = stream.set_nodelay(true);
         let proving = Socket::accept(stream, port);
-        let proved = crate::awake::timeout(HANDSHAKE_TIMEOUT, proving).await;
+        let proved = crate::awake::timeout_excluding_stalls(HANDSHAKE_TIMEOUT, proving).await;
         let unauthenticated =
-            || self.unauthenticated.lock().unwrap_or_else(PoisonError::into_inner);
+            || self.unauthenticated_tasks.lock().unwrap_or_else(PoisonError::into_inner);
         let own_task = unauthenticated().remove(&connection);
         let (socket, hello) = match proved {
             Ok(Ok(proved)) => proved,
             Ok(Err(reason)) => return self.record_refused_handshake(address, &reason.to_string()),
             Err(_) => return self.record_refused_handshake(address, "the handshake timed out"),
         };
-        let token = match &hello.proof {
-            Proof::Key(_) => None,
-            Proof::Token(text, _) if let Ok(claims) = Claims::of_text(text) => {
-                let principal = claims.principal();
+        let token_claims_and_hash = match &hello.auth_proof {
+            AuthProof::Key(_) => None,
+            AuthProof::Token(text, _) if let Ok(claims) = Claims::parse(text) => {
+                let principal = claims.token_identity_hash();
                 Some(Arc::new((claims, principal)))
             }
             // Can't happen: the handshake has already refused malformed claims, and session
             // secrets, which only data nodes accept.
-            Proof::Token(..) | Proof::Pass(..) => return,
+            AuthProof::Token(..) | AuthProof::Pass(..) => return,
         };
         let mut user = None;
-        let is_valid = token.as_deref().is_none_or(|(claims, _)| self.handler.is_valid(claims));
-        if let Some((claims, _)) = token.as_deref() {
+        let is_valid = token_claims_and_hash
+            .as_deref()
+            .is_none_or(|(claims, _)| self.handler.is_token_valid(claims));
+        if let Some((claims, _)) = token_claims_and_hash.as_deref() {
             // All connections with invalid tokens together get the quota of one user. At the
             // connection limit they are closed first, like unauthenticated peers.
             user = match is_valid {
                 true => {
-                    let used = CLIENT_CONNECTIONS_MAX - self.client_permits.available_permits();
-                    self.users.admit_connection(&claims.user, CLIENT_CONNECTIONS_MAX, used)
+                    let used =
+                        CLIENT_CONNECTIONS_MAX - self.client_connection_permits.available_permits();
+                    self.user_limiters.try_admit_connection(
+                        &claims.user,
+                        CLIENT_CONNECTIONS_MAX,
+                        used,
+                    )
                 }
-                false => {
-                    self.users.admit_connection("", CLIENT_CONNECTIONS_MAX, CLIENT_CONNECTIONS_MAX)
-                }
+                false => self.user_limiters.try_admit_connection(
+                    "",
+                    CLIENT_CONNECTIONS_MAX,
+                    CLIENT_CONNECTIONS_MAX,
+                ),
             };
             if user.is_none() {
                 return self.record_refused_handshake(address, "its user has too many connections");
             }
             unauthenticated().extend(own_task.filter(|_| !is_valid).map(|task| (connection, task)));
         }
-        let client =
-            (is_valid && hello.role == Role::Client).then(|| self.client_permits.try_acquire());
+        let client = (is_valid && hello.caller_role == CallerRole::Client)
+            .then(|| self.client_connection_permits.try_acquire());
         if matches!(client, Some(Err(_))) {
-            self.counters.over_limit.fetch_add(1, Ordering::Relaxed);
+            self.server_counters.connections_over_limit.fetch_add(1, Ordering::Relaxed);
             return self.record_refused_handshake(address, "there are too many clients");
         }
-        let peer = Peer { hello: Arc::new(hello), token, address, connection };
+        let peer = Peer {
+            hello: Arc::new(hello),
+            token_claims_and_hash,
+            address,
+            connection_id: connection,
+        };
         let until_dead = async {
-            let Some((claims, _)) = peer.token.as_deref() else {
+            let Some((claims, _)) = peer.token_claims_and_hash.as_deref() else {
                 return std::future::pending().await;
             };
-            while self.handler.is_valid(claims) {
-                tokio::time::sleep(USER_FRAME_TIMEOUT).await;
+            while self.handler.is_token_valid(claims) {
+                tokio::time::sleep(TOKEN_USER_FRAME_TIMEOUT).await;
             }
-            tokio::time::sleep(USER_FRAME_TIMEOUT).await;
+            tokio::time::sleep(TOKEN_USER_FRAME_TIMEOUT).await;
         };
         tokio::select! {
             biased;
@@ -239,7 +253,12 @@ impl<H: Handler> ConnectionContext<H> {
         unauthenticated().remove(&connection);
     }
 
-    async fn serve_requests(&self, socket: Socket, peer: &Peer, user: Option<crate::users::User>) {
+    async fn serve_requests(
+        &self,
+        socket: Socket,
+        peer: &Peer,
+        user: Option<crate::users::PerConnectionUserLimiter>,
+    ) {
         let address = peer.address;
         let (mut read, write) = socket.split(SERVER_READ_BUFFER_BYTES);
         // Cancelling `ended` on return closes the connection, even if handlers of its requests are
@@ -248,11 +267,11 @@ impl<H: Handler> ConnectionContext<H> {
         let _end = ended.clone().drop_guard();
         let writer = Arc::new(FrameWriter::new(write, ended.clone()));
         let permits = Arc::new(Semaphore::new(REQUESTS_PER_CONNECTION_MAX));
-        let mut keepalives = Keepalives::new(&read, &writer);
+        let mut keepalives = KeepaliveSender::new(&read, &writer);
         loop {
             let next = async {
                 match user {
-                    Some(_) => Frame::read_from_token_client(&mut read).await,
+                    Some(_) => Frame::read_from_token_user(&mut read).await,
                     None => Frame::read(&mut read, self.body_bytes_max).await,
                 }
             };
@@ -260,16 +279,16 @@ impl<H: Handler> ConnectionContext<H> {
                 Some(Ok(Some(frame))) if !frame.header.is_reply() => frame,
                 None | Some(Ok(None)) => break,
                 Some(Ok(Some(_))) => {
-                    self.counters.refused_frames.fetch_add(1, Ordering::Relaxed);
+                    self.server_counters.refused_frames.fetch_add(1, Ordering::Relaxed);
                     break;
                 }
                 Some(Err(e)) => {
-                    self.counters.refused_frames.fetch_add(1, Ordering::Relaxed);
+                    self.server_counters.refused_frames.fetch_add(1, Ordering::Relaxed);
                     tracing::debug!(%address, error = %e, "connection closed");
                     break;
                 }
             };
-            self.counters.requests.fetch_add(1, Ordering::Relaxed);
+            self.server_counters.requests.fetch_add(1, Ordering::Relaxed);
             let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { break };
             let user_permits = match &user {
                 Some(user) => Some((user.acquire_permits(frame.body.len()).await, ended.clone())),
@@ -288,14 +307,17 @@ impl<H: Handler> ConnectionContext<H> {
                 match user_permits {
                     None => drop(sent.await),
                     Some((_permits, ended)) => {
-                        if crate::awake::timeout(USER_FRAME_TIMEOUT, sent).await.is_err() {
+                        if crate::awake::timeout_excluding_stalls(TOKEN_USER_FRAME_TIMEOUT, sent)
+                            .await
+                            .is_err()
+                        {
                             ended.cancel();
                         }
                     }
                 }
             });
             let mut handling = std::future::poll_fn(move |cx| match &part {
-                Some(part) => part.charge_time(|| work.as_mut().poll(cx)),
+                Some(part) => part.run_and_charge_cpu_time(|| work.as_mut().poll(cx)),
                 None => work.as_mut().poll(cx),
             });
             // Polls the handler once, so that a request that needn't wait is answered without a

@@ -1,4 +1,4 @@
-//! Calls to a metadata plane with any number of shards (`ebb_metaplane_protocol::shards`).
+//! Calls to a metadata plane with any number of shards (`ebb_metaplane_protocol::shard_count`).
 //!
 //! A client doesn't need to know the number of shards. It sends everything to the first one, until
 //! it opens a session, or a reply is `Elsewhere`. From then on the inode or the name in a request
@@ -6,10 +6,12 @@
 
 use crate::awake::Instant;
 use crate::error::RpcError;
-use crate::handshake::Identity;
+use crate::handshake::CallerIdentity;
 use crate::meta::LeaderClient;
 use async_recursion::async_recursion as boxed;
-use ebb_metaplane_protocol::shards::{elsewhere, shard_of_request, split};
+use ebb_metaplane_protocol::shards::{
+    redirect_shard_and_count, shard_of_request, split_op_by_shard,
+};
 use ebb_metaplane_protocol::{Op, OpReply, Request, Response};
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU8, Ordering};
@@ -24,22 +26,25 @@ const SHARD_REDIRECTS_MAX: usize = 64;
 #[derive(Clone)]
 pub struct MetaClient {
     first_shard: LeaderClient,
-    other_shards: Arc<OtherShards>,
+    other_shards: Arc<NonFirstShardClients>,
 }
 
-struct OtherShards {
-    identity: Identity,
+struct NonFirstShardClients {
+    identity: CallerIdentity,
     /// The number of shards, as far as known.
-    count: AtomicU8,
-    clients: Mutex<HashMap<u8, LeaderClient>>,
+    total_shard_count: AtomicU8,
+    clients_by_shard: Mutex<HashMap<u8, LeaderClient>>,
 }
 
 impl MetaClient {
     /// A client of the servers at `addresses` (host:port each; at least one). Connects when used.
-    pub fn new(addresses: Vec<String>, identity: Identity) -> Self {
+    pub fn new(addresses: Vec<String>, identity: CallerIdentity) -> Self {
         let first_shard = LeaderClient::new(addresses, identity.clone());
-        let other_shards =
-            OtherShards { identity, count: AtomicU8::new(1), clients: Mutex::default() };
+        let other_shards = NonFirstShardClients {
+            identity,
+            total_shard_count: AtomicU8::new(1),
+            clients_by_shard: Mutex::default(),
+        };
         Self { first_shard, other_shards: Arc::new(other_shards) }
     }
 
@@ -54,41 +59,45 @@ impl MetaClient {
     }
 
     /// The number of shards, as far as known.
-    pub fn shards(&self) -> u8 {
-        self.other_shards.count.load(Ordering::Relaxed)
+    pub fn shard_count(&self) -> u8 {
+        self.other_shards.total_shard_count.load(Ordering::Relaxed)
     }
 
     /// Sets the number of shards.
     pub fn set_shard_count(&self, count: u8) {
-        self.other_shards.count.store(count.max(1), Ordering::Relaxed);
+        self.other_shards.total_shard_count.store(count.max(1), Ordering::Relaxed);
     }
 
     /// Makes the client accept the next list of voters in each shard, even from a lower log index.
     /// Must be called when a new cluster may run at the same addresses.
-    pub fn reset_membership(&self) {
-        self.first_shard.reset_membership();
-        let clients = self.other_shards.clients.lock().unwrap_or_else(PoisonError::into_inner);
-        clients.values().for_each(LeaderClient::reset_membership);
+    pub fn reset_membership_log_index(&self) {
+        self.first_shard.reset_membership_log_index();
+        let clients =
+            self.other_shards.clients_by_shard.lock().unwrap_or_else(PoisonError::into_inner);
+        clients.values().for_each(LeaderClient::reset_membership_log_index);
     }
 
     /// Returns the client for one metadata shard, and creates that client on first use.
-    pub fn shard(&self, shard: u8) -> LeaderClient {
-        if shard == 0 {
+    pub fn shard(&self, client_for_shard: u8) -> LeaderClient {
+        if client_for_shard == 0 {
             return self.first_shard.clone();
         }
-        let mut clients = self.other_shards.clients.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut clients =
+            self.other_shards.clients_by_shard.lock().unwrap_or_else(PoisonError::into_inner);
         let make = || {
-            let identity =
-                Identity { lane: u32::from(shard), ..self.other_shards.identity.clone() };
+            let identity = CallerIdentity {
+                connection_index: u32::from(client_for_shard),
+                ..self.other_shards.identity.clone()
+            };
             LeaderClient::new(self.first_shard.known_addresses(), identity)
         };
-        clients.entry(shard).or_insert_with(make).clone()
+        clients.entry(client_for_shard).or_insert_with(make).clone()
     }
 
     /// Sends a request to the leader of the responsible metadata shard, with retries for at most
     /// `timeout`, and returns the reply. A wrong key or wire version fails at once.
     pub async fn call(&self, request: &Request, timeout: Duration) -> Result<Response, RpcError> {
-        self.call_in_doubt(request, timeout).await.map(|(response, _)| response)
+        self.call_and_detect_lost_reply(request, timeout).await.map(|(response, _)| response)
     }
 
     /// Sends a request like [`Self::call`]. Also returns whether an earlier attempt may have taken
@@ -99,25 +108,25 @@ impl MetaClient {
     /// applied the mutation, or will under this sequence number (docs/change/PROTOCOL.md, R70). The
     /// caller must retry with a new number.
     #[boxed]
-    pub async fn call_in_doubt(
+    pub async fn call_and_detect_lost_reply(
         &self,
         request: &Request,
         timeout: Duration,
     ) -> Result<(Response, bool), RpcError> {
-        let count = self.shards();
+        let count = self.shard_count();
         if count > 1
             && let Request::Mutate { op, .. } = request
-            && let Some(parts) = split(op, count)
+            && let Some(parts) = split_op_by_shard(op, count)
         {
             return Box::pin(self.call_each_shard(request, parts, count, timeout)).await;
         }
         let deadline = Instant::now() + timeout;
         let asked = shard_of_request(request, count);
         let answer = match asked {
-            0 => self.first_shard.call_in_doubt(request, timeout).await?,
-            _ => self.shard(asked).call_in_doubt(request, timeout).await?,
+            0 => self.first_shard.call_and_detect_lost_reply(request, timeout).await?,
+            _ => self.shard(asked).call_and_detect_lost_reply(request, timeout).await?,
         };
-        match elsewhere(&answer.0) {
+        match redirect_shard_and_count(&answer.0) {
             None => Ok(answer),
             Some((shard, count)) => {
                 self.set_shard_count(count);
@@ -133,21 +142,22 @@ impl MetaClient {
         request: &Request,
         deadline: Instant,
         mut path: Vec<u8>,
-        mut doubt: bool,
+        mut has_lost_reply: bool,
     ) -> Result<(Response, bool), RpcError> {
         let is_mutation = matches!(request, Request::Mutate { .. });
         while let Some(shard) = path.last().filter(|_| path.len() <= SHARD_REDIRECTS_MAX) {
-            let left = deadline.left();
-            let (response, doubted) = self.shard(*shard).call_in_doubt(request, left).await?;
-            doubt |= doubted;
-            match elsewhere(&response) {
+            let left = deadline.time_remaining();
+            let (response, doubted) =
+                self.shard(*shard).call_and_detect_lost_reply(request, left).await?;
+            has_lost_reply |= doubted;
+            match redirect_shard_and_count(&response) {
                 // The redirect names a shard that has already refused this mutation, and would
                 // repeat its remembered `Elsewhere`. So the caller gets the error.
                 Some((next, _)) if is_mutation && path.contains(&next) => {
                     return Ok((response, false));
                 }
                 Some((next, _)) => path.push(next),
-                None => return Ok((response, doubt)),
+                None => return Ok((response, has_lost_reply)),
             }
         }
         Err(RpcError::NoLeader {
@@ -173,9 +183,10 @@ impl MetaClient {
                 *op = own;
             }
             let shard = shard_of_request(&part, count);
-            let left = deadline.left();
-            let (response, doubt) = self.shard(shard).call_in_doubt(&part, left).await?;
-            all.1 |= doubt;
+            let left = deadline.time_remaining();
+            let (response, has_lost_reply) =
+                self.shard(shard).call_and_detect_lost_reply(&part, left).await?;
+            all.1 |= has_lost_reply;
             if !matches!(response, Response::Op(Ok(_))) {
                 return Ok((response, all.1));
             }

@@ -2,11 +2,13 @@
 //!
 //! The halves share the state of TLS. Neither holds its lock during a system call.
 
-use crate::handshake::{ClientHandshake, HANDSHAKE_BYTES_MAX, HandshakeError, Identity, Port};
+use crate::handshake::{
+    CallerIdentity, ClientHandshake, HANDSHAKE_BYTES_MAX, HandshakeError, ListenerAuth,
+};
 use crate::tls::{ENCRYPT_BATCH_BYTES, Tls};
 use bytes::{Buf, Bytes};
 use ebb_dataplane_protocol::ClusterId;
-use ebb_dataplane_protocol::auth::Hello;
+use ebb_dataplane_protocol::auth::HelloRequest;
 use std::collections::VecDeque;
 use std::io::{self, ErrorKind, IoSlice};
 use std::pin::Pin;
@@ -40,21 +42,21 @@ impl Socket {
     /// Runs the caller's side of the handshake. Also returns the server's cluster.
     pub(crate) async fn connect(
         mut stream: TcpStream,
-        identity: &Identity,
+        identity: &CallerIdentity,
     ) -> Result<(Self, ClusterId), HandshakeError> {
         let (Ok(local), Ok(server)) = (stream.local_addr(), stream.peer_addr()) else {
             return Err(HandshakeError::Closed);
         };
         let mut handshake = ClientHandshake::new(identity, local, server)?;
         loop {
-            let input = send_then_receive(&mut stream, &handshake.output()).await;
+            let input = send_then_receive(&mut stream, &handshake.take_outgoing_bytes()).await;
             match handshake.receive(&input) {
                 Ok(None) => {}
                 Ok(Some(welcome)) => {
                     return Ok((Self { stream, tls: handshake.finish(&welcome) }, welcome.cluster));
                 }
                 Err(e) => {
-                    let _ = stream.write_all(&handshake.output()).await;
+                    let _ = stream.write_all(&handshake.take_outgoing_bytes()).await;
                     return Err(e);
                 }
             }
@@ -65,20 +67,20 @@ impl Socket {
     /// connection stays encrypted.
     pub(crate) async fn accept(
         mut stream: TcpStream,
-        port: &Port,
-    ) -> Result<(Self, Hello), HandshakeError> {
-        let mut handshake = port.answer()?;
+        port: &ListenerAuth,
+    ) -> Result<(Self, HelloRequest), HandshakeError> {
+        let mut handshake = port.begin_handshake()?;
         loop {
-            let input = send_then_receive(&mut stream, &handshake.output()).await;
+            let input = send_then_receive(&mut stream, &handshake.take_outgoing_bytes()).await;
             match handshake.receive(&input) {
                 Ok(None) => {}
                 Ok(Some(hello)) => {
-                    let (reply, tls) = handshake.welcome(false)?;
+                    let (reply, tls) = handshake.accept_hello(false)?;
                     stream.write_all(&reply).await.map_err(|_| HandshakeError::Closed)?;
                     return Ok((Self { stream, tls }, hello));
                 }
                 Err(e) => {
-                    let _ = stream.write_all(&handshake.output()).await;
+                    let _ = stream.write_all(&handshake.take_outgoing_bytes()).await;
                     return Err(e);
                 }
             }
@@ -92,24 +94,24 @@ impl Socket {
 
     /// Splits the socket into its receiving and its sending half. `read_ahead_bytes` is the size of
     /// the read buffer.
-    pub(crate) fn split(self, read_ahead_bytes: usize) -> (ReadHalf, WriteHalf) {
-        let (read, half) = self.stream.into_split();
+    pub(crate) fn split(self, read_buffer_bytes: usize) -> (ReadHalf, WriteHalf) {
+        let (read, socket) = self.stream.into_split();
         let tls = self.tls.map(|tls| Arc::new(Mutex::new(tls)));
-        let read = BufReader::with_capacity(read_ahead_bytes, read);
+        let read = BufReader::with_capacity(read_buffer_bytes, read);
         (
-            ReadHalf { read, tls: tls.clone(), received_bytes: Arc::default() },
-            WriteHalf { half, tls, records: VecDeque::new() },
+            ReadHalf { buffered_socket: read, tls: tls.clone(), received_bytes: Arc::default() },
+            WriteHalf { socket, tls, unsent_tls_records: VecDeque::new() },
         )
     }
 }
 
-pub(crate) fn lock(tls: &Mutex<Tls>) -> MutexGuard<'_, Tls> {
+pub(crate) fn lock_tls(tls: &Mutex<Tls>) -> MutexGuard<'_, Tls> {
     tls.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The receiving half of a connection. It decrypts if the connection uses TLS.
 pub(crate) struct ReadHalf {
-    read: BufReader<OwnedReadHalf>,
+    buffered_socket: BufReader<OwnedReadHalf>,
     tls: Option<Arc<Mutex<Tls>>>,
     /// Number of bytes read so far. While the number grows, a large frame is still arriving.
     pub(crate) received_bytes: Arc<AtomicU64>,
@@ -134,12 +136,12 @@ impl ReadHalf {
         cx: &mut Context<'_>,
         plain: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        let Self { read, tls, .. } = self;
+        let Self { buffered_socket: read, tls, .. } = self;
         let Some(tls) = tls else { return Pin::new(read).poll_read(cx, plain) };
         let capacity = plain.remaining();
         loop {
             let mut records = read.buffer();
-            lock(tls).decrypt(&mut records, plain)?;
+            lock_tls(tls).decrypt(&mut records, plain)?;
             let used = read.buffer().len() - records.len();
             Pin::new(&mut *read).consume(used);
             let is_served = plain.remaining() < capacity || capacity == 0;
@@ -152,39 +154,39 @@ impl ReadHalf {
 
 /// The sending half of a connection. It encrypts if the connection uses TLS.
 pub(crate) struct WriteHalf {
-    half: OwnedWriteHalf,
+    socket: OwnedWriteHalf,
     tls: Option<Arc<Mutex<Tls>>>,
     /// Encrypted TLS records that the socket hasn't accepted yet; at most one batch.
-    records: VecDeque<Bytes>,
+    unsent_tls_records: VecDeque<Bytes>,
 }
 
 impl WriteHalf {
     /// Waits until the socket may accept more.
     pub(crate) async fn writable(&self) -> io::Result<()> {
-        self.half.writable().await
+        self.socket.writable().await
     }
 
     /// Writes as much of `pieces` as the socket accepts without blocking. Returns whether
     /// everything was written. If not, the caller must call again even if `pieces` is empty,
     /// because encrypted records may remain.
-    pub(crate) fn try_write(&mut self, pieces: &mut VecDeque<Bytes>) -> io::Result<bool> {
-        let Some(tls) = &self.tls else { return try_write(&self.half, pieces) };
-        while try_write(&self.half, &mut self.records)? {
+    pub(crate) fn try_write_all(&mut self, pieces: &mut VecDeque<Bytes>) -> io::Result<bool> {
+        let Some(tls) = &self.tls else { return try_write_all(&self.socket, pieces) };
+        while try_write_all(&self.socket, &mut self.unsent_tls_records)? {
             if pieces.is_empty() {
                 return Ok(true);
             }
             let mut records = Vec::new();
             consume_front_bytes(pieces, ENCRYPT_BATCH_BYTES, |plain| {
-                lock(tls).encrypt(plain, &mut records)?;
+                lock_tls(tls).encrypt(plain, &mut records)?;
                 Ok(plain.iter().map(|slice| slice.len()).sum())
             })?;
-            self.records.push_back(records.into());
+            self.unsent_tls_records.push_back(records.into());
         }
         Ok(false)
     }
 }
 
-fn try_write(half: &OwnedWriteHalf, pieces: &mut VecDeque<Bytes>) -> io::Result<bool> {
+fn try_write_all(half: &OwnedWriteHalf, pieces: &mut VecDeque<Bytes>) -> io::Result<bool> {
     while !pieces.is_empty() {
         match consume_front_bytes(pieces, usize::MAX, |slices| half.try_write_vectored(slices)) {
             Ok(0) => return Err(ErrorKind::WriteZero.into()),

@@ -43,7 +43,7 @@ fn crypto_provider() -> Arc<CryptoProvider> {
 
 /// Derives the servers' private and public TLS key from the cluster key.
 pub(crate) fn server_key(key: &ClusterKey) -> (Arc<dyn SigningKey>, CertificateDer<'static>) {
-    let pkcs8 = [PKCS8_PREFIX, &key.server_seed()].concat();
+    let pkcs8 = [PKCS8_PREFIX, &key.tls_server_private_key()].concat();
     let private = ring::sign::any_eddsa_type(&pkcs8.into()).expect("any 32 bytes are a key");
     let public = private.public_key().expect("Ed25519 keys have one").to_vec();
     (private, public.into())
@@ -73,7 +73,7 @@ pub fn server_config(key: &ClusterKey) -> Arc<ServerConfig> {
 /// A TLS verifier that accepts only a server with one given public key.
 #[derive(Debug)]
 struct PinnedKeyVerifier {
-    public: CertificateDer<'static>,
+    server_public_key: CertificateDer<'static>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
@@ -86,7 +86,7 @@ impl ServerCertVerifier for PinnedKeyVerifier {
         _: &[u8],
         _: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        if **public != *self.public {
+        if **public != *self.server_public_key {
             // With this error, rustls sends the alert `access_denied` to the server.
             return Err(CertificateError::ApplicationVerificationFailure.into());
         }
@@ -108,7 +108,7 @@ impl ServerCertVerifier for PinnedKeyVerifier {
         _: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let public = SubjectPublicKeyInfoDer::from(&*self.public);
+        let public = SubjectPublicKeyInfoDer::from(&*self.server_public_key);
         let algorithms = &self.algorithms;
         rustls::crypto::verify_tls13_signature_with_raw_key(message, &public, signature, algorithms)
     }
@@ -123,14 +123,16 @@ impl ServerCertVerifier for PinnedKeyVerifier {
 }
 
 /// The configuration of a caller, who accepts only servers with this public key.
-pub fn client_config(server: [u8; 32]) -> Result<Arc<ClientConfig>, TlsError> {
+pub fn client_config_for_server_key(
+    server_public_key: [u8; 32],
+) -> Result<Arc<ClientConfig>, TlsError> {
     let provider = crypto_provider();
     let algorithms = provider.signature_verification_algorithms;
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&rustls::version::TLS13])?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(PinnedKeyVerifier {
-            public: [SPKI_PREFIX, &server].concat().into(),
+            server_public_key: [SPKI_PREFIX, &server_public_key].concat().into(),
             algorithms,
         }))
         .with_no_client_auth();
@@ -169,14 +171,16 @@ impl Tls {
 
     /// Creates the client end of a TLS connection, which accepts only a server with this public
     /// key.
-    pub(crate) fn caller(server: [u8; 32]) -> Result<Self, TlsError> {
+    pub(crate) fn new_client(server_public_key: [u8; 32]) -> Result<Self, TlsError> {
         // rustls needs a server name. If that is an IP address, it is not sent to the server.
         let name = ServerName::from(Ipv4Addr::UNSPECIFIED);
-        Ok(Self::new(ClientConnection::new(client_config(server)?, name)?.into()))
+        Ok(Self::new(
+            ClientConnection::new(client_config_for_server_key(server_public_key)?, name)?.into(),
+        ))
     }
 
     /// Creates the server end of a TLS connection.
-    pub(crate) fn server(config: &Arc<ServerConfig>) -> Result<Self, TlsError> {
+    pub(crate) fn new_server(config: &Arc<ServerConfig>) -> Result<Self, TlsError> {
         Ok(Self::new(ServerConnection::new(Arc::clone(config))?.into()))
     }
 
@@ -261,8 +265,8 @@ mod tests {
     #[test]
     fn a_connection_outlives_changes_of_its_keys() {
         let key = ClusterKey::new([1; 32]);
-        let mut a = Tls::caller(public_key(&key)).expect("begun");
-        let mut b = Tls::server(&server_config(&key)).expect("begun");
+        let mut a = Tls::new_client(public_key(&key)).expect("begun");
+        let mut b = Tls::new_server(&server_config(&key)).expect("begun");
         while a.is_handshaking() || b.is_handshaking() {
             pass(&mut a, &mut b, b"");
             std::mem::swap(&mut a, &mut b);

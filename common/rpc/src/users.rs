@@ -1,6 +1,6 @@
 //! Limits each user's share of a tokio port: connections, memory for requests, and CPU time (R122).
 
-use ebb_dataplane_protocol::share::has_capacity;
+use ebb_dataplane_protocol::share::fair_share_allows_entry;
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
@@ -16,49 +16,55 @@ const USER_TIME_SLICE_US: u64 = 2_000;
 
 /// One user's share of a port. Requests hold a reference too, because they can outlast their
 /// connections.
-pub(crate) struct UserShare {
+pub(crate) struct UserLimiter {
     request_permits: Arc<Semaphore>,
-    time_slice_used_us: AtomicU64,
+    cpu_time_since_yield_us: AtomicU64,
     /// Locked while the user yields to other tasks.
-    yield_lock: tokio::sync::Mutex<()>,
+    throttle_lock: tokio::sync::Mutex<()>,
 }
 
 /// A connection's reference to its user's share of the port. Each connection holds one clone, so
 /// the outer reference count is the number of the user's connections.
-pub(crate) type User = Arc<Arc<UserShare>>;
+pub(crate) type PerConnectionUserLimiter = Arc<Arc<UserLimiter>>;
 
 /// Weak references to a user's connections, and to the user's share.
-type WeakUserRefs = (Weak<Arc<UserShare>>, Weak<UserShare>);
+type WeakUserLimiterRefs = (Weak<Arc<UserLimiter>>, Weak<UserLimiter>);
 
 /// The users that have connections or requests, by name.
 #[derive(Default)]
-pub(crate) struct Users(Mutex<HashMap<String, WeakUserRefs>>);
+pub(crate) struct UserLimiters(Mutex<HashMap<String, WeakUserLimiterRefs>>);
 
-impl Users {
+impl UserLimiters {
     /// Admits a connection to a port on which `used` of `size` connections are taken. `None`: the
     /// user has too many.
-    pub(crate) fn admit_connection(&self, name: &str, size: usize, used: usize) -> Option<User> {
+    pub(crate) fn try_admit_connection(
+        &self,
+        name: &str,
+        connections_max: usize,
+        connections_in_use: usize,
+    ) -> Option<PerConnectionUserLimiter> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let (connections, part) = all.get(name).cloned().unwrap_or_default();
-        if !has_capacity(size, used, connections.strong_count()) {
+        let (connections, limiter) = all.get(name).cloned().unwrap_or_default();
+        if !fair_share_allows_entry(connections_max, connections_in_use, connections.strong_count())
+        {
             return None;
         }
         connections.upgrade().or_else(|| {
-            let user = Arc::new(part.upgrade().unwrap_or_else(UserShare::new));
-            all.retain(|_, (_, part)| part.strong_count() > 0);
+            let user = Arc::new(limiter.upgrade().unwrap_or_else(UserLimiter::new));
+            all.retain(|_, (_, limiter)| limiter.strong_count() > 0);
             all.insert(name.to_owned(), (Arc::downgrade(&user), Arc::downgrade(&*user)));
             Some(user)
         })
     }
 }
 
-impl UserShare {
+impl UserLimiter {
     fn new() -> Arc<Self> {
         let request_permits = Arc::new(Semaphore::new(REQUESTS_PER_USER_MAX));
         Arc::new(Self {
             request_permits,
-            time_slice_used_us: AtomicU64::new(0),
-            yield_lock: tokio::sync::Mutex::default(),
+            cpu_time_since_yield_us: AtomicU64::new(0),
+            throttle_lock: tokio::sync::Mutex::default(),
         })
     }
 
@@ -67,11 +73,11 @@ impl UserShare {
     /// each connection. Most requests never wait, so a limit on their number alone would not slow
     /// that user.
     pub(crate) async fn acquire_permits(&self, body_bytes: usize) -> Option<OwnedSemaphorePermit> {
-        if self.time_slice_used_us.load(Relaxed) >= USER_TIME_SLICE_US {
-            let _alone = self.yield_lock.lock().await;
-            if self.time_slice_used_us.load(Relaxed) >= USER_TIME_SLICE_US {
+        if self.cpu_time_since_yield_us.load(Relaxed) >= USER_TIME_SLICE_US {
+            let _alone = self.throttle_lock.lock().await;
+            if self.cpu_time_since_yield_us.load(Relaxed) >= USER_TIME_SLICE_US {
                 tokio::task::yield_now().await;
-                self.time_slice_used_us.store(0, Relaxed);
+                self.cpu_time_since_yield_us.store(0, Relaxed);
             }
         }
         Arc::clone(&self.request_permits)
@@ -81,9 +87,9 @@ impl UserShare {
     }
 
     /// Runs one poll of a request's handler, and charges the elapsed time to the user's time slice.
-    pub(crate) fn charge_time<T>(&self, step: impl FnOnce() -> T) -> T {
+    pub(crate) fn run_and_charge_cpu_time<T>(&self, step: impl FnOnce() -> T) -> T {
         let (begun, done) = (Instant::now(), step());
-        self.time_slice_used_us.fetch_add(begun.elapsed().as_micros() as u64, Relaxed);
+        self.cpu_time_since_yield_us.fetch_add(begun.elapsed().as_micros() as u64, Relaxed);
         done
     }
 }
@@ -94,10 +100,10 @@ mod tests {
 
     #[tokio::test]
     async fn requests_count_for_their_user_after_its_last_connection() {
-        let users = Users::default();
-        let connect = || users.admit_connection("bob", 4, 0).expect("there is room");
-        let part = Arc::clone(&*connect());
-        let request = part.acquire_permits(0).await;
+        let users = UserLimiters::default();
+        let connect = || users.try_admit_connection("bob", 4, 0).expect("there is room");
+        let limiter = Arc::clone(&*connect());
+        let request = limiter.acquire_permits(0).await;
         assert_eq!(connect().request_permits.available_permits(), REQUESTS_PER_USER_MAX - 1);
         drop(request);
         assert_eq!(connect().request_permits.available_permits(), REQUESTS_PER_USER_MAX);

@@ -31,7 +31,7 @@ pub(crate) struct FrameWriter {
 }
 
 struct WriterState {
-    half: Arc<Lock<WriteHalf>>,
+    write_half: Arc<Lock<WriteHalf>>,
     queue: Mutex<SendQueue>,
     /// Cancelled when the connection has ended, on either side.
     connection_ended: CancellationToken,
@@ -40,8 +40,8 @@ struct WriterState {
 /// Frames that wait for the next system call.
 #[derive(Default)]
 struct SendQueue {
-    pieces: VecDeque<Bytes>,
-    bytes: usize,
+    frame_buffers: VecDeque<Bytes>,
+    queued_bytes: usize,
     /// Whether a caller or a task is responsible for writing the queued frames to the socket.
     has_writer: bool,
 }
@@ -53,36 +53,36 @@ fn connection_reset_error() -> Error {
 }
 
 impl WriterState {
-    fn queue(&self) -> MutexGuard<'_, SendQueue> {
+    fn lock_queue(&self) -> MutexGuard<'_, SendQueue> {
         self.queue.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Queues a frame. Returns whether another caller is already writing the queue, or `None` if
     /// the queue is full.
-    fn enqueue(&self, bytes: usize, pieces: &mut VecDeque<Bytes>) -> Option<bool> {
-        let mut queue = self.queue();
-        if queue.bytes + bytes > SEND_QUEUE_BYTES_MAX {
+    fn try_enqueue_frame(&self, bytes: usize, pieces: &mut VecDeque<Bytes>) -> Option<bool> {
+        let mut queue = self.lock_queue();
+        if queue.queued_bytes + bytes > SEND_QUEUE_BYTES_MAX {
             return None;
         }
-        queue.bytes += bytes;
-        queue.pieces.append(pieces);
+        queue.queued_bytes += bytes;
+        queue.frame_buffers.append(pieces);
         Some(std::mem::replace(&mut queue.has_writer, true))
     }
 
     /// Takes the queued pieces.
     fn take_queued(&self) -> VecDeque<Bytes> {
-        let mut queue = self.queue();
-        queue.bytes = 0;
-        std::mem::take(&mut queue.pieces)
+        let mut queue = self.lock_queue();
+        queue.queued_bytes = 0;
+        std::mem::take(&mut queue.frame_buffers)
     }
 
     /// Takes the queued buffers, for the caller that writes them to the socket. If the queue is
     /// empty, returns `None` and relieves the caller of that duty.
-    fn take_queued_or_stop_writing(&self) -> Option<VecDeque<Bytes>> {
-        let mut queue = self.queue();
-        queue.has_writer = !queue.pieces.is_empty();
-        queue.bytes = 0;
-        queue.has_writer.then(|| std::mem::take(&mut queue.pieces))
+    fn take_next_write_batch(&self) -> Option<VecDeque<Bytes>> {
+        let mut queue = self.lock_queue();
+        queue.has_writer = !queue.frame_buffers.is_empty();
+        queue.queued_bytes = 0;
+        queue.has_writer.then(|| std::mem::take(&mut queue.frame_buffers))
     }
 
     fn end_with_error(&self, e: Error) -> Error {
@@ -90,15 +90,15 @@ impl WriterState {
         e
     }
 
-    async fn lock(&self) -> Result<LockedWriteHalf> {
-        let lock = Arc::clone(&self.half).lock_owned();
+    async fn lock_write_half(&self) -> Result<LockedWriteHalf> {
+        let lock = Arc::clone(&self.write_half).lock_owned();
         self.connection_ended.run_until_cancelled(lock).await.ok_or_else(connection_reset_error)
     }
 
     /// Writes all pieces, and waits for the socket if necessary.
     async fn write(&self, half: &mut LockedWriteHalf, pieces: &mut VecDeque<Bytes>) -> Result<()> {
         let all = async {
-            while !half.try_write(pieces)? {
+            while !half.try_write_all(pieces)? {
                 half.writable().await?;
             }
             Ok(())
@@ -108,14 +108,14 @@ impl WriterState {
     }
 
     /// Writes the queue until it is empty.
-    async fn write_queue(
+    async fn write_queued_frames(
         self: Arc<Self>,
         half: Option<LockedWriteHalf>,
         mut pieces: VecDeque<Bytes>,
     ) {
         let mut half = match half {
             Some(half) => half,
-            None => match self.lock().await {
+            None => match self.lock_write_half().await {
                 Ok(half) => half,
                 Err(_) => return,
             },
@@ -124,7 +124,7 @@ impl WriterState {
             if self.write(&mut half, &mut pieces).await.is_err() {
                 return;
             }
-            match self.take_queued_or_stop_writing() {
+            match self.take_next_write_batch() {
                 Some(more) => pieces = more,
                 None => return,
             }
@@ -137,15 +137,15 @@ impl WriterState {
 struct QueueWriter(Option<Arc<WriterState>>);
 
 impl QueueWriter {
-    fn write_queue(mut self) -> Result<()> {
+    fn write_queued_frames(mut self) -> Result<()> {
         let Some(shared) = self.0.take() else { return Ok(()) };
-        let Ok(mut half) = Arc::clone(&shared.half).try_lock_owned() else {
-            tokio::spawn(shared.write_queue(None, VecDeque::new()));
+        let Ok(mut half) = Arc::clone(&shared.write_half).try_lock_owned() else {
+            tokio::spawn(shared.write_queued_frames(None, VecDeque::new()));
             return Ok(());
         };
-        while let Some(mut pieces) = shared.take_queued_or_stop_writing() {
-            if !half.try_write(&mut pieces).map_err(|e| shared.end_with_error(e))? {
-                tokio::spawn(shared.write_queue(Some(half), pieces));
+        while let Some(mut pieces) = shared.take_next_write_batch() {
+            if !half.try_write_all(&mut pieces).map_err(|e| shared.end_with_error(e))? {
+                tokio::spawn(shared.write_queued_frames(Some(half), pieces));
                 return Ok(());
             }
         }
@@ -160,7 +160,7 @@ impl Drop for QueueWriter {
         if let Some(shared) = self.0.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {
-            runtime.spawn(shared.write_queue(None, VecDeque::new()));
+            runtime.spawn(shared.write_queued_frames(None, VecDeque::new()));
         }
     }
 }
@@ -168,7 +168,13 @@ impl Drop for QueueWriter {
 impl FrameWriter {
     pub(crate) fn new(half: WriteHalf, connection_ended: CancellationToken) -> Self {
         let half = Arc::new(Lock::new(half));
-        Self { shared: Arc::new(WriterState { half, queue: Mutex::default(), connection_ended }) }
+        Self {
+            shared: Arc::new(WriterState {
+                write_half: half,
+                queue: Mutex::default(),
+                connection_ended,
+            }),
+        }
     }
 
     /// Sends frames together, in order. `crowded` says that other callers probably send at the same
@@ -181,28 +187,28 @@ impl FrameWriter {
     ) -> Result<()> {
         let shared = &self.shared;
         let mut pieces: VecDeque<Bytes> =
-            frames.into_iter().flat_map(|f| <[_; 2]>::from(f.segments())).collect();
+            frames.into_iter().flat_map(|f| <[_; 2]>::from(f.into_head_and_payload())).collect();
         let bytes: usize = pieces.iter().map(Bytes::len).sum();
         pieces.retain(|piece| !piece.is_empty());
         if crowded && bytes <= QUEUED_FRAME_BYTES_MAX {
             if shared.connection_ended.is_cancelled() {
                 return Err(connection_reset_error());
             }
-            match shared.enqueue(bytes, &mut pieces) {
+            match shared.try_enqueue_frame(bytes, &mut pieces) {
                 Some(true) => return Ok(()),
                 Some(false) => {
                     let queue_writer = QueueWriter(Some(Arc::clone(shared)));
                     tokio::task::yield_now().await;
-                    return queue_writer.write_queue();
+                    return queue_writer.write_queued_frames();
                 }
                 None => {}
             }
         }
-        let mut half = shared.lock().await?;
+        let mut half = shared.lock_write_half().await?;
         // Frames that are already queued are written first, to keep the order.
         let mut all = shared.take_queued();
         all.append(&mut pieces);
-        if half.try_write(&mut all).map_err(|e| shared.end_with_error(e))? {
+        if half.try_write_all(&mut all).map_err(|e| shared.end_with_error(e))? {
             return Ok(());
         }
         let shared = Arc::clone(shared);

@@ -1,11 +1,11 @@
 //! Tests of connections and ports, over real sockets.
 
 use bytes::Bytes;
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::token::{Claims, Token};
-use ebb_dataplane_protocol::{ClusterId, Header, Opcode, Status};
-use ebb_rpc::server::{Counters, Handler, Peer, serve};
-use ebb_rpc::{Connection, Frame, Identity, RpcError};
+use ebb_dataplane_protocol::{ClusterId, Header, Opcode, ReplyStatus};
+use ebb_rpc::server::{Peer, RpcRequestHandler, RpcServerCounters, serve};
+use ebb_rpc::{CallerIdentity, Connection, Frame, RpcError};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -18,7 +18,7 @@ const SECOND: Duration = Duration::from_secs(10);
 /// Echoes body and payload. A request with the body "hang" never gets a reply, and one with
 /// "work" keeps its thread for a millisecond.
 struct Echo;
-impl Handler for Echo {
+impl RpcRequestHandler for Echo {
     async fn handle(&self, _peer: Peer, frame: Frame) -> Frame {
         if frame.body == "hang" {
             std::future::pending::<()>().await;
@@ -26,24 +26,24 @@ impl Handler for Echo {
         if frame.body == "work" {
             std::thread::sleep(Duration::from_millis(1));
         }
-        Frame::new(frame.header.reply(Status::Ok), frame.body, frame.payload)
+        Frame::new(frame.header.reply(ReplyStatus::Ok), frame.body, frame.payload)
     }
 
-    fn is_valid(&self, _: &Claims) -> bool {
+    fn is_token_valid(&self, _: &Claims) -> bool {
         true
     }
 }
 
 struct Port {
     address: String,
-    counters: Arc<Counters>,
+    counters: Arc<RpcServerCounters>,
     stop: CancellationToken,
 }
 
 async fn port(key: [u8; 32], cluster: u128) -> Port {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
     let address = listener.local_addr().expect("bound").to_string();
-    let counters = Arc::new(Counters::default());
+    let counters = Arc::new(RpcServerCounters::default());
     let stop = CancellationToken::new();
     let (c, s) = (Arc::clone(&counters), stop.clone());
     tokio::spawn(async move {
@@ -53,8 +53,8 @@ async fn port(key: [u8; 32], cluster: u128) -> Port {
     Port { address, counters, stop }
 }
 
-fn me(key: [u8; 32]) -> Identity {
-    Identity::new(ClusterKey::new(key), Role::Client)
+fn me(key: [u8; 32]) -> CallerIdentity {
+    CallerIdentity::new(ClusterKey::new(key), CallerRole::Client)
 }
 
 async fn echo(c: &Connection, body: &'static [u8], payload: Bytes) -> Result<Frame, RpcError> {
@@ -155,7 +155,7 @@ async fn calls_in_flight_fail_when_the_server_goes() {
     port.stop.cancel();
     let result = hanging.await.expect("no panic");
     assert!(matches!(result, Err(RpcError::Closed { .. })), "{result:?}");
-    assert!(result.expect_err("closed").may_have_happened());
+    assert!(result.expect_err("closed").may_have_taken_effect());
     assert!(c.is_closed());
 }
 
@@ -193,7 +193,7 @@ async fn a_user_with_many_connections_does_not_come_first_with_all_of_them() {
     let (port, key) = (port([1; 32], 7).await, ClusterKey::new([1; 32]));
     let connect = async |user| {
         let token = Token::new(&key, ebb_rpc::tls::public_key(&key), user, 1);
-        let identity = Identity::new(token, Role::Client);
+        let identity = CallerIdentity::new(token, CallerRole::Client);
         Connection::connect(&port.address, &identity, SECOND).await.expect("connects")
     };
     let (ada, mut flood) = (connect("ada").await, tokio::task::JoinSet::new());
@@ -216,15 +216,16 @@ async fn a_call_to_a_server_of_another_wire_version_fails_at_its_first_attempt()
     // The server takes one connection. A second attempt would end with another error.
     tokio::spawn(async move {
         let (mut socket, _) = listener.accept().await.expect("a caller");
-        let port = ebb_rpc::handshake::Port::new(ClusterKey::new([1; 32]), ClusterId(7));
-        let (mut handshake, mut bytes) = (port.answer().expect("begun"), [0; 4096]);
+        let port = ebb_rpc::handshake::ListenerAuth::new(ClusterKey::new([1; 32]), ClusterId(7));
+        let (mut handshake, mut bytes) = (port.begin_handshake().expect("begun"), [0; 4096]);
         loop {
             let length = socket.read(&mut bytes).await.expect("read");
             if handshake.receive(&bytes[..length]).expect("valid").is_some() {
-                handshake.refuse("it speaks wire version 200, this program 1: install the same");
-                return socket.write_all(&handshake.output()).await.expect("written");
+                handshake
+                    .refuse_hello("it speaks wire version 200, this program 1: install the same");
+                return socket.write_all(&handshake.take_outgoing_bytes()).await.expect("written");
             }
-            socket.write_all(&handshake.output()).await.expect("written");
+            socket.write_all(&handshake.take_outgoing_bytes()).await.expect("written");
         }
     });
     let client = ebb_rpc::MetaClient::new(vec![address], me([1; 32]));

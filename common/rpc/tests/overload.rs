@@ -8,7 +8,7 @@ use tokio::task::JoinSet;
 /// No step of the runtime takes a second, so only the sum of several shows the overload.
 #[tokio::test]
 async fn the_clock_is_slow_while_the_runtime_is_overloaded() {
-    awake::tick_from_runtime();
+    awake::spawn_clock_tick_task();
     tokio::task::yield_now().await;
     let (begun, mut crowd) = (awake::Instant::now(), JoinSet::new());
     for _ in 0..10 {
@@ -29,6 +29,7 @@ async fn the_clock_is_slow_while_the_runtime_is_overloaded() {
             tokio::task::yield_now().await;
         }
     });
-    let deadline = awake::timeout(Duration::from_millis(1_500), std::future::pending::<()>());
+    let deadline =
+        awake::timeout_excluding_stalls(Duration::from_millis(1_500), std::future::pending::<()>());
     tokio::time::timeout(Duration::from_secs(60), deadline).await.expect("it runs").ok();
 }

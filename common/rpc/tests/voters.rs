@@ -1,11 +1,11 @@
 //! Tests how a client of the metadata plane learns of new voters, over real sockets.
 
 use bytes::Bytes;
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
-use ebb_dataplane_protocol::{ClusterId, Opcode, SessionId, Status, codec};
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
+use ebb_dataplane_protocol::{ClusterId, Opcode, ReplyStatus, SessionId, codec};
 use ebb_metaplane_protocol::{Request, Response, SessionCall, SessionReply};
-use ebb_rpc::server::{Counters, Handler, Peer, serve};
-use ebb_rpc::{Frame, Identity, MetaClient};
+use ebb_rpc::server::{Peer, RpcRequestHandler, RpcServerCounters, serve};
+use ebb_rpc::{CallerIdentity, Frame, MetaClient};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -28,7 +28,7 @@ struct Server {
     stop: CancellationToken,
 }
 
-impl Handler for Server {
+impl RpcRequestHandler for Server {
     async fn handle(&self, _peer: Peer, frame: Frame) -> Frame {
         let (membership, addresses) = self.voters.lock().expect("whole").clone();
         let dies = *self.mortal.lock().expect("whole") == Some(frame.header.opcode);
@@ -43,7 +43,7 @@ impl Handler for Server {
             }
             _ => codec::encode(&Response::Session(Ok(SessionReply::Done))).into(),
         };
-        let header = frame.header.reply(Status::Ok).with_membership_index(membership);
+        let header = frame.header.reply(ReplyStatus::Ok).with_membership_log_index(membership);
         Frame::new(header, body, Bytes::new())
     }
 }
@@ -67,7 +67,7 @@ async fn server(voters: &Voters) -> Running {
         stop: stop.clone(),
     };
     let (handler, s, key) = (Arc::new(handler), stop.clone(), ClusterKey::new(KEY));
-    let counters = Arc::new(Counters::default());
+    let counters = Arc::new(RpcServerCounters::default());
     tokio::spawn(serve(listener, key, ClusterId(7), 1 << 20, handler, counters, s));
     Running { address, asked, mortal, stop }
 }
@@ -96,7 +96,7 @@ async fn voters_that_are_replaced_in_no_time_are_followed() {
     let set = |v| *voters.lock().expect("whole") = v;
     let mut old = server(&voters).await;
     set((0, vec![old.address.clone()]));
-    let identity = Identity::new(ClusterKey::new(KEY), Role::Client);
+    let identity = CallerIdentity::new(ClusterKey::new(KEY), CallerRole::Client);
     let client = MetaClient::new(vec![old.address.clone()], identity);
     call(&client).await;
     for change in 1..20u64 {
@@ -119,7 +119,7 @@ async fn new_voters_are_learned_though_the_reporting_server_has_stopped() {
         let (a, b) = (server(&voters).await, server(&voters).await);
         let of = |all: &[&Running]| all.iter().map(|s| s.address.clone()).collect::<Vec<_>>();
         *voters.lock().expect("whole") = (1, of(&[&a, &b]));
-        let identity = Identity::new(ClusterKey::new(KEY), Role::Client);
+        let identity = CallerIdentity::new(ClusterKey::new(KEY), CallerRole::Client);
         let client = MetaClient::new(of(&[&a]), identity);
         call(&client).await;
         knows(&client, &b.address).await;
@@ -141,7 +141,7 @@ async fn old_lists_of_voters_are_not_believed() {
     let (a, b) = (server(&newer).await, server(&older).await);
     *newer.lock().expect("whole") = (9, vec![a.address.clone(), b.address.clone()]);
     *older.lock().expect("whole") = (4, vec![b.address.clone()]);
-    let identity = Identity::new(ClusterKey::new(KEY), Role::Client);
+    let identity = CallerIdentity::new(ClusterKey::new(KEY), CallerRole::Client);
     let client = MetaClient::new(vec![a.address.clone()], identity);
     call(&client).await;
     let both = [a.address.clone(), b.address.clone()];

@@ -3,7 +3,7 @@
 //! (R138).
 
 use crate::Result;
-use ebb_controller::pods::{self, Claim, StatefulSetState};
+use ebb_controller::pods::{self, PvcState, StatefulSetState};
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::coordination::v1::Lease;
 use k8s_openapi::api::core::v1::{Event, PersistentVolumeClaim, Pod};
@@ -16,44 +16,44 @@ use std::time::{Duration, Instant};
 
 /// Name of the StatefulSet's annotation that holds the number of replicas that a controller has
 /// last set.
-const REPLICAS_ANNOTATION: &str = "ebbtide.dev/replicas";
+const LAST_SET_POD_COUNT_ANNOTATION: &str = "ebbtide.dev/replicas";
 /// Name of the StatefulSet's annotation that holds the Helm chart's `nodes` setting, as last
 /// applied by a controller.
-pub(crate) const NODES_ANNOTATION: &str = "ebbtide.dev/nodes";
+pub(crate) const APPLIED_NODE_COUNT_ANNOTATION: &str = "ebbtide.dev/nodes";
 /// Name of the StatefulSet's annotation that shows that Helm's uninstall hook has begun.
 pub(crate) const UNINSTALLING_ANNOTATION: &str = "ebbtide.dev/uninstalling";
 /// The name of the chart's `volumeClaimTemplate`.
-const CLAIM_TEMPLATE_NAME: &str = "state";
+const PVC_TEMPLATE_NAME: &str = "state";
 /// A PersistentVolumeClaim that is at most this many seconds older than its pod counts as created
 /// for that pod.
-const CLAIM_AGE_SLACK_S: i64 = 3;
+const PVC_CREATED_WITH_POD_WINDOW_S: i64 = 3;
 /// Timeout of one request to the Kubernetes API server.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Another controller takes the Lease over when it has not been renewed for this long.
 const LEASE_DURATION: Duration = Duration::from_secs(10);
 
-pub(crate) struct Api {
+pub(crate) struct KubernetesApi {
     client: kube::Client,
     /// The name of the StatefulSet, and of the Lease.
-    name: String,
+    stateful_set_name: String,
     /// This pod's name.
-    pod_name: String,
+    own_pod_name: String,
     /// The last seen resource version of the leader-election Lease, and when this process first saw
     /// that version.
-    lease: Option<(Option<String>, Instant)>,
+    lease_version_and_seen_at: Option<(Option<String>, Instant)>,
 }
 
 /// A snapshot of the data nodes' StatefulSet, with its pods and PersistentVolumeClaims by ordinal.
-pub(crate) struct Snapshot {
-    pub(crate) set: StatefulSetState,
-    metadata: ObjectMeta,
-    pods: BTreeMap<u32, ObjectMeta>,
-    claims: BTreeMap<u32, ObjectMeta>,
+pub(crate) struct StatefulSetSnapshot {
+    pub(crate) state: StatefulSetState,
+    stateful_set_metadata: ObjectMeta,
+    pods_by_ordinal: BTreeMap<u32, ObjectMeta>,
+    pvcs_by_ordinal: BTreeMap<u32, ObjectMeta>,
 }
 
-impl Snapshot {
+impl StatefulSetSnapshot {
     pub(crate) fn annotation(&self, name: &str) -> Option<&str> {
-        self.metadata.annotations.as_ref()?.get(name).map(String::as_str)
+        self.stateful_set_metadata.annotations.as_ref()?.get(name).map(String::as_str)
     }
 }
 
@@ -68,8 +68,8 @@ fn delete_params_for_uid(object: &ObjectMeta) -> DeleteParams {
     DeleteParams { preconditions, ..DeleteParams::default() }
 }
 
-fn pod(pod: &Pod) -> pods::Pod {
-    let status = pod.status.clone().unwrap_or_default();
+fn pod(to_planner_pod: &Pod) -> pods::PodState {
+    let status = to_planner_pod.status.clone().unwrap_or_default();
     let mut conditions = status.conditions.into_iter().flatten();
     let unscheduled = conditions.find(|c| c.type_ == "PodScheduled" && c.status == "False");
     let since = unscheduled.as_ref().and_then(|c| c.last_transition_time.as_ref());
@@ -79,17 +79,22 @@ fn pod(pod: &Pod) -> pods::Pod {
         let last = container.last_state.and_then(|last| last.terminated?.message);
         last.and_then(|last| Some(last.lines().next_back()?.to_owned())).or(message)
     });
-    pods::Pod {
-        is_ending: pod.metadata.deletion_timestamp.is_some(),
-        unscheduled_ms: since.map_or(0, age_ms).try_into().unwrap_or(0),
+    pods::PodState {
+        is_terminating: to_planner_pod.metadata.deletion_timestamp.is_some(),
+        unschedulable_duration_ms: since.map_or(0, age_ms).try_into().unwrap_or(0),
         not_running_reason: unscheduled.and_then(|c| c.message).or(waiting),
     }
 }
 
-impl Api {
-    pub(crate) async fn new(name: String) -> Result<Self> {
-        let pod_name = std::fs::read_to_string("/proc/sys/kernel/hostname")?.trim().to_owned();
-        Ok(Self { client: kube::Client::try_default().await?, name, pod_name, lease: None })
+impl KubernetesApi {
+    pub(crate) async fn new(stateful_set_name: String) -> Result<Self> {
+        let own_pod_name = std::fs::read_to_string("/proc/sys/kernel/hostname")?.trim().to_owned();
+        Ok(Self {
+            client: kube::Client::try_default().await?,
+            stateful_set_name,
+            own_pod_name,
+            lease_version_and_seen_at: None,
+        })
     }
 
     fn namespaced_api<K>(&self) -> kube::Api<K>
@@ -100,25 +105,32 @@ impl Api {
     }
 
     /// Reads the StatefulSet, its pods and its claims.
-    pub(crate) async fn snapshot(&self) -> Result<Snapshot> {
-        let StatefulSet { metadata, spec, .. } =
-            with_timeout(self.namespaced_api().get(&self.name)).await?;
+    pub(crate) async fn read_stateful_set(&self) -> Result<StatefulSetSnapshot> {
+        let StatefulSet { metadata: stateful_set_metadata, spec, .. } =
+            with_timeout(self.namespaced_api().get(&self.stateful_set_name)).await?;
         let spec = spec.ok_or("the StatefulSet has no spec")?;
         let labels = spec.selector.match_labels.iter().flatten().map(|(k, v)| format!("{k}={v}"));
         let selected = ListParams::default().labels(&Vec::from_iter(labels).join(","));
         let replicas = spec.replicas.unwrap_or(1).try_into()?;
-        let set =
-            StatefulSetState { name: self.name.clone(), replicas, ..StatefulSetState::default() };
-        let mut snapshot =
-            Snapshot { set, metadata, pods: BTreeMap::new(), claims: BTreeMap::new() };
-        snapshot.set.replicas_last_written =
-            snapshot.annotation(REPLICAS_ANNOTATION).and_then(|text| text.parse().ok());
+        let state = StatefulSetState {
+            name: self.stateful_set_name.clone(),
+            replicas,
+            ..StatefulSetState::default()
+        };
+        let mut snapshot = StatefulSetSnapshot {
+            state,
+            stateful_set_metadata,
+            pods_by_ordinal: BTreeMap::new(),
+            pvcs_by_ordinal: BTreeMap::new(),
+        };
+        snapshot.state.replicas_last_written =
+            snapshot.annotation(LAST_SET_POD_COUNT_ANNOTATION).and_then(|text| text.parse().ok());
         for object in with_timeout(self.namespaced_api::<Pod>().list(&selected)).await? {
             if let Some(ordinal) =
-                object.metadata.name.as_ref().and_then(|name| snapshot.set.ordinal(name))
+                object.metadata.name.as_ref().and_then(|name| snapshot.state.ordinal(name))
             {
-                snapshot.set.pods.insert(ordinal, pod(&object));
-                snapshot.pods.insert(ordinal, object.metadata);
+                snapshot.state.pods_by_ordinal.insert(ordinal, pod(&object));
+                snapshot.pods_by_ordinal.insert(ordinal, object.metadata);
             }
         }
         for object in
@@ -128,41 +140,54 @@ impl Api {
                 .metadata
                 .name
                 .as_ref()
-                .and_then(|n| n.strip_prefix(CLAIM_TEMPLATE_NAME)?.get(1..));
-            let Some(ordinal) = pod.and_then(|pod| snapshot.set.ordinal(pod)) else { continue };
+                .and_then(|n| n.strip_prefix(PVC_TEMPLATE_NAME)?.get(1..));
+            let Some(ordinal) = pod.and_then(|pod| snapshot.state.ordinal(pod)) else { continue };
             let made = |m: &ObjectMeta| Some(m.creation_timestamp.as_ref()?.0.as_second());
-            let is_older = made(&object.metadata).map(|s| s + CLAIM_AGE_SLACK_S)
-                < snapshot.pods.get(&ordinal).and_then(made);
+            let is_older = made(&object.metadata).map(|s| s + PVC_CREATED_WITH_POD_WINDOW_S)
+                < snapshot.pods_by_ordinal.get(&ordinal).and_then(made);
             let claim = match object.status.and_then(|status| status.phase).as_deref() {
-                _ if object.metadata.deletion_timestamp.is_some() => Claim::Deleted,
-                Some("Bound" | "Lost") if is_older => Claim::Old,
-                _ => Claim::New,
+                _ if object.metadata.deletion_timestamp.is_some() => PvcState::Deleted,
+                Some("Bound" | "Lost") if is_older => PvcState::Old,
+                _ => PvcState::New,
             };
-            snapshot.set.claims.insert(ordinal, claim);
-            snapshot.claims.insert(ordinal, object.metadata);
+            snapshot.state.pvcs_by_ordinal.insert(ordinal, claim);
+            snapshot.pvcs_by_ordinal.insert(ordinal, object.metadata);
         }
         Ok(snapshot)
     }
 
-    async fn patch(&self, change: Value) -> Result<()> {
+    async fn patch_stateful_set(&self, change: Value) -> Result<()> {
         let (sets, how) = (self.namespaced_api::<StatefulSet>(), PatchParams::default());
-        with_timeout(sets.patch(&self.name, &how, &Patch::Merge(change))).await.map(drop)
+        with_timeout(sets.patch(&self.stateful_set_name, &how, &Patch::Merge(change)))
+            .await
+            .map(drop)
     }
 
-    pub(crate) async fn scale(&self, snapshot: &Snapshot, replicas: u32) -> Result<()> {
-        let (version, written) = (&snapshot.metadata.resource_version, replicas.to_string());
-        let metadata =
-            json!({ "resourceVersion": version, "annotations": { REPLICAS_ANNOTATION: written } });
-        self.patch(json!({ "metadata": metadata, "spec": { "replicas": replicas } })).await
+    pub(crate) async fn scale(&self, snapshot: &StatefulSetSnapshot, replicas: u32) -> Result<()> {
+        let (version, written) =
+            (&snapshot.stateful_set_metadata.resource_version, replicas.to_string());
+        let metadata = json!({ "resourceVersion": version, "annotations": { LAST_SET_POD_COUNT_ANNOTATION: written } });
+        self.patch_stateful_set(json!({ "metadata": metadata, "spec": { "replicas": replicas } }))
+            .await
     }
 
     /// Sets or removes an annotation of the StatefulSet.
-    pub(crate) async fn annotate(&self, name: &str, value: Option<&str>) -> Result<()> {
-        self.patch(json!({ "metadata": { "annotations": { name: value } } })).await
+    pub(crate) async fn annotate_stateful_set(
+        &self,
+        name: &str,
+        value: Option<&str>,
+    ) -> Result<()> {
+        self.patch_stateful_set(json!({ "metadata": { "annotations": { name: value } } })).await
     }
 
-    pub(crate) async fn delete_pod(&self, snapshot: &Snapshot, ordinal: u32) -> Result<()> {
-        let Some(pod @ ObjectMeta { name: Some(name), .. }) = snapshot.pods.get(&ordinal) else {
+    pub(crate) async fn delete_pod(
+        &self,
+        snapshot: &StatefulSetSnapshot,
+        ordinal: u32,
+    ) -> Result<()> {
+        let Some(pod @ ObjectMeta { name: Some(name), .. }) =
+            snapshot.pods_by_ordinal.get(&ordinal)
+        else {
             return Ok(());
         };
         with_timeout(self.namespaced_api::<Pod>().delete(name, &delete_params_for_uid(pod)))
@@ -170,8 +195,13 @@ impl Api {
             .map(drop)
     }
 
-    pub(crate) async fn delete_claim(&self, snapshot: &Snapshot, ordinal: u32) -> Result<()> {
-        let Some(claim @ ObjectMeta { name: Some(name), .. }) = snapshot.claims.get(&ordinal)
+    pub(crate) async fn delete_pvc(
+        &self,
+        snapshot: &StatefulSetSnapshot,
+        ordinal: u32,
+    ) -> Result<()> {
+        let Some(claim @ ObjectMeta { name: Some(name), .. }) =
+            snapshot.pvcs_by_ordinal.get(&ordinal)
         else {
             return Ok(());
         };
@@ -183,7 +213,7 @@ impl Api {
         .map(drop)
     }
 
-    pub(crate) async fn delete_claims(&self, labels: &str) -> Result<()> {
+    pub(crate) async fn delete_pvcs_by_labels(&self, labels: &str) -> Result<()> {
         let (claims, selected) =
             (self.namespaced_api::<PersistentVolumeClaim>(), ListParams::default().labels(labels));
         with_timeout(claims.delete_collection(&DeleteParams::default(), &selected)).await.map(drop)
@@ -192,15 +222,15 @@ impl Api {
     /// Creates a Kubernetes event for the StatefulSet, which `kubectl describe statefulset` shows.
     pub(crate) async fn create_event(
         &self,
-        snapshot: &Snapshot,
+        snapshot: &StatefulSetSnapshot,
         is_warning: bool,
         message: &str,
     ) -> Result<()> {
         let (kind, reason) =
             if is_warning { ("Warning", "Trouble") } else { ("Normal", "Resized") };
-        let (object, now) = (&snapshot.metadata, Time(Timestamp::now()));
+        let (object, now) = (&snapshot.stateful_set_metadata, Time(Timestamp::now()));
         let event: Event = serde_json::from_value(json!({
-            "metadata": { "generateName": format!("{}.", self.name) },
+            "metadata": { "generateName": format!("{}.", self.stateful_set_name) },
             "involvedObject": {
                 "apiVersion": "apps/v1", "kind": "StatefulSet",
                 "namespace": object.namespace, "name": object.name, "uid": object.uid,
@@ -214,24 +244,30 @@ impl Api {
     /// Acquires or renews the Lease; with `keep` false, releases it. Returns `false` if another
     /// controller holds the Lease. If two controllers both believe that they hold it, they may
     /// resize back and forth, but no data is lost.
-    pub(crate) async fn update_lease(&mut self, keep: bool) -> Result<bool> {
+    pub(crate) async fn try_update_leader_lease(&mut self, should_hold: bool) -> Result<bool> {
         let leases = self.namespaced_api::<Lease>();
-        let Lease { metadata, spec } = with_timeout(leases.get(&self.name)).await?;
+        let Lease { metadata, spec } = with_timeout(leases.get(&self.stateful_set_name)).await?;
         let version = metadata.resource_version;
-        self.lease.take_if(|(seen, _)| *seen != version);
-        let age = self.lease.get_or_insert((version.clone(), Instant::now())).1.elapsed();
+        self.lease_version_and_seen_at.take_if(|(seen, _)| *seen != version);
+        let age = self
+            .lease_version_and_seen_at
+            .get_or_insert((version.clone(), Instant::now()))
+            .1
+            .elapsed();
         let holder = spec.and_then(|spec| spec.holder_identity);
-        if holder.is_some_and(|holder| holder != self.pod_name && age < LEASE_DURATION) {
+        if holder.is_some_and(|holder| holder != self.own_pod_name && age < LEASE_DURATION) {
             return Ok(false);
         }
         let change = Patch::Merge(json!({
             "metadata": { "resourceVersion": version },
             "spec": {
-                "holderIdentity": keep.then_some(&self.pod_name),
+                "holderIdentity": should_hold.then_some(&self.own_pod_name),
                 "renewTime": MicroTime(Timestamp::now()),
                 "leaseDurationSeconds": LEASE_DURATION.as_secs(),
             },
         }));
-        with_timeout(leases.patch(&self.name, &PatchParams::default(), &change)).await.map(|_| true)
+        with_timeout(leases.patch(&self.stateful_set_name, &PatchParams::default(), &change))
+            .await
+            .map(|_| true)
     }
 }

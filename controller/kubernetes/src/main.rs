@@ -18,8 +18,8 @@ mod run;
 mod uninstall;
 
 use clap::{Parser, Subcommand};
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
-use ebb_rpc::{Identity, MetaClient};
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
+use ebb_rpc::{CallerIdentity, MetaClient};
 use std::path::PathBuf;
 use std::process::ExitCode;
 
@@ -54,8 +54,8 @@ async fn start(cli: Cli) -> Result<()> {
     let key = std::fs::read_to_string(&cli.key_file);
     let key = ClusterKey::from_hex(&key.map_err(|e| format!("{}: {e}", cli.key_file.display()))?)?;
     let addresses = cli.cluster.split(',').map(str::to_owned).collect();
-    let meta = MetaClient::new(addresses, Identity::new(key, Role::Controller));
-    let api = api::Api::new(cli.set).await?;
+    let meta = MetaClient::new(addresses, CallerIdentity::new(key, CallerRole::Controller));
+    let api = api::KubernetesApi::new(cli.set).await?;
     match cli.command {
         Command::Run(settings) => run::run(api, meta, settings).await,
         Command::Uninstall(settings) => uninstall::uninstall(&api, &meta, &settings).await,

@@ -2,15 +2,19 @@
 //! the pods that it saw last.
 
 use crate::Result;
-use crate::api::{Api, NODES_ANNOTATION, Snapshot, UNINSTALLING_ANNOTATION};
+use crate::api::{
+    APPLIED_NODE_COUNT_ANNOTATION, KubernetesApi, StatefulSetSnapshot, UNINSTALLING_ANNOTATION,
+};
 use clap::Args;
 use ebb_controller::ControllerError;
-use ebb_controller::pods::Step;
-use ebb_controller::run::{admin, resize, status};
-use ebb_controller::size::Limit;
-use ebb_controller::sizer::{NodeSupply, Sizer};
-use ebb_dataplane_protocol::Medium;
-use ebb_metaplane_protocol::admin::SizingLimits;
+use ebb_controller::pods::ReconcileStep;
+use ebb_controller::run::{
+    fetch_cluster_status, send_admin_call, submit_node_count_recommendation,
+};
+use ebb_controller::size::NodeLimitCause;
+use ebb_controller::sizer::{Autoscaler, NodeProvisioningLimits};
+use ebb_dataplane_protocol::StorageMedium;
+use ebb_metaplane_protocol::admin::AutoscaleLimits;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus, FsError};
 use ebb_rpc::MetaClient;
 use std::collections::HashMap;
@@ -18,11 +22,11 @@ use std::time::{Duration, Instant};
 use tokio::signal::unix::{SignalKind, signal};
 
 /// Pause between two iterations of the controller's loop.
-const LOOP_PAUSE: Duration = Duration::from_millis(200);
+const RECONCILE_INTERVAL_IDLE: Duration = Duration::from_millis(200);
 /// Shorter pause after an iteration that had steps to carry out, because more steps often follow.
-const BUSY_LOOP_PAUSE: Duration = Duration::from_millis(50);
+const RECONCILE_INTERVAL_ACTIVE: Duration = Duration::from_millis(50);
 /// Interval between two polls of the API server. A step that needs a fresh snapshot polls earlier.
-const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const API_SERVER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval after which a persisting warning is reported in another Kubernetes event. Kubernetes
 /// keeps events for an hour.
 const WARNING_REPEAT_INTERVAL: Duration = Duration::from_secs(1_800);
@@ -49,51 +53,51 @@ pub(crate) struct Settings {
 }
 
 struct Controller {
-    api: Api,
+    api: KubernetesApi,
     meta: MetaClient,
     settings: Settings,
-    sizer: Sizer,
+    autoscaler: Autoscaler,
     started_at: Instant,
     /// The last snapshot of the StatefulSet. `None` unless this controller holds the Lease.
-    snapshot: Option<Snapshot>,
+    stateful_set_snapshot: Option<StatefulSetSnapshot>,
     next_poll_at: Instant,
     /// The last poll of the Kubernetes API server has failed. Steps that need a fresh snapshot of
     /// the StatefulSet then wait for the next regular poll.
     is_api_unreachable: bool,
     holds_lease: bool,
     /// This controller has read the cluster's status once, and resumed the cluster if it was down.
-    has_resumed: bool,
+    has_checked_for_down_cluster: bool,
     /// When each warning was last reported as a Kubernetes event. The key is the warning's text
     /// without its numbers.
-    last_warned_at: HashMap<String, Instant>,
+    last_event_at_by_warning: HashMap<String, Instant>,
 }
 
-pub(crate) async fn run(api: Api, meta: MetaClient, settings: Settings) -> Result<()> {
+pub(crate) async fn run(api: KubernetesApi, meta: MetaClient, settings: Settings) -> Result<()> {
     let (mut stop, started_at) = (signal(SignalKind::terminate())?, Instant::now());
     let mut controller = Controller {
         api,
         meta,
         settings,
-        sizer: Sizer::default(),
+        autoscaler: Autoscaler::default(),
         started_at,
-        snapshot: None,
+        stateful_set_snapshot: None,
         next_poll_at: started_at,
         is_api_unreachable: false,
         holds_lease: false,
-        has_resumed: false,
-        last_warned_at: HashMap::new(),
+        has_checked_for_down_cluster: false,
+        last_event_at_by_warning: HashMap::new(),
     };
     loop {
-        let pause = match controller.run_iteration().await {
+        let pause = match controller.reconcile_once().await {
             Ok(pause) => pause,
             Err(error) => {
                 tracing::warn!(%error, "this turn failed; trying again");
-                LOOP_PAUSE * 2
+                RECONCILE_INTERVAL_IDLE * 2
             }
         };
         if tokio::time::timeout(pause, stop.recv()).await.is_ok() {
             // Release the Lease, so that the next controller needn't wait until it expires.
-            let _ = controller.api.update_lease(false).await;
+            let _ = controller.api.try_update_leader_lease(false).await;
             return Ok(());
         }
     }
@@ -102,29 +106,30 @@ pub(crate) async fn run(api: Api, meta: MetaClient, settings: Settings) -> Resul
 impl Controller {
     /// Renews the Lease, and reads the StatefulSet again. If the API server is unreachable, this
     /// fails, and a controller that held the Lease goes on as its holder, with the old snapshot.
-    async fn poll(&mut self) -> Result<()> {
-        let holds_lease = self.api.update_lease(true).await?;
+    async fn renew_lease_and_read_snapshot(&mut self) -> Result<()> {
+        let holds_lease = self.api.try_update_leader_lease(true).await?;
         if holds_lease != std::mem::replace(&mut self.holds_lease, holds_lease) {
             tracing::info!(holds_lease, "the Lease has changed hands");
-            self.sizer = Sizer::default();
+            self.autoscaler = Autoscaler::default();
         }
-        self.snapshot = if holds_lease { Some(self.api.snapshot().await?) } else { None };
+        self.stateful_set_snapshot =
+            if holds_lease { Some(self.api.read_stateful_set().await?) } else { None };
         Ok(())
     }
 
     /// Runs one iteration of the controller's loop. Returns the pause before the next iteration.
-    async fn run_iteration(&mut self) -> Result<Duration> {
+    async fn reconcile_once(&mut self) -> Result<Duration> {
         let mut is_fresh = false;
         if Instant::now() >= self.next_poll_at {
             let warn = |error: &_| tracing::warn!(%error, "cannot read the StatefulSet");
-            is_fresh = self.poll().await.inspect_err(warn).is_ok();
-            self.next_poll_at = Instant::now() + POLL_INTERVAL;
+            is_fresh = self.renew_lease_and_read_snapshot().await.inspect_err(warn).is_ok();
+            self.next_poll_at = Instant::now() + API_SERVER_POLL_INTERVAL;
             self.is_api_unreachable = !is_fresh;
         }
-        if self.snapshot.is_none() {
-            return Ok(LOOP_PAUSE);
+        if self.stateful_set_snapshot.is_none() {
+            return Ok(RECONCILE_INTERVAL_IDLE);
         }
-        let status = match status(&self.meta).await {
+        let status = match fetch_cluster_status(&self.meta).await {
             Ok(status) => status,
             Err(error) => {
                 let why = format!("no metadata server leads; see their pods. {error}");
@@ -132,22 +137,22 @@ impl Controller {
                 return Err(error.into());
             }
         };
-        if !self.has_resumed && status.is_down {
+        if !self.has_checked_for_down_cluster && status.is_down {
             // Read the annotation after the status, because the uninstall hook sets it before it
             // shuts the cluster down.
-            if self.api.snapshot().await?.annotation(UNINSTALLING_ANNOTATION).is_none() {
-                admin(&self.meta, AdminCall::Resume).await?;
+            if self.api.read_stateful_set().await?.annotation(UNINSTALLING_ANNOTATION).is_none() {
+                send_admin_call(&self.meta, AdminCall::Resume).await?;
             }
         }
-        self.has_resumed = true;
+        self.has_checked_for_down_cluster = true;
         if status.shutting_down || is_fresh && self.apply_settings(&status).await? {
-            return Ok(LOOP_PAUSE);
+            return Ok(RECONCILE_INTERVAL_IDLE);
         }
-        self.run_auto_sizing(&status).await?;
+        self.run_autoscaler(&status).await?;
         if is_fresh {
             self.create_warning_events(status.warnings.clone()).await?;
         }
-        self.plan_and_execute(&status, is_fresh).await
+        self.reconcile_nodes_and_pods(&status, is_fresh).await
     }
 
     /// Sends the chart's values to the metadata plane, if they have changed or the cluster is new.
@@ -157,7 +162,10 @@ impl Controller {
         let text = nodes.map_or(format!("auto {min} {max}"), |nodes| nodes.to_string());
         let is_new = status.desired_nodes == 0 && status.wake_nodes == 0;
         if !is_new
-            && self.snapshot.as_ref().and_then(|snapshot| snapshot.annotation(NODES_ANNOTATION))
+            && self
+                .stateful_set_snapshot
+                .as_ref()
+                .and_then(|snapshot| snapshot.annotation(APPLIED_NODE_COUNT_ANNOTATION))
                 == Some(&text)
         {
             return Ok(false);
@@ -176,14 +184,14 @@ impl Controller {
             None => {
                 let (nodes, reason) = (copies.max(min).min(max), "the cluster is new".into());
                 let first = is_new.then_some(AdminCall::Resize { nodes, reason });
-                [AdminCall::EnableAutoSizing(SizingLimits { min, max, dry_run: false })]
+                [AdminCall::EnableAutoSizing(AutoscaleLimits { min, max, dry_run: false })]
                     .into_iter()
                     .chain(first)
                     .collect()
             }
         };
         for call in calls {
-            if let Err(error) = admin(&self.meta, call).await {
+            if let Err(error) = send_admin_call(&self.meta, call).await {
                 self.create_warning_events([format!(
                     "the chart's `nodes` can't be applied: {error}"
                 )])
@@ -191,45 +199,51 @@ impl Controller {
                 return Ok(false);
             }
         }
-        self.api.annotate(NODES_ANNOTATION, Some(&text)).await?;
+        self.api.annotate_stateful_set(APPLIED_NODE_COUNT_ANNOTATION, Some(&text)).await?;
         self.next_poll_at = Instant::now();
         Ok(true)
     }
 
     /// Lets automatic sizing choose the number of nodes.
-    async fn run_auto_sizing(&mut self, status: &ClusterStatus) -> Result<()> {
-        let supply = NodeSupply {
-            node_bytes: self.settings.node_bytes,
-            default_max: (self.settings.max, Limit::Max),
-            hard_max: (u32::MAX, Limit::Max),
-            start_ms: None,
-            own_machines: true,
+    async fn run_autoscaler(&mut self, status: &ClusterStatus) -> Result<()> {
+        let supply = NodeProvisioningLimits {
+            node_capacity_bytes: self.settings.node_bytes,
+            default_node_limit: (self.settings.max, NodeLimitCause::Max),
+            hard_node_limit: (u32::MAX, NodeLimitCause::Max),
+            node_startup_duration_ms: None,
+            has_machine_per_node: true,
         };
         let now_ms = self.started_at.elapsed().as_millis() as u64;
-        let Some(desired) =
-            self.sizer.recommend(&status.with_only_medium(Medium::Device), supply, now_ms)
-        else {
+        let Some(desired) = self.autoscaler.recommend_node_count(
+            &status.with_only_medium(StorageMedium::Device),
+            supply,
+            now_ms,
+        ) else {
             return Ok(());
         };
-        Ok(resize(&self.meta, status, desired).await?)
+        Ok(submit_node_count_recommendation(&self.meta, status, desired).await?)
     }
 
     /// Plans the next changes to data nodes and pods, and carries them out. `is_fresh`: the
     /// StatefulSet was read in this iteration; otherwise only node states are changed. Returns the
     /// pause before the next iteration.
-    async fn plan_and_execute(
+    async fn reconcile_nodes_and_pods(
         &mut self,
         status: &ClusterStatus,
         is_fresh: bool,
     ) -> Result<Duration> {
-        let Some(snapshot) = &self.snapshot else { return Ok(LOOP_PAUSE) };
-        let (steps, warnings) = (snapshot.set.plan(status), snapshot.set.warnings());
+        let Some(snapshot) = &self.stateful_set_snapshot else {
+            return Ok(RECONCILE_INTERVAL_IDLE);
+        };
+        let (steps, warnings) = (snapshot.state.plan(status), snapshot.state.warnings());
         if warnings != status.controller_warnings {
-            admin(&self.meta, AdminCall::SetWarnings(warnings)).await?;
+            send_admin_call(&self.meta, AdminCall::SetWarnings(warnings)).await?;
         }
-        let pause = if steps.is_empty() { LOOP_PAUSE } else { BUSY_LOOP_PAUSE };
+        let pause =
+            if steps.is_empty() { RECONCILE_INTERVAL_IDLE } else { RECONCILE_INTERVAL_ACTIVE };
         for step in steps {
-            let needs_snapshot = !matches!(step, Step::Admin(AdminCall::SetNodeState { .. }));
+            let needs_snapshot =
+                !matches!(step, ReconcileStep::Admin(AdminCall::SetNodeState { .. }));
             if needs_snapshot && !self.is_api_unreachable {
                 self.next_poll_at = Instant::now();
             }
@@ -238,8 +252,8 @@ impl Controller {
             }
             tracing::info!(?step, "carrying out");
             match step {
-                Step::Admin(call @ AdminCall::SetDesiredNodes { .. }) => {
-                    match admin(&self.meta, call).await {
+                ReconcileStep::Admin(call @ AdminCall::SetDesiredNodes { .. }) => {
+                    match send_admin_call(&self.meta, call).await {
                         // The cluster has refused the number from `kubectl scale`. Report that and
                         // go on: a later iteration scales the StatefulSet back to the cluster's
                         // number.
@@ -251,12 +265,14 @@ impl Controller {
                         reply => drop(reply?),
                     }
                 }
-                Step::Admin(call) => drop(admin(&self.meta, call).await?),
-                Step::DeletePod(ordinal) => self.api.delete_pod(snapshot, ordinal).await?,
-                Step::DeleteClaim(ordinal) => self.api.delete_claim(snapshot, ordinal).await?,
-                Step::Scale(pods) => {
+                ReconcileStep::Admin(call) => drop(send_admin_call(&self.meta, call).await?),
+                ReconcileStep::DeletePod(ordinal) => self.api.delete_pod(snapshot, ordinal).await?,
+                ReconcileStep::DeleteClaim(ordinal) => {
+                    self.api.delete_pvc(snapshot, ordinal).await?
+                }
+                ReconcileStep::Scale(pods) => {
                     self.api.scale(snapshot, pods).await?;
-                    if pods != snapshot.set.replicas {
+                    if pods != snapshot.state.replicas {
                         let why = status.sizing.as_ref().map_or("set by hand", |(_, why)| why);
                         let text = format!("{pods} pods for {} nodes: {why}", status.desired_nodes);
                         self.api.create_event(snapshot, false, &text).await?;
@@ -272,14 +288,14 @@ impl Controller {
         &mut self,
         warnings: impl IntoIterator<Item = String>,
     ) -> Result<()> {
-        let Some(snapshot) = &self.snapshot else { return Ok(()) };
-        self.last_warned_at.retain(|_, at| at.elapsed() < WARNING_REPEAT_INTERVAL);
+        let Some(snapshot) = &self.stateful_set_snapshot else { return Ok(()) };
+        self.last_event_at_by_warning.retain(|_, at| at.elapsed() < WARNING_REPEAT_INTERVAL);
         for warning in warnings {
             let kind = warning.chars().filter(|c| c.is_alphabetic()).take(80).collect();
-            if self.last_warned_at.len() < WARNING_EVENTS_MAX
-                && !self.last_warned_at.contains_key(&kind)
+            if self.last_event_at_by_warning.len() < WARNING_EVENTS_MAX
+                && !self.last_event_at_by_warning.contains_key(&kind)
             {
-                self.last_warned_at.insert(kind, Instant::now());
+                self.last_event_at_by_warning.insert(kind, Instant::now());
                 self.api.create_event(snapshot, true, &warning).await?;
             }
         }

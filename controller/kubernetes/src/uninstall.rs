@@ -2,9 +2,9 @@
 //! hook fails, Helm removes nothing, and the cluster keeps running.
 
 use crate::Result;
-use crate::api::{Api, UNINSTALLING_ANNOTATION};
+use crate::api::{KubernetesApi, UNINSTALLING_ANNOTATION};
 use clap::Args;
-use ebb_controller::run::status_within;
+use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_metaplane_protocol::job::POD_LABEL_PREFIX;
 use ebb_rpc::MetaClient;
 use std::time::{Duration, Instant};
@@ -25,18 +25,22 @@ pub(crate) struct Settings {
     deadline: u64,
 }
 
-pub(crate) async fn uninstall(api: &Api, meta: &MetaClient, settings: &Settings) -> Result<()> {
+pub(crate) async fn uninstall(
+    api: &KubernetesApi,
+    meta: &MetaClient,
+    settings: &Settings,
+) -> Result<()> {
     // This annotation keeps controllers from resuming the cluster after the shutdown, when its
     // persistent volumes are about to be deleted.
-    api.annotate(UNINSTALLING_ANNOTATION, Some("true")).await?;
+    api.annotate_stateful_set(UNINSTALLING_ANNOTATION, Some("true")).await?;
     let deadline = Duration::from_secs(settings.deadline);
     let late = "the flush takes longer than uninstall.deadlineSeconds: run `helm uninstall` again";
     let ended = tokio::time::timeout(deadline, shut_down(meta, settings.timeout)).await;
     if let Err(e) = ended.unwrap_or_else(|_| Err(late.into())) {
-        api.annotate(UNINSTALLING_ANNOTATION, None).await?;
+        api.annotate_stateful_set(UNINSTALLING_ANNOTATION, None).await?;
         return Err(format!("nothing is removed: {e}").into());
     }
-    api.delete_claims(&settings.selector).await
+    api.delete_pvcs_by_labels(&settings.selector).await
 }
 
 fn ebb_command() -> Result<tokio::process::Command> {
@@ -48,7 +52,7 @@ fn ebb_command() -> Result<tokio::process::Command> {
 async fn shut_down(meta: &MetaClient, timeout_s: u64) -> Result<()> {
     let started_at = Instant::now();
     loop {
-        let status = status_within(meta, Duration::from_secs(timeout_s)).await;
+        let status = fetch_cluster_status_with_timeout(meta, Duration::from_secs(timeout_s)).await;
         let status =
             status.map_err(|e| format!("{e}. If the release has never worked, use --no-hooks"))?;
         let mounts =

@@ -21,12 +21,12 @@ use s3s::{
 };
 use tokio::task::JoinHandle;
 
-const READ_PIECE_BYTES: u64 = 512 * 1024;
+const READ_SEGMENT_BYTES: u64 = 512 * 1024;
 
 pub(super) struct FileBody {
     state: ReadState,
-    at: u64,
-    end: u64,
+    read_offset: u64,
+    end_offset_exclusive: u64,
 }
 
 enum ReadState {
@@ -37,12 +37,12 @@ enum ReadState {
 
 impl FileBody {
     /// Creates a response body that streams the bytes `at..end` of the file.
-    pub(super) fn new(file: File, at: u64, end: u64) -> Self {
-        Self { state: ReadState::Idle(file), at, end }
+    pub(super) fn new(file: File, read_offset: u64, end_offset_exclusive: u64) -> Self {
+        Self { state: ReadState::Idle(file), read_offset, end_offset_exclusive }
     }
 }
 
-fn read_piece(file: &File, at: u64, length: u64) -> io::Result<Bytes> {
+fn read_segment(file: &File, at: u64, length: u64) -> io::Result<Bytes> {
     let mut piece = vec![0; usize::try_from(length).map_err(io::Error::other)?];
     file.read_exact_at(&mut piece, at)?;
     Ok(piece.into())
@@ -55,11 +55,16 @@ impl Stream for FileBody {
         loop {
             match std::mem::replace(&mut self.state, ReadState::Done) {
                 ReadState::Done => return Poll::Ready(None),
-                ReadState::Idle(_) if self.at >= self.end => return Poll::Ready(None),
+                ReadState::Idle(_) if self.read_offset >= self.end_offset_exclusive => {
+                    return Poll::Ready(None);
+                }
                 ReadState::Idle(file) => {
-                    let (at, length) = (self.at, READ_PIECE_BYTES.min(self.end - self.at));
+                    let (at, length) = (
+                        self.read_offset,
+                        READ_SEGMENT_BYTES.min(self.end_offset_exclusive - self.read_offset),
+                    );
                     self.state = ReadState::Reading(tokio::task::spawn_blocking(move || {
-                        let piece = read_piece(&file, at, length);
+                        let piece = read_segment(&file, at, length);
                         (file, piece)
                     }));
                 }
@@ -69,7 +74,7 @@ impl Stream for FileBody {
                         return Poll::Pending;
                     }
                     Poll::Ready(Ok((file, Ok(piece)))) => {
-                        self.at += piece.len() as u64;
+                        self.read_offset += piece.len() as u64;
                         self.state = ReadState::Idle(file);
                         return Poll::Ready(Some(Ok(piece)));
                     }
@@ -86,7 +91,7 @@ impl Stream for FileBody {
 
 impl ByteStream for FileBody {
     fn remaining_length(&self) -> RemainingLength {
-        match usize::try_from(self.end.saturating_sub(self.at)) {
+        match usize::try_from(self.end_offset_exclusive.saturating_sub(self.read_offset)) {
             Ok(left) => RemainingLength::new_exact(left),
             Err(_) => RemainingLength::unknown(),
         }

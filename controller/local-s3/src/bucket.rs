@@ -20,37 +20,37 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock},
 };
 
-use ebb_http::conditions::check_write;
+use ebb_http::conditions::check_write_preconditions;
 use s3s::{S3Error, S3Result, dto::ETagCondition, s3_error};
 use sha2::{Digest, Sha256};
 use tokio::sync::OwnedMutexGuard;
 
 use super::{
     durable::{SharedDirSync, run_blocking, sync_dir},
-    format::{self, FormatError, Head},
-    internal,
-    listing::{Page, Query, page},
-    stage::{StagedFile, Staging},
-    uploads::Uploads,
+    format::{self, ObjectFileHeader, ObjectFileHeaderError},
+    listing::{ListingPage, ListingQuery, list_page},
+    logged_internal_error,
+    stage::{StagedFile, StagingDir},
+    uploads::MultipartUploads,
 };
 
 /// Number of folders over which a bucket's object files are spread. It is small, so that concurrent
 /// small PUTs often share one directory fsync.
-const OBJECT_FOLDER_COUNT: usize = 16;
+const OBJECT_SUBDIR_COUNT: usize = 16;
 const KEY_LOCK_COUNT: usize = 1024;
 /// Number of threads that read the headers of all object files when the server starts.
 const SCAN_THREADS: usize = 4;
 
 /// An object's entry in the bucket's in-memory index.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Entry {
+pub(super) struct ObjectIndexEntry {
     pub(super) etag: Arc<str>,
     pub(super) size: u64,
     pub(super) modified_ns: i64,
 }
 
-impl From<&Head> for Entry {
-    fn from(head: &Head) -> Self {
+impl From<&ObjectFileHeader> for ObjectIndexEntry {
+    fn from(head: &ObjectFileHeader) -> Self {
         let etag = Arc::from(head.etag.as_str());
         Self { etag, size: head.size, modified_ns: head.modified_ns }
     }
@@ -59,43 +59,43 @@ impl From<&Head> for Entry {
 /// An open object. It stays readable and unchanged, whatever happens to its key.
 pub(super) struct OpenObject {
     pub(super) file: File,
-    pub(super) head: Head,
+    pub(super) header: ObjectFileHeader,
     /// The offset in the file at which the object's body begins, after the header.
-    pub(super) offset: u64,
+    pub(super) body_offset: u64,
 }
 
-type Index = BTreeMap<Vec<u8>, Entry>;
+type ObjectsByKey = BTreeMap<Vec<u8>, ObjectIndexEntry>;
 
 pub(super) struct BucketStore {
     pub(super) name: String,
     pub(super) created_ns: i64,
-    objects: PathBuf,
-    index: RwLock<Index>,
+    objects_dir: PathBuf,
+    index: RwLock<ObjectsByKey>,
     /// Names of the object files that have an invalid header. Requests for their keys get an error,
     /// and not "no such key".
-    damaged: Mutex<HashSet<String>>,
-    locks: Vec<Arc<tokio::sync::Mutex<()>>>,
-    folders: Vec<SharedDirSync>,
-    pub(super) staging: Staging,
-    pub(super) uploads: Uploads,
+    damaged_object_files: Mutex<HashSet<String>>,
+    locks_by_key_hash: Vec<Arc<tokio::sync::Mutex<()>>>,
+    subdir_syncers: Vec<SharedDirSync>,
+    pub(super) staging: StagingDir,
+    pub(super) uploads: MultipartUploads,
 }
 
 struct KeyLocation {
-    name: String,
-    folder: usize,
-    lock: usize,
+    file_name: String,
+    subdir_index: usize,
+    lock_index: usize,
 }
 
 fn location_of_key(key: &str) -> KeyLocation {
     let digest = Sha256::digest(key.as_bytes());
     KeyLocation {
-        name: hex::encode(digest),
-        folder: usize::from(digest[0] >> 4),
-        lock: (usize::from(digest[1]) << 8 | usize::from(digest[2])) % KEY_LOCK_COUNT,
+        file_name: hex::encode(digest),
+        subdir_index: usize::from(digest[0] >> 4),
+        lock_index: (usize::from(digest[1]) << 8 | usize::from(digest[2])) % KEY_LOCK_COUNT,
     }
 }
 
-fn folder_name(folder: usize) -> String {
+fn subdir_name_for_index(folder: usize) -> String {
     format!("{folder:x}")
 }
 
@@ -106,8 +106,8 @@ pub(super) fn create(root: &Path, name: &str) -> io::Result<()> {
         fs::remove_dir_all(&new)?;
     }
     let objects = new.join("objects");
-    for folder in 0..OBJECT_FOLDER_COUNT {
-        fs::create_dir_all(objects.join(folder_name(folder)))?;
+    for folder in 0..OBJECT_SUBDIR_COUNT {
+        fs::create_dir_all(objects.join(subdir_name_for_index(folder)))?;
     }
     fs::create_dir(new.join("tmp"))?;
     fs::create_dir(new.join("uploads"))?;
@@ -118,33 +118,35 @@ pub(super) fn create(root: &Path, name: &str) -> io::Result<()> {
 }
 
 #[derive(Default)]
-struct FolderScan {
-    index: Index,
-    damaged: HashSet<String>,
+struct SubdirScan {
+    index: ObjectsByKey,
+    damaged_object_files: HashSet<String>,
     /// The key and upload id of each object that was created by a multipart upload.
-    completed: HashSet<(String, String)>,
+    completed_keys_and_upload_ids: HashSet<(String, String)>,
 }
 
-fn scan_folder(objects: &Path, folder: usize) -> io::Result<FolderScan> {
-    let mut found = FolderScan::default();
-    for entry in fs::read_dir(objects.join(folder_name(folder)))? {
+fn scan_object_subdir(objects: &Path, folder: usize) -> io::Result<SubdirScan> {
+    let mut found = SubdirScan::default();
+    for entry in fs::read_dir(objects.join(subdir_name_for_index(folder)))? {
         let path = entry?.path();
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let read = File::open(&path).map_err(FormatError::from).and_then(|f| format::read(&f));
+        let read = File::open(&path)
+            .map_err(ObjectFileHeaderError::from)
+            .and_then(|f| format::read_header_and_body_offset(&f));
         match read {
-            Ok((head, _)) if location_of_key(&head.key).name == name => {
+            Ok((head, _)) if location_of_key(&head.key).file_name == name => {
                 if let Some(upload) = &head.upload {
-                    found.completed.insert((head.key.clone(), upload.clone()));
+                    found.completed_keys_and_upload_ids.insert((head.key.clone(), upload.clone()));
                 }
-                found.index.insert(head.key.clone().into_bytes(), Entry::from(&head));
+                found.index.insert(head.key.clone().into_bytes(), ObjectIndexEntry::from(&head));
             }
             Ok((head, _)) => {
                 tracing::error!(path = %path.display(), key = head.key, "object file with a wrong name, not served");
-                found.damaged.insert(name);
+                found.damaged_object_files.insert(name);
             }
             Err(error) => {
                 tracing::error!(path = %path.display(), %error, "damaged object file, not served");
-                found.damaged.insert(name);
+                found.damaged_object_files.insert(name);
             }
         }
     }
@@ -156,14 +158,14 @@ impl BucketStore {
     /// removes what a crash left behind. Blocks the thread.
     pub(super) fn open(dir: &Path, name: &str) -> io::Result<Self> {
         let objects = dir.join("objects");
-        let scans: Vec<io::Result<Vec<FolderScan>>> = std::thread::scope(|scope| {
+        let scans: Vec<io::Result<Vec<SubdirScan>>> = std::thread::scope(|scope| {
             let threads: Vec<_> = (0..SCAN_THREADS)
                 .map(|thread| {
                     let objects = &objects;
                     scope.spawn(move || {
-                        (thread..OBJECT_FOLDER_COUNT)
+                        (thread..OBJECT_SUBDIR_COUNT)
                             .step_by(SCAN_THREADS)
-                            .map(|folder| scan_folder(objects, folder))
+                            .map(|folder| scan_object_subdir(objects, folder))
                             .collect()
                     })
                 })
@@ -173,57 +175,66 @@ impl BucketStore {
                 .map(|t| t.join().unwrap_or_else(|_| Err(io::Error::other("a scan panicked"))))
                 .collect()
         });
-        let mut all = FolderScan::default();
+        let mut all = SubdirScan::default();
         for scans in scans {
             for mut scan in scans? {
                 all.index.append(&mut scan.index);
-                all.damaged.extend(scan.damaged);
-                all.completed.extend(scan.completed);
+                all.damaged_object_files.extend(scan.damaged_object_files);
+                all.completed_keys_and_upload_ids.extend(scan.completed_keys_and_upload_ids);
             }
         }
         let created = fs::metadata(dir)?.modified()?;
         Ok(Self {
             name: name.to_owned(),
-            created_ns: ebb_bucket::Timestamp::from(created).0,
+            created_ns: ebb_bucket::TimestampNanos::from(created).0,
             index: RwLock::new(all.index),
-            damaged: Mutex::new(all.damaged),
-            locks: (0..KEY_LOCK_COUNT).map(|_| Arc::default()).collect(),
-            folders: (0..OBJECT_FOLDER_COUNT)
-                .map(|folder| SharedDirSync::new(objects.join(folder_name(folder))))
+            damaged_object_files: Mutex::new(all.damaged_object_files),
+            locks_by_key_hash: (0..KEY_LOCK_COUNT).map(|_| Arc::default()).collect(),
+            subdir_syncers: (0..OBJECT_SUBDIR_COUNT)
+                .map(|folder| SharedDirSync::new(objects.join(subdir_name_for_index(folder))))
                 .collect(),
-            objects,
-            staging: Staging::open(dir.join("tmp"))?,
-            uploads: Uploads::open(dir.join("uploads"), &all.completed)?,
+            objects_dir: objects,
+            staging: StagingDir::open(dir.join("tmp"))?,
+            uploads: MultipartUploads::recover_open_uploads(
+                dir.join("uploads"),
+                &all.completed_keys_and_upload_ids,
+            )?,
         })
     }
 
     fn path(&self, place: &KeyLocation) -> PathBuf {
-        self.objects.join(folder_name(place.folder)).join(&place.name)
+        self.objects_dir.join(subdir_name_for_index(place.subdir_index)).join(&place.file_name)
     }
 
     async fn lock(&self, place: &KeyLocation) -> OwnedMutexGuard<()> {
-        Arc::clone(&self.locks[place.lock]).lock_owned().await
+        Arc::clone(&self.locks_by_key_hash[place.lock_index]).lock_owned().await
     }
 
-    fn damaged(&self) -> MutexGuard<'_, HashSet<String>> {
-        self.damaged.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_damaged_object_files(&self) -> MutexGuard<'_, HashSet<String>> {
+        self.damaged_object_files.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn damaged_count(&self) -> usize {
-        self.damaged().len()
+    pub(super) fn damaged_object_count(&self) -> usize {
+        self.lock_damaged_object_files().len()
     }
 
     /// The key's entry in the index. An error if the key's file is damaged.
-    fn index_entry(&self, key: &str, place: &KeyLocation) -> S3Result<Option<Entry>> {
+    fn find_index_entry(
+        &self,
+        key: &str,
+        place: &KeyLocation,
+    ) -> S3Result<Option<ObjectIndexEntry>> {
         let index = self.index.read().unwrap_or_else(PoisonError::into_inner);
         match index.get(key.as_bytes()) {
             Some(entry) => Ok(Some(entry.clone())),
-            None if self.damaged().contains(&place.name) => Err(damaged(key)),
+            None if self.lock_damaged_object_files().contains(&place.file_name) => {
+                Err(damaged_object_error(key))
+            }
             None => Ok(None),
         }
     }
 
-    fn check_conditions(
+    fn check_preconditions(
         &self,
         key: &str,
         place: &KeyLocation,
@@ -235,13 +246,13 @@ impl BucketStore {
             // deleted.
             return Ok(());
         }
-        let current = self.index_entry(key, place)?;
-        check_write(current.as_ref().map(|e| &*e.etag), if_match, if_none_match)
+        let current = self.find_index_entry(key, place)?;
+        check_write_preconditions(current.as_ref().map(|e| &*e.etag), if_match, if_none_match)
     }
 
     /// Checks a write's If-Match and If-None-Match early, to avoid work for a request that would be
-    /// refused. `commit` checks them again, and only that result counts.
-    pub(super) async fn precheck(
+    /// refused. `commit_staged_object` checks them again, and only that result counts.
+    pub(super) async fn check_preconditions_early(
         &self,
         key: &str,
         if_match: Option<&ETagCondition>,
@@ -249,32 +260,35 @@ impl BucketStore {
     ) -> S3Result<()> {
         let place = location_of_key(key);
         let _guard = self.lock(&place).await;
-        self.check_conditions(key, &place, if_match, if_none_match)
+        self.check_preconditions(key, &place, if_match, if_none_match)
     }
 
     /// Renames a fully written temporary file into place as the object of its key, if the request's
     /// If-Match and If-None-Match hold. Returns when that is durable.
-    pub(super) async fn commit(
+    pub(super) async fn commit_staged_object(
         self: &Arc<Self>,
         staged: StagedFile,
         if_match: Option<ETagCondition>,
         if_none_match: Option<ETagCondition>,
-    ) -> S3Result<Entry> {
+    ) -> S3Result<ObjectIndexEntry> {
         let this = Arc::clone(self);
         run_to_completion(async move {
-            let key = staged.head.key.clone();
+            let key = staged.header.key.clone();
             let place = location_of_key(&key);
             let _guard = this.lock(&place).await;
-            this.check_conditions(&key, &place, if_match.as_ref(), if_none_match.as_ref())?;
+            this.check_preconditions(&key, &place, if_match.as_ref(), if_none_match.as_ref())?;
             let path = this.path(&place);
-            let head = run_blocking(move || staged.rename(&path))
+            let head = run_blocking(move || staged.rename_into_place(&path))
                 .await
-                .map_err(|e| internal("name an object", e))?;
-            this.folders[place.folder].sync().await.map_err(|e| internal("sync a folder", e))?;
-            let entry = Entry::from(&head);
+                .map_err(|e| logged_internal_error("name an object", e))?;
+            this.subdir_syncers[place.subdir_index]
+                .sync()
+                .await
+                .map_err(|e| logged_internal_error("sync a folder", e))?;
+            let entry = ObjectIndexEntry::from(&head);
             let mut index = this.index.write().unwrap_or_else(PoisonError::into_inner);
             index.insert(key.into_bytes(), entry.clone());
-            this.damaged().remove(&place.name);
+            this.lock_damaged_object_files().remove(&place.file_name);
             Ok(entry)
         })
         .await
@@ -291,7 +305,7 @@ impl BucketStore {
         run_to_completion(async move {
             let place = location_of_key(&key);
             let _guard = this.lock(&place).await;
-            this.check_conditions(&key, &place, if_match.as_ref(), None)?;
+            this.check_preconditions(&key, &place, if_match.as_ref(), None)?;
             let path = this.path(&place);
             let existed = run_blocking(move || match fs::remove_file(&path) {
                 Ok(()) => Ok(true),
@@ -299,12 +313,15 @@ impl BucketStore {
                 Err(e) => Err(e),
             })
             .await
-            .map_err(|e| internal("delete an object", e))?;
+            .map_err(|e| logged_internal_error("delete an object", e))?;
             // Syncs also if there was no object: an earlier unlink may have failed to sync.
-            this.folders[place.folder].sync().await.map_err(|e| internal("sync a folder", e))?;
+            this.subdir_syncers[place.subdir_index]
+                .sync()
+                .await
+                .map_err(|e| logged_internal_error("sync a folder", e))?;
             let mut index = this.index.write().unwrap_or_else(PoisonError::into_inner);
             index.remove(key.as_bytes());
-            this.damaged().remove(&place.name);
+            this.lock_damaged_object_files().remove(&place.file_name);
             Ok(existed)
         })
         .await
@@ -314,7 +331,7 @@ impl BucketStore {
     pub(super) async fn open_object(&self, key: &str) -> S3Result<OpenObject> {
         let place = location_of_key(key);
         let guard = self.lock(&place).await;
-        let Some(entry) = self.index_entry(key, &place)? else {
+        let Some(entry) = self.find_index_entry(key, &place)? else {
             return Err(s3_error!(NoSuchKey, "The specified key does not exist."));
         };
         let path = self.path(&place);
@@ -322,9 +339,11 @@ impl BucketStore {
         let opened = run_blocking(move || {
             let _guard = guard;
             let file = File::open(&path)?;
-            match format::read(&file) {
-                Ok((head, offset)) if head.key == wanted && *head.etag == *entry.etag => {
-                    Ok(OpenObject { file, head, offset })
+            match format::read_header_and_body_offset(&file) {
+                Ok((header, body_offset))
+                    if header.key == wanted && *header.etag == *entry.etag =>
+                {
+                    Ok(OpenObject { file, header, body_offset })
                 }
                 Ok(_) => Err(io::Error::other("the file does not match the index")),
                 Err(e) => Err(io::Error::other(e)),
@@ -333,16 +352,16 @@ impl BucketStore {
         .await;
         opened.map_err(|e| {
             tracing::error!(bucket = self.name, key, error = %e, "damaged object, not served");
-            damaged(key)
+            damaged_object_error(key)
         })
     }
 
-    pub(super) fn list(&self, query: &Query<'_>) -> Page<Entry> {
-        page(&self.index.read().unwrap_or_else(PoisonError::into_inner), query)
+    pub(super) fn list(&self, query: &ListingQuery<'_>) -> ListingPage<ObjectIndexEntry> {
+        list_page(&self.index.read().unwrap_or_else(PoisonError::into_inner), query)
     }
 }
 
-fn damaged(key: &str) -> S3Error {
+fn damaged_object_error(key: &str) -> S3Error {
     s3_error!(InternalError, "the object of '{key}' is damaged on disk; see the server's log")
 }
 
@@ -352,6 +371,6 @@ pub(super) async fn run_to_completion<T: Send + 'static>(
 ) -> S3Result<T> {
     match tokio::spawn(work).await {
         Ok(result) => result,
-        Err(e) => Err(internal("finish a request", io::Error::other(e))),
+        Err(e) => Err(logged_internal_error("finish a request", io::Error::other(e))),
     }
 }

@@ -33,7 +33,7 @@ pub(super) struct SharedDirSync {
     path: PathBuf,
     syncs_requested: AtomicU64,
     /// The highest value of `syncs_requested` that a finished fsync covers.
-    done: Arc<Mutex<u64>>,
+    last_synced_request_number: Arc<Mutex<u64>>,
     has_failed: Arc<AtomicBool>,
 }
 
@@ -42,7 +42,7 @@ impl SharedDirSync {
         Self {
             path,
             syncs_requested: AtomicU64::new(0),
-            done: Arc::default(),
+            last_synced_request_number: Arc::default(),
             has_failed: Arc::new(AtomicBool::new(false)),
         }
     }
@@ -51,7 +51,7 @@ impl SharedDirSync {
     pub(super) async fn sync(&self) -> io::Result<()> {
         // The caller made its change before this line, so each sync that starts later covers it.
         let ticket = self.syncs_requested.fetch_add(1, Ordering::SeqCst) + 1;
-        let mut done = Arc::clone(&self.done).lock_owned().await;
+        let mut done = Arc::clone(&self.last_synced_request_number).lock_owned().await;
         if self.has_failed.load(Ordering::SeqCst) {
             return Err(io::Error::other("an earlier sync of this folder failed"));
         }

@@ -1,9 +1,9 @@
-//! Fault injection for the embedded S3 server. A *fault switch* ([`Fault`]) says which fault
+//! Fault injection for the embedded S3 server. A *fault switch* ([`FaultRule`]) says which fault
 //! occurs, for which requests, and how often.
 //!
 //! Tests use it to check that no file counts as clean before S3 has it (I3). A switch can lose a
 //! reply *after* the request was executed, fail the request, delay it, or cut a body short. Tests
-//! set switches through [`Faults`]; by default none is set. This module only chooses the fault;
+//! set switches through [`FaultInjector`]; by default none is set. This module only chooses the fault;
 //! `http` carries it out.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use ebb_bucket::Operation;
 
 /// Maximum number of faults that can be set for injection at the same time.
-pub const FAULTS_MAX: usize = 64;
+pub const FAULT_RULES_MAX: usize = 64;
 
 /// The faults that a test can inject into a request to the embedded S3 server.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,30 +45,42 @@ pub enum FaultKind {
 /// A rule for injecting a fault: its kind, the requests that it applies to, and how often it
 /// occurs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Fault {
+pub struct FaultRule {
     pub kind: FaultKind,
     /// The S3 operation that the fault applies to; `None`: all operations.
     pub op: Option<Operation>,
     /// If set, the fault applies only to requests whose path contains this text.
     pub key_contains: Option<String>,
     /// This many matching requests pass before the fault occurs.
-    pub skip: u64,
-    /// How many more times the fault occurs; `None`: until [`Faults::clear`] is called.
-    pub count: Option<u64>,
+    pub requests_to_skip: u64,
+    /// How many more times the fault occurs; `None`: until [`FaultInjector::clear`] is called.
+    pub remaining_injections: Option<u64>,
 }
 
-impl Fault {
+impl FaultRule {
     /// A fault for the next `count` requests of `op`.
-    pub fn next(op: Operation, count: u64, kind: FaultKind) -> Self {
-        Self { kind, op: Some(op), key_contains: None, skip: 0, count: Some(count) }
+    pub fn for_next_requests(op: Operation, count: u64, kind: FaultKind) -> Self {
+        Self {
+            kind,
+            op: Some(op),
+            key_contains: None,
+            requests_to_skip: 0,
+            remaining_injections: Some(count),
+        }
     }
 
     /// A fault for every request of `op` until it is cleared.
-    pub fn every(op: Operation, kind: FaultKind) -> Self {
-        Self { kind, op: Some(op), key_contains: None, skip: 0, count: None }
+    pub fn for_every_request(op: Operation, kind: FaultKind) -> Self {
+        Self {
+            kind,
+            op: Some(op),
+            key_contains: None,
+            requests_to_skip: 0,
+            remaining_injections: None,
+        }
     }
 
-    pub fn on_key(mut self, part: impl Into<String>) -> Self {
+    pub fn with_key_containing(mut self, part: impl Into<String>) -> Self {
         self.key_contains = Some(part.into());
         self
     }
@@ -81,40 +93,40 @@ impl Fault {
 
 /// The faults that are set for injection in one embedded S3 server. Clones share the same list.
 #[derive(Debug, Clone, Default)]
-pub struct Faults {
-    state: Arc<Mutex<FaultsState>>,
+pub struct FaultInjector {
+    state: Arc<Mutex<FaultInjectorState>>,
 }
 
 #[derive(Debug, Default)]
-struct FaultsState {
-    faults: Vec<Fault>,
+struct FaultInjectorState {
+    rules: Vec<FaultRule>,
     injected_count: u64,
 }
 
-impl Faults {
+impl FaultInjector {
     /// Locks the list of faults. Poisoning is ignored: it only means that a test panicked, and the
     /// list is still consistent.
-    fn state(&self) -> MutexGuard<'_, FaultsState> {
+    fn state(&self) -> MutexGuard<'_, FaultInjectorState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sets a fault for injection. Returns `false` if [`FAULTS_MAX`] faults are set already.
-    pub fn add(&self, fault: Fault) -> bool {
+    /// Sets a fault for injection. Returns `false` if [`FAULT_RULES_MAX`] faults are set already.
+    pub fn try_add(&self, fault: FaultRule) -> bool {
         let mut state = self.state();
-        let has_capacity = state.faults.len() < FAULTS_MAX;
+        let has_capacity = state.rules.len() < FAULT_RULES_MAX;
         if has_capacity {
-            state.faults.push(fault);
+            state.rules.push(fault);
         }
         has_capacity
     }
 
     pub fn clear(&self) {
-        self.state().faults.clear();
+        self.state().rules.clear();
     }
 
     /// Returns the faults that are still set, with their remaining counts.
-    pub fn pending(&self) -> Vec<Fault> {
-        self.state().faults.clone()
+    pub fn pending(&self) -> Vec<FaultRule> {
+        self.state().rules.clone()
     }
 
     /// How many requests got a fault since the start.
@@ -123,25 +135,25 @@ impl Faults {
     }
 
     /// Returns the fault to inject into this request, if any. Only the first matching rule applies,
-    /// and the request is deducted from that rule's `skip` or `count`.
-    pub(crate) fn take(&self, op: Operation, key: &str) -> Option<FaultKind> {
+    /// and the request is deducted from that rule's `requests_to_skip` or `count`.
+    pub(crate) fn take_fault_for_request(&self, op: Operation, key: &str) -> Option<FaultKind> {
         let mut state = self.state();
-        let at = state.faults.iter().position(|f| f.matches(op, key))?;
-        let fault = state.faults.get_mut(at)?;
-        if fault.skip > 0 {
-            fault.skip -= 1;
+        let at = state.rules.iter().position(|f| f.matches(op, key))?;
+        let fault = state.rules.get_mut(at)?;
+        if fault.requests_to_skip > 0 {
+            fault.requests_to_skip -= 1;
             return None;
         }
         let kind = fault.kind.clone();
-        match &mut fault.count {
+        match &mut fault.remaining_injections {
             Some(0) => {
-                state.faults.remove(at);
+                state.rules.remove(at);
                 return None;
             }
             Some(left) => {
                 *left -= 1;
                 if *left == 0 {
-                    state.faults.remove(at);
+                    state.rules.remove(at);
                 }
             }
             None => {}
@@ -157,16 +169,17 @@ mod tests {
 
     #[test]
     fn a_switch_skips_strikes_and_is_used_up() {
-        let faults = Faults::default();
-        let mut fault = Fault::next(Operation::Put, 2, FaultKind::SlowDown).on_key("x");
-        fault.skip = 1;
-        assert!(faults.add(fault));
-        assert_eq!(faults.take(Operation::Get, "x"), None, "another operation");
-        assert_eq!(faults.take(Operation::Put, "y"), None, "another key");
-        assert_eq!(faults.take(Operation::Put, "ax"), None, "skipped");
-        assert_eq!(faults.take(Operation::Put, "ax"), Some(FaultKind::SlowDown));
-        assert_eq!(faults.take(Operation::Put, "xb"), Some(FaultKind::SlowDown));
-        assert_eq!(faults.take(Operation::Put, "x"), None, "used up");
+        let faults = FaultInjector::default();
+        let mut fault = FaultRule::for_next_requests(Operation::Put, 2, FaultKind::SlowDown)
+            .with_key_containing("x");
+        fault.requests_to_skip = 1;
+        assert!(faults.try_add(fault));
+        assert_eq!(faults.take_fault_for_request(Operation::Get, "x"), None, "another operation");
+        assert_eq!(faults.take_fault_for_request(Operation::Put, "y"), None, "another key");
+        assert_eq!(faults.take_fault_for_request(Operation::Put, "ax"), None, "skipped");
+        assert_eq!(faults.take_fault_for_request(Operation::Put, "ax"), Some(FaultKind::SlowDown));
+        assert_eq!(faults.take_fault_for_request(Operation::Put, "xb"), Some(FaultKind::SlowDown));
+        assert_eq!(faults.take_fault_for_request(Operation::Put, "x"), None, "used up");
         assert_eq!((faults.injected_count(), faults.pending().len()), (2, 0));
     }
 }

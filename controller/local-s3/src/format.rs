@@ -6,12 +6,12 @@
 //!  12  body_offset  4  where the body starts: header, padded
 //!  16  head_length  4  bytes of JSON after this fixed part
 //!  20  crc32c       4  over bytes 0..20 and the JSON
-//!  24  JSON            [`Head`]
+//!  24  JSON            [`ObjectFileHeader`]
 //!   …  zeros           up to body_offset
 //!      body            `size` bytes, to the end of the file
 //! ```
 //! The header comes first, so one read gets it. But etag and size are known only after the body:
-//! `reserve` leaves room for them, and `encode` fills it in before the file is synced. A file with
+//! `body_offset_for_header` leaves room for them, and `encode_header` fills it in before the file is synced. A file with
 //! an invalid header or a wrong length is never served (I10).
 
 use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt};
@@ -25,17 +25,17 @@ const VERSION: u32 = 1;
 const FIXED_HEADER_BYTES: usize = 24;
 /// Spare bytes in a header for the etag, size and time, which may be unknown when space for the
 /// header is reserved.
-const HEADER_SLACK_BYTES: usize = 128;
+const HEADER_SPARE_BYTES: usize = 128;
 const BODY_ALIGN_BYTES: usize = 256;
 /// Maximum size of an object file's header. A key has up to 1 KiB and user metadata 8 KiB, and JSON
 /// escaping takes up to six bytes for each of their bytes.
 const HEADER_BYTES_MAX: usize = 64 * 1024;
 /// Size of the first read of a header; most headers fit.
-const FIRST_READ_BYTES: usize = 4096;
+const HEADER_INITIAL_READ_BYTES: usize = 4096;
 
 /// The JSON part of an object file's header: the object's key, etag, size, time and metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Head {
+pub(super) struct ObjectFileHeader {
     pub(super) key: String,
     pub(super) etag: String,
     pub(super) size: u64,
@@ -53,7 +53,7 @@ pub(super) struct Head {
 
 /// Why the header of an object file can't be read or is invalid.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum FormatError {
+pub(super) enum ObjectFileHeaderError {
     #[error("cannot read: {0}")]
     Io(#[from] io::Error),
     #[error("not an object file: {0}")]
@@ -64,10 +64,10 @@ pub(super) enum FormatError {
 
 /// Returns the file offset at which the body will begin, leaving room for this header with its
 /// final etag and size.
-pub(super) fn reserve(head: &Head) -> io::Result<u32> {
+pub(super) fn body_offset_for_header(head: &ObjectFileHeader) -> io::Result<u32> {
     let json = serde_json::to_vec(head)?.len();
     let offset =
-        (FIXED_HEADER_BYTES + json + HEADER_SLACK_BYTES).next_multiple_of(BODY_ALIGN_BYTES);
+        (FIXED_HEADER_BYTES + json + HEADER_SPARE_BYTES).next_multiple_of(BODY_ALIGN_BYTES);
     match u32::try_from(offset) {
         Ok(offset) if (offset as usize) <= HEADER_BYTES_MAX => Ok(offset),
         _ => Err(io::Error::new(io::ErrorKind::InvalidInput, "header too large")),
@@ -75,7 +75,7 @@ pub(super) fn reserve(head: &Head) -> io::Result<u32> {
 }
 
 /// Encodes the header of an object file, padded with zeros to `body_offset` bytes.
-pub(super) fn encode(head: &Head, body_offset: u32) -> io::Result<Vec<u8>> {
+pub(super) fn encode_header(head: &ObjectFileHeader, body_offset: u32) -> io::Result<Vec<u8>> {
     let json = serde_json::to_vec(head)?;
     let mut bytes = Vec::with_capacity(body_offset as usize);
     bytes.extend_from_slice(MAGIC);
@@ -97,27 +97,30 @@ pub(super) fn encode(head: &Head, body_offset: u32) -> io::Result<Vec<u8>> {
 
 /// Reads and checks the header and the file's length. Returns the header and the offset of the
 /// body.
-pub(super) fn read(file: &File) -> Result<(Head, u64), FormatError> {
+pub(super) fn read_header_and_body_offset(
+    file: &File,
+) -> Result<(ObjectFileHeader, u64), ObjectFileHeaderError> {
     let length = file.metadata()?.len();
-    let mut bytes = vec![0; FIRST_READ_BYTES.min(usize::try_from(length).unwrap_or(usize::MAX))];
+    let mut bytes =
+        vec![0; HEADER_INITIAL_READ_BYTES.min(usize::try_from(length).unwrap_or(usize::MAX))];
     file.read_exact_at(&mut bytes, 0)?;
     let number = |bytes: &[u8], at: usize| {
         bytes.get(at..at + 4).and_then(|b| b.try_into().ok()).map(u32::from_le_bytes)
     };
     if bytes.get(..8) != Some(MAGIC.as_slice()) {
-        return Err(FormatError::Foreign("wrong magic"));
+        return Err(ObjectFileHeaderError::Foreign("wrong magic"));
     }
     if number(&bytes, 8) != Some(VERSION) {
-        return Err(FormatError::Foreign("unknown version"));
+        return Err(ObjectFileHeaderError::Foreign("unknown version"));
     }
     let (Some(offset), Some(json_length), Some(crc)) =
         (number(&bytes, 12), number(&bytes, 16), number(&bytes, 20))
     else {
-        return Err(FormatError::Damaged("shorter than a header".into()));
+        return Err(ObjectFileHeaderError::Damaged("shorter than a header".into()));
     };
     let (offset, end) = (offset as usize, FIXED_HEADER_BYTES + json_length as usize);
     if offset > HEADER_BYTES_MAX || end > offset || offset as u64 > length {
-        return Err(FormatError::Damaged(format!(
+        return Err(ObjectFileHeaderError::Damaged(format!(
             "header {end}, body offset {offset}, file {length}"
         )));
     }
@@ -127,14 +130,14 @@ pub(super) fn read(file: &File) -> Result<(Head, u64), FormatError> {
     }
     let (fixed, json) = (&bytes[..20], &bytes[FIXED_HEADER_BYTES..end]);
     if checksum(fixed, json) != crc {
-        return Err(FormatError::Damaged("checksum of the header".into()));
+        return Err(ObjectFileHeaderError::Damaged("checksum of the header".into()));
     }
-    let head: Head = serde_json::from_slice(json)
-        .map_err(|e| FormatError::Damaged(format!("header does not parse: {e}")))?;
+    let head: ObjectFileHeader = serde_json::from_slice(json)
+        .map_err(|e| ObjectFileHeaderError::Damaged(format!("header does not parse: {e}")))?;
     let offset = offset as u64;
     if offset.checked_add(head.size) != Some(length) {
         let text = format!("{length} bytes on disk, header says {offset} + {}", head.size);
-        return Err(FormatError::Damaged(text));
+        return Err(ObjectFileHeaderError::Damaged(text));
     }
     Ok((head, offset))
 }
@@ -149,8 +152,8 @@ mod tests {
 
     use super::*;
 
-    fn head() -> Head {
-        Head {
+    fn head() -> ObjectFileHeader {
+        ObjectFileHeader {
             key: "a/b \u{1}\"ü".into(),
             etag: "0123".into(),
             size: 5,
@@ -161,17 +164,22 @@ mod tests {
         }
     }
 
-    fn file(head: &Head, body: &[u8]) -> File {
-        let offset = reserve(&Head { etag: String::new(), size: 0, ..head.clone() }).expect("room");
+    fn file(head: &ObjectFileHeader, body: &[u8]) -> File {
+        let offset = body_offset_for_header(&ObjectFileHeader {
+            etag: String::new(),
+            size: 0,
+            ..head.clone()
+        })
+        .expect("room");
         let mut file = tempfile::tempfile().expect("a file");
-        file.write_all(&encode(head, offset).expect("fits")).expect("written");
+        file.write_all(&encode_header(head, offset).expect("fits")).expect("written");
         file.write_all(body).expect("written");
         file
     }
 
     #[test]
     fn headers_round_trip() {
-        let (found, offset) = read(&file(&head(), b"hello")).expect("valid");
+        let (found, offset) = read_header_and_body_offset(&file(&head(), b"hello")).expect("valid");
         assert_eq!(found, head());
         assert_eq!(offset % BODY_ALIGN_BYTES as u64, 0);
     }
@@ -184,16 +192,16 @@ mod tests {
             let mut byte = [0];
             whole.read_exact_at(&mut byte, at).expect("read");
             whole.write_all_at(&[byte[0] ^ 0x10], at).expect("flip");
-            assert!(read(&whole).is_err(), "byte {at}");
+            assert!(read_header_and_body_offset(&whole).is_err(), "byte {at}");
             whole.write_all_at(&byte, at).expect("flip back");
         }
-        assert!(read(&whole).is_ok());
+        assert!(read_header_and_body_offset(&whole).is_ok());
     }
 
     #[test]
     fn a_body_cut_short_or_grown_is_noticed() {
-        assert!(read(&file(&head(), b"hell")).is_err());
-        assert!(read(&file(&head(), b"hello!")).is_err());
-        assert!(read(&tempfile::tempfile().expect("a file")).is_err());
+        assert!(read_header_and_body_offset(&file(&head(), b"hell")).is_err());
+        assert!(read_header_and_body_offset(&file(&head(), b"hello!")).is_err());
+        assert!(read_header_and_body_offset(&tempfile::tempfile().expect("a file")).is_err());
     }
 }

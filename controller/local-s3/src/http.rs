@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use ebb_bucket::Operation;
-use ebb_http::{access::is_form_upload, port::Port};
+use ebb_http::{access::is_form_upload, port::HttpListenerConfig};
 use http_body_util::BodyExt;
 use hyper::{
     Method, StatusCode,
@@ -13,27 +13,27 @@ use hyper::{
 };
 use s3s::{Body, HttpError, HttpResponse, service::S3Service};
 
-use crate::fault::{FaultKind, Faults};
+use crate::fault::{FaultInjector, FaultKind};
 
 const CONNECTIONS_MAX: usize = 512;
 
-pub(super) fn port(service: S3Service, faults: Faults) -> Port {
+pub(super) fn s3_listener_config(service: S3Service, faults: FaultInjector) -> HttpListenerConfig {
     let answer = Box::new(move |request| {
         let (service, faults) = (service.clone(), faults.clone());
-        Box::pin(async move { answer(request, &service, &faults).await }) as _
+        Box::pin(async move { handle_request_with_faults(request, &service, &faults).await }) as _
     });
-    Port { answer, connections_max: CONNECTIONS_MAX, tls: None }
+    HttpListenerConfig { request_handler: answer, connections_max: CONNECTIONS_MAX, tls: None }
 }
 
 /// This error makes hyper close the connection without a reply.
-fn hang_up() -> HttpError {
+fn close_connection_error() -> HttpError {
     HttpError::new("closed by a fault switch".into())
 }
 
-async fn answer(
+async fn handle_request_with_faults(
     request: hyper::Request<Incoming>,
     service: &S3Service,
-    faults: &Faults,
+    faults: &FaultInjector,
 ) -> Result<HttpResponse, HttpError> {
     if is_form_upload(request.method(), request.headers()) {
         return Ok(error_reply(StatusCode::NOT_IMPLEMENTED));
@@ -44,14 +44,18 @@ async fn answer(
         request.uri().query().unwrap_or_default(),
         request.headers(),
     );
-    let fault = op.and_then(|op| faults.take(op, request.uri().path()));
+    let fault = op.and_then(|op| faults.take_fault_for_request(op, request.uri().path()));
     let Some(fault) = fault else { return service.call(request.map(Body::from)).await };
     tracing::info!(?op, ?fault, path = request.uri().path(), "a fault switch applies to a request");
     match fault {
-        FaultKind::LostRequest => Err(hang_up()),
-        FaultKind::InternalError => refuse(request, StatusCode::INTERNAL_SERVER_ERROR).await,
-        FaultKind::SlowDown => refuse(request, StatusCode::SERVICE_UNAVAILABLE).await,
-        FaultKind::Denied => refuse(request, StatusCode::FORBIDDEN).await,
+        FaultKind::LostRequest => Err(close_connection_error()),
+        FaultKind::InternalError => {
+            drain_body_and_reply_error(request, StatusCode::INTERNAL_SERVER_ERROR).await
+        }
+        FaultKind::SlowDown => {
+            drain_body_and_reply_error(request, StatusCode::SERVICE_UNAVAILABLE).await
+        }
+        FaultKind::Denied => drain_body_and_reply_error(request, StatusCode::FORBIDDEN).await,
         FaultKind::Delay { ms } => {
             tokio::time::sleep(Duration::from_millis(ms)).await;
             service.call(request.map(Body::from)).await
@@ -65,11 +69,11 @@ async fn answer(
                 let done = service.call(hyper::Request::from_parts(head, Body::from(body))).await;
                 tracing::info!(status = ?done.map(|r| r.status()), "a late request was done");
             });
-            Err(hang_up())
+            Err(close_connection_error())
         }
         FaultKind::LostReply => {
             drop(service.call(request.map(Body::from)).await);
-            Err(hang_up())
+            Err(close_connection_error())
         }
         FaultKind::InternalErrorAfter => {
             drop(service.call(request.map(Body::from)).await);
@@ -82,7 +86,7 @@ async fn answer(
         }
         FaultKind::Truncate { bytes } => {
             let reply = service.call(request.map(Body::from)).await?;
-            Ok(reply.map(|body| truncated(body, bytes)))
+            Ok(reply.map(|body| truncate_body(body, bytes)))
         }
         FaultKind::Flip { byte } => {
             let (head, body) = service.call(request.map(Body::from)).await?.into_parts();
@@ -104,7 +108,7 @@ async fn answer(
 
 /// Refuses a request without doing it. Reads the body first: a client that is still sending would
 /// get a connection reset and not this reply.
-async fn refuse(
+async fn drain_body_and_reply_error(
     request: hyper::Request<Incoming>,
     status: StatusCode,
 ) -> Result<HttpResponse, HttpError> {
@@ -139,7 +143,7 @@ fn error_reply(status: StatusCode) -> HttpResponse {
 }
 
 /// Wraps a response body so that the connection is closed after its first `bytes` bytes.
-fn truncated(body: Body, bytes: u64) -> Body {
+fn truncate_body(body: Body, bytes: u64) -> Body {
     use futures::{StreamExt, stream};
     let pieces = stream::unfold((body, bytes, false), |(mut body, left, cut)| async move {
         if cut {

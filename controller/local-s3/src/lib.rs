@@ -32,15 +32,15 @@ mod uploads;
 use async_recursion::async_recursion as boxed;
 use std::{io, net::SocketAddr, path::PathBuf, sync::Arc};
 
-use ebb_bucket::{BucketConfig, Timestamp};
+use ebb_bucket::{BucketConfig, TimestampNanos};
 use ebb_http::{access, port};
 use s3s::{auth::SimpleAuth, service::S3ServiceBuilder};
 use serde::{Deserialize, Serialize};
 use tokio::{net::TcpListener, sync::watch, task::JoinHandle};
 
-use service::internal;
+use service::logged_internal_error;
 
-use crate::fault::Faults;
+use crate::fault::FaultInjector;
 
 /// The configuration of a server.
 #[derive(Clone, Serialize, Deserialize)]
@@ -91,18 +91,18 @@ pub enum ServerError {
 /// everything acknowledged stays.
 pub struct EmbeddedServer {
     config: ServerConfig,
-    local: SocketAddr,
-    faults: Faults,
-    replies: Arc<port::ReplyCounters>,
+    local_addr: SocketAddr,
+    faults: FaultInjector,
+    reply_counters: Arc<port::ReplyCounters>,
     store: Arc<store::Store>,
-    stop: watch::Sender<bool>,
+    shutdown_sender: watch::Sender<bool>,
     task: JoinHandle<()>,
 }
 
 impl std::fmt::Debug for EmbeddedServer {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("EmbeddedServer")
-            .field("local", &self.local)
+            .field("local", &self.local_addr)
             .field("config", &self.config)
             .finish_non_exhaustive()
     }
@@ -120,39 +120,50 @@ impl EmbeddedServer {
     #[boxed]
     pub async fn start(config: ServerConfig) -> Result<Self, ServerError> {
         let (dir, buckets) = (config.dir.clone(), config.buckets.clone());
-        let opened = tokio::task::spawn_blocking(move || store::Store::open(&dir, &buckets)).await;
+        let opened = tokio::task::spawn_blocking(move || {
+            store::Store::open_and_create_buckets(&dir, &buckets)
+        })
+        .await;
         let store = Arc::new(opened.unwrap_or_else(|e| {
             Err(ServerError::Directory { dir: config.dir.clone(), source: io::Error::other(e) })
         })?);
-        let (listener, local) = listen(config.listen).await?;
-        let faults = Faults::default();
-        let (stop, stopped) = watch::channel(false);
+        let (listener, local_addr) = listen(config.listen).await?;
+        let faults = FaultInjector::default();
+        let (shutdown_sender, stopped) = watch::channel(false);
 
-        let mut builder = S3ServiceBuilder::new(service::Service { store: Arc::clone(&store) });
+        let mut builder =
+            S3ServiceBuilder::new(service::S3RequestHandler { store: Arc::clone(&store) });
         builder.set_auth(SimpleAuth::from_single(
             config.access_key.clone(),
             config.secret_key.clone(),
         ));
         builder.set_access(access::RequireSignature);
-        let replies = Arc::<port::ReplyCounters>::default();
-        let port = http::port(builder.build(), faults.clone());
-        let port = port::Port { answer: replies.count(port.answer), ..port };
+        let reply_counters = Arc::<port::ReplyCounters>::default();
+        let port = http::s3_listener_config(builder.build(), faults.clone());
+        let port = port::HttpListenerConfig {
+            request_handler: reply_counters.instrument_handler(port.request_handler),
+            ..port
+        };
         let serving = port::serve(listener, port, stopped);
         let task = tokio::spawn(serving);
-        let server = Self { config, local, faults, replies, store, stop, task };
-        if server.damaged() > 0 {
-            tracing::error!(damaged = server.damaged(), "objects are damaged and not served");
+        let server =
+            Self { config, local_addr, faults, reply_counters, store, shutdown_sender, task };
+        if server.damaged_object_count() > 0 {
+            tracing::error!(
+                damaged = server.damaged_object_count(),
+                "objects are damaged and not served"
+            );
         }
         Ok(server)
     }
 
     pub fn local_addr(&self) -> SocketAddr {
-        self.local
+        self.local_addr
     }
 
     /// Returns the server's URL, in the form `http://address:port`.
     pub fn endpoint(&self) -> String {
-        format!("http://{}", self.local)
+        format!("http://{}", self.local_addr)
     }
 
     /// Returns a client configuration for a bucket on this server, with its endpoint and
@@ -163,23 +174,23 @@ impl EmbeddedServer {
             .with_credentials(self.config.access_key.clone(), self.config.secret_key.clone())
     }
 
-    pub fn replies(&self) -> Arc<port::ReplyCounters> {
-        Arc::clone(&self.replies)
+    pub fn reply_counters(&self) -> Arc<port::ReplyCounters> {
+        Arc::clone(&self.reply_counters)
     }
 
-    pub fn faults(&self) -> &Faults {
+    pub fn faults(&self) -> &FaultInjector {
         &self.faults
     }
 
     /// Returns the number of damaged object files that were found at the start, and not replaced
     /// since. The log has their names.
-    pub fn damaged(&self) -> usize {
-        self.store.buckets().iter().map(|bucket| bucket.damaged_count()).sum()
+    pub fn damaged_object_count(&self) -> usize {
+        self.store.buckets().iter().map(|bucket| bucket.damaged_object_count()).sum()
     }
 
     /// Takes no new connections, and returns when all requests in progress are finished.
     pub async fn shutdown(mut self) {
-        let _ = self.stop.send(true);
+        let _ = self.shutdown_sender.send(true);
         if let Err(error) = (&mut self.task).await {
             tracing::error!(%error, "a server task failed");
         }
@@ -188,7 +199,7 @@ impl EmbeddedServer {
 
 impl Drop for EmbeddedServer {
     fn drop(&mut self) {
-        let _ = self.stop.send(true);
+        let _ = self.shutdown_sender.send(true);
         self.task.abort();
     }
 }
@@ -196,5 +207,5 @@ impl Drop for EmbeddedServer {
 /// Returns the current time in nanoseconds since the Unix epoch, for the modification times of
 /// objects.
 fn now_ns() -> i64 {
-    Timestamp::from(std::time::SystemTime::now()).0
+    TimestampNanos::from(std::time::SystemTime::now()).0
 }

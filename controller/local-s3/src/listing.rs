@@ -12,12 +12,12 @@ use std::{
 
 /// The parameters of a listing.
 #[derive(Debug, Clone, Default)]
-pub(super) struct Query<'a> {
+pub(super) struct ListingQuery<'a> {
     pub(super) prefix: &'a str,
     /// The delimiter that rolls keys up into common prefixes; empty for none.
     pub(super) delimiter: &'a str,
-    pub(super) after: ListingStart,
-    pub(super) max: usize,
+    pub(super) start_after: ListingStart,
+    pub(super) entries_max: usize,
 }
 
 /// The position after which a page of a listing starts.
@@ -27,7 +27,7 @@ pub(super) enum ListingStart {
     Start,
     Key(String),
     /// The page starts after all keys with this common prefix.
-    Group(String),
+    CommonPrefix(String),
 }
 
 impl ListingStart {
@@ -36,7 +36,7 @@ impl ListingStart {
         match self {
             ListingStart::Start => None,
             ListingStart::Key(key) => Some(hex::encode(format!("k{key}"))),
-            ListingStart::Group(group) => Some(hex::encode(format!("g{group}"))),
+            ListingStart::CommonPrefix(group) => Some(hex::encode(format!("g{group}"))),
         }
     }
 
@@ -44,16 +44,16 @@ impl ListingStart {
         let text = String::from_utf8(hex::decode(token).ok()?).ok()?;
         match text.as_bytes().first()? {
             b'k' => Some(ListingStart::Key(text[1..].to_owned())),
-            b'g' => Some(ListingStart::Group(text[1..].to_owned())),
+            b'g' => Some(ListingStart::CommonPrefix(text[1..].to_owned())),
             _ => None,
         }
     }
 }
 
 #[derive(Debug)]
-pub(super) struct Page<T> {
+pub(super) struct ListingPage<T> {
     pub(super) entries: Vec<(String, T)>,
-    pub(super) groups: Vec<String>,
+    pub(super) common_prefixes: Vec<String>,
     /// The start of the next page, if there is one.
     pub(super) next: Option<ListingStart>,
 }
@@ -67,7 +67,7 @@ fn first_key_after_prefix(prefix: &str) -> Option<Vec<u8>> {
 }
 
 /// Returns the common prefix into which the query's delimiter rolls a key up, if any.
-fn group_of<'k>(key: &'k str, query: &Query<'_>) -> Option<&'k str> {
+fn common_prefix_of<'k>(key: &'k str, query: &ListingQuery<'_>) -> Option<&'k str> {
     if query.delimiter.is_empty() {
         return None;
     }
@@ -78,24 +78,33 @@ fn group_of<'k>(key: &'k str, query: &Query<'_>) -> Option<&'k str> {
 
 /// Converts the `marker` of ListObjects (version 1) to a start position. If the marker is a common
 /// prefix, the page starts after all keys with that prefix.
-pub(super) fn after_marker(marker: &str, prefix: &str, delimiter: &str) -> ListingStart {
-    let query = Query { prefix, delimiter, ..Query::default() };
+pub(super) fn listing_start_from_marker(
+    marker: &str,
+    prefix: &str,
+    delimiter: &str,
+) -> ListingStart {
+    let query = ListingQuery { prefix, delimiter, ..ListingQuery::default() };
     if marker.is_empty() {
         ListingStart::Start
-    } else if marker.starts_with(prefix) && group_of(marker, &query) == Some(marker) {
-        ListingStart::Group(marker.to_owned())
+    } else if marker.starts_with(prefix) && common_prefix_of(marker, &query) == Some(marker) {
+        ListingStart::CommonPrefix(marker.to_owned())
     } else {
         ListingStart::Key(marker.to_owned())
     }
 }
 
-pub(super) fn page<T: Clone>(index: &BTreeMap<Vec<u8>, T>, query: &Query<'_>) -> Page<T> {
-    let mut found = Page { entries: Vec::new(), groups: Vec::new(), next: None };
+pub(super) fn list_page<T: Clone>(
+    index: &BTreeMap<Vec<u8>, T>,
+    query: &ListingQuery<'_>,
+) -> ListingPage<T> {
+    let mut found = ListingPage { entries: Vec::new(), common_prefixes: Vec::new(), next: None };
     let mut last = ListingStart::Start;
-    let mut from = match &query.after {
+    let mut from = match &query.start_after {
         ListingStart::Start => Unbounded,
         ListingStart::Key(key) => Excluded(key.clone().into_bytes()),
-        ListingStart::Group(group) => first_key_after_prefix(group).map_or(Unbounded, Included),
+        ListingStart::CommonPrefix(group) => {
+            first_key_after_prefix(group).map_or(Unbounded, Included)
+        }
     };
     let first = Included(query.prefix.as_bytes().to_vec());
     let begins_before = match &from {
@@ -116,16 +125,16 @@ pub(super) fn page<T: Clone>(index: &BTreeMap<Vec<u8>, T>, query: &Query<'_>) ->
         if !key.starts_with(query.prefix) {
             return found;
         }
-        if found.entries.len() + found.groups.len() >= query.max {
+        if found.entries.len() + found.common_prefixes.len() >= query.entries_max {
             // The page is full, and more keys follow. A request for zero entries still isn't
             // reported as truncated.
-            found.next = (query.max > 0).then_some(last);
+            found.next = (query.entries_max > 0).then_some(last);
             return found;
         }
-        match group_of(key, query) {
+        match common_prefix_of(key, query) {
             Some(group) => {
-                found.groups.push(group.to_owned());
-                last = ListingStart::Group(group.to_owned());
+                found.common_prefixes.push(group.to_owned());
+                last = ListingStart::CommonPrefix(group.to_owned());
                 from = first_key_after_prefix(group).map_or(Unbounded, Included);
             }
             None => {
@@ -142,7 +151,7 @@ mod tests {
     use super::*;
 
     /// The definition, implemented in the simplest way: group, sort, cut.
-    fn reference(keys: &[String], query: &Query<'_>) -> Vec<(String, bool)> {
+    fn reference(keys: &[String], query: &ListingQuery<'_>) -> Vec<(String, bool)> {
         let mut all: Vec<(String, bool)> = Vec::new();
         for key in keys.iter().filter(|k| k.starts_with(query.prefix)) {
             let rest = &key[query.prefix.len()..];
@@ -187,24 +196,28 @@ mod tests {
                 .collect();
             let prefix = ["", "k", "ka", "k/", "ké"][random.below(5) as usize];
             let delimiter = ["", "/", "//", "é"][random.below(4) as usize];
-            let max = 1 + random.below(5) as usize;
-            let mut query = Query { prefix, delimiter, after: ListingStart::Start, max };
+            let entries_max = 1 + random.below(5) as usize;
+            let mut query =
+                ListingQuery { prefix, delimiter, start_after: ListingStart::Start, entries_max };
             let wanted = reference(&keys, &query);
             let mut got: Vec<(String, bool)> = Vec::new();
             let mut pages = 0;
             loop {
-                let page = page(&index, &query);
-                assert!(page.entries.len() + page.groups.len() <= max, "seed {seed}");
+                let page = list_page(&index, &query);
+                assert!(
+                    page.entries.len() + page.common_prefixes.len() <= entries_max,
+                    "seed {seed}"
+                );
                 let mut both: Vec<(String, bool)> =
                     page.entries.into_iter().map(|(k, ())| (k, false)).collect();
-                both.extend(page.groups.into_iter().map(|g| (g, true)));
+                both.extend(page.common_prefixes.into_iter().map(|g| (g, true)));
                 both.sort();
                 got.extend(both);
                 pages += 1;
                 assert!(pages <= keys.len() + 1, "seed {seed}: does not end");
                 let Some(after) = page.next else { break };
                 let token = after.to_token().expect("a token");
-                query.after = ListingStart::from_token(&token).expect("our own token");
+                query.start_after = ListingStart::from_token(&token).expect("our own token");
             }
             assert_eq!(got, wanted, "seed {seed} prefix {prefix:?} delimiter {delimiter:?} {max}");
         }
@@ -214,12 +227,19 @@ mod tests {
     fn start_after_a_key_inside_a_group_still_shows_the_group() {
         let index: BTreeMap<Vec<u8>, ()> =
             ["a/1", "a/2", "b"].map(|k| (k.as_bytes().to_vec(), ())).into();
-        let query =
-            Query { delimiter: "/", after: ListingStart::Key("a/1".into()), max: 10, prefix: "" };
-        let found = page(&index, &query);
-        assert_eq!(found.groups, ["a/"]);
-        assert_eq!(after_marker("a/", "", "/"), ListingStart::Group("a/".into()));
-        assert_eq!(after_marker("a/1", "", "/"), ListingStart::Key("a/1".into()));
+        let query = ListingQuery {
+            delimiter: "/",
+            start_after: ListingStart::Key("a/1".into()),
+            entries_max: 10,
+            prefix: "",
+        };
+        let found = list_page(&index, &query);
+        assert_eq!(found.common_prefixes, ["a/"]);
+        assert_eq!(
+            listing_start_from_marker("a/", "", "/"),
+            ListingStart::CommonPrefix("a/".into())
+        );
+        assert_eq!(listing_start_from_marker("a/1", "", "/"), ListingStart::Key("a/1".into()));
     }
 
     #[test]

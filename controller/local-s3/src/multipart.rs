@@ -1,6 +1,6 @@
 //! Multipart operations: translates S3's requests and replies.
 
-use ebb_http::{conditions::ReadConditions, url::url_encode};
+use ebb_http::{conditions::ReadPreconditions, url::url_encode};
 use s3s::{
     S3Request, S3Response, S3Result,
     dto::{
@@ -16,15 +16,15 @@ use s3s::{
 
 use super::{
     bucket::OpenObject,
-    format::Head,
+    format::ObjectFileHeader,
     now_ns,
     objects::{body_length, size_as_i64, stored_headers, strong_etag, timestamp, user_metadata},
-    service::{PAGE_ENTRIES_MAX, Service, page_size},
-    stage::{BODY_BYTES_MAX, DeclaredBodyInfo, Source},
+    service::{PAGE_ENTRIES_MAX, S3RequestHandler, page_size},
+    stage::{BODY_BYTES_MAX, CopyBodySource, DeclaredBodyInfo},
 };
 use ebb_bucket::PART_NUMBER_MAX;
 
-fn part_number(number: i32) -> S3Result<u32> {
+fn validate_part_number(number: i32) -> S3Result<u32> {
     match u32::try_from(number) {
         Ok(n) if (1..=PART_NUMBER_MAX).contains(&n) => Ok(n),
         _ => Err(s3_error!(InvalidArgument, "part numbers are 1 to {PART_NUMBER_MAX}")),
@@ -33,8 +33,8 @@ fn part_number(number: i32) -> S3Result<u32> {
 
 /// Builds the initial file header for a part of a multipart upload. Only its etag, size and time
 /// are used later.
-fn part_head(key: &str) -> Head {
-    Head {
+fn new_part_file_header(key: &str) -> ObjectFileHeader {
+    ObjectFileHeader {
         key: key.to_owned(),
         etag: String::new(),
         size: 0,
@@ -45,16 +45,19 @@ fn part_head(key: &str) -> Head {
     }
 }
 
-impl Service {
-    pub(super) async fn create_upload(
+impl S3RequestHandler {
+    pub(super) async fn handle_create_upload(
         &self,
         req: S3Request<CreateMultipartUploadInput>,
     ) -> S3Result<S3Response<CreateMultipartUploadOutput>> {
         let headers = stored_headers(&req.headers);
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
-        let head =
-            Head { metadata: user_metadata(input.metadata)?, headers, ..part_head(&input.key) };
+        let head = ObjectFileHeader {
+            metadata: user_metadata(input.metadata)?,
+            headers,
+            ..new_part_file_header(&input.key)
+        };
         let id = bucket.create_upload(head).await?;
         let output = CreateMultipartUploadOutput {
             bucket: Some(input.bucket),
@@ -65,17 +68,17 @@ impl Service {
         Ok(S3Response::new(output))
     }
 
-    pub(super) async fn put_part(
+    pub(super) async fn handle_upload_part(
         &self,
         mut req: S3Request<UploadPartInput>,
     ) -> S3Result<S3Response<UploadPartOutput>> {
         let length = body_length(&req, req.input.content_length);
         let trailers = req.trailing_headers.take();
         let input = req.input;
-        let number = part_number(input.part_number)?;
+        let number = validate_part_number(input.part_number)?;
         let bucket = self.store.bucket(&input.bucket)?;
         let upload = bucket.uploads.find(&input.key, &input.upload_id)?;
-        let claims = DeclaredBodyInfo {
+        let declared = DeclaredBodyInfo {
             length,
             md5: input.content_md5,
             checksum: Checksum {
@@ -88,7 +91,10 @@ impl Service {
             },
             trailers,
         };
-        let staged = bucket.staging.receive(part_head(&input.key), input.body, claims).await?;
+        let staged = bucket
+            .staging
+            .stage_request_body(new_part_file_header(&input.key), input.body, declared)
+            .await?;
         let entry = upload.put_part(number, staged).await?;
         let output = UploadPartOutput {
             e_tag: Some(strong_etag(&entry.etag)),
@@ -97,22 +103,22 @@ impl Service {
         Ok(S3Response::new(output))
     }
 
-    pub(super) async fn copy_part(
+    pub(super) async fn handle_copy_part(
         &self,
         req: S3Request<UploadPartCopyInput>,
     ) -> S3Result<S3Response<UploadPartCopyOutput>> {
         let input = req.input;
-        let number = part_number(input.part_number)?;
+        let number = validate_part_number(input.part_number)?;
         let bucket = self.store.bucket(&input.bucket)?;
         let upload = bucket.uploads.find(&input.key, &input.upload_id)?;
-        let conditions = ReadConditions {
+        let conditions = ReadPreconditions {
             if_match: input.copy_source_if_match.as_ref(),
             if_none_match: input.copy_source_if_none_match.as_ref(),
             if_modified_since: input.copy_source_if_modified_since.as_ref(),
             if_unmodified_since: input.copy_source_if_unmodified_since.as_ref(),
         };
-        let OpenObject { file, head: source, offset } =
-            self.open_source(&input.copy_source, conditions).await?;
+        let OpenObject { file, header: source, body_offset: offset } =
+            self.open_copy_source(&input.copy_source, conditions).await?;
         let range = match &input.copy_source_range {
             None => 0..source.size,
             Some(text) => match Range::parse(text) {
@@ -124,8 +130,11 @@ impl Service {
         if range.end - range.start > BODY_BYTES_MAX {
             return Err(s3_error!(EntityTooLarge));
         }
-        let body = vec![Source::Range(file, offset + range.start..offset + range.end)];
-        let staged = bucket.staging.assemble(part_head(&input.key), body, true).await?;
+        let body = vec![CopyBodySource::Range(file, offset + range.start..offset + range.end)];
+        let staged = bucket
+            .staging
+            .stage_concatenation(new_part_file_header(&input.key), body, true)
+            .await?;
         let entry = upload.put_part(number, staged).await?;
         let result = CopyPartResult {
             e_tag: Some(strong_etag(&entry.etag)),
@@ -139,7 +148,7 @@ impl Service {
         Ok(S3Response::new(output))
     }
 
-    pub(super) async fn complete(
+    pub(super) async fn handle_complete_upload(
         &self,
         req: S3Request<CompleteMultipartUploadInput>,
     ) -> S3Result<S3Response<CompleteMultipartUploadOutput>> {
@@ -153,7 +162,7 @@ impl Service {
         let mut named = Vec::with_capacity(given.len());
         for part in given {
             let number = part.part_number.ok_or_else(|| s3_error!(MalformedXML))?;
-            named.push((part_number(number)?, part.e_tag.map(|etag| etag.into_value())));
+            named.push((validate_part_number(number)?, part.e_tag.map(|etag| etag.into_value())));
         }
         let (if_match, if_none_match) = (input.if_match, input.if_none_match);
         let entry =
@@ -168,7 +177,7 @@ impl Service {
         Ok(S3Response::new(output))
     }
 
-    pub(super) async fn abort(
+    pub(super) async fn handle_abort_upload(
         &self,
         req: S3Request<AbortMultipartUploadInput>,
     ) -> S3Result<S3Response<AbortMultipartUploadOutput>> {
@@ -178,7 +187,7 @@ impl Service {
         Ok(S3Response::new(AbortMultipartUploadOutput::default()))
     }
 
-    pub(super) async fn parts(
+    pub(super) async fn handle_list_parts(
         &self,
         req: S3Request<ListPartsInput>,
     ) -> S3Result<S3Response<ListPartsOutput>> {
@@ -217,7 +226,7 @@ impl Service {
         Ok(S3Response::new(output))
     }
 
-    pub(super) async fn uploads(
+    pub(super) async fn handle_list_uploads(
         &self,
         req: S3Request<ListMultipartUploadsInput>,
     ) -> S3Result<S3Response<ListMultipartUploadsOutput>> {
@@ -235,15 +244,15 @@ impl Service {
         let text = |t: &str| if encoded { url_encode(t) } else { t.to_owned() };
         let last = listed.last().filter(|_| truncated);
         let output = ListMultipartUploadsOutput {
-            next_key_marker: last.map(|u| text(&u.head.key)),
+            next_key_marker: last.map(|u| text(&u.object_header.key)),
             next_upload_id_marker: last.map(|u| u.id.clone()),
             uploads: Some(
                 listed
                     .iter()
                     .map(|u| MultipartUpload {
-                        key: Some(text(&u.head.key)),
+                        key: Some(text(&u.object_header.key)),
                         upload_id: Some(u.id.clone()),
-                        initiated: Some(timestamp(u.head.modified_ns)),
+                        initiated: Some(timestamp(u.object_header.modified_ns)),
                         ..MultipartUpload::default()
                     })
                     .collect(),

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use ebb_bucket::{Metadata, client::decode};
-use ebb_http::conditions::ReadConditions;
+use ebb_bucket::{Metadata, client::url_decode_listed_key};
+use ebb_http::conditions::ReadPreconditions;
 use hyper::{
     HeaderMap,
     header::{CONTENT_TYPE, HeaderName, HeaderValue},
@@ -21,10 +21,10 @@ use s3s::{
 use super::{
     body::FileBody,
     bucket::OpenObject,
-    format::Head,
+    format::ObjectFileHeader,
     now_ns,
-    service::Service,
-    stage::{BODY_BYTES_MAX, DeclaredBodyInfo, Source},
+    service::S3RequestHandler,
+    stage::{BODY_BYTES_MAX, CopyBodySource, DeclaredBodyInfo},
 };
 
 /// Maximum size of an object's user metadata, names and values together. AWS allows only 2 KiB.
@@ -109,13 +109,16 @@ pub(super) fn tags_of(headers: &BTreeMap<String, String>) -> Vec<Tag> {
     let pairs = text.split('&').filter(|pair| !pair.is_empty());
     let tag = |pair: &str| {
         let (name, value) = pair.split_once('=').unwrap_or((pair, ""));
-        Tag { key: Some(decode(name, true)), value: Some(decode(value, true)) }
+        Tag {
+            key: Some(url_decode_listed_key(name, true)),
+            value: Some(url_decode_listed_key(value, true)),
+        }
     };
     pairs.map(tag).collect()
 }
 
 /// Converts an object's stored headers to the HTTP headers of a GET or HEAD response.
-fn reply_headers(kept: &BTreeMap<String, String>) -> HeaderMap {
+fn stored_to_response_headers(kept: &BTreeMap<String, String>) -> HeaderMap {
     let mut shown = HeaderMap::new();
     shown.insert(CONTENT_TYPE, HeaderValue::from_static(CONTENT_TYPE_DEFAULT));
     for (name, value) in kept.iter().filter(|(name, _)| *name != TAGGING_HEADER) {
@@ -139,7 +142,10 @@ pub(super) fn body_length<T>(req: &S3Request<T>, content_length: Option<i64>) ->
 
 /// Returns the byte range to send of an object with `size` bytes, and whether the response is
 /// partial because the request had a Range header.
-fn resolve_range(range: Option<&Range>, size: u64) -> S3Result<(std::ops::Range<u64>, bool)> {
+fn resolve_range_header(
+    range: Option<&Range>,
+    size: u64,
+) -> S3Result<(std::ops::Range<u64>, bool)> {
     match range {
         None => Ok((0..size, false)),
         Some(range) => match range.check(size) {
@@ -153,8 +159,8 @@ fn content_range(range: &std::ops::Range<u64>, size: u64) -> String {
     format!("bytes {}-{}/{size}", range.start, range.end.saturating_sub(1))
 }
 
-impl Service {
-    pub(super) async fn put(
+impl S3RequestHandler {
+    pub(super) async fn handle_put(
         &self,
         mut req: S3Request<PutObjectInput>,
     ) -> S3Result<S3Response<PutObjectOutput>> {
@@ -164,7 +170,7 @@ impl Service {
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
         let (if_match, if_none_match) = (input.if_match, input.if_none_match);
-        let head = Head {
+        let head = ObjectFileHeader {
             key: input.key,
             etag: String::new(),
             size: 0,
@@ -173,7 +179,7 @@ impl Service {
             headers,
             upload: None,
         };
-        let claims = DeclaredBodyInfo {
+        let declared = DeclaredBodyInfo {
             length,
             md5: input.content_md5,
             checksum: Checksum {
@@ -186,40 +192,40 @@ impl Service {
             },
             trailers,
         };
-        let staged = bucket.staging.receive(head, input.body, claims).await?;
-        let entry = bucket.commit(staged, if_match, if_none_match).await?;
+        let staged = bucket.staging.stage_request_body(head, input.body, declared).await?;
+        let entry = bucket.commit_staged_object(staged, if_match, if_none_match).await?;
         let output =
             PutObjectOutput { e_tag: Some(strong_etag(&entry.etag)), ..PutObjectOutput::default() };
         Ok(S3Response::new(output))
     }
 
-    async fn open(
+    async fn open_object_for_read(
         &self,
         bucket: &str,
         key: &str,
-        conditions: ReadConditions<'_>,
+        conditions: ReadPreconditions<'_>,
     ) -> S3Result<OpenObject> {
         let opened = self.store.bucket(bucket)?.open_object(key).await?;
-        let head = &opened.head;
-        conditions.check(&head.etag, head.modified_ns, S3ErrorCode::NotModified)?;
+        let head = &opened.header;
+        conditions.check_against_object(&head.etag, head.modified_ns, S3ErrorCode::NotModified)?;
         Ok(opened)
     }
 
-    pub(super) async fn get(
+    pub(super) async fn handle_get(
         &self,
         req: S3Request<GetObjectInput>,
     ) -> S3Result<S3Response<GetObjectOutput>> {
         let input = &req.input;
-        let conditions = ReadConditions {
+        let conditions = ReadPreconditions {
             if_match: input.if_match.as_ref(),
             if_none_match: input.if_none_match.as_ref(),
             if_modified_since: input.if_modified_since.as_ref(),
             if_unmodified_since: input.if_unmodified_since.as_ref(),
         };
-        let OpenObject { file, head, offset } =
-            self.open(&input.bucket, &input.key, conditions).await?;
-        let (range, partial) = resolve_range(input.range.as_ref(), head.size)?;
-        let headers = reply_headers(&head.headers);
+        let OpenObject { file, header: head, body_offset } =
+            self.open_object_for_read(&input.bucket, &input.key, conditions).await?;
+        let (range, partial) = resolve_range_header(input.range.as_ref(), head.size)?;
+        let headers = stored_to_response_headers(&head.headers);
         let output = GetObjectOutput {
             accept_ranges: Some("bytes".to_owned()),
             content_length: Some(size_as_i64(range.end - range.start)),
@@ -229,28 +235,29 @@ impl Service {
             metadata: Some(head.metadata.into_iter().collect()),
             body: Some(StreamingBlob::new(FileBody::new(
                 file,
-                offset + range.start,
-                offset + range.end,
+                body_offset + range.start,
+                body_offset + range.end,
             ))),
             ..GetObjectOutput::default()
         };
         Ok(S3Response::with_headers(output, headers))
     }
 
-    pub(super) async fn head(
+    pub(super) async fn handle_head(
         &self,
         req: S3Request<HeadObjectInput>,
     ) -> S3Result<S3Response<HeadObjectOutput>> {
         let input = &req.input;
-        let conditions = ReadConditions {
+        let conditions = ReadPreconditions {
             if_match: input.if_match.as_ref(),
             if_none_match: input.if_none_match.as_ref(),
             if_modified_since: input.if_modified_since.as_ref(),
             if_unmodified_since: input.if_unmodified_since.as_ref(),
         };
-        let OpenObject { head, .. } = self.open(&input.bucket, &input.key, conditions).await?;
-        let (range, partial) = resolve_range(input.range.as_ref(), head.size)?;
-        let headers = reply_headers(&head.headers);
+        let OpenObject { header: head, .. } =
+            self.open_object_for_read(&input.bucket, &input.key, conditions).await?;
+        let (range, partial) = resolve_range_header(input.range.as_ref(), head.size)?;
+        let headers = stored_to_response_headers(&head.headers);
         let output = HeadObjectOutput {
             accept_ranges: Some("bytes".to_owned()),
             content_length: Some(size_as_i64(range.end - range.start)),
@@ -264,21 +271,25 @@ impl Service {
     }
 
     /// Opens the source of a copy and checks its conditions.
-    pub(super) async fn open_source(
+    pub(super) async fn open_copy_source(
         &self,
         source: &CopySource,
-        conditions: ReadConditions<'_>,
+        conditions: ReadPreconditions<'_>,
     ) -> S3Result<OpenObject> {
         let CopySource::Bucket { bucket, key, version_id: None } = source else {
             return Err(s3_error!(NotImplemented, "a copy source must be bucket/key"));
         };
         let opened = self.store.bucket(bucket)?.open_object(key).await?;
-        let head = &opened.head;
-        conditions.check(&head.etag, head.modified_ns, S3ErrorCode::PreconditionFailed)?;
+        let head = &opened.header;
+        conditions.check_against_object(
+            &head.etag,
+            head.modified_ns,
+            S3ErrorCode::PreconditionFailed,
+        )?;
         Ok(opened)
     }
 
-    pub(super) async fn copy(
+    pub(super) async fn handle_copy(
         &self,
         req: S3Request<CopyObjectInput>,
     ) -> S3Result<S3Response<CopyObjectOutput>> {
@@ -293,18 +304,20 @@ impl Service {
         let (if_match, if_none_match) = (condition("if-match")?, condition("if-none-match")?);
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
-        let conditions = ReadConditions {
+        let conditions = ReadPreconditions {
             if_match: input.copy_source_if_match.as_ref(),
             if_none_match: input.copy_source_if_none_match.as_ref(),
             if_modified_since: input.copy_source_if_modified_since.as_ref(),
             if_unmodified_since: input.copy_source_if_unmodified_since.as_ref(),
         };
-        let OpenObject { file, head: source, offset } =
-            self.open_source(&input.copy_source, conditions).await?;
+        let OpenObject { file, header: source, body_offset: offset } =
+            self.open_copy_source(&input.copy_source, conditions).await?;
         if source.size > BODY_BYTES_MAX {
             return Err(s3_error!(InvalidRequest, "objects above 5 GiB must be copied in parts"));
         }
-        bucket.precheck(&input.key, if_match.as_ref(), if_none_match.as_ref()).await?;
+        bucket
+            .check_preconditions_early(&input.key, if_match.as_ref(), if_none_match.as_ref())
+            .await?;
         let replace = input
             .metadata_directive
             .as_ref()
@@ -314,7 +327,7 @@ impl Service {
         // The etag of a single-PUT object is its MD5, which the copy can keep. The etag of a
         // multipart object isn't, so the copy's MD5 must be computed.
         let of_parts = source.etag.contains('-');
-        let head = Head {
+        let head = ObjectFileHeader {
             key: input.key,
             etag: if of_parts { String::new() } else { source.etag },
             size: 0,
@@ -323,9 +336,9 @@ impl Service {
             headers,
             upload: None,
         };
-        let body = vec![Source::Range(file, offset..offset + source.size)];
-        let staged = bucket.staging.assemble(head, body, of_parts).await?;
-        let entry = bucket.commit(staged, if_match, if_none_match).await?;
+        let body = vec![CopyBodySource::Range(file, offset..offset + source.size)];
+        let staged = bucket.staging.stage_concatenation(head, body, of_parts).await?;
+        let entry = bucket.commit_staged_object(staged, if_match, if_none_match).await?;
         let result = CopyObjectResult {
             e_tag: Some(strong_etag(&entry.etag)),
             last_modified: Some(timestamp(entry.modified_ns)),

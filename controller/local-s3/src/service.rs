@@ -9,8 +9,8 @@ use ebb_http::url::url_encode;
 use s3s::{S3, S3Error, S3Request, S3Response, S3Result, dto::*, s3_error};
 
 use super::{
-    bucket::{BucketStore, Entry},
-    listing::{ListingStart, Page, Query, after_marker},
+    bucket::{BucketStore, ObjectIndexEntry},
+    listing::{ListingPage, ListingQuery, ListingStart, listing_start_from_marker},
     objects::{size_as_i64, strong_etag, tags_of, timestamp},
     store::Store,
 };
@@ -20,7 +20,7 @@ pub(super) const PAGE_ENTRIES_MAX: i32 = 1000;
 /// Maximum number of keys in one DeleteObjects request.
 const KEYS_PER_DELETE_MAX: usize = 1000;
 
-pub(super) struct Service {
+pub(super) struct S3RequestHandler {
     pub(super) store: Arc<Store>,
 }
 
@@ -31,21 +31,21 @@ pub(super) fn page_size(asked: Option<i32>) -> S3Result<usize> {
 
 /// Formats the keys and prefixes of a listing response, URL-encoded if the client asked for that.
 struct ListingEncoder {
-    encoded: bool,
+    is_url_encoded: bool,
 }
 
 impl ListingEncoder {
     fn new(encoding: Option<&EncodingType>) -> Self {
-        Self { encoded: encoding.is_some_and(|e| e.as_str() == EncodingType::URL) }
+        Self { is_url_encoded: encoding.is_some_and(|e| e.as_str() == EncodingType::URL) }
     }
 
-    fn of(&self, text: &str) -> String {
-        if self.encoded { url_encode(text) } else { text.to_owned() }
+    fn encode(&self, text: &str) -> String {
+        if self.is_url_encoded { url_encode(text) } else { text.to_owned() }
     }
 
-    fn objects(&self, page: &Page<Entry>) -> Vec<Object> {
-        let object = |(key, entry): &(String, Entry)| Object {
-            key: Some(self.of(key)),
+    fn encode_objects(&self, page: &ListingPage<ObjectIndexEntry>) -> Vec<Object> {
+        let object = |(key, entry): &(String, ObjectIndexEntry)| Object {
+            key: Some(self.encode(key)),
             e_tag: Some(strong_etag(&entry.etag)),
             size: Some(size_as_i64(entry.size)),
             last_modified: Some(timestamp(entry.modified_ns)),
@@ -55,12 +55,12 @@ impl ListingEncoder {
         page.entries.iter().map(object).collect()
     }
 
-    fn prefixes(&self, page: &Page<Entry>) -> Vec<CommonPrefix> {
-        page.groups.iter().map(|g| CommonPrefix { prefix: Some(self.of(g)) }).collect()
+    fn encode_common_prefixes(&self, page: &ListingPage<ObjectIndexEntry>) -> Vec<CommonPrefix> {
+        page.common_prefixes.iter().map(|g| CommonPrefix { prefix: Some(self.encode(g)) }).collect()
     }
 }
 
-impl Service {
+impl S3RequestHandler {
     async fn delete_one(bucket: &Arc<BucketStore>, given: ObjectIdentifier) -> Result<(), Error> {
         let if_match = given.e_tag.map(ETagCondition::ETag);
         match bucket.remove(given.key.clone(), if_match).await {
@@ -76,7 +76,7 @@ impl Service {
 }
 
 #[async_trait::async_trait]
-impl S3 for Service {
+impl S3 for S3RequestHandler {
     async fn list_buckets(
         &self,
         _req: S3Request<ListBucketsInput>,
@@ -130,25 +130,26 @@ impl S3 for Service {
             (None, Some(key)) if !key.is_empty() => ListingStart::Key(key.clone()),
             _ => ListingStart::Start,
         };
-        let page = bucket.list(&Query {
+        let page = bucket.list(&ListingQuery {
             prefix: input.prefix.as_deref().unwrap_or_default(),
             delimiter: input.delimiter.as_deref().unwrap_or_default(),
-            after,
-            max,
+            start_after: after,
+            entries_max: max,
         });
         let texts = ListingEncoder::new(input.encoding_type.as_ref());
         let output = ListObjectsV2Output {
             key_count: Some(
-                i32::try_from(page.entries.len() + page.groups.len()).unwrap_or(PAGE_ENTRIES_MAX),
+                i32::try_from(page.entries.len() + page.common_prefixes.len())
+                    .unwrap_or(PAGE_ENTRIES_MAX),
             ),
-            contents: Some(texts.objects(&page)),
-            common_prefixes: Some(texts.prefixes(&page)),
+            contents: Some(texts.encode_objects(&page)),
+            common_prefixes: Some(texts.encode_common_prefixes(&page)),
             is_truncated: Some(page.next.is_some()),
             next_continuation_token: page.next.as_ref().and_then(ListingStart::to_token),
             max_keys: Some(i32::try_from(max).unwrap_or(PAGE_ENTRIES_MAX)),
-            prefix: input.prefix.as_deref().map(|t| texts.of(t)),
-            delimiter: input.delimiter.as_deref().map(|t| texts.of(t)),
-            start_after: input.start_after.as_deref().map(|t| texts.of(t)),
+            prefix: input.prefix.as_deref().map(|t| texts.encode(t)),
+            delimiter: input.delimiter.as_deref().map(|t| texts.encode(t)),
+            start_after: input.start_after.as_deref().map(|t| texts.encode(t)),
             name: Some(input.bucket),
             continuation_token: input.continuation_token,
             encoding_type: input.encoding_type,
@@ -163,26 +164,28 @@ impl S3 for Service {
     ) -> S3Result<S3Response<ListObjectsOutput>> {
         let input = req.input;
         let bucket = self.store.bucket(&input.bucket)?;
-        let max = page_size(input.max_keys)?;
+        let entries_max = page_size(input.max_keys)?;
         let prefix = input.prefix.as_deref().unwrap_or_default();
         let delimiter = input.delimiter.as_deref().unwrap_or_default();
         let marker = input.marker.as_deref().unwrap_or_default();
-        let after = after_marker(marker, prefix, delimiter);
-        let page = bucket.list(&Query { prefix, delimiter, after, max });
+        let start_after = listing_start_from_marker(marker, prefix, delimiter);
+        let page = bucket.list(&ListingQuery { prefix, delimiter, start_after, entries_max });
         let texts = ListingEncoder::new(input.encoding_type.as_ref());
         let next = match &page.next {
-            Some(ListingStart::Key(last) | ListingStart::Group(last)) => Some(texts.of(last)),
+            Some(ListingStart::Key(last) | ListingStart::CommonPrefix(last)) => {
+                Some(texts.encode(last))
+            }
             _ => None,
         };
         let output = ListObjectsOutput {
-            contents: Some(texts.objects(&page)),
-            common_prefixes: Some(texts.prefixes(&page)),
+            contents: Some(texts.encode_objects(&page)),
+            common_prefixes: Some(texts.encode_common_prefixes(&page)),
             is_truncated: Some(page.next.is_some()),
             next_marker: next,
-            max_keys: Some(i32::try_from(max).unwrap_or(PAGE_ENTRIES_MAX)),
-            prefix: input.prefix.as_deref().map(|t| texts.of(t)),
-            delimiter: input.delimiter.as_deref().map(|t| texts.of(t)),
-            marker: input.marker.as_deref().map(|t| texts.of(t)),
+            max_keys: Some(i32::try_from(entries_max).unwrap_or(PAGE_ENTRIES_MAX)),
+            prefix: input.prefix.as_deref().map(|t| texts.encode(t)),
+            delimiter: input.delimiter.as_deref().map(|t| texts.encode(t)),
+            marker: input.marker.as_deref().map(|t| texts.encode(t)),
             name: Some(input.bucket),
             encoding_type: input.encoding_type,
             ..ListObjectsOutput::default()
@@ -194,21 +197,21 @@ impl S3 for Service {
         &self,
         req: S3Request<PutObjectInput>,
     ) -> S3Result<S3Response<PutObjectOutput>> {
-        self.put(req).await
+        self.handle_put(req).await
     }
 
     async fn get_object(
         &self,
         req: S3Request<GetObjectInput>,
     ) -> S3Result<S3Response<GetObjectOutput>> {
-        self.get(req).await
+        self.handle_get(req).await
     }
 
     async fn head_object(
         &self,
         req: S3Request<HeadObjectInput>,
     ) -> S3Result<S3Response<HeadObjectOutput>> {
-        self.head(req).await
+        self.handle_head(req).await
     }
 
     async fn get_object_tagging(
@@ -216,7 +219,7 @@ impl S3 for Service {
         req: S3Request<GetObjectTaggingInput>,
     ) -> S3Result<S3Response<GetObjectTaggingOutput>> {
         let opened = self.store.bucket(&req.input.bucket)?.open_object(&req.input.key).await?;
-        let tag_set = tags_of(&opened.head.headers);
+        let tag_set = tags_of(&opened.header.headers);
         Ok(S3Response::new(GetObjectTaggingOutput { tag_set, version_id: None }))
     }
 
@@ -224,7 +227,7 @@ impl S3 for Service {
         &self,
         req: S3Request<CopyObjectInput>,
     ) -> S3Result<S3Response<CopyObjectOutput>> {
-        self.copy(req).await
+        self.handle_copy(req).await
     }
 
     async fn delete_object(
@@ -270,54 +273,54 @@ impl S3 for Service {
         &self,
         req: S3Request<CreateMultipartUploadInput>,
     ) -> S3Result<S3Response<CreateMultipartUploadOutput>> {
-        self.create_upload(req).await
+        self.handle_create_upload(req).await
     }
 
     async fn upload_part(
         &self,
         req: S3Request<UploadPartInput>,
     ) -> S3Result<S3Response<UploadPartOutput>> {
-        self.put_part(req).await
+        self.handle_upload_part(req).await
     }
 
     async fn upload_part_copy(
         &self,
         req: S3Request<UploadPartCopyInput>,
     ) -> S3Result<S3Response<UploadPartCopyOutput>> {
-        self.copy_part(req).await
+        self.handle_copy_part(req).await
     }
 
     async fn complete_multipart_upload(
         &self,
         req: S3Request<CompleteMultipartUploadInput>,
     ) -> S3Result<S3Response<CompleteMultipartUploadOutput>> {
-        self.complete(req).await
+        self.handle_complete_upload(req).await
     }
 
     async fn abort_multipart_upload(
         &self,
         req: S3Request<AbortMultipartUploadInput>,
     ) -> S3Result<S3Response<AbortMultipartUploadOutput>> {
-        self.abort(req).await
+        self.handle_abort_upload(req).await
     }
 
     async fn list_parts(
         &self,
         req: S3Request<ListPartsInput>,
     ) -> S3Result<S3Response<ListPartsOutput>> {
-        self.parts(req).await
+        self.handle_list_parts(req).await
     }
 
     async fn list_multipart_uploads(
         &self,
         req: S3Request<ListMultipartUploadsInput>,
     ) -> S3Result<S3Response<ListMultipartUploadsOutput>> {
-        self.uploads(req).await
+        self.handle_list_uploads(req).await
     }
 }
 
 /// Makes an internal error. The log gets the cause, the client does not.
-pub(super) fn internal(what: &'static str, error: std::io::Error) -> S3Error {
+pub(super) fn logged_internal_error(what: &'static str, error: std::io::Error) -> S3Error {
     tracing::error!(%error, "cannot {what}");
     s3_error!(InternalError, "cannot {what}")
 }

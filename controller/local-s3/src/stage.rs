@@ -17,7 +17,7 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use bytes::Bytes;
-use ebb_dataplane_protocol::disk::reserve_bytes;
+use ebb_dataplane_protocol::disk::disk_bytes_to_keep_free;
 use futures::StreamExt;
 use md5::{Digest, Md5};
 use s3s::{
@@ -31,8 +31,8 @@ use tokio::sync::{Semaphore, mpsc};
 
 use super::{
     durable::run_blocking,
-    format::{self, Head},
-    internal,
+    format::{self, ObjectFileHeader},
+    logged_internal_error,
 };
 
 /// Maximum size of a request body that is collected in memory and written at once. Larger bodies
@@ -40,7 +40,7 @@ use super::{
 const BUFFERED_BODY_BYTES_MAX: u64 = 1024 * 1024;
 /// Maximum number of received pieces of one request body that wait for the thread that writes them
 /// to disk.
-const QUEUED_PIECES_MAX: usize = 8;
+const QUEUED_BODY_SEGMENTS_MAX: usize = 8;
 /// Maximum number of large request bodies that are streamed to disk at the same time. Each occupies
 /// one of tokio's 512 blocking threads, and the rest must stay free for other work.
 const STREAMED_BODIES_MAX: usize = 64;
@@ -48,7 +48,7 @@ const STREAMED_BODIES_MAX: usize = 64;
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Objects up to this size are written even if the disk's free space is below the reserve, so that
 /// a cluster can still renew the small object that marks the bucket as its own.
-const RESERVE_EXEMPT_BYTES_MAX: u64 = 4096;
+const DISK_RESERVE_EXEMPT_BYTES_MAX: u64 = 4096;
 const COPY_BUFFER_BYTES: usize = 256 * 1024;
 /// S3's own limit for one PUT or part.
 pub(super) const BODY_BYTES_MAX: u64 = 5 * 1024 * 1024 * 1024;
@@ -56,23 +56,23 @@ pub(super) const BODY_BYTES_MAX: u64 = 5 * 1024 * 1024 * 1024;
 /// A complete and synced file without its final name. Deleted when dropped without a commit.
 pub(super) struct StagedFile {
     path: PathBuf,
-    pub(super) head: Head,
-    committed: bool,
+    pub(super) header: ObjectFileHeader,
+    is_committed: bool,
 }
 
 impl StagedFile {
     /// Renames the temporary file to its final path. The rename is durable only after the next
     /// fsync of the folder of `to`.
-    pub(super) fn rename(mut self, to: &Path) -> io::Result<Head> {
+    pub(super) fn rename_into_place(mut self, to: &Path) -> io::Result<ObjectFileHeader> {
         fs::rename(&self.path, to)?;
-        self.committed = true;
-        Ok(self.head.clone())
+        self.is_committed = true;
+        Ok(self.header.clone())
     }
 }
 
 impl Drop for StagedFile {
     fn drop(&mut self) {
-        if !self.committed {
+        if !self.is_committed {
             // If this fails, the next start removes the file.
             let _ = fs::remove_file(&self.path);
         }
@@ -91,20 +91,20 @@ pub(super) struct DeclaredBodyInfo {
 
 /// A source of bytes for an object that is built from existing files, by a copy or by completing a
 /// multipart upload.
-pub(super) enum Source {
+pub(super) enum CopyBodySource {
     /// A range of a file's bytes.
     Range(File, std::ops::Range<u64>),
     /// The body of an uploaded part. The header of the part's file must have this etag and size.
     Part { path: PathBuf, etag: std::sync::Arc<str>, size: u64 },
 }
 
-impl Source {
-    fn open(self) -> io::Result<(File, std::ops::Range<u64>)> {
+impl CopyBodySource {
+    fn open_file_range(self) -> io::Result<(File, std::ops::Range<u64>)> {
         match self {
-            Source::Range(file, range) => Ok((file, range)),
-            Source::Part { path, etag, size } => {
+            CopyBodySource::Range(file, range) => Ok((file, range)),
+            CopyBodySource::Part { path, etag, size } => {
                 let file = File::open(path)?;
-                match format::read(&file) {
+                match format::read_header_and_body_offset(&file) {
                     Ok((head, offset)) if *head.etag == *etag && head.size == size => {
                         Ok((file, offset..offset + size))
                     }
@@ -117,38 +117,50 @@ impl Source {
 }
 
 /// A bucket's `tmp/` folder, in which object files are written before they are renamed into place.
-pub(super) struct Staging {
+pub(super) struct StagingDir {
     dir: PathBuf,
-    next: AtomicU64,
-    stream_permits: Semaphore,
+    next_temp_file_number: AtomicU64,
+    streamed_body_permits: Semaphore,
 }
 
 /// Writes the body of a temporary object file, and computes its checksums. Deletes the file if
-/// dropped before `finish`.
-struct Writer {
+/// dropped before `finish_with_md5_and_checksums`.
+struct StagedFileWriter {
     file: File,
     path: PathBuf,
-    offset: u64,
-    size: u64,
+    body_offset: u64,
+    written_body_bytes: u64,
     md5: Md5,
     checksums: ChecksumHasher,
-    done: bool,
+    is_finished: bool,
 }
 
-impl Drop for Writer {
+impl Drop for StagedFileWriter {
     fn drop(&mut self) {
-        if !self.done {
+        if !self.is_finished {
             let _ = fs::remove_file(&self.path);
         }
     }
 }
 
-impl Writer {
-    fn create(path: PathBuf, head: &Head, checksums: ChecksumHasher) -> io::Result<Self> {
-        let offset = u64::from(format::reserve(head)?);
+impl StagedFileWriter {
+    fn create(
+        path: PathBuf,
+        head: &ObjectFileHeader,
+        checksums: ChecksumHasher,
+    ) -> io::Result<Self> {
+        let body_offset = u64::from(format::body_offset_for_header(head)?);
         let mut file = File::options().read(true).write(true).create_new(true).open(&path)?;
-        file.seek(SeekFrom::Start(offset))?;
-        Ok(Self { file, path, offset, size: 0, md5: Md5::new(), checksums, done: false })
+        file.seek(SeekFrom::Start(body_offset))?;
+        Ok(Self {
+            file,
+            path,
+            body_offset,
+            written_body_bytes: 0,
+            md5: Md5::new(),
+            checksums,
+            is_finished: false,
+        })
     }
 
     fn write(&mut self, piece: &[u8]) -> io::Result<()> {
@@ -156,7 +168,7 @@ impl Writer {
         self.file.write_all(piece)?;
         self.md5.update(piece);
         self.checksums.update(piece);
-        self.size += piece.len() as u64;
+        self.written_body_bytes += piece.len() as u64;
         Ok(())
     }
 
@@ -164,11 +176,11 @@ impl Writer {
     /// metadata server may need this disk. The other half lets flushes go on while the leader
     /// already refuses new files.
     fn check_free_space(&self, bytes: u64) -> io::Result<()> {
-        if self.size + bytes <= RESERVE_EXEMPT_BYTES_MAX {
+        if self.written_body_bytes + bytes <= DISK_RESERVE_EXEMPT_BYTES_MAX {
             return Ok(());
         }
         let disk = nix::sys::statvfs::fstatvfs(&self.file)?;
-        let reserve = reserve_bytes(disk.blocks() * disk.fragment_size());
+        let reserve = disk_bytes_to_keep_free(disk.blocks() * disk.fragment_size());
         if disk.blocks_available() * disk.fragment_size() < bytes + reserve / 2 {
             return Err(io::Error::new(io::ErrorKind::StorageFull, "the disk is full"));
         }
@@ -176,22 +188,29 @@ impl Writer {
     }
 
     /// Writes the header and syncs the file. The etag is the body's MD5, unless `head` has one.
-    fn finish(mut self, mut head: Head) -> io::Result<(StagedFile, [u8; 16], Checksum)> {
+    fn finish_with_md5_and_checksums(
+        mut self,
+        mut head: ObjectFileHeader,
+    ) -> io::Result<(StagedFile, [u8; 16], Checksum)> {
         let digest: [u8; 16] = std::mem::take(&mut self.md5).finalize().into();
         if head.etag.is_empty() {
             head.etag = hex::encode(digest);
         }
-        head.size = self.size;
-        let offset = u32::try_from(self.offset).map_err(io::Error::other)?;
-        self.file.write_all_at(&format::encode(&head, offset)?, 0)?;
+        head.size = self.written_body_bytes;
+        let offset = u32::try_from(self.body_offset).map_err(io::Error::other)?;
+        self.file.write_all_at(&format::encode_header(&head, offset)?, 0)?;
         self.file.sync_data()?;
-        self.done = true;
+        self.is_finished = true;
         let checksums = std::mem::take(&mut self.checksums).finalize();
-        Ok((StagedFile { path: self.path.clone(), head, committed: false }, digest, checksums))
+        Ok((
+            StagedFile { path: self.path.clone(), header: head, is_committed: false },
+            digest,
+            checksums,
+        ))
     }
 }
 
-impl Staging {
+impl StagingDir {
     /// Opens the folder and removes the files that a crash left behind.
     pub(super) fn open(dir: PathBuf) -> io::Result<Self> {
         fs::create_dir_all(&dir)?;
@@ -205,37 +224,37 @@ impl Staging {
         }
         Ok(Self {
             dir,
-            next: AtomicU64::new(0),
-            stream_permits: Semaphore::new(STREAMED_BODIES_MAX),
+            next_temp_file_number: AtomicU64::new(0),
+            streamed_body_permits: Semaphore::new(STREAMED_BODIES_MAX),
         })
     }
 
-    fn path(&self) -> PathBuf {
-        self.dir.join(self.next.fetch_add(1, Ordering::Relaxed).to_string())
+    fn next_temp_file_path(&self) -> PathBuf {
+        self.dir.join(self.next_temp_file_number.fetch_add(1, Ordering::Relaxed).to_string())
     }
 
     /// Writes a request body to a synced temporary file, and verifies its declared length and
     /// checksums.
-    pub(super) async fn receive(
+    pub(super) async fn stage_request_body(
         &self,
-        head: Head,
+        head: ObjectFileHeader,
         body: Option<StreamingBlob>,
-        claims: DeclaredBodyInfo,
+        declared: DeclaredBodyInfo,
     ) -> S3Result<StagedFile> {
-        let expected = match claims.length.map(u64::try_from) {
+        let expected = match declared.length.map(u64::try_from) {
             None => None,
             Some(Ok(n)) if n <= BODY_BYTES_MAX => Some(n),
             Some(Ok(_)) => return Err(s3_error!(EntityTooLarge)),
             Some(Err(_)) => return Err(s3_error!(InvalidArgument, "negative length")),
         };
-        let checksums = hasher_for(&claims);
-        let path = self.path();
+        let checksums = hasher_for(&declared);
+        let path = self.next_temp_file_path();
         let (staged, digest, sums) = match expected {
             Some(n) if n <= BUFFERED_BODY_BYTES_MAX => {
                 let mut pieces: Vec<Bytes> = Vec::new();
                 let mut size = 0;
                 if let Some(mut body) = body {
-                    while let Some(piece) = next_piece(&mut body).await? {
+                    while let Some(piece) = next_body_segment(&mut body).await? {
                         size += piece.len() as u64;
                         if size > n {
                             return Err(s3_error!(IncompleteBody, "body longer than declared"));
@@ -245,43 +264,43 @@ impl Staging {
                 }
                 check_length(size, expected)?;
                 run_blocking(move || {
-                    let mut writer = Writer::create(path, &head, checksums)?;
+                    let mut writer = StagedFileWriter::create(path, &head, checksums)?;
                     pieces.iter().try_for_each(|piece| writer.write(piece))?;
-                    writer.finish(head)
+                    writer.finish_with_md5_and_checksums(head)
                 })
                 .await
-                .map_err(|e| internal("write an object", e))?
+                .map_err(|e| logged_internal_error("write an object", e))?
             }
-            _ => self.stream(path, head, body, expected, checksums).await?,
+            _ => self.stream_body_to_file(path, head, body, expected, checksums).await?,
         };
-        verify_checksums(&claims, &digest, &sums)?;
+        verify_checksums(&declared, &digest, &sums)?;
         Ok(staged)
     }
 
-    async fn stream(
+    async fn stream_body_to_file(
         &self,
         path: PathBuf,
-        head: Head,
+        head: ObjectFileHeader,
         body: Option<StreamingBlob>,
         expected: Option<u64>,
         checksums: ChecksumHasher,
     ) -> S3Result<(StagedFile, [u8; 16], Checksum)> {
         let _permit = self
-            .stream_permits
+            .streamed_body_permits
             .acquire()
             .await
-            .map_err(|e| internal("take in a body", io::Error::other(e)))?;
-        let (queue, mut pieces) = mpsc::channel::<Bytes>(QUEUED_PIECES_MAX);
+            .map_err(|e| logged_internal_error("take in a body", io::Error::other(e)))?;
+        let (queue, mut pieces) = mpsc::channel::<Bytes>(QUEUED_BODY_SEGMENTS_MAX);
         // This channel signals that the whole body has arrived. If the queue closes without the
         // signal, the writer discards the file.
         let (whole, is_whole) = std::sync::mpsc::channel::<()>();
         let writing = tokio::spawn(run_blocking(move || {
-            let mut writer = Writer::create(path, &head, checksums)?;
+            let mut writer = StagedFileWriter::create(path, &head, checksums)?;
             while let Some(piece) = pieces.blocking_recv() {
                 writer.write(&piece)?;
             }
             match is_whole.try_recv() {
-                Ok(()) => writer.finish(head).map(Some),
+                Ok(()) => writer.finish_with_md5_and_checksums(head).map(Some),
                 Err(_) => Ok(None),
             }
         }));
@@ -289,7 +308,7 @@ impl Staging {
         let mut failure = None;
         if let Some(mut body) = body {
             loop {
-                let piece = match next_piece(&mut body).await {
+                let piece = match next_body_segment(&mut body).await {
                     Ok(Some(piece)) => piece,
                     Ok(None) => break,
                     Err(e) => {
@@ -318,15 +337,17 @@ impl Staging {
         let written = writing.await.map_err(io::Error::other).and_then(|r| r);
         match (failure, written) {
             (Some(failure), Ok(_)) => Err(failure),
-            (_, Err(e)) => Err(internal("write an object", e)),
+            (_, Err(e)) => Err(logged_internal_error("write an object", e)),
             (None, Ok(Some(done))) => Ok(done),
-            (None, Ok(None)) => Err(internal("write an object", io::Error::other("incomplete"))),
+            (None, Ok(None)) => {
+                Err(logged_internal_error("write an object", io::Error::other("incomplete")))
+            }
         }
     }
 
     /// Creates a synced temporary file with a header and an empty body.
-    pub(super) async fn empty(&self, head: Head) -> S3Result<StagedFile> {
-        self.receive(
+    pub(super) async fn stage_empty_object(&self, head: ObjectFileHeader) -> S3Result<StagedFile> {
+        self.stage_request_body(
             head,
             None,
             DeclaredBodyInfo { length: Some(0), ..DeclaredBodyInfo::default() },
@@ -336,18 +357,18 @@ impl Staging {
 
     /// Concatenates ranges of existing files into a synced temporary file. With `hash`, the MD5 of
     /// the result becomes the etag. Otherwise `head` has the etag, and the kernel copies the bytes.
-    pub(super) async fn assemble(
+    pub(super) async fn stage_concatenation(
         &self,
-        head: Head,
-        sources: Vec<Source>,
+        head: ObjectFileHeader,
+        sources: Vec<CopyBodySource>,
         hash: bool,
     ) -> S3Result<StagedFile> {
-        let path = self.path();
+        let path = self.next_temp_file_path();
         let work = move || {
-            let mut writer = Writer::create(path, &head, ChecksumHasher::default())?;
+            let mut writer = StagedFileWriter::create(path, &head, ChecksumHasher::default())?;
             for source in sources {
                 // Opens one source at a time: there may be ten thousand parts.
-                let (mut source, range) = source.open()?;
+                let (mut source, range) = source.open_file_range()?;
                 let length = range.end.saturating_sub(range.start);
                 source.seek(SeekFrom::Start(range.start))?;
                 let mut part = source.take(length);
@@ -357,20 +378,20 @@ impl Staging {
                     writer.check_free_space(length)?;
                     // Uses copy_file_range if the file system supports it.
                     let n = io::copy(&mut part, &mut writer.file)?;
-                    writer.size += n;
+                    writer.written_body_bytes += n;
                     n
                 };
                 if copied != length {
                     return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "source too short"));
                 }
             }
-            Ok(writer.finish(head)?.0)
+            Ok(writer.finish_with_md5_and_checksums(head)?.0)
         };
-        run_blocking(work).await.map_err(|e| internal("assemble an object", e))
+        run_blocking(work).await.map_err(|e| logged_internal_error("assemble an object", e))
     }
 }
 
-fn copy_hashed(from: &mut impl Read, to: &mut Writer) -> io::Result<u64> {
+fn copy_hashed(from: &mut impl Read, to: &mut StagedFileWriter) -> io::Result<u64> {
     let mut buffer = vec![0; COPY_BUFFER_BYTES];
     let mut copied = 0;
     loop {
@@ -385,7 +406,7 @@ fn copy_hashed(from: &mut impl Read, to: &mut Writer) -> io::Result<u64> {
 }
 
 /// The next piece of a received body; `None` at its end.
-async fn next_piece(body: &mut StreamingBlob) -> S3Result<Option<Bytes>> {
+async fn next_body_segment(body: &mut StreamingBlob) -> S3Result<Option<Bytes>> {
     match tokio::time::timeout(BODY_IDLE_TIMEOUT, body.next()).await {
         Ok(None) => Ok(None),
         Ok(Some(Ok(piece))) => Ok(Some(piece)),
@@ -413,9 +434,9 @@ const CHECKSUM_HEADERS: [&str; 5] = [
 
 /// Computes only the checksums that will be compared. The names of trailers are unknown before the
 /// end of the body, so if there are any, all cheap checksums are computed.
-fn hasher_for(claims: &DeclaredBodyInfo) -> ChecksumHasher {
-    let claimed = &claims.checksum;
-    let trailers = claims.trailers.is_some();
+fn hasher_for(declared: &DeclaredBodyInfo) -> ChecksumHasher {
+    let claimed = &declared.checksum;
+    let trailers = declared.trailers.is_some();
     let mut hasher = ChecksumHasher::default();
     if claimed.checksum_crc32.is_some() || trailers {
         hasher.crc32 = Some(s3s::crypto::Crc32::new());
@@ -435,13 +456,17 @@ fn hasher_for(claims: &DeclaredBodyInfo) -> ChecksumHasher {
     hasher
 }
 
-fn verify_checksums(claims: &DeclaredBodyInfo, digest: &[u8; 16], sums: &Checksum) -> S3Result<()> {
-    if let Some(claimed) = &claims.md5
+fn verify_checksums(
+    declared: &DeclaredBodyInfo,
+    digest: &[u8; 16],
+    sums: &Checksum,
+) -> S3Result<()> {
+    if let Some(claimed) = &declared.md5
         && *claimed != BASE64.encode(digest)
     {
         return Err(s3_error!(BadDigest, "the body does not match its Content-MD5"));
     }
-    let claimed = &claims.checksum;
+    let claimed = &declared.checksum;
     let computed = [
         (&claimed.checksum_crc32, &sums.checksum_crc32),
         (&claimed.checksum_crc32c, &sums.checksum_crc32c),
@@ -449,7 +474,7 @@ fn verify_checksums(claims: &DeclaredBodyInfo, digest: &[u8; 16], sums: &Checksu
         (&claimed.checksum_sha1, &sums.checksum_sha1),
         (&claimed.checksum_sha256, &sums.checksum_sha256),
     ];
-    let trailers = claims.trailers.as_ref().and_then(TrailingHeaders::take);
+    let trailers = declared.trailers.as_ref().and_then(TrailingHeaders::take);
     for (name, (in_head, sum)) in CHECKSUM_HEADERS.iter().zip(computed) {
         let in_trailer =
             trailers.as_ref().and_then(|t| t.get(*name)).and_then(|value| value.to_str().ok());

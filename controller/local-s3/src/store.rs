@@ -22,10 +22,10 @@ use super::{
     ServerError,
     bucket::{self, BucketStore},
     durable::{run_blocking, sync_dir},
-    internal,
+    logged_internal_error,
 };
 
-const FORMAT: &str = "ebb-s3 1\n";
+const FORMAT_FILE_CONTENT: &str = "ebb-s3 1\n";
 /// How long a starting server waits for the directory's lock, which a server that is just exiting
 /// may still hold.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -34,11 +34,11 @@ pub(super) struct Store {
     dir: PathBuf,
     buckets: RwLock<BTreeMap<String, Arc<BucketStore>>>,
     /// Held while a bucket is created.
-    creating: Arc<tokio::sync::Mutex<()>>,
+    bucket_creation_lock: Arc<tokio::sync::Mutex<()>>,
     _lock: File,
 }
 
-fn lock(dir: &Path) -> Result<File, ServerError> {
+fn lock_server_dir(dir: &Path) -> Result<File, ServerError> {
     let path = dir.join("LOCK");
     let failed = |source| ServerError::Directory { dir: dir.to_owned(), source };
     let file = File::options().create(true).write(true).truncate(false).open(&path);
@@ -58,20 +58,23 @@ fn lock(dir: &Path) -> Result<File, ServerError> {
 
 impl Store {
     /// Opens or creates the directory, and reads everything in it. Blocks the thread.
-    pub(super) fn open(dir: &Path, wanted: &[String]) -> Result<Self, ServerError> {
+    pub(super) fn open_and_create_buckets(
+        dir: &Path,
+        wanted: &[String],
+    ) -> Result<Self, ServerError> {
         let failed = |source| ServerError::Directory { dir: dir.to_owned(), source };
         // Mode 0700 on the top directory is what keeps other users from reading the object files
         // below it.
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(failed)?;
-        let lock = lock(dir)?;
+        let lock = lock_server_dir(dir)?;
         let mark = dir.join("FORMAT");
         match fs::read_to_string(&mark) {
-            Ok(text) if text == FORMAT => {}
+            Ok(text) if text == FORMAT_FILE_CONTENT => {}
             Ok(text) => {
                 return Err(ServerError::Format { dir: dir.to_owned(), found: text });
             }
             Err(e) if e.kind() == io::ErrorKind::NotFound => {
-                fs::write(dir.join("FORMAT.new"), FORMAT).map_err(failed)?;
+                fs::write(dir.join("FORMAT.new"), FORMAT_FILE_CONTENT).map_err(failed)?;
                 File::open(dir.join("FORMAT.new")).and_then(|f| f.sync_all()).map_err(failed)?;
                 fs::rename(dir.join("FORMAT.new"), &mark).map_err(failed)?;
                 sync_dir(dir).map_err(failed)?;
@@ -101,7 +104,7 @@ impl Store {
         Ok(Self {
             dir: dir.to_owned(),
             buckets: RwLock::new(buckets),
-            creating: Arc::default(),
+            bucket_creation_lock: Arc::default(),
             _lock: lock,
         })
     }
@@ -119,7 +122,7 @@ impl Store {
     pub(super) async fn create_bucket(self: &Arc<Self>, name: String) -> S3Result<()> {
         let this = Arc::clone(self);
         bucket::run_to_completion(async move {
-            let _guard = this.creating.lock().await;
+            let _guard = this.bucket_creation_lock.lock().await;
             if this.bucket(&name).is_ok() {
                 return Err(s3_error!(BucketAlreadyOwnedByYou));
             }
@@ -129,7 +132,7 @@ impl Store {
                 BucketStore::open(&dir.join(&wanted), &wanted)
             })
             .await
-            .map_err(|e| internal("create a bucket", e))?;
+            .map_err(|e| logged_internal_error("create a bucket", e))?;
             let mut buckets = this.buckets.write().unwrap_or_else(PoisonError::into_inner);
             buckets.insert(name, Arc::new(new));
             Ok(())

@@ -25,11 +25,11 @@ use s3s::{
 };
 
 use super::{
-    bucket::{BucketStore, Entry, run_to_completion},
+    bucket::{BucketStore, ObjectIndexEntry, run_to_completion},
     durable::{SharedDirSync, run_blocking, sync_dir},
-    format::{self, Head},
-    internal,
-    stage::{Source, StagedFile},
+    format::{self, ObjectFileHeader},
+    logged_internal_error,
+    stage::{CopyBodySource, StagedFile},
 };
 use ebb_bucket::{PART_BYTES_MIN, PART_NUMBER_MAX};
 
@@ -37,44 +37,49 @@ const UPLOAD_FILE: &str = "upload";
 
 /// The open multipart uploads, sorted by key and then upload id, as ListMultipartUploads returns
 /// them.
-type OpenUploads = BTreeMap<(String, String), Arc<Upload>>;
+type UploadsByKeyAndId = BTreeMap<(String, String), Arc<OpenMultipartUpload>>;
 
-pub(super) struct Uploads {
+pub(super) struct MultipartUploads {
     dir: PathBuf,
-    sync: SharedDirSync,
-    open: Mutex<OpenUploads>,
+    dir_syncer: SharedDirSync,
+    open_uploads: Mutex<UploadsByKeyAndId>,
 }
 
-pub(super) struct Upload {
+pub(super) struct OpenMultipartUpload {
     pub(super) id: String,
     /// The header for the final object; `modified_ns` is the start of the upload.
-    pub(super) head: Head,
+    pub(super) object_header: ObjectFileHeader,
     dir: PathBuf,
-    sync: SharedDirSync,
+    dir_syncer: SharedDirSync,
     state: tokio::sync::Mutex<UploadState>,
 }
 
 struct UploadState {
     /// Whether the multipart upload is still open: false once it is completed or aborted.
-    open: bool,
-    parts: BTreeMap<u32, Entry>,
+    accepts_parts: bool,
+    parts: BTreeMap<u32, ObjectIndexEntry>,
 }
 
-fn part_name(number: u32) -> String {
+fn part_file_name(number: u32) -> String {
     format!("{number:05}")
 }
 
-impl Uploads {
+impl MultipartUploads {
     /// Loads a bucket's open multipart uploads from disk, and deletes those in `completed`, which
     /// has the key and upload id of each finished object. Blocks the thread.
-    pub(super) fn open(dir: PathBuf, completed: &HashSet<(String, String)>) -> io::Result<Self> {
-        let mut open = OpenUploads::new();
+    pub(super) fn recover_open_uploads(
+        dir: PathBuf,
+        completed: &HashSet<(String, String)>,
+    ) -> io::Result<Self> {
+        let mut open = UploadsByKeyAndId::new();
         for entry in fs::read_dir(&dir)? {
             let path = entry?.path();
             let id = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            match Upload::load(&path, &id) {
-                Ok(upload) if !completed.contains(&(upload.head.key.clone(), id.clone())) => {
-                    open.insert((upload.head.key.clone(), id), Arc::new(upload));
+            match OpenMultipartUpload::load(&path, &id) {
+                Ok(upload)
+                    if !completed.contains(&(upload.object_header.key.clone(), id.clone())) =>
+                {
+                    open.insert((upload.object_header.key.clone(), id), Arc::new(upload));
                 }
                 Ok(_) => fs::remove_dir_all(&path)?,
                 Err(_) if !path.join(UPLOAD_FILE).exists() => fs::remove_dir_all(&path)?,
@@ -84,15 +89,23 @@ impl Uploads {
             }
         }
         sync_dir(&dir)?;
-        Ok(Self { sync: SharedDirSync::new(dir.clone()), dir, open: Mutex::new(open) })
+        Ok(Self {
+            dir_syncer: SharedDirSync::new(dir.clone()),
+            dir,
+            open_uploads: Mutex::new(open),
+        })
     }
 
-    fn table(&self) -> MutexGuard<'_, OpenUploads> {
-        self.open.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_open_uploads(&self) -> MutexGuard<'_, UploadsByKeyAndId> {
+        self.open_uploads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn find(&self, key: &str, id: &MultipartUploadId) -> S3Result<Arc<Upload>> {
-        let found = self.table().get(&(key.to_owned(), id.clone())).cloned();
+    pub(super) fn find(
+        &self,
+        key: &str,
+        id: &MultipartUploadId,
+    ) -> S3Result<Arc<OpenMultipartUpload>> {
+        let found = self.lock_open_uploads().get(&(key.to_owned(), id.clone())).cloned();
         found.ok_or_else(|| s3_error!(NoSuchUpload))
     }
 
@@ -103,8 +116,8 @@ impl Uploads {
         prefix: &str,
         after: Option<(String, Option<String>)>,
         max: usize,
-    ) -> (Vec<Arc<Upload>>, bool) {
-        let table = self.table();
+    ) -> (Vec<Arc<OpenMultipartUpload>>, bool) {
+        let table = self.lock_open_uploads();
         let is_after = |(key, id): &(String, String)| match &after {
             None => true,
             Some((marker, None)) => key > marker,
@@ -118,17 +131,20 @@ impl Uploads {
     }
 }
 
-impl Upload {
-    fn load(dir: &Path, id: &str) -> Result<Self, format::FormatError> {
-        let (head, _) = format::read(&File::open(dir.join(UPLOAD_FILE))?)?;
+impl OpenMultipartUpload {
+    fn load(dir: &Path, id: &str) -> Result<Self, format::ObjectFileHeaderError> {
+        let (head, _) = format::read_header_and_body_offset(&File::open(dir.join(UPLOAD_FILE))?)?;
         let mut parts = BTreeMap::new();
         for entry in fs::read_dir(dir)? {
             let path = entry?.path();
             let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
             let Ok(number) = name.parse() else { continue };
-            match File::open(&path).map_err(Into::into).and_then(|file| format::read(&file)) {
+            match File::open(&path)
+                .map_err(Into::into)
+                .and_then(|file| format::read_header_and_body_offset(&file))
+            {
                 Ok((part, _)) => {
-                    parts.insert(number, Entry::from(&part));
+                    parts.insert(number, ObjectIndexEntry::from(&part));
                 }
                 // Skip the damaged part. A CompleteMultipartUpload that names it will be refused.
                 Err(error) => tracing::error!(path = %path.display(), %error, "damaged part"),
@@ -137,21 +153,26 @@ impl Upload {
         Ok(Self::new(dir.to_owned(), id.to_owned(), head, parts))
     }
 
-    fn new(dir: PathBuf, id: String, head: Head, parts: BTreeMap<u32, Entry>) -> Self {
-        let sync = SharedDirSync::new(dir.clone());
+    fn new(
+        dir: PathBuf,
+        id: String,
+        object_header: ObjectFileHeader,
+        parts: BTreeMap<u32, ObjectIndexEntry>,
+    ) -> Self {
+        let dir_syncer = SharedDirSync::new(dir.clone());
         Self {
             id,
-            head,
+            object_header,
             dir,
-            sync,
-            state: tokio::sync::Mutex::new(UploadState { open: true, parts }),
+            dir_syncer,
+            state: tokio::sync::Mutex::new(UploadState { accepts_parts: true, parts }),
         }
     }
 
     /// Returns the parts uploaded so far, sorted by part number.
-    pub(super) async fn parts(&self) -> S3Result<Vec<(u32, Entry)>> {
+    pub(super) async fn parts(&self) -> S3Result<Vec<(u32, ObjectIndexEntry)>> {
         let state = self.state.lock().await;
-        if !state.open {
+        if !state.accepts_parts {
             return Err(s3_error!(NoSuchUpload));
         }
         Ok(state.parts.iter().map(|(n, e)| (*n, e.clone())).collect())
@@ -163,18 +184,18 @@ impl Upload {
         self: Arc<Self>,
         number: u32,
         staged: StagedFile,
-    ) -> S3Result<Entry> {
+    ) -> S3Result<ObjectIndexEntry> {
         run_to_completion(async move {
             let mut state = self.state.lock().await;
-            if !state.open {
+            if !state.accepts_parts {
                 return Err(s3_error!(NoSuchUpload));
             }
-            let path = self.dir.join(part_name(number));
-            let head = run_blocking(move || staged.rename(&path))
+            let path = self.dir.join(part_file_name(number));
+            let head = run_blocking(move || staged.rename_into_place(&path))
                 .await
-                .map_err(|e| internal("name a part", e))?;
-            self.sync.sync().await.map_err(|e| internal("sync an upload", e))?;
-            let entry = Entry::from(&head);
+                .map_err(|e| logged_internal_error("name a part", e))?;
+            self.dir_syncer.sync().await.map_err(|e| logged_internal_error("sync an upload", e))?;
+            let entry = ObjectIndexEntry::from(&head);
             state.parts.insert(number, entry.clone());
             Ok(entry)
         })
@@ -186,17 +207,17 @@ impl Upload {
     fn validate_named_parts(
         state: &UploadState,
         named: &[(u32, Option<String>)],
-    ) -> S3Result<Vec<(u32, Entry)>> {
+    ) -> S3Result<Vec<(u32, ObjectIndexEntry)>> {
         if named.is_empty() {
             return Err(s3_error!(MalformedXML, "a Complete must name at least one part"));
         }
-        let mut chosen: Vec<(u32, Entry)> = Vec::with_capacity(named.len());
+        let mut chosen: Vec<(u32, ObjectIndexEntry)> = Vec::with_capacity(named.len());
         for (at, (number, etag)) in named.iter().enumerate() {
             if chosen.last().is_some_and(|(before, _)| before >= number) {
                 return Err(s3_error!(InvalidPartOrder));
             }
             let part = state.parts.get(number);
-            let same = |p: &&Entry| etag.as_ref().is_some_and(|etag| **etag == *p.etag);
+            let same = |p: &&ObjectIndexEntry| etag.as_ref().is_some_and(|etag| **etag == *p.etag);
             let Some(part) = part.filter(same) else {
                 return Err(s3_error!(InvalidPart, "part {number} is missing or has another etag"));
             };
@@ -212,11 +233,11 @@ impl Upload {
 
 /// Computes the etag of a multipart object as S3 does: the MD5 of the parts' MD5s, a dash, and the
 /// number of parts.
-fn multipart_etag(parts: &[(u32, Entry)]) -> S3Result<String> {
+fn multipart_etag(parts: &[(u32, ObjectIndexEntry)]) -> S3Result<String> {
     let mut md5 = Md5::new();
     for (_, part) in parts {
         let digest = hex::decode(&*part.etag)
-            .map_err(|e| internal("read a part's etag", io::Error::other(e)))?;
+            .map_err(|e| logged_internal_error("read a part's etag", io::Error::other(e)))?;
         md5.update(digest);
     }
     Ok(format!("{}-{}", hex::encode(md5.finalize()), parts.len()))
@@ -225,28 +246,35 @@ fn multipart_etag(parts: &[(u32, Entry)]) -> S3Result<String> {
 impl BucketStore {
     /// Durably creates a multipart upload, and returns its id. `head` has the key, metadata and
     /// headers of the future object.
-    pub(super) async fn create_upload(self: &Arc<Self>, head: Head) -> S3Result<String> {
+    pub(super) async fn create_upload(
+        self: &Arc<Self>,
+        head: ObjectFileHeader,
+    ) -> S3Result<String> {
         let mut random = [0u8; 16];
         getrandom::fill(&mut random)
-            .map_err(|e| internal("name an upload", io::Error::other(e)))?;
+            .map_err(|e| logged_internal_error("name an upload", io::Error::other(e)))?;
         let id = hex::encode(random);
         let this = Arc::clone(self);
         run_to_completion(async move {
             let dir = this.uploads.dir.join(&id);
-            let staged = this.staging.empty(head).await?;
+            let staged = this.staging.stage_empty_object(head).await?;
             let new = dir.clone();
             let head = run_blocking(move || {
                 fs::create_dir(&new)?;
-                let head = staged.rename(&new.join(UPLOAD_FILE))?;
+                let head = staged.rename_into_place(&new.join(UPLOAD_FILE))?;
                 sync_dir(&new)?;
                 Ok(head)
             })
             .await
-            .map_err(|e| internal("create an upload", e))?;
-            this.uploads.sync.sync().await.map_err(|e| internal("sync the uploads", e))?;
+            .map_err(|e| logged_internal_error("create an upload", e))?;
+            this.uploads
+                .dir_syncer
+                .sync()
+                .await
+                .map_err(|e| logged_internal_error("sync the uploads", e))?;
             let at = (head.key.clone(), id.clone());
-            let upload = Arc::new(Upload::new(dir, id.clone(), head, BTreeMap::new()));
-            this.uploads.table().insert(at, upload);
+            let upload = Arc::new(OpenMultipartUpload::new(dir, id.clone(), head, BTreeMap::new()));
+            this.uploads.lock_open_uploads().insert(at, upload);
             Ok(id)
         })
         .await
@@ -256,50 +284,53 @@ impl BucketStore {
     /// upload stays open.
     pub(super) async fn complete_upload(
         self: &Arc<Self>,
-        upload: Arc<Upload>,
+        upload: Arc<OpenMultipartUpload>,
         named: Vec<(u32, Option<String>)>,
         modified_ns: i64,
         if_match: Option<ETagCondition>,
         if_none_match: Option<ETagCondition>,
-    ) -> S3Result<Entry> {
+    ) -> S3Result<ObjectIndexEntry> {
         debug_assert!(named.len() <= PART_NUMBER_MAX as usize);
         let this = Arc::clone(self);
         run_to_completion(async move {
             let mut state = upload.state.lock().await;
-            if !state.open {
+            if !state.accepts_parts {
                 return Err(s3_error!(NoSuchUpload));
             }
-            let chosen = Upload::validate_named_parts(&state, &named)?;
-            let key = &upload.head.key;
-            this.precheck(key, if_match.as_ref(), if_none_match.as_ref()).await?;
-            let head = Head {
+            let chosen = OpenMultipartUpload::validate_named_parts(&state, &named)?;
+            let key = &upload.object_header.key;
+            this.check_preconditions_early(key, if_match.as_ref(), if_none_match.as_ref()).await?;
+            let head = ObjectFileHeader {
                 etag: multipart_etag(&chosen)?,
                 modified_ns,
                 upload: Some(upload.id.clone()),
-                ..upload.head.clone()
+                ..upload.object_header.clone()
             };
             let sources = chosen
                 .into_iter()
-                .map(|(number, part)| Source::Part {
-                    path: upload.dir.join(part_name(number)),
+                .map(|(number, part)| CopyBodySource::Part {
+                    path: upload.dir.join(part_file_name(number)),
                     etag: part.etag,
                     size: part.size,
                 })
                 .collect();
-            let staged = this.staging.assemble(head, sources, false).await?;
-            let entry = this.commit(staged, if_match, if_none_match).await?;
-            state.open = false;
+            let staged = this.staging.stage_concatenation(head, sources, false).await?;
+            let entry = this.commit_staged_object(staged, if_match, if_none_match).await?;
+            state.accepts_parts = false;
             this.delete_upload_files(&upload).await;
             Ok(entry)
         })
         .await
     }
 
-    pub(super) async fn abort_upload(self: &Arc<Self>, upload: Arc<Upload>) -> S3Result<()> {
+    pub(super) async fn abort_upload(
+        self: &Arc<Self>,
+        upload: Arc<OpenMultipartUpload>,
+    ) -> S3Result<()> {
         let this = Arc::clone(self);
         run_to_completion(async move {
             let mut state = upload.state.lock().await;
-            if !state.open {
+            if !state.accepts_parts {
                 return Err(s3_error!(NoSuchUpload));
             }
             // Deleting the `upload` file is the commit point of the abort: a restart removes any
@@ -310,8 +341,8 @@ impl BucketStore {
                 sync_dir(&dir)
             })
             .await
-            .map_err(|e| internal("abort an upload", e))?;
-            state.open = false;
+            .map_err(|e| logged_internal_error("abort an upload", e))?;
+            state.accepts_parts = false;
             this.delete_upload_files(&upload).await;
             Ok(())
         })
@@ -319,8 +350,10 @@ impl BucketStore {
     }
 
     /// Deletes the files of an ended upload. What cannot be deleted is removed at the next start.
-    async fn delete_upload_files(&self, upload: &Upload) {
-        self.uploads.table().remove(&(upload.head.key.clone(), upload.id.clone()));
+    async fn delete_upload_files(&self, upload: &OpenMultipartUpload) {
+        self.uploads
+            .lock_open_uploads()
+            .remove(&(upload.object_header.key.clone(), upload.id.clone()));
         let dir = upload.dir.clone();
         if let Err(error) = run_blocking(move || fs::remove_dir_all(dir)).await {
             tracing::warn!(upload = upload.id, %error, "cannot delete the parts of an ended upload yet");

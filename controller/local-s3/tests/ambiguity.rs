@@ -6,13 +6,15 @@ mod common;
 use std::time::{Duration, Instant};
 
 use common::{ALWAYS, World, client_with, none, world};
-use ebb_bucket::{Bucket, Condition, EbbTag, ErrorKind, Metadata, Operation, S3Error};
-use ebb_local_s3::fault::{Fault, FaultKind};
+use ebb_bucket::{
+    Bucket, ErrorKind, Metadata, ObjectOriginTag, Operation, S3Error, WritePrecondition,
+};
+use ebb_local_s3::fault::{FaultKind, FaultRule};
 
-fn tag(nonce: u128) -> (EbbTag, Metadata) {
-    let tag = EbbTag { cluster: 1, inode: 2, generation: 3, nonce };
+fn tag(nonce: u128) -> (ObjectOriginTag, Metadata) {
+    let tag = ObjectOriginTag { cluster: 1, inode: 2, generation: 3, nonce };
     let mut metadata = Metadata::new();
-    tag.write_to(&mut metadata);
+    tag.write_to_metadata(&mut metadata);
     (tag, metadata)
 }
 
@@ -23,12 +25,12 @@ fn is<T: std::fmt::Debug>(result: Result<T, S3Error>, kind: ErrorKind) {
 }
 
 fn strike(w: &World, op: Operation, kind: FaultKind) {
-    assert!(w.server.faults().add(Fault::next(op, 1, kind)));
+    assert!(w.server.faults().try_add(FaultRule::for_next_requests(op, 1, kind)));
 }
 
 async fn nonce_there(b: &Bucket, key: &str) -> Option<u128> {
     match b.head(key).await {
-        Ok(info) => EbbTag::from_metadata(&info.metadata).map(|t| t.nonce),
+        Ok(info) => ObjectOriginTag::from_metadata(&info.metadata).map(|t| t.nonce),
         Err(e) if e.is_not_found() => None,
         Err(e) => panic!("{e}"),
     }
@@ -71,11 +73,11 @@ async fn lost_reply_of_complete_is_ambiguous_and_the_nonce_resolves_it() {
     let upload = b.create_multipart("k", &metadata).await.expect("create");
     let parts = [b.upload_part("k", &upload, 1, b"part").await.expect("part")];
     strike(&w, Operation::CompleteMultipart, FaultKind::LostReply);
-    let reply = b.complete_multipart("k", &upload, &parts, &Condition::IfAbsent).await;
+    let reply = b.complete_multipart("k", &upload, &parts, &WritePrecondition::IfAbsent).await;
     is(reply, ErrorKind::Ambiguous);
     assert_eq!(nonce_there(b, "k").await, Some(7));
     // A second Complete is refused: the upload is gone, and nothing is overwritten.
-    let again = b.complete_multipart("k", &upload, &parts, &Condition::IfAbsent).await;
+    let again = b.complete_multipart("k", &upload, &parts, &WritePrecondition::IfAbsent).await;
     is(again, ErrorKind::NotFound);
 
     let upload = b.create_multipart("never", &metadata).await.expect("create");
@@ -113,8 +115,9 @@ async fn a_late_reply_to_a_mutation_is_ambiguous() {
     strike(&w, Operation::Put, FaultKind::DelayReply { ms: 30_000 });
     is(short_timeouts.put("k", b"data", &metadata, &ALWAYS).await, ErrorKind::Ambiguous);
     assert_eq!(nonce_there(&w.bucket, "k").await, Some(5));
-    let slow = Fault::next(Operation::Head, 1, FaultKind::DelayReply { ms: 30_000 });
-    assert!(w.server.faults().add(slow));
+    let slow =
+        FaultRule::for_next_requests(Operation::Head, 1, FaultKind::DelayReply { ms: 30_000 });
+    assert!(w.server.faults().try_add(slow));
     short_timeouts.head("k").await.expect("a read with a late reply is retried");
 }
 
@@ -125,7 +128,11 @@ async fn slow_down_is_certain_and_waited_out_for_a_while() {
     strike(&w, Operation::Put, FaultKind::SlowDown);
     is(short_timeouts.put("k", vec![1; 3 << 20], &none(), &ALWAYS).await, ErrorKind::Throttled);
     is(w.bucket.head("k").await, ErrorKind::NotFound);
-    assert!(w.server.faults().add(Fault::next(Operation::Put, 3, FaultKind::SlowDown)));
+    assert!(w.server.faults().try_add(FaultRule::for_next_requests(
+        Operation::Put,
+        3,
+        FaultKind::SlowDown
+    )));
     w.bucket.put("k", vec![1; 3 << 20], &none(), &ALWAYS).await.expect("the fourth try");
 }
 
@@ -133,7 +140,12 @@ async fn slow_down_is_certain_and_waited_out_for_a_while() {
 async fn a_short_lived_request_is_accepted_at_once() {
     let w = world().await;
     w.bucket.put("k", b"data", &none(), &ALWAYS).await.expect("put");
-    w.bucket.short_lived().expect("the server's time").delete("k", None).await.expect("deleted");
+    w.bucket
+        .with_short_lived_signatures()
+        .expect("the server's time")
+        .delete("k", None)
+        .await
+        .expect("deleted");
     is(w.bucket.head("k").await, ErrorKind::NotFound);
 }
 
@@ -148,14 +160,18 @@ async fn reads_are_tried_again_and_not_for_ever() {
         FaultKind::LostRequest,
     ] {
         for op in [Operation::Head, Operation::Get, Operation::List] {
-            assert!(w.server.faults().add(Fault::next(op, 2, fault.clone())));
+            assert!(w.server.faults().try_add(FaultRule::for_next_requests(op, 2, fault.clone())));
         }
         w.bucket.head("k").await.expect("third try");
         w.bucket.get_bytes("k", None, 0..4).await.expect("third try");
         w.bucket.list(&Default::default()).await.expect("third try");
         assert!(w.server.faults().pending().is_empty());
     }
-    assert!(w.server.faults().add(Fault::every(Operation::Head, FaultKind::InternalError)));
+    assert!(
+        w.server
+            .faults()
+            .try_add(FaultRule::for_every_request(Operation::Head, FaultKind::InternalError))
+    );
     let before = w.server.faults().injected_count();
     is(w.bucket.head("k").await, ErrorKind::Server);
     assert_eq!(w.server.faults().injected_count() - before, 4, "read_attempts");
@@ -168,18 +184,20 @@ async fn a_truncated_body_is_an_integrity_error_never_short_data() {
     w.bucket.put("k", data.clone(), &none(), &ALWAYS).await.expect("put");
     let once = client_with(&w.server, |c| c.read_attempts = 1).await;
     for bytes in [0, 1, 1000, 1_999_999] {
-        let cut = Fault::next(Operation::Get, 1, FaultKind::Truncate { bytes });
-        assert!(w.server.faults().add(cut));
+        let cut = FaultRule::for_next_requests(Operation::Get, 1, FaultKind::Truncate { bytes });
+        assert!(w.server.faults().try_add(cut));
         let body = once.get("k", None, None).await.expect("the reply's headers arrive");
         is(body.collect().await.map(|b| b.len()), ErrorKind::Integrity);
     }
     // Reads into memory are retried as often as other reads.
-    let cut = Fault::next(Operation::Get, 3, FaultKind::Truncate { bytes: 700_000 });
-    assert!(w.server.faults().add(cut));
+    let cut =
+        FaultRule::for_next_requests(Operation::Get, 3, FaultKind::Truncate { bytes: 700_000 });
+    assert!(w.server.faults().try_add(cut));
     let whole = w.bucket.get_bytes("k", None, 0..2_000_000).await.expect("fourth try");
     assert!(whole[..] == data[..]);
-    let cut = Fault::every(Operation::Get, FaultKind::Truncate { bytes: 1_000_000 });
-    assert!(w.server.faults().add(cut));
+    let cut =
+        FaultRule::for_every_request(Operation::Get, FaultKind::Truncate { bytes: 1_000_000 });
+    assert!(w.server.faults().try_add(cut));
     let body = w.bucket.get_bytes("k", None, 0..2_000_000).await;
     is(body.map(|b| b.len()), ErrorKind::Integrity);
 }
@@ -191,20 +209,22 @@ async fn a_flipped_bit_is_read_again_and_never_handed_out() {
     let data = common::Random::new(5).bytes(1_500_000);
     let etag = w.bucket.put("ours", data.clone(), &none(), &ALWAYS).await.expect("put");
     other_client.put("theirs", data.clone(), &none(), &ALWAYS).await.expect("put");
-    let flip =
-        |count, byte| Fault { count, ..Fault::every(Operation::Get, FaultKind::Flip { byte }) };
+    let flip = |remaining_injections, byte| FaultRule {
+        remaining_injections,
+        ..FaultRule::for_every_request(Operation::Get, FaultKind::Flip { byte })
+    };
     let ranges = [(0, 1_500_000), (0, 262_144), (262_144, 524_288), (1_310_720, 1_500_000), (0, 5)];
     for (start, end) in ranges {
-        assert!(w.server.faults().add(flip(Some(2), 0)));
+        assert!(w.server.faults().try_add(flip(Some(2), 0)));
         let got = w.bucket.get_bytes("ours", Some(&etag), start..end).await.expect("third try");
         assert!(got[..] == data[start as usize..end as usize], "{start}..{end}");
         assert!(w.server.faults().pending().is_empty());
     }
     // A foreign object has a checksum only of its whole content.
-    assert!(w.server.faults().add(flip(Some(1), 9)));
+    assert!(w.server.faults().try_add(flip(Some(1), 9)));
     let got = w.bucket.get_bytes("theirs", None, 0..1_500_000).await.expect("second try");
     assert!(got[..] == data[..]);
-    assert!(w.server.faults().add(flip(None, 70_000)));
+    assert!(w.server.faults().try_add(flip(None, 70_000)));
     is(w.bucket.get_bytes("ours", None, 0..262_144).await.map(|b| b.len()), ErrorKind::Corrupt);
     w.server.faults().clear();
     // Another client kept our metadata and replaced the bytes: that is not a damaged link.
@@ -241,13 +261,13 @@ async fn wrong_keys_and_wrong_buckets_have_their_own_words() {
     let w = world().await;
     let other_client =
         client_with(&w.server, |c| *c = c.clone().with_credentials("no", "no")).await;
-    is(other_client.check().await, ErrorKind::Denied);
+    is(other_client.check_access().await, ErrorKind::Denied);
     is(other_client.put("k", b"x", &none(), &ALWAYS).await, ErrorKind::Denied);
     let forger = client_with(&w.server, |c| *c = c.clone().with_credentials("ebbkey", "no")).await;
     is(forger.put("k", b"x", &none(), &ALWAYS).await, ErrorKind::Credentials);
     is(forger.list(&Default::default()).await, ErrorKind::Credentials);
     let lost = client_with(&w.server, |c| c.bucket = "nowhere".into()).await;
-    is(lost.check().await, ErrorKind::NoSuchBucket);
+    is(lost.check_access().await, ErrorKind::NoSuchBucket);
     is(lost.put("k", b"x", &none(), &ALWAYS).await, ErrorKind::NoSuchBucket);
     is(lost.list(&Default::default()).await, ErrorKind::NoSuchBucket);
     lost.create_if_missing().await.expect("created");

@@ -3,7 +3,7 @@
 mod common;
 
 use common::{ALWAYS, none, world};
-use ebb_bucket::{Condition, Conditions, ErrorKind, Etag, ListRequest, Part, S3Error};
+use ebb_bucket::{ErrorKind, Etag, ListRequest, Part, S3Capabilities, S3Error, WritePrecondition};
 
 fn wrong() -> Etag {
     Etag::new("deadbeefdeadbeefdeadbeefdeadbeef")
@@ -19,12 +19,15 @@ fn is<T: std::fmt::Debug>(result: Result<T, S3Error>, kind: ErrorKind) {
 async fn puts_honour_their_condition() {
     let w = world().await;
     let b = &w.bucket;
-    is(b.put("k", b"x", &none(), &Condition::IfMatch(wrong())).await, ErrorKind::NotFound);
-    let first = b.put("k", b"one", &none(), &Condition::IfAbsent).await.expect("absent");
-    is(b.put("k", b"two", &none(), &Condition::IfAbsent).await, ErrorKind::PreconditionFailed);
-    let stale = Condition::IfMatch(wrong());
+    is(b.put("k", b"x", &none(), &WritePrecondition::IfMatch(wrong())).await, ErrorKind::NotFound);
+    let first = b.put("k", b"one", &none(), &WritePrecondition::IfAbsent).await.expect("absent");
+    is(
+        b.put("k", b"two", &none(), &WritePrecondition::IfAbsent).await,
+        ErrorKind::PreconditionFailed,
+    );
+    let stale = WritePrecondition::IfMatch(wrong());
     is(b.put("k", b"two", &none(), &stale).await, ErrorKind::PreconditionFailed);
-    let same = Condition::IfMatch(first.clone());
+    let same = WritePrecondition::IfMatch(first.clone());
     let second = b.put("k", b"two", &none(), &same).await.expect("matches");
     assert_ne!(first, second);
     is(b.put("k", b"three", &none(), &same).await, ErrorKind::PreconditionFailed);
@@ -67,24 +70,26 @@ async fn completes_honour_their_condition_and_a_refusal_keeps_the_upload() {
         let (upload, parts) = (&upload, &parts);
         async move { b.complete_multipart("k", upload, parts, &condition).await }
     };
-    is(complete(Condition::IfAbsent).await, ErrorKind::PreconditionFailed);
-    is(complete(Condition::IfMatch(wrong())).await, ErrorKind::PreconditionFailed);
+    is(complete(WritePrecondition::IfAbsent).await, ErrorKind::PreconditionFailed);
+    is(complete(WritePrecondition::IfMatch(wrong())).await, ErrorKind::PreconditionFailed);
     assert_eq!(b.head("k").await.expect("head").etag, there);
     assert_eq!(b.list_multipart_uploads("").await.expect("list").len(), 1);
-    let etag = complete(Condition::IfMatch(there)).await.expect("matches");
+    let etag = complete(WritePrecondition::IfMatch(there)).await.expect("matches");
     assert!(etag.as_str().ends_with("-1"), "{etag}");
     assert_eq!(b.head("k").await.expect("head").etag, etag);
-    is(complete(Condition::None).await, ErrorKind::NotFound);
+    is(complete(WritePrecondition::None).await, ErrorKind::NotFound);
     assert!(b.list_multipart_uploads("").await.expect("list").is_empty());
 
     let upload = b.create_multipart("new", &none()).await.expect("create");
     let part = b.upload_part("new", &upload, 1, b"part").await.expect("part");
-    let missing = Condition::IfMatch(wrong());
+    let missing = WritePrecondition::IfMatch(wrong());
     is(
         b.complete_multipart("new", &upload, std::slice::from_ref(&part), &missing).await,
         ErrorKind::NotFound,
     );
-    b.complete_multipart("new", &upload, &[part], &Condition::IfAbsent).await.expect("absent");
+    b.complete_multipart("new", &upload, &[part], &WritePrecondition::IfAbsent)
+        .await
+        .expect("absent");
 }
 
 #[tokio::test]
@@ -95,13 +100,13 @@ async fn copies_honour_the_conditions_of_both_sides() {
     is(b.copy("s", Some(&wrong()), "d", None, &ALWAYS).await, ErrorKind::PreconditionFailed);
     is(b.head("d").await, ErrorKind::NotFound);
     is(b.copy("nothing", None, "d", None, &ALWAYS).await, ErrorKind::NotFound);
-    let absent = Condition::IfAbsent;
+    let absent = WritePrecondition::IfAbsent;
     b.copy("s", Some(&source), "d", None, &absent).await.expect("absent");
     is(b.copy("s", Some(&source), "d", None, &absent).await, ErrorKind::PreconditionFailed);
     let other = b.put("d", b"other", &none(), &ALWAYS).await.expect("put");
-    let stale = Condition::IfMatch(source.clone());
+    let stale = WritePrecondition::IfMatch(source.clone());
     is(b.copy("s", None, "d", None, &stale).await, ErrorKind::PreconditionFailed);
-    b.copy("s", None, "d", None, &Condition::IfMatch(other)).await.expect("matches");
+    b.copy("s", None, "d", None, &WritePrecondition::IfMatch(other)).await.expect("matches");
     assert_eq!(b.head("d").await.expect("head").etag, source);
 }
 
@@ -133,7 +138,9 @@ async fn of_concurrent_creates_of_a_key_exactly_one_wins() {
         let tries = (0..16u8).map(|n| {
             let (b, key) = (w.bucket.clone(), key.clone());
             tokio::spawn(async move {
-                b.put(&key, vec![n; 1000], &none(), &Condition::IfAbsent).await.map(|e| (n, e))
+                b.put(&key, vec![n; 1000], &none(), &WritePrecondition::IfAbsent)
+                    .await
+                    .map(|e| (n, e))
             })
         });
         let mut winners = Vec::new();
@@ -164,7 +171,7 @@ async fn compare_and_swap_loses_no_increment() {
                 let text = body.collect().await.expect("body");
                 let n: u32 = std::str::from_utf8(&text).expect("text").parse().expect("number");
                 let next = (n + 1).to_string().into_bytes();
-                match b.put("n", next, &none(), &Condition::IfMatch(etag)).await {
+                match b.put("n", next, &none(), &WritePrecondition::IfMatch(etag)).await {
                     Ok(_) => done += 1,
                     Err(e) => assert_eq!(e.kind, ErrorKind::PreconditionFailed, "{e}"),
                 }
@@ -180,8 +187,13 @@ async fn compare_and_swap_loses_no_increment() {
 #[tokio::test]
 async fn the_probe_finds_all_conditions_here_and_leaves_nothing_behind() {
     let w = world().await;
-    let found = ebb_bucket::probe::probe(&w.bucket, "test").await.expect("probed");
-    assert_eq!(found, Conditions::ALL, "missing: {:?}", found.missing());
+    let found = ebb_bucket::probe::probe_s3_capabilities(&w.bucket, "test").await.expect("probed");
+    assert_eq!(
+        found,
+        S3Capabilities::FULL_SUPPORT,
+        "missing: {:?}",
+        found.unsupported_precondition_names()
+    );
     let page = w.bucket.list(&ListRequest::default()).await.expect("list");
     assert!(page.objects.is_empty(), "{page:?}");
     assert!(w.bucket.list_multipart_uploads("").await.expect("list").is_empty());

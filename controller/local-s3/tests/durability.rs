@@ -13,7 +13,7 @@ use std::{
 };
 
 use common::{ALWAYS, BUCKET, Random, client, none, start, user};
-use ebb_bucket::{Bucket, BucketConfig, Condition, ErrorKind, ListRequest, Metadata};
+use ebb_bucket::{Bucket, BucketConfig, ErrorKind, ListRequest, Metadata, WritePrecondition};
 use ebb_local_s3::{EmbeddedServer, ServerError};
 
 fn object_files(dir: &Path) -> Vec<PathBuf> {
@@ -53,7 +53,8 @@ async fn everything_is_there_after_a_restart() {
     assert_eq!((&uploads[0].key[..], &uploads[0].upload), ("big", &upload));
     let listed = bucket.list_parts("big", &upload).await.expect("list");
     assert_eq!(listed.iter().map(|p| p.size).collect::<Vec<_>>(), [5 << 20, 4]);
-    let etag = bucket.complete_multipart("big", &upload, &parts, &Condition::IfAbsent).await;
+    let etag =
+        bucket.complete_multipart("big", &upload, &parts, &WritePrecondition::IfAbsent).await;
     let etag = etag.expect("completed after the restart");
     server.shutdown().await;
 
@@ -79,7 +80,7 @@ async fn torn_temporaries_and_unfinished_uploads_are_swept() {
     assert!(bucket.list_multipart_uploads("").await.expect("list").is_empty());
     assert_eq!(fs::read_dir(bucket_dir.join("tmp")).expect("tmp").count(), 0);
     assert_eq!(fs::read_dir(bucket_dir.join("uploads")).expect("uploads").count(), 0);
-    assert_eq!(server.damaged(), 0);
+    assert_eq!(server.damaged_object_count(), 0);
 }
 
 #[tokio::test]
@@ -104,15 +105,16 @@ async fn a_damaged_object_is_an_error_and_never_absent() {
     // After a restart, which knows only the hash of the damaged key.
     let server = start(dir.path()).await;
     let bucket = short_timeouts(&server).await;
-    assert_eq!(server.damaged(), 1);
+    assert_eq!(server.damaged_object_count(), 1);
     let error = bucket.get("k", None, None).await.expect_err("refused");
     assert_eq!(error.kind, ErrorKind::Server, "{error}");
-    let error = bucket.put("k", b"x", &none(), &Condition::IfAbsent).await.expect_err("refused");
+    let error =
+        bucket.put("k", b"x", &none(), &WritePrecondition::IfAbsent).await.expect_err("refused");
     assert_eq!(error.kind, ErrorKind::Ambiguous, "the key may exist: {error}");
     assert!(bucket.head("other").await.expect_err("absent").is_not_found());
     bucket.put("k", b"anew", &none(), &ALWAYS).await.expect("an overwrite repairs it");
     assert_eq!(&bucket.get_bytes("k", None, 0..9).await.expect("there")[..], b"anew");
-    assert_eq!(server.damaged(), 0);
+    assert_eq!(server.damaged_object_count(), 0);
 }
 
 #[tokio::test]
@@ -126,7 +128,7 @@ async fn an_object_cut_short_on_disk_is_not_served() {
     let handle = fs::File::options().write(true).open(&file).expect("open");
     handle.set_len(50_000).expect("cut");
     let server = start(dir.path()).await;
-    assert_eq!(server.damaged(), 1);
+    assert_eq!(server.damaged_object_count(), 1);
 }
 
 #[tokio::test]

@@ -289,8 +289,8 @@ async fn listings_agree_with_a_btreemap_page_by_page() {
             both.extend(page.prefixes);
             both.sort();
             got.extend(both);
-            match page.next {
-                Some(next) => request.continuation = Some(next),
+            match page.next_continuation_token {
+                Some(next) => request.continuation_token = Some(next),
                 None => break,
             }
         }

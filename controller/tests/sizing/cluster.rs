@@ -2,7 +2,7 @@
 //! an oracle would pay for the same trace.
 
 use crate::traces::{Kind, Rng, Trace};
-use ebb_controller::size::{History, Job, Sample, WAKE_LOAD};
+use ebb_controller::size::{JobLoad, LoadHistory, LoadSample, SCALE_FROM_ZERO_UTILIZATION};
 
 /// The random parts of a run.
 pub(crate) struct Luck {
@@ -22,8 +22,8 @@ impl Luck {
 
 /// The inputs of a sizing rule.
 pub(crate) struct Seen<'a> {
-    pub(crate) history: &'a History,
-    pub(crate) jobs: &'a [Job],
+    pub(crate) history: &'a LoadHistory,
+    pub(crate) jobs: &'a [JobLoad],
     pub(crate) now_ms: u64,
 }
 
@@ -60,7 +60,7 @@ pub(crate) fn serve(
     mut decide: impl FnMut(&Seen<'_>) -> u32,
 ) -> Served {
     let n = trace.load.len();
-    let mut history = History::default();
+    let mut history = LoadHistory::default();
     let (mut active, mut desired) = (first, first);
     // When they serve, and when they are gone; the latest last.
     let (mut starting, mut leaving): (Vec<usize>, Vec<f64>) = (Vec::new(), Vec::new());
@@ -97,19 +97,23 @@ pub(crate) fn serve(
             last.iter().sum::<f64>() / last.len().max(1) as f64
         };
         let before = t.saturating_sub(1);
-        history.push(Sample {
-            at_ms: t as u64 * 1000,
-            speed: if active == 0 && load > 0.0 { WAKE_LOAD } else { mean(&speeds) },
-            queue_time_ratio: if late_wait { mean(&waits) } else { waits[t] },
+        history.push(LoadSample {
+            sampled_at_ms: t as u64 * 1000,
+            summed_node_utilization: if active == 0 && load > 0.0 {
+                SCALE_FROM_ZERO_UTILIZATION
+            } else {
+                mean(&speeds)
+            },
+            queue_to_service_time_ratio: if late_wait { mean(&waits) } else { waits[t] },
             unevictable_bytes: bytes(trace.keep(before)),
             dirty_bytes: bytes(trace.dirty[before]),
-            clean_bytes: bytes(cache),
-            hit_bytes_per_s: bytes(reread * got * hits),
-            ghost_bytes_per_s: bytes(ghost),
-            s3_bytes_per_s: bytes(trace.s3[t] / 2.0),
-            desired,
-            active,
-            leaving: leaving.len() as u32,
+            clean_cached_bytes: bytes(cache),
+            cache_hit_bytes_per_s: bytes(reread * got * hits),
+            ghost_hit_bytes_per_s: bytes(ghost),
+            s3_flush_capacity_bytes_per_s: bytes(trace.s3[t] / 2.0),
+            desired_node_count: desired,
+            active_node_count: active,
+            leaving_node_count: leaving.len() as u32,
         });
         served.recommendations.push(desired);
         while trace.jobs.get(next_job).is_some_and(|job| job.start <= t) {
@@ -120,15 +124,15 @@ pub(crate) fn serve(
         let job = |job: &usize| {
             let job = &trace.jobs[*job];
             let known = (t - job.start).saturating_sub(2);
-            Job {
-                age_ms: (t - job.start) as u64 * 1000,
-                hint_bytes_per_s: bytes(job.hint.0),
-                hint_bytes: bytes(job.hint.1),
-                bytes_per_s: bytes(job.speed[known] * got),
-                bytes: bytes(job.stored[known]),
+            JobLoad {
+                running_time_ms: (t - job.start) as u64 * 1000,
+                hinted_bytes_per_s: bytes(job.hint.0),
+                hinted_capacity_bytes: bytes(job.hint.1),
+                measured_bytes_per_s: bytes(job.speed[known] * got),
+                used_bytes: bytes(job.stored[known]),
             }
         };
-        let jobs: Vec<Job> = running.iter().map(job).collect();
+        let jobs: Vec<JobLoad> = running.iter().map(job).collect();
         desired = decide(&Seen { history: &history, jobs: &jobs, now_ms: t as u64 * 1000 });
 
         while desired > active + starting.len() as u32 {

@@ -9,7 +9,7 @@ mod cluster;
 mod traces;
 
 use cluster::{Luck, Oracle, Seen, Served, serve};
-use ebb_controller::size::{Policy, recommend};
+use ebb_controller::size::{AutoscalePolicy, recommend_node_count};
 use traces::{Kind, QUICK, Rng, SLOW, Trace};
 
 /// No constant of the rule was chosen on these.
@@ -25,16 +25,18 @@ const SHORT_BAND: f64 = 0.3;
 type Row = (&'static str, fn(&mut Rng, &Kind) -> Trace, f64, f64);
 
 fn serve_by_rule(trace: &Trace, kind: &Kind, first: f64, luck: Luck, late_wait: bool) -> Served {
-    let policy = Policy {
-        node_bytes: (kind.space * 1e9) as u64,
-        node_bytes_per_s: (kind.speed * 1e9) as u64,
-        start_ms: kind.start as u64 * 1000,
-        copies: 1,
-        min: 0,
-        max: 64,
-        ..Policy::default()
+    let policy = AutoscalePolicy {
+        node_capacity_bytes: (kind.space * 1e9) as u64,
+        node_peak_bytes_per_s: (kind.speed * 1e9) as u64,
+        node_startup_duration_ms: kind.start as u64 * 1000,
+        replica_count: 1,
+        nodes_min: 0,
+        nodes_max: 64,
+        ..AutoscalePolicy::default()
     };
-    let rule = |s: &Seen<'_>| recommend(s.history.samples(), s.jobs, &policy, s.now_ms).nodes;
+    let rule = |s: &Seen<'_>| {
+        recommend_node_count(s.history.samples(), s.jobs, &policy, s.now_ms).node_count
+    };
     serve(trace, kind, (first / 0.7).ceil() as u32, luck, late_wait, rule)
 }
 

@@ -13,7 +13,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use ebb_ring::{
-    Buf, Class, Config, ConnId, DeviceFile, Event, OpenMode, Pool, Reactor, Segment, Token,
+    Buf, BufferPool, BufferSizeClass, CompletionToken, ConnId, DeviceFile, Event, IoSegment,
+    OpenMode, Reactor, ReactorConfig,
 };
 use nix::sys::resource::{UsageWho, getrusage};
 
@@ -29,12 +30,16 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 
     let device = DeviceFile::open(path.as_ref(), OpenMode::CreateIfMissing)?;
     if device.size()? < SPAN {
-        device.reserve(SPAN)?;
+        device.try_preallocate(SPAN)?;
         device.zero_filler().fill(0..SPAN)?;
     }
-    let cfg = Config { arena_bytes: 192 << 20, register_arena: registered, ..Config::default() };
+    let cfg = ReactorConfig {
+        arena_bytes: 192 << 20,
+        should_register_arena: registered,
+        ..ReactorConfig::default()
+    };
     let mut reactor = Reactor::new(cfg)?;
-    let file = reactor.add_file(device).map_err(|r| r.why)?;
+    let file = reactor.add_file(device).map_err(|r| r.reason)?;
     let (_, addr) = reactor.listen("127.0.0.1:0".parse()?)?;
 
     let stop = Arc::new(AtomicBool::new(false));
@@ -52,7 +57,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let mut server = Server { file, waiting: Vec::new(), streams: HashMap::new() };
     let mut events = Vec::new();
     while Instant::now() < end {
-        reactor.turn(Some(Duration::from_millis(100)), &mut events)?;
+        reactor.run_event_loop_turn(Some(Duration::from_millis(100)), &mut events)?;
         for event in events.drain(..) {
             server.handle(&mut reactor, event)?;
         }
@@ -74,7 +79,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         at(0.50),
         at(0.99),
         cpu / (total / 1e9),
-        stats.submitted as f64 / stats.turns as f64,
+        stats.submitted_op_count as f64 / stats.event_loop_turn_count as f64,
     );
     Ok(())
 }
@@ -105,7 +110,7 @@ impl Server {
             Event::Read { token, buf, range, result, .. } => {
                 result?;
                 if let Some(&conn) = self.streams.get(&token.0) {
-                    let _ = reactor.send(conn, Token(0), Segment::Buf(buf, range));
+                    let _ = reactor.send(conn, CompletionToken(0), IoSegment::Buf(buf, range));
                 }
             }
             Event::Sent { segments, .. } => {
@@ -137,8 +142,14 @@ impl Server {
 
     fn admit(&mut self, reactor: &mut Reactor) {
         while let Some(&(conn, offset)) = self.waiting.last() {
-            let Some(buf) = reactor.arena().alloc(Class::Mid1M, Pool::Clients) else { return };
-            if reactor.read(self.file, Token(conn.to_bits()), buf, 0..READ, offset).is_err() {
+            let Some(buf) = reactor.arena().alloc(BufferSizeClass::Mid1M, BufferPool::Clients)
+            else {
+                return;
+            };
+            if reactor
+                .read(self.file, CompletionToken(conn.to_bits()), buf, 0..READ, offset)
+                .is_err()
+            {
                 return;
             }
             self.waiting.pop();
@@ -148,7 +159,7 @@ impl Server {
 
 fn receive(reactor: &mut Reactor, conn: ConnId, buf: Buf, have: usize) {
     let len = buf.len();
-    let _ = reactor.recv_some(conn, Token(have as u64), buf, have..len);
+    let _ = reactor.recv_some(conn, CompletionToken(have as u64), buf, have..len);
 }
 
 /// Keeps `depth` requests in flight; returns the latencies in microseconds.

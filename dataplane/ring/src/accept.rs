@@ -9,17 +9,17 @@ use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 
-use crate::error::{Refusal, Rejected};
+use crate::error::{OpRejectReason, RejectedOp};
 use crate::event::Event;
-use crate::op::{Cancel, Op};
+use crate::op::{CancelTarget, Op};
 use crate::reactor::Reactor;
-use crate::slab::Key;
+use crate::slab::SlabKey;
 
-const ACCEPT_RETRY_PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A listening socket of this reactor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ListenerId(pub(crate) Key);
+pub struct ListenerId(pub(crate) SlabKey);
 
 pub(crate) struct Listener {
     // Keeps the socket's descriptor open while io_uring's fixed-file table refers to it.
@@ -35,8 +35,8 @@ impl Reactor {
     pub fn listen(&mut self, addr: SocketAddr) -> std::io::Result<(ListenerId, SocketAddr)> {
         let socket = TcpListener::bind(addr)?;
         let bound = socket.local_addr()?;
-        let id = self.add_listener(socket).map_err(|r| match r.why {
-            Refusal::Os(errno) => std::io::Error::from(errno),
+        let id = self.add_listener(socket).map_err(|r| match r.reason {
+            OpRejectReason::Os(errno) => std::io::Error::from(errno),
             why => std::io::Error::other(why),
         })?;
         Ok((id, bound))
@@ -46,25 +46,35 @@ impl Reactor {
     pub fn add_listener(
         &mut self,
         socket: TcpListener,
-    ) -> Result<ListenerId, Rejected<TcpListener>> {
+    ) -> Result<ListenerId, RejectedOp<TcpListener>> {
         if self.is_stopping {
-            return Err(Rejected { why: Refusal::ShuttingDown, back: socket });
+            return Err(RejectedOp {
+                reason: OpRejectReason::ShuttingDown,
+                returned_input: socket,
+            });
         }
         // On a non-blocking socket, io_uring would return EAGAIN instead of waiting.
         if let Err(e) = socket.set_nonblocking(false) {
             let errno = Errno::from_raw(e.raw_os_error().unwrap_or(libc::EIO));
-            return Err(Rejected { why: Refusal::Os(errno), back: socket });
+            return Err(RejectedOp { reason: OpRejectReason::Os(errno), returned_input: socket });
         }
         let fd = socket.as_raw_fd();
         let listener =
             Listener { _socket: socket, ops_in_flight: 0, is_closing: false, resume_at: None };
         let key = match self.listeners.insert(listener) {
             Ok(key) => key,
-            Err(l) => return Err(Rejected { why: Refusal::NoCapacity, back: l._socket }),
+            Err(l) => {
+                return Err(RejectedOp {
+                    reason: OpRejectReason::NoCapacity,
+                    returned_input: l._socket,
+                });
+            }
         };
-        if let Err(errno) = self.ring.set_fixed_file(self.fixed_files.listener(key), fd) {
+        if let Err(errno) = self.ring.set_fixed_file(self.fixed_files.listener_index(key), fd) {
             return match self.listeners.remove(key) {
-                Some(l) => Err(Rejected { why: Refusal::Os(errno), back: l._socket }),
+                Some(l) => {
+                    Err(RejectedOp { reason: OpRejectReason::Os(errno), returned_input: l._socket })
+                }
                 None => unreachable!("the listener was inserted above"),
             };
         }
@@ -82,34 +92,34 @@ impl Reactor {
         l.resume_at = None;
         if l.ops_in_flight == 0 {
             self.free_listener(id.0);
-        } else if self.start_op(Op::Cancel(Cancel::Listener(id.0))).is_ok()
+        } else if self.start_op(Op::Cancel(CancelTarget::Listener(id.0))).is_ok()
             && let Some(l) = self.listeners.get_mut(id.0)
         {
             l.ops_in_flight += 1;
         }
     }
 
-    fn arm_accept(&mut self, key: Key) {
+    fn arm_accept(&mut self, key: SlabKey) {
         let armed = self.start_op(Op::Accept { listener: key }).is_ok();
         let Some(l) = self.listeners.get_mut(key) else { return };
         if armed {
             l.ops_in_flight += 1;
             l.resume_at = None;
         } else {
-            l.resume_at = Some(Instant::now() + ACCEPT_RETRY_PAUSE);
+            l.resume_at = Some(Instant::now() + ACCEPT_RETRY_DELAY);
             self.has_paused_listeners = true;
         }
     }
 
-    pub(crate) fn is_listener_closing(&self, key: Key) -> bool {
+    pub(crate) fn is_listener_closing(&self, key: SlabKey) -> bool {
         self.listeners.get(key).is_none_or(|l| l.is_closing)
     }
 
     /// Handles a completion of the accept operation; `more`: further ones will follow.
-    pub(crate) fn accept_done(
+    pub(crate) fn on_accept_completion(
         &mut self,
-        key: Key,
-        listener: Key,
+        key: SlabKey,
+        listener: SlabKey,
         res: i32,
         more: bool,
     ) -> Option<Op> {
@@ -131,31 +141,31 @@ impl Reactor {
         if !closing {
             self.ready_events.push(Event::AcceptFailed { listener: ListenerId(listener), errno });
             if let Some(l) = self.listeners.get_mut(listener) {
-                l.resume_at = Some(Instant::now() + ACCEPT_RETRY_PAUSE);
+                l.resume_at = Some(Instant::now() + ACCEPT_RETRY_DELAY);
                 self.has_paused_listeners = true;
             }
         }
-        self.end_listener_op(listener);
+        self.on_listener_op_finished(listener);
         None
     }
 
-    fn adopt_accepted_stream(&mut self, listener: Key, stream: TcpStream) {
-        match self.adopt(stream) {
+    fn adopt_accepted_stream(&mut self, listener: SlabKey, stream: TcpStream) {
+        match self.adopt_stream(stream) {
             Ok(conn) => {
-                let Some(peer) = self.peer(conn) else { return };
+                let Some(peer) = self.peer_addr(conn) else { return };
                 let listener = ListenerId(listener);
                 self.ready_events.push(Event::Accepted { listener, conn, peer });
             }
             // The connection table is full, or the peer is already gone. Dropping `rejected` closes
             // the socket.
             Err(rejected) => {
-                self.stats.conns_refused += 1;
-                tracing::debug!(why = %rejected.why, "connection refused");
+                self.stats.refused_conn_count += 1;
+                tracing::debug!(why = %rejected.reason, "connection refused");
             }
         }
     }
 
-    pub(crate) fn end_listener_op(&mut self, key: Key) {
+    pub(crate) fn on_listener_op_finished(&mut self, key: SlabKey) {
         let Some(l) = self.listeners.get_mut(key) else { return };
         l.ops_in_flight -= 1;
         if l.ops_in_flight == 0 && l.is_closing {
@@ -163,8 +173,8 @@ impl Reactor {
         }
     }
 
-    fn free_listener(&mut self, key: Key) {
-        self.clear_fixed_file(self.fixed_files.listener(key));
+    fn free_listener(&mut self, key: SlabKey) {
+        self.clear_fixed_file(self.fixed_files.listener_index(key));
         self.listeners.remove(key);
     }
 

@@ -14,14 +14,15 @@ use crossbeam::queue::ArrayQueue;
 use nix::errno::Errno;
 
 use crate::layout::{
-    ArenaPlan, BLOCK, CLASSES, Class, POOLS, Pool, REGISTERED_BUFFER_BYTES_MAX, Slot,
+    ArenaLayout, BUFFER_POOL_COUNT, BufferPool, BufferSizeClass, BufferSlot, IO_BLOCK_BYTES,
+    REGISTERED_BUFFER_BYTES_MAX, SIZE_CLASS_COUNT,
 };
-use crate::sys::Mapping;
+use crate::sys::AnonymousMmap;
 
 struct SharedArena {
-    map: Mapping,
-    slots: Box<[Slot]>,
-    free_slots: [[ArrayQueue<u32>; POOLS]; CLASSES],
+    mapping: AnonymousMmap,
+    slots: Box<[BufferSlot]>,
+    free_slots: [[ArrayQueue<u32>; BUFFER_POOL_COUNT]; SIZE_CLASS_COUNT],
 }
 
 /// The buffers of one core. Clones are cheap and share the same arena.
@@ -32,85 +33,92 @@ pub struct Arena {
 
 impl std::fmt::Debug for Arena {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Arena").field("bytes", &self.bytes()).finish_non_exhaustive()
+        f.debug_struct("Arena").field("bytes", &self.size_bytes()).finish_non_exhaustive()
     }
 }
 
 impl Arena {
-    pub(crate) fn new(plan: ArenaPlan) -> Result<Arena, Errno> {
-        let map = Mapping::new(plan.bytes)?;
-        let of = |class: Class, pool: Pool| {
-            plan.slots.iter().filter(|s| s.class == class && s.pool == pool).count()
+    pub(crate) fn new(plan: ArenaLayout) -> Result<Arena, Errno> {
+        let mapping = AnonymousMmap::new(plan.total_bytes)?;
+        let of = |class: BufferSizeClass, pool: BufferPool| {
+            plan.buffer_slots.iter().filter(|s| s.size_class == class && s.pool == pool).count()
         };
-        let free =
-            Class::ALL.map(|class| Pool::ALL.map(|pool| ArrayQueue::new(of(class, pool).max(1))));
-        for (index, slot) in plan.slots.iter().enumerate() {
-            assert!(slot.offset + slot.class.bytes() <= map.len());
-            let queue = &free[slot.class.index()][slot.pool.index()];
+        let free = BufferSizeClass::ALL
+            .map(|class| BufferPool::ALL.map(|pool| ArrayQueue::new(of(class, pool).max(1))));
+        for (index, slot) in plan.buffer_slots.iter().enumerate() {
+            assert!(slot.arena_offset + slot.size_class.size_bytes() <= mapping.len());
+            let queue = &free[slot.size_class.index()][slot.pool.index()];
             // The push can't fail: each free list was sized for all slots of its class and pool.
             let pushed = queue.push(index as u32);
             debug_assert!(pushed.is_ok());
         }
         Ok(Arena {
-            shared: Arc::new(SharedArena { map, slots: plan.slots.into(), free_slots: free }),
+            shared: Arc::new(SharedArena {
+                mapping,
+                slots: plan.buffer_slots.into(),
+                free_slots: free,
+            }),
         })
     }
 
-    /// Creates an arena of `bytes` bytes with only 4 KiB buffers, all in [`Pool::Clients`], on huge
+    /// Creates an arena of `bytes` bytes with only 4 KiB buffers, all in [`BufferPool::Clients`], on huge
     /// pages if available. It is not registered with io_uring. Memory that was never used isn't
     /// resident.
-    pub fn of_blocks(bytes: usize) -> Result<Arena, Errno> {
-        let slots = (0..bytes / BLOCK).map(|n| {
-            let (class, pool) = (Class::Block4K, Pool::Clients);
-            Slot { offset: n * BLOCK, class, pool }
+    pub fn with_4k_buffers(bytes: usize) -> Result<Arena, Errno> {
+        let slots = (0..bytes / IO_BLOCK_BYTES).map(|n| {
+            let (size_class, pool) = (BufferSizeClass::Block4K, BufferPool::Clients);
+            BufferSlot { arena_offset: n * IO_BLOCK_BYTES, size_class, pool }
         });
-        Arena::new(ArenaPlan { slots: slots.collect(), bytes: bytes.next_multiple_of(BLOCK) })
+        Arena::new(ArenaLayout {
+            buffer_slots: slots.collect(),
+            total_bytes: bytes.next_multiple_of(IO_BLOCK_BYTES),
+        })
     }
 
     /// A free buffer of `class` reserved for `pool`. `None`: the caller has to wait until one of
     /// its buffers is returned. The content is what the last user left (zeros at first).
-    pub fn alloc(&self, class: Class, pool: Pool) -> Option<Buf> {
+    pub fn alloc(&self, class: BufferSizeClass, pool: BufferPool) -> Option<Buf> {
         let index = self.shared.free_slots[class.index()][pool.index()].pop()?;
         let slot = self.shared.slots[index as usize];
-        debug_assert_eq!((slot.class, slot.pool), (class, pool));
+        debug_assert_eq!((slot.size_class, slot.pool), (class, pool));
         // SAFETY: `new` asserted that the slot lies inside the mapping.
-        let ptr = unsafe { self.shared.map.base().add(slot.offset) };
+        let ptr = unsafe { self.shared.mapping.base().add(slot.arena_offset) };
         Some(Buf {
             ptr,
-            len: class.bytes(),
+            len: class.size_bytes(),
             owner: BufOwner::Arena { shared: self.shared.clone(), index },
         })
     }
 
     /// A free buffer of the smallest class that holds `len` bytes.
-    pub fn alloc_len(&self, len: usize, pool: Pool) -> Option<Buf> {
-        self.alloc(Class::for_len(len)?, pool)
+    pub fn alloc_for_len(&self, len: usize, pool: BufferPool) -> Option<Buf> {
+        self.alloc(BufferSizeClass::for_len(len)?, pool)
     }
 
     /// Free buffers of `class` in `pool`.
-    pub fn available(&self, class: Class, pool: Pool) -> usize {
+    pub fn free_buffer_count(&self, class: BufferSizeClass, pool: BufferPool) -> usize {
         self.shared.free_slots[class.index()][pool.index()].len()
     }
 
     /// All buffers of `class` in `pool`, free or in use.
-    pub fn capacity(&self, class: Class, pool: Pool) -> usize {
-        self.shared.slots.iter().filter(|s| s.class == class && s.pool == pool).count()
+    pub fn total_buffer_count(&self, class: BufferSizeClass, pool: BufferPool) -> usize {
+        self.shared.slots.iter().filter(|s| s.size_class == class && s.pool == pool).count()
     }
 
     /// Returns the size of the arena's memory mapping in bytes.
-    pub fn bytes(&self) -> usize {
-        self.shared.map.len()
+    pub fn size_bytes(&self) -> usize {
+        self.shared.mapping.len()
     }
 
-    pub(crate) fn is_huge(&self) -> bool {
-        self.shared.map.is_huge()
+    pub(crate) fn has_huge_pages(&self) -> bool {
+        self.shared.mapping.has_huge_pages()
     }
 
     /// Returns the iovecs with which the arena is registered as io_uring fixed buffers. They cover
     /// the arena in order, at most 1 GiB each.
     pub(crate) fn registration_iovecs(&self) -> Vec<libc::iovec> {
-        let base = self.shared.map.base();
-        let len = self.shared.map.len();
+        let base = self.shared.mapping.base();
+        let len = self.shared.mapping.len();
         (0..len)
             .step_by(REGISTERED_BUFFER_BYTES_MAX)
             .map(|at| libc::iovec {
@@ -144,7 +152,7 @@ impl Buf {
     /// For start-up work, tests, and small receive buffers of connections. It belongs to no pool,
     /// so the caller has to limit the number of such buffers.
     pub fn unpooled(len: usize) -> Buf {
-        let len = len.clamp(1, isize::MAX as usize / 2).next_multiple_of(BLOCK);
+        let len = len.clamp(1, isize::MAX as usize / 2).next_multiple_of(IO_BLOCK_BYTES);
         let layout = heap_layout(len);
         // SAFETY: the layout has a size of at least one block.
         let raw = unsafe { alloc_zeroed(layout) };
@@ -153,15 +161,15 @@ impl Buf {
     }
 
     /// The size class, if the buffer belongs to an arena.
-    pub fn class(&self) -> Option<Class> {
+    pub fn size_class(&self) -> Option<BufferSizeClass> {
         match &self.owner {
-            BufOwner::Arena { shared, index } => Some(shared.slots[*index as usize].class),
+            BufOwner::Arena { shared, index } => Some(shared.slots[*index as usize].size_class),
             BufOwner::Heap => None,
         }
     }
 
     /// The pool, if the buffer belongs to an arena.
-    pub fn pool(&self) -> Option<Pool> {
+    pub fn pool(&self) -> Option<BufferPool> {
         match &self.owner {
             BufOwner::Arena { shared, index } => Some(shared.slots[*index as usize].pool),
             BufOwner::Heap => None,
@@ -170,7 +178,7 @@ impl Buf {
 
     /// Returns the index of the io_uring fixed buffer that contains this buffer. `None` if this
     /// buffer doesn't belong to `arena`.
-    pub(crate) fn fixed_entry(&self, arena: &Arena) -> Option<u16> {
+    pub(crate) fn registered_buffer_index(&self, arena: &Arena) -> Option<u16> {
         match &self.owner {
             BufOwner::Arena { shared, index } if Arc::ptr_eq(shared, &arena.shared) => {
                 Some(shared.slots[*index as usize].registered_buffer_index())
@@ -183,7 +191,7 @@ impl Buf {
 fn heap_layout(len: usize) -> Layout {
     // `len` is a multiple of BLOCK below isize::MAX, so this can't fail. A fallback would only hide
     // a bug.
-    Layout::from_size_align(len, BLOCK).expect("block-aligned layout")
+    Layout::from_size_align(len, IO_BLOCK_BYTES).expect("block-aligned layout")
 }
 
 impl Deref for Buf {
@@ -209,7 +217,8 @@ impl Drop for Buf {
         match &self.owner {
             BufOwner::Arena { shared, index } => {
                 let slot = shared.slots[*index as usize];
-                let back = shared.free_slots[slot.class.index()][slot.pool.index()].push(*index);
+                let back =
+                    shared.free_slots[slot.size_class.index()][slot.pool.index()].push(*index);
                 // The push can't fail: the free list was sized for all its slots, and a slot is
                 // returned only once.
                 debug_assert!(back.is_ok());
@@ -224,7 +233,7 @@ impl std::fmt::Debug for Buf {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Buf")
             .field("len", &self.len)
-            .field("class", &self.class())
+            .field("class", &self.size_class())
             .field("pool", &self.pool())
             .finish()
     }
@@ -233,33 +242,43 @@ impl std::fmt::Debug for Buf {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::Config;
-    use crate::layout::plan;
+    use crate::ReactorConfig;
+    use crate::layout::compute_arena_layout;
 
     fn arena() -> Arena {
         // Miri is slow for each buffer.
         let arena_bytes = if cfg!(miri) { 24 << 20 } else { 64 << 20 };
-        Arena::new(plan(&Config { arena_bytes, ..Config::default() }).unwrap()).unwrap()
+        Arena::new(
+            compute_arena_layout(&ReactorConfig { arena_bytes, ..ReactorConfig::default() })
+                .unwrap(),
+        )
+        .unwrap()
     }
 
     #[test]
     fn pools_never_starve_each_other() {
         let arena = arena();
         let mut held = Vec::new();
-        for class in Class::ALL {
-            while let Some(buf) = arena.alloc(class, Pool::Clients) {
+        for class in BufferSizeClass::ALL {
+            while let Some(buf) = arena.alloc(class, BufferPool::Clients) {
                 held.push(buf);
             }
         }
-        for class in Class::ALL {
-            for pool in [Pool::Replication, Pool::Background] {
-                assert_eq!(arena.available(class, pool), arena.capacity(class, pool));
+        for class in BufferSizeClass::ALL {
+            for pool in [BufferPool::Replication, BufferPool::Background] {
+                assert_eq!(
+                    arena.free_buffer_count(class, pool),
+                    arena.total_buffer_count(class, pool)
+                );
                 assert!(arena.alloc(class, pool).is_some());
             }
         }
         drop(held);
-        for class in Class::ALL {
-            assert_eq!(arena.available(class, Pool::Clients), arena.capacity(class, Pool::Clients));
+        for class in BufferSizeClass::ALL {
+            assert_eq!(
+                arena.free_buffer_count(class, BufferPool::Clients),
+                arena.total_buffer_count(class, BufferPool::Clients)
+            );
         }
     }
 
@@ -267,11 +286,11 @@ mod tests {
     fn buffers_are_aligned_and_disjoint() {
         let arena = arena();
         let mut held = Vec::new();
-        for class in Class::ALL {
-            for pool in Pool::ALL {
+        for class in BufferSizeClass::ALL {
+            for pool in BufferPool::ALL {
                 while let Some(mut buf) = arena.alloc(class, pool) {
-                    assert_eq!(buf.as_ptr() as usize % BLOCK, 0);
-                    assert_eq!(buf.len(), class.bytes());
+                    assert_eq!(buf.as_ptr() as usize % IO_BLOCK_BYTES, 0);
+                    assert_eq!(buf.len(), class.size_bytes());
                     let tag = held.len() as u64;
                     buf[..8].copy_from_slice(&tag.to_le_bytes());
                     let end = buf.len();
@@ -289,66 +308,75 @@ mod tests {
     #[test]
     fn a_buffer_dropped_on_another_thread_comes_back() {
         let arena = arena();
-        let before = arena.available(Class::Large4M, Pool::Clients);
-        let buf = arena.alloc_len(4 << 20, Pool::Clients).unwrap();
-        assert_eq!(arena.available(Class::Large4M, Pool::Clients), before - 1);
+        let before = arena.free_buffer_count(BufferSizeClass::Large4M, BufferPool::Clients);
+        let buf = arena.alloc_for_len(4 << 20, BufferPool::Clients).unwrap();
+        assert_eq!(
+            arena.free_buffer_count(BufferSizeClass::Large4M, BufferPool::Clients),
+            before - 1
+        );
         std::thread::spawn(move || drop(buf)).join().unwrap();
-        assert_eq!(arena.available(Class::Large4M, Pool::Clients), before);
+        assert_eq!(arena.free_buffer_count(BufferSizeClass::Large4M, BufferPool::Clients), before);
     }
 
     #[test]
     fn unpooled_buffers_are_whole_zeroed_blocks() {
         let buf = Buf::unpooled(5000);
-        assert_eq!((buf.len(), buf.as_ptr() as usize % BLOCK), (8192, 0));
-        assert!(buf.iter().all(|&b| b == 0) && buf.class().is_none());
+        assert_eq!((buf.len(), buf.as_ptr() as usize % IO_BLOCK_BYTES), (8192, 0));
+        assert!(buf.iter().all(|&b| b == 0) && buf.size_class().is_none());
     }
     #[test]
     fn a_slot_comes_back_as_its_last_user_left_it() {
         let arena = arena();
-        for class in Class::ALL {
-            let mut first = arena.alloc(class, Pool::Replication).unwrap();
+        for class in BufferSizeClass::ALL {
+            let mut first = arena.alloc(class, BufferPool::Replication).unwrap();
             let (len, at) = (first.len(), first.as_ptr());
             (first[0], first[len - 1]) = (7, 8);
             // The pool may have only one slot of a class. To get the same slot again, take all
             // others first.
             let mut held = Vec::new();
-            while let Some(other) = arena.alloc(class, Pool::Replication) {
+            while let Some(other) = arena.alloc(class, BufferPool::Replication) {
                 held.push(other);
             }
             drop(first);
-            let again = arena.alloc(class, Pool::Replication).unwrap();
+            let again = arena.alloc(class, BufferPool::Replication).unwrap();
             assert_eq!((again.as_ptr(), again[0], again[len - 1]), (at, 7, 8));
         }
     }
 
     #[test]
     fn neighbours_are_written_at_the_same_time() {
-        let arena = Arena::of_blocks(4 * BLOCK).unwrap();
-        let mut bufs: Vec<Buf> =
-            (0..4).map(|_| arena.alloc(Class::Block4K, Pool::Clients).unwrap()).collect();
+        let arena = Arena::with_4k_buffers(4 * IO_BLOCK_BYTES).unwrap();
+        let mut bufs: Vec<Buf> = (0..4)
+            .map(|_| arena.alloc(BufferSizeClass::Block4K, BufferPool::Clients).unwrap())
+            .collect();
         // Four exclusive borrows of one mapping, alive at once and used alternately.
         let mut views: Vec<&mut [u8]> = bufs.iter_mut().map(|b| &mut b[..]).collect();
         for round in 0..3 {
             for (n, view) in views.iter_mut().enumerate() {
                 view[round] = n as u8;
-                view[BLOCK - 1] = n as u8;
+                view[IO_BLOCK_BYTES - 1] = n as u8;
             }
         }
         std::thread::scope(|s| {
             for view in views {
-                s.spawn(move || view.rotate_left(BLOCK / 2));
+                s.spawn(move || view.rotate_left(IO_BLOCK_BYTES / 2));
             }
         });
         for (n, buf) in bufs.iter().enumerate() {
-            assert!(buf[BLOCK / 2..BLOCK / 2 + 3].iter().all(|&b| usize::from(b) == n));
+            assert!(
+                buf[IO_BLOCK_BYTES / 2..IO_BLOCK_BYTES / 2 + 3]
+                    .iter()
+                    .all(|&b| usize::from(b) == n)
+            );
         }
     }
 
     #[test]
     fn a_buffer_outlives_its_arena() {
         let arena = arena();
-        let mut bufs: Vec<Buf> =
-            Class::ALL.map(|class| arena.alloc(class, Pool::Background).unwrap()).into();
+        let mut bufs: Vec<Buf> = BufferSizeClass::ALL
+            .map(|class| arena.alloc(class, BufferPool::Background).unwrap())
+            .into();
         let twin = arena.clone();
         drop(arena);
         drop(twin);
@@ -364,8 +392,8 @@ mod tests {
 
     #[test]
     fn a_shared_buffer_is_free_when_its_last_reader_is_gone() {
-        let arena = Arena::of_blocks(BLOCK).unwrap();
-        let mut buf = arena.alloc(Class::Block4K, Pool::Clients).unwrap();
+        let arena = Arena::with_4k_buffers(IO_BLOCK_BYTES).unwrap();
+        let mut buf = arena.alloc(BufferSizeClass::Block4K, BufferPool::Clients).unwrap();
         buf.fill(3);
         let shared = Arc::new(buf);
         let readers: Vec<_> = (0..3)
@@ -375,39 +403,44 @@ mod tests {
             })
             .collect();
         drop(shared);
-        assert!(readers.into_iter().all(|r| r.join().unwrap() == 3 * BLOCK));
-        assert!(arena.alloc(Class::Block4K, Pool::Clients).is_some());
+        assert!(readers.into_iter().all(|r| r.join().unwrap() == 3 * IO_BLOCK_BYTES));
+        assert!(arena.alloc(BufferSizeClass::Block4K, BufferPool::Clients).is_some());
     }
 
     #[test]
     fn threads_that_pass_slots_around_never_share_one() {
-        let arena = Arena::of_blocks(2 * BLOCK).unwrap();
+        let arena = Arena::with_4k_buffers(2 * IO_BLOCK_BYTES).unwrap();
         let rounds = if cfg!(miri) { 20 } else { 10_000 };
         std::thread::scope(|s| {
             for id in 1..=3u8 {
                 let arena = &arena;
                 s.spawn(move || {
                     for _ in 0..rounds {
-                        let Some(mut buf) = arena.alloc(Class::Block4K, Pool::Clients) else {
+                        let Some(mut buf) =
+                            arena.alloc(BufferSizeClass::Block4K, BufferPool::Clients)
+                        else {
                             std::thread::yield_now();
                             continue;
                         };
-                        (buf[0], buf[BLOCK - 1]) = (id, id);
+                        (buf[0], buf[IO_BLOCK_BYTES - 1]) = (id, id);
                         std::thread::yield_now();
-                        assert_eq!((buf[0], buf[BLOCK - 1]), (id, id));
+                        assert_eq!((buf[0], buf[IO_BLOCK_BYTES - 1]), (id, id));
                     }
                 });
             }
         });
-        assert_eq!(arena.available(Class::Block4K, Pool::Clients), 2);
+        assert_eq!(arena.free_buffer_count(BufferSizeClass::Block4K, BufferPool::Clients), 2);
     }
 
     /// Imitates a device: it takes the buffer's address as for a submission entry, then the handle
     /// moves with its operation, and then the bytes are written to that address.
     #[test]
     fn bytes_arrive_at_the_address_of_a_buffer_that_moved_since() {
-        let arena = Arena::of_blocks(BLOCK).unwrap();
-        for mut buf in [arena.alloc(Class::Block4K, Pool::Clients).unwrap(), Buf::unpooled(BLOCK)] {
+        let arena = Arena::with_4k_buffers(IO_BLOCK_BYTES).unwrap();
+        for mut buf in [
+            arena.alloc(BufferSizeClass::Block4K, BufferPool::Clients).unwrap(),
+            Buf::unpooled(IO_BLOCK_BYTES),
+        ] {
             let part = &mut buf[512..1024];
             let (at, len) = (part.as_mut_ptr(), part.len());
             let mut ops = crate::slab::Slab::new(2);

@@ -12,16 +12,16 @@ use std::os::fd::AsRawFd;
 use nix::errno::Errno;
 
 use crate::arena::Buf;
-use crate::error::{NetError, Refusal, Rejected};
-use crate::event::{CloseReason, Event, Token};
-use crate::op::{Cancel, Op, Recv};
+use crate::error::{NetError, OpRejectReason, RejectedOp};
+use crate::event::{CloseReason, CompletionToken, Event};
+use crate::op::{CancelTarget, Op, RecvOp};
 use crate::reactor::Reactor;
 use crate::send::SendState;
-use crate::slab::Key;
+use crate::slab::SlabKey;
 
 /// A connection of this reactor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct ConnId(pub(crate) Key);
+pub struct ConnId(pub(crate) SlabKey);
 
 impl ConnId {
     /// Returns the connection's index, which is below `conns_max`, for use in the caller's own
@@ -38,25 +38,28 @@ impl ConnId {
 
 pub(crate) struct Conn {
     pub(crate) stream: TcpStream,
-    pub(crate) peer: SocketAddr,
+    pub(crate) peer_addr: SocketAddr,
     /// Number of unfinished operations on this connection, submitted or not.
     pub(crate) ops_in_flight: u32,
     pub(crate) is_receiving: bool,
     /// Whether this is an outgoing connection whose connect has not completed yet.
     pub(crate) is_connecting: bool,
     pub(crate) close_reason: Option<CloseReason>,
-    pub(crate) close_when_sent: bool,
+    pub(crate) should_close_when_sent: bool,
     pub(crate) send_state: SendState,
 }
 
 impl Reactor {
     /// Takes over a connected stream, and sets TCP_NODELAY and blocking mode.
-    pub fn adopt(&mut self, stream: TcpStream) -> Result<ConnId, Rejected<TcpStream>> {
+    pub fn adopt_stream(&mut self, stream: TcpStream) -> Result<ConnId, RejectedOp<TcpStream>> {
         if self.is_stopping {
-            return Err(Rejected { why: Refusal::ShuttingDown, back: stream });
+            return Err(RejectedOp {
+                reason: OpRejectReason::ShuttingDown,
+                returned_input: stream,
+            });
         }
         if self.conns.is_full() {
-            return Err(Rejected { why: Refusal::NoCapacity, back: stream });
+            return Err(RejectedOp { reason: OpRejectReason::NoCapacity, returned_input: stream });
         }
         // On a non-blocking socket, io_uring would return EAGAIN instead of waiting.
         let prepared = stream
@@ -67,28 +70,39 @@ impl Reactor {
             Ok(peer) => peer,
             Err(e) => {
                 let errno = Errno::from_raw(e.raw_os_error().unwrap_or(libc::EIO));
-                return Err(Rejected { why: Refusal::Os(errno), back: stream });
+                return Err(RejectedOp {
+                    reason: OpRejectReason::Os(errno),
+                    returned_input: stream,
+                });
             }
         };
         let fd = stream.as_raw_fd();
         let conn = Conn {
             stream,
-            peer,
+            peer_addr: peer,
             ops_in_flight: 0,
             is_receiving: false,
             is_connecting: false,
             close_reason: None,
-            close_when_sent: false,
+            should_close_when_sent: false,
             send_state: SendState::default(),
         };
         let key = match self.conns.insert(conn) {
             Ok(key) => key,
-            Err(conn) => return Err(Rejected { why: Refusal::NoCapacity, back: conn.stream }),
+            Err(conn) => {
+                return Err(RejectedOp {
+                    reason: OpRejectReason::NoCapacity,
+                    returned_input: conn.stream,
+                });
+            }
         };
-        match self.ring.set_fixed_file(self.fixed_files.conn(key), fd) {
+        match self.ring.set_fixed_file(self.fixed_files.conn_index(key), fd) {
             Ok(()) => Ok(ConnId(key)),
             Err(errno) => match self.conns.remove(key) {
-                Some(conn) => Err(Rejected { why: Refusal::Os(errno), back: conn.stream }),
+                Some(conn) => Err(RejectedOp {
+                    reason: OpRejectReason::Os(errno),
+                    returned_input: conn.stream,
+                }),
                 None => unreachable!("the connection was inserted above"),
             },
         }
@@ -100,12 +114,12 @@ impl Reactor {
     }
 
     /// The peer's address, as long as the connection exists.
-    pub fn peer(&self, conn: ConnId) -> Option<SocketAddr> {
-        self.conns.get(conn.0).map(|c| c.peer)
+    pub fn peer_addr(&self, conn: ConnId) -> Option<SocketAddr> {
+        self.conns.get(conn.0).map(|c| c.peer_addr)
     }
 
     /// This side's address, as long as the connection exists.
-    pub fn local(&self, conn: ConnId) -> Option<SocketAddr> {
+    pub fn local_addr(&self, conn: ConnId) -> Option<SocketAddr> {
         self.conns.get(conn.0)?.stream.local_addr().ok()
     }
 
@@ -114,10 +128,10 @@ impl Reactor {
     pub fn recv_some(
         &mut self,
         conn: ConnId,
-        token: Token,
+        token: CompletionToken,
         buf: Buf,
         range: Range<usize>,
-    ) -> Result<(), Rejected<Buf>> {
+    ) -> Result<(), RejectedOp<Buf>> {
         self.recv(conn, token, buf, range, false)
     }
 
@@ -126,40 +140,51 @@ impl Reactor {
     pub fn recv_exact(
         &mut self,
         conn: ConnId,
-        token: Token,
+        token: CompletionToken,
         buf: Buf,
         range: Range<usize>,
-    ) -> Result<(), Rejected<Buf>> {
+    ) -> Result<(), RejectedOp<Buf>> {
         self.recv(conn, token, buf, range, true)
     }
 
     fn recv(
         &mut self,
         conn: ConnId,
-        token: Token,
+        token: CompletionToken,
         buf: Buf,
         range: Range<usize>,
         exact: bool,
-    ) -> Result<(), Rejected<Buf>> {
+    ) -> Result<(), RejectedOp<Buf>> {
         let why = match self.conns.get(conn.0) {
-            _ if self.is_stopping => Some(Refusal::ShuttingDown),
-            None => Some(Refusal::ConnClosed),
-            Some(c) if c.close_reason.is_some() => Some(Refusal::ConnClosed),
-            Some(c) if c.is_connecting => Some(Refusal::NotConnected),
-            Some(c) if c.is_receiving => Some(Refusal::RecvBusy),
+            _ if self.is_stopping => Some(OpRejectReason::ShuttingDown),
+            None => Some(OpRejectReason::ConnClosed),
+            Some(c) if c.close_reason.is_some() => Some(OpRejectReason::ConnClosed),
+            Some(c) if c.is_connecting => Some(OpRejectReason::NotConnected),
+            Some(c) if c.is_receiving => Some(OpRejectReason::RecvBusy),
             Some(_) if buf.get(range.clone()).is_none_or(<[u8]>::is_empty) => {
-                Some(Refusal::BadRange)
+                Some(OpRejectReason::BadRange)
             }
             Some(_) => None,
         };
         if let Some(why) = why {
-            return Err(Rejected { why, back: buf });
+            return Err(RejectedOp { reason: why, returned_input: buf });
         }
-        let op =
-            Recv { conn: conn.0, token, buf, range, transferred_bytes: 0, must_fill_range: exact };
+        let op = RecvOp {
+            conn: conn.0,
+            token,
+            buf,
+            range,
+            transferred_bytes: 0,
+            is_exact_length: exact,
+        };
         match self.start_op(Op::Recv(op)) {
             Ok(_) => {}
-            Err(Op::Recv(op)) => return Err(Rejected { why: Refusal::TooManyOps, back: op.buf }),
+            Err(Op::Recv(op)) => {
+                return Err(RejectedOp {
+                    reason: OpRejectReason::TooManyOps,
+                    returned_input: op.buf,
+                });
+            }
             Err(_) => unreachable!("start gives back what it was given"),
         }
         if let Some(c) = self.conns.get_mut(conn.0) {
@@ -169,7 +194,12 @@ impl Reactor {
         Ok(())
     }
 
-    pub(crate) fn recv_done(&mut self, key: Key, mut op: Recv, res: i32) -> Option<Op> {
+    pub(crate) fn on_recv_completion(
+        &mut self,
+        key: SlabKey,
+        mut op: RecvOp,
+        res: i32,
+    ) -> Option<Op> {
         let want = op.range.len();
         let result = if res < 0 {
             Err(self.net_error(op.conn, res))
@@ -178,8 +208,8 @@ impl Reactor {
             assert!(op.transferred_bytes <= want, "the kernel received past the buffer");
             if res == 0 {
                 Err(NetError::Eof { got: op.transferred_bytes })
-            } else if op.must_fill_range && op.transferred_bytes < want {
-                self.stats.continued += 1;
+            } else if op.is_exact_length && op.transferred_bytes < want {
+                self.stats.short_io_resubmit_count += 1;
                 self.ops_to_submit.push_back(key);
                 return Some(Op::Recv(op));
             } else {
@@ -188,15 +218,15 @@ impl Reactor {
         };
         let result = match result {
             // Our own shutdown(2) looks like an end of stream; report it as closed on this side.
-            Err(NetError::Eof { .. }) if self.is_closing(op.conn) => Err(NetError::Closed),
+            Err(NetError::Eof { .. }) if self.is_conn_closing(op.conn) => Err(NetError::Closed),
             other => other,
         };
-        let Recv { conn, token, buf, range, .. } = op;
+        let RecvOp { conn, token, buf, range, .. } = op;
         if let Some(c) = self.conns.get_mut(conn) {
             c.is_receiving = false;
         }
         self.ready_events.push(Event::Received { conn: ConnId(conn), token, buf, range, result });
-        self.end_conn_op(conn);
+        self.on_conn_op_finished(conn);
         None
     }
 
@@ -216,13 +246,13 @@ impl Reactor {
         if c.close_reason.is_some() {
             return;
         }
-        c.close_when_sent = true;
-        if c.send_state.is_done() {
+        c.should_close_when_sent = true;
+        if c.send_state.is_drained() {
             self.begin_close(conn.0, CloseReason::Finished);
         }
     }
 
-    pub(crate) fn begin_close(&mut self, key: Key, reason: CloseReason) {
+    pub(crate) fn begin_close(&mut self, key: SlabKey, reason: CloseReason) {
         let Some(c) = self.conns.get_mut(key) else { return };
         if c.close_reason.is_some() {
             return;
@@ -242,29 +272,29 @@ impl Reactor {
         // Also cancel the connection's operations, because shutdown(2) doesn't reach one that waits
         // on a kernel worker. If the table of operations has no room for the cancel, the shutdown
         // still ends the other operations.
-        if self.start_op(Op::Cancel(Cancel::Conn(key))).is_ok()
+        if self.start_op(Op::Cancel(CancelTarget::Conn(key))).is_ok()
             && let Some(c) = self.conns.get_mut(key)
         {
             c.ops_in_flight += 1;
         }
     }
 
-    pub(crate) fn is_closing(&self, key: Key) -> bool {
+    pub(crate) fn is_conn_closing(&self, key: SlabKey) -> bool {
         self.conns.get(key).is_none_or(|c| c.close_reason.is_some())
     }
 
     /// The error for a negative result on this connection.
-    pub(crate) fn net_error(&self, key: Key, res: i32) -> NetError {
+    pub(crate) fn net_error(&self, key: SlabKey, res: i32) -> NetError {
         match Errno::from_raw(-res) {
             Errno::ECANCELED => NetError::Closed,
-            _ if self.is_closing(key) => NetError::Closed,
+            _ if self.is_conn_closing(key) => NetError::Closed,
             errno => NetError::Os(errno),
         }
     }
 
     /// Records that an operation on a connection has ended. Frees a closing connection after its
     /// last operation.
-    pub(crate) fn end_conn_op(&mut self, key: Key) {
+    pub(crate) fn on_conn_op_finished(&mut self, key: SlabKey) {
         let Some(c) = self.conns.get_mut(key) else { return };
         c.ops_in_flight -= 1;
         if c.ops_in_flight == 0 && c.close_reason.is_some() {
@@ -272,8 +302,8 @@ impl Reactor {
         }
     }
 
-    fn free_conn(&mut self, key: Key) {
-        self.clear_fixed_file(self.fixed_files.conn(key));
+    fn free_conn(&mut self, key: SlabKey) {
+        self.clear_fixed_file(self.fixed_files.conn_index(key));
         let Some(conn) = self.conns.remove(key) else { return };
         debug_assert!(conn.ops_in_flight == 0 && conn.send_state.queue.is_empty());
         let reason = conn.close_reason.unwrap_or(CloseReason::Asked);

@@ -14,27 +14,27 @@ use nix::errno::Errno;
 use nix::sys::socket::{SockaddrLike, SockaddrStorage};
 
 use crate::conn::{Conn, ConnId};
-use crate::error::{NetError, Refusal};
-use crate::event::{CloseReason, Event, Token};
+use crate::error::{NetError, OpRejectReason};
+use crate::event::{CloseReason, CompletionToken, Event};
 use crate::op::{FixedFileTable, Op};
 use crate::reactor::Reactor;
 use crate::send::SendState;
-use crate::slab::Key;
+use crate::slab::SlabKey;
 
 /// A connect in progress.
-pub(crate) struct Connect {
-    pub(crate) conn: Key,
-    token: Token,
+pub(crate) struct ConnectOp {
+    pub(crate) conn: SlabKey,
+    token: CompletionToken,
     /// The address to connect to. The kernel reads it during the operation, so it is boxed to keep
     /// it from moving.
-    addr: Box<SockaddrStorage>,
+    peer_addr: Box<SockaddrStorage>,
     /// The linked timeout operation that cancels this connect if it takes too long.
-    pub(crate) timeout_op: Key,
+    pub(crate) timeout_op: SlabKey,
 }
 
 /// The time limit of a connect, submitted as a linked operation.
-pub(crate) struct ConnectLimit {
-    pub(crate) conn: Key,
+pub(crate) struct ConnectTimeoutOp {
+    pub(crate) conn: SlabKey,
     timeout: Box<Timespec>,
 }
 
@@ -45,39 +45,39 @@ impl Reactor {
     pub fn connect(
         &mut self,
         addr: SocketAddr,
-        token: Token,
+        token: CompletionToken,
         timeout: Duration,
-    ) -> Result<ConnId, Refusal> {
+    ) -> Result<ConnId, OpRejectReason> {
         if self.is_stopping {
-            return Err(Refusal::ShuttingDown);
+            return Err(OpRejectReason::ShuttingDown);
         }
         if self.conns.is_full() {
-            return Err(Refusal::NoCapacity);
+            return Err(OpRejectReason::NoCapacity);
         }
-        let stream = TcpStream::from(crate::sys::tcp_socket(&addr).map_err(Refusal::Os)?);
+        let stream = TcpStream::from(crate::sys::tcp_socket(&addr).map_err(OpRejectReason::Os)?);
         if let Err(e) = stream.set_nodelay(true) {
-            return Err(Refusal::Os(Errno::from_raw(e.raw_os_error().unwrap_or(libc::EIO))));
+            return Err(OpRejectReason::Os(Errno::from_raw(e.raw_os_error().unwrap_or(libc::EIO))));
         }
         let fd = stream.as_raw_fd();
         let conn = Conn {
             stream,
-            peer: addr,
+            peer_addr: addr,
             ops_in_flight: 0,
             is_receiving: false,
             is_connecting: true,
             close_reason: None,
-            close_when_sent: false,
+            should_close_when_sent: false,
             send_state: SendState::default(),
         };
-        let Ok(key) = self.conns.insert(conn) else { return Err(Refusal::NoCapacity) };
-        if let Err(errno) = self.ring.set_fixed_file(self.fixed_files.conn(key), fd) {
+        let Ok(key) = self.conns.insert(conn) else { return Err(OpRejectReason::NoCapacity) };
+        if let Err(errno) = self.ring.set_fixed_file(self.fixed_files.conn_index(key), fd) {
             self.conns.remove(key);
-            return Err(Refusal::Os(errno));
+            return Err(OpRejectReason::Os(errno));
         }
         if self.start_connect(key, addr, token, timeout).is_none() {
-            self.clear_fixed_file(self.fixed_files.conn(key));
+            self.clear_fixed_file(self.fixed_files.conn_index(key));
             self.conns.remove(key);
-            return Err(Refusal::TooManyOps);
+            return Err(OpRejectReason::TooManyOps);
         }
         Ok(ConnId(key))
     }
@@ -86,18 +86,18 @@ impl Reactor {
     /// operations is full, which its size should prevent.
     fn start_connect(
         &mut self,
-        conn: Key,
+        conn: SlabKey,
         addr: SocketAddr,
-        token: Token,
+        token: CompletionToken,
         timeout: Duration,
     ) -> Option<()> {
         let after = Box::new(Timespec::from(timeout));
         // Don't queue the timeout by itself: io_uring needs a linked timeout directly after the
         // connect that it limits.
         let limit =
-            self.insert_linked_op(Op::ConnectLimit(ConnectLimit { conn, timeout: after }))?;
+            self.insert_linked_op(Op::ConnectTimeout(ConnectTimeoutOp { conn, timeout: after }))?;
         let addr = Box::new(SockaddrStorage::from(addr));
-        let op = Op::Connect(Connect { conn, token, addr, timeout_op: limit });
+        let op = Op::Connect(ConnectOp { conn, token, peer_addr: addr, timeout_op: limit });
         if self.start_op(op).is_err() {
             self.remove_unsubmitted_op(limit);
             return None;
@@ -108,20 +108,20 @@ impl Reactor {
         Some(())
     }
 
-    pub(crate) fn connect_done(&mut self, op: &Connect, res: i32) {
+    pub(crate) fn on_connect_completion(&mut self, op: &ConnectOp, res: i32) {
         let key = op.conn;
         let result = match res {
             0.. => Ok(()),
             // The connect was cancelled although nobody closed the connection, so its timeout
             // expired.
-            res if -res == libc::ECANCELED && !self.is_closing(key) => {
+            res if -res == libc::ECANCELED && !self.is_conn_closing(key) => {
                 Err(NetError::Os(Errno::ETIMEDOUT))
             }
             res => Err(self.net_error(key, res)),
         };
         // If the caller has closed the connection meanwhile, report `Closed` even if the connect
         // succeeded.
-        let result = if self.is_closing(key) { Err(NetError::Closed) } else { result };
+        let result = if self.is_conn_closing(key) { Err(NetError::Closed) } else { result };
         if let Some(c) = self.conns.get_mut(key) {
             c.is_connecting = false;
         }
@@ -129,16 +129,16 @@ impl Reactor {
         if let Err(NetError::Os(errno)) = result {
             self.begin_close(key, CloseReason::Broken(errno));
         }
-        self.end_conn_op(key);
+        self.on_conn_op_finished(key);
     }
 }
 
-pub(crate) fn connect_entry(op: &Connect, t: FixedFileTable) -> squeue::Entry {
-    opcode::Connect::new(Fixed(t.conn(op.conn)), op.addr.as_ptr(), op.addr.len())
+pub(crate) fn build_connect_sqe(op: &ConnectOp, t: FixedFileTable) -> squeue::Entry {
+    opcode::Connect::new(Fixed(t.conn_index(op.conn)), op.peer_addr.as_ptr(), op.peer_addr.len())
         .build()
         .flags(squeue::Flags::IO_LINK)
 }
 
-pub(crate) fn limit_entry(op: &ConnectLimit) -> squeue::Entry {
+pub(crate) fn build_connect_timeout_sqe(op: &ConnectTimeoutOp) -> squeue::Entry {
     opcode::LinkTimeout::new(&raw const *op.timeout).build()
 }

@@ -16,28 +16,28 @@ use std::time::Instant;
 use nix::errno::Errno;
 
 use crate::arena::Buf;
-use crate::error::{DiskError, DiskOp, Refusal, Rejected};
-use crate::event::{Event, Token};
+use crate::error::{DiskError, DiskOp, OpRejectReason, RejectedOp};
+use crate::event::{CompletionToken, Event};
 use crate::file::DeviceFile;
-use crate::op::{Op, OpId, Read, WRITE_IOV_MAX, Write};
+use crate::op::{DiskReadOp, DiskWriteOp, Op, OpId, WRITE_IOV_MAX};
 use crate::reactor::Reactor;
-use crate::segment::{Segment, Segments};
-use crate::slab::Key;
+use crate::segment::{IoSegment, IoSegments};
+use crate::slab::SlabKey;
 
 /// Maximum number of bytes in one device read or write. The kernel's own limit is a page below 2
 /// GiB.
-const OP_BYTES_MAX: usize = 1 << 30;
-/// Reads of at least this size start before replies are sent (see `Reactor::turn`). The additional
+const DISK_OP_BYTES_MAX: usize = 1 << 30;
+/// Reads of at least this size start before replies are sent (see `Reactor::run_event_loop_turn`). The additional
 /// system call is cheap compared with such a read.
-const URGENT_READ_BYTES_MIN: usize = 64 << 10;
+const EARLY_SUBMIT_READ_BYTES_MIN: usize = 64 << 10;
 
 /// The device counts as saturated while this many operations or more are in flight: then each one
 /// waits for others. Fast devices need up to 16 at a time to reach their speed.
-const SATURATION_OPS: u32 = 16;
+const DISK_SATURATION_QUEUE_DEPTH: u32 = 16;
 
 /// A device file of this reactor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct FileId(pub(crate) Key);
+pub struct FileId(pub(crate) SlabKey);
 
 /// What a completed write guarantees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -56,34 +56,41 @@ pub(crate) struct FileSlot {
 
 impl Reactor {
     /// Takes over an open device file.
-    pub fn add_file(&mut self, file: DeviceFile) -> Result<FileId, Rejected<DeviceFile>> {
+    pub fn add_file(&mut self, file: DeviceFile) -> Result<FileId, RejectedOp<DeviceFile>> {
         if self.is_stopping {
-            return Err(Rejected { why: Refusal::ShuttingDown, back: file });
+            return Err(RejectedOp { reason: OpRejectReason::ShuttingDown, returned_input: file });
         }
         let fd = file.as_file().as_raw_fd();
         let slot = FileSlot { file, ops_in_flight: 0 };
         let key = match self.files.insert(slot) {
             Ok(key) => key,
-            Err(slot) => return Err(Rejected { why: Refusal::NoCapacity, back: slot.file }),
+            Err(slot) => {
+                return Err(RejectedOp {
+                    reason: OpRejectReason::NoCapacity,
+                    returned_input: slot.file,
+                });
+            }
         };
-        match self.ring.set_fixed_file(self.fixed_files.file(key), fd) {
+        match self.ring.set_fixed_file(self.fixed_files.device_file_index(key), fd) {
             Ok(()) => Ok(FileId(key)),
             Err(errno) => match self.files.remove(key) {
-                Some(slot) => Err(Rejected { why: Refusal::Os(errno), back: slot.file }),
+                Some(slot) => {
+                    Err(RejectedOp { reason: OpRejectReason::Os(errno), returned_input: slot.file })
+                }
                 None => unreachable!("the file was inserted above"),
             },
         }
     }
 
     /// Removes a device file and returns it; refused while an operation on it is in flight.
-    pub fn remove_file(&mut self, id: FileId) -> Result<DeviceFile, Refusal> {
+    pub fn remove_file(&mut self, id: FileId) -> Result<DeviceFile, OpRejectReason> {
         match self.files.get(id.0) {
-            None => return Err(Refusal::NoFile),
-            Some(slot) if slot.ops_in_flight > 0 => return Err(Refusal::FileBusy),
+            None => return Err(OpRejectReason::NoFile),
+            Some(slot) if slot.ops_in_flight > 0 => return Err(OpRejectReason::FileBusy),
             Some(_) => {}
         }
-        self.clear_fixed_file(self.fixed_files.file(id.0));
-        self.files.remove(id.0).map(|slot| slot.file).ok_or(Refusal::NoFile)
+        self.clear_fixed_file(self.fixed_files.device_file_index(id.0));
+        self.files.remove(id.0).map(|slot| slot.file).ok_or(OpRejectReason::NoFile)
     }
 
     /// The device file behind an id.
@@ -95,26 +102,28 @@ impl Reactor {
     pub fn read(
         &mut self,
         file: FileId,
-        token: Token,
+        token: CompletionToken,
         buf: Buf,
         range: Range<usize>,
         offset: u64,
-    ) -> Result<OpId, Rejected<Buf>> {
+    ) -> Result<OpId, RejectedOp<Buf>> {
         let check = || {
-            let part = buf.get(range.clone()).ok_or(Refusal::BadRange)?;
+            let part = buf.get(range.clone()).ok_or(OpRejectReason::BadRange)?;
             self.check_disk_op(file, offset, std::iter::once(part))
         };
-        if let Err(why) = check() {
-            return Err(Rejected { why, back: buf });
+        if let Err(reason) = check() {
+            return Err(RejectedOp { reason, returned_input: buf });
         }
-        let urgent = range.len() >= URGENT_READ_BYTES_MIN;
-        let op = Read { file: file.0, token, buf, range, offset, transferred_bytes: 0 };
+        let urgent = range.len() >= EARLY_SUBMIT_READ_BYTES_MIN;
+        let op = DiskReadOp { file: file.0, token, buf, range, offset, transferred_bytes: 0 };
         match self.start_disk_op(file, Op::Read(op)) {
             Ok(key) => {
                 self.has_urgent_disk_op |= urgent;
                 Ok(OpId(key))
             }
-            Err(Op::Read(op)) => Err(Rejected { why: Refusal::TooManyOps, back: op.buf }),
+            Err(Op::Read(op)) => {
+                Err(RejectedOp { reason: OpRejectReason::TooManyOps, returned_input: op.buf })
+            }
             Err(_) => unreachable!("start_disk gives back what it was given"),
         }
     }
@@ -124,25 +133,25 @@ impl Reactor {
     pub fn write(
         &mut self,
         file: FileId,
-        token: Token,
-        segments: impl Into<Segments>,
+        token: CompletionToken,
+        segments: impl Into<IoSegments>,
         offset: u64,
         durability: Durability,
-    ) -> Result<OpId, Rejected<Segments>> {
+    ) -> Result<OpId, RejectedOp<IoSegments>> {
         let segments = segments.into();
         let list = segments.as_slice();
         let refused = if list.is_empty() || list.len() > WRITE_IOV_MAX {
-            Some(Refusal::BadRange)
+            Some(OpRejectReason::BadRange)
         } else {
-            self.check_disk_op(file, offset, list.iter().map(Segment::bytes)).err()
+            self.check_disk_op(file, offset, list.iter().map(IoSegment::bytes)).err()
         };
-        if let Some(why) = refused {
-            return Err(Rejected { why, back: segments });
+        if let Some(reason) = refused {
+            return Err(RejectedOp { reason, returned_input: segments });
         }
-        let total = segments.total();
+        let total = segments.total_bytes();
         let dsync = durability == Durability::Dsync;
         let iov = Vec::with_capacity(list.len());
-        let op = Write {
+        let op = DiskWriteOp {
             file: file.0,
             token,
             segments,
@@ -157,23 +166,25 @@ impl Reactor {
                 self.has_urgent_disk_op |= dsync;
                 Ok(OpId(key))
             }
-            Err(Op::Write(op)) => Err(Rejected { why: Refusal::TooManyOps, back: op.segments }),
+            Err(Op::Write(op)) => {
+                Err(RejectedOp { reason: OpRejectReason::TooManyOps, returned_input: op.segments })
+            }
             Err(_) => unreachable!("start_disk gives back what it was given"),
         }
     }
 
     /// Makes every write durable whose completion event was returned before (fdatasync); completes
     /// as [`Event::Synced`]. Runs on a kernel worker thread: use one per batch, not per write.
-    pub fn sync(&mut self, file: FileId, token: Token) -> Result<OpId, Refusal> {
+    pub fn sync(&mut self, file: FileId, token: CompletionToken) -> Result<OpId, OpRejectReason> {
         if self.is_stopping {
-            return Err(Refusal::ShuttingDown);
+            return Err(OpRejectReason::ShuttingDown);
         }
         if self.files.get(file.0).is_none() {
-            return Err(Refusal::NoFile);
+            return Err(OpRejectReason::NoFile);
         }
         self.start_disk_op(file, Op::Sync { file: file.0, token })
             .map(OpId)
-            .map_err(|_| Refusal::TooManyOps)
+            .map_err(|_| OpRejectReason::TooManyOps)
     }
 
     fn check_disk_op<'a>(
@@ -181,43 +192,43 @@ impl Reactor {
         file: FileId,
         offset: u64,
         parts: impl Iterator<Item = &'a [u8]>,
-    ) -> Result<(), Refusal> {
+    ) -> Result<(), OpRejectReason> {
         if self.is_stopping {
-            return Err(Refusal::ShuttingDown);
+            return Err(OpRejectReason::ShuttingDown);
         }
-        let align = self.files.get(file.0).ok_or(Refusal::NoFile)?.file.align();
-        let (mem, off) = (align.mem as usize, u64::from(align.offset));
+        let align = self.files.get(file.0).ok_or(OpRejectReason::NoFile)?.file.alignment();
+        let (mem, off) = (align.memory_align_bytes as usize, u64::from(align.offset_align_bytes));
         let mut total = 0usize;
         if !offset.is_multiple_of(off) {
-            return Err(Refusal::Misaligned);
+            return Err(OpRejectReason::Misaligned);
         }
         for part in parts {
             if part.is_empty() {
-                return Err(Refusal::BadRange);
+                return Err(OpRejectReason::BadRange);
             }
             let aligned = (part.as_ptr() as usize).is_multiple_of(mem)
                 && (part.len() as u64).is_multiple_of(off);
             if !aligned {
-                return Err(Refusal::Misaligned);
+                return Err(OpRejectReason::Misaligned);
             }
             total = total.saturating_add(part.len());
         }
         let end = offset.checked_add(total as u64);
-        if total > OP_BYTES_MAX || end.is_none_or(|end| end > i64::MAX as u64) {
-            return Err(Refusal::BadRange);
+        if total > DISK_OP_BYTES_MAX || end.is_none_or(|end| end > i64::MAX as u64) {
+            return Err(OpRejectReason::BadRange);
         }
         Ok(())
     }
 
-    fn start_disk_op(&mut self, file: FileId, mut op: Op) -> Result<Key, Op> {
-        if self.disk_ops_in_flight >= self.cfg.disk_ops_max {
+    fn start_disk_op(&mut self, file: FileId, mut op: Op) -> Result<SlabKey, Op> {
+        if self.disk_ops_in_flight >= self.cfg.disk_ops_in_flight_max {
             return Err(op);
         }
-        let in_memory = self.files.get(file.0).filter(|slot| slot.file.is_in_memory);
+        let in_memory = self.files.get(file.0).filter(|slot| slot.file.is_on_tmpfs);
         let copied = in_memory.map(|slot| run_on_tmpfs(&slot.file, &mut op));
         let key = self.start_op(op)?;
         self.disk_ops_in_flight += 1;
-        if self.disk_ops_in_flight == SATURATION_OPS {
+        if self.disk_ops_in_flight == DISK_SATURATION_QUEUE_DEPTH {
             self.disk_saturated_since = Some(Instant::now());
         }
         if let Some(slot) = self.files.get_mut(file.0) {
@@ -231,9 +242,9 @@ impl Reactor {
         Ok(key)
     }
 
-    fn end_disk_op(&mut self, file: Key) {
-        if self.disk_ops_in_flight == SATURATION_OPS {
-            self.stats.disk_full = self.stats().disk_full;
+    fn on_disk_op_finished(&mut self, file: SlabKey) {
+        if self.disk_ops_in_flight == DISK_SATURATION_QUEUE_DEPTH {
+            self.stats.disk_saturated_time = self.stats().disk_saturated_time;
             self.disk_saturated_since = None;
         }
         self.disk_ops_in_flight -= 1;
@@ -243,15 +254,20 @@ impl Reactor {
     }
 
     /// Whether a transfer that stopped after `done` bytes can continue at an aligned position.
-    fn can_continue_transfer(&self, file: Key, done: usize) -> bool {
+    fn can_continue_transfer(&self, file: SlabKey, done: usize) -> bool {
         let step = self.files.get(file).map_or(1, |slot| {
-            let align = slot.file.align();
-            align.mem.max(align.offset) as usize
+            let align = slot.file.alignment();
+            align.memory_align_bytes.max(align.offset_align_bytes) as usize
         });
         !self.is_stopping && done.is_multiple_of(step)
     }
 
-    pub(crate) fn read_done(&mut self, key: Key, mut op: Read, res: i32) -> Option<Op> {
+    pub(crate) fn on_read_completion(
+        &mut self,
+        key: SlabKey,
+        mut op: DiskReadOp,
+        res: i32,
+    ) -> Option<Op> {
         let want = op.range.len();
         let result = if res < 0 {
             Err(disk_error(DiskOp::Read, op.offset, want, res))
@@ -262,20 +278,25 @@ impl Reactor {
                 && op.transferred_bytes < want
                 && self.can_continue_transfer(op.file, op.transferred_bytes)
             {
-                self.stats.continued += 1;
+                self.stats.short_io_resubmit_count += 1;
                 self.ops_to_submit.push_back(key);
                 return Some(Op::Read(op));
             }
             Ok(op.transferred_bytes)
         };
-        self.end_disk_op(op.file);
-        let Read { file, token, buf, range, .. } = op;
+        self.on_disk_op_finished(op.file);
+        let DiskReadOp { file, token, buf, range, .. } = op;
         let (op, file) = (OpId(key), FileId(file));
         self.ready_events.push(Event::Read { op, file, token, buf, range, result });
         None
     }
 
-    pub(crate) fn write_done(&mut self, key: Key, mut op: Write, res: i32) -> Option<Op> {
+    pub(crate) fn on_write_completion(
+        &mut self,
+        key: SlabKey,
+        mut op: DiskWriteOp,
+        res: i32,
+    ) -> Option<Op> {
         let result = if res < 0 {
             Err(disk_error(DiskOp::Write, op.offset, op.total_bytes, res))
         } else {
@@ -284,7 +305,7 @@ impl Reactor {
             if op.transferred_bytes == op.total_bytes {
                 Ok(())
             } else if res > 0 && self.can_continue_transfer(op.file, op.transferred_bytes) {
-                self.stats.continued += 1;
+                self.stats.short_io_resubmit_count += 1;
                 self.ops_to_submit.push_back(key);
                 return Some(Op::Write(op));
             } else {
@@ -295,15 +316,21 @@ impl Reactor {
                 })
             }
         };
-        self.end_disk_op(op.file);
-        let Write { file, token, segments, .. } = op;
+        self.on_disk_op_finished(op.file);
+        let DiskWriteOp { file, token, segments, .. } = op;
         let (op, file) = (OpId(key), FileId(file));
         self.ready_events.push(Event::Written { op, file, token, segments, result });
         None
     }
 
-    pub(crate) fn sync_done(&mut self, key: Key, file: Key, token: Token, res: i32) {
-        self.end_disk_op(file);
+    pub(crate) fn on_sync_completion(
+        &mut self,
+        key: SlabKey,
+        file: SlabKey,
+        token: CompletionToken,
+        res: i32,
+    ) {
+        self.on_disk_op_finished(file);
         let result = if res < 0 { Err(disk_error(DiskOp::Sync, 0, 0, res)) } else { Ok(()) };
         self.ready_events.push(Event::Synced { op: OpId(key), file: FileId(file), token, result });
     }

@@ -169,9 +169,9 @@ pub enum SetupWarning {
     },
 }
 
-/// Why [`crate::Reactor::turn`] failed. The reactor can't be used afterwards; drop it.
+/// Why [`crate::Reactor::run_event_loop_turn`] failed. The reactor can't be used afterwards; drop it.
 #[derive(Debug, thiserror::Error)]
-pub enum TurnError {
+pub enum EventLoopError {
     /// `io_uring_enter` failed in a way that cannot be retried.
     #[error("io_uring_enter: {0}")]
     Enter(Errno),
@@ -179,7 +179,7 @@ pub enum TurnError {
 
 /// Why an operation was refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum OpRejectReason {
     /// Too many device operations are in flight: handle some events first.
     #[error("too many device operations in flight")]
     TooManyOps,
@@ -221,11 +221,11 @@ pub enum Refusal {
 /// A refused operation, with the buffers that were passed in.
 #[derive(Debug, thiserror::Error)]
 #[error("{why}")]
-pub struct Rejected<T> {
+pub struct RejectedOp<T> {
     /// Why the operation was refused.
-    pub why: Refusal,
+    pub reason: OpRejectReason,
     /// The buffers or other values that were passed in.
-    pub back: T,
+    pub returned_input: T,
 }
 
 /// The kind of device operation that failed.

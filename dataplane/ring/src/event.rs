@@ -11,11 +11,11 @@ use crate::conn::ConnId;
 use crate::disk::FileId;
 use crate::error::{DiskError, NetError};
 use crate::op::OpId;
-use crate::segment::Segments;
+use crate::segment::IoSegments;
 
 /// The caller's own number for an operation. The reactor returns it unchanged.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Token(pub u64);
+pub struct CompletionToken(pub u64);
 
 /// Why a connection ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,7 +38,7 @@ pub enum Event {
         /// The device file that the operation was on.
         file: FileId,
         /// The token that the caller passed when it started the operation.
-        token: Token,
+        token: CompletionToken,
         /// The buffer that the caller passed in, handed back.
         buf: Buf,
         /// The requested part of `buf`.
@@ -53,9 +53,9 @@ pub enum Event {
         /// The device file that the operation was on.
         file: FileId,
         /// The token that the caller passed when it started the operation.
-        token: Token,
+        token: CompletionToken,
         /// The data that the caller passed in, handed back.
-        segments: Segments,
+        segments: IoSegments,
         /// `Ok` if all bytes were written. After an error, it is unknown which bytes were.
         result: Result<(), DiskError>,
     },
@@ -66,7 +66,7 @@ pub enum Event {
         /// The device file that the operation was on.
         file: FileId,
         /// The token that the caller passed when it started the operation.
-        token: Token,
+        token: CompletionToken,
         /// Whether everything written before it was submitted is durable.
         result: Result<(), DiskError>,
     },
@@ -84,7 +84,7 @@ pub enum Event {
         /// The connection that the event is about.
         conn: ConnId,
         /// The token that the caller passed when it started the operation.
-        token: Token,
+        token: CompletionToken,
         /// Whether the connection can be used.
         result: Result<(), NetError>,
     },
@@ -100,7 +100,7 @@ pub enum Event {
         /// The connection that the event is about.
         conn: ConnId,
         /// The token that the caller passed when it started the operation.
-        token: Token,
+        token: CompletionToken,
         /// The buffer that the caller passed in, handed back.
         buf: Buf,
         /// The requested part of `buf`.
@@ -113,9 +113,9 @@ pub enum Event {
         /// The connection that the event is about.
         conn: ConnId,
         /// The token that the caller passed when it started the operation.
-        token: Token,
+        token: CompletionToken,
         /// The data that the caller passed in, handed back.
-        segments: Segments,
+        segments: IoSegments,
         /// `Ok` if the kernel took the whole message. After an error, it is unknown how much was
         /// sent.
         result: Result<(), NetError>,

@@ -19,11 +19,11 @@ use nix::unistd::{Whence, lseek};
 
 use crate::arena::Buf;
 use crate::error::FileError;
-use crate::layout::BLOCK;
+use crate::layout::IO_BLOCK_BYTES;
 use crate::sys;
 
 /// Maximum number of bytes in one write when a file is filled with zeros.
-const ZERO_FILL_BYTES: usize = 4 << 20;
+const ZERO_FILL_WRITE_BYTES_MAX: usize = 4 << 20;
 
 /// How to open a device file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -38,11 +38,11 @@ pub enum OpenMode {
 
 /// Alignment that direct I/O needs, in bytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct DioAlign {
+pub struct DirectIoAlignment {
     /// The required alignment of buffer addresses, in bytes.
-    pub mem: u32,
+    pub memory_align_bytes: u32,
     /// The required alignment of file offsets and lengths, in bytes.
-    pub offset: u32,
+    pub offset_align_bytes: u32,
 }
 
 /// An open, locked, O_DIRECT file or block device.
@@ -50,10 +50,10 @@ pub struct DioAlign {
 pub struct DeviceFile {
     file: Arc<Flock<File>>,
     path: PathBuf,
-    align: DioAlign,
-    is_block: bool,
+    alignment: DirectIoAlignment,
+    is_block_device: bool,
     /// The file is on tmpfs.
-    pub(crate) is_in_memory: bool,
+    pub(crate) is_on_tmpfs: bool,
 }
 
 /// Writes zeros to a file. It shares the file's lock with its [`DeviceFile`]: other processes can
@@ -70,7 +70,7 @@ impl ZeroFiller {
     pub fn fill(&self, range: Range<u64>) -> Result<(), FileError> {
         let mut at = range.start;
         while at < range.end {
-            let n = (range.end - at).min(ZERO_FILL_BYTES as u64);
+            let n = (range.end - at).min(ZERO_FILL_WRITE_BYTES_MAX as u64);
             let wrote = self.file.write_all_at(&self.zeros[..n as usize], at);
             wrote.map_err(|source| FileError::Os {
                 path: self.path.clone(),
@@ -136,27 +136,34 @@ impl DeviceFile {
                     errno => os("flock", errno.into()),
                 },
             )?;
-        let align = match sys::dio_align(file.as_fd()).map_err(|e| os("statx", e.into()))? {
+        let align = match sys::direct_io_alignment(file.as_fd())
+            .map_err(|e| os("statx", e.into()))?
+        {
             Some((0, _) | (_, 0)) => return Err(FileError::NoDirectIo { path: path.to_owned() }),
-            Some((mem, offset)) => DioAlign { mem, offset },
+            Some((memory_align_bytes, offset_align_bytes)) => {
+                DirectIoAlignment { memory_align_bytes, offset_align_bytes }
+            }
             // The kernel doesn't report the alignment for direct I/O. Assume 4 KiB, which is enough
             // for every supported device.
-            None => DioAlign { mem: BLOCK as u32, offset: BLOCK as u32 },
+            None => DirectIoAlignment {
+                memory_align_bytes: IO_BLOCK_BYTES as u32,
+                offset_align_bytes: IO_BLOCK_BYTES as u32,
+            },
         };
-        let most = align.mem.max(align.offset);
-        if most as usize > BLOCK {
+        let most = align.memory_align_bytes.max(align.offset_align_bytes);
+        if most as usize > IO_BLOCK_BYTES {
             return Err(FileError::Alignment { path: path.to_owned(), align: most });
         }
         // Exclude block devices from the tmpfs check: their nodes in /dev are on a tmpfs too, but
         // their data is not.
-        let is_in_memory =
+        let is_on_tmpfs =
             !is_block && fstatfs(file.as_fd()).is_ok_and(|fs| fs.filesystem_type() == TMPFS_MAGIC);
         Ok(DeviceFile {
             file: Arc::new(file),
             path: path.to_owned(),
-            align,
-            is_block,
-            is_in_memory,
+            alignment: align,
+            is_block_device: is_block,
+            is_on_tmpfs,
         })
     }
 
@@ -165,14 +172,14 @@ impl DeviceFile {
         &self.path
     }
 
-    /// Alignment that reads and writes must keep; at most [`BLOCK`].
-    pub fn align(&self) -> DioAlign {
-        self.align
+    /// Alignment that reads and writes must keep; at most [`IO_BLOCK_BYTES`].
+    pub fn alignment(&self) -> DirectIoAlignment {
+        self.alignment
     }
 
     /// Whether it is a block device, and not a regular file.
-    pub fn is_block(&self) -> bool {
-        self.is_block
+    pub fn is_block_device(&self) -> bool {
+        self.is_block_device
     }
 
     pub(crate) fn as_file(&self) -> &File {
@@ -182,24 +189,24 @@ impl DeviceFile {
     /// Size in bytes, of a regular file or a block device.
     pub fn size(&self) -> Result<u64, FileError> {
         // Seeking to the end also works on a block device, where metadata says 0.
-        (&**self.file).seek(SeekFrom::End(0)).map_err(|e| self.err("seek", e))
+        (&**self.file).seek(SeekFrom::End(0)).map_err(|e| self.os_error("seek", e))
     }
 
     /// Makes a regular file `len` bytes long and reserves its space, without writing to it. Does
     /// nothing on a block device. Returns whether the space is reserved; if the file system can't
     /// do that, the file is sparse.
-    pub fn reserve(&self, len: u64) -> Result<bool, FileError> {
-        let meta = self.file.metadata().map_err(|e| self.err("stat", e))?;
+    pub fn try_preallocate(&self, len: u64) -> Result<bool, FileError> {
+        let meta = self.file.metadata().map_err(|e| self.os_error("stat", e))?;
         if !meta.is_file() {
             return Ok(true);
         }
-        let size =
-            i64::try_from(len).map_err(|_| self.err("fallocate", io::Error::from(Errno::EFBIG)))?;
-        self.file.set_len(len).map_err(|e| self.err("ftruncate", e))?;
+        let size = i64::try_from(len)
+            .map_err(|_| self.os_error("fallocate", io::Error::from(Errno::EFBIG)))?;
+        self.file.set_len(len).map_err(|e| self.os_error("ftruncate", e))?;
         let reserved = match fallocate(&**self.file, FallocateFlags::empty(), 0, size) {
             Ok(()) => true,
             Err(Errno::EOPNOTSUPP) => false,
-            Err(e) => return Err(self.err("fallocate", e.into())),
+            Err(e) => return Err(self.os_error("fallocate", e.into())),
         };
         self.sync_all()?;
         Ok(reserved)
@@ -208,13 +215,17 @@ impl DeviceFile {
     /// Returns a writer of zeros for this file, which may be used on another thread.
     pub fn zero_filler(&self) -> ZeroFiller {
         let file = Arc::clone(&self.file);
-        ZeroFiller { file, path: self.path.clone(), zeros: Buf::unpooled(ZERO_FILL_BYTES) }
+        ZeroFiller {
+            file,
+            path: self.path.clone(),
+            zeros: Buf::unpooled(ZERO_FILL_WRITE_BYTES_MAX),
+        }
     }
 
     /// The first byte at or after `from` that was never written. `None` for a block device, or if
     /// the file system doesn't report it.
     pub fn first_hole(&self, from: u64) -> Option<u64> {
-        if self.is_block {
+        if self.is_block_device {
             return None;
         }
         let hole = lseek(&**self.file, i64::try_from(from).ok()?, Whence::SeekHole).ok()?;
@@ -231,9 +242,9 @@ impl DeviceFile {
                 Ok(0) => break,
                 Ok(n) => done += n,
                 Err(e) if e.kind() == ErrorKind::Interrupted => {}
-                Err(e) => return Err(self.err("read", e)),
+                Err(e) => return Err(self.os_error("read", e)),
             }
-            if !(done as u64).is_multiple_of(u64::from(self.align.offset)) {
+            if !(done as u64).is_multiple_of(u64::from(self.alignment.offset_align_bytes)) {
                 break; // Only the end of the file is unaligned.
             }
         }
@@ -242,27 +253,27 @@ impl DeviceFile {
 
     /// Writes all of `data`, which must be aligned (part of a [`Buf`]).
     pub fn write_at(&self, data: &[u8], offset: u64) -> Result<(), FileError> {
-        self.file.write_all_at(data, offset).map_err(|e| self.err("write", e))
+        self.file.write_all_at(data, offset).map_err(|e| self.os_error("write", e))
     }
 
     /// Makes the data durable (fdatasync).
     pub fn sync_data(&self) -> Result<(), FileError> {
-        self.file.sync_data().map_err(|e| self.err("fdatasync", e))
+        self.file.sync_data().map_err(|e| self.os_error("fdatasync", e))
     }
 
     /// Makes data and metadata durable, and the directory entry of a regular file.
     pub fn sync_all(&self) -> Result<(), FileError> {
-        self.file.sync_all().map_err(|e| self.err("fsync", e))?;
+        self.file.sync_all().map_err(|e| self.os_error("fsync", e))?;
         let parent = match self.path.parent() {
             Some(p) if !p.as_os_str().is_empty() => p,
             _ => Path::new("."),
         };
         File::open(parent)
             .and_then(|dir| dir.sync_all())
-            .map_err(|e| self.err("fsync of the directory", e))
+            .map_err(|e| self.os_error("fsync of the directory", e))
     }
 
-    fn err(&self, what: &'static str, source: io::Error) -> FileError {
+    fn os_error(&self, what: &'static str, source: io::Error) -> FileError {
         FileError::Os { path: self.path.clone(), what, source }
     }
 }

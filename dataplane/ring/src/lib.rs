@@ -46,7 +46,7 @@
 //! * **Whole transfers.** Short reads, writes, sends and exact receives are continued here, and
 //!   EAGAIN/EINTR are retried here; the caller never sees them.
 //! * **Bounded** (I9). Operations, connections, send queues, mailboxes and buffers all have fixed
-//!   limits; past a limit the call is [`Rejected`] and returns its buffers.
+//!   limits; past a limit the call is [`RejectedOp`] and returns its buffers.
 //! * **Shutdown drains.** [`Reactor::shutdown`] (and drop) cancels everything and waits for the
 //!   last completion. If that takes more than five seconds the process aborts, because the kernel
 //!   could still write to memory that was freed.
@@ -55,7 +55,7 @@
 //!
 //! The reactor knows nothing of frames, chunks or the identity of peers (I12 is the server's task).
 //! The reactor doesn't retry failed device operations and has no timers: the caller passes its next
-//! deadline to [`Reactor::turn`].
+//! deadline to [`Reactor::run_event_loop_turn`].
 //!
 //! This is the only crate of the program `ebb` that contains `unsafe`; everything public is safe.
 #![allow(unsafe_code)]
@@ -85,19 +85,19 @@ mod wake;
 
 pub use accept::ListenerId;
 pub use arena::{Arena, Buf};
-pub use config::Config;
+pub use config::ReactorConfig;
 pub use conn::ConnId;
 pub use disk::{Durability, FileId};
 pub use error::{
-    DiskError, DiskOp, FileError, MemlockLimit, NetError, Refusal, Rejected, SetupError,
-    SetupWarning, TurnError,
+    DiskError, DiskOp, EventLoopError, FileError, MemlockLimit, NetError, OpRejectReason,
+    RejectedOp, SetupError, SetupWarning,
 };
-pub use event::{CloseReason, Event, Token};
-pub use file::{DeviceFile, DioAlign, OpenMode, ZeroFiller};
-pub use layout::{BLOCK, Class, Pool, SLACK};
+pub use event::{CloseReason, CompletionToken, Event};
+pub use file::{DeviceFile, DirectIoAlignment, OpenMode, ZeroFiller};
+pub use layout::{BufferPool, BufferSizeClass, IO_BLOCK_BYTES, UNALIGNED_PAYLOAD_EXTRA_BYTES};
 pub use nix::errno::Errno;
 pub use op::OpId;
-pub use reactor::{Reactor, Stats};
-pub use segment::{Segment, Segments};
+pub use reactor::{Reactor, ReactorStats};
+pub use segment::{IoSegment, IoSegments};
 pub use setup::check_setup;
-pub use wake::{MailSender, Mailbox, SendRefused, Waker, mailbox};
+pub use wake::{Mailbox, MailboxSendError, MailboxSender, Waker, mailbox};

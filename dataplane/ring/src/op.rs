@@ -9,15 +9,15 @@ use io_uring::types::{CancelBuilder, Fd, Fixed, FsyncFlags};
 use io_uring::{opcode, squeue};
 
 use crate::arena::{Arena, Buf};
-use crate::connect::{Connect, ConnectLimit};
-use crate::event::Token;
+use crate::connect::{ConnectOp, ConnectTimeoutOp};
+use crate::event::CompletionToken;
 use crate::ring::Ring;
-use crate::segment::{Segments, gather_iovecs};
-use crate::slab::Key;
+use crate::segment::{IoSegments, gather_iovecs};
+use crate::slab::SlabKey;
 
 /// Identifies an operation until its completion event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct OpId(pub(crate) Key);
+pub struct OpId(pub(crate) SlabKey);
 
 impl OpId {
     /// The id as one number, for logs.
@@ -29,19 +29,19 @@ impl OpId {
 /// Maximum number of iovecs in one vectored device write.
 pub(crate) const WRITE_IOV_MAX: usize = 512;
 
-pub(crate) struct Read {
-    pub(crate) file: Key,
-    pub(crate) token: Token,
+pub(crate) struct DiskReadOp {
+    pub(crate) file: SlabKey,
+    pub(crate) token: CompletionToken,
     pub(crate) buf: Buf,
     pub(crate) range: Range<usize>,
     pub(crate) offset: u64,
     pub(crate) transferred_bytes: usize,
 }
 
-pub(crate) struct Write {
-    pub(crate) file: Key,
-    pub(crate) token: Token,
-    pub(crate) segments: Segments,
+pub(crate) struct DiskWriteOp {
+    pub(crate) file: SlabKey,
+    pub(crate) token: CompletionToken,
+    pub(crate) segments: IoSegments,
     /// The iovecs that point into `segments`. The kernel reads them while a vectored write is in
     /// flight.
     pub(crate) iov: Vec<libc::iovec>,
@@ -51,55 +51,55 @@ pub(crate) struct Write {
     pub(crate) is_dsync: bool,
 }
 
-pub(crate) struct Recv {
-    pub(crate) conn: Key,
-    pub(crate) token: Token,
+pub(crate) struct RecvOp {
+    pub(crate) conn: SlabKey,
+    pub(crate) token: CompletionToken,
     pub(crate) buf: Buf,
     pub(crate) range: Range<usize>,
     pub(crate) transferred_bytes: usize,
-    pub(crate) must_fill_range: bool,
+    pub(crate) is_exact_length: bool,
 }
 
 pub(crate) enum Op {
-    Read(Read),
-    Write(Write),
+    Read(DiskReadOp),
+    Write(DiskWriteOp),
     Sync {
-        file: Key,
-        token: Token,
+        file: SlabKey,
+        token: CompletionToken,
     },
-    Recv(Recv),
+    Recv(RecvOp),
     Send {
-        conn: Key,
+        conn: SlabKey,
     },
     Accept {
-        listener: Key,
+        listener: SlabKey,
     },
-    Connect(Connect),
-    ConnectLimit(ConnectLimit),
+    Connect(ConnectOp),
+    ConnectTimeout(ConnectTimeoutOp),
     /// The read of the eventfd that is always pending, so that other threads can wake the reactor.
     Wake {
         word: Box<[u8; 8]>,
     },
-    Cancel(Cancel),
+    Cancel(CancelTarget),
 }
 
 #[derive(Clone, Copy)]
-pub(crate) enum Cancel {
+pub(crate) enum CancelTarget {
     /// Cancels all operations on this connection.
-    Conn(Key),
+    Conn(SlabKey),
     /// Cancels the accept operation of this listener.
-    Listener(Key),
+    Listener(SlabKey),
     /// Cancels all operations of the io_uring.
     All,
 }
 
 /// An unfinished operation in the reactor's table of operations.
-pub(crate) struct LiveOp {
+pub(crate) struct PendingOp {
     /// The operation with the buffers that it owns. `None` only while its completion is being
     /// handled.
     pub(crate) op: Option<Op>,
     /// Number of retries after EAGAIN or EINTR.
-    pub(crate) retries: u16,
+    pub(crate) retry_count: u16,
 }
 
 /// Says where listeners and connections start in io_uring's fixed-file table. Device files come
@@ -111,25 +111,25 @@ pub(crate) struct FixedFileTable {
 }
 
 impl FixedFileTable {
-    pub(crate) fn file(self, key: Key) -> u32 {
+    pub(crate) fn device_file_index(self, key: SlabKey) -> u32 {
         key.index
     }
-    pub(crate) fn listener(self, key: Key) -> u32 {
+    pub(crate) fn listener_index(self, key: SlabKey) -> u32 {
         self.first_listener_index + key.index
     }
-    pub(crate) fn conn(self, key: Key) -> u32 {
+    pub(crate) fn conn_index(self, key: SlabKey) -> u32 {
         self.first_conn_index + key.index
     }
 }
 
-pub(crate) fn read_entry(
-    op: &mut Read,
+pub(crate) fn build_read_sqe(
+    op: &mut DiskReadOp,
     ring: &Ring,
     arena: &Arena,
     t: FixedFileTable,
 ) -> squeue::Entry {
-    let fd = Fixed(t.file(op.file));
-    let entry = op.buf.fixed_entry(arena).filter(|_| ring.has_registered_arena);
+    let fd = Fixed(t.device_file_index(op.file));
+    let entry = op.buf.registered_buffer_index(arena).filter(|_| ring.has_registered_arena);
     let offset = op.offset + op.transferred_bytes as u64;
     let part = &mut op.buf[op.range.start + op.transferred_bytes..op.range.end];
     let (ptr, len) = (part.as_mut_ptr(), part.len() as u32);
@@ -139,13 +139,13 @@ pub(crate) fn read_entry(
     }
 }
 
-pub(crate) fn write_entry(
-    op: &mut Write,
+pub(crate) fn build_write_sqe(
+    op: &mut DiskWriteOp,
     ring: &Ring,
     arena: &Arena,
     t: FixedFileTable,
 ) -> squeue::Entry {
-    let fd = Fixed(t.file(op.file));
+    let fd = Fixed(t.device_file_index(op.file));
     let offset = op.offset + op.transferred_bytes as u64;
     let flags = if op.is_dsync { libc::RWF_DSYNC } else { 0 };
     let segments = op.segments.as_slice();
@@ -155,7 +155,7 @@ pub(crate) fn write_entry(
     debug_assert_eq!(covered, op.total_bytes - op.transferred_bytes);
     // A fixed-buffer write can name only one registered buffer, so use it only if that buffer
     // contains every segment.
-    let mut entries = segments.iter().map(|s| s.fixed_entry(arena));
+    let mut entries = segments.iter().map(|s| s.registered_buffer_index(arena));
     let first = entries.next().flatten();
     let fixed = first.filter(|_| ring.has_registered_arena && entries.all(|e| e == first));
     match (op.iov.as_slice(), fixed) {
@@ -182,31 +182,31 @@ pub(crate) fn write_entry(
     }
 }
 
-pub(crate) fn sync_entry(file: Key, t: FixedFileTable) -> squeue::Entry {
-    opcode::Fsync::new(Fixed(t.file(file))).flags(FsyncFlags::DATASYNC).build()
+pub(crate) fn build_sync_sqe(file: SlabKey, t: FixedFileTable) -> squeue::Entry {
+    opcode::Fsync::new(Fixed(t.device_file_index(file))).flags(FsyncFlags::DATASYNC).build()
 }
 
-pub(crate) fn recv_entry(op: &mut Recv, t: FixedFileTable) -> squeue::Entry {
-    let flags = if op.must_fill_range { libc::MSG_WAITALL } else { 0 };
+pub(crate) fn build_recv_sqe(op: &mut RecvOp, t: FixedFileTable) -> squeue::Entry {
+    let flags = if op.is_exact_length { libc::MSG_WAITALL } else { 0 };
     let part = &mut op.buf[op.range.start + op.transferred_bytes..op.range.end];
-    opcode::Recv::new(Fixed(t.conn(op.conn)), part.as_mut_ptr(), part.len() as u32)
+    opcode::Recv::new(Fixed(t.conn_index(op.conn)), part.as_mut_ptr(), part.len() as u32)
         .flags(flags)
         .build()
 }
 
-pub(crate) fn accept_entry(listener: Key, t: FixedFileTable) -> squeue::Entry {
-    opcode::AcceptMulti::new(Fixed(t.listener(listener))).flags(libc::SOCK_CLOEXEC).build()
+pub(crate) fn build_accept_sqe(listener: SlabKey, t: FixedFileTable) -> squeue::Entry {
+    opcode::AcceptMulti::new(Fixed(t.listener_index(listener))).flags(libc::SOCK_CLOEXEC).build()
 }
 
-pub(crate) fn wake_entry(word: &mut [u8; 8], eventfd: i32) -> squeue::Entry {
+pub(crate) fn build_eventfd_read_sqe(word: &mut [u8; 8], eventfd: i32) -> squeue::Entry {
     opcode::Read::new(Fd(eventfd), word.as_mut_ptr(), 8).build()
 }
 
-pub(crate) fn cancel_entry(target: Cancel, t: FixedFileTable) -> squeue::Entry {
+pub(crate) fn build_cancel_sqe(target: CancelTarget, t: FixedFileTable) -> squeue::Entry {
     let builder = match target {
-        Cancel::Conn(key) => CancelBuilder::fd(Fixed(t.conn(key))).all(),
-        Cancel::Listener(key) => CancelBuilder::fd(Fixed(t.listener(key))).all(),
-        Cancel::All => CancelBuilder::any(),
+        CancelTarget::Conn(key) => CancelBuilder::fd(Fixed(t.conn_index(key))).all(),
+        CancelTarget::Listener(key) => CancelBuilder::fd(Fixed(t.listener_index(key))).all(),
+        CancelTarget::All => CancelBuilder::any(),
     };
     opcode::AsyncCancel2::new(builder).build()
 }

@@ -14,17 +14,17 @@ use nix::errno::Errno;
 
 use crate::accept::Listener;
 use crate::arena::Arena;
-use crate::config::Config;
+use crate::config::ReactorConfig;
 use crate::conn::Conn;
-use crate::connect::{connect_entry, limit_entry};
+use crate::connect::{build_connect_sqe, build_connect_timeout_sqe};
 use crate::disk::FileSlot;
-use crate::error::{SetupError, SetupWarning, TurnError};
+use crate::error::{EventLoopError, SetupError, SetupWarning};
 use crate::event::{CloseReason, Event};
-use crate::op::{self, Cancel, FixedFileTable, LiveOp, Op};
+use crate::op::{self, CancelTarget, FixedFileTable, Op, PendingOp};
 use crate::ring::{Cqe, EnterResult, Ring};
-use crate::send::send_entry;
+use crate::send::build_send_sqe;
 use crate::setup;
-use crate::slab::{Key, Slab};
+use crate::slab::{Slab, SlabKey};
 use crate::wake::Waker;
 
 /// Maximum number of times that one operation is retried after EAGAIN or EINTR. After that, the
@@ -35,26 +35,26 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Counters since the reactor was built.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Stats {
-    /// Number of calls of [`Reactor::turn`].
-    pub turns: u64,
+pub struct ReactorStats {
+    /// Number of calls of [`Reactor::run_event_loop_turn`].
+    pub event_loop_turn_count: u64,
     /// Operations submitted to the kernel, including continuations of short transfers.
-    pub submitted: u64,
+    pub submitted_op_count: u64,
     /// Number of completions taken from the kernel.
-    pub completed: u64,
+    pub completion_count: u64,
     /// Number of times that a short read, write or receive was resubmitted for its remaining bytes.
-    pub continued: u64,
+    pub short_io_resubmit_count: u64,
     /// Number of times that an operation was retried after EAGAIN or EINTR.
-    pub retried: u64,
+    pub op_retry_count: u64,
     /// Number of times that the kernel refused further submissions until completions were taken.
-    pub busy: u64,
+    pub submit_busy_count: u64,
     /// Number of connections that were closed right after the accept, for example because the
     /// connection table was full.
-    pub conns_refused: u64,
+    pub refused_conn_count: u64,
     /// Number of completions that belonged to no known operation. Anything above 0 means a bug.
-    pub stale: u64,
+    pub unknown_completion_count: u64,
     /// Time in which 16 device operations or more were in flight.
-    pub disk_full: Duration,
+    pub disk_saturated_time: Duration,
 }
 
 /// The reactor of one core. It must stay on the thread that created it; the compiler checks this:
@@ -67,14 +67,14 @@ pub struct Reactor {
     // This field must come first, so that it is dropped before the buffers that the kernel could
     // still use.
     pub(crate) ring: Ring,
-    ops: Slab<LiveOp>,
+    ops: Slab<PendingOp>,
     /// The operations that are not in io_uring's submission queue yet, oldest first.
-    pub(crate) ops_to_submit: VecDeque<Key>,
+    pub(crate) ops_to_submit: VecDeque<SlabKey>,
     pub(crate) files: Slab<FileSlot>,
     pub(crate) conns: Slab<Conn>,
     pub(crate) listeners: Slab<Listener>,
     pub(crate) has_paused_listeners: bool,
-    pub(crate) conns_to_send: Vec<Key>,
+    pub(crate) conns_with_queued_sends: Vec<SlabKey>,
     /// Events that were not returned yet.
     pub(crate) ready_events: Vec<Event>,
     cqes: Vec<Cqe>,
@@ -89,56 +89,59 @@ pub struct Reactor {
     /// as plain system calls.
     pub(crate) has_completed_tmpfs_op: bool,
     /// The last turn returned without entering the kernel.
-    last_turn_skipped_kernel: bool,
+    has_skipped_last_uring_enter: bool,
     pub(crate) is_stopping: bool,
     arena: Arena,
     waker: Waker,
-    pub(crate) cfg: Config,
-    pub(crate) stats: Stats,
-    warnings: Vec<SetupWarning>,
+    pub(crate) cfg: ReactorConfig,
+    pub(crate) stats: ReactorStats,
+    setup_warnings: Vec<SetupWarning>,
     /// The ring is bound to its thread (SINGLE_ISSUER, registered ring descriptor).
     _thread_bound: PhantomData<*const ()>,
 }
 
 impl Reactor {
     /// Creates a reactor on the calling thread, which must also be the one that uses it.
-    pub fn new(cfg: Config) -> Result<Reactor, SetupError> {
-        Reactor::with_flag_set(cfg, 0)
+    pub fn new(cfg: ReactorConfig) -> Result<Reactor, SetupError> {
+        Reactor::with_setup_flags_from(cfg, 0)
     }
 
-    fn with_flag_set(cfg: Config, first: usize) -> Result<Reactor, SetupError> {
-        let built = setup::build(&cfg, first)?;
+    fn with_setup_flags_from(
+        cfg: ReactorConfig,
+        first_candidate_index: usize,
+    ) -> Result<Reactor, SetupError> {
+        let built = setup::create_ring_and_arena(&cfg, first_candidate_index)?;
         let waker = Waker::new().map_err(|errno| SetupError::Os {
             what: "making the wake-up eventfd",
             source: errno.into(),
         })?;
         let table = FixedFileTable {
-            first_listener_index: cfg.files_max,
-            first_conn_index: cfg.files_max + cfg.listeners_max,
+            first_listener_index: cfg.device_files_max,
+            first_conn_index: cfg.device_files_max + cfg.listeners_max,
         };
         let mut reactor = Reactor {
             ring: built.ring,
-            ops: Slab::new(cfg.ops_max()),
-            ops_to_submit: VecDeque::with_capacity(cfg.entries as usize),
-            files: Slab::new(cfg.files_max),
+            ops: Slab::new(cfg.ops_in_flight_max()),
+            ops_to_submit: VecDeque::with_capacity(cfg.submission_queue_entries as usize),
+            files: Slab::new(cfg.device_files_max),
             conns: Slab::new(cfg.conns_max),
             listeners: Slab::new(cfg.listeners_max),
             has_paused_listeners: false,
-            conns_to_send: Vec::new(),
+            conns_with_queued_sends: Vec::new(),
             ready_events: Vec::new(),
-            cqes: Vec::with_capacity(cfg.entries as usize * 4),
+            cqes: Vec::with_capacity(cfg.submission_queue_entries as usize * 4),
             fixed_files: table,
             disk_ops_in_flight: 0,
             disk_saturated_since: None,
             has_urgent_disk_op: false,
             has_completed_tmpfs_op: false,
-            last_turn_skipped_kernel: false,
+            has_skipped_last_uring_enter: false,
             is_stopping: false,
             arena: built.arena,
             waker,
             cfg,
-            stats: Stats::default(),
-            warnings: built.warnings,
+            stats: ReactorStats::default(),
+            setup_warnings: built.warnings,
             _thread_bound: PhantomData,
         };
         let armed = reactor.start_op(Op::Wake { word: Box::new([0; 8]) });
@@ -147,8 +150,8 @@ impl Reactor {
     }
 
     /// Features that are missing on this machine, so that the reactor is less efficient.
-    pub fn warnings(&self) -> &[SetupWarning] {
-        &self.warnings
+    pub fn setup_warnings(&self) -> &[SetupWarning] {
+        &self.setup_warnings
     }
 
     /// The buffers of this core.
@@ -157,7 +160,7 @@ impl Reactor {
     }
 
     /// Whether device I/O uses registered buffers.
-    pub fn arena_is_registered(&self) -> bool {
+    pub fn is_arena_registered(&self) -> bool {
         self.ring.has_registered_arena
     }
 
@@ -167,41 +170,41 @@ impl Reactor {
     }
 
     /// Returns the reactor's counters.
-    pub fn stats(&self) -> Stats {
+    pub fn stats(&self) -> ReactorStats {
         let now = self.disk_saturated_since.map_or(Duration::ZERO, |since| since.elapsed());
-        Stats { disk_full: self.stats.disk_full + now, ..self.stats }
+        ReactorStats { disk_saturated_time: self.stats.disk_saturated_time + now, ..self.stats }
     }
 
     /// Device operations in flight or waiting to be submitted.
-    pub fn disk_ops(&self) -> u32 {
+    pub fn disk_ops_in_flight(&self) -> u32 {
         self.disk_ops_in_flight
     }
 
     /// Connections alive, closing ones included.
-    pub fn conns(&self) -> usize {
+    pub fn conn_count(&self) -> usize {
         self.conns.len()
     }
 
     /// Puts an operation into the slab and queues it for submission; `Err(op)` if the slab is full.
-    pub(crate) fn start_op(&mut self, op: Op) -> Result<Key, Op> {
-        match self.ops.insert(LiveOp { op: Some(op), retries: 0 }) {
+    pub(crate) fn start_op(&mut self, op: Op) -> Result<SlabKey, Op> {
+        match self.ops.insert(PendingOp { op: Some(op), retry_count: 0 }) {
             Ok(key) => {
                 self.ops_to_submit.push_back(key);
                 Ok(key)
             }
-            Err(LiveOp { op: Some(op), .. }) => Err(op),
+            Err(PendingOp { op: Some(op), .. }) => Err(op),
             Err(_) => unreachable!("the operation was put in above"),
         }
     }
 
     /// Adds an operation to the table without queuing it, because it is submitted together with the
     /// operation that it is linked to.
-    pub(crate) fn insert_linked_op(&mut self, op: Op) -> Option<Key> {
-        self.ops.insert(LiveOp { op: Some(op), retries: 0 }).ok()
+    pub(crate) fn insert_linked_op(&mut self, op: Op) -> Option<SlabKey> {
+        self.ops.insert(PendingOp { op: Some(op), retry_count: 0 }).ok()
     }
 
     /// Removes an operation that never reached the kernel.
-    pub(crate) fn remove_unsubmitted_op(&mut self, key: Key) {
+    pub(crate) fn remove_unsubmitted_op(&mut self, key: SlabKey) {
         self.ops.remove(key);
     }
 
@@ -216,18 +219,18 @@ impl Reactor {
     /// (`None`: without limit; zero: no wait), and appends the new events to `events`. Doesn't wait
     /// if `events` isn't empty or an event is ready. May return without an event: the caller then
     /// checks its deadlines and takes the next turn.
-    pub fn turn(
+    pub fn run_event_loop_turn(
         &mut self,
         timeout: Option<Duration>,
         events: &mut Vec<Event>,
-    ) -> Result<(), TurnError> {
-        self.stats.turns += 1;
+    ) -> Result<(), EventLoopError> {
+        self.stats.event_loop_turn_count += 1;
         // After an operation on a tmpfs file, return its event without entering the kernel, so that
         // its reply can share a send with the replies that are already queued. At least every
         // second turn enters the kernel, so that such operations can't starve the connections.
-        self.last_turn_skipped_kernel =
-            std::mem::take(&mut self.has_completed_tmpfs_op) && !self.last_turn_skipped_kernel;
-        if self.last_turn_skipped_kernel {
+        self.has_skipped_last_uring_enter =
+            std::mem::take(&mut self.has_completed_tmpfs_op) && !self.has_skipped_last_uring_enter;
+        if self.has_skipped_last_uring_enter {
             self.has_urgent_disk_op = false;
             events.append(&mut self.ready_events);
             return Ok(());
@@ -237,13 +240,15 @@ impl Reactor {
             (Some(a), Some(b)) => Some(a.min(b)),
             (a, b) => a.or(b),
         };
-        if std::mem::take(&mut self.has_urgent_disk_op) && !self.conns_to_send.is_empty() {
+        if std::mem::take(&mut self.has_urgent_disk_op) && !self.conns_with_queued_sends.is_empty()
+        {
             // Durable writes and long reads start before replies are sent. The kernel delays device
             // operations until everything that was submitted with them has started, and a send does
             // all its work at that point.
             self.fill_submission_queue();
-            if matches!(self.ring.enter(0, None).map_err(TurnError::Enter)?, EnterResult::Busy) {
-                self.stats.busy += 1;
+            if matches!(self.ring.enter(0, None).map_err(EventLoopError::Enter)?, EnterResult::Busy)
+            {
+                self.stats.submit_busy_count += 1;
             }
         }
         self.flush_sends();
@@ -256,16 +261,16 @@ impl Reactor {
             && self.cqes.is_empty()
             && self.ops_to_submit.is_empty()
             && timeout != Some(Duration::ZERO);
-        // The order matters: `park` announces the sleep and then checks once more for a wake-up.
+        // The order matters: `try_announce_sleep` announces the sleep and then checks once more for a wake-up.
         // Otherwise a wake-up sent just before the sleep could be lost.
-        let sleep = idle && self.waker.park();
+        let sleep = idle && self.waker.try_announce_sleep();
         let entered = self.ring.enter(u32::from(sleep), timeout);
         if sleep {
-            self.waker.unpark();
+            self.waker.announce_awake();
         }
-        match entered.map_err(TurnError::Enter)? {
+        match entered.map_err(EventLoopError::Enter)? {
             EnterResult::Done => {}
-            EnterResult::Busy => self.stats.busy += 1,
+            EnterResult::Busy => self.stats.submit_busy_count += 1,
         }
         self.handle_completions();
         if self.waker.take_pending_wake() {
@@ -277,27 +282,27 @@ impl Reactor {
 
     /// Submits the queued operations now, without waiting for the next turn. Use this when a client
     /// waits for a device operation but the core has other work to do first.
-    pub fn kick(&mut self) {
+    pub fn submit_now(&mut self) {
         self.has_urgent_disk_op = false;
         self.fill_submission_queue();
         if !matches!(self.ring.enter(0, None), Ok(EnterResult::Done)) {
-            self.stats.busy += 1;
+            self.stats.submit_busy_count += 1;
         }
     }
 
     /// Submits all queued operations, and enters the kernel whenever the submission queue is full.
-    fn submit_all(&mut self) -> Result<(), TurnError> {
+    fn submit_all(&mut self) -> Result<(), EventLoopError> {
         loop {
             self.fill_submission_queue();
             if self.ops_to_submit.is_empty() {
                 return Ok(());
             }
-            match self.ring.enter(0, None).map_err(TurnError::Enter)? {
+            match self.ring.enter(0, None).map_err(EventLoopError::Enter)? {
                 EnterResult::Done => self.ring.reap_completions(&mut self.cqes),
                 EnterResult::Busy => {
                     // The kernel accepts nothing more until completions are taken. Leave the
                     // remaining operations queued; the turn takes the completions next.
-                    self.stats.busy += 1;
+                    self.stats.submit_busy_count += 1;
                     return Ok(());
                 }
             }
@@ -316,12 +321,12 @@ impl Reactor {
                 }
                 continue;
             }
-            let first = self.submission_entry(key).user_data(key.to_bits());
+            let first = self.build_sqe(key).user_data(key.to_bits());
             let pair;
             let entries = match limit {
                 None => std::slice::from_ref(&first),
                 Some(limit) => {
-                    pair = [first, self.submission_entry(limit).user_data(limit.to_bits())];
+                    pair = [first, self.build_sqe(limit).user_data(limit.to_bits())];
                     &pair[..]
                 }
             };
@@ -333,13 +338,13 @@ impl Reactor {
             if !unsafe { self.ring.push(entries) } {
                 return;
             }
-            self.stats.submitted += entries.len() as u64;
+            self.stats.submitted_op_count += entries.len() as u64;
             self.ops_to_submit.pop_front();
         }
     }
 
     /// The operation that is linked to `key` as its time limit.
-    fn linked_timeout_of(&self, key: Key) -> Option<Key> {
+    fn linked_timeout_of(&self, key: SlabKey) -> Option<SlabKey> {
         match self.ops.get(key).and_then(|live| live.op.as_ref()) {
             Some(Op::Connect(c)) => Some(c.timeout_op),
             _ => None,
@@ -347,39 +352,39 @@ impl Reactor {
     }
 
     /// Whether an operation that isn't in the kernel yet must be cancelled instead of submitted.
-    fn must_cancel(&self, key: Key) -> bool {
+    fn must_cancel(&self, key: SlabKey) -> bool {
         let Some(op) = self.ops.get(key).and_then(|live| live.op.as_ref()) else { return true };
         match op {
             Op::Cancel(_) => false,
             _ if self.is_stopping => true,
-            Op::Recv(r) => self.is_closing(r.conn),
-            Op::Send { conn } => self.is_closing(*conn),
-            Op::Connect(c) => self.is_closing(c.conn),
-            Op::ConnectLimit(l) => self.is_closing(l.conn),
+            Op::Recv(r) => self.is_conn_closing(r.conn),
+            Op::Send { conn } => self.is_conn_closing(*conn),
+            Op::Connect(c) => self.is_conn_closing(c.conn),
+            Op::ConnectTimeout(l) => self.is_conn_closing(l.conn),
             Op::Accept { listener } => self.is_listener_closing(*listener),
             Op::Read(_) | Op::Write(_) | Op::Sync { .. } | Op::Wake { .. } => false,
         }
     }
 
-    pub(crate) fn submission_entry(&mut self, key: Key) -> squeue::Entry {
+    pub(crate) fn build_sqe(&mut self, key: SlabKey) -> squeue::Entry {
         let table = self.fixed_files;
         let op = self.ops.get_mut(key).and_then(|live| live.op.as_mut());
         match op {
-            Some(Op::Read(r)) => op::read_entry(r, &self.ring, &self.arena, table),
-            Some(Op::Write(w)) => op::write_entry(w, &self.ring, &self.arena, table),
-            Some(Op::Sync { file, .. }) => op::sync_entry(*file, table),
-            Some(Op::Recv(r)) => op::recv_entry(r, table),
+            Some(Op::Read(r)) => op::build_read_sqe(r, &self.ring, &self.arena, table),
+            Some(Op::Write(w)) => op::build_write_sqe(w, &self.ring, &self.arena, table),
+            Some(Op::Sync { file, .. }) => op::build_sync_sqe(*file, table),
+            Some(Op::Recv(r)) => op::build_recv_sqe(r, table),
             Some(Op::Send { conn: key }) => match self.conns.get_mut(*key) {
-                Some(conn) => send_entry(*key, conn, table),
+                Some(conn) => build_send_sqe(*key, conn, table),
                 // This can't happen: `must_cancel` keeps a send on a missing connection from being
                 // submitted.
                 None => opcode::Nop::new().build(),
             },
-            Some(Op::Accept { listener }) => op::accept_entry(*listener, table),
-            Some(Op::Connect(c)) => connect_entry(c, table),
-            Some(Op::ConnectLimit(l)) => limit_entry(l),
-            Some(Op::Wake { word }) => op::wake_entry(word, self.waker.fd()),
-            Some(Op::Cancel(target)) => op::cancel_entry(*target, table),
+            Some(Op::Accept { listener }) => op::build_accept_sqe(*listener, table),
+            Some(Op::Connect(c)) => build_connect_sqe(c, table),
+            Some(Op::ConnectTimeout(l)) => build_connect_timeout_sqe(l),
+            Some(Op::Wake { word }) => op::build_eventfd_read_sqe(word, self.waker.fd()),
+            Some(Op::Cancel(target)) => op::build_cancel_sqe(*target, table),
             None => opcode::Nop::new().build(),
         }
     }
@@ -388,57 +393,57 @@ impl Reactor {
         self.ring.reap_completions(&mut self.cqes);
         let mut cqes = std::mem::take(&mut self.cqes);
         for cqe in cqes.drain(..) {
-            self.stats.completed += 1;
-            self.complete_op(Key::from_bits(cqe.user_data), cqe.res, cqe.flags);
+            self.stats.completion_count += 1;
+            self.complete_op(SlabKey::from_bits(cqe.user_data), cqe.res, cqe.flags);
         }
         self.cqes = cqes;
     }
 
     /// Handles one completion of an operation; removes the operation after its last one.
-    pub(crate) fn complete_op(&mut self, key: Key, res: i32, flags: u32) {
+    pub(crate) fn complete_op(&mut self, key: SlabKey, res: i32, flags: u32) {
         let more = cqueue::more(flags);
         let stopping = self.is_stopping;
         let Some(live) = self.ops.get_mut(key) else {
-            self.stats.stale += 1;
+            self.stats.unknown_completion_count += 1;
             debug_assert!(false, "completion of an operation that is not alive");
             return;
         };
         let retry = matches!(Errno::from_raw(-res), Errno::EAGAIN | Errno::EINTR)
             && !more
             && !stopping
-            && live.retries < OP_RETRIES_MAX;
+            && live.retry_count < OP_RETRIES_MAX;
         let simple = matches!(
             live.op,
             Some(Op::Read(_) | Op::Write(_) | Op::Sync { .. } | Op::Recv(_) | Op::Wake { .. })
         );
         if retry && simple {
-            live.retries += 1;
-            self.stats.retried += 1;
+            live.retry_count += 1;
+            self.stats.op_retry_count += 1;
             self.ops_to_submit.push_back(key);
             return;
         }
         let Some(op) = live.op.take() else { return };
         let keep = match op {
-            Op::Read(r) => self.read_done(key, r, res),
-            Op::Write(w) => self.write_done(key, w, res),
+            Op::Read(r) => self.on_read_completion(key, r, res),
+            Op::Write(w) => self.on_write_completion(key, w, res),
             Op::Sync { file, token } => {
-                self.sync_done(key, file, token, res);
+                self.on_sync_completion(key, file, token, res);
                 None
             }
-            Op::Recv(r) => self.recv_done(key, r, res),
+            Op::Recv(r) => self.on_recv_completion(key, r, res),
             Op::Send { conn } => {
-                self.send_done(conn, res);
+                self.on_send_completion(conn, res);
                 None
             }
-            Op::Accept { listener } => self.accept_done(key, listener, res, more),
+            Op::Accept { listener } => self.on_accept_completion(key, listener, res, more),
             Op::Connect(c) => {
-                self.connect_done(&c, res);
+                self.on_connect_completion(&c, res);
                 None
             }
-            Op::ConnectLimit(l) => {
+            Op::ConnectTimeout(l) => {
                 // Ignore the timeout's own result. If it expired, the completion of its connect
                 // reports that.
-                self.end_conn_op(l.conn);
+                self.on_conn_op_finished(l.conn);
                 None
             }
             Op::Wake { word } if !stopping => {
@@ -448,9 +453,9 @@ impl Reactor {
             Op::Wake { .. } => None,
             Op::Cancel(target) => {
                 match target {
-                    Cancel::Conn(conn) => self.end_conn_op(conn),
-                    Cancel::Listener(listener) => self.end_listener_op(listener),
-                    Cancel::All => {}
+                    CancelTarget::Conn(conn) => self.on_conn_op_finished(conn),
+                    CancelTarget::Listener(listener) => self.on_listener_op_finished(listener),
+                    CancelTarget::All => {}
                 }
                 None
             }
@@ -499,7 +504,7 @@ impl Reactor {
                 // Repeat the cancel every 100 ms, because a cancel can miss an operation that is
                 // changing its state.
                 cancel_at = now + Duration::from_millis(100);
-                let _ = self.start_op(Op::Cancel(Cancel::All));
+                let _ = self.start_op(Op::Cancel(CancelTarget::All));
             }
             // Ignore errors of `io_uring_enter` here: the loop keeps trying until the deadline.
             let _ = self.submit_all();
@@ -532,16 +537,17 @@ impl std::fmt::Debug for Reactor {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Buf, Token};
+    use crate::{Buf, CompletionToken};
 
     /// Older kernels have fewer flags; everything must work there, too.
     #[test]
     fn every_set_of_ring_flags_works() {
         for flag_set in 0..3 {
-            let cfg = Config { arena_bytes: 40 << 20, conns_max: 8, ..Config::default() };
-            let mut reactor = Reactor::with_flag_set(cfg, flag_set).unwrap();
+            let cfg =
+                ReactorConfig { arena_bytes: 40 << 20, conns_max: 8, ..ReactorConfig::default() };
+            let mut reactor = Reactor::with_setup_flags_from(cfg, flag_set).unwrap();
             let lost = |w: &SetupWarning| matches!(w, SetupWarning::FewerFlags { .. });
-            assert_eq!(reactor.warnings().iter().any(lost), flag_set > 0);
+            assert_eq!(reactor.setup_warnings().iter().any(lost), flag_set > 0);
             let (_, addr) = reactor.listen("127.0.0.1:0".parse().unwrap()).unwrap();
             let waker = reactor.waker();
             let client = std::thread::spawn(move || {
@@ -557,16 +563,16 @@ mod tests {
             let mut events = Vec::new();
             while !(sent && woken) {
                 let started = Instant::now();
-                reactor.turn(Some(Duration::from_secs(10)), &mut events).unwrap();
+                reactor.run_event_loop_turn(Some(Duration::from_secs(10)), &mut events).unwrap();
                 assert!(started.elapsed() < Duration::from_secs(10), "rung {flag_set} hangs");
                 for event in events.drain(..) {
                     match event {
-                        Event::Accepted { conn, .. } => {
-                            reactor.recv_exact(conn, Token(0), Buf::unpooled(4), 0..4).unwrap()
-                        }
+                        Event::Accepted { conn, .. } => reactor
+                            .recv_exact(conn, CompletionToken(0), Buf::unpooled(4), 0..4)
+                            .unwrap(),
                         Event::Received { conn, buf, result, .. } => {
                             assert_eq!(result, Ok(4));
-                            reactor.send(conn, Token(0), buf[..4].to_vec()).unwrap();
+                            reactor.send(conn, CompletionToken(0), buf[..4].to_vec()).unwrap();
                         }
                         Event::Sent { result, .. } => {
                             assert_eq!(result, Ok(()));

@@ -33,7 +33,7 @@ pub(crate) struct Ring {
     pub(crate) registered_fd: Option<i32>,
     /// Whether the kernel can keep waits for completions from being accounted as iowait (Linux
     /// 6.15).
-    pub(crate) no_iowait: bool,
+    pub(crate) supports_no_iowait: bool,
     /// WRITEV_FIXED is supported (Linux 6.15).
     pub(crate) has_writev_fixed: bool,
     /// Whether the buffer arena is registered with io_uring as fixed buffers.
@@ -60,7 +60,7 @@ impl Ring {
         sq.taskrun() || sq.cq_overflow()
     }
 
-    fn queued_entries(&mut self) -> usize {
+    fn queued_sqe_count(&mut self) -> usize {
         self.uring.submission().len()
     }
 
@@ -71,13 +71,13 @@ impl Ring {
         want: u32,
         timeout: Option<Duration>,
     ) -> Result<EnterResult, Errno> {
-        let queued = self.queued_entries();
+        let queued = self.queued_sqe_count();
         // GETEVENTS even with want == 0: only an enter with this flag runs deferred completions.
         let mut flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
         if want == 0 && queued == 0 && !self.kernel_has_work() {
             return Ok(EnterResult::Done);
         }
-        if self.no_iowait {
+        if self.supports_no_iowait {
             flags |= EnterFlags::NO_IOWAIT;
         }
         let fd = match self.registered_fd {

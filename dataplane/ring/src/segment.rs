@@ -7,7 +7,7 @@ use crate::arena::{Arena, Buf};
 
 /// Bytes that an operation owns until it ends.
 #[derive(Debug)]
-pub enum Segment {
+pub enum IoSegment {
     /// Bytes in a `Vec`, such as an encoded header.
     Bytes(Vec<u8>),
     /// Constant bytes, such as a zero page for a hole.
@@ -19,14 +19,14 @@ pub enum Segment {
     Shared(Arc<Buf>, Range<usize>),
 }
 
-impl Segment {
+impl IoSegment {
     /// The bytes; empty if the range lies outside the buffer.
     pub fn bytes(&self) -> &[u8] {
         match self {
-            Segment::Bytes(v) => v,
-            Segment::Static(s) => s,
-            Segment::Buf(b, r) => b.get(r.clone()).unwrap_or_default(),
-            Segment::Shared(b, r) => b.get(r.clone()).unwrap_or_default(),
+            IoSegment::Bytes(v) => v,
+            IoSegment::Static(s) => s,
+            IoSegment::Buf(b, r) => b.get(r.clone()).unwrap_or_default(),
+            IoSegment::Shared(b, r) => b.get(r.clone()).unwrap_or_default(),
         }
     }
 
@@ -42,44 +42,44 @@ impl Segment {
 
     /// Returns the index of the io_uring fixed buffer that contains the segment. `None` if the
     /// segment is not in `arena`.
-    pub(crate) fn fixed_entry(&self, arena: &Arena) -> Option<u16> {
+    pub(crate) fn registered_buffer_index(&self, arena: &Arena) -> Option<u16> {
         match self {
-            Segment::Buf(b, _) => b.fixed_entry(arena),
-            Segment::Shared(b, _) => b.fixed_entry(arena),
-            Segment::Bytes(_) | Segment::Static(_) => None,
+            IoSegment::Buf(b, _) => b.registered_buffer_index(arena),
+            IoSegment::Shared(b, _) => b.registered_buffer_index(arena),
+            IoSegment::Bytes(_) | IoSegment::Static(_) => None,
         }
     }
 }
 
-impl From<Vec<u8>> for Segment {
+impl From<Vec<u8>> for IoSegment {
     fn from(v: Vec<u8>) -> Self {
-        Segment::Bytes(v)
+        IoSegment::Bytes(v)
     }
 }
 
 /// One or more segments; a single one needs no allocation.
 #[derive(Debug)]
-pub enum Segments {
+pub enum IoSegments {
     /// Exactly one segment.
-    One(Segment),
+    One(IoSegment),
     /// Any number of segments, in order.
-    Many(Vec<Segment>),
+    Many(Vec<IoSegment>),
 }
 
-impl Segments {
+impl IoSegments {
     /// The segments as a slice.
-    pub fn as_slice(&self) -> &[Segment] {
+    pub fn as_slice(&self) -> &[IoSegment] {
         match self {
-            Segments::One(s) => std::slice::from_ref(s),
-            Segments::Many(v) => v,
+            IoSegments::One(s) => std::slice::from_ref(s),
+            IoSegments::Many(v) => v,
         }
     }
 
     /// The segments as a vector.
-    pub fn into_vec(self) -> Vec<Segment> {
+    pub fn into_vec(self) -> Vec<IoSegment> {
         match self {
-            Segments::One(s) => vec![s],
-            Segments::Many(v) => v,
+            IoSegments::One(s) => vec![s],
+            IoSegments::Many(v) => v,
         }
     }
 
@@ -88,40 +88,40 @@ impl Segments {
         self.into_vec()
             .into_iter()
             .filter_map(|s| match s {
-                Segment::Buf(b, _) => Some(b),
+                IoSegment::Buf(b, _) => Some(b),
                 _ => None,
             })
             .collect()
     }
 
     /// Returns the total length of all segments in bytes.
-    pub fn total(&self) -> usize {
-        self.as_slice().iter().map(Segment::len).sum()
+    pub fn total_bytes(&self) -> usize {
+        self.as_slice().iter().map(IoSegment::len).sum()
     }
 }
 
-impl From<Segment> for Segments {
-    fn from(s: Segment) -> Self {
-        Segments::One(s)
+impl From<IoSegment> for IoSegments {
+    fn from(s: IoSegment) -> Self {
+        IoSegments::One(s)
     }
 }
 
-impl From<Vec<Segment>> for Segments {
-    fn from(v: Vec<Segment>) -> Self {
-        Segments::Many(v)
+impl From<Vec<IoSegment>> for IoSegments {
+    fn from(v: Vec<IoSegment>) -> Self {
+        IoSegments::Many(v)
     }
 }
 
-impl From<Vec<u8>> for Segments {
+impl From<Vec<u8>> for IoSegments {
     fn from(v: Vec<u8>) -> Self {
-        Segments::One(Segment::Bytes(v))
+        IoSegments::One(IoSegment::Bytes(v))
     }
 }
 
 /// Appends iovecs for the bytes of `segments` to `out`, leaving out the first `skip` bytes. Stops
 /// at `iov_max` iovecs or `bytes_max` bytes. Returns the number of bytes that the new iovecs cover.
 pub(crate) fn gather_iovecs(
-    segments: &[Segment],
+    segments: &[IoSegment],
     mut skip: usize,
     iov_max: usize,
     bytes_max: usize,
@@ -149,23 +149,23 @@ pub(crate) fn gather_iovecs(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::layout::{BLOCK, Class, Pool};
+    use crate::layout::{BufferPool, BufferSizeClass, IO_BLOCK_BYTES};
 
     /// A message with every kind of segment, and its expected bytes.
-    fn message(arena: &Arena) -> (Vec<Segment>, Vec<u8>) {
-        let mut own = arena.alloc(Class::Block4K, Pool::Clients).unwrap();
-        let mut shared = Buf::unpooled(BLOCK);
-        for n in 0..BLOCK {
+    fn message(arena: &Arena) -> (Vec<IoSegment>, Vec<u8>) {
+        let mut own = arena.alloc(BufferSizeClass::Block4K, BufferPool::Clients).unwrap();
+        let mut shared = Buf::unpooled(IO_BLOCK_BYTES);
+        for n in 0..IO_BLOCK_BYTES {
             (own[n], shared[n]) = (n as u8, (n / 256) as u8);
         }
         let shared = Arc::new(shared);
         let want = [b"head", &own[10..20], &shared[250..260], b"tail", &shared[..3]].concat();
         let segments = vec![
-            Segment::Bytes(b"head".to_vec()),
-            Segment::Buf(own, 10..20),
-            Segment::Shared(shared.clone(), 250..260),
-            Segment::Static(b"tail"),
-            Segment::Shared(shared, 0..3),
+            IoSegment::Bytes(b"head".to_vec()),
+            IoSegment::Buf(own, 10..20),
+            IoSegment::Shared(shared.clone(), 250..260),
+            IoSegment::Static(b"tail"),
+            IoSegment::Shared(shared, 0..3),
         ];
         (segments, want)
     }
@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     fn a_message_can_be_gathered_from_and_up_to_any_byte() {
-        let arena = Arena::of_blocks(BLOCK).unwrap();
+        let arena = Arena::with_4k_buffers(IO_BLOCK_BYTES).unwrap();
         let (segments, want) = message(&arena);
         let mut iov = Vec::new();
         let step = if cfg!(miri) { 5 } else { 1 };
@@ -205,19 +205,19 @@ mod tests {
     /// other holders of its buffers read them.
     #[test]
     fn gathered_addresses_stay_valid_when_the_message_moves() {
-        let arena = Arena::of_blocks(BLOCK).unwrap();
+        let arena = Arena::with_4k_buffers(IO_BLOCK_BYTES).unwrap();
         let (segments, want) = message(&arena);
-        let segments = Segments::from(segments);
+        let segments = IoSegments::from(segments);
         let mut iov = Vec::new();
         gather_iovecs(segments.as_slice(), 0, 16, usize::MAX, &mut iov);
         let moved = Box::new((segments, iov));
         let reader = match &moved.0.as_slice()[2] {
-            Segment::Shared(buf, range) => (buf.clone(), range.clone()),
+            IoSegment::Shared(buf, range) => (buf.clone(), range.clone()),
             other => panic!("{other:?}"),
         };
         drop(arena);
         let other = std::thread::spawn(move || reader.0[reader.1].to_vec());
-        assert_eq!(moved.0.total(), want.len());
+        assert_eq!(moved.0.total_bytes(), want.len());
         assert_eq!(copied(&moved.1), want);
         assert_eq!(other.join().unwrap(), want[14..24]);
         assert_eq!(moved.0.into_bufs().len(), 1);
@@ -225,10 +225,11 @@ mod tests {
 
     #[test]
     fn a_range_outside_its_buffer_has_no_bytes() {
-        let outside = Segment::Buf(Buf::unpooled(BLOCK), BLOCK - 1..BLOCK + 1);
+        let outside =
+            IoSegment::Buf(Buf::unpooled(IO_BLOCK_BYTES), IO_BLOCK_BYTES - 1..IO_BLOCK_BYTES + 1);
         assert!(outside.is_empty() && outside.bytes().is_empty());
-        let shared = Arc::new(Buf::unpooled(BLOCK));
+        let shared = Arc::new(Buf::unpooled(IO_BLOCK_BYTES));
         let backwards = std::ops::Range { start: 9, end: 8 };
-        assert_eq!(Segment::Shared(shared, backwards).len(), 0);
+        assert_eq!(IoSegment::Shared(shared, backwards).len(), 0);
     }
 }

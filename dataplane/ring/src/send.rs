@@ -12,46 +12,46 @@ use io_uring::{opcode, squeue};
 use nix::errno::Errno;
 
 use crate::conn::{Conn, ConnId};
-use crate::error::{NetError, Refusal, Rejected};
-use crate::event::{CloseReason, Event, Token};
+use crate::error::{NetError, OpRejectReason, RejectedOp};
+use crate::event::{CloseReason, CompletionToken, Event};
 use crate::op::{FixedFileTable, Op};
 use crate::reactor::Reactor;
-use crate::segment::{Segment, Segments, gather_iovecs};
-use crate::slab::Key;
+use crate::segment::{IoSegment, IoSegments, gather_iovecs};
+use crate::slab::SlabKey;
 
 /// Maximum number of iovecs in one sendmsg (the kernel's limit).
 const IOV_MAX: usize = 1024;
 /// Maximum number of bytes in one sendmsg. The kernel copies them during the reactor's turn, 1 MiB
 /// in a quarter of a millisecond, and the device gets no new requests meanwhile. With 8 MiB, reads
 /// of 1 MiB were a third slower.
-const SEND_BYTES_MAX: usize = 1 << 20;
+const SENDMSG_BYTES_MAX: usize = 1 << 20;
 /// One queued message.
-pub(crate) struct Message {
-    token: Token,
-    segments: Segments,
+pub(crate) struct OutgoingMessage {
+    token: CompletionToken,
+    segments: IoSegments,
     total_bytes: usize,
 }
 
 /// The sending side of a connection.
 #[derive(Default)]
 pub(crate) struct SendState {
-    pub(crate) queue: VecDeque<Message>,
+    pub(crate) queue: VecDeque<OutgoingMessage>,
     /// Bytes of the front message that were already sent.
-    front_sent_bytes: usize,
+    first_message_sent_bytes: usize,
     /// Whether a sendmsg is in flight. It points into the messages at the front of the queue, so no
     /// message may be removed until it ends.
     pub(crate) has_send_in_flight: bool,
     /// Number of bytes that the sendmsg in flight covers.
     bytes_in_flight: usize,
     /// The connection is in the reactor's list of connections to send on.
-    is_listed_for_send: bool,
+    is_send_scheduled: bool,
     send_error: Option<Errno>,
     sendmsg_args: Option<Box<SendmsgArgs>>,
 }
 
 impl SendState {
     /// Whether everything was sent.
-    pub(crate) fn is_done(&self) -> bool {
+    pub(crate) fn is_drained(&self) -> bool {
         self.queue.is_empty() && !self.has_send_in_flight
     }
 }
@@ -77,50 +77,56 @@ impl Reactor {
     pub fn send(
         &mut self,
         conn: ConnId,
-        token: Token,
-        segments: impl Into<Segments>,
-    ) -> Result<(), Rejected<Segments>> {
+        token: CompletionToken,
+        segments: impl Into<IoSegments>,
+    ) -> Result<(), RejectedOp<IoSegments>> {
         let segments = segments.into();
-        let total = segments.total();
-        let limit = self.cfg.send_queue_max;
+        let total = segments.total_bytes();
+        let limit = self.cfg.send_queue_messages_max;
         let bad_range = || {
             total == 0
                 || segments.as_slice().iter().any(|s| match s {
-                    Segment::Buf(_, r) | Segment::Shared(_, r) => s.len() != r.len(),
-                    Segment::Bytes(_) | Segment::Static(_) => false,
+                    IoSegment::Buf(_, r) | IoSegment::Shared(_, r) => s.len() != r.len(),
+                    IoSegment::Bytes(_) | IoSegment::Static(_) => false,
                 })
         };
-        let why = match self.conns.get_mut(conn.0) {
-            _ if self.is_stopping => Refusal::ShuttingDown,
-            None => Refusal::ConnClosed,
-            Some(c) if c.close_reason.is_some() || c.close_when_sent => Refusal::ConnClosed,
-            Some(c) if c.is_connecting => Refusal::NotConnected,
-            Some(c) if c.send_state.send_error.is_some() => Refusal::ConnClosed,
-            Some(c) if c.send_state.queue.len() >= limit => Refusal::QueueFull,
-            Some(_) if bad_range() => Refusal::BadRange,
+        let reason = match self.conns.get_mut(conn.0) {
+            _ if self.is_stopping => OpRejectReason::ShuttingDown,
+            None => OpRejectReason::ConnClosed,
+            Some(c) if c.close_reason.is_some() || c.should_close_when_sent => {
+                OpRejectReason::ConnClosed
+            }
+            Some(c) if c.is_connecting => OpRejectReason::NotConnected,
+            Some(c) if c.send_state.send_error.is_some() => OpRejectReason::ConnClosed,
+            Some(c) if c.send_state.queue.len() >= limit => OpRejectReason::QueueFull,
+            Some(_) if bad_range() => OpRejectReason::BadRange,
             Some(c) => {
-                c.send_state.queue.push_back(Message { token, segments, total_bytes: total });
-                self.list_for_sending(conn.0);
+                c.send_state.queue.push_back(OutgoingMessage {
+                    token,
+                    segments,
+                    total_bytes: total,
+                });
+                self.schedule_send(conn.0);
                 return Ok(());
             }
         };
-        Err(Rejected { why, back: segments })
+        Err(RejectedOp { reason, returned_input: segments })
     }
 
-    fn list_for_sending(&mut self, key: Key) {
+    fn schedule_send(&mut self, key: SlabKey) {
         let Some(c) = self.conns.get_mut(key) else { return };
-        if !c.send_state.is_listed_for_send && !c.send_state.has_send_in_flight {
-            c.send_state.is_listed_for_send = true;
-            self.conns_to_send.push(key);
+        if !c.send_state.is_send_scheduled && !c.send_state.has_send_in_flight {
+            c.send_state.is_send_scheduled = true;
+            self.conns_with_queued_sends.push(key);
         }
     }
 
     /// Starts one send per connection that has messages and none in flight.
     pub(crate) fn flush_sends(&mut self) {
-        let list = std::mem::take(&mut self.conns_to_send);
+        let list = std::mem::take(&mut self.conns_with_queued_sends);
         for &key in &list {
             let Some(c) = self.conns.get_mut(key) else { continue };
-            c.send_state.is_listed_for_send = false;
+            c.send_state.is_send_scheduled = false;
             let s = &c.send_state;
             if s.has_send_in_flight
                 || s.queue.is_empty()
@@ -132,7 +138,7 @@ impl Reactor {
             if self.start_op(Op::Send { conn: key }).is_err() {
                 // This shouldn't happen, since the table of operations has room for one send per
                 // connection. If it does, retry in the next turn.
-                self.list_for_sending(key);
+                self.schedule_send(key);
                 continue;
             }
             if let Some(c) = self.conns.get_mut(key) {
@@ -141,24 +147,28 @@ impl Reactor {
             }
         }
         // Reuse the allocation, unless connections were listed in the meantime.
-        if self.conns_to_send.is_empty() {
-            self.conns_to_send = list;
-            self.conns_to_send.clear();
+        if self.conns_with_queued_sends.is_empty() {
+            self.conns_with_queued_sends = list;
+            self.conns_with_queued_sends.clear();
         }
     }
 
-    pub(crate) fn send_done(&mut self, key: Key, res: i32) {
+    pub(crate) fn on_send_completion(&mut self, key: SlabKey, res: i32) {
         self.advance_send_queue(key, res);
-        if self.conns.get(key).is_some_and(|c| c.close_when_sent && c.send_state.is_done()) {
+        if self
+            .conns
+            .get(key)
+            .is_some_and(|c| c.should_close_when_sent && c.send_state.is_drained())
+        {
             self.begin_close(key, CloseReason::Finished);
         }
-        self.end_conn_op(key);
+        self.on_conn_op_finished(key);
     }
 
     /// Removes `res` sent bytes from the front of the queue, or handles an error. Complete messages
     /// are returned as events.
-    fn advance_send_queue(&mut self, key: Key, res: i32) {
-        let closing = self.is_closing(key);
+    fn advance_send_queue(&mut self, key: SlabKey, res: i32) {
+        let closing = self.is_conn_closing(key);
         let Some(c) = self.conns.get_mut(key) else { return };
         let s = &mut c.send_state;
         s.has_send_in_flight = false;
@@ -166,13 +176,13 @@ impl Reactor {
         assert!(left <= s.bytes_in_flight, "the kernel sent more than it was given");
         s.bytes_in_flight = 0;
         while let Some(front) = s.queue.front() {
-            let rest = front.total_bytes - s.front_sent_bytes;
+            let rest = front.total_bytes - s.first_message_sent_bytes;
             if left < rest {
-                s.front_sent_bytes += left;
+                s.first_message_sent_bytes += left;
                 break;
             }
             left -= rest;
-            s.front_sent_bytes = 0;
+            s.first_message_sent_bytes = 0;
             let Some(m) = s.queue.pop_front() else { break };
             self.ready_events.push(m.into_sent_event(key, Ok(())));
         }
@@ -184,45 +194,45 @@ impl Reactor {
             if let Some(c) = self.conns.get_mut(key) {
                 c.send_state.send_error = Some(errno);
             }
-            let close = self.conns.get(key).is_some_and(|c| c.close_when_sent);
+            let close = self.conns.get(key).is_some_and(|c| c.should_close_when_sent);
             self.fail_send_queue(key, NetError::Os(errno));
             if close {
                 self.begin_close(key, CloseReason::Broken(errno));
             }
         } else if !self.conns.get(key).is_some_and(|c| c.send_state.queue.is_empty()) {
-            self.list_for_sending(key);
+            self.schedule_send(key);
         }
     }
 
     /// Returns every queued message with `error`. Call it only while no send is in flight.
-    pub(crate) fn fail_send_queue(&mut self, key: Key, error: NetError) {
+    pub(crate) fn fail_send_queue(&mut self, key: SlabKey, error: NetError) {
         let Some(c) = self.conns.get_mut(key) else { return };
         debug_assert!(!c.send_state.has_send_in_flight);
-        c.send_state.front_sent_bytes = 0;
+        c.send_state.first_message_sent_bytes = 0;
         while let Some(m) = c.send_state.queue.pop_front() {
             self.ready_events.push(m.into_sent_event(key, Err(error)));
         }
     }
 }
 
-impl Message {
-    fn into_sent_event(self, key: Key, result: Result<(), NetError>) -> Event {
+impl OutgoingMessage {
+    fn into_sent_event(self, key: SlabKey, result: Result<(), NetError>) -> Event {
         Event::Sent { conn: ConnId(key), token: self.token, segments: self.segments, result }
     }
 }
 
 /// The submission entry for the messages that are queued on `conn` now.
-pub(crate) fn send_entry(key: Key, conn: &mut Conn, t: FixedFileTable) -> squeue::Entry {
+pub(crate) fn build_send_sqe(key: SlabKey, conn: &mut Conn, t: FixedFileTable) -> squeue::Entry {
     let s = &mut conn.send_state;
     let scratch = s.sendmsg_args.get_or_insert_with(SendmsgArgs::new);
     scratch.iov.clear();
-    let mut skip = s.front_sent_bytes;
+    let mut skip = s.first_message_sent_bytes;
     let mut covered = 0;
     for m in &s.queue {
-        if scratch.iov.len() >= IOV_MAX || covered >= SEND_BYTES_MAX {
+        if scratch.iov.len() >= IOV_MAX || covered >= SENDMSG_BYTES_MAX {
             break;
         }
-        let bytes_max = SEND_BYTES_MAX - covered;
+        let bytes_max = SENDMSG_BYTES_MAX - covered;
         let got = gather_iovecs(m.segments.as_slice(), skip, IOV_MAX, bytes_max, &mut scratch.iov);
         covered += got;
         if got < m.total_bytes - skip {
@@ -236,5 +246,5 @@ pub(crate) fn send_entry(key: Key, conn: &mut Conn, t: FixedFileTable) -> squeue
     let header: *const libc::msghdr = &raw const scratch.header;
     // WAITALL: the kernel itself continues a partial send if it can.
     let flags = (libc::MSG_NOSIGNAL | libc::MSG_WAITALL) as u32;
-    opcode::SendMsg::new(Fixed(t.conn(key)), header).flags(flags).build()
+    opcode::SendMsg::new(Fixed(t.conn_index(key)), header).flags(flags).build()
 }

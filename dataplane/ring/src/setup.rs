@@ -8,7 +8,7 @@ use io_uring::{IoUring, Probe, opcode};
 use nix::errno::Errno;
 
 use crate::arena::Arena;
-use crate::config::Config;
+use crate::config::ReactorConfig;
 use crate::error::{SetupError, SetupWarning};
 use crate::layout;
 use crate::ring::Ring;
@@ -16,18 +16,26 @@ use crate::sys;
 
 /// One combination of io_uring setup flags to try. `missing_flags` names what it lacks compared
 /// with the best combination.
-struct FlagSet {
+struct RingSetupFlags {
     missing_flags: &'static str,
     no_sqarray: bool,
     defer_taskrun: bool,
 }
 
-const FLAG_SETS: [FlagSet; 3] = [
-    FlagSet { missing_flags: "", no_sqarray: true, defer_taskrun: true },
+const RING_SETUP_FLAG_CANDIDATES: [RingSetupFlags; 3] = [
+    RingSetupFlags { missing_flags: "", no_sqarray: true, defer_taskrun: true },
     // NO_SQARRAY came with Linux 6.6.
-    FlagSet { missing_flags: "NO_SQARRAY (Linux 6.6)", no_sqarray: false, defer_taskrun: true },
+    RingSetupFlags {
+        missing_flags: "NO_SQARRAY (Linux 6.6)",
+        no_sqarray: false,
+        defer_taskrun: true,
+    },
     // SINGLE_ISSUER and DEFER_TASKRUN came with 6.0 and 6.1.
-    FlagSet { missing_flags: "DEFER_TASKRUN (Linux 6.1)", no_sqarray: false, defer_taskrun: false },
+    RingSetupFlags {
+        missing_flags: "DEFER_TASKRUN (Linux 6.1)",
+        no_sqarray: false,
+        defer_taskrun: false,
+    },
 ];
 
 pub(crate) struct RingSetup {
@@ -37,14 +45,17 @@ pub(crate) struct RingSetup {
 }
 
 /// Creates the io_uring and the buffer arena, and registers them. Tries the flag combinations in
-/// `FLAG_SETS` from index `first` on, which is 0 except in tests.
-pub(crate) fn build(cfg: &Config, first: usize) -> Result<RingSetup, SetupError> {
-    cfg.check().map_err(SetupError::Config)?;
-    let plan = layout::plan(cfg)
+/// `RING_SETUP_FLAG_CANDIDATES` from index `first` on, which is 0 except in tests.
+pub(crate) fn create_ring_and_arena(
+    cfg: &ReactorConfig,
+    first_candidate_index: usize,
+) -> Result<RingSetup, SetupError> {
+    cfg.validate().map_err(SetupError::Config)?;
+    let plan = layout::compute_arena_layout(cfg)
         .map_err(|need| SetupError::ArenaTooSmall { have: cfg.arena_bytes, need })?;
     let mut warnings = Vec::new();
 
-    let (uring, lost) = open_ring(cfg, &FLAG_SETS[first..])?;
+    let (uring, lost) = open_ring(cfg, &RING_SETUP_FLAG_CANDIDATES[first_candidate_index..])?;
     if !lost.is_empty() {
         warnings.push(SetupWarning::FewerFlags { lost });
     }
@@ -54,10 +65,10 @@ pub(crate) fn build(cfg: &Config, first: usize) -> Result<RingSetup, SetupError>
         what: "mapping the buffer arena",
         source: errno.into(),
     })?;
-    if !arena.is_huge() {
+    if !arena.has_huge_pages() {
         warnings.push(SetupWarning::NoHugePages);
     }
-    let fixed_buffers = cfg.register_arena && register_arena(&uring, &arena, &mut warnings);
+    let fixed_buffers = cfg.should_register_arena && register_arena(&uring, &arena, &mut warnings);
 
     // Limit io_uring's kernel worker threads: four for regular files and fdatasync (bounded work),
     // and one for sockets (unbounded work).
@@ -66,7 +77,7 @@ pub(crate) fn build(cfg: &Config, first: usize) -> Result<RingSetup, SetupError>
         uring.submitter().register_iowq_max_workers(&mut [4, 1]),
         &mut warnings,
     );
-    let probe = probe(&uring);
+    let probe = probe_supported_opcodes(&uring);
     let supports = |code: u8| probe.as_ref().is_some_and(|p| p.is_supported(code));
     // SAFETY: the descriptor belongs to `uring`, which outlives this borrow.
     let fd = unsafe { BorrowedFd::borrow_raw(uring.as_raw_fd()) };
@@ -82,7 +93,7 @@ pub(crate) fn build(cfg: &Config, first: usize) -> Result<RingSetup, SetupError>
     }
     let ring = Ring {
         registered_fd,
-        no_iowait: uring.params().is_feature_no_iowait(),
+        supports_no_iowait: uring.params().is_feature_no_iowait(),
         has_writev_fixed: supports(opcode::WritevFixed::CODE),
         has_registered_arena: fixed_buffers,
         uring,
@@ -92,16 +103,20 @@ pub(crate) fn build(cfg: &Config, first: usize) -> Result<RingSetup, SetupError>
 
 /// Checks that the io_uring for this configuration can be created, without allocating the buffer
 /// arena.
-pub fn check_setup(cfg: &Config) -> Result<(), SetupError> {
-    cfg.check().map_err(SetupError::Config)?;
-    layout::plan(cfg).map_err(|need| SetupError::ArenaTooSmall { have: cfg.arena_bytes, need })?;
-    register_files(&open_ring(cfg, &FLAG_SETS)?.0, cfg)
+pub fn check_setup(cfg: &ReactorConfig) -> Result<(), SetupError> {
+    cfg.validate().map_err(SetupError::Config)?;
+    layout::compute_arena_layout(cfg)
+        .map_err(|need| SetupError::ArenaTooSmall { have: cfg.arena_bytes, need })?;
+    register_files(&open_ring(cfg, &RING_SETUP_FLAG_CANDIDATES)?.0, cfg)
 }
 
-fn open_ring(cfg: &Config, flag_sets: &[FlagSet]) -> Result<(IoUring, &'static str), SetupError> {
+fn open_ring(
+    cfg: &ReactorConfig,
+    flag_sets: &[RingSetupFlags],
+) -> Result<(IoUring, &'static str), SetupError> {
     let mut last = Errno::EINVAL;
     for flag_set in flag_sets {
-        let mut builder = builder(cfg);
+        let mut builder = common_uring_builder(cfg);
         builder.setup_taskrun_flag();
         if flag_set.defer_taskrun {
             builder.setup_single_issuer().setup_defer_taskrun();
@@ -121,14 +136,18 @@ fn open_ring(cfg: &Config, flag_sets: &[FlagSet]) -> Result<(IoUring, &'static s
 }
 
 /// Returns an io_uring builder with the settings that all flag combinations share.
-fn builder(cfg: &Config) -> io_uring::Builder {
+fn common_uring_builder(cfg: &ReactorConfig) -> io_uring::Builder {
     let mut builder = IoUring::builder();
-    builder.dontfork().setup_clamp().setup_submit_all().setup_cqsize(cfg.entries * 4);
+    builder
+        .dontfork()
+        .setup_clamp()
+        .setup_submit_all()
+        .setup_cqsize(cfg.submission_queue_entries * 4);
     builder
 }
 
-fn build_ring(builder: &io_uring::Builder, cfg: &Config) -> Result<IoUring, Errno> {
-    match builder.build(cfg.entries) {
+fn build_ring(builder: &io_uring::Builder, cfg: &ReactorConfig) -> Result<IoUring, Errno> {
+    match builder.build(cfg.submission_queue_entries) {
         // Without NODROP (5.5) completions could be lost; without EXT_ARG (5.11) a turn
         // could not time out.
         Ok(ring) if ring.params().is_feature_nodrop() && ring.params().is_feature_ext_arg() => {
@@ -139,11 +158,11 @@ fn build_ring(builder: &io_uring::Builder, cfg: &Config) -> Result<IoUring, Errn
     }
 }
 
-fn register_files(uring: &IoUring, cfg: &Config) -> Result<(), SetupError> {
-    let wanted = cfg.fixed_files();
+fn register_files(uring: &IoUring, cfg: &ReactorConfig) -> Result<(), SetupError> {
+    let wanted = cfg.fixed_file_slot_count();
     // Raise the open-files limit first: the kernel applies it to the size of the fixed-file table,
     // and each entry also has an ordinary descriptor in this process.
-    let limit = sys::raise_open_files(u64::from(wanted) + 128);
+    let limit = sys::raise_open_files_limit(u64::from(wanted) + 128);
     match uring.submitter().register_files_sparse(wanted) {
         Ok(()) => Ok(()),
         Err(e) => Err(match errno_of(&e) {
@@ -162,7 +181,7 @@ fn register_arena(uring: &IoUring, arena: &Arena, warnings: &mut Vec<SetupWarnin
         Ok(()) => true,
         Err(e) => {
             warnings.push(SetupWarning::ArenaUnregistered {
-                bytes: arena.bytes(),
+                bytes: arena.size_bytes(),
                 limit: sys::memlock_limit(),
                 errno: errno_of(&e),
             });
@@ -177,7 +196,7 @@ fn warn_if_failed(what: &'static str, result: io::Result<()>, warnings: &mut Vec
     }
 }
 
-fn probe(uring: &IoUring) -> Option<Probe> {
+fn probe_supported_opcodes(uring: &IoUring) -> Option<Probe> {
     let mut probe = Probe::new();
     uring.submitter().register_probe(&mut probe).ok()?;
     Some(probe)
@@ -188,13 +207,17 @@ fn errno_of(e: &io::Error) -> Errno {
 }
 
 /// Turns the kernel's error into a message that says what to do.
-pub(crate) fn explain_setup_error(what: &'static str, errno: Errno, cfg: &Config) -> SetupError {
+pub(crate) fn explain_setup_error(
+    what: &'static str,
+    errno: Errno,
+    cfg: &ReactorConfig,
+) -> SetupError {
     match errno {
         Errno::ENOMEM => {
             // Estimate the locked memory needed: 64 bytes per submission entry, 16 per completion
             // entry (four times as many), and the buffer arena.
-            let ring = u64::from(cfg.entries) * (64 + 4 * 16) + 8192;
-            let arena = if cfg.register_arena { cfg.arena_bytes as u64 } else { 0 };
+            let ring = u64::from(cfg.submission_queue_entries) * (64 + 4 * 16) + 8192;
+            let arena = if cfg.should_register_arena { cfg.arena_bytes as u64 } else { 0 };
             let need = (ring + arena).div_ceil(1024);
             SetupError::Memlock { what, limit: sys::memlock_limit(), need }
         }
@@ -214,7 +237,7 @@ mod tests {
 
     #[test]
     fn each_refusal_names_a_remedy() {
-        let cfg = Config::default();
+        let cfg = ReactorConfig::default();
         let text = |errno| explain_setup_error("setting up the ring", errno, &cfg).to_string();
         for word in ["memlock limit is", "KiB are needed", "ulimit -l", "LimitMEMLOCK=infinity"] {
             assert!(text(Errno::ENOMEM).contains(word), "{}", text(Errno::ENOMEM));

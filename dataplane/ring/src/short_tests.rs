@@ -7,16 +7,17 @@ use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 
-use crate::slab::Key;
+use crate::slab::SlabKey;
 use crate::{
-    Buf, Config, ConnId, DeviceFile, DiskError, DiskOp, Durability, Event, FileId, OpenMode,
-    Reactor, Segment, Token,
+    Buf, CompletionToken, ConnId, DeviceFile, DiskError, DiskOp, Durability, Event, FileId,
+    IoSegment, OpenMode, Reactor, ReactorConfig,
 };
 
 const LIMIT: Duration = Duration::from_secs(20);
 
 fn reactor() -> Reactor {
-    Reactor::new(Config { arena_bytes: 40 << 20, conns_max: 8, ..Config::default() }).unwrap()
+    Reactor::new(ReactorConfig { arena_bytes: 40 << 20, conns_max: 8, ..ReactorConfig::default() })
+        .unwrap()
 }
 
 fn device(reactor: &mut Reactor) -> (tempfile::TempDir, FileId, Vec<u8>) {
@@ -36,12 +37,12 @@ fn device(reactor: &mut Reactor) -> (tempfile::TempDir, FileId, Vec<u8>) {
 /// Submits everything started so far, so that the next operation is alone.
 fn settle(reactor: &mut Reactor) {
     let mut events = Vec::new();
-    reactor.turn(Some(Duration::ZERO), &mut events).unwrap();
+    reactor.run_event_loop_turn(Some(Duration::ZERO), &mut events).unwrap();
     assert!(events.is_empty());
 }
 
 /// Completes the one runnable operation in place of the kernel.
-fn forge(reactor: &mut Reactor, res: i32) -> Key {
+fn forge(reactor: &mut Reactor, res: i32) -> SlabKey {
     let key = reactor.ops_to_submit.pop_front().unwrap();
     assert!(reactor.ops_to_submit.is_empty());
     reactor.complete_op(key, res, 0);
@@ -53,7 +54,7 @@ fn next(reactor: &mut Reactor) -> Event {
     let mut events = Vec::new();
     while events.is_empty() {
         assert!(Instant::now() < end);
-        reactor.turn(Some(Duration::from_millis(100)), &mut events).unwrap();
+        reactor.run_event_loop_turn(Some(Duration::from_millis(100)), &mut events).unwrap();
     }
     assert_eq!(events.len(), 1, "{events:?}");
     events.remove(0)
@@ -65,14 +66,14 @@ fn a_short_read_is_continued_after_its_last_byte() {
     let (_dir, file, content) = device(&mut reactor);
     settle(&mut reactor);
     let buf = Buf::unpooled(32 << 10);
-    reactor.read(file, Token(1), buf, 4096..28672, 8192).unwrap();
+    reactor.read(file, CompletionToken(1), buf, 4096..28672, 8192).unwrap();
     forge(&mut reactor, 8192);
     let Event::Read { buf, result, .. } = next(&mut reactor) else { panic!() };
     assert_eq!(result, Ok(24576));
     assert!(buf[..12288].iter().all(|&b| b == 0), "the forged part was not read");
     assert_eq!(buf[12288..28672], content[16384..32768]);
     assert!(buf[28672..].iter().all(|&b| b == 0));
-    assert_eq!(reactor.stats().continued, 1);
+    assert_eq!(reactor.stats().short_io_resubmit_count, 1);
 }
 
 #[test]
@@ -80,7 +81,7 @@ fn a_read_that_ends_off_the_grid_is_the_end_of_the_file() {
     let mut reactor = reactor();
     let (_dir, file, _) = device(&mut reactor);
     settle(&mut reactor);
-    reactor.read(file, Token(1), Buf::unpooled(8192), 0..8192, 0).unwrap();
+    reactor.read(file, CompletionToken(1), Buf::unpooled(8192), 0..8192, 0).unwrap();
     forge(&mut reactor, 5000);
     assert!(matches!(next(&mut reactor), Event::Read { result: Ok(5000), .. }));
 }
@@ -94,10 +95,10 @@ fn a_short_write_is_continued_across_its_segments() {
         let piece = |len: usize, byte: u8| {
             let mut buf = Buf::unpooled(len);
             buf.fill(byte);
-            Segment::Buf(buf, 0..len)
+            IoSegment::Buf(buf, 0..len)
         };
         let segments = vec![piece(8192, 1), piece(4096, 2), piece(8192, 3)];
-        reactor.write(file, Token(1), segments, 4096, Durability::Dsync).unwrap();
+        reactor.write(file, CompletionToken(1), segments, 4096, Durability::Dsync).unwrap();
         forge(&mut reactor, cut as i32);
         assert!(matches!(next(&mut reactor), Event::Written { result: Ok(()), .. }));
         let mut want = content;
@@ -123,8 +124,8 @@ fn a_write_that_cannot_go_on_is_an_error() {
         let mut reactor = reactor();
         let (_dir, file, _) = device(&mut reactor);
         settle(&mut reactor);
-        let segment = Segment::Buf(Buf::unpooled(8192), 0..8192);
-        reactor.write(file, Token(1), segment, 0, Durability::Buffered).unwrap();
+        let segment = IoSegment::Buf(Buf::unpooled(8192), 0..8192);
+        reactor.write(file, CompletionToken(1), segment, 0, Durability::Buffered).unwrap();
         forge(&mut reactor, res);
         let Event::Written { result, segments, .. } = next(&mut reactor) else { panic!() };
         assert_eq!(result, Err(want));
@@ -137,16 +138,16 @@ fn eagain_and_eintr_are_retried_here_but_not_for_ever() {
     let mut reactor = reactor();
     let (_dir, file, content) = device(&mut reactor);
     settle(&mut reactor);
-    reactor.read(file, Token(1), Buf::unpooled(4096), 0..4096, 4096).unwrap();
+    reactor.read(file, CompletionToken(1), Buf::unpooled(4096), 0..4096, 4096).unwrap();
     for errno in [libc::EAGAIN, libc::EINTR, libc::EAGAIN] {
         forge(&mut reactor, -errno);
     }
     let Event::Read { buf, result, .. } = next(&mut reactor) else { panic!() };
     assert_eq!((result, &buf[..]), (Ok(4096), &content[4096..8192]));
-    assert_eq!(reactor.stats().retried, 3);
+    assert_eq!(reactor.stats().op_retry_count, 3);
 
     settle(&mut reactor);
-    reactor.read(file, Token(2), buf, 0..4096, 0).unwrap();
+    reactor.read(file, CompletionToken(2), buf, 0..4096, 0).unwrap();
     while !reactor.ops_to_submit.is_empty() {
         forge(&mut reactor, -libc::EAGAIN);
     }
@@ -157,7 +158,7 @@ fn eagain_and_eintr_are_retried_here_but_not_for_ever() {
 fn pair(reactor: &mut Reactor) -> (ConnId, std::net::TcpStream) {
     let server = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let theirs = std::net::TcpStream::connect(server.local_addr().unwrap()).unwrap();
-    let conn = reactor.adopt(server.accept().unwrap().0).unwrap();
+    let conn = reactor.adopt_stream(server.accept().unwrap().0).unwrap();
     theirs.set_read_timeout(Some(LIMIT)).unwrap();
     settle(reactor);
     (conn, theirs)
@@ -167,7 +168,7 @@ fn pair(reactor: &mut Reactor) -> (ConnId, std::net::TcpStream) {
 fn a_short_receive_is_continued_until_exact() {
     let mut reactor = reactor();
     let (conn, mut theirs) = pair(&mut reactor);
-    reactor.recv_exact(conn, Token(1), Buf::unpooled(4096), 10..30).unwrap();
+    reactor.recv_exact(conn, CompletionToken(1), Buf::unpooled(4096), 10..30).unwrap();
     forge(&mut reactor, 5);
     theirs.write_all(&[9; 16]).unwrap();
     let Event::Received { buf, result, .. } = next(&mut reactor) else { panic!() };
@@ -175,7 +176,7 @@ fn a_short_receive_is_continued_until_exact() {
     assert!(buf[..15].iter().chain(&buf[30..]).all(|&b| b == 0));
     assert!(buf[15..30].iter().all(|&b| b == 9));
     // The additional byte is still in the socket.
-    reactor.recv_some(conn, Token(2), buf, 0..100).unwrap();
+    reactor.recv_some(conn, CompletionToken(2), buf, 0..100).unwrap();
     assert!(matches!(next(&mut reactor), Event::Received { result: Ok(1), .. }));
 }
 
@@ -189,13 +190,13 @@ fn a_partial_send_is_continued_at_every_byte() {
         for (n, m) in messages.iter().enumerate() {
             // Two segments each, if the message is long enough.
             let (a, b) = m.split_at(m.len() / 2);
-            let segments = vec![Segment::Bytes(a.to_vec()), Segment::Bytes(b.to_vec())];
-            reactor.send(conn, Token(n as u64), segments).unwrap();
+            let segments = vec![IoSegment::Bytes(a.to_vec()), IoSegment::Bytes(b.to_vec())];
+            reactor.send(conn, CompletionToken(n as u64), segments).unwrap();
         }
         // Build the real entry, which sets the covered length, then complete it here.
         reactor.flush_sends();
         let key = *reactor.ops_to_submit.front().unwrap();
-        let _ = reactor.submission_entry(key);
+        let _ = reactor.build_sqe(key);
         forge(&mut reactor, if cut == 0 { -libc::EAGAIN } else { cut as i32 });
         let mut got = Vec::new();
         let mut tokens = Vec::new();
@@ -203,7 +204,7 @@ fn a_partial_send_is_continued_at_every_byte() {
         let mut events = Vec::new();
         while tokens.len() < messages.len() {
             assert!(Instant::now() < end);
-            reactor.turn(Some(Duration::from_millis(100)), &mut events).unwrap();
+            reactor.run_event_loop_turn(Some(Duration::from_millis(100)), &mut events).unwrap();
             for event in events.drain(..) {
                 let Event::Sent { token, result: Ok(()), .. } = event else { panic!("{event:?}") };
                 tokens.push(token.0);

@@ -4,38 +4,38 @@
 /// Identifies a value in a [`Slab`]: the index of its slot, and a counter of how often that slot
 /// was reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct Key {
+pub(crate) struct SlabKey {
     pub(crate) index: u32,
     pub(crate) generation: u32,
 }
 
-impl Key {
+impl SlabKey {
     /// The key as 64 bits, for an operation's `user_data`.
     pub(crate) fn to_bits(self) -> u64 {
         u64::from(self.index) | u64::from(self.generation) << 32
     }
 
-    pub(crate) fn from_bits(bits: u64) -> Key {
-        Key { index: bits as u32, generation: (bits >> 32) as u32 }
+    pub(crate) fn from_bits(bits: u64) -> SlabKey {
+        SlabKey { index: bits as u32, generation: (bits >> 32) as u32 }
     }
 }
 
-struct Entry<T> {
+struct SlabEntry<T> {
     generation: u32,
     value: Option<T>,
 }
 
-/// A table with a fixed capacity that gives each inserted value a [`Key`]. Its memory is allocated
+/// A table with a fixed capacity that gives each inserted value a [`SlabKey`]. Its memory is allocated
 /// once.
 pub(crate) struct Slab<T> {
-    entries: Vec<Entry<T>>,
+    entries: Vec<SlabEntry<T>>,
     free_indexes: Vec<u32>,
 }
 
 impl<T> Slab<T> {
     pub(crate) fn new(capacity: u32) -> Self {
         let entries =
-            (0..capacity).map(|_| Entry { generation: 1, value: None }).collect::<Vec<_>>();
+            (0..capacity).map(|_| SlabEntry { generation: 1, value: None }).collect::<Vec<_>>();
         Slab { entries, free_indexes: (0..capacity).rev().collect() }
     }
 
@@ -52,26 +52,26 @@ impl<T> Slab<T> {
     }
 
     /// Inserts a value and returns its key. If the slab is full, returns the value as the error.
-    pub(crate) fn insert(&mut self, value: T) -> Result<Key, T> {
+    pub(crate) fn insert(&mut self, value: T) -> Result<SlabKey, T> {
         let Some(index) = self.free_indexes.pop() else { return Err(value) };
         let entry = &mut self.entries[index as usize];
         debug_assert!(entry.value.is_none());
         entry.value = Some(value);
-        Ok(Key { index, generation: entry.generation })
+        Ok(SlabKey { index, generation: entry.generation })
     }
 
-    pub(crate) fn get(&self, key: Key) -> Option<&T> {
+    pub(crate) fn get(&self, key: SlabKey) -> Option<&T> {
         let entry = self.entries.get(key.index as usize)?;
         if entry.generation == key.generation { entry.value.as_ref() } else { None }
     }
 
-    pub(crate) fn get_mut(&mut self, key: Key) -> Option<&mut T> {
+    pub(crate) fn get_mut(&mut self, key: SlabKey) -> Option<&mut T> {
         let entry = self.entries.get_mut(key.index as usize)?;
         if entry.generation == key.generation { entry.value.as_mut() } else { None }
     }
 
     /// Removes the value; its key is never valid again.
-    pub(crate) fn remove(&mut self, key: Key) -> Option<T> {
+    pub(crate) fn remove(&mut self, key: SlabKey) -> Option<T> {
         let entry = self.entries.get_mut(key.index as usize)?;
         if entry.generation != key.generation {
             return None;
@@ -83,12 +83,12 @@ impl<T> Slab<T> {
         Some(value)
     }
 
-    pub(crate) fn keys(&self) -> Vec<Key> {
+    pub(crate) fn keys(&self) -> Vec<SlabKey> {
         self.entries
             .iter()
             .enumerate()
             .filter(|(_, e)| e.value.is_some())
-            .map(|(i, e)| Key { index: i as u32, generation: e.generation })
+            .map(|(i, e)| SlabKey { index: i as u32, generation: e.generation })
             .collect()
     }
 }
@@ -108,12 +108,12 @@ mod tests {
         assert_eq!(slab.get(first), None);
         assert_eq!(slab.remove(first), None);
         assert_eq!(slab.get(second), Some(&"c"));
-        assert_eq!(Key::from_bits(second.to_bits()), second);
+        assert_eq!(SlabKey::from_bits(second.to_bits()), second);
     }
     #[test]
     fn every_tenant_of_an_index_has_a_key_of_its_own() {
         let mut slab = Slab::new(3);
-        let mut live: Vec<(Key, String)> = Vec::new();
+        let mut live: Vec<(SlabKey, String)> = Vec::new();
         let mut keys = std::collections::HashSet::new();
         for n in 0..60usize {
             if live.len() == 3 || n % 5 == 4 {
@@ -146,7 +146,7 @@ mod tests {
     fn each_value_is_dropped_once() {
         let value = std::rc::Rc::new(());
         let mut slab = Slab::new(4);
-        let keys: Vec<Key> = (0..4).map(|_| slab.insert(value.clone()).unwrap()).collect();
+        let keys: Vec<SlabKey> = (0..4).map(|_| slab.insert(value.clone()).unwrap()).collect();
         drop(slab.insert(value.clone()));
         slab.remove(keys[1]);
         assert_eq!(std::rc::Rc::strong_count(&value), 4);

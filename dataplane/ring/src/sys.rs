@@ -78,7 +78,7 @@ pub(crate) fn memlock_limit() -> MemlockLimit {
 
 /// Raises the soft open-files limit to at least `want` if the hard limit allows it, and returns the
 /// new soft limit.
-pub(crate) fn raise_open_files(want: u64) -> u64 {
+pub(crate) fn raise_open_files_limit(want: u64) -> u64 {
     let Ok((soft, hard)) = getrlimit(Resource::RLIMIT_NOFILE) else { return 0 };
     if soft >= want {
         return soft;
@@ -107,7 +107,7 @@ pub(crate) fn io_uring_sysctl() -> IoUringSysctl {
 
 /// Memory and offset alignment of direct I/O on `fd`, from `statx`. `None`: the kernel (before 6.1)
 /// or the file system doesn't report it. (0, 0): no direct I/O.
-pub(crate) fn dio_align(fd: BorrowedFd<'_>) -> Result<Option<(u32, u32)>, Errno> {
+pub(crate) fn direct_io_alignment(fd: BorrowedFd<'_>) -> Result<Option<(u32, u32)>, Errno> {
     // SAFETY: an all-zero statx is a valid value of that plain C struct.
     let mut stx: libc::statx = unsafe { std::mem::zeroed() };
     // SAFETY: `stx` is writable for the call, the path is a NUL-terminated empty string, and with
@@ -137,7 +137,7 @@ pub(crate) fn tcp_socket(addr: &std::net::SocketAddr) -> Result<OwnedFd, Errno> 
 pub(crate) const HUGE_PAGE_BYTES: usize = 2 << 20;
 
 /// Private anonymous zeroed memory, aligned to [`HUGE_PAGE_BYTES`], unmapped on drop.
-pub(crate) struct Mapping {
+pub(crate) struct AnonymousMmap {
     base: NonNull<u8>,
     len: usize,
     mmap_address: *mut libc::c_void,
@@ -147,16 +147,16 @@ pub(crate) struct Mapping {
 
 // SAFETY: a mapping is plain memory owned by this value. `Arena` controls the access to its parts:
 // it hands each slot to one `Buf` at a time.
-unsafe impl Send for Mapping {}
-// SAFETY: a shared reference to a `Mapping` gives out only addresses, and never accesses the
+unsafe impl Send for AnonymousMmap {}
+// SAFETY: a shared reference to a `AnonymousMmap` gives out only addresses, and never accesses the
 // memory.
-unsafe impl Sync for Mapping {}
+unsafe impl Sync for AnonymousMmap {}
 
 #[cfg(not(miri))]
-impl Mapping {
+impl AnonymousMmap {
     /// Maps `len` bytes, rounded up to whole huge pages. Uses reserved huge pages if there are
     /// enough, else transparent ones if the kernel allows them.
-    pub(crate) fn new(len: usize) -> Result<Mapping, Errno> {
+    pub(crate) fn new(len: usize) -> Result<AnonymousMmap, Errno> {
         let len = len.max(1).next_multiple_of(HUGE_PAGE_BYTES);
         let map = |bytes: usize, extra: libc::c_int| {
             // SAFETY: a fresh anonymous mapping at an address of the kernel's choice aliases
@@ -190,12 +190,12 @@ impl Mapping {
         // fork would give the parent another page than the one in flight.
         advise(libc::MADV_DONTFORK);
         let huge = reserved || advise(libc::MADV_HUGEPAGE);
-        Ok(Mapping { base, len, mmap_address: raw, mmap_len: raw_len, has_huge_pages: huge })
+        Ok(AnonymousMmap { base, len, mmap_address: raw, mmap_len: raw_len, has_huge_pages: huge })
     }
 }
 
 #[cfg(not(miri))]
-impl Drop for Mapping {
+impl Drop for AnonymousMmap {
     fn drop(&mut self) {
         // SAFETY: the address and length are exactly what mmap gave, unmapped once. Every `Buf`
         // keeps the arena alive, and an operation in flight owns its `Buf`, so the memory isn't in
@@ -209,13 +209,19 @@ impl Drop for Mapping {
 /// Miri doesn't support huge pages. Use equally aligned, zeroed memory from the heap, where Miri
 /// checks every access and finds leaks.
 #[cfg(miri)]
-impl Mapping {
-    pub(crate) fn new(len: usize) -> Result<Mapping, Errno> {
+impl AnonymousMmap {
+    pub(crate) fn new(len: usize) -> Result<AnonymousMmap, Errno> {
         let len = len.max(1).next_multiple_of(HUGE_PAGE_BYTES);
         // SAFETY: the layout has a size of at least one huge page.
-        let raw = unsafe { std::alloc::alloc_zeroed(Mapping::layout(len)) };
+        let raw = unsafe { std::alloc::alloc_zeroed(AnonymousMmap::layout(len)) };
         let base = NonNull::new(raw).ok_or(Errno::ENOMEM)?;
-        Ok(Mapping { base, len, mmap_address: raw.cast(), mmap_len: len, has_huge_pages: false })
+        Ok(AnonymousMmap {
+            base,
+            len,
+            mmap_address: raw.cast(),
+            mmap_len: len,
+            has_huge_pages: false,
+        })
     }
 
     fn layout(len: usize) -> std::alloc::Layout {
@@ -224,14 +230,16 @@ impl Mapping {
 }
 
 #[cfg(miri)]
-impl Drop for Mapping {
+impl Drop for AnonymousMmap {
     fn drop(&mut self) {
         // SAFETY: allocated in `new` with this very layout, freed once.
-        unsafe { std::alloc::dealloc(self.mmap_address.cast(), Mapping::layout(self.mmap_len)) }
+        unsafe {
+            std::alloc::dealloc(self.mmap_address.cast(), AnonymousMmap::layout(self.mmap_len))
+        }
     }
 }
 
-impl Mapping {
+impl AnonymousMmap {
     pub(crate) fn base(&self) -> NonNull<u8> {
         self.base
     }
@@ -240,7 +248,7 @@ impl Mapping {
         self.len
     }
 
-    pub(crate) fn is_huge(&self) -> bool {
+    pub(crate) fn has_huge_pages(&self) -> bool {
         self.has_huge_pages
     }
 }

@@ -12,10 +12,10 @@ use crossbeam::channel::{Receiver, Sender, TrySendError, bounded};
 use nix::errno::Errno;
 use nix::sys::eventfd::{EfdFlags, EventFd};
 
-use flags::Flags;
+use flags::WakeFlags;
 
 struct WakerState {
-    flags: Flags,
+    wake_flags: WakeFlags,
     eventfd: EventFd,
 }
 
@@ -36,13 +36,13 @@ impl Waker {
         // Blocking on purpose: for a non-blocking descriptor, io_uring would return EAGAIN instead
         // of waiting. A write blocks only after 2^64 unread wake-ups.
         let eventfd = EventFd::from_value_and_flags(0, EfdFlags::EFD_CLOEXEC)?;
-        Ok(Waker { shared: Arc::new(WakerState { flags: Flags::new(), eventfd }) })
+        Ok(Waker { shared: Arc::new(WakerState { wake_flags: WakeFlags::new(), eventfd }) })
     }
 
     /// Ends the reactor's sleep, or prevents it, with a `Woken` event. Cheap while the core is
     /// awake. Does nothing once the reactor is gone.
     pub fn wake(&self) {
-        if self.shared.flags.wake() {
+        if self.shared.wake_flags.wake() {
             // Other errors than EINTR mean that the counter is at its limit, and then a wake-up is
             // already pending.
             while let Err(Errno::EINTR) =
@@ -53,18 +53,18 @@ impl Waker {
 
     /// Announces that the core is about to sleep. Returns `false` if the core must not sleep,
     /// because a wake-up is pending.
-    pub(crate) fn park(&self) -> bool {
-        self.shared.flags.park()
+    pub(crate) fn try_announce_sleep(&self) -> bool {
+        self.shared.wake_flags.try_announce_sleep()
     }
 
     /// Records that the core is awake again, so that senders need not write the eventfd.
-    pub(crate) fn unpark(&self) {
-        self.shared.flags.unpark();
+    pub(crate) fn announce_awake(&self) {
+        self.shared.wake_flags.announce_awake();
     }
 
     /// Returns whether a wake-up is pending, and clears it.
     pub(crate) fn take_pending_wake(&self) -> bool {
-        self.shared.flags.take_pending_wake()
+        self.shared.wake_flags.take_pending_wake()
     }
 
     pub(crate) fn fd(&self) -> RawFd {
@@ -74,7 +74,7 @@ impl Waker {
 
 /// A message that the mailbox refused.
 #[derive(Debug, thiserror::Error)]
-pub enum SendRefused<T> {
+pub enum MailboxSendError<T> {
     /// The mailbox is full; retry later.
     #[error("the core's mailbox is full")]
     Full(T),
@@ -85,27 +85,27 @@ pub enum SendRefused<T> {
 
 /// Sends messages to a core from any thread.
 #[derive(Debug)]
-pub struct MailSender<T> {
+pub struct MailboxSender<T> {
     queue: Sender<T>,
-    waker: Waker,
+    reactor_waker: Waker,
 }
 
-impl<T> Clone for MailSender<T> {
+impl<T> Clone for MailboxSender<T> {
     fn clone(&self) -> Self {
-        MailSender { queue: self.queue.clone(), waker: self.waker.clone() }
+        MailboxSender { queue: self.queue.clone(), reactor_waker: self.reactor_waker.clone() }
     }
 }
 
-impl<T> MailSender<T> {
+impl<T> MailboxSender<T> {
     /// Puts `message` into the mailbox and wakes the core. Never blocks.
-    pub fn try_send(&self, message: T) -> Result<(), SendRefused<T>> {
+    pub fn try_send(&self, message: T) -> Result<(), MailboxSendError<T>> {
         match self.queue.try_send(message) {
             Ok(()) => {
-                self.waker.wake();
+                self.reactor_waker.wake();
                 Ok(())
             }
-            Err(TrySendError::Full(m)) => Err(SendRefused::Full(m)),
-            Err(TrySendError::Disconnected(m)) => Err(SendRefused::Gone(m)),
+            Err(TrySendError::Full(m)) => Err(MailboxSendError::Full(m)),
+            Err(TrySendError::Disconnected(m)) => Err(MailboxSendError::Gone(m)),
         }
     }
 }
@@ -124,9 +124,9 @@ impl<T> Mailbox<T> {
 }
 
 /// Creates a mailbox of `capacity` messages whose senders wake the reactor of `waker`.
-pub fn mailbox<T>(capacity: usize, waker: Waker) -> (MailSender<T>, Mailbox<T>) {
+pub fn mailbox<T>(capacity: usize, reactor_waker: Waker) -> (MailboxSender<T>, Mailbox<T>) {
     let (tx, rx) = bounded(capacity.max(1));
-    (MailSender { queue: tx, waker }, Mailbox { queue: rx })
+    (MailboxSender { queue: tx, reactor_waker }, Mailbox { queue: rx })
 }
 
 #[cfg(all(test, not(loom)))]
@@ -135,10 +135,10 @@ mod tests {
 
     /// Sleeps like a reactor, but only on the eventfd.
     fn sleep(waker: &Waker) {
-        if waker.park() {
+        if waker.try_announce_sleep() {
             let mut word = [0u8; 8];
             nix::unistd::read(&waker.shared.eventfd, &mut word).unwrap();
-            waker.unpark();
+            waker.announce_awake();
         }
     }
 
@@ -154,7 +154,7 @@ mod tests {
                 s.spawn(move || {
                     for n in 0..each {
                         let mut message = Box::new(n);
-                        while let Err(SendRefused::Full(back)) = tx.try_send(message) {
+                        while let Err(MailboxSendError::Full(back)) = tx.try_send(message) {
                             message = back;
                             std::thread::yield_now();
                         }
@@ -173,6 +173,6 @@ mod tests {
             assert_eq!(sum, SENDERS * each * (each - 1) / 2);
         });
         drop(rx);
-        assert!(matches!(tx.try_send(Box::new(0)), Err(SendRefused::Gone(_))));
+        assert!(matches!(tx.try_send(Box::new(0)), Err(MailboxSendError::Gone(_))));
     }
 }

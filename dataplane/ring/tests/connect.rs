@@ -8,15 +8,15 @@ use std::time::{Duration, Instant};
 
 use common::*;
 use ebb_ring::{
-    Buf, Class, CloseReason, Config, ConnId, Errno, Event, NetError, Pool, Reactor, Refusal,
-    Segment, Token,
+    Buf, BufferPool, BufferSizeClass, CloseReason, CompletionToken, ConnId, Errno, Event,
+    IoSegment, NetError, OpRejectReason, Reactor, ReactorConfig,
 };
 
 const LONG: Duration = Duration::from_secs(60);
 
 fn connected(reactor: &mut Reactor, conn: ConnId) {
     let Event::Connected { conn: c, token, result } = next(reactor) else { panic!() };
-    assert_eq!((c, token, result), (conn, Token(7), Ok(())));
+    assert_eq!((c, token, result), (conn, CompletionToken(7), Ok(())));
 }
 
 /// A listener whose queue is full: the kernel drops further attempts, as if the host were dead.
@@ -44,16 +44,18 @@ fn a_connection_made_here_carries_bytes_both_ways() {
     for listen in ["127.0.0.1:0", "[::1]:0"] {
         let Ok(listener) = TcpListener::bind(listen) else { continue };
         let addr = listener.local_addr().unwrap();
-        let conn = reactor.connect(addr, Token(7), LONG).unwrap();
+        let conn = reactor.connect(addr, CompletionToken(7), LONG).unwrap();
         // Sends and receives are refused before it is connected.
-        let early = reactor.send(conn, Token(0), b"early".to_vec()).unwrap_err();
-        assert_eq!(early.why, Refusal::NotConnected);
-        let early = reactor.recv_some(conn, Token(0), Buf::unpooled(8), 0..8).unwrap_err();
-        assert_eq!(early.why, Refusal::NotConnected);
+        let early = reactor.send(conn, CompletionToken(0), b"early".to_vec()).unwrap_err();
+        assert_eq!(early.reason, OpRejectReason::NotConnected);
+        let early =
+            reactor.recv_some(conn, CompletionToken(0), Buf::unpooled(8), 0..8).unwrap_err();
+        assert_eq!(early.reason, OpRejectReason::NotConnected);
         connected(&mut reactor, conn);
-        assert_eq!(reactor.peer(conn), Some(addr));
+        assert_eq!(reactor.peer_addr(conn), Some(addr));
         let (mut peer, _) = listener.accept().unwrap();
-        let mut slot = reactor.arena().alloc(Class::Mid1M, Pool::Replication).unwrap();
+        let mut slot =
+            reactor.arena().alloc(BufferSizeClass::Mid1M, BufferPool::Replication).unwrap();
         fill(&mut slot, 9);
         let want = slot.to_vec();
         let len = slot.len();
@@ -63,9 +65,9 @@ fn a_connection_made_here_carries_bytes_both_ways() {
             peer.write_all(&got).unwrap();
             peer
         });
-        reactor.send(conn, Token(1), Segment::Buf(slot, 0..len)).unwrap();
-        let into = reactor.arena().alloc(Class::Mid1M, Pool::Clients).unwrap();
-        reactor.recv_exact(conn, Token(2), into, 0..len).unwrap();
+        reactor.send(conn, CompletionToken(1), IoSegment::Buf(slot, 0..len)).unwrap();
+        let into = reactor.arena().alloc(BufferSizeClass::Mid1M, BufferPool::Clients).unwrap();
+        reactor.recv_exact(conn, CompletionToken(2), into, 0..len).unwrap();
         let mut seen = 0;
         until(&mut reactor, |_, e| {
             match e {
@@ -84,16 +86,19 @@ fn a_connection_made_here_carries_bytes_both_ways() {
         let Event::Closed { reason, .. } = next(&mut reactor) else { panic!() };
         assert_eq!(reason, CloseReason::Asked);
     }
-    assert_eq!((reactor.conns(), reactor.stats().stale), (0, 0));
+    assert_eq!((reactor.conn_count(), reactor.stats().unknown_completion_count), (0, 0));
 }
 
 #[test]
 fn a_refused_attempt_says_so_and_leaves_nothing() {
-    let mut reactor = Reactor::new(Config { conns_max: 1, ..small() }).unwrap();
+    let mut reactor = Reactor::new(ReactorConfig { conns_max: 1, ..small() }).unwrap();
     let addr = ([127, 0, 0, 1], 1).into();
     for _ in 0..20 {
-        let conn = reactor.connect(addr, Token(7), LONG).unwrap();
-        assert_eq!(reactor.connect(addr, Token(7), LONG), Err(Refusal::NoCapacity));
+        let conn = reactor.connect(addr, CompletionToken(7), LONG).unwrap();
+        assert_eq!(
+            reactor.connect(addr, CompletionToken(7), LONG),
+            Err(OpRejectReason::NoCapacity)
+        );
         let mut events = Vec::new();
         until(&mut reactor, |_, e| {
             events.push(e);
@@ -106,9 +111,12 @@ fn a_refused_attempt_says_so_and_leaves_nothing() {
         assert_eq!(*result, Err(NetError::Os(Errno::ECONNREFUSED)));
         assert_eq!((*closed, *reason), (conn, CloseReason::Broken(Errno::ECONNREFUSED)));
         // The old id is invalid, even when another connection uses its slot.
-        assert_eq!(reactor.send(conn, Token(0), vec![1]).unwrap_err().why, Refusal::ConnClosed);
+        assert_eq!(
+            reactor.send(conn, CompletionToken(0), vec![1]).unwrap_err().reason,
+            OpRejectReason::ConnClosed
+        );
     }
-    assert_eq!((reactor.conns(), reactor.stats().stale), (0, 0));
+    assert_eq!((reactor.conn_count(), reactor.stats().unknown_completion_count), (0, 0));
 }
 
 #[test]
@@ -117,7 +125,7 @@ fn an_unanswered_attempt_ends_at_its_limit() {
     let mut reactor = reactor();
     let started = Instant::now();
     let limit = Duration::from_millis(300);
-    let conn = reactor.connect(silent.addr, Token(7), limit).unwrap();
+    let conn = reactor.connect(silent.addr, CompletionToken(7), limit).unwrap();
     let mut events = Vec::new();
     until(&mut reactor, |_, e| {
         events.push(e);
@@ -129,7 +137,7 @@ fn an_unanswered_attempt_ends_at_its_limit() {
         panic!("{events:?}")
     };
     assert_eq!((*result, *closed), (Err(NetError::Os(Errno::ETIMEDOUT)), conn));
-    assert_eq!((reactor.conns(), reactor.stats().stale), (0, 0));
+    assert_eq!((reactor.conn_count(), reactor.stats().unknown_completion_count), (0, 0));
 }
 
 #[test]
@@ -138,10 +146,10 @@ fn an_attempt_can_be_given_up() {
     let mut reactor = reactor();
     // Close it before and after it reached the kernel.
     for turned in [false, true] {
-        let conn = reactor.connect(silent.addr, Token(7), LONG).unwrap();
+        let conn = reactor.connect(silent.addr, CompletionToken(7), LONG).unwrap();
         let mut events = Vec::new();
         if turned {
-            reactor.turn(Some(Duration::ZERO), &mut events).unwrap();
+            reactor.run_event_loop_turn(Some(Duration::ZERO), &mut events).unwrap();
             assert!(events.is_empty(), "{events:?}");
         }
         reactor.close(conn);
@@ -155,7 +163,7 @@ fn an_attempt_can_be_given_up() {
         };
         assert_eq!((*result, *reason), (Err(NetError::Closed), CloseReason::Asked));
     }
-    assert_eq!((reactor.conns(), reactor.stats().stale), (0, 0));
+    assert_eq!((reactor.conn_count(), reactor.stats().unknown_completion_count), (0, 0));
 }
 
 /// The time limit is a separate entry after the connect. Both are submitted together, also on a
@@ -175,14 +183,14 @@ fn attempts_keep_their_limit_while_other_threads_want_the_processors() {
         }
         let _stop = Stop(&over);
         for _ in 0..200 {
-            let conn = reactor.connect(silent.addr, Token(7), LONG).unwrap();
+            let conn = reactor.connect(silent.addr, CompletionToken(7), LONG).unwrap();
             let mut events = Vec::new();
-            reactor.turn(Some(Duration::ZERO), &mut events).unwrap();
+            reactor.run_event_loop_turn(Some(Duration::ZERO), &mut events).unwrap();
             reactor.close(conn);
             until(&mut reactor, |_, e| matches!(e, Event::Closed { .. }));
         }
     });
-    assert_eq!((reactor.conns(), reactor.stats().stale), (0, 0));
+    assert_eq!((reactor.conn_count(), reactor.stats().unknown_completion_count), (0, 0));
 }
 
 /// Ends the threads even if the test fails.
@@ -198,17 +206,17 @@ impl Drop for Stop<'_> {
 fn a_peer_that_goes_in_the_middle_gives_every_buffer_back() {
     let mut reactor = reactor();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
-    let conn = reactor.connect(listener.local_addr().unwrap(), Token(7), LONG).unwrap();
+    let conn = reactor.connect(listener.local_addr().unwrap(), CompletionToken(7), LONG).unwrap();
     connected(&mut reactor, conn);
     let (mut peer, _) = listener.accept().unwrap();
-    let slot = reactor.arena().alloc(Class::Mid1M, Pool::Clients).unwrap();
-    reactor.recv_exact(conn, Token(1), slot, 0..1 << 20).unwrap();
+    let slot = reactor.arena().alloc(BufferSizeClass::Mid1M, BufferPool::Clients).unwrap();
+    reactor.recv_exact(conn, CompletionToken(1), slot, 0..1 << 20).unwrap();
     // More data than the sockets hold: the send can't end while the peer doesn't read.
     for n in 0..8 {
-        reactor.send(conn, Token(n), vec![0; 4 << 20]).unwrap();
+        reactor.send(conn, CompletionToken(n), vec![0; 4 << 20]).unwrap();
     }
     let mut events = Vec::new();
-    reactor.turn(Some(Duration::ZERO), &mut events).unwrap();
+    reactor.run_event_loop_turn(Some(Duration::ZERO), &mut events).unwrap();
     peer.write_all(&[1; 1000]).unwrap();
     drop(peer);
     drop(listener);
@@ -235,11 +243,12 @@ fn shutdown_ends_an_attempt_under_way() {
     let silent = silent();
     for turned in [false, true] {
         let mut reactor = reactor();
-        let ids: Vec<_> =
-            (0..5).map(|_| reactor.connect(silent.addr, Token(7), LONG).unwrap()).collect();
+        let ids: Vec<_> = (0..5)
+            .map(|_| reactor.connect(silent.addr, CompletionToken(7), LONG).unwrap())
+            .collect();
         let mut events = Vec::new();
         if turned {
-            reactor.turn(Some(Duration::ZERO), &mut events).unwrap();
+            reactor.run_event_loop_turn(Some(Duration::ZERO), &mut events).unwrap();
         }
         let started = Instant::now();
         reactor.shutdown(&mut events);
@@ -253,16 +262,17 @@ fn shutdown_ends_an_attempt_under_way() {
 #[test]
 fn more_attempts_than_the_queue_holds_all_end() {
     // A link needs two entries at once: in a queue of eight it often has to wait for room.
-    let mut reactor = Reactor::new(Config { entries: 8, ..small() }).unwrap();
+    let mut reactor =
+        Reactor::new(ReactorConfig { submission_queue_entries: 8, ..small() }).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let addr = listener.local_addr().unwrap();
     let mut waiting: Vec<_> =
-        (0..50).map(|_| reactor.connect(addr, Token(7), LONG).unwrap()).collect();
+        (0..50).map(|_| reactor.connect(addr, CompletionToken(7), LONG).unwrap()).collect();
     until(&mut reactor, |_, e| {
         let Event::Connected { conn, result, .. } = e else { panic!("{e:?}") };
         assert_eq!(result, Ok(()));
         waiting.retain(|w| *w != conn);
         waiting.is_empty()
     });
-    assert_eq!(reactor.conns(), 50);
+    assert_eq!(reactor.conn_count(), 50);
 }

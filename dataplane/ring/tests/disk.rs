@@ -6,8 +6,8 @@ use std::time::{Duration, Instant};
 
 use common::*;
 use ebb_ring::{
-    Buf, Class, Config, DeviceFile, Durability, Event, FileError, FileId, OpenMode, Pool, Reactor,
-    Refusal, Segment, SetupWarning, Token,
+    Buf, BufferPool, BufferSizeClass, CompletionToken, DeviceFile, Durability, Event, FileError,
+    FileId, IoSegment, OpRejectReason, OpenMode, Reactor, ReactorConfig, SetupWarning,
 };
 
 fn round_trip(mut reactor: Reactor) {
@@ -16,13 +16,13 @@ fn round_trip(mut reactor: Reactor) {
 }
 
 fn round_trip_on(mut reactor: Reactor, file: FileId) {
-    for (n, class) in Class::ALL.into_iter().enumerate() {
+    for (n, class) in BufferSizeClass::ALL.into_iter().enumerate() {
         let offset = (n as u64) * (8 << 20);
-        let len = class.bytes();
-        let mut buf = reactor.arena().alloc(class, Pool::Clients).unwrap();
+        let len = class.size_bytes();
+        let mut buf = reactor.arena().alloc(class, BufferPool::Clients).unwrap();
         fill(&mut buf, 77 + n as u64);
-        let token = Token(n as u64);
-        let segment = Segment::Buf(buf, 0..len);
+        let token = CompletionToken(n as u64);
+        let segment = IoSegment::Buf(buf, 0..len);
         reactor.write(file, token, segment, offset, Durability::Buffered).unwrap();
         let Event::Written { token: t, segments, result, .. } = next(&mut reactor) else {
             panic!()
@@ -31,23 +31,23 @@ fn round_trip_on(mut reactor: Reactor, file: FileId) {
         let written = segments.into_bufs().remove(0);
         reactor.sync(file, token).unwrap();
         assert!(matches!(next(&mut reactor), Event::Synced { result: Ok(()), .. }));
-        let back = reactor.arena().alloc(class, Pool::Background).unwrap();
+        let back = reactor.arena().alloc(class, BufferPool::Background).unwrap();
         reactor.read(file, token, back, 0..len, offset).unwrap();
         let Event::Read { buf, result, .. } = next(&mut reactor) else { panic!() };
         assert_eq!(result, Ok(len));
         assert!(buf[..] == written[..], "class {class:?}");
     }
-    assert_eq!(reactor.disk_ops(), 0);
+    assert_eq!(reactor.disk_ops_in_flight(), 0);
 }
 
 #[test]
 fn written_blocks_are_read_back_with_registered_buffers() {
     let reactor = reactor();
-    if !reactor.arena_is_registered() {
+    if !reactor.is_arena_registered() {
         // Unprivileged, with a small memlock limit: then a warning must report it.
         let said = |w: &SetupWarning| matches!(w, SetupWarning::ArenaUnregistered { .. });
-        assert!(!nix::unistd::geteuid().is_root() && reactor.warnings().iter().any(said));
-        println!("not registered on this machine: {:?}", reactor.warnings());
+        assert!(!nix::unistd::geteuid().is_root() && reactor.setup_warnings().iter().any(said));
+        println!("not registered on this machine: {:?}", reactor.setup_warnings());
     }
     round_trip(reactor);
 }
@@ -60,15 +60,15 @@ fn a_file_in_memory_works_the_same_and_keeps_no_connection_waiting() {
         file => reactor.add_file(file.unwrap()).unwrap(),
     };
     let (conn, _client) = pair(&mut reactor);
-    reactor.send(conn, Token(0), b"reply".to_vec()).unwrap();
-    reactor.sync(file, Token(0)).unwrap();
+    reactor.send(conn, CompletionToken(0), b"reply".to_vec()).unwrap();
+    reactor.sync(file, CompletionToken(0)).unwrap();
     let mut is_sent = false;
     // Each sync starts the next one, until the reply is sent.
     until(&mut reactor, |reactor, event| {
         match event {
             Event::Sent { .. } => is_sent = true,
             _ if is_sent => return true,
-            _ => assert!(reactor.sync(file, Token(0)).is_ok()),
+            _ => assert!(reactor.sync(file, CompletionToken(0)).is_ok()),
         }
         false
     });
@@ -77,8 +77,8 @@ fn a_file_in_memory_works_the_same_and_keeps_no_connection_waiting() {
 
 #[test]
 fn written_blocks_are_read_back_without_registration() {
-    let reactor = Reactor::new(Config { register_arena: false, ..small() }).unwrap();
-    assert!(!reactor.arena_is_registered());
+    let reactor = Reactor::new(ReactorConfig { should_register_arena: false, ..small() }).unwrap();
+    assert!(!reactor.is_arena_registered());
     round_trip(reactor);
 }
 
@@ -87,14 +87,14 @@ fn a_device_is_full_while_sixteen_operations_wait_for_it() {
     let mut reactor = reactor();
     let (_dir, file) = device(&mut reactor, 1 << 20);
     let ask = |reactor: &mut Reactor, n| {
-        let buf = reactor.arena().alloc(Class::Block4K, Pool::Clients).unwrap();
-        reactor.read(file, Token(n), buf, 0..4096, n * 4096).unwrap();
+        let buf = reactor.arena().alloc(BufferSizeClass::Block4K, BufferPool::Clients).unwrap();
+        reactor.read(file, CompletionToken(n), buf, 0..4096, n * 4096).unwrap();
     };
     (0..15).for_each(|n| ask(&mut reactor, n));
-    assert_eq!(reactor.stats().disk_full, Duration::ZERO);
+    assert_eq!(reactor.stats().disk_saturated_time, Duration::ZERO);
     let started = Instant::now();
     ask(&mut reactor, 15);
-    while reactor.stats().disk_full < Duration::from_millis(2) {
+    while reactor.stats().disk_saturated_time < Duration::from_millis(2) {
         assert!(started.elapsed() < DEADLINE, "the time doesn't count");
     }
     let mut answered = 0;
@@ -102,10 +102,10 @@ fn a_device_is_full_while_sixteen_operations_wait_for_it() {
         answered += usize::from(matches!(event, Event::Read { .. }));
         answered == 16
     });
-    let full = reactor.stats().disk_full;
+    let full = reactor.stats().disk_saturated_time;
     assert!(full <= started.elapsed() + Duration::from_millis(1));
     ask(&mut reactor, 0);
-    assert_eq!(reactor.stats().disk_full, full, "one operation doesn't fill it");
+    assert_eq!(reactor.stats().disk_saturated_time, full, "one operation doesn't fill it");
     next(&mut reactor);
 }
 
@@ -121,23 +121,23 @@ fn journal_writes_gather_their_pieces_durably() {
             let mut buf = if foreign && n == 2 {
                 Buf::unpooled(4096)
             } else {
-                reactor.arena().alloc(Class::Block4K, Pool::Clients).unwrap()
+                reactor.arena().alloc(BufferSizeClass::Block4K, BufferPool::Clients).unwrap()
             };
             fill(&mut buf, 1000 + n);
             want.extend_from_slice(&buf);
             segments.push(if n == 3 {
-                Segment::Shared(Arc::new(buf), 0..4096)
+                IoSegment::Shared(Arc::new(buf), 0..4096)
             } else {
-                Segment::Buf(buf, 0..4096)
+                IoSegment::Buf(buf, 0..4096)
             });
         }
-        reactor.write(file, Token(9), segments, 8192, Durability::Dsync).unwrap();
+        reactor.write(file, CompletionToken(9), segments, 8192, Durability::Dsync).unwrap();
         let Event::Written { result, segments, .. } = next(&mut reactor) else { panic!() };
         assert_eq!(result, Ok(()));
-        assert_eq!(segments.total(), want.len());
+        assert_eq!(segments.total_bytes(), want.len());
         drop(segments);
-        let buf = reactor.arena().alloc_len(want.len(), Pool::Clients).unwrap();
-        reactor.read(file, Token(1), buf, 0..want.len(), 8192).unwrap();
+        let buf = reactor.arena().alloc_for_len(want.len(), BufferPool::Clients).unwrap();
+        reactor.read(file, CompletionToken(1), buf, 0..want.len(), 8192).unwrap();
         let Event::Read { buf, result, .. } = next(&mut reactor) else { panic!() };
         assert_eq!(result, Ok(want.len()));
         assert_eq!(buf[..want.len()], want[..]);
@@ -149,8 +149,8 @@ fn a_read_past_the_end_is_short_and_not_an_error() {
     let mut reactor = reactor();
     let (_dir, file) = device(&mut reactor, 12288);
     for (offset, want) in [(0, 12288), (8192, 4096), (12288, 0), (1 << 20, 0)] {
-        let buf = reactor.arena().alloc(Class::Small64K, Pool::Clients).unwrap();
-        reactor.read(file, Token(0), buf, 0..65536, offset).unwrap();
+        let buf = reactor.arena().alloc(BufferSizeClass::Small64K, BufferPool::Clients).unwrap();
+        reactor.read(file, CompletionToken(0), buf, 0..65536, offset).unwrap();
         let Event::Read { result, .. } = next(&mut reactor) else { panic!() };
         assert_eq!(result, Ok(want), "at {offset}");
     }
@@ -158,24 +158,26 @@ fn a_read_past_the_end_is_short_and_not_an_error() {
 
 #[test]
 fn a_refused_operation_gives_its_buffer_back() {
-    let mut reactor = Reactor::new(Config { disk_ops_max: 2, ..small() }).unwrap();
+    let mut reactor = Reactor::new(ReactorConfig { disk_ops_in_flight_max: 2, ..small() }).unwrap();
     let (_dir, file) = device(&mut reactor, 65536);
     let buf = Buf::unpooled(8192);
-    let buf = reactor.read(file, Token(0), buf, 0..4096, 100).unwrap_err();
-    assert_eq!(buf.why, Refusal::Misaligned);
-    let buf = reactor.read(file, Token(0), buf.back, 1..4097, 0).unwrap_err();
-    assert_eq!(buf.why, Refusal::Misaligned);
-    let buf = reactor.read(file, Token(0), buf.back, 4096..12288, 0).unwrap_err();
-    assert_eq!(buf.why, Refusal::BadRange);
-    let buf = reactor.read(file, Token(0), buf.back, 0..0, 0).unwrap_err();
-    assert_eq!(buf.why, Refusal::BadRange);
-    assert_eq!(buf.back.len(), 8192);
+    let buf = reactor.read(file, CompletionToken(0), buf, 0..4096, 100).unwrap_err();
+    assert_eq!(buf.reason, OpRejectReason::Misaligned);
+    let buf = reactor.read(file, CompletionToken(0), buf.returned_input, 1..4097, 0).unwrap_err();
+    assert_eq!(buf.reason, OpRejectReason::Misaligned);
+    let buf =
+        reactor.read(file, CompletionToken(0), buf.returned_input, 4096..12288, 0).unwrap_err();
+    assert_eq!(buf.reason, OpRejectReason::BadRange);
+    let buf = reactor.read(file, CompletionToken(0), buf.returned_input, 0..0, 0).unwrap_err();
+    assert_eq!(buf.reason, OpRejectReason::BadRange);
+    assert_eq!(buf.returned_input.len(), 8192);
     for _ in 0..2 {
-        reactor.read(file, Token(0), Buf::unpooled(4096), 0..4096, 0).unwrap();
+        reactor.read(file, CompletionToken(0), Buf::unpooled(4096), 0..4096, 0).unwrap();
     }
-    let refused = reactor.read(file, Token(0), buf.back, 0..4096, 0).unwrap_err();
-    assert_eq!(refused.why, Refusal::TooManyOps);
-    assert_eq!(reactor.remove_file(file).unwrap_err(), Refusal::FileBusy);
+    let refused =
+        reactor.read(file, CompletionToken(0), buf.returned_input, 0..4096, 0).unwrap_err();
+    assert_eq!(refused.reason, OpRejectReason::TooManyOps);
+    assert_eq!(reactor.remove_file(file).unwrap_err(), OpRejectReason::FileBusy);
     let mut left = 2;
     until(&mut reactor, |_, e| {
         assert!(matches!(e, Event::Read { result: Ok(4096), .. }));
@@ -183,21 +185,22 @@ fn a_refused_operation_gives_its_buffer_back() {
         left == 0
     });
     let device = reactor.remove_file(file).unwrap();
-    assert_eq!(reactor.sync(file, Token(0)).unwrap_err(), Refusal::NoFile);
+    assert_eq!(reactor.sync(file, CompletionToken(0)).unwrap_err(), OpRejectReason::NoFile);
     let again = reactor.add_file(device).unwrap();
     assert_ne!(again, file, "the slot is reused with a new generation");
 }
 
 #[test]
 fn more_operations_than_the_queue_holds_all_complete() {
-    let mut reactor = Reactor::new(Config { entries: 8, ..small() }).unwrap();
+    let mut reactor =
+        Reactor::new(ReactorConfig { submission_queue_entries: 8, ..small() }).unwrap();
     let (_dir, file) = device(&mut reactor, 4 << 20);
     let total = 600u64;
     for n in 0..total {
         let mut buf = Buf::unpooled(4096);
         fill(&mut buf, n + 1);
-        let segment = Segment::Buf(buf, 0..4096);
-        reactor.write(file, Token(n), segment, n * 4096, Durability::Buffered).unwrap();
+        let segment = IoSegment::Buf(buf, 0..4096);
+        reactor.write(file, CompletionToken(n), segment, n * 4096, Durability::Buffered).unwrap();
     }
     let mut seen = vec![false; total as usize];
     until(&mut reactor, |_, e| {
@@ -207,7 +210,7 @@ fn more_operations_than_the_queue_holds_all_complete() {
         seen.iter().all(|&s| s)
     });
     let stats = reactor.stats();
-    assert_eq!(stats.stale, 0);
+    assert_eq!(stats.unknown_completion_count, 0);
     let device = reactor.remove_file(file).unwrap();
     let mut got = Buf::unpooled(4096);
     let mut want = vec![0u8; 4096];
@@ -226,13 +229,16 @@ fn a_device_file_is_locked_sized_and_zeroed() {
     let file = DeviceFile::open(&path, OpenMode::CreateNew).unwrap();
     let err = DeviceFile::open(&path, OpenMode::Existing).unwrap_err();
     assert!(matches!(err, FileError::Locked { .. }), "{err}");
-    let reserved = file.reserve(6 << 20).unwrap();
+    let reserved = file.try_preallocate(6 << 20).unwrap();
     assert_eq!(file.size().unwrap(), 6 << 20);
     let filler = file.zero_filler();
     filler.fill(0..5 << 20).unwrap();
     // If the file system reports it: the space that was reserved and never written.
     assert_eq!(file.first_hole(4096), reserved.then_some(5 << 20));
-    assert!(file.align().mem <= 4096 && file.align().offset.is_power_of_two());
+    assert!(
+        file.alignment().memory_align_bytes <= 4096
+            && file.alignment().offset_align_bytes.is_power_of_two()
+    );
     let block = heap(&[7; 4096]);
     file.write_at(&block, 4096).unwrap();
     file.sync_data().unwrap();

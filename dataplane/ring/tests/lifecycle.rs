@@ -8,8 +8,8 @@ use std::time::{Duration, Instant};
 
 use common::*;
 use ebb_ring::{
-    Buf, Class, Config, Durability, Event, MemlockLimit, Pool, Reactor, Segment, SendRefused,
-    SetupError, SetupWarning, Token, mailbox,
+    Buf, BufferPool, BufferSizeClass, CompletionToken, Durability, Event, IoSegment,
+    MailboxSendError, MemlockLimit, Reactor, ReactorConfig, SetupError, SetupWarning, mailbox,
 };
 use nix::sys::resource::{Resource, UsageWho, getrusage, setrlimit};
 
@@ -29,11 +29,11 @@ fn no_wake_up_is_lost() {
                     loop {
                         match tx.try_send(message) {
                             Ok(()) => break,
-                            Err(SendRefused::Full(m)) => {
+                            Err(MailboxSendError::Full(m)) => {
                                 message = m;
                                 std::thread::yield_now();
                             }
-                            Err(SendRefused::Gone(_)) => panic!("the mailbox is gone"),
+                            Err(MailboxSendError::Gone(_)) => panic!("the mailbox is gone"),
                         }
                     }
                 }
@@ -46,7 +46,7 @@ fn no_wake_up_is_lost() {
     while left > 0 {
         // A turn that reaches this timeout slept although a message was waiting.
         let started = Instant::now();
-        reactor.turn(Some(DEADLINE), &mut events).unwrap();
+        reactor.run_event_loop_turn(Some(DEADLINE), &mut events).unwrap();
         assert!(started.elapsed() < DEADLINE, "a wake-up was lost with {left} messages to go");
         for event in events.drain(..) {
             assert!(matches!(event, Event::Woken));
@@ -61,7 +61,7 @@ fn no_wake_up_is_lost() {
         t.join().unwrap();
     }
     drop(rx);
-    assert!(matches!(tx.try_send((0, 0)), Err(SendRefused::Gone(_))));
+    assert!(matches!(tx.try_send((0, 0)), Err(MailboxSendError::Gone(_))));
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn an_idle_core_uses_no_cpu() {
     let (_conn, _client) = pair(&mut reactor);
     let (_listener, _) = reactor.listen("127.0.0.1:0".parse().unwrap()).unwrap();
     let (conn, _client) = pair(&mut reactor);
-    reactor.recv_some(conn, Token(0), Buf::unpooled(4096), 0..4096).unwrap();
+    reactor.recv_some(conn, CompletionToken(0), Buf::unpooled(4096), 0..4096).unwrap();
     let cpu = || {
         let usage = getrusage(UsageWho::RUSAGE_THREAD).unwrap();
         let us =
@@ -78,15 +78,15 @@ fn an_idle_core_uses_no_cpu() {
         us(usage.user_time()) + us(usage.system_time())
     };
     let mut events = Vec::new();
-    reactor.turn(Some(Duration::ZERO), &mut events).unwrap();
+    reactor.run_event_loop_turn(Some(Duration::ZERO), &mut events).unwrap();
     events.clear();
     let (cpu_before, turns_before, end) =
-        (cpu(), reactor.stats().turns, Instant::now() + Duration::from_secs(1));
+        (cpu(), reactor.stats().event_loop_turn_count, Instant::now() + Duration::from_secs(1));
     while Instant::now() < end {
-        reactor.turn(Some(end - Instant::now()), &mut events).unwrap();
+        reactor.run_event_loop_turn(Some(end - Instant::now()), &mut events).unwrap();
         assert!(events.is_empty(), "{events:?}");
     }
-    let (used, turns) = (cpu() - cpu_before, reactor.stats().turns - turns_before);
+    let (used, turns) = (cpu() - cpu_before, reactor.stats().event_loop_turn_count - turns_before);
     println!("one idle second: {used} us of CPU, {turns} turns");
     assert!(turns <= 5 && used < 10_000, "{used} us of CPU, {turns} turns");
 }
@@ -108,14 +108,14 @@ fn an_idle_process_uses_no_cpu() {
     };
     // Several rounds, because the kernel thread must also wake up again.
     for round in 0..3u64 {
-        reactor.recv_exact(conn, Token(round), Buf::unpooled(100), 0..100).unwrap();
+        reactor.recv_exact(conn, CompletionToken(round), Buf::unpooled(100), 0..100).unwrap();
         client.write_all(&[1; 100]).unwrap();
         assert!(matches!(next(&mut reactor), Event::Received { result: Ok(100), .. }));
         let mut events = Vec::new();
         let quiet = |reactor: &mut Reactor, events: &mut Vec<Event>, ms: u64| {
             let end = Instant::now() + Duration::from_millis(ms);
             while Instant::now() < end {
-                reactor.turn(Some(end - Instant::now()), events).unwrap();
+                reactor.run_event_loop_turn(Some(end - Instant::now()), events).unwrap();
                 assert!(events.is_empty(), "{events:?}");
             }
         };
@@ -132,10 +132,10 @@ fn an_idle_process_uses_no_cpu() {
 fn a_timeout_is_kept() {
     let mut reactor = reactor();
     let mut events = Vec::new();
-    reactor.turn(Some(Duration::ZERO), &mut events).unwrap();
+    reactor.run_event_loop_turn(Some(Duration::ZERO), &mut events).unwrap();
     let started = Instant::now();
     while started.elapsed() < Duration::from_millis(50) {
-        reactor.turn(Some(Duration::from_millis(50)), &mut events).unwrap();
+        reactor.run_event_loop_turn(Some(Duration::from_millis(50)), &mut events).unwrap();
     }
     assert!(events.is_empty());
     assert!(started.elapsed() < Duration::from_secs(5));
@@ -148,23 +148,29 @@ fn shutdown_gives_everything_back() {
     let (_dir, file) = device(&mut reactor, 16 << 20);
     let (_listener, _) = reactor.listen("127.0.0.1:0".parse().unwrap()).unwrap();
     let (conn, _client) = pair(&mut reactor);
-    let buf = arena.alloc(Class::Small64K, Pool::Clients).unwrap();
-    reactor.recv_exact(conn, Token(1), buf, 0..65536).unwrap();
-    let big = arena.alloc(Class::Large4M, Pool::Clients).unwrap();
+    let buf = arena.alloc(BufferSizeClass::Small64K, BufferPool::Clients).unwrap();
+    reactor.recv_exact(conn, CompletionToken(1), buf, 0..65536).unwrap();
+    let big = arena.alloc(BufferSizeClass::Large4M, BufferPool::Clients).unwrap();
     let len = big.len();
-    reactor.send(conn, Token(2), Segment::Buf(big, 0..len)).unwrap();
+    reactor.send(conn, CompletionToken(2), IoSegment::Buf(big, 0..len)).unwrap();
     let mut events = Vec::new();
-    reactor.turn(Some(Duration::ZERO), &mut events).unwrap();
+    reactor.run_event_loop_turn(Some(Duration::ZERO), &mut events).unwrap();
     for n in 0..8 {
-        let buf = arena.alloc(Class::Small64K, Pool::Background).unwrap();
+        let buf = arena.alloc(BufferSizeClass::Small64K, BufferPool::Background).unwrap();
         reactor
-            .write(file, Token(n), Segment::Buf(buf, 0..65536), n * 65536, Durability::Dsync)
+            .write(
+                file,
+                CompletionToken(n),
+                IoSegment::Buf(buf, 0..65536),
+                n * 65536,
+                Durability::Dsync,
+            )
             .unwrap();
     }
-    reactor.sync(file, Token(0)).unwrap();
-    reactor.turn(Some(Duration::ZERO), &mut events).unwrap();
-    let buf = arena.alloc(Class::Small64K, Pool::Background).unwrap();
-    reactor.read(file, Token(99), buf, 0..65536, 0).unwrap();
+    reactor.sync(file, CompletionToken(0)).unwrap();
+    reactor.run_event_loop_turn(Some(Duration::ZERO), &mut events).unwrap();
+    let buf = arena.alloc(BufferSizeClass::Small64K, BufferPool::Background).unwrap();
+    reactor.read(file, CompletionToken(99), buf, 0..65536, 0).unwrap();
     let started = Instant::now();
     reactor.shutdown(&mut events);
     assert!(started.elapsed() < Duration::from_secs(4));
@@ -176,9 +182,9 @@ fn shutdown_gives_everything_back() {
     assert_eq!(count(|e| matches!(e, Event::Read { .. })), 1);
     assert_eq!(count(|e| matches!(e, Event::Synced { .. })), 1);
     drop(events);
-    for class in Class::ALL {
-        for pool in Pool::ALL {
-            assert_eq!(arena.available(class, pool), arena.capacity(class, pool));
+    for class in BufferSizeClass::ALL {
+        for pool in BufferPool::ALL {
+            assert_eq!(arena.free_buffer_count(class, pool), arena.total_buffer_count(class, pool));
         }
     }
 }
@@ -190,20 +196,20 @@ fn dropping_a_busy_reactor_drains_it() {
         let arena = reactor.arena().clone();
         let (_dir, file) = device(&mut reactor, 1 << 20);
         let (conn, mut client) = pair(&mut reactor);
-        let buf = arena.alloc(Class::Small64K, Pool::Clients).unwrap();
-        reactor.recv_exact(conn, Token(1), buf, 0..65536).unwrap();
+        let buf = arena.alloc(BufferSizeClass::Small64K, BufferPool::Clients).unwrap();
+        reactor.recv_exact(conn, CompletionToken(1), buf, 0..65536).unwrap();
         for n in 0..8 {
-            let buf = arena.alloc(Class::Small64K, Pool::Clients).unwrap();
-            reactor.read(file, Token(n), buf, 0..65536, n * 65536).unwrap();
+            let buf = arena.alloc(BufferSizeClass::Small64K, BufferPool::Clients).unwrap();
+            reactor.read(file, CompletionToken(n), buf, 0..65536, n * 65536).unwrap();
         }
         if round % 2 == 0 {
-            reactor.turn(Some(Duration::ZERO), &mut Vec::new()).unwrap();
+            reactor.run_event_loop_turn(Some(Duration::ZERO), &mut Vec::new()).unwrap();
         }
         client.write_all(&[1; 100]).unwrap();
         drop(reactor);
         assert_eq!(
-            arena.available(Class::Small64K, Pool::Clients),
-            arena.capacity(Class::Small64K, Pool::Clients)
+            arena.free_buffer_count(BufferSizeClass::Small64K, BufferPool::Clients),
+            arena.total_buffer_count(BufferSizeClass::Small64K, BufferPool::Clients)
         );
     }
 }
@@ -254,18 +260,20 @@ fn under_a_memlock_limit_it_runs_unregistered_or_explains() {
         Ok("runs") => {
             lower_memlock(2 << 20);
             let mut reactor = reactor();
-            let warned = reactor.warnings().iter().any(|w| {
+            let warned = reactor.setup_warnings().iter().any(|w| {
                 matches!(w, SetupWarning::ArenaUnregistered { limit, .. }
                     if *limit == MemlockLimit::Bytes(2 << 20))
             });
-            assert!(warned, "{:?}", reactor.warnings());
-            println!("warning: {}", reactor.warnings()[0]);
-            assert!(!reactor.arena_is_registered());
-            reactor.turn(Some(Duration::ZERO), &mut Vec::new()).unwrap();
+            assert!(warned, "{:?}", reactor.setup_warnings());
+            println!("warning: {}", reactor.setup_warnings()[0]);
+            assert!(!reactor.is_arena_registered());
+            reactor.run_event_loop_turn(Some(Duration::ZERO), &mut Vec::new()).unwrap();
         }
         Ok("explains") => {
             lower_memlock(4096);
-            let Err(err) = Reactor::new(Config { entries: 4096, ..small() }) else {
+            let Err(err) =
+                Reactor::new(ReactorConfig { submission_queue_entries: 4096, ..small() })
+            else {
                 // Newer kernels may count the ring's memory elsewhere: no error to explain.
                 println!("explained: not limited on this kernel");
                 return;
@@ -319,10 +327,10 @@ fn a_jailed_or_old_kernel_is_explained_or_survived() {
     let with = |nr, second, errno| {
         std::thread::spawn(move || {
             deny(nr, second, errno);
-            let register_arena = second == Some(0);
-            Reactor::new(Config { register_arena, ..small() }).map(|mut r| {
-                r.turn(Some(Duration::ZERO), &mut Vec::new()).unwrap();
-                let mut warnings = r.warnings().to_vec();
+            let should_register_arena = second == Some(0);
+            Reactor::new(ReactorConfig { should_register_arena, ..small() }).map(|mut r| {
+                r.run_event_loop_turn(Some(Duration::ZERO), &mut Vec::new()).unwrap();
+                let mut warnings = r.setup_warnings().to_vec();
                 warnings.retain(|w| *w != SetupWarning::NoHugePages);
                 warnings
             })
@@ -350,11 +358,14 @@ fn a_jailed_or_old_kernel_is_explained_or_survived() {
 
 #[test]
 fn a_configuration_that_cannot_work_is_refused_in_words() {
-    let refuse = |cfg: Config| match Reactor::new(cfg) {
+    let refuse = |cfg: ReactorConfig| match Reactor::new(cfg) {
         Ok(_) => panic!("accepted"),
         Err(e) => e.to_string(),
     };
-    assert!(refuse(Config { entries: 1, ..small() }).contains("entries"));
-    assert!(refuse(Config { arena_bytes: 1 << 20, ..small() }).contains("too small"));
-    assert!(refuse(Config { pool_percent: [90, 20, 20], ..small() }).contains("percent"));
+    assert!(refuse(ReactorConfig { submission_queue_entries: 1, ..small() }).contains("entries"));
+    assert!(refuse(ReactorConfig { arena_bytes: 1 << 20, ..small() }).contains("too small"));
+    assert!(
+        refuse(ReactorConfig { buffer_percent_by_pool: [90, 20, 20], ..small() })
+            .contains("percent")
+    );
 }

@@ -11,24 +11,27 @@
 //! Every device block is checked against the index (I10). After a mismatch it is read once more.
 //! Clean data that stays wrong is dropped and fetched from S3; dirty data ends in `Io`.
 
-use super::dram::Dram;
-use super::fill::Target;
-use super::grants::base_layout_of;
-use super::pending::{AssemblyId, DevicePiece, Pending, UploadId, Waiter};
-use super::placement::Refusal;
-use super::{BUSY_RETRY_AFTER_MS, Buffer, BufferWaiter, Buffers, Command, Core, Piece, Purpose};
+use super::dram::DramBlockCache;
+use super::fill::CacheFillWaiter;
+use super::grants::to_backing_object_layout;
+use super::pending::{BlockRangeReadId, DeviceReadSegment, DurabilityWaiter, PendingIo, UploadId};
+use super::placement::RequestRefusal;
+use super::{
+    BUSY_RETRY_AFTER_MS, Buffer, BufferAllocator, BufferPurpose, BufferWaiter, Core, IoCommand,
+    PayloadSegment,
+};
 use ebb_dataplane_protocol::checksum::crc32c;
-use ebb_dataplane_protocol::{ChunkIndex, FileLayout, Generation, InodeId, Status};
-use ebb_store::{BLOCK, PieceSource, ReadGuard, ReadPlan, zero_block_crc};
+use ebb_dataplane_protocol::{ChunkIndex, FileLayout, Generation, InodeId, ReplyStatus};
+use ebb_store::{BLOCK_SIZE, BlockDataSource, BlockReadGuard, ReadPlan, zero_block_crc};
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
 /// Maximum size of a device read into a temporary buffer. Larger reads go only directly into the
 /// buffer for the result.
-const TEMPORARY_BUFFER_BYTES_MAX: usize = 64 << 10;
+const SCRATCH_READ_BUFFER_BYTES_MAX: usize = 64 << 10;
 /// Maximum number of temporary buffers that the read of one block range may hold at a time.
-const TEMPORARY_BUFFERS_MAX: usize = 32;
+const SCRATCH_BUFFERS_PER_READ_MAX: usize = 32;
 /// Maximum number of attempts to read a block range that fails its checksums, including the attempt
 /// after a repair.
 const READ_ATTEMPTS_MAX: u8 = 3;
@@ -39,13 +42,13 @@ pub(crate) struct BlockRangeRequest {
     pub(crate) inode: InodeId,
     pub(crate) chunk: ChunkIndex,
     pub(crate) blocks: Range<u32>,
-    pub(crate) layout: Arc<FileLayout>,
+    pub(crate) file_layout: Arc<FileLayout>,
     /// The sealed write generation whose data to read, for a flush. `None`: read the current data.
     pub(crate) sealed_generation: Option<Generation>,
     /// Whether to read from the handover cache, which keeps the clean data of placement groups that
     /// have moved from this core to other nodes.
-    pub(crate) from_handover_cache: bool,
-    pub(crate) purpose: Purpose,
+    pub(crate) is_for_migrated_pg: bool,
+    pub(crate) buffer_purpose: BufferPurpose,
     /// Whether the caller reads sequentially. If so, a cache miss also starts read-ahead from S3.
     pub(crate) is_sequential: bool,
 }
@@ -53,7 +56,7 @@ pub(crate) struct BlockRangeRequest {
 /// The task that gets the blocks of a range once all are read: a client's read, an upload, or
 /// another node's read.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum AssemblyConsumer {
+pub(crate) enum BlockRangeConsumer {
     Read(u64),
     Upload(UploadId, usize),
     Peer(u64),
@@ -61,62 +64,62 @@ pub(crate) enum AssemblyConsumer {
 
 /// The data and checksums of a block range that was read completely.
 #[derive(Debug)]
-pub(crate) struct AssembledBlocks<B> {
-    /// The buffer with the data. `None`: the data is in `dram_blocks`, or, if that list is empty,
+pub(crate) struct BlockRangeData<B> {
+    /// The buffer with the data. `None`: the data is in `dram_cache_blocks`, or, if that list is empty,
     /// the data is all zeros.
-    pub(crate) buf: Option<B>,
+    pub(crate) data_buf: Option<B>,
     /// The data as shared blocks of the `dram` tier, if that tier had the whole range. Else empty.
-    pub(crate) dram_blocks: Vec<Piece<B>>,
+    pub(crate) dram_cache_blocks: Vec<PayloadSegment<B>>,
     /// One checksum per block.
-    pub(crate) crcs: Vec<u32>,
+    pub(crate) block_crcs: Vec<u32>,
     /// Whether some of the blocks were not on the device and had to be fetched.
     pub(crate) had_cache_miss: bool,
 }
 
-impl<B> AssembledBlocks<B> {
+impl<B> BlockRangeData<B> {
     /// Converts the data to the pieces of a reply's payload, `bytes` bytes in all.
-    pub(crate) fn into_pieces(self, bytes: usize) -> Vec<Piece<B>> {
-        match self.buf {
-            Some(buf) => vec![Piece::Buf(buf, 0..bytes)],
-            None if self.dram_blocks.is_empty() => vec![Piece::Zeros(bytes)],
-            None => self.dram_blocks,
+    pub(crate) fn into_payload_segments(self, bytes: usize) -> Vec<PayloadSegment<B>> {
+        match self.data_buf {
+            Some(buf) => vec![PayloadSegment::Buf(buf, 0..bytes)],
+            None if self.dram_cache_blocks.is_empty() => vec![PayloadSegment::Zeros(bytes)],
+            None => self.dram_cache_blocks,
         }
     }
 }
 
 #[derive(Debug)]
-pub(crate) struct Assembly<B> {
+pub(crate) struct BlockRangeRead<B> {
     request: BlockRangeRequest,
-    consumer: AssemblyConsumer,
-    guard: Option<ReadGuard>,
-    has_target_buffer: bool,
+    result_consumer: BlockRangeConsumer,
+    store_read_guard: Option<BlockReadGuard>,
+    is_result_buf_allocated: bool,
     /// Whether fetched blocks were dropped because no result buffer was free when they arrived. The
     /// whole range must then be read again.
-    must_restart: bool,
+    has_dropped_fetched_blocks: bool,
     /// The buffer for the result. `None` before it is allocated, and while the kernel reads into
     /// it.
-    buf: Option<B>,
+    result_buf: Option<B>,
     /// Shared blocks of the `dram` tier, which replace the result buffer if that tier has the whole
     /// range.
-    dram_blocks: Vec<Piece<B>>,
-    crcs: Vec<u32>,
-    unread_pieces: VecDeque<DevicePiece>,
+    dram_cache_blocks: Vec<PayloadSegment<B>>,
+    block_crcs: Vec<u32>,
+    unread_segments: VecDeque<DeviceReadSegment>,
     /// Data to copy into the result buffer once the kernel has finished reading into that buffer:
     /// (source buffer, source range, offset in the result buffer).
-    pending_copies: Vec<(CopySource<B>, Range<usize>, usize)>,
+    deferred_result_buf_copies: Vec<(DeferredCopySource<B>, Range<usize>, usize)>,
     device_reads_in_flight: usize,
-    temporary_buffers_held: usize,
-    awaited_fills: usize,
+    scratch_buffer_count: usize,
+    pending_cache_fill_count: usize,
     had_cache_miss: bool,
-    failure: Option<Refusal>,
+    failure: Option<RequestRefusal>,
     /// `Some` if a block did not match its checksum. The value says whether any such block was
     /// dirty.
-    mismatch_was_dirty: Option<bool>,
-    read_attempts: u8,
+    is_bad_crc_block_dirty: Option<bool>,
+    read_attempt_count: u8,
 }
 
 #[derive(Debug)]
-enum CopySource<B> {
+enum DeferredCopySource<B> {
     Own(B),
     Shared(Arc<B>),
 }
@@ -124,190 +127,231 @@ enum CopySource<B> {
 impl<B: Buffer> Core<B> {
     /// Starts reading a range of blocks from memory, the device or S3. The result is passed to the
     /// task that `then` names.
-    pub(crate) fn assemble_blocks(&mut self, wanted: BlockRangeRequest, then: AssemblyConsumer) {
-        assert!(wanted.blocks.start < wanted.blocks.end);
-        let id = AssemblyId(self.io.next_id());
-        let blocks = wanted.blocks.len();
-        let assembly = Assembly {
-            request: wanted,
-            consumer: then,
-            guard: None,
-            has_target_buffer: false,
-            must_restart: false,
-            buf: None,
-            dram_blocks: Vec::new(),
-            crcs: vec![zero_block_crc(); blocks],
-            unread_pieces: VecDeque::new(),
-            pending_copies: Vec::new(),
+    pub(crate) fn start_block_range_read(
+        &mut self,
+        range_request: BlockRangeRequest,
+        range_consumer: BlockRangeConsumer,
+    ) {
+        assert!(range_request.blocks.start < range_request.blocks.end);
+        let id = BlockRangeReadId(self.io.next_unique_id());
+        let blocks = range_request.blocks.len();
+        let assembly = BlockRangeRead {
+            request: range_request,
+            result_consumer: range_consumer,
+            store_read_guard: None,
+            is_result_buf_allocated: false,
+            has_dropped_fetched_blocks: false,
+            result_buf: None,
+            dram_cache_blocks: Vec::new(),
+            block_crcs: vec![zero_block_crc(); blocks],
+            unread_segments: VecDeque::new(),
+            deferred_result_buf_copies: Vec::new(),
             device_reads_in_flight: 0,
-            temporary_buffers_held: 0,
-            awaited_fills: 0,
+            scratch_buffer_count: 0,
+            pending_cache_fill_count: 0,
             had_cache_miss: false,
             failure: None,
-            mismatch_was_dirty: None,
-            read_attempts: 1,
+            is_bad_crc_block_dirty: None,
+            read_attempt_count: 1,
         };
-        self.assemblies.insert(id, assembly);
-        if !self.start_assembly(id) {
+        self.block_range_reads.insert(id, assembly);
+        if !self.try_dispatch_block_range_read(id) {
             self.wait_for_buffer(BufferWaiter::Assembly(id));
         }
     }
 
-    fn plan_block_range(&mut self, wanted: &BlockRangeRequest) -> Option<ReadPlan> {
-        let base = base_layout_of(&wanted.layout);
-        let blocks = wanted.blocks.clone();
-        if wanted.from_handover_cache {
-            return self.store.plan_handover_read(wanted.inode, wanted.chunk, blocks, base);
+    fn plan_block_range_read(&mut self, range_request: &BlockRangeRequest) -> Option<ReadPlan> {
+        let base = to_backing_object_layout(&range_request.file_layout);
+        let blocks = range_request.blocks.clone();
+        if range_request.is_for_migrated_pg {
+            return self.store.plan_migrated_pg_read(
+                range_request.inode,
+                range_request.chunk,
+                blocks,
+                base,
+            );
         }
-        match wanted.sealed_generation {
-            None => Some(self.store.plan_read(wanted.inode, wanted.chunk, blocks, base)),
-            Some(g) => self.store.plan_read_pinned(wanted.inode, g, wanted.chunk, blocks, base),
+        match range_request.sealed_generation {
+            None => {
+                Some(self.store.plan_read(range_request.inode, range_request.chunk, blocks, base))
+            }
+            Some(g) => self.store.plan_read_of_sealed_generation(
+                range_request.inode,
+                g,
+                range_request.chunk,
+                blocks,
+                base,
+            ),
         }
     }
 
     /// Looks up where each block of the requested range is, and starts the reads. Returns `false`
     /// if no buffer is free; the caller must then try again later.
-    pub(crate) fn start_assembly(&mut self, id: AssemblyId) -> bool {
-        let Some(a) = self.assemblies.get(&id) else { return true };
-        let (wanted, then) = (a.request.clone(), a.consumer);
-        let current = wanted.sealed_generation.is_none() && !wanted.from_handover_cache;
-        if current && !self.is_layout_current(wanted.inode, &wanted.layout) {
-            self.fail_assembly(id, Refusal::of(Status::StaleLayout));
+    pub(crate) fn try_dispatch_block_range_read(&mut self, id: BlockRangeReadId) -> bool {
+        let Some(a) = self.block_range_reads.get(&id) else { return true };
+        let (range_request, range_consumer) = (a.request.clone(), a.result_consumer);
+        let current =
+            range_request.sealed_generation.is_none() && !range_request.is_for_migrated_pg;
+        if current && !self.is_layout_current(range_request.inode, &range_request.file_layout) {
+            self.fail_block_range_read(id, RequestRefusal::from_status(ReplyStatus::StaleLayout));
             return true;
         }
-        let Some(plan) = self.plan_block_range(&wanted) else {
-            self.fail_assembly(id, Refusal::of(Status::StaleGeneration));
+        let Some(plan) = self.plan_block_range_read(&range_request) else {
+            self.fail_block_range_read(
+                id,
+                RequestRefusal::from_status(ReplyStatus::StaleGeneration),
+            );
             return true;
         };
-        let all_zero = plan.pieces.iter().all(|p| p.source == PieceSource::Zero);
-        if !all_zero && wanted.purpose == Purpose::Reply && self.serve_from_dram(id, &plan) {
-            if let Some(guard) = plan.guard {
-                self.store.release(guard);
+        let all_zero = plan.segments.iter().all(|p| p.data_source == BlockDataSource::Zero);
+        if !all_zero
+            && range_request.buffer_purpose == BufferPurpose::Reply
+            && self.try_read_from_dram_cache(id, &plan)
+        {
+            if let Some(guard) = plan.block_reuse_guard {
+                self.store.release_read_guard(guard);
             }
-            self.finish_assembly(id);
+            self.finish_block_range_read(id);
             return true;
         }
-        let Some(a) = self.assemblies.get_mut(&id) else { return true };
-        let is_cold = plan.pieces.iter().all(|p| p.source == PieceSource::Miss);
-        let takes_later = is_cold && wanted.purpose == Purpose::Reply && !a.had_cache_miss;
-        if !all_zero && !a.has_target_buffer && !takes_later {
-            let Some(buf) = self.buffers.take(wanted.blocks.len() * BLOCK, wanted.purpose) else {
+        let Some(a) = self.block_range_reads.get_mut(&id) else { return true };
+        let is_cold = plan.segments.iter().all(|p| p.data_source == BlockDataSource::Miss);
+        let takes_later =
+            is_cold && range_request.buffer_purpose == BufferPurpose::Reply && !a.had_cache_miss;
+        if !all_zero && !a.is_result_buf_allocated && !takes_later {
+            let Some(buf) = self
+                .buffers
+                .try_alloc(range_request.blocks.len() * BLOCK_SIZE, range_request.buffer_purpose)
+            else {
                 // No buffer is free. Release the read guard, so that waiting doesn't keep freed
                 // blocks from being reused; the next attempt plans the read again.
-                if let Some(guard) = plan.guard {
-                    self.store.release(guard);
+                if let Some(guard) = plan.block_reuse_guard {
+                    self.store.release_read_guard(guard);
                 }
                 return false;
             };
-            a.buf = Some(buf);
-            a.has_target_buffer = true;
+            a.result_buf = Some(buf);
+            a.is_result_buf_allocated = true;
         }
-        a.guard = plan.guard;
-        a.mismatch_was_dirty = None;
+        a.store_read_guard = plan.block_reuse_guard;
+        a.is_bad_crc_block_dirty = None;
         let mut misses = Vec::new();
-        let mut at = wanted.blocks.start;
-        for piece in plan.pieces {
+        let mut at = range_request.blocks.start;
+        for piece in plan.segments {
             assert_eq!(piece.blocks.start, at, "the plan's pieces leave a gap");
             at = piece.blocks.end;
-            let relative = piece.blocks.start - wanted.blocks.start;
-            match piece.source {
-                PieceSource::Zero => {
-                    let bytes = relative as usize * BLOCK;
-                    if let Some(buf) = a.buf.as_mut() {
-                        buf.bytes_mut()[bytes..bytes + piece.blocks.len() * BLOCK].fill(0);
+            let relative = piece.blocks.start - range_request.blocks.start;
+            match piece.data_source {
+                BlockDataSource::Zero => {
+                    let bytes = relative as usize * BLOCK_SIZE;
+                    if let Some(buf) = a.result_buf.as_mut() {
+                        buf.bytes_mut()[bytes..bytes + piece.blocks.len() * BLOCK_SIZE].fill(0);
                     }
-                    let crcs = &mut a.crcs[relative as usize..][..piece.blocks.len()];
+                    let crcs = &mut a.block_crcs[relative as usize..][..piece.blocks.len()];
                     crcs.fill(zero_block_crc());
                 }
-                PieceSource::Device { offset, crcs, tail_valid, dirty } => {
-                    assert_eq!(crcs.len(), piece.blocks.len(), "not one checksum per block");
-                    let piece = DevicePiece {
-                        offset,
-                        first_block: relative,
-                        crcs,
+                BlockDataSource::Device {
+                    offset: device_offset,
+                    crcs: block_crcs,
+                    last_block_valid_bytes: tail_valid,
+                    dirty,
+                } => {
+                    assert_eq!(block_crcs.len(), piece.blocks.len(), "not one checksum per block");
+                    let piece = DeviceReadSegment {
+                        device_offset,
+                        first_block_in_result: relative,
+                        block_crcs,
                         last_block_valid_bytes: tail_valid,
                         is_dirty: dirty,
                     };
-                    let copied = a.buf.as_mut().is_some_and(|target| {
-                        let bytes = &mut target.bytes_mut()[piece.range()];
-                        let crcs = &mut a.crcs[relative as usize..][..piece.crcs.len()];
-                        let copied = copy_piece_from_dram(&mut self.dram, &piece, bytes)
-                            && matches_checksums(&piece, bytes);
+                    let copied = a.result_buf.as_mut().is_some_and(|target| {
+                        let bytes = &mut target.bytes_mut()[piece.byte_range_in_result()];
+                        let crcs = &mut a.block_crcs[relative as usize..][..piece.block_crcs.len()];
+                        let copied =
+                            copy_blocks_from_dram_cache(&mut self.dram_cache, &piece, bytes)
+                                && matches_checksums(&piece, bytes);
                         if copied {
-                            zero_tail_and_set_crcs(&piece, bytes, crcs);
+                            zero_past_eof_and_set_crcs(&piece, bytes, crcs);
                         }
                         copied
                     });
                     if !copied {
-                        a.unread_pieces.push_back(piece);
+                        a.unread_segments.push_back(piece);
                     }
                 }
-                PieceSource::Miss => {
+                BlockDataSource::Miss => {
                     a.had_cache_miss = true;
                     misses.push(piece.blocks);
                 }
             }
         }
-        assert_eq!(at, wanted.blocks.end, "the plan's pieces end too early");
+        assert_eq!(at, range_request.blocks.end, "the plan's pieces end too early");
         // Count one extra awaited fetch during the loop. Otherwise a fetch that completes at once
         // could finish the read before the remaining fetches are requested.
-        a.awaited_fills += 1;
+        a.pending_cache_fill_count += 1;
         for blocks in misses {
-            let to = Target::Assembly(id, matches!(then, AssemblyConsumer::Read(_)));
-            let seq = wanted.is_sequential;
-            self.with_filler(|filler| {
+            let to = CacheFillWaiter::Assembly(
+                id,
+                matches!(range_consumer, BlockRangeConsumer::Read(_)),
+            );
+            let seq = range_request.is_sequential;
+            self.with_cache_filler(|filler| {
                 filler.request_missing_blocks(
-                    wanted.inode,
-                    wanted.chunk,
-                    &wanted.layout,
+                    range_request.inode,
+                    range_request.chunk,
+                    &range_request.file_layout,
                     blocks,
                     seq,
                     to,
                 )
             });
         }
-        if let Some(a) = self.assemblies.get_mut(&id) {
-            a.awaited_fills -= 1;
+        if let Some(a) = self.block_range_reads.get_mut(&id) {
+            a.pending_cache_fill_count -= 1;
         }
-        self.advance_assembly(id);
+        self.advance_block_range_read(id);
         true
     }
 
     /// Serves the block range from the `dram` tier, if that tier has all blocks and all are fully
     /// valid. Returns whether it did.
-    fn serve_from_dram(&mut self, id: AssemblyId, plan: &ReadPlan) -> bool {
-        let dram = &mut self.dram;
-        let served = plan.pieces.iter().all(|p| match &p.source {
-            PieceSource::Zero => true,
-            PieceSource::Device { offset, crcs, tail_valid, .. } => {
+    fn try_read_from_dram_cache(&mut self, id: BlockRangeReadId, plan: &ReadPlan) -> bool {
+        let dram = &mut self.dram_cache;
+        let served = plan.segments.iter().all(|p| match &p.data_source {
+            BlockDataSource::Zero => true,
+            BlockDataSource::Device { offset, crcs, last_block_valid_bytes, .. } => {
                 // Skip the presence check for a single block: the loop below looks that block up
                 // anyway.
-                let alone = plan.pieces.len() == 1 && crcs.len() == 1;
-                *tail_valid as usize == BLOCK && (alone || dram.has_all_blocks(*offset, crcs))
+                let alone = plan.segments.len() == 1 && crcs.len() == 1;
+                *last_block_valid_bytes as usize == BLOCK_SIZE
+                    && (alone || dram.has_all_blocks(*offset, crcs))
             }
-            PieceSource::Miss => false,
+            BlockDataSource::Miss => false,
         });
-        let Some(a) = self.assemblies.get_mut(&id).filter(|a| served && !a.has_target_buffer)
+        let Some(a) =
+            self.block_range_reads.get_mut(&id).filter(|a| served && !a.is_result_buf_allocated)
         else {
             return false;
         };
         let mut to = 0;
-        for piece in &plan.pieces {
+        for piece in &plan.segments {
             let blocks = piece.blocks.len();
-            match &piece.source {
-                PieceSource::Device { offset, crcs, .. } => {
+            match &piece.data_source {
+                BlockDataSource::Device { offset, crcs, .. } => {
                     for (n, crc) in crcs.iter().enumerate() {
-                        let Some(copy) = dram.get(offset + (n * BLOCK) as u64, *crc) else {
-                            debug_assert!(a.dram_blocks.is_empty(), "they were all there");
+                        let Some(copy) = dram.get_block(offset + (n * BLOCK_SIZE) as u64, *crc)
+                        else {
+                            debug_assert!(a.dram_cache_blocks.is_empty(), "they were all there");
                             return false;
                         };
-                        a.dram_blocks.push(Piece::Shared(Arc::clone(copy), 0..BLOCK));
+                        a.dram_cache_blocks
+                            .push(PayloadSegment::Shared(Arc::clone(copy), 0..BLOCK_SIZE));
                     }
-                    a.crcs[to..to + blocks].copy_from_slice(crcs);
+                    a.block_crcs[to..to + blocks].copy_from_slice(crcs);
                 }
                 _ => {
-                    a.crcs[to..to + blocks].fill(zero_block_crc());
-                    a.dram_blocks.push(Piece::Zeros(blocks * BLOCK));
+                    a.block_crcs[to..to + blocks].fill(zero_block_crc());
+                    a.dram_cache_blocks.push(PayloadSegment::Zeros(blocks * BLOCK_SIZE));
                 }
             }
             to += blocks;
@@ -317,225 +361,258 @@ impl<B: Buffer> Core<B> {
     }
 
     /// Records that the read of a block range waits for one more fetch of missing blocks.
-    pub(crate) fn add_awaited_fill(&mut self, id: AssemblyId) {
-        if let Some(a) = self.assemblies.get_mut(&id) {
-            a.awaited_fills += 1;
+    pub(crate) fn count_awaited_cache_fill(&mut self, id: BlockRangeReadId) {
+        if let Some(a) = self.block_range_reads.get_mut(&id) {
+            a.pending_cache_fill_count += 1;
         }
     }
 
     /// Copies fetched `blocks` into the result buffer of the range read that waited for them. The
     /// blocks start at byte `from` of `buf`.
-    pub(crate) fn copy_fill_into_assembly(
+    pub(crate) fn copy_fetched_blocks_to_result(
         &mut self,
-        id: AssemblyId,
+        id: BlockRangeReadId,
         blocks: Range<u32>,
         buf: &Arc<B>,
         from: usize,
         crcs: &[u32],
     ) {
-        let Some(a) = self.assemblies.get_mut(&id) else { return };
-        a.awaited_fills -= 1;
-        if !a.has_target_buffer && !a.must_restart {
-            a.buf = self.buffers.take(a.request.blocks.len() * BLOCK, a.request.purpose);
-            (a.has_target_buffer, a.must_restart) = (a.buf.is_some(), a.buf.is_none());
+        let Some(a) = self.block_range_reads.get_mut(&id) else { return };
+        a.pending_cache_fill_count -= 1;
+        if !a.is_result_buf_allocated && !a.has_dropped_fetched_blocks {
+            a.result_buf = self
+                .buffers
+                .try_alloc(a.request.blocks.len() * BLOCK_SIZE, a.request.buffer_purpose);
+            (a.is_result_buf_allocated, a.has_dropped_fetched_blocks) =
+                (a.result_buf.is_some(), a.result_buf.is_none());
         }
-        if a.must_restart {
-            return self.advance_assembly(id);
+        if a.has_dropped_fetched_blocks {
+            return self.advance_block_range_read(id);
         }
         let at = (blocks.start - a.request.blocks.start) as usize;
-        a.crcs[at..at + blocks.len()].copy_from_slice(crcs);
-        let source = from..from + blocks.len() * BLOCK;
-        match a.buf.as_mut() {
-            Some(target) => target.bytes_mut()[at * BLOCK..][..source.len()]
+        a.block_crcs[at..at + blocks.len()].copy_from_slice(crcs);
+        let source = from..from + blocks.len() * BLOCK_SIZE;
+        match a.result_buf.as_mut() {
+            Some(target) => target.bytes_mut()[at * BLOCK_SIZE..][..source.len()]
                 .copy_from_slice(&buf.bytes()[source]),
-            None => {
-                a.pending_copies.push((CopySource::Shared(Arc::clone(buf)), source, at * BLOCK))
-            }
+            None => a.deferred_result_buf_copies.push((
+                DeferredCopySource::Shared(Arc::clone(buf)),
+                source,
+                at * BLOCK_SIZE,
+            )),
         }
-        self.advance_assembly(id);
+        self.advance_block_range_read(id);
     }
 
-    pub(crate) fn assembly_fill_failed(&mut self, id: AssemblyId, refusal: Refusal) {
-        if let Some(a) = self.assemblies.get_mut(&id) {
-            a.awaited_fills -= 1;
+    pub(crate) fn on_missing_blocks_fetch_failed(
+        &mut self,
+        id: BlockRangeReadId,
+        refusal: RequestRefusal,
+    ) {
+        if let Some(a) = self.block_range_reads.get_mut(&id) {
+            a.pending_cache_fill_count -= 1;
             a.failure = Some(refusal);
         }
-        self.advance_assembly(id);
+        self.advance_block_range_read(id);
     }
 
     /// Starts those device reads of a block range for which a buffer is free, and delivers the
     /// result once all blocks have arrived.
-    fn advance_assembly(&mut self, id: AssemblyId) {
-        let Some(a) = self.assemblies.get_mut(&id) else { return };
-        if let Some(target) = a.buf.as_mut() {
-            for (source, range, to) in a.pending_copies.drain(..) {
+    fn advance_block_range_read(&mut self, id: BlockRangeReadId) {
+        let Some(a) = self.block_range_reads.get_mut(&id) else { return };
+        if let Some(target) = a.result_buf.as_mut() {
+            for (source, range, to) in a.deferred_result_buf_copies.drain(..) {
                 let bytes = match &source {
-                    CopySource::Own(b) => &b.bytes()[range],
-                    CopySource::Shared(b) => &b.bytes()[range],
+                    DeferredCopySource::Own(b) => &b.bytes()[range],
+                    DeferredCopySource::Shared(b) => &b.bytes()[range],
                 };
                 target.bytes_mut()[to..to + bytes.len()].copy_from_slice(bytes);
-                if matches!(source, CopySource::Own(_)) {
-                    a.temporary_buffers_held -= 1;
+                if matches!(source, DeferredCopySource::Own(_)) {
+                    a.scratch_buffer_count -= 1;
                 }
             }
         }
         if a.failure.is_some() {
-            a.unread_pieces.clear();
+            a.unread_segments.clear();
         }
-        while let Some(front) = a.unread_pieces.front() {
-            let bytes = front.bytes();
-            let (buf, range, target) = if let Some(buf) = a.buf.take() {
-                (buf, front.range(), true)
-            } else if a.temporary_buffers_held < TEMPORARY_BUFFERS_MAX
-                && bytes <= TEMPORARY_BUFFER_BYTES_MAX
-                && let Some(buf) = self.buffers.take(bytes, Purpose::Edge)
+        while let Some(front) = a.unread_segments.front() {
+            let bytes = front.size_bytes();
+            let (buf, range, target) = if let Some(buf) = a.result_buf.take() {
+                (buf, front.byte_range_in_result(), true)
+            } else if a.scratch_buffer_count < SCRATCH_BUFFERS_PER_READ_MAX
+                && bytes <= SCRATCH_READ_BUFFER_BYTES_MAX
+                && let Some(buf) = self.buffers.try_alloc(bytes, BufferPurpose::Edge)
             {
-                a.temporary_buffers_held += 1;
+                a.scratch_buffer_count += 1;
                 (buf, 0..bytes, false)
             } else {
                 break;
             };
-            let Some(piece) = a.unread_pieces.pop_front() else { break };
+            let Some(piece) = a.unread_segments.pop_front() else { break };
             a.device_reads_in_flight += 1;
-            let offset = piece.offset;
+            let offset = piece.device_offset;
             let what = if target {
-                Pending::TargetBufferRead(id, piece)
+                PendingIo::ResultBufferRead(id, piece)
             } else {
-                Pending::TemporaryBufferRead(id, piece)
+                PendingIo::ScratchBufferRead(id, piece)
             };
-            let token = self.io.register_pending(what);
-            self.io.commands.push(Command::Read { token, offset, buf, range });
+            let token = self.io.register_pending_io(what);
+            self.io.queued_commands.push(IoCommand::Read { token, offset, buf, range });
         }
-        if a.device_reads_in_flight == 0 && a.unread_pieces.is_empty() {
-            if let Some(guard) = a.guard.take() {
-                self.store.release(guard);
+        if a.device_reads_in_flight == 0 && a.unread_segments.is_empty() {
+            if let Some(guard) = a.store_read_guard.take() {
+                self.store.release_read_guard(guard);
                 // Retry waiting writes: they may need the freed blocks that this read's guard kept
                 // from being reused.
-                self.retry_waiting_writes = true;
+                self.should_retry_waiting_writes = true;
             }
-            if a.awaited_fills == 0 {
-                self.finish_assembly(id);
+            if a.pending_cache_fill_count == 0 {
+                self.finish_block_range_read(id);
             }
         }
     }
 
-    pub(crate) fn on_target_read_done(
+    pub(crate) fn on_read_into_result_buf_done(
         &mut self,
-        id: AssemblyId,
-        piece: DevicePiece,
+        id: BlockRangeReadId,
+        piece: DeviceReadSegment,
         mut buf: B,
         ok: bool,
     ) {
-        let Some(a) = self.assemblies.get_mut(&id) else { return };
+        let Some(a) = self.block_range_reads.get_mut(&id) else { return };
         a.device_reads_in_flight -= 1;
-        let range = piece.range();
-        let crcs = &mut a.crcs[piece.first_block as usize..][..piece.crcs.len()];
+        let range = piece.byte_range_in_result();
+        let crcs =
+            &mut a.block_crcs[piece.first_block_in_result as usize..][..piece.block_crcs.len()];
         let bytes = &mut buf.bytes_mut()[range];
-        let dram = (a.request.purpose == Purpose::Reply).then_some(&mut self.dram);
-        if !ok || !verify_and_cache_piece(&piece, bytes, crcs, dram, &mut *self.buffers) {
-            a.mismatch_was_dirty = Some(a.mismatch_was_dirty.unwrap_or(false) | piece.is_dirty);
+        let dram =
+            (a.request.buffer_purpose == BufferPurpose::Reply).then_some(&mut self.dram_cache);
+        if !ok || !verify_and_cache_read_blocks(&piece, bytes, crcs, dram, &mut *self.buffers) {
+            a.is_bad_crc_block_dirty =
+                Some(a.is_bad_crc_block_dirty.unwrap_or(false) | piece.is_dirty);
             self.stats.checksum_errors += 1;
         }
-        a.buf = Some(buf);
-        self.advance_assembly(id);
+        a.result_buf = Some(buf);
+        self.advance_block_range_read(id);
     }
 
-    pub(crate) fn on_temporary_read_done(
+    pub(crate) fn on_read_into_scratch_buf_done(
         &mut self,
-        id: AssemblyId,
-        piece: DevicePiece,
+        id: BlockRangeReadId,
+        piece: DeviceReadSegment,
         mut buf: B,
         ok: bool,
     ) {
-        let Some(a) = self.assemblies.get_mut(&id) else { return };
+        let Some(a) = self.block_range_reads.get_mut(&id) else { return };
         a.device_reads_in_flight -= 1;
-        let len = piece.bytes();
-        let crcs = &mut a.crcs[piece.first_block as usize..][..piece.crcs.len()];
+        let len = piece.size_bytes();
+        let crcs =
+            &mut a.block_crcs[piece.first_block_in_result as usize..][..piece.block_crcs.len()];
         let bytes = &mut buf.bytes_mut()[..len];
-        let dram = (a.request.purpose == Purpose::Reply).then_some(&mut self.dram);
-        if !ok || !verify_and_cache_piece(&piece, bytes, crcs, dram, &mut *self.buffers) {
-            a.mismatch_was_dirty = Some(a.mismatch_was_dirty.unwrap_or(false) | piece.is_dirty);
+        let dram =
+            (a.request.buffer_purpose == BufferPurpose::Reply).then_some(&mut self.dram_cache);
+        if !ok || !verify_and_cache_read_blocks(&piece, bytes, crcs, dram, &mut *self.buffers) {
+            a.is_bad_crc_block_dirty =
+                Some(a.is_bad_crc_block_dirty.unwrap_or(false) | piece.is_dirty);
             self.stats.checksum_errors += 1;
-            a.temporary_buffers_held -= 1;
+            a.scratch_buffer_count -= 1;
         } else {
-            a.pending_copies.push((CopySource::Own(buf), 0..len, piece.range().start));
+            a.deferred_result_buf_copies.push((
+                DeferredCopySource::Own(buf),
+                0..len,
+                piece.byte_range_in_result().start,
+            ));
         }
-        self.advance_assembly(id);
+        self.advance_block_range_read(id);
     }
 
-    fn finish_assembly(&mut self, id: AssemblyId) {
-        let Some(a) = self.assemblies.get_mut(&id) else { return };
-        debug_assert!(a.pending_copies.is_empty() && a.temporary_buffers_held == 0);
-        if std::mem::take(&mut a.must_restart) && a.failure.is_none() {
-            return self.restart_assembly(id);
+    fn finish_block_range_read(&mut self, id: BlockRangeReadId) {
+        let Some(a) = self.block_range_reads.get_mut(&id) else { return };
+        debug_assert!(a.deferred_result_buf_copies.is_empty() && a.scratch_buffer_count == 0);
+        if std::mem::take(&mut a.has_dropped_fetched_blocks) && a.failure.is_none() {
+            return self.restart_block_range_read(id);
         }
         if a.failure.is_none()
-            && let Some(dirty) = a.mismatch_was_dirty
+            && let Some(dirty) = a.is_bad_crc_block_dirty
         {
-            a.read_attempts += 1;
-            let (attempts, inode, chunk) = (a.read_attempts, a.request.inode, a.request.chunk);
-            let from_handover_cache = a.request.from_handover_cache;
+            a.read_attempt_count += 1;
+            let (attempts, inode, chunk) = (a.read_attempt_count, a.request.inode, a.request.chunk);
+            let from_handover_cache = a.request.is_for_migrated_pg;
             // After the first checksum mismatch, just read again. The read guard kept the blocks
             // from being reused, so a second mismatch means damaged data, not a failed transfer.
             if attempts == 2 {
-                return self.restart_assembly(id);
+                return self.restart_block_range_read(id);
             }
             if from_handover_cache {
-                self.store.drop_handover_chunk(inode, chunk);
+                self.store.drop_migrated_pg_chunk(inode, chunk);
             } else if !dirty && attempts <= READ_ATTEMPTS_MAX {
-                match self.store.evict_clean(&[inode]) {
+                match self.store.evict_clean_data_of_inodes(&[inode]) {
                     Ok(Some(ticket)) => {
                         self.stats.checksum_repairs += 1;
-                        return self.io.wait_ticket(ticket, Waiter::Repair(id));
+                        return self.io.wait_until_durable(ticket, DurabilityWaiter::Repair(id));
                     }
-                    Ok(None) => return self.restart_assembly(id),
+                    Ok(None) => return self.restart_block_range_read(id),
                     Err(_) => {}
                 }
             }
-            if let Some(a) = self.assemblies.get_mut(&id) {
-                a.failure = Some(Refusal::of(Status::Io));
+            if let Some(a) = self.block_range_reads.get_mut(&id) {
+                a.failure = Some(RequestRefusal::from_status(ReplyStatus::Io));
             }
         }
-        let Some(a) = self.assemblies.remove(&id) else { return };
+        let Some(a) = self.block_range_reads.remove(&id) else { return };
         let outcome = match a.failure {
             Some(refusal) => Err(refusal),
             None => {
-                let Assembly { buf, dram_blocks: copies, crcs, had_cache_miss: missed, .. } = a;
-                Ok(AssembledBlocks { buf, dram_blocks: copies, crcs, had_cache_miss: missed })
+                let BlockRangeRead {
+                    result_buf,
+                    dram_cache_blocks: cached_blocks,
+                    block_crcs,
+                    had_cache_miss: missed,
+                    ..
+                } = a;
+                Ok(BlockRangeData {
+                    data_buf: result_buf,
+                    dram_cache_blocks: cached_blocks,
+                    block_crcs,
+                    had_cache_miss: missed,
+                })
             }
         };
-        match a.consumer {
-            AssemblyConsumer::Read(read) => self.reply_to_read(read, outcome),
-            AssemblyConsumer::Upload(upload, part) => {
-                self.on_upload_part_assembled(upload, part, outcome)
+        match a.result_consumer {
+            BlockRangeConsumer::Read(read) => self.reply_to_client_read(read, outcome),
+            BlockRangeConsumer::Upload(upload, part) => {
+                self.on_upload_segment_read(upload, part, outcome)
             }
-            AssemblyConsumer::Peer(id) => self.reply_to_peer_read(id, outcome),
+            BlockRangeConsumer::Peer(id) => self.reply_to_peer_read(id, outcome),
         }
     }
 
     /// Starts the read of a block range again from the beginning, or queues it if no buffer is
     /// free.
-    pub(crate) fn restart_assembly(&mut self, id: AssemblyId) {
-        if !self.start_assembly(id) {
+    pub(crate) fn restart_block_range_read(&mut self, id: BlockRangeReadId) {
+        if !self.try_dispatch_block_range_read(id) {
             self.wait_for_buffer(BufferWaiter::Assembly(id));
         }
     }
 
-    fn fail_assembly(&mut self, id: AssemblyId, refusal: Refusal) {
-        if let Some(a) = self.assemblies.get_mut(&id) {
+    fn fail_block_range_read(&mut self, id: BlockRangeReadId, refusal: RequestRefusal) {
+        if let Some(a) = self.block_range_reads.get_mut(&id) {
             a.failure = Some(refusal);
-            self.finish_assembly(id);
+            self.finish_block_range_read(id);
         }
     }
 
     /// Fails the read of a block range with `Busy`, after it waited too long for a buffer. Returns
     /// `false` for a read for an upload, which keeps waiting because the metadata leader's timeout
     /// is longer.
-    pub(crate) fn give_up_assembly(&mut self, id: AssemblyId) -> bool {
-        match self.assemblies.get(&id).map(|a| a.consumer) {
-            Some(AssemblyConsumer::Upload(..)) => false,
-            Some(AssemblyConsumer::Read(_) | AssemblyConsumer::Peer(_)) => {
-                self.fail_assembly(id, Refusal::after(Status::Busy, BUSY_RETRY_AFTER_MS));
+    pub(crate) fn try_time_out_block_range_read(&mut self, id: BlockRangeReadId) -> bool {
+        match self.block_range_reads.get(&id).map(|a| a.result_consumer) {
+            Some(BlockRangeConsumer::Upload(..)) => false,
+            Some(BlockRangeConsumer::Read(_) | BlockRangeConsumer::Peer(_)) => {
+                self.fail_block_range_read(
+                    id,
+                    RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS),
+                );
                 true
             }
             None => true,
@@ -544,17 +621,17 @@ impl<B: Buffer> Core<B> {
 }
 
 /// Whether each block matches its checksum in the index.
-fn matches_checksums(piece: &DevicePiece, bytes: &[u8]) -> bool {
-    bytes.chunks(BLOCK).zip(&piece.crcs).all(|(block, crc)| crc32c(block) == *crc)
+fn matches_checksums(piece: &DeviceReadSegment, bytes: &[u8]) -> bool {
+    bytes.chunks(BLOCK_SIZE).zip(&piece.block_crcs).all(|(block, crc)| crc32c(block) == *crc)
 }
 
 /// Zeroes the bytes of the last block that lie past its valid length, and stores the checksums of
 /// the resulting blocks in `crcs`.
-fn zero_tail_and_set_crcs(piece: &DevicePiece, bytes: &mut [u8], crcs: &mut [u32]) {
-    crcs.copy_from_slice(&piece.crcs);
+fn zero_past_eof_and_set_crcs(piece: &DeviceReadSegment, bytes: &mut [u8], crcs: &mut [u32]) {
+    crcs.copy_from_slice(&piece.block_crcs);
     let valid = piece.last_block_valid_bytes as usize;
-    if valid < BLOCK
-        && let Some(last) = bytes.len().checked_sub(BLOCK)
+    if valid < BLOCK_SIZE
+        && let Some(last) = bytes.len().checked_sub(BLOCK_SIZE)
     {
         bytes[last + valid..].fill(0);
         if let Some(crc) = crcs.last_mut() {
@@ -565,37 +642,41 @@ fn zero_tail_and_set_crcs(piece: &DevicePiece, bytes: &mut [u8], crcs: &mut [u32
 
 /// Verifies the checksums of blocks that were read from the device, and offers the blocks to the
 /// `dram` tier. Returns `false` on a mismatch.
-fn verify_and_cache_piece<B: Buffer>(
-    piece: &DevicePiece,
+fn verify_and_cache_read_blocks<B: Buffer>(
+    piece: &DeviceReadSegment,
     bytes: &mut [u8],
     crcs: &mut [u32],
-    dram: Option<&mut Dram<B>>,
-    buffers: &mut dyn Buffers<B>,
+    dram: Option<&mut DramBlockCache<B>>,
+    buffers: &mut dyn BufferAllocator<B>,
 ) -> bool {
     if !matches_checksums(piece, bytes) {
         return false;
     }
     if let Some(dram) = dram {
-        let offsets = (piece.offset..).step_by(BLOCK);
-        for ((block, crc), offset) in bytes.chunks(BLOCK).zip(&piece.crcs).zip(offsets) {
+        let offsets = (piece.device_offset..).step_by(BLOCK_SIZE);
+        for ((block, crc), offset) in bytes.chunks(BLOCK_SIZE).zip(&piece.block_crcs).zip(offsets) {
             dram.record_device_read(offset, *crc, block, buffers);
         }
     }
-    zero_tail_and_set_crcs(piece, bytes, crcs);
+    zero_past_eof_and_set_crcs(piece, bytes, crcs);
     true
 }
 
 /// Copies the blocks of a planned device read from the `dram` tier into `to`. Returns `false` if
 /// the tier lacks any of the blocks.
-fn copy_piece_from_dram<B: Buffer>(dram: &mut Dram<B>, piece: &DevicePiece, to: &mut [u8]) -> bool {
-    if !dram.has_all_blocks(piece.offset, &piece.crcs) {
+fn copy_blocks_from_dram_cache<B: Buffer>(
+    dram: &mut DramBlockCache<B>,
+    piece: &DeviceReadSegment,
+    to: &mut [u8],
+) -> bool {
+    if !dram.has_all_blocks(piece.device_offset, &piece.block_crcs) {
         return false;
     }
-    let blocks = to.chunks_mut(BLOCK).zip(&piece.crcs).enumerate();
+    let blocks = to.chunks_mut(BLOCK_SIZE).zip(&piece.block_crcs).enumerate();
     blocks.into_iter().all(|(n, (to, crc))| {
-        let copy = dram.get(piece.offset + (n * BLOCK) as u64, *crc);
+        let copy = dram.get_block(piece.device_offset + (n * BLOCK_SIZE) as u64, *crc);
         copy.is_some_and(|copy| {
-            to.copy_from_slice(&copy.bytes()[..BLOCK]);
+            to.copy_from_slice(&copy.bytes()[..BLOCK_SIZE]);
             true
         })
     })

@@ -11,28 +11,29 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 /// Maximum number of bytes of journal batches that one core keeps in memory.
-const BATCH_CACHE_BYTES_MAX: usize = 32 << 20;
+const JOURNAL_BATCH_CACHE_BYTES_MAX: usize = 32 << 20;
 /// When the cached journal batches reach this many bytes, the core starts moving their file data
 /// from the journal to data blocks.
-const RELOCATION_THRESHOLD_BYTES: usize = BATCH_CACHE_BYTES_MAX / 2;
+const CACHED_BYTES_TO_START_RELOCATION: usize = JOURNAL_BATCH_CACHE_BYTES_MAX / 2;
 
 /// Recently written journal batches, kept in memory and indexed by their device offset.
 #[derive(Debug, Default)]
-pub(crate) struct BatchCache {
+pub(crate) struct JournalBatchCache {
     /// Journal batches whose file data is not being moved to data blocks yet, by device offset.
-    new_batches: BTreeMap<u64, Arc<AlignedBuf>>,
+    unrelocated_batches_by_offset: BTreeMap<u64, Arc<AlignedBuf>>,
     /// Journal batches whose file data is being moved to data blocks now, by device offset.
-    relocating_batches: BTreeMap<u64, Arc<AlignedBuf>>,
+    relocating_batches_by_offset: BTreeMap<u64, Arc<AlignedBuf>>,
     cached_bytes: usize,
 }
 
-impl BatchCache {
+impl JournalBatchCache {
     /// Adds a durable journal batch to the cache, unless that would exceed the cache's size limit.
     pub(crate) fn insert_batch(&mut self, offset: u64, bytes: Arc<AlignedBuf>) {
         // The journal is circular, so this batch has overwritten older batches on the device. Drop
         // their stale copies from the cache.
         let end = offset + bytes.len() as u64;
-        for map in [&mut self.new_batches, &mut self.relocating_batches] {
+        for map in [&mut self.unrelocated_batches_by_offset, &mut self.relocating_batches_by_offset]
+        {
             while let Some((at, old)) = map.range(..end).next_back()
                 && at + old.len() as u64 > offset
             {
@@ -41,39 +42,42 @@ impl BatchCache {
                 self.cached_bytes -= old.map_or(0, |b| b.len());
             }
         }
-        if self.cached_bytes + bytes.len() <= BATCH_CACHE_BYTES_MAX {
+        if self.cached_bytes + bytes.len() <= JOURNAL_BATCH_CACHE_BYTES_MAX {
             self.cached_bytes += bytes.len();
-            self.new_batches.insert(offset, bytes);
+            self.unrelocated_batches_by_offset.insert(offset, bytes);
         }
     }
 
     /// Whether the cache is full enough that file data should now be moved from the journal to data
     /// blocks.
-    pub(crate) fn needs_relocation(&self) -> bool {
-        self.relocating_batches.is_empty() && self.cached_bytes >= RELOCATION_THRESHOLD_BYTES
+    pub(crate) fn needs_journal_data_relocation(&self) -> bool {
+        self.relocating_batches_by_offset.is_empty()
+            && self.cached_bytes >= CACHED_BYTES_TO_START_RELOCATION
     }
 
     /// Records that file data starts moving from the journal to data blocks. The relocation covers
     /// all batches that are cached now.
-    pub(crate) fn begin_relocation(&mut self) {
-        self.relocating_batches.append(&mut self.new_batches);
+    pub(crate) fn begin_journal_data_relocation(&mut self) {
+        self.relocating_batches_by_offset.append(&mut self.unrelocated_batches_by_offset);
     }
 
     /// Drops the cached journal batches whose file data has now been moved to data blocks.
-    pub(crate) fn end_relocation(&mut self) {
-        let gone: usize = self.relocating_batches.values().map(|b| b.len()).sum();
-        self.relocating_batches.clear();
+    pub(crate) fn end_journal_data_relocation(&mut self) {
+        let gone: usize = self.relocating_batches_by_offset.values().map(|b| b.len()).sum();
+        self.relocating_batches_by_offset.clear();
         self.cached_bytes -= gone;
     }
 
     /// Returns `len` journal bytes at device offset `offset`, if one cached batch contains all of
     /// them.
-    pub(crate) fn get(&self, offset: u64, len: usize) -> Option<&[u8]> {
-        [&self.relocating_batches, &self.new_batches].into_iter().find_map(|map| {
-            let (at, batch) = map.range(..=offset).next_back()?;
-            let from = (offset - at) as usize;
-            batch.get(from..from + len)
-        })
+    pub(crate) fn bytes_at(&self, offset: u64, len: usize) -> Option<&[u8]> {
+        [&self.relocating_batches_by_offset, &self.unrelocated_batches_by_offset]
+            .into_iter()
+            .find_map(|map| {
+                let (at, batch) = map.range(..=offset).next_back()?;
+                let from = (offset - at) as usize;
+                batch.get(from..from + len)
+            })
     }
 }
 
@@ -89,39 +93,42 @@ mod tests {
 
     #[test]
     fn overwritten_batches_are_not_given_out() {
-        let mut cache = BatchCache::default();
+        let mut cache = JournalBatchCache::default();
         for i in 0..10u64 {
             cache.insert_batch(i * 8192, batch(i as u8, 2));
         }
-        cache.begin_relocation();
+        cache.begin_journal_data_relocation();
         cache.insert_batch(80 * 1024, batch(77, 1));
-        assert_eq!(cache.get(3 * 8192 + 4096, 4096).map(|b| b[0]), Some(3));
-        assert_eq!(cache.get(3 * 8192 + 4096, 8192), None, "the batch is shorter");
+        assert_eq!(cache.bytes_at(3 * 8192 + 4096, 4096).map(|b| b[0]), Some(3));
+        assert_eq!(cache.bytes_at(3 * 8192 + 4096, 8192), None, "the batch is shorter");
         // Overwrites the second half of one batch, a whole one, and the first half of a third.
         cache.insert_batch(4096, batch(99, 4));
-        assert_eq!(cache.get(0, 4096), None);
-        assert_eq!(cache.get(8192, 8192).map(|b| b[0]), Some(99));
-        assert_eq!(cache.get(16384 + 4096, 4096), None);
-        assert_eq!(cache.get(3 * 8192, 4096).map(|b| b[0]), Some(3));
-        cache.end_relocation();
-        assert_eq!(cache.get(3 * 8192, 4096), None, "the pass moved it");
-        assert_eq!(cache.get(80 * 1024, 4096).map(|b| b[0]), Some(77), "it came later");
+        assert_eq!(cache.bytes_at(0, 4096), None);
+        assert_eq!(cache.bytes_at(8192, 8192).map(|b| b[0]), Some(99));
+        assert_eq!(cache.bytes_at(16384 + 4096, 4096), None);
+        assert_eq!(cache.bytes_at(3 * 8192, 4096).map(|b| b[0]), Some(3));
+        cache.end_journal_data_relocation();
+        assert_eq!(cache.bytes_at(3 * 8192, 4096), None, "the pass moved it");
+        assert_eq!(cache.bytes_at(80 * 1024, 4096).map(|b| b[0]), Some(77), "it came later");
         assert_eq!(cache.cached_bytes, 5 * 4096);
     }
 
     #[test]
     fn the_oldest_are_kept_up_to_the_limit() {
-        let mut cache = BatchCache::default();
+        let mut cache = JournalBatchCache::default();
         let size = 1 << 20;
         for i in 0..64u64 {
             cache.insert_batch(i * size, batch(i as u8, size as usize / 4096));
-            assert!(cache.cached_bytes <= BATCH_CACHE_BYTES_MAX);
-            assert_eq!(cache.needs_relocation(), cache.cached_bytes >= RELOCATION_THRESHOLD_BYTES);
+            assert!(cache.cached_bytes <= JOURNAL_BATCH_CACHE_BYTES_MAX);
+            assert_eq!(
+                cache.needs_journal_data_relocation(),
+                cache.cached_bytes >= CACHED_BYTES_TO_START_RELOCATION
+            );
         }
-        assert!(cache.get(0, 4096).is_some() && cache.get(63 * size, 4096).is_none());
-        cache.begin_relocation();
-        assert!(!cache.needs_relocation(), "a pass runs");
-        cache.end_relocation();
+        assert!(cache.bytes_at(0, 4096).is_some() && cache.bytes_at(63 * size, 4096).is_none());
+        cache.begin_journal_data_relocation();
+        assert!(!cache.needs_journal_data_relocation(), "a pass runs");
+        cache.end_journal_data_relocation();
         assert_eq!(cache.cached_bytes, 0);
     }
 }

@@ -1,13 +1,13 @@
 //! Calls from this core to a core of another node.
 //!
-//! A [`Call`] names a core and ends in exactly one [`Answer`], which returns the call's buffer. A
+//! A [`PeerRpcCall`] names a core and ends in exactly one [`PeerRpcResult`], which returns the call's buffer. A
 //! *link* is one connection to another core. Calls on one link reach that core in the order in
 //! which they were made, without a gap. When a link ends, every call on it without an answer ends
 //! as `Broken`, and so does every later call on it; none of them arrives afterwards. A caller that
 //! needs this order passes the link of its first answer in all later calls. Other callers pass no
 //! link.
 
-use super::event::Token;
+use super::event::IoCommandToken;
 use ebb_dataplane_protocol::{CoreRef, Header};
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,12 +15,12 @@ use std::sync::Arc;
 /// Identifies one connection to a core of another node. The id is never reused in the life of a
 /// process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct LinkId(pub u64);
+pub struct PeerConnId(pub u64);
 
 /// The kind of connection to a core. Each kind has its own links, so one kind neither waits behind
 /// the other's data nor breaks with it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub enum Channel {
+pub enum PeerConnKind {
     /// The connection for the replication stream: ordered requests, with their data, for which
     /// clients wait.
     Stream = 0,
@@ -30,16 +30,16 @@ pub enum Channel {
 
 /// A request to another node's core.
 #[derive(Debug)]
-pub struct Call<B> {
-    /// The id of this call, which is returned in its [`Answer`].
-    pub token: Token,
+pub struct PeerRpcCall<B> {
+    /// The id of this call, which is returned in its [`PeerRpcResult`].
+    pub completion_token: IoCommandToken,
     /// The core to call.
-    pub peer: CoreRef,
+    pub target_core: CoreRef,
     /// Which of the connections to the called core to use.
-    pub channel: Channel,
+    pub conn_kind: PeerConnKind,
     /// The connection that the call must use, to stay in order with earlier calls. `None`: any
     /// connection, and a new one is opened if needed.
-    pub link: Option<LinkId>,
+    pub required_conn: Option<PeerConnId>,
     /// The request's header; its id, lengths and checksum are set when it is sent.
     pub header: Header,
     /// The request's encoded body.
@@ -48,7 +48,7 @@ pub struct Call<B> {
     pub payload: Vec<(Arc<B>, Range<usize>)>,
     /// The buffer for the reply's payload. If `None`, a reply with a payload is an error that
     /// closes the connection.
-    pub want: Option<Want<B>>,
+    pub reply_buffer: Option<ReplyPayloadBuffer<B>>,
     /// How long to wait for the reply before the connection is closed, in ms. Time spent waiting
     /// behind the payloads of earlier calls doesn't count.
     pub timeout_ms: u32,
@@ -56,30 +56,30 @@ pub struct Call<B> {
 
 /// A buffer for an answer's payload.
 #[derive(Debug)]
-pub struct Want<B> {
+pub struct ReplyPayloadBuffer<B> {
     /// The buffer that receives the reply's payload.
     pub buf: B,
     /// The bytes of `buf` that the payload may fill. A longer payload closes the connection.
-    pub range: Range<usize>,
+    pub writable_range: Range<usize>,
 }
 
-/// The result of a [`Call`] to another node's core: the reply or an error.
+/// The result of a [`PeerRpcCall`] to another node's core: the reply or an error.
 #[derive(Debug)]
-pub struct Answer<B> {
+pub struct PeerRpcResult<B> {
     /// The call's token.
-    pub token: Token,
+    pub completion_token: IoCommandToken,
     /// The connection on which the call was sent.
-    pub link: LinkId,
+    pub conn_id: PeerConnId,
     /// The reply's header and body. The payload, `header.payload_bytes` long, is at the start of
-    /// the range in [`Want`].
-    pub outcome: Result<(Header, Vec<u8>), PeerError>,
-    /// The payload buffer that the call provided in [`Want`], handed back to the caller.
-    pub buf: Option<B>,
+    /// the range in [`ReplyPayloadBuffer`].
+    pub reply: Result<(Header, Vec<u8>), PeerRpcError>,
+    /// The payload buffer that the call provided in [`ReplyPayloadBuffer`], handed back to the caller.
+    pub payload_buf: Option<B>,
 }
 
 /// Why a call has no reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum PeerError {
+pub enum PeerRpcError {
     /// The call was not sent, because there is no connection to the other core. Further calls fail
     /// the same way until `retry_after_ms` has passed.
     #[error("the other core cannot be reached; retry in {retry_after_ms} ms")]

@@ -1,40 +1,42 @@
 //! Requests of the metadata plane, and other requests that are journaled in steps.
 //!
-//! A control request becomes a list of [`Step`]s, which run in order. If the store makes a step
+//! A control request becomes a list of [`ControlRequestStep`]s, which run in order. If the store makes a step
 //! wait, the task is parked until the next journal batch. The task is answered when its last
 //! journal record is durable; records become durable in order, so the earlier ones are durable too.
 //! All steps are idempotent, so a repeated request simply runs again.
 
-use super::pending::{ControlId, ReplyTo, WAIT_TIMEOUT_MS, Waiter};
-use super::placement::Refusal;
-use super::replica::lead::Barrier;
-use super::upload::PutTask;
-use super::write::waits_for_batch;
-use super::{BUSY_RETRY_AFTER_MS, Buffer, Command, Core, PeerInfo};
+use super::pending::{BLOCKED_REQUEST_TIMEOUT_MS, ControlRequestId, DurabilityWaiter, ReplyTo};
+use super::placement::RequestRefusal;
+use super::replica::lead::ReplicationBarrier;
+use super::upload::PutObjectsTask;
+use super::write::is_retried_after_journal_batch;
+use super::{BUSY_RETRY_AFTER_MS, Buffer, Core, IoCommand, PeerInfo};
 use ebb_dataplane_protocol::control::{
-    Control, ControlReply, DedupEntry, FlushDone, INODES_PER_REQUEST_MAX, SealItem, SealedItem,
+    ControlReply, ControlRequest, DedupEntry, FlushCommitNotification, INODES_PER_REQUEST_MAX,
+    InodeSealReply, InodeSealRequest,
 };
 use ebb_dataplane_protocol::replica::ReplicationOp;
 use ebb_dataplane_protocol::{
-    FileLayout, Generation, Grant, InodeId, MapVersion, PgEpoch, PgId, SignedGrant, Status, codec,
+    FileAccessGrant, FileLayout, Generation, InodeId, MapVersion, PgEpoch, PgId, ReplyStatus,
+    SignedGrant, codec,
 };
-use ebb_store::{ControlError, LayoutUpdate, Scope, Ticket};
+use ebb_store::{ControlError, FileLayoutUpdate, FileScope, JournalTicket};
 use std::sync::Arc;
 
 /// One step of a control request: a record to journal, or an action between two records.
 #[derive(Clone, Debug)]
-pub(crate) enum Step {
-    Seal(Scope, Generation),
-    FlushDone(PgId, FlushDone),
-    FlushAborted(Scope, Generation),
-    Layout(LayoutUpdate),
+pub(crate) enum ControlRequestStep {
+    Seal(FileScope, Generation),
+    FlushDone(PgId, FlushCommitNotification),
+    FlushAborted(FileScope, Generation),
+    Layout(FileLayoutUpdate),
     /// Makes this the file layout under which the inode's reads and writes are served. Runs when
     /// all earlier steps are durable.
     Install(InodeId, Arc<FileLayout>),
     /// Forgets the grants and the file layout of a deleted inode, so that no further request for it
     /// is served.
     Forget(InodeId),
-    Drop(Scope),
+    Drop(FileScope),
     EvictClean(Vec<InodeId>),
     TakeWindows(PgId, PgEpoch, Vec<DedupEntry>),
     Freeze(PgId, PgEpoch),
@@ -42,13 +44,17 @@ pub(crate) enum Step {
     DiscardPg(PgId, PgEpoch, bool),
 }
 
-impl Step {
+impl ControlRequestStep {
     /// The inode and placement group that the step changes.
-    fn scope(&self) -> Option<Scope> {
+    fn file_scope(&self) -> Option<FileScope> {
         match self {
-            Step::Seal(scope, _) | Step::FlushAborted(scope, _) | Step::Drop(scope) => Some(*scope),
-            Step::FlushDone(pg, done) => Some(Scope { inode: done.inode, pg: *pg }),
-            Step::Layout(update) => Some(update.scope),
+            ControlRequestStep::Seal(scope, _)
+            | ControlRequestStep::FlushAborted(scope, _)
+            | ControlRequestStep::Drop(scope) => Some(*scope),
+            ControlRequestStep::FlushDone(pg, done) => {
+                Some(FileScope { inode: done.inode, pg: *pg })
+            }
+            ControlRequestStep::Layout(update) => Some(update.file_scope),
             _ => None,
         }
     }
@@ -57,70 +63,70 @@ impl Step {
     /// if the step is replicated.
     fn replication_message(&self) -> Option<(PgId, ReplicationOp)> {
         Some(match self {
-            Step::Seal(scope, g) => (scope.pg, ReplicationOp::Seal(scope.inode, *g)),
-            Step::FlushDone(pg, done) => (*pg, ReplicationOp::FlushDone(*done)),
-            Step::FlushAborted(scope, g) => (scope.pg, ReplicationOp::FlushAborted(scope.inode, *g)),
-            Step::Layout(u) => {
+            ControlRequestStep::Seal(scope, g) => (scope.pg, ReplicationOp::Seal(scope.inode, *g)),
+            ControlRequestStep::FlushDone(pg, done) => (*pg, ReplicationOp::FlushDone(*done)),
+            ControlRequestStep::FlushAborted(scope, g) => (scope.pg, ReplicationOp::FlushAborted(scope.inode, *g)),
+            ControlRequestStep::Layout(u) => {
                 let layout = ReplicationOp::Layout {
-                    inode: u.scope.inode,
+                    inode: u.file_scope.inode,
                     version: u.version,
-                    content: u.base.content,
-                    valid_bytes: u.base.valid_bytes,
+                    content_id: u.backing_object.content_id,
+                    object_valid_bytes: u.backing_object.object_valid_bytes,
                     truncates: u.truncates.clone(),
                 };
-                (u.scope.pg, layout)
+                (u.file_scope.pg, layout)
             }
-            Step::Drop(scope) => (scope.pg, ReplicationOp::Drop(scope.inode)),
-            Step::TakeWindows(pg, _, entries) => (*pg, ReplicationOp::Windows(entries.clone())),
-            Step::Freeze(pg, epoch) => (*pg, ReplicationOp::Freeze(*epoch)),
-            Step::Install(..)
-            | Step::Forget(_)
-            | Step::EvictClean(_)
+            ControlRequestStep::Drop(scope) => (scope.pg, ReplicationOp::Drop(scope.inode)),
+            ControlRequestStep::TakeWindows(pg, _, entries) => (*pg, ReplicationOp::Windows(entries.clone())),
+            ControlRequestStep::Freeze(pg, epoch) => (*pg, ReplicationOp::Freeze(*epoch)),
+            ControlRequestStep::Install(..)
+            | ControlRequestStep::Forget(_)
+            | ControlRequestStep::EvictClean(_)
             // Releasing or discarding a placement group is not replicated: the other members learn
             // of it from the cluster map.
-            | Step::ReleasePg(..)
-            | Step::DiscardPg(..) => return None,
+            | ControlRequestStep::ReleasePg(..)
+            | ControlRequestStep::DiscardPg(..) => return None,
         })
     }
 }
 
 /// What to do and reply once all steps of a control request are durable.
 #[derive(Debug)]
-pub(crate) enum ReplyKind {
+pub(crate) enum ControlReplyKind {
     Done,
-    Sealed(Vec<SealItem>),
-    Present(Box<Grant>),
-    Warm(Box<Grant>, ebb_dataplane_protocol::ByteRange),
+    Sealed(Vec<InodeSealRequest>),
+    Present(Box<FileAccessGrant>),
+    Warm(Box<FileAccessGrant>, ebb_dataplane_protocol::ByteRange),
 }
 
 #[derive(Debug)]
-pub(crate) struct ControlTask {
+pub(crate) struct PendingControlRequest {
     reply_to: ReplyTo,
-    steps: Vec<Step>,
-    next_step: usize,
-    /// The value of `Core::primary_terms_begun` when the task began. A different value later means
+    steps: Vec<ControlRequestStep>,
+    next_step_index: usize,
+    /// The value of `Core::primary_term_count` when the task began. A different value later means
     /// that this core has since become primary of a placement group.
-    primary_terms_at_start: u64,
+    primary_term_count_at_start: u64,
     /// The version of the cluster map that the metadata plane used to route the request to this
     /// core.
     routing_map_version: Option<MapVersion>,
     /// The journal ticket of the newest record that the task's steps appended.
-    newest_ticket: Option<Ticket>,
-    reply_kind: ReplyKind,
+    last_journal_ticket: Option<JournalTicket>,
+    reply_kind: ControlReplyKind,
     /// Whether all journal records that the task appended so far are durable.
-    is_durable: bool,
+    are_journal_records_durable: bool,
     /// The mutations that all members of their placement groups must have before the reply is sent
     /// (R42).
-    barriers: Vec<AwaitedMutations>,
+    awaited_pg_mutations: Vec<AwaitedPgMutations>,
 }
 
 /// The mutations of one placement group that its other members must have before a reply is sent.
 /// Valid only while the primary term `term` lasts.
 #[derive(Clone, Copy, Debug)]
-struct AwaitedMutations {
+struct AwaitedPgMutations {
     pg: PgId,
-    term: u64,
-    barrier: Barrier,
+    primary_term: u64,
+    replication_barrier: ReplicationBarrier,
 }
 
 /// A request that waits for a newer cluster map.
@@ -136,349 +142,422 @@ pub(crate) struct RequestAwaitingMap {
 
 /// Whether a request only reads stats. Operators' tools may send such a request, too.
 pub(crate) fn is_stats_request(body: &[u8]) -> bool {
-    matches!(codec::decode(body), Ok(Control::Stats))
+    matches!(codec::decode(body), Ok(ControlRequest::Stats))
 }
 
 impl<B: Buffer> Core<B> {
     pub(crate) fn handle_control_request(&mut self, reply_to: ReplyTo, body: &[u8]) {
-        let Ok(control) = codec::decode::<Control>(body) else {
-            return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
+        let Ok(control) = codec::decode::<ControlRequest>(body) else {
+            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
         };
         let count = match &control {
-            Control::Seal(_, v) => v.len(),
-            Control::PutObjects(v) => v.len(),
-            Control::FlushDone(_, v) => v.len(),
-            Control::FlushAborted(_, v) => v.len(),
-            Control::ApplyLayouts(v) => v.len(),
-            Control::DropInodes(_, v) | Control::EvictClean(v) => v.len(),
+            ControlRequest::Seal(_, v) => v.len(),
+            ControlRequest::PutObjects(v) => v.len(),
+            ControlRequest::FlushDone(_, v) => v.len(),
+            ControlRequest::FlushAborted(_, v) => v.len(),
+            ControlRequest::ApplyLayouts(v) => v.len(),
+            ControlRequest::DropInodes(_, v) | ControlRequest::EvictClean(v) => v.len(),
             _ => 1,
         };
         if count > INODES_PER_REQUEST_MAX {
-            return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
+            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
         }
-        let by_map = match &control {
-            Control::Seal(v, _)
-            | Control::FlushDone(v, _)
-            | Control::FlushAborted(v, _)
-            | Control::AwaitMap(v)
-            | Control::DropInodes(v, _) => Some(*v),
+        let routing_version = match &control {
+            ControlRequest::Seal(v, _)
+            | ControlRequest::FlushDone(v, _)
+            | ControlRequest::FlushAborted(v, _)
+            | ControlRequest::AwaitMap(v)
+            | ControlRequest::DropInodes(v, _) => Some(*v),
             _ => None,
         };
-        if let Some(v) = by_map.filter(|v| self.placement.version() < *v) {
-            return self.await_map(v, reply_to, None, body);
+        if let Some(v) = routing_version.filter(|v| self.map_view.map_version() < *v) {
+            return self.await_cluster_map(v, reply_to, None, body);
         }
         // Don't drop a placement group's data before this core has a cluster map, as after a
         // restart. The request may be outdated: this core may have become a member again since,
         // even an in-sync one (R45).
-        if let Control::ReleasePg(pg, epoch) | Control::DiscardPg(pg, epoch, _) = &control {
-            let followed = self.placement.backup_role(*pg).map(|(known, ..)| known);
+        if let ControlRequest::ReleasePg(pg, epoch) | ControlRequest::DiscardPg(pg, epoch, _) =
+            &control
+        {
+            let followed = self.map_view.local_backup_membership(*pg).map(|(known, ..)| known);
             let known = followed.or_else(|| self.replication.primary_epoch(*pg));
-            if self.placement.map().is_none() {
-                return self.await_map(MapVersion(1), reply_to, None, body);
+            if self.map_view.map().is_none() {
+                return self.await_cluster_map(MapVersion(1), reply_to, None, body);
             }
             // Also wait for a newer cluster map if this core's map is older than the request and
             // still lists this core as a member. A backup would go on getting mutations that build
             // upon the dropped data. A primary would copy its empty state to members with the same
             // old map, and they would drop the data too.
             if known.is_some_and(|known| known < *epoch) {
-                let next = MapVersion(self.placement.version().0 + 1);
-                return self.await_map(next, reply_to, None, body);
+                let next = MapVersion(self.map_view.map_version().0 + 1);
+                return self.await_cluster_map(next, reply_to, None, body);
             }
         }
         // A freeze or yield is valid only in the placement group's epoch that it names. If this
         // core's epoch is older, wait for a newer cluster map. If it is newer, the placement
         // group's move to other nodes was given up, so refuse.
-        if let Control::Freeze(pg, epoch) | Control::Yield(pg, epoch) = &control {
-            let known = self.placement.epoch(*pg).unwrap_or_default();
+        if let ControlRequest::Freeze(pg, epoch) | ControlRequest::Yield(pg, epoch) = &control {
+            let known = self.map_view.epoch(*pg).unwrap_or_default();
             if known < *epoch {
-                let next = MapVersion(self.placement.version().0 + 1);
-                return self.await_map(next, reply_to, None, body);
+                let next = MapVersion(self.map_view.map_version().0 + 1);
+                return self.await_cluster_map(next, reply_to, None, body);
             }
             if known > *epoch {
                 let text = format!("group {pg} is already in epoch {known}");
                 return self.send_control_reply(reply_to, &ControlReply::Refused(text));
             }
         }
-        if by_map.is_some_and(|v| self.placement.any_term_began_after(v)) {
-            return self.refuse_old_map(reply_to);
+        if routing_version.is_some_and(|v| self.map_view.is_any_primary_term_newer_than(v)) {
+            return self.refuse_stale_map_request(reply_to);
         }
         match control {
-            Control::Seal(_, items) => {
+            ControlRequest::Seal(_, items) => {
                 let mut steps = Vec::with_capacity(items.len());
                 for item in &items {
-                    let scopes = self.scopes_to_fence(item.inode, item.alloc_limit);
-                    steps.extend(scopes.into_iter().map(|s| Step::Seal(s, item.generation)));
+                    let scopes = self.file_scopes_to_fence(item.inode, item.write_offset_limit);
+                    steps.extend(
+                        scopes
+                            .into_iter()
+                            .map(|s| ControlRequestStep::Seal(s, item.generation_to_seal)),
+                    );
                 }
-                self.run_routed_control(by_map, reply_to, steps, ReplyKind::Sealed(items));
+                self.run_routed_control_request(
+                    routing_version,
+                    reply_to,
+                    steps,
+                    ControlReplyKind::Sealed(items),
+                );
             }
-            Control::PutObjects(items) => self.put_objects(PutTask::new(reply_to, items)),
-            Control::UploadPart(part) => self.upload_part(reply_to, part),
-            Control::FlushDone(_, items) => {
+            ControlRequest::PutObjects(items) => {
+                self.put_objects(PutObjectsTask::new(reply_to, items))
+            }
+            ControlRequest::UploadPart(part) => self.upload_part(reply_to, part),
+            ControlRequest::FlushDone(_, items) => {
                 let steps = items.into_iter().flat_map(|done| {
-                    let scopes = self.scopes_led_here(done.inode);
-                    scopes.into_iter().map(move |s| Step::FlushDone(s.pg, done))
+                    let scopes = self.file_scopes_where_primary(done.inode);
+                    scopes.into_iter().map(move |s| ControlRequestStep::FlushDone(s.pg, done))
                 });
                 let steps = steps.collect();
-                self.run_routed_control(by_map, reply_to, steps, ReplyKind::Done);
+                self.run_routed_control_request(
+                    routing_version,
+                    reply_to,
+                    steps,
+                    ControlReplyKind::Done,
+                );
             }
-            Control::FlushAborted(_, items) => {
+            ControlRequest::FlushAborted(_, items) => {
                 let steps = items.into_iter().flat_map(|(inode, g)| {
-                    let scopes = self.scopes_led_here(inode);
-                    scopes.into_iter().map(move |s| Step::FlushAborted(s, g))
+                    let scopes = self.file_scopes_where_primary(inode);
+                    scopes.into_iter().map(move |s| ControlRequestStep::FlushAborted(s, g))
                 });
                 let steps = steps.collect();
-                self.run_routed_control(by_map, reply_to, steps, ReplyKind::Done);
+                self.run_routed_control_request(
+                    routing_version,
+                    reply_to,
+                    steps,
+                    ControlReplyKind::Done,
+                );
             }
-            Control::ApplyLayouts(grants) => self.apply_layouts(reply_to, &grants, body),
-            Control::DropInodes(_, inodes) => {
-                let again = inodes.iter().any(|inode| self.dropped_inodes.peek(inode).is_some());
+            ControlRequest::ApplyLayouts(grants) => {
+                self.apply_file_layouts(reply_to, &grants, body)
+            }
+            ControlRequest::DropInodes(_, inodes) => {
+                let again =
+                    inodes.iter().any(|inode| self.recently_dropped_inodes.peek(inode).is_some());
                 let steps = inodes.into_iter().flat_map(|inode| {
-                    let scopes = self.store.scopes(inode).into_iter();
-                    let scopes = scopes.filter(|s| self.placement.backup_role(s.pg).is_none());
-                    let scopes = scopes.map(Step::Drop);
-                    std::iter::once(Step::Forget(inode)).chain(scopes)
+                    let scopes = self.store.file_scopes_of_inode(inode).into_iter();
+                    let scopes =
+                        scopes.filter(|s| self.map_view.local_backup_membership(s.pg).is_none());
+                    let scopes = scopes.map(ControlRequestStep::Drop);
+                    std::iter::once(ControlRequestStep::Forget(inode)).chain(scopes)
                 });
                 let steps = steps.collect();
-                let id = self.begin_control(by_map, reply_to, steps, ReplyKind::Done);
+                let id = self.register_control_request(
+                    routing_version,
+                    reply_to,
+                    steps,
+                    ControlReplyKind::Done,
+                );
                 // An earlier attempt may have dropped the inode here but not yet on all members.
                 // The core then no longer knows the inode's placement groups, so the reply waits
                 // for the members of all placement groups that this core leads.
-                self.await_earlier_terms(id);
+                self.await_backups_for_earlier_terms(id);
                 if again {
-                    self.await_current_terms(id);
+                    self.await_backups_for_current_terms(id);
                 }
-                self.run_steps(id);
+                self.run_control_request_steps(id);
             }
-            Control::EvictClean(inodes) => {
-                self.run_control(reply_to, vec![Step::EvictClean(inodes)], ReplyKind::Done);
+            ControlRequest::EvictClean(inodes) => {
+                self.run_control_request(
+                    reply_to,
+                    vec![ControlRequestStep::EvictClean(inodes)],
+                    ControlReplyKind::Done,
+                );
             }
-            Control::Freeze(pg, epoch) => {
-                self.run_control(reply_to, vec![Step::Freeze(pg, epoch)], ReplyKind::Done);
+            ControlRequest::Freeze(pg, epoch) => {
+                self.run_control_request(
+                    reply_to,
+                    vec![ControlRequestStep::Freeze(pg, epoch)],
+                    ControlReplyKind::Done,
+                );
             }
-            Control::Yield(pg, epoch) => {
-                self.placement.record_release(pg, PgEpoch(epoch.0.saturating_add(1)));
+            ControlRequest::Yield(pg, epoch) => {
+                self.map_view.record_pg_migrated_away(pg, PgEpoch(epoch.0.saturating_add(1)));
                 self.send_control_reply(reply_to, &ControlReply::Done);
             }
-            Control::ReleasePg(pg, epoch) => {
-                self.run_control(reply_to, vec![Step::ReleasePg(pg, epoch)], ReplyKind::Done);
+            ControlRequest::ReleasePg(pg, epoch) => {
+                self.run_control_request(
+                    reply_to,
+                    vec![ControlRequestStep::ReleasePg(pg, epoch)],
+                    ControlReplyKind::Done,
+                );
             }
-            Control::DiscardPg(pg, epoch, _) if self.placement.is_member_since(pg, epoch) => {
+            ControlRequest::DiscardPg(pg, epoch, _)
+                if self.map_view.is_local_core_member_since(pg, epoch) =>
+            {
                 let text = format!("this core is a member of group {pg}, by its map");
                 self.send_control_reply(reply_to, &ControlReply::Refused(text));
             }
-            Control::DiscardPg(pg, epoch, was_in_sync) => {
-                let step = Step::DiscardPg(pg, epoch, was_in_sync);
-                self.run_control(reply_to, vec![step], ReplyKind::Done);
+            ControlRequest::DiscardPg(pg, epoch, was_in_sync) => {
+                let step = ControlRequestStep::DiscardPg(pg, epoch, was_in_sync);
+                self.run_control_request(reply_to, vec![step], ControlReplyKind::Done);
             }
-            Control::Windows(pg, epoch, after) => {
-                let reply = match self.store.windows(pg, epoch, after) {
+            ControlRequest::Windows(pg, epoch, after) => {
+                let reply = match self.store.export_pg_dedup_entries(pg, epoch, after) {
                     Ok(entries) => ControlReply::Windows(entries),
                     Err(e) => ControlReply::Refused(e.to_string()),
                 };
                 self.send_control_reply(reply_to, &reply);
             }
-            Control::TakeWindows(pg, epoch, entries) => {
-                let step = Step::TakeWindows(pg, epoch, entries);
-                self.run_control(reply_to, vec![step], ReplyKind::Done);
+            ControlRequest::TakeWindows(pg, epoch, entries) => {
+                let step = ControlRequestStep::TakeWindows(pg, epoch, entries);
+                self.run_control_request(reply_to, vec![step], ControlReplyKind::Done);
             }
-            Control::AwaitMap(_) => self.send_control_reply(reply_to, &ControlReply::Done),
-            Control::PgStatus(pg) => {
+            ControlRequest::AwaitMap(_) => self.send_control_reply(reply_to, &ControlReply::Done),
+            ControlRequest::PgStatus(pg) => {
                 let held = self.store.pg_status(pg);
                 self.send_control_reply(reply_to, &ControlReply::Pg(held));
             }
-            Control::Warm(grant, range) => {
-                let Some(grant) = self.verify_meta_grant(&grant, None) else {
-                    return self.io.refuse(reply_to, Refusal::of(Status::Forbidden));
+            ControlRequest::Warm(grant, range) => {
+                let Some(grant) = self.verify_control_request_grant(&grant, None) else {
+                    return self
+                        .io
+                        .refuse(reply_to, RequestRefusal::from_status(ReplyStatus::Forbidden));
                 };
-                if self.placement.version() < grant.min_map_version {
-                    return self.await_map(grant.min_map_version, reply_to, None, body);
+                if self.map_view.map_version() < grant.min_map_version {
+                    return self.await_cluster_map(grant.min_map_version, reply_to, None, body);
                 }
-                match self.layout_steps(&grant) {
+                match self.plan_file_layout_install(&grant) {
                     Err(refusal) => self.io.refuse(reply_to, refusal),
                     Ok(steps) => {
-                        self.run_control(reply_to, steps, ReplyKind::Warm(Box::new(grant), range));
+                        self.run_control_request(
+                            reply_to,
+                            steps,
+                            ControlReplyKind::Warm(Box::new(grant), range),
+                        );
                     }
                 }
             }
-            Control::UsageScan(at) => {
+            ControlRequest::UsageScan(at) => {
                 let page = self.store.usage_scan(at);
                 self.send_control_reply(reply_to, &ControlReply::UsageScan(page));
             }
-            Control::FileUsage(inode, content, from) => {
-                let groups = &self.placement;
+            ControlRequest::FileUsage(inode, content, from) => {
+                let groups = &self.map_view;
                 let leads = |at| {
                     groups.pg_of(inode, at).is_some_and(|pg| groups.entry_if_primary(pg).is_some())
                 };
                 let (file, next) = self.store.file_usage(inode, content, from, leads);
                 self.send_control_reply(reply_to, &ControlReply::FileUsage(file, next));
             }
-            Control::Stats => {
+            ControlRequest::Stats => {
                 let stats = self.current_stats();
                 self.send_control_reply(reply_to, &ControlReply::Stats(stats));
             }
         }
     }
 
-    fn apply_layouts(&mut self, reply_to: ReplyTo, grants: &[SignedGrant], body: &[u8]) {
+    fn apply_file_layouts(&mut self, reply_to: ReplyTo, grants: &[SignedGrant], body: &[u8]) {
         let mut steps = Vec::with_capacity(grants.len());
         for signed in grants {
-            let Some(grant) = self.verify_meta_grant(signed, None) else {
-                return self.io.refuse(reply_to, Refusal::of(Status::Forbidden));
+            let Some(grant) = self.verify_control_request_grant(signed, None) else {
+                return self
+                    .io
+                    .refuse(reply_to, RequestRefusal::from_status(ReplyStatus::Forbidden));
             };
-            if self.placement.version() < grant.min_map_version {
-                return self.await_map(grant.min_map_version, reply_to, None, body);
+            if self.map_view.map_version() < grant.min_map_version {
+                return self.await_cluster_map(grant.min_map_version, reply_to, None, body);
             }
             // A layout that is not newer, or whose inode is gone, changes nothing. But the reply
             // must still wait: a client may have presented the same layout just now, and its effect
             // may not be durable or replicated yet.
-            match self.layout_steps(&grant) {
+            match self.plan_file_layout_install(&grant) {
                 Ok(more) if !more.is_empty() => steps.extend(more),
-                Ok(_) | Err(_) => steps.extend(self.known_layout_steps(&grant)),
+                Ok(_) | Err(_) => steps.extend(self.plan_file_layout_durability_wait(&grant)),
             }
         }
-        self.run_control(reply_to, steps, ReplyKind::Done);
+        self.run_control_request(reply_to, steps, ControlReplyKind::Done);
     }
 
     pub(crate) fn send_control_reply(&mut self, reply_to: ReplyTo, reply: &ControlReply) {
-        self.io.reply(reply_to, Status::Ok, codec::encode(reply));
+        self.io.reply(reply_to, ReplyStatus::Ok, codec::encode(reply));
     }
 
     /// Refuses a request that was routed by an old cluster map, because one of its placement groups
     /// may have another primary by now. The metadata plane sends it again, by a newer map.
-    fn refuse_old_map(&mut self, reply_to: ReplyTo) {
+    fn refuse_stale_map_request(&mut self, reply_to: ReplyTo) {
         let text = "a group has changed its primary since that map".to_owned();
         self.send_control_reply(reply_to, &ControlReply::Refused(text));
     }
 
-    pub(crate) fn run_control(&mut self, reply_to: ReplyTo, steps: Vec<Step>, finish: ReplyKind) {
-        self.run_routed_control(None, reply_to, steps, finish);
-    }
-
-    fn run_routed_control(
+    pub(crate) fn run_control_request(
         &mut self,
-        by_map: Option<MapVersion>,
         reply_to: ReplyTo,
-        steps: Vec<Step>,
-        finish: ReplyKind,
+        steps: Vec<ControlRequestStep>,
+        finish: ControlReplyKind,
     ) {
-        let id = self.begin_control(by_map, reply_to, steps, finish);
-        self.run_steps(id);
+        self.run_routed_control_request(None, reply_to, steps, finish);
     }
 
-    fn begin_control(
+    fn run_routed_control_request(
         &mut self,
-        by_map: Option<MapVersion>,
+        routing_version: Option<MapVersion>,
         reply_to: ReplyTo,
-        steps: Vec<Step>,
-        finish: ReplyKind,
-    ) -> ControlId {
-        let id = ControlId(self.io.next_id());
-        let task = ControlTask {
+        steps: Vec<ControlRequestStep>,
+        finish: ControlReplyKind,
+    ) {
+        let id = self.register_control_request(routing_version, reply_to, steps, finish);
+        self.run_control_request_steps(id);
+    }
+
+    fn register_control_request(
+        &mut self,
+        routing_version: Option<MapVersion>,
+        reply_to: ReplyTo,
+        steps: Vec<ControlRequestStep>,
+        finish: ControlReplyKind,
+    ) -> ControlRequestId {
+        let id = ControlRequestId(self.io.next_unique_id());
+        let task = PendingControlRequest {
             reply_to,
             steps,
-            next_step: 0,
-            primary_terms_at_start: self.primary_terms_begun,
-            routing_map_version: by_map,
-            newest_ticket: None,
+            next_step_index: 0,
+            primary_term_count_at_start: self.primary_term_count,
+            routing_map_version: routing_version,
+            last_journal_ticket: None,
             reply_kind: finish,
-            is_durable: true,
-            barriers: Vec::new(),
+            are_journal_records_durable: true,
+            awaited_pg_mutations: Vec::new(),
         };
-        self.control_tasks.insert(id, task);
+        self.pending_control_requests.insert(id, task);
         id
     }
 
     /// Makes a control request's reply wait until all members of the placement groups led here have
     /// the mutations from before this core became primary. The core may have carried out the
     /// request before a restart or in an earlier primary term, and not remember it.
-    fn await_earlier_terms(&mut self, id: ControlId) {
-        let all = self.replication.led_groups().into_iter().filter_map(|pg| {
-            let barrier = Barrier::All(0);
-            self.replication.open_op_within(pg, barrier)?;
-            let (term, _) = self.replication.newest_op(pg)?;
-            Some(AwaitedMutations { pg, term, barrier })
+    fn await_backups_for_earlier_terms(&mut self, id: ControlRequestId) {
+        let all = self.replication.primary_pgs_with_backups().into_iter().filter_map(|pg| {
+            let replication_barrier = ReplicationBarrier::All(0);
+            self.replication.find_unreplicated_sequence(pg, replication_barrier)?;
+            let (primary_term, _) = self.replication.term_id_and_last_sequence(pg)?;
+            Some(AwaitedPgMutations { pg, primary_term, replication_barrier })
         });
-        let all: Vec<AwaitedMutations> = all.collect();
-        if let Some(task) = self.control_tasks.get_mut(&id) {
-            task.barriers.extend(all);
+        let all: Vec<AwaitedPgMutations> = all.collect();
+        if let Some(task) = self.pending_control_requests.get_mut(&id) {
+            task.awaited_pg_mutations.extend(all);
         }
     }
 
     /// Makes a control request's reply wait, in each placement group that this core leads, until
     /// all members have every mutation of the current primary term so far.
-    fn await_current_terms(&mut self, id: ControlId) {
-        let all = self.replication.led_groups().into_iter().filter_map(|pg| {
-            let (term, newest) = self.replication.newest_op(pg)?;
-            Some(AwaitedMutations { pg, term, barrier: Barrier::Since(newest) })
+    fn await_backups_for_current_terms(&mut self, id: ControlRequestId) {
+        let all = self.replication.primary_pgs_with_backups().into_iter().filter_map(|pg| {
+            let (primary_term, newest) = self.replication.term_id_and_last_sequence(pg)?;
+            Some(AwaitedPgMutations {
+                pg,
+                primary_term,
+                replication_barrier: ReplicationBarrier::Since(newest),
+            })
         });
-        let all: Vec<AwaitedMutations> = all.collect();
-        if let Some(task) = self.control_tasks.get_mut(&id) {
-            task.barriers.extend(all);
+        let all: Vec<AwaitedPgMutations> = all.collect();
+        if let Some(task) = self.pending_control_requests.get_mut(&id) {
+            task.awaited_pg_mutations.extend(all);
         }
     }
 
-    fn run_steps(&mut self, id: ControlId) {
+    fn run_control_request_steps(&mut self, id: ControlRequestId) {
         // Check again that the request was routed to the right core: the cluster map may have
         // changed while a step waited.
-        let by_map = self.control_tasks.get(&id).and_then(|task| task.routing_map_version);
-        if by_map.is_some_and(|v| self.placement.any_term_began_after(v)) {
-            let Some(task) = self.control_tasks.remove(&id) else { return };
-            return self.refuse_old_map(task.reply_to);
+        let routing_version =
+            self.pending_control_requests.get(&id).and_then(|task| task.routing_map_version);
+        if routing_version.is_some_and(|v| self.map_view.is_any_primary_term_newer_than(v)) {
+            let Some(task) = self.pending_control_requests.remove(&id) else { return };
+            return self.refuse_stale_map_request(task.reply_to);
         }
         loop {
-            let Some(task) = self.control_tasks.get(&id) else { return };
-            let Some(step) = task.steps.get(task.next_step).cloned() else { break };
-            if let Step::Install(inode, layout) = step {
-                if !task.is_durable {
+            let Some(task) = self.pending_control_requests.get(&id) else { return };
+            let Some(step) = task.steps.get(task.next_step_index).cloned() else { break };
+            if let ControlRequestStep::Install(inode, layout) = step {
+                if !task.are_journal_records_durable {
                     // Install the file layout only after the earlier steps are durable. The task
                     // resumes at this step when they are.
-                    return self.await_ticket(id);
+                    return self.wait_for_control_request_records(id);
                 }
-                if task.primary_terms_at_start != self.primary_terms_begun {
+                if task.primary_term_count_at_start != self.primary_term_count {
                     // This core became primary of a placement group after the task began, and the
                     // layout was not journaled in that group. Make the caller retry.
-                    let Some(task) = self.control_tasks.remove(&id) else { return };
-                    return self
-                        .io
-                        .refuse(task.reply_to, Refusal::after(Status::Busy, BUSY_RETRY_AFTER_MS));
+                    let Some(task) = self.pending_control_requests.remove(&id) else { return };
+                    return self.io.refuse(
+                        task.reply_to,
+                        RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS),
+                    );
                 }
-                self.grants.install_layout(inode, layout, self.placement.version());
-                self.record_step_done(id, None);
+                self.grant_cache.insert_file_layout(inode, layout, self.map_view.map_version());
+                self.mark_control_request_step_done(id, None);
                 continue;
             }
             if step
-                .scope()
-                .is_some_and(|scope| self.replication.must_delay_mutations(scope, &self.store))
+                .file_scope()
+                .is_some_and(|scope| self.replication.must_delay_file_mutations(scope, &self.store))
             {
-                self.parked_controls.push_back(id);
+                self.blocked_control_requests.push_back(id);
                 return;
             }
-            if let Step::FlushDone(pg, done) = &step
-                && self.replication.awaits_copies(Scope { inode: done.inode, pg: *pg })
+            if let ControlRequestStep::FlushDone(pg, done) = &step
+                && self
+                    .replication
+                    .must_await_file_backfill(FileScope { inode: done.inode, pg: *pg })
             {
-                self.parked_controls.push_back(id);
+                self.blocked_control_requests.push_back(id);
                 return;
             }
-            match self.execute_step(&step) {
+            match self.execute_control_step(&step) {
                 Ok(ticket) => {
-                    self.replicate_step(id, &step, ticket);
-                    self.record_step_done(id, ticket);
+                    self.replicate_control_request_step(id, &step, ticket);
+                    self.mark_control_request_step_done(id, ticket);
                 }
                 Err(ControlError::Wait(wait)) => {
-                    debug_assert!(waits_for_batch(wait));
-                    self.parked_controls.push_back(id);
+                    debug_assert!(is_retried_after_journal_batch(wait));
+                    self.blocked_control_requests.push_back(id);
                     return;
                 }
                 Err(e) => {
-                    let Some(task) = self.control_tasks.remove(&id) else { return };
+                    let Some(task) = self.pending_control_requests.remove(&id) else { return };
                     return match e {
                         ControlError::Failed => {
-                            self.io.refuse(task.reply_to, Refusal::of(Status::Io));
+                            self.io.refuse(
+                                task.reply_to,
+                                RequestRefusal::from_status(ReplyStatus::Io),
+                            );
                         }
                         e => match task.reply_kind {
-                            ReplyKind::Present(_) => {
+                            ControlReplyKind::Present(_) => {
                                 tracing::warn!(error = %e, "a layout was refused");
-                                self.io.refuse(task.reply_to, Refusal::of(Status::Internal));
+                                self.io.refuse(
+                                    task.reply_to,
+                                    RequestRefusal::from_status(ReplyStatus::Internal),
+                                );
                             }
                             _ => {
                                 let text = e.to_string();
@@ -492,77 +571,92 @@ impl<B: Buffer> Core<B> {
                 }
             }
         }
-        self.await_ticket(id);
+        self.wait_for_control_request_records(id);
     }
 
-    fn record_step_done(&mut self, id: ControlId, ticket: Option<Ticket>) {
-        let Some(task) = self.control_tasks.get_mut(&id) else { return };
-        task.next_step += 1;
+    fn mark_control_request_step_done(
+        &mut self,
+        id: ControlRequestId,
+        ticket: Option<JournalTicket>,
+    ) {
+        let Some(task) = self.pending_control_requests.get_mut(&id) else { return };
+        task.next_step_index += 1;
         if ticket.is_some() {
-            task.newest_ticket = task.newest_ticket.max(ticket);
-            task.is_durable = false;
+            task.last_journal_ticket = task.last_journal_ticket.max(ticket);
+            task.are_journal_records_durable = false;
         }
     }
 
     /// Makes a control task wait until its newest journal record is durable, or finishes the task
     /// if nothing is pending.
-    fn await_ticket(&mut self, id: ControlId) {
-        let Some(task) = self.control_tasks.get_mut(&id) else { return };
-        match task.newest_ticket {
+    fn wait_for_control_request_records(&mut self, id: ControlRequestId) {
+        let Some(task) = self.pending_control_requests.get_mut(&id) else { return };
+        match task.last_journal_ticket {
             // The task's newest journal record may have become durable while a later step was
             // parked. No notification would come then, so continue now.
-            Some(ticket) if !task.is_durable && self.store.is_durable(ticket) => {
-                self.on_control_durable(id);
+            Some(ticket) if !task.are_journal_records_durable && self.store.is_durable(ticket) => {
+                self.on_control_request_durable(id);
             }
-            Some(ticket) if !task.is_durable => self.io.wait_ticket(ticket, Waiter::Control(id)),
-            _ => self.finish_control(id),
+            Some(ticket) if !task.are_journal_records_durable => {
+                self.io.wait_until_durable(ticket, DurabilityWaiter::Control(id))
+            }
+            _ => self.finish_control_request(id),
         }
     }
 
-    pub(crate) fn on_control_durable(&mut self, id: ControlId) {
-        let Some(task) = self.control_tasks.get_mut(&id) else { return };
-        task.is_durable = true;
-        if task.next_step < task.steps.len() {
-            self.run_steps(id);
+    pub(crate) fn on_control_request_durable(&mut self, id: ControlRequestId) {
+        let Some(task) = self.pending_control_requests.get_mut(&id) else { return };
+        task.are_journal_records_durable = true;
+        if task.next_step_index < task.steps.len() {
+            self.run_control_request_steps(id);
         } else {
-            self.finish_control(id);
+            self.finish_control_request(id);
         }
     }
 
-    fn execute_step(&mut self, step: &Step) -> Result<Option<Ticket>, ControlError> {
+    fn execute_control_step(
+        &mut self,
+        step: &ControlRequestStep,
+    ) -> Result<Option<JournalTicket>, ControlError> {
         match step {
-            Step::Seal(scope, g) => self.store.seal(*scope, *g),
-            Step::FlushDone(pg, done) => self.store.flush_done(*pg, done),
-            Step::FlushAborted(scope, g) => self.store.flush_aborted(*scope, *g),
-            Step::Layout(update) => self.store.apply_layout(update),
-            Step::Install(..) => Ok(None),
-            Step::Forget(inode) => {
-                self.dropped_inodes.insert(*inode, ());
-                self.grants.forget_inode(*inode);
+            ControlRequestStep::Seal(scope, g) => self.store.seal_write_generation(*scope, *g),
+            ControlRequestStep::FlushDone(pg, done) => self.store.record_flush_done(*pg, done),
+            ControlRequestStep::FlushAborted(scope, g) => {
+                self.store.record_flush_aborted(*scope, *g)
+            }
+            ControlRequestStep::Layout(update) => self.store.update_file_layout(update),
+            ControlRequestStep::Install(..) => Ok(None),
+            ControlRequestStep::Forget(inode) => {
+                self.recently_dropped_inodes.insert(*inode, ());
+                self.grant_cache.forget_inode(*inode);
                 Ok(None)
             }
-            Step::Drop(scope) => self.store.drop_inode(*scope),
-            Step::EvictClean(inodes) => self.store.evict_clean(inodes),
-            Step::TakeWindows(pg, epoch, entries) => self.store.take_windows(*pg, *epoch, entries),
+            ControlRequestStep::Drop(scope) => self.store.drop_inode_in_pg(*scope),
+            ControlRequestStep::EvictClean(inodes) => self.store.evict_clean_data_of_inodes(inodes),
+            ControlRequestStep::TakeWindows(pg, epoch, entries) => {
+                self.store.import_pg_dedup_entries(*pg, *epoch, entries)
+            }
             // Check the epoch again: the cluster map may have changed while the step waited.
-            Step::Freeze(pg, epoch) if self.placement.epoch(*pg) != Some(*epoch) => {
+            ControlRequestStep::Freeze(pg, epoch) if self.map_view.epoch(*pg) != Some(*epoch) => {
                 Err(ControlError::Malformed("the group is in another epoch"))
             }
-            Step::Freeze(pg, epoch) => self.store.freeze(*pg, *epoch),
-            Step::ReleasePg(pg, epoch) => {
-                let ticket = self.store.release_pg(*pg, *epoch)?;
-                self.placement.record_release(*pg, *epoch);
-                self.record_group_release(*pg);
+            ControlRequestStep::Freeze(pg, epoch) => self.store.freeze_pg_writes(*pg, *epoch),
+            ControlRequestStep::ReleasePg(pg, epoch) => {
+                let ticket = self.store.release_migrated_pg(*pg, *epoch)?;
+                self.map_view.record_pg_migrated_away(*pg, *epoch);
+                self.record_pg_migrated_away(*pg);
                 Ok(ticket)
             }
             // Check the membership again: the cluster map may have changed while the step waited.
-            Step::DiscardPg(pg, epoch, _) if self.placement.is_member_since(*pg, *epoch) => {
+            ControlRequestStep::DiscardPg(pg, epoch, _)
+                if self.map_view.is_local_core_member_since(*pg, *epoch) =>
+            {
                 Err(ControlError::Malformed("the group came back"))
             }
-            Step::DiscardPg(pg, epoch, was_in_sync) => {
+            ControlRequestStep::DiscardPg(pg, epoch, was_in_sync) => {
                 let ticket = self.store.discard_pg(*pg, *epoch, *was_in_sync)?;
-                self.placement.record_release(*pg, *epoch);
-                self.record_group_release(*pg);
+                self.map_view.record_pg_migrated_away(*pg, *epoch);
+                self.record_pg_migrated_away(*pg);
                 Ok(ticket)
             }
         }
@@ -570,69 +664,103 @@ impl<B: Buffer> Core<B> {
 
     /// Sends a completed step of a control request to the other members of its placement group, and
     /// makes the reply wait for them.
-    fn replicate_step(&mut self, id: ControlId, step: &Step, ticket: Option<Ticket>) {
-        let Some((pg, ship)) = step.replication_message() else { return };
-        if let Some(ticket) = ticket.filter(|_| self.replication.leads(pg)) {
-            self.with_primary(|primary| primary.ship(pg, ticket, ship, Vec::new()));
+    fn replicate_control_request_step(
+        &mut self,
+        id: ControlRequestId,
+        step: &ControlRequestStep,
+        ticket: Option<JournalTicket>,
+    ) {
+        let Some((pg, op)) = step.replication_message() else { return };
+        if let Some(ticket) = ticket.filter(|_| self.replication.is_primary_with_backups(pg)) {
+            self.run_as_pg_primary(|primary| {
+                primary.replicate_mutation(pg, ticket, op, Vec::new())
+            });
         }
         // The reply waits even if the step changed nothing: the members may still lack the mutation
         // from an earlier attempt.
-        let Some((term, newest)) = self.replication.newest_op(pg) else { return };
-        let barrier = match step {
+        let Some((primary_term, newest)) = self.replication.term_id_and_last_sequence(pg) else {
+            return;
+        };
+        let replication_barrier = match step {
             // A file layout update waits only for this term's mutations up to itself, and for its
             // own inode's mutations from earlier primary terms. So opening a file does not wait
             // until the whole placement group is copied to a member.
-            Step::Layout(update) => Barrier::Inode(newest, update.scope.inode),
-            _ => Barrier::All(newest),
+            ControlRequestStep::Layout(update) => {
+                ReplicationBarrier::Inode(newest, update.file_scope.inode)
+            }
+            _ => ReplicationBarrier::All(newest),
         };
-        if let Some(task) = self.control_tasks.get_mut(&id) {
-            task.barriers.retain(|b| b.pg != pg || !b.barrier.is_within(barrier));
-            task.barriers.push(AwaitedMutations { pg, term, barrier });
+        if let Some(task) = self.pending_control_requests.get_mut(&id) {
+            task.awaited_pg_mutations.retain(|b| {
+                b.pg != pg || !b.replication_barrier.is_implied_by(replication_barrier)
+            });
+            task.awaited_pg_mutations.push(AwaitedPgMutations {
+                pg,
+                primary_term,
+                replication_barrier,
+            });
         }
     }
 
     /// Ends a control task, and sends `refusal` as its reply.
-    pub(crate) fn refuse_control(&mut self, id: ControlId, refusal: Refusal) {
-        if let Some(task) = self.control_tasks.remove(&id) {
+    pub(crate) fn refuse_control_request(&mut self, id: ControlRequestId, refusal: RequestRefusal) {
+        if let Some(task) = self.pending_control_requests.remove(&id) {
             self.io.refuse(task.reply_to, refusal);
         }
     }
 
-    fn finish_control(&mut self, id: ControlId) {
-        if let Some(task) = self.control_tasks.get(&id) {
-            let mut barriers = task.barriers.clone();
-            while let Some(AwaitedMutations { pg, term, barrier }) = barriers.last().copied() {
-                if self.replication.newest_op(pg).is_none_or(|(now, _)| now != term) {
+    fn finish_control_request(&mut self, id: ControlRequestId) {
+        if let Some(task) = self.pending_control_requests.get(&id) {
+            let mut barriers = task.awaited_pg_mutations.clone();
+            while let Some(AwaitedPgMutations { pg, primary_term, replication_barrier }) =
+                barriers.last().copied()
+            {
+                if self
+                    .replication
+                    .term_id_and_last_sequence(pg)
+                    .is_none_or(|(now, _)| now != primary_term)
+                {
                     // The primary term in which the steps ran has ended, so it is unknown whether
                     // all members have the steps. Make the caller retry with a newer cluster map.
-                    let stale =
-                        Refusal { needs_map_refresh: true, ..Refusal::of(Status::StaleEpoch) };
-                    return self.refuse_control(id, stale);
+                    let stale = RequestRefusal {
+                        needs_map_refresh: true,
+                        ..RequestRefusal::from_status(ReplyStatus::StaleEpoch)
+                    };
+                    return self.refuse_control_request(id, stale);
                 }
-                if let Some(number) = self.replication.open_op_within(pg, barrier) {
-                    if let Some(task) = self.control_tasks.get_mut(&id) {
-                        task.barriers = barriers;
+                if let Some(sequence) =
+                    self.replication.find_unreplicated_sequence(pg, replication_barrier)
+                {
+                    if let Some(task) = self.pending_control_requests.get_mut(&id) {
+                        task.awaited_pg_mutations = barriers;
                     }
-                    return self.wait_for_replication(pg, number, vec![Waiter::Control(id)]);
+                    return self.wait_for_replication(
+                        pg,
+                        sequence,
+                        vec![DurabilityWaiter::Control(id)],
+                    );
                 }
                 // All members have these mutations and will keep them, so this condition need not
                 // be checked again.
                 barriers.pop();
             }
         }
-        let Some(task) = self.control_tasks.remove(&id) else { return };
-        debug_assert!(task.next_step == task.steps.len());
+        let Some(task) = self.pending_control_requests.remove(&id) else { return };
+        debug_assert!(task.next_step_index == task.steps.len());
         match task.reply_kind {
-            ReplyKind::Done => self.send_control_reply(task.reply_to, &ControlReply::Done),
-            ReplyKind::Sealed(items) => {
-                let sealed = items.iter().map(|item| self.sealed_item(item)).collect();
+            ControlReplyKind::Done => self.send_control_reply(task.reply_to, &ControlReply::Done),
+            ControlReplyKind::Sealed(items) => {
+                let sealed =
+                    items.iter().map(|item| self.build_generation_seal_result(item)).collect();
                 self.send_control_reply(task.reply_to, &ControlReply::Sealed(sealed));
             }
-            ReplyKind::Present(grant) => {
-                self.grants.install_grant(&grant);
-                self.io.reply(task.reply_to, Status::Ok, Vec::new());
+            ControlReplyKind::Present(grant) => {
+                self.grant_cache.insert_grant(&grant);
+                self.io.reply(task.reply_to, ReplyStatus::Ok, Vec::new());
             }
-            ReplyKind::Warm(grant, range) => self.warm(task.reply_to, *grant, range),
+            ControlReplyKind::Warm(grant, range) => {
+                self.handle_cache_warm_request(task.reply_to, *grant, range)
+            }
         }
     }
 
@@ -640,19 +768,19 @@ impl<B: Buffer> Core<B> {
     /// the primary. Groups in which this core is a backup are left out, because their mutations
     /// come in order from their primary (R41). Leftover data of other groups is left out too: a
     /// flush's result would mark data as clean that other cores have overwritten.
-    pub(crate) fn scopes_led_here(&self, inode: InodeId) -> Vec<Scope> {
-        let mut scopes = self.store.scopes(inode);
-        scopes.retain(|s| self.placement.epoch_if_primary(s.pg).is_some());
+    pub(crate) fn file_scopes_where_primary(&self, inode: InodeId) -> Vec<FileScope> {
+        let mut scopes = self.store.file_scopes_of_inode(inode);
+        scopes.retain(|s| self.map_view.epoch_if_primary(s.pg).is_some());
         scopes
     }
 
     /// Returns the (inode, placement group) pairs in which a seal or truncate must be journaled:
     /// each group led here that already knows the inode, or that may get the file's data below byte
     /// `limit`.
-    pub(crate) fn scopes_to_fence(&self, inode: InodeId, limit: u64) -> Vec<Scope> {
-        let mut scopes = self.scopes_led_here(inode);
-        let held = self.placement.led_groups_of_file(inode, limit);
-        scopes.extend(held.into_iter().map(|pg| Scope { inode, pg }));
+    pub(crate) fn file_scopes_to_fence(&self, inode: InodeId, end_offset: u64) -> Vec<FileScope> {
+        let mut scopes = self.file_scopes_where_primary(inode);
+        let held = self.map_view.primary_pgs_of_file(inode, end_offset);
+        scopes.extend(held.into_iter().map(|pg| FileScope { inode, pg }));
         scopes.sort_unstable();
         scopes.dedup();
         scopes
@@ -660,14 +788,14 @@ impl<B: Buffer> Core<B> {
 
     /// Parks a request until this core has cluster map `version`. Only that map tells which
     /// placement groups the request applies to.
-    pub(crate) fn await_map(
+    pub(crate) fn await_cluster_map(
         &mut self,
         version: MapVersion,
         reply_to: ReplyTo,
         peer: Option<PeerInfo>,
         body: &[u8],
     ) {
-        self.io.commands.push(Command::RefreshMap);
+        self.io.queued_commands.push(IoCommand::RefreshMap);
         let (since_ms, body) = (self.now_ms, body.to_vec());
         self.requests_awaiting_map.push_back(RequestAwaitingMap {
             needed_map_version: version,
@@ -679,59 +807,73 @@ impl<B: Buffer> Core<B> {
     }
 
     /// Resumes the parked requests whose required cluster map has now arrived.
-    pub(crate) fn resume_map_waiters(&mut self) {
+    pub(crate) fn resume_requests_awaiting_map(&mut self) {
         for waiting in std::mem::take(&mut self.requests_awaiting_map) {
-            if self.placement.version() < waiting.needed_map_version {
+            if self.map_view.map_version() < waiting.needed_map_version {
                 self.requests_awaiting_map.push_back(waiting);
                 continue;
             }
             match waiting.peer {
-                Some(peer) => self.handle_present_grant(waiting.reply_to, peer, &waiting.body),
+                Some(peer) => self.handle_grant_from_client(waiting.reply_to, peer, &waiting.body),
                 None => self.handle_control_request(waiting.reply_to, &waiting.body),
             }
         }
     }
 
-    pub(crate) fn expire_map_waiters(&mut self) {
+    pub(crate) fn expire_requests_awaiting_map(&mut self) {
         while let Some(first) = self.requests_awaiting_map.front()
-            && self.now_ms >= first.parked_at_ms.saturating_add(WAIT_TIMEOUT_MS)
+            && self.now_ms >= first.parked_at_ms.saturating_add(BLOCKED_REQUEST_TIMEOUT_MS)
         {
             let reply_to = first.reply_to;
             self.requests_awaiting_map.pop_front();
-            self.io.refuse(reply_to, Refusal::after(Status::Busy, BUSY_RETRY_AFTER_MS));
+            self.io.refuse(
+                reply_to,
+                RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS),
+            );
         }
     }
 
-    fn sealed_item(&self, item: &SealItem) -> SealedItem {
+    fn build_generation_seal_result(&self, item: &InodeSealRequest) -> InodeSealReply {
         // If the metadata leader repeats a seal after the flush is done, the store no longer has
         // the seal, and the result lists no dirty data.
-        let scopes = self.scopes_led_here(item.inode).into_iter();
-        let (mut extents, mut written_end_offset) = (Vec::new(), 0);
-        for sealed in scopes.filter_map(|scope| self.store.sealed(scope, item.generation)) {
-            extents.extend(sealed.extents);
-            written_end_offset = written_end_offset.max(sealed.high_water);
+        let scopes = self.file_scopes_where_primary(item.inode).into_iter();
+        let (mut dirty_ranges, mut written_end_offset) = (Vec::new(), 0);
+        for sealed in scopes
+            .filter_map(|scope| self.store.sealed_dirty_ranges(scope, item.generation_to_seal))
+        {
+            dirty_ranges.extend(sealed.byte_ranges);
+            written_end_offset = written_end_offset.max(sealed.written_end_offset);
         }
-        extents.sort_unstable_by_key(|e| e.start);
-        SealedItem { inode: item.inode, generation: item.generation, extents, written_end_offset }
+        dirty_ranges.sort_unstable_by_key(|e| e.start);
+        InodeSealReply {
+            inode: item.inode,
+            sealed_generation: item.generation_to_seal,
+            dirty_ranges,
+            written_end_offset,
+        }
     }
 
     /// Retries once each control task whose current step had to wait.
-    pub(crate) fn retry_controls(&mut self) {
-        for _ in 0..self.parked_controls.len() {
-            let Some(id) = self.parked_controls.pop_front() else { break };
-            self.run_steps(id);
+    pub(crate) fn retry_blocked_control_requests(&mut self) {
+        for _ in 0..self.blocked_control_requests.len() {
+            let Some(id) = self.blocked_control_requests.pop_front() else { break };
+            self.run_control_request_steps(id);
         }
     }
 
     /// Refuses all control tasks with `Io`. Called after the store has failed, when nothing can
     /// become durable any more.
-    pub(crate) fn fail_controls(&mut self) {
-        self.parked_controls.clear();
-        let mut ids: Vec<ControlId> = self.control_tasks.keys().copied().collect();
+    pub(crate) fn fail_all_control_requests(&mut self) {
+        self.blocked_control_requests.clear();
+        let mut ids: Vec<ControlRequestId> =
+            self.pending_control_requests.keys().copied().collect();
         ids.sort_unstable();
         for id in ids {
-            if let Some(task) = self.control_tasks.remove(&id) {
-                self.io.refuse(task.reply_to, Refusal::after(Status::Io, BUSY_RETRY_AFTER_MS));
+            if let Some(task) = self.pending_control_requests.remove(&id) {
+                self.io.refuse(
+                    task.reply_to,
+                    RequestRefusal::with_retry_after(ReplyStatus::Io, BUSY_RETRY_AFTER_MS),
+                );
             }
         }
     }

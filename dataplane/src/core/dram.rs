@@ -12,18 +12,18 @@
 //! al., "FIFO queues are all you need for cache eviction", SOSP 2023), but the small queue holds
 //! only block numbers: the data is on the device, a hundred microseconds away.
 
-use super::{Buffer, Buffers, Purpose};
-use ebb_store::BLOCK;
+use super::{Buffer, BufferAllocator, BufferPurpose};
+use ebb_store::BLOCK_SIZE;
 use std::hash::{BuildHasherDefault, Hasher};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Number of recently read block numbers that each slot of the `recent_reads` table holds. That
+/// Number of recently read block numbers that each slot of the `recent_reads_hash_table` table holds. That
 /// table has about as many slots as the tier has blocks.
-const RECENT_READS_PER_SLOT: usize = 4;
+const RECENT_READS_PER_HASH_BUCKET: usize = 4;
 /// Maximum value of a cached block's use counter: the number of times that the block can escape
 /// eviction without a new use.
-const USE_COUNT_MAX: u8 = 3;
+const CLOCK_REFERENCE_COUNT_MAX: u8 = 3;
 
 /// Hashes block numbers.
 #[derive(Default)]
@@ -44,7 +44,7 @@ impl Hasher for BlockHasher {
     }
 }
 
-struct Entry<B> {
+struct CachedBlock<B> {
     block_number: u32,
     crc: u32,
     use_count: u8,
@@ -53,53 +53,53 @@ struct Entry<B> {
 }
 
 /// An in-memory cache of device blocks that are read often.
-pub(crate) struct Dram<B> {
-    entries: Vec<Entry<B>>,
+pub(crate) struct DramBlockCache<B> {
+    entries: Vec<CachedBlock<B>>,
     #[expect(clippy::disallowed_types, reason = "`BlockHasher` has no seed")]
-    entry_by_block: std::collections::HashMap<u32, u32, BuildHasherDefault<BlockHasher>>,
-    free_entries: Vec<u32>,
+    entry_index_by_block: std::collections::HashMap<u32, u32, BuildHasherDefault<BlockHasher>>,
+    free_entry_indexes: Vec<u32>,
     clock_hand: usize,
     entries_max: usize,
     /// The table of recently read blocks, indexed by the low bits of the block number; each slot
     /// has the newest first. A value is the block number + 1, or 0 if unused.
-    recent_reads: Vec<[u32; RECENT_READS_PER_SLOT]>,
+    recent_reads_hash_table: Vec<[u32; RECENT_READS_PER_HASH_BUCKET]>,
 }
 
 /// Returns the number of the block at a device offset.
 fn block_number_at(offset: u64) -> u32 {
-    (offset / BLOCK as u64) as u32
+    (offset / BLOCK_SIZE as u64) as u32
 }
 
-impl<B: Buffer> Dram<B> {
+impl<B: Buffer> DramBlockCache<B> {
     /// Creates a block cache of `bytes` bytes. With less than one block, the cache is disabled.
     pub(crate) fn new(bytes: u64) -> Self {
-        let max = (bytes / BLOCK as u64).min(u64::from(u32::MAX / 4)) as usize;
+        let max = (bytes / BLOCK_SIZE as u64).min(u64::from(u32::MAX / 4)) as usize;
         let seen = if max == 0 { 0 } else { max.next_power_of_two() };
         Self {
             entries: Vec::new(),
-            entry_by_block: Default::default(),
-            free_entries: Vec::new(),
+            entry_index_by_block: Default::default(),
+            free_entry_indexes: Vec::new(),
             clock_hand: 0,
             entries_max: max,
-            recent_reads: vec![[0; RECENT_READS_PER_SLOT]; seen],
+            recent_reads_hash_table: vec![[0; RECENT_READS_PER_HASH_BUCKET]; seen],
         }
     }
 
     /// Returns the number of bytes that the cached blocks take.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.entry_by_block.len() as u64 * BLOCK as u64
+    pub(crate) fn used_bytes(&self) -> u64 {
+        self.entry_index_by_block.len() as u64 * BLOCK_SIZE as u64
     }
 
     /// Returns the cached copy of the block at device offset `offset`, if the copy has checksum
     /// `crc`.
-    pub(crate) fn get(&mut self, offset: u64, crc: u32) -> Option<&Arc<B>> {
-        let at = *self.entry_by_block.get(&block_number_at(offset))?;
+    pub(crate) fn get_block(&mut self, offset: u64, crc: u32) -> Option<&Arc<B>> {
+        let at = *self.entry_index_by_block.get(&block_number_at(offset))?;
         let entry = &mut self.entries[at as usize];
         if entry.crc != crc {
             debug_assert!(false, "a copy outlived its block");
             return None;
         }
-        entry.use_count = (entry.use_count + 1).min(USE_COUNT_MAX);
+        entry.use_count = (entry.use_count + 1).min(CLOCK_REFERENCE_COUNT_MAX);
         entry.data.as_ref()
     }
 
@@ -107,9 +107,9 @@ impl<B: Buffer> Dram<B> {
     /// checksum in `crcs`.
     pub(crate) fn has_all_blocks(&self, offset: u64, crcs: &[u32]) -> bool {
         let first = block_number_at(offset);
-        !self.entry_by_block.is_empty()
+        !self.entry_index_by_block.is_empty()
             && (first..).zip(crcs).all(|(block, crc)| {
-                let Some(at) = self.entry_by_block.get(&block) else { return false };
+                let Some(at) = self.entry_index_by_block.get(&block) else { return false };
                 let same = self.entries[*at as usize].crc == *crc;
                 debug_assert!(same, "a copy outlived its block");
                 same
@@ -123,56 +123,67 @@ impl<B: Buffer> Dram<B> {
         offset: u64,
         crc: u32,
         bytes: &[u8],
-        from: &mut dyn Buffers<B>,
+        allocator: &mut dyn BufferAllocator<B>,
     ) {
         if self.entries_max == 0 {
             return;
         }
         let block = block_number_at(offset);
-        let mask = self.recent_reads.len() - 1;
-        let seen = &mut self.recent_reads[block as usize & mask];
+        let mask = self.recent_reads_hash_table.len() - 1;
+        let seen = &mut self.recent_reads_hash_table[block as usize & mask];
         let name = block.wrapping_add(1);
         if !seen.contains(&name) {
             seen.rotate_right(1);
             seen[0] = name;
             return;
         }
-        if !self.entry_by_block.contains_key(&block) {
-            self.insert_copy(block, crc, bytes, from);
+        if !self.entry_index_by_block.contains_key(&block) {
+            self.insert_block(block, crc, bytes, allocator);
         }
     }
 
-    fn insert_copy(&mut self, block: u32, crc: u32, bytes: &[u8], from: &mut dyn Buffers<B>) {
-        let at = match self.free_entries.pop() {
+    fn insert_block(
+        &mut self,
+        block: u32,
+        crc: u32,
+        bytes: &[u8],
+        allocator: &mut dyn BufferAllocator<B>,
+    ) {
+        let at = match self.free_entry_indexes.pop() {
             Some(at) => at,
             None if self.entries.len() < self.entries_max => {
-                self.entries.push(Entry { block_number: 0, crc: 0, use_count: 0, data: None });
+                self.entries.push(CachedBlock {
+                    block_number: 0,
+                    crc: 0,
+                    use_count: 0,
+                    data: None,
+                });
                 (self.entries.len() - 1) as u32
             }
-            None => self.evict_one_entry(),
+            None => self.evict_one_and_get_index(),
         };
         // Getting a buffer can fail even after an eviction, because a reply may still be sent from
         // the evicted block's buffer. The block is then not cached.
-        let Some(mut buf) = from.take(BLOCK, Purpose::Dram) else {
-            self.free_entries.push(at);
+        let Some(mut buf) = allocator.try_alloc(BLOCK_SIZE, BufferPurpose::Dram) else {
+            self.free_entry_indexes.push(at);
             return;
         };
-        buf.bytes_mut()[..BLOCK].copy_from_slice(bytes);
+        buf.bytes_mut()[..BLOCK_SIZE].copy_from_slice(bytes);
         self.entries[at as usize] =
-            Entry { block_number: block, crc, use_count: 0, data: Some(Arc::new(buf)) };
-        self.entry_by_block.insert(block, at);
+            CachedBlock { block_number: block, crc, use_count: 0, data: Some(Arc::new(buf)) };
+        self.entry_index_by_block.insert(block, at);
     }
 
     /// Evicts one rarely used block by the clock algorithm, and returns the index of its entry.
     /// Call this only when no entry is free.
-    fn evict_one_entry(&mut self) -> u32 {
+    fn evict_one_and_get_index(&mut self) -> u32 {
         loop {
             let at = self.clock_hand;
             self.clock_hand = (self.clock_hand + 1) % self.entries.len();
             let entry = &mut self.entries[at];
             if entry.use_count == 0 {
                 entry.data = None;
-                self.entry_by_block.remove(&entry.block_number);
+                self.entry_index_by_block.remove(&entry.block_number);
                 return at as u32;
             }
             entry.use_count -= 1;
@@ -182,15 +193,15 @@ impl<B: Buffer> Dram<B> {
     /// Drops the cached blocks that overlap a byte range of the device, because the range is about
     /// to be overwritten.
     pub(crate) fn invalidate_range(&mut self, offset: u64, bytes: usize) {
-        if self.entry_by_block.is_empty() {
+        if self.entry_index_by_block.is_empty() {
             return;
         }
-        let blocks: Range<u32> =
-            block_number_at(offset)..block_number_at(offset + bytes as u64 + (BLOCK as u64 - 1));
+        let blocks: Range<u32> = block_number_at(offset)
+            ..block_number_at(offset + bytes as u64 + (BLOCK_SIZE as u64 - 1));
         for block in blocks {
-            if let Some(at) = self.entry_by_block.remove(&block) {
+            if let Some(at) = self.entry_index_by_block.remove(&block) {
                 self.entries[at as usize].data = None;
-                self.free_entries.push(at);
+                self.free_entry_indexes.push(at);
             }
         }
     }
@@ -206,20 +217,20 @@ mod tests {
     use std::collections::VecDeque;
 
     struct Heap;
-    impl Buffers<AlignedBuf> for Heap {
-        fn take(&mut self, bytes: usize, _: Purpose) -> Option<AlignedBuf> {
+    impl BufferAllocator<AlignedBuf> for Heap {
+        fn try_alloc(&mut self, bytes: usize, _: BufferPurpose) -> Option<AlignedBuf> {
             Some(AlignedBuf::zeroed(bytes))
         }
     }
 
     fn block_of(n: u32) -> Vec<u8> {
-        n.to_le_bytes().repeat(BLOCK / 4)
+        n.to_le_bytes().repeat(BLOCK_SIZE / 4)
     }
 
     /// Reads a block as the core does. Returns whether it had a copy.
-    fn access(dram: &mut Dram<AlignedBuf>, n: u32) -> bool {
-        let offset = u64::from(n) * BLOCK as u64;
-        if let Some(copy) = dram.get(offset, n) {
+    fn access(dram: &mut DramBlockCache<AlignedBuf>, n: u32) -> bool {
+        let offset = u64::from(n) * BLOCK_SIZE as u64;
+        if let Some(copy) = dram.get_block(offset, n) {
             assert_eq!(copy.bytes()[..4], n.to_le_bytes());
             return true;
         }
@@ -227,30 +238,34 @@ mod tests {
         false
     }
 
-    fn check(dram: &Dram<AlignedBuf>) {
+    fn check(dram: &DramBlockCache<AlignedBuf>) {
         assert!(
-            dram.entry_by_block.len() <= dram.entries_max && dram.entries.len() <= dram.entries_max
+            dram.entry_index_by_block.len() <= dram.entries_max
+                && dram.entries.len() <= dram.entries_max
         );
-        assert_eq!(dram.entry_by_block.len() + dram.free_entries.len(), dram.entries.len());
-        for (block, at) in &dram.entry_by_block {
+        assert_eq!(
+            dram.entry_index_by_block.len() + dram.free_entry_indexes.len(),
+            dram.entries.len()
+        );
+        for (block, at) in &dram.entry_index_by_block {
             let entry = &dram.entries[*at as usize];
             assert!(entry.block_number == *block && entry.data.is_some());
         }
-        assert!(dram.free_entries.iter().all(|at| dram.entries[*at as usize].data.is_none()));
+        assert!(dram.free_entry_indexes.iter().all(|at| dram.entries[*at as usize].data.is_none()));
     }
 
     #[test]
     fn the_second_read_brings_a_block_in_and_a_write_takes_it_out() {
-        let mut dram = Dram::new(64 * BLOCK as u64);
+        let mut dram = DramBlockCache::new(64 * BLOCK_SIZE as u64);
         assert!(!access(&mut dram, 7));
         assert!(!access(&mut dram, 7));
         assert!(access(&mut dram, 7));
         assert!(
-            dram.has_all_blocks(7 * BLOCK as u64, &[7])
-                && !dram.has_all_blocks(7 * BLOCK as u64, &[7, 8])
+            dram.has_all_blocks(7 * BLOCK_SIZE as u64, &[7])
+                && !dram.has_all_blocks(7 * BLOCK_SIZE as u64, &[7, 8])
         );
-        let held = dram.get(7 * BLOCK as u64, 7).cloned().expect("here");
-        dram.invalidate_range(6 * BLOCK as u64, 2 * BLOCK);
+        let held = dram.get_block(7 * BLOCK_SIZE as u64, 7).cloned().expect("here");
+        dram.invalidate_range(6 * BLOCK_SIZE as u64, 2 * BLOCK_SIZE);
         assert!(!access(&mut dram, 7), "its block was written");
         assert_eq!(held.bytes()[..4], 7u32.to_le_bytes(), "a reader keeps its copy");
         check(&dram);
@@ -258,21 +273,24 @@ mod tests {
 
     #[test]
     fn nothing_is_kept_without_memory() {
-        let mut none = Dram::new(0);
+        let mut none = DramBlockCache::new(0);
         for _ in 0..4 {
             assert!(!access(&mut none, 1));
         }
-        assert_eq!(none.bytes(), 0);
+        assert_eq!(none.used_bytes(), 0);
     }
 
     #[test]
     fn reads_and_writes_in_any_order_keep_the_books() {
         let mut rng = SmallRng::seed_from_u64(5);
-        let mut dram = Dram::new(100 * BLOCK as u64);
+        let mut dram = DramBlockCache::new(100 * BLOCK_SIZE as u64);
         for step in 0..50_000u32 {
             let n = rng.random_range(0..300);
             if rng.random_bool(0.1) {
-                dram.invalidate_range(u64::from(n) * BLOCK as u64, BLOCK * rng.random_range(1..20));
+                dram.invalidate_range(
+                    u64::from(n) * BLOCK_SIZE as u64,
+                    BLOCK_SIZE * rng.random_range(1..20),
+                );
             } else {
                 access(&mut dram, n);
             }
@@ -319,7 +337,7 @@ mod tests {
             })
             .collect();
         let mut rng = SmallRng::seed_from_u64(11);
-        let mut dram = Dram::new((MAX * BLOCK) as u64);
+        let mut dram = DramBlockCache::new((MAX * BLOCK_SIZE) as u64);
         let mut lru = Lru { max: MAX, stamps: HashMap::default(), order: VecDeque::new(), now: 0 };
         let (mut ours, mut theirs, mut asked) = (0u32, 0u32, 0u32);
         for round in 0..20u32 {

@@ -1,12 +1,12 @@
 //! The events that go into a core, and the commands that come out.
 //!
 //! Every buffer has exactly one owner: a command hands it out, and the completion with the
-//! command's token returns it. Every [`Request`] gets exactly one [`Command::Reply`]. There is no
+//! command's token returns it. Every [`Request`] gets exactly one [`IoCommand::Reply`]. There is no
 //! I/O, clock or randomness here or in the core.
 
-use super::call::{Answer, Call};
-use ebb_dataplane_protocol::auth::{PeerHello, Role};
-use ebb_dataplane_protocol::control::{PutCondition, StoreOutcome};
+use super::call::{PeerRpcCall, PeerRpcResult};
+use ebb_dataplane_protocol::auth::{CallerRole, PeerHello};
+use ebb_dataplane_protocol::control::{PutPrecondition, S3UploadOutcome};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, Header, SessionId};
 use ebb_store::AlignedBuf;
 use std::ops::Range;
@@ -14,20 +14,20 @@ use std::sync::Arc;
 
 /// The id that `reactor_glue` gives a connection. Never reused in the life of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct ConnRef(pub u64);
+pub struct IncomingConnId(pub u64);
 
 /// The id of a command that ends with a completion.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Token(pub u64);
+pub struct IoCommandToken(pub u64);
 
 /// The identity that the other side of a connection gave in its handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerInfo {
     /// The peer's role, such as client, data node or metadata server.
-    pub role: Role,
+    pub role: CallerRole,
     /// The peer's client session; 0 if the peer has none.
     pub session: SessionId,
-    /// The identity of the calling core, if the peer's role is [`Role::Node`].
+    /// The identity of the calling core, if the peer's role is [`CallerRole::Node`].
     pub node: Option<PeerHello>,
 }
 
@@ -35,7 +35,7 @@ pub struct PeerInfo {
 #[derive(Debug)]
 pub struct Request<B> {
     /// The connection for the reply.
-    pub conn: ConnRef,
+    pub conn: IncomingConnId,
     /// The sender.
     pub peer: PeerInfo,
     /// The header, already checked.
@@ -49,7 +49,7 @@ pub struct Request<B> {
 /// What a buffer is needed for. The purpose selects the memory that the buffer comes from, so that
 /// background work cannot starve clients' requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Purpose {
+pub enum BufferPurpose {
     /// The reply to a client's read.
     Reply,
     /// A small temporary read: the old data of a partly overwritten block, or a piece of a
@@ -66,21 +66,21 @@ pub enum Purpose {
 }
 
 /// The allocator from which a core gets its buffers.
-pub trait Buffers<B> {
+pub trait BufferAllocator<B> {
     /// Returns a block-aligned buffer of at least `bytes` bytes. `None`: no buffer is free now; try
     /// again later.
-    fn take(&mut self, bytes: usize, purpose: Purpose) -> Option<B>;
+    fn try_alloc(&mut self, bytes: usize, purpose: BufferPurpose) -> Option<B>;
 }
 
 /// Something that happened outside of the core.
 #[derive(Debug)]
-pub enum Event<B> {
+pub enum CoreEvent<B> {
     /// A frame arrived on an authenticated connection.
     Request(Request<B>),
     /// A read of the device ended. `ok` is false if any byte is missing.
     Read {
-        /// The token of the [`Command::Read`] that has ended.
-        token: Token,
+        /// The token of the [`IoCommand::Read`] that has ended.
+        token: IoCommandToken,
         /// The buffer that was read into, handed back to the core.
         buf: B,
         /// Whether all bytes were read.
@@ -89,12 +89,12 @@ pub enum Event<B> {
     /// A write of the device, or a sync, ended.
     Written {
         /// The token of the write or sync command that has ended.
-        token: Token,
+        token: IoCommandToken,
         /// Whether all bytes were written. A failure is fatal for the core.
         ok: bool,
     },
-    /// A request to S3 ([`Command::Job`]) ended.
-    Job(JobDone<B>),
+    /// A request to S3 ([`IoCommand::Job`]) ended.
+    Job(S3Completion<B>),
     /// A heartbeat brought a new cluster map, or renewed the node's lease.
     Placement {
         /// This core's own id in the cluster map.
@@ -105,13 +105,13 @@ pub enum Event<B> {
         /// `now_ms`.
         lease_until_ms: u64,
     },
-    /// A [`Command::Call`] to another node's core ended, with a reply or an error.
-    Answer(Answer<B>),
+    /// A [`IoCommand::Call`] to another node's core ended, with a reply or an error.
+    Answer(PeerRpcResult<B>),
 }
 
 /// A part of a reply's payload.
 #[derive(Debug)]
-pub enum Piece<B> {
+pub enum PayloadSegment<B> {
     /// A byte range of a buffer that this piece owns.
     Buf(B, Range<usize>),
     /// A byte range of a buffer that is shared with other readers.
@@ -120,12 +120,12 @@ pub enum Piece<B> {
     Zeros(usize),
 }
 
-impl<B> Piece<B> {
+impl<B> PayloadSegment<B> {
     /// Returns the length of the piece in bytes.
     pub fn len(&self) -> usize {
         match self {
-            Piece::Buf(_, r) | Piece::Shared(_, r) => r.len(),
-            Piece::Zeros(n) => *n,
+            PayloadSegment::Buf(_, r) | PayloadSegment::Shared(_, r) => r.len(),
+            PayloadSegment::Zeros(n) => *n,
         }
     }
     /// Whether there are no bytes.
@@ -136,11 +136,11 @@ impl<B> Piece<B> {
 
 /// Something that the caller of the core must do.
 #[derive(Debug)]
-pub enum Command<B> {
+pub enum IoCommand<B> {
     /// Read `range.len()` bytes at `offset` of the device into `buf[range]`.
     Read {
-        /// Identifies the command; returned in its [`Event::Read`].
-        token: Token,
+        /// Identifies the command; returned in its [`CoreEvent::Read`].
+        token: IoCommandToken,
         /// The byte offset on the device.
         offset: u64,
         /// The buffer to read into.
@@ -150,8 +150,8 @@ pub enum Command<B> {
     },
     /// Write `buf[range]` at `offset` of the device. The bytes are not durable before a sync.
     Write {
-        /// Identifies the command; returned in its [`Event::Written`].
-        token: Token,
+        /// Identifies the command; returned in its [`CoreEvent::Written`].
+        token: IoCommandToken,
         /// The byte offset on the device.
         offset: u64,
         /// The buffer with the data, which other writes may share.
@@ -162,8 +162,8 @@ pub enum Command<B> {
     /// Write the store's own metadata to the device: a journal batch, a part of a checkpoint, or a
     /// superblock.
     WriteMeta {
-        /// Identifies the command; returned in its [`Event::Written`].
-        token: Token,
+        /// Identifies the command; returned in its [`CoreEvent::Written`].
+        token: IoCommandToken,
         /// The byte offset on the device.
         offset: u64,
         /// Journal, checkpoint or superblock bytes.
@@ -173,15 +173,15 @@ pub enum Command<B> {
     },
     /// Call fdatasync on the device.
     Sync {
-        /// Identifies the command; returned in its [`Event::Written`].
-        token: Token,
+        /// Identifies the command; returned in its [`CoreEvent::Written`].
+        token: IoCommandToken,
     },
     /// Answer a request.
     Reply(Reply<B>),
-    /// Send a request to S3. Ends with an [`Event::Job`].
-    Job(Job<B>),
-    /// Call a core of another node. Ends with exactly one [`Event::Answer`].
-    Call(Call<B>),
+    /// Send a request to S3. Ends with an [`CoreEvent::Job`].
+    Job(S3Request<B>),
+    /// Call a core of another node. Ends with exactly one [`CoreEvent::Answer`].
+    Call(PeerRpcCall<B>),
     /// There may be a newer cluster map: send a heartbeat now, to get it.
     RefreshMap,
     /// Reports that the device failed, and why; the core serves nothing any more. Emitted only
@@ -194,27 +194,27 @@ pub enum Command<B> {
 #[derive(Debug)]
 pub struct Reply<B> {
     /// The connection of the request.
-    pub conn: ConnRef,
+    pub conn: IncomingConnId,
     /// The reply's header, complete.
     pub header: Header,
     /// The reply's encoded body.
     pub body: Vec<u8>,
     /// The file data that follows the body, in pieces.
-    pub payload: Vec<Piece<B>>,
+    pub payload: Vec<PayloadSegment<B>>,
 }
 
 /// An S3 call for `crate::mover`, which runs it on another thread.
 #[derive(Debug)]
-pub struct Job<B> {
-    /// Identifies the job; returned in its [`JobDone`].
-    pub token: Token,
+pub struct S3Request<B> {
+    /// Identifies the job; returned in its [`S3Completion`].
+    pub completion_token: IoCommandToken,
     /// The S3 request to make.
-    pub work: Work<B>,
+    pub operation: S3Operation<B>,
 }
 
 /// An S3 call.
 #[derive(Debug)]
-pub enum Work<B> {
+pub enum S3Operation<B> {
     /// GET a range of an object, under If-Match, into `buf[at..]`.
     Fetch {
         /// The object's key, relative to the file system's prefix in the bucket.
@@ -235,11 +235,11 @@ pub enum Work<B> {
         /// The object's key.
         key: String,
         /// The object's content, in pieces.
-        body: Vec<Piece<B>>,
+        body: Vec<PayloadSegment<B>>,
         /// The object's user-defined S3 metadata, as names and values.
         metadata: Vec<(String, String)>,
         /// The precondition under which S3 may store the object.
-        condition: PutCondition,
+        condition: PutPrecondition,
         /// The time from which S3 must refuse the request, in seconds since 1970 by S3's clock.
         expires_s: Option<u64>,
     },
@@ -252,13 +252,13 @@ pub enum Work<B> {
         /// Number of the part, from 1.
         part_number: u32,
         /// The part's content, in pieces.
-        body: Vec<Piece<B>>,
+        body: Vec<PayloadSegment<B>>,
     },
 }
 
 /// Why a fetch failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum FetchError {
+pub enum S3FetchError {
     /// The object is not the one that the layout names: 404, 412, another etag, or too short.
     Changed,
     /// S3 did not answer in time, or failed with an error that may pass.
@@ -273,21 +273,21 @@ pub enum FetchError {
 
 /// The result of a request to S3.
 #[derive(Debug)]
-pub enum JobDone<B> {
-    /// The result of a [`Work::Fetch`].
+pub enum S3Completion<B> {
+    /// The result of a [`S3Operation::Fetch`].
     Fetched {
         /// The token of the [`Job`] that has ended.
-        token: Token,
+        token: IoCommandToken,
         /// The buffer that was fetched into, handed back to the core.
         buf: B,
         /// Whether all bytes were fetched.
-        result: Result<(), FetchError>,
+        result: Result<(), S3FetchError>,
     },
     /// The result of a PUT or of a part upload. The buffers of the uploaded body are free again.
     Stored {
         /// The token of the [`Job`] that has ended.
-        token: Token,
+        token: IoCommandToken,
         /// The outcome of the upload, as far as it is known.
-        outcome: StoreOutcome,
+        outcome: S3UploadOutcome,
     },
 }

@@ -8,26 +8,27 @@
 
 use super::lru::Lru;
 use ebb_dataplane_protocol::{
-    FileLayout, Grant, GrantTag, InodeId, LayoutVersion, Lineage, MapVersion, SessionId,
+    FileAccessGrant, FileLayout, GrantVersion, InodeId, LayoutVersion, Lineage, MapVersion,
+    SessionId,
 };
-use ebb_store::BaseLayout;
+use ebb_store::BackingObjectLayout;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// Maximum number of presented grants that a core remembers by default.
-pub(crate) const GRANTS_MAX: usize = 65_536;
+pub(crate) const CACHED_GRANTS_MAX: usize = 65_536;
 /// Maximum number of file layouts that a core remembers by default. Each holds an S3 key of up to 1
 /// KiB.
-pub(crate) const LAYOUTS_MAX: usize = 32_768;
+pub(crate) const CACHED_FILE_LAYOUTS_MAX: usize = 32_768;
 
 /// Maximum number of remembered file layouts that carry inline data, which takes up to 128 KiB
 /// each.
-const INLINE_LAYOUTS_MAX: usize = 512;
+const CACHED_INLINE_DATA_FILES_MAX: usize = 512;
 
 /// How the version of a file layout that a client presents compares with the version that the core
 /// has.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum LayoutFreshness {
+pub(crate) enum FileLayoutVersionComparison {
     /// The presented file layout is outdated: the core has a newer one.
     Stale,
     /// The core already has the presented file layout.
@@ -41,104 +42,113 @@ pub(crate) enum LayoutFreshness {
 
 /// Returns the part of a file layout that the store needs: the content id and the valid length of
 /// the S3 object.
-pub(crate) fn base_layout_of(layout: &FileLayout) -> BaseLayout {
-    BaseLayout { content: layout.content, valid_bytes: layout.valid_bytes() }
+pub(crate) fn to_backing_object_layout(layout: &FileLayout) -> BackingObjectLayout {
+    BackingObjectLayout {
+        content_id: layout.content_id,
+        object_valid_bytes: layout.object_or_inline_valid_bytes(),
+    }
 }
 
 /// A layout, and the cluster map version at which it was installed.
-struct InstalledLayout {
+struct CachedFileLayout {
     layout: Arc<FileLayout>,
-    installed_map_version: MapVersion,
+    map_version_when_cached: MapVersion,
 }
 
-pub(crate) struct Grants {
-    presented_grants: Lru<(InodeId, SessionId), GrantTag>,
-    /// The keys of `presented_grants` in sorted order, to find all grants of an inode.
+pub(crate) struct GrantCache {
+    verified_grants: Lru<(InodeId, SessionId), GrantVersion>,
+    /// The keys of `verified_grants` in sorted order, to find all grants of an inode.
     grant_keys_by_inode: BTreeSet<(InodeId, SessionId)>,
-    layouts: Lru<InodeId, InstalledLayout>,
+    file_layouts: Lru<InodeId, CachedFileLayout>,
     /// The inodes whose layouts carry inline data, to limit their number.
     inodes_with_inline_data: Lru<InodeId, ()>,
     /// File layouts that were installed under an older cluster map version than this must be
     /// presented again before they are used.
-    min_layout_map_version: MapVersion,
+    layouts_valid_from_map_version: MapVersion,
 }
 
-impl Grants {
+impl GrantCache {
     pub(crate) fn new(grants_max: usize, layouts_max: usize) -> Self {
-        let (held, layouts) = (Lru::new(grants_max), Lru::new(layouts_max));
-        let with_inline_data = Lru::new(INLINE_LAYOUTS_MAX);
+        let (held, file_layouts) = (Lru::new(grants_max), Lru::new(layouts_max));
+        let with_inline_data = Lru::new(CACHED_INLINE_DATA_FILES_MAX);
         Self {
-            presented_grants: held,
+            verified_grants: held,
             grant_keys_by_inode: BTreeSet::new(),
-            layouts,
+            file_layouts,
             inodes_with_inline_data: with_inline_data,
-            min_layout_map_version: MapVersion(0),
+            layouts_valid_from_map_version: MapVersion(0),
         }
     }
 
-    pub(crate) fn layout(&mut self, inode: InodeId) -> Option<Arc<FileLayout>> {
-        let served_from = self.min_layout_map_version;
-        self.layouts
+    pub(crate) fn file_layout(&mut self, inode: InodeId) -> Option<Arc<FileLayout>> {
+        let served_from = self.layouts_valid_from_map_version;
+        self.file_layouts
             .get(&inode)
-            .filter(|v| v.installed_map_version >= served_from)
+            .filter(|v| v.map_version_when_cached >= served_from)
             .map(|v| Arc::clone(&v.layout))
     }
 
-    pub(crate) fn layout_freshness(
+    pub(crate) fn compare_file_layout_version(
         &self,
         inode: InodeId,
         version: LayoutVersion,
-    ) -> LayoutFreshness {
-        match self.layouts.peek(&inode) {
-            Some(known) if known.layout.version > version => LayoutFreshness::Stale,
+    ) -> FileLayoutVersionComparison {
+        match self.file_layouts.peek(&inode) {
+            Some(known) if known.layout.version > version => FileLayoutVersionComparison::Stale,
             Some(known)
                 if known.layout.version == version
-                    && known.installed_map_version >= self.min_layout_map_version =>
+                    && known.map_version_when_cached >= self.layouts_valid_from_map_version =>
             {
-                LayoutFreshness::Same
+                FileLayoutVersionComparison::Same
             }
-            Some(known) => LayoutFreshness::Newer {
-                lineage: Some((known.layout.lineage, known.installed_map_version)),
+            Some(known) => FileLayoutVersionComparison::Newer {
+                lineage: Some((known.layout.object_lineage, known.map_version_when_cached)),
             },
-            None => LayoutFreshness::Newer { lineage: None },
+            None => FileLayoutVersionComparison::Newer { lineage: None },
         }
     }
 
     /// Installs a file layout under cluster map version `at`, unless a newer layout of the inode is
     /// installed.
-    pub(crate) fn install_layout(
+    pub(crate) fn insert_file_layout(
         &mut self,
         inode: InodeId,
         layout: Arc<FileLayout>,
         at: MapVersion,
     ) {
-        if self.layouts.peek(&inode).is_none_or(|known| known.layout.version <= layout.version) {
-            if layout.inline_bytes == 0 {
+        if self.file_layouts.peek(&inode).is_none_or(|known| known.layout.version <= layout.version)
+        {
+            if layout.inline_data_bytes == 0 {
                 self.inodes_with_inline_data.remove(&inode);
             } else if let Some(oldest) = self.inodes_with_inline_data.insert(inode, ()) {
-                self.layouts.remove(&oldest);
+                self.file_layouts.remove(&oldest);
             }
-            self.layouts.insert(inode, InstalledLayout { layout, installed_map_version: at });
+            self.file_layouts
+                .insert(inode, CachedFileLayout { layout, map_version_when_cached: at });
         }
     }
 
     /// Remembers a grant. An older grant never replaces a newer one.
-    pub(crate) fn install_grant(&mut self, grant: &Grant) {
-        let new = grant.tag();
+    pub(crate) fn insert_grant(&mut self, grant: &FileAccessGrant) {
+        let new = grant.version();
         let key = (grant.inode, grant.session);
-        if let Some(old) = self.presented_grants.peek(&key)
+        if let Some(old) = self.verified_grants.peek(&key)
             && *old > new
         {
             return;
         }
         self.grant_keys_by_inode.insert(key);
-        if let Some(gone) = self.presented_grants.insert(key, new) {
+        if let Some(gone) = self.verified_grants.insert(key, new) {
             self.grant_keys_by_inode.remove(&gone);
         }
     }
 
-    pub(crate) fn grant(&mut self, inode: InodeId, session: SessionId) -> Option<GrantTag> {
-        self.presented_grants.get(&(inode, session)).copied()
+    pub(crate) fn find_grant(
+        &mut self,
+        inode: InodeId,
+        session: SessionId,
+    ) -> Option<GrantVersion> {
+        self.verified_grants.get(&(inode, session)).copied()
     }
 
     /// Forgets the grants and the file layout of a deleted inode. Takes time proportional to the
@@ -148,16 +158,16 @@ impl Grants {
         let keys: Vec<_> = self.grant_keys_by_inode.range(all).copied().collect();
         for key in keys {
             self.grant_keys_by_inode.remove(&key);
-            self.presented_grants.remove(&key);
+            self.verified_grants.remove(&key);
         }
-        self.layouts.remove(&inode);
+        self.file_layouts.remove(&inode);
     }
 
     /// Requires every file layout that was installed before cluster map version `at` to be
     /// presented again. The old layouts stay in the table, so that their lineage can be compared
     /// with the next layout's.
     pub(crate) fn invalidate_layouts_before(&mut self, at: MapVersion) {
-        self.min_layout_map_version = at;
+        self.layouts_valid_from_map_version = at;
     }
 }
 
@@ -166,28 +176,28 @@ mod tests {
     use super::*;
     use ebb_dataplane_protocol::{ClusterId, ContentId, Generation, GrantMode};
 
-    fn grant(inode: u64, session: u64, layout: u64, generation: u64) -> Grant {
-        Grant {
+    fn grant(inode: u64, session: u64, layout: u64, generation: u64) -> FileAccessGrant {
+        FileAccessGrant {
             cluster: ClusterId(1),
             inode: InodeId(inode),
             mode: GrantMode::Write,
-            generation: Generation(generation),
+            write_generation: Generation(generation),
             session: SessionId(session),
             layout: FileLayout { version: LayoutVersion(layout), ..FileLayout::default() },
             min_map_version: MapVersion(1),
-            alloc_limit: 100,
+            write_offset_limit: 100,
         }
     }
 
     #[test]
     fn a_delayed_older_grant_never_replaces_a_newer_one() {
-        let mut g = Grants::new(8, 8);
-        g.install_grant(&grant(1, 1, 5, 7));
-        g.install_grant(&grant(1, 1, 4, 9));
-        g.install_grant(&grant(1, 1, 5, 6));
-        let held = g.grant(InodeId(1), SessionId(1)).expect("held");
-        assert_eq!((held.layout, held.generation), (LayoutVersion(5), Generation(7)));
-        assert!(g.grant(InodeId(1), SessionId(2)).is_none(), "grants are per session");
+        let mut g = GrantCache::new(8, 8);
+        g.insert_grant(&grant(1, 1, 5, 7));
+        g.insert_grant(&grant(1, 1, 4, 9));
+        g.insert_grant(&grant(1, 1, 5, 6));
+        let held = g.find_grant(InodeId(1), SessionId(1)).expect("held");
+        assert_eq!((held.layout_version, held.write_generation), (LayoutVersion(5), Generation(7)));
+        assert!(g.find_grant(InodeId(1), SessionId(2)).is_none(), "grants are per session");
     }
 
     /// Else a read after a move takes the session's right to write away, or a read is refused for
@@ -195,31 +205,31 @@ mod tests {
     #[test]
     fn of_two_grants_the_later_one_stays_and_then_the_one_for_writing() {
         let write = grant(1, 1, 5, 7);
-        let read = Grant { mode: GrantMode::Read, ..write.clone() };
-        let moved = Grant { min_map_version: MapVersion(2), ..read.clone() };
+        let read = FileAccessGrant { mode: GrantMode::Read, ..write.clone() };
+        let moved = FileAccessGrant { min_map_version: MapVersion(2), ..read.clone() };
         for (first, second, stays) in
             [(&write, &read, &write), (&read, &write, &write), (&write, &moved, &moved)]
         {
-            let mut g = Grants::new(8, 8);
-            g.install_grant(first);
-            g.install_grant(second);
-            assert_eq!(g.grant(InodeId(1), SessionId(1)), Some(stays.tag()));
+            let mut g = GrantCache::new(8, 8);
+            g.insert_grant(first);
+            g.insert_grant(second);
+            assert_eq!(g.find_grant(InodeId(1), SessionId(1)), Some(stays.version()));
         }
     }
 
     #[test]
     fn a_gone_inode_leaves_no_grant_and_no_others_go() {
-        let mut g = Grants::new(16, 8);
+        let mut g = GrantCache::new(16, 8);
         for step in 0..500u64 {
-            g.install_grant(&grant(step * 7 % 11, step * 5 % 3, 1, 1));
-            assert!(g.grant_keys_by_inode.iter().all(|key| g.presented_grants.peek(key).is_some()));
-            assert_eq!(g.grant_keys_by_inode.len(), g.presented_grants.len(), "step {step}");
+            g.insert_grant(&grant(step * 7 % 11, step * 5 % 3, 1, 1));
+            assert!(g.grant_keys_by_inode.iter().all(|key| g.verified_grants.peek(key).is_some()));
+            assert_eq!(g.grant_keys_by_inode.len(), g.verified_grants.len(), "step {step}");
             if step % 13 == 0 {
                 let (before, gone) = (g.grant_keys_by_inode.clone(), InodeId(step % 11));
                 g.forget_inode(gone);
                 assert!(g.grant_keys_by_inode.iter().all(|(inode, _)| *inode != gone));
                 assert_eq!(
-                    g.presented_grants.len(),
+                    g.verified_grants.len(),
                     before.iter().filter(|(i, _)| *i != gone).count()
                 );
             }
@@ -228,65 +238,83 @@ mod tests {
 
     #[test]
     fn few_layouts_with_inline_data_stay_and_they_push_no_others_out() {
-        let mut g = Grants::new(8, LAYOUTS_MAX);
-        let inodes = (0..4 * INLINE_LAYOUTS_MAX as u64).map(InodeId);
+        let mut g = GrantCache::new(8, CACHED_FILE_LAYOUTS_MAX);
+        let inodes = (0..4 * CACHED_INLINE_DATA_FILES_MAX as u64).map(InodeId);
         for inode in inodes.clone() {
-            let layout = FileLayout { inline_bytes: inode.0 as u32 % 2, ..FileLayout::default() };
-            g.install_layout(inode, Arc::new(layout), MapVersion(1));
+            let layout =
+                FileLayout { inline_data_bytes: inode.0 as u32 % 2, ..FileLayout::default() };
+            g.insert_file_layout(inode, Arc::new(layout), MapVersion(1));
         }
-        let kept =
-            |odd| inodes.clone().filter(|i| i.0 % 2 == odd && g.layouts.peek(i).is_some()).count();
-        assert_eq!([0, 1].map(kept), [2 * INLINE_LAYOUTS_MAX, INLINE_LAYOUTS_MAX]);
+        let kept = |odd| {
+            inodes.clone().filter(|i| i.0 % 2 == odd && g.file_layouts.peek(i).is_some()).count()
+        };
+        assert_eq!(
+            [0, 1].map(kept),
+            [2 * CACHED_INLINE_DATA_FILES_MAX, CACHED_INLINE_DATA_FILES_MAX]
+        );
     }
 
     #[test]
     fn only_the_newest_layout_stays() {
-        let mut g = Grants::new(8, 8);
+        let mut g = GrantCache::new(8, 8);
         let layout = |v, c| {
             Arc::new(FileLayout {
                 version: LayoutVersion(v),
-                content: ContentId(c),
+                content_id: ContentId(c),
                 ..FileLayout::default()
             })
         };
         assert_eq!(
-            g.layout_freshness(InodeId(1), LayoutVersion(3)),
-            LayoutFreshness::Newer { lineage: None }
+            g.compare_file_layout_version(InodeId(1), LayoutVersion(3)),
+            FileLayoutVersionComparison::Newer { lineage: None }
         );
-        g.install_layout(InodeId(1), layout(3, 30), MapVersion(1));
-        g.install_layout(InodeId(1), layout(2, 20), MapVersion(1));
-        assert_eq!(g.layout(InodeId(1)).map(|v| v.content), Some(ContentId(30)));
-        assert_eq!(g.layout_freshness(InodeId(1), LayoutVersion(2)), LayoutFreshness::Stale);
-        assert_eq!(g.layout_freshness(InodeId(1), LayoutVersion(3)), LayoutFreshness::Same);
+        g.insert_file_layout(InodeId(1), layout(3, 30), MapVersion(1));
+        g.insert_file_layout(InodeId(1), layout(2, 20), MapVersion(1));
+        assert_eq!(g.file_layout(InodeId(1)).map(|v| v.content_id), Some(ContentId(30)));
+        assert_eq!(
+            g.compare_file_layout_version(InodeId(1), LayoutVersion(2)),
+            FileLayoutVersionComparison::Stale
+        );
+        assert_eq!(
+            g.compare_file_layout_version(InodeId(1), LayoutVersion(3)),
+            FileLayoutVersionComparison::Same
+        );
         assert!(matches!(
-            g.layout_freshness(InodeId(1), LayoutVersion(4)),
-            LayoutFreshness::Newer { .. }
+            g.compare_file_layout_version(InodeId(1), LayoutVersion(4)),
+            FileLayoutVersionComparison::Newer { .. }
         ));
     }
 
     #[test]
     fn a_layout_to_be_presented_again_is_not_served_and_its_lineage_is_known() {
-        let mut g = Grants::new(8, 8);
+        let mut g = GrantCache::new(8, 8);
         let layout = |v, l| {
             Arc::new(FileLayout {
                 version: LayoutVersion(v),
-                lineage: Lineage(l),
+                object_lineage: Lineage(l),
                 ..FileLayout::default()
             })
         };
-        g.install_layout(InodeId(1), layout(3, 9), MapVersion(4));
+        g.insert_file_layout(InodeId(1), layout(3, 9), MapVersion(4));
         g.invalidate_layouts_before(MapVersion(5));
-        assert!(g.layout(InodeId(1)).is_none());
-        let newer = LayoutFreshness::Newer { lineage: Some((Lineage(9), MapVersion(4))) };
+        assert!(g.file_layout(InodeId(1)).is_none());
+        let newer =
+            FileLayoutVersionComparison::Newer { lineage: Some((Lineage(9), MapVersion(4))) };
         assert_eq!(
-            g.layout_freshness(InodeId(1), LayoutVersion(3)),
+            g.compare_file_layout_version(InodeId(1), LayoutVersion(3)),
             newer,
             "also the same version"
         );
-        assert_eq!(g.layout_freshness(InodeId(1), LayoutVersion(4)), newer);
-        assert_eq!(g.layout_freshness(InodeId(1), LayoutVersion(2)), LayoutFreshness::Stale);
-        g.install_layout(InodeId(1), layout(3, 9), MapVersion(5));
-        assert!(g.layout(InodeId(1)).is_some());
-        assert_eq!(g.layout_freshness(InodeId(1), LayoutVersion(3)), LayoutFreshness::Same);
+        assert_eq!(g.compare_file_layout_version(InodeId(1), LayoutVersion(4)), newer);
+        assert_eq!(
+            g.compare_file_layout_version(InodeId(1), LayoutVersion(2)),
+            FileLayoutVersionComparison::Stale
+        );
+        g.insert_file_layout(InodeId(1), layout(3, 9), MapVersion(5));
+        assert!(g.file_layout(InodeId(1)).is_some());
+        assert_eq!(
+            g.compare_file_layout_version(InodeId(1), LayoutVersion(3)),
+            FileLayoutVersionComparison::Same
+        );
     }
 }

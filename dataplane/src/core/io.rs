@@ -2,99 +2,108 @@
 //! it waits for, and requests without a reply. Every part of the core may use it.
 
 use super::buffer::Buffer;
-use super::event::{Command, Piece, Reply, Token};
-use super::pending::{Pending, ReplyTo, Waiter};
-use super::placement::Refusal;
+use super::event::{IoCommand, IoCommandToken, PayloadSegment, Reply};
+use super::pending::{DurabilityWaiter, PendingIo, ReplyTo};
+use super::placement::RequestRefusal;
 use ebb_dataplane_protocol::hash::HashMap;
-use ebb_dataplane_protocol::{RequestId, Status};
-use ebb_store::Ticket;
+use ebb_dataplane_protocol::{ReplyStatus, RequestId};
+use ebb_store::JournalTicket;
 use std::collections::BTreeMap;
 
-pub(crate) struct Io<B> {
-    pub(super) commands: Vec<Command<B>>,
-    pub(super) pending_by_token: HashMap<Token, Pending>,
-    pub(super) waiters_by_ticket: BTreeMap<Ticket, Vec<Waiter>>,
+pub(crate) struct IoTracker<B> {
+    pub(super) queued_commands: Vec<IoCommand<B>>,
+    pub(super) pending_io_by_token: HashMap<IoCommandToken, PendingIo>,
+    pub(super) waiters_by_journal_ticket: BTreeMap<JournalTicket, Vec<DurabilityWaiter>>,
     /// Number of received requests that have no reply yet.
-    pub(super) unanswered_requests: usize,
+    pub(super) unanswered_request_count: usize,
     /// Number of requests that were refused as malformed.
-    pub(super) bad_requests: u64,
-    last_id: u64,
+    pub(super) malformed_request_count: u64,
+    last_unique_id: u64,
 }
 
-impl<B: Buffer> Io<B> {
+impl<B: Buffer> IoTracker<B> {
     pub(super) fn new() -> Self {
         let (out, pending, tickets) = Default::default();
         Self {
-            commands: out,
-            pending_by_token: pending,
-            waiters_by_ticket: tickets,
-            unanswered_requests: 0,
-            bad_requests: 0,
-            last_id: 0,
+            queued_commands: out,
+            pending_io_by_token: pending,
+            waiters_by_journal_ticket: tickets,
+            unanswered_request_count: 0,
+            malformed_request_count: 0,
+            last_unique_id: 0,
         }
     }
 
-    pub(super) fn next_id(&mut self) -> u64 {
-        self.last_id += 1;
-        self.last_id
+    pub(super) fn next_unique_id(&mut self) -> u64 {
+        self.last_unique_id += 1;
+        self.last_unique_id
     }
 
-    pub(super) fn register_pending(&mut self, what: Pending) -> Token {
-        let token = Token(self.next_id());
-        let before = self.pending_by_token.insert(token, what);
+    pub(super) fn register_pending_io(&mut self, what: PendingIo) -> IoCommandToken {
+        let token = IoCommandToken(self.next_unique_id());
+        let before = self.pending_io_by_token.insert(token, what);
         assert!(before.is_none(), "a token was used twice");
         token
     }
 
-    pub(super) fn wait_ticket(&mut self, ticket: Ticket, who: Waiter) {
-        self.waiters_by_ticket.entry(ticket).or_default().push(who);
+    pub(super) fn wait_until_durable(&mut self, ticket: JournalTicket, who: DurabilityWaiter) {
+        self.waiters_by_journal_ticket.entry(ticket).or_default().push(who);
     }
 
     /// Answers with a status and a body.
-    pub(super) fn reply(&mut self, reply_to: ReplyTo, status: Status, body: Vec<u8>) {
+    pub(super) fn reply(&mut self, reply_to: ReplyTo, status: ReplyStatus, body: Vec<u8>) {
         let header = reply_to.header.reply(status).with_body(&body);
-        self.send(Reply { conn: reply_to.conn, header, body, payload: Vec::new() });
+        self.send_reply(Reply { conn: reply_to.conn, header, body, payload: Vec::new() });
     }
 
-    pub(super) fn refuse(&mut self, reply_to: ReplyTo, refusal: Refusal) {
+    pub(super) fn refuse(&mut self, reply_to: ReplyTo, refusal: RequestRefusal) {
         if refusal.needs_map_refresh {
-            self.commands.push(Command::RefreshMap);
+            self.queued_commands.push(IoCommand::RefreshMap);
         }
         match refusal.status {
-            Status::BadRequest => self.bad_requests += 1,
-            Status::Ok => debug_assert!(false, "a refusal with status Ok"),
+            ReplyStatus::BadRequest => self.malformed_request_count += 1,
+            ReplyStatus::Ok => debug_assert!(false, "a refusal with status Ok"),
             _ => {}
         }
         let mut header = reply_to.header.reply(refusal.status).with_body(&[]);
         header.retry_after_ms = refusal.retry_after_ms;
-        self.send(Reply { conn: reply_to.conn, header, body: Vec::new(), payload: Vec::new() });
+        self.send_reply(Reply {
+            conn: reply_to.conn,
+            header,
+            body: Vec::new(),
+            payload: Vec::new(),
+        });
     }
 
     /// Refuses a client's read or write. An I/O, S3 or internal failure is logged as a warning, so
     /// that an operator can find the request id from a user's error message in the log.
-    pub(super) fn refuse_client(
+    pub(super) fn refuse_client_request(
         &mut self,
         reply_to: ReplyTo,
         request: RequestId,
-        refusal: Refusal,
+        refusal: RequestRefusal,
     ) {
         let (inode, status) = (reply_to.header.inode, refusal.status);
-        let by_s3 = matches!(status, Status::S3Unavailable | Status::S3Refused | Status::Archived);
-        if by_s3 || matches!(status, Status::Io | Status::Corrupt | Status::Internal) {
-            tracing::warn!(target: RequestId::LOG, %request, %inode, ?status, "failed");
+        let by_s3 = matches!(
+            status,
+            ReplyStatus::S3Unavailable | ReplyStatus::S3Refused | ReplyStatus::Archived
+        );
+        if by_s3 || matches!(status, ReplyStatus::Io | ReplyStatus::Corrupt | ReplyStatus::Internal)
+        {
+            tracing::warn!(target: RequestId::LOG_TARGET, %request, %inode, ?status, "failed");
         } else {
-            tracing::debug!(target: RequestId::LOG, %request, %inode, ?status, "refused");
+            tracing::debug!(target: RequestId::LOG_TARGET, %request, %inode, ?status, "refused");
         }
         self.refuse(reply_to, refusal);
     }
 
-    pub(super) fn send(&mut self, reply: Reply<B>) {
-        assert!(self.unanswered_requests > 0, "more replies than requests");
-        self.unanswered_requests -= 1;
+    pub(super) fn send_reply(&mut self, reply: Reply<B>) {
+        assert!(self.unanswered_request_count > 0, "more replies than requests");
+        self.unanswered_request_count -= 1;
         debug_assert_eq!(
-            reply.payload.iter().map(Piece::len).sum::<usize>(),
+            reply.payload.iter().map(PayloadSegment::len).sum::<usize>(),
             reply.header.payload_bytes as usize
         );
-        self.commands.push(Command::Reply(reply));
+        self.queued_commands.push(IoCommand::Reply(reply));
     }
 }

@@ -5,80 +5,83 @@
 //! file data went to the device, the journal write with RWF_DSYNC, then the waiting requests are
 //! answered in order (I1).
 
-use super::batch_cache::BatchCache;
-use super::io::Io;
-use super::pending::{JournalStep, Pending, RelocationRead};
-use super::{Buffer, Buffers, Command, Purpose, Token};
+use super::batch_cache::JournalBatchCache;
+use super::io::IoTracker;
+use super::pending::{JournalIoKind, JournalRelocationRead, PendingIo};
+use super::{Buffer, BufferAllocator, BufferPurpose, IoCommand, IoCommandToken};
 use ebb_store::{
-    AlignedBuf, BatchId, CheckpointStep, CheckpointToken, JournalBatch, RelocationMove, Store,
-    Ticket,
+    AlignedBuf, CheckpointIoId, CheckpointStep, JournalBatch, JournalBatchId, JournalTicket,
+    JournalToDataAreaCopy, Store,
 };
 use std::sync::Arc;
 
 /// Maximum number of device reads in flight for moving file data from the journal to data blocks.
 /// Starting all reads at once would occupy the device for milliseconds, and delay the next journal
 /// batch, for which writers wait.
-const RELOCATION_READS_MAX: usize = 16;
+const JOURNAL_RELOCATION_READS_MAX: usize = 16;
 
 /// Moves with adjacent targets: they are read one by one and written together.
 #[derive(Debug)]
-struct MergedWrite {
-    target_offset: u64,
+struct JournalRelocationWrite {
+    device_offset: u64,
     bytes: AlignedBuf,
     /// Number of ranges that must still be read from the journal before this write can start.
-    unread_moves: usize,
+    unread_journal_range_count: usize,
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct JournalDriver {
+pub(crate) struct JournalIoState {
     /// The journal batch that can be written only when the sync of its file data has completed.
     batch_awaiting_sync: Option<JournalBatch>,
     has_batch_in_flight: bool,
     /// The journal batch that is durable, but whose mutations have not taken effect yet.
-    unapplied_batch: Option<BatchId>,
+    durable_batch_awaiting_apply: Option<JournalBatchId>,
     /// The device offset and bytes of the journal batch in flight, if it has file data. They go
     /// into the batch cache once the batch is durable.
-    batch_to_cache: Option<(u64, Arc<AlignedBuf>)>,
-    cache: BatchCache,
+    in_flight_batch_offset_and_bytes: Option<(u64, Arc<AlignedBuf>)>,
+    batch_cache: JournalBatchCache,
     /// Whether file data is being moved from the journal to data blocks.
-    is_relocating: bool,
-    checkpoint_step: Option<CheckpointToken>,
+    is_relocating_journal_data: bool,
+    checkpoint_step_token: Option<CheckpointIoId>,
     /// The writes that move file data out of the journal in the current checkpoint step. An entry
     /// becomes `None` when its write starts.
-    merged_writes: Vec<Option<MergedWrite>>,
-    unfinished_writes: usize,
+    relocation_writes: Vec<Option<JournalRelocationWrite>>,
+    pending_relocation_write_count: usize,
     /// The ranges of file data in the journal whose read has not started yet.
-    unread_moves: Vec<RelocationRead>,
-    reads_in_flight: usize,
+    queued_relocation_reads: Vec<JournalRelocationRead>,
+    relocation_reads_in_flight: usize,
 }
 
 /// Groups the relocation moves whose target blocks are adjacent into one write each. Returns the
 /// writes, and the reads that fill them.
-fn merge_moves(mut moves: Vec<RelocationMove>) -> (Vec<Option<MergedWrite>>, Vec<RelocationRead>) {
-    moves.sort_unstable_by_key(|m| m.to);
+fn plan_journal_relocation_io(
+    mut moves: Vec<JournalToDataAreaCopy>,
+) -> (Vec<Option<JournalRelocationWrite>>, Vec<JournalRelocationRead>) {
+    moves.sort_unstable_by_key(|m| m.target_byte_offset);
     let mut lengths: Vec<(u64, usize, usize)> = Vec::new();
     let mut parts = Vec::with_capacity(moves.len());
     for m in &moves {
-        let new = lengths.last().is_none_or(|(to, len, _)| to + *len as u64 != m.to);
+        let new =
+            lengths.last().is_none_or(|(to, len, _)| to + *len as u64 != m.target_byte_offset);
         if new {
-            lengths.push((m.to, 0, 0));
+            lengths.push((m.target_byte_offset, 0, 0));
         }
         let merged = lengths.len() - 1;
         let (_, len, count) = &mut lengths[merged];
-        parts.push(RelocationRead {
-            from: m.from,
-            bytes: m.bytes,
-            merged_write_index: merged,
-            buffer_offset: *len,
+        parts.push(JournalRelocationRead {
+            source_device_offset: m.source_byte_offset,
+            size_bytes: m.bytes,
+            relocation_write_index: merged,
+            offset_in_write_buffer: *len,
         });
         *len += m.bytes as usize;
         *count += 1;
     }
     let merged = |(to, len, unread)| {
-        Some(MergedWrite {
-            target_offset: to,
+        Some(JournalRelocationWrite {
+            device_offset: to,
             bytes: AlignedBuf::zeroed(len),
-            unread_moves: unread,
+            unread_journal_range_count: unread,
         })
     };
     (lengths.into_iter().map(merged).collect(), parts)
@@ -86,22 +89,23 @@ fn merge_moves(mut moves: Vec<RelocationMove>) -> (Vec<Option<MergedWrite>>, Vec
 
 /// Copies bytes that were read from the journal into the write that relocates them. Returns that
 /// write once it has all its bytes.
-fn copy_into_merged_write(
-    merged_writes: &mut [Option<MergedWrite>],
-    m: RelocationRead,
+fn copy_into_relocation_write(
+    merged_writes: &mut [Option<JournalRelocationWrite>],
+    m: JournalRelocationRead,
     bytes: &[u8],
-) -> Option<MergedWrite> {
-    let slot = merged_writes.get_mut(m.merged_write_index)?;
+) -> Option<JournalRelocationWrite> {
+    let slot = merged_writes.get_mut(m.relocation_write_index)?;
     let merged = slot.as_mut()?;
-    merged.bytes[m.buffer_offset..m.buffer_offset + bytes.len()].copy_from_slice(bytes);
-    merged.unread_moves -= 1;
-    if merged.unread_moves == 0 { slot.take() } else { None }
+    merged.bytes[m.offset_in_write_buffer..m.offset_in_write_buffer + bytes.len()]
+        .copy_from_slice(bytes);
+    merged.unread_journal_range_count -= 1;
+    if merged.unread_journal_range_count == 0 { slot.take() } else { None }
 }
 
 /// The result of a journal operation. An error is fatal for the store, and gives the reason.
 pub(super) type Result<T> = std::result::Result<T, &'static str>;
 
-fn log_out_of_order(error: impl std::fmt::Display) -> &'static str {
+fn log_out_of_order_journal_io(error: impl std::fmt::Display) -> &'static str {
     let why = "steps of the journal or the checkpoint are out of order";
     tracing::error!(%error, "{why}");
     why
@@ -110,64 +114,66 @@ fn log_out_of_order(error: impl std::fmt::Display) -> &'static str {
 /// Borrows the fields of a core that journal and checkpoint need. This code doesn't know about
 /// requests: it returns the tickets of the records that have become durable, and the core acts on
 /// them.
-pub(super) struct Journal<'a, B> {
-    pub(super) driver: &'a mut JournalDriver,
+pub(super) struct JournalWriter<'a, B> {
+    pub(super) state: &'a mut JournalIoState,
     pub(super) store: &'a mut Store,
-    pub(super) buffers: &'a mut dyn Buffers<B>,
-    pub(super) io: &'a mut Io<B>,
+    pub(super) buffers: &'a mut dyn BufferAllocator<B>,
+    pub(super) io: &'a mut IoTracker<B>,
     /// Set to true when the store may have freed space, so that the core retries its waiting
     /// writes.
-    pub(super) retry_waiting_writes: &'a mut bool,
+    pub(super) should_retry_waiting_writes: &'a mut bool,
 }
 
-impl<B: Buffer> Journal<'_, B> {
-    fn register_step(&mut self, step: JournalStep) -> Token {
-        self.io.register_pending(Pending::Journal(step))
+impl<B: Buffer> JournalWriter<'_, B> {
+    fn register_journal_io(&mut self, step: JournalIoKind) -> IoCommandToken {
+        self.io.register_pending_io(PendingIo::Journal(step))
     }
 
     /// If the completed write was a journal batch, starts the next batch. Returns whether a batch
     /// was started.
-    pub(super) fn batch_written(&mut self, token: Token) -> Result<bool> {
-        match self.io.pending_by_token.get(&token) {
-            Some(&Pending::Journal(JournalStep::Batch(id))) if !self.store.failed() => {
-                self.advance_to_next_batch(id).map(|()| self.driver.has_batch_in_flight)
+    pub(super) fn try_start_next_batch_early(&mut self, token: IoCommandToken) -> Result<bool> {
+        match self.io.pending_io_by_token.get(&token) {
+            Some(&PendingIo::Journal(JournalIoKind::Batch(id)))
+                if !self.store.has_device_failed() =>
+            {
+                self.advance_to_next_batch(id).map(|()| self.state.has_batch_in_flight)
             }
             _ => Ok(false),
         }
     }
 
     /// Records that journal batch `id` is durable, and starts writing the next batch.
-    fn advance_to_next_batch(&mut self, id: BatchId) -> Result<()> {
-        self.store.batch_written(id).map_err(log_out_of_order)?;
-        self.driver.has_batch_in_flight = false;
-        self.driver.unapplied_batch = Some(id);
-        if let Some((offset, bytes)) = self.driver.batch_to_cache.take() {
-            self.driver.cache.insert_batch(offset, bytes);
+    fn advance_to_next_batch(&mut self, id: JournalBatchId) -> Result<()> {
+        self.store.mark_batch_durable(id).map_err(log_out_of_order_journal_io)?;
+        self.state.has_batch_in_flight = false;
+        self.state.durable_batch_awaiting_apply = Some(id);
+        if let Some((offset, bytes)) = self.state.in_flight_batch_offset_and_bytes.take() {
+            self.state.batch_cache.insert_batch(offset, bytes);
         }
         self.begin_batch();
         Ok(())
     }
 
-    pub(super) fn drive(&mut self) -> Result<()> {
-        if self.store.failed() {
+    pub(super) fn advance_journal_and_checkpoint(&mut self) -> Result<()> {
+        if self.store.has_device_failed() {
             return Ok(());
         }
         self.begin_batch();
-        self.drive_checkpoint()
+        self.advance_checkpoint()
     }
 
     fn begin_batch(&mut self) {
-        if !self.driver.has_batch_in_flight
+        if !self.state.has_batch_in_flight
             && let Some(batch) = self.store.take_batch()
         {
-            self.driver.has_batch_in_flight = true;
+            self.state.has_batch_in_flight = true;
             // Closing a batch shortens the queue of unwritten records, so writes that found the
             // queue full may go on.
-            *self.retry_waiting_writes = true;
-            if batch.sync_data_first {
-                self.driver.batch_awaiting_sync = Some(batch);
-                let token = self.register_step(JournalStep::Synced);
-                self.io.commands.push(Command::Sync { token });
+            *self.should_retry_waiting_writes = true;
+            if batch.needs_data_sync_first {
+                self.state.batch_awaiting_sync = Some(batch);
+                let token = self.register_journal_io(JournalIoKind::Synced);
+                self.io.queued_commands.push(IoCommand::Sync { token });
             } else {
                 self.write_batch(batch);
             }
@@ -175,93 +181,117 @@ impl<B: Buffer> Journal<'_, B> {
     }
 
     fn write_batch(&mut self, batch: JournalBatch) {
-        let JournalBatch { id, offset, in_journal, .. } = batch;
+        let JournalBatch { id, device_byte_offset, has_file_data, .. } = batch;
         let bytes = Arc::new(batch.bytes);
-        self.driver.batch_to_cache = in_journal.then(|| (offset, Arc::clone(&bytes)));
-        let token = self.register_step(JournalStep::Batch(id));
-        self.io.commands.push(Command::WriteMeta { token, offset, bytes, durable: true });
+        self.state.in_flight_batch_offset_and_bytes =
+            has_file_data.then(|| (device_byte_offset, Arc::clone(&bytes)));
+        let token = self.register_journal_io(JournalIoKind::Batch(id));
+        self.io.queued_commands.push(IoCommand::WriteMeta {
+            token,
+            offset: device_byte_offset,
+            bytes,
+            durable: true,
+        });
     }
 
-    fn drive_checkpoint(&mut self) -> Result<()> {
-        if self.store.checkpoint_due() {
+    fn advance_checkpoint(&mut self) -> Result<()> {
+        if self.store.is_checkpoint_due() {
             self.store.begin_checkpoint();
-        } else if self.driver.cache.needs_relocation() {
-            self.store.begin_relocation();
+        } else if self.state.batch_cache.needs_journal_data_relocation() {
+            self.store.begin_journal_data_relocation();
         }
-        if self.store.is_relocating() && !self.driver.is_relocating {
-            self.driver.is_relocating = true;
-            self.driver.cache.begin_relocation();
+        if self.store.is_relocating_journal_data() && !self.state.is_relocating_journal_data {
+            self.state.is_relocating_journal_data = true;
+            self.state.batch_cache.begin_journal_data_relocation();
         }
-        self.start_relocation_reads();
-        if self.driver.checkpoint_step.is_some() {
+        self.start_journal_relocation_reads();
+        if self.state.checkpoint_step_token.is_some() {
             return Ok(());
         }
         let step = self.store.checkpoint_step();
-        if self.driver.is_relocating && !self.store.is_relocating() {
-            self.driver.is_relocating = false;
-            self.driver.cache.end_relocation();
+        if self.state.is_relocating_journal_data && !self.store.is_relocating_journal_data() {
+            self.state.is_relocating_journal_data = false;
+            self.state.batch_cache.end_journal_data_relocation();
         }
         match step {
             CheckpointStep::Idle | CheckpointStep::Wait => {}
             CheckpointStep::Relocate { token, moves } => {
-                self.driver.checkpoint_step = Some(token);
-                (self.driver.merged_writes, self.driver.unread_moves) = merge_moves(moves);
-                self.driver.unfinished_writes = self.driver.merged_writes.len();
-                if self.driver.unfinished_writes == 0 {
-                    self.checkpoint_step_done(token)?;
+                self.state.checkpoint_step_token = Some(token);
+                (self.state.relocation_writes, self.state.queued_relocation_reads) =
+                    plan_journal_relocation_io(moves);
+                self.state.pending_relocation_write_count = self.state.relocation_writes.len();
+                if self.state.pending_relocation_write_count == 0 {
+                    self.on_checkpoint_step_done(token)?;
                 } else {
-                    self.start_relocation_reads();
+                    self.start_journal_relocation_reads();
                 }
             }
             CheckpointStep::Write { token, offset, bytes } => {
-                self.driver.checkpoint_step = Some(token);
-                let token = self.register_step(JournalStep::Checkpoint(token));
+                self.state.checkpoint_step_token = Some(token);
+                let token = self.register_journal_io(JournalIoKind::Checkpoint(token));
                 let bytes = Arc::new(bytes);
-                self.io.commands.push(Command::WriteMeta { token, offset, bytes, durable: false });
+                self.io.queued_commands.push(IoCommand::WriteMeta {
+                    token,
+                    offset,
+                    bytes,
+                    durable: false,
+                });
             }
             CheckpointStep::Sync { token } => {
-                self.driver.checkpoint_step = Some(token);
-                let token = self.register_step(JournalStep::Checkpoint(token));
-                self.io.commands.push(Command::Sync { token });
+                self.state.checkpoint_step_token = Some(token);
+                let token = self.register_journal_io(JournalIoKind::Checkpoint(token));
+                self.io.queued_commands.push(IoCommand::Sync { token });
             }
             CheckpointStep::WriteDurable { token, offset, bytes } => {
-                self.driver.checkpoint_step = Some(token);
-                let token = self.register_step(JournalStep::Checkpoint(token));
+                self.state.checkpoint_step_token = Some(token);
+                let token = self.register_journal_io(JournalIoKind::Checkpoint(token));
                 let bytes = Arc::new(bytes);
-                self.io.commands.push(Command::WriteMeta { token, offset, bytes, durable: true });
+                self.io.queued_commands.push(IoCommand::WriteMeta {
+                    token,
+                    offset,
+                    bytes,
+                    durable: true,
+                });
             }
         }
         Ok(())
     }
 
-    fn start_relocation_reads(&mut self) {
-        while self.driver.reads_in_flight < RELOCATION_READS_MAX
-            && let Some(m) = self.driver.unread_moves.pop()
+    fn start_journal_relocation_reads(&mut self) {
+        while self.state.relocation_reads_in_flight < JOURNAL_RELOCATION_READS_MAX
+            && let Some(m) = self.state.queued_relocation_reads.pop()
         {
-            let JournalDriver { cache, merged_writes, .. } = &mut *self.driver;
-            if let Some(bytes) = cache.get(m.from, m.bytes as usize) {
-                if let Some(merged) = copy_into_merged_write(merged_writes, m, bytes) {
-                    self.write_merged(merged);
+            let JournalIoState { batch_cache, relocation_writes, .. } = &mut *self.state;
+            if let Some(bytes) = batch_cache.bytes_at(m.source_device_offset, m.size_bytes as usize)
+            {
+                if let Some(merged) = copy_into_relocation_write(relocation_writes, m, bytes) {
+                    self.start_journal_relocation_write(merged);
                 }
                 continue;
             }
-            let Some(buf) = self.buffers.take(m.bytes as usize, Purpose::Flush) else {
-                self.driver.unread_moves.push(m);
+            let Some(buf) = self.buffers.try_alloc(m.size_bytes as usize, BufferPurpose::Flush)
+            else {
+                self.state.queued_relocation_reads.push(m);
                 return;
             };
-            self.driver.reads_in_flight += 1;
-            let token = self.register_step(JournalStep::MoveRead(m));
-            let range = 0..m.bytes as usize;
-            self.io.commands.push(Command::Read { token, offset: m.from, buf, range });
+            self.state.relocation_reads_in_flight += 1;
+            let token = self.register_journal_io(JournalIoKind::RelocationReadDone(m));
+            let range = 0..m.size_bytes as usize;
+            self.io.queued_commands.push(IoCommand::Read {
+                token,
+                offset: m.source_device_offset,
+                buf,
+                range,
+            });
         }
     }
 
-    fn write_merged(&mut self, merged: MergedWrite) {
-        let token = self.register_step(JournalStep::MergedWriteDone);
+    fn start_journal_relocation_write(&mut self, merged: JournalRelocationWrite) {
+        let token = self.register_journal_io(JournalIoKind::RelocationWriteDone);
         let bytes = Arc::new(merged.bytes);
-        self.io.commands.push(Command::WriteMeta {
+        self.io.queued_commands.push(IoCommand::WriteMeta {
             token,
-            offset: merged.target_offset,
+            offset: merged.device_offset,
             bytes,
             durable: false,
         });
@@ -270,69 +300,77 @@ impl<B: Buffer> Journal<'_, B> {
     /// Handles a completed read of file data that is being moved out of the journal. The data is
     /// not verified here: it keeps its checksum, so later readers will detect damage. A failed read
     /// stops the core.
-    pub(super) fn read_done(&mut self, step: JournalStep, buf: B, ok: bool) -> Result<()> {
-        let JournalStep::MoveRead(m) = step else {
+    pub(super) fn on_journal_relocation_read_done(
+        &mut self,
+        step: JournalIoKind,
+        buf: B,
+        ok: bool,
+    ) -> Result<()> {
+        let JournalIoKind::RelocationReadDone(m) = step else {
             debug_assert!(false, "only moves are read");
             return Ok(());
         };
-        self.driver.reads_in_flight -= 1;
+        self.state.relocation_reads_in_flight -= 1;
         if !ok {
             return Err("a device read failed during a checkpoint");
         }
-        if let Some(merged) = copy_into_merged_write(
-            &mut self.driver.merged_writes,
+        if let Some(merged) = copy_into_relocation_write(
+            &mut self.state.relocation_writes,
             m,
-            &buf.bytes()[..m.bytes as usize],
+            &buf.bytes()[..m.size_bytes as usize],
         ) {
-            self.write_merged(merged);
+            self.start_journal_relocation_write(merged);
         }
         drop(buf);
-        self.start_relocation_reads();
+        self.start_journal_relocation_reads();
         Ok(())
     }
 
     /// Handles a completed write or sync of the journal or the checkpoint. Returns the tickets of
     /// the records that are durable now, in order.
-    pub(super) fn step_done(&mut self, step: JournalStep) -> Result<Vec<Ticket>> {
+    pub(super) fn on_write_or_sync_done(
+        &mut self,
+        step: JournalIoKind,
+    ) -> Result<Vec<JournalTicket>> {
         // Ignore the completion: after a failed device write, nothing may be reported as durable.
-        if self.store.failed() {
+        if self.store.has_device_failed() {
             return Ok(Vec::new());
         }
         match step {
-            JournalStep::Synced => {
-                if let Some(batch) = self.driver.batch_awaiting_sync.take() {
+            JournalIoKind::Synced => {
+                if let Some(batch) = self.state.batch_awaiting_sync.take() {
                     self.write_batch(batch);
                 }
             }
-            JournalStep::Batch(id) => {
-                if self.driver.unapplied_batch != Some(id) {
+            JournalIoKind::Batch(id) => {
+                if self.state.durable_batch_awaiting_apply != Some(id) {
                     self.advance_to_next_batch(id)?;
                 }
-                self.driver.unapplied_batch = None;
-                *self.retry_waiting_writes = true;
-                return self.store.batch_durable(id).map_err(log_out_of_order);
+                self.state.durable_batch_awaiting_apply = None;
+                *self.should_retry_waiting_writes = true;
+                return self.store.apply_durable_batch(id).map_err(log_out_of_order_journal_io);
             }
-            JournalStep::Checkpoint(token) => self.checkpoint_step_done(token)?,
-            JournalStep::MergedWriteDone => {
-                self.driver.unfinished_writes -= 1;
-                if self.driver.unfinished_writes == 0
-                    && let Some(step) = self.driver.checkpoint_step
+            JournalIoKind::Checkpoint(token) => self.on_checkpoint_step_done(token)?,
+            JournalIoKind::RelocationWriteDone => {
+                self.state.pending_relocation_write_count -= 1;
+                if self.state.pending_relocation_write_count == 0
+                    && let Some(step) = self.state.checkpoint_step_token
                 {
                     // Sync the relocated data now. If the sync were left to the journal batch that
                     // records the relocation, all client writes in that batch would wait for it.
-                    let token = self.register_step(JournalStep::MovesSynced(step));
-                    self.io.commands.push(Command::Sync { token });
+                    let token = self.register_journal_io(JournalIoKind::RelocationSynced(step));
+                    self.io.queued_commands.push(IoCommand::Sync { token });
                 }
             }
-            JournalStep::MovesSynced(token) => self.checkpoint_step_done(token)?,
-            JournalStep::MoveRead(_) => debug_assert!(false, "a read is not a write"),
+            JournalIoKind::RelocationSynced(token) => self.on_checkpoint_step_done(token)?,
+            JournalIoKind::RelocationReadDone(_) => debug_assert!(false, "a read is not a write"),
         }
         Ok(Vec::new())
     }
 
-    fn checkpoint_step_done(&mut self, token: CheckpointToken) -> Result<()> {
-        self.driver.checkpoint_step = None;
-        *self.retry_waiting_writes = true;
-        self.store.checkpoint_done(token).map_err(log_out_of_order)
+    fn on_checkpoint_step_done(&mut self, token: CheckpointIoId) -> Result<()> {
+        self.state.checkpoint_step_token = None;
+        *self.should_retry_waiting_writes = true;
+        self.store.checkpoint_done(token).map_err(log_out_of_order_journal_io)
     }
 }

@@ -9,9 +9,9 @@ use std::collections::VecDeque;
 use std::hash::Hash;
 
 pub(crate) struct Lru<K, V> {
-    map: HashMap<K, (V, u64)>,
-    use_order: VecDeque<(K, u64)>,
-    last_use_stamp: u64,
+    values_with_use_sequence: HashMap<K, (V, u64)>,
+    keys_with_use_sequence: VecDeque<(K, u64)>,
+    last_use_sequence: u64,
     entries_max: usize,
 }
 
@@ -19,61 +19,62 @@ impl<K: Copy + Eq + Hash, V> Lru<K, V> {
     /// Creates a table that holds at most `max` entries, but at least one.
     pub(crate) fn new(max: usize) -> Self {
         Self {
-            map: HashMap::default(),
-            use_order: VecDeque::new(),
-            last_use_stamp: 0,
+            values_with_use_sequence: HashMap::default(),
+            keys_with_use_sequence: VecDeque::new(),
+            last_use_sequence: 0,
             entries_max: max.max(1),
         }
     }
 
     #[cfg(test)]
     pub(crate) fn len(&self) -> usize {
-        self.map.len()
+        self.values_with_use_sequence.len()
     }
 
     /// Returns the value and marks it as just used.
     pub(crate) fn get(&mut self, key: &K) -> Option<&V> {
-        let entry = self.map.get_mut(key)?;
-        self.last_use_stamp += 1;
-        entry.1 = self.last_use_stamp;
-        self.use_order.push_back((*key, self.last_use_stamp));
-        self.drop_stale_stamps();
-        self.map.get(key).map(|(v, _)| v)
+        let entry = self.values_with_use_sequence.get_mut(key)?;
+        self.last_use_sequence += 1;
+        entry.1 = self.last_use_sequence;
+        self.keys_with_use_sequence.push_back((*key, self.last_use_sequence));
+        self.compact_use_queue();
+        self.values_with_use_sequence.get(key).map(|(v, _)| v)
     }
 
     /// Returns the value without marking it as used.
     pub(crate) fn peek(&self, key: &K) -> Option<&V> {
-        self.map.get(key).map(|(v, _)| v)
+        self.values_with_use_sequence.get(key).map(|(v, _)| v)
     }
 
     /// Inserts a value. If the map is full, removes the oldest entry and returns its key.
     pub(crate) fn insert(&mut self, key: K, value: V) -> Option<K> {
         let mut gone = None;
-        self.last_use_stamp += 1;
-        self.map.insert(key, (value, self.last_use_stamp));
-        self.use_order.push_back((key, self.last_use_stamp));
-        while self.map.len() > self.entries_max {
-            let Some((old, stamp)) = self.use_order.pop_front() else { break };
-            if self.map.get(&old).is_some_and(|(_, s)| *s == stamp) {
-                self.map.remove(&old);
+        self.last_use_sequence += 1;
+        self.values_with_use_sequence.insert(key, (value, self.last_use_sequence));
+        self.keys_with_use_sequence.push_back((key, self.last_use_sequence));
+        while self.values_with_use_sequence.len() > self.entries_max {
+            let Some((old, stamp)) = self.keys_with_use_sequence.pop_front() else { break };
+            if self.values_with_use_sequence.get(&old).is_some_and(|(_, s)| *s == stamp) {
+                self.values_with_use_sequence.remove(&old);
                 gone = Some(old);
             }
         }
-        self.drop_stale_stamps();
+        self.compact_use_queue();
         gone
     }
 
     pub(crate) fn remove(&mut self, key: &K) -> Option<V> {
-        self.map.remove(key).map(|(v, _)| v)
+        self.values_with_use_sequence.remove(key).map(|(v, _)| v)
     }
 
     /// Removes outdated entries from the use-order queue once they outnumber the live ones.
-    fn drop_stale_stamps(&mut self) {
-        if self.use_order.len() > 2 * self.map.len() + 16 {
-            let map = &self.map;
-            self.use_order.retain(|(k, s)| map.get(k).is_some_and(|(_, now)| now == s));
+    fn compact_use_queue(&mut self) {
+        if self.keys_with_use_sequence.len() > 2 * self.values_with_use_sequence.len() + 16 {
+            let map = &self.values_with_use_sequence;
+            self.keys_with_use_sequence
+                .retain(|(k, s)| map.get(k).is_some_and(|(_, now)| now == s));
         }
-        debug_assert!(self.map.len() <= self.entries_max);
+        debug_assert!(self.values_with_use_sequence.len() <= self.entries_max);
     }
 }
 
@@ -94,7 +95,7 @@ mod tests {
         for k in 0..10_000 {
             lru.insert(k % 7, k);
             lru.get(&(k % 5));
-            assert!(lru.len() <= 3 && lru.use_order.len() <= 2 * lru.len() + 17);
+            assert!(lru.len() <= 3 && lru.keys_with_use_sequence.len() <= 2 * lru.len() + 17);
         }
         assert_eq!(lru.remove(&99_999), None);
         let gone = lru.insert(8, 8).expect("it was full");

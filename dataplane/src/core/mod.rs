@@ -1,6 +1,6 @@
 //! [`Core`] decides what one core of a data node does with a frame, without any I/O.
 //!
-//! [`Event`]s go in, [`Command`]s come out. The core has no clock (callers pass `now_ms`), no
+//! [`CoreEvent`]s go in, [`IoCommand`]s come out. The core has no clock (callers pass `now_ms`), no
 //! randomness, no socket and no file. `ebb-store` is responsible for the order of writes on the
 //! device and for recovery. This module follows the protocol:
 //! * It serves a request only with a live lease, equal epochs, a presented grant and the newest
@@ -15,7 +15,7 @@
 //! # The path of a write
 //!
 //! 1. The client first presents its grant: `present.rs` verifies it, and `grants.rs` remembers it.
-//! 2. [`Core::handle`] gets the write as an [`Event`] (`event.rs`), and passes it to `write.rs`.
+//! 2. [`Core::handle_event`] gets the write as an [`CoreEvent`] (`event.rs`), and passes it to `write.rs`.
 //! 3. `admit.rs` checks grant and layout, and `placement.rs` checks lease and epoch.
 //! 4. `write.rs` gets a plan from the store. If blocks are short, `space.rs` evicts. If a partly
 //!    written block is only in S3, `fill.rs` fetches it.
@@ -59,34 +59,36 @@ pub use buffer::Buffer;
 pub use call::*;
 pub use event::*;
 
-use assembly::Assembly;
-use control::ControlTask;
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use assembly::BlockRangeRead;
+use control::PendingControlRequest;
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::hash::HashMap;
-use ebb_dataplane_protocol::replica::MembershipRequests;
-use ebb_dataplane_protocol::{ChunkIndex, ClusterId, InodeId, MapVersion, Opcode, PgId, Status};
+use ebb_dataplane_protocol::replica::PgMembershipRequests;
+use ebb_dataplane_protocol::{
+    ChunkIndex, ClusterId, InodeId, MapVersion, Opcode, PgId, ReplyStatus,
+};
 use ebb_store::Store;
-use grants::Grants;
+use grants::GrantCache;
 use lru::Lru;
 use pending::{
-    AssemblyId, ControlId, FillTaskId, Pending, ReplyTo, UploadId, WAIT_TIMEOUT_MS, Waiter,
-    WriteKey,
+    BLOCKED_REQUEST_TIMEOUT_MS, BlockRangeReadId, CacheFillTaskId, ControlRequestId,
+    DurabilityWaiter, PendingIo, ReplyTo, UploadId, WriteTaskId,
 };
-use placement::{Placement, Refusal};
-pub use scrub::{SCRUB_BYTES_PER_S, SCRUB_REST_S};
+use placement::{ClusterMapView, RequestRefusal};
+pub use scrub::{SCRUB_BYTES_PER_S, SCRUB_REST_BETWEEN_PASSES_S};
 use std::collections::{BTreeMap, VecDeque};
-pub(crate) use upload::SMALL_PUT_RESERVE_BYTES;
-use upload::{PutTask, Upload, UploadQueue};
-use warm::{WarmId, WarmTask};
+pub(crate) use upload::SMALL_PUT_RESERVED_MEMORY_BYTES;
+use upload::{PutObjectsTask, Upload, UploadQueue};
+use warm::{CacheWarmTask, CacheWarmTaskId};
 use write::WriteTask;
 
 /// Maximum number of requests in progress on a core. Further requests are answered `Busy`.
-pub(crate) const REQUESTS_MAX: usize = 8192;
+pub(crate) const REQUESTS_IN_FLIGHT_PER_CORE_MAX: usize = 8192;
 /// How many dropped inodes are remembered, so that a delayed write does not bring one back.
-const DROPPED_INODES_MAX: usize = 65_536;
-/// The default of [`CoreLimits::uploads`].
-const UPLOADS_MAX: usize = 16;
+const REMEMBERED_DROPPED_INODES_MAX: usize = 65_536;
+/// The default of [`CoreLimits::uploads_in_flight_max`].
+const UPLOADS_IN_FLIGHT_MAX: usize = 16;
 /// How long a client should wait before it retries after an ordinary `Busy`, in ms.
 const BUSY_RETRY_AFTER_MS: u32 = 20;
 
@@ -95,178 +97,178 @@ const BUSY_RETRY_AFTER_MS: u32 = 20;
 pub struct CoreLimits {
     /// Maximum number of bytes of upload bodies in memory, not counting the reserve for small PUTs.
     /// One upload is always allowed, whatever its size.
-    pub flush_bytes: u64,
+    pub upload_buffer_bytes_max: u64,
     /// Maximum number of small PUTs in progress. Large PUTs and part uploads together have a
     /// separate limit of the same number.
-    pub uploads: usize,
+    pub uploads_in_flight_max: usize,
     /// Maximum number of presented grants that the core remembers.
-    pub grants: usize,
+    pub cached_grants_max: usize,
     /// Maximum number of file layouts that the core remembers.
-    pub layouts: usize,
+    pub cached_file_layouts_max: usize,
     /// Size in bytes of the in-memory cache of blocks that are read often; 0 disables that cache.
-    pub dram_bytes: u64,
+    pub dram_cache_bytes: u64,
     /// How many bytes per second the background scrub compares with their checksums; 0: no scrub.
     pub scrub_bytes_per_s: u64,
     /// The pause between two scrubs of the device, in ms.
-    pub scrub_rest_ms: u64,
+    pub scrub_rest_between_passes_ms: u64,
 }
 
 impl Default for CoreLimits {
     fn default() -> Self {
         Self {
-            flush_bytes: 64 << 20,
-            uploads: UPLOADS_MAX,
-            grants: grants::GRANTS_MAX,
-            layouts: grants::LAYOUTS_MAX,
-            dram_bytes: 0,
+            upload_buffer_bytes_max: 64 << 20,
+            uploads_in_flight_max: UPLOADS_IN_FLIGHT_MAX,
+            cached_grants_max: grants::CACHED_GRANTS_MAX,
+            cached_file_layouts_max: grants::CACHED_FILE_LAYOUTS_MAX,
+            dram_cache_bytes: 0,
             scrub_bytes_per_s: SCRUB_BYTES_PER_S,
-            scrub_rest_ms: SCRUB_REST_S * 1000,
+            scrub_rest_between_passes_ms: SCRUB_REST_BETWEEN_PASSES_S * 1000,
         }
     }
 }
 
 /// What a core reports to the heartbeat.
 #[derive(Clone, Debug, Default)]
-pub struct Report {
+pub struct CoreHeartbeatReport {
     /// The core's counters of requests, bytes and space.
     pub stats: CoreStats,
     /// The version of the core's cluster map.
     pub map_version: MapVersion,
     /// The placement groups in which this core has dirty data, or data pinned for a flush.
-    pub dirty_groups: Vec<PgId>,
+    pub dirty_pgs: Vec<PgId>,
     /// The changes to the members of placement groups that the core requests from the metadata
     /// plane.
-    pub requests: MembershipRequests,
+    pub membership_requests: PgMembershipRequests,
 }
 
 /// A task that waits for a buffer.
 #[derive(Clone, Copy, Debug)]
 enum BufferWaiter {
-    Assembly(AssemblyId),
-    Edge(WriteKey, usize),
-    Fill(FillTaskId),
+    Assembly(BlockRangeReadId),
+    Edge(WriteTaskId, usize),
+    Fill(CacheFillTaskId),
 }
 
 /// One core of a data node.
 pub struct Core<B> {
     store: Store,
-    dram: dram::Dram<B>,
-    key: ClusterKey,
-    cluster: ClusterId,
+    dram_cache: dram::DramBlockCache<B>,
+    cluster_key: ClusterKey,
+    cluster_id: ClusterId,
     limits: CoreLimits,
-    buffers: Box<dyn Buffers<B>>,
-    grants: Grants,
-    dropped_inodes: Lru<InodeId, ()>,
-    placement: Placement,
+    buffers: Box<dyn BufferAllocator<B>>,
+    grant_cache: GrantCache,
+    recently_dropped_inodes: Lru<InodeId, ()>,
+    map_view: ClusterMapView,
     /// Number of cluster maps in which this core began a new term as primary of some placement
     /// group.
-    primary_terms_begun: u64,
+    primary_term_count: u64,
     /// The core's counters. `reactor_glue` updates those that count connections and frames.
     pub stats: CoreStats,
     now_ms: u64,
-    io: io::Io<B>,
-    buffer_waiters: VecDeque<(BufferWaiter, u64)>,
-    assemblies: HashMap<AssemblyId, Assembly<B>>,
-    reads: HashMap<u64, read::ReadTask>,
+    io: io::IoTracker<B>,
+    buffer_wait_queue: VecDeque<(BufferWaiter, u64)>,
+    block_range_reads: HashMap<BlockRangeReadId, BlockRangeRead<B>>,
+    client_reads_by_id: HashMap<u64, read::ReadTask>,
     /// Completed reads whose reply waits until the other members of the placement group have acked
     /// the data.
-    parked_reads: HashMap<u64, (read::ReadTask, assembly::AssembledBlocks<B>)>,
-    writes: HashMap<WriteKey, WriteTask<B>>,
+    reads_awaiting_replication: HashMap<u64, (read::ReadTask, assembly::BlockRangeData<B>)>,
+    writes: HashMap<WriteTaskId, WriteTask<B>>,
     /// Writes that cannot start yet, in one queue per chunk, oldest first.
-    waiting_writes: BTreeMap<(InodeId, ChunkIndex), VecDeque<WriteKey>>,
-    retry_waiting_writes: bool,
-    space: space::Space,
-    fills: fill::Fills<B>,
-    control_tasks: HashMap<ControlId, ControlTask>,
-    parked_controls: VecDeque<ControlId>,
+    waiting_writes: BTreeMap<(InodeId, ChunkIndex), VecDeque<WriteTaskId>>,
+    should_retry_waiting_writes: bool,
+    space_reclaim: space::SpaceReclaimState,
+    cache_fills: fill::CacheFillTable<B>,
+    pending_control_requests: HashMap<ControlRequestId, PendingControlRequest>,
+    blocked_control_requests: VecDeque<ControlRequestId>,
     requests_awaiting_map: VecDeque<control::RequestAwaitingMap>,
-    put_tasks: HashMap<u64, PutTask>,
+    put_tasks_by_id: HashMap<u64, PutObjectsTask>,
     uploads: HashMap<UploadId, Upload<B>>,
     upload_queue: UploadQueue,
-    warm_tasks: HashMap<WarmId, WarmTask>,
-    journal: journal::JournalDriver,
-    scrub: scrub::Scrub,
+    cache_warm_tasks: HashMap<CacheWarmTaskId, CacheWarmTask>,
+    journal: journal::JournalIoState,
+    scrub_state: scrub::ScrubState,
     peer_read_state: peer_read::PeerReadState,
-    served_peer_reads: HashMap<u64, peer_read::ServedPeerRead>,
-    replication: replica::Replication<B>,
+    incoming_peer_reads_by_id: HashMap<u64, peer_read::IncomingPeerRead>,
+    replication: replica::ReplicationState<B>,
 }
 
 impl<B: Buffer> Core<B> {
     /// Makes a core over an open store.
     pub fn new(
         store: Store,
-        key: ClusterKey,
-        cluster: ClusterId,
+        cluster_key: ClusterKey,
+        cluster_id: ClusterId,
         limits: CoreLimits,
-        buffers: Box<dyn Buffers<B>>,
+        buffers: Box<dyn BufferAllocator<B>>,
     ) -> Self {
         let stats =
             CoreStats { capacity_bytes: store.stats().capacity_bytes, ..CoreStats::default() };
         Self {
             store,
-            key,
-            cluster,
+            cluster_key,
+            cluster_id,
             buffers,
-            dram: dram::Dram::new(limits.dram_bytes),
-            grants: Grants::new(limits.grants, limits.layouts),
+            dram_cache: dram::DramBlockCache::new(limits.dram_cache_bytes),
+            grant_cache: GrantCache::new(limits.cached_grants_max, limits.cached_file_layouts_max),
             limits,
-            dropped_inodes: Lru::new(DROPPED_INODES_MAX),
-            placement: Placement::default(),
-            primary_terms_begun: 0,
+            recently_dropped_inodes: Lru::new(REMEMBERED_DROPPED_INODES_MAX),
+            map_view: ClusterMapView::default(),
+            primary_term_count: 0,
             stats,
             now_ms: 0,
-            io: io::Io::new(),
-            buffer_waiters: VecDeque::new(),
-            assemblies: HashMap::default(),
-            reads: HashMap::default(),
-            parked_reads: HashMap::default(),
+            io: io::IoTracker::new(),
+            buffer_wait_queue: VecDeque::new(),
+            block_range_reads: HashMap::default(),
+            client_reads_by_id: HashMap::default(),
+            reads_awaiting_replication: HashMap::default(),
             writes: HashMap::default(),
             waiting_writes: BTreeMap::new(),
-            retry_waiting_writes: false,
-            space: space::Space::default(),
-            fills: fill::Fills::new(),
-            control_tasks: HashMap::default(),
-            parked_controls: VecDeque::new(),
+            should_retry_waiting_writes: false,
+            space_reclaim: space::SpaceReclaimState::default(),
+            cache_fills: fill::CacheFillTable::new(),
+            pending_control_requests: HashMap::default(),
+            blocked_control_requests: VecDeque::new(),
             requests_awaiting_map: VecDeque::new(),
-            put_tasks: HashMap::default(),
+            put_tasks_by_id: HashMap::default(),
             uploads: HashMap::default(),
             upload_queue: UploadQueue::default(),
-            warm_tasks: HashMap::default(),
-            journal: journal::JournalDriver::default(),
-            scrub: scrub::Scrub::default(),
+            cache_warm_tasks: HashMap::default(),
+            journal: journal::JournalIoState::default(),
+            scrub_state: scrub::ScrubState::default(),
             peer_read_state: peer_read::PeerReadState::default(),
-            served_peer_reads: HashMap::default(),
-            replication: replica::Replication::default(),
+            incoming_peer_reads_by_id: HashMap::default(),
+            replication: replica::ReplicationState::default(),
         }
     }
 
     /// Handles one event. The resulting commands are queued until the caller takes them with
-    /// [`Core::drain`].
-    pub fn handle(&mut self, now_ms: u64, event: Event<B>) {
+    /// [`Core::drain_commands`].
+    pub fn handle_event(&mut self, now_ms: u64, event: CoreEvent<B>) {
         self.now_ms = self.now_ms.max(now_ms);
         match event {
-            Event::Request(request) => self.handle_request(request),
-            Event::Read { token, buf, ok } => self.on_device_read_done(token, buf, ok),
-            Event::Written { token, ok } => self.on_device_write_done(token, ok),
-            Event::Job(done) => self.on_s3_job_done(done),
-            Event::Answer(answer) => self.on_peer_answer(answer),
-            Event::Placement { me, map, lease_until_ms } => {
-                let before = self.placement.map();
-                self.placement.update(me, map, lease_until_ms);
-                if self.placement.began_term_since(before.as_deref()) {
+            CoreEvent::Request(request) => self.handle_request(request),
+            CoreEvent::Read { token, buf, ok } => self.on_device_read_done(token, buf, ok),
+            CoreEvent::Written { token, ok } => self.on_device_write_done(token, ok),
+            CoreEvent::Job(done) => self.on_s3_request_done(done),
+            CoreEvent::Answer(answer) => self.on_peer_rpc_result(answer),
+            CoreEvent::Placement { me, map, lease_until_ms } => {
+                let before = self.map_view.map();
+                self.map_view.update(me, map, lease_until_ms);
+                if self.map_view.has_begun_primary_term_since(before.as_deref()) {
                     // This core has become primary of a placement group in which the remembered
                     // file layouts were never journaled. So clients must present every layout
                     // again, including layouts that are being presented now.
-                    self.grants.invalidate_layouts_before(self.placement.version());
-                    self.primary_terms_begun += 1;
+                    self.grant_cache.invalidate_layouts_before(self.map_view.map_version());
+                    self.primary_term_count += 1;
                 }
-                self.forget_empty_scopes(before.as_deref());
+                self.forget_dataless_inodes(before.as_deref());
                 self.record_former_primaries(before);
-                self.thaw_returned_groups();
-                self.follower().update_incoming_streams();
-                self.with_primary(|primary| primary.update_terms());
-                self.follower().resume_map_waiters();
-                self.resume_map_waiters();
+                self.thaw_pgs_frozen_in_older_epoch();
+                self.as_pg_backup().sync_streams_with_cluster_map();
+                self.run_as_pg_primary(|primary| primary.sync_terms_with_cluster_map());
+                self.as_pg_backup().resume_requests_awaiting_map();
+                self.resume_requests_awaiting_map();
             }
         }
     }
@@ -274,99 +276,99 @@ impl<B: Buffer> Core<B> {
     /// Allows writes again in each placement group that was frozen to move away, but came back
     /// before this core was told to release it. Such a freeze belongs to an older epoch. If the
     /// freeze cannot be lifted now, the next heartbeat tries again.
-    fn thaw_returned_groups(&mut self) {
-        for pg in self.placement.groups() {
-            let Some(frozen) = self.store.frozen(pg) else { continue };
-            if self.placement.epoch_if_primary(pg).is_some_and(|own| own > frozen) {
+    fn thaw_pgs_frozen_in_older_epoch(&mut self) {
+        for pg in self.map_view.pg_ids() {
+            let Some(frozen) = self.store.pg_frozen_epoch(pg) else { continue };
+            if self.map_view.epoch_if_primary(pg).is_some_and(|own| own > frozen) {
                 // The result can be ignored: only clients' writes depend on the thaw, and clients
                 // retry them.
-                drop(self.store.thaw(pg, frozen));
+                drop(self.store.thaw_pg_writes(pg, frozen));
             }
         }
     }
 
     /// Ends one turn of the event loop: retries waiting tasks, closes the journal batch, and
     /// advances the checkpoint.
-    pub fn end_turn(&mut self, now_ms: u64) {
+    pub fn end_event_loop_turn(&mut self, now_ms: u64) {
         self.now_ms = self.now_ms.max(now_ms);
         self.retry_buffer_waiters();
         self.retry_writes();
-        self.retry_controls();
-        self.follower().advance_all_streams();
-        self.with_primary(|primary| primary.drive_copies());
+        self.retry_blocked_control_requests();
+        self.as_pg_backup().advance_all_incoming_streams();
+        self.run_as_pg_primary(|primary| primary.advance_all_backfills());
         self.start_uploads();
-        self.evict_in_advance();
+        self.evict_if_free_space_low();
         self.start_next_scrub_read();
-        self.expire_handover_cache();
-        self.with_journal(|journal| journal.drive());
+        self.expire_migrated_pg_cache();
+        self.with_journal(|journal| journal.advance_journal_and_checkpoint());
         self.expire_waiting_requests();
     }
 
     /// Gives early notice that the device write with `token` succeeded. Returns `true` if that
     /// write was a journal batch and the write of the next batch is now among the commands. The
-    /// caller should then submit the commands before it passes the completion to [`Core::handle`],
+    /// caller should then submit the commands before it passes the completion to [`Core::handle_event`],
     /// so that the device works meanwhile. Calling this is optional.
-    pub fn batch_written(&mut self, token: Token) -> bool {
-        self.with_journal(|journal| journal.batch_written(token))
+    pub fn try_start_next_journal_batch(&mut self, token: IoCommandToken) -> bool {
+        self.with_journal(|journal| journal.try_start_next_batch_early(token))
     }
 
     /// Takes the commands collected so far.
-    pub fn drain(&mut self) -> std::vec::Drain<'_, Command<B>> {
-        for command in &self.io.commands {
+    pub fn drain_commands(&mut self) -> std::vec::Drain<'_, IoCommand<B>> {
+        for command in &self.io.queued_commands {
             match command {
-                Command::Write { offset, range, .. } => {
-                    self.dram.invalidate_range(*offset, range.len())
+                IoCommand::Write { offset, range, .. } => {
+                    self.dram_cache.invalidate_range(*offset, range.len())
                 }
-                Command::WriteMeta { offset, bytes, .. } => {
-                    self.dram.invalidate_range(*offset, bytes.len())
+                IoCommand::WriteMeta { offset, bytes, .. } => {
+                    self.dram_cache.invalidate_range(*offset, bytes.len())
                 }
                 _ => {}
             }
         }
-        self.io.commands.drain(..)
+        self.io.queued_commands.drain(..)
     }
 
     /// Whether some task needs a retry that no completion will trigger. The caller should then call
-    /// [`Core::end_turn`] soon.
-    pub fn wants_turn(&self) -> bool {
-        !self.buffer_waiters.is_empty()
+    /// [`Core::end_event_loop_turn`] soon.
+    pub fn has_tasks_to_retry(&self) -> bool {
+        !self.buffer_wait_queue.is_empty()
             || !self.waiting_writes.is_empty()
-            || !self.parked_controls.is_empty()
+            || !self.blocked_control_requests.is_empty()
             || !self.requests_awaiting_map.is_empty()
-            || self.replication.has_work()
+            || self.replication.needs_polling()
     }
 
-    /// Whether a waiting write can continue now. The caller should then call [`Core::end_turn`]
+    /// Whether a waiting write can continue now. The caller should then call [`Core::end_event_loop_turn`]
     /// without sleeping.
     pub fn has_runnable_write(&self) -> bool {
-        self.retry_waiting_writes && !self.waiting_writes.is_empty()
+        self.should_retry_waiting_writes && !self.waiting_writes.is_empty()
     }
 
     /// Whether nothing is in progress: all requests are answered and the journal is quiet.
     pub fn is_idle(&self) -> bool {
-        self.io.unanswered_requests == 0
-            && self.io.pending_by_token.is_empty()
-            && self.io.waiters_by_ticket.is_empty()
-            && self.fills.tasks.is_empty()
+        self.io.unanswered_request_count == 0
+            && self.io.pending_io_by_token.is_empty()
+            && self.io.waiters_by_journal_ticket.is_empty()
+            && self.cache_fills.tasks.is_empty()
     }
 
     /// Counts of everything in progress, in one line, for logs.
-    pub fn in_progress(&self) -> String {
+    pub fn describe_work_in_progress(&self) -> String {
         format!(
             "requests {} pending {} tickets {} starved {} assemblies {} writes {} waiting {} fills {} \
              controls {} parked {} uploads {} warms {} journal {:?} store {:?}",
-            self.io.unanswered_requests,
-            self.io.pending_by_token.len(),
-            self.io.waiters_by_ticket.len(),
-            self.buffer_waiters.len(),
-            self.assemblies.len(),
+            self.io.unanswered_request_count,
+            self.io.pending_io_by_token.len(),
+            self.io.waiters_by_journal_ticket.len(),
+            self.buffer_wait_queue.len(),
+            self.block_range_reads.len(),
             self.writes.len(),
             self.waiting_writes.len(),
-            self.fills.tasks.len(),
-            self.control_tasks.len(),
-            self.parked_controls.len(),
+            self.cache_fills.tasks.len(),
+            self.pending_control_requests.len(),
+            self.blocked_control_requests.len(),
             self.uploads.len(),
-            self.warm_tasks.len(),
+            self.cache_warm_tasks.len(),
             self.journal,
             self.store.stats(),
         )
@@ -374,38 +376,38 @@ impl<B: Buffer> Core<B> {
 
     /// Whether the node's lease to serve requests is still valid at `now_ms`.
     pub fn is_lease_valid(&self, now_ms: u64) -> bool {
-        self.placement.is_lease_valid(now_ms)
+        self.map_view.is_lease_valid(now_ms)
     }
 
     /// Moves the expiry of the node's lease `ms` earlier. The caller does this after a stall of the
     /// process that its clock did not count.
-    pub fn shorten_lease(&mut self, ms: u64) {
-        self.placement.shorten_lease(ms);
+    pub fn shorten_node_lease_by(&mut self, ms: u64) {
+        self.map_view.shorten_node_lease_by(ms);
     }
 
     /// Whether the device failed.
-    pub fn failed(&self) -> bool {
-        self.store.failed()
+    pub fn has_device_failed(&self) -> bool {
+        self.store.has_device_failed()
     }
 
     /// Returns this core's part of the next heartbeat: its counters, its placement groups with
     /// dirty data, and its membership requests.
-    pub fn report(&self) -> Report {
-        let dirty_groups = self
-            .placement
-            .groups()
+    pub fn heartbeat_report(&self) -> CoreHeartbeatReport {
+        let dirty_pgs = self
+            .map_view
+            .pg_ids()
             .filter(|pg| {
                 let held = self.store.pg_status(*pg);
-                held.dirty_bytes > 0 || held.pins > 0
+                held.dirty_bytes > 0 || held.flush_pinned_inode_count > 0
             })
             .collect();
-        Report {
+        CoreHeartbeatReport {
             stats: self.current_stats(),
-            map_version: self.placement.version(),
-            dirty_groups,
-            requests: MembershipRequests {
-                new_primary_terms: self.request_new_terms().into_iter().collect(),
-                ..self.replication.membership_requests(&self.placement, self.now_ms)
+            map_version: self.map_view.map_version(),
+            dirty_pgs,
+            membership_requests: PgMembershipRequests {
+                primary_term_requests: self.build_new_primary_terms_request().into_iter().collect(),
+                ..self.replication.membership_requests(&self.map_view, self.now_ms)
             },
         }
     }
@@ -416,14 +418,14 @@ impl<B: Buffer> Core<B> {
             capacity_bytes: s.capacity_bytes,
             dirty_bytes: s.dirty_bytes,
             clean_bytes: s.clean_bytes,
-            pins: s.pinned_inodes,
-            journal_batches: s.batches,
-            journal_records: s.records,
-            pressure_permille: self.pressure_permille(&s),
-            members_syncing: self.replication.members_syncing(),
-            dram_bytes: self.dram.bytes(),
-            refused_frames: self.stats.refused_frames + self.io.bad_requests,
-            evicted_bytes: self.space.evicted_bytes,
+            pins: s.inodes_pinned_for_flush,
+            journal_batches: s.journal_batches_written,
+            journal_records: s.journal_records_written,
+            pressure_permille: self.space_pressure_permille(&s),
+            members_syncing: self.replication.syncing_member_count(),
+            dram_bytes: self.dram_cache.used_bytes(),
+            refused_frames: self.stats.refused_frames + self.io.malformed_request_count,
+            evicted_bytes: self.space_reclaim.evicted_bytes,
             ..self.stats
         }
     }
@@ -441,153 +443,179 @@ impl<B: Buffer> Core<B> {
 
     fn handle_request(&mut self, r: Request<B>) {
         let reply_to = ReplyTo { conn: r.conn, header: r.header };
-        self.io.unanswered_requests += 1;
+        self.io.unanswered_request_count += 1;
         if r.header.is_reply() {
-            return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
+            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
         }
-        if self.io.unanswered_requests > REQUESTS_MAX {
-            return self.io.refuse(reply_to, Refusal::after(Status::Busy, BUSY_RETRY_AFTER_MS));
+        if self.io.unanswered_request_count > REQUESTS_IN_FLIGHT_PER_CORE_MAX {
+            return self.io.refuse(
+                reply_to,
+                RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS),
+            );
         }
         let allowed = match r.header.opcode {
             Opcode::Ping => true,
-            Opcode::PresentGrant | Opcode::Read | Opcode::Write => r.peer.role == Role::Client,
+            Opcode::PresentGrant | Opcode::Read | Opcode::Write => {
+                r.peer.role == CallerRole::Client
+            }
             // Control requests come from the metadata plane. Operators' tools may send only the
             // request for counters.
             Opcode::Control => match r.peer.role {
-                Role::Meta => true,
-                Role::Controller => control::is_stats_request(&r.body),
+                CallerRole::Meta => true,
+                CallerRole::Controller => control::is_stats_request(&r.body),
                 _ => false,
             },
-            Opcode::PeerRead => r.peer.role == Role::Node,
-            Opcode::Replicate => r.peer.role == Role::Node,
+            Opcode::PeerRead => r.peer.role == CallerRole::Node,
+            Opcode::Replicate => r.peer.role == CallerRole::Node,
             Opcode::Hello | Opcode::Meta | Opcode::Raft => {
-                return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
+                return self
+                    .io
+                    .refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
             }
         };
         if !allowed {
             self.stats.refused_frames += 1;
-            return self.io.refuse(reply_to, Refusal::of(Status::Forbidden));
+            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::Forbidden));
         }
         match r.header.opcode {
-            Opcode::PresentGrant => self.handle_present_grant(reply_to, r.peer, &r.body),
-            Opcode::Read => self.read(reply_to, r.peer, &r.body),
-            Opcode::Write => self.write(reply_to, r.peer, &r.body, r.payload),
+            Opcode::PresentGrant => self.handle_grant_from_client(reply_to, r.peer, &r.body),
+            Opcode::Read => self.handle_client_read(reply_to, r.peer, &r.body),
+            Opcode::Write => self.handle_client_write(reply_to, r.peer, &r.body, r.payload),
             Opcode::Control => self.handle_control_request(reply_to, &r.body),
             Opcode::PeerRead => self.serve_peer_read(reply_to, &r.body),
-            Opcode::Replicate => self.follower().replicate(reply_to, r.peer, &r.body, r.payload),
-            _ => self.io.reply(reply_to, Status::Ok, Vec::new()),
+            Opcode::Replicate => {
+                self.as_pg_backup().handle_replication_request(reply_to, r.peer, &r.body, r.payload)
+            }
+            _ => self.io.reply(reply_to, ReplyStatus::Ok, Vec::new()),
         }
     }
 
     // --- completions -----------------------------------------------------------------------------
 
-    fn on_device_read_done(&mut self, token: Token, buf: B, ok: bool) {
-        match self.io.pending_by_token.remove(&token) {
-            Some(Pending::TargetBufferRead(id, piece)) => {
-                self.on_target_read_done(id, piece, buf, ok)
+    fn on_device_read_done(&mut self, token: IoCommandToken, buf: B, ok: bool) {
+        match self.io.pending_io_by_token.remove(&token) {
+            Some(PendingIo::ResultBufferRead(id, piece)) => {
+                self.on_read_into_result_buf_done(id, piece, buf, ok)
             }
-            Some(Pending::TemporaryBufferRead(id, piece)) => {
-                self.on_temporary_read_done(id, piece, buf, ok)
+            Some(PendingIo::ScratchBufferRead(id, piece)) => {
+                self.on_read_into_scratch_buf_done(id, piece, buf, ok)
             }
-            Some(Pending::EdgeRead(key, edge)) => self.on_edge_read_done(key, edge, buf, ok),
-            Some(Pending::Journal(step)) => self.with_journal(|j| j.read_done(step, buf, ok)),
-            Some(Pending::Scrub(piece)) => self.on_scrub_read_done(piece, &buf, ok),
-            Some(Pending::CopyRead(stream, piece)) => {
-                self.with_primary(|primary| primary.on_copy_read_done(stream, piece, buf, ok))
+            Some(PendingIo::EdgeRead(key, edge)) => {
+                self.on_partial_block_read_done(key, edge, buf, ok)
             }
+            Some(PendingIo::Journal(step)) => {
+                self.with_journal(|j| j.on_journal_relocation_read_done(step, buf, ok))
+            }
+            Some(PendingIo::Scrub(piece)) => self.on_scrub_read_done(piece, &buf, ok),
+            Some(PendingIo::BackfillRead(stream, piece)) => self
+                .run_as_pg_primary(|primary| primary.on_backfill_read_done(stream, piece, buf, ok)),
             other => debug_assert!(false, "a read completion for {other:?}"),
         }
     }
 
-    fn on_device_write_done(&mut self, token: Token, ok: bool) {
-        let what = self.io.pending_by_token.remove(&token);
+    fn on_device_write_done(&mut self, token: IoCommandToken, ok: bool) {
+        let what = self.io.pending_io_by_token.remove(&token);
         if !ok {
             self.fail_store("a device write or sync failed");
         }
         match what {
-            Some(Pending::WriteData(key)) => self.on_data_written(key),
-            Some(Pending::FillData(no)) => self.with_filler(|filler| filler.on_fill_written(no)),
-            Some(Pending::ShippedData(reply_to)) => self.follower().on_mutation_written(reply_to),
-            Some(Pending::Journal(step)) => {
-                let tickets = self.with_journal(|journal| journal.step_done(step));
+            Some(PendingIo::WriteData(key)) => self.on_data_written(key),
+            Some(PendingIo::FillData(fill_id)) => {
+                self.with_cache_filler(|filler| filler.on_cache_fill_written(fill_id))
+            }
+            Some(PendingIo::ReplicatedData(reply_to)) => {
+                self.as_pg_backup().on_mutation_written(reply_to)
+            }
+            Some(PendingIo::Journal(step)) => {
+                let tickets = self.with_journal(|journal| journal.on_write_or_sync_done(step));
                 debug_assert!(tickets.is_sorted());
-                tickets.into_iter().for_each(|ticket| self.on_ticket_durable(ticket));
+                tickets.into_iter().for_each(|ticket| self.on_journal_record_durable(ticket));
             }
             other => debug_assert!(false, "a write completion for {other:?}"),
         }
     }
 
-    fn on_s3_job_done(&mut self, done: JobDone<B>) {
+    fn on_s3_request_done(&mut self, done: S3Completion<B>) {
         match done {
-            JobDone::Fetched { token, buf, result } => {
-                match self.io.pending_by_token.remove(&token) {
-                    Some(Pending::Fetch(no)) => {
-                        self.handle_fill_answer(no, |filler| filler.on_fetch_done(no, buf, result))
-                    }
+            S3Completion::Fetched { token, buf, result } => {
+                match self.io.pending_io_by_token.remove(&token) {
+                    Some(PendingIo::Fetch(fill_id)) => self
+                        .handle_cache_fill_result(fill_id, |filler| {
+                            filler.on_block_fetch_done(fill_id, buf, result)
+                        }),
                     other => debug_assert!(false, "a fetch completion for {other:?}"),
                 }
             }
-            JobDone::Stored { token, outcome } => match self.io.pending_by_token.remove(&token) {
-                Some(Pending::Upload(id)) => self.on_upload_done(id, outcome),
-                other => debug_assert!(false, "a store completion for {other:?}"),
-            },
+            S3Completion::Stored { token, outcome } => {
+                match self.io.pending_io_by_token.remove(&token) {
+                    Some(PendingIo::Upload(id)) => self.on_upload_done(id, outcome),
+                    other => debug_assert!(false, "a store completion for {other:?}"),
+                }
+            }
         }
     }
 
-    fn on_peer_answer(&mut self, answer: Answer<B>) {
-        match self.io.pending_by_token.remove(&answer.token) {
-            Some(Pending::PeerRead(no, pg)) => {
-                self.handle_fill_answer(no, |filler| filler.former_primary_answered(no, pg, answer))
-            }
-            Some(Pending::ReplicationCall(pg, member, stream, what)) => {
-                self.with_primary(|primary| {
-                    primary.on_member_answer(pg, member, stream, what, &answer)
+    fn on_peer_rpc_result(&mut self, answer: PeerRpcResult<B>) {
+        match self.io.pending_io_by_token.remove(&answer.completion_token) {
+            Some(PendingIo::PeerRead(fill_id, pg)) => self
+                .handle_cache_fill_result(fill_id, |filler| {
+                    filler.on_former_primary_read_reply(fill_id, pg, answer)
+                }),
+            Some(PendingIo::ReplicationCall(pg, member, stream, what)) => {
+                self.run_as_pg_primary(|primary| {
+                    primary.on_replication_reply(pg, member, stream, what, &answer)
                 });
             }
             other => debug_assert!(false, "an answer for {other:?}"),
         }
     }
 
-    fn run_waiter(&mut self, waiter: Waiter) {
+    fn resume_durability_waiter(&mut self, waiter: DurabilityWaiter) {
         match waiter {
-            Waiter::Write(key) => self.on_write_durable(key),
-            Waiter::Control(id) => self.on_control_durable(id),
-            Waiter::Fill(no) => self.with_filler(|filler| filler.on_fill_durable(no)),
-            Waiter::Space => self.on_eviction_durable(),
-            Waiter::Repair(id) => self.restart_assembly(id),
-            Waiter::RepairWrite(key) => self.restart_write(key),
-            Waiter::Read(id) => self.resume_parked_read(id),
-            Waiter::Shipped(reply_to) => self.io.reply(reply_to, Status::Ok, Vec::new()),
+            DurabilityWaiter::Write(key) => self.on_write_durable(key),
+            DurabilityWaiter::Control(id) => self.on_control_request_durable(id),
+            DurabilityWaiter::Fill(fill_id) => {
+                self.with_cache_filler(|filler| filler.on_cache_fill_durable(fill_id))
+            }
+            DurabilityWaiter::Space => self.on_eviction_durable(),
+            DurabilityWaiter::Repair(id) => self.restart_block_range_read(id),
+            DurabilityWaiter::RepairWrite(key) => self.restart_write(key),
+            DurabilityWaiter::Read(id) => self.resume_read_after_replication(id),
+            DurabilityWaiter::ReplicationAck(reply_to) => {
+                self.io.reply(reply_to, ReplyStatus::Ok, Vec::new())
+            }
         }
     }
 
-    /// Stops the store after a device error: writes end in `Io`, and nothing more is journaled.
+    /// Stops the store after a device error: writes end in `IoTracker`, and nothing more is journaled.
     fn fail_store(&mut self, why: &'static str) {
-        if !self.store.failed() {
-            self.store.fail();
-            self.io.commands.push(Command::Failed(why));
+        if !self.store.has_device_failed() {
+            self.store.mark_device_failed();
+            self.io.queued_commands.push(IoCommand::Failed(why));
         }
-        self.fail_waiting_requests();
+        self.fail_requests_on_store_failure();
     }
 
     // --- waiting ---------------------------------------------------------------------------------
 
-    fn wait_for_buffer(&mut self, who: BufferWaiter) {
-        self.buffer_waiters.push_back((who, self.now_ms));
+    fn wait_for_buffer(&mut self, waiter: BufferWaiter) {
+        self.buffer_wait_queue.push_back((waiter, self.now_ms));
     }
 
     fn retry_buffer_waiters(&mut self) {
         // Try each task that waits for a buffer once, oldest first. A task that gets no buffer goes
         // back into the queue.
-        for _ in 0..self.buffer_waiters.len() {
-            let Some((who, since)) = self.buffer_waiters.pop_front() else { break };
-            let settled = match who {
-                BufferWaiter::Assembly(id) => self.start_assembly(id),
-                BufferWaiter::Edge(key, edge) => self.start_edge(key, edge),
-                BufferWaiter::Fill(no) => self.with_filler(|filler| filler.start_fill(no)),
+        for _ in 0..self.buffer_wait_queue.len() {
+            let Some((waiter, since)) = self.buffer_wait_queue.pop_front() else { break };
+            let settled = match waiter {
+                BufferWaiter::Assembly(id) => self.try_dispatch_block_range_read(id),
+                BufferWaiter::Edge(key, edge) => self.try_start_partial_block_read(key, edge),
+                BufferWaiter::Fill(fill_id) => {
+                    self.with_cache_filler(|filler| filler.try_start_cache_fill(fill_id))
+                }
             };
             if !settled {
-                self.buffer_waiters.push_back((who, since));
+                self.buffer_wait_queue.push_back((waiter, since));
             }
         }
     }
@@ -596,25 +624,25 @@ impl<B: Buffer> Core<B> {
     /// cluster map. Cache fills go on waiting for a buffer, because no single request owns them.
     fn expire_waiting_requests(&mut self) {
         let now = self.now_ms;
-        let late = |since: u64| now >= since.saturating_add(WAIT_TIMEOUT_MS);
+        let late = |since: u64| now >= since.saturating_add(BLOCKED_REQUEST_TIMEOUT_MS);
         let mut i = 0;
-        while i < self.buffer_waiters.len() {
-            let (who, since) = self.buffer_waiters[i];
-            if late(since) && self.fail_buffer_waiter(who) {
-                self.buffer_waiters.remove(i);
+        while i < self.buffer_wait_queue.len() {
+            let (waiter, since) = self.buffer_wait_queue[i];
+            if late(since) && self.try_time_out_buffer_waiter(waiter) {
+                self.buffer_wait_queue.remove(i);
             } else {
                 i += 1;
             }
         }
         self.expire_writes();
-        self.expire_map_waiters();
-        self.follower().expire_map_waiters();
+        self.expire_requests_awaiting_map();
+        self.as_pg_backup().expire_requests_awaiting_map();
     }
 
-    fn fail_buffer_waiter(&mut self, who: BufferWaiter) -> bool {
-        let busy = Refusal::after(Status::Busy, BUSY_RETRY_AFTER_MS);
-        match who {
-            BufferWaiter::Assembly(id) => self.give_up_assembly(id),
+    fn try_time_out_buffer_waiter(&mut self, waiter: BufferWaiter) -> bool {
+        let busy = RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS);
+        match waiter {
+            BufferWaiter::Assembly(id) => self.try_time_out_block_range_read(id),
             BufferWaiter::Edge(key, _) => {
                 self.fail_write(key, busy);
                 true

@@ -2,44 +2,44 @@
 //! sides of replication. Each part borrows only the fields that it may touch, as openraft's
 //! handlers do. A part never calls back into the core: it lists the tasks that can continue, and
 //! the core resumes them afterwards.
-//! [`Journal`] is defined in `journal.rs`, and [`Primary`] and [`Follower`] in `replica/`.
+//! [`JournalWriter`] is defined in `journal.rs`, and [`PgPrimary`] and [`PgBackup`] in `replica/`.
 
-use super::fill::{FillProgress, Fills, Target};
-use super::grants::Grants;
-use super::io::Io;
-use super::journal::{self, Journal};
+use super::fill::{CacheFillTable, CacheFillUpdate, CacheFillWaiter};
+use super::grants::GrantCache;
+use super::io::IoTracker;
+use super::journal::{self, JournalWriter};
 use super::lru::Lru;
 use super::peer_read::PeerReadState;
-use super::pending::{FillTaskId, Waiter};
-use super::placement::{Placement, Refusal};
-use super::replica::{Follower, Primary, ReplicationOutcome};
-use super::space::Space;
+use super::pending::{CacheFillTaskId, DurabilityWaiter};
+use super::placement::{ClusterMapView, RequestRefusal};
+use super::replica::{PgBackup, PgPrimary, ReplicationOutcome};
+use super::space::SpaceReclaimState;
 use super::write::NO_SPACE_RETRY_AFTER_MS;
-use super::{BUSY_RETRY_AFTER_MS, Buffer, BufferWaiter, Buffers, Core};
+use super::{BUSY_RETRY_AFTER_MS, Buffer, BufferAllocator, BufferWaiter, Core};
 use ebb_dataplane_protocol::control::CoreStats;
-use ebb_dataplane_protocol::{InodeId, PgId, Status};
-use ebb_store::{BLOCK, Store, Ticket};
+use ebb_dataplane_protocol::{InodeId, PgId, ReplyStatus};
+use ebb_store::{BLOCK_SIZE, JournalTicket, Store};
 use std::collections::VecDeque;
 
 /// Borrows the fields of a core that are needed to fetch and cache missing blocks
 /// ([`super::fill`]).
-pub(super) struct Filler<'a, B> {
-    pub(super) fills: &'a mut Fills<B>,
+pub(super) struct CacheFiller<'a, B> {
+    pub(super) cache_fills: &'a mut CacheFillTable<B>,
     pub(super) peer_read_state: &'a mut PeerReadState,
-    pub(super) buffer_waiters: &'a mut VecDeque<(BufferWaiter, u64)>,
+    pub(super) buffer_wait_queue: &'a mut VecDeque<(BufferWaiter, u64)>,
     pub(super) store: &'a mut Store,
-    pub(super) space: &'a mut Space,
-    pub(super) buffers: &'a mut dyn Buffers<B>,
-    pub(super) io: &'a mut Io<B>,
+    pub(super) space_reclaim: &'a mut SpaceReclaimState,
+    pub(super) buffers: &'a mut dyn BufferAllocator<B>,
+    pub(super) io: &'a mut IoTracker<B>,
     pub(super) stats: &'a mut CoreStats,
-    pub(super) grants: &'a mut Grants,
-    pub(super) dropped_inodes: &'a Lru<InodeId, ()>,
-    pub(super) placement: &'a Placement,
+    pub(super) grant_cache: &'a mut GrantCache,
+    pub(super) recently_dropped_inodes: &'a Lru<InodeId, ()>,
+    pub(super) map_view: &'a ClusterMapView,
     pub(super) now_ms: u64,
-    pub(super) waiter_updates: Vec<(Target, FillProgress<B>)>,
+    pub(super) waiter_updates: Vec<(CacheFillWaiter, CacheFillUpdate<B>)>,
     /// Cache fills that completed at once, because the file's content was inline in its layout.
     /// Their bytes are written to the device after the waiting tasks got them.
-    pub(super) completed_inline_fills: Vec<FillTaskId>,
+    pub(super) fills_served_from_inline_data: Vec<CacheFillTaskId>,
 }
 
 impl<B: Buffer> Core<B> {
@@ -47,101 +47,115 @@ impl<B: Buffer> Core<B> {
     /// the store is marked as failed.
     pub(super) fn with_journal<T: Default>(
         &mut self,
-        work: impl FnOnce(&mut Journal<'_, B>) -> journal::Result<T>,
+        work: impl FnOnce(&mut JournalWriter<'_, B>) -> journal::Result<T>,
     ) -> T {
-        let result = work(&mut Journal {
-            driver: &mut self.journal,
+        let result = work(&mut JournalWriter {
+            state: &mut self.journal,
             store: &mut self.store,
             buffers: &mut *self.buffers,
             io: &mut self.io,
-            retry_waiting_writes: &mut self.retry_waiting_writes,
+            should_retry_waiting_writes: &mut self.should_retry_waiting_writes,
         });
         result.inspect_err(|why| self.fail_store(why)).unwrap_or_default()
     }
 
-    pub(super) fn with_filler<T>(&mut self, work: impl FnOnce(&mut Filler<'_, B>) -> T) -> T {
-        let mut filler = Filler {
-            fills: &mut self.fills,
+    pub(super) fn with_cache_filler<T>(
+        &mut self,
+        work: impl FnOnce(&mut CacheFiller<'_, B>) -> T,
+    ) -> T {
+        let mut filler = CacheFiller {
+            cache_fills: &mut self.cache_fills,
             peer_read_state: &mut self.peer_read_state,
-            buffer_waiters: &mut self.buffer_waiters,
+            buffer_wait_queue: &mut self.buffer_wait_queue,
             store: &mut self.store,
-            space: &mut self.space,
+            space_reclaim: &mut self.space_reclaim,
             buffers: &mut *self.buffers,
             io: &mut self.io,
             stats: &mut self.stats,
-            grants: &mut self.grants,
-            dropped_inodes: &self.dropped_inodes,
-            placement: &self.placement,
+            grant_cache: &mut self.grant_cache,
+            recently_dropped_inodes: &self.recently_dropped_inodes,
+            map_view: &self.map_view,
             now_ms: self.now_ms,
             waiter_updates: Vec::new(),
-            completed_inline_fills: Vec::new(),
+            fills_served_from_inline_data: Vec::new(),
         };
         let result = work(&mut filler);
-        let Filler { waiter_updates: progress, completed_inline_fills: arrived, .. } = filler;
+        let CacheFiller {
+            waiter_updates: progress, fills_served_from_inline_data: arrived, ..
+        } = filler;
         for (target, progress) in progress {
-            self.notify_fill_waiter(target, progress);
+            self.notify_cache_fill_waiter(target, progress);
         }
-        arrived.into_iter().for_each(|no| self.cache_fill(no));
+        arrived.into_iter().for_each(|fill_id| self.write_cache_fill_to_device(fill_id));
         result
     }
 
     /// Handles the answer to a fetch of missing blocks with `take`. The waiting tasks get the bytes
     /// first; then the bytes are written to the device.
-    pub(super) fn handle_fill_answer(
+    pub(super) fn handle_cache_fill_result(
         &mut self,
-        no: FillTaskId,
-        take: impl FnOnce(&mut Filler<'_, B>),
+        fill_id: CacheFillTaskId,
+        take: impl FnOnce(&mut CacheFiller<'_, B>),
     ) {
-        self.with_filler(take);
-        self.cache_fill(no);
+        self.with_cache_filler(take);
+        self.write_cache_fill_to_device(fill_id);
     }
 
-    fn cache_fill(&mut self, no: FillTaskId) {
-        self.with_filler(|filler| filler.cache_fill(no));
+    fn write_cache_fill_to_device(&mut self, fill_id: CacheFillTaskId) {
+        self.with_cache_filler(|filler| filler.write_cache_fill_to_device(fill_id));
     }
 
-    fn notify_fill_waiter(&mut self, target: Target, progress: FillProgress<B>) {
+    fn notify_cache_fill_waiter(&mut self, target: CacheFillWaiter, progress: CacheFillUpdate<B>) {
         match (target, progress) {
-            (Target::Assembly(id, _), FillProgress::Waits) => self.add_awaited_fill(id),
-            (Target::Assembly(id, _), FillProgress::Served { blocks, buf, at, crcs }) => {
-                self.copy_fill_into_assembly(id, blocks, &buf, at, &crcs);
+            (CacheFillWaiter::Assembly(id, _), CacheFillUpdate::Waits) => {
+                self.count_awaited_cache_fill(id)
             }
-            (Target::Assembly(id, _), FillProgress::Failed(why)) => {
-                self.assembly_fill_failed(id, why)
+            (
+                CacheFillWaiter::Assembly(id, _),
+                CacheFillUpdate::Served { blocks, buf, at, crcs },
+            ) => {
+                self.copy_fetched_blocks_to_result(id, blocks, &buf, at, &crcs);
             }
-            (Target::Edge(..), FillProgress::Waits) => {}
-            (Target::Edge(key, edge), FillProgress::Served { buf, at, .. }) => {
-                self.merge_edge(key, edge, &buf.bytes()[at..at + BLOCK]);
-                self.count_finished_edge(key);
+            (CacheFillWaiter::Assembly(id, _), CacheFillUpdate::Failed(why)) => {
+                self.on_missing_blocks_fetch_failed(id, why)
             }
-            (Target::Edge(key, _), FillProgress::Failed(why)) => self.fail_edge_read(key, why),
-            (Target::Warm(id), FillProgress::Waits) => self.add_warm_fill(id),
-            (Target::Warm(id), _) => self.on_warm_fill_done(id),
+            (CacheFillWaiter::Edge(..), CacheFillUpdate::Waits) => {}
+            (CacheFillWaiter::Edge(key, edge), CacheFillUpdate::Served { buf, at, .. }) => {
+                self.merge_into_partial_block(key, edge, &buf.bytes()[at..at + BLOCK_SIZE]);
+                self.finish_partial_block_read(key);
+            }
+            (CacheFillWaiter::Edge(key, _), CacheFillUpdate::Failed(why)) => {
+                self.fail_partial_block_read(key, why)
+            }
+            (CacheFillWaiter::Warm(id), CacheFillUpdate::Waits) => {
+                self.count_awaited_cache_warm_fill(id)
+            }
+            (CacheFillWaiter::Warm(id), _) => self.on_cache_warm_fill_done(id),
         }
     }
 
-    pub(super) fn follower(&mut self) -> Follower<'_, B> {
-        Follower {
+    pub(super) fn as_pg_backup(&mut self) -> PgBackup<'_, B> {
+        PgBackup {
             replication: &mut self.replication,
             store: &mut self.store,
-            space: &mut self.space,
+            space_reclaim: &mut self.space_reclaim,
             io: &mut self.io,
             stats: &mut self.stats,
-            placement: &self.placement,
+            map_view: &self.map_view,
             now_ms: self.now_ms,
         }
     }
 
-    pub(super) fn with_primary(&mut self, work: impl FnOnce(&mut Primary<'_, B>)) {
-        let mut primary = Primary {
+    pub(super) fn run_as_pg_primary(&mut self, work: impl FnOnce(&mut PgPrimary<'_, B>)) {
+        let mut primary = PgPrimary {
             replication: &mut self.replication,
             store: &mut self.store,
-            space: &mut self.space,
+            space_reclaim: &mut self.space_reclaim,
             buffers: &mut *self.buffers,
             io: &mut self.io,
             stats: &mut self.stats,
-            retry_waiting_writes: &mut self.retry_waiting_writes,
-            placement: &self.placement,
+            should_retry_waiting_writes: &mut self.should_retry_waiting_writes,
+            map_view: &self.map_view,
             now_ms: self.now_ms,
             woken_waiters: Vec::new(),
         };
@@ -151,40 +165,62 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    fn resume_after_replication(&mut self, waiter: Waiter, outcome: ReplicationOutcome) {
-        let stale = Refusal { needs_map_refresh: true, ..Refusal::of(Status::StaleEpoch) };
-        let busy = Refusal::after(Status::Busy, BUSY_RETRY_AFTER_MS);
+    fn resume_after_replication(&mut self, waiter: DurabilityWaiter, outcome: ReplicationOutcome) {
+        let stale = RequestRefusal {
+            needs_map_refresh: true,
+            ..RequestRefusal::from_status(ReplyStatus::StaleEpoch)
+        };
+        let busy = RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS);
         match (waiter, outcome) {
-            (Waiter::Write(key), ReplicationOutcome::TermEnded) => self.end_write(key, Err(stale)),
-            (Waiter::Control(id), ReplicationOutcome::TermEnded) => self.refuse_control(id, stale),
+            (DurabilityWaiter::Write(key), ReplicationOutcome::TermEnded) => {
+                self.finish_write_on_replication_error(key, Err(stale))
+            }
+            (DurabilityWaiter::Control(id), ReplicationOutcome::TermEnded) => {
+                self.refuse_control_request(id, stale)
+            }
             // The client may safely retry: the write is journaled here and recorded as applied, so
             // a retry waits for the members again and is not applied twice.
-            (Waiter::Write(key), ReplicationOutcome::MemberFull) => {
-                self.end_write(key, Err(Refusal::after(Status::NoSpace, NO_SPACE_RETRY_AFTER_MS)));
+            (DurabilityWaiter::Write(key), ReplicationOutcome::MemberFull) => {
+                self.finish_write_on_replication_error(
+                    key,
+                    Err(RequestRefusal::with_retry_after(
+                        ReplyStatus::NoSpace,
+                        NO_SPACE_RETRY_AFTER_MS,
+                    )),
+                );
             }
-            (Waiter::Control(id), ReplicationOutcome::MemberFull) => self.refuse_control(id, busy),
-            (Waiter::Read(id), ReplicationOutcome::MemberFull) => self.refuse_read(id, busy),
-            (waiter, _) => self.run_waiter(waiter),
+            (DurabilityWaiter::Control(id), ReplicationOutcome::MemberFull) => {
+                self.refuse_control_request(id, busy)
+            }
+            (DurabilityWaiter::Read(id), ReplicationOutcome::MemberFull) => {
+                self.refuse_read_awaiting_replication(id, busy)
+            }
+            (waiter, _) => self.resume_durability_waiter(waiter),
         }
     }
 
     /// Handles a journal record that has become durable. The tasks that waited for the record
     /// resume, or, if it is replicated, wait for the other members of its placement group too.
-    pub(super) fn on_ticket_durable(&mut self, ticket: Ticket) {
-        let waiters = self.io.waiters_by_ticket.remove(&ticket).unwrap_or_default();
-        match self.replication.shipped.remove(&ticket) {
-            Some((pg, term, number)) => {
-                self.with_primary(|primary| primary.on_locally_durable(pg, term, number, waiters))
-            }
-            None => waiters.into_iter().for_each(|waiter| self.run_waiter(waiter)),
+    pub(super) fn on_journal_record_durable(&mut self, ticket: JournalTicket) {
+        let waiters = self.io.waiters_by_journal_ticket.remove(&ticket).unwrap_or_default();
+        match self.replication.mutation_ids_by_journal_ticket.remove(&ticket) {
+            Some((pg, term, mutation_sequence)) => self.run_as_pg_primary(|primary| {
+                primary.on_mutation_locally_durable(pg, term, mutation_sequence, waiters)
+            }),
+            None => waiters.into_iter().for_each(|waiter| self.resume_durability_waiter(waiter)),
         }
     }
 
     /// Resumes `waiters` as soon as all required members of placement group `pg` have the mutation
     /// with sequence number `number`.
-    pub(super) fn wait_for_replication(&mut self, pg: PgId, number: u64, waiters: Vec<Waiter>) {
-        for waiter in self.replication.wait_op(pg, number, waiters) {
-            self.run_waiter(waiter);
+    pub(super) fn wait_for_replication(
+        &mut self,
+        pg: PgId,
+        mutation_sequence: u64,
+        waiters: Vec<DurabilityWaiter>,
+    ) {
+        for waiter in self.replication.add_replication_waiters(pg, mutation_sequence, waiters) {
+            self.resume_durability_waiter(waiter);
         }
     }
 }

@@ -15,40 +15,43 @@
 //! Checksums travel with the blocks: they come from the former primary's index, and the new primary
 //! verifies them (I10).
 
-use super::assembly::{AssembledBlocks, AssemblyConsumer, BlockRangeRequest};
-use super::parts::Filler;
-use super::pending::{FillTaskId, Pending, ReplyTo};
-use super::placement::Refusal;
-use super::{Answer, Buffer, Call, Channel, Command, Core, PeerError, Purpose, Reply, Want};
+use super::assembly::{BlockRangeConsumer, BlockRangeData, BlockRangeRequest};
+use super::parts::CacheFiller;
+use super::pending::{CacheFillTaskId, PendingIo, ReplyTo};
+use super::placement::RequestRefusal;
+use super::{
+    Buffer, BufferPurpose, Core, IoCommand, PeerConnKind, PeerRpcCall, PeerRpcError, PeerRpcResult,
+    Reply, ReplyPayloadBuffer,
+};
 use ebb_dataplane_protocol::checksum::crc32c;
 use ebb_dataplane_protocol::data::{PeerRead, decode_checksums, encode_checksums};
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
-    BackingObject, CHUNK_BYTES, ClusterMap, CoreRef, FileLayout, Header, Opcode, PgId, Status,
+    BackingObject, CHUNK_BYTES, ClusterMap, CoreRef, FileLayout, Header, Opcode, PgId, ReplyStatus,
 };
-use ebb_store::BLOCK;
+use ebb_store::BLOCK_SIZE;
 use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
 /// How long after a placement group has moved its former primary keeps the clean data, and the new
 /// primary asks for that data, in ms.
-const HANDOVER_RETENTION_MS: u64 = 600_000;
+const MIGRATED_PG_CACHE_RETENTION_MS: u64 = 600_000;
 /// Maximum number of reads from former primaries in flight. Further cache misses go directly to S3.
-const PEER_READS_MAX: usize = 64;
+const PEER_READS_IN_FLIGHT_MAX: usize = 64;
 /// The timeout of a read from a former primary, in ms. A timeout closes the connection, so it is
 /// much longer than a device read takes.
 const PEER_READ_TIMEOUT_MS: u32 = 5000;
 /// A placement group's former primary is no longer asked for blocks after this many answers in a
 /// row without data.
-const EMPTY_ANSWERS_MAX: u32 = 32;
+const FORMER_PRIMARY_MISSES_IN_ROW_MAX: u32 = 32;
 
 #[derive(Debug)]
 struct FormerPrimary {
     core: CoreRef,
     expires_at_ms: u64,
     /// Number of consecutive answers in which the former primary did not have the requested blocks.
-    empty_answers: u32,
+    consecutive_miss_count: u32,
 }
 
 /// A core's state for reading cached data across a move of placement groups: the former primaries
@@ -59,55 +62,62 @@ pub(crate) struct PeerReadState {
     reads_in_flight: usize,
     /// The placement groups that moved away from this core, each with the time in ms until which
     /// its clean data is kept, earliest first.
-    released_groups: VecDeque<(u64, PgId)>,
+    migrated_pg_cache_expiry_queue: VecDeque<(u64, PgId)>,
 }
 
 /// Another node's read of cached blocks that this core is serving.
 #[derive(Debug)]
-pub(crate) struct ServedPeerRead {
+pub(crate) struct IncomingPeerRead {
     reply_to: ReplyTo,
     blocks: Range<u32>,
 }
 
-impl<B: Buffer> Filler<'_, B> {
+impl<B: Buffer> CacheFiller<'_, B> {
     /// Requests missing blocks from the former primary of their placement group. Returns `buf` if
     /// no former primary can be asked; the caller then fetches from S3.
-    pub(crate) fn ask_former_primary(&mut self, no: FillTaskId, buf: B) -> Option<B> {
-        let Some(fill) = self.fills.tasks.get_mut(&no) else { return Some(buf) };
-        let (inode, chunk, content) = fill.key;
-        if fill.has_asked_former_primary || self.peer_read_state.reads_in_flight >= PEER_READS_MAX {
+    pub(crate) fn try_fetch_from_former_primary(
+        &mut self,
+        fill_id: CacheFillTaskId,
+        buf: B,
+    ) -> Option<B> {
+        let Some(fill) = self.cache_fills.tasks.get_mut(&fill_id) else { return Some(buf) };
+        let (inode, chunk, content_id) = fill.key;
+        if fill.has_tried_former_primary
+            || self.peer_read_state.reads_in_flight >= PEER_READS_IN_FLIGHT_MAX
+        {
             return Some(buf);
         }
-        let Some(pg) = self.placement.pg_of(inode, chunk) else { return Some(buf) };
+        let Some(pg) = self.map_view.pg_of(inode, chunk) else { return Some(buf) };
         let Some(former) = self.peer_read_state.former_primaries.get(&pg) else { return Some(buf) };
         if self.now_ms >= former.expires_at_ms {
             self.peer_read_state.former_primaries.remove(&pg);
             return Some(buf);
         }
-        fill.has_asked_former_primary = true;
-        let peer = former.core;
-        let bytes = fill.blocks.len() * BLOCK;
-        let valid_bytes = fill.layout.backing.as_ref().map_or(0, BackingObject::valid_bytes);
+        fill.has_tried_former_primary = true;
+        let target_core = former.core;
+        let bytes = fill.blocks_in_chunk.len() * BLOCK_SIZE;
+        let valid_bytes =
+            fill.file_layout.backing_object.as_ref().map_or(0, BackingObject::valid_bytes);
         let header = Header {
             pg,
             inode,
             chunk,
-            offset: fill.blocks.start * BLOCK as u32,
-            length: bytes as u32,
+            offset_in_chunk: fill.blocks_in_chunk.start * BLOCK_SIZE as u32,
+            length_in_chunk: bytes as u32,
             ..Header::request(Opcode::PeerRead, 0)
         };
-        let body = PeerRead { content, valid_bytes }.encode().to_vec();
+        let body = PeerRead { content_id, object_valid_bytes: valid_bytes }.encode().to_vec();
         self.peer_read_state.reads_in_flight += 1;
-        let token = self.io.register_pending(Pending::PeerRead(no, pg));
-        self.io.commands.push(Command::Call(Call {
-            token,
-            peer,
-            channel: Channel::Bulk,
-            link: None,
+        let completion_token = self.io.register_pending_io(PendingIo::PeerRead(fill_id, pg));
+        self.io.queued_commands.push(IoCommand::Call(PeerRpcCall {
+            completion_token,
+            target_core,
+            conn_kind: PeerConnKind::Bulk,
+            required_conn: None,
             header,
             body,
             payload: Vec::new(),
-            want: Some(Want { buf, range: 0..bytes }),
+            reply_buffer: Some(ReplyPayloadBuffer { buf, writable_range: 0..bytes }),
             timeout_ms: PEER_READ_TIMEOUT_MS,
         }));
         None
@@ -115,38 +125,48 @@ impl<B: Buffer> Filler<'_, B> {
 
     /// Handles the result of a request for blocks to a placement group's former primary. Falls back
     /// to S3 unless the reply has all blocks with matching checksums.
-    pub(crate) fn former_primary_answered(&mut self, no: FillTaskId, pg: PgId, answer: Answer<B>) {
+    pub(crate) fn on_former_primary_read_reply(
+        &mut self,
+        fill_id: CacheFillTaskId,
+        pg: PgId,
+        answer: PeerRpcResult<B>,
+    ) {
         self.peer_read_state.reads_in_flight -= 1;
-        let Some(buf) = answer.buf else {
+        let Some(buf) = answer.payload_buf else {
             debug_assert!(false, "an answer without the call's buffer");
             return;
         };
-        let bytes = self.fills.tasks.get(&no).map_or(0, |f| f.blocks.len() * BLOCK);
-        let good = match &answer.outcome {
-            Ok((header, body)) if header.status == Status::Ok => {
+        let bytes = self
+            .cache_fills
+            .tasks
+            .get(&fill_id)
+            .map_or(0, |f| f.blocks_in_chunk.len() * BLOCK_SIZE);
+        let good = match &answer.reply {
+            Ok((header, body)) if header.status == ReplyStatus::Ok => {
                 let good = header.payload_bytes as usize == bytes
-                    && matches_checksums(&buf.bytes()[..bytes], body);
+                    && blocks_match_encoded_crcs(&buf.bytes()[..bytes], body);
                 self.stats.checksum_errors += u64::from(!good);
                 good
             }
             _ => false,
         };
-        let gone = match &answer.outcome {
-            Err(PeerError::Full) => false,
+        let gone = match &answer.reply {
+            Err(PeerRpcError::Full) => false,
             Err(_) => true,
             Ok(_) => false,
         };
         if let Some(former) = self.peer_read_state.former_primaries.get_mut(&pg) {
-            former.empty_answers = if good { 0 } else { former.empty_answers + 1 };
-            if gone || former.empty_answers >= EMPTY_ANSWERS_MAX {
+            former.consecutive_miss_count =
+                if good { 0 } else { former.consecutive_miss_count + 1 };
+            if gone || former.consecutive_miss_count >= FORMER_PRIMARY_MISSES_IN_ROW_MAX {
                 self.peer_read_state.former_primaries.remove(&pg);
             }
         }
         if good {
             self.stats.peer_reads += 1;
-            self.on_fetch_done(no, buf, Ok(()));
+            self.on_block_fetch_done(fill_id, buf, Ok(()));
         } else {
-            self.fetch_from_s3(no, buf);
+            self.fetch_from_s3(fill_id, buf);
         }
     }
 }
@@ -155,101 +175,119 @@ impl<B: Buffer> Core<B> {
     /// Compares a new cluster map with the map `before`, and records the former primary of each
     /// placement group that this core now leads.
     pub(crate) fn record_former_primaries(&mut self, before: Option<Arc<ClusterMap>>) {
-        let Some(before) = before.filter(|b| b.version < self.placement.version()) else { return };
+        let Some(before) = before.filter(|b| b.version < self.map_view.map_version()) else {
+            return;
+        };
         for (n, old) in before.pgs.iter().enumerate() {
             let pg = PgId(n as u16);
-            if self.placement.epoch_if_primary(pg).is_none() {
+            if self.map_view.epoch_if_primary(pg).is_none() {
                 self.peer_read_state.former_primaries.remove(&pg);
                 continue;
             }
-            if let Some(core) = old.primary().filter(|s| !self.placement.is_me(*s)) {
-                let until_ms = self.now_ms + HANDOVER_RETENTION_MS;
-                self.peer_read_state
-                    .former_primaries
-                    .insert(pg, FormerPrimary { core, expires_at_ms: until_ms, empty_answers: 0 });
+            if let Some(core) = old.primary().filter(|s| !self.map_view.is_local_core(*s)) {
+                let until_ms = self.now_ms + MIGRATED_PG_CACHE_RETENTION_MS;
+                self.peer_read_state.former_primaries.insert(
+                    pg,
+                    FormerPrimary { core, expires_at_ms: until_ms, consecutive_miss_count: 0 },
+                );
             }
         }
     }
 
     /// Records that a placement group has moved away from this core. Its clean data stays readable
     /// for the new primary for a limited time.
-    pub(crate) fn record_group_release(&mut self, pg: PgId) {
-        self.peer_read_state.released_groups.retain(|(_, other)| *other != pg);
-        self.peer_read_state.released_groups.push_back((self.now_ms + HANDOVER_RETENTION_MS, pg));
+    pub(crate) fn record_pg_migrated_away(&mut self, pg: PgId) {
+        self.peer_read_state.migrated_pg_cache_expiry_queue.retain(|(_, other)| *other != pg);
+        self.peer_read_state
+            .migrated_pg_cache_expiry_queue
+            .push_back((self.now_ms + MIGRATED_PG_CACHE_RETENTION_MS, pg));
     }
 
     /// Drops the cached data of placement groups that moved away from this core longer ago than the
     /// retention time.
-    pub(crate) fn expire_handover_cache(&mut self) {
-        while let Some(&(until_ms, pg)) = self.peer_read_state.released_groups.front() {
+    pub(crate) fn expire_migrated_pg_cache(&mut self) {
+        while let Some(&(until_ms, pg)) =
+            self.peer_read_state.migrated_pg_cache_expiry_queue.front()
+        {
             if self.now_ms < until_ms {
                 return;
             }
-            self.peer_read_state.released_groups.pop_front();
-            self.store.drop_handover_group(pg);
+            self.peer_read_state.migrated_pg_cache_expiry_queue.pop_front();
+            self.store.drop_migrated_pg_data(pg);
         }
     }
 
     /// Serves another core's read of a placement group that this core led before.
     pub(crate) fn serve_peer_read(&mut self, reply_to: ReplyTo, body: &[u8]) {
         let h = reply_to.header;
-        let block = BLOCK as u32;
-        let aligned =
-            h.length > 0 && h.offset.is_multiple_of(block) && h.length.is_multiple_of(block);
-        let inside = u64::from(h.offset) + u64::from(h.length) <= u64::from(CHUNK_BYTES);
+        let block = BLOCK_SIZE as u32;
+        let aligned = h.length_in_chunk > 0
+            && h.offset_in_chunk.is_multiple_of(block)
+            && h.length_in_chunk.is_multiple_of(block);
+        let inside =
+            u64::from(h.offset_in_chunk) + u64::from(h.length_in_chunk) <= u64::from(CHUNK_BYTES);
         let Some(ask) = PeerRead::decode(body).filter(|_| aligned && inside) else {
-            return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
+            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
         };
-        let blocks = h.offset / block..(h.offset + h.length) / block;
+        let blocks = h.offset_in_chunk / block..(h.offset_in_chunk + h.length_in_chunk) / block;
         let backing = BackingObject {
             key: String::new(),
             etag: String::new(),
-            length: ask.valid_bytes,
-            limit: ask.valid_bytes,
+            length: ask.object_valid_bytes,
+            truncated_to_bytes: ask.object_valid_bytes,
         };
-        let layout =
-            FileLayout { content: ask.content, backing: Some(backing), ..FileLayout::default() };
-        let id = self.io.next_id();
-        self.served_peer_reads.insert(id, ServedPeerRead { reply_to, blocks: blocks.clone() });
+        let layout = FileLayout {
+            content_id: ask.content_id,
+            backing_object: Some(backing),
+            ..FileLayout::default()
+        };
+        let id = self.io.next_unique_id();
+        self.incoming_peer_reads_by_id
+            .insert(id, IncomingPeerRead { reply_to, blocks: blocks.clone() });
         let wanted = BlockRangeRequest {
             inode: h.inode,
             chunk: h.chunk,
             blocks,
-            layout: Arc::new(layout),
+            file_layout: Arc::new(layout),
             sealed_generation: None,
-            from_handover_cache: true,
-            purpose: Purpose::Fill,
+            is_for_migrated_pg: true,
+            buffer_purpose: BufferPurpose::Fill,
             is_sequential: false,
         };
-        self.assemble_blocks(wanted, AssemblyConsumer::Peer(id));
+        self.start_block_range_read(wanted, BlockRangeConsumer::Peer(id));
     }
 
     pub(crate) fn reply_to_peer_read(
         &mut self,
         id: u64,
-        outcome: Result<AssembledBlocks<B>, Refusal>,
+        outcome: Result<BlockRangeData<B>, RequestRefusal>,
     ) {
-        let Some(ServedPeerRead { reply_to, blocks }) = self.served_peer_reads.remove(&id) else {
+        let Some(IncomingPeerRead { reply_to, blocks }) =
+            self.incoming_peer_reads_by_id.remove(&id)
+        else {
             return;
         };
         let done = match outcome {
             Ok(done) => done,
-            Err(refusal) if refusal.status == Status::Busy => {
+            Err(refusal) if refusal.status == ReplyStatus::Busy => {
                 return self.io.refuse(reply_to, refusal);
             }
-            Err(_) => return self.io.refuse(reply_to, Refusal::of(Status::NotHere)),
+            Err(_) => {
+                return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::NotHere));
+            }
         };
-        let bytes = blocks.len() * BLOCK;
-        let body = encode_checksums(&done.crcs);
-        let payload = done.into_pieces(bytes);
-        let header = reply_to.header.reply(Status::Ok).with_body(&body).with_payload(bytes as u32);
-        self.io.send(Reply { conn: reply_to.conn, header, body, payload });
+        let bytes = blocks.len() * BLOCK_SIZE;
+        let body = encode_checksums(&done.block_crcs);
+        let payload = done.into_payload_segments(bytes);
+        let header =
+            reply_to.header.reply(ReplyStatus::Ok).with_body(&body).with_payload_len(bytes as u32);
+        self.io.send_reply(Reply { conn: reply_to.conn, header, body, payload });
     }
 }
 
 /// Whether every block matches its checksum.
-fn matches_checksums(bytes: &[u8], body: &[u8]) -> bool {
-    let Some(crcs) = decode_checksums(body) else { return false };
-    crcs.len() * BLOCK == bytes.len()
-        && bytes.chunks(BLOCK).zip(&crcs).all(|(block, crc)| crc32c(block) == *crc)
+fn blocks_match_encoded_crcs(bytes: &[u8], encoded_crcs: &[u8]) -> bool {
+    let Some(crcs) = decode_checksums(encoded_crcs) else { return false };
+    crcs.len() * BLOCK_SIZE == bytes.len()
+        && bytes.chunks(BLOCK_SIZE).zip(&crcs).all(|(block, crc)| crc32c(block) == *crc)
 }

@@ -2,45 +2,45 @@
 //! evicts earlier, to keep a part of the device free.
 
 use super::buffer::Buffer;
-use super::io::Io;
-use super::pending::Waiter;
-use ebb_store::{Store, Ticket};
+use super::io::IoTracker;
+use super::pending::DurabilityWaiter;
+use ebb_store::{JournalTicket, Store};
 
 /// Minimum number of bytes that one eviction frees, so that it makes space for several writes.
-const EVICT_BYTES_MIN: u64 = 8 << 20;
+const BYTES_PER_EVICTION_MIN: u64 = 8 << 20;
 /// How long a refused write counts as pressure, in ms: a few heartbeats.
-const PRESSURE_AFTER_REFUSAL_MS: u64 = 2_000;
+const SPACE_PRESSURE_AFTER_REFUSAL_MS: u64 = 2_000;
 
 #[derive(Default)]
-pub(crate) struct Space {
+pub(crate) struct SpaceReclaimState {
     /// An eviction is in the journal.
     pub(super) is_evicting: bool,
     /// When to check the free space again. The check is too expensive for every turn.
-    pub(super) next_check_at_ms: u64,
+    pub(super) next_free_space_check_at_ms: u64,
     /// Until this time a refused write counts as pressure.
-    pub(super) pressure_until_ms: u64,
+    pub(super) max_space_pressure_until_ms: u64,
     /// The last record that forgets empty scopes.
-    pub(super) forget_scopes_ticket: Option<Ticket>,
+    pub(super) dataless_inode_cleanup_ticket: Option<JournalTicket>,
     pub(super) evicted_bytes: u64,
 }
 
-impl Space {
+impl SpaceReclaimState {
     /// Starts evicting clean data to free at least `needed` bytes. Returns `false` if nothing can
     /// be evicted.
-    pub(crate) fn evict_to_free<B: Buffer>(
+    pub(crate) fn start_eviction<B: Buffer>(
         &mut self,
         needed: u64,
         store: &mut Store,
-        io: &mut Io<B>,
+        io: &mut IoTracker<B>,
     ) -> bool {
         if self.is_evicting {
             return true;
         }
-        match store.evict(needed.max(EVICT_BYTES_MIN)) {
+        match store.evict_clean_bytes(needed.max(BYTES_PER_EVICTION_MIN)) {
             Ok(Some((bytes, ticket))) => {
                 self.is_evicting = true;
                 self.evicted_bytes += bytes;
-                io.wait_ticket(ticket, Waiter::Space);
+                io.wait_until_durable(ticket, DurabilityWaiter::Space);
                 true
             }
             Ok(None) => false,
@@ -54,6 +54,6 @@ impl Space {
     /// Records that a write was refused for lack of space. The core then reports maximum space
     /// pressure, since only flushes can free space now.
     pub(crate) fn record_refused_write(&mut self, now_ms: u64) {
-        self.pressure_until_ms = now_ms + PRESSURE_AFTER_REFUSAL_MS;
+        self.max_space_pressure_until_ms = now_ms + SPACE_PRESSURE_AFTER_REFUSAL_MS;
     }
 }

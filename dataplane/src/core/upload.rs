@@ -2,41 +2,44 @@
 //!
 //! An upload's body is the pinned dirty data of generation g, laid over the existing object that
 //! the grant's layout names. Bytes that neither has are zero. Bodies are assembled chunk by chunk
-//! in memory that the core counts (`flush_bytes`); then one job sends them. The reply of S3 goes
+//! in memory that the core counts (`upload_buffer_bytes_max`); then one job sends them. The reply of S3 goes
 //! back unchanged: the leader decides whether to retry, to look the object up, or to give up.
 //!
 //! Small PUTs have their own concurrency limit and memory, so they wait for no large upload (R146).
 
-use super::assembly::{AssembledBlocks, AssemblyConsumer, BlockRangeRequest};
-use super::pending::{Pending, ReplyTo, UploadId};
-use super::placement::Refusal;
-use super::{Buffer, Command, Core, CoreLimits, Job, Piece, Purpose, Work};
+use super::assembly::{BlockRangeConsumer, BlockRangeData, BlockRangeRequest};
+use super::pending::{PendingIo, ReplyTo, UploadId};
+use super::placement::RequestRefusal;
+use super::{
+    Buffer, BufferPurpose, Core, CoreLimits, IoCommand, PayloadSegment, S3Operation, S3Request,
+};
 use ebb_bucket::SMALL_PUT_BYTES_MAX;
 use ebb_dataplane_protocol::control::{
-    ControlReply, PutCondition, PutObject, StoreOutcome, UploadPart,
+    ControlReply, PutObject, PutPrecondition, S3UploadOutcome, UploadPart,
 };
 use ebb_dataplane_protocol::{
-    CHUNK_BYTES, ChunkIndex, Generation, InodeId, STRIPE_BYTES, SignedGrant, Status, StripeIndex,
+    CHUNK_BYTES, ChunkIndex, Generation, InodeId, ReplyStatus, STRIPE_BYTES, SignedGrant,
+    StripeIndex,
 };
-use ebb_store::BLOCK;
+use ebb_store::BLOCK_SIZE;
 use std::collections::VecDeque;
 
 /// Bytes of memory that each core reserves for the bodies of small PUTs, in addition to
-/// `flush_bytes`.
-pub(crate) const SMALL_PUT_RESERVE_BYTES: u64 = 2 << 20;
+/// `upload_buffer_bytes_max`.
+pub(crate) const SMALL_PUT_RESERVED_MEMORY_BYTES: u64 = 2 << 20;
 
 /// A `PutObjects` batch.
 #[derive(Debug)]
-pub(crate) struct PutTask {
+pub(crate) struct PutObjectsTask {
     reply_to: ReplyTo,
-    items: Vec<PutObject>,
-    results: Vec<Option<StoreOutcome>>,
+    objects_to_put: Vec<PutObject>,
+    results: Vec<Option<S3UploadOutcome>>,
 }
 
-impl PutTask {
-    pub(crate) fn new(reply_to: ReplyTo, items: Vec<PutObject>) -> Self {
-        let results = items.iter().map(|_| None).collect();
-        Self { reply_to, items, results }
+impl PutObjectsTask {
+    pub(crate) fn new(reply_to: ReplyTo, objects_to_put: Vec<PutObject>) -> Self {
+        let results = objects_to_put.iter().map(|_| None).collect();
+        Self { reply_to, objects_to_put, results }
     }
 }
 
@@ -53,7 +56,7 @@ enum UploadKind {
     Put {
         key: String,
         metadata: Vec<(String, String)>,
-        condition: PutCondition,
+        condition: PutPrecondition,
         expires_s: Option<u64>,
     },
     Part {
@@ -68,20 +71,20 @@ pub(crate) struct Upload<B> {
     requester: UploadRequester,
     kind: UploadKind,
     inode: InodeId,
-    generation: Generation,
+    sealed_generation: Generation,
     grant: SignedGrant,
     /// The offset in the file of the first byte to upload.
     file_offset: u64,
-    bytes: u64,
-    parts: Vec<Option<Piece<B>>>,
-    unassembled_parts: usize,
-    failure: Option<StoreOutcome>,
+    body_bytes: u64,
+    body_segments: Vec<Option<PayloadSegment<B>>>,
+    unread_segment_count: usize,
+    failure: Option<S3UploadOutcome>,
     has_started: bool,
 }
 
 impl<B> Upload<B> {
-    fn is_small(&self) -> bool {
-        matches!(self.kind, UploadKind::Put { .. }) && self.bytes <= SMALL_PUT_BYTES_MAX
+    fn is_small_put(&self) -> bool {
+        matches!(self.kind, UploadKind::Put { .. }) && self.body_bytes <= SMALL_PUT_BYTES_MAX
     }
 }
 
@@ -89,14 +92,14 @@ impl<B> Upload<B> {
 #[derive(Clone, Copy, Debug)]
 struct QueuedUpload {
     id: UploadId,
-    bytes: u64,
+    body_bytes: u64,
 }
 
 /// The number of uploads in progress, and the total size of their bodies.
 #[derive(Clone, Copy, Debug, Default)]
 struct ActiveUploads {
     count: usize,
-    bytes: u64,
+    total_body_bytes: u64,
 }
 
 /// Decides which upload starts next.
@@ -105,67 +108,76 @@ pub(crate) struct UploadQueue {
     small_puts: VecDeque<QueuedUpload>,
     /// The queue of large PUTs, and the queue of multipart parts. The two take turns, because a PUT
     /// completes a whole file, and would otherwise wait behind the parts of many files.
-    large_uploads: [VecDeque<QueuedUpload>; 2],
-    /// The index in `large_uploads` of the queue from which the next large upload starts.
-    next_large_queue: usize,
-    active_small: ActiveUploads,
-    active_large: ActiveUploads,
+    large_upload_queues_by_kind: [VecDeque<QueuedUpload>; 2],
+    /// The index in `large_upload_queues_by_kind` of the queue from which the next large upload starts.
+    round_robin_queue_index: usize,
+    active_small_puts: ActiveUploads,
+    active_large_uploads: ActiveUploads,
 }
 
 impl UploadQueue {
     fn push<B>(&mut self, id: UploadId, upload: &Upload<B>) {
         let queue = match upload.kind {
-            _ if upload.is_small() => &mut self.small_puts,
-            UploadKind::Put { .. } => &mut self.large_uploads[0],
-            UploadKind::Part { .. } => &mut self.large_uploads[1],
+            _ if upload.is_small_put() => &mut self.small_puts,
+            UploadKind::Put { .. } => &mut self.large_upload_queues_by_kind[0],
+            UploadKind::Part { .. } => &mut self.large_upload_queues_by_kind[1],
         };
-        queue.push_back(QueuedUpload { id, bytes: upload.bytes });
+        queue.push_back(QueuedUpload { id, body_bytes: upload.body_bytes });
     }
 
-    fn active_uploads_like<B>(&mut self, upload: &Upload<B>) -> &mut ActiveUploads {
-        if upload.is_small() { &mut self.active_small } else { &mut self.active_large }
+    fn active_uploads_in_size_class<B>(&mut self, upload: &Upload<B>) -> &mut ActiveUploads {
+        if upload.is_small_put() {
+            &mut self.active_small_puts
+        } else {
+            &mut self.active_large_uploads
+        }
     }
 
-    /// Returns how many bytes of running uploads count against the limit `flush_bytes`: those of
+    /// Returns how many bytes of running uploads count against the limit `upload_buffer_bytes_max`: those of
     /// large uploads, and those of small PUTs beyond their reserve.
-    fn flush_bytes_in_use(&self) -> u64 {
-        self.active_large.bytes + self.active_small.bytes.saturating_sub(SMALL_PUT_RESERVE_BYTES)
+    fn upload_buffer_bytes_in_use(&self) -> u64 {
+        self.active_large_uploads.total_body_bytes
+            + self
+                .active_small_puts
+                .total_body_bytes
+                .saturating_sub(SMALL_PUT_RESERVED_MEMORY_BYTES)
     }
 
-    fn pop_small(&mut self, limits: &CoreLimits) -> Option<UploadId> {
-        let bytes = self.small_puts.front()?.bytes;
+    fn pop_startable_small_put(&mut self, limits: &CoreLimits) -> Option<UploadId> {
+        let bytes = self.small_puts.front()?.body_bytes;
         // Once their reserved memory is used up, small PUTs may use the shared upload memory, but
         // only while no large upload waits for it.
-        let fits = self.active_small.bytes + bytes <= SMALL_PUT_RESERVE_BYTES
-            || self.large_uploads.iter().all(VecDeque::is_empty)
-                && self.flush_bytes_in_use() + bytes <= limits.flush_bytes;
-        let may_start = fits && self.active_small.count < limits.uploads.max(1);
+        let fits = self.active_small_puts.total_body_bytes + bytes
+            <= SMALL_PUT_RESERVED_MEMORY_BYTES
+            || self.large_upload_queues_by_kind.iter().all(VecDeque::is_empty)
+                && self.upload_buffer_bytes_in_use() + bytes <= limits.upload_buffer_bytes_max;
+        let may_start = fits && self.active_small_puts.count < limits.uploads_in_flight_max.max(1);
         self.small_puts.pop_front_if(|_| may_start).map(|waiting| waiting.id)
     }
 
-    fn pop_large(&mut self, limits: &CoreLimits) -> Option<UploadId> {
-        let turn = if self.large_uploads[self.next_large_queue].is_empty() {
-            1 - self.next_large_queue
+    fn pop_startable_large_upload(&mut self, limits: &CoreLimits) -> Option<UploadId> {
+        let turn = if self.large_upload_queues_by_kind[self.round_robin_queue_index].is_empty() {
+            1 - self.round_robin_queue_index
         } else {
-            self.next_large_queue
+            self.round_robin_queue_index
         };
-        let QueuedUpload { id, bytes } = *self.large_uploads[turn].front()?;
-        let fits = self.flush_bytes_in_use() == 0
-            || self.flush_bytes_in_use() + bytes <= limits.flush_bytes;
-        if !fits || self.active_large.count >= limits.uploads.max(1) {
+        let QueuedUpload { id, body_bytes } = *self.large_upload_queues_by_kind[turn].front()?;
+        let fits = self.upload_buffer_bytes_in_use() == 0
+            || self.upload_buffer_bytes_in_use() + body_bytes <= limits.upload_buffer_bytes_max;
+        if !fits || self.active_large_uploads.count >= limits.uploads_in_flight_max.max(1) {
             return None;
         }
-        self.large_uploads[turn].pop_front();
-        self.next_large_queue = 1 - turn;
+        self.large_upload_queues_by_kind[turn].pop_front();
+        self.round_robin_queue_index = 1 - turn;
         Some(id)
     }
 }
 
 impl<B: Buffer> Core<B> {
-    pub(crate) fn put_objects(&mut self, task: PutTask) {
-        let id = self.io.next_id();
-        let items = task.items.clone();
-        self.put_tasks.insert(id, task);
+    pub(crate) fn put_objects(&mut self, task: PutObjectsTask) {
+        let id = self.io.next_unique_id();
+        let items = task.objects_to_put.clone();
+        self.put_tasks_by_id.insert(id, task);
         if items.is_empty() {
             return self.reply_if_puts_done(id);
         }
@@ -173,22 +185,27 @@ impl<B: Buffer> Core<B> {
             if item.size > STRIPE_BYTES {
                 self.report_upload_outcome(
                     UploadRequester::Put(id, i),
-                    StoreOutcome::Failed("larger than a stripe".into()),
+                    S3UploadOutcome::Failed("larger than a stripe".into()),
                 );
                 continue;
             }
-            let PutObject { key, metadata, condition, expires_s, .. } = item;
-            let kind = UploadKind::Put { key, metadata, condition, expires_s };
+            let PutObject { key, metadata, precondition, signature_expires_at_unix_s, .. } = item;
+            let kind = UploadKind::Put {
+                key,
+                metadata,
+                condition: precondition,
+                expires_s: signature_expires_at_unix_s,
+            };
             self.queue_upload(Upload {
                 requester: UploadRequester::Put(id, i),
                 kind,
                 inode: item.inode,
-                generation: item.generation,
+                sealed_generation: item.sealed_generation,
                 grant: item.grant,
                 file_offset: 0,
-                bytes: item.size,
-                parts: Vec::new(),
-                unassembled_parts: 0,
+                body_bytes: item.size,
+                body_segments: Vec::new(),
+                unread_segment_count: 0,
                 failure: None,
                 has_started: false,
             });
@@ -197,7 +214,7 @@ impl<B: Buffer> Core<B> {
 
     pub(crate) fn upload_part(&mut self, reply_to: ReplyTo, part: UploadPart) {
         if u64::from(part.length) > STRIPE_BYTES || part.length == 0 {
-            return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
+            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
         }
         let kind = UploadKind::Part {
             key: part.key,
@@ -208,19 +225,19 @@ impl<B: Buffer> Core<B> {
             requester: UploadRequester::Part(reply_to),
             kind,
             inode: part.inode,
-            generation: part.generation,
+            sealed_generation: part.sealed_generation,
             grant: part.grant,
-            file_offset: StripeIndex(part.stripe.0).start(),
-            bytes: u64::from(part.length),
-            parts: Vec::new(),
-            unassembled_parts: 0,
+            file_offset: StripeIndex(part.stripe.0).start_offset(),
+            body_bytes: u64::from(part.length),
+            body_segments: Vec::new(),
+            unread_segment_count: 0,
             failure: None,
             has_started: false,
         });
     }
 
     fn queue_upload(&mut self, upload: Upload<B>) {
-        let id = UploadId(self.io.next_id());
+        let id = UploadId(self.io.next_unique_id());
         self.upload_queue.push(id, &upload);
         self.uploads.insert(id, upload);
         self.start_uploads();
@@ -228,10 +245,10 @@ impl<B: Buffer> Core<B> {
 
     /// Starts queued uploads to S3, as far as the limits on their number and memory allow.
     pub(crate) fn start_uploads(&mut self) {
-        while let Some(id) = self.upload_queue.pop_small(&self.limits) {
+        while let Some(id) = self.upload_queue.pop_startable_small_put(&self.limits) {
             self.start_upload(id);
         }
-        while let Some(id) = self.upload_queue.pop_large(&self.limits) {
+        while let Some(id) = self.upload_queue.pop_startable_large_upload(&self.limits) {
             self.start_upload(id);
         }
     }
@@ -239,18 +256,18 @@ impl<B: Buffer> Core<B> {
     fn start_upload(&mut self, id: UploadId) {
         let Some(upload) = self.uploads.get_mut(&id) else { return };
         upload.has_started = true;
-        let load = self.upload_queue.active_uploads_like(upload);
+        let load = self.upload_queue.active_uploads_in_size_class(upload);
         load.count += 1;
-        load.bytes += upload.bytes;
+        load.total_body_bytes += upload.body_bytes;
         let signed = upload.grant.clone();
-        let (inode, generation) = (upload.inode, upload.generation);
-        let (start, bytes) = (upload.file_offset, upload.bytes);
-        let Some(grant) = self.verify_meta_grant(&signed, Some(inode)) else {
-            return self.end_upload(id, StoreOutcome::Failed("the grant is refused".into()));
+        let (inode, generation) = (upload.inode, upload.sealed_generation);
+        let (start, bytes) = (upload.file_offset, upload.body_bytes);
+        let Some(grant) = self.verify_control_request_grant(&signed, Some(inode)) else {
+            return self.end_upload(id, S3UploadOutcome::Failed("the grant is refused".into()));
         };
-        let scope = self.store.scope_of(inode, ChunkIndex::of_offset(start));
-        if self.store.sealed(scope, generation).is_none() {
-            return self.end_upload(id, StoreOutcome::NotSealed);
+        let scope = self.store.file_scope_of_chunk(inode, ChunkIndex::of_offset(start));
+        if self.store.sealed_dirty_ranges(scope, generation).is_none() {
+            return self.end_upload(id, S3UploadOutcome::NotSealed);
         }
         let layout = std::sync::Arc::new(grant.layout);
         let chunks: Vec<(ChunkIndex, u32)> = (0..bytes.div_ceil(u64::from(CHUNK_BYTES)))
@@ -261,63 +278,66 @@ impl<B: Buffer> Core<B> {
             })
             .collect();
         let Some(upload) = self.uploads.get_mut(&id) else { return };
-        upload.parts = chunks.iter().map(|(_, len)| Some(Piece::Zeros(*len as usize))).collect();
+        upload.body_segments =
+            chunks.iter().map(|(_, len)| Some(PayloadSegment::Zeros(*len as usize))).collect();
         // Count one extra unread part during the loop. Otherwise parts that complete at once could
         // send the upload before the remaining parts are requested.
-        upload.unassembled_parts = chunks.len() + 1;
+        upload.unread_segment_count = chunks.len() + 1;
         for (part, (chunk, len)) in chunks.into_iter().enumerate() {
             let wanted = BlockRangeRequest {
                 inode,
                 chunk,
-                blocks: 0..len.div_ceil(BLOCK as u32),
-                layout: std::sync::Arc::clone(&layout),
+                blocks: 0..len.div_ceil(BLOCK_SIZE as u32),
+                file_layout: std::sync::Arc::clone(&layout),
                 sealed_generation: Some(generation),
-                from_handover_cache: false,
-                purpose: Purpose::Flush,
+                is_for_migrated_pg: false,
+                buffer_purpose: BufferPurpose::Flush,
                 is_sequential: true,
             };
-            self.assemble_blocks(wanted, AssemblyConsumer::Upload(id, part));
+            self.start_block_range_read(wanted, BlockRangeConsumer::Upload(id, part));
         }
-        self.count_finished_part(id);
+        self.finish_upload_segment(id);
     }
 
-    pub(crate) fn on_upload_part_assembled(
+    pub(crate) fn on_upload_segment_read(
         &mut self,
         id: UploadId,
         part: usize,
-        outcome: Result<AssembledBlocks<B>, Refusal>,
+        outcome: Result<BlockRangeData<B>, RequestRefusal>,
     ) {
         let Some(upload) = self.uploads.get_mut(&id) else { return };
         match outcome {
-            Ok(AssembledBlocks { buf: Some(buf), .. }) => {
-                let slot = &mut upload.parts[part];
-                let len = slot.as_ref().map_or(0, Piece::len);
-                *slot = Some(Piece::Buf(buf, 0..len));
+            Ok(BlockRangeData { data_buf: Some(buf), .. }) => {
+                let slot = &mut upload.body_segments[part];
+                let len = slot.as_ref().map_or(0, PayloadSegment::len);
+                *slot = Some(PayloadSegment::Buf(buf, 0..len));
             }
-            Ok(AssembledBlocks { buf: None, .. }) => {}
+            Ok(BlockRangeData { data_buf: None, .. }) => {}
             Err(refusal) => {
                 upload.failure = Some(match refusal.status {
-                    Status::BackingChanged => StoreOutcome::BaseGone,
-                    Status::StaleGeneration => StoreOutcome::NotSealed,
-                    Status::Io => StoreOutcome::Damaged(format!(
+                    ReplyStatus::BackingChanged => S3UploadOutcome::BaseGone,
+                    ReplyStatus::StaleGeneration => S3UploadOutcome::NotSealed,
+                    ReplyStatus::Io => S3UploadOutcome::Damaged(format!(
                         "inode {}: a block does not match its checksum, or the device fails",
                         upload.inode
                     )),
-                    Status::S3Refused => {
-                        StoreOutcome::Refused("S3 refuses to read its object".into())
+                    ReplyStatus::S3Refused => {
+                        S3UploadOutcome::Refused("S3 refuses to read its object".into())
                     }
-                    Status::Archived => StoreOutcome::Refused("its object is archived".into()),
-                    status => StoreOutcome::Failed(format!("reading the body: {status:?}")),
+                    ReplyStatus::Archived => {
+                        S3UploadOutcome::Refused("its object is archived".into())
+                    }
+                    status => S3UploadOutcome::Failed(format!("reading the body: {status:?}")),
                 });
             }
         }
-        self.count_finished_part(id);
+        self.finish_upload_segment(id);
     }
 
-    fn count_finished_part(&mut self, id: UploadId) {
+    fn finish_upload_segment(&mut self, id: UploadId) {
         let Some(upload) = self.uploads.get_mut(&id) else { return };
-        upload.unassembled_parts -= 1;
-        if upload.unassembled_parts > 0 {
+        upload.unread_segment_count -= 1;
+        if upload.unread_segment_count > 0 {
             return;
         }
         match upload.failure.take() {
@@ -328,40 +348,44 @@ impl<B: Buffer> Core<B> {
 
     fn send_upload(&mut self, id: UploadId) {
         let Some(upload) = self.uploads.get_mut(&id) else { return };
-        let body: Vec<Piece<B>> = upload.parts.iter_mut().filter_map(Option::take).collect();
-        debug_assert_eq!(body.iter().map(Piece::len).sum::<usize>() as u64, upload.bytes);
-        let work = match upload.kind.clone() {
+        let body: Vec<PayloadSegment<B>> =
+            upload.body_segments.iter_mut().filter_map(Option::take).collect();
+        debug_assert_eq!(
+            body.iter().map(PayloadSegment::len).sum::<usize>() as u64,
+            upload.body_bytes
+        );
+        let operation = match upload.kind.clone() {
             UploadKind::Put { key, metadata, condition, expires_s } => {
-                Work::Put { key, body, metadata, condition, expires_s }
+                S3Operation::Put { key, body, metadata, condition, expires_s }
             }
             UploadKind::Part { key, upload_id, part_number } => {
-                Work::UploadPart { key, upload_id, part_number, body }
+                S3Operation::UploadPart { key, upload_id, part_number, body }
             }
         };
-        let token = self.io.register_pending(Pending::Upload(id));
-        self.io.commands.push(Command::Job(Job { token, work }));
+        let completion_token = self.io.register_pending_io(PendingIo::Upload(id));
+        self.io.queued_commands.push(IoCommand::Job(S3Request { completion_token, operation }));
     }
 
-    pub(crate) fn on_upload_done(&mut self, id: UploadId, outcome: StoreOutcome) {
+    pub(crate) fn on_upload_done(&mut self, id: UploadId, outcome: S3UploadOutcome) {
         self.end_upload(id, outcome);
     }
 
-    fn end_upload(&mut self, id: UploadId, outcome: StoreOutcome) {
+    fn end_upload(&mut self, id: UploadId, outcome: S3UploadOutcome) {
         let Some(upload) = self.uploads.remove(&id) else { return };
         debug_assert!(upload.has_started);
-        let load = self.upload_queue.active_uploads_like(&upload);
+        let load = self.upload_queue.active_uploads_in_size_class(&upload);
         load.count -= 1;
-        load.bytes -= upload.bytes;
+        load.total_body_bytes -= upload.body_bytes;
         self.report_upload_outcome(upload.requester, outcome);
     }
 
-    fn report_upload_outcome(&mut self, requester: UploadRequester, outcome: StoreOutcome) {
+    fn report_upload_outcome(&mut self, requester: UploadRequester, outcome: S3UploadOutcome) {
         match requester {
             UploadRequester::Part(reply_to) => {
                 self.send_control_reply(reply_to, &ControlReply::Part(outcome))
             }
             UploadRequester::Put(id, item) => {
-                if let Some(task) = self.put_tasks.get_mut(&id) {
+                if let Some(task) = self.put_tasks_by_id.get_mut(&id) {
                     task.results[item] = Some(outcome);
                 }
                 self.reply_if_puts_done(id);
@@ -370,10 +394,10 @@ impl<B: Buffer> Core<B> {
     }
 
     fn reply_if_puts_done(&mut self, id: u64) {
-        if !self.put_tasks.get(&id).is_some_and(|t| t.results.iter().all(Option::is_some)) {
+        if !self.put_tasks_by_id.get(&id).is_some_and(|t| t.results.iter().all(Option::is_some)) {
             return;
         }
-        let Some(task) = self.put_tasks.remove(&id) else { return };
+        let Some(task) = self.put_tasks_by_id.remove(&id) else { return };
         let results = task.results.into_iter().flatten().collect();
         self.send_control_reply(task.reply_to, &ControlReply::Stored(results));
     }

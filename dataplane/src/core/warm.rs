@@ -5,45 +5,50 @@
 //! Only chunks whose placement group this core leads are fetched. The reply comes at the end of the
 //! range. A failed fetch is skipped, because a later read will report the error.
 
-use super::fill::Target;
-use super::grants::base_layout_of;
+use super::fill::CacheFillWaiter;
+use super::grants::to_backing_object_layout;
 use super::pending::ReplyTo;
-use super::placement::Refusal;
+use super::placement::RequestRefusal;
 use super::{BUSY_RETRY_AFTER_MS, Buffer, Core};
 use ebb_dataplane_protocol::control::ControlReply;
 use ebb_dataplane_protocol::{
-    ByteRange, CHUNK_BYTES, ChunkIndex, FileLayout, Grant, InodeId, Opcode, Status,
+    ByteRange, CHUNK_BYTES, ChunkIndex, FileAccessGrant, FileLayout, InodeId, Opcode, ReplyStatus,
 };
-use ebb_store::{BLOCK, PieceSource};
+use ebb_store::{BLOCK_SIZE, BlockDataSource};
 use std::sync::Arc;
 
 /// Number of bytes of the file that a cache-warming task looks up and requests in one step.
-const WARM_STEP_BYTES: u64 = 1 << 20;
+const CACHE_WARM_BYTES_PER_STEP: u64 = 1 << 20;
 /// A cache-warming task requests no more blocks while it has this many fetches in flight.
-const FILLS_PER_TASK_MAX: usize = 4;
+const CACHE_FILLS_PER_TASK_MAX: usize = 4;
 /// Maximum number of cache-warming tasks in progress. At this limit, clients' prefetch requests are
 /// answered `Busy`.
-const PREFETCHES_MAX: usize = 8;
+const CONCURRENT_PREFETCHES_MAX: usize = 8;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct WarmId(u64);
+pub(crate) struct CacheWarmTaskId(u64);
 
 #[derive(Debug)]
-pub(crate) struct WarmTask {
+pub(crate) struct CacheWarmTask {
     reply_to: ReplyTo,
     inode: InodeId,
-    layout: Arc<FileLayout>,
+    file_layout: Arc<FileLayout>,
     next_offset: u64,
     end_offset: u64,
-    fills_in_flight: usize,
-    /// True while `advance_warm_task` runs for this task, so that a fetch that completes at once
+    cache_fills_in_flight: usize,
+    /// True while `advance_cache_warm_task` runs for this task, so that a fetch that completes at once
     /// does not re-enter that function.
-    is_stepping: bool,
+    is_requesting_blocks: bool,
 }
 
 impl<B: Buffer> Core<B> {
-    pub(crate) fn warm(&mut self, reply_to: ReplyTo, grant: Grant, range: ByteRange) {
-        self.begin_warm(reply_to, grant.inode, Arc::new(grant.layout), range);
+    pub(crate) fn handle_cache_warm_request(
+        &mut self,
+        reply_to: ReplyTo,
+        grant: FileAccessGrant,
+        range: ByteRange,
+    ) {
+        self.start_cache_warm_task(reply_to, grant.inode, Arc::new(grant.layout), range);
     }
 
     /// Starts fetching a byte range of a file into the cache, at the request of a client that has a
@@ -55,108 +60,114 @@ impl<B: Buffer> Core<B> {
         layout: Arc<FileLayout>,
         range: ByteRange,
     ) {
-        if self.warm_tasks.len() >= PREFETCHES_MAX {
-            return self.io.refuse(reply_to, Refusal::after(Status::Busy, BUSY_RETRY_AFTER_MS));
+        if self.cache_warm_tasks.len() >= CONCURRENT_PREFETCHES_MAX {
+            return self.io.refuse(
+                reply_to,
+                RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS),
+            );
         }
-        self.begin_warm(reply_to, inode, layout, range);
+        self.start_cache_warm_task(reply_to, inode, layout, range);
     }
 
-    fn begin_warm(
+    fn start_cache_warm_task(
         &mut self,
         reply_to: ReplyTo,
         inode: InodeId,
-        layout: Arc<FileLayout>,
+        file_layout: Arc<FileLayout>,
         range: ByteRange,
     ) {
-        let end = range.end.min(base_layout_of(&layout).valid_bytes);
-        let at = range.start / BLOCK as u64 * BLOCK as u64;
-        let id = WarmId(self.io.next_id());
-        let task = WarmTask {
+        let end = range.end.min(to_backing_object_layout(&file_layout).object_valid_bytes);
+        let at = range.start / BLOCK_SIZE as u64 * BLOCK_SIZE as u64;
+        let id = CacheWarmTaskId(self.io.next_unique_id());
+        let task = CacheWarmTask {
             reply_to,
             inode,
-            layout,
+            file_layout,
             next_offset: at,
             end_offset: end,
-            fills_in_flight: 0,
-            is_stepping: false,
+            cache_fills_in_flight: 0,
+            is_requesting_blocks: false,
         };
-        self.warm_tasks.insert(id, task);
-        self.advance_warm_task(id);
+        self.cache_warm_tasks.insert(id, task);
+        self.advance_cache_warm_task(id);
     }
 
-    pub(crate) fn add_warm_fill(&mut self, id: WarmId) {
-        if let Some(task) = self.warm_tasks.get_mut(&id) {
-            task.fills_in_flight += 1;
+    pub(crate) fn count_awaited_cache_warm_fill(&mut self, id: CacheWarmTaskId) {
+        if let Some(task) = self.cache_warm_tasks.get_mut(&id) {
+            task.cache_fills_in_flight += 1;
         }
     }
 
     /// Records that one fetch of a cache-warming task ended, successfully or not, and continues the
     /// task.
-    pub(crate) fn on_warm_fill_done(&mut self, id: WarmId) {
-        if let Some(task) = self.warm_tasks.get_mut(&id) {
-            task.fills_in_flight -= 1;
+    pub(crate) fn on_cache_warm_fill_done(&mut self, id: CacheWarmTaskId) {
+        if let Some(task) = self.cache_warm_tasks.get_mut(&id) {
+            task.cache_fills_in_flight -= 1;
         }
-        self.advance_warm_task(id);
+        self.advance_cache_warm_task(id);
     }
 
-    fn advance_warm_task(&mut self, id: WarmId) {
-        let Some(task) = self.warm_tasks.get_mut(&id) else { return };
-        if std::mem::replace(&mut task.is_stepping, true) {
+    fn advance_cache_warm_task(&mut self, id: CacheWarmTaskId) {
+        let Some(task) = self.cache_warm_tasks.get_mut(&id) else { return };
+        if std::mem::replace(&mut task.is_requesting_blocks, true) {
             return;
         }
         loop {
-            let Some(task) = self.warm_tasks.get_mut(&id) else { return };
-            if task.next_offset >= task.end_offset || task.fills_in_flight >= FILLS_PER_TASK_MAX {
+            let Some(task) = self.cache_warm_tasks.get_mut(&id) else { return };
+            if task.next_offset >= task.end_offset
+                || task.cache_fills_in_flight >= CACHE_FILLS_PER_TASK_MAX
+            {
                 break;
             }
             let (inode, at, end) = (task.inode, task.next_offset, task.end_offset);
-            let layout = Arc::clone(&task.layout);
-            let to = end.min((at / WARM_STEP_BYTES + 1) * WARM_STEP_BYTES);
+            let layout = Arc::clone(&task.file_layout);
+            let to = end.min((at / CACHE_WARM_BYTES_PER_STEP + 1) * CACHE_WARM_BYTES_PER_STEP);
             task.next_offset = to;
-            self.fetch_warm_range(id, inode, &layout, at, to);
+            self.warm_cache_range(id, inode, &layout, at, to);
         }
-        let Some(task) = self.warm_tasks.get_mut(&id) else { return };
-        task.is_stepping = false;
-        if task.next_offset >= task.end_offset && task.fills_in_flight == 0 {
+        let Some(task) = self.cache_warm_tasks.get_mut(&id) else { return };
+        task.is_requesting_blocks = false;
+        if task.next_offset >= task.end_offset && task.cache_fills_in_flight == 0 {
             let reply_to = task.reply_to;
-            self.warm_tasks.remove(&id);
+            self.cache_warm_tasks.remove(&id);
             match reply_to.header.opcode {
-                Opcode::Read => self.io.reply(reply_to, Status::Ok, Vec::new()),
+                Opcode::Read => self.io.reply(reply_to, ReplyStatus::Ok, Vec::new()),
                 _ => self.send_control_reply(reply_to, &ControlReply::Done),
             }
         }
     }
 
-    fn fetch_warm_range(
+    fn warm_cache_range(
         &mut self,
-        id: WarmId,
+        id: CacheWarmTaskId,
         inode: InodeId,
         layout: &Arc<FileLayout>,
         at: u64,
         end: u64,
     ) {
         let chunk = ChunkIndex::of_offset(at);
-        let group = self.placement.pg_of(inode, chunk);
-        if group.and_then(|pg| self.placement.epoch_if_primary(pg)).is_none() {
+        let group = self.map_view.pg_of(inode, chunk);
+        if group.and_then(|pg| self.map_view.epoch_if_primary(pg)).is_none() {
             return;
         }
-        debug_assert!(u64::from(CHUNK_BYTES).is_multiple_of(WARM_STEP_BYTES));
-        let first = ((at - chunk.start()) / BLOCK as u64) as u32;
-        let last = (end - chunk.start()).div_ceil(BLOCK as u64) as u32;
-        let plan = self.store.plan_read(inode, chunk, first..last, base_layout_of(layout));
-        if let Some(guard) = plan.guard {
-            self.store.release(guard);
+        debug_assert!(u64::from(CHUNK_BYTES).is_multiple_of(CACHE_WARM_BYTES_PER_STEP));
+        let first = ((at - chunk.start_offset()) / BLOCK_SIZE as u64) as u32;
+        let last = (end - chunk.start_offset()).div_ceil(BLOCK_SIZE as u64) as u32;
+        let plan =
+            self.store.plan_read(inode, chunk, first..last, to_backing_object_layout(layout));
+        if let Some(guard) = plan.block_reuse_guard {
+            self.store.release_read_guard(guard);
         }
-        for piece in plan.pieces {
-            if piece.source == PieceSource::Miss {
-                self.with_filler(|filler| {
+        for piece in plan.segments {
+            if piece.data_source == BlockDataSource::Miss {
+                self.with_cache_filler(|filler| {
                     filler.request_missing_blocks(
                         inode,
                         chunk,
                         layout,
                         piece.blocks,
                         false,
-                        Target::Warm(id),
+                        CacheFillWaiter::Warm(id),
                     )
                 });
             }

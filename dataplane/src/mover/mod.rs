@@ -3,8 +3,8 @@
 //!
 //! A fetch takes this path:
 //!
-//! 1. The core emits a [`Job`], and its [`JobSender`] puts it into the queue.
-//! 2. [`run`] takes the job, waits for a free slot, and starts a task.
+//! 1. The core emits a [`Job`], and its [`S3RequestSender`] puts it into the queue.
+//! 2. [`run_s3_requests`] takes the job, waits for a free slot, and starts a task.
 //! 3. `work.rs` calls S3, and translates the result for the core.
 //! 4. [`deliver_result`] puts the result into the core's mailbox, which wakes the core's ring.
 //!
@@ -15,26 +15,26 @@
 mod work;
 
 use crate::clock;
-use crate::core::{FetchError, Job, JobDone, Work};
-use crate::mail::{Mail, Mailboxes};
+use crate::core::{S3Completion, S3FetchError, S3Operation, S3Request};
+use crate::mail::{CoreMailboxes, CoreMessage};
 use ebb_bucket::{Bucket, EtagForm};
 use ebb_dataplane_protocol::NodeId;
-use ebb_dataplane_protocol::control::StoreOutcome;
-use ebb_ring::{Buf, SendRefused};
+use ebb_dataplane_protocol::control::S3UploadOutcome;
+use ebb_ring::{Buf, MailboxSendError};
 use ebb_rpc::LogLimiter;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 
 /// Maximum number of S3 jobs that wait in the queue, from all cores together.
-const QUEUED_JOBS_MAX: usize = 1024;
+const QUEUED_S3_REQUESTS_MAX: usize = 1024;
 /// Maximum number of GETs from S3 in progress on a node. Uploads don't count: each core limits its
 /// own, and slow uploads would hold up the queue (R146).
-const FETCHES_MAX: usize = 256;
+const S3_GETS_IN_FLIGHT_MAX: usize = 256;
 /// How long to wait before trying again to deliver a result to a core whose mailbox is full.
-const MAILBOX_FULL_PAUSE: Duration = Duration::from_millis(2);
+const MAILBOX_FULL_RETRY_DELAY: Duration = Duration::from_millis(2);
 /// The pause after a probe of S3 has failed.
-const S3_PROBE_RETRY_PAUSE: Duration = Duration::from_secs(5);
+const S3_PROBE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// The last request that S3 refused or did not answer. Heartbeats carry it to `ebb status`, which
 /// shows operators why files are not in S3.
@@ -46,7 +46,7 @@ pub(crate) struct LastS3Error {
 
 impl LastS3Error {
     fn record_error(&self, error: String) {
-        if let Some(left_out) = self.log_limiter.try_log() {
+        if let Some(left_out) = self.log_limiter.try_acquire() {
             tracing::warn!(error, left_out, "an S3 request failed");
         }
         *self.error_and_time_ms.lock().unwrap_or_else(PoisonError::into_inner) =
@@ -54,7 +54,7 @@ impl LastS3Error {
     }
 
     /// Returns the message of the last S3 error, and how many ms ago the error happened.
-    pub(crate) fn last(&self) -> Option<(String, u64)> {
+    pub(crate) fn message_and_age_ms(&self) -> Option<(String, u64)> {
         let last = self.error_and_time_ms.lock().unwrap_or_else(PoisonError::into_inner);
         last.as_ref().map(|(what, at)| (what.clone(), clock::now_ms().saturating_sub(*at)))
     }
@@ -62,97 +62,101 @@ impl LastS3Error {
 
 /// A core's handle for queuing S3 jobs, which tokio tasks then run.
 #[derive(Debug)]
-pub(crate) struct JobSender {
-    core: usize,
-    queue: mpsc::Sender<(usize, Job<Buf>)>,
+pub(crate) struct S3RequestSender {
+    core_index: usize,
+    s3_request_queue: mpsc::Sender<(usize, S3Request<Buf>)>,
 }
 
-impl JobSender {
+impl S3RequestSender {
     /// Queues a job, or returns it if the queue is full.
-    pub(crate) fn try_send(&self, job: Job<Buf>) -> Option<Job<Buf>> {
-        self.queue.try_send((self.core, job)).err().map(|e| e.into_inner().1)
+    pub(crate) fn send_or_return_if_full(&self, job: S3Request<Buf>) -> Option<S3Request<Buf>> {
+        self.s3_request_queue.try_send((self.core_index, job)).err().map(|e| e.into_inner().1)
     }
 }
 
 /// The receiving end of the queue of S3 jobs. Each job comes with the index of its core.
-pub(crate) type JobQueue = mpsc::Receiver<(usize, Job<Buf>)>;
+pub(crate) type S3RequestReceiver = mpsc::Receiver<(usize, S3Request<Buf>)>;
 
 /// Creates the queue of S3 jobs, with one sender per core.
-pub(crate) fn queue(cores: usize) -> (Vec<JobSender>, JobQueue) {
-    let (tx, rx) = mpsc::channel(QUEUED_JOBS_MAX);
-    let senders = (0..cores).map(|core| JobSender { core, queue: tx.clone() }).collect();
+pub(crate) fn create_s3_request_queue(cores: usize) -> (Vec<S3RequestSender>, S3RequestReceiver) {
+    let (tx, rx) = mpsc::channel(QUEUED_S3_REQUESTS_MAX);
+    let senders = (0..cores)
+        .map(|core_index| S3RequestSender { core_index, s3_request_queue: tx.clone() })
+        .collect();
     (senders, rx)
 }
 
 /// Finds out which form of etag the S3 server accepts in `If-Match`, if the metadata leader could
 /// not say (R147). Until the probe succeeds, the server may refuse a PUT, which the leader then
 /// repeats.
-pub(crate) async fn find_etag_form(bucket: Bucket, node: NodeId) {
+pub(crate) async fn probe_if_match_etag_form(bucket: Bucket, node: NodeId) {
     while bucket.config().etag_form == EtagForm::Untested
-        && let Err(error) = ebb_bucket::probe::probe(&bucket, &format!("node-{}", node.0)).await
+        && let Err(error) =
+            ebb_bucket::probe::probe_s3_capabilities(&bucket, &format!("node-{}", node.0)).await
     {
         tracing::debug!(%error, "probing S3 failed; trying again");
-        tokio::time::sleep(S3_PROBE_RETRY_PAUSE).await;
+        tokio::time::sleep(S3_PROBE_RETRY_DELAY).await;
     }
 }
 
 /// Runs the queued S3 jobs, each in its own task, until every core has ended.
-pub(crate) async fn run(
-    mut jobs: JobQueue,
+pub(crate) async fn run_s3_requests(
+    mut jobs: S3RequestReceiver,
     bucket: watch::Receiver<Option<Bucket>>,
-    mailboxes: Mailboxes,
+    mailboxes: CoreMailboxes,
     s3_error: Arc<LastS3Error>,
 ) {
-    let slots = Arc::new(Semaphore::new(FETCHES_MAX));
+    let slots = Arc::new(Semaphore::new(S3_GETS_IN_FLIGHT_MAX));
     while let Some((core, job)) = jobs.recv().await {
-        let slot = match job.work {
-            Work::Fetch { .. } => Arc::clone(&slots).acquire_owned().await.ok(),
-            Work::Put { .. } | Work::UploadPart { .. } => None,
+        let slot = match job.operation {
+            S3Operation::Fetch { .. } => Arc::clone(&slots).acquire_owned().await.ok(),
+            S3Operation::Put { .. } | S3Operation::UploadPart { .. } => None,
         };
         let bucket = bucket.borrow().clone();
         let (mailboxes, s3_error) = (Arc::clone(&mailboxes), Arc::clone(&s3_error));
         tokio::spawn(async move {
-            let done = execute_job(bucket, job, &s3_error).await;
+            let done = execute_s3_request(bucket, job, &s3_error).await;
             drop(slot);
             deliver_result(&mailboxes, core, done).await;
         });
     }
 }
 
-async fn execute_job(
+async fn execute_s3_request(
     bucket: Option<Bucket>,
-    job: Job<Buf>,
+    job: S3Request<Buf>,
     s3_error: &LastS3Error,
-) -> JobDone<Buf> {
-    let Job { token, work } = job;
-    match (bucket, work) {
-        (Some(bucket), Work::Fetch { key, etag, size, range, mut buf, at }) => {
+) -> S3Completion<Buf> {
+    let S3Request { completion_token: token, operation } = job;
+    match (bucket, operation) {
+        (Some(bucket), S3Operation::Fetch { key, etag, size, range, mut buf, at }) => {
             let object = work::ExpectedObject { key: &key, etag: &etag, size };
-            let result = work::fetch(&bucket, object, range, &mut buf, at, s3_error).await;
-            JobDone::Fetched { token, buf, result }
+            let result =
+                work::get_object_range(&bucket, object, range, &mut buf, at, s3_error).await;
+            S3Completion::Fetched { token, buf, result }
         }
-        (None, Work::Fetch { buf, .. }) => {
-            JobDone::Fetched { token, buf, result: Err(FetchError::Unavailable) }
+        (None, S3Operation::Fetch { buf, .. }) => {
+            S3Completion::Fetched { token, buf, result: Err(S3FetchError::Unavailable) }
         }
         (Some(bucket), work) => {
-            let outcome = work::store(&bucket, work, s3_error).await;
-            JobDone::Stored { token, outcome }
+            let outcome = work::upload_object_or_part(&bucket, work, s3_error).await;
+            S3Completion::Stored { token, outcome }
         }
         (None, _) => {
-            let outcome = StoreOutcome::Failed("the bucket is not known yet".into());
-            JobDone::Stored { token, outcome }
+            let outcome = S3UploadOutcome::Failed("the bucket is not known yet".into());
+            S3Completion::Stored { token, outcome }
         }
     }
 }
 
-async fn deliver_result(mailboxes: &Mailboxes, core: usize, done: JobDone<Buf>) {
+async fn deliver_result(mailboxes: &CoreMailboxes, core: usize, done: S3Completion<Buf>) {
     let Some(mailbox) = mailboxes.get().and_then(|m| m.get(core)) else { return };
-    let mut mail = Mail::Job(done);
+    let mut mail = CoreMessage::Job(done);
     loop {
         match mailbox.try_send(mail) {
-            Ok(()) | Err(SendRefused::Gone(_)) => return,
-            Err(SendRefused::Full(back)) => mail = back,
+            Ok(()) | Err(MailboxSendError::Gone(_)) => return,
+            Err(MailboxSendError::Full(back)) => mail = back,
         }
-        tokio::time::sleep(MAILBOX_FULL_PAUSE).await;
+        tokio::time::sleep(MAILBOX_FULL_RETRY_DELAY).await;
     }
 }

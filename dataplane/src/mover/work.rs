@@ -1,10 +1,10 @@
 //! The S3 calls of the jobs, and the meaning of their errors.
 
 use super::LastS3Error;
-use crate::core::{FetchError, Piece, Work};
+use crate::core::{PayloadSegment, S3FetchError, S3Operation};
 use bytes::Bytes;
 use ebb_bucket::{Bucket, ErrorKind, Etag, UploadBody, UploadId};
-use ebb_dataplane_protocol::control::StoreOutcome;
+use ebb_dataplane_protocol::control::S3UploadOutcome;
 use ebb_ring::Buf;
 use std::borrow::Borrow;
 use std::ops::Range;
@@ -26,13 +26,17 @@ impl<T: Borrow<Buf>> AsRef<[u8]> for BufferRange<T> {
 /// A shared source of zeros, for holes in uploads.
 static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
 
-fn upload_body_of(pieces: Vec<Piece<Buf>>) -> UploadBody {
+fn upload_body_of(pieces: Vec<PayloadSegment<Buf>>) -> UploadBody {
     let mut body = Vec::with_capacity(pieces.len());
     for piece in pieces {
         match piece {
-            Piece::Buf(buf, range) => body.push(Bytes::from_owner(BufferRange(buf, range))),
-            Piece::Shared(buf, range) => body.push(Bytes::from_owner(BufferRange(buf, range))),
-            Piece::Zeros(mut n) => {
+            PayloadSegment::Buf(buf, range) => {
+                body.push(Bytes::from_owner(BufferRange(buf, range)))
+            }
+            PayloadSegment::Shared(buf, range) => {
+                body.push(Bytes::from_owner(BufferRange(buf, range)))
+            }
+            PayloadSegment::Zeros(mut n) => {
                 while n > 0 {
                     let take = n.min(ZEROS.len());
                     body.push(Bytes::from_static(&ZEROS[..take]));
@@ -52,85 +56,86 @@ pub(super) struct ExpectedObject<'a> {
 }
 
 /// Fetches a range of an object into `buf[at..]`.
-pub(crate) async fn fetch(
+pub(crate) async fn get_object_range(
     bucket: &Bucket,
     object: ExpectedObject<'_>,
     range: Range<u64>,
     buf: &mut Buf,
     at: usize,
     s3_error: &LastS3Error,
-) -> Result<(), FetchError> {
+) -> Result<(), S3FetchError> {
     let ExpectedObject { key, etag, size } = object;
     let etag = Etag::new(etag);
     let wanted = range.end - range.start;
-    let fetching = bucket.fetch(key, Some(&etag), range.clone(), Some(size), |from, piece| {
-        buf[at + from..][..piece.len()].copy_from_slice(piece);
-    });
+    let fetching =
+        bucket.read_verified_range(key, Some(&etag), range.clone(), Some(size), |from, piece| {
+            buf[at + from..][..piece.len()].copy_from_slice(piece);
+        });
     let mut error = match tokio::time::timeout(FETCH_TIMEOUT, fetching).await {
         Ok(Ok(bytes)) if bytes == wanted => return Ok(()),
         // The object is shorter than its layout says.
-        Ok(Ok(_)) => return Err(FetchError::Changed),
+        Ok(Ok(_)) => return Err(S3FetchError::Changed),
         Ok(Err(e)) => e,
         Err(_) => {
             s3_error
                 .record_error(format!("S3 did not answer a read of '{key}' in {FETCH_TIMEOUT:?}"));
-            return Err(FetchError::Unavailable);
+            return Err(S3FetchError::Unavailable);
         }
     };
     if matches!(error.kind, ErrorKind::NotFound | ErrorKind::PreconditionFailed) {
         tracing::debug!(%error, "a fetch found another object");
-        return Err(FetchError::Changed);
+        return Err(S3FetchError::Changed);
     }
     // These errors may mean that the object was replaced: it is shorter than the range, or the
     // server ignored If-Match. Find out with a HEAD request.
     if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Integrity) {
         match bucket.head(key).await {
             Ok(info) if info.etag != etag || info.size < range.end => {
-                return Err(FetchError::Changed);
+                return Err(S3FetchError::Changed);
             }
-            Err(e) if e.is_not_found() => return Err(FetchError::Changed),
+            Err(e) if e.is_not_found() => return Err(S3FetchError::Changed),
             Err(e) if e.is_transient() => error = e,
             _ => {}
         }
     }
     s3_error.record_error(error.to_string());
     Err(match error.kind {
-        ErrorKind::Corrupt => FetchError::Damaged,
-        ErrorKind::Archived => FetchError::Archived,
-        _ if error.is_permanent() => FetchError::Refused,
-        _ => FetchError::Unavailable,
+        ErrorKind::Corrupt => S3FetchError::Damaged,
+        ErrorKind::Archived => S3FetchError::Archived,
+        _ if error.is_permanent() => S3FetchError::Refused,
+        _ => S3FetchError::Unavailable,
     })
 }
 
 /// Sends a PUT or a part upload to S3 once, and returns exactly what is known about its result
 /// (I3).
-pub(crate) async fn store(
+pub(crate) async fn upload_object_or_part(
     bucket: &Bucket,
-    work: Work<Buf>,
+    work: S3Operation<Buf>,
     s3_error: &LastS3Error,
-) -> StoreOutcome {
+) -> S3UploadOutcome {
     let result = match work {
-        Work::Put { key, body, metadata, condition, expires_s } => {
-            let bucket = bucket.with_expiry(expires_s);
+        S3Operation::Put { key, body, metadata, condition, expires_s } => {
+            let bucket = bucket.with_signature_expiry(expires_s);
             let metadata = metadata.into_iter().collect();
             let put = bucket.put(&key, upload_body_of(body), &metadata, &(&condition).into()).await;
             put.map(|etag| (etag, Vec::new()))
         }
-        Work::UploadPart { key, upload_id, part_number, body } => {
+        S3Operation::UploadPart { key, upload_id, part_number, body } => {
             let upload = UploadId::new(upload_id);
             let part = bucket.upload_part(&key, &upload, part_number, upload_body_of(body)).await;
             part.map(|p| (p.etag, p.crcs))
         }
-        Work::Fetch { .. } => {
+        S3Operation::Fetch { .. } => {
             debug_assert!(false, "a fetch is not a mutation");
-            return StoreOutcome::Failed("not a mutation".into());
+            return S3UploadOutcome::Failed("not a mutation".into());
         }
     };
     match result {
-        Ok((etag, crcs)) => StoreOutcome::Stored { etag: etag.as_str().to_owned(), crcs },
+        Ok((etag, crcs)) => S3UploadOutcome::Stored { etag: etag.as_str().to_owned(), crcs },
         Err(e) => {
             let outcome = e.outcome();
-            if outcome != StoreOutcome::ConditionFailed && e.kind != ErrorKind::Late {
+            if outcome != S3UploadOutcome::ConditionFailed && e.kind != ErrorKind::Late {
                 s3_error.record_error(e.to_string());
             }
             outcome

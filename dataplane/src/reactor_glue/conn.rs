@@ -1,21 +1,21 @@
 //! One incoming connection: its handshake, its partly received frame, and its requests in progress.
 
-use super::{ConnRef, Glue};
+use super::{CoreEventLoop, IncomingConnId};
 use crate::core::PeerInfo;
 use ebb_dataplane_protocol::{CoreRef, Header, Opcode, SessionId, UserId};
-use ebb_ring::{Buf, Class, ConnId, Pool};
+use ebb_ring::{Buf, BufferPool, BufferSizeClass, ConnId};
 use std::net::SocketAddr;
 use std::ops::Range;
 
 /// Size in bytes of a connection's receive buffer, from which frames are parsed.
-pub(super) const RECEIVE_BYTES: usize = 16 << 10;
+pub(super) const RECEIVE_BUFFER_BYTES: usize = 16 << 10;
 /// Maximum number of requests of one connection whose reply is not sent yet. At this limit the
 /// connection is not read.
 pub(super) const REQUESTS_PER_CONN_MAX: usize = 256;
 /// When a core has room for fewer than this many further connections, it closes its oldest
 /// unauthenticated connection (R83). Up to half this many unauthenticated connections are spared,
 /// so that peers can finish their handshakes.
-const FREE_CONNS_MIN: usize = 64;
+const FREE_CONN_SLOTS_LOW_WATERMARK: usize = 64;
 /// How long a new connection may take to authenticate itself before it is closed, in ms.
 const HANDSHAKE_TIMEOUT_MS: u64 = 5000;
 /// How long a frame may take to arrive completely before its connection is closed, in ms. An
@@ -23,17 +23,17 @@ const HANDSHAKE_TIMEOUT_MS: u64 = 5000;
 const FRAME_TIMEOUT_MS: u64 = 30_000;
 /// Maximum number of payload bytes that one receive waits for. Receiving a payload in such pieces
 /// shows whether the sender makes progress.
-pub(super) const PAYLOAD_PIECE_BYTES: usize = 256 << 10;
+pub(super) const PAYLOAD_BYTES_PER_RECV_MAX: usize = 256 << 10;
 /// While buffers are scarce, a connection is closed if one piece (256 KiB) of a payload takes this
 /// many ms to arrive (R103).
-const PAYLOAD_PIECE_TIMEOUT_MS: u64 = 2000;
+const PAYLOAD_RECV_STALL_TIMEOUT_MS: u64 = 2000;
 /// While buffers are scarce, a connection is closed if its peer reads no reply for this many ms,
 /// because unsent replies hold buffers.
 const UNREAD_REPLY_TIMEOUT_MS: u64 = 10_000;
 
 /// The state of a connection's handshake.
 #[derive(Debug)]
-pub(super) enum Stage {
+pub(super) enum IncomingConnState {
     /// The TLS handshake and authentication are still in progress, in the module `net`.
     Handshake,
     /// The peer is authenticated.
@@ -45,12 +45,12 @@ pub(super) enum Stage {
 pub(super) struct PartialFrame {
     pub(super) header: Header,
     pub(super) body: Vec<u8>,
-    pub(super) payload: Payload,
+    pub(super) payload: PayloadReceiveState,
 }
 
 /// The state of a partial frame's payload.
 #[derive(Debug)]
-pub(super) enum Payload {
+pub(super) enum PayloadReceiveState {
     /// There is no payload, or its first block has not arrived yet.
     None,
     /// The payload has waited for a free buffer since `since_ms`.
@@ -65,7 +65,7 @@ pub(super) enum Payload {
 /// Identifies one of the parallel connections of a client's session or of another core. A new
 /// connection with the same lane replaces the older one, which is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(super) enum Lane {
+pub(super) enum CallerAndConnIndex {
     /// A client's connection: the session, and the connection's number within the session.
     Session(SessionId, u32),
     /// A connection from another node's core: that core, and the number of the channel.
@@ -73,108 +73,112 @@ pub(super) enum Lane {
 }
 
 #[derive(Debug)]
-pub(super) struct Conn {
+pub(super) struct IncomingConn {
     pub(super) id: ConnId,
-    pub(super) peer: SocketAddr,
-    pub(super) stage: Stage,
+    pub(super) peer_addr: SocketAddr,
+    pub(super) state: IncomingConnState,
     /// The connection's receive buffer. `None` during the handshake, and while a receive into the
     /// buffer is in flight.
-    pub(super) buf: Option<Buf>,
-    pub(super) unparsed: Range<usize>,
+    pub(super) receive_buf: Option<Buf>,
+    pub(super) unparsed_range: Range<usize>,
     pub(super) partial_frame: Option<PartialFrame>,
     /// Number of requests from this connection whose reply is not sent yet.
     pub(super) requests_in_flight: usize,
     /// Number of replies that are queued for sending on this connection.
-    pub(super) queued_replies: usize,
+    pub(super) queued_reply_count: usize,
     pub(super) send_progress_at_ms: u64,
     pub(super) opened_at_ms: u64,
     /// When the header of the partly received frame arrived, in ms.
     pub(super) frame_started_at_ms: u64,
     /// The key under which this connection is registered, so that a reconnect of the same peer can
     /// replace it.
-    pub(super) lane: Option<Lane>,
+    pub(super) caller_and_conn_index: Option<CallerAndConnIndex>,
     /// The user, if the peer authenticated with a user's pass. `None`: the peer authenticated with
     /// the cluster key.
     pub(super) user: Option<UserId>,
     /// This connection's requests in progress that count against its user's limits.
-    pub(super) requests: super::users::RequestCounts,
+    pub(super) user_request_counts: super::users::RequestCountsBySizeClass,
     pub(super) is_closing: bool,
 }
 
-impl Conn {
+impl IncomingConn {
     /// The number of replies that are not sent yet.
-    pub(super) fn unsent_replies(&self) -> usize {
+    pub(super) fn unsent_reply_count(&self) -> usize {
         self.requests_in_flight
     }
 
     /// The buffer pool for the connection's current payload. Only other cores may use the
     /// replication pool.
-    pub(super) fn pool(&self) -> Pool {
-        let is_core = matches!(self.stage, Stage::Ready(PeerInfo { node: Some(_), .. }));
+    pub(super) fn payload_buffer_pool(&self) -> BufferPool {
+        let is_core =
+            matches!(self.state, IncomingConnState::Ready(PeerInfo { node: Some(_), .. }));
         let replicates =
             self.partial_frame.as_ref().is_some_and(|p| p.header.opcode == Opcode::Replicate);
-        if is_core && replicates { Pool::Replication } else { Pool::Clients }
+        if is_core && replicates { BufferPool::Replication } else { BufferPool::Clients }
     }
 
     /// Whether the connection holds buffers of the clients' pool while its peer has stopped sending
     /// or reading.
     fn is_stalled(&self, now_ms: u64) -> bool {
         let receives = match self.partial_frame {
-            Some(PartialFrame { payload: Payload::Receiving { since_ms }, .. }) => {
-                self.pool() == Pool::Clients && now_ms >= since_ms + PAYLOAD_PIECE_TIMEOUT_MS
+            Some(PartialFrame { payload: PayloadReceiveState::Receiving { since_ms }, .. }) => {
+                self.payload_buffer_pool() == BufferPool::Clients
+                    && now_ms >= since_ms + PAYLOAD_RECV_STALL_TIMEOUT_MS
             }
             _ => false,
         };
         receives
-            || self.queued_replies > 0
+            || self.queued_reply_count > 0
                 && now_ms >= self.send_progress_at_ms + UNREAD_REPLY_TIMEOUT_MS
     }
 }
 
-impl Glue {
-    pub(super) fn on_conn_accepted(&mut self, id: ConnId, peer: SocketAddr) {
-        let conn = Conn {
+impl CoreEventLoop {
+    pub(super) fn on_conn_accepted(&mut self, id: ConnId, peer_addr: SocketAddr) {
+        let conn = IncomingConn {
             id,
-            peer,
-            stage: Stage::Handshake,
-            buf: None,
-            unparsed: 0..0,
+            peer_addr,
+            state: IncomingConnState::Handshake,
+            receive_buf: None,
+            unparsed_range: 0..0,
             partial_frame: None,
             requests_in_flight: 0,
-            queued_replies: 0,
+            queued_reply_count: 0,
             send_progress_at_ms: self.now_ms,
             opened_at_ms: self.now_ms,
             frame_started_at_ms: self.now_ms,
-            lane: None,
+            caller_and_conn_index: None,
             user: None,
-            requests: Default::default(),
+            user_request_counts: Default::default(),
             is_closing: false,
         };
-        self.conns.insert(Self::conn_ref(id), conn);
-        self.net.start_server_handshake(id, &self.port);
-        if self.net.ring.free_conn_slots() < FREE_CONNS_MIN {
-            self.close_oldest_unauthenticated();
+        self.conns.insert(Self::to_incoming_conn_id(id), conn);
+        self.net.start_server_handshake(id, &self.listener_auth);
+        if self.net.reactor.free_conn_slots() < FREE_CONN_SLOTS_LOW_WATERMARK {
+            self.close_oldest_unauthenticated_conn();
         }
     }
 
-    fn close_oldest_unauthenticated(&mut self) {
-        let unauthenticated =
-            self.conns.iter().filter(|(_, c)| !c.is_closing && !matches!(c.stage, Stage::Ready(_)));
+    fn close_oldest_unauthenticated_conn(&mut self) {
+        let unauthenticated = self
+            .conns
+            .iter()
+            .filter(|(_, c)| !c.is_closing && !matches!(c.state, IncomingConnState::Ready(_)));
         let (count, oldest) = unauthenticated.fold((0, None), |(n, oldest), (key, c)| {
             let this = (c.opened_at_ms, key.0);
             (n + 1, Some(oldest.map_or(this, |o: (u64, u64)| o.min(this))))
         });
         if let Some((_, key)) = oldest
-            && count > FREE_CONNS_MIN / 2
+            && count > FREE_CONN_SLOTS_LOW_WATERMARK / 2
         {
             self.core.stats.refused_handshakes += 1;
-            self.close_conn(ConnRef(key));
+            self.close_conn(IncomingConnId(key));
         }
     }
 
     /// Starts the next receive on a connection, unless the connection is closing, is at its request
     /// limit, or is busy with a payload.
-    pub(super) fn start_next_receive(&mut self, key: ConnRef) {
+    pub(super) fn start_next_receive(&mut self, key: IncomingConnId) {
         let draining = self.draining_since_ms.is_some();
         let Some(conn) = self.conns.get_mut(&key) else { return };
         if conn.is_closing || draining || conn.requests_in_flight >= REQUESTS_PER_CONN_MAX {
@@ -182,22 +186,26 @@ impl Glue {
         }
         if matches!(
             conn.partial_frame,
-            Some(PartialFrame { payload: Payload::Waiting { .. } | Payload::Receiving { .. }, .. })
+            Some(PartialFrame {
+                payload: PayloadReceiveState::Waiting { .. }
+                    | PayloadReceiveState::Receiving { .. },
+                ..
+            })
         ) {
             return;
         }
-        let Some(buf) = conn.buf.take() else { return };
+        let Some(buf) = conn.receive_buf.take() else { return };
         // All complete frames were parsed already. Move the remaining bytes to the front of the
         // buffer, to make room for the next receive.
-        debug_assert!(conn.unparsed.end <= RECEIVE_BYTES);
+        debug_assert!(conn.unparsed_range.end <= RECEIVE_BUFFER_BYTES);
         let mut buf = buf;
-        let left = conn.unparsed.len();
-        buf.copy_within(conn.unparsed.clone(), 0);
-        conn.unparsed = 0..left;
+        let left = conn.unparsed_range.len();
+        buf.copy_within(conn.unparsed_range.clone(), 0);
+        conn.unparsed_range = 0..left;
         let id = conn.id;
-        if let Err(r) = self.net.recv_some(id, buf, left..RECEIVE_BYTES) {
+        if let Err(r) = self.net.recv_some(id, buf, left..RECEIVE_BUFFER_BYTES) {
             if let Some(conn) = self.conns.get_mut(&key) {
-                conn.buf = Some(r.back);
+                conn.receive_buf = Some(r.returned_input);
             }
             self.close_conn(key);
         }
@@ -206,12 +214,12 @@ impl Glue {
     /// Updates a connection's counters after a reply was sent or dropped, and resumes the
     /// connection if it was paused at its request limit.
     pub(super) fn on_reply_sent(&mut self, id: ConnId) {
-        let key = Self::conn_ref(id);
-        self.end_request(key);
+        let key = Self::to_incoming_conn_id(id);
+        self.end_user_request(key);
         let Some(conn) = self.conns.get_mut(&key) else { return };
         conn.requests_in_flight = conn.requests_in_flight.saturating_sub(1);
-        (conn.queued_replies, conn.send_progress_at_ms) =
-            (conn.queued_replies.saturating_sub(1), self.now_ms);
+        (conn.queued_reply_count, conn.send_progress_at_ms) =
+            (conn.queued_reply_count.saturating_sub(1), self.now_ms);
         if conn.requests_in_flight + 1 == REQUESTS_PER_CONN_MAX {
             // The connection was paused at its request limit and may have unparsed bytes, so resume
             // parsing.
@@ -219,31 +227,31 @@ impl Glue {
         }
     }
 
-    pub(super) fn close_conn(&mut self, key: ConnRef) {
+    pub(super) fn close_conn(&mut self, key: IncomingConnId) {
         let Some(conn) = self.conns.get_mut(&key) else { return };
         if !std::mem::replace(&mut conn.is_closing, true) {
             let id = conn.id;
-            if let Some(lane) = conn.lane.take()
-                && self.conn_by_lane.get(&lane) == Some(&key)
+            if let Some(lane) = conn.caller_and_conn_index.take()
+                && self.conn_by_caller_and_index.get(&lane) == Some(&key)
             {
-                self.conn_by_lane.remove(&lane);
+                self.conn_by_caller_and_index.remove(&lane);
             }
-            self.net.ring.close(id);
+            self.net.reactor.close(id);
         }
     }
 
     pub(super) fn on_conn_closed(&mut self, id: ConnId) {
-        let key = Self::conn_ref(id);
+        let key = Self::to_incoming_conn_id(id);
         if let Some(conn) = self.conns.remove(&key) {
             if let Some(user) = conn.user {
-                self.release_user_share(user, 1, conn.requests);
+                self.subtract_user_usage(user, 1, conn.user_request_counts);
             }
-            if let Some(lane) = conn.lane
-                && self.conn_by_lane.get(&lane) == Some(&key)
+            if let Some(lane) = conn.caller_and_conn_index
+                && self.conn_by_caller_and_index.get(&lane) == Some(&key)
             {
-                self.conn_by_lane.remove(&lane);
+                self.conn_by_caller_and_index.remove(&lane);
             }
-            if !matches!(conn.stage, Stage::Ready(_)) && !conn.is_closing {
+            if !matches!(conn.state, IncomingConnState::Ready(_)) && !conn.is_closing {
                 self.core.stats.refused_handshakes += 1;
             }
         }
@@ -253,22 +261,23 @@ impl Glue {
     /// connections that hold scarce buffers.
     pub(super) fn close_timed_out_conns(&mut self) {
         let now = self.now_ms;
-        let arena = self.net.ring.arena();
-        let is_short =
-            Class::ALL.into_iter().any(|class| arena.available(class, Pool::Clients) == 0);
-        let late: Vec<(ConnRef, bool)> = self
+        let arena = self.net.reactor.arena();
+        let is_short = BufferSizeClass::ALL
+            .into_iter()
+            .any(|class| arena.free_buffer_count(class, BufferPool::Clients) == 0);
+        let late: Vec<(IncomingConnId, bool)> = self
             .conns
             .iter()
             // Includes connections that are to close after their last reply, because the peer may
             // never read that reply.
-            .filter(|(_, c)| !c.is_closing || c.queued_replies > 0)
+            .filter(|(_, c)| !c.is_closing || c.queued_reply_count > 0)
             .filter_map(|(key, c)| {
-                let ready = matches!(c.stage, Stage::Ready(_));
+                let ready = matches!(c.state, IncomingConnState::Ready(_));
                 let silent = !ready && now >= c.opened_at_ms + HANDSHAKE_TIMEOUT_MS;
                 let stuck = ready
                     && c.partial_frame.is_some()
                     && now >= c.frame_started_at_ms + FRAME_TIMEOUT_MS;
-                let is_short = is_short || self.is_at_limit(c.user);
+                let is_short = is_short || self.is_user_throttled(c.user);
                 (silent || stuck || is_short && c.is_stalled(now)).then_some((*key, ready))
             })
             .collect();
@@ -280,7 +289,7 @@ impl Glue {
             }
             self.close_conn(key);
             if let Some(conn) = self.conns.get(&key) {
-                self.net.ring.close(conn.id);
+                self.net.reactor.close(conn.id);
             }
         }
     }

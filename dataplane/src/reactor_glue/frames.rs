@@ -7,15 +7,16 @@
 //! closes its connection and is counted, and has no other effect (I12).
 
 use super::conn::{
-    Conn, PAYLOAD_PIECE_BYTES, PartialFrame, Payload, RECEIVE_BYTES, REQUESTS_PER_CONN_MAX, Stage,
+    IncomingConn, IncomingConnState, PAYLOAD_BYTES_PER_RECV_MAX, PartialFrame, PayloadReceiveState,
+    RECEIVE_BUFFER_BYTES, REQUESTS_PER_CONN_MAX,
 };
 use super::net::TLS_TAMPERED_ERROR;
-use super::{ConnRef, Glue};
-use crate::core::{Event as CoreEvent, Reply, Request};
-use ebb_dataplane_protocol::header::{BODY_BYTES_MAX_DATA, HEADER_BYTES};
-use ebb_dataplane_protocol::{Header, Opcode, Status, crc32c};
-use ebb_ring::{Buf, ConnId, NetError, Pool};
-use ebb_store::BLOCK;
+use super::{CoreEventLoop, IncomingConnId};
+use crate::core::{CoreEvent, Reply, Request};
+use ebb_dataplane_protocol::header::{DATA_NODE_BODY_BYTES_MAX, HEADER_BYTES};
+use ebb_dataplane_protocol::{Header, Opcode, ReplyStatus, crc32c};
+use ebb_ring::{Buf, BufferPool, ConnId, NetError};
+use ebb_store::BLOCK_SIZE;
 use std::ops::Range;
 
 /// How long a client's write may wait for a free payload buffer before it is answered `Busy`, in
@@ -37,7 +38,7 @@ enum ParseResult {
     Invalid(String),
 }
 
-impl Glue {
+impl CoreEventLoop {
     pub(super) fn on_bytes_received(
         &mut self,
         id: ConnId,
@@ -45,19 +46,19 @@ impl Glue {
         range: Range<usize>,
         result: Result<usize, NetError>,
     ) {
-        let key = Self::conn_ref(id);
+        let key = Self::to_incoming_conn_id(id);
         let Some(conn) = self.conns.get_mut(&key) else { return };
-        let into_slot = matches!(
+        let is_into_payload_buf = matches!(
             conn.partial_frame,
-            Some(PartialFrame { payload: Payload::Receiving { .. }, .. })
-        ) && conn.buf.is_some();
+            Some(PartialFrame { payload: PayloadReceiveState::Receiving { .. }, .. })
+        ) && conn.receive_buf.is_some();
         let n = match result {
             Ok(n) => n,
             Err(error) => {
                 // The peer closed the connection, or the network failed. Close this side too, and
                 // drop the partly received frame.
-                if !into_slot {
-                    conn.buf = Some(buf);
+                if !is_into_payload_buf {
+                    conn.receive_buf = Some(buf);
                 }
                 if error == TLS_TAMPERED_ERROR {
                     return self
@@ -66,37 +67,37 @@ impl Glue {
                 return self.close_conn(key);
             }
         };
-        if into_slot {
+        if is_into_payload_buf {
             debug_assert_eq!(n, range.len());
             if conn
                 .partial_frame
                 .as_ref()
                 .is_some_and(|p| range.end < payload_range_in_buffer(&p.header).end)
             {
-                return self.receive_piece(key, buf, range.end);
+                return self.receive_more_payload(key, buf, range.end);
             }
             let Some(partial) = conn.partial_frame.take() else { return };
-            self.dispatch_frame(key, partial.header, partial.body, Some(buf));
+            self.dispatch_request_frame(key, partial.header, partial.body, Some(buf));
         } else {
-            conn.unparsed.end = range.start + n;
-            conn.buf = Some(buf);
+            conn.unparsed_range.end = range.start + n;
+            conn.receive_buf = Some(buf);
         }
         self.parse_frames(key);
     }
 
     /// Parses the received bytes, and starts the next receive.
-    pub(super) fn parse_frames(&mut self, key: ConnRef) {
+    pub(super) fn parse_frames(&mut self, key: IncomingConnId) {
         loop {
             let Some(conn) = self.conns.get_mut(&key) else { return };
             if conn.is_closing
-                || conn.buf.is_none()
+                || conn.receive_buf.is_none()
                 || conn.requests_in_flight >= REQUESTS_PER_CONN_MAX
             {
                 return;
             }
             match self.parse_next_frame(key) {
                 ParseResult::Frame(header, body, payload) => {
-                    self.dispatch_frame(key, header, body, payload)
+                    self.dispatch_request_frame(key, header, body, payload)
                 }
                 ParseResult::Paused => return,
                 ParseResult::NeedsMoreBytes => return self.start_next_receive(key),
@@ -105,28 +106,30 @@ impl Glue {
         }
     }
 
-    fn close_after_bad_frame(&mut self, key: ConnRef, why: &str) {
+    fn close_after_bad_frame(&mut self, key: IncomingConnId, why: &str) {
         let Some(conn) = self.conns.get(&key) else { return };
-        let peer = conn.peer;
+        let peer = conn.peer_addr;
         self.core.stats.refused_frames += 1;
-        if let Some(others) = self.refusal_log_limiter.try_log() {
+        if let Some(others) = self.refusal_log_limiter.try_acquire() {
             let core = self.core_index;
             tracing::warn!(core, %peer, why, others, "connection closed after a bad frame");
         }
         self.close_conn(key);
     }
 
-    fn parse_next_frame(&mut self, key: ConnRef) -> ParseResult {
+    fn parse_next_frame(&mut self, key: IncomingConnId) -> ParseResult {
         let now_ms = self.now_ms;
         let Some(conn) = self.conns.get_mut(&key) else { return ParseResult::Paused };
-        let Conn { buf: Some(buf), unparsed, partial_frame: partial, .. } = conn else {
+        let IncomingConn { receive_buf: Some(buf), unparsed_range, partial_frame: partial, .. } =
+            conn
+        else {
             return ParseResult::Paused;
         };
         if partial.is_none() {
-            let Some(bytes) = buf[unparsed.clone()].first_chunk::<HEADER_BYTES>() else {
+            let Some(bytes) = buf[unparsed_range.clone()].first_chunk::<HEADER_BYTES>() else {
                 return ParseResult::NeedsMoreBytes;
             };
-            let header = match Header::decode(bytes, BODY_BYTES_MAX_DATA) {
+            let header = match Header::decode(bytes, DATA_NODE_BODY_BYTES_MAX) {
                 Ok(header) => header,
                 Err(e) => return ParseResult::Invalid(e.to_string()),
             };
@@ -136,17 +139,25 @@ impl Glue {
             if conn.user.is_some() && header.opcode == Opcode::Replicate {
                 return ParseResult::Invalid("a user's frame for another core".into());
             }
-            if conn.user.is_some() && !self.begin_request(key, &header) {
+            if conn.user.is_some() && !self.try_begin_user_request(key, &header) {
                 return ParseResult::Paused;
             }
             let Some(conn) = self.conns.get_mut(&key) else { return ParseResult::Paused };
-            conn.unparsed.start += HEADER_BYTES;
-            let body = Vec::with_capacity(header.body_bytes.min(RECEIVE_BYTES as u32) as usize);
-            conn.partial_frame = Some(PartialFrame { header, body, payload: Payload::None });
+            conn.unparsed_range.start += HEADER_BYTES;
+            let body =
+                Vec::with_capacity(header.body_bytes.min(RECEIVE_BUFFER_BYTES as u32) as usize);
+            conn.partial_frame =
+                Some(PartialFrame { header, body, payload: PayloadReceiveState::None });
             conn.frame_started_at_ms = now_ms;
         }
         let Some(conn) = self.conns.get_mut(&key) else { return ParseResult::Paused };
-        let Conn { buf: Some(buf), unparsed, partial_frame: Some(frame), .. } = conn else {
+        let IncomingConn {
+            receive_buf: Some(buf),
+            unparsed_range: unparsed,
+            partial_frame: Some(frame),
+            ..
+        } = conn
+        else {
             return ParseResult::Paused;
         };
         let wanted = frame.header.body_bytes as usize - frame.body.len();
@@ -157,19 +168,23 @@ impl Glue {
             return ParseResult::NeedsMoreBytes;
         }
         match frame.payload {
-            Payload::None if crc32c(&frame.body) != frame.header.body_crc => {
+            PayloadReceiveState::None if crc32c(&frame.body) != frame.header.body_crc => {
                 ParseResult::Invalid("body checksum mismatch".into())
             }
-            Payload::None if frame.header.payload_bytes == 0 => match conn.partial_frame.take() {
-                Some(p) => ParseResult::Frame(p.header, p.body, None),
-                None => ParseResult::Paused,
-            },
-            Payload::None | Payload::Waiting { .. } => self.parse_payload(key),
-            Payload::Receiving { .. } => ParseResult::Paused,
-            Payload::Discarding { left } => {
+            PayloadReceiveState::None if frame.header.payload_bytes == 0 => {
+                match conn.partial_frame.take() {
+                    Some(p) => ParseResult::Frame(p.header, p.body, None),
+                    None => ParseResult::Paused,
+                }
+            }
+            PayloadReceiveState::None | PayloadReceiveState::Waiting { .. } => {
+                self.parse_frame_payload(key)
+            }
+            PayloadReceiveState::Receiving { .. } => ParseResult::Paused,
+            PayloadReceiveState::Discarding { left } => {
                 let gone = left.min(unparsed.len());
                 unparsed.start += gone;
-                frame.payload = Payload::Discarding { left: left - gone };
+                frame.payload = PayloadReceiveState::Discarding { left: left - gone };
                 if left > gone {
                     return ParseResult::NeedsMoreBytes;
                 }
@@ -184,48 +199,59 @@ impl Glue {
 
     /// Gets a buffer for the payload of a frame whose body is complete, and copies the payload
     /// bytes that have already arrived into it.
-    fn parse_payload(&mut self, key: ConnRef) -> ParseResult {
+    fn parse_frame_payload(&mut self, key: IncomingConnId) -> ParseResult {
         let now_ms = self.now_ms;
         let Some(conn) = self.conns.get_mut(&key) else { return ParseResult::Paused };
-        let pool = conn.pool();
-        let Conn { buf: Some(buf), unparsed, partial_frame: Some(frame), .. } = conn else {
+        let pool = conn.payload_buffer_pool();
+        let IncomingConn {
+            receive_buf: Some(buf),
+            unparsed_range: unparsed,
+            partial_frame: Some(frame),
+            ..
+        } = conn
+        else {
             return ParseResult::Paused;
         };
         let place = payload_range_in_buffer(&frame.header);
-        let (head, len, need) = (place.start, place.len(), place.end.next_multiple_of(BLOCK));
-        if unparsed.len() < len.min(BLOCK) {
+        let (head, len, need) = (place.start, place.len(), place.end.next_multiple_of(BLOCK_SIZE));
+        if unparsed.len() < len.min(BLOCK_SIZE) {
             return ParseResult::NeedsMoreBytes;
         }
-        let Some(mut slot) = super::slots::take(self.net.ring.arena(), need, pool) else {
-            if matches!(frame.payload, Payload::None) {
-                frame.payload = Payload::Waiting { since_ms: now_ms };
+        let Some(mut payload_buf) =
+            super::slots::alloc_best_fit_buffer(self.net.reactor.arena(), need, pool)
+        else {
+            if matches!(frame.payload, PayloadReceiveState::None) {
+                frame.payload = PayloadReceiveState::Waiting { since_ms: now_ms };
                 self.conns_awaiting_buffer.push_back(key);
             }
             return ParseResult::Paused;
         };
         let here = len.min(unparsed.len());
-        slot[head..head + here].copy_from_slice(&buf[unparsed.start..unparsed.start + here]);
+        payload_buf[head..head + here].copy_from_slice(&buf[unparsed.start..unparsed.start + here]);
         unparsed.start += here;
         if here == len {
             return match conn.partial_frame.take() {
-                Some(p) => ParseResult::Frame(p.header, p.body, Some(slot)),
+                Some(p) => ParseResult::Frame(p.header, p.body, Some(payload_buf)),
                 None => ParseResult::Paused,
             };
         }
-        self.receive_piece(key, slot, head + here);
+        self.receive_more_payload(key, payload_buf, head + here);
         ParseResult::Paused
     }
 
     /// Starts receiving the next piece of a payload into its buffer `slot`, which is filled up to
     /// byte `from`.
-    fn receive_piece(&mut self, key: ConnRef, slot: Buf, from: usize) {
-        let Some(Conn { id, partial_frame: Some(frame), .. }) = self.conns.get_mut(&key) else {
+    fn receive_more_payload(&mut self, key: IncomingConnId, payload_buf: Buf, filled_bytes: usize) {
+        let Some(IncomingConn { id, partial_frame: Some(frame), .. }) = self.conns.get_mut(&key)
+        else {
             return;
         };
-        frame.payload = Payload::Receiving { since_ms: self.now_ms };
-        let piece =
-            from..payload_range_in_buffer(&frame.header).end.min(from + PAYLOAD_PIECE_BYTES);
-        if self.net.recv_exact(*id, slot, piece).is_err() {
+        frame.payload = PayloadReceiveState::Receiving { since_ms: self.now_ms };
+        let piece = filled_bytes
+            ..payload_range_in_buffer(&frame.header)
+                .end
+                .min(filled_bytes + PAYLOAD_BYTES_PER_RECV_MAX);
+        if self.net.recv_exact(*id, payload_buf, piece).is_err() {
             self.close_conn(key);
         }
     }
@@ -236,60 +262,62 @@ impl Glue {
     pub(super) fn retry_conns_awaiting_buffer(&mut self) {
         // The buffer pools that were found empty in this round. Later connections skip these pools,
         // but may still use other pools.
-        let mut empty: Vec<Pool> = Vec::new();
+        let mut empty: Vec<BufferPool> = Vec::new();
         for _ in 0..self.conns_awaiting_buffer.len() {
             let Some(key) = self.conns_awaiting_buffer.pop_front() else { break };
             let Some(conn) = self.conns.get_mut(&key).filter(|c| !c.is_closing) else { continue };
-            let pool = conn.pool();
+            let pool = conn.payload_buffer_pool();
             let Some(PartialFrame { payload, header, .. }) = conn.partial_frame.as_mut() else {
                 continue;
             };
-            let Payload::Waiting { since_ms } = *payload else { continue };
+            let PayloadReceiveState::Waiting { since_ms } = *payload else { continue };
             if empty.contains(&pool) {
                 self.conns_awaiting_buffer.push_back(key);
                 continue;
             }
-            if pool == Pool::Clients && self.now_ms >= since_ms + BUFFER_WAIT_TIMEOUT_MS {
-                *payload = Payload::Discarding { left: header.payload_bytes as usize };
+            if pool == BufferPool::Clients && self.now_ms >= since_ms + BUFFER_WAIT_TIMEOUT_MS {
+                *payload = PayloadReceiveState::Discarding { left: header.payload_bytes as usize };
                 self.parse_frames(key);
                 continue;
             }
             self.parse_frames(key);
             let waits = self.conns.get(&key).and_then(|c| c.partial_frame.as_ref());
-            if waits.is_some_and(|p| matches!(p.payload, Payload::Waiting { .. })) {
+            if waits.is_some_and(|p| matches!(p.payload, PayloadReceiveState::Waiting { .. })) {
                 self.conns_awaiting_buffer.push_back(key);
                 empty.push(pool);
             }
         }
     }
 
-    fn reply_busy(&mut self, key: ConnRef, header: Header) {
-        let mut header = header.reply(Status::Busy).with_body(&[]);
+    fn reply_busy(&mut self, key: IncomingConnId, header: Header) {
+        let mut header = header.reply(ReplyStatus::Busy).with_body(&[]);
         header.retry_after_ms = NO_BUFFER_RETRY_AFTER_MS;
         self.reply(Reply { conn: key, header, body: Vec::new(), payload: Vec::new() });
     }
 
     /// Passes a completely received request frame to the core.
-    fn dispatch_frame(
+    fn dispatch_request_frame(
         &mut self,
-        key: ConnRef,
+        key: IncomingConnId,
         header: Header,
         body: Vec<u8>,
         payload: Option<Buf>,
     ) {
         let Some(conn) = self.conns.get_mut(&key) else { return };
-        let (Stage::Ready(peer), false) = (&conn.stage, conn.is_closing) else { return };
+        let (IncomingConnState::Ready(peer), false) = (&conn.state, conn.is_closing) else {
+            return;
+        };
         conn.requests_in_flight += 1;
         self.last_request_at_ms = self.now_ms;
         let request = Request { conn: key, peer: *peer, header, body, payload };
-        self.core.handle(self.now_ms, CoreEvent::Request(request));
+        self.core.handle_event(self.now_ms, CoreEvent::Request(request));
     }
 }
 
 /// Returns the byte range that a frame's payload takes in its buffer. The range starts at
 /// `offset % 4096`, so that whole blocks are aligned.
 fn payload_range_in_buffer(header: &Header) -> Range<usize> {
-    let head = header.offset as usize % BLOCK;
+    let head = header.offset_in_chunk as usize % BLOCK_SIZE;
     head..head + header.payload_bytes as usize
 }
 
@@ -300,7 +328,11 @@ fn check_request_header(header: &Header) -> Result<(), &'static str> {
         return Err("a reply instead of a request");
     }
     match header.opcode {
-        Opcode::Write if header.payload_bytes == header.length && header.length > 0 => Ok(()),
+        Opcode::Write
+            if header.payload_bytes == header.length_in_chunk && header.length_in_chunk > 0 =>
+        {
+            Ok(())
+        }
         Opcode::Write => Err("a write whose payload is not its length"),
         Opcode::Replicate => Ok(()),
         Opcode::Hello | Opcode::Meta | Opcode::Raft => Err("an opcode that is not allowed here"),

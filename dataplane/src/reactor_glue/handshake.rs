@@ -5,50 +5,58 @@
 //! before it can send a write. So delayed frames of the old one never land after newer ones. The
 //! same holds for another node's core, which has one connection per channel to this core.
 
-use super::Glue;
-use super::conn::{Conn, Lane, RECEIVE_BYTES, Stage};
+use super::CoreEventLoop;
+use super::conn::{CallerAndConnIndex, IncomingConn, IncomingConnState, RECEIVE_BUFFER_BYTES};
 use super::link::CoreIdentity;
 use crate::core::PeerInfo;
-use ebb_dataplane_protocol::auth::{Hello, LiveSessions, PeerHello, Proof, Role};
+use ebb_dataplane_protocol::auth::{AuthProof, CallerRole, HelloRequest, LiveSessions, PeerHello};
 use ebb_dataplane_protocol::{CoreRef, SessionId};
 use ebb_ring::{Buf, ConnId};
 use ebb_rpc::handshake::HandshakeError;
 use std::sync::Arc;
 
-impl Glue {
-    pub(super) fn handle_hello(&mut self, id: ConnId, hello: &Hello) {
-        let key = Self::conn_ref(id);
-        let user = if let Proof::Pass(user, _) = hello.proof { Some(user) } else { None };
+impl CoreEventLoop {
+    pub(super) fn handle_hello(&mut self, id: ConnId, hello: &HelloRequest) {
+        let key = Self::to_incoming_conn_id(id);
+        let user = if let AuthProof::Pass(user, _) = hello.auth_proof { Some(user) } else { None };
         let caller = self.verify_calling_core(hello).and_then(|node| match user {
-            Some(_) if self.sessions.has_ended(hello.session) => {
+            Some(_) if self.live_sessions.has_ended(hello.session) => {
                 Err("the session has ended".into())
             }
-            Some(user) => self.admit_user(key, user).map(|()| node),
+            Some(user) => self.admit_user_connection(key, user).map(|()| node),
             None => Ok(node),
         });
         let node = match caller {
             Ok(node) => node,
             Err(why) => {
-                self.net.refuse(id, &why);
-                return self.handshake_failed(id, &HandshakeError::Refused(why));
+                self.net.refuse_hello(id, &why);
+                return self.on_handshake_failed(id, &HandshakeError::Refused(why));
             }
         };
         let Some(conn) = self.conns.get_mut(&key).filter(|c| !c.is_closing) else { return };
-        let clear =
-            self.net.endpoints(id).is_some_and(|here| hello.may_skip_tls(&here, self.encrypt));
-        if !self.net.welcome(id, clear) {
+        let skip_tls = self
+            .net
+            .endpoints(id)
+            .is_some_and(|here| hello.can_skip_tls(&here, self.should_encrypt_file_data));
+        if !self.net.accept_hello(id, skip_tls) {
             return self.close_conn(key);
         }
-        conn.stage = Stage::Ready(PeerInfo { role: hello.role, session: hello.session, node });
-        conn.buf = Some(Buf::unpooled(RECEIVE_BYTES));
+        conn.state = IncomingConnState::Ready(PeerInfo {
+            role: hello.caller_role,
+            session: hello.session,
+            node,
+        });
+        conn.receive_buf = Some(Buf::unpooled(RECEIVE_BUFFER_BYTES));
         let lane = match node {
-            Some(peer) => Some(Lane::Core(peer.from, hello.lane)),
-            None if hello.session != SessionId(0) => Some(Lane::Session(hello.session, hello.lane)),
+            Some(peer) => Some(CallerAndConnIndex::Core(peer.caller_core, hello.connection_index)),
+            None if hello.session != SessionId(0) => {
+                Some(CallerAndConnIndex::Session(hello.session, hello.connection_index))
+            }
             None => None,
         };
         if let Some(lane) = lane {
-            conn.lane = Some(lane);
-            if let Some(older) = self.conn_by_lane.insert(lane, key) {
+            conn.caller_and_conn_index = Some(lane);
+            if let Some(older) = self.conn_by_caller_and_index.insert(lane, key) {
                 self.close_conn(older);
             }
         }
@@ -58,53 +66,53 @@ impl Glue {
     /// Closes the connections of access tokens whose sessions have ended, so that the grants of
     /// these sessions can't be used any more (R118).
     pub(super) fn disconnect_ended_sessions(&mut self, sessions: Arc<LiveSessions>) {
-        if Arc::ptr_eq(&sessions, &self.sessions) {
+        if Arc::ptr_eq(&sessions, &self.live_sessions) {
             return;
         }
-        let has_ended = |conn: &Conn| {
+        let has_ended = |conn: &IncomingConn| {
             conn.user.is_some()
-                && matches!(conn.stage, Stage::Ready(p) if sessions.has_ended(p.session))
+                && matches!(conn.state, IncomingConnState::Ready(p) if sessions.has_ended(p.session))
         };
         let ended: Vec<_> =
             self.conns.iter().filter(|(_, c)| has_ended(c)).map(|(k, _)| *k).collect();
         ended.into_iter().for_each(|key| self.close_conn(key));
         self.core.forget_sessions(&sessions);
-        self.sessions = sessions;
+        self.live_sessions = sessions;
     }
 
     /// If the caller is another node's core, checks that it meant to reach this core, and returns
     /// the caller's identity. With an old cluster map, the caller may expect another core or store
     /// at this port.
-    fn verify_calling_core(&self, hello: &Hello) -> Result<Option<PeerHello>, String> {
-        match (hello.role, hello.peer) {
-            (Role::Node, Some(peer)) => {
-                let CoreIdentity { me, store, .. } = self.identity;
-                if (peer.to, peer.callee_store_id) == (me, store) {
+    fn verify_calling_core(&self, hello: &HelloRequest) -> Result<Option<PeerHello>, String> {
+        match (hello.caller_role, hello.peer) {
+            (CallerRole::Node, Some(peer)) => {
+                let CoreIdentity { local_core, store_id, .. } = self.identity;
+                if (peer.callee_core, peer.callee_store_id) == (local_core, store_id) {
                     Ok(Some(peer))
                 } else {
-                    let CoreRef { node, core } = me;
+                    let CoreRef { node, core } = local_core;
                     Err(format!("this is core {core} of {node}, or its store is another one"))
                 }
             }
-            (Role::Node, None) => Err("a node must name the calling core".into()),
+            (CallerRole::Node, None) => Err("a node must name the calling core".into()),
             (_, Some(_)) => Err("only nodes may name a calling core".into()),
             (_, None) => Ok(None),
         }
     }
 
     /// Counts and logs a failed handshake. Its connection closes when the refusal is sent.
-    pub(super) fn handshake_failed(&mut self, id: ConnId, why: &HandshakeError) {
-        let Some(conn) = self.conns.get_mut(&Self::conn_ref(id)) else { return };
+    pub(super) fn on_handshake_failed(&mut self, id: ConnId, why: &HandshakeError) {
+        let Some(conn) = self.conns.get_mut(&Self::to_incoming_conn_id(id)) else { return };
         if std::mem::replace(&mut conn.is_closing, true) {
             return;
         }
         self.core.stats.refused_handshakes += 1;
         // Don't log a peer that just closed the connection: health checks do that all the time.
         if !matches!(why, HandshakeError::Closed)
-            && let Some(others) = self.refusal_log_limiter.try_log()
+            && let Some(others) = self.refusal_log_limiter.try_acquire()
         {
             let core = self.core_index;
-            tracing::warn!(core, peer = %conn.peer, %why, others, "handshake refused");
+            tracing::warn!(core, peer = %conn.peer_addr, %why, others, "handshake refused");
         }
     }
 }

@@ -3,21 +3,21 @@
 //!
 //! This module decides nothing about calls: it reports the result of each step to `peers`.
 
-use crate::core::{Channel, LinkId, Want};
-use ebb_dataplane_protocol::auth::{ClusterKey, PeerHello, Role};
-use ebb_dataplane_protocol::header::{BODY_BYTES_MAX_DATA, HEADER_BYTES};
+use crate::core::{PeerConnId, PeerConnKind, ReplyPayloadBuffer};
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey, PeerHello};
+use ebb_dataplane_protocol::header::{DATA_NODE_BODY_BYTES_MAX, HEADER_BYTES};
 use ebb_dataplane_protocol::{ClusterId, CoreRef, Header, Opcode, crc32c};
 use ebb_ring::{Buf, ConnId};
-use ebb_rpc::Identity;
+use ebb_rpc::CallerIdentity;
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 /// Size in bytes of the receive buffer from which the replies of another core are parsed.
-pub(super) const RECEIVE_BYTES: usize = 16 << 10;
+pub(super) const RECEIVE_BUFFER_BYTES: usize = 16 << 10;
 
 /// The state of an outgoing connection to another core.
 #[derive(Debug)]
-pub(super) enum Stage {
+pub(super) enum PeerConnState {
     /// The socket is being connected, or the TLS handshake is in progress.
     Opening,
     /// Calls may be sent.
@@ -26,13 +26,13 @@ pub(super) enum Stage {
 
 /// A call to another core that was queued for sending and has no reply yet.
 #[derive(Debug)]
-pub(super) struct Sent {
-    pub(super) token: crate::core::Token,
+pub(super) struct InFlightPeerRpc {
+    pub(super) completion_token: crate::core::IoCommandToken,
     pub(super) opcode: Opcode,
-    pub(super) deadline_ms: u64,
+    pub(super) expires_at_ms: u64,
     pub(super) timeout_ms: u32,
-    pub(super) payload_bytes: usize,
-    pub(super) reply_buffer: Option<Want<Buf>>,
+    pub(super) request_payload_bytes: usize,
+    pub(super) reply_buffer: Option<ReplyPayloadBuffer<Buf>>,
 }
 
 /// A reply whose header was received.
@@ -44,68 +44,68 @@ struct PartialReply {
 
 /// An outgoing connection to another core, with the calls that wait for a reply on it.
 #[derive(Debug)]
-pub(super) struct Link {
-    pub(super) link_id: LinkId,
-    pub(super) conn: ConnId,
-    pub(super) stage: Stage,
+pub(super) struct PeerConn {
+    pub(super) id: PeerConnId,
+    pub(super) socket: ConnId,
+    pub(super) state: PeerConnState,
     pub(super) opened_at_ms: u64,
     /// Number of messages that are queued for sending on this connection.
-    pub(super) queued_messages: usize,
+    pub(super) queued_message_count: usize,
     /// The calls that have no reply yet, by request id. Ids grow, so this is the order in which the
     /// calls were sent.
-    pub(super) unanswered_calls: BTreeMap<u64, Sent>,
+    pub(super) unanswered_calls_by_request_id: BTreeMap<u64, InFlightPeerRpc>,
     /// Whether a call on this link ever got a reply.
-    pub(super) has_had_reply: bool,
+    pub(super) has_received_reply: bool,
     /// The connection's receive buffer. `None` while a receive into the buffer is in flight.
-    buf: Option<Buf>,
-    unparsed: Range<usize>,
+    receive_buf: Option<Buf>,
+    unparsed_range: Range<usize>,
     partial_reply: Option<PartialReply>,
     /// The request id of the call whose reply payload is being received now, directly into that
     /// call's buffer.
-    receiving_request_id: Option<u64>,
+    request_id_receiving_payload: Option<u64>,
 }
 
 /// The result of one parsing step.
 #[derive(Debug)]
-pub(super) enum Step {
+pub(super) enum ReplyParseResult {
     /// Receive more into this range of the buffer.
     More(Buf, Range<usize>),
     /// Receive the rest of a payload into the call's buffer.
-    IntoSlot(Buf, Range<usize>),
+    IntoPayloadBuffer(Buf, Range<usize>),
     /// A receive is in progress.
     Wait,
     /// A call's complete reply.
-    Reply(Sent, Header, Vec<u8>),
+    Reply(InFlightPeerRpc, Header, Vec<u8>),
     /// The received bytes are not a valid reply, for this reason.
     Bad(&'static str),
 }
 
-impl Link {
-    pub(super) fn new(name: LinkId, conn: ConnId, now_ms: u64) -> Self {
+impl PeerConn {
+    pub(super) fn new(conn_id: PeerConnId, socket: ConnId, now_ms: u64) -> Self {
         Self {
-            link_id: name,
-            conn,
-            stage: Stage::Opening,
+            id: conn_id,
+            socket,
+            state: PeerConnState::Opening,
             opened_at_ms: now_ms,
-            queued_messages: 0,
-            unanswered_calls: BTreeMap::new(),
-            has_had_reply: false,
-            buf: Some(Buf::unpooled(RECEIVE_BYTES)),
-            unparsed: 0..0,
+            queued_message_count: 0,
+            unanswered_calls_by_request_id: BTreeMap::new(),
+            has_received_reply: false,
+            receive_buf: Some(Buf::unpooled(RECEIVE_BUFFER_BYTES)),
+            unparsed_range: 0..0,
             partial_reply: None,
-            receiving_request_id: None,
+            request_id_receiving_payload: None,
         }
     }
 
     /// Takes back the buffer of a failed receive.
-    pub(super) fn return_buffer(&mut self, buf: Buf) {
+    pub(super) fn restore_receive_buffer(&mut self, buf: Buf) {
         match self
-            .receiving_request_id
+            .request_id_receiving_payload
             .take()
-            .and_then(|id| self.unanswered_calls.get_mut(&id)?.reply_buffer.as_mut())
+            .and_then(|id| self.unanswered_calls_by_request_id.get_mut(&id)?.reply_buffer.as_mut())
         {
             Some(want) => want.buf = buf,
-            None => self.buf = Some(buf),
+            None => self.receive_buf = Some(buf),
         }
     }
 
@@ -116,96 +116,108 @@ impl Link {
         buf: Buf,
         range: &Range<usize>,
         n: usize,
-    ) -> Option<Step> {
-        let Some(id) = self.receiving_request_id.take() else {
-            self.unparsed.end = range.start + n;
-            self.buf = Some(buf);
+    ) -> Option<ReplyParseResult> {
+        let Some(id) = self.request_id_receiving_payload.take() else {
+            self.unparsed_range.end = range.start + n;
+            self.receive_buf = Some(buf);
             return None;
         };
         debug_assert_eq!(n, range.len());
-        let mut sent = self.unanswered_calls.remove(&id)?;
+        let mut sent = self.unanswered_calls_by_request_id.remove(&id)?;
         if let Some(want) = sent.reply_buffer.as_mut() {
             want.buf = buf;
         }
         let partial = self.partial_reply.take()?;
-        Some(Step::Reply(sent, partial.header, partial.body))
+        Some(ReplyParseResult::Reply(sent, partial.header, partial.body))
     }
 
     /// Parses the next part of the received bytes.
-    pub(super) fn parse_next(&mut self) -> Step {
-        if self.receiving_request_id.is_some() {
-            return Step::Wait;
+    pub(super) fn parse_next_reply(&mut self) -> ReplyParseResult {
+        if self.request_id_receiving_payload.is_some() {
+            return ReplyParseResult::Wait;
         }
-        let Some(buf) = self.buf.as_ref() else { return Step::Wait };
+        let Some(buf) = self.receive_buf.as_ref() else { return ReplyParseResult::Wait };
         if self.partial_reply.is_none() {
-            let Some(bytes) = buf[self.unparsed.clone()].first_chunk::<HEADER_BYTES>() else {
+            let Some(bytes) = buf[self.unparsed_range.clone()].first_chunk::<HEADER_BYTES>() else {
                 return self.prepare_next_receive();
             };
-            let Ok(header) = Header::decode(bytes, BODY_BYTES_MAX_DATA) else {
-                return Step::Bad("an invalid header");
+            let Ok(header) = Header::decode(bytes, DATA_NODE_BODY_BYTES_MAX) else {
+                return ReplyParseResult::Bad("an invalid header");
             };
             if let Err(why) = self.check_reply_header(&header) {
-                return Step::Bad(why);
+                return ReplyParseResult::Bad(why);
             }
-            self.unparsed.start += HEADER_BYTES;
-            let body = Vec::with_capacity((header.body_bytes as usize).min(RECEIVE_BYTES));
+            self.unparsed_range.start += HEADER_BYTES;
+            let body = Vec::with_capacity((header.body_bytes as usize).min(RECEIVE_BUFFER_BYTES));
             self.partial_reply = Some(PartialReply { header, body });
         }
-        let Some(frame) = self.partial_reply.as_mut() else { return Step::Wait };
+        let Some(frame) = self.partial_reply.as_mut() else { return ReplyParseResult::Wait };
         let wanted = frame.header.body_bytes as usize - frame.body.len();
-        let take = wanted.min(self.unparsed.len());
-        frame.body.extend_from_slice(&buf[self.unparsed.start..self.unparsed.start + take]);
-        self.unparsed.start += take;
+        let take = wanted.min(self.unparsed_range.len());
+        frame
+            .body
+            .extend_from_slice(&buf[self.unparsed_range.start..self.unparsed_range.start + take]);
+        self.unparsed_range.start += take;
         if take < wanted {
             return self.prepare_next_receive();
         }
         if crc32c(&frame.body) != frame.header.body_crc {
-            return Step::Bad("a body whose checksum does not match");
+            return ReplyParseResult::Bad("a body whose checksum does not match");
         }
-        self.parse_payload()
+        self.parse_reply_payload()
     }
 
     /// Handles the payload of a call's reply, whose body is complete.
-    fn parse_payload(&mut self) -> Step {
-        let (Some(frame), Some(buf)) = (self.partial_reply.as_ref(), self.buf.as_ref()) else {
-            return Step::Wait;
+    fn parse_reply_payload(&mut self) -> ReplyParseResult {
+        let (Some(frame), Some(buf)) = (self.partial_reply.as_ref(), self.receive_buf.as_ref())
+        else {
+            return ReplyParseResult::Wait;
         };
         let (id, len) = (frame.header.request_id, frame.header.payload_bytes as usize);
-        let here = len.min(self.unparsed.len());
+        let here = len.min(self.unparsed_range.len());
         if here > 0
-            && let Some(want) =
-                self.unanswered_calls.get_mut(&id).and_then(|s| s.reply_buffer.as_mut())
+            && let Some(want) = self
+                .unanswered_calls_by_request_id
+                .get_mut(&id)
+                .and_then(|s| s.reply_buffer.as_mut())
         {
-            let at = want.range.start;
+            let at = want.writable_range.start;
             want.buf[at..at + here]
-                .copy_from_slice(&buf[self.unparsed.start..self.unparsed.start + here]);
-            self.unparsed.start += here;
+                .copy_from_slice(&buf[self.unparsed_range.start..self.unparsed_range.start + here]);
+            self.unparsed_range.start += here;
         }
         if here == len {
-            return match (self.unanswered_calls.remove(&id), self.partial_reply.take()) {
-                (Some(sent), Some(p)) => Step::Reply(sent, p.header, p.body),
-                _ => Step::Bad("a reply without its call"),
+            return match (
+                self.unanswered_calls_by_request_id.remove(&id),
+                self.partial_reply.take(),
+            ) {
+                (Some(sent), Some(p)) => ReplyParseResult::Reply(sent, p.header, p.body),
+                _ => ReplyParseResult::Bad("a reply without its call"),
             };
         }
-        let Some(want) = self.unanswered_calls.get_mut(&id).and_then(|s| s.reply_buffer.as_mut())
+        let Some(want) =
+            self.unanswered_calls_by_request_id.get_mut(&id).and_then(|s| s.reply_buffer.as_mut())
         else {
-            return Step::Bad("an unexpected payload");
+            return ReplyParseResult::Bad("an unexpected payload");
         };
-        self.receiving_request_id = Some(id);
-        let rest = want.range.start + here..want.range.start + len;
+        self.request_id_receiving_payload = Some(id);
+        let rest = want.writable_range.start + here..want.writable_range.start + len;
         // The reactor needs to own the buffer until the receive ends, so leave a placeholder in the
         // call.
-        Step::IntoSlot(std::mem::replace(&mut want.buf, Buf::unpooled(0)), rest)
+        ReplyParseResult::IntoPayloadBuffer(
+            std::mem::replace(&mut want.buf, Buf::unpooled(0)),
+            rest,
+        )
     }
 
     /// Moves the unparsed bytes to the front of the receive buffer, and returns the step that
     /// receives more bytes behind them.
-    fn prepare_next_receive(&mut self) -> Step {
-        let Some(mut buf) = self.buf.take() else { return Step::Wait };
-        let left = self.unparsed.len();
-        buf.copy_within(self.unparsed.clone(), 0);
-        self.unparsed = 0..left;
-        Step::More(buf, left..RECEIVE_BYTES)
+    fn prepare_next_receive(&mut self) -> ReplyParseResult {
+        let Some(mut buf) = self.receive_buf.take() else { return ReplyParseResult::Wait };
+        let left = self.unparsed_range.len();
+        buf.copy_within(self.unparsed_range.clone(), 0);
+        self.unparsed_range = 0..left;
+        ReplyParseResult::More(buf, left..RECEIVE_BUFFER_BYTES)
     }
 
     /// Checks that a reply's header matches an unanswered call, before anything is allocated for
@@ -214,10 +226,10 @@ impl Link {
         if !header.is_reply() {
             return Err("a request instead of a reply");
         }
-        let Some(sent) = self.unanswered_calls.get(&header.request_id) else {
+        let Some(sent) = self.unanswered_calls_by_request_id.get(&header.request_id) else {
             return Err("a reply without its call");
         };
-        let capacity = sent.reply_buffer.as_ref().map_or(0, |w| w.range.len());
+        let capacity = sent.reply_buffer.as_ref().map_or(0, |w| w.writable_range.len());
         if sent.opcode != header.opcode {
             return Err("a reply with another opcode than its call");
         }
@@ -231,30 +243,35 @@ impl Link {
 /// The identity and the cluster key with which this core authenticates itself to other cores.
 #[derive(Clone, Debug)]
 pub(crate) struct CoreIdentity {
-    pub(crate) key: ClusterKey,
-    pub(crate) cluster: ClusterId,
-    pub(crate) me: CoreRef,
-    pub(crate) store: u128,
-    pub(crate) boot: u128,
+    pub(crate) cluster_key: ClusterKey,
+    pub(crate) cluster_id: ClusterId,
+    pub(crate) local_core: CoreRef,
+    pub(crate) store_id: u128,
+    pub(crate) boot_id: u128,
 }
 
 impl CoreIdentity {
     /// The identity that this core sends in its hello to another core.
-    pub(super) fn identity(
+    pub(super) fn to_handshake_identity(
         &self,
-        to: CoreRef,
-        channel: Channel,
+        callee_core: CoreRef,
+        channel: PeerConnKind,
         callee_store_id: u128,
-    ) -> Identity {
-        let peer =
-            PeerHello { from: self.me, store: self.store, boot: self.boot, to, callee_store_id };
-        Identity {
-            cluster: self.cluster,
-            node: self.me.node,
-            lane: channel as u32,
-            peer: Some(peer),
-            offers_plaintext: true,
-            ..Identity::new(self.key.clone(), Role::Node)
+    ) -> CallerIdentity {
+        let peer = PeerHello {
+            caller_core: self.local_core,
+            caller_store_id: self.store_id,
+            caller_boot_id: self.boot_id,
+            callee_core,
+            callee_store_id,
+        };
+        CallerIdentity {
+            cluster: self.cluster_id,
+            node: self.local_core.node,
+            connection_index: channel as u32,
+            peer_core_ids: Some(peer),
+            offers_to_skip_tls: true,
+            ..CallerIdentity::new(self.cluster_key.clone(), CallerRole::Node)
         }
     }
 }

@@ -6,37 +6,47 @@
 //! next turn.
 
 /// A core counts as saturated if its idle time is at most the elapsed time divided by this number.
-const SATURATED_IDLE_DIVISOR: u64 = 10;
+const SATURATION_IDLE_TIME_DIVISOR: u64 = 10;
 
 /// A sample of the counters of a core's thread, each counted from the thread's start.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Load {
+pub(super) struct CoreLoadSample {
     /// When the stats were read.
     pub(super) sampled_at_ms: u64,
     /// Time that the thread ran or waited for a processor.
-    awake_ms: u64,
-    turns: u64,
-    requests: u64,
+    total_runnable_ms: u64,
+    total_event_loop_turns: u64,
+    total_requests: u64,
 }
 
-impl Load {
+impl CoreLoadSample {
     /// Reads the stats of the calling thread.
-    pub(super) fn now(at_ms: u64, turns: u64, requests: u64) -> Self {
+    pub(super) fn sample_current_thread(
+        at_ms: u64,
+        total_event_loop_turns: u64,
+        total_requests: u64,
+    ) -> Self {
         // The file has three numbers: ns spent running, ns spent waiting for a CPU, and time
         // slices.
         let text = std::fs::read_to_string("/proc/thread-self/schedstat").unwrap_or_default();
         let awake_ns: u64 = text.split(' ').take(2).filter_map(|ns| ns.parse::<u64>().ok()).sum();
-        Self { sampled_at_ms: at_ms, awake_ms: awake_ns / 1_000_000, turns, requests }
+        Self {
+            sampled_at_ms: at_ms,
+            total_runnable_ms: awake_ns / 1_000_000,
+            total_event_loop_turns,
+            total_requests,
+        }
     }
 
     /// Estimates the total time, in ms, that requests waited for the core between the sample `past`
     /// and this sample. Returns 0 if the core was not saturated.
-    pub(super) fn request_wait_ms_since(self, past: Self) -> u64 {
+    pub(super) fn estimate_queueing_ms_since(self, past: Self) -> u64 {
         let span = self.sampled_at_ms.saturating_sub(past.sampled_at_ms);
-        let rest = span.saturating_sub(self.awake_ms.saturating_sub(past.awake_ms));
-        let turns = self.turns.saturating_sub(past.turns).max(1);
-        let requests = self.requests.saturating_sub(past.requests);
-        if rest * SATURATED_IDLE_DIVISOR > span { 0 } else { span * requests / turns }
+        let rest =
+            span.saturating_sub(self.total_runnable_ms.saturating_sub(past.total_runnable_ms));
+        let turns = self.total_event_loop_turns.saturating_sub(past.total_event_loop_turns).max(1);
+        let requests = self.total_requests.saturating_sub(past.total_requests);
+        if rest * SATURATION_IDLE_TIME_DIVISOR > span { 0 } else { span * requests / turns }
     }
 }
 
@@ -46,20 +56,30 @@ mod tests {
 
     #[test]
     fn requests_wait_only_for_a_core_that_never_rests() {
-        let then = Load { sampled_at_ms: 1_000, awake_ms: 500, turns: 10, requests: 70 };
-        let now = Load { sampled_at_ms: 1_250, awake_ms: 745, turns: 60, requests: 470 };
-        assert_eq!(now.request_wait_ms_since(then), 2_000, "400 requests, for 5 ms each");
+        let then = CoreLoadSample {
+            sampled_at_ms: 1_000,
+            total_runnable_ms: 500,
+            total_event_loop_turns: 10,
+            total_requests: 70,
+        };
+        let now = CoreLoadSample {
+            sampled_at_ms: 1_250,
+            total_runnable_ms: 745,
+            total_event_loop_turns: 60,
+            total_requests: 470,
+        };
+        assert_eq!(now.estimate_queueing_ms_since(then), 2_000, "400 requests, for 5 ms each");
         assert_eq!(
-            Load { awake_ms: 700, ..now }.request_wait_ms_since(then),
+            CoreLoadSample { total_runnable_ms: 700, ..now }.estimate_queueing_ms_since(then),
             0,
             "it rested for 50 ms"
         );
         assert_eq!(
-            Load { requests: 70, ..now }.request_wait_ms_since(then),
+            CoreLoadSample { total_requests: 70, ..now }.estimate_queueing_ms_since(then),
             0,
             "it works for itself"
         );
-        assert_eq!(then.request_wait_ms_since(then), 0);
+        assert_eq!(then.estimate_queueing_ms_since(then), 0);
     }
 
     #[test]
@@ -67,8 +87,10 @@ mod tests {
         let start = std::time::Instant::now();
         // The kernel updates its count when a thread goes to sleep.
         std::thread::sleep(std::time::Duration::from_millis(1));
-        let then = Load::now(0, 0, 0);
-        while Load::now(0, 0, 0).awake_ms < then.awake_ms + 20 {
+        let then = CoreLoadSample::sample_current_thread(0, 0, 0);
+        while CoreLoadSample::sample_current_thread(0, 0, 0).total_runnable_ms
+            < then.total_runnable_ms + 20
+        {
             assert!(start.elapsed().as_secs() < 60, "it never gets on");
         }
         assert!(start.elapsed().as_millis() >= 19, "awake for longer than there was time");

@@ -30,26 +30,26 @@ mod slots;
 mod users;
 
 use crate::clock;
-use crate::core::{ConnRef, Core, CoreLimits, Event as CoreEvent, Report};
-use crate::mail::Mail;
-use crate::mover::JobSender;
-use crate::resolve::ResolveSender;
-use conn::{Conn, Lane};
+use crate::core::{Core, CoreEvent, CoreHeartbeatReport, CoreLimits, IncomingConnId};
+use crate::mail::CoreMessage;
+use crate::mover::S3RequestSender;
+use crate::resolve::DnsLookupSender;
+use conn::{CallerAndConnIndex, IncomingConn};
 use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::hash::HashMap;
-use ebb_dataplane_protocol::stats::SyncTimes;
+use ebb_dataplane_protocol::stats::DiskSyncLatency;
 use ebb_ring::{
-    Arena, Buf, ConnId, DeviceFile, Event, FileId, ListenerId, MailSender, Mailbox, Reactor,
-    SetupError, TurnError, mailbox,
+    Arena, Buf, ConnId, DeviceFile, Event, EventLoopError, FileId, ListenerId, Mailbox,
+    MailboxSender, Reactor, SetupError, mailbox,
 };
-use ebb_rpc::handshake::Port;
+use ebb_rpc::handshake::ListenerAuth;
 use ebb_rpc::{LogLimiter, awake};
 use ebb_store::Store;
 pub(crate) use link::CoreIdentity;
-use net::{Net, NetEvent};
+use net::{NetEvent, TlsReactor};
 use nix::time::{ClockId, clock_gettime};
-use peers::Peers;
+use peers::PeerConnPool;
 use std::collections::VecDeque;
 use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
@@ -63,30 +63,30 @@ const MAILBOX_MESSAGES_MAX: usize = 8192;
 const TICK_INTERVAL_MS: u64 = 250;
 /// How long the event loop sleeps, in ms, while a task needs a retry that no I/O completion will
 /// trigger.
-const RETRY_INTERVAL_MS: u64 = 10;
+const BLOCKED_TASK_POLL_INTERVAL_MS: u64 = 10;
 /// A core counts as busy for this many ms after a request. While it is busy, the CPU time for
 /// handshakes is limited.
-const BUSY_AFTER_REQUEST_MS: u64 = 20;
+const CORE_BUSY_AFTER_REQUEST_MS: u64 = 20;
 /// How long a draining core waits for requests in progress.
 const DRAIN_TIMEOUT_MS: u64 = 5000;
 
 /// Everything that a core needs to start.
-pub(crate) struct CoreSetup {
+pub(crate) struct CoreEventLoopParams {
     pub(crate) core_index: u16,
-    pub(crate) ring: ebb_ring::Config,
+    pub(crate) reactor_config: ebb_ring::ReactorConfig,
     pub(crate) listener: TcpListener,
     pub(crate) device: DeviceFile,
     pub(crate) store: Store,
     pub(crate) limits: CoreLimits,
-    pub(crate) jobs: JobSender,
-    pub(crate) report: Arc<Mutex<Report>>,
+    pub(crate) s3_request_sender: S3RequestSender,
+    pub(crate) heartbeat_report: Arc<Mutex<CoreHeartbeatReport>>,
     /// Notifying this makes the node send a heartbeat at once.
-    pub(crate) heartbeat_now: Arc<tokio::sync::Notify>,
+    pub(crate) heartbeat_trigger: Arc<tokio::sync::Notify>,
     /// The identity with which this core authenticates itself to other cores.
     pub(crate) identity: CoreIdentity,
     /// Whether file data from and to other machines is encrypted.
-    pub(crate) encrypt: bool,
-    pub(crate) resolver: ResolveSender,
+    pub(crate) should_encrypt_file_data: bool,
+    pub(crate) resolver: DnsLookupSender,
 }
 
 /// Why a core ended with an error.
@@ -116,7 +116,7 @@ pub enum CoreError {
         /// The core's index.
         core: u16,
         /// The system's error.
-        source: TurnError,
+        source: EventLoopError,
     },
     /// The thread panicked, which is a bug.
     #[error("core {core}: its thread panicked; the log says where")]
@@ -136,123 +136,125 @@ pub enum CoreError {
 
 /// The event loop of one core: connects the I/O-free [`Core`] to its io_uring, its sockets and its
 /// device file.
-pub(crate) struct Glue {
+pub(crate) struct CoreEventLoop {
     core_index: u16,
-    net: Net,
-    port: Port,
-    encrypt: bool,
-    sessions: Arc<LiveSessions>,
+    net: TlsReactor,
+    listener_auth: ListenerAuth,
+    should_encrypt_file_data: bool,
+    live_sessions: Arc<LiveSessions>,
     core: Core<Buf>,
-    file: FileId,
+    device_file: FileId,
     listener: Option<ListenerId>,
-    conns: HashMap<ConnRef, Conn>,
+    conns: HashMap<IncomingConnId, IncomingConn>,
     /// The current connection for each (session or core, connection number), so that a reconnect
     /// can close the connection that it replaces.
-    conn_by_lane: HashMap<Lane, ConnRef>,
-    users: HashMap<UserId, users::UserUsage>,
+    conn_by_caller_and_index: HashMap<CallerAndConnIndex, IncomingConnId>,
+    usage_by_user: HashMap<UserId, users::UserUsage>,
     /// Users whose paused connections may continue.
-    resumable_users: Vec<UserId>,
+    users_to_unthrottle: Vec<UserId>,
     /// Connections that wait for a payload buffer, oldest first.
-    conns_awaiting_buffer: VecDeque<ConnRef>,
+    conns_awaiting_buffer: VecDeque<IncomingConnId>,
     /// Commands to retry, because the io_uring or the queue of S3 jobs was full.
-    deferred_commands: VecDeque<crate::core::Command<Buf>>,
-    mail: Mailbox<Mail>,
+    commands_to_resubmit: VecDeque<crate::core::IoCommand<Buf>>,
+    mailbox: Mailbox<CoreMessage>,
     identity: CoreIdentity,
-    peers: Peers,
-    jobs: JobSender,
-    report: Arc<Mutex<Report>>,
-    heartbeat_now: Arc<tokio::sync::Notify>,
+    peers: PeerConnPool,
+    s3_request_sender: S3RequestSender,
+    heartbeat_report: Arc<Mutex<CoreHeartbeatReport>>,
+    heartbeat_trigger: Arc<tokio::sync::Notify>,
     /// The node's clock minus the stalls of this process, so that a stall doesn't make peers time
     /// out (R101).
     now_ms: u64,
     /// The total time for which this process was stalled, in ms. It is subtracted from the clock to
     /// give `now_ms`.
-    stalled_ms: u64,
+    total_process_stall_ms: u64,
     next_tick_at_ms: u64,
     /// When the last request came.
     last_request_at_ms: u64,
     /// When the report was last published.
-    report_published_at_ms: u64,
-    load: load::Load,
-    sync_times: SyncTimes,
-    /// The token of the sync or durable write whose duration is being measured for `sync_times`.
-    timed_sync: Option<crate::core::Token>,
+    heartbeat_report_updated_at_ms: u64,
+    last_load_sample: load::CoreLoadSample,
+    disk_sync_latency: DiskSyncLatency,
+    /// The token of the sync or durable write whose duration is being measured for `disk_sync_latency`.
+    latency_sampled_sync_token: Option<crate::core::IoCommandToken>,
     draining_since_ms: Option<u64>,
-    must_stop: bool,
-    failure: Option<&'static str>,
+    is_stop_requested: bool,
+    device_failure: Option<&'static str>,
     /// Limits the log lines about refused peers.
     refusal_log_limiter: LogLimiter,
-    zero_slab: &'static [u8],
+    zeros_for_holes: &'static [u8],
 }
 
 /// A shared block of zeros from which replies send the holes of files.
 static ZEROS: [u8; 256 << 10] = [0; 256 << 10];
 
-impl Glue {
+impl CoreEventLoop {
     /// Sets up a core and its io_uring. Call this on the thread that will run the core.
-    pub(crate) fn new(setup: CoreSetup) -> Result<(Self, MailSender<Mail>), CoreError> {
+    pub(crate) fn new(
+        setup: CoreEventLoopParams,
+    ) -> Result<(Self, MailboxSender<CoreMessage>), CoreError> {
         let core = setup.core_index;
-        let mut reactor =
-            Reactor::new(setup.ring).map_err(|source| CoreError::Setup { core, source })?;
+        let mut reactor = Reactor::new(setup.reactor_config)
+            .map_err(|source| CoreError::Setup { core, source })?;
         let (sender, mail) = mailbox(MAILBOX_MESSAGES_MAX, reactor.waker());
         let file = reactor.add_file(setup.device).map_err(|r| CoreError::Refused {
             core,
             what: "device file",
-            why: r.why.to_string(),
+            why: r.reason.to_string(),
         })?;
         let listener = reactor.add_listener(setup.listener).map_err(|r| CoreError::Refused {
             core,
             what: "listening socket",
-            why: r.why.to_string(),
+            why: r.reason.to_string(),
         })?;
         let mut limits = setup.limits;
-        let dram = match limits.dram_bytes {
+        let dram = match limits.dram_cache_bytes {
             0 => None,
-            bytes => Arena::of_blocks(bytes as usize)
+            bytes => Arena::with_4k_buffers(bytes as usize)
                 .inspect_err(|errno| {
                     tracing::warn!(core, bytes, %errno, "no memory for the dram tier; it is off");
-                    limits.dram_bytes = 0;
+                    limits.dram_cache_bytes = 0;
                 })
                 .ok(),
         };
         let buffers = Box::new(slots::ArenaBuffers::new(reactor.arena().clone(), dram));
-        let CoreIdentity { key, cluster, .. } = &setup.identity;
+        let CoreIdentity { cluster_key: key, cluster_id: cluster, .. } = &setup.identity;
         let (key, cluster) = (key, *cluster);
         let core = Core::new(setup.store, key.clone(), cluster, limits, buffers);
         let glue = Self {
             core_index: setup.core_index,
-            net: Net::new(reactor),
-            port: Port::new(key.clone(), cluster).with_session_secrets(),
-            sessions: Arc::default(),
-            encrypt: setup.encrypt,
+            net: TlsReactor::new(reactor),
+            listener_auth: ListenerAuth::new(key.clone(), cluster).with_data_node_credentials(),
+            live_sessions: Arc::default(),
+            should_encrypt_file_data: setup.should_encrypt_file_data,
             core,
-            file,
+            device_file: file,
             listener: Some(listener),
             conns: HashMap::default(),
-            conn_by_lane: HashMap::default(),
-            users: HashMap::default(),
-            resumable_users: Vec::new(),
+            conn_by_caller_and_index: HashMap::default(),
+            usage_by_user: HashMap::default(),
+            users_to_unthrottle: Vec::new(),
             conns_awaiting_buffer: VecDeque::new(),
-            deferred_commands: VecDeque::new(),
-            mail,
-            peers: Peers::new(setup.identity.clone(), setup.resolver),
+            commands_to_resubmit: VecDeque::new(),
+            mailbox: mail,
+            peers: PeerConnPool::new(setup.identity.clone(), setup.resolver),
             identity: setup.identity,
-            jobs: setup.jobs,
-            report: setup.report,
-            heartbeat_now: setup.heartbeat_now,
+            s3_request_sender: setup.s3_request_sender,
+            heartbeat_report: setup.heartbeat_report,
+            heartbeat_trigger: setup.heartbeat_trigger,
             now_ms: clock::now_ms(),
-            stalled_ms: 0,
+            total_process_stall_ms: 0,
             next_tick_at_ms: 0,
             last_request_at_ms: 0,
-            report_published_at_ms: 0,
-            load: load::Load::default(),
-            sync_times: SyncTimes::default(),
-            timed_sync: None,
+            heartbeat_report_updated_at_ms: 0,
+            last_load_sample: load::CoreLoadSample::default(),
+            disk_sync_latency: DiskSyncLatency::default(),
+            latency_sampled_sync_token: None,
             draining_since_ms: None,
-            must_stop: false,
-            failure: None,
+            is_stop_requested: false,
+            device_failure: None,
             refusal_log_limiter: LogLimiter::default(),
-            zero_slab: &ZEROS,
+            zeros_for_holes: &ZEROS,
         };
         Ok((glue, sender))
     }
@@ -262,52 +264,53 @@ impl Glue {
         let core = self.core_index;
         loop {
             self.net
-                .turn(self.sleep_timeout())
+                .run_event_loop_turn(self.sleep_timeout())
                 .map_err(|source| CoreError::Turn { core, source })?;
-            self.read_clock();
-            self.take_events();
-            self.net.run_waiting_handshakes(
+            self.update_now_ms();
+            self.handle_ready_events();
+            self.net.run_queued_handshakes(
                 self.now_ms,
-                self.now_ms < self.last_request_at_ms + BUSY_AFTER_REQUEST_MS,
+                self.now_ms < self.last_request_at_ms + CORE_BUSY_AFTER_REQUEST_MS,
             );
-            self.take_events();
+            self.handle_ready_events();
             self.retry_conns_awaiting_buffer();
-            self.resume_users();
-            self.peers.end_timed_out_links(&mut self.net, self.now_ms);
-            self.deliver_answers();
-            self.core.end_turn(self.now_ms);
+            self.resume_throttled_users();
+            self.peers.close_timed_out_conns(&mut self.net, self.now_ms);
+            self.deliver_peer_rpc_results();
+            self.core.end_event_loop_turn(self.now_ms);
             self.run_core_commands();
             if self.now_ms >= self.next_tick_at_ms {
-                self.tick();
+                self.run_periodic_tasks();
             }
-            if let Some(why) = self.failure {
-                self.publish_report();
+            if let Some(why) = self.device_failure {
+                self.update_heartbeat_report();
                 return Err(CoreError::Device { core, why });
             }
-            if self.is_finished() {
-                self.publish_report();
+            if self.should_exit() {
+                self.update_heartbeat_report();
                 return Ok(());
             }
         }
     }
 
-    fn read_clock(&mut self) {
-        let stalled_ms = (awake::total_stall_time().as_millis() as u64).max(self.stalled_ms);
+    fn update_now_ms(&mut self) {
+        let stalled_ms =
+            (awake::total_stall_time().as_millis() as u64).max(self.total_process_stall_ms);
         // `now_ms` leaves out stalls of the process, but the lease expires in real time. Shorten
         // the lease by the new stall time, so that the core never serves past its expiry (I5).
-        self.core.shorten_lease(stalled_ms - self.stalled_ms);
-        self.stalled_ms = stalled_ms;
+        self.core.shorten_node_lease_by(stalled_ms - self.total_process_stall_ms);
+        self.total_process_stall_ms = stalled_ms;
         self.now_ms = self.now_ms.max(clock::now_ms().saturating_sub(stalled_ms));
     }
 
     fn sleep_timeout(&self) -> Duration {
-        let peers = self.peers.wake_at_ms().saturating_sub(self.now_ms).max(1);
-        let ms = if self.core.has_runnable_write() || self.peers.has_answers() {
+        let peers = self.peers.next_timeout_check_at_ms().saturating_sub(self.now_ms).max(1);
+        let ms = if self.core.has_runnable_write() || self.peers.has_rpc_results() {
             0
-        } else if !self.deferred_commands.is_empty() {
+        } else if !self.commands_to_resubmit.is_empty() {
             1
-        } else if self.core.wants_turn() || !self.conns_awaiting_buffer.is_empty() {
-            RETRY_INTERVAL_MS
+        } else if self.core.has_tasks_to_retry() || !self.conns_awaiting_buffer.is_empty() {
+            BLOCKED_TASK_POLL_INTERVAL_MS
         } else {
             self.next_tick_at_ms.saturating_sub(self.now_ms).clamp(1, TICK_INTERVAL_MS)
         };
@@ -316,14 +319,14 @@ impl Glue {
 
     /// Passes the results of calls to other cores to this core. Even a call that was refused at
     /// once is answered here, in the next turn of the event loop.
-    fn deliver_answers(&mut self) {
-        for answer in self.peers.take_answers() {
-            self.core.handle(self.now_ms, CoreEvent::Answer(answer));
+    fn deliver_peer_rpc_results(&mut self) {
+        for answer in self.peers.take_rpc_results() {
+            self.core.handle_event(self.now_ms, CoreEvent::Answer(answer));
         }
     }
 
     /// Handles an event of a connection to another core.
-    fn handle_peer_event(&mut self, event: Event) {
+    fn handle_peer_conn_event(&mut self, event: Event) {
         let (peers, net, now) = (&mut self.peers, &mut self.net, self.now_ms);
         match event {
             Event::Connected { conn, result, .. } => peers.on_connected(net, conn, result, now),
@@ -339,7 +342,7 @@ impl Glue {
         }
     }
 
-    fn take_events(&mut self) {
+    fn handle_ready_events(&mut self) {
         while let Some(event) = self.net.next_event() {
             match event {
                 NetEvent::Ring(event) => self.handle_ring_event(event),
@@ -348,9 +351,9 @@ impl Glue {
                     self.peers.on_handshake_done(&mut self.net, conn, self.now_ms)
                 }
                 NetEvent::Failed(conn, why) if self.peers.owns_conn(conn) => {
-                    self.peers.handshake_failed(&mut self.net, conn, &why, self.now_ms);
+                    self.peers.on_handshake_failed(&mut self.net, conn, &why, self.now_ms);
                 }
-                NetEvent::Failed(conn, why) => self.handshake_failed(conn, &why),
+                NetEvent::Failed(conn, why) => self.on_handshake_failed(conn, &why),
             }
         }
     }
@@ -363,7 +366,7 @@ impl Glue {
             | Event::Closed { conn, .. }
                 if self.peers.owns_conn(conn) =>
             {
-                self.handle_peer_event(event);
+                self.handle_peer_conn_event(event);
             }
             Event::Connected { .. } => debug_assert!(false, "only calls connect"),
             Event::Read { token, buf, range, result, .. } => {
@@ -374,8 +377,8 @@ impl Glue {
                         false
                     }
                 };
-                let token = crate::core::Token(token.0);
-                self.core.handle(self.now_ms, CoreEvent::Read { token, buf, ok });
+                let token = crate::core::IoCommandToken(token.0);
+                self.core.handle_event(self.now_ms, CoreEvent::Read { token, buf, ok });
             }
             Event::Written { token, result, .. } => {
                 self.on_device_write_done(token.0, result.map_err(|e| e.to_string()));
@@ -396,7 +399,7 @@ impl Glue {
                 self.on_reply_sent(conn);
             }
             Event::Closed { conn, .. } => self.on_conn_closed(conn),
-            Event::Woken => self.take_mail(),
+            Event::Woken => self.handle_mailbox_messages(),
         }
     }
 
@@ -404,90 +407,97 @@ impl Glue {
         if let Err(error) = &result {
             tracing::error!(core = self.core_index, error, "device write failed");
         }
-        let token = crate::core::Token(token);
-        if self.timed_sync.take_if(|timed| *timed == token).is_some() {
-            self.sync_times.end(self.now_ms);
+        let token = crate::core::IoCommandToken(token);
+        if self.latency_sampled_sync_token.take_if(|timed| *timed == token).is_some() {
+            self.disk_sync_latency.record_sync_end(self.now_ms);
         }
         let ok = result.is_ok();
-        if ok && self.core.batch_written(token) {
+        if ok && self.core.try_start_next_journal_batch(token) {
             self.run_core_commands();
-            self.net.ring.kick();
+            self.net.reactor.submit_now();
         }
-        self.core.handle(self.now_ms, CoreEvent::Written { token, ok });
+        self.core.handle_event(self.now_ms, CoreEvent::Written { token, ok });
     }
 
-    fn take_mail(&mut self) {
-        while let Some(mail) = self.mail.try_recv() {
+    fn handle_mailbox_messages(&mut self) {
+        while let Some(mail) = self.mailbox.try_recv() {
             match mail {
-                Mail::Job(done) => self.core.handle(self.now_ms, CoreEvent::Job(done)),
-                Mail::Resolved { host, ip } => {
+                CoreMessage::Job(done) => self.core.handle_event(self.now_ms, CoreEvent::Job(done)),
+                CoreMessage::Resolved { host, ip } => {
                     self.peers.on_host_resolved(&mut self.net, &host, ip, self.now_ms);
                 }
-                Mail::Placement { me, map, sessions, lease_until_ms } => {
+                CoreMessage::Placement { me, map, sessions, lease_until_ms } => {
                     if let Some(sessions) = sessions {
                         self.disconnect_ended_sessions(sessions);
                     }
                     self.peers.set_map(&mut self.net, Arc::clone(&map), self.now_ms);
-                    let lease_until_ms = lease_until_ms.saturating_sub(self.stalled_ms);
+                    let lease_until_ms = lease_until_ms.saturating_sub(self.total_process_stall_ms);
                     let event = CoreEvent::Placement { me, map, lease_until_ms };
-                    self.core.handle(self.now_ms, event);
+                    self.core.handle_event(self.now_ms, event);
                     // Publish the core's report in this turn: the heartbeat takes the cluster map
                     // version that it acks from that report.
                     self.next_tick_at_ms = 0;
                 }
-                Mail::Drain => self.begin_draining(),
-                Mail::Stop => self.must_stop = true,
+                CoreMessage::Drain => self.begin_graceful_shutdown(),
+                CoreMessage::Stop => self.is_stop_requested = true,
             }
         }
     }
 
-    fn begin_draining(&mut self) {
+    fn begin_graceful_shutdown(&mut self) {
         if self.draining_since_ms.is_none() {
             self.draining_since_ms = Some(self.now_ms);
             if let Some(listener) = self.listener.take() {
-                self.net.ring.close_listener(listener);
+                self.net.reactor.close_listener(listener);
             }
         }
     }
 
-    fn is_finished(&self) -> bool {
+    fn should_exit(&self) -> bool {
         let drained = self.draining_since_ms.is_some_and(|since| {
-            let quiet = self.core.is_idle() && self.conns.values().all(|c| c.unsent_replies() == 0);
+            let quiet =
+                self.core.is_idle() && self.conns.values().all(|c| c.unsent_reply_count() == 0);
             quiet || self.now_ms >= since + DRAIN_TIMEOUT_MS
         });
-        self.must_stop || drained
+        self.is_stop_requested || drained
     }
 
-    fn tick(&mut self) {
+    fn run_periodic_tasks(&mut self) {
         self.next_tick_at_ms = self.now_ms + TICK_INTERVAL_MS;
         self.close_timed_out_conns();
         // A new cluster map causes an early tick. Measure the load only if a full interval has
         // passed.
-        if self.now_ms >= self.load.sampled_at_ms + TICK_INTERVAL_MS {
-            let (turns, stats) = (self.net.ring.stats().turns, &mut self.core.stats);
-            let load = load::Load::now(self.now_ms, turns, stats.reads + stats.writes);
-            stats.wait_ms += load.request_wait_ms_since(self.load);
-            stats.device_ms = self.net.ring.stats().disk_full.as_millis() as u64;
-            (stats.syncs, stats.sync_ms) = (self.sync_times.count, self.sync_times.total_ms);
-            stats.recent_sync_ms = self.sync_times.recent_ms(self.now_ms);
-            self.load = load;
+        if self.now_ms >= self.last_load_sample.sampled_at_ms + TICK_INTERVAL_MS {
+            let (turns, stats) =
+                (self.net.reactor.stats().event_loop_turn_count, &mut self.core.stats);
+            let load = load::CoreLoadSample::sample_current_thread(
+                self.now_ms,
+                turns,
+                stats.reads + stats.writes,
+            );
+            stats.wait_ms += load.estimate_queueing_ms_since(self.last_load_sample);
+            stats.device_ms = self.net.reactor.stats().disk_saturated_time.as_millis() as u64;
+            (stats.syncs, stats.sync_ms) =
+                (self.disk_sync_latency.count, self.disk_sync_latency.total_ms);
+            stats.recent_sync_ms = self.disk_sync_latency.recent_sync_latency_ms(self.now_ms);
+            self.last_load_sample = load;
         }
-        self.publish_report();
+        self.update_heartbeat_report();
     }
 
-    fn publish_report(&mut self) {
-        self.report_published_at_ms = self.now_ms;
+    fn update_heartbeat_report(&mut self) {
+        self.heartbeat_report_updated_at_ms = self.now_ms;
         self.core.stats.connections = self.conns.len() as u64;
         if let Ok(used) = clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID) {
             self.core.stats.busy_ms = Duration::from(used).as_millis() as u64;
         }
-        let report = self.core.report();
+        let report = self.core.heartbeat_report();
         // A poisoned lock only means that the reader panicked; the whole value is replaced.
-        *self.report.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = report;
+        *self.heartbeat_report.lock().unwrap_or_else(std::sync::PoisonError::into_inner) = report;
     }
 
     /// Converts the reactor's id of a connection to the id that the core uses.
-    fn conn_ref(conn: ConnId) -> ConnRef {
-        ConnRef(conn.to_bits())
+    fn to_incoming_conn_id(conn: ConnId) -> IncomingConnId {
+        IncomingConnId(conn.to_bits())
     }
 }

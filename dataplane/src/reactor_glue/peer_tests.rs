@@ -2,17 +2,20 @@
 //! The server keeps its connections encrypted.
 
 use super::link::CoreIdentity;
-use super::net::{Net, NetEvent};
-use super::peers::Peers;
+use super::net::{NetEvent, TlsReactor};
+use super::peers::PeerConnPool;
 use crate::clock::now_ms;
-use crate::core::{Answer, Call, Channel, LinkId, PeerError, Token, Want};
+use crate::core::{
+    IoCommandToken, PeerConnId, PeerConnKind, PeerRpcCall, PeerRpcError, PeerRpcResult,
+    ReplyPayloadBuffer,
+};
 use crate::resolve;
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::header::HEADER_BYTES;
 use ebb_dataplane_protocol::*;
-use ebb_ring::{Buf, Class, Event, Pool, Reactor};
+use ebb_ring::{Buf, BufferPool, BufferSizeClass, Event, Reactor};
 use ebb_rpc::blocking::Stream;
-use ebb_rpc::handshake::{HandshakeError, Port};
+use ebb_rpc::handshake::{HandshakeError, ListenerAuth};
 use std::io::{Read, Write};
 use std::net::TcpListener;
 use std::sync::Arc;
@@ -48,10 +51,10 @@ fn map(version: u64, host: &str, port: u16) -> Arc<ClusterMap> {
 
 /// The part of a core's glue that handles links.
 struct TestCore {
-    net: Net,
-    peers: Peers,
-    names: resolve::ResolveQueue,
-    answers: Vec<Answer<Buf>>,
+    net: TlsReactor,
+    peers: PeerConnPool,
+    names: resolve::DnsLookupReceiver,
+    answers: Vec<PeerRpcResult<Buf>>,
     last: u64,
     /// The time of the last turn, and whether it stays.
     now: u64,
@@ -60,11 +63,18 @@ struct TestCore {
 
 impl TestCore {
     fn new(host: &str, port: u16) -> Self {
-        let cfg = ebb_ring::Config { arena_bytes: 128 << 20, conns_max: 8, ..Default::default() };
-        let mut net = Net::new(Reactor::new(cfg).expect("a ring"));
-        let caller = CoreIdentity { key: key(), cluster: CLUSTER, me: ME, store: 1, boot: 2 };
-        let (mut senders, names) = resolve::queue(1);
-        let mut peers = Peers::new(caller, senders.pop().expect("one"));
+        let cfg =
+            ebb_ring::ReactorConfig { arena_bytes: 128 << 20, conns_max: 8, ..Default::default() };
+        let mut net = TlsReactor::new(Reactor::new(cfg).expect("a ring"));
+        let caller = CoreIdentity {
+            cluster_key: key(),
+            cluster_id: CLUSTER,
+            local_core: ME,
+            store_id: 1,
+            boot_id: 2,
+        };
+        let (mut senders, names) = resolve::new_dns_lookup_channel(1);
+        let mut peers = PeerConnPool::new(caller, senders.pop().expect("one"));
         peers.set_map(&mut net, map(1, host, port), now_ms());
         Self { net, peers, names, answers: Vec::new(), last: 0, now: 0, stopped: false }
     }
@@ -73,28 +83,28 @@ impl TestCore {
         if self.stopped { self.now } else { now_ms() }
     }
 
-    fn call(&mut self, body: &[u8], edit: impl FnOnce(&mut Call<Buf>)) -> Token {
+    fn call(&mut self, body: &[u8], edit: impl FnOnce(&mut PeerRpcCall<Buf>)) -> IoCommandToken {
         self.last += 1;
-        let token = Token(self.last);
-        let mut call = Call {
-            token,
-            peer: OTHER,
-            channel: Channel::Stream,
-            link: None,
+        let completion_token = IoCommandToken(self.last);
+        let mut call = PeerRpcCall {
+            completion_token,
+            target_core: OTHER,
+            conn_kind: PeerConnKind::Stream,
+            required_conn: None,
             header: Header::request(Opcode::Ping, 0),
             body: body.to_vec(),
             payload: Vec::new(),
-            want: None,
+            reply_buffer: None,
             timeout_ms: LONG,
         };
         edit(&mut call);
         let now = self.now();
         self.peers.call(&mut self.net, call, now);
-        token
+        completion_token
     }
 
     fn turn(&mut self) {
-        self.net.turn(Duration::from_millis(5)).expect("turns");
+        self.net.run_event_loop_turn(Duration::from_millis(5)).expect("turns");
         self.now = self.now();
         let (net, peers, now) = (&mut self.net, &mut self.peers, self.now);
         while let Some(event) = net.next_event() {
@@ -105,7 +115,7 @@ impl TestCore {
                     continue;
                 }
                 NetEvent::Failed(conn, why) => {
-                    peers.handshake_failed(net, conn, &why, now);
+                    peers.on_handshake_failed(net, conn, &why, now);
                     continue;
                 }
                 NetEvent::Hello(..) => panic!("nobody calls"),
@@ -126,12 +136,12 @@ impl TestCore {
                 other => panic!("{other:?}"),
             }
         }
-        peers.end_timed_out_links(net, now);
-        self.answers.extend(peers.take_answers());
+        peers.close_timed_out_conns(net, now);
+        self.answers.extend(peers.take_rpc_results());
     }
 
     /// Waits for the next `n` answers.
-    fn answers(&mut self, n: usize) -> Vec<Answer<Buf>> {
+    fn answers(&mut self, n: usize) -> Vec<PeerRpcResult<Buf>> {
         let end = Instant::now() + DEADLINE;
         while self.answers.len() < n {
             assert!(Instant::now() < end, "{} of {n} answers", self.answers.len());
@@ -143,17 +153,17 @@ impl TestCore {
 
     /// Makes a call in the pause after a failure. The clock stands still for it, so that the pause
     /// lasts on a slow machine, too.
-    fn call_too_soon(&mut self) -> Result<(Header, Vec<u8>), PeerError> {
+    fn call_too_soon(&mut self) -> Result<(Header, Vec<u8>), PeerRpcError> {
         self.stopped = true;
         self.call(b"too soon", |_| {});
         let soon = self.answers(1).remove(0);
         self.stopped = false;
-        soon.outcome
+        soon.reply
     }
 
     /// Waits until the pause after a failure is over.
-    fn wait_out(&mut self, why: Result<(Header, Vec<u8>), PeerError>) -> u32 {
-        let Err(PeerError::Unreachable { retry_after_ms }) = why else { panic!("{why:?}") };
+    fn wait_out(&mut self, why: Result<(Header, Vec<u8>), PeerRpcError>) -> u32 {
+        let Err(PeerRpcError::Unreachable { retry_after_ms }) = why else { panic!("{why:?}") };
         let end = now_ms() + u64::from(retry_after_ms);
         while now_ms() <= end {
             self.turn();
@@ -162,7 +172,7 @@ impl TestCore {
     }
 
     fn slot(&self) -> Buf {
-        self.net.ring.arena().alloc(Class::Mid1M, Pool::Clients).expect("a slot")
+        self.net.reactor.arena().alloc(BufferSizeClass::Mid1M, BufferPool::Clients).expect("a slot")
     }
 }
 
@@ -181,7 +191,7 @@ fn read_frame(s: &mut Stream) -> Option<(Header, Vec<u8>, Vec<u8>)> {
 }
 
 fn reply_bytes(h: &Header, body: &[u8], payload: &[u8]) -> Vec<u8> {
-    let header = h.reply(Status::Ok).with_body(body).with_payload(payload.len() as u32);
+    let header = h.reply(ReplyStatus::Ok).with_body(body).with_payload_len(payload.len() as u32);
     [&header.encode()[..], body, payload].concat()
 }
 
@@ -196,10 +206,17 @@ fn server(
         for n in 0..connections {
             let (s, _) = listener.accept().expect("accepted");
             s.set_read_timeout(Some(DEADLINE)).expect("set");
-            let (s, hello) = Stream::accept(s, &Port::new(key(), CLUSTER), false).expect("greeted");
+            let (s, hello) =
+                Stream::accept(s, &ListenerAuth::new(key(), CLUSTER), false).expect("greeted");
             let peer = hello.peer.expect("a core");
-            assert_eq!((hello.role, peer.from, peer.to), (Role::Node, ME, OTHER));
-            assert_eq!((peer.store, peer.boot, peer.callee_store_id), (1, 2, 0xbeef));
+            assert_eq!(
+                (hello.caller_role, peer.caller_core, peer.callee_core),
+                (CallerRole::Node, ME, OTHER)
+            );
+            assert_eq!(
+                (peer.caller_store_id, peer.caller_boot_id, peer.callee_store_id),
+                (1, 2, 0xbeef)
+            );
             script(n, s);
         }
     });
@@ -245,26 +262,27 @@ fn calls_leave_in_order_and_each_reply_finds_its_call_and_slot() {
             let want = if given % 10 == 3 { slots.pop() } else { None };
             core.call(&given.to_le_bytes(), |c| {
                 c.payload = vec![(Arc::new(bytes), 100..5100)];
-                c.want = want.map(|buf| Want { buf, range: 4096..600_000 });
-                c.link = link;
+                c.reply_buffer =
+                    want.map(|buf| ReplyPayloadBuffer { buf, writable_range: 4096..600_000 });
+                c.required_conn = link;
             });
             given += 1;
         }
         core.turn();
         for answer in std::mem::take(&mut core.answers) {
-            let (header, body) = answer.outcome.expect("answered");
+            let (header, body) = answer.reply.expect("answered");
             let n = number(&body);
-            assert_eq!(answer.token, Token(n + 1));
+            assert_eq!(answer.completion_token, IoCommandToken(n + 1));
             assert!(!std::mem::replace(&mut seen[n as usize], true), "answered twice");
-            assert_eq!(*link.get_or_insert(answer.link), answer.link);
+            assert_eq!(*link.get_or_insert(answer.conn_id), answer.conn_id);
             if n % 10 == 3 {
-                let buf = answer.buf.expect("the buffer is returned");
+                let buf = answer.payload_buf.expect("the buffer is returned");
                 let payload = &buf[4096..4096 + header.payload_bytes as usize];
                 assert_eq!(payload.len(), 300_000 + n as usize);
                 assert!(payload.iter().all(|b| *b == !(n as u8)), "call {n}");
                 slots.push(buf);
             } else {
-                assert!(answer.buf.is_none() && header.payload_bytes == 0);
+                assert!(answer.payload_buf.is_none() && header.payload_bytes == 0);
             }
         }
     }
@@ -293,29 +311,31 @@ fn a_break_ends_every_call_once_and_nothing_of_the_link_comes_later() {
     (core.now, core.stopped) = (now_ms(), true);
     for _ in 0..6 {
         let buf = core.slot();
-        core.call(b"before", |c| c.want = Some(Want { buf, range: 0..600_000 }));
+        core.call(b"before", |c| {
+            c.reply_buffer = Some(ReplyPayloadBuffer { buf, writable_range: 0..600_000 })
+        });
     }
     let answers = core.answers(6);
-    let link = answers[0].link;
+    let link = answers[0].conn_id;
     for a in answers {
-        assert_eq!(a.link, link);
-        assert!(a.buf.expect("the buffer is returned").len() >= 600_000);
-        match (a.token.0, a.outcome) {
+        assert_eq!(a.conn_id, link);
+        assert!(a.payload_buf.expect("the buffer is returned").len() >= 600_000);
+        match (a.completion_token.0, a.reply) {
             (2, Ok((_, body))) => assert_eq!(body, b"one"),
-            (_, outcome) => assert_eq!(outcome, Err(PeerError::Broken)),
+            (_, outcome) => assert_eq!(outcome, Err(PeerRpcError::Broken)),
         }
     }
     // The next link has to wait for the pause, and has another id.
     let soon = core.call_too_soon();
     // A call for the old link ends at once as broken, and is never sent.
-    core.call(b"late", |c| c.link = Some(link));
+    core.call(b"late", |c| c.required_conn = Some(link));
     let late = core.answers(1).remove(0);
-    assert_eq!(late.outcome, Err(PeerError::Broken));
+    assert_eq!(late.reply, Err(PeerRpcError::Broken));
     core.wait_out(soon);
     core.call(b"after", |_| {});
     let after = core.answers(1).remove(0);
-    assert_eq!(after.outcome.expect("answered").1, b"again");
-    assert_ne!(after.link, link);
+    assert_eq!(after.reply.expect("answered").1, b"again");
+    assert_ne!(after.conn_id, link);
     drop(core);
     thread.join().expect("no panic");
 }
@@ -329,7 +349,7 @@ fn a_call_without_an_answer_in_its_time_ends_the_link() {
     });
     let mut core = TestCore::new("127.0.0.1", port);
     core.call(b"0", |_| {});
-    let link = core.answers(1)[0].link;
+    let link = core.answers(1)[0].conn_id;
     // Uses the clock of the calls, which counts whole milliseconds.
     let started = now_ms();
     let slow = core.call(b"1", |_| {});
@@ -338,9 +358,10 @@ fn a_call_without_an_answer_in_its_time_ends_the_link() {
     let took = now_ms() - started;
     assert!((150..5000).contains(&took), "{took} ms");
     for a in answers {
-        assert_eq!(a.link, link);
-        let why = if a.token == late { PeerError::TimedOut } else { PeerError::Broken };
-        assert_eq!(a.outcome, Err(why), "{:?} of {slow:?} {late:?}", a.token);
+        assert_eq!(a.conn_id, link);
+        let why =
+            if a.completion_token == late { PeerRpcError::TimedOut } else { PeerRpcError::Broken };
+        assert_eq!(a.reply, Err(why), "{:?} of {slow:?} {late:?}", a.completion_token);
     }
     drop(core);
     thread.join().expect("no panic");
@@ -369,10 +390,10 @@ fn calls_behind_large_payloads_time_out_only_when_the_answers_stop() {
         core.now += 420;
         core.turn();
         answer.send(()).expect("a server");
-        assert!(core.answers(1)[0].outcome.is_ok());
+        assert!(core.answers(1)[0].reply.is_ok());
     }
     core.now += 1_000;
-    assert_eq!(core.answers(1)[0].outcome, Err(PeerError::TimedOut));
+    assert_eq!(core.answers(1)[0].reply, Err(PeerRpcError::TimedOut));
     drop((slot, core, answer));
     thread.join().expect("no panic");
 }
@@ -386,13 +407,13 @@ fn a_break_of_one_channel_leaves_the_other_alone() {
     });
     let mut core = TestCore::new("127.0.0.1", port);
     core.call(b"x", |_| {});
-    let link = core.answers(1)[0].link;
+    let link = core.answers(1)[0].conn_id;
     // The server accepts only one connection, so the second handshake never ends.
-    core.call(b"y", |c| (c.channel, c.timeout_ms) = (Channel::Bulk, 100));
+    core.call(b"y", |c| (c.conn_kind, c.timeout_ms) = (PeerConnKind::Bulk, 100));
     let bulk = core.answers(1).remove(0);
-    assert!(bulk.outcome.is_err() && bulk.link != link, "{bulk:?}");
-    core.call(b"z", |c| c.link = Some(link));
-    assert!(core.answers(1)[0].outcome.is_ok(), "the stream goes on");
+    assert!(bulk.reply.is_err() && bulk.conn_id != link, "{bulk:?}");
+    core.call(b"z", |c| c.required_conn = Some(link));
+    assert!(core.answers(1)[0].reply.is_ok(), "the stream goes on");
     drop(core);
     thread.join().expect("no panic");
 }
@@ -403,20 +424,22 @@ fn an_unreachable_core_is_tried_less_and_less_often() {
     let mut pauses = Vec::new();
     for _ in 0..5 {
         let buf = core.slot();
-        core.call(b"x", |c| c.want = Some(Want { buf, range: 0..1 }));
+        core.call(b"x", |c| {
+            c.reply_buffer = Some(ReplyPayloadBuffer { buf, writable_range: 0..1 })
+        });
         let a = core.answers(1).remove(0);
-        assert!(a.buf.is_some());
+        assert!(a.payload_buf.is_some());
         // Until the pause is over, no connection is tried.
         let soon = core.call_too_soon();
-        assert!(matches!(soon, Err(PeerError::Unreachable { .. })), "{soon:?}");
-        pauses.push(core.wait_out(a.outcome));
+        assert!(matches!(soon, Err(PeerRpcError::Unreachable { .. })), "{soon:?}");
+        pauses.push(core.wait_out(a.reply));
     }
     assert!(pauses.windows(2).all(|p| p[1] == 2 * p[0]), "{pauses:?}");
     // A core that no map names.
     let nobody = CoreRef { node: NodeId(77), core: CoreId(0) };
-    core.call(b"x", |c| c.peer = nobody);
+    core.call(b"x", |c| c.target_core = nobody);
     let a = core.answers(1).remove(0);
-    assert!(matches!(a.outcome, Err(PeerError::Unreachable { .. })), "{a:?}");
+    assert!(matches!(a.reply, Err(PeerRpcError::Unreachable { .. })), "{a:?}");
 }
 
 #[test]
@@ -425,14 +448,14 @@ fn a_peer_without_the_key_gets_no_request() {
     let port = listener.local_addr().expect("addr").port();
     let thread = std::thread::spawn(move || {
         let (s, _) = listener.accept().expect("accepted");
-        let port = Port::new(ClusterKey::new([8; 32]), CLUSTER);
+        let port = ListenerAuth::new(ClusterKey::new([8; 32]), CLUSTER);
         let heard = Stream::accept(s, &port, false).expect_err("no hello, and no call");
         assert!(matches!(heard, HandshakeError::WrongKey | HandshakeError::Closed), "{heard}");
     });
     let mut core = TestCore::new("127.0.0.1", port);
     core.call(b"secret", |_| {});
     let a = core.answers(1).remove(0);
-    assert!(matches!(a.outcome, Err(PeerError::Unreachable { .. })), "{a:?}");
+    assert!(matches!(a.reply, Err(PeerRpcError::Unreachable { .. })), "{a:?}");
     thread.join().expect("no panic");
 }
 
@@ -459,10 +482,12 @@ fn a_reply_that_makes_no_sense_ends_the_link() {
         });
         let mut core = TestCore::new("127.0.0.1", port);
         let buf = core.slot();
-        core.call(b"x", |c| c.want = Some(Want { buf, range: 0..100 }));
+        core.call(b"x", |c| {
+            c.reply_buffer = Some(ReplyPayloadBuffer { buf, writable_range: 0..100 })
+        });
         let a = core.answers(1).remove(0);
-        assert_eq!(a.outcome, Err(PeerError::Broken), "script {n}");
-        assert!(a.buf.is_some());
+        assert_eq!(a.reply, Err(PeerRpcError::Broken), "script {n}");
+        assert!(a.payload_buf.is_some());
         drop(core);
         thread.join().expect("no panic");
     }
@@ -473,14 +498,17 @@ fn calls_are_bounded_and_a_stale_link_takes_none() {
     // This server never answers the handshake, so all calls wait.
     let listener = TcpListener::bind("127.0.0.1:0").expect("bound");
     let mut core = TestCore::new("127.0.0.1", listener.local_addr().expect("addr").port());
-    core.call(b"x", |c| c.link = Some(LinkId(5)));
-    assert_eq!(core.answers(1)[0].outcome, Err(PeerError::Broken), "there was no such link");
+    core.call(b"x", |c| c.required_conn = Some(PeerConnId(5)));
+    assert_eq!(core.answers(1)[0].reply, Err(PeerRpcError::Broken), "there was no such link");
     for _ in 0..1024 {
         core.call(b"x", |_| {});
     }
     core.call(b"x", |_| {});
     let full = core.answers(1).remove(0);
-    assert_eq!((full.token, full.outcome), (Token(1026), Err(PeerError::Full)));
+    assert_eq!(
+        (full.completion_token, full.reply),
+        (IoCommandToken(1026), Err(PeerRpcError::Full))
+    );
 }
 
 #[test]
@@ -501,17 +529,17 @@ fn a_name_is_looked_up_elsewhere_and_a_new_address_ends_the_link() {
     assert!(core.answers.is_empty(), "it waits for the address");
     let here = Some("127.0.0.1".parse().expect("an address"));
     core.peers.on_host_resolved(&mut core.net, &name, here, now_ms());
-    let link = core.answers(1).remove(0).link;
-    core.call(b"y", |c| c.link = Some(link));
-    assert!(core.answers(1)[0].outcome.is_ok());
+    let link = core.answers(1).remove(0).conn_id;
+    core.call(b"y", |c| c.required_conn = Some(link));
+    assert!(core.answers(1)[0].reply.is_ok());
     // The core moves: the old link ends, and the next call goes to the new address at once.
     let (moved, second) = server(1, answer);
     core.peers.set_map(&mut core.net, map(2, "127.0.0.1", moved), now_ms());
-    core.call(b"z", |c| c.link = Some(link));
-    assert_eq!(core.answers(1)[0].outcome, Err(PeerError::Broken));
+    core.call(b"z", |c| c.required_conn = Some(link));
+    assert_eq!(core.answers(1)[0].reply, Err(PeerRpcError::Broken));
     core.call(b"z", |_| {});
     let a = core.answers(1).remove(0);
-    assert!(a.outcome.is_ok() && a.link != link, "{a:?}");
+    assert!(a.reply.is_ok() && a.conn_id != link, "{a:?}");
     first.join().expect("no panic");
     // A name without an address.
     core.peers.set_map(&mut core.net, map(3, "nowhere.example", moved), now_ms());
@@ -522,5 +550,5 @@ fn a_name_is_looked_up_elsewhere_and_a_new_address_ends_the_link() {
     }
     core.peers.on_host_resolved(&mut core.net, "nowhere.example", None, now_ms());
     let a = core.answers(1).remove(0);
-    assert!(matches!(a.outcome, Err(PeerError::Unreachable { .. })), "{a:?}");
+    assert!(matches!(a.reply, Err(PeerRpcError::Unreachable { .. })), "{a:?}");
 }

@@ -6,7 +6,7 @@
 
 use crate::extent::{BlockRun, total_blocks};
 use crate::types::CHUNK_BLOCKS;
-use crate::unwritten::Unwritten;
+use crate::unwritten::ZeroFillProgress;
 use std::ops::Range;
 use std::sync::Arc;
 
@@ -26,14 +26,14 @@ pub(crate) struct Allocator {
     free_block_count: u32,
     /// The 4 MiB regions that allocations currently come from: index 0 for small requests, 1 for
     /// large ones.
-    current_regions: [usize; 2],
+    current_region_by_size_class: [usize; 2],
     /// The free regions of a new device file that are left to the zero-filling thread, and the
     /// state shared with that thread.
-    unzeroed_regions: Option<(Range<usize>, Arc<Unwritten>)>,
+    regions_awaiting_zero_fill: Option<(Range<usize>, Arc<ZeroFillProgress>)>,
 }
 
 impl Allocator {
-    pub(crate) fn new(base: u32, blocks: u32) -> Self {
+    pub(crate) fn new(first_data_block: u32, blocks: u32) -> Self {
         let regions = blocks.div_ceil(REGION_BLOCKS);
         let mut words = vec![0u64; (regions * (REGION_BLOCKS / 64)) as usize];
         // The last region may be short: its missing blocks count as used.
@@ -44,20 +44,20 @@ impl Allocator {
             .map(|r| (blocks - r * REGION_BLOCKS).min(REGION_BLOCKS) as u16)
             .collect::<Vec<_>>();
         Self {
-            first_data_block: base,
+            first_data_block: first_data_block,
             total_blocks: blocks,
             used_bitmap: words,
             free_blocks_by_region: region_free,
             free_block_count: blocks,
-            current_regions: [0, 0],
-            unzeroed_regions: None,
+            current_region_by_size_class: [0, 0],
+            regions_awaiting_zero_fill: None,
         }
     }
 
-    pub(crate) fn free_blocks(&self) -> u32 {
+    pub(crate) fn free_block_count(&self) -> u32 {
         self.free_block_count
     }
-    pub(crate) fn capacity(&self) -> u32 {
+    pub(crate) fn capacity_blocks(&self) -> u32 {
         self.total_blocks
     }
     pub(crate) fn memory_bytes(&self) -> usize {
@@ -69,8 +69,8 @@ impl Allocator {
     pub(crate) fn reserve_for_zero_fill(
         &mut self,
         first: u32,
-        with: impl FnOnce(Range<usize>) -> Unwritten,
-    ) -> Option<Arc<Unwritten>> {
+        with: impl FnOnce(Range<usize>) -> ZeroFillProgress,
+    ) -> Option<Arc<ZeroFillProgress>> {
         let size =
             |r: usize| (self.total_blocks - r as u32 * REGION_BLOCKS).min(REGION_BLOCKS) as u16;
         let from = (first / REGION_BLOCKS) as usize;
@@ -81,52 +81,53 @@ impl Allocator {
             return None;
         }
         let shared = Arc::new(with(regions.clone()));
-        self.unzeroed_regions = Some((regions, Arc::clone(&shared)));
+        self.regions_awaiting_zero_fill = Some((regions, Arc::clone(&shared)));
         Some(shared)
     }
 
     /// Tells the zero-filling thread that the store wrote a journal batch, so that the thread slows
     /// down.
-    pub(crate) fn record_batch_written(&self) {
-        if let Some((_, shared)) = &self.unzeroed_regions {
-            shared.record_batch_written();
+    pub(crate) fn throttle_zero_fill(&self) {
+        if let Some((_, shared)) = &self.regions_awaiting_zero_fill {
+            shared.count_journal_batch();
         }
     }
 
-    fn is_reserved(&self, r: usize) -> bool {
-        self.unzeroed_regions.as_ref().is_some_and(|(regions, _)| regions.contains(&r))
+    fn is_region_reserved(&self, r: usize) -> bool {
+        self.regions_awaiting_zero_fill.as_ref().is_some_and(|(regions, _)| regions.contains(&r))
     }
 
     /// Returns the number of free blocks in the regions that are reserved for the zero-filling
     /// thread.
-    fn reserved_blocks(&self) -> u32 {
-        let regions = self.unzeroed_regions.as_ref().map_or(0..0, |(regions, _)| regions.clone());
+    fn reserved_block_count(&self) -> u32 {
+        let regions =
+            self.regions_awaiting_zero_fill.as_ref().map_or(0..0, |(regions, _)| regions.clone());
         self.free_blocks_by_region[regions].iter().map(|&free| u32::from(free)).sum()
     }
 
     /// Makes some of the regions that are reserved for the zero-filling thread available for
     /// allocation. Returns `false` if none is left, or if the last one is being zero-filled right
     /// now.
-    fn unreserve_regions(&mut self) -> bool {
-        let Some((regions, shared)) = &mut self.unzeroed_regions else { return false };
-        let written = shared.first_unwritten().min(regions.end);
+    fn reclaim_regions_from_zero_fill(&mut self) -> bool {
+        let Some((regions, shared)) = &mut self.regions_awaiting_zero_fill else { return false };
+        let written = shared.first_unwritten_region().min(regions.end);
         if written > regions.start {
             regions.start = written;
-        } else if let Some(last) = shared.take_last_region() {
+        } else if let Some(last) = shared.claim_last_region_for_allocator() {
             regions.end = last;
         } else {
             return false;
         }
         if regions.start >= regions.end {
-            self.unzeroed_regions = None;
+            self.regions_awaiting_zero_fill = None;
         }
         true
     }
 
     pub(crate) fn contains(&self, run: BlockRun) -> bool {
-        run.start >= self.first_data_block
-            && run.end() <= self.first_data_block + self.total_blocks
-            && run.blocks > 0
+        run.first_block >= self.first_data_block
+            && run.end_block() <= self.first_data_block + self.total_blocks
+            && run.block_count > 0
     }
 
     fn is_block_used(&self, b: u32) -> bool {
@@ -150,11 +151,11 @@ impl Allocator {
     /// already: a block with two owners means corruption.
     pub(crate) fn mark_used(&mut self, run: BlockRun) -> bool {
         assert!(self.contains(run), "only data blocks are allocated");
-        let at = run.start - self.first_data_block;
-        if (at..at + run.blocks).any(|b| self.is_block_used(b)) {
+        let at = run.first_block - self.first_data_block;
+        if (at..at + run.block_count).any(|b| self.is_block_used(b)) {
             return false;
         }
-        (at..at + run.blocks).for_each(|b| self.set_block_used(b, true));
+        (at..at + run.block_count).for_each(|b| self.set_block_used(b, true));
         true
     }
 
@@ -165,15 +166,15 @@ impl Allocator {
     /// If one of the blocks is free already: another extent may own it by now.
     pub(crate) fn release(&mut self, run: BlockRun) {
         assert!(self.contains(run), "only data blocks are freed");
-        let at = run.start - self.first_data_block;
-        for b in at..at + run.blocks {
+        let at = run.first_block - self.first_data_block;
+        for b in at..at + run.block_count {
             assert!(self.is_block_used(b), "block {} freed twice", self.first_data_block + b);
             self.set_block_used(b, false);
         }
     }
 
     /// Number of blocks in use (for the leak check).
-    pub(crate) fn used_blocks(&self) -> u32 {
+    pub(crate) fn used_block_count(&self) -> u32 {
         self.total_blocks - self.free_block_count
     }
 
@@ -185,7 +186,7 @@ impl Allocator {
         }
         let class = usize::from(n >= LARGE_REQUEST_BLOCKS_MIN);
         let regions = self.free_blocks_by_region.len();
-        let open = self.current_regions[class];
+        let open = self.current_region_by_size_class[class];
         if let Some(run) = self.alloc_in_region(open, n) {
             return Some(vec![run]);
         }
@@ -193,8 +194,9 @@ impl Allocator {
         // else an unused one.
         let pick = |a: &Self| {
             let fresh = |r: &usize| u32::from(a.free_blocks_by_region[*r]) == REGION_BLOCKS;
-            let order =
-                || (1..=regions).map(|i| (open + i) % regions).filter(|r| !a.is_reserved(*r));
+            let order = || {
+                (1..=regions).map(|i| (open + i) % regions).filter(|r| !a.is_region_reserved(*r))
+            };
             if class == 1 {
                 return order().find(fresh);
             }
@@ -203,17 +205,17 @@ impl Allocator {
                 .or_else(|| order().find(fresh))
         };
         let mut picked = pick(self);
-        while picked.is_none() && self.unreserve_regions() {
+        while picked.is_none() && self.reclaim_regions_from_zero_fill() {
             picked = pick(self);
         }
         if let Some(r) = picked
             && let Some(run) = self.alloc_in_region(r, n)
         {
-            self.current_regions[class] = r;
+            self.current_region_by_size_class[class] = r;
             return Some(vec![run]);
         }
-        while self.free_block_count - self.reserved_blocks() < n {
-            if !self.unreserve_regions() {
+        while self.free_block_count - self.reserved_block_count() < n {
+            if !self.reclaim_regions_from_zero_fill() {
                 // The allocation fails for now: the missing blocks are in the region that the
                 // zero-filling thread is writing.
                 return None;
@@ -224,18 +226,18 @@ impl Allocator {
         let mut out: Vec<BlockRun> = Vec::new();
         let mut left = n;
         for r in (0..regions).map(|i| (open + i) % regions).collect::<Vec<_>>() {
-            if self.is_reserved(r) {
+            if self.is_region_reserved(r) {
                 continue;
             }
             while left > 0 && self.free_blocks_by_region[r] > 0 {
-                let Some((at, len)) = self.longest_free_run(r) else { break };
+                let Some((at, len)) = self.longest_free_run_in_region(r) else { break };
                 let take = len.min(left);
                 (at..at + take).for_each(|b| self.set_block_used(b, true));
-                out.push(BlockRun { start: self.first_data_block + at, blocks: take });
+                out.push(BlockRun { first_block: self.first_data_block + at, block_count: take });
                 left -= take;
             }
             if left == 0 {
-                self.current_regions[class] = r;
+                self.current_region_by_size_class[class] = r;
                 break;
             }
         }
@@ -245,19 +247,19 @@ impl Allocator {
 
     /// Allocates `n` contiguous blocks from the first free range of region `r` that is long enough.
     fn alloc_in_region(&mut self, r: usize, n: u32) -> Option<BlockRun> {
-        if u32::from(*self.free_blocks_by_region.get(r)?) < n || self.is_reserved(r) {
+        if u32::from(*self.free_blocks_by_region.get(r)?) < n || self.is_region_reserved(r) {
             return None;
         }
-        let (at, _) = self.free_runs(r).find(|(_, len)| *len >= n)?;
+        let (at, _) = self.free_runs_in_region(r).find(|(_, len)| *len >= n)?;
         (at..at + n).for_each(|b| self.set_block_used(b, true));
-        Some(BlockRun { start: self.first_data_block + at, blocks: n })
+        Some(BlockRun { first_block: self.first_data_block + at, block_count: n })
     }
-    fn longest_free_run(&self, r: usize) -> Option<(u32, u32)> {
-        self.free_runs(r).max_by_key(|(_, len)| *len)
+    fn longest_free_run_in_region(&self, r: usize) -> Option<(u32, u32)> {
+        self.free_runs_in_region(r).max_by_key(|(_, len)| *len)
     }
     /// Iterates over the ranges of free blocks in region `r`, as (first block, number of blocks),
     /// counted from the start of the data area.
-    fn free_runs(&self, r: usize) -> impl Iterator<Item = (u32, u32)> + '_ {
+    fn free_runs_in_region(&self, r: usize) -> impl Iterator<Item = (u32, u32)> + '_ {
         let end = (r as u32 + 1) * REGION_BLOCKS;
         let mut at = r as u32 * REGION_BLOCKS;
         std::iter::from_fn(move || {
@@ -305,12 +307,12 @@ mod tests {
                 let i = (x >> 40) as usize % held.len();
                 a.release(held.swap_remove(i));
             }
-            assert_eq!(total_blocks(&held), a.used_blocks());
+            assert_eq!(total_blocks(&held), a.used_block_count());
         }
         held.sort();
-        assert!(held.windows(2).all(|w| w[0].end() <= w[1].start));
+        assert!(held.windows(2).all(|w| w[0].end_block() <= w[1].first_block));
         held.drain(..).for_each(|r| a.release(r));
-        assert_eq!(a.free_blocks(), 3000);
+        assert_eq!(a.free_block_count(), 3000);
     }
 
     /// The writer of zeros and the allocator never use the same blocks, in any order of their
@@ -328,41 +330,50 @@ mod tests {
             let blocks = 12 * REGION_BLOCKS + 100;
             let mut a = Allocator::new(0, blocks);
             let bytes = 0..u64::from(blocks) * 4096;
-            let new = |r: Range<usize>| Unwritten::new(bytes.clone(), r);
+            let new = |r: Range<usize>| ZeroFillProgress::new(bytes.clone(), r);
             let (mut given, mut first) = (0, 0);
             if random(2) == 0 {
-                assert!(a.mark_used(BlockRun { start: 3 * REGION_BLOCKS + 7, blocks: 2 }));
+                assert!(
+                    a.mark_used(BlockRun { first_block: 3 * REGION_BLOCKS + 7, block_count: 2 })
+                );
                 (given, first) = (2, 5 * REGION_BLOCKS + 9);
                 let up_to_the_first_in_use =
                     a.reserve_for_zero_fill(REGION_BLOCKS + 1, new).expect("two");
-                assert_eq!(up_to_the_first_in_use.left(), 2 * u64::from(REGION_BLOCKS) * 4096);
+                assert_eq!(
+                    up_to_the_first_in_use.remaining_bytes_to_zero(),
+                    2 * u64::from(REGION_BLOCKS) * 4096
+                );
             }
             let shared = a.reserve_for_zero_fill(first, new).expect("free regions");
             let (mut writing, mut refused): (Option<Range<u64>>, _) = (None, 0);
             while given < blocks {
                 if random(3) == 0 {
                     if writing.take().is_some() {
-                        shared.written();
+                        shared.finish_zeroing_range();
                     } else {
-                        writing = shared.next();
+                        writing = shared.claim_next_range_to_zero();
                     }
                     continue;
                 }
                 let n = (1 + random(1024) as u32).min(blocks - given);
                 let Some(runs) = a.alloc(n) else {
-                    assert!(writing.is_some(), "seed {seed}: {n} of {} free", a.free_blocks());
+                    assert!(writing.is_some(), "seed {seed}: {n} of {} free", a.free_block_count());
                     refused += 1;
                     continue;
                 };
                 given += total_blocks(&runs);
                 for run in runs {
-                    let run = u64::from(run.start) * 4096..u64::from(run.end()) * 4096;
+                    let run = u64::from(run.first_block) * 4096..u64::from(run.end_block()) * 4096;
                     let apart =
                         writing.as_ref().is_none_or(|w| run.end <= w.start || w.end <= run.start);
                     assert!(apart, "seed {seed}: {run:?} is being written: {writing:?}");
                 }
             }
-            assert!(refused < 1_000 && shared.next().is_none() && a.free_blocks() == 0);
+            assert!(
+                refused < 1_000
+                    && shared.claim_next_range_to_zero().is_none()
+                    && a.free_block_count() == 0
+            );
         }
     }
 
@@ -370,13 +381,14 @@ mod tests {
     fn a_fragmented_region_is_no_reason_to_take_all_that_is_being_written() {
         let mut a = Allocator::new(0, 8 * REGION_BLOCKS);
         (0..REGION_BLOCKS / 2)
-            .for_each(|i| assert!(a.mark_used(BlockRun { start: 2 * i, blocks: 1 })));
+            .for_each(|i| assert!(a.mark_used(BlockRun { first_block: 2 * i, block_count: 1 })));
         let bytes = 0..8 * u64::from(REGION_BLOCKS) * 4096;
-        let shared =
-            a.reserve_for_zero_fill(REGION_BLOCKS, |r| Unwritten::new(bytes, r)).expect("free");
-        let left = shared.left();
+        let shared = a
+            .reserve_for_zero_fill(REGION_BLOCKS, |r| ZeroFillProgress::new(bytes, r))
+            .expect("free");
+        let left = shared.remaining_bytes_to_zero();
         assert_eq!(total_blocks(&a.alloc(3).expect("in pieces")), 3);
-        assert_eq!(shared.left(), left);
+        assert_eq!(shared.remaining_bytes_to_zero(), left);
     }
 
     #[test]

@@ -1,126 +1,148 @@
 //! Applies records to the index. No other code changes it. Normal operation (once a batch is
 //! durable) and recovery both use this code, so that they end in the same state.
 
-use crate::extent::{BlockRun, Extent, ExtentList, Origin};
-use crate::index::{Chunk, Index, Inode, Pin};
-use crate::record::{BlockMove, CopyList, FillRecord, Record, WriteRecord};
-use crate::types::{BLOCK, SEALS_PER_INODE_MAX, Scope};
-use crate::window::AppliedWrite;
-use ebb_dataplane_protocol::control::FlushDone;
-use ebb_dataplane_protocol::replica::CopiedInodeState;
+use crate::extent::{BlockRun, ChunkExtent, ExtentDirtyState, ExtentList};
+use crate::index::{ChunkIndexEntry, ExtentsPinnedForFlush, InodeIndexEntry, StoreIndex};
+use crate::record::{
+    BackfillExtentsRecord, BlockMove, CacheFillRecord, JournalRecord, WriteRecord,
+};
+use crate::types::{BLOCK_SIZE, FileScope, SEALED_GENERATIONS_PER_INODE_MAX};
+use crate::window::DedupWindowEntry;
+use ebb_dataplane_protocol::control::FlushCommitNotification;
+use ebb_dataplane_protocol::replica::BackfillInodeState;
 use ebb_dataplane_protocol::{
     ChunkIndex, ContentId, Generation, InodeId, LayoutVersion, PendingTruncate, PgEpoch, PgId,
 };
 
-impl Index {
+impl StoreIndex {
     /// Applies one record to the index. `sequence` is the sequence number of the record's journal
     /// batch.
-    pub(crate) fn apply(&mut self, record: &Record, sequence: u64) {
+    pub(crate) fn apply_journal_record(&mut self, record: &JournalRecord, batch_sequence: u64) {
         match record {
-            Record::Write(w) => self.apply_write(w, sequence),
-            Record::Fill(f) => self.apply_fill(f),
-            Record::Seal { scope, generation } => self.apply_seal(*scope, *generation),
-            Record::FlushDone { pg, done } => self.apply_flush_done(*pg, done),
-            Record::FlushAborted { scope, generation } => self.drop_pins_up_to(*scope, *generation),
-            Record::Layout { scope, version, content, valid_bytes, truncates } => {
-                self.apply_layout(*scope, *version, *content, *valid_bytes, truncates);
+            JournalRecord::Write(w) => self.apply_write_record(w, batch_sequence),
+            JournalRecord::Fill(f) => self.apply_cache_fill(f),
+            JournalRecord::Seal { scope, generation } => {
+                self.apply_seal_record(*scope, *generation)
             }
-            Record::MinGeneration { scope, min_generation } => {
-                self.raise_min_generation(*scope, *min_generation)
+            JournalRecord::FlushDone { pg, done } => self.apply_flush_done(*pg, done),
+            JournalRecord::FlushAborted { scope, generation } => {
+                self.unpin_generations_up_to(*scope, *generation)
             }
-            Record::DropInode { scope } => self.apply_drop(*scope),
-            Record::EvictChunk { inode, chunk } => self.drop_clean((*inode, *chunk)),
-            Record::EvictInode { inode } => {
-                self.chunk_keys_of_inode(*inode).into_iter().for_each(|k| self.drop_clean(k));
+            JournalRecord::Layout { scope, version, content, valid_bytes, truncates } => {
+                self.apply_file_layout(*scope, *version, *content, *valid_bytes, truncates);
             }
-            Record::EvictAll => self.drop_clean_where(|_| true),
-            Record::Freeze { pg, epoch } => self.set_frozen(*pg, Some(*epoch)),
-            Record::Thaw { pg, epoch } => {
-                if self.frozen(*pg) == Some(*epoch) {
-                    self.set_frozen(*pg, None);
+            JournalRecord::MinGeneration { scope, min_generation } => {
+                self.raise_min_writable_generation(*scope, *min_generation)
+            }
+            JournalRecord::DropInode { scope } => self.apply_drop_inode(*scope),
+            JournalRecord::EvictChunk { inode, chunk } => self.drop_clean_extents((*inode, *chunk)),
+            JournalRecord::EvictInode { inode } => {
+                self.chunk_keys_of_inode(*inode)
+                    .into_iter()
+                    .for_each(|k| self.drop_clean_extents(k));
+            }
+            JournalRecord::EvictAll => self.drop_clean_extents_where(|_| true),
+            JournalRecord::Freeze { pg, epoch } => self.set_pg_frozen_epoch(*pg, Some(*epoch)),
+            JournalRecord::Thaw { pg, epoch } => {
+                if self.pg_frozen_epoch(*pg) == Some(*epoch) {
+                    self.set_pg_frozen_epoch(*pg, None);
                 }
             }
-            Record::Release { pg, epoch } => {
+            JournalRecord::Release { pg, epoch } => {
                 let pg = *pg;
                 let count = self.pg_count;
-                self.drop_clean_where(|k| PgId::of_chunk(k.0, k.1, count) == pg);
-                self.drop_windows(pg, *epoch);
-                self.set_frozen(pg, None);
+                self.drop_clean_extents_where(|k| PgId::of_chunk(k.0, k.1, count) == pg);
+                self.drop_pg_dedup_entries(pg, *epoch);
+                self.set_pg_frozen_epoch(pg, None);
             }
-            Record::Discard { pg, epoch } => {
-                self.drop_group(*pg);
-                self.drop_windows(*pg, *epoch);
-                self.set_frozen(*pg, None);
+            JournalRecord::Discard { pg, epoch } => {
+                self.drop_pg(*pg);
+                self.drop_pg_dedup_entries(*pg, *epoch);
+                self.set_pg_frozen_epoch(*pg, None);
             }
-            Record::Relocate { inode, chunk, moves } => self.apply_relocate(*inode, *chunk, moves),
-            Record::Node { node } => self.node = *node,
-            Record::ForgetEmptyScopes => self.forget_empty_scopes(),
-            Record::Windows { pg, epoch, entries } => {
-                self.take_windows(*pg, *epoch, entries, sequence);
+            JournalRecord::Relocate { inode, chunk, moves } => {
+                self.apply_relocation_from_journal(*inode, *chunk, moves)
             }
-            Record::CopyList(c) => self.apply_copy_list(c, sequence),
-            Record::CopyScope { pg, state } => self.apply_copy_scope(*pg, state),
+            JournalRecord::Node { node } => self.node_id = *node,
+            JournalRecord::ForgetEmptyScopes => self.remove_dataless_inode_entries(),
+            JournalRecord::Windows { pg, epoch, entries } => {
+                self.import_pg_dedup_entries(*pg, *epoch, entries, batch_sequence);
+            }
+            JournalRecord::CopyList(c) => self.apply_backfill_extents(c, batch_sequence),
+            JournalRecord::CopyScope { pg, state } => self.apply_backfill_inode_state(*pg, state),
         }
     }
 
-    fn apply_write(&mut self, w: &WriteRecord, sequence: u64) {
-        let Some(range) = crate::types::block_range(w.offset, w.len) else {
+    fn apply_write_record(&mut self, w: &WriteRecord, batch_sequence: u64) {
+        let Some(range) = crate::types::block_range(w.byte_offset_in_chunk, w.len) else {
             unreachable!("checked when the record was made or decoded")
         };
         let key = (w.inode, w.chunk);
-        if w.in_journal {
-            for run in &w.runs {
-                for b in run.start..run.end() {
-                    self.live_journal_blocks.insert(b, key);
+        if w.is_data_in_journal {
+            for run in &w.device_runs {
+                for b in run.first_block..run.end_block() {
+                    self.chunk_by_journal_block.insert(b, key);
                 }
             }
         }
-        let origin = Origin::Dirty(w.generation);
-        let extents = Self::extents_of(range.start, &w.runs, &w.crcs, origin, BLOCK as u16);
-        self.change_chunk(key, |chunk, dropped| {
+        let origin = ExtentDirtyState::Dirty(w.write_generation);
+        let extents = Self::extents_from_runs(
+            range.start,
+            &w.device_runs,
+            &w.block_crcs,
+            origin,
+            BLOCK_SIZE as u16,
+        );
+        self.change_chunk_entry(key, |chunk, dropped| {
             chunk.extents.remove_range(range, dropped);
             extents.into_iter().for_each(|e| chunk.extents.insert(e));
             chunk.extents.coalesce();
         });
-        let end = w.chunk.start() + u64::from(w.offset) + u64::from(w.len);
-        self.change_seals_and_marks(self.scope_of(key), |x| {
-            match x.marks.binary_search_by_key(&w.generation, |m| m.0) {
-                Ok(i) => x.marks[i].1 = x.marks[i].1.max(end),
-                Err(i) => x.marks.insert(i, (w.generation, end)),
+        let end = w.chunk.start_offset() + u64::from(w.byte_offset_in_chunk) + u64::from(w.len);
+        self.change_unflushed_generations(self.file_scope_of_chunk(key), |x| {
+            match x.written_end_offsets.binary_search_by_key(&w.write_generation, |m| m.0) {
+                Ok(i) => x.written_end_offsets[i].1 = x.written_end_offsets[i].1.max(end),
+                Err(i) => x.written_end_offsets.insert(i, (w.write_generation, end)),
             }
             // Keep at most 16 high-water marks (the end offset of the writes of each write
             // generation) by merging the two oldest. That is safe: a merged mark can only be too
             // high, never too low.
-            while x.marks.len() > 16 {
-                let (_, low) = x.marks.remove(0);
-                x.marks[0].1 = x.marks[0].1.max(low);
+            while x.written_end_offsets.len() > 16 {
+                let (_, low) = x.written_end_offsets.remove(0);
+                x.written_end_offsets[0].1 = x.written_end_offsets[0].1.max(low);
             }
         });
-        let applied = AppliedWrite {
-            sequence: w.sequence.0,
-            generation: w.generation,
-            pg: self.pg_of(key),
+        let applied = DedupWindowEntry {
+            request_sequence: w.request_sequence.0,
+            write_generation: w.write_generation,
+            pg: self.pg_of_chunk(key),
             inode: w.inode,
             chunk: w.chunk,
         };
-        self.session_mut(w.session, |window| {
-            window.drop_answered(w.answered_below);
+        self.change_dedup_window(w.session, |window| {
+            window.forget_answered_writes(w.lowest_unanswered_sequence);
             window.add(applied);
-            window.last_used_in_batch = sequence;
+            window.last_used_in_journal_batch = batch_sequence;
         });
     }
 
     /// Adds blocks that were fetched from S3 to the index. They fill gaps and replace clean data of
     /// an older object, but never dirty data or clean data of the same or a newer object.
-    fn apply_fill(&mut self, f: &FillRecord) {
-        let scope = self.scope_of((f.inode, f.chunk));
-        let stale = self.inodes.get(&scope).is_some_and(|i| i.content() > f.content);
-        let origin = Origin::Clean(f.content);
-        let extents = Self::extents_of(f.first_block, &f.runs, &f.crcs, origin, f.tail);
-        self.change_chunk((f.inode, f.chunk), |chunk, dropped| {
+    fn apply_cache_fill(&mut self, f: &CacheFillRecord) {
+        let scope = self.file_scope_of_chunk((f.inode, f.chunk));
+        let stale = self.inode_entries.get(&scope).is_some_and(|i| i.content_id() > f.content_id);
+        let origin = ExtentDirtyState::Clean(f.content_id);
+        let extents = Self::extents_from_runs(
+            f.first_block,
+            &f.device_runs,
+            &f.block_crcs,
+            origin,
+            f.last_block_valid_bytes,
+        );
+        self.change_chunk_entry((f.inode, f.chunk), |chunk, dropped| {
             // List all fetched blocks for freeing. The blocks that an extent uses in the end are
             // taken off the list again below.
-            dropped.extend(f.runs.iter().copied());
+            dropped.extend(f.device_runs.iter().copied());
             if stale {
                 return;
             }
@@ -129,157 +151,190 @@ impl Index {
                 .extents
                 .0
                 .iter()
-                .filter(|e| match e.origin {
-                    Origin::Dirty(_) => true,
-                    Origin::Clean(c) => c >= f.content,
+                .filter(|e| match e.dirty_state {
+                    ExtentDirtyState::Dirty(_) => true,
+                    ExtentDirtyState::Clean(c) => c >= f.content_id,
                 })
-                .map(|e| e.first()..e.end())
+                .map(|e| e.first_block()..e.end_block())
                 .collect();
             let mut shadowed = Vec::new();
             keep.into_iter().for_each(|r| fill.remove_range(r, &mut shadowed));
             for e in fill.0 {
-                chunk.extents.remove_range(e.first()..e.end(), dropped);
+                chunk.extents.remove_range(e.first_block()..e.end_block(), dropped);
                 chunk.extents.insert(e);
             }
             chunk.extents.coalesce();
             crate::extent::sort_and_merge_runs(dropped);
-            *dropped = crate::extent::subtract_runs(dropped, &chunk.runs());
+            *dropped = crate::extent::subtract_runs(dropped, &chunk.device_runs());
         });
     }
 
-    pub(crate) fn raise_min_generation(&mut self, scope: Scope, min_generation: Generation) {
-        let i = self.inode_mut(scope);
-        i.min_generation = i.min_generation.max(min_generation);
+    pub(crate) fn raise_min_writable_generation(
+        &mut self,
+        scope: FileScope,
+        min_generation: Generation,
+    ) {
+        let i = self.inode_entry_mut(scope);
+        i.min_writable_generation = i.min_writable_generation.max(min_generation);
     }
 
-    fn apply_seal(&mut self, scope: Scope, g: Generation) {
-        self.raise_min_generation(scope, g.next());
+    fn apply_seal_record(&mut self, scope: FileScope, g: Generation) {
+        self.raise_min_writable_generation(scope, g.next());
         // Ignore the seal if this write generation is sealed already, or if the inode has too many
         // seals. Only a forged journal has too many, and a checkpoint could not hold them.
-        let done =
-            |i: &Inode| i.seals().len() > SEALS_PER_INODE_MAX || i.seals().iter().any(|s| s.0 == g);
-        if self.inodes.get(&scope).is_some_and(done) {
+        let done = |i: &InodeIndexEntry| {
+            i.sealed_end_offsets().len() > SEALED_GENERATIONS_PER_INODE_MAX
+                || i.sealed_end_offsets().iter().any(|s| s.0 == g)
+        };
+        if self.inode_entries.get(&scope).is_some_and(done) {
             return;
         }
-        for key in self.chunk_keys(scope) {
-            let pinned: Vec<Extent> = self.chunks[&key]
+        for key in self.chunk_keys_of_inode_in_pg(scope) {
+            let pinned: Vec<ChunkExtent> = self.chunks[&key]
                 .extents
                 .0
                 .iter()
-                .filter(|e| e.origin.is_dirty_up_to(g))
+                .filter(|e| e.dirty_state.is_dirty_in_generation_or_older(g))
                 .cloned()
                 .collect();
             if !pinned.is_empty() {
-                self.change_chunk(key, |chunk, dropped| {
+                self.change_chunk_entry(key, |chunk, dropped| {
                     // Drop existing pinned extents of this write generation first: an interrupted
                     // copy from another core may have left them without their seal.
-                    unpin_where(chunk, |p| p == g, dropped);
-                    chunk.pins.push(Pin { generation: g, extents: ExtentList(pinned) });
+                    unpin_generations_where(chunk, |p| p == g, dropped);
+                    chunk.pinned_for_flush.push(ExtentsPinnedForFlush {
+                        sealed_generation: g,
+                        extents: ExtentList(pinned),
+                    });
                 });
             }
         }
-        self.change_seals_and_marks(scope, |x| {
-            let high = x.marks.iter().filter(|m| m.0 <= g).map(|m| m.1).max().unwrap_or(0);
-            let at = x.seals.partition_point(|s| s.0 < g);
-            x.seals.insert(at, (g, high));
+        self.change_unflushed_generations(scope, |x| {
+            let high =
+                x.written_end_offsets.iter().filter(|m| m.0 <= g).map(|m| m.1).max().unwrap_or(0);
+            let at = x.sealed_end_offsets.partition_point(|s| s.0 < g);
+            x.sealed_end_offsets.insert(at, (g, high));
         });
     }
 
     /// Drops an inode's seals for write generations up to `g`, and the extents that they pinned for
     /// flushing.
-    fn drop_pins_up_to(&mut self, scope: Scope, g: Generation) {
-        if self.inodes.get(&scope).is_none_or(|i| !i.seals().iter().any(|s| s.0 <= g)) {
+    fn unpin_generations_up_to(&mut self, scope: FileScope, g: Generation) {
+        if self
+            .inode_entries
+            .get(&scope)
+            .is_none_or(|i| !i.sealed_end_offsets().iter().any(|s| s.0 <= g))
+        {
             return;
         }
-        for key in self.chunk_keys(scope) {
-            if self.chunks[&key].pins.iter().any(|p| p.generation <= g) {
-                self.change_chunk(key, |chunk, dropped| unpin_chunk(chunk, g, dropped));
+        for key in self.chunk_keys_of_inode_in_pg(scope) {
+            if self.chunks[&key].pinned_for_flush.iter().any(|p| p.sealed_generation <= g) {
+                self.change_chunk_entry(key, |chunk, dropped| {
+                    unpin_chunk_up_to_generation(chunk, g, dropped)
+                });
             }
         }
-        self.change_seals_and_marks(scope, |x| x.seals.retain(|s| s.0 > g));
+        self.change_unflushed_generations(scope, |x| x.sealed_end_offsets.retain(|s| s.0 > g));
     }
 
-    fn apply_flush_done(&mut self, pg: PgId, d: &FlushDone) {
-        let scope = Scope { inode: d.inode, pg };
-        let Some(inode) = self.inodes.get(&scope) else { return };
+    fn apply_flush_done(&mut self, pg: PgId, d: &FlushCommitNotification) {
+        let scope = FileScope { inode: d.inode, pg };
+        let Some(inode) = self.inode_entries.get(&scope) else { return };
         // Only data that was sealed on this core is in the new S3 object. Data at or above the
         // minimum write generation was not sealed, so it stays dirty.
-        let flushed =
-            |e: Generation, min_generation: Generation| e <= d.generation && e < min_generation;
-        let min_generation = inode.min_generation;
-        for key in self.chunk_keys(scope) {
-            let start = key.1.start();
-            self.change_chunk(key, |chunk, dropped| {
-                unpin_chunk(chunk, d.generation, dropped);
-                // Clip the cached data of the old S3 object at `old_valid_bytes`, which may be
+        let flushed = |e: Generation, min_generation: Generation| {
+            e <= d.flushed_generation && e < min_generation
+        };
+        let min_generation = inode.min_writable_generation;
+        for key in self.chunk_keys_of_inode_in_pg(scope) {
+            let start = key.1.start_offset();
+            self.change_chunk_entry(key, |chunk, dropped| {
+                unpin_chunk_up_to_generation(chunk, d.flushed_generation, dropped);
+                // Clip the cached data of the old S3 object at `old_object_valid_bytes`, which may be
                 // inside a block. Only the bytes before that offset are part of the new object.
-                let old = |e: &Extent| e.origin == Origin::Clean(d.old_content);
-                if d.old_content != d.content {
-                    chunk.extents.truncate(d.old_valid_bytes.saturating_sub(start), dropped, old);
+                let old =
+                    |e: &ChunkExtent| e.dirty_state == ExtentDirtyState::Clean(d.old_content_id);
+                if d.old_content_id != d.new_content_id {
+                    chunk.extents.truncate(
+                        d.old_object_valid_bytes.saturating_sub(start),
+                        dropped,
+                        old,
+                    );
                 }
-                chunk.extents.retain(dropped, |e| match e.origin {
-                    Origin::Dirty(g) => {
+                chunk.extents.retain(dropped, |e| match e.dirty_state {
+                    ExtentDirtyState::Dirty(g) => {
                         if flushed(g, min_generation) {
-                            e.origin = Origin::Clean(d.content);
+                            e.dirty_state = ExtentDirtyState::Clean(d.new_content_id);
                         }
                         true
                     }
-                    Origin::Clean(c) if c == d.old_content => {
-                        e.origin = Origin::Clean(d.content);
+                    ExtentDirtyState::Clean(c) if c == d.old_content_id => {
+                        e.dirty_state = ExtentDirtyState::Clean(d.new_content_id);
                         true
                     }
-                    Origin::Clean(c) => c >= d.content,
+                    ExtentDirtyState::Clean(c) => c >= d.new_content_id,
                 });
-                let new = |e: &Extent| e.origin == Origin::Clean(d.content);
-                chunk.extents.truncate(d.valid_bytes.saturating_sub(start), dropped, new);
+                let new =
+                    |e: &ChunkExtent| e.dirty_state == ExtentDirtyState::Clean(d.new_content_id);
+                chunk.extents.truncate(
+                    d.new_object_valid_bytes.saturating_sub(start),
+                    dropped,
+                    new,
+                );
                 chunk.extents.coalesce();
             });
         }
-        self.raise_content_id(scope, d.content);
-        self.change_seals_and_marks(scope, |x| {
-            x.seals.retain(|s| s.0 > d.generation);
-            x.marks.retain(|m| !flushed(m.0, min_generation));
+        self.advance_content_id(scope, d.new_content_id);
+        self.change_unflushed_generations(scope, |x| {
+            x.sealed_end_offsets.retain(|s| s.0 > d.flushed_generation);
+            x.written_end_offsets.retain(|m| !flushed(m.0, min_generation));
         });
     }
 
-    fn apply_layout(
+    fn apply_file_layout(
         &mut self,
-        scope: Scope,
+        scope: FileScope,
         version: LayoutVersion,
         content: ContentId,
         valid_bytes: u64,
         truncates: &[PendingTruncate],
     ) {
-        let inode = self.inode_mut(scope);
-        if version <= inode.layout {
+        let inode = self.inode_entry_mut(scope);
+        if version <= inode.layout_version {
             return;
         }
-        inode.layout = version;
+        inode.layout_version = version;
         for truncate in truncates {
-            inode.min_generation = inode.min_generation.max(truncate.generation.next());
+            inode.min_writable_generation =
+                inode.min_writable_generation.max(truncate.last_affected_generation.next());
         }
-        self.raise_content_id(scope, content);
-        self.change_seals_and_marks(scope, |x| {
-            for m in &mut x.marks {
-                for truncate in truncates.iter().filter(|c| m.0 <= c.generation) {
-                    m.1 = m.1.min(truncate.at);
+        self.advance_content_id(scope, content);
+        self.change_unflushed_generations(scope, |x| {
+            for m in &mut x.written_end_offsets {
+                for truncate in truncates.iter().filter(|c| m.0 <= c.last_affected_generation) {
+                    m.1 = m.1.min(truncate.new_size_bytes);
                 }
             }
         });
-        for key in self.chunk_keys(scope) {
-            let start = key.1.start();
-            self.change_chunk(key, |chunk, dropped| {
+        for key in self.chunk_keys_of_inode_in_pg(scope) {
+            let start = key.1.start_offset();
+            self.change_chunk_entry(key, |chunk, dropped| {
                 for truncate in truncates {
-                    chunk.extents.truncate(truncate.at.saturating_sub(start), dropped, |e| {
-                        e.origin.is_dirty_up_to(truncate.generation)
-                    });
+                    chunk.extents.truncate(
+                        truncate.new_size_bytes.saturating_sub(start),
+                        dropped,
+                        |e| {
+                            e.dirty_state
+                                .is_dirty_in_generation_or_older(truncate.last_affected_generation)
+                        },
+                    );
                 }
-                chunk.extents.retain(dropped, |e| match e.origin {
-                    Origin::Dirty(_) => true,
-                    Origin::Clean(c) => c >= content,
+                chunk.extents.retain(dropped, |e| match e.dirty_state {
+                    ExtentDirtyState::Dirty(_) => true,
+                    ExtentDirtyState::Clean(c) => c >= content,
                 });
                 chunk.extents.truncate(valid_bytes.saturating_sub(start), dropped, |e| {
-                    e.origin == Origin::Clean(content)
+                    e.dirty_state == ExtentDirtyState::Clean(content)
                 });
             });
         }
@@ -288,181 +343,206 @@ impl Index {
     /// Replaces a chunk's dirty extents, or its pinned extents of one write generation, with those
     /// copied from another core. Replacing the dirty extents also drops the clean data, because the
     /// dirty data that covered it may differ between the two cores.
-    fn apply_copy_list(&mut self, c: &CopyList, sequence: u64) {
-        if let Some(entries) = &c.windows {
-            self.replace_windows_of((c.inode, c.chunk), entries, sequence);
+    fn apply_backfill_extents(&mut self, c: &BackfillExtentsRecord, batch_sequence: u64) {
+        if let Some(entries) = &c.dedup_entries {
+            self.replace_chunk_dedup_entries((c.inode, c.chunk), entries, batch_sequence);
         }
-        self.change_chunk((c.inode, c.chunk), |chunk, dropped| {
-            match c.pin {
+        self.change_chunk_entry((c.inode, c.chunk), |chunk, dropped| {
+            match c.pinned_generation {
                 None => {
                     chunk.extents.retain(dropped, |_| false);
                     chunk.extents.0.clone_from(&c.extents);
                 }
                 Some(g) => {
-                    unpin_where(chunk, |p| p == g, dropped);
+                    unpin_generations_where(chunk, |p| p == g, dropped);
                     if !c.extents.is_empty() {
                         let extents = ExtentList(c.extents.clone());
-                        chunk.pins.push(Pin { generation: g, extents });
-                        chunk.pins.sort_unstable_by_key(|p| p.generation);
+                        chunk
+                            .pinned_for_flush
+                            .push(ExtentsPinnedForFlush { sealed_generation: g, extents });
+                        chunk.pinned_for_flush.sort_unstable_by_key(|p| p.sealed_generation);
                     }
                 }
             }
-            if let Some(left) = &c.pins_left {
-                unpin_where(chunk, |p| !left.contains(&p), dropped);
+            if let Some(left) = &c.generations_to_keep_pinned {
+                unpin_generations_where(chunk, |p| !left.contains(&p), dropped);
             }
             crate::extent::sort_and_merge_runs(dropped);
-            *dropped = crate::extent::subtract_runs(dropped, &chunk.runs());
+            *dropped = crate::extent::subtract_runs(dropped, &chunk.device_runs());
         });
     }
 
-    fn apply_copy_scope(&mut self, pg: PgId, state: &CopiedInodeState) {
-        let scope = Scope { inode: state.inode, pg };
-        let inode = self.inode_mut(scope);
-        (inode.min_generation, inode.layout) = (state.min_generation, state.layout);
-        self.set_content(scope, state.content);
-        self.change_seals_and_marks(scope, |x| {
-            x.seals.clone_from(&state.seals);
-            x.marks.clone_from(&state.written_end_offsets);
+    fn apply_backfill_inode_state(&mut self, pg: PgId, state: &BackfillInodeState) {
+        let scope = FileScope { inode: state.inode, pg };
+        let inode = self.inode_entry_mut(scope);
+        (inode.min_writable_generation, inode.layout_version) =
+            (state.min_writable_generation, state.layout_version);
+        self.set_content_id(scope, state.content_id);
+        self.change_unflushed_generations(scope, |x| {
+            x.sealed_end_offsets.clone_from(&state.end_offset_by_sealed_generation);
+            x.written_end_offsets.clone_from(&state.written_end_offsets);
         });
         // Drop clean data that is left from this core's earlier membership in the placement group.
         // A repeated `FlushDone` would mark that data as part of the new S3 object, although it
         // lacks the writes that only other members got.
-        for key in self.chunk_keys(scope) {
-            self.change_chunk(key, |chunk, dropped| {
-                chunk.extents.retain(dropped, |e| match e.origin {
-                    Origin::Dirty(_) => true,
-                    Origin::Clean(c) => c == state.content,
+        for key in self.chunk_keys_of_inode_in_pg(scope) {
+            self.change_chunk_entry(key, |chunk, dropped| {
+                chunk.extents.retain(dropped, |e| match e.dirty_state {
+                    ExtentDirtyState::Dirty(_) => true,
+                    ExtentDirtyState::Clean(c) => c == state.content_id,
                 });
             });
         }
     }
 
-    fn apply_drop(&mut self, scope: Scope) {
-        for key in self.chunk_keys(scope) {
-            self.change_chunk(key, |chunk, dropped| {
+    fn apply_drop_inode(&mut self, scope: FileScope) {
+        for key in self.chunk_keys_of_inode_in_pg(scope) {
+            self.change_chunk_entry(key, |chunk, dropped| {
                 chunk.extents.retain(dropped, |_| false);
-                unpin_chunk(chunk, Generation(u64::MAX), dropped);
+                unpin_chunk_up_to_generation(chunk, Generation(u64::MAX), dropped);
             });
         }
-        self.remove_inode(scope);
+        self.remove_inode_entry(scope);
     }
 
-    fn drop_clean(&mut self, key: (InodeId, ChunkIndex)) {
-        if self.chunks.get(&key).is_some_and(|c| c.extents.0.iter().any(|e| !e.origin.is_dirty())) {
-            self.change_chunk(key, |chunk, dropped| {
-                chunk.extents.retain(dropped, |e| e.origin.is_dirty());
+    fn drop_clean_extents(&mut self, key: (InodeId, ChunkIndex)) {
+        if self
+            .chunks
+            .get(&key)
+            .is_some_and(|c| c.extents.0.iter().any(|e| !e.dirty_state.is_dirty()))
+        {
+            self.change_chunk_entry(key, |chunk, dropped| {
+                chunk.extents.retain(dropped, |e| e.dirty_state.is_dirty());
             });
-            self.remove_if_unused(self.scope_of(key));
+            self.remove_inode_entry_if_unused(self.file_scope_of_chunk(key));
         }
     }
-    fn drop_clean_where(&mut self, which: impl Fn(&(InodeId, ChunkIndex)) -> bool) {
+    fn drop_clean_extents_where(&mut self, which: impl Fn(&(InodeId, ChunkIndex)) -> bool) {
         let keys: Vec<_> = self.chunks.keys().filter(|k| which(k)).copied().collect();
-        keys.into_iter().for_each(|k| self.drop_clean(k));
+        keys.into_iter().for_each(|k| self.drop_clean_extents(k));
     }
 
     /// Drops all data of a placement group from the index: clean, dirty, and pinned for a flush.
-    fn drop_group(&mut self, pg: PgId) {
-        let keys: Vec<_> = self.chunks.keys().filter(|k| self.pg_of(**k) == pg).copied().collect();
+    fn drop_pg(&mut self, pg: PgId) {
+        let keys: Vec<_> =
+            self.chunks.keys().filter(|k| self.pg_of_chunk(**k) == pg).copied().collect();
         for key in keys {
-            self.change_chunk(key, |chunk, dropped| {
+            self.change_chunk_entry(key, |chunk, dropped| {
                 chunk.extents.retain(dropped, |_| false);
-                unpin_chunk(chunk, Generation(u64::MAX), dropped);
+                unpin_chunk_up_to_generation(chunk, Generation(u64::MAX), dropped);
             });
         }
         // Also drop the inodes' seals and high-water marks (end offsets of unflushed writes). Seals
         // without data would count against the limit of seals, and marks without data would make a
         // file grow again.
-        let known = self.inodes.iter().filter(|(scope, _)| scope.pg == pg);
+        let known = self.inode_entries.iter().filter(|(scope, _)| scope.pg == pg);
         for scope in known.map(|(scope, _)| *scope).collect::<Vec<_>>() {
-            self.change_seals_and_marks(scope, |extra| {
-                extra.seals.clear();
-                extra.marks.clear();
+            self.change_unflushed_generations(scope, |extra| {
+                extra.sealed_end_offsets.clear();
+                extra.written_end_offsets.clear();
             });
-            self.remove_if_unused(scope);
+            self.remove_inode_entry_if_unused(scope);
         }
     }
 
-    pub(crate) fn frozen(&self, pg: PgId) -> Option<PgEpoch> {
-        self.pgs.get(usize::from(pg.0)).and_then(|p| p.frozen)
+    pub(crate) fn pg_frozen_epoch(&self, pg: PgId) -> Option<PgEpoch> {
+        self.pgs.get(usize::from(pg.0)).and_then(|p| p.frozen_epoch)
     }
-    fn set_frozen(&mut self, pg: PgId, epoch: Option<PgEpoch>) {
+    fn set_pg_frozen_epoch(&mut self, pg: PgId, epoch: Option<PgEpoch>) {
         if let Some(pg) = self.pgs.get_mut(usize::from(pg.0)) {
-            pg.frozen = epoch;
+            pg.frozen_epoch = epoch;
         }
     }
 
     /// Points a chunk's extents at the data blocks to which their data was copied from the journal.
     /// Frees the target blocks whose data was overwritten or dropped meanwhile.
-    fn apply_relocate(&mut self, inode: InodeId, chunk: ChunkIndex, moves: &[BlockMove]) {
+    fn apply_relocation_from_journal(
+        &mut self,
+        inode: InodeId,
+        chunk: ChunkIndex,
+        moves: &[BlockMove],
+    ) {
         let key = (inode, chunk);
         let mut moves = moves.to_vec();
-        moves.sort_unstable_by_key(|m| m.from);
-        let targets = moves.iter().map(|m| BlockRun { start: m.to, blocks: m.blocks });
+        moves.sort_unstable_by_key(|m| m.source_block);
+        let targets = moves
+            .iter()
+            .map(|m| BlockRun { first_block: m.target_block, block_count: m.block_count });
         if !self.chunks.contains_key(&key) {
-            targets.for_each(|r| self.released_runs.push(r));
+            targets.for_each(|r| self.runs_pending_free.push(r));
             return;
         }
-        self.change_chunk(key, |chunk, dropped| {
+        self.change_chunk_entry(key, |chunk, dropped| {
             dropped.extend(targets);
-            relocate_list(&mut chunk.extents, &moves, dropped);
-            for pin in &mut chunk.pins {
-                relocate_list(&mut pin.extents, &moves, dropped);
+            relocate_extents(&mut chunk.extents, &moves, dropped);
+            for pin in &mut chunk.pinned_for_flush {
+                relocate_extents(&mut pin.extents, &moves, dropped);
             }
             crate::extent::sort_and_merge_runs(dropped);
-            *dropped = crate::extent::subtract_runs(dropped, &chunk.runs());
+            *dropped = crate::extent::subtract_runs(dropped, &chunk.device_runs());
         });
     }
 
-    fn forget_empty_scopes(&mut self) {
-        let empty_scopes = self.inodes.iter().filter(|(_, i)| i.has_no_data_or_seals());
-        let empty_scopes: Vec<Scope> = empty_scopes.map(|(scope, _)| *scope).collect();
-        empty_scopes.into_iter().for_each(|scope| self.remove_inode(scope));
+    fn remove_dataless_inode_entries(&mut self) {
+        let dataless = self.inode_entries.iter().filter(|(_, i)| i.is_dataless());
+        let dataless: Vec<FileScope> = dataless.map(|(scope, _)| *scope).collect();
+        dataless.into_iter().for_each(|scope| self.remove_inode_entry(scope));
     }
 }
 
-fn unpin_where(chunk: &mut Chunk, goes: impl Fn(Generation) -> bool, dropped: &mut Vec<BlockRun>) {
-    chunk.pins.retain(|p| {
-        let gone = goes(p.generation);
+fn unpin_generations_where(
+    chunk: &mut ChunkIndexEntry,
+    should_unpin: impl Fn(Generation) -> bool,
+    dropped: &mut Vec<BlockRun>,
+) {
+    chunk.pinned_for_flush.retain(|p| {
+        let gone = should_unpin(p.sealed_generation);
         if gone {
-            dropped.extend(p.extents.0.iter().map(Extent::run));
+            dropped.extend(p.extents.0.iter().map(ChunkExtent::device_run));
         }
         !gone
     });
 }
 
-fn unpin_chunk(chunk: &mut Chunk, g: Generation, dropped: &mut Vec<BlockRun>) {
-    chunk.pins.retain(|p| {
-        if p.generation <= g {
-            dropped.extend(p.extents.0.iter().map(Extent::run));
+fn unpin_chunk_up_to_generation(
+    chunk: &mut ChunkIndexEntry,
+    g: Generation,
+    dropped: &mut Vec<BlockRun>,
+) {
+    chunk.pinned_for_flush.retain(|p| {
+        if p.sealed_generation <= g {
+            dropped.extend(p.extents.0.iter().map(ChunkExtent::device_run));
         }
-        p.generation > g
+        p.sealed_generation > g
     });
 }
 
 /// Updates the extents of `list` to the new device blocks in `moves`, which must be sorted by
 /// `from`. Adds the old blocks to `dropped`.
-fn relocate_list(list: &mut ExtentList, moves: &[BlockMove], dropped: &mut Vec<BlockRun>) {
+fn relocate_extents(list: &mut ExtentList, moves: &[BlockMove], dropped: &mut Vec<BlockRun>) {
     // Split each extent that was relocated only in part, so that every extent either moves as a
     // whole or stays.
     let mut splits = Vec::new();
     for e in &list.0 {
-        let (start, end) = (e.device_block, e.run().end());
-        let first = moves.partition_point(|m| m.from + m.blocks <= start);
-        for m in moves[first..].iter().take_while(|m| m.from < end) {
-            for at in [m.from, m.from + m.blocks] {
+        let (start, end) = (e.device_block, e.device_run().end_block());
+        let first = moves.partition_point(|m| m.source_block + m.block_count <= start);
+        for m in moves[first..].iter().take_while(|m| m.source_block < end) {
+            for at in [m.source_block, m.source_block + m.block_count] {
                 if at > start && at < end {
-                    splits.push(e.first() + (at - start));
+                    splits.push(e.first_block() + (at - start));
                 }
             }
         }
     }
     splits.into_iter().for_each(|c| list.split_at(c));
     for e in &mut list.0 {
-        let i = moves.partition_point(|m| m.from + m.blocks <= e.device_block);
-        let here = |m: &&BlockMove| (m.from..m.from + m.blocks).contains(&e.device_block);
+        let i = moves.partition_point(|m| m.source_block + m.block_count <= e.device_block);
+        let here = |m: &&BlockMove| {
+            (m.source_block..m.source_block + m.block_count).contains(&e.device_block)
+        };
         if let Some(m) = moves.get(i).filter(here) {
-            dropped.push(e.run());
-            e.device_block = m.to + (e.device_block - m.from);
+            dropped.push(e.device_run());
+            e.device_block = m.target_block + (e.device_block - m.source_block);
         }
     }
     list.coalesce();
@@ -475,12 +555,16 @@ mod tests {
 
     #[test]
     fn a_forged_journal_with_more_seals_than_are_taken_keeps_the_first() {
-        let mut index = Index::new(256..512, NodeId(0), 8.into());
-        let scope = Scope { inode: InodeId(1), pg: PgId(2) };
+        let mut index = StoreIndex::new(256..512, NodeId(0), 8.into());
+        let scope = FileScope { inode: InodeId(1), pg: PgId(2) };
         for g in 1..300 {
-            index.apply(&Record::Seal { scope, generation: Generation(g) }, g);
+            index
+                .apply_journal_record(&JournalRecord::Seal { scope, generation: Generation(g) }, g);
         }
-        assert_eq!(index.inodes[&scope].seals().len(), SEALS_PER_INODE_MAX + 1);
-        assert_eq!(index.inodes[&scope].min_generation, Generation(300));
+        assert_eq!(
+            index.inode_entries[&scope].sealed_end_offsets().len(),
+            SEALED_GENERATIONS_PER_INODE_MAX + 1
+        );
+        assert_eq!(index.inode_entries[&scope].min_writable_generation, Generation(300));
     }
 }

@@ -2,134 +2,142 @@
 //! blocks, save the index to the inactive area, sync, rewrite the four superblocks one after
 //! another, and only then free the journal space. The store continues to work between the steps.
 
-use crate::error::CompletionError;
+use crate::error::UnexpectedCompletionError;
 use crate::extent::{BlockRun, sort_and_merge_runs, subtract_runs};
 use crate::index::ChunkKey;
-use crate::journal::{JournalPosition, JournalQuota};
-use crate::record::{BlockMove, MOVES_PER_RECORD_MAX, Record};
-use crate::store::{DeferredFree, Store};
+use crate::journal::{JournalPosition, JournalSpaceClass};
+use crate::record::{BLOCK_MOVES_PER_RECORD_MAX, BlockMove, JournalRecord};
+use crate::store::{DeferredFreeSpace, Store};
 use crate::superblock::Superblock;
 use crate::types::*;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of blocks that one checkpoint step copies from the journal to the data area (1
 /// MiB).
-const RELOCATION_STEP_BLOCKS: u32 = 256;
+const BLOCKS_MOVED_PER_STEP_MAX: u32 = 256;
 
 /// The progress of a checkpoint.
 #[derive(Debug)]
-pub(crate) enum Checkpoint {
+pub(crate) enum CheckpointState {
     Idle,
     /// Live file data that is stored in the journal before position `until` is being moved to data
     /// blocks.
     Relocating {
         until: u64,
-        step: Relocation,
+        step: JournalDataRelocationState,
         /// Whether to save the index afterwards. If false, only the relocation runs.
         then_save: bool,
     },
     /// The index is being written.
-    Saving(Saving),
+    Saving(CheckpointWriteProgress),
     /// The whole index is written, and the device sync is the next step or in flight.
     Syncing {
-        saving: Saving,
-        in_flight: Option<CheckpointToken>,
+        saving: CheckpointWriteProgress,
+        in_flight: Option<CheckpointIoId>,
     },
     /// The write of superblock copy number `copy` is the next step or in flight.
     Superblocks {
-        saving: Saving,
+        saving: CheckpointWriteProgress,
         copy: usize,
-        in_flight: Option<CheckpointToken>,
+        in_flight: Option<CheckpointIoId>,
     },
 }
 
 #[derive(Debug)]
-pub(crate) enum Relocation {
+pub(crate) enum JournalDataRelocationState {
     Next,
     Copying {
-        token: CheckpointToken,
+        token: CheckpointIoId,
         moves: BTreeMap<ChunkKey, Vec<BlockMove>>,
     },
     /// The data is copied; the relocation waits until the journal record of the new block addresses
     /// is durable.
-    Recorded(Ticket),
+    Recorded(JournalTicket),
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Saving {
-    relocated_up_to: u64,
-    replay_start: JournalPosition,
+pub(crate) struct CheckpointWriteProgress {
+    relocated_up_to_journal_page: u64,
+    replay_start_position: JournalPosition,
     checkpoint_number: u64,
     written_bytes: u64,
-    in_flight: Option<CheckpointToken>,
+    in_flight_write_id: Option<CheckpointIoId>,
 }
 
 impl Store {
     /// Whether a checkpoint should be started (the journal is half full).
-    pub fn checkpoint_due(&self) -> bool {
-        matches!(self.checkpoint, Checkpoint::Idle)
-            && !self.failed
-            && self.journal.used_pages() > self.journal.pages / 2
+    pub fn is_checkpoint_due(&self) -> bool {
+        matches!(self.checkpoint, CheckpointState::Idle)
+            && !self.has_device_failed
+            && self.journal.used_pages() > self.journal.capacity_pages / 2
     }
 
     /// Starts a checkpoint, unless one runs.
     pub fn begin_checkpoint(&mut self) {
-        if matches!(self.checkpoint, Checkpoint::Idle) && !self.failed {
-            let until = self.journal.applied_position.at;
-            self.checkpoint =
-                Checkpoint::Relocating { until, step: Relocation::Next, then_save: true };
+        if matches!(self.checkpoint, CheckpointState::Idle) && !self.has_device_failed {
+            let until = self.journal.applied_position.page_position;
+            self.checkpoint = CheckpointState::Relocating {
+                until,
+                step: JournalDataRelocationState::Next,
+                then_save: true,
+            };
         }
     }
 
     /// Starts moving the live file data that is stored in the journal to data blocks, like the
     /// first part of a checkpoint, but doesn't save the index. The caller drives this with
     /// `checkpoint_step`. Does nothing while a checkpoint or another relocation runs.
-    pub fn begin_relocation(&mut self) {
-        if matches!(self.checkpoint, Checkpoint::Idle) && !self.failed {
-            let until = self.journal.applied_position.at;
-            self.checkpoint =
-                Checkpoint::Relocating { until, step: Relocation::Next, then_save: false };
+    pub fn begin_journal_data_relocation(&mut self) {
+        if matches!(self.checkpoint, CheckpointState::Idle) && !self.has_device_failed {
+            let until = self.journal.applied_position.page_position;
+            self.checkpoint = CheckpointState::Relocating {
+                until,
+                step: JournalDataRelocationState::Next,
+                then_save: false,
+            };
         }
     }
 
     /// Whether file data is being moved from the journal to data blocks.
-    pub fn is_relocating(&self) -> bool {
-        matches!(self.checkpoint, Checkpoint::Relocating { .. })
+    pub fn is_relocating_journal_data(&self) -> bool {
+        matches!(self.checkpoint, CheckpointState::Relocating { .. })
     }
 
     /// Sets the size of one checkpoint write, 4 KiB to 1 MiB (the default). It determines how long
     /// one turn of the core takes.
     pub fn set_checkpoint_write_bytes(&mut self, bytes: usize) {
-        self.index.pages_per_write = (bytes / BLOCK).clamp(1, crate::capture::PAGES_PER_WRITE);
+        self.index.checkpoint_pages_per_write =
+            (bytes / BLOCK_SIZE).clamp(1, crate::capture::CHECKPOINT_PAGES_PER_WRITE);
     }
 
-    fn next_checkpoint_token(&mut self) -> CheckpointToken {
-        self.next_id += 1;
-        CheckpointToken(self.next_id - 1)
+    fn next_checkpoint_io_id(&mut self) -> CheckpointIoId {
+        self.next_operation_id += 1;
+        CheckpointIoId(self.next_operation_id - 1)
     }
 
     /// Returns the next I/O that the caller must do for the checkpoint. Call this again after each
-    /// `checkpoint_done` and, on `Wait`, after `batch_durable` or `release`.
+    /// `checkpoint_done` and, on `Wait`, after `apply_durable_batch` or `release`.
     pub fn checkpoint_step(&mut self) -> CheckpointStep {
-        if self.failed {
+        if self.has_device_failed {
             return CheckpointStep::Wait;
         }
-        match std::mem::replace(&mut self.checkpoint, Checkpoint::Idle) {
-            Checkpoint::Idle => CheckpointStep::Idle,
-            Checkpoint::Relocating { until, step, then_save } => {
-                self.relocate(until, step, then_save)
+        match std::mem::replace(&mut self.checkpoint, CheckpointState::Idle) {
+            CheckpointState::Idle => CheckpointStep::Idle,
+            CheckpointState::Relocating { until, step, then_save } => {
+                self.relocate_next_journal_blocks(until, step, then_save)
             }
-            Checkpoint::Saving(saving) => self.write_next_index_pages(saving),
-            Checkpoint::Syncing { saving, in_flight: None } => {
-                let token = self.next_checkpoint_token();
-                self.checkpoint = Checkpoint::Syncing { saving, in_flight: Some(token) };
+            CheckpointState::Saving(saving) => self.write_next_index_pages(saving),
+            CheckpointState::Syncing { saving, in_flight: None } => {
+                let token = self.next_checkpoint_io_id();
+                self.checkpoint = CheckpointState::Syncing { saving, in_flight: Some(token) };
                 CheckpointStep::Sync { token }
             }
-            Checkpoint::Superblocks { saving, copy, in_flight: None } => {
-                let token = self.next_checkpoint_token();
-                let bytes = self.next_superblock(&saving).encode();
+            CheckpointState::Superblocks { saving, copy, in_flight: None } => {
+                let token = self.next_checkpoint_io_id();
+                let bytes = self.superblock_for_checkpoint(&saving).encode();
                 let offset = self.geometry.superblock_offsets()[copy];
-                self.checkpoint = Checkpoint::Superblocks { saving, copy, in_flight: Some(token) };
+                self.checkpoint =
+                    CheckpointState::Superblocks { saving, copy, in_flight: Some(token) };
                 CheckpointStep::WriteDurable { token, offset, bytes }
             }
             busy => {
@@ -139,64 +147,73 @@ impl Store {
         }
     }
 
-    fn relocate(&mut self, until: u64, step: Relocation, then_save: bool) -> CheckpointStep {
+    fn relocate_next_journal_blocks(
+        &mut self,
+        until: u64,
+        step: JournalDataRelocationState,
+        then_save: bool,
+    ) -> CheckpointStep {
         let wait = |s: &mut Self, step| {
-            s.checkpoint = Checkpoint::Relocating { until, step, then_save };
+            s.checkpoint = CheckpointState::Relocating { until, step, then_save };
             CheckpointStep::Wait
         };
         match step {
-            Relocation::Recorded(t) if t > self.durable_ticket => {
-                return wait(self, Relocation::Recorded(t));
+            JournalDataRelocationState::Recorded(t) if t > self.last_durable_ticket => {
+                return wait(self, JournalDataRelocationState::Recorded(t));
             }
-            Relocation::Copying { .. } => return wait(self, step),
-            Relocation::Next | Relocation::Recorded(_) => {}
+            JournalDataRelocationState::Copying { .. } => return wait(self, step),
+            JournalDataRelocationState::Next | JournalDataRelocationState::Recorded(_) => {}
         }
-        if !self.journal.has_capacity(JournalQuota::Internal, 2) {
-            return wait(self, Relocation::Next);
+        if !self.journal.has_room_for_record(JournalSpaceClass::Internal, 2) {
+            return wait(self, JournalDataRelocationState::Next);
         }
-        let Some(moves) = self.plan_relocation_moves(until) else {
+        let Some(moves) = self.plan_moves_out_of_journal(until) else {
             // No file data is left to move out of the journal. `checkpoint_step` has already reset
             // the state to `Idle`, so a mere relocation ends here.
-            return if then_save { self.begin_saving_index(until) } else { CheckpointStep::Idle };
+            return if then_save { self.begin_writing_index(until) } else { CheckpointStep::Idle };
         };
         if moves.is_empty() {
-            return wait(self, Relocation::Next);
+            return wait(self, JournalDataRelocationState::Next);
         }
-        let token = self.next_checkpoint_token();
+        let token = self.next_checkpoint_io_id();
         let list = moves
             .values()
             .flatten()
-            .map(|m| RelocationMove {
-                from: u64::from(m.from) * BLOCK as u64,
-                to: u64::from(m.to) * BLOCK as u64,
-                bytes: m.blocks * BLOCK as u32,
+            .map(|m| JournalToDataAreaCopy {
+                source_byte_offset: u64::from(m.source_block) * BLOCK_SIZE as u64,
+                target_byte_offset: u64::from(m.target_block) * BLOCK_SIZE as u64,
+                bytes: m.block_count * BLOCK_SIZE as u32,
             })
             .collect();
-        let step = Relocation::Copying { token, moves };
-        self.checkpoint = Checkpoint::Relocating { until, step, then_save };
+        let step = JournalDataRelocationState::Copying { token, moves };
+        self.checkpoint = CheckpointState::Relocating { until, step, then_save };
         CheckpointStep::Relocate { token, moves: list }
     }
 
     /// Chooses the next journal blocks to move to the data area, and allocates their targets.
     /// `None`: the journal has no live file data before position `until`.
-    fn plan_relocation_moves(&mut self, until: u64) -> Option<BTreeMap<ChunkKey, Vec<BlockMove>>> {
-        let ranges = self.journal.blocks_between(self.journal.tail, until);
-        let live = ranges.iter().flat_map(|r| self.index.live_journal_blocks.range(r.clone()));
+    fn plan_moves_out_of_journal(
+        &mut self,
+        end_page_position: u64,
+    ) -> Option<BTreeMap<ChunkKey, Vec<BlockMove>>> {
+        let ranges =
+            self.journal.blocks_between(self.journal.oldest_used_page_position, end_page_position);
+        let live = ranges.iter().flat_map(|r| self.index.chunk_by_journal_block.range(r.clone()));
         let keys: BTreeSet<ChunkKey> =
-            live.take(RELOCATION_STEP_BLOCKS as usize).map(|(_, key)| *key).collect();
+            live.take(BLOCKS_MOVED_PER_STEP_MAX as usize).map(|(_, key)| *key).collect();
         if keys.is_empty() {
             return None;
         }
         let window: Vec<BlockRun> = {
             let mut w: Vec<BlockRun> = ranges
                 .iter()
-                .map(|r| BlockRun { start: r.start, blocks: r.end - r.start })
+                .map(|r| BlockRun { first_block: r.start, block_count: r.end - r.start })
                 .collect();
             sort_and_merge_runs(&mut w);
             w
         };
         let mut out = BTreeMap::new();
-        let mut left = RELOCATION_STEP_BLOCKS;
+        let mut left = BLOCKS_MOVED_PER_STEP_MAX;
         for key in keys {
             if left == 0 {
                 break;
@@ -217,8 +234,8 @@ impl Store {
                     known.clone_from(&sources);
                     sort_and_merge_runs(&mut known);
                 }
-                let outside = subtract_runs(&[e.run()], &window);
-                for r in subtract_runs(&[e.run()], &outside) {
+                let outside = subtract_runs(&[e.device_run()], &window);
+                for r in subtract_runs(&[e.device_run()], &outside) {
                     sources.extend(subtract_runs(&[r], &known));
                 }
             }
@@ -233,104 +250,117 @@ impl Store {
                 break;
             };
             left -= n;
-            out.insert(key, pair_into_moves(&sources, &targets));
+            out.insert(key, block_moves_between_runs(&sources, &targets));
         }
         Some(out)
     }
 
-    fn begin_saving_index(&mut self, until: u64) -> CheckpointStep {
-        if self.index.counters.encoded_bytes > self.index_bytes_max() {
+    fn begin_writing_index(&mut self, relocated_up_to_page: u64) -> CheckpointStep {
+        if self.index.usage.checkpoint_encoded_bytes > self.index_bytes_max() {
             // The index doesn't fit into the checkpoint area, because too many extents are pinned
             // for flushes. Wait until flushes finish; writers meanwhile wait for journal space.
-            let step = Relocation::Next;
-            self.checkpoint = Checkpoint::Relocating { until, step, then_save: true };
+            let step = JournalDataRelocationState::Next;
+            self.checkpoint =
+                CheckpointState::Relocating { until: relocated_up_to_page, step, then_save: true };
             return CheckpointStep::Wait;
         }
         let number = self.checkpoint_number + 1;
-        self.index.begin_capture(number, self.identity.store);
+        self.index.begin_checkpoint_encoding(number, self.identity.store_id);
         let replay = self.journal.applied_position;
-        self.write_next_index_pages(Saving {
-            relocated_up_to: until,
-            replay_start: replay,
+        self.write_next_index_pages(CheckpointWriteProgress {
+            relocated_up_to_journal_page: relocated_up_to_page,
+            replay_start_position: replay,
             checkpoint_number: number,
             written_bytes: 0,
-            in_flight: None,
+            in_flight_write_id: None,
         })
     }
 
-    fn write_next_index_pages(&mut self, mut saving: Saving) -> CheckpointStep {
-        if saving.in_flight.is_some() {
-            self.checkpoint = Checkpoint::Saving(saving);
+    fn write_next_index_pages(&mut self, mut saving: CheckpointWriteProgress) -> CheckpointStep {
+        if saving.in_flight_write_id.is_some() {
+            self.checkpoint = CheckpointState::Saving(saving);
             return CheckpointStep::Wait;
         }
-        let Some(bytes) = self.index.capture_next() else {
-            self.index.capture = None;
-            self.checkpoint = Checkpoint::Syncing { saving, in_flight: None };
+        let Some(bytes) = self.index.encode_next_checkpoint_pages() else {
+            self.index.checkpoint_encoder = None;
+            self.checkpoint = CheckpointState::Syncing { saving, in_flight: None };
             return self.checkpoint_step();
         };
-        let token = self.next_checkpoint_token();
-        let start = self.geometry.checkpoint_start((saving.checkpoint_number % 2) as usize);
+        let token = self.next_checkpoint_io_id();
+        let start =
+            self.geometry.checkpoint_area_byte_offset((saving.checkpoint_number % 2) as usize);
         let offset = start + saving.written_bytes;
         saving.written_bytes += bytes.len() as u64;
         assert!(
-            saving.written_bytes <= self.geometry.checkpoint_bytes,
+            saving.written_bytes <= self.geometry.checkpoint_area_bytes,
             "the index is bounded by its area"
         );
-        saving.in_flight = Some(token);
-        self.checkpoint = Checkpoint::Saving(saving);
+        saving.in_flight_write_id = Some(token);
+        self.checkpoint = CheckpointState::Saving(saving);
         CheckpointStep::Write { token, offset, bytes }
     }
 
-    fn next_superblock(&self, saving: &Saving) -> Superblock {
+    fn superblock_for_checkpoint(&self, saving: &CheckpointWriteProgress) -> Superblock {
         Superblock {
             geometry: self.geometry,
-            identity: self.identity(),
-            number: saving.checkpoint_number,
+            store_identity: self.identity(),
+            checkpoint_number: saving.checkpoint_number,
             checkpoint_bytes: saving.written_bytes,
-            replay_page: (saving.replay_start.at % u64::from(self.journal.pages)) as u32,
-            live_pages: (saving.replay_start.at - saving.relocated_up_to) as u32,
-            replay_sequence: saving.replay_start.sequence,
-            replay_previous_crc: saving.replay_start.previous_header_crc,
+            replay_start_page: (saving.replay_start_position.page_position
+                % u64::from(self.journal.capacity_pages)) as u32,
+            pages_retained_before_replay: (saving.replay_start_position.page_position
+                - saving.relocated_up_to_journal_page)
+                as u32,
+            replay_start_batch_sequence: saving.replay_start_position.next_batch_sequence,
+            previous_batch_header_crc: saving.replay_start_position.previous_header_crc,
         }
     }
 
     /// Reports that the I/O of the checkpoint step with `token` has completed.
-    pub fn checkpoint_done(&mut self, token: CheckpointToken) -> Result<(), CompletionError> {
-        let unknown = Err(CompletionError::Checkpoint(token));
-        match std::mem::replace(&mut self.checkpoint, Checkpoint::Idle) {
-            Checkpoint::Relocating {
+    pub fn checkpoint_done(
+        &mut self,
+        token: CheckpointIoId,
+    ) -> Result<(), UnexpectedCompletionError> {
+        let unknown = Err(UnexpectedCompletionError::Checkpoint(token));
+        match std::mem::replace(&mut self.checkpoint, CheckpointState::Idle) {
+            CheckpointState::Relocating {
                 until,
-                step: Relocation::Copying { token: t, moves },
+                step: JournalDataRelocationState::Copying { token: t, moves },
                 then_save,
             } if t == token => {
-                let mut last = self.durable_ticket;
+                let mut last = self.last_durable_ticket;
                 for ((inode, chunk), moves) in moves {
-                    for moves in moves.chunks(MOVES_PER_RECORD_MAX) {
-                        let record = Record::Relocate { inode, chunk, moves: moves.to_vec() };
+                    for moves in moves.chunks(BLOCK_MOVES_PER_RECORD_MAX) {
+                        let record =
+                            JournalRecord::Relocate { inode, chunk, moves: moves.to_vec() };
                         last = self.journal.append(record, Vec::new(), true, false);
                     }
                 }
-                let step = Relocation::Recorded(last);
-                self.checkpoint = Checkpoint::Relocating { until, step, then_save };
+                let step = JournalDataRelocationState::Recorded(last);
+                self.checkpoint = CheckpointState::Relocating { until, step, then_save };
             }
-            Checkpoint::Saving(mut saving) if saving.in_flight == Some(token) => {
-                saving.in_flight = None;
-                self.checkpoint = Checkpoint::Saving(saving);
+            CheckpointState::Saving(mut saving) if saving.in_flight_write_id == Some(token) => {
+                saving.in_flight_write_id = None;
+                self.checkpoint = CheckpointState::Saving(saving);
             }
-            Checkpoint::Syncing { saving, in_flight } if in_flight == Some(token) => {
-                self.checkpoint = Checkpoint::Superblocks { saving, copy: 0, in_flight: None };
+            CheckpointState::Syncing { saving, in_flight } if in_flight == Some(token) => {
+                self.checkpoint = CheckpointState::Superblocks { saving, copy: 0, in_flight: None };
             }
-            Checkpoint::Superblocks { saving, copy, in_flight } if in_flight == Some(token) => {
+            CheckpointState::Superblocks { saving, copy, in_flight }
+                if in_flight == Some(token) =>
+            {
                 if copy + 1 < self.geometry.superblock_offsets().len() {
                     self.checkpoint =
-                        Checkpoint::Superblocks { saving, copy: copy + 1, in_flight: None };
+                        CheckpointState::Superblocks { saving, copy: copy + 1, in_flight: None };
                 } else {
                     self.checkpoint_number = saving.checkpoint_number;
-                    self.completed_checkpoints += 1;
+                    self.completed_checkpoint_count += 1;
                     // Free the old part of the journal only after the running reads have ended,
                     // because they may still read file data from it.
-                    self.deferred_frees
-                        .push_back((self.next_id, DeferredFree::JournalTo(saving.relocated_up_to)));
+                    self.deferred_frees.push_back((
+                        self.next_operation_id,
+                        DeferredFreeSpace::JournalTo(saving.relocated_up_to_journal_page),
+                    ));
                     self.run_deferred_frees();
                 }
             }
@@ -345,19 +375,19 @@ impl Store {
 
 /// Pairs the source blocks with the target blocks in order, and returns one move for each range
 /// that is contiguous on both sides.
-fn pair_into_moves(sources: &[BlockRun], targets: &[BlockRun]) -> Vec<BlockMove> {
+fn block_moves_between_runs(sources: &[BlockRun], targets: &[BlockRun]) -> Vec<BlockMove> {
     let mut out = Vec::new();
     let mut sources = sources.iter().copied();
     let mut source = sources.next();
     for target in targets {
-        let (mut to, mut need) = (target.start, target.blocks);
+        let (mut target_block, mut need) = (target.first_block, target.block_count);
         while need > 0 {
             let Some(s) = source.as_mut() else { return out };
-            let n = need.min(s.blocks);
-            out.push(BlockMove { from: s.start, to, blocks: n });
-            (to, need) = (to + n, need - n);
-            (s.start, s.blocks) = (s.start + n, s.blocks - n);
-            if s.blocks == 0 {
+            let n = need.min(s.block_count);
+            out.push(BlockMove { source_block: s.first_block, target_block, block_count: n });
+            (target_block, need) = (target_block + n, need - n);
+            (s.first_block, s.block_count) = (s.first_block + n, s.block_count - n);
+            if s.block_count == 0 {
                 source = sources.next();
             }
         }

@@ -2,38 +2,38 @@
 //! since data from a disk is never trusted, and the writers that `Vec<u8>` lacks.
 
 /// Appends little-endian integers.
-pub(crate) trait Put {
-    fn u8(&mut self, v: u8);
-    fn u16(&mut self, v: u16);
-    fn u32(&mut self, v: u32);
-    fn u64(&mut self, v: u64);
-    fn u128(&mut self, v: u128);
+pub(crate) trait PutLittleEndian {
+    fn put_u8(&mut self, v: u8);
+    fn put_u16(&mut self, v: u16);
+    fn put_u32(&mut self, v: u32);
+    fn put_u64(&mut self, v: u64);
+    fn put_u128(&mut self, v: u128);
 }
 
-impl Put for Vec<u8> {
-    fn u8(&mut self, v: u8) {
+impl PutLittleEndian for Vec<u8> {
+    fn put_u8(&mut self, v: u8) {
         self.push(v);
     }
-    fn u16(&mut self, v: u16) {
+    fn put_u16(&mut self, v: u16) {
         self.extend_from_slice(&v.to_le_bytes());
     }
-    fn u32(&mut self, v: u32) {
+    fn put_u32(&mut self, v: u32) {
         self.extend_from_slice(&v.to_le_bytes());
     }
-    fn u64(&mut self, v: u64) {
+    fn put_u64(&mut self, v: u64) {
         self.extend_from_slice(&v.to_le_bytes());
     }
-    fn u128(&mut self, v: u128) {
+    fn put_u128(&mut self, v: u128) {
         self.extend_from_slice(&v.to_le_bytes());
     }
 }
 
 /// Reads little-endian integers; returns `None` past the end.
-pub(crate) struct Reader<'a> {
+pub(crate) struct LittleEndianReader<'a> {
     rest: &'a [u8],
 }
 
-impl<'a> Reader<'a> {
+impl<'a> LittleEndianReader<'a> {
     pub(crate) fn new(rest: &'a [u8]) -> Self {
         Self { rest }
     }
@@ -42,25 +42,25 @@ impl<'a> Reader<'a> {
         self.rest = rest;
         Some(head)
     }
-    fn array<const N: usize>(&mut self) -> Option<[u8; N]> {
+    fn read_array<const N: usize>(&mut self) -> Option<[u8; N]> {
         self.take(N)?.try_into().ok()
     }
-    pub(crate) fn u8(&mut self) -> Option<u8> {
-        Some(self.array::<1>()?[0])
+    pub(crate) fn read_u8(&mut self) -> Option<u8> {
+        Some(self.read_array::<1>()?[0])
     }
-    pub(crate) fn u16(&mut self) -> Option<u16> {
-        self.array().map(u16::from_le_bytes)
+    pub(crate) fn read_u16(&mut self) -> Option<u16> {
+        self.read_array().map(u16::from_le_bytes)
     }
-    pub(crate) fn u32(&mut self) -> Option<u32> {
-        self.array().map(u32::from_le_bytes)
+    pub(crate) fn read_u32(&mut self) -> Option<u32> {
+        self.read_array().map(u32::from_le_bytes)
     }
-    pub(crate) fn u64(&mut self) -> Option<u64> {
-        self.array().map(u64::from_le_bytes)
+    pub(crate) fn read_u64(&mut self) -> Option<u64> {
+        self.read_array().map(u64::from_le_bytes)
     }
-    pub(crate) fn u128(&mut self) -> Option<u128> {
-        self.array().map(u128::from_le_bytes)
+    pub(crate) fn read_u128(&mut self) -> Option<u128> {
+        self.read_array().map(u128::from_le_bytes)
     }
-    pub(crate) fn u32s(&mut self, n: usize) -> Option<Box<[u32]>> {
+    pub(crate) fn read_u32s(&mut self, n: usize) -> Option<Box<[u32]>> {
         let bytes = self.take(n.checked_mul(4)?)?;
         Some(bytes.as_chunks::<4>().0.iter().map(|b| u32::from_le_bytes(*b)).collect())
     }

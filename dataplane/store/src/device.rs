@@ -1,13 +1,13 @@
 //! Blocking access to the device, for format, open and verify, before the reactor runs. Later the
 //! store doesn't access the device: it returns offsets and bytes to its caller.
 
-use crate::types::BLOCK;
+use crate::types::BLOCK_SIZE;
 use std::io;
 
 /// A blocking device. Offsets and lengths are multiples of 4096 and buffers are 4096-aligned, so
 /// that `O_DIRECT` files can implement it.
 #[allow(clippy::len_without_is_empty, reason = "a device is never empty")]
-pub trait OpenDevice {
+pub trait BlockingDeviceIo {
     /// Returns the size of the device in bytes.
     fn len(&self) -> io::Result<u64>;
     /// Fills `buf` from `offset`.
@@ -21,30 +21,30 @@ pub trait OpenDevice {
 /// Bytes whose start is aligned to 4096, as `O_DIRECT` requires.
 pub struct AlignedBuf {
     bytes: Vec<u8>,
-    start: usize,
+    aligned_start_offset: usize,
     len: usize,
 }
 
 impl AlignedBuf {
     /// Allocates an aligned buffer of `len` zero bytes.
     pub fn zeroed(len: usize) -> Self {
-        let bytes = vec![0u8; len + BLOCK];
+        let bytes = vec![0u8; len + BLOCK_SIZE];
         // The alignment stays valid: the Vec is never resized, so its heap block never moves.
-        let start = bytes.as_ptr().align_offset(BLOCK);
-        assert!(start <= BLOCK, "align_offset of a byte pointer is bounded");
-        Self { bytes, start, len }
+        let aligned_start_offset = bytes.as_ptr().align_offset(BLOCK_SIZE);
+        assert!(aligned_start_offset <= BLOCK_SIZE, "align_offset of a byte pointer is bounded");
+        Self { bytes, aligned_start_offset, len }
     }
 }
 
 impl std::ops::Deref for AlignedBuf {
     type Target = [u8];
     fn deref(&self) -> &[u8] {
-        &self.bytes[self.start..self.start + self.len]
+        &self.bytes[self.aligned_start_offset..self.aligned_start_offset + self.len]
     }
 }
 impl std::ops::DerefMut for AlignedBuf {
     fn deref_mut(&mut self) -> &mut [u8] {
-        &mut self.bytes[self.start..self.start + self.len]
+        &mut self.bytes[self.aligned_start_offset..self.aligned_start_offset + self.len]
     }
 }
 impl AsRef<[u8]> for AlignedBuf {
@@ -81,7 +81,7 @@ mod tests {
         for len in [0, 1, 4096, 8192, 1 << 20] {
             let b = AlignedBuf::zeroed(len);
             assert_eq!(b.len(), len);
-            assert_eq!(b.as_ptr() as usize % BLOCK, 0);
+            assert_eq!(b.as_ptr() as usize % BLOCK_SIZE, 0);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Errors: one enum per kind of operation, with the data that a caller needs to react.
 
-use crate::types::{BatchId, CheckpointToken, FillId, WriteId};
+use crate::types::{CacheFillId, CheckpointIoId, JournalBatchId, WriteId};
 use ebb_dataplane_protocol::{ClusterId, Generation, InodeId, PgEpoch, PgId};
 
 /// Why a device can't be opened. Nothing was written to it, unless the error says so.
@@ -139,11 +139,11 @@ pub enum GeometryError {
 
 /// What a refused mutation has to wait for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum WaitFor {
+pub enum MutationWaitReason {
     /// A write with the same session and sequence number, or to overlapping blocks, is in flight.
-    /// Retry after `batch_durable` returned any ticket, or after any write was aborted.
+    /// Retry after `apply_durable_batch` returned any ticket, or after any write was aborted.
     Overlap,
-    /// A control record of the inode is not durable yet: retry after the next `batch_durable`.
+    /// A control record of the inode is not durable yet: retry after the next `apply_durable_batch`.
     Control,
     /// The journal is full until a checkpoint completes: drive `checkpoint_step`.
     Journal,
@@ -186,7 +186,7 @@ pub enum WriteError {
     Answered,
     /// The write has to wait for the given event.
     #[error("must wait: {0:?}")]
-    Wait(WaitFor),
+    Wait(MutationWaitReason),
     /// The device or the index has no space. If `evictable` > 0, call `evict` and retry when the
     /// eviction is durable. Otherwise only flushes can free space.
     #[error("no space for {needed} bytes ({evictable} can be evicted)")]
@@ -197,7 +197,7 @@ pub enum WriteError {
         evictable: u64,
     },
     /// The session has too many writes whose replies it has not confirmed. It must raise
-    /// `answered_below` first.
+    /// `lowest_unanswered_sequence` first.
     #[error("the session's window of unanswered writes is full")]
     WindowFull,
     /// The inode was dropped while the write was in flight.
@@ -215,7 +215,7 @@ pub enum WriteError {
     UnknownWrite(WriteId),
     /// No cache fill with this id is planned and uncommitted.
     #[error("unknown fill plan {0:?}")]
-    UnknownFill(FillId),
+    UnknownFill(CacheFillId),
     /// A device error happened earlier: nothing is written any more.
     #[error("the store stopped after a device error")]
     Failed,
@@ -226,7 +226,7 @@ pub enum WriteError {
 pub enum ControlError {
     /// The mutation has to wait for the given event.
     #[error("must wait: {0:?}")]
-    Wait(WaitFor),
+    Wait(MutationWaitReason),
     /// A flush of a write generation was reported as done, but this store has dirty data of that
     /// generation which was never sealed.
     #[error("inode {inode}: generation {generation} is not sealed here")]
@@ -276,13 +276,13 @@ pub enum ControlError {
 
 /// The caller misused a completion call: a bug of the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum CompletionError {
+pub enum UnexpectedCompletionError {
     /// The journal batch that was reported as complete is not the one in flight.
     #[error("{0:?} is not the batch in flight")]
-    Batch(BatchId),
+    Batch(JournalBatchId),
     /// The checkpoint step that was reported as complete is not the one in flight.
     #[error("{0:?} is not the checkpoint step in flight")]
-    Checkpoint(CheckpointToken),
+    Checkpoint(CheckpointIoId),
 }
 
 /// Why formatting failed.

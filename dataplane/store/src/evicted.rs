@@ -21,81 +21,85 @@ const SAMPLED_EVICTIONS_MAX: usize = 4_096;
 pub(crate) struct EvictionSample {
     /// The sampled evictions, oldest first, as (hash of the chunk, sequence number of the
     /// eviction).
-    queue: VecDeque<(u64, u64)>,
+    hashes_with_eviction_numbers: VecDeque<(u64, u64)>,
     /// For each sampled chunk, by hash: the sequence number of its last eviction, and its number of
     /// blocks. 0 blocks means that the chunk is cached again.
-    chunks: HashMap<u64, (u64, u64)>,
+    last_eviction_by_chunk_hash: HashMap<u64, (u64, u64)>,
     /// The sequence number of the last sampled eviction.
     last_eviction_number: u64,
     /// The total number of blocks of the evicted chunks in the sample.
-    sampled_blocks: u64,
+    sampled_block_count: u64,
     /// By how many blocks the simulated larger cache exceeds the real cache.
-    extra_blocks: u64,
+    larger_cache_extra_blocks: u64,
     /// A chunk is sampled only if its hash ends in this many zero bits, so the sampling rate is 1
     /// in 2 to this power.
-    sampling_zero_bits: u32,
+    sampling_interval_log2: u32,
 }
 
 impl EvictionSample {
     /// Records the eviction of the chunk with this hash, if the chunk belongs to the sample.
-    pub(crate) fn add(&mut self, hash: u64, blocks: u32) {
-        if hash.trailing_zeros() < self.sampling_zero_bits {
+    pub(crate) fn record_eviction(&mut self, hash: u64, blocks: u32) {
+        if hash.trailing_zeros() < self.sampling_interval_log2 {
             return;
         }
         self.last_eviction_number += 1;
-        self.queue.push_back((hash, self.last_eviction_number));
-        self.sampled_blocks += u64::from(blocks);
-        if let Some((_, before)) =
-            self.chunks.insert(hash, (self.last_eviction_number, blocks.into()))
+        self.hashes_with_eviction_numbers.push_back((hash, self.last_eviction_number));
+        self.sampled_block_count += u64::from(blocks);
+        if let Some((_, before)) = self
+            .last_eviction_by_chunk_hash
+            .insert(hash, (self.last_eviction_number, blocks.into()))
         {
-            self.sampled_blocks -= before;
+            self.sampled_block_count -= before;
         }
         let mut is_full = false;
-        while self.sampled_blocks > self.extra_blocks >> self.sampling_zero_bits
-            && let Some((hash, number)) = self.queue.pop_front()
+        while self.sampled_block_count
+            > self.larger_cache_extra_blocks >> self.sampling_interval_log2
+            && let Some((hash, number)) = self.hashes_with_eviction_numbers.pop_front()
         {
             is_full = true;
-            if self.chunks.get(&hash).is_some_and(|(last, _)| *last == number)
-                && let Some((_, blocks)) = self.chunks.remove(&hash)
+            if self.last_eviction_by_chunk_hash.get(&hash).is_some_and(|(last, _)| *last == number)
+                && let Some((_, blocks)) = self.last_eviction_by_chunk_hash.remove(&hash)
             {
-                self.sampled_blocks -= blocks;
+                self.sampled_block_count -= blocks;
             }
         }
-        if self.queue.len() > SAMPLED_EVICTIONS_MAX {
+        if self.hashes_with_eviction_numbers.len() > SAMPLED_EVICTIONS_MAX {
             self.shrink_sample();
-        } else if is_full && self.queue.len() < SAMPLED_EVICTIONS_MAX / 8 {
-            self.sampling_zero_bits = self.sampling_zero_bits.saturating_sub(1);
+        } else if is_full && self.hashes_with_eviction_numbers.len() < SAMPLED_EVICTIONS_MAX / 8 {
+            self.sampling_interval_log2 = self.sampling_interval_log2.saturating_sub(1);
         }
     }
 
     /// Shrinks the sample: forgets evictions of chunks that were evicted again later. If that is
     /// not enough, halves the sampling rate.
     fn shrink_sample(&mut self) {
-        let chunks = &mut self.chunks;
-        self.queue.retain(|(hash, number)| chunks.get(hash).is_some_and(|c| c.0 == *number));
-        if self.queue.len() > SAMPLED_EVICTIONS_MAX / 2 {
-            self.sampling_zero_bits += 1;
-            chunks.retain(|hash, _| hash.trailing_zeros() >= self.sampling_zero_bits);
-            self.queue.retain(|(hash, _)| chunks.contains_key(hash));
-            self.sampled_blocks = chunks.values().map(|(_, blocks)| blocks).sum();
+        let chunks = &mut self.last_eviction_by_chunk_hash;
+        self.hashes_with_eviction_numbers
+            .retain(|(hash, number)| chunks.get(hash).is_some_and(|c| c.0 == *number));
+        if self.hashes_with_eviction_numbers.len() > SAMPLED_EVICTIONS_MAX / 2 {
+            self.sampling_interval_log2 += 1;
+            chunks.retain(|hash, _| hash.trailing_zeros() >= self.sampling_interval_log2);
+            self.hashes_with_eviction_numbers.retain(|(hash, _)| chunks.contains_key(hash));
+            self.sampled_block_count = chunks.values().map(|(_, blocks)| blocks).sum();
         }
     }
 
     /// Records a cache miss, after which the chunk is cached again. If the chunk is in the sample,
-    /// a cache with `extra_blocks` more blocks would have had it; then returns the number of misses
+    /// a cache with `larger_cache_extra_blocks` more blocks would have had it; then returns the number of misses
     /// that this one stands for, else 0. Further misses in the same chunk count as well.
-    pub(crate) fn record_miss(&mut self, hash: u64, extra_blocks: u64) -> u64 {
-        self.extra_blocks = extra_blocks;
-        let Some((_, blocks)) = self.chunks.get_mut(&hash) else { return 0 };
-        self.sampled_blocks -= std::mem::take(blocks);
-        1 << self.sampling_zero_bits
+    pub(crate) fn estimate_larger_cache_hits(&mut self, hash: u64, extra_blocks: u64) -> u64 {
+        self.larger_cache_extra_blocks = extra_blocks;
+        let Some((_, blocks)) = self.last_eviction_by_chunk_hash.get_mut(&hash) else { return 0 };
+        self.sampled_block_count -= std::mem::take(blocks);
+        1 << self.sampling_interval_log2
     }
 
     /// Returns the heap memory that the sample uses, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        crate::memory::allocation_bytes(self.queue.capacity() * size_of::<(u64, u64)>())
-            + crate::memory::allocation_bytes(
-                self.chunks.capacity() * (size_of::<[u64; 3]>() + 1) * 8 / 7,
-            )
+        crate::memory::allocation_bytes(
+            self.hashes_with_eviction_numbers.capacity() * size_of::<(u64, u64)>(),
+        ) + crate::memory::allocation_bytes(
+            self.last_eviction_by_chunk_hash.capacity() * (size_of::<[u64; 3]>() + 1) * 8 / 7,
+        )
     }
 }

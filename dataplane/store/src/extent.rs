@@ -4,76 +4,76 @@
 //! A chunk has one sorted, non-overlapping list that reads use, and one list per sealed generation
 //! (its pins). Lists of one chunk may share device blocks. Lists of different chunks never do.
 
-use crate::codec::{Put, Reader};
-use crate::types::{BLOCK, CHUNK_BLOCKS};
+use crate::codec::{LittleEndianReader, PutLittleEndian};
+use crate::types::{BLOCK_SIZE, CHUNK_BLOCKS};
 use ebb_dataplane_protocol::{ContentId, Generation};
 use std::ops::Range;
 
 /// A range of contiguous device blocks, numbered from the start of the device.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct BlockRun {
-    pub(crate) start: u32,
-    pub(crate) blocks: u32,
+    pub(crate) first_block: u32,
+    pub(crate) block_count: u32,
 }
 
 impl BlockRun {
-    pub(crate) const fn end(self) -> u32 {
-        self.start + self.blocks
+    pub(crate) const fn end_block(self) -> u32 {
+        self.first_block + self.block_count
     }
-    pub(crate) const fn offset(self) -> u64 {
-        self.start as u64 * BLOCK as u64
+    pub(crate) const fn device_byte_offset(self) -> u64 {
+        self.first_block as u64 * BLOCK_SIZE as u64
     }
 }
 
 /// Whether an extent's data is a cached copy of S3 data, or was written by a client and is not
 /// flushed yet.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Origin {
+pub(crate) enum ExtentDirtyState {
     /// The bytes are in S3, in the object with this content id.
     Clean(ContentId),
     /// The bytes were written by a client under this write generation, and are not in S3 yet.
     Dirty(Generation),
 }
 
-impl Origin {
-    pub(crate) fn is_dirty_up_to(self, g: Generation) -> bool {
-        matches!(self, Origin::Dirty(d) if d <= g)
+impl ExtentDirtyState {
+    pub(crate) fn is_dirty_in_generation_or_older(self, g: Generation) -> bool {
+        matches!(self, ExtentDirtyState::Dirty(d) if d <= g)
     }
     pub(crate) fn is_dirty(self) -> bool {
-        matches!(self, Origin::Dirty(_))
+        matches!(self, ExtentDirtyState::Dirty(_))
     }
 }
 
 /// A range of a chunk's blocks that is contiguous on the device: blocks
 /// `first .. first + crcs.len()`, stored from `device_block` on.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Extent {
-    pub(crate) first: u16,
+pub(crate) struct ChunkExtent {
+    pub(crate) first_block_in_chunk: u16,
     /// Valid bytes of the last block (1..=4096); the rest reads as zeros.
-    pub(crate) tail: u16,
+    pub(crate) last_block_valid_bytes: u16,
     pub(crate) device_block: u32,
-    pub(crate) origin: Origin,
+    pub(crate) dirty_state: ExtentDirtyState,
     pub(crate) crcs: Box<[u32]>,
 }
 
 /// Size in bytes of an extent's on-disk encoding, without its checksums.
 pub(crate) const ENCODED_EXTENT_BYTES: usize = 20;
-const FULL_BLOCK_BYTES: u16 = BLOCK as u16;
-const _: () = assert!(std::mem::size_of::<Extent>() <= 48, "the index must stay small");
-const _: () = assert!(BLOCK <= u16::MAX as usize && CHUNK_BLOCKS <= u16::MAX as u32);
+const FULL_BLOCK_BYTES: u16 = BLOCK_SIZE as u16;
+const _: () = assert!(std::mem::size_of::<ChunkExtent>() <= 48, "the index must stay small");
+const _: () = assert!(BLOCK_SIZE <= u16::MAX as usize && CHUNK_BLOCKS <= u16::MAX as u32);
 
-impl Extent {
-    pub(crate) fn first(&self) -> u32 {
-        u32::from(self.first)
+impl ChunkExtent {
+    pub(crate) fn first_block(&self) -> u32 {
+        u32::from(self.first_block_in_chunk)
     }
-    pub(crate) fn blocks(&self) -> u32 {
+    pub(crate) fn block_count(&self) -> u32 {
         self.crcs.len() as u32
     }
-    pub(crate) fn end(&self) -> u32 {
-        self.first() + self.blocks()
+    pub(crate) fn end_block(&self) -> u32 {
+        self.first_block() + self.block_count()
     }
-    pub(crate) fn run(&self) -> BlockRun {
-        BlockRun { start: self.device_block, blocks: self.blocks() }
+    pub(crate) fn device_run(&self) -> BlockRun {
+        BlockRun { first_block: self.device_block, block_count: self.block_count() }
     }
     pub(crate) fn encoded_len(&self) -> usize {
         ENCODED_EXTENT_BYTES + 4 * self.crcs.len()
@@ -82,80 +82,86 @@ impl Extent {
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         // The dirty flag is stored in the top bit of the `tail` field. That bit is free, because
         // `tail` is at most 4096.
-        let (kind, id) = match self.origin {
-            Origin::Clean(c) => (0u16, c.0),
-            Origin::Dirty(g) => (1u16, g.0),
+        let (kind, id) = match self.dirty_state {
+            ExtentDirtyState::Clean(c) => (0u16, c.0),
+            ExtentDirtyState::Dirty(g) => (1u16, g.0),
         };
-        out.u16(self.first);
-        out.u16(self.crcs.len() as u16);
-        out.u16(self.tail | (kind << 15));
-        out.u16(0);
-        out.u32(self.device_block);
-        out.u64(id);
+        out.put_u16(self.first_block_in_chunk);
+        out.put_u16(self.crcs.len() as u16);
+        out.put_u16(self.last_block_valid_bytes | (kind << 15));
+        out.put_u16(0);
+        out.put_u32(self.device_block);
+        out.put_u64(id);
         for crc in &self.crcs {
-            out.u32(*crc);
+            out.put_u32(*crc);
         }
     }
 
-    pub(crate) fn decode(r: &mut Reader<'_>) -> Option<Self> {
-        let (first, blocks, tail) = (r.u16()?, r.u16()?, r.u16()?);
-        let zero = r.u16()?;
-        let (location, id) = (r.u32()?, r.u64()?);
-        let crcs = r.u32s(usize::from(blocks))?;
-        let origin = match tail >> 15 {
-            0 => Origin::Clean(ContentId(id)),
-            _ => Origin::Dirty(Generation(id)),
+    pub(crate) fn decode(r: &mut LittleEndianReader<'_>) -> Option<Self> {
+        let (first_block_in_chunk, blocks, tail) = (r.read_u16()?, r.read_u16()?, r.read_u16()?);
+        let zero = r.read_u16()?;
+        let (location, id) = (r.read_u32()?, r.read_u64()?);
+        let crcs = r.read_u32s(usize::from(blocks))?;
+        let dirty_state = match tail >> 15 {
+            0 => ExtentDirtyState::Clean(ContentId(id)),
+            _ => ExtentDirtyState::Dirty(Generation(id)),
         };
         let tail = tail & 0x7fff;
         let sound = zero == 0
             && blocks > 0
             && location.checked_add(u32::from(blocks)).is_some()
-            && u32::from(first) + u32::from(blocks) <= CHUNK_BLOCKS
+            && u32::from(first_block_in_chunk) + u32::from(blocks) <= CHUNK_BLOCKS
             && (1..=FULL_BLOCK_BYTES).contains(&tail);
-        sound.then_some(Self { first, tail, device_block: location, origin, crcs })
+        sound.then_some(Self {
+            first_block_in_chunk,
+            last_block_valid_bytes: tail,
+            device_block: location,
+            dirty_state,
+            crcs,
+        })
     }
 
     /// Splits the extent in two at block `at` of the chunk, which must lie strictly inside the
     /// extent.
     fn split(self, at: u32) -> (Self, Self) {
-        let k = (at - self.first()) as usize;
+        let k = (at - self.first_block()) as usize;
         assert!(k > 0 && k < self.crcs.len(), "split inside the extent");
         let (a, b) = self.crcs.split_at(k);
-        let left = Self { tail: FULL_BLOCK_BYTES, crcs: a.into(), ..self };
+        let left = Self { last_block_valid_bytes: FULL_BLOCK_BYTES, crcs: a.into(), ..self };
         let right = Self {
-            first: at as u16,
-            tail: self.tail,
+            first_block_in_chunk: at as u16,
+            last_block_valid_bytes: self.last_block_valid_bytes,
             device_block: self.device_block + k as u32,
-            origin: self.origin,
+            dirty_state: self.dirty_state,
             crcs: b.into(),
         };
         (left, right)
     }
 
-    fn is_continued_by(&self, next: &Self) -> bool {
-        self.tail == FULL_BLOCK_BYTES
-            && self.end() == next.first()
-            && self.run().end() == next.device_block
-            && self.origin == next.origin
+    fn can_merge_with_next(&self, next: &Self) -> bool {
+        self.last_block_valid_bytes == FULL_BLOCK_BYTES
+            && self.end_block() == next.first_block()
+            && self.device_run().end_block() == next.device_block
+            && self.dirty_state == next.dirty_state
     }
 }
 
 /// A sorted, non-overlapping list of extents.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct ExtentList(pub(crate) Vec<Extent>);
+pub(crate) struct ExtentList(pub(crate) Vec<ChunkExtent>);
 
 impl ExtentList {
     /// Index of the first extent that ends after `block`.
-    pub(crate) fn position(&self, block: u32) -> usize {
-        self.0.partition_point(|e| e.end() <= block)
+    pub(crate) fn first_index_ending_after(&self, block: u32) -> usize {
+        self.0.partition_point(|e| e.end_block() <= block)
     }
-    pub(crate) fn find(&self, block: u32) -> Option<&Extent> {
-        self.0.get(self.position(block)).filter(|e| e.first() <= block)
+    pub(crate) fn find(&self, block: u32) -> Option<&ChunkExtent> {
+        self.0.get(self.first_index_ending_after(block)).filter(|e| e.first_block() <= block)
     }
     /// Splits the extent that contains `block`, if any, so that an extent starts at `block`.
     pub(crate) fn split_at(&mut self, block: u32) {
-        let i = self.position(block);
-        if self.0.get(i).is_some_and(|e| e.first() < block) {
+        let i = self.first_index_ending_after(block);
+        if self.0.get(i).is_some_and(|e| e.first_block() < block) {
             let (left, right) = self.0[i].clone().split(block);
             self.0[i] = left;
             self.reserve_one_extent();
@@ -167,17 +173,23 @@ impl ExtentList {
     pub(crate) fn remove_range(&mut self, range: Range<u32>, released: &mut Vec<BlockRun>) {
         self.split_at(range.start);
         self.split_at(range.end);
-        let (a, b) = (self.position(range.start), self.position(range.end.max(1) - 1));
-        let b = if self.0.get(b).is_some_and(|e| e.first() < range.end) { b + 1 } else { b };
+        let (a, b) = (
+            self.first_index_ending_after(range.start),
+            self.first_index_ending_after(range.end.max(1) - 1),
+        );
+        let b = if self.0.get(b).is_some_and(|e| e.first_block() < range.end) { b + 1 } else { b };
         for e in self.0.drain(a..b.max(a)) {
-            debug_assert!(e.first() >= range.start && e.end() <= range.end);
-            released.push(e.run());
+            debug_assert!(e.first_block() >= range.start && e.end_block() <= range.end);
+            released.push(e.device_run());
         }
     }
     /// Inserts an extent into a gap.
-    pub(crate) fn insert(&mut self, e: Extent) {
-        let i = self.position(e.first());
-        assert!(self.0.get(i).is_none_or(|n| n.first() >= e.end()), "extents never overlap");
+    pub(crate) fn insert(&mut self, e: ChunkExtent) {
+        let i = self.first_index_ending_after(e.first_block());
+        assert!(
+            self.0.get(i).is_none_or(|n| n.first_block() >= e.end_block()),
+            "extents never overlap"
+        );
         self.reserve_one_extent();
         self.0.insert(i, e);
     }
@@ -186,12 +198,12 @@ impl ExtentList {
     pub(crate) fn retain(
         &mut self,
         released: &mut Vec<BlockRun>,
-        mut f: impl FnMut(&mut Extent) -> bool,
+        mut f: impl FnMut(&mut ChunkExtent) -> bool,
     ) {
         self.0.retain_mut(|e| {
             let keep = f(e);
             if !keep {
-                released.push(e.run());
+                released.push(e.device_run());
             }
             keep
         });
@@ -202,27 +214,26 @@ impl ExtentList {
         &mut self,
         at: u64,
         released: &mut Vec<BlockRun>,
-        which: impl Fn(&Extent) -> bool,
+        which: impl Fn(&ChunkExtent) -> bool,
     ) {
-        if at >= u64::from(CHUNK_BLOCKS) * BLOCK as u64 {
+        if at >= u64::from(CHUNK_BLOCKS) * BLOCK_SIZE as u64 {
             return;
         }
-        let whole = at.div_ceil(BLOCK as u64) as u32;
-        let rest = (at % BLOCK as u64) as u16;
-        if self
-            .0
-            .last()
-            .is_none_or(|e| u64::from(e.end() - 1) * BLOCK as u64 + u64::from(e.tail) <= at)
-        {
+        let whole = at.div_ceil(BLOCK_SIZE as u64) as u32;
+        let rest = (at % BLOCK_SIZE as u64) as u16;
+        if self.0.last().is_none_or(|e| {
+            u64::from(e.end_block() - 1) * BLOCK_SIZE as u64 + u64::from(e.last_block_valid_bytes)
+                <= at
+        }) {
             return;
         }
         self.split_at(whole);
-        self.retain(released, |e| !(e.first() >= whole && which(e)));
+        self.retain(released, |e| !(e.first_block() >= whole && which(e)));
         if rest > 0
-            && let Some(e) = self.0.iter_mut().find(|e| e.end() == whole)
+            && let Some(e) = self.0.iter_mut().find(|e| e.end_block() == whole)
             && which(e)
         {
-            e.tail = e.tail.min(rest);
+            e.last_block_valid_bytes = e.last_block_valid_bytes.min(rest);
         }
         self.coalesce();
     }
@@ -242,58 +253,62 @@ impl ExtentList {
     /// Merges neighbouring extents that are contiguous both in the chunk and on the device, and
     /// have the same origin.
     pub(crate) fn coalesce(&mut self) {
-        if !self.0.windows(2).any(|w| w[0].is_continued_by(&w[1])) {
+        if !self.0.windows(2).any(|w| w[0].can_merge_with_next(&w[1])) {
             return;
         }
-        let mut out: Vec<Extent> = Vec::with_capacity(self.0.len());
-        let mut joined: Vec<u32> = Vec::new();
+        let mut out: Vec<ChunkExtent> = Vec::with_capacity(self.0.len());
+        let mut merged_crcs: Vec<u32> = Vec::new();
         for e in self.0.drain(..) {
             match out.last_mut() {
-                Some(last) if joined_continues(last, joined.len(), &e) => {
-                    if joined.is_empty() {
-                        joined.extend_from_slice(&last.crcs);
+                Some(last) if can_extend_merged_extent(last, merged_crcs.len(), &e) => {
+                    if merged_crcs.is_empty() {
+                        merged_crcs.extend_from_slice(&last.crcs);
                     }
-                    joined.extend_from_slice(&e.crcs);
-                    last.tail = e.tail;
+                    merged_crcs.extend_from_slice(&e.crcs);
+                    last.last_block_valid_bytes = e.last_block_valid_bytes;
                 }
                 _ => {
-                    flush_joined(&mut out, &mut joined);
+                    store_merged_crcs(&mut out, &mut merged_crcs);
                     out.push(e);
                 }
             }
         }
-        flush_joined(&mut out, &mut joined);
+        store_merged_crcs(&mut out, &mut merged_crcs);
         out.shrink_to_fit();
         self.0 = out;
     }
     /// Whether the extents are sorted, don't overlap, lie inside the chunk, and have valid
     /// last-block lengths. Checked when a store is opened, and after every change in debug builds.
     pub(crate) fn is_well_formed(&self) -> bool {
-        self.0.windows(2).all(|w| w[0].end() <= w[1].first())
+        self.0.windows(2).all(|w| w[0].end_block() <= w[1].first_block())
             && self.0.iter().all(|e| {
                 !e.crcs.is_empty()
-                    && e.end() <= CHUNK_BLOCKS
-                    && (1..=FULL_BLOCK_BYTES).contains(&e.tail)
+                    && e.end_block() <= CHUNK_BLOCKS
+                    && (1..=FULL_BLOCK_BYTES).contains(&e.last_block_valid_bytes)
             })
     }
 }
 
-fn joined_continues(last: &Extent, joined: usize, next: &Extent) -> bool {
+fn can_extend_merged_extent(
+    last: &ChunkExtent,
+    merged_block_count: usize,
+    next: &ChunkExtent,
+) -> bool {
     // While extents are being merged into `last`, their checksums are collected separately, so
     // `joined` gives the length, not `last.crcs`.
-    let blocks = if joined == 0 { last.crcs.len() } else { joined } as u32;
-    last.tail == FULL_BLOCK_BYTES
-        && last.first() + blocks == next.first()
+    let blocks = if merged_block_count == 0 { last.crcs.len() } else { merged_block_count } as u32;
+    last.last_block_valid_bytes == FULL_BLOCK_BYTES
+        && last.first_block() + blocks == next.first_block()
         && last.device_block + blocks == next.device_block
-        && last.origin == next.origin
+        && last.dirty_state == next.dirty_state
 }
 
-fn flush_joined(out: &mut [Extent], joined: &mut Vec<u32>) {
-    if !joined.is_empty()
+fn store_merged_crcs(out: &mut [ChunkExtent], merged_crcs: &mut Vec<u32>) {
+    if !merged_crcs.is_empty()
         && let Some(last) = out.last_mut()
     {
-        last.crcs = joined.as_slice().into();
-        joined.clear();
+        last.crcs = merged_crcs.as_slice().into();
+        merged_crcs.clear();
     }
 }
 
@@ -303,7 +318,9 @@ pub(crate) fn sort_and_merge_runs(runs: &mut Vec<BlockRun>) {
     let mut out: Vec<BlockRun> = Vec::with_capacity(runs.len());
     for r in runs.drain(..) {
         match out.last_mut() {
-            Some(l) if l.end() >= r.start => l.blocks = l.end().max(r.end()) - l.start,
+            Some(l) if l.end_block() >= r.first_block => {
+                l.block_count = l.end_block().max(r.end_block()) - l.first_block
+            }
             _ => out.push(r),
         }
     }
@@ -315,16 +332,16 @@ pub(crate) fn sort_and_merge_runs(runs: &mut Vec<BlockRun>) {
 pub(crate) fn subtract_runs(from: &[BlockRun], holes: &[BlockRun]) -> Vec<BlockRun> {
     let mut out = Vec::with_capacity(from.len());
     for r in from {
-        let mut at = r.start;
-        let i = holes.partition_point(|h| h.end() <= r.start);
-        for h in holes[i..].iter().take_while(|h| h.start < r.end()) {
-            if h.start > at {
-                out.push(BlockRun { start: at, blocks: h.start - at });
+        let mut at = r.first_block;
+        let i = holes.partition_point(|h| h.end_block() <= r.first_block);
+        for h in holes[i..].iter().take_while(|h| h.first_block < r.end_block()) {
+            if h.first_block > at {
+                out.push(BlockRun { first_block: at, block_count: h.first_block - at });
             }
-            at = at.max(h.end());
+            at = at.max(h.end_block());
         }
-        if at < r.end() {
-            out.push(BlockRun { start: at, blocks: r.end() - at });
+        if at < r.end_block() {
+            out.push(BlockRun { first_block: at, block_count: r.end_block() - at });
         }
     }
     out
@@ -332,20 +349,20 @@ pub(crate) fn subtract_runs(from: &[BlockRun], holes: &[BlockRun]) -> Vec<BlockR
 
 /// Returns the total number of blocks in these ranges.
 pub(crate) fn total_blocks(runs: &[BlockRun]) -> u32 {
-    runs.iter().map(|r| r.blocks).sum()
+    runs.iter().map(|r| r.block_count).sum()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn ext(first: u16, blocks: u16, location: u32, g: u64) -> Extent {
-        Extent {
-            first,
-            tail: FULL_BLOCK_BYTES,
+    fn ext(first_block_in_chunk: u16, blocks: u16, location: u32, g: u64) -> ChunkExtent {
+        ChunkExtent {
+            first_block_in_chunk,
+            last_block_valid_bytes: FULL_BLOCK_BYTES,
             device_block: location,
-            origin: Origin::Dirty(Generation(g)),
-            crcs: (0..blocks).map(|i| u32::from(first + i)).collect(),
+            dirty_state: ExtentDirtyState::Dirty(Generation(g)),
+            crcs: (0..blocks).map(|i| u32::from(first_block_in_chunk + i)).collect(),
         }
     }
 
@@ -353,10 +370,10 @@ mod tests {
     fn an_extent_past_the_last_block_number_is_no_extent() {
         let mut bytes = Vec::new();
         ext(0, 2, u32::MAX - 1, 1).encode(&mut bytes);
-        assert_eq!(Extent::decode(&mut Reader::new(&bytes)), None);
+        assert_eq!(ChunkExtent::decode(&mut LittleEndianReader::new(&bytes)), None);
         bytes.clear();
         ext(0, 1, u32::MAX - 1, 1).encode(&mut bytes);
-        assert!(Extent::decode(&mut Reader::new(&bytes)).is_some());
+        assert!(ChunkExtent::decode(&mut LittleEndianReader::new(&bytes)).is_some());
     }
 
     #[test]
@@ -366,10 +383,16 @@ mod tests {
         list.remove_range(5..25, &mut released);
         assert_eq!(
             released,
-            vec![BlockRun { start: 105, blocks: 5 }, BlockRun { start: 200, blocks: 5 }]
+            vec![
+                BlockRun { first_block: 105, block_count: 5 },
+                BlockRun { first_block: 200, block_count: 5 }
+            ]
         );
         assert_eq!(list.0.len(), 2);
-        assert_eq!((list.0[1].first, list.0[1].device_block, list.0[1].crcs[0]), (25, 205, 25));
+        assert_eq!(
+            (list.0[1].first_block_in_chunk, list.0[1].device_block, list.0[1].crcs[0]),
+            (25, 205, 25)
+        );
         released.clear();
         list.remove_range(10..20, &mut released);
         assert!(released.is_empty() && list.is_well_formed());
@@ -393,8 +416,10 @@ mod tests {
     fn a_truncate_inside_a_block_shortens_it_and_drops_the_rest() {
         let mut list = ExtentList(vec![ext(0, 8, 10, 1)]);
         let mut released = Vec::new();
-        list.truncate(4096 * 3 + 7, &mut released, |e| e.origin.is_dirty_up_to(Generation(1)));
-        assert_eq!((list.0[0].blocks(), list.0[0].tail), (4, 7));
+        list.truncate(4096 * 3 + 7, &mut released, |e| {
+            e.dirty_state.is_dirty_in_generation_or_older(Generation(1))
+        });
+        assert_eq!((list.0[0].block_count(), list.0[0].last_block_valid_bytes), (4, 7));
         assert_eq!(total_blocks(&released), 4);
     }
 
@@ -404,19 +429,25 @@ mod tests {
         let mut bytes = Vec::new();
         e.encode(&mut bytes);
         assert_eq!(bytes.len(), e.encoded_len());
-        assert_eq!(Extent::decode(&mut Reader::new(&bytes)), Some(e));
+        assert_eq!(ChunkExtent::decode(&mut LittleEndianReader::new(&bytes)), Some(e));
     }
 
     #[test]
     fn subtracting_runs() {
-        let from = [BlockRun { start: 0, blocks: 10 }, BlockRun { start: 20, blocks: 5 }];
-        let holes = [BlockRun { start: 2, blocks: 3 }, BlockRun { start: 8, blocks: 13 }];
+        let from = [
+            BlockRun { first_block: 0, block_count: 10 },
+            BlockRun { first_block: 20, block_count: 5 },
+        ];
+        let holes = [
+            BlockRun { first_block: 2, block_count: 3 },
+            BlockRun { first_block: 8, block_count: 13 },
+        ];
         assert_eq!(
             subtract_runs(&from, &holes),
             vec![
-                BlockRun { start: 0, blocks: 2 },
-                BlockRun { start: 5, blocks: 3 },
-                BlockRun { start: 21, blocks: 4 }
+                BlockRun { first_block: 0, block_count: 2 },
+                BlockRun { first_block: 5, block_count: 3 },
+                BlockRun { first_block: 21, block_count: 4 }
             ]
         );
     }

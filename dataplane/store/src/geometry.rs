@@ -1,30 +1,30 @@
 //! The geometry of a device (docs/change/FORMAT.md §2), and the identity of its store.
 
 use crate::error::GeometryError;
-use crate::types::BLOCK;
+use crate::types::BLOCK_SIZE;
 use ebb_dataplane_protocol::{CHUNK_BYTES, ClusterId, CoreId, NodeId, PgCount};
 
 /// Version of the device format.
 pub const FORMAT_VERSION: u32 = 4;
 /// Bytes at the start of the device, before the journal, that are reserved for superblock copies 0
 /// and 1.
-pub const HEAD_BYTES: u64 = 1 << 20;
+pub const FRONT_SUPERBLOCK_AREA_BYTES: u64 = 1 << 20;
 /// Bytes at the end of the device, after the data area, that are reserved for superblock copies 2
 /// and 3.
-pub const TAIL_BYTES: u64 = 1 << 20;
+pub const BACK_SUPERBLOCK_AREA_BYTES: u64 = 1 << 20;
 /// Minimum size of the journal in bytes. A batch may take a sixteenth of the journal, here 64 KiB.
 pub const JOURNAL_BYTES_MIN: u64 = 1 << 20;
 /// Maximum size in bytes of the journal that [`Geometry::for_device`] chooses.
-const JOURNAL_BYTES_DEFAULT_MAX: u64 = 256 << 20;
+const AUTO_SIZED_JOURNAL_BYTES_MAX: u64 = 256 << 20;
 /// Smallest checkpoint area.
 pub const CHECKPOINT_BYTES_MIN: u64 = 256 << 10;
 /// Size in bytes of a checkpoint area that holds the index of about two million small files.
-pub const SMALL_FILES_INDEX_BYTES: u64 = 512 << 20;
+pub const SMALL_FILES_INDEX_BYTES_MAX: u64 = 512 << 20;
 /// Maximum size of a device in bytes (16 TiB), since block numbers have 32 bits.
-pub const DEVICE_BYTES_MAX: u64 = (u32::MAX as u64) * BLOCK as u64;
+pub const DEVICE_BYTES_MAX: u64 = (u32::MAX as u64) * BLOCK_SIZE as u64;
 
-const B: u64 = BLOCK as u64;
-const REGION_BYTES: u64 = CHUNK_BYTES as u64;
+const BLOCK_BYTES_U64: u64 = BLOCK_SIZE as u64;
+const ALLOCATION_REGION_BYTES: u64 = CHUNK_BYTES as u64;
 
 /// Sizes chosen at format time, stored in the superblock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -34,23 +34,24 @@ pub struct Geometry {
     /// The size of the circular journal in bytes.
     pub journal_bytes: u64,
     /// Bytes of each of the two checkpoint areas: bounds the index (I9).
-    pub checkpoint_bytes: u64,
+    pub checkpoint_area_bytes: u64,
 }
 
 impl Geometry {
     /// Returns the default geometry for a device. The journal takes 1/64 of it (1 MiB to 256 MiB),
     /// and each checkpoint area at least 16 bytes per data block (large extents need 4). Up to
-    /// [`SMALL_FILES_INDEX_BYTES`], the area is large enough for a device full of one-block files:
+    /// [`SMALL_FILES_INDEX_BYTES_MAX`], the area is large enough for a device full of one-block files:
     /// they take about 115 bytes each, and half of the area is for extents pinned by flushes. No
     /// node has RAM for a larger index.
     pub fn for_device(device_bytes: u64) -> Result<Self, GeometryError> {
-        let device_bytes = device_bytes / B * B;
-        let journal_bytes =
-            (device_bytes / 64 / B * B).clamp(JOURNAL_BYTES_MIN, JOURNAL_BYTES_DEFAULT_MAX);
-        let small_files = (device_bytes / 24).min(SMALL_FILES_INDEX_BYTES);
-        let checkpoint_bytes = (device_bytes / 256).max(small_files) / B * B;
+        let device_bytes = device_bytes / BLOCK_BYTES_U64 * BLOCK_BYTES_U64;
+        let journal_bytes = (device_bytes / 64 / BLOCK_BYTES_U64 * BLOCK_BYTES_U64)
+            .clamp(JOURNAL_BYTES_MIN, AUTO_SIZED_JOURNAL_BYTES_MAX);
+        let small_files = (device_bytes / 24).min(SMALL_FILES_INDEX_BYTES_MAX);
+        let checkpoint_bytes =
+            (device_bytes / 256).max(small_files) / BLOCK_BYTES_U64 * BLOCK_BYTES_U64;
         let checkpoint_bytes = checkpoint_bytes.clamp(CHECKPOINT_BYTES_MIN, DEVICE_BYTES_MAX);
-        let g = Self { device_bytes, journal_bytes, checkpoint_bytes };
+        let g = Self { device_bytes, journal_bytes, checkpoint_area_bytes: checkpoint_bytes };
         g.check()?;
         Ok(g)
     }
@@ -58,31 +59,33 @@ impl Geometry {
     /// Checks alignment and sizes.
     pub fn check(&self) -> Result<(), GeometryError> {
         let bad = |what, found, rule| Err(GeometryError::Bad { what, found, rule });
-        if !self.device_bytes.is_multiple_of(B) || self.device_bytes > DEVICE_BYTES_MAX {
+        if !self.device_bytes.is_multiple_of(BLOCK_BYTES_U64)
+            || self.device_bytes > DEVICE_BYTES_MAX
+        {
             return bad("device_bytes", self.device_bytes, "a multiple of 4096 below 16 TiB");
         }
-        if !self.journal_bytes.is_multiple_of(B)
+        if !self.journal_bytes.is_multiple_of(BLOCK_BYTES_U64)
             || self.journal_bytes < JOURNAL_BYTES_MIN
             || self.journal_bytes > 4 << 30
         {
             return bad("journal_bytes", self.journal_bytes, "a multiple of 4096, 1 MiB to 4 GiB");
         }
         // Check the limit before any computation: the value may come from a forged superblock.
-        if !self.checkpoint_bytes.is_multiple_of(B)
-            || self.checkpoint_bytes < CHECKPOINT_BYTES_MIN
-            || self.checkpoint_bytes > DEVICE_BYTES_MAX
+        if !self.checkpoint_area_bytes.is_multiple_of(BLOCK_BYTES_U64)
+            || self.checkpoint_area_bytes < CHECKPOINT_BYTES_MIN
+            || self.checkpoint_area_bytes > DEVICE_BYTES_MAX
         {
             return bad(
                 "checkpoint_bytes",
-                self.checkpoint_bytes,
+                self.checkpoint_area_bytes,
                 "a multiple of 4096, 256 KiB to 16 TiB",
             );
         }
-        let least = HEAD_BYTES
+        let least = FRONT_SUPERBLOCK_AREA_BYTES
             .saturating_add(self.journal_bytes)
-            .saturating_add(self.checkpoint_bytes.saturating_mul(2))
-            .next_multiple_of(REGION_BYTES)
-            .saturating_add(REGION_BYTES + TAIL_BYTES);
+            .saturating_add(self.checkpoint_area_bytes.saturating_mul(2))
+            .next_multiple_of(ALLOCATION_REGION_BYTES)
+            .saturating_add(ALLOCATION_REGION_BYTES + BACK_SUPERBLOCK_AREA_BYTES);
         if self.device_bytes < least {
             return Err(GeometryError::TooSmall { least, found: self.device_bytes });
         }
@@ -90,39 +93,40 @@ impl Geometry {
     }
 
     /// First byte of the journal.
-    pub const fn journal_start(&self) -> u64 {
-        HEAD_BYTES
+    pub const fn journal_byte_offset(&self) -> u64 {
+        FRONT_SUPERBLOCK_AREA_BYTES
     }
     /// First byte of checkpoint area 0 or 1.
-    pub const fn checkpoint_start(&self, area: usize) -> u64 {
-        self.journal_start() + self.journal_bytes + self.checkpoint_bytes * area as u64
+    pub const fn checkpoint_area_byte_offset(&self, area: usize) -> u64 {
+        self.journal_byte_offset() + self.journal_bytes + self.checkpoint_area_bytes * area as u64
     }
     /// First byte of the data area, aligned to 4 MiB.
-    pub const fn data_start(&self) -> u64 {
-        self.checkpoint_start(2).next_multiple_of(REGION_BYTES)
+    pub const fn data_area_byte_offset(&self) -> u64 {
+        self.checkpoint_area_byte_offset(2).next_multiple_of(ALLOCATION_REGION_BYTES)
     }
     /// Returns the number of blocks in the data area.
-    pub const fn data_blocks(&self) -> u32 {
-        ((self.device_bytes - TAIL_BYTES - self.data_start()) / B) as u32
+    pub const fn data_block_count(&self) -> u32 {
+        ((self.device_bytes - BACK_SUPERBLOCK_AREA_BYTES - self.data_area_byte_offset())
+            / BLOCK_BYTES_U64) as u32
     }
     /// Where the superblock copies are: two at the head, two at the tail.
     pub const fn superblock_offsets(&self) -> [u64; 4] {
-        let tail = self.device_bytes - TAIL_BYTES;
-        [0, HEAD_BYTES / 2, tail, tail + TAIL_BYTES / 2]
+        let tail = self.device_bytes - BACK_SUPERBLOCK_AREA_BYTES;
+        [0, FRONT_SUPERBLOCK_AREA_BYTES / 2, tail, tail + BACK_SUPERBLOCK_AREA_BYTES / 2]
     }
 }
 
 /// The identity of a store.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Identity {
+pub struct StoreIdentity {
     /// The cluster that the store belongs to.
-    pub cluster: ClusterId,
+    pub cluster_id: ClusterId,
     /// A random id of this store. A device that is wiped and formatted again gets a new id.
-    pub store: u128,
-    /// The node; `NodeId(0)` until the metadata plane assigned an id (`Store::set_node`).
-    pub node: NodeId,
+    pub store_id: u128,
+    /// The node; `NodeId(0)` until the metadata plane assigned an id (`Store::persist_node_id`).
+    pub node_id: NodeId,
     /// The core that owns this store.
-    pub core: CoreId,
+    pub core_id: CoreId,
     /// The number of placement groups in the cluster, which never changes.
     pub pg_count: PgCount,
 }
@@ -134,8 +138,8 @@ mod tests {
     #[test]
     fn sizes_of_a_forged_superblock_are_bounded_before_they_are_added_up() {
         let g = Geometry::for_device(16 << 20).expect("large enough");
-        for checkpoint_bytes in [1 << 62, (1 << 63) - 4096, u64::MAX - 4095] {
-            let forged = Geometry { checkpoint_bytes, device_bytes: DEVICE_BYTES_MAX, ..g };
+        for checkpoint_area_bytes in [1 << 62, (1 << 63) - 4096, u64::MAX - 4095] {
+            let forged = Geometry { checkpoint_area_bytes, device_bytes: DEVICE_BYTES_MAX, ..g };
             assert!(forged.check().is_err(), "{forged:?}");
         }
     }
@@ -144,11 +148,14 @@ mod tests {
     fn parts_do_not_overlap_and_data_is_aligned() {
         for bytes in [16u64 << 20, 100 << 20, 1 << 30, 100 << 30, 4 << 40] {
             let g = Geometry::for_device(bytes).expect("large enough");
-            assert!(g.checkpoint_start(1) + g.checkpoint_bytes <= g.data_start());
-            assert_eq!(g.data_start() % REGION_BYTES, 0);
-            let end = g.data_start() + u64::from(g.data_blocks()) * B;
+            assert!(
+                g.checkpoint_area_byte_offset(1) + g.checkpoint_area_bytes
+                    <= g.data_area_byte_offset()
+            );
+            assert_eq!(g.data_area_byte_offset() % ALLOCATION_REGION_BYTES, 0);
+            let end = g.data_area_byte_offset() + u64::from(g.data_block_count()) * BLOCK_BYTES_U64;
             assert!(end <= g.superblock_offsets()[2]);
-            assert!(g.superblock_offsets()[3] + B <= g.device_bytes);
+            assert!(g.superblock_offsets()[3] + BLOCK_BYTES_U64 <= g.device_bytes);
         }
         assert!(Geometry::for_device(4 << 20).is_err());
     }

@@ -2,14 +2,14 @@
 //! records, checkpoint, and opening a whole device. After each change the checksums are corrected,
 //! so that the attack reaches the code behind them. Servers don't use this module.
 
-use crate::codec::Reader;
-use crate::device::OpenDevice;
-use crate::index::Index;
+use crate::codec::LittleEndianReader;
+use crate::device::BlockingDeviceIo;
+use crate::index::StoreIndex;
 use crate::journal::{BATCH_HEADER_BYTES, BatchHeader, decode_batch};
-use crate::record::Record;
+use crate::record::JournalRecord;
 use crate::store::Store;
-use crate::superblock::{Copy, Superblock};
-use crate::types::{BLOCK, BaseLayout};
+use crate::superblock::{Superblock, SuperblockReadResult};
+use crate::types::{BLOCK_SIZE, BackingObjectLayout};
 use ebb_dataplane_protocol::hostile::Decoder;
 use ebb_dataplane_protocol::{ChunkIndex, ClusterId, ContentId, NodeId, PgEpoch, PgId, crc32c};
 use std::collections::BTreeMap;
@@ -22,7 +22,7 @@ struct Pages {
     pages: BTreeMap<u64, Vec<u8>>,
 }
 
-impl OpenDevice for Pages {
+impl BlockingDeviceIo for Pages {
     fn len(&self) -> io::Result<u64> {
         Ok(self.bytes)
     }
@@ -30,8 +30,8 @@ impl OpenDevice for Pages {
         if offset.checked_add(buf.len() as u64).is_none_or(|end| end > self.bytes) {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        for (i, page) in buf.chunks_mut(BLOCK).enumerate() {
-            match self.pages.get(&(offset / BLOCK as u64 + i as u64)) {
+        for (i, page) in buf.chunks_mut(BLOCK_SIZE).enumerate() {
+            match self.pages.get(&(offset / BLOCK_SIZE as u64 + i as u64)) {
                 Some(p) => page.copy_from_slice(p),
                 None => page.fill(0),
             }
@@ -39,8 +39,8 @@ impl OpenDevice for Pages {
         Ok(())
     }
     fn write_at(&mut self, offset: u64, buf: &[u8]) -> io::Result<()> {
-        for (i, page) in buf.chunks(BLOCK).enumerate() {
-            self.pages.insert(offset / BLOCK as u64 + i as u64, page.to_vec());
+        for (i, page) in buf.chunks(BLOCK_SIZE).enumerate() {
+            self.pages.insert(offset / BLOCK_SIZE as u64 + i as u64, page.to_vec());
         }
         Ok(())
     }
@@ -54,7 +54,7 @@ fn image() -> Pages {
     let mut pages = BTreeMap::new();
     for line in include_str!("../tests/images/v4.txt").lines() {
         let (page, rest) = line.split_once(' ').expect("a page and its bytes");
-        let mut bytes: Vec<u8> = Vec::with_capacity(BLOCK);
+        let mut bytes: Vec<u8> = Vec::with_capacity(BLOCK_SIZE);
         for token in rest.split(' ') {
             let (digits, more) = token.split_once('*').unwrap_or((token, "0"));
             for i in (0..digits.len()).step_by(2) {
@@ -78,17 +78,17 @@ fn word(b: &[u8], at: usize) -> u32 {
 /// Corrects a page's checksums, by the type in its magic. `previous` chains the batches.
 fn seal(page: &mut [u8], previous: &mut u32) {
     if page.starts_with(b"EBBSUPER") {
-        let crc = crc32c(&page[..BLOCK - 4]);
-        put(page, BLOCK - 4, crc);
+        let crc = crc32c(&page[..BLOCK_SIZE - 4]);
+        put(page, BLOCK_SIZE - 4, crc);
     } else if page.starts_with(b"EBBC") {
-        let len = (word(page, 36) as usize).min(BLOCK - 64);
+        let len = (word(page, 36) as usize).min(BLOCK_SIZE - 64);
         let crc = crc32c(&page[64..64 + len]);
         put(page, 40, crc);
         let crc = crc32c(&page[..60]);
         put(page, 60, crc);
     } else if page.starts_with(b"EBBJ") {
         // The image's batches have one page of records each.
-        let len = (word(page, 40) as usize).min(BLOCK - 64);
+        let len = (word(page, 40) as usize).min(BLOCK_SIZE - 64);
         let crc = crc32c(&page[64..64 + len]);
         put(page, 52, crc);
         put(page, 32, *previous);
@@ -101,10 +101,14 @@ fn seal(page: &mut [u8], previous: &mut u32) {
 /// Attacks one superblock copy.
 pub fn superblock(bytes: &[u8]) {
     let mut block = bytes.to_vec();
-    block.resize(BLOCK, 0);
+    block.resize(BLOCK_SIZE, 0);
     for _ in 0..2 {
-        if let Copy::Valid(sb) = Superblock::decode(&block) {
-            assert_eq!(Superblock::decode(&sb.encode()), Copy::Valid(sb), "written back");
+        if let SuperblockReadResult::Valid(sb) = Superblock::decode(&block) {
+            assert_eq!(
+                Superblock::decode(&sb.encode()),
+                SuperblockReadResult::Valid(sb),
+                "written back"
+            );
             assert!(sb.geometry.superblock_offsets().iter().all(|o| *o < sb.geometry.device_bytes));
         }
         seal(&mut block, &mut 0);
@@ -113,18 +117,21 @@ pub fn superblock(bytes: &[u8]) {
 
 /// Attacks records, as in a batch with valid checksums, and their effect on an index.
 pub fn record(bytes: &[u8]) {
-    let mut r = Reader::new(bytes);
-    let mut index = Index::new(256..512, NodeId(0), 8.into());
+    let mut r = LittleEndianReader::new(bytes);
+    let mut index = StoreIndex::new(256..512, NodeId(0), 8.into());
     for sequence in 1.. {
-        let Some(record) = Record::decode(&mut r) else { break };
+        let Some(record) = JournalRecord::decode(&mut r) else { break };
         let mut again = Vec::new();
         record.encode(&mut again);
-        assert_eq!(Record::decode(&mut Reader::new(&again)).as_ref(), Some(&record));
+        assert_eq!(
+            JournalRecord::decode(&mut LittleEndianReader::new(&again)).as_ref(),
+            Some(&record)
+        );
         // Recovery refuses such a journal, too.
-        if record.runs().into_iter().any(|run| index.crosses_journal_boundary(run)) {
+        if record.device_runs().into_iter().any(|run| index.is_run_partly_in_journal(run)) {
             break;
         }
-        index.apply(&record, sequence);
+        index.apply_journal_record(&record, sequence);
     }
 }
 
@@ -132,13 +139,13 @@ pub fn record(bytes: &[u8]) {
 pub fn batch(bytes: &[u8]) {
     const STORE: u128 = 99;
     let mut pages = bytes.to_vec();
-    pages.resize(bytes.len().max(1).next_multiple_of(BLOCK), 0);
+    pages.resize(bytes.len().max(1).next_multiple_of(BLOCK_SIZE), 0);
     for _ in 0..2 {
         if let Some((h, _)) = BatchHeader::decode(&pages, STORE) {
             assert_eq!(&h.encode(STORE)[..], &pages[..BATCH_HEADER_BYTES]);
             if let Some(records) = decode_batch(&h, &pages, 256) {
-                let mut index = Index::new(256..512, NodeId(0), 8.into());
-                records.iter().for_each(|r| index.apply(r, h.sequence));
+                let mut index = StoreIndex::new(256..512, NodeId(0), 8.into());
+                records.iter().for_each(|r| index.apply_journal_record(r, h.batch_sequence));
             }
         }
         seal(&mut pages, &mut 0);
@@ -147,9 +154,9 @@ pub fn batch(bytes: &[u8]) {
 
 /// Attacks the entries of a checkpoint.
 pub fn checkpoint(bytes: &[u8]) {
-    let mut r = Reader::new(bytes);
-    let mut index = Index::new(256..512, NodeId(0), 8.into());
-    while index.load_entry(&mut r).is_some() {}
+    let mut r = LittleEndianReader::new(bytes);
+    let mut index = StoreIndex::new(256..512, NodeId(0), 8.into());
+    while index.load_checkpoint_entry(&mut r).is_some() {}
 }
 
 /// Attacks a whole device: the stored image with pieces written over it, each `page (1), offset
@@ -162,15 +169,16 @@ pub fn open(bytes: &[u8]) {
     while let Some((head, tail)) = rest.split_first_chunk::<4>() {
         let [page, low, high, len] = *head;
         let number = numbers[usize::from(page) % numbers.len()];
-        let at = usize::from(u16::from_le_bytes([low, high])) % BLOCK;
-        let n = usize::from(len % 32).min(tail.len()).min(BLOCK - at);
+        let at = usize::from(u16::from_le_bytes([low, high])) % BLOCK_SIZE;
+        let n = usize::from(len % 32).min(tail.len()).min(BLOCK_SIZE - at);
         let Some(to) = disk.pages.get_mut(&number) else { return };
         to[at..at + n].copy_from_slice(&tail[..n]);
         rest = &tail[n..];
     }
     let mut previous = 0;
-    if let Some(Copy::Valid(sb)) = disk.pages.get(&0).map(|p| Superblock::decode(p)) {
-        previous = sb.replay_previous_crc;
+    if let Some(SuperblockReadResult::Valid(sb)) = disk.pages.get(&0).map(|p| Superblock::decode(p))
+    {
+        previous = sb.previous_batch_header_crc;
     }
     for number in &numbers {
         let Some(page) = disk.pages.get_mut(number) else { return };
@@ -185,14 +193,14 @@ pub fn open(bytes: &[u8]) {
     let keys: Vec<_> = [(42, 0), (42, 1), (43, 0), (44, 0)].into();
     for (inode, chunk) in keys {
         let inode = ebb_dataplane_protocol::InodeId(inode);
-        let base = BaseLayout { content: ContentId(5), valid_bytes: 1 << 20 };
+        let base = BackingObjectLayout { content_id: ContentId(5), object_valid_bytes: 1 << 20 };
         let plan = store.plan_read(inode, ChunkIndex(chunk), 0..1024, base);
-        if let Some(guard) = plan.guard {
-            store.release(guard);
+        if let Some(guard) = plan.block_reuse_guard {
+            store.release_read_guard(guard);
         }
-        let _ = store.min_generation(store.scope_of(inode, ChunkIndex(chunk)));
+        let _ = store.min_writable_generation(store.file_scope_of_chunk(inode, ChunkIndex(chunk)));
     }
-    let _ = store.windows(PgId(5), PgEpoch(4), None);
+    let _ = store.export_pg_dedup_entries(PgId(5), PgEpoch(4), None);
     let _ = store.stats();
 }
 
@@ -209,12 +217,12 @@ fn records() -> Vec<Vec<u8>> {
     of_image(b"EBBJ").iter().map(|p| trimmed(p)[64..].to_vec()).collect()
 }
 fn entries() -> Vec<Vec<u8>> {
-    let payload = |p: &Vec<u8>| p[64..64 + (word(p, 36) as usize).min(BLOCK - 64)].to_vec();
+    let payload = |p: &Vec<u8>| p[64..64 + (word(p, 36) as usize).min(BLOCK_SIZE - 64)].to_vec();
     of_image(b"EBBC").iter().map(payload).collect()
 }
 /// Header and records of a batch's first page.
 fn trimmed(page: &[u8]) -> Vec<u8> {
-    page[..64 + (word(page, 40) as usize).min(BLOCK - 64)].to_vec()
+    page[..64 + (word(page, 40) as usize).min(BLOCK_SIZE - 64)].to_vec()
 }
 fn patches() -> Vec<Vec<u8>> {
     vec![

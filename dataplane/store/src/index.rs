@@ -1,17 +1,18 @@
 //! The index, all in RAM: chunks, inodes, session deduplication windows and placement groups. A
 //! checkpoint saves it.
 //!
-//! Every change goes through [`Index::change_chunk`], [`Index::inode_mut`] or
-//! [`Index::session_mut`]. They keep the counters and hand freed blocks to `released_runs`. They
+//! Every change goes through [`StoreIndex::change_chunk_entry`], [`StoreIndex::inode_entry_mut`] or
+//! [`StoreIndex::change_dedup_window`]. They keep the counters and hand freed blocks to `runs_pending_free`. They
 //! also save the old state of an entry that the running checkpoint hasn't written yet, so that a
 //! checkpoint is the exact state at one point of the journal.
 
-use crate::cache::{Cache, Chunks, Queue, Residency};
-use crate::capture::Capture;
+use crate::cache::{ChunkEvictionState, EvictionPolicy, EvictionQueueKind, EvictionStateLookup};
+use crate::capture::CheckpointEncoder;
 use crate::extent::{
-    BlockRun, Extent, ExtentList, Origin, sort_and_merge_runs, subtract_runs, total_blocks,
+    BlockRun, ChunkExtent, ExtentDirtyState, ExtentList, sort_and_merge_runs, subtract_runs,
+    total_blocks,
 };
-use crate::types::{BLOCK, Scope};
+use crate::types::{BLOCK_SIZE, FileScope};
 use crate::window::DedupWindow;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
@@ -27,41 +28,41 @@ pub(crate) type ChunkKey = (InodeId, ChunkIndex);
 /// Maximum number of sessions for which applied writes are remembered to detect duplicates. Beyond
 /// it, the session that was idle longest is forgotten (the write generations of its inodes are
 /// fenced).
-pub(crate) const SESSIONS_MAX: usize = 65_536;
+pub(crate) const SESSION_DEDUP_WINDOWS_MAX: usize = 65_536;
 
 /// The dirty extents of one chunk as they were when a write generation was sealed. They stay
 /// readable for the flush even if newer writes replace them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Pin {
-    pub(crate) generation: Generation,
+pub(crate) struct ExtentsPinnedForFlush {
+    pub(crate) sealed_generation: Generation,
     pub(crate) extents: ExtentList,
 }
 
 /// The index entry of a chunk: its current extents, and the extents that are pinned for flushes.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Chunk {
+pub(crate) struct ChunkIndexEntry {
     pub(crate) extents: ExtentList,
-    pub(crate) pins: Vec<Pin>,
+    pub(crate) pinned_for_flush: Vec<ExtentsPinnedForFlush>,
     /// Number of the last checkpoint that includes the chunk.
-    pub(crate) saved_in_checkpoint: u64,
+    pub(crate) last_checkpoint_number: u64,
     /// The eviction policy's state for this chunk.
-    pub(crate) residency: Residency,
+    pub(crate) eviction_state: ChunkEvictionState,
 }
 
-impl Chunk {
+impl ChunkIndexEntry {
     fn is_empty(&self) -> bool {
-        self.extents.0.is_empty() && self.pins.is_empty()
+        self.extents.0.is_empty() && self.pinned_for_flush.is_empty()
     }
-    pub(crate) fn all_extents(&self) -> impl Iterator<Item = &Extent> {
-        self.extents.0.iter().chain(self.pins.iter().flat_map(|p| p.extents.0.iter()))
+    pub(crate) fn all_extents(&self) -> impl Iterator<Item = &ChunkExtent> {
+        self.extents.0.iter().chain(self.pinned_for_flush.iter().flat_map(|p| p.extents.0.iter()))
     }
-    pub(crate) fn runs(&self) -> Vec<BlockRun> {
-        let mut runs: Vec<BlockRun> = self.all_extents().map(Extent::run).collect();
+    pub(crate) fn device_runs(&self) -> Vec<BlockRun> {
+        let mut runs: Vec<BlockRun> = self.all_extents().map(ChunkExtent::device_run).collect();
         sort_and_merge_runs(&mut runs);
         runs
     }
-    pub(crate) fn pin(&self, g: Generation) -> Option<&ExtentList> {
-        self.pins.iter().find(|p| p.generation == g).map(|p| &p.extents)
+    pub(crate) fn pinned_extents(&self, g: Generation) -> Option<&ExtentList> {
+        self.pinned_for_flush.iter().find(|p| p.sealed_generation == g).map(|p| &p.extents)
     }
     fn summary(&self) -> ChunkSummary {
         let mut s = ChunkSummary::default();
@@ -71,41 +72,49 @@ impl Chunk {
         // Compute all sums in one pass: this runs for every write, and a chunk of small writes has
         // a thousand extents.
         for e in &self.extents.0 {
-            if e.origin.is_dirty() {
-                s.dirty_blocks += e.blocks();
+            if e.dirty_state.is_dirty() {
+                s.dirty_block_count += e.block_count();
             } else {
-                s.clean_blocks += e.blocks();
+                s.clean_block_count += e.block_count();
             }
             s.encoded_bytes += e.encoded_len();
             s.heap_bytes += crate::memory::extent_heap_bytes(e);
         }
-        s.has_dirty = s.dirty_blocks > 0;
-        s.has_pins = !self.pins.is_empty();
-        if s.has_pins {
+        s.has_dirty_blocks = s.dirty_block_count > 0;
+        s.has_extents_pinned_for_flush = !self.pinned_for_flush.is_empty();
+        if s.has_extents_pinned_for_flush {
             let mut runs: Vec<BlockRun> = self
                 .extents
                 .0
                 .iter()
-                .filter(|e| e.origin.is_dirty())
-                .chain(self.pins.iter().flat_map(|p| p.extents.0.iter()))
-                .map(Extent::run)
+                .filter(|e| e.dirty_state.is_dirty())
+                .chain(self.pinned_for_flush.iter().flat_map(|p| p.extents.0.iter()))
+                .map(ChunkExtent::device_run)
                 .collect();
             sort_and_merge_runs(&mut runs);
-            s.dirty_blocks = total_blocks(&runs);
+            s.dirty_block_count = total_blocks(&runs);
         }
-        s.extents = self.all_extents().count() as u32;
+        s.extent_count = self.all_extents().count() as u32;
         s.encoded_bytes += crate::capture::chunk_overhead_bytes(self);
         s.heap_bytes += crate::memory::chunk_heap_bytes(self);
         s
     }
 }
 
-impl Chunks for BTreeMap<ChunkKey, Chunk> {
-    fn entry(&mut self, key: &ChunkKey) -> Option<(&mut Residency, u32)> {
+impl EvictionStateLookup for BTreeMap<ChunkKey, ChunkIndexEntry> {
+    fn state_and_clean_block_count(
+        &mut self,
+        key: &ChunkKey,
+    ) -> Option<(&mut ChunkEvictionState, u32)> {
         let chunk = self.get_mut(key)?;
-        let clean =
-            chunk.extents.0.iter().filter(|e| !e.origin.is_dirty()).map(Extent::blocks).sum();
-        Some((&mut chunk.residency, clean))
+        let clean = chunk
+            .extents
+            .0
+            .iter()
+            .filter(|e| !e.dirty_state.is_dirty())
+            .map(ChunkExtent::block_count)
+            .sum();
+        Some((&mut chunk.eviction_state, clean))
     }
 }
 
@@ -113,11 +122,11 @@ impl Chunks for BTreeMap<ChunkKey, Chunk> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ChunkSummary {
     /// Number of the chunk's blocks that are not in S3 yet, including blocks pinned for a flush.
-    dirty_blocks: u32,
-    clean_blocks: u32,
-    has_dirty: bool,
-    has_pins: bool,
-    extents: u32,
+    dirty_block_count: u32,
+    clean_block_count: u32,
+    has_dirty_blocks: bool,
+    has_extents_pinned_for_flush: bool,
+    extent_count: u32,
     encoded_bytes: usize,
     heap_bytes: u64,
 }
@@ -131,11 +140,11 @@ pub(crate) struct ChunkSummaryCache(HashMap<ChunkKey, ChunkSummary>);
 /// time is fast enough.
 const CACHED_SUMMARY_EXTENTS_MIN: usize = 32;
 /// Maximum number of cached chunk summaries; they take 128 KiB.
-const CACHED_SUMMARIES_MAX: usize = 2048;
+const CACHED_CHUNK_SUMMARIES_MAX: usize = 2048;
 
 impl ChunkSummaryCache {
     /// The chunk's current summary.
-    fn of(&self, key: ChunkKey, chunk: &Chunk) -> ChunkSummary {
+    fn get_or_compute(&self, key: ChunkKey, chunk: &ChunkIndexEntry) -> ChunkSummary {
         let known =
             self.0.get(&key).filter(|_| chunk.extents.0.len() >= CACHED_SUMMARY_EXTENTS_MIN);
         let Some(known) = known else { return chunk.summary() };
@@ -144,12 +153,12 @@ impl ChunkSummaryCache {
     }
 
     /// Stores the summary of a changed chunk.
-    fn update_summary(&mut self, key: ChunkKey, chunk: &Chunk, summary: ChunkSummary) {
+    fn update_summary(&mut self, key: ChunkKey, chunk: &ChunkIndexEntry, summary: ChunkSummary) {
         if chunk.extents.0.len() < CACHED_SUMMARY_EXTENTS_MIN {
             self.0.remove(&key);
             return;
         }
-        if self.0.len() >= CACHED_SUMMARIES_MAX && !self.0.contains_key(&key) {
+        if self.0.len() >= CACHED_CHUNK_SUMMARIES_MAX && !self.0.contains_key(&key) {
             self.0.clear();
         }
         self.0.insert(key, summary);
@@ -159,164 +168,171 @@ impl ChunkSummaryCache {
 /// Caches the newest content id (the version of a file's S3 object) of recently used inodes. Each
 /// read needs that id, and computing it visits the inode's entry in every placement group.
 #[derive(Debug)]
-struct ContentCache {
+struct NewestContentIdCache {
     /// Counts the changes of any inode's content id. A change invalidates all cached entries.
-    content_changes: u64,
+    invalidation_count: u64,
     /// A direct-mapped table, indexed by the low bits of the inode number. An entry has the inode,
-    /// the value of `content_changes` when it was cached, and the content id.
-    entries: [Cell<(InodeId, u64, ContentId)>; CONTENT_CACHE_ENTRIES],
+    /// the value of `invalidation_count` when it was cached, and the content id.
+    direct_mapped_slots: [Cell<(InodeId, u64, ContentId)>; CONTENT_ID_CACHE_ENTRIES],
 }
 
 /// Number of entries in the cache of inodes' content ids, which then takes 2 KiB.
-const CONTENT_CACHE_ENTRIES: usize = 64;
+const CONTENT_ID_CACHE_ENTRIES: usize = 64;
 
-impl Default for ContentCache {
+impl Default for NewestContentIdCache {
     fn default() -> Self {
-        Self { content_changes: 1, entries: std::array::from_fn(|_| Cell::default()) }
+        Self {
+            invalidation_count: 1,
+            direct_mapped_slots: std::array::from_fn(|_| Cell::default()),
+        }
     }
 }
 
 /// The part of an inode's index entry that is needed only while the inode has unflushed writes or
 /// seals. It is allocated separately to keep other entries small.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct InodeExtra {
+pub(crate) struct UnflushedGenerations {
     /// The sealed write generations in ascending order, each with the end offset of the data
     /// written up to that generation.
-    pub(crate) seals: Vec<(Generation, u64)>,
+    pub(crate) sealed_end_offsets: Vec<(Generation, u64)>,
     /// The unflushed write generations in ascending order, each with the highest end offset of its
     /// writes (its high-water mark).
-    pub(crate) marks: Vec<(Generation, u64)>,
+    pub(crate) written_end_offsets: Vec<(Generation, u64)>,
 }
 
 /// The index entry of an inode in one placement group. It outlives the inode's chunks.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Inode {
-    pub(crate) min_generation: Generation,
-    pub(crate) layout: LayoutVersion,
-    content: ContentId,
-    pub(crate) chunks: u32,
-    pub(crate) saved_in_checkpoint: u64,
-    pub(crate) extra: Option<Box<InodeExtra>>,
+pub(crate) struct InodeIndexEntry {
+    pub(crate) min_writable_generation: Generation,
+    pub(crate) layout_version: LayoutVersion,
+    content_id: ContentId,
+    pub(crate) chunk_count: u32,
+    pub(crate) last_checkpoint_number: u64,
+    pub(crate) unflushed_generations: Option<Box<UnflushedGenerations>>,
 }
 
-impl Inode {
-    pub(crate) fn seals(&self) -> &[(Generation, u64)] {
-        self.extra.as_ref().map_or(&[], |e| &e.seals)
+impl InodeIndexEntry {
+    pub(crate) fn sealed_end_offsets(&self) -> &[(Generation, u64)] {
+        self.unflushed_generations.as_ref().map_or(&[], |e| &e.sealed_end_offsets)
     }
-    pub(crate) fn marks(&self) -> &[(Generation, u64)] {
-        self.extra.as_ref().map_or(&[], |e| &e.marks)
+    pub(crate) fn written_end_offsets(&self) -> &[(Generation, u64)] {
+        self.unflushed_generations.as_ref().map_or(&[], |e| &e.written_end_offsets)
     }
     /// Returns the content id of the S3 object that the inode's clean data belongs to. Only
-    /// [`Index`] may change this id, because the index caches each inode's newest content id.
-    pub(crate) fn content(&self) -> ContentId {
-        self.content
+    /// [`StoreIndex`] may change this id, because the index caches each inode's newest content id.
+    pub(crate) fn content_id(&self) -> ContentId {
+        self.content_id
     }
     /// Returns the highest write generation among the inode's unflushed writes. A write of a lower
     /// generation is refused (R7). Flushed writes don't matter here: their seal has raised the
     /// minimum generation past them.
-    pub(crate) fn highest_generation(&self) -> Generation {
-        self.marks().last().map_or(Generation(0), |m| m.0)
+    pub(crate) fn newest_unflushed_generation(&self) -> Generation {
+        self.written_end_offsets().last().map_or(Generation(0), |m| m.0)
     }
     /// Whether the inode has no data in this placement group, so that its entry holds only a
     /// minimum write generation, a layout version and a content id.
-    pub(crate) fn has_no_data_or_seals(&self) -> bool {
-        self.chunks == 0 && self.extra.is_none()
+    pub(crate) fn is_dataless(&self) -> bool {
+        self.chunk_count == 0 && self.unflushed_generations.is_none()
     }
-    pub(crate) fn extra_mut(&mut self) -> &mut InodeExtra {
-        self.extra.get_or_insert_default()
+    pub(crate) fn unflushed_generations_mut(&mut self) -> &mut UnflushedGenerations {
+        self.unflushed_generations.get_or_insert_default()
     }
-    pub(crate) fn drop_empty_extra(&mut self) {
-        if self.extra.as_ref().is_some_and(|e| e.seals.is_empty() && e.marks.is_empty()) {
-            self.extra = None;
+    pub(crate) fn free_empty_generation_lists(&mut self) {
+        if self
+            .unflushed_generations
+            .as_ref()
+            .is_some_and(|e| e.sealed_end_offsets.is_empty() && e.written_end_offsets.is_empty())
+        {
+            self.unflushed_generations = None;
         }
     }
 }
 
 /// The index's state of one placement group: its freeze, and its dirty and pinned data.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Pg {
-    pub(crate) frozen: Option<PgEpoch>,
+pub(crate) struct PgIndexEntry {
+    pub(crate) frozen_epoch: Option<PgEpoch>,
     /// The epoch in which the placement group last moved to this core together with its entries for
     /// detecting duplicate writes.
-    pub(crate) windows_taken_in_epoch: PgEpoch,
-    pub(crate) dirty_blocks: u64,
+    pub(crate) dedup_import_epoch: PgEpoch,
+    pub(crate) dirty_block_count: u64,
     /// For each inode, the number of its chunks in this placement group that have dirty data.
-    pub(crate) dirty_chunks_by_inode: BTreeMap<InodeId, u32>,
+    pub(crate) dirty_chunk_count_by_inode: BTreeMap<InodeId, u32>,
     /// For each inode, the number of its chunks in this placement group that have data pinned for a
     /// flush.
-    pub(crate) pinned_chunks_by_inode: BTreeMap<InodeId, u32>,
+    pub(crate) pinned_chunk_count_by_inode: BTreeMap<InodeId, u32>,
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Counters {
-    pub(crate) dirty_blocks: u64,
-    pub(crate) clean_blocks: u64,
-    pub(crate) extents: u64,
+pub(crate) struct IndexUsageCounters {
+    pub(crate) dirty_block_count: u64,
+    pub(crate) clean_block_count: u64,
+    pub(crate) extent_count: u64,
     /// Number of applied writes that are remembered for detecting duplicates, over all sessions.
-    pub(crate) window_entries: u64,
+    pub(crate) dedup_entry_count: u64,
     /// Number of bytes that all index entries take in a checkpoint.
-    pub(crate) encoded_bytes: u64,
+    pub(crate) checkpoint_encoded_bytes: u64,
     /// Bytes of heap memory that the entries of all chunks, inodes and sessions own.
     pub(crate) heap_bytes: u64,
     /// Total number of entries in the placement groups' tables of dirty and of pinned inodes.
-    pub(crate) group_table_entries: u64,
+    pub(crate) pg_inode_entry_count: u64,
     /// Number of inode entries that have no data, no seal and no unflushed write.
-    pub(crate) empty_scopes: u64,
+    pub(crate) dataless_inode_count: u64,
 }
 
 #[derive(Debug)]
-pub(crate) struct Index {
+pub(crate) struct StoreIndex {
     /// The device blocks that the circular journal occupies.
-    pub(crate) journal_blocks: Range<u32>,
-    pub(crate) node: NodeId,
-    pub(crate) chunks: BTreeMap<ChunkKey, Chunk>,
-    pub(crate) inodes: BTreeMap<Scope, Inode>,
-    pub(crate) sessions: BTreeMap<SessionId, DedupWindow>,
+    pub(crate) journal_device_blocks: Range<u32>,
+    pub(crate) node_id: NodeId,
+    pub(crate) chunks: BTreeMap<ChunkKey, ChunkIndexEntry>,
+    pub(crate) inode_entries: BTreeMap<FileScope, InodeIndexEntry>,
+    pub(crate) dedup_windows: BTreeMap<SessionId, DedupWindow>,
     pub(crate) pg_count: PgCount,
-    pub(crate) pgs: Vec<Pg>,
+    pub(crate) pgs: Vec<PgIndexEntry>,
     /// For each journal block that holds live file data, the chunk that the data belongs to.
-    pub(crate) live_journal_blocks: BTreeMap<u32, ChunkKey>,
+    pub(crate) chunk_by_journal_block: BTreeMap<u32, ChunkKey>,
     /// Decides which clean data is evicted first.
-    pub(crate) cache: Cache,
-    pub(crate) counters: Counters,
-    summaries: ChunkSummaryCache,
-    content_cache: ContentCache,
+    pub(crate) eviction_policy: EvictionPolicy,
+    pub(crate) usage: IndexUsageCounters,
+    chunk_summary_cache: ChunkSummaryCache,
+    content_id_cache: NewestContentIdCache,
     /// Data blocks that no extent refers to any more. The store frees them once no running read can
     /// use them.
-    pub(crate) released_runs: Vec<BlockRun>,
-    pub(crate) capture: Option<Capture>,
-    pub(crate) pages_per_write: usize,
+    pub(crate) runs_pending_free: Vec<BlockRun>,
+    pub(crate) checkpoint_encoder: Option<CheckpointEncoder>,
+    pub(crate) checkpoint_pages_per_write: usize,
 }
 
-impl Index {
-    pub(crate) fn new(ring: Range<u32>, node: NodeId, pg_count: PgCount) -> Self {
+impl StoreIndex {
+    pub(crate) fn new(ring: Range<u32>, node_id: NodeId, pg_count: PgCount) -> Self {
         Self {
-            journal_blocks: ring,
-            node,
+            journal_device_blocks: ring,
+            node_id,
             chunks: BTreeMap::new(),
-            inodes: BTreeMap::new(),
-            sessions: BTreeMap::new(),
+            inode_entries: BTreeMap::new(),
+            dedup_windows: BTreeMap::new(),
             pg_count,
-            pgs: vec![Pg::default(); usize::from(pg_count.total())],
-            live_journal_blocks: BTreeMap::new(),
-            cache: Cache::default(),
-            counters: Counters::default(),
-            summaries: ChunkSummaryCache::default(),
-            content_cache: ContentCache::default(),
-            released_runs: Vec::new(),
-            capture: None,
-            pages_per_write: crate::capture::PAGES_PER_WRITE,
+            pgs: vec![PgIndexEntry::default(); usize::from(pg_count.total())],
+            chunk_by_journal_block: BTreeMap::new(),
+            eviction_policy: EvictionPolicy::default(),
+            usage: IndexUsageCounters::default(),
+            chunk_summary_cache: ChunkSummaryCache::default(),
+            content_id_cache: NewestContentIdCache::default(),
+            runs_pending_free: Vec::new(),
+            checkpoint_encoder: None,
+            checkpoint_pages_per_write: crate::capture::CHECKPOINT_PAGES_PER_WRITE,
         }
     }
 
-    pub(crate) fn pg_of(&self, key: ChunkKey) -> PgId {
+    pub(crate) fn pg_of_chunk(&self, key: ChunkKey) -> PgId {
         PgId::of_chunk(key.0, key.1, self.pg_count)
     }
-    pub(crate) fn scope_of(&self, key: ChunkKey) -> Scope {
-        Scope { inode: key.0, pg: self.pg_of(key) }
+    pub(crate) fn file_scope_of_chunk(&self, key: ChunkKey) -> FileScope {
+        FileScope { inode: key.0, pg: self.pg_of_chunk(key) }
     }
     fn running_checkpoint_number(&self) -> u64 {
-        self.capture.as_ref().map_or(0, |c| c.checkpoint_number)
+        self.checkpoint_encoder.as_ref().map_or(0, |c| c.checkpoint_number)
     }
     pub(crate) fn chunk_keys_of_inode(&self, inode: InodeId) -> Vec<ChunkKey> {
         self.chunks
@@ -326,13 +342,13 @@ impl Index {
     }
     /// Returns the keys of an inode's chunks that belong to one placement group. All chunks of a
     /// stripe are in the same group, so the group is computed once per stripe.
-    pub(crate) fn chunk_keys(&self, scope: Scope) -> Vec<ChunkKey> {
+    pub(crate) fn chunk_keys_of_inode_in_pg(&self, scope: FileScope) -> Vec<ChunkKey> {
         let all = (scope.inode, ChunkIndex(0))..=(scope.inode, ChunkIndex(u32::MAX));
         let mut last = None;
         let mut inside = |key: &ChunkKey| match last {
             Some((stripe, inside)) if stripe == key.1.stripe() => inside,
             _ => {
-                let inside = self.pg_of(*key) == scope.pg;
+                let inside = self.pg_of_chunk(*key) == scope.pg;
                 last = Some((key.1.stripe(), inside));
                 inside
             }
@@ -341,120 +357,132 @@ impl Index {
     }
     /// Iterates over the (inode, placement group) pairs for which the index has an entry of this
     /// inode.
-    pub(crate) fn scopes(&self, inode: InodeId) -> impl Iterator<Item = Scope> {
-        let all = Scope { inode, pg: PgId(0) }..=Scope { inode, pg: PgId(u16::MAX) };
-        self.inodes.range(all).map(|(scope, _)| *scope)
+    pub(crate) fn file_scopes_of_inode(&self, inode: InodeId) -> impl Iterator<Item = FileScope> {
+        let all = FileScope { inode, pg: PgId(0) }..=FileScope { inode, pg: PgId(u16::MAX) };
+        self.inode_entries.range(all).map(|(scope, _)| *scope)
     }
 
     /// The newest content id in the inode's entries of all placement groups.
-    pub(crate) fn content(&self, inode: InodeId) -> ContentId {
+    pub(crate) fn newest_content_id(&self, inode: InodeId) -> ContentId {
         let newest = || {
-            let all = self.scopes(inode).filter_map(|scope| self.inodes.get(&scope));
-            all.map(|i| i.content).max().unwrap_or_default()
+            let all =
+                self.file_scopes_of_inode(inode).filter_map(|scope| self.inode_entries.get(&scope));
+            all.map(|i| i.content_id).max().unwrap_or_default()
         };
-        let known = &self.content_cache.entries[inode.0 as usize % CONTENT_CACHE_ENTRIES];
+        let known =
+            &self.content_id_cache.direct_mapped_slots[inode.0 as usize % CONTENT_ID_CACHE_ENTRIES];
         let (whose, change, content) = known.get();
-        if (whose, change) == (inode, self.content_cache.content_changes) {
+        if (whose, change) == (inode, self.content_id_cache.invalidation_count) {
             debug_assert_eq!(content, newest(), "each change of a content raises `changes`");
             return content;
         }
         let content = newest();
-        known.set((inode, self.content_cache.content_changes, content));
+        known.set((inode, self.content_id_cache.invalidation_count, content));
         content
     }
 
     /// Raises the content id (the version of the file's S3 object) of an inode's entry to
     /// `content`, unless the entry has a newer one.
-    pub(crate) fn raise_content_id(&mut self, id: Scope, content: ContentId) {
-        let newest = self.inode_mut(id).content.max(content);
-        self.set_content(id, newest);
+    pub(crate) fn advance_content_id(&mut self, scope: FileScope, content: ContentId) {
+        let newest = self.inode_entry_mut(scope).content_id.max(content);
+        self.set_content_id(scope, newest);
     }
 
     /// Sets the content id (the version of the file's S3 object) of an inode's entry, even to an
     /// older one.
-    pub(crate) fn set_content(&mut self, id: Scope, content: ContentId) {
-        let before = std::mem::replace(&mut self.inode_mut(id).content, content);
-        self.content_cache.content_changes += u64::from(before != content);
+    pub(crate) fn set_content_id(&mut self, scope: FileScope, content: ContentId) {
+        let before = std::mem::replace(&mut self.inode_entry_mut(scope).content_id, content);
+        self.content_id_cache.invalidation_count += u64::from(before != content);
     }
 
     /// Returns the entry of an inode in a placement group for changing, and creates it if it is
     /// missing. A running checkpoint gets the entry's old state first.
-    pub(crate) fn inode_mut(&mut self, id: Scope) -> &mut Inode {
+    pub(crate) fn inode_entry_mut(&mut self, scope: FileScope) -> &mut InodeIndexEntry {
         let number = self.running_checkpoint_number();
-        if let Some(inode) = self.inodes.get_mut(&id) {
-            if let Some(capture) = &mut self.capture
-                && inode.saved_in_checkpoint != number
+        if let Some(inode) = self.inode_entries.get_mut(&scope) {
+            if let Some(capture) = &mut self.checkpoint_encoder
+                && inode.last_checkpoint_number != number
             {
-                capture.encode_inode(id, inode);
-                inode.saved_in_checkpoint = number;
+                capture.encode_inode_entry(scope, inode);
+                inode.last_checkpoint_number = number;
             }
         } else {
-            self.counters.encoded_bytes += crate::capture::ENCODED_INODE_BYTES as u64;
-            self.counters.empty_scopes += 1;
+            self.usage.checkpoint_encoded_bytes += crate::capture::ENCODED_INODE_BYTES as u64;
+            self.usage.dataless_inode_count += 1;
         }
-        self.inodes
-            .entry(id)
-            .or_insert_with(|| Inode { saved_in_checkpoint: number, ..Inode::default() })
+        self.inode_entries.entry(scope).or_insert_with(|| InodeIndexEntry {
+            last_checkpoint_number: number,
+            ..InodeIndexEntry::default()
+        })
     }
     /// Changes the lists of an inode's sealed and unflushed write generations with `f`.
-    pub(crate) fn change_seals_and_marks(&mut self, id: Scope, f: impl FnOnce(&mut InodeExtra)) {
-        self.change_inode(id, |inode| {
-            f(inode.extra_mut());
-            inode.drop_empty_extra();
+    pub(crate) fn change_unflushed_generations(
+        &mut self,
+        scope: FileScope,
+        f: impl FnOnce(&mut UnflushedGenerations),
+    ) {
+        self.change_inode_entry(scope, |inode| {
+            f(inode.unflushed_generations_mut());
+            inode.free_empty_generation_lists();
         });
     }
     /// Changes the entry of an inode in a placement group with `f`, and updates the index's
     /// counters.
-    fn change_inode(&mut self, id: Scope, f: impl FnOnce(&mut Inode)) {
-        let measure = |i: &Inode| {
-            let encoded = 16 * (i.seals().len() + i.marks().len()) as u64;
-            (encoded, crate::memory::inode_heap_bytes(i), u64::from(i.has_no_data_or_seals()))
+    fn change_inode_entry(&mut self, scope: FileScope, f: impl FnOnce(&mut InodeIndexEntry)) {
+        let measure = |i: &InodeIndexEntry| {
+            let encoded =
+                16 * (i.sealed_end_offsets().len() + i.written_end_offsets().len()) as u64;
+            (encoded, crate::memory::inode_heap_bytes(i), u64::from(i.is_dataless()))
         };
-        let inode = self.inode_mut(id);
+        let inode = self.inode_entry_mut(scope);
         let before = measure(inode);
         f(inode);
-        let (after, c) = (measure(inode), &mut self.counters);
-        c.encoded_bytes = c.encoded_bytes + after.0 - before.0;
+        let (after, c) = (measure(inode), &mut self.usage);
+        c.checkpoint_encoded_bytes = c.checkpoint_encoded_bytes + after.0 - before.0;
         c.heap_bytes = c.heap_bytes + after.1 - before.1;
-        c.empty_scopes = c.empty_scopes + after.2 - before.2;
+        c.dataless_inode_count = c.dataless_inode_count + after.2 - before.2;
     }
-    pub(crate) fn remove_inode(&mut self, id: Scope) {
-        if self.inodes.contains_key(&id) {
-            self.change_seals_and_marks(id, |e| *e = InodeExtra::default());
-            let inode = self.inodes.remove(&id);
-            assert!(inode.is_some_and(|i| i.chunks == 0), "chunks go before their inode");
-            self.content_cache.content_changes += 1;
-            self.counters.encoded_bytes -= crate::capture::ENCODED_INODE_BYTES as u64;
-            self.counters.empty_scopes -= 1;
+    pub(crate) fn remove_inode_entry(&mut self, scope: FileScope) {
+        if self.inode_entries.contains_key(&scope) {
+            self.change_unflushed_generations(scope, |e| *e = UnflushedGenerations::default());
+            let inode = self.inode_entries.remove(&scope);
+            assert!(inode.is_some_and(|i| i.chunk_count == 0), "chunks go before their inode");
+            self.content_id_cache.invalidation_count += 1;
+            self.usage.checkpoint_encoded_bytes -= crate::capture::ENCODED_INODE_BYTES as u64;
+            self.usage.dataless_inode_count -= 1;
         }
     }
 
     /// Changes a session's entry of applied writes (its deduplication window) with `f`. Creates the
     /// entry if it is missing.
-    pub(crate) fn session_mut(&mut self, id: SessionId, f: impl FnOnce(&mut DedupWindow)) {
+    pub(crate) fn change_dedup_window(&mut self, id: SessionId, f: impl FnOnce(&mut DedupWindow)) {
         let number = self.running_checkpoint_number();
-        if let Some(w) = self.sessions.get_mut(&id) {
-            if let Some(capture) = &mut self.capture
-                && w.saved_in_checkpoint != number
+        if let Some(w) = self.dedup_windows.get_mut(&id) {
+            if let Some(capture) = &mut self.checkpoint_encoder
+                && w.last_checkpoint_number != number
             {
-                capture.encode_session(id, w);
-                w.saved_in_checkpoint = number;
+                capture.encode_dedup_window(id, w);
+                w.last_checkpoint_number = number;
             }
         } else {
-            if self.sessions.len() >= SESSIONS_MAX
-                && let Some(idle) =
-                    self.sessions.iter().min_by_key(|(_, w)| w.last_used_in_batch).map(|(k, _)| *k)
+            if self.dedup_windows.len() >= SESSION_DEDUP_WINDOWS_MAX
+                && let Some(idle) = self
+                    .dedup_windows
+                    .iter()
+                    .min_by_key(|(_, w)| w.last_used_in_journal_batch)
+                    .map(|(k, _)| *k)
             {
-                self.remove_session(idle);
+                self.remove_dedup_window(idle);
             }
-            self.counters.encoded_bytes += crate::capture::ENCODED_SESSION_BYTES as u64;
+            self.usage.checkpoint_encoded_bytes +=
+                crate::capture::ENCODED_DEDUP_WINDOW_BYTES as u64;
         }
-        let w = self.sessions.entry(id).or_insert_with(|| DedupWindow {
-            saved_in_checkpoint: number,
+        let w = self.dedup_windows.entry(id).or_insert_with(|| DedupWindow {
+            last_checkpoint_number: number,
             ..DedupWindow::default()
         });
         let (before, heap_before) =
-            (w.applied_writes.len() as u64, crate::memory::window_heap_bytes(w));
+            (w.applied_writes.len() as u64, crate::memory::dedup_window_heap_bytes(w));
         f(w);
         // Free unused capacity. Otherwise each session would keep the RAM of its longest list of
         // applied writes, and one access token can have thousands of sessions (R122).
@@ -462,63 +490,73 @@ impl Index {
             w.applied_writes.shrink_to(2 * w.applied_writes.len());
         }
         let (after, heap_after) =
-            (w.applied_writes.len() as u64, crate::memory::window_heap_bytes(w));
-        self.counters.heap_bytes = self.counters.heap_bytes + heap_after - heap_before;
-        const EACH: u64 = crate::capture::APPLIED_WRITE_BYTES as u64;
-        self.counters.encoded_bytes = self.counters.encoded_bytes + EACH * after - EACH * before;
-        self.counters.window_entries = self.counters.window_entries + after - before;
+            (w.applied_writes.len() as u64, crate::memory::dedup_window_heap_bytes(w));
+        self.usage.heap_bytes = self.usage.heap_bytes + heap_after - heap_before;
+        const DEDUP_ENTRY_BYTES: u64 = crate::capture::ENCODED_DEDUP_ENTRY_BYTES as u64;
+        self.usage.checkpoint_encoded_bytes = self.usage.checkpoint_encoded_bytes
+            + DEDUP_ENTRY_BYTES * after
+            - DEDUP_ENTRY_BYTES * before;
+        self.usage.dedup_entry_count = self.usage.dedup_entry_count + after - before;
     }
-    pub(crate) fn remove_session(&mut self, id: SessionId) {
-        if self.sessions.contains_key(&id) {
-            self.session_mut(id, |w| w.applied_writes = Vec::new());
-            self.sessions.remove(&id);
-            self.counters.encoded_bytes -= crate::capture::ENCODED_SESSION_BYTES as u64;
+    pub(crate) fn remove_dedup_window(&mut self, id: SessionId) {
+        if self.dedup_windows.contains_key(&id) {
+            self.change_dedup_window(id, |w| w.applied_writes = Vec::new());
+            self.dedup_windows.remove(&id);
+            self.usage.checkpoint_encoded_bytes -=
+                crate::capture::ENCODED_DEDUP_WINDOW_BYTES as u64;
         }
     }
 
     /// Changes a chunk's entry with `f`. Creates the entry if it is missing, and removes it if it
     /// ends up empty. `f` must push the block ranges that it drops; those that no current or pinned
     /// extent uses any more are freed.
-    pub(crate) fn change_chunk(
+    pub(crate) fn change_chunk_entry(
         &mut self,
         key: ChunkKey,
-        f: impl FnOnce(&mut Chunk, &mut Vec<BlockRun>),
+        f: impl FnOnce(&mut ChunkIndexEntry, &mut Vec<BlockRun>),
     ) {
         let number = self.running_checkpoint_number();
         let fresh = !self.chunks.contains_key(&key);
         let chunk = self.chunks.entry(key).or_default();
         if fresh {
-            chunk.saved_in_checkpoint = number;
-        } else if let Some(capture) = &mut self.capture
-            && chunk.saved_in_checkpoint != number
+            chunk.last_checkpoint_number = number;
+        } else if let Some(capture) = &mut self.checkpoint_encoder
+            && chunk.last_checkpoint_number != number
         {
-            capture.encode_chunk(key, chunk);
-            chunk.saved_in_checkpoint = number;
+            capture.encode_chunk_entry(key, chunk);
+            chunk.last_checkpoint_number = number;
         }
-        let before = self.summaries.of(key, chunk);
+        let before = self.chunk_summary_cache.get_or_compute(key, chunk);
         let mut dropped = Vec::new();
         f(chunk, &mut dropped);
         chunk.extents.shrink_capacity();
         debug_assert!(
-            chunk.extents.is_well_formed() && chunk.pins.iter().all(|p| p.extents.is_well_formed())
+            chunk.extents.is_well_formed()
+                && chunk.pinned_for_flush.iter().all(|p| p.extents.is_well_formed())
         );
-        if !dropped.is_empty() && (before.has_pins || !chunk.pins.is_empty()) {
+        if !dropped.is_empty()
+            && (before.has_extents_pinned_for_flush || !chunk.pinned_for_flush.is_empty())
+        {
             sort_and_merge_runs(&mut dropped);
-            dropped = subtract_runs(&dropped, &chunk.runs());
+            dropped = subtract_runs(&dropped, &chunk.device_runs());
         }
         let after = chunk.summary();
-        self.summaries.update_summary(key, chunk, after);
-        self.cache.record_size_change(
+        self.chunk_summary_cache.update_summary(key, chunk, after);
+        self.eviction_policy.record_size_change(
             key,
-            &mut chunk.residency,
-            before.clean_blocks,
-            after.clean_blocks,
+            &mut chunk.eviction_state,
+            before.clean_block_count,
+            after.clean_block_count,
         );
-        if self.cache.needs_sweep(self.chunks.len()) {
+        if self.eviction_policy.has_too_many_stale_entries(self.chunks.len()) {
             let chunks = &self.chunks;
-            self.cache.sweep(|k| chunks.get(k).map_or(Queue::NotQueued, |c| c.residency.queue));
+            self.eviction_policy.remove_stale_queue_entries(|k| {
+                chunks
+                    .get(k)
+                    .map_or(EvictionQueueKind::NotQueued, |c| c.eviction_state.current_queue)
+            });
         }
-        let gone = self.chunks.get(&key).is_none_or(Chunk::is_empty);
+        let gone = self.chunks.get(&key).is_none_or(ChunkIndexEntry::is_empty);
         if gone {
             self.chunks.remove(&key);
         }
@@ -527,121 +565,148 @@ impl Index {
         }
         self.update_counters(key, before, after);
         if fresh != gone {
-            self.change_inode(self.scope_of(key), |inode| {
-                inode.chunks = if fresh { inode.chunks + 1 } else { inode.chunks - 1 };
+            self.change_inode_entry(self.file_scope_of_chunk(key), |inode| {
+                inode.chunk_count =
+                    if fresh { inode.chunk_count + 1 } else { inode.chunk_count - 1 };
             });
         }
     }
 
     /// Whether a range of device blocks lies partly inside the journal and partly outside. A
     /// correct store never writes such a range.
-    pub(crate) fn crosses_journal_boundary(&self, run: BlockRun) -> bool {
-        let inside = self.journal_blocks.contains(&run.start);
-        inside != self.journal_blocks.contains(&run.end().saturating_sub(1))
+    pub(crate) fn is_run_partly_in_journal(&self, run: BlockRun) -> bool {
+        let inside = self.journal_device_blocks.contains(&run.first_block);
+        inside != self.journal_device_blocks.contains(&run.end_block().saturating_sub(1))
             || (!inside
-                && run.start < self.journal_blocks.start
-                && run.end() > self.journal_blocks.start)
+                && run.first_block < self.journal_device_blocks.start
+                && run.end_block() > self.journal_device_blocks.start)
     }
 
     /// Adds a chunk that was read from a checkpoint to the index and its counters. Returns `false`
     /// if the chunk is invalid.
-    pub(crate) fn load_chunk(&mut self, key: ChunkKey, mut chunk: Chunk) -> bool {
-        let torn = chunk.all_extents().any(|e| self.crosses_journal_boundary(e.run()));
+    pub(crate) fn try_load_checkpointed_chunk(
+        &mut self,
+        key: ChunkKey,
+        mut chunk: ChunkIndexEntry,
+    ) -> bool {
+        let torn = chunk.all_extents().any(|e| self.is_run_partly_in_journal(e.device_run()));
         if torn || chunk.is_empty() || self.chunks.contains_key(&key) {
             return false;
         }
         chunk.extents.shrink_capacity();
         let after = chunk.summary();
-        if after.clean_blocks > 0 {
-            self.cache.add_recovered_chunk(key, &mut chunk.residency);
+        if after.clean_block_count > 0 {
+            self.eviction_policy.enqueue_recovered_chunk(key, &mut chunk.eviction_state);
         }
-        for run in chunk.runs() {
-            for b in run.start..run.end() {
-                if self.journal_blocks.contains(&b) {
-                    self.live_journal_blocks.insert(b, key);
+        for run in chunk.device_runs() {
+            for b in run.first_block..run.end_block() {
+                if self.journal_device_blocks.contains(&b) {
+                    self.chunk_by_journal_block.insert(b, key);
                 }
             }
         }
         self.chunks.insert(key, chunk);
         self.update_counters(key, ChunkSummary::default(), after);
-        self.change_inode(self.scope_of(key), |inode| inode.chunks += 1);
+        self.change_inode_entry(self.file_scope_of_chunk(key), |inode| inode.chunk_count += 1);
         true
     }
 
     /// Removes an inode's index entry if it has no data, no seal and no minimum write generation to
     /// remember.
-    pub(crate) fn remove_if_unused(&mut self, id: Scope) {
-        let idle = |i: &Inode| i.has_no_data_or_seals() && i.min_generation == Generation(0);
-        if self.inodes.get(&id).is_some_and(idle) {
-            self.remove_inode(id);
+    pub(crate) fn remove_inode_entry_if_unused(&mut self, scope: FileScope) {
+        let idle =
+            |i: &InodeIndexEntry| i.is_dataless() && i.min_writable_generation == Generation(0);
+        if self.inode_entries.get(&scope).is_some_and(idle) {
+            self.remove_inode_entry(scope);
         }
     }
 
     fn update_counters(&mut self, key: ChunkKey, before: ChunkSummary, after: ChunkSummary) {
-        let c = &mut self.counters;
-        c.dirty_blocks =
-            c.dirty_blocks + u64::from(after.dirty_blocks) - u64::from(before.dirty_blocks);
-        c.clean_blocks =
-            c.clean_blocks + u64::from(after.clean_blocks) - u64::from(before.clean_blocks);
-        c.extents = c.extents + u64::from(after.extents) - u64::from(before.extents);
-        c.encoded_bytes =
-            c.encoded_bytes + after.encoded_bytes as u64 - before.encoded_bytes as u64;
+        let c = &mut self.usage;
+        c.dirty_block_count = c.dirty_block_count + u64::from(after.dirty_block_count)
+            - u64::from(before.dirty_block_count);
+        c.clean_block_count = c.clean_block_count + u64::from(after.clean_block_count)
+            - u64::from(before.clean_block_count);
+        c.extent_count =
+            c.extent_count + u64::from(after.extent_count) - u64::from(before.extent_count);
+        c.checkpoint_encoded_bytes =
+            c.checkpoint_encoded_bytes + after.encoded_bytes as u64 - before.encoded_bytes as u64;
         c.heap_bytes = c.heap_bytes + after.heap_bytes - before.heap_bytes;
-        let pg = self.pg_of(key);
+        let pg = self.pg_of_chunk(key);
         let pg = &mut self.pgs[usize::from(pg.0)];
-        pg.dirty_blocks =
-            pg.dirty_blocks + u64::from(after.dirty_blocks) - u64::from(before.dirty_blocks);
-        let tallies = (pg.dirty_chunks_by_inode.len() + pg.pinned_chunks_by_inode.len()) as u64;
-        update_chunk_count(&mut pg.dirty_chunks_by_inode, key.0, before.has_dirty, after.has_dirty);
-        update_chunk_count(&mut pg.pinned_chunks_by_inode, key.0, before.has_pins, after.has_pins);
-        let now = (pg.dirty_chunks_by_inode.len() + pg.pinned_chunks_by_inode.len()) as u64;
-        self.counters.group_table_entries = self.counters.group_table_entries + now - tallies;
+        pg.dirty_block_count = pg.dirty_block_count + u64::from(after.dirty_block_count)
+            - u64::from(before.dirty_block_count);
+        let tallies =
+            (pg.dirty_chunk_count_by_inode.len() + pg.pinned_chunk_count_by_inode.len()) as u64;
+        adjust_inode_chunk_count(
+            &mut pg.dirty_chunk_count_by_inode,
+            key.0,
+            before.has_dirty_blocks,
+            after.has_dirty_blocks,
+        );
+        adjust_inode_chunk_count(
+            &mut pg.pinned_chunk_count_by_inode,
+            key.0,
+            before.has_extents_pinned_for_flush,
+            after.has_extents_pinned_for_flush,
+        );
+        let now =
+            (pg.dirty_chunk_count_by_inode.len() + pg.pinned_chunk_count_by_inode.len()) as u64;
+        self.usage.pg_inode_entry_count = self.usage.pg_inode_entry_count + now - tallies;
     }
 
     /// Frees a range of device blocks that no extent refers to. Data blocks are queued in
-    /// `released_runs`; blocks inside the journal just stop being live.
+    /// `runs_pending_free`; blocks inside the journal just stop being live.
     pub(crate) fn free_run(&mut self, run: BlockRun) {
-        if self.journal_blocks.contains(&run.start) {
-            assert!(run.end() <= self.journal_blocks.end, "a run is in the journal or not");
-            for b in run.start..run.end() {
-                self.live_journal_blocks.remove(&b);
+        if self.journal_device_blocks.contains(&run.first_block) {
+            assert!(
+                run.end_block() <= self.journal_device_blocks.end,
+                "a run is in the journal or not"
+            );
+            for b in run.first_block..run.end_block() {
+                self.chunk_by_journal_block.remove(&b);
             }
         } else {
-            self.released_runs.push(run);
+            self.runs_pending_free.push(run);
         }
     }
 
     /// Builds one extent for each range of device blocks in `runs`. Together they hold the chunk's
     /// consecutive blocks from `first` on.
-    pub(crate) fn extents_of(
+    pub(crate) fn extents_from_runs(
         first: u32,
         runs: &[BlockRun],
         crcs: &[u32],
-        origin: Origin,
+        dirty_state: ExtentDirtyState,
         tail: u16,
-    ) -> Vec<Extent> {
+    ) -> Vec<ChunkExtent> {
         let mut out = Vec::with_capacity(runs.len());
         let mut at = 0usize;
         for run in runs {
-            let n = run.blocks as usize;
-            out.push(Extent {
-                first: (first as usize + at) as u16,
-                tail: BLOCK as u16,
-                device_block: run.start,
-                origin,
+            let n = run.block_count as usize;
+            out.push(ChunkExtent {
+                first_block_in_chunk: (first as usize + at) as u16,
+                last_block_valid_bytes: BLOCK_SIZE as u16,
+                device_block: run.first_block,
+                dirty_state,
                 crcs: crcs[at..at + n].into(),
             });
             at += n;
         }
         assert_eq!(at, crcs.len(), "one checksum per block");
         if let Some(last) = out.last_mut() {
-            last.tail = tail;
+            last.last_block_valid_bytes = tail;
         }
         out
     }
 }
 
-fn update_chunk_count(map: &mut BTreeMap<InodeId, u32>, inode: InodeId, before: bool, after: bool) {
+fn adjust_inode_chunk_count(
+    map: &mut BTreeMap<InodeId, u32>,
+    inode: InodeId,
+    before: bool,
+    after: bool,
+) {
     match (before, after) {
         (false, true) => *map.entry(inode).or_default() += 1,
         (true, false) => {
@@ -663,19 +728,25 @@ mod tests {
     /// Found by fuzzing: a forged record with such a run made recovery panic instead of refuse.
     #[test]
     fn a_run_partly_in_the_journal_is_noticed_wherever_it_lies() {
-        let index = Index::new(256..512, NodeId(0), 8.into());
-        let run = |start, blocks| index.crosses_journal_boundary(BlockRun { start, blocks });
+        let index = StoreIndex::new(256..512, NodeId(0), 8.into());
+        let run = |first_block, block_count| {
+            index.is_run_partly_in_journal(BlockRun { first_block, block_count })
+        };
         assert!(run(511, 2) && run(250, 10) && run(250, 300) && run(400, 200));
         assert!(!run(256, 256) && !run(300, 1) && !run(512, 9) && !run(0, 256) && !run(0, 0));
-        let extent = Extent {
-            first: 0,
-            tail: BLOCK as u16,
+        let extent = ChunkExtent {
+            first_block_in_chunk: 0,
+            last_block_valid_bytes: BLOCK_SIZE as u16,
             device_block: 511,
-            origin: Origin::Dirty(Generation(1)),
+            dirty_state: ExtentDirtyState::Dirty(Generation(1)),
             crcs: [1, 2].into(),
         };
-        let torn = Chunk { extents: ExtentList(vec![extent]), ..Chunk::default() };
-        let mut index = Index::new(256..512, NodeId(0), 8.into());
-        assert!(!index.load_chunk((InodeId(1), ChunkIndex(0)), torn), "refused from a checkpoint");
+        let torn =
+            ChunkIndexEntry { extents: ExtentList(vec![extent]), ..ChunkIndexEntry::default() };
+        let mut index = StoreIndex::new(256..512, NodeId(0), 8.into());
+        assert!(
+            !index.try_load_checkpointed_chunk((InodeId(1), ChunkIndex(0)), torn),
+            "refused from a checkpoint"
+        );
     }
 }

@@ -11,7 +11,7 @@
 //!    of data go into the journal with the record: this is *in-journal data*.
 //! 3. The caller gets the batch from `store.rs` (`take_batch`), syncs the data if asked, and writes
 //!    the batch with `RWF_DSYNC`. One batch is in flight at a time.
-//! 4. In `batch_durable`, `apply.rs` applies the records in order to `index.rs`, and their tickets
+//! 4. In `apply_durable_batch`, `apply.rs` applies the records in order to `index.rs`, and their tickets
 //!    are returned. Only then does `read.rs` see the write, and only then may the caller
 //!    acknowledge it (I1).
 //! 5. Later `checkpoint.rs` moves in-journal data to data blocks, saves the index (`capture.rs`)
@@ -58,16 +58,16 @@ pub mod verify;
 mod window;
 mod write;
 
-pub use device::{AlignedBuf, DeviceWrite, OpenDevice};
+pub use device::{AlignedBuf, BlockingDeviceIo, DeviceWrite};
 pub use error::*;
-pub use geometry::{Geometry, Identity};
-pub use read::{ScrubPiece, ScrubPosition};
-pub use recovery::{format, format_device, identify};
-pub use replica::{ChunkCopy, Staged};
-pub use store::{MEMORY_BYTES_DEFAULT, Store};
+pub use geometry::{Geometry, StoreIdentity};
+pub use read::{ScrubPosition, ScrubReadPlan};
+pub use recovery::{format, format_device, read_store_identity};
+pub use replica::{ChunkBackfillPlan, StagedBackfillBlocks};
+pub use store::{INDEX_MEMORY_BYTES_DEFAULT, Store};
 pub use types::*;
-pub use unwritten::Unwritten;
-pub use verify::{BadBlock, Report, verify};
+pub use unwritten::ZeroFillProgress;
+pub use verify::{BadBlock, DeviceCheckReport, verify};
 
 /// CRC-32C of a block of zeros.
 pub const fn zero_block_crc() -> u32 {
@@ -76,5 +76,5 @@ pub const fn zero_block_crc() -> u32 {
 
 #[test]
 fn the_checksum_of_zeros_is_right() {
-    assert_eq!(zero_block_crc(), ebb_dataplane_protocol::crc32c(&[0; types::BLOCK]));
+    assert_eq!(zero_block_crc(), ebb_dataplane_protocol::crc32c(&[0; types::BLOCK_SIZE]));
 }

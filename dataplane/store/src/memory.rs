@@ -5,10 +5,10 @@
 //! million of them. Plans of writes in flight and a checkpoint's buffer are not counted; they have
 //! their own limits.
 
-use crate::extent::{Extent, ExtentList};
-use crate::index::{Chunk, ChunkKey, Index, Inode, Pin};
-use crate::types::Scope;
-use crate::window::{AppliedWrite, DedupWindow};
+use crate::extent::{ChunkExtent, ExtentList};
+use crate::index::{ChunkIndexEntry, ChunkKey, ExtentsPinnedForFlush, InodeIndexEntry, StoreIndex};
+use crate::types::FileScope;
+use crate::window::{DedupWindow, DedupWindowEntry};
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use std::mem::size_of;
 
@@ -26,35 +26,39 @@ pub(crate) const fn allocation_bytes(bytes: usize) -> u64 {
 /// for eleven entries. With growing keys, such as inode numbers, a node has seven entries, one of
 /// which is in its parent. With random keys it has more than eight. The estimate assumes seven and
 /// a half.
-const fn btree_entry_bytes(entry: usize) -> u64 {
+const fn btree_heap_bytes_per_entry(entry: usize) -> u64 {
     let leaf = allocation_bytes(11 * entry + 16);
     let inner = allocation_bytes(11 * entry + 16 + 12 * 8);
     (leaf + inner / 7) * 2 / 15
 }
 
-const CHUNK_ENTRY_BYTES: u64 = btree_entry_bytes(size_of::<(ChunkKey, Chunk)>());
-pub(crate) const INODE_ENTRY_BYTES: u64 = btree_entry_bytes(size_of::<(Scope, Inode)>());
-const SESSION_ENTRY_BYTES: u64 = btree_entry_bytes(size_of::<(SessionId, DedupWindow)>());
-const GROUP_TABLE_ENTRY_BYTES: u64 = btree_entry_bytes(size_of::<InodeId>() + size_of::<u32>());
+const CHUNK_INDEX_ENTRY_BYTES: u64 =
+    btree_heap_bytes_per_entry(size_of::<(ChunkKey, ChunkIndexEntry)>());
+pub(crate) const INODE_INDEX_ENTRY_BYTES: u64 =
+    btree_heap_bytes_per_entry(size_of::<(FileScope, InodeIndexEntry)>());
+const DEDUP_WINDOW_INDEX_ENTRY_BYTES: u64 =
+    btree_heap_bytes_per_entry(size_of::<(SessionId, DedupWindow)>());
+const PG_INODE_ENTRY_BYTES: u64 =
+    btree_heap_bytes_per_entry(size_of::<InodeId>() + size_of::<u32>());
 // Add a quarter for the tree of live journal blocks: its entries are added and removed in ranges,
 // which leaves its nodes emptier than in a growing tree.
 const JOURNAL_BLOCK_ENTRY_BYTES: u64 =
-    btree_entry_bytes(size_of::<u32>() + size_of::<ChunkKey>()) * 5 / 4;
+    btree_heap_bytes_per_entry(size_of::<u32>() + size_of::<ChunkKey>()) * 5 / 4;
 
 /// Returns the heap bytes that an extent's checksums take.
-pub(crate) fn extent_heap_bytes(e: &Extent) -> u64 {
+pub(crate) fn extent_heap_bytes(e: &ChunkExtent) -> u64 {
     allocation_bytes(e.crcs.len() * 4)
 }
 
 fn extent_list_heap_bytes(l: &ExtentList) -> u64 {
-    allocation_bytes(l.0.capacity() * size_of::<Extent>())
+    allocation_bytes(l.0.capacity() * size_of::<ChunkExtent>())
 }
 
 /// Returns the heap bytes that a chunk's entry owns, without the checksums of its current extents.
-pub(crate) fn chunk_heap_bytes(c: &Chunk) -> u64 {
+pub(crate) fn chunk_heap_bytes(c: &ChunkIndexEntry) -> u64 {
     extent_list_heap_bytes(&c.extents)
-        + allocation_bytes(c.pins.capacity() * size_of::<Pin>())
-        + c.pins
+        + allocation_bytes(c.pinned_for_flush.capacity() * size_of::<ExtentsPinnedForFlush>())
+        + c.pinned_for_flush
             .iter()
             .map(|p| {
                 extent_list_heap_bytes(&p.extents)
@@ -64,29 +68,29 @@ pub(crate) fn chunk_heap_bytes(c: &Chunk) -> u64 {
 }
 
 /// Returns the heap bytes that an inode's entry owns.
-pub(crate) fn inode_heap_bytes(i: &Inode) -> u64 {
+pub(crate) fn inode_heap_bytes(i: &InodeIndexEntry) -> u64 {
     let each = size_of::<(ebb_dataplane_protocol::Generation, u64)>();
-    i.extra.as_ref().map_or(0, |x| {
+    i.unflushed_generations.as_ref().map_or(0, |x| {
         allocation_bytes(size_of_val(&**x))
-            + allocation_bytes(x.seals.capacity() * each)
-            + allocation_bytes(x.marks.capacity() * each)
+            + allocation_bytes(x.sealed_end_offsets.capacity() * each)
+            + allocation_bytes(x.written_end_offsets.capacity() * each)
     })
 }
 
 /// Returns the heap bytes that a session's list of applied writes takes.
-pub(crate) fn window_heap_bytes(w: &DedupWindow) -> u64 {
-    allocation_bytes(w.applied_writes.capacity() * size_of::<AppliedWrite>())
+pub(crate) fn dedup_window_heap_bytes(w: &DedupWindow) -> u64 {
+    allocation_bytes(w.applied_writes.capacity() * size_of::<DedupWindowEntry>())
 }
 
-impl Index {
+impl StoreIndex {
     /// Returns an estimate of the RAM that the index uses, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
-        self.counters.heap_bytes
-            + self.chunks.len() as u64 * CHUNK_ENTRY_BYTES
-            + self.inodes.len() as u64 * INODE_ENTRY_BYTES
-            + self.sessions.len() as u64 * SESSION_ENTRY_BYTES
-            + self.counters.group_table_entries * GROUP_TABLE_ENTRY_BYTES
-            + self.live_journal_blocks.len() as u64 * JOURNAL_BLOCK_ENTRY_BYTES
-            + self.cache.memory_bytes()
+        self.usage.heap_bytes
+            + self.chunks.len() as u64 * CHUNK_INDEX_ENTRY_BYTES
+            + self.inode_entries.len() as u64 * INODE_INDEX_ENTRY_BYTES
+            + self.dedup_windows.len() as u64 * DEDUP_WINDOW_INDEX_ENTRY_BYTES
+            + self.usage.pg_inode_entry_count * PG_INODE_ENTRY_BYTES
+            + self.chunk_by_journal_block.len() as u64 * JOURNAL_BLOCK_ENTRY_BYTES
+            + self.eviction_policy.memory_bytes()
     }
 }

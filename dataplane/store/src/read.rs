@@ -1,6 +1,6 @@
 //! Reads: finds where each block of a range is. They see durable state only (I4, I10).
 
-use crate::extent::{Extent, ExtentList, Origin};
+use crate::extent::{ChunkExtent, ExtentDirtyState, ExtentList};
 use crate::index::ChunkKey;
 use crate::store::Store;
 use crate::types::*;
@@ -11,29 +11,29 @@ use std::ops::Range;
 /// is the beginning.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ScrubPosition {
-    key: ChunkKey,
+    chunk_key: ChunkKey,
     /// The index of the extent, within the chunk, at which the scrub continues.
-    extent: usize,
-    block: u32,
+    extent_index: usize,
+    block_in_extent: u32,
 }
 
 /// Blocks that are contiguous on the device, and their expected checksums.
 #[derive(Debug)]
-pub struct ScrubPiece {
+pub struct ScrubReadPlan {
     /// The file's inode.
     pub inode: InodeId,
     /// The index of the chunk within the file.
     pub chunk: ChunkIndex,
     /// The byte offset of the first block on the device.
-    pub offset: u64,
+    pub device_byte_offset: u64,
     /// CRC-32C of each block.
-    pub crcs: Vec<u32>,
+    pub expected_block_crcs: Vec<u32>,
     /// Whether the blocks are dirty, so that S3 has no copy of them.
-    pub dirty: bool,
+    pub is_dirty: bool,
     /// Where the scrub continues.
-    pub next: ScrubPosition,
+    pub resume_position: ScrubPosition,
     /// Keeps the blocks from being reused.
-    pub guard: ReadGuard,
+    pub block_reuse_guard: BlockReadGuard,
 }
 
 impl Store {
@@ -44,143 +44,174 @@ impl Store {
         inode: InodeId,
         chunk: ChunkIndex,
         blocks: Range<u32>,
-        base: BaseLayout,
+        base: BackingObjectLayout,
     ) -> ReadPlan {
         let pieces = match self.index.chunks.get_mut(&(inode, chunk)) {
             Some(c) => {
-                let pieces = list_pieces(&c.extents, None, chunk, blocks, base);
-                let found = |p: &&ReadPiece| matches!(p.source, PieceSource::Device { .. });
+                let pieces = split_blocks_by_source(&c.extents, None, chunk, blocks, base);
+                let found =
+                    |p: &&ReadPlanSegment| matches!(p.data_source, BlockDataSource::Device { .. });
                 if let (Some(a), Some(b)) = (pieces.iter().find(found), pieces.iter().rfind(found))
                 {
-                    self.index.cache.record_read(&mut c.residency, a.blocks.start, b.blocks.end);
+                    self.index.eviction_policy.record_chunk_read(
+                        &mut c.eviction_state,
+                        a.blocks.start,
+                        b.blocks.end,
+                    );
                 }
                 pieces
             }
-            None => list_pieces(&ExtentList::default(), None, chunk, blocks, base),
+            None => split_blocks_by_source(&ExtentList::default(), None, chunk, blocks, base),
         };
-        self.plan_with_guard(pieces)
+        self.read_plan_with_reuse_guard(pieces)
     }
 
     /// Plans a read of a chunk as it was when a write generation was sealed: its pinned dirty
     /// blocks, and clean data elsewhere. `None`: that generation is not sealed here (answer
     /// `NotSealed`).
-    pub fn plan_read_pinned(
+    pub fn plan_read_of_sealed_generation(
         &mut self,
         inode: InodeId,
         generation: Generation,
         chunk: ChunkIndex,
         blocks: Range<u32>,
-        base: BaseLayout,
+        base: BackingObjectLayout,
     ) -> Option<ReadPlan> {
-        let known = self.index.inodes.get(&self.index.scope_of((inode, chunk)))?;
-        known.seals().iter().find(|s| s.0 == generation)?;
+        let known =
+            self.index.inode_entries.get(&self.index.file_scope_of_chunk((inode, chunk)))?;
+        known.sealed_end_offsets().iter().find(|s| s.0 == generation)?;
         let empty = ExtentList::default();
         let pieces = match self.index.chunks.get(&(inode, chunk)) {
             // If a newer write has replaced clean blocks that the sealed state needs, these blocks
             // are reported as misses, and come from S3.
             Some(c) => {
-                let pin = c.pin(generation).unwrap_or(&empty);
-                list_pieces(pin, Some(&c.extents), chunk, blocks, base)
+                let pin = c.pinned_extents(generation).unwrap_or(&empty);
+                split_blocks_by_source(pin, Some(&c.extents), chunk, blocks, base)
             }
-            None => list_pieces(&empty, None, chunk, blocks, base),
+            None => split_blocks_by_source(&empty, None, chunk, blocks, base),
         };
-        Some(self.plan_with_guard(pieces))
+        Some(self.read_plan_with_reuse_guard(pieces))
     }
 
     /// Returns the next blocks, at most `blocks`, that the scrub should read and compare with their
     /// checksums. `None`: the pass over the index is complete. Release the returned guard when the
     /// blocks are read.
-    pub fn plan_scrub(&mut self, at: ScrubPosition, blocks: u32) -> Option<ScrubPiece> {
-        let (inode, chunk, extent, piece) =
-            self.index.chunks.range(at.key..).find_map(|(key, c)| {
-                let (skip, from) = if *key == at.key { (at.extent, at.block) } else { (0, 0) };
+    pub fn plan_scrub(&mut self, at: ScrubPosition, blocks: u32) -> Option<ScrubReadPlan> {
+        let (inode, chunk, extent_index, piece) =
+            self.index.chunks.range(at.chunk_key..).find_map(|(key, c)| {
+                let (skip, from) = if *key == at.chunk_key {
+                    (at.extent_index, at.block_in_extent)
+                } else {
+                    (0, 0)
+                };
                 let found = c.all_extents().enumerate().skip(skip).find_map(|(n, e)| {
                     let first = if n == skip { from } else { 0 };
-                    let end = e.blocks().min(first.saturating_add(blocks));
+                    let end = e.block_count().min(first.saturating_add(blocks));
                     (first < end).then(|| {
                         let crcs = e.crcs[first as usize..end as usize].to_vec();
-                        let offset = u64::from(e.device_block + first) * BLOCK as u64;
-                        (n, (offset, crcs, e.origin.is_dirty(), end))
+                        let offset = u64::from(e.device_block + first) * BLOCK_SIZE as u64;
+                        (n, (offset, crcs, e.dirty_state.is_dirty(), end))
                     })
                 })?;
                 Some((key.0, key.1, found.0, found.1))
             })?;
-        let (offset, crcs, dirty, block) = piece;
-        let next = ScrubPosition { key: (inode, chunk), extent, block };
-        Some(ScrubPiece { inode, chunk, offset, crcs, dirty, next, guard: self.new_read_guard() })
+        let (device_byte_offset, expected_block_crcs, is_dirty, block_in_extent) = piece;
+        let resume_position =
+            ScrubPosition { chunk_key: (inode, chunk), extent_index, block_in_extent };
+        Some(ScrubReadPlan {
+            inode,
+            chunk,
+            device_byte_offset,
+            expected_block_crcs,
+            is_dirty,
+            resume_position,
+            block_reuse_guard: self.new_read_guard(),
+        })
     }
 
-    pub(crate) fn plan_with_guard(&mut self, pieces: Vec<ReadPiece>) -> ReadPlan {
-        let on_device = pieces.iter().any(|p| matches!(p.source, PieceSource::Device { .. }));
-        let guard = on_device.then(|| self.new_read_guard());
-        ReadPlan { pieces, guard }
+    pub(crate) fn read_plan_with_reuse_guard(
+        &mut self,
+        segments: Vec<ReadPlanSegment>,
+    ) -> ReadPlan {
+        let on_device =
+            segments.iter().any(|p| matches!(p.data_source, BlockDataSource::Device { .. }));
+        let block_reuse_guard = on_device.then(|| self.new_read_guard());
+        ReadPlan { segments, block_reuse_guard }
     }
 }
 
 /// Splits a range of a chunk's blocks into pieces by where their data is. Extents of `top` come
 /// first, then clean extents of `under`; the remaining blocks are holes or cache misses.
-pub(crate) fn list_pieces(
+pub(crate) fn split_blocks_by_source(
     top: &ExtentList,
     under: Option<&ExtentList>,
     chunk: ChunkIndex,
     blocks: Range<u32>,
-    base: BaseLayout,
-) -> Vec<ReadPiece> {
+    base: BackingObjectLayout,
+) -> Vec<ReadPlanSegment> {
     let end = blocks.end.min(CHUNK_BLOCKS);
     // Compute how many blocks of this chunk the file's S3 object has, and how many bytes of the
     // last one.
-    let in_chunk = base.valid_bytes.saturating_sub(chunk.start());
-    let valid_blocks = in_chunk.div_ceil(BLOCK as u64).min(u64::from(CHUNK_BLOCKS)) as u32;
+    let in_chunk = base.object_valid_bytes.saturating_sub(chunk.start_offset());
+    let valid_blocks = in_chunk.div_ceil(BLOCK_SIZE as u64).min(u64::from(CHUNK_BLOCKS)) as u32;
     let valid_tail = |block: u32| -> u32 {
-        in_chunk.saturating_sub(u64::from(block) * BLOCK as u64).min(BLOCK as u64) as u32
+        in_chunk.saturating_sub(u64::from(block) * BLOCK_SIZE as u64).min(BLOCK_SIZE as u64) as u32
     };
-    let usable = |e: &Extent| match e.origin {
-        Origin::Dirty(_) => true,
-        Origin::Clean(c) => c == base.content && e.first() < valid_blocks,
+    let usable = |e: &ChunkExtent| match e.dirty_state {
+        ExtentDirtyState::Dirty(_) => true,
+        ExtentDirtyState::Clean(c) => c == base.content_id && e.first_block() < valid_blocks,
     };
-    let mut pieces: Vec<ReadPiece> = Vec::new();
+    let mut pieces: Vec<ReadPlanSegment> = Vec::new();
     let mut at = blocks.start;
     while at < end {
         let here = top
             .find(at)
             .filter(|e| usable(e))
-            .or_else(|| under?.find(at).filter(|e| !e.origin.is_dirty() && usable(e)));
+            .or_else(|| under?.find(at).filter(|e| !e.dirty_state.is_dirty() && usable(e)));
         // End the piece at the next extent boundary in either list, because the source of the data
         // may change there.
         let mut stop = end;
         for list in std::iter::once(top).chain(under) {
-            let next = list.0[list.position(at)..].iter().find(|e| e.first() > at);
-            stop = next.map_or(stop, |e| stop.min(e.first()));
+            let next =
+                list.0[list.first_index_ending_after(at)..].iter().find(|e| e.first_block() > at);
+            stop = next.map_or(stop, |e| stop.min(e.first_block()));
             if let Some(e) = list.find(at) {
-                stop = stop.min(e.end());
+                stop = stop.min(e.end_block());
             }
         }
-        let clean = here.is_none_or(|e| !e.origin.is_dirty());
+        let clean = here.is_none_or(|e| !e.dirty_state.is_dirty());
         if clean && at < valid_blocks {
             stop = stop.min(valid_blocks);
         }
-        let source = match here {
+        let data_source = match here {
             Some(e) if !clean || at < valid_blocks => {
-                let (a, b) = ((at - e.first()) as usize, (stop - e.first()) as usize);
-                let mut tail = if stop == e.end() { u32::from(e.tail) } else { BLOCK as u32 };
+                let (a, b) = ((at - e.first_block()) as usize, (stop - e.first_block()) as usize);
+                let mut tail = if stop == e.end_block() {
+                    u32::from(e.last_block_valid_bytes)
+                } else {
+                    BLOCK_SIZE as u32
+                };
                 if clean {
                     tail = tail.min(valid_tail(stop - 1));
                 }
-                PieceSource::Device {
-                    offset: u64::from(e.device_block + a as u32) * BLOCK as u64,
+                BlockDataSource::Device {
+                    offset: u64::from(e.device_block + a as u32) * BLOCK_SIZE as u64,
                     crcs: e.crcs[a..b].to_vec(),
-                    tail_valid: tail,
+                    last_block_valid_bytes: tail,
                     dirty: !clean,
                 }
             }
-            _ if at >= valid_blocks => PieceSource::Zero,
-            _ => PieceSource::Miss,
+            _ if at >= valid_blocks => BlockDataSource::Zero,
+            _ => BlockDataSource::Miss,
         };
         match pieces.last_mut() {
-            Some(p) if p.source == source && !matches!(source, PieceSource::Device { .. }) => {
+            Some(p)
+                if p.data_source == data_source
+                    && !matches!(data_source, BlockDataSource::Device { .. }) =>
+            {
                 p.blocks.end = stop;
             }
-            _ => pieces.push(ReadPiece { blocks: at..stop, source }),
+            _ => pieces.push(ReadPlanSegment { blocks: at..stop, data_source }),
         }
         assert!(stop > at, "each piece makes progress");
         at = stop;

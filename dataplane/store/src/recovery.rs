@@ -4,42 +4,46 @@
 //! the device's cache, and what recovery reads must survive a power cut.
 
 use crate::alloc::Allocator;
-use crate::codec::Reader;
-use crate::device::{AlignedBuf, DeviceWrite, OpenDevice};
+use crate::codec::LittleEndianReader;
+use crate::device::{AlignedBuf, BlockingDeviceIo, DeviceWrite};
 use crate::error::{FormatError, GeometryError, OpenError};
-use crate::geometry::{Geometry, HEAD_BYTES, Identity};
-use crate::index::Index;
+use crate::geometry::{FRONT_SUPERBLOCK_AREA_BYTES, Geometry, StoreIdentity};
+use crate::index::StoreIndex;
 use crate::journal::{
-    BATCH_HEADER_BYTES, BATCH_PAGES_MAX, BatchHeader, Journal, JournalPosition,
-    batch_start_position, decode_batch,
+    BATCH_HEADER_BYTES, BatchHeader, JOURNAL_BATCH_PAGES_MAX, Journal, JournalPosition,
+    contiguous_batch_start_position, decode_batch,
 };
-use crate::superblock::{Copy, Superblock, choose_superblock};
-use crate::types::BLOCK;
+use crate::superblock::{Superblock, SuperblockReadResult, choose_superblock};
+use crate::types::BLOCK_SIZE;
 use ebb_dataplane_protocol::ClusterId;
 use std::ops::Range;
 
 /// The writes that create an empty store, in order. Sync before the last four (the superblocks) and
 /// after them. The caller should preallocate the device with zeros; old contents do no harm.
-pub fn format(geometry: Geometry, identity: Identity) -> Result<Vec<DeviceWrite>, GeometryError> {
+pub fn format(
+    geometry: Geometry,
+    identity: StoreIdentity,
+) -> Result<Vec<DeviceWrite>, GeometryError> {
     geometry.check()?;
     if identity.pg_count.total() == 0 {
         let (what, found, rule) = ("pg_count", 0, "at least 1");
         return Err(GeometryError::Bad { what, found, rule });
     }
-    let index = Index::new(journal_blocks_of(&geometry), identity.node, identity.pg_count);
-    let number = 1;
-    let bytes = crate::capture::empty_checkpoint(number, identity.store, &index);
+    let index = StoreIndex::new(journal_blocks_of(&geometry), identity.node_id, identity.pg_count);
+    let checkpoint_number = 1;
+    let bytes =
+        crate::capture::encode_empty_checkpoint(checkpoint_number, identity.store_id, &index);
     let superblock = Superblock {
         geometry,
-        identity,
-        number,
+        store_identity: identity,
+        checkpoint_number,
         checkpoint_bytes: bytes.len() as u64,
-        replay_page: 0,
-        live_pages: 0,
-        replay_sequence: 1,
-        replay_previous_crc: 0,
+        replay_start_page: 0,
+        pages_retained_before_replay: 0,
+        replay_start_batch_sequence: 1,
+        previous_batch_header_crc: 0,
     };
-    let mut out = vec![DeviceWrite { offset: geometry.checkpoint_start(1), bytes }];
+    let mut out = vec![DeviceWrite { offset: geometry.checkpoint_area_byte_offset(1), bytes }];
     out.extend(
         geometry
             .superblock_offsets()
@@ -51,9 +55,9 @@ pub fn format(geometry: Geometry, identity: Identity) -> Result<Vec<DeviceWrite>
 
 /// Does the writes of [`format`] and their syncs.
 pub fn format_device(
-    device: &mut dyn OpenDevice,
+    device: &mut dyn BlockingDeviceIo,
     geometry: Geometry,
-    identity: Identity,
+    identity: StoreIdentity,
 ) -> Result<(), FormatError> {
     let writes = format(geometry, identity)?;
     let superblocks = geometry.superblock_offsets();
@@ -68,57 +72,64 @@ pub fn format_device(
 
 /// Reads the identity of a formatted device without opening it. The node id comes from the
 /// checkpoint; a later one is in the journal, and known only after `open`.
-pub fn identify(device: &mut dyn OpenDevice) -> Result<Identity, OpenError> {
-    Ok(read_superblocks(device)?.0.identity)
+pub fn read_store_identity(device: &mut dyn BlockingDeviceIo) -> Result<StoreIdentity, OpenError> {
+    Ok(read_superblocks(device)?.0.store_identity)
 }
 
 pub(crate) struct RecoveredStore {
     pub(crate) superblock: Superblock,
-    pub(crate) superblock_copies: Vec<(u64, Copy)>,
-    pub(crate) index: Index,
+    pub(crate) superblock_copies_by_offset: Vec<(u64, SuperblockReadResult)>,
+    pub(crate) index: StoreIndex,
     pub(crate) alloc: Allocator,
     pub(crate) journal: Journal,
-    pub(crate) batches: u64,
+    pub(crate) replayed_batch_count: u64,
 }
 
-fn io(doing: &'static str) -> impl Fn(std::io::Error) -> OpenError {
+fn io_error_with_context(doing: &'static str) -> impl Fn(std::io::Error) -> OpenError {
     move |source| OpenError::Io { doing, source }
 }
 
 fn journal_blocks_of(geometry: &Geometry) -> Range<u32> {
-    let start = (geometry.journal_start() / BLOCK as u64) as u32;
-    start..start + (geometry.journal_bytes / BLOCK as u64) as u32
+    let start = (geometry.journal_byte_offset() / BLOCK_SIZE as u64) as u32;
+    start..start + (geometry.journal_bytes / BLOCK_SIZE as u64) as u32
 }
 
 fn read_superblocks(
-    device: &mut dyn OpenDevice,
-) -> Result<(Superblock, Vec<(u64, Copy)>), OpenError> {
-    let len = device.len().map_err(io("asking for the device's length"))?;
-    let mut buf = AlignedBuf::zeroed(BLOCK);
-    let mut read = |offset: u64| -> Result<Copy, OpenError> {
-        if offset + BLOCK as u64 > len {
-            return Ok(Copy::Absent);
+    device: &mut dyn BlockingDeviceIo,
+) -> Result<(Superblock, Vec<(u64, SuperblockReadResult)>), OpenError> {
+    let len = device.len().map_err(io_error_with_context("asking for the device's length"))?;
+    let mut buf = AlignedBuf::zeroed(BLOCK_SIZE);
+    let mut read = |offset: u64| -> Result<SuperblockReadResult, OpenError> {
+        if offset + BLOCK_SIZE as u64 > len {
+            return Ok(SuperblockReadResult::Absent);
         }
-        device.read_at(offset, &mut buf).map_err(io("reading a superblock"))?;
+        device.read_at(offset, &mut buf).map_err(io_error_with_context("reading a superblock"))?;
         Ok(Superblock::decode(&buf))
     };
-    let mut copies = vec![(0, read(0)?), (HEAD_BYTES / 2, read(HEAD_BYTES / 2)?)];
+    let mut copies = vec![
+        (0, read(0)?),
+        (FRONT_SUPERBLOCK_AREA_BYTES / 2, read(FRONT_SUPERBLOCK_AREA_BYTES / 2)?),
+    ];
     // The last two superblock copies are found from the device size in the first two. If neither of
     // those is valid, use the device's actual length.
     let bytes = copies
         .iter()
-        .find_map(
-            |(_, c)| if let Copy::Valid(s) = c { Some(s.geometry.device_bytes) } else { None },
-        )
-        .unwrap_or(len / BLOCK as u64 * BLOCK as u64);
-    let probe = Geometry { device_bytes: bytes, journal_bytes: 0, checkpoint_bytes: 0 };
-    if bytes > crate::geometry::TAIL_BYTES {
+        .find_map(|(_, c)| {
+            if let SuperblockReadResult::Valid(s) = c {
+                Some(s.geometry.device_bytes)
+            } else {
+                None
+            }
+        })
+        .unwrap_or(len / BLOCK_SIZE as u64 * BLOCK_SIZE as u64);
+    let probe = Geometry { device_bytes: bytes, journal_bytes: 0, checkpoint_area_bytes: 0 };
+    if bytes > crate::geometry::BACK_SUPERBLOCK_AREA_BYTES {
         for offset in &probe.superblock_offsets()[2..] {
             copies.push((*offset, read(*offset)?));
         }
     }
     for (_, c) in &copies {
-        if let Copy::Valid(s) = c
+        if let SuperblockReadResult::Valid(s) = c
             && s.geometry.device_bytes > len
         {
             return Err(OpenError::Shorter { found: len, expected: s.geometry.device_bytes });
@@ -131,51 +142,64 @@ fn read_superblocks(
 /// Recovers the index from superblock, checkpoint and journal, and rebuilds the bitmap of used
 /// blocks. Writes nothing to the device.
 pub(crate) fn recover(
-    device: &mut dyn OpenDevice,
+    device: &mut dyn BlockingDeviceIo,
     cluster: Option<ClusterId>,
 ) -> Result<RecoveredStore, OpenError> {
-    device.sync().map_err(io("syncing writes of an earlier process"))?;
+    device.sync().map_err(io_error_with_context("syncing writes of an earlier process"))?;
     let (superblock, copies) = read_superblocks(device)?;
     if let Some(expected) = cluster
-        && expected != superblock.identity.cluster
+        && expected != superblock.store_identity.cluster_id
     {
-        return Err(OpenError::OtherCluster { found: superblock.identity.cluster, expected });
+        return Err(OpenError::OtherCluster {
+            found: superblock.store_identity.cluster_id,
+            expected,
+        });
     }
     let geometry = superblock.geometry;
-    let identity = superblock.identity;
-    let mut index = Index::new(journal_blocks_of(&geometry), identity.node, identity.pg_count);
+    let identity = superblock.store_identity;
+    let mut index =
+        StoreIndex::new(journal_blocks_of(&geometry), identity.node_id, identity.pg_count);
     load_checkpoint(device, &superblock, &mut index)?;
-    let (tail, position, batches) = replay_journal(device, &superblock, &mut index)?;
-    index.released_runs.clear();
-    let journal = Journal::new(&geometry, identity.store, tail, position);
+    let (tail, position, replayed_batch_count) = replay_journal(device, &superblock, &mut index)?;
+    index.runs_pending_free.clear();
+    let journal = Journal::new(&geometry, identity.store_id, tail, position);
     let alloc = rebuild_allocator(&geometry, &index, &journal)?;
-    Ok(RecoveredStore { superblock, superblock_copies: copies, index, alloc, journal, batches })
+    Ok(RecoveredStore {
+        superblock,
+        superblock_copies_by_offset: copies,
+        index,
+        alloc,
+        journal,
+        replayed_batch_count,
+    })
 }
 
 /// Rewrites the superblock copies that differ from the one that recovery chose. Each is made
 /// durable before the next is written.
 pub(crate) fn repair_superblocks(
-    device: &mut dyn OpenDevice,
+    device: &mut dyn BlockingDeviceIo,
     recovered: &RecoveredStore,
 ) -> Result<(), OpenError> {
-    for (offset, copy) in &recovered.superblock_copies {
-        if *copy != Copy::Valid(recovered.superblock) {
+    for (offset, copy) in &recovered.superblock_copies_by_offset {
+        if *copy != SuperblockReadResult::Valid(recovered.superblock) {
             let bytes = recovered.superblock.encode();
-            device.write_at(*offset, &bytes).map_err(io("repairing a superblock"))?;
-            device.sync().map_err(io("repairing a superblock"))?;
+            device
+                .write_at(*offset, &bytes)
+                .map_err(io_error_with_context("repairing a superblock"))?;
+            device.sync().map_err(io_error_with_context("repairing a superblock"))?;
         }
     }
     Ok(())
 }
 
 fn load_checkpoint(
-    device: &mut dyn OpenDevice,
+    device: &mut dyn BlockingDeviceIo,
     superblock: &Superblock,
-    index: &mut Index,
+    index: &mut StoreIndex,
 ) -> Result<(), OpenError> {
-    use crate::capture::{PAGE_BYTES, page_payload};
-    let number = superblock.number;
-    let start = superblock.geometry.checkpoint_start((number % 2) as usize);
+    use crate::capture::{CHECKPOINT_PAGE_BYTES, decode_checkpoint_page};
+    let number = superblock.checkpoint_number;
+    let start = superblock.geometry.checkpoint_area_byte_offset((number % 2) as usize);
     let bad = |offset: u64, reason: &str| OpenError::Checkpoint {
         number,
         offset,
@@ -188,17 +212,22 @@ fn load_checkpoint(
     let mut page = 0u32;
     while at < superblock.checkpoint_bytes {
         let len = (superblock.checkpoint_bytes - at).min(buf.len() as u64) as usize;
-        device.read_at(start + at, &mut buf[..len]).map_err(io("reading the checkpoint"))?;
-        for bytes in buf[..len].chunks(PAGE_BYTES) {
-            let payload = page_payload(bytes, superblock.identity.store, number, page)
-                .map_err(|reason| bad(start + u64::from(page) * PAGE_BYTES as u64, reason))?;
+        device
+            .read_at(start + at, &mut buf[..len])
+            .map_err(io_error_with_context("reading the checkpoint"))?;
+        for bytes in buf[..len].chunks(CHECKPOINT_PAGE_BYTES) {
+            let payload =
+                decode_checkpoint_page(bytes, superblock.store_identity.store_id, number, page)
+                    .map_err(|reason| {
+                        bad(start + u64::from(page) * CHECKPOINT_PAGE_BYTES as u64, reason)
+                    })?;
             stream.extend_from_slice(payload);
             page += 1;
         }
         let mut done = 0usize;
         while done < stream.len() {
-            let mut r = Reader::new(&stream[done..]);
-            if index.load_entry(&mut r).is_none() {
+            let mut r = LittleEndianReader::new(&stream[done..]);
+            if index.load_checkpoint_entry(&mut r).is_none() {
                 break;
             }
             done = stream.len() - r.remaining();
@@ -212,7 +241,7 @@ fn load_checkpoint(
 /// Reads the journal during recovery, with read-ahead. Most batches are small, and reading them one
 /// by one would wait for the device each time.
 struct JournalReader<'a> {
-    device: &'a mut dyn OpenDevice,
+    device: &'a mut dyn BlockingDeviceIo,
     geometry: Geometry,
     buf: AlignedBuf,
     /// The bytes of the journal that are in `buf`.
@@ -220,25 +249,27 @@ struct JournalReader<'a> {
 }
 
 impl<'a> JournalReader<'a> {
-    fn new(device: &'a mut dyn OpenDevice, geometry: Geometry) -> Self {
+    fn new(device: &'a mut dyn BlockingDeviceIo, geometry: Geometry) -> Self {
         Self {
             device,
             geometry,
-            buf: AlignedBuf::zeroed(BATCH_PAGES_MAX as usize * BLOCK),
+            buf: AlignedBuf::zeroed(JOURNAL_BATCH_PAGES_MAX as usize * BLOCK_SIZE),
             buffered_range: 0..0,
         }
     }
 
     /// Returns `pages` journal pages from page `first` on. The range must not exceed one batch's
     /// maximum size, or wrap around the journal's end.
-    fn read(&mut self, first: u32, pages: u32) -> Result<&[u8], OpenError> {
-        let (start, len) = (u64::from(first) * BLOCK as u64, pages as usize * BLOCK);
+    fn read_pages(&mut self, first: u32, pages: u32) -> Result<&[u8], OpenError> {
+        let (start, len) = (u64::from(first) * BLOCK_SIZE as u64, pages as usize * BLOCK_SIZE);
         if start < self.buffered_range.start || start + len as u64 > self.buffered_range.end {
             self.buffered_range =
                 start..self.geometry.journal_bytes.min(start + self.buf.len() as u64);
             let into = &mut self.buf[..(self.buffered_range.end - start) as usize];
-            let offset = self.geometry.journal_start() + start;
-            self.device.read_at(offset, into).map_err(io("reading the journal"))?;
+            let offset = self.geometry.journal_byte_offset() + start;
+            self.device
+                .read_at(offset, into)
+                .map_err(io_error_with_context("reading the journal"))?;
         }
         Ok(&self.buf[(start - self.buffered_range.start) as usize..][..len])
     }
@@ -247,39 +278,39 @@ impl<'a> JournalReader<'a> {
 /// Replays the journal into the index. Returns the position of the oldest page in use, the position
 /// after the last batch, and the number of batches replayed.
 fn replay_journal(
-    device: &mut dyn OpenDevice,
+    device: &mut dyn BlockingDeviceIo,
     superblock: &Superblock,
-    index: &mut Index,
+    index: &mut StoreIndex,
 ) -> Result<(u64, JournalPosition, u64), OpenError> {
     let geometry = superblock.geometry;
-    let ring = (geometry.journal_bytes / BLOCK as u64) as u32;
-    let first = u64::from(ring) + u64::from(superblock.replay_page);
-    let tail = first - u64::from(superblock.live_pages);
+    let ring = (geometry.journal_bytes / BLOCK_SIZE as u64) as u32;
+    let first = u64::from(ring) + u64::from(superblock.replay_start_page);
+    let tail = first - u64::from(superblock.pages_retained_before_replay);
     let mut position = JournalPosition {
-        at: first,
-        sequence: superblock.replay_sequence,
-        previous_header_crc: superblock.replay_previous_crc,
+        page_position: first,
+        next_batch_sequence: superblock.replay_start_batch_sequence,
+        previous_header_crc: superblock.previous_batch_header_crc,
     };
     let mut batches = 0;
     let mut reader = JournalReader::new(device, geometry);
     while let Some((records, next)) = read_batch(&mut reader, superblock, tail, position)? {
         for record in &records {
             if let Some(run) =
-                record.runs().into_iter().find(|r| index.crosses_journal_boundary(*r))
+                record.device_runs().into_iter().find(|r| index.is_run_partly_in_journal(*r))
             {
                 return Err(OpenError::Inconsistent(format!(
                     "batch {} names blocks {}..{}, which are partly in the journal",
-                    position.sequence,
-                    run.start,
-                    run.end()
+                    position.next_batch_sequence,
+                    run.first_block,
+                    run.end_block()
                 )));
             }
-            index.apply(record, position.sequence);
+            index.apply_journal_record(record, position.next_batch_sequence);
         }
         position = next;
         batches += 1;
     }
-    check_no_later_batch(&mut reader, superblock, position)?;
+    check_no_batch_after_journal_end(&mut reader, superblock, position)?;
     Ok((tail, position, batches))
 }
 
@@ -291,32 +322,34 @@ fn read_batch(
     superblock: &Superblock,
     tail: u64,
     expected: JournalPosition,
-) -> Result<Option<(Vec<crate::record::Record>, JournalPosition)>, OpenError> {
+) -> Result<Option<(Vec<crate::record::JournalRecord>, JournalPosition)>, OpenError> {
     let geometry = superblock.geometry;
-    let ring = (geometry.journal_bytes / BLOCK as u64) as u32;
+    let ring = (geometry.journal_bytes / BLOCK_SIZE as u64) as u32;
     // The batch is either at the expected position or, if it didn't fit before the end of the
     // circular journal, at the journal's start.
-    for at in [expected.at, expected.at.next_multiple_of(u64::from(ring))] {
+    for at in [expected.page_position, expected.page_position.next_multiple_of(u64::from(ring))] {
         let page = (at % u64::from(ring)) as u32;
-        let Some((h, crc)) = BatchHeader::decode(reader.read(page, 1)?, superblock.identity.store)
+        let Some((h, crc)) =
+            BatchHeader::decode(reader.read_pages(page, 1)?, superblock.store_identity.store_id)
         else {
             continue;
         };
-        let ours = h.sequence == expected.sequence
+        let ours = h.batch_sequence == expected.next_batch_sequence
             && h.previous_header_crc == expected.previous_header_crc
-            && h.ring_page == page
-            && batch_start_position(expected.at, h.pages(), ring) == at
-            && at + u64::from(h.pages()) - tail <= u64::from(ring);
+            && h.start_page_in_journal == page
+            && contiguous_batch_start_position(expected.page_position, h.page_count(), ring) == at
+            && at + u64::from(h.page_count()) - tail <= u64::from(ring);
         if !ours {
             continue;
         }
         let block = journal_blocks_of(&geometry).start + page;
-        let Some(records) = decode_batch(&h, reader.read(page, h.pages())?, block) else {
+        let Some(records) = decode_batch(&h, reader.read_pages(page, h.page_count())?, block)
+        else {
             continue;
         };
         let next = JournalPosition {
-            at: at + u64::from(h.pages()),
-            sequence: h.sequence + 1,
+            page_position: at + u64::from(h.page_count()),
+            next_batch_sequence: h.batch_sequence + 1,
             previous_header_crc: crc,
         };
         return Ok(Some((records, next)));
@@ -327,22 +360,26 @@ fn read_batch(
 /// Checks that no journal batch follows the last complete one. Only a torn batch n+1 may follow
 /// batch n, because it is written only after batch n is durable. A header of a later batch, or one
 /// at a wrong place, means that acknowledged batches are damaged.
-fn check_no_later_batch(
+fn check_no_batch_after_journal_end(
     reader: &mut JournalReader<'_>,
     superblock: &Superblock,
     end: JournalPosition,
 ) -> Result<(), OpenError> {
     let geometry = superblock.geometry;
-    let ring = geometry.journal_bytes / BLOCK as u64;
+    let ring = geometry.journal_bytes / BLOCK_SIZE as u64;
     for page in 0..ring as u32 {
-        let head = &reader.read(page, 1)?[..BATCH_HEADER_BYTES];
-        let Some((h, _)) = BatchHeader::decode(head, superblock.identity.store) else { continue };
-        let misplaced = h.sequence >= end.sequence && h.ring_page != page;
-        if h.sequence > end.sequence || misplaced {
+        let head = &reader.read_pages(page, 1)?[..BATCH_HEADER_BYTES];
+        let Some((h, _)) = BatchHeader::decode(head, superblock.store_identity.store_id) else {
+            continue;
+        };
+        let misplaced =
+            h.batch_sequence >= end.next_batch_sequence && h.start_page_in_journal != page;
+        if h.batch_sequence > end.next_batch_sequence || misplaced {
             return Err(OpenError::Journal {
-                missing: end.sequence,
-                offset: geometry.journal_start() + end.at % ring * BLOCK as u64,
-                later: h.sequence,
+                missing: end.next_batch_sequence,
+                offset: geometry.journal_byte_offset()
+                    + end.page_position % ring * BLOCK_SIZE as u64,
+                later: h.batch_sequence,
             });
         }
     }
@@ -353,24 +390,25 @@ fn check_no_later_batch(
 /// is neither in the data area nor in the live part of the journal.
 fn rebuild_allocator(
     geometry: &Geometry,
-    index: &Index,
+    index: &StoreIndex,
     journal: &Journal,
 ) -> Result<Allocator, OpenError> {
-    let base = (geometry.data_start() / BLOCK as u64) as u32;
-    let mut alloc = Allocator::new(base, geometry.data_blocks());
-    let live = journal.blocks_between(journal.tail, journal.applied_position.at);
+    let base = (geometry.data_area_byte_offset() / BLOCK_SIZE as u64) as u32;
+    let mut alloc = Allocator::new(base, geometry.data_block_count());
+    let live = journal
+        .blocks_between(journal.oldest_used_page_position, journal.applied_position.page_position);
     for ((inode, chunk), c) in &index.chunks {
-        for run in c.runs() {
-            let inside = if journal.contains(run.start) {
-                (run.start..run.end()).all(|b| live.iter().any(|r| r.contains(&b)))
+        for run in c.device_runs() {
+            let inside = if journal.contains(run.first_block) {
+                (run.first_block..run.end_block()).all(|b| live.iter().any(|r| r.contains(&b)))
             } else {
                 alloc.contains(run) && alloc.mark_used(run)
             };
             if !inside {
                 return Err(OpenError::Inconsistent(format!(
                     "inode {inode} chunk {chunk}: blocks {}..{} are outside the data area or used twice",
-                    run.start,
-                    run.end()
+                    run.first_block,
+                    run.end_block()
                 )));
             }
         }

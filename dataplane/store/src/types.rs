@@ -9,66 +9,71 @@ use std::ops::Range;
 
 /// Maximum size of a write whose data is stored inside the journal. Such a write needs one device
 /// write, instead of two writes and a sync.
-pub const IN_JOURNAL_BYTES_MAX: u32 = 32 << 10;
+pub const JOURNALED_WRITE_BYTES_MAX: u32 = 32 << 10;
 /// Number of blocks in a chunk.
 pub const CHUNK_BLOCKS: u32 =
     ebb_dataplane_protocol::CHUNK_BYTES / ebb_dataplane_protocol::BLOCK_BYTES;
 /// The size of a block in bytes, as a `usize`.
-pub const BLOCK: usize = ebb_dataplane_protocol::BLOCK_BYTES as usize;
+pub const BLOCK_SIZE: usize = ebb_dataplane_protocol::BLOCK_BYTES as usize;
 /// Maximum number of applied writes that are remembered per session to detect duplicates. At this
 /// limit, the session's writes are refused until it confirms replies.
 pub const DEDUP_ENTRIES_PER_SESSION_MAX: usize = 4096;
 /// Maximum number of deduplication entries in one message between cores, and in one journal record.
 /// That many fit into a batch of the smallest journal.
-pub const WINDOW_PAGE: usize = ebb_dataplane_protocol::control::DEDUP_ENTRIES_PER_PAGE_MAX;
+pub const DEDUP_ENTRIES_PER_RECORD_MAX: usize =
+    ebb_dataplane_protocol::control::DEDUP_ENTRIES_PER_PAGE_MAX;
 /// Maximum number of write generations of one inode that may be sealed for flushing at once in a
 /// placement group.
-pub const SEALS_PER_INODE_MAX: usize = 4;
+pub const SEALED_GENERATIONS_PER_INODE_MAX: usize = 4;
 
 /// An inode in one placement group. Minimum generations, layouts, seals and pins are kept per
 /// scope, because groups move one by one, and a core may be primary of one group and backup of
 /// another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Scope {
+pub struct FileScope {
     /// The inode.
     pub inode: InodeId,
     /// The placement group that holds this part of the inode.
     pub pg: PgId,
 }
 
-impl Scope {
+impl FileScope {
     /// Returns the inode together with the placement group that the chunk belongs to.
-    pub fn of(inode: InodeId, chunk: ChunkIndex, pg_count: impl Into<PgCount>) -> Self {
+    pub fn containing_chunk(
+        inode: InodeId,
+        chunk: ChunkIndex,
+        pg_count: impl Into<PgCount>,
+    ) -> Self {
         Self { inode, pg: PgId::of_chunk(inode, chunk, pg_count) }
     }
 }
 
-impl std::fmt::Display for Scope {
+impl std::fmt::Display for FileScope {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "inode {} in group {}", self.inode, self.pg)
     }
 }
 
 /// The sequence number of a journal record. The record's mutation takes effect, and may be acked,
-/// when `batch_durable` returns its ticket.
+/// when `apply_durable_batch` returns its ticket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Ticket(pub u64);
+pub struct JournalTicket(pub u64);
 /// Identifies a write between `begin_write` and `commit_write` or `abort_write`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteId(pub u64);
-/// Identifies a cache fill between `begin_fill` and `commit_fill` or `abort_fill`.
+/// Identifies a cache fill between `begin_fill` and `commit_fill` or `abort_cache_fill`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct FillId(pub u64);
+pub struct CacheFillId(pub u64);
 /// Identifies a journal batch by its sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct BatchId(pub u64);
+pub struct JournalBatchId(pub u64);
 /// Identifies a checkpoint step whose I/O is in flight.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct CheckpointToken(pub u64);
+pub struct CheckpointIoId(pub u64);
 
 /// Whether the store has already seen a write with a given session and sequence number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Seen {
+pub enum WriteDedupStatus {
     /// The write was not applied here.
     New,
     /// The write was applied, under this generation.
@@ -80,14 +85,14 @@ pub enum Seen {
 
 /// Says which part of a file is in S3, according to the caller's file layout.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct BaseLayout {
+pub struct BackingObjectLayout {
     /// The content id of the file's S3 object. Cached clean data with any other content id is
     /// ignored.
-    pub content: ContentId,
+    pub content_id: ContentId,
     /// Number of bytes of the file that its S3 object supplies; 0 without an object. At or past
     /// this offset, blocks that are not dirty are holes (I4). Below it, blocks that the store lacks
     /// are cache misses.
-    pub valid_bytes: u64,
+    pub object_valid_bytes: u64,
 }
 
 /// A write to one chunk.
@@ -98,29 +103,29 @@ pub struct WriteOp {
     /// The index of the chunk within the file.
     pub chunk: ChunkIndex,
     /// The offset of the write's first byte within the chunk.
-    pub offset: u32,
+    pub byte_offset_in_chunk: u32,
     /// The length of the write in bytes, at least 1.
     pub len: u32,
     /// The write generation of the writer's grant.
-    pub generation: Generation,
+    pub write_generation: Generation,
     /// The writer's session.
     pub session: SessionId,
     /// The write's sequence number in its session. A write with the same session and sequence
     /// number is applied only once.
-    pub sequence: Sequence,
+    pub request_sequence: Sequence,
     /// The client has received the replies to all of its writes with a lower sequence number than
     /// this, so the store may forget those writes.
-    pub answered_below: Sequence,
+    pub lowest_unanswered_sequence: Sequence,
     /// The file's S3 object. A partly overwritten block that is not on the device takes its other
     /// bytes from that object.
-    pub base: BaseLayout,
+    pub backing_object: BackingObjectLayout,
 }
 
 /// How to carry a write out. The caller
-/// 1. lays the payload at byte `head` of an aligned buffer of `blocks * 4096` bytes,
+/// 1. lays the payload at byte `payload_offset_in_buffer` of an aligned buffer of `blocks * 4096` bytes,
 /// 2. fills each edge from its source,
 /// 3. computes one CRC-32C per block,
-/// 4. if not `in_journal`: writes every `writes` entry and waits for all of them (no sync needed),
+/// 4. if not `in_journal`: writes every `device_writes` entry and waits for all of them (no sync needed),
 /// 5. calls `commit_write(id, crcs, buffer if in_journal)`, or `abort_write(id)` after its I/O
 ///    ended.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -130,44 +135,44 @@ pub struct WritePlan {
     /// First block of the chunk that is written.
     pub first_block: u32,
     /// Number of blocks that the write touches.
-    pub blocks: u32,
+    pub block_count: u32,
     /// Where the payload starts in the buffer (`offset % 4096`).
-    pub head: usize,
+    pub payload_offset_in_buffer: usize,
     /// Whether the write is small enough to be stored in the journal with its record. If so,
-    /// `writes` is empty.
-    pub in_journal: bool,
+    /// `device_writes` is empty.
+    pub is_data_in_journal: bool,
     /// The device writes that the caller must do, in any order.
-    pub writes: Vec<PlannedWrite>,
+    pub device_writes: Vec<PlannedWrite>,
     /// The blocks that the write covers only partly: at most the first and the last.
-    pub edges: Vec<Edge>,
+    pub partial_blocks: Vec<PartialBlock>,
 }
 
 /// One device write of a plan.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedWrite {
     /// Device offset, a multiple of 4096.
-    pub offset: u64,
+    pub device_byte_offset: u64,
     /// The byte range of the plan's buffer to write; its length is a multiple of 4096.
-    pub range: Range<usize>,
+    pub buffer_byte_range: Range<usize>,
 }
 
 /// A block that a write covers only partly. The rest of the block must be filled with its old
 /// bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Edge {
+pub struct PartialBlock {
     /// The number of the block within the chunk.
-    pub block: u32,
+    pub block_in_chunk: u32,
     /// Where the block starts in the plan's buffer.
-    pub at: usize,
+    pub offset_in_buffer: usize,
     /// Byte ranges *of the block* to fill from the source (before and after the payload).
-    pub fill: Vec<Range<usize>>,
+    pub preserved_byte_ranges: Vec<Range<usize>>,
     /// Where the old bytes are.
-    pub source: EdgeSource,
+    pub old_data_source: OldBlockDataSource,
 }
 
 /// Where to get the old bytes of a block that a write covers only partly.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum EdgeSource {
+pub enum OldBlockDataSource {
     /// The old bytes are a hole, so they are zeros.
     Zero,
     /// The old block is on the device, and stays readable until the write is committed or aborted.
@@ -190,20 +195,20 @@ pub enum EdgeSource {
 /// How to cache blocks that were fetched from S3. Like a [`WritePlan`], but the blocks are always
 /// whole, and never stored in the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FillPlan {
-    /// The id to pass to `commit_fill` or `abort_fill`.
-    pub id: FillId,
+pub struct CacheFillPlan {
+    /// The id to pass to `commit_fill` or `abort_cache_fill`.
+    pub id: CacheFillId,
     /// The number, within the chunk, of the first block to cache.
     pub first_block: u32,
     /// Number of blocks to cache.
-    pub blocks: u32,
+    pub block_count: u32,
     /// The device writes that the caller must do before `commit_fill`.
-    pub writes: Vec<PlannedWrite>,
+    pub device_writes: Vec<PlannedWrite>,
 }
 
 /// Clean data fetched from S3, to be cached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct FillOp {
+pub struct CacheFillOp {
     /// The file's inode.
     pub inode: InodeId,
     /// The index of the chunk within the file.
@@ -211,35 +216,35 @@ pub struct FillOp {
     /// The number, within the chunk, of the first block to cache.
     pub first_block: u32,
     /// Number of blocks to cache.
-    pub blocks: u32,
+    pub block_count: u32,
     /// The content id of the S3 object that the data came from.
-    pub content: ContentId,
+    pub content_id: ContentId,
     /// Bytes of the last block that are in the object (1..=4096).
-    pub tail_valid: u32,
+    pub last_block_valid_bytes: u32,
 }
 
 /// Says where each block of a requested range is: on the device, in S3, or in a hole.
 #[derive(Debug)]
 pub struct ReadPlan {
     /// Pieces in order; they cover the range exactly.
-    pub pieces: Vec<ReadPiece>,
+    pub segments: Vec<ReadPlanSegment>,
     /// Keeps the device blocks of this plan from being reused until it is passed to
-    /// `Store::release`. `None` if no piece is on the device.
-    pub guard: Option<ReadGuard>,
+    /// `Store::release_read_guard`. `None` if no piece is on the device.
+    pub block_reuse_guard: Option<BlockReadGuard>,
 }
 
 /// Consecutive blocks of a read that all come from the same place.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ReadPiece {
+pub struct ReadPlanSegment {
     /// The block numbers within the chunk.
     pub blocks: Range<u32>,
     /// Where the data of these blocks is.
-    pub source: PieceSource,
+    pub data_source: BlockDataSource,
 }
 
 /// Where the blocks of a piece are.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum PieceSource {
+pub enum BlockDataSource {
     /// The blocks are on the device, and contiguous.
     Device {
         /// Device offset of the first block.
@@ -248,70 +253,70 @@ pub enum PieceSource {
         crcs: Vec<u32>,
         /// Valid bytes of the *last* block; if below 4096, zero the rest after the check and
         /// compute that block's checksum anew.
-        tail_valid: u32,
+        last_block_valid_bytes: u32,
         /// Whether the data is dirty. S3 doesn't have dirty data, so a damaged block can't be
         /// repaired from S3.
         dirty: bool,
     },
     /// A known hole: zeros; each block's checksum is [`crate::zero_block_crc`].
     Zero,
-    /// Must be fetched from S3 (bytes past the layout's `valid_bytes` are zeros).
+    /// Must be fetched from S3 (bytes past the layout's `object_valid_bytes` are zeros).
     Miss,
 }
 
 /// Keeps the blocks of a read in progress from being reused. Return it to `release`.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use = "return it to Store::release, or freed space is never reused"]
-pub struct ReadGuard(pub(crate) u64);
+pub struct BlockReadGuard(pub(crate) u64);
 
 /// A newer layout of an inode.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct LayoutUpdate {
+pub struct FileLayoutUpdate {
     /// The inode and the placement group that the file layout applies to.
-    pub scope: Scope,
+    pub file_scope: FileScope,
     /// Version of the layout.
     pub version: LayoutVersion,
     /// The content id and the valid length of the file's S3 object under the new layout.
-    pub base: BaseLayout,
+    pub backing_object: BackingObjectLayout,
     /// The layout's pending truncates, at most `PENDING_TRUNCATES_MAX`.
     pub truncates: Vec<PendingTruncate>,
 }
 
 /// The dirty data that was pinned for a flush when a write generation was sealed.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Sealed {
+pub struct SealedDirtyRanges {
     /// Pinned dirty ranges in bytes of the file, coalesced.
-    pub extents: Vec<ByteRange>,
+    pub byte_ranges: Vec<ByteRange>,
     /// The end offset of the last byte that was written under the sealed write generation or an
     /// earlier one, and not truncated before the seal. 0 if there is no such byte.
-    pub high_water: u64,
+    pub written_end_offset: u64,
 }
 
 /// A journal batch to write: first, if asked, one fdatasync of the device; then `bytes` at `offset`
-/// with `RWF_DSYNC`; then `batch_durable(id)`.
+/// with `RWF_DSYNC`; then `apply_durable_batch(id)`.
 #[derive(Debug)]
 pub struct JournalBatch {
-    /// The id to pass to `batch_durable` once the batch is written.
-    pub id: BatchId,
+    /// The id to pass to `apply_durable_batch` once the batch is written.
+    pub id: JournalBatchId,
     /// Device offset, a multiple of 4096.
-    pub offset: u64,
+    pub device_byte_offset: u64,
     /// The encoded batch. Its address and its length are multiples of 4096.
     pub bytes: AlignedBuf,
     /// Whether the device must be synced before this batch is written, because its records refer to
     /// file data that may not be durable yet.
-    pub sync_data_first: bool,
+    pub needs_data_sync_first: bool,
     /// Whether the batch contains file data of small writes, which later moves to data blocks. A
     /// caller that keeps `bytes` until then doesn't have to read that data back.
-    pub in_journal: bool,
+    pub has_file_data: bool,
 }
 
 /// A range of live file data to copy from the journal to data blocks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RelocationMove {
+pub struct JournalToDataAreaCopy {
     /// Device offset to read.
-    pub from: u64,
+    pub source_byte_offset: u64,
     /// Device offset to write.
-    pub to: u64,
+    pub target_byte_offset: u64,
     /// Number of bytes to copy, a multiple of 4096.
     pub bytes: u32,
 }
@@ -330,14 +335,14 @@ pub enum CheckpointStep {
     /// batch waits for them.
     Relocate {
         /// The token to pass to `checkpoint_done` when this step's I/O has completed.
-        token: CheckpointToken,
+        token: CheckpointIoId,
         /// The ranges to copy, at most 1 MiB in all.
-        moves: Vec<RelocationMove>,
+        moves: Vec<JournalToDataAreaCopy>,
     },
     /// Write a part of the serialised index to the device, without a sync.
     Write {
         /// The token to pass to `checkpoint_done` when this step's I/O has completed.
-        token: CheckpointToken,
+        token: CheckpointIoId,
         /// The byte offset on the device.
         offset: u64,
         /// The checkpoint pages to write: aligned, and at most 1 MiB.
@@ -346,12 +351,12 @@ pub enum CheckpointStep {
     /// fdatasync the device.
     Sync {
         /// The token to pass to `checkpoint_done` when this step's I/O has completed.
-        token: CheckpointToken,
+        token: CheckpointIoId,
     },
     /// Write with `RWF_DSYNC` (a superblock; the four go one after another).
     WriteDurable {
         /// The token to pass to `checkpoint_done` when this step's I/O has completed.
-        token: CheckpointToken,
+        token: CheckpointIoId,
         /// The byte offset on the device.
         offset: u64,
         /// The encoded superblock, one block long.
@@ -368,27 +373,27 @@ pub struct StoreStats {
     pub free_bytes: u64,
     /// The part of `free_bytes` that still holds clean data of placement groups that moved to other
     /// nodes. That data is dropped when the space is needed.
-    pub handover_bytes: u64,
+    pub migrated_pg_cache_bytes: u64,
     /// Bytes of the blocks that are not in S3 yet, including blocks pinned for a flush. Each block
     /// counts once.
     pub dirty_bytes: u64,
     /// Bytes of cached data that S3 has too, and that can be evicted.
     pub clean_bytes: u64,
     /// Number of inodes that have data pinned for a flush.
-    pub pinned_inodes: u64,
+    pub inodes_pinned_for_flush: u64,
     /// Bytes of live file data that are stored inside the journal.
-    pub in_journal_bytes: u64,
+    pub file_bytes_in_journal: u64,
     /// The size of the circular journal in bytes.
     pub journal_bytes: u64,
     /// Bytes of the journal that are in use.
     pub journal_used_bytes: u64,
     /// Number of inode entries in the index, one per inode and placement group. Includes entries
     /// without data.
-    pub inodes: u64,
+    pub inode_entry_count: u64,
     /// Number of chunks in the index.
-    pub chunks: u64,
+    pub chunk_count: u64,
     /// Number of extents in the index, over all chunks.
-    pub extents: u64,
+    pub extent_count: u64,
     /// Serialised size of the index: what a checkpoint takes.
     pub index_bytes: u64,
     /// The maximum of `index_bytes`: what fits into a checkpoint area.
@@ -398,13 +403,13 @@ pub struct StoreStats {
     /// Limit of `memory_bytes` ([`crate::Store::set_memory_limit`]).
     pub memory_bytes_max: u64,
     /// Number of journal batches written since the store was opened.
-    pub batches: u64,
+    pub journal_batches_written: u64,
     /// Number of journal records written since the store was opened.
-    pub records: u64,
+    pub journal_records_written: u64,
     /// Checkpoints completed since open.
-    pub checkpoints: u64,
+    pub checkpoints_completed: u64,
     /// Bytes of blocks that are freed, but can't be reused until running reads have ended.
-    pub waiting_bytes: u64,
+    pub deferred_free_bytes: u64,
 }
 
 impl StoreStats {
@@ -427,11 +432,11 @@ impl StoreStats {
 
 /// The records that are appended to the journal but not yet part of a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Pending {
+pub struct JournalBacklog {
     /// Number of records that wait for a journal batch.
-    pub records: usize,
+    pub record_count: usize,
     /// Whether a caller waits for any of these records to become durable.
-    pub urgent: bool,
+    pub has_durability_waiter: bool,
 }
 
 /// The blocks that bytes `[offset, offset + len)` of a chunk touch; `None` if empty or past its
@@ -441,5 +446,5 @@ pub(crate) fn block_range(offset: u32, len: u32) -> Option<Range<u32>> {
     if len == 0 || end > ebb_dataplane_protocol::CHUNK_BYTES {
         return None;
     }
-    Some(offset / BLOCK as u32..end.div_ceil(BLOCK as u32))
+    Some(offset / BLOCK_SIZE as u32..end.div_ceil(BLOCK_SIZE as u32))
 }

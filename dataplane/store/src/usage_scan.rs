@@ -6,27 +6,36 @@
 //! sum equals the true sum.
 
 use crate::Store;
-use crate::extent::Origin;
-use crate::types::BLOCK;
+use crate::extent::ExtentDirtyState;
+use crate::types::BLOCK_SIZE;
 use ebb_dataplane_protocol::control::{
-    FileUsage, USAGE_SCAN_FILES_MAX, UsageScan, UsageScanCursor,
+    FileUsage, FileUsageScanPage, USAGE_SCAN_FILES_MAX, UsageScanCursor,
 };
 use ebb_dataplane_protocol::{ChunkIndex, ContentId, InodeId};
 
 /// One call of a usage scan visits about this many chunks, which takes about a millisecond. A scan
 /// of all files stops only at the next file boundary.
-const PAGE_CHUNKS: usize = 16_384;
+const CHUNKS_PER_USAGE_SCAN_CALL: usize = 16_384;
 
 /// Decides whether a file is reported. A file of at least `unit` bytes always is. Of the smaller
 /// files, one per `unit` bytes is reported, scaled up to that size; `phase` carries the bytes left
 /// over from the previous files.
-fn sample(file: FileUsage, unit: u64, phase: &mut u64) -> Option<FileUsage> {
-    if file.bytes >= unit {
+fn sample_file_usage(
+    file: FileUsage,
+    sampling_interval_bytes: u64,
+    carried_bytes: &mut u64,
+) -> Option<FileUsage> {
+    if file.bytes >= sampling_interval_bytes {
         return Some(file);
     }
-    *phase = *phase % unit + file.bytes;
-    let dirty_bytes = u128::from(unit) * u128::from(file.dirty_bytes) / u128::from(file.bytes);
-    (*phase >= unit).then_some(FileUsage { bytes: unit, dirty_bytes: dirty_bytes as u64, ..file })
+    *carried_bytes = *carried_bytes % sampling_interval_bytes + file.bytes;
+    let dirty_bytes =
+        u128::from(sampling_interval_bytes) * u128::from(file.dirty_bytes) / u128::from(file.bytes);
+    (*carried_bytes >= sampling_interval_bytes).then_some(FileUsage {
+        bytes: sampling_interval_bytes,
+        dirty_bytes: dirty_bytes as u64,
+        ..file
+    })
 }
 
 impl Store {
@@ -34,38 +43,46 @@ impl Store {
     /// Small files are only sampled.
     pub fn usage_scan(
         &self,
-        UsageScanCursor { from, mut sample_phase }: UsageScanCursor,
-    ) -> UsageScan {
+        UsageScanCursor { first_inode, mut sampling_phase_bytes }: UsageScanCursor,
+    ) -> FileUsageScanPage {
         let index = &self.index;
-        let bytes = (index.counters.dirty_blocks + index.counters.clean_blocks) * BLOCK as u64;
-        let unit = if index.inodes.len() <= USAGE_SCAN_FILES_MAX {
+        let bytes =
+            (index.usage.dirty_block_count + index.usage.clean_block_count) * BLOCK_SIZE as u64;
+        let unit = if index.inode_entries.len() <= USAGE_SCAN_FILES_MAX {
             0
         } else {
             bytes / USAGE_SCAN_FILES_MAX as u64
         };
-        sample_phase %= unit.max(1);
-        let mut chunks = index.chunks.range((from, ChunkIndex(0))..).peekable();
+        sampling_phase_bytes %= unit.max(1);
+        let mut chunks = index.chunks.range((first_inode, ChunkIndex(0))..).peekable();
         let (mut files, mut seen) = (Vec::new(), 0);
         let next = |key: &(InodeId, ChunkIndex)| key.0;
         while let Some(inode) = chunks.peek().map(|(key, _)| next(key)) {
-            if seen >= PAGE_CHUNKS {
-                return UsageScan {
+            if seen >= CHUNKS_PER_USAGE_SCAN_CALL {
+                return FileUsageScanPage {
                     files,
-                    next: Some(UsageScanCursor { from: inode, sample_phase }),
+                    next_page_cursor: Some(UsageScanCursor {
+                        first_inode: inode,
+                        sampling_phase_bytes,
+                    }),
                 };
             }
             let mut file = FileUsage { inode, bytes: 0, dirty_bytes: 0 };
             while let Some((_, chunk)) = chunks.next_if(|(key, _)| next(key) == inode) {
                 seen += 1;
                 for extent in &chunk.extents.0 {
-                    let bytes = u64::from(extent.blocks()) * BLOCK as u64;
+                    let bytes = u64::from(extent.block_count()) * BLOCK_SIZE as u64;
                     file.bytes += bytes;
-                    file.dirty_bytes += if extent.origin.is_dirty() { bytes } else { 0 };
+                    file.dirty_bytes += if extent.dirty_state.is_dirty() { bytes } else { 0 };
                 }
             }
-            files.extend((file.bytes > 0).then(|| sample(file, unit, &mut sample_phase)).flatten());
+            files.extend(
+                (file.bytes > 0)
+                    .then(|| sample_file_usage(file, unit, &mut sampling_phase_bytes))
+                    .flatten(),
+            );
         }
-        UsageScan { files, next: None }
+        FileUsageScanPage { files, next_page_cursor: None }
     }
 
     /// Sums up the cached and dirty bytes of one file, over a limited number of its chunks starting
@@ -76,16 +93,18 @@ impl Store {
         inode: InodeId,
         content: ContentId,
         from: ChunkIndex,
-        counts: impl Fn(ChunkIndex) -> bool,
+        includes_chunk: impl Fn(ChunkIndex) -> bool,
     ) -> (FileUsage, Option<ChunkIndex>) {
         let mut file = FileUsage { inode, bytes: 0, dirty_bytes: 0 };
         let mut chunks = self.index.chunks.range((inode, from)..).take_while(|c| c.0.0 == inode);
-        for (_, chunk) in chunks.by_ref().take(PAGE_CHUNKS).filter(|c| counts(c.0.1)) {
+        for (_, chunk) in
+            chunks.by_ref().take(CHUNKS_PER_USAGE_SCAN_CALL).filter(|c| includes_chunk(c.0.1))
+        {
             for extent in &chunk.extents.0 {
-                let bytes = u64::from(extent.blocks()) * BLOCK as u64;
-                let is_dirty = extent.origin.is_dirty();
-                file.bytes +=
-                    bytes * u64::from(is_dirty || extent.origin == Origin::Clean(content));
+                let bytes = u64::from(extent.block_count()) * BLOCK_SIZE as u64;
+                let is_dirty = extent.dirty_state.is_dirty();
+                file.bytes += bytes
+                    * u64::from(is_dirty || extent.dirty_state == ExtentDirtyState::Clean(content));
                 file.dirty_bytes += bytes * u64::from(is_dirty);
             }
         }
@@ -94,13 +113,13 @@ impl Store {
 }
 
 #[test]
-fn the_mean_of_all_samples_is_the_truth() {
+fn sampled_file_sizes_are_unbiased() {
     let (unit, sizes) = (100, [7, 250, 31, 99, 1, 100, 64, 12]);
     let mut sums = [0; 8];
     for mut phase in 0..unit {
         for (i, bytes) in sizes.into_iter().enumerate() {
             let file = FileUsage { inode: InodeId(i as u64), bytes, dirty_bytes: 0 };
-            sums[i] += sample(file, unit, &mut phase).map_or(0, |file| file.bytes);
+            sums[i] += sample_file_usage(file, unit, &mut phase).map_or(0, |file| file.bytes);
         }
     }
     assert_eq!(sums.map(|sum| sum / unit), sizes);

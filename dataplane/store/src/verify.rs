@@ -1,11 +1,11 @@
 //! The offline check of a device: superblocks, checkpoint, journal, and the checksum of every block
 //! (I10). Changes nothing. Used by tests and by `ebb fsck --device`.
 
-use crate::device::{AlignedBuf, OpenDevice};
+use crate::device::{AlignedBuf, BlockingDeviceIo};
 use crate::error::OpenError;
-use crate::geometry::{Geometry, Identity};
-use crate::superblock::Copy;
-use crate::types::BLOCK;
+use crate::geometry::{Geometry, StoreIdentity};
+use crate::superblock::SuperblockReadResult;
+use crate::types::BLOCK_SIZE;
 use ebb_dataplane_protocol::{ChunkIndex, InodeId, crc32c};
 
 /// A block whose bytes do not match the index.
@@ -16,86 +16,87 @@ pub struct BadBlock {
     /// The index of the chunk within the file.
     pub chunk: ChunkIndex,
     /// The number of the damaged block within the chunk.
-    pub block: u32,
+    pub block_in_chunk: u32,
     /// The byte offset of the damaged block on the device.
-    pub offset: u64,
+    pub device_byte_offset: u64,
     /// Whether the block is dirty. If so, S3 doesn't have it, and it is lost unless a replica has
     /// it.
-    pub dirty: bool,
+    pub is_dirty: bool,
 }
 
 /// The result of [`verify`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Report {
+pub struct DeviceCheckReport {
     /// Cluster, node and id of the store.
-    pub identity: Identity,
+    pub store_identity: StoreIdentity,
     /// The sizes of the store's areas on the device.
     pub geometry: Geometry,
     /// Superblock copies that agree with the chosen one, of 4.
-    pub superblocks: usize,
+    pub matching_superblock_count: usize,
     /// Number of the live checkpoint.
-    pub checkpoint: u64,
+    pub checkpoint_number: u64,
     /// Number of journal batches that were replayed after the checkpoint.
-    pub batches: u64,
+    pub replayed_batch_count: u64,
     /// Number of inode entries in the index, one per inode and placement group.
-    pub inodes: u64,
+    pub inode_entry_count: u64,
     /// Number of chunks in the index.
-    pub chunks: u64,
+    pub chunk_count: u64,
     /// Number of extents in the index, including those pinned for flushes.
-    pub extents: u64,
+    pub extent_count: u64,
     /// Number of blocks that were read and compared with their checksums.
-    pub blocks: u64,
+    pub checked_block_count: u64,
     /// Data blocks in use.
-    pub used_blocks: u64,
-    /// Data blocks that the index refers to. If this differs from `used_blocks`, space leaked.
-    pub reachable_blocks: u64,
+    pub used_block_count: u64,
+    /// Data blocks that the index refers to. If this differs from `used_block_count`, space leaked.
+    pub reachable_block_count: u64,
     /// The blocks that don't match their checksums.
-    pub bad: Vec<BadBlock>,
+    pub bad_blocks: Vec<BadBlock>,
 }
 
 /// Checks the whole device. Fails where `open` would fail.
-pub fn verify(device: &mut dyn OpenDevice) -> Result<Report, OpenError> {
+pub fn verify(device: &mut dyn BlockingDeviceIo) -> Result<DeviceCheckReport, OpenError> {
     let r = crate::recovery::recover(device, None)?;
-    let mut report = Report {
-        identity: Identity { node: r.index.node, ..r.superblock.identity },
+    let mut report = DeviceCheckReport {
+        store_identity: StoreIdentity { node_id: r.index.node_id, ..r.superblock.store_identity },
         geometry: r.superblock.geometry,
-        superblocks: r
-            .superblock_copies
+        matching_superblock_count: r
+            .superblock_copies_by_offset
             .iter()
-            .filter(|c| c.1 == Copy::Valid(r.superblock))
+            .filter(|c| c.1 == SuperblockReadResult::Valid(r.superblock))
             .count(),
-        checkpoint: r.superblock.number,
-        batches: r.batches,
-        inodes: r.index.inodes.len() as u64,
-        chunks: r.index.chunks.len() as u64,
-        extents: r.index.counters.extents,
-        blocks: 0,
-        used_blocks: u64::from(r.alloc.used_blocks()),
-        reachable_blocks: 0,
-        bad: Vec::new(),
+        checkpoint_number: r.superblock.checkpoint_number,
+        replayed_batch_count: r.replayed_batch_count,
+        inode_entry_count: r.index.inode_entries.len() as u64,
+        chunk_count: r.index.chunks.len() as u64,
+        extent_count: r.index.usage.extent_count,
+        checked_block_count: 0,
+        used_block_count: u64::from(r.alloc.used_block_count()),
+        reachable_block_count: 0,
+        bad_blocks: Vec::new(),
     };
     let mut buf = AlignedBuf::zeroed(ebb_dataplane_protocol::CHUNK_BYTES as usize);
     for ((inode, chunk), c) in &r.index.chunks {
-        report.reachable_blocks += c
-            .runs()
+        report.reachable_block_count += c
+            .device_runs()
             .iter()
-            .filter(|run| !r.journal.contains(run.start))
-            .map(|run| u64::from(run.blocks))
+            .filter(|run| !r.journal.contains(run.first_block))
+            .map(|run| u64::from(run.block_count))
             .sum::<u64>();
         for e in c.all_extents() {
-            let bytes = &mut buf[..e.crcs.len() * BLOCK];
+            let bytes = &mut buf[..e.crcs.len() * BLOCK_SIZE];
             device
-                .read_at(e.run().offset(), bytes)
+                .read_at(e.device_run().device_byte_offset(), bytes)
                 .map_err(|source| OpenError::Io { doing: "reading data", source })?;
-            for (i, block) in bytes.chunks(BLOCK).enumerate() {
-                report.blocks += 1;
+            for (i, block) in bytes.chunks(BLOCK_SIZE).enumerate() {
+                report.checked_block_count += 1;
                 if crc32c(block) != e.crcs[i] {
-                    report.bad.push(BadBlock {
+                    report.bad_blocks.push(BadBlock {
                         inode: *inode,
                         chunk: *chunk,
-                        block: e.first() + i as u32,
-                        offset: e.run().offset() + (i * BLOCK) as u64,
-                        dirty: e.origin.is_dirty(),
+                        block_in_chunk: e.first_block() + i as u32,
+                        device_byte_offset: e.device_run().device_byte_offset()
+                            + (i * BLOCK_SIZE) as u64,
+                        is_dirty: e.dirty_state.is_dirty(),
                     });
                 }
             }

@@ -4,10 +4,10 @@
 //! partly covered block can't change meanwhile, and overlapping writes take effect in the order in
 //! which they began.
 
-use crate::error::{WaitFor, WriteError};
-use crate::extent::{BlockRun, Origin, total_blocks};
-use crate::record::{FillRecord, Record, WriteRecord};
-use crate::store::{InFlightFill, InFlightWrite, Store};
+use crate::error::{MutationWaitReason, WriteError};
+use crate::extent::{BlockRun, ExtentDirtyState, total_blocks};
+use crate::record::{CacheFillRecord, JournalRecord, WriteRecord};
+use crate::store::{InFlightCacheFill, InFlightWrite, Store};
 use crate::types::*;
 use ebb_dataplane_protocol::{Generation, Sequence, crc32c};
 
@@ -17,15 +17,15 @@ pub(crate) const RECORD_PAGES_MAX: u32 = 4;
 
 /// Resources that a planned write holds until it is committed or aborted.
 struct WriteReservation {
-    in_journal: bool,
-    runs: Vec<BlockRun>,
-    index_bytes: u64,
+    is_data_in_journal: bool,
+    device_runs: Vec<BlockRun>,
+    index_growth_bytes: u64,
     journal_pages: u32,
 }
 
 /// Maximum number of remembered writes for a session of an access token, while the deduplication
 /// entries of all sessions together take a large part of the index.
-const CROWDED_WINDOW_ENTRIES_MAX: usize = 8;
+const THROTTLED_DEDUP_ENTRIES_MAX: usize = 8;
 
 impl Store {
     /// Checks a client's write, reserves space for it, and returns the plan for carrying it out.
@@ -33,152 +33,193 @@ impl Store {
     /// covered blocks come from durable state, which is also the newest: overlapping writes must
     /// wait until this write is durable or aborted.
     pub fn begin_write(&mut self, op: &WriteOp) -> Result<WritePlan, WriteError> {
-        let blocks = block_range(op.offset, op.len)
+        let blocks = block_range(op.byte_offset_in_chunk, op.len)
             .ok_or(WriteError::Malformed("range is empty or past the end of the chunk"))?;
         let n = blocks.len() as u32;
         let key = (op.inode, op.chunk);
-        let scope = self.index.scope_of(key);
-        match self.seen(op.session, op.sequence) {
-            Seen::New => {}
-            Seen::Applied(generation) => return Err(WriteError::Duplicate { generation }),
-            Seen::Answered => return Err(WriteError::Answered),
+        let file_scope = self.index.file_scope_of_chunk(key);
+        match self.dedup_status_of_write(op.session, op.request_sequence) {
+            WriteDedupStatus::New => {}
+            WriteDedupStatus::Applied(generation) => {
+                return Err(WriteError::Duplicate { generation });
+            }
+            WriteDedupStatus::Answered => return Err(WriteError::Answered),
         }
-        if self.sequences_in_flight.contains(&(op.session, op.sequence)) {
-            return Err(WriteError::Wait(WaitFor::Overlap));
+        if self.request_sequences_in_flight.contains(&(op.session, op.request_sequence)) {
+            return Err(WriteError::Wait(MutationWaitReason::Overlap));
         }
-        self.check_may_write(scope, op.generation)?;
-        self.check_window_room(op)?;
-        if self.pending_controls.contains_key(&scope) {
-            return Err(WriteError::Wait(WaitFor::Control));
+        self.check_write_not_fenced(file_scope, op.write_generation)?;
+        self.check_dedup_window_room(op)?;
+        if self.pending_inode_changes.contains_key(&file_scope) {
+            return Err(WriteError::Wait(MutationWaitReason::Control));
         }
         let overlaps = |r: &std::ops::Range<u32>| r.start < blocks.end && blocks.start < r.end;
         if self.locked_blocks.get(&key).is_some_and(|l| l.iter().any(|(r, _)| overlaps(r))) {
-            return Err(WriteError::Wait(WaitFor::Overlap));
+            return Err(WriteError::Wait(MutationWaitReason::Overlap));
         }
-        let WriteReservation { in_journal, runs, index_bytes, journal_pages } =
-            self.reserve_for_write(op.len, n)?;
+        let WriteReservation {
+            is_data_in_journal,
+            device_runs,
+            index_growth_bytes,
+            journal_pages: reserved_journal_pages,
+        } = self.reserve_space_for_write(op.len, n)?;
 
         // Nothing below can fail, so the reservation never has to be undone here.
-        let edges = self.partial_blocks(op, &blocks);
-        let on_device = edges.iter().any(|e| matches!(e.source, EdgeSource::Device { .. }));
-        let guard = on_device.then(|| self.new_read_guard());
-        let id = WriteId(self.next_id);
-        self.next_id += 1;
+        let partial_blocks = self.partial_blocks(op, &blocks);
+        let on_device = partial_blocks
+            .iter()
+            .any(|e| matches!(e.old_data_source, OldBlockDataSource::Device { .. }));
+        let block_reuse_guard = on_device.then(|| self.new_read_guard());
+        let id = WriteId(self.next_operation_id);
+        self.next_operation_id += 1;
         self.locked_blocks.entry(key).or_default().push((blocks.clone(), id));
-        self.sequences_in_flight.insert((op.session, op.sequence));
-        let writes = device_writes_for(&runs);
+        self.request_sequences_in_flight.insert((op.session, op.request_sequence));
+        let device_writes = device_writes_for(&device_runs);
         let first_block = blocks.start;
-        self.writes.insert(
+        self.writes_in_flight.insert(
             id,
             InFlightWrite {
                 op: *op,
                 is_from_primary: false,
-                scope,
+                file_scope,
                 blocks,
-                runs,
-                in_journal,
-                guard,
-                is_dropped: false,
-                index_bytes,
+                device_runs,
+                is_data_in_journal,
+                block_reuse_guard,
+                is_inode_dropped: false,
+                reserved_index_bytes: index_growth_bytes,
                 is_committed: false,
-                journal_pages,
+                reserved_journal_pages,
             },
         );
-        let head = op.offset as usize % BLOCK;
-        Ok(WritePlan { id, first_block, blocks: n, head, in_journal, writes, edges })
+        let payload_offset_in_buffer = op.byte_offset_in_chunk as usize % BLOCK_SIZE;
+        Ok(WritePlan {
+            id,
+            first_block,
+            block_count: n,
+            payload_offset_in_buffer,
+            is_data_in_journal,
+            device_writes,
+            partial_blocks,
+        })
     }
 
     /// Plans a write of whole blocks that the placement group's primary has checked, ordered and
     /// sent.
     pub fn begin_replicated_write(&mut self, op: &WriteOp) -> Result<WritePlan, WriteError> {
-        let blocks = block_range(op.offset, op.len)
+        let blocks = block_range(op.byte_offset_in_chunk, op.len)
             .ok_or(WriteError::Malformed("range is empty or past the end of the chunk"))?;
         let n = blocks.len() as u32;
-        let scope = self.index.scope_of((op.inode, op.chunk));
-        let WriteReservation { in_journal, runs, index_bytes, journal_pages } =
-            self.reserve_for_write(op.len, n)?;
-        let id = WriteId(self.next_id);
-        self.next_id += 1;
-        let (first_block, writes) = (blocks.start, device_writes_for(&runs));
-        self.writes.insert(
+        let file_scope = self.index.file_scope_of_chunk((op.inode, op.chunk));
+        let WriteReservation {
+            is_data_in_journal,
+            device_runs,
+            index_growth_bytes,
+            journal_pages: reserved_journal_pages,
+        } = self.reserve_space_for_write(op.len, n)?;
+        let id = WriteId(self.next_operation_id);
+        self.next_operation_id += 1;
+        let (first_block, device_writes) = (blocks.start, device_writes_for(&device_runs));
+        self.writes_in_flight.insert(
             id,
             InFlightWrite {
                 op: *op,
                 is_from_primary: true,
-                scope,
+                file_scope,
                 blocks,
-                runs,
-                in_journal,
-                guard: None,
-                is_dropped: false,
-                index_bytes,
+                device_runs,
+                is_data_in_journal,
+                block_reuse_guard: None,
+                is_inode_dropped: false,
+                reserved_index_bytes: index_growth_bytes,
                 is_committed: false,
-                journal_pages,
+                reserved_journal_pages,
             },
         );
-        let head = op.offset as usize % BLOCK;
-        Ok(WritePlan { id, first_block, blocks: n, head, in_journal, writes, edges: Vec::new() })
+        let payload_offset_in_buffer = op.byte_offset_in_chunk as usize % BLOCK_SIZE;
+        Ok(WritePlan {
+            id,
+            first_block,
+            block_count: n,
+            payload_offset_in_buffer,
+            is_data_in_journal,
+            device_writes,
+            partial_blocks: Vec::new(),
+        })
     }
 
     /// Reserves the journal space, index space and device blocks for a write of `len` bytes in `n`
     /// blocks. On an error, nothing is reserved.
-    fn reserve_for_write(&mut self, len: u32, n: u32) -> Result<WriteReservation, WriteError> {
-        let in_journal = len <= IN_JOURNAL_BYTES_MAX;
-        let journal_pages = if in_journal { n + 1 } else { RECORD_PAGES_MAX };
+    fn reserve_space_for_write(
+        &mut self,
+        len: u32,
+        block_count: u32,
+    ) -> Result<WriteReservation, WriteError> {
+        let is_data_in_journal = len <= JOURNALED_WRITE_BYTES_MAX;
+        let journal_pages = if is_data_in_journal { block_count + 1 } else { RECORD_PAGES_MAX };
         self.check_journal_room(journal_pages)?;
-        let index_bytes = 160 + u64::from(n) * 4 + 20 * 2;
-        self.check_index_room(index_bytes, 2, n)?;
-        self.ensure_free_blocks(n)?;
-        let runs = if in_journal {
-            self.blocks_reserved_for_relocation += n;
+        let index_bytes = 160 + u64::from(block_count) * 4 + 20 * 2;
+        self.check_index_room(index_bytes, 2, block_count)?;
+        self.ensure_free_blocks(block_count)?;
+        let device_runs = if is_data_in_journal {
+            self.blocks_reserved_for_relocation += block_count;
             Vec::new()
         } else {
-            self.alloc.alloc(n).ok_or_else(|| self.no_space_error(n))?
+            self.alloc.alloc(block_count).ok_or_else(|| self.no_space_error(block_count))?
         };
-        let index_bytes = index_bytes + 20 * runs.len() as u64;
+        let index_bytes = index_bytes + 20 * device_runs.len() as u64;
         self.reserved_index_bytes += index_bytes;
         self.reserved_journal_pages += journal_pages;
-        Ok(WriteReservation { in_journal, runs, index_bytes, journal_pages })
+        Ok(WriteReservation {
+            is_data_in_journal,
+            device_runs,
+            index_growth_bytes: index_bytes,
+            journal_pages,
+        })
     }
 
     /// Checks that `n` blocks are free. If needed, first drops cached data of placement groups that
     /// moved to other nodes.
     pub(crate) fn ensure_free_blocks(&mut self, n: u32) -> Result<(), WriteError> {
-        self.evict_from_handover_cache(n);
+        self.evict_from_migrated_pg_cache(n);
         if self.available_blocks() < n { Err(self.no_space_error(n)) } else { Ok(()) }
     }
 
-    fn check_may_write(&self, scope: Scope, g: Generation) -> Result<(), WriteError> {
+    fn check_write_not_fenced(&self, scope: FileScope, g: Generation) -> Result<(), WriteError> {
         let pg = scope.pg;
-        if let Some(epoch) = self.freeze_epochs[usize::from(pg.0)] {
+        if let Some(epoch) = self.frozen_epoch_by_pg[usize::from(pg.0)] {
             return Err(WriteError::Frozen { pg, epoch });
         }
-        let min_generation = self.min_generation(scope);
+        let min_generation = self.min_writable_generation(scope);
         if g < min_generation {
             return Err(WriteError::StaleGeneration { min_generation });
         }
         Ok(())
     }
 
-    fn check_window_room(&self, op: &WriteOp) -> Result<(), WriteError> {
-        let applied = self.index.sessions.get(&op.session).map_or(0, |w| {
+    fn check_dedup_window_room(&self, op: &WriteOp) -> Result<(), WriteError> {
+        let applied = self.index.dedup_windows.get(&op.session).map_or(0, |w| {
             w.applied_writes.len()
-                - w.applied_writes.partition_point(|a| a.sequence < op.answered_below.0)
+                - w.applied_writes
+                    .partition_point(|a| a.request_sequence < op.lowest_unanswered_sequence.0)
         });
         let from = (op.session, Sequence(0));
         let to = (op.session, Sequence(u64::MAX));
-        let in_flight = self.sequences_in_flight.range(from..=to).count();
+        let in_flight = self.request_sequences_in_flight.range(from..=to).count();
         // A client with an access token can open many sessions and never confirm a reply, which
         // would fill the index. So its sessions get a much lower limit once deduplication entries
         // take a sixteenth of the index (R122).
-        let bytes = self.index.counters.window_entries * crate::capture::APPLIED_WRITE_BYTES as u64;
-        let is_crowded = op.session.is_of_token()
-            && bytes > self.index_bytes_max().min(self.memory_bytes_max) / 16;
+        let bytes =
+            self.index.usage.dedup_entry_count * crate::capture::ENCODED_DEDUP_ENTRY_BYTES as u64;
+        let is_crowded = op.session.is_token_authenticated()
+            && bytes > self.index_bytes_max().min(self.index_memory_bytes_max) / 16;
         let most =
-            if is_crowded { CROWDED_WINDOW_ENTRIES_MAX } else { DEDUP_ENTRIES_PER_SESSION_MAX };
+            if is_crowded { THROTTLED_DEDUP_ENTRIES_MAX } else { DEDUP_ENTRIES_PER_SESSION_MAX };
         // Allow the session's oldest unconfirmed write even at the limit. The client can confirm no
         // later write before that one is done, so refusing it would deadlock.
-        if applied + in_flight >= most + usize::from(op.sequence == op.answered_below) {
+        if applied + in_flight
+            >= most + usize::from(op.request_sequence == op.lowest_unanswered_sequence)
+        {
             Err(WriteError::WindowFull)
         } else {
             Ok(())
@@ -193,147 +234,183 @@ impl Store {
         extents: u64,
         blocks: u32,
     ) -> Result<(), WriteError> {
-        let encoded = self.index.counters.encoded_bytes + self.reserved_index_bytes + bytes;
+        let encoded = self.index.usage.checkpoint_encoded_bytes + self.reserved_index_bytes + bytes;
         let memory = self.index.memory_bytes()
             + self.alloc.memory_bytes() as u64
             + self.reserved_index_bytes
             + bytes
             + extents * 64;
-        if encoded > self.index_bytes_max() / 2 || memory > self.memory_bytes_max {
+        if encoded > self.index_bytes_max() / 2 || memory > self.index_memory_bytes_max {
             return Err(self.no_space_error(blocks));
         }
         Ok(())
     }
 
     pub(crate) fn no_space_error(&self, blocks: u32) -> WriteError {
-        let evictable =
-            self.index.counters.clean_blocks.saturating_sub(self.evicting_blocks.values().sum())
-                * BLOCK as u64;
-        WriteError::NoSpace { needed: u64::from(blocks) * BLOCK as u64, evictable }
+        let evictable = self
+            .index
+            .usage
+            .clean_block_count
+            .saturating_sub(self.evicting_block_count_by_ticket.values().sum())
+            * BLOCK_SIZE as u64;
+        WriteError::NoSpace { needed: u64::from(blocks) * BLOCK_SIZE as u64, evictable }
     }
 
     /// Returns the blocks that a write covers only partly, each with the source of its old bytes.
-    fn partial_blocks(&self, op: &WriteOp, blocks: &std::ops::Range<u32>) -> Vec<Edge> {
-        let head = op.offset as usize % BLOCK;
-        let end = (op.offset + op.len) as usize % BLOCK;
+    fn partial_blocks(&self, op: &WriteOp, blocks: &std::ops::Range<u32>) -> Vec<PartialBlock> {
+        let head = op.byte_offset_in_chunk as usize % BLOCK_SIZE;
+        let end = (op.byte_offset_in_chunk + op.len) as usize % BLOCK_SIZE;
         let last = blocks.end - 1;
-        let mut edges: Vec<Edge> = Vec::with_capacity(2);
-        let mut add = |block: u32, fill: std::ops::Range<usize>| {
-            if let Some(e) = edges.last_mut().filter(|e| e.block == block) {
-                e.fill.push(fill);
+        let mut partial_blocks: Vec<PartialBlock> = Vec::with_capacity(2);
+        let mut add = |block_in_chunk: u32, fill: std::ops::Range<usize>| {
+            if let Some(e) =
+                partial_blocks.last_mut().filter(|e| e.block_in_chunk == block_in_chunk)
+            {
+                e.preserved_byte_ranges.push(fill);
                 return;
             }
-            let at = (block - blocks.start) as usize * BLOCK;
-            edges.push(Edge { block, at, fill: vec![fill], source: EdgeSource::Zero });
+            let offset_in_buffer = (block_in_chunk - blocks.start) as usize * BLOCK_SIZE;
+            partial_blocks.push(PartialBlock {
+                block_in_chunk,
+                offset_in_buffer,
+                preserved_byte_ranges: vec![fill],
+                old_data_source: OldBlockDataSource::Zero,
+            });
         };
         if head > 0 {
             add(blocks.start, 0..head);
         }
         if end > 0 {
-            add(last, end..BLOCK);
+            add(last, end..BLOCK_SIZE);
         }
-        for e in &mut edges {
-            let source = self.old_block_source(op, e.block);
+        for e in &mut partial_blocks {
+            let source = self.old_block_data_source(op, e.block_in_chunk);
             let valid = match source {
-                EdgeSource::Zero => 0,
-                EdgeSource::Device { valid, .. } | EdgeSource::Miss { valid } => valid as usize,
+                OldBlockDataSource::Zero => 0,
+                OldBlockDataSource::Device { valid, .. } | OldBlockDataSource::Miss { valid } => {
+                    valid as usize
+                }
             };
             // Use the old block only if some of its valid bytes survive the write. Otherwise the
             // rest of the block is zeros, and nothing has to be read.
-            if e.fill.iter().any(|r| r.start < valid) {
-                e.source = source;
+            if e.preserved_byte_ranges.iter().any(|r| r.start < valid) {
+                e.old_data_source = source;
             }
         }
-        edges
+        partial_blocks
     }
 
-    fn old_block_source(&self, op: &WriteOp, block: u32) -> EdgeSource {
-        let start = op.chunk.start() + u64::from(block) * BLOCK as u64;
-        let base = op.base.valid_bytes.saturating_sub(start).min(BLOCK as u64) as u32;
+    fn old_block_data_source(&self, op: &WriteOp, block: u32) -> OldBlockDataSource {
+        let start = op.chunk.start_offset() + u64::from(block) * BLOCK_SIZE as u64;
+        let object_bytes_in_block =
+            op.backing_object.object_valid_bytes.saturating_sub(start).min(BLOCK_SIZE as u64)
+                as u32;
         let held = self.index.chunks.get(&(op.inode, op.chunk)).and_then(|c| c.extents.find(block));
         if let Some(e) = held {
-            let k = (block - e.first()) as usize;
-            let tail = if block + 1 == e.end() { u32::from(e.tail) } else { BLOCK as u32 };
-            let valid = match e.origin {
-                Origin::Dirty(_) => tail,
-                Origin::Clean(c) if c == op.base.content => tail.min(base),
-                Origin::Clean(_) => 0,
+            let k = (block - e.first_block()) as usize;
+            let tail = if block + 1 == e.end_block() {
+                u32::from(e.last_block_valid_bytes)
+            } else {
+                BLOCK_SIZE as u32
             };
-            if e.origin.is_dirty() || valid > 0 {
-                let offset = u64::from(e.device_block + k as u32) * BLOCK as u64;
-                return EdgeSource::Device { offset, crc: e.crcs[k], valid };
+            let valid = match e.dirty_state {
+                ExtentDirtyState::Dirty(_) => tail,
+                ExtentDirtyState::Clean(c) if c == op.backing_object.content_id => {
+                    tail.min(object_bytes_in_block)
+                }
+                ExtentDirtyState::Clean(_) => 0,
+            };
+            if e.dirty_state.is_dirty() || valid > 0 {
+                let offset = u64::from(e.device_block + k as u32) * BLOCK_SIZE as u64;
+                return OldBlockDataSource::Device { offset, crc: e.crcs[k], valid };
             }
         }
-        if base == 0 { EdgeSource::Zero } else { EdgeSource::Miss { valid: base } }
+        if object_bytes_in_block == 0 {
+            OldBlockDataSource::Zero
+        } else {
+            OldBlockDataSource::Miss { valid: object_bytes_in_block }
+        }
     }
 
     /// Appends the record of a write whose device writes have all completed. `crcs`: one CRC-32C
-    /// per whole block of the buffer. `in_journal`: the buffer if the plan has `in_journal` set,
+    /// per whole block of the buffer. `is_data_in_journal`: the buffer if the plan has `is_data_in_journal` set,
     /// else empty. An error aborts the plan.
     pub fn commit_write(
         &mut self,
         id: WriteId,
         crcs: &[u32],
-        in_journal: &[u8],
-    ) -> Result<Ticket, WriteError> {
-        if let Err(e) = self.check_commit(id, crcs, in_journal) {
+        journaled_data: &[u8],
+    ) -> Result<JournalTicket, WriteError> {
+        if let Err(e) = self.check_write_can_commit(id, crcs, journaled_data) {
             self.abort_write(id);
             return Err(e);
         }
-        let Some(w) = self.writes.get_mut(&id) else { return Err(WriteError::UnknownWrite(id)) };
+        let Some(w) = self.writes_in_flight.get_mut(&id) else {
+            return Err(WriteError::UnknownWrite(id));
+        };
         w.is_committed = true;
-        let (scope, generation) = (w.scope, w.op.generation);
-        self.reserved_journal_pages -= w.journal_pages;
-        let record = Record::Write(WriteRecord {
+        let (scope, generation) = (w.file_scope, w.op.write_generation);
+        self.reserved_journal_pages -= w.reserved_journal_pages;
+        let record = JournalRecord::Write(WriteRecord {
             inode: w.op.inode,
             chunk: w.op.chunk,
-            offset: w.op.offset,
+            byte_offset_in_chunk: w.op.byte_offset_in_chunk,
             len: w.op.len,
-            generation: w.op.generation,
+            write_generation: w.op.write_generation,
             session: w.op.session,
-            sequence: w.op.sequence,
-            answered_below: w.op.answered_below,
-            in_journal: w.in_journal,
+            request_sequence: w.op.request_sequence,
+            lowest_unanswered_sequence: w.op.lowest_unanswered_sequence,
+            is_data_in_journal: w.is_data_in_journal,
             // For data stored in the journal, use a placeholder address: the real one is known only
             // when the batch is built. The record's length is the same either way.
-            runs: if w.in_journal {
-                vec![BlockRun { start: 0, blocks: w.blocks.len() as u32 }]
+            device_runs: if w.is_data_in_journal {
+                vec![BlockRun { first_block: 0, block_count: w.blocks.len() as u32 }]
             } else {
-                w.runs.clone()
+                w.device_runs.clone()
             },
-            crcs: crcs.into(),
+            block_crcs: crcs.into(),
         });
-        let (needs_sync, guard) = (!w.in_journal, w.guard.take());
+        let (needs_sync, guard) = (!w.is_data_in_journal, w.block_reuse_guard.take());
         if let Some(guard) = guard {
-            self.release(guard);
+            self.release_read_guard(guard);
         }
-        let ticket = self.journal.append(record, in_journal.to_vec(), true, needs_sync);
-        self.pending_writes.entry(scope).or_default().add_write(generation);
-        self.committed_writes.insert(ticket, id);
+        let ticket = self.journal.append(record, journaled_data.to_vec(), true, needs_sync);
+        self.pending_writes_by_file_scope.entry(scope).or_default().add_write(generation);
+        self.writes_awaiting_durability.insert(ticket, id);
         Ok(ticket)
     }
 
-    fn check_commit(&self, id: WriteId, crcs: &[u32], in_journal: &[u8]) -> Result<(), WriteError> {
-        let w =
-            self.writes.get(&id).filter(|w| !w.is_committed).ok_or(WriteError::UnknownWrite(id))?;
-        if self.failed {
+    fn check_write_can_commit(
+        &self,
+        id: WriteId,
+        crcs: &[u32],
+        journaled_data: &[u8],
+    ) -> Result<(), WriteError> {
+        let w = self
+            .writes_in_flight
+            .get(&id)
+            .filter(|w| !w.is_committed)
+            .ok_or(WriteError::UnknownWrite(id))?;
+        if self.has_device_failed {
             return Err(WriteError::Failed);
         }
-        if w.is_dropped {
+        if w.is_inode_dropped {
             return Err(WriteError::Dropped);
         }
         if crcs.len() != w.blocks.len() {
             return Err(WriteError::Malformed("one checksum per block"));
         }
-        if in_journal.len() != if w.in_journal { w.blocks.len() * BLOCK } else { 0 } {
+        if journaled_data.len()
+            != if w.is_data_in_journal { w.blocks.len() * BLOCK_SIZE } else { 0 }
+        {
             return Err(WriteError::Malformed("in-journal bytes do not match the plan"));
         }
         // The write is refused if a seal, a truncate, a freeze or a write of a later generation was
         // appended after the plan.
         if !w.is_from_primary {
-            self.check_may_write(w.scope, w.op.generation)?;
+            self.check_write_not_fenced(w.file_scope, w.op.write_generation)?;
         }
-        for (i, block) in in_journal.chunks(BLOCK).enumerate() {
+        for (i, block) in journaled_data.chunks(BLOCK_SIZE).enumerate() {
             if crc32c(block) != crcs[i] {
                 return Err(WriteError::Corrupt { block: w.blocks.start + i as u32 });
             }
@@ -344,15 +421,15 @@ impl Store {
     /// Aborts a planned write and frees its blocks; none of its device I/O may be in flight. Does
     /// nothing for an unknown or committed write.
     pub fn abort_write(&mut self, id: WriteId) {
-        if self.writes.get(&id).is_none_or(|w| w.is_committed) {
+        if self.writes_in_flight.get(&id).is_none_or(|w| w.is_committed) {
             return;
         }
         if let Some(w) = self.finish_write(id) {
             // Free the blocks at once: no journal record ever referred to them, so no read can be
             // using them.
-            w.runs.into_iter().for_each(|r| self.alloc.release(r));
-            if let Some(guard) = w.guard {
-                self.release(guard);
+            w.device_runs.into_iter().for_each(|r| self.alloc.release(r));
+            if let Some(guard) = w.block_reuse_guard {
+                self.release_read_guard(guard);
             }
         }
     }
@@ -360,78 +437,101 @@ impl Store {
     /// Plans caching blocks that were fetched from S3; they are never stored in the journal. On
     /// `NoSpace`, the caller should serve the read without caching, and evict. Such fills leave
     /// 1/64 of the device free for writes.
-    pub fn begin_fill(&mut self, op: &FillOp) -> Result<FillPlan, WriteError> {
-        let end = op.first_block.checked_add(op.blocks).filter(|e| *e <= CHUNK_BLOCKS);
-        if op.blocks == 0 || end.is_none() || !(1..=BLOCK as u32).contains(&op.tail_valid) {
+    pub fn begin_cache_fill(&mut self, op: &CacheFillOp) -> Result<CacheFillPlan, WriteError> {
+        let end = op.first_block.checked_add(op.block_count).filter(|e| *e <= CHUNK_BLOCKS);
+        if op.block_count == 0
+            || end.is_none()
+            || !(1..=BLOCK_SIZE as u32).contains(&op.last_block_valid_bytes)
+        {
             return Err(WriteError::Malformed("range is empty or past the end of the chunk"));
         }
-        let scope = self.index.scope_of((op.inode, op.chunk));
-        let pg = scope.pg;
-        if let Some(epoch) = self.freeze_epochs[usize::from(pg.0)] {
+        let file_scope = self.index.file_scope_of_chunk((op.inode, op.chunk));
+        let pg = file_scope.pg;
+        if let Some(epoch) = self.frozen_epoch_by_pg[usize::from(pg.0)] {
             return Err(WriteError::Frozen { pg, epoch });
         }
         self.check_journal_room(RECORD_PAGES_MAX)?;
-        let index_bytes = 160 + u64::from(op.blocks) * 4;
-        let spare = self.alloc.capacity() / 64;
-        self.check_index_room(index_bytes, 2, op.blocks)?;
-        self.evict_from_handover_cache(op.blocks + spare);
-        if self.available_blocks() < op.blocks + spare {
-            return Err(self.no_space_error(op.blocks + spare));
+        let reserved_index_bytes = 160 + u64::from(op.block_count) * 4;
+        let spare = self.alloc.capacity_blocks() / 64;
+        self.check_index_room(reserved_index_bytes, 2, op.block_count)?;
+        self.evict_from_migrated_pg_cache(op.block_count + spare);
+        if self.available_blocks() < op.block_count + spare {
+            return Err(self.no_space_error(op.block_count + spare));
         }
-        let runs = self.alloc.alloc(op.blocks).ok_or_else(|| self.no_space_error(op.blocks))?;
-        let id = FillId(self.next_id);
-        self.next_id += 1;
-        let writes = device_writes_for(&runs);
+        let device_runs =
+            self.alloc.alloc(op.block_count).ok_or_else(|| self.no_space_error(op.block_count))?;
+        let id = CacheFillId(self.next_operation_id);
+        self.next_operation_id += 1;
+        let device_writes = device_writes_for(&device_runs);
         self.reserved_journal_pages += RECORD_PAGES_MAX;
-        self.reserved_index_bytes += index_bytes;
-        self.fills
-            .insert(id, InFlightFill { op: *op, scope, runs, is_dropped: false, index_bytes });
-        Ok(FillPlan { id, first_block: op.first_block, blocks: op.blocks, writes })
+        self.reserved_index_bytes += reserved_index_bytes;
+        self.cache_fills_in_flight.insert(
+            id,
+            InFlightCacheFill {
+                op: *op,
+                file_scope,
+                device_runs,
+                is_target_dropped: false,
+                reserved_index_bytes,
+            },
+        );
+        Ok(CacheFillPlan {
+            id,
+            first_block: op.first_block,
+            block_count: op.block_count,
+            device_writes,
+        })
     }
 
     /// Appends the journal record of fetched blocks whose device writes have completed. No caller
     /// needs to wait for the returned ticket. Blocks that were written or cached meanwhile keep
     /// their data.
-    pub fn commit_fill(&mut self, id: FillId, crcs: &[u32]) -> Result<Ticket, WriteError> {
-        let fill = self.fills.get(&id).ok_or(WriteError::UnknownFill(id))?;
-        let check = if self.failed {
+    pub fn commit_cache_fill(
+        &mut self,
+        id: CacheFillId,
+        crcs: &[u32],
+    ) -> Result<JournalTicket, WriteError> {
+        let fill = self.cache_fills_in_flight.get(&id).ok_or(WriteError::UnknownFill(id))?;
+        let check = if self.has_device_failed {
             Err(WriteError::Failed)
-        } else if fill.is_dropped {
+        } else if fill.is_target_dropped {
             Err(WriteError::Dropped)
-        } else if crcs.len() != fill.op.blocks as usize {
+        } else if crcs.len() != fill.op.block_count as usize {
             Err(WriteError::Malformed("one checksum per block"))
         } else {
             Ok(())
         };
         if let Err(e) = check {
-            self.abort_fill(id);
+            self.abort_cache_fill(id);
             return Err(e);
         }
-        let Some(fill) = self.finish_fill(id) else { return Err(WriteError::UnknownFill(id)) };
-        assert_eq!(total_blocks(&fill.runs), fill.op.blocks);
-        let record = Record::Fill(FillRecord {
+        let Some(fill) = self.finish_cache_fill(id) else {
+            return Err(WriteError::UnknownFill(id));
+        };
+        assert_eq!(total_blocks(&fill.device_runs), fill.op.block_count);
+        let record = JournalRecord::Fill(CacheFillRecord {
             inode: fill.op.inode,
             chunk: fill.op.chunk,
             first_block: fill.op.first_block,
-            content: fill.op.content,
-            tail: fill.op.tail_valid as u16,
-            runs: fill.runs,
-            crcs: crcs.into(),
+            content_id: fill.op.content_id,
+            last_block_valid_bytes: fill.op.last_block_valid_bytes as u16,
+            device_runs: fill.device_runs,
+            block_crcs: crcs.into(),
         });
         Ok(self.journal.append(record, Vec::new(), false, true))
     }
 
     /// Aborts a planned cache fill and frees its blocks; none of its device I/O may be in flight.
-    pub fn abort_fill(&mut self, id: FillId) {
-        if let Some(fill) = self.finish_fill(id) {
-            fill.runs.into_iter().for_each(|r| self.alloc.release(r));
+    pub fn abort_cache_fill(&mut self, id: CacheFillId) {
+        if let Some(fill) = self.finish_cache_fill(id) {
+            fill.device_runs.into_iter().for_each(|r| self.alloc.release(r));
         }
     }
 
-    fn finish_fill(&mut self, id: FillId) -> Option<InFlightFill> {
-        let fill = self.fills.remove(&id)?;
+    fn finish_cache_fill(&mut self, id: CacheFillId) -> Option<InFlightCacheFill> {
+        let fill = self.cache_fills_in_flight.remove(&id)?;
         self.reserved_journal_pages -= RECORD_PAGES_MAX;
-        self.reserved_index_bytes -= fill.index_bytes;
+        self.reserved_index_bytes -= fill.reserved_index_bytes;
         Some(fill)
     }
 }
@@ -440,9 +540,12 @@ pub(crate) fn device_writes_for(runs: &[BlockRun]) -> Vec<PlannedWrite> {
     let mut at = 0;
     runs.iter()
         .map(|r| {
-            let len = r.blocks as usize * BLOCK;
+            let len = r.block_count as usize * BLOCK_SIZE;
             at += len;
-            PlannedWrite { offset: r.offset(), range: at - len..at }
+            PlannedWrite {
+                device_byte_offset: r.device_byte_offset(),
+                buffer_byte_range: at - len..at,
+            }
         })
         .collect()
 }

@@ -11,7 +11,8 @@ use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
 
-const NONE: BaseLayout = BaseLayout { content: ContentId(0), valid_bytes: 0 };
+const NONE: BackingObjectLayout =
+    BackingObjectLayout { content_id: ContentId(0), object_valid_bytes: 0 };
 const GROUPS: u16 = 8;
 const CORES: usize = 3;
 
@@ -81,24 +82,24 @@ impl World {
         let chunk = ChunkIndex(4 * self.rng.random_range(0..16));
         let pg = PgId::of_chunk(INODE, chunk, GROUPS);
         self.next += 1;
-        let sequence = Sequence(self.next);
+        let request_sequence = Sequence(self.next);
         let op = WriteOp {
             inode: INODE,
             chunk,
-            offset: 4096 * self.rng.random_range(0..4),
+            byte_offset_in_chunk: 4096 * self.rng.random_range(0..4),
             len: 4096,
-            generation: Generation(self.generation),
+            write_generation: Generation(self.generation),
             session,
-            sequence,
-            answered_below: self.below(session).min(sequence),
-            base: NONE,
+            request_sequence,
+            lowest_unanswered_sequence: self.below(session).min(request_sequence),
+            backing_object: NONE,
         };
         let core = &mut self.cores[self.holders[usize::from(pg.0)].0];
         core.write_op(&op, 1).expect("accepted");
         core.settle();
         if self.rng.random_bool(0.5) {
-            let applied = Some(op.generation);
-            self.open.insert((session, sequence), Sent { op, pg, applied });
+            let applied = Some(op.write_generation);
+            self.open.insert((session, request_sequence), Sent { op, pg, applied });
         }
     }
 
@@ -112,8 +113,8 @@ impl World {
         let (key, sent) = self.open.iter().nth(i).map(|(k, s)| (*k, s.clone())).expect("in range");
         let holder = self.holders[usize::from(sent.pg.0)].0;
         let op = WriteOp {
-            generation: Generation(self.generation),
-            answered_below: self.below(key.0),
+            write_generation: Generation(self.generation),
+            lowest_unanswered_sequence: self.below(key.0),
             ..sent.op
         };
         let answer = self.cores[holder].store.begin_write(&op).map(|plan| plan.id);
@@ -131,9 +132,11 @@ impl World {
     fn pages(&self, core: usize, pg: PgId, epoch: PgEpoch) -> Vec<Vec<control::DedupEntry>> {
         let mut pages: Vec<Vec<control::DedupEntry>> = Vec::new();
         loop {
-            let after = pages.last().and_then(|p| p.last()).map(|e| (e.session, e.sequence));
-            let page = self.cores[core].store.windows(pg, epoch, after).expect("frozen");
-            let ended = page.len() < WINDOW_PAGE;
+            let after =
+                pages.last().and_then(|p| p.last()).map(|e| (e.session, e.request_sequence));
+            let page =
+                self.cores[core].store.export_pg_dedup_entries(pg, epoch, after).expect("frozen");
+            let ended = page.len() < DEDUP_ENTRIES_PER_RECORD_MAX;
             pages.push(page);
             if ended {
                 return pages;
@@ -148,14 +151,14 @@ impl World {
         let early = self.rule == Break::ReadBeforeFreeze;
         let mut pages = Vec::new();
         if early {
-            let t = self.cores[donor].store.freeze(pg, epoch);
+            let t = self.cores[donor].store.freeze_pg_writes(pg, epoch);
             self.cores[donor].done(t);
             pages = self.pages(donor, pg, epoch);
-            let t = self.cores[donor].store.thaw(pg, epoch);
+            let t = self.cores[donor].store.thaw_pg_writes(pg, epoch);
             self.cores[donor].done(t);
             (0..8).for_each(|_| self.write());
         }
-        let t = self.cores[donor].store.freeze(pg, epoch);
+        let t = self.cores[donor].store.freeze_pg_writes(pg, epoch);
         self.cores[donor].done(t);
         self.maybe_restart(donor);
         if !early {
@@ -170,22 +173,22 @@ impl World {
         let named = if self.rule == Break::EpochUnnamed { PgEpoch(0) } else { next };
         for page in &pages[..taken] {
             for _ in 0..self.rng.random_range(1..3) {
-                let t = self.cores[to].store.take_windows(pg, named, page);
+                let t = self.cores[to].store.import_pg_dedup_entries(pg, named, page);
                 self.cores[to].done(t);
             }
             self.maybe_restart(to);
         }
         if self.rng.random_bool(0.2) {
             // The leader failed before the new epoch: the next one thaws, and the donor continues.
-            let t = self.cores[donor].store.thaw(pg, epoch);
+            let t = self.cores[donor].store.thaw_pg_writes(pg, epoch);
             self.cores[donor].done(t);
             return;
         }
         self.holders[usize::from(pg.0)] = (to, next);
         // The core may still have a freeze from when it was the donor. Lift it: this test is about
         // windows.
-        if let Some(old) = self.cores[to].store.frozen(pg) {
-            let t = self.cores[to].store.thaw(pg, old);
+        if let Some(old) = self.cores[to].store.pg_frozen_epoch(pg) {
+            let t = self.cores[to].store.thaw_pg_writes(pg, old);
             self.cores[to].done(t);
         }
         self.moved += 1;
@@ -203,9 +206,9 @@ impl World {
         let i = self.rng.random_range(0..self.owed.len());
         let (donor, pg, epoch) = self.owed.swap_remove(i);
         // Dirty data was flushed before: here it is only dropped.
-        let t = self.cores[donor].store.drop_inode(Scope { inode: INODE, pg });
+        let t = self.cores[donor].store.drop_inode_in_pg(FileScope { inode: INODE, pg });
         self.cores[donor].done(t);
-        let t = self.cores[donor].store.release_pg(pg, epoch);
+        let t = self.cores[donor].store.release_migrated_pg(pg, epoch);
         self.cores[donor].done(t);
     }
 
@@ -275,28 +278,28 @@ fn a_late_release_that_drops_newer_data_is_caught() {
 fn all_pages_arrive(rule: Break) -> bool {
     let mut world = World::new(1, rule);
     let pg = PgId::of_chunk(INODE, CHUNK, GROUPS);
-    let count = 2 * WINDOW_PAGE as u64 + 7;
+    let count = 2 * DEDUP_ENTRIES_PER_RECORD_MAX as u64 + 7;
     for sequence in 1..=count {
         let op = WriteOp {
-            answered_below: Sequence(0),
-            sequence: Sequence(sequence),
+            lowest_unanswered_sequence: Sequence(0),
+            request_sequence: Sequence(sequence),
             ..world.cores[0].op(0, 512, 3, NONE)
         };
         world.cores[0].write_op(&op, 1).expect("accepted");
         world.cores[0].settle();
     }
-    let t = world.cores[0].store.freeze(pg, PgEpoch(1));
+    let t = world.cores[0].store.freeze_pg_writes(pg, PgEpoch(1));
     world.cores[0].done(t);
     let pages = world.pages(0, pg, PgEpoch(1));
     assert_eq!(pages.len(), 3);
     let taken = if rule == Break::OnePage { 1 } else { pages.len() };
     for page in &pages[..taken] {
-        let t = world.cores[1].store.take_windows(pg, PgEpoch(2), page);
+        let t = world.cores[1].store.import_pg_dedup_entries(pg, PgEpoch(2), page);
         world.cores[1].done(t);
     }
     world.cores[1].reopen();
-    let seen = |s| world.cores[1].store.seen(SessionId(1), Sequence(s));
-    (1..=count).all(|s| seen(s) == Seen::Applied(Generation(3)))
+    let seen = |s| world.cores[1].store.dedup_status_of_write(SessionId(1), Sequence(s));
+    (1..=count).all(|s| seen(s) == WriteDedupStatus::Applied(Generation(3)))
 }
 
 #[test]
@@ -310,14 +313,17 @@ fn windows_of_a_group_that_may_still_change_are_not_told() {
     let mut r = Rig::new(32 << 20);
     let pg = PgId::of_chunk(INODE, CHUNK, GROUPS);
     let refused = |r: &Rig| {
-        matches!(r.store.windows(pg, PgEpoch(4), None), Err(ControlError::NotFrozen { .. }))
+        matches!(
+            r.store.export_pg_dedup_entries(pg, PgEpoch(4), None),
+            Err(ControlError::NotFrozen { .. })
+        )
     };
     assert!(refused(&r));
-    let t = r.store.freeze(pg, PgEpoch(4));
+    let t = r.store.freeze_pg_writes(pg, PgEpoch(4));
     assert!(refused(&r), "the freeze is not durable yet");
     r.done(t);
-    assert_eq!(r.store.windows(pg, PgEpoch(4), None), Ok(Vec::new()));
-    let t = r.store.thaw(pg, PgEpoch(4));
+    assert_eq!(r.store.export_pg_dedup_entries(pg, PgEpoch(4), None), Ok(Vec::new()));
+    let t = r.store.thaw_pg_writes(pg, PgEpoch(4));
     assert!(refused(&r), "the group is being thawed");
     r.done(t);
 }

@@ -2,14 +2,14 @@
 //! never in the way of other data, and forgotten by a restart.
 
 use crate::support::*;
-use ebb_dataplane_protocol::control::FlushDone;
+use ebb_dataplane_protocol::control::FlushCommitNotification;
 use ebb_dataplane_protocol::*;
 use ebb_store::*;
 
 const VALID: u64 = 64 * 4096 - 100;
 
-fn base(content: u64, valid_bytes: u64) -> BaseLayout {
-    BaseLayout { content: ContentId(content), valid_bytes }
+fn base(content: u64, object_valid_bytes: u64) -> BackingObjectLayout {
+    BackingObjectLayout { content_id: ContentId(content), object_valid_bytes }
 }
 
 /// A store that released the group of 64 clean blocks of content 7, the last one short.
@@ -17,16 +17,16 @@ fn released() -> Rig {
     let mut r = Rig::new(32 << 20);
     r.fill(0, 64, 7, b'a', 4096 - 100);
     let before = r.store.stats();
-    let t = r.store.release_pg(SCOPE.pg, PgEpoch(2));
+    let t = r.store.release_migrated_pg(SCOPE.pg, PgEpoch(2));
     r.done(t);
     let s = r.store.stats();
-    assert_eq!((s.clean_bytes, s.handover_bytes), (0, 64 * 4096));
+    assert_eq!((s.clean_bytes, s.migrated_pg_cache_bytes), (0, 64 * 4096));
     assert_eq!(s.free_bytes, before.free_bytes + 64 * 4096, "the handover cache counts as free");
     r
 }
 
-fn left(r: &mut Rig, blocks: std::ops::Range<u32>, base: BaseLayout) -> Option<Vec<u8>> {
-    let plan = r.store.plan_handover_read(INODE, CHUNK, blocks, base)?;
+fn left(r: &mut Rig, blocks: std::ops::Range<u32>, base: BackingObjectLayout) -> Option<Vec<u8>> {
+    let plan = r.store.plan_migrated_pg_read(INODE, CHUNK, blocks, base)?;
     Some(r.bytes(plan))
 }
 
@@ -73,17 +73,17 @@ fn a_restart_a_flush_and_a_return_know_nothing_of_it() {
     let mut r = released();
     // The group comes back, and the file is written and flushed: the cached chunk doesn't change.
     r.write(0, 4096, 1, b'b', base(7, VALID));
-    let t = r.store.seal(SCOPE, Generation(1));
+    let t = r.store.seal_write_generation(SCOPE, Generation(1));
     r.done(t);
-    let done = FlushDone {
+    let done = FlushCommitNotification {
         inode: INODE,
-        generation: Generation(1),
-        content: ContentId(8),
-        old_content: ContentId(7),
-        valid_bytes: VALID,
-        old_valid_bytes: VALID,
+        flushed_generation: Generation(1),
+        new_content_id: ContentId(8),
+        old_content_id: ContentId(7),
+        new_object_valid_bytes: VALID,
+        old_object_valid_bytes: VALID,
     };
-    let t = r.store.flush_done(SCOPE.pg, &done);
+    let t = r.store.record_flush_done(SCOPE.pg, &done);
     r.done(t);
     assert_eq!(left(&mut r, 0..1, base(8, VALID)), None);
     assert_eq!(left(&mut r, 0..1, base(7, VALID)), Some(vec![b'a'; 4096]));
@@ -91,17 +91,20 @@ fn a_restart_a_flush_and_a_return_know_nothing_of_it() {
     assert_eq!(r.read(1..2, base(8, VALID)), vec![b'S'; 4096]);
     // The group is released again with a newer content, which replaces the cached chunk.
     r.checkpoint();
-    let t = r.store.release_pg(SCOPE.pg, PgEpoch(4));
+    let t = r.store.release_migrated_pg(SCOPE.pg, PgEpoch(4));
     r.done(t);
     assert_eq!(left(&mut r, 0..1, base(7, VALID)), None);
     r.reopen();
-    assert_eq!((r.store.stats().handover_bytes, left(&mut r, 0..1, base(8, VALID))), (0, None));
+    assert_eq!(
+        (r.store.stats().migrated_pg_cache_bytes, left(&mut r, 0..1, base(8, VALID))),
+        (0, None)
+    );
 }
 
 #[test]
 fn handover_cache_is_freed_before_a_write_is_refused_but_not_under_a_reader() {
     let mut r = released();
-    let reader = r.store.plan_handover_read(INODE, CHUNK, 0..64, base(7, VALID)).expect("left");
+    let reader = r.store.plan_migrated_pg_read(INODE, CHUNK, 0..64, base(7, VALID)).expect("left");
     // Other chunks take all free space, including the handover cache's.
     let capacity = r.store.stats().capacity_bytes;
     let mut written = 0u64;
@@ -114,8 +117,8 @@ fn handover_cache_is_freed_before_a_write_is_refused_but_not_under_a_reader() {
     // Drive batches only: the reader holds the journal's tail, so a checkpoint would not end.
     let batches = |r: &mut Rig| {
         while let Some(b) = r.store.take_batch() {
-            r.disk.write_at(b.offset, &b.bytes).expect("memory");
-            r.store.batch_durable(b.id).expect("in flight");
+            r.disk.write_at(b.device_byte_offset, &b.bytes).expect("memory");
+            r.store.apply_durable_batch(b.id).expect("in flight");
         }
     };
     loop {
@@ -130,11 +133,11 @@ fn handover_cache_is_freed_before_a_write_is_refused_but_not_under_a_reader() {
         assert!(written * 65_536 <= capacity, "the device never fills");
     }
     batches(&mut r);
-    assert_eq!(r.store.stats().handover_bytes, 0, "the handover cache is freed first");
+    assert_eq!(r.store.stats().migrated_pg_cache_bytes, 0, "the handover cache is freed first");
     assert!(left(&mut r, 0..1, base(7, VALID)).is_none());
     // The handover cache's blocks can't be reused until the read is released; then a write gets
     // them.
-    assert_eq!(r.store.stats().waiting_bytes, 64 * 4096);
+    assert_eq!(r.store.stats().deferred_free_bytes, 64 * 4096);
     let mut want = vec![b'a'; 64 * 4096];
     want[VALID as usize..].fill(0);
     assert_eq!(r.bytes(reader), want);
@@ -153,21 +156,22 @@ fn handover_cache_is_freed_for_a_primarys_data_too() {
             WriteOp { chunk, ..r.op(n % 64 * 65_536, 65_536, 1, base(0, 0)) }
         };
         // The only free space is the handover cache's, and less than one write.
-        while r.store.stats().free_bytes >= r.store.stats().handover_bytes + 65_536 {
+        while r.store.stats().free_bytes >= r.store.stats().migrated_pg_cache_bytes + 65_536 {
             let write = op(&mut r);
             r.write_op(&write, b'w').expect("there is room");
             r.settle();
         }
-        assert!(r.store.stats().handover_bytes > 65_536);
+        assert!(r.store.stats().migrated_pg_cache_bytes > 65_536);
         if copied {
-            let staged = r.store.stage(16).expect("the handover cache is freed");
-            r.store.unstage(vec![staged], &Default::default());
+            let staged =
+                r.store.allocate_blocks_for_backfill(16).expect("the handover cache is freed");
+            r.store.free_unused_backfill_blocks(vec![staged], &Default::default());
         } else {
             let write = op(&mut r);
             let plan = r.store.begin_replicated_write(&write).expect("the handover cache is freed");
             r.store.abort_write(plan.id);
         }
-        assert_eq!(r.store.stats().handover_bytes, 0);
+        assert_eq!(r.store.stats().migrated_pg_cache_bytes, 0);
     }
 }
 
@@ -176,14 +180,17 @@ fn an_eviction_of_everything_takes_it_too() {
     for all in [true, false] {
         let mut r = released();
         let t = match all {
-            true => r.store.evict_clean(&[]),
+            true => r.store.evict_clean_data_of_inodes(&[]),
             false => {
-                r.store.drop_handover_group(SCOPE.pg);
+                r.store.drop_migrated_pg_data(SCOPE.pg);
                 Ok(None)
             }
         };
         r.done(t);
         let s = r.store.stats();
-        assert_eq!((s.handover_bytes, s.free_bytes + s.waiting_bytes), (0, s.capacity_bytes));
+        assert_eq!(
+            (s.migrated_pg_cache_bytes, s.free_bytes + s.deferred_free_bytes),
+            (0, s.capacity_bytes)
+        );
     }
 }

@@ -1,22 +1,23 @@
 //! The interleavings that matter for data safety (PROTOCOL §2–6), one test each.
 
 use crate::support::*;
-use ebb_dataplane_protocol::control::FlushDone;
+use ebb_dataplane_protocol::control::FlushCommitNotification;
 use ebb_dataplane_protocol::*;
 use ebb_store::*;
 
-const NONE: BaseLayout = BaseLayout { content: ContentId(0), valid_bytes: 0 };
-fn base(content: u64, valid_bytes: u64) -> BaseLayout {
-    BaseLayout { content: ContentId(content), valid_bytes }
+const NONE: BackingObjectLayout =
+    BackingObjectLayout { content_id: ContentId(0), object_valid_bytes: 0 };
+fn base(content: u64, object_valid_bytes: u64) -> BackingObjectLayout {
+    BackingObjectLayout { content_id: ContentId(content), object_valid_bytes }
 }
-fn flushed(g: u64, content: u64, old: u64, valid: u64, old_valid: u64) -> FlushDone {
-    FlushDone {
+fn flushed(g: u64, content: u64, old: u64, valid: u64, old_valid: u64) -> FlushCommitNotification {
+    FlushCommitNotification {
         inode: INODE,
-        generation: Generation(g),
-        content: ContentId(content),
-        old_content: ContentId(old),
-        valid_bytes: valid,
-        old_valid_bytes: old_valid,
+        flushed_generation: Generation(g),
+        new_content_id: ContentId(content),
+        old_content_id: ContentId(old),
+        new_object_valid_bytes: valid,
+        old_object_valid_bytes: old_valid,
     }
 }
 fn rig() -> Rig {
@@ -27,18 +28,22 @@ fn rig() -> Rig {
 fn a_write_during_a_flush_survives_its_flush_done() {
     let mut r = rig();
     r.write(0, 8192, 1, b'a', NONE);
-    let t = r.store.seal(SCOPE, Generation(1));
+    let t = r.store.seal_write_generation(SCOPE, Generation(1));
     r.done(t);
     r.write(0, 4096, 2, b'b', NONE);
     assert_eq!(r.read_pinned(1, 0..2, NONE), vec![b'a'; 8192], "the pin is the old version");
-    let t = r.store.flush_done(SCOPE.pg, &flushed(1, 1, 0, 8192, 0));
+    let t = r.store.record_flush_done(SCOPE.pg, &flushed(1, 1, 0, 8192, 0));
     r.done(t);
     let mut want = vec![b'b'; 4096];
     want.extend(vec![b'a'; 4096]);
     for _ in 0..2 {
         assert_eq!(r.read(0..2, base(1, 8192)), want);
         let dirty = r.store.pg_status(PgId::of_chunk(INODE, CHUNK, 8));
-        assert_eq!((dirty.dirty_bytes, dirty.pins), (4096, 0), "only the rewrite is dirty");
+        assert_eq!(
+            (dirty.dirty_bytes, dirty.flush_pinned_inode_count),
+            (4096, 0),
+            "only the rewrite is dirty"
+        );
         r.reopen();
     }
 }
@@ -47,15 +52,18 @@ fn a_write_during_a_flush_survives_its_flush_done() {
 fn a_truncate_during_a_flush_leaves_the_pins_whole() {
     let mut r = rig();
     r.write(0, 10_000, 1, b'a', NONE);
-    let t = r.store.seal(SCOPE, Generation(1));
+    let t = r.store.seal_write_generation(SCOPE, Generation(1));
     r.done(t);
-    let truncate = LayoutUpdate {
-        scope: SCOPE,
+    let truncate = FileLayoutUpdate {
+        file_scope: SCOPE,
         version: LayoutVersion(2),
-        base: NONE,
-        truncates: vec![PendingTruncate { generation: Generation(2), at: 5000 }],
+        backing_object: NONE,
+        truncates: vec![PendingTruncate {
+            last_affected_generation: Generation(2),
+            new_size_bytes: 5000,
+        }],
     };
-    let t = r.store.apply_layout(&truncate);
+    let t = r.store.update_file_layout(&truncate);
     r.done(t);
     assert_eq!(r.read_pinned(1, 0..3, NONE)[..10_000], vec![b'a'; 10_000]);
     let now = r.read(0..3, NONE);
@@ -67,7 +75,7 @@ fn a_truncate_during_a_flush_leaves_the_pins_whole() {
     );
     // The flush commits with the new limit: bytes past the truncate stay gone, even after an
     // extension.
-    let t = r.store.flush_done(SCOPE.pg, &flushed(1, 1, 0, 5000, 0));
+    let t = r.store.record_flush_done(SCOPE.pg, &flushed(1, 1, 0, 5000, 0));
     r.done(t);
     r.write(9000, 10, 3, b'c', base(1, 5000));
     let now = r.read(0..3, base(1, 5000));
@@ -79,39 +87,45 @@ fn the_clean_base_is_clipped_where_the_old_object_stopped_counting() {
     let mut r = rig();
     r.fill(0, 3, 1, b'o', 4096);
     r.write(40_960, 10, 1, b'n', base(1, 6000));
-    let t = r.store.seal(SCOPE, Generation(1));
+    let t = r.store.seal_write_generation(SCOPE, Generation(1));
     r.done(t);
-    let t = r.store.flush_done(SCOPE.pg, &flushed(1, 2, 1, 40_970, 6000));
+    let t = r.store.record_flush_done(SCOPE.pg, &flushed(1, 2, 1, 40_970, 6000));
     r.done(t);
     let now = r.read(0..2, base(2, 40_970));
     assert!(now[..6000].iter().all(|b| *b == b'o') && now[6000..].iter().all(|b| *b == 0));
     // Past its end the new object has zeros that the store lacks: a miss, not old bytes.
     let plan = r.store.plan_read(INODE, CHUNK, 2..3, base(2, 40_970));
-    assert_eq!(plan.pieces[0].source, PieceSource::Miss);
+    assert_eq!(plan.segments[0].data_source, BlockDataSource::Miss);
 }
 
 #[test]
 fn a_second_seal_merges_the_unflushed_extents_of_the_first() {
     let mut r = rig();
     r.write(0, 4096, 1, b'a', NONE);
-    let t = r.store.seal(SCOPE, Generation(1));
+    let t = r.store.seal_write_generation(SCOPE, Generation(1));
     r.done(t);
     r.write(8192, 4096, 2, b'b', NONE);
-    let t = r.store.seal(SCOPE, Generation(2));
+    let t = r.store.seal_write_generation(SCOPE, Generation(2));
     r.done(t);
-    let one = r.store.sealed(SCOPE, Generation(1)).expect("still pinned");
-    assert_eq!((one.extents, one.high_water), (vec![ByteRange { start: 0, end: 4096 }], 4096));
-    let two = r.store.sealed(SCOPE, Generation(2)).expect("pinned");
-    assert_eq!(two.extents.len(), 2);
-    assert_eq!(two.high_water, 12_288);
-    let t = r.store.flush_aborted(SCOPE, Generation(1));
+    let one = r.store.sealed_dirty_ranges(SCOPE, Generation(1)).expect("still pinned");
+    assert_eq!(
+        (one.byte_ranges, one.written_end_offset),
+        (vec![ByteRange { start: 0, end: 4096 }], 4096)
+    );
+    let two = r.store.sealed_dirty_ranges(SCOPE, Generation(2)).expect("pinned");
+    assert_eq!(two.byte_ranges.len(), 2);
+    assert_eq!(two.written_end_offset, 12_288);
+    let t = r.store.record_flush_aborted(SCOPE, Generation(1));
     r.done(t);
-    assert!(r.store.sealed(SCOPE, Generation(1)).is_none());
+    assert!(r.store.sealed_dirty_ranges(SCOPE, Generation(1)).is_none());
     assert_eq!(r.read_pinned(2, 0..1, NONE), vec![b'a'; 4096]);
     r.checkpoint();
     r.reopen();
-    assert_eq!(r.store.sealed(SCOPE, Generation(2)).expect("kept").high_water, 12_288);
-    let t = r.store.flush_done(SCOPE.pg, &flushed(2, 1, 0, 12_288, 0));
+    assert_eq!(
+        r.store.sealed_dirty_ranges(SCOPE, Generation(2)).expect("kept").written_end_offset,
+        12_288
+    );
+    let t = r.store.record_flush_done(SCOPE.pg, &flushed(2, 1, 0, 12_288, 0));
     r.done(t);
     assert_eq!(r.store.stats().dirty_bytes, 0);
 }
@@ -122,7 +136,7 @@ fn a_seal_answers_the_same_when_repeated_and_refuses_older_generations() {
     r.write(100, 50, 1, b'a', NONE);
     let begun = r.op(8192, 4, 1, NONE);
     let plan = r.store.begin_write(&begun).expect("accepted");
-    let t = r.store.seal(SCOPE, Generation(1));
+    let t = r.store.seal_write_generation(SCOPE, Generation(1));
     assert!(
         matches!(
             r.store.commit_write(plan.id, &[crc32c(&[0; 4096])], &[0; 4096]),
@@ -131,12 +145,12 @@ fn a_seal_answers_the_same_when_repeated_and_refuses_older_generations() {
         "the write began before the seal and commits after it"
     );
     r.done(t);
-    let first = r.store.sealed(SCOPE, Generation(1));
-    assert_eq!(first.as_ref().expect("sealed").high_water, 150);
-    assert_eq!(r.store.seal(SCOPE, Generation(1)), Ok(None));
+    let first = r.store.sealed_dirty_ranges(SCOPE, Generation(1));
+    assert_eq!(first.as_ref().expect("sealed").written_end_offset, 150);
+    assert_eq!(r.store.seal_write_generation(SCOPE, Generation(1)), Ok(None));
     r.reopen();
-    assert_eq!(r.store.seal(SCOPE, Generation(1)), Ok(None));
-    assert_eq!(r.store.sealed(SCOPE, Generation(1)), first);
+    assert_eq!(r.store.seal_write_generation(SCOPE, Generation(1)), Ok(None));
+    assert_eq!(r.store.sealed_dirty_ranges(SCOPE, Generation(1)), first);
 }
 
 #[test]
@@ -144,8 +158,11 @@ fn flush_done_never_cleans_data_that_was_not_sealed_here() {
     let mut r = rig();
     r.write(0, 4096, 3, b'a', NONE);
     let early = flushed(3, 1, 0, 4096, 0);
-    assert!(matches!(r.store.flush_done(SCOPE.pg, &early), Err(ControlError::NotSealed { .. })));
-    let t = r.store.flush_done(SCOPE.pg, &flushed(2, 1, 0, 4096, 0));
+    assert!(matches!(
+        r.store.record_flush_done(SCOPE.pg, &early),
+        Err(ControlError::NotSealed { .. })
+    ));
+    let t = r.store.record_flush_done(SCOPE.pg, &flushed(2, 1, 0, 4096, 0));
     r.done(t);
     assert_eq!(r.store.stats().dirty_bytes, 4096);
 }
@@ -153,9 +170,13 @@ fn flush_done_never_cleans_data_that_was_not_sealed_here() {
 #[test]
 fn a_delayed_duplicate_never_lands_over_a_newer_write() {
     let mut r = rig();
-    let old = WriteOp { answered_below: Sequence(0), ..r.op(0, 4096, 1, NONE) };
+    let old = WriteOp { lowest_unanswered_sequence: Sequence(0), ..r.op(0, 4096, 1, NONE) };
     r.write_op(&old, b'a').expect("accepted");
-    assert_eq!(r.store.begin_write(&old), Err(WriteError::Wait(WaitFor::Overlap)), "in flight");
+    assert_eq!(
+        r.store.begin_write(&old),
+        Err(WriteError::Wait(MutationWaitReason::Overlap)),
+        "in flight"
+    );
     r.settle();
     r.write(0, 4096, 1, b'b', NONE);
     assert_eq!(r.store.begin_write(&old), Err(WriteError::Answered));
@@ -171,24 +192,27 @@ fn a_frozen_group_refuses_begun_writes_and_only_its_epoch_thaws() {
     let pg = PgId::of_chunk(INODE, CHUNK, 8);
     let op = r.op(0, 4096, 1, NONE);
     let plan = r.store.begin_write(&op).expect("accepted");
-    let t = r.store.freeze(pg, PgEpoch(5));
+    let t = r.store.freeze_pg_writes(pg, PgEpoch(5));
     assert!(matches!(
         r.store.commit_write(plan.id, &[crc32c(&[0; 4096])], &[0; 4096]),
         Err(WriteError::Frozen { .. })
     ));
     r.done(t);
     r.reopen();
-    assert_eq!(r.store.thaw(pg, PgEpoch(4)), Ok(None));
-    assert_eq!(r.store.frozen(pg), Some(PgEpoch(5)));
-    let t = r.store.thaw(pg, PgEpoch(5));
+    assert_eq!(r.store.thaw_pg_writes(pg, PgEpoch(4)), Ok(None));
+    assert_eq!(r.store.pg_frozen_epoch(pg), Some(PgEpoch(5)));
+    let t = r.store.thaw_pg_writes(pg, PgEpoch(5));
     r.done(t);
     r.write(0, 4096, 1, b'a', NONE);
-    assert!(matches!(r.store.release_pg(pg, PgEpoch(6)), Err(ControlError::StillDirty { .. })));
-    let t = r.store.drop_inode(SCOPE);
+    assert!(matches!(
+        r.store.release_migrated_pg(pg, PgEpoch(6)),
+        Err(ControlError::StillDirty { .. })
+    ));
+    let t = r.store.drop_inode_in_pg(SCOPE);
     r.done(t);
-    let t = r.store.release_pg(pg, PgEpoch(6));
+    let t = r.store.release_migrated_pg(pg, PgEpoch(6));
     r.done(t);
-    assert_eq!(r.store.frozen(pg), None);
+    assert_eq!(r.store.pg_frozen_epoch(pg), None);
 }
 
 #[test]
@@ -196,12 +220,15 @@ fn a_discarded_group_leaves_nothing_dirty_or_pinned_and_no_other_group_is_touche
     let mut r = rig();
     let pg = PgId::of_chunk(INODE, CHUNK, 8);
     r.write(0, 4096, 1, b'a', NONE);
-    let t = r.store.seal(SCOPE, Generation(1));
+    let t = r.store.seal_write_generation(SCOPE, Generation(1));
     r.done(t);
     r.write(0, 4096, 2, b'b', NONE);
     let op = r.op(8192, 4096, 2, NONE);
     let begun = r.store.begin_write(&op).expect("accepted");
-    assert!(matches!(r.store.release_pg(pg, PgEpoch(6)), Err(ControlError::StillDirty { .. })));
+    assert!(matches!(
+        r.store.release_migrated_pg(pg, PgEpoch(6)),
+        Err(ControlError::StillDirty { .. })
+    ));
     let busy = r.store.discard_pg(pg, PgEpoch(6), false);
     assert!(matches!(busy, Err(ControlError::StillDirty { .. })), "a write is in flight: {busy:?}");
     r.store.abort_write(begun.id);
@@ -212,38 +239,48 @@ fn a_discarded_group_leaves_nothing_dirty_or_pinned_and_no_other_group_is_touche
     r.done(t);
     for reopened in [false, true] {
         let held = r.store.pg_status(pg);
-        assert_eq!((held.dirty_bytes, held.pins, held.frozen), (0, 0, false), "{reopened}");
+        assert_eq!(
+            (held.dirty_bytes, held.flush_pinned_inode_count, held.is_frozen),
+            (0, 0, false),
+            "{reopened}"
+        );
         assert_eq!(r.store.stats().dirty_bytes, 0, "{reopened}");
         r.reopen();
     }
     // The group's old seals and high-water marks don't return with it.
-    assert!(r.store.sealed(SCOPE, Generation(1)).is_none());
-    let t = r.store.seal(SCOPE, Generation(3));
+    assert!(r.store.sealed_dirty_ranges(SCOPE, Generation(1)).is_none());
+    let t = r.store.seal_write_generation(SCOPE, Generation(3));
     r.done(t);
-    assert_eq!(r.store.sealed(SCOPE, Generation(3)).expect("sealed").high_water, 0);
+    assert_eq!(
+        r.store.sealed_dirty_ranges(SCOPE, Generation(3)).expect("sealed").written_end_offset,
+        0
+    );
 }
 
 #[test]
 fn a_repeated_write_is_answered_under_its_first_generation_after_other_changes() {
     let mut r = rig();
-    let first = WriteOp { answered_below: Sequence(0), ..r.op(0, 9000, 1, NONE) };
+    let first = WriteOp { lowest_unanswered_sequence: Sequence(0), ..r.op(0, 9000, 1, NONE) };
     r.write_op(&first, b'a').expect("accepted");
     r.settle();
     // The reply is lost. Then another client truncates, and another writes.
-    let truncate = LayoutUpdate {
-        scope: SCOPE,
+    let truncate = FileLayoutUpdate {
+        file_scope: SCOPE,
         version: LayoutVersion(2),
-        base: NONE,
-        truncates: vec![PendingTruncate { generation: Generation(1), at: 100 }],
+        backing_object: NONE,
+        truncates: vec![PendingTruncate {
+            last_affected_generation: Generation(1),
+            new_size_bytes: 100,
+        }],
     };
-    let t = r.store.apply_layout(&truncate);
+    let t = r.store.update_file_layout(&truncate);
     r.done(t);
     let other = WriteOp { session: SessionId(2), ..r.op(0, 10, 3, NONE) };
     r.write_op(&other, b'b').expect("accepted");
     r.settle();
     for how in 0..4 {
         for g in [1, 2, 3] {
-            let again = WriteOp { generation: Generation(g), ..first };
+            let again = WriteOp { write_generation: Generation(g), ..first };
             let answer = r.store.begin_write(&again);
             assert_eq!(answer, Err(WriteError::Duplicate { generation: Generation(1) }), "{how}");
         }
@@ -264,7 +301,7 @@ fn a_generation_below_an_accepted_one_is_refused() {
     // Two plans exist when the flush of generation 1 is aborted; the newer one is committed first.
     let old = r.op(0, 4096, 1, NONE);
     let plan = r.store.begin_write(&old).expect("nothing newer was taken yet");
-    let new = WriteOp { answered_below: Sequence(0), ..r.op(8192, 4096, 2, NONE) };
+    let new = WriteOp { lowest_unanswered_sequence: Sequence(0), ..r.op(8192, 4096, 2, NONE) };
     r.write_op(&new, b'b').expect("accepted");
     let stale = Err(WriteError::StaleGeneration { min_generation: Generation(2) });
     let zeros = vec![0u8; 4096];
@@ -276,12 +313,12 @@ fn a_generation_below_an_accepted_one_is_refused() {
         assert_eq!(r.store.begin_write(&old).map(|_| ()), stale);
         // Data that was never sealed here belongs to no flush: taken generations don't count as
         // seals.
-        let done = r.store.flush_done(SCOPE.pg, &flushed(2, 1, 0, 0, 0));
+        let done = r.store.record_flush_done(SCOPE.pg, &flushed(2, 1, 0, 0, 0));
         assert!(matches!(done, Err(ControlError::NotSealed { .. })), "{done:?}");
         r.checkpoint();
         r.reopen();
     }
-    let again = WriteOp { generation: Generation(2), ..old };
+    let again = WriteOp { write_generation: Generation(2), ..old };
     r.write_op(&again, b'a').expect("accepted under a fresh grant");
     r.settle();
     assert_eq!(r.read(0..1, NONE), vec![b'a'; 4096]);
@@ -295,9 +332,12 @@ fn nothing_is_visible_before_it_is_durable() {
     assert_eq!(r.read(0..1, NONE), vec![0; 4096]);
     let batch = r.store.take_batch().expect("waits");
     assert_eq!(r.read(0..1, NONE), vec![0; 4096]);
-    assert_eq!(r.store.seen(op.session, op.sequence), Seen::New);
-    r.disk.write_at(batch.offset, &batch.bytes).expect("memory");
-    assert_eq!(r.store.batch_durable(batch.id).expect("in flight").len(), 1);
+    assert_eq!(
+        r.store.dedup_status_of_write(op.session, op.request_sequence),
+        WriteDedupStatus::New
+    );
+    r.disk.write_at(batch.device_byte_offset, &batch.bytes).expect("memory");
+    assert_eq!(r.store.apply_durable_batch(batch.id).expect("in flight").len(), 1);
     assert_eq!(r.read(0..1, NONE), vec![b'a'; 4096]);
 }
 
@@ -305,19 +345,19 @@ fn nothing_is_visible_before_it_is_durable() {
 fn a_block_known_to_be_a_hole_is_zero_and_one_in_the_object_is_a_miss() {
     let mut r = rig();
     let at = |r: &mut Rig, b| {
-        r.store.plan_read(INODE, CHUNK, b..b + 1, base(1, 4097)).pieces[0].source.clone()
+        r.store.plan_read(INODE, CHUNK, b..b + 1, base(1, 4097)).segments[0].data_source.clone()
     };
-    assert_eq!(at(&mut r, 0), PieceSource::Miss);
-    assert_eq!(at(&mut r, 1), PieceSource::Miss);
-    assert_eq!(at(&mut r, 2), PieceSource::Zero);
+    assert_eq!(at(&mut r, 0), BlockDataSource::Miss);
+    assert_eq!(at(&mut r, 1), BlockDataSource::Miss);
+    assert_eq!(at(&mut r, 2), BlockDataSource::Zero);
     // An edge needs S3 only if the object has bytes in the block that the write doesn't cover.
     let op = r.op(4097, 10, 1, base(1, 4097));
     let plan = r.store.begin_write(&op).expect("accepted");
-    assert_eq!(plan.edges[0].source, EdgeSource::Miss { valid: 1 });
+    assert_eq!(plan.partial_blocks[0].old_data_source, OldBlockDataSource::Miss { valid: 1 });
     r.store.abort_write(plan.id);
     let op = r.op(4096, 10, 1, base(1, 4097));
     let plan = r.store.begin_write(&op).expect("accepted");
-    assert_eq!(plan.edges[0].source, EdgeSource::Zero);
+    assert_eq!(plan.partial_blocks[0].old_data_source, OldBlockDataSource::Zero);
 }
 
 #[test]
@@ -325,7 +365,7 @@ fn a_full_device_evicts_checkpoints_and_takes_writes_again() {
     let mut r = Rig::with(Geometry {
         device_bytes: 9 << 20,
         journal_bytes: 1 << 20,
-        checkpoint_bytes: 256 << 10,
+        checkpoint_area_bytes: 256 << 10,
     });
     r.fill(0, 600, 1, b'c', 4096);
     let mut g = 1;
@@ -337,7 +377,7 @@ fn a_full_device_evicts_checkpoints_and_takes_writes_again() {
             Ok(_) => offset += 32 << 10,
             Err(WriteError::NoSpace { evictable: 0, .. }) => break,
             Err(WriteError::NoSpace { .. }) => {
-                r.store.evict(1 << 20).expect("journals").expect("clean data is left");
+                r.store.evict_clean_bytes(1 << 20).expect("journals").expect("clean data is left");
             }
             Err(WriteError::Wait(_)) => {}
             Err(e) => panic!("{e}"),
@@ -348,22 +388,25 @@ fn a_full_device_evicts_checkpoints_and_takes_writes_again() {
         }
     }
     assert!(offset >= 3 << 20, "clean data went before a writer saw a full device");
-    assert!(r.store.stats().checkpoints > 0);
+    assert!(r.store.stats().checkpoints_completed > 0);
     // The device is full of dirty data, but a checkpoint still finds slots for in-journal data.
     r.checkpoint();
-    assert_eq!(r.store.stats().in_journal_bytes, 0);
-    for scope in r.store.scopes(INODE) {
-        let t = r.store.seal(scope, Generation(g));
+    assert_eq!(r.store.stats().file_bytes_in_journal, 0);
+    for scope in r.store.file_scopes_of_inode(INODE) {
+        let t = r.store.seal_write_generation(scope, Generation(g));
         r.done(t);
-        let t = r.store.flush_done(scope.pg, &flushed(g, 2, 1, 1 << 30, 0));
+        let t = r.store.record_flush_done(scope.pg, &flushed(g, 2, 1, 1 << 30, 0));
         r.done(t);
     }
     g += 1;
-    r.store.evict(1 << 20).expect("journals").expect("clean now");
+    r.store.evict_clean_bytes(1 << 20).expect("journals").expect("clean now");
     r.settle();
     r.write(0, 4096, g, b'e', NONE);
     let report = verify(&mut r.disk).expect("sound");
-    assert_eq!((report.bad.len(), report.used_blocks), (0, report.reachable_blocks));
+    assert_eq!(
+        (report.bad_blocks.len(), report.used_block_count),
+        (0, report.reachable_block_count)
+    );
 }
 
 #[test]
@@ -372,10 +415,10 @@ fn in_journal_neighbours_become_one_extent() {
     for i in 0..64 {
         r.write(i * 4096, 4096, 1, b'a', NONE);
     }
-    assert_eq!(r.store.stats().in_journal_bytes, 64 * 4096);
+    assert_eq!(r.store.stats().file_bytes_in_journal, 64 * 4096);
     r.checkpoint();
     let stats = r.store.stats();
-    assert_eq!((stats.in_journal_bytes, stats.extents), (0, 1));
+    assert_eq!((stats.file_bytes_in_journal, stats.extent_count), (0, 1));
     r.reopen();
     assert_eq!(r.read(0..64, NONE), vec![b'a'; 64 * 4096]);
 }
@@ -383,10 +426,10 @@ fn in_journal_neighbours_become_one_extent() {
 #[test]
 fn a_failed_device_takes_nothing_more() {
     let mut r = rig();
-    r.store.fail();
+    r.store.mark_device_failed();
     let op = r.op(0, 1, 1, NONE);
     assert_eq!(r.store.begin_write(&op), Err(WriteError::Failed));
-    assert_eq!(r.store.seal(SCOPE, Generation(1)), Err(ControlError::Failed));
+    assert_eq!(r.store.seal_write_generation(SCOPE, Generation(1)), Err(ControlError::Failed));
     assert!(r.store.take_batch().is_none());
 }
 
@@ -397,11 +440,11 @@ fn a_seal_in_one_group_does_not_affect_another() {
     let mut r = rig();
     let far = (1..)
         .map(|stripe| ChunkIndex(stripe * 4))
-        .find(|chunk| Scope::of(INODE, *chunk, 8) != SCOPE)
+        .find(|chunk| FileScope::containing_chunk(INODE, *chunk, 8) != SCOPE)
         .expect("another group");
-    let other = Scope::of(INODE, far, 8);
+    let other = FileScope::containing_chunk(INODE, far, 8);
     r.write(0, 4096, 1, b'a', NONE);
-    let t = r.store.seal(SCOPE, Generation(1));
+    let t = r.store.seal_write_generation(SCOPE, Generation(1));
     r.done(t);
     // Only the first group is sealed. The other one accepts a write of the same generation.
     let late = r.op(0, 10, 1, NONE);
@@ -410,28 +453,31 @@ fn a_seal_in_one_group_does_not_affect_another() {
     r.write_op(&op, b'b').expect("another group's minimum generation is its own");
     r.settle();
     for _ in 0..2 {
-        assert_eq!(r.store.scopes(INODE).len(), 2);
-        assert_eq!(r.store.min_generation(SCOPE), Generation(2));
-        assert_eq!(r.store.min_generation(other), Generation(1));
-        assert!(r.store.sealed(other, Generation(1)).is_none(), "this group was not sealed");
-        let sealed = r.store.sealed(SCOPE, Generation(1)).expect("sealed");
-        assert_eq!(sealed.extents, vec![ByteRange { start: 0, end: 4096 }]);
+        assert_eq!(r.store.file_scopes_of_inode(INODE).len(), 2);
+        assert_eq!(r.store.min_writable_generation(SCOPE), Generation(2));
+        assert_eq!(r.store.min_writable_generation(other), Generation(1));
+        assert!(
+            r.store.sealed_dirty_ranges(other, Generation(1)).is_none(),
+            "this group was not sealed"
+        );
+        let sealed = r.store.sealed_dirty_ranges(SCOPE, Generation(1)).expect("sealed");
+        assert_eq!(sealed.byte_ranges, vec![ByteRange { start: 0, end: 4096 }]);
         r.checkpoint();
         r.reopen();
     }
     // Only its own seal pins the write. The flush of one group changes nothing in the other.
-    let t = r.store.seal(other, Generation(1));
+    let t = r.store.seal_write_generation(other, Generation(1));
     r.done(t);
-    let start = far.start();
-    let sealed = r.store.sealed(other, Generation(1)).expect("sealed");
-    assert_eq!(sealed.extents, vec![ByteRange { start, end: start + 4096 }]);
-    let t = r.store.flush_done(SCOPE.pg, &flushed(1, 1, 0, start + 4096, 0));
+    let start = far.start_offset();
+    let sealed = r.store.sealed_dirty_ranges(other, Generation(1)).expect("sealed");
+    assert_eq!(sealed.byte_ranges, vec![ByteRange { start, end: start + 4096 }]);
+    let t = r.store.record_flush_done(SCOPE.pg, &flushed(1, 1, 0, start + 4096, 0));
     r.done(t);
     assert_eq!(r.store.stats().dirty_bytes, 4096);
-    assert!(r.store.sealed(other, Generation(1)).is_some());
-    let t = r.store.drop_inode(SCOPE);
+    assert!(r.store.sealed_dirty_ranges(other, Generation(1)).is_some());
+    let t = r.store.drop_inode_in_pg(SCOPE);
     r.done(t);
-    assert_eq!(r.store.scopes(INODE), vec![other]);
+    assert_eq!(r.store.file_scopes_of_inode(INODE), vec![other]);
     let held = r.store.pg_status(other.pg);
-    assert_eq!((held.dirty_bytes, held.pins), (4096, 1));
+    assert_eq!((held.dirty_bytes, held.flush_pinned_inode_count), (4096, 1));
 }

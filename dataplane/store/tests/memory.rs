@@ -39,10 +39,10 @@ fn settle(store: &mut Store) {
     loop {
         let mut moved = false;
         while let Some(b) = store.take_batch() {
-            store.batch_durable(b.id).expect("in flight");
+            store.apply_durable_batch(b.id).expect("in flight");
             moved = true;
         }
-        if store.checkpoint_due() {
+        if store.is_checkpoint_due() {
             store.begin_checkpoint();
         }
         match store.checkpoint_step() {
@@ -61,17 +61,17 @@ fn settle(store: &mut Store) {
     }
 }
 
-fn fill(store: &mut Store, inode: u64, chunk: u32, first_block: u32, blocks: u32) {
-    let op = FillOp {
+fn fill(store: &mut Store, inode: u64, chunk: u32, first_block: u32, block_count: u32) {
+    let op = CacheFillOp {
         inode: InodeId(inode),
         chunk: ChunkIndex(chunk),
         first_block,
-        blocks,
-        content: ContentId(1),
-        tail_valid: 4096,
+        block_count,
+        content_id: ContentId(1),
+        last_block_valid_bytes: 4096,
     };
-    let plan = store.begin_fill(&op).expect("within the limit");
-    store.commit_fill(plan.id, &vec![7; blocks as usize]).expect("commits");
+    let plan = store.begin_cache_fill(&op).expect("within the limit");
+    store.commit_cache_fill(plan.id, &vec![7; block_count as usize]).expect("commits");
 }
 
 /// What a workload adds, by the store's estimate and by the kernel's.
@@ -150,7 +150,7 @@ fn a_million_files_of_a_block_fit_six_gib_and_four_hundred_mib_of_ram() {
             }
         }
         settle(&mut r.store);
-        assert!(r.store.stats().chunks >= FILES);
+        assert!(r.store.stats().chunk_count >= FILES);
         let (index, most) = (r.store.stats().index_bytes, r.store.stats().index_bytes_max);
         println!("index on the device: {index} of {most} bytes");
         assert!(index <= most / 2, "the index would have room for them as dirty files, too");
@@ -179,9 +179,10 @@ fn small_files_in_any_order_take_the_estimated_memory() {
 
 fn write(store: &mut Store, op: &WriteOp) {
     let plan = store.begin_write(op).expect("within the limit");
-    let buffer = vec![0u8; if plan.in_journal { plan.blocks as usize * BLOCK } else { 0 }];
+    let buffer =
+        vec![0u8; if plan.is_data_in_journal { plan.block_count as usize * BLOCK_SIZE } else { 0 }];
     let zero = zero_block_crc();
-    store.commit_write(plan.id, &vec![zero; plan.blocks as usize], &buffer).expect("commits");
+    store.commit_write(plan.id, &vec![zero; plan.block_count as usize], &buffer).expect("commits");
 }
 
 #[test]
@@ -191,8 +192,10 @@ fn written_files_take_the_estimated_memory() {
     }
     compare("files of 64 KiB, written", 40 << 30, |r| {
         for file in 0..100_000 {
-            let op =
-                WriteOp { inode: InodeId(2 + file), ..r.op(0, 64 << 10, 1, BaseLayout::default()) };
+            let op = WriteOp {
+                inode: InodeId(2 + file),
+                ..r.op(0, 64 << 10, 1, BackingObjectLayout::default())
+            };
             write(&mut r.store, &op);
             if file % 64 == 0 {
                 settle(&mut r.store);
@@ -214,7 +217,7 @@ fn blocks_at_random_places_take_the_estimated_memory() {
         for (i, p) in places.into_iter().enumerate() {
             let op = WriteOp {
                 chunk: ChunkIndex(p / 1024),
-                ..r.op(p % 1024 * 4096, 4096, 1, BaseLayout::default())
+                ..r.op(p % 1024 * 4096, 4096, 1, BackingObjectLayout::default())
             };
             write(&mut r.store, &op);
             if i % 64 == 0 {

@@ -4,7 +4,8 @@ use crate::support::*;
 use ebb_dataplane_protocol::*;
 use ebb_store::*;
 
-const NONE: BaseLayout = BaseLayout { content: ContentId(0), valid_bytes: 0 };
+const NONE: BackingObjectLayout =
+    BackingObjectLayout { content_id: ContentId(0), object_valid_bytes: 0 };
 
 fn open(disk: &Memory) -> Result<Store, OpenError> {
     Store::open(&mut disk.clone(), CLUSTER)
@@ -21,7 +22,7 @@ fn another_clusters_store_is_refused() {
     let mut disk = Rig::new(32 << 20).disk;
     let e = Store::open(&mut disk, ClusterId(8)).expect_err("not ours");
     assert!(matches!(e, OpenError::OtherCluster { found: CLUSTER, .. }), "{e}");
-    assert_eq!(identify(&mut disk).expect("readable").cluster, CLUSTER);
+    assert_eq!(read_store_identity(&mut disk).expect("readable").cluster_id, CLUSTER);
 }
 
 #[test]
@@ -51,7 +52,7 @@ fn any_single_superblock_may_be_lost_and_is_repaired() {
         let mut r = Rig::new(32 << 20);
         r.disk.pages.remove(&(offset / 4096));
         r.reopen();
-        assert_eq!(verify(&mut r.disk).expect("sound").superblocks, 4);
+        assert_eq!(verify(&mut r.disk).expect("sound").matching_superblock_count, 4);
     }
     let mut disk = Rig::new(32 << 20).disk;
     for offset in &g.superblock_offsets()[..3] {
@@ -66,7 +67,7 @@ fn a_damaged_checkpoint_is_refused() {
     r.write(0, 4096, 1, b'a', NONE);
     r.checkpoint();
     let g = r.store.geometry();
-    r.disk.pages.get_mut(&(g.checkpoint_start(0) / 4096)).expect("written")[100] ^= 1;
+    r.disk.pages.get_mut(&(g.checkpoint_area_byte_offset(0) / 4096)).expect("written")[100] ^= 1;
     assert!(matches!(open(&r.disk), Err(OpenError::Checkpoint { number: 2, .. })));
 }
 
@@ -76,7 +77,7 @@ fn journal_damage_before_a_later_batch_is_refused_and_a_torn_tail_is_not() {
     for i in 0..3 {
         r.write(i * 4096, 4096, 1, b'a', NONE);
     }
-    let start = r.store.geometry().journal_start() / 4096;
+    let start = r.store.geometry().journal_byte_offset() / 4096;
     let mut torn = r.disk.clone();
     torn.pages.get_mut(&(start + 5)).expect("third batch's data")[0] ^= 1;
     assert!(open(&torn).is_ok(), "the newest batch may be a torn one");
@@ -89,7 +90,7 @@ fn journal_damage_before_a_later_batch_is_refused_and_a_torn_tail_is_not() {
 fn a_new_format_forgets_the_old_journal() {
     let mut r = Rig::new(32 << 20);
     r.write(0, 4096, 1, b'a', NONE);
-    let again = Identity { store: 100, ..identity() };
+    let again = StoreIdentity { store_id: 100, ..identity() };
     format_device(&mut r.disk, r.store.geometry(), again).expect("formats");
     r.reopen();
     assert_eq!(r.read(0..1, NONE), vec![0; 4096]);
@@ -98,22 +99,25 @@ fn a_new_format_forgets_the_old_journal() {
 #[test]
 fn the_node_id_is_kept() {
     let mut r = Rig::new(32 << 20);
-    let t = r.store.set_node(NodeId(5));
+    let t = r.store.persist_node_id(NodeId(5));
     r.done(t);
     r.reopen();
-    assert_eq!(r.store.identity().node, NodeId(5));
+    assert_eq!(r.store.identity().node_id, NodeId(5));
     r.checkpoint();
-    assert_eq!(identify(&mut r.disk).expect("readable").node, NodeId(5));
+    assert_eq!(read_store_identity(&mut r.disk).expect("readable").node_id, NodeId(5));
 }
 
 #[test]
 fn rot_in_data_is_found_offline() {
     let mut r = Rig::new(32 << 20);
     r.write(0, 100_000, 1, b'a', NONE);
-    let data = r.store.geometry().data_start() / 4096;
+    let data = r.store.geometry().data_area_byte_offset() / 4096;
     r.disk.pages.get_mut(&(data + 3)).expect("written")[9] ^= 1;
     let report = verify(&mut r.disk).expect("walks");
-    assert_eq!(report.bad.iter().map(|b| (b.block, b.dirty)).collect::<Vec<_>>(), vec![(3, true)]);
+    assert_eq!(
+        report.bad_blocks.iter().map(|b| (b.block_in_chunk, b.is_dirty)).collect::<Vec<_>>(),
+        vec![(3, true)]
+    );
 }
 
 #[test]
@@ -122,11 +126,17 @@ fn counters_say_how_many_mutations_shared_a_batch() {
     let before = r.store.stats();
     for group in [1, 5, 2] {
         for n in 0..group {
-            let op = r.op(n * 4096, 4096, 1, BaseLayout::default());
+            let op = r.op(n * 4096, 4096, 1, BackingObjectLayout::default());
             r.write_op(&op, b'a').expect("accepted");
         }
         r.settle();
     }
     let after = r.store.stats();
-    assert_eq!((after.batches - before.batches, after.records - before.records), (3, 8));
+    assert_eq!(
+        (
+            after.journal_batches_written - before.journal_batches_written,
+            after.journal_records_written - before.journal_records_written
+        ),
+        (3, 8)
+    );
 }

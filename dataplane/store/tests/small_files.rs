@@ -6,7 +6,8 @@ use ebb_dataplane_protocol::*;
 use ebb_store::*;
 
 /// No data is in S3.
-const NONE: BaseLayout = BaseLayout { content: ContentId(0), valid_bytes: 0 };
+const NONE: BackingObjectLayout =
+    BackingObjectLayout { content_id: ContentId(0), object_valid_bytes: 0 };
 
 /// Writes files of one block until the store refuses, or `most` files. Returns their number, and
 /// the last pressure seen.
@@ -41,7 +42,7 @@ fn a_device_takes_a_small_file_per_six_kib() {
     assert!(DEVICE / files <= 6 << 10, "{} bytes of the device for each", DEVICE / files);
     r.checkpoint();
     r.reopen();
-    assert_eq!(r.store.stats().chunks, files, "all of them are there after a restart");
+    assert_eq!(r.store.stats().chunk_count, files, "all of them are there after a restart");
 }
 
 /// The pressure counts the scarcest resource: blocks, the index on the device, or RAM.
@@ -49,7 +50,7 @@ fn a_device_takes_a_small_file_per_six_kib() {
 fn pressure_shows_before_a_write_is_refused() {
     let device = 64 << 20;
     let usual = Geometry::for_device(device).expect("large enough");
-    let small_index = Geometry { checkpoint_bytes: 512 << 10, ..usual };
+    let small_index = Geometry { checkpoint_area_bytes: 512 << 10, ..usual };
     for (what, geometry, ram) in
         [("blocks", usual, 1 << 30), ("index", small_index, 1 << 30), ("RAM", usual, 1 << 20)]
     {

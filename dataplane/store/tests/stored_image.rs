@@ -17,8 +17,10 @@ use std::path::PathBuf;
 
 const DEVICE: u64 = 16 << 20;
 /// The object under the writes: 310 blocks, of which the last has 77 bytes.
-const BASE: BaseLayout = BaseLayout { content: ContentId(5), valid_bytes: 309 * 4096 + 77 };
-const NONE: BaseLayout = BaseLayout { content: ContentId(0), valid_bytes: 0 };
+const BASE: BackingObjectLayout =
+    BackingObjectLayout { content_id: ContentId(5), object_valid_bytes: 309 * 4096 + 77 };
+const NONE: BackingObjectLayout =
+    BackingObjectLayout { content_id: ContentId(0), object_valid_bytes: 0 };
 const OTHER: InodeId = InodeId(43);
 const GONE: InodeId = InodeId(44);
 
@@ -68,51 +70,55 @@ fn from_text(text: &str) -> Memory {
 /// Writes the contents of the image: half are in the checkpoint, half in the journal after it.
 fn make() -> Rig {
     let mut r = Rig::new(DEVICE);
-    let t = r.store.set_node(NodeId(5));
+    let t = r.store.persist_node_id(NodeId(5));
     r.done(t);
     r.write(0, 100_000, 1, b'a', BASE); // To data blocks.
     r.write(200_001, 10, 1, b'b', BASE); // Inside the journal, with two edges from S3 ('S').
     r.fill(300, 10, 5, b'f', 77); // Clean, with a short last block.
-    let t = r.store.set_min_generation(scope(OTHER), Generation(9));
+    let t = r.store.fence_generations_below(scope(OTHER), Generation(9));
     r.done(t);
-    let t = r.store.seal(SCOPE, Generation(1));
+    let t = r.store.seal_write_generation(SCOPE, Generation(1));
     r.done(t);
     let entries: Vec<_> = [3u64, 4]
         .map(|n| DedupEntry {
             session: SessionId(8),
-            answered_below_sequence: Sequence(2),
-            sequence: Sequence(n),
-            generation: Generation(n + 10),
+            lowest_unanswered_sequence: Sequence(2),
+            request_sequence: Sequence(n),
+            write_generation: Generation(n + 10),
             inode: OTHER,
             chunk: CHUNK,
         })
         .into();
-    let t = r.store.take_windows(PgId(2), PgEpoch(6), &entries);
+    let t = r.store.import_pg_dedup_entries(PgId(2), PgEpoch(6), &entries);
     r.done(t);
     r.checkpoint();
     r.write(4096, 4096, 2, b'c', BASE); // Over a sealed block.
-    let op = WriteOp { answered_below: Sequence(3), ..r.op(400 * 4096, 40_000, 2, BASE) };
+    let op =
+        WriteOp { lowest_unanswered_sequence: Sequence(3), ..r.op(400 * 4096, 40_000, 2, BASE) };
     r.write_op(&op, b'd').expect("accepted");
     r.settle();
-    let layout = LayoutUpdate {
-        scope: scope(OTHER),
+    let layout = FileLayoutUpdate {
+        file_scope: scope(OTHER),
         version: LayoutVersion(4),
-        base: BaseLayout { content: ContentId(11), valid_bytes: 100 },
-        truncates: vec![PendingTruncate { generation: Generation(9), at: 50 }],
+        backing_object: BackingObjectLayout { content_id: ContentId(11), object_valid_bytes: 100 },
+        truncates: vec![PendingTruncate {
+            last_affected_generation: Generation(9),
+            new_size_bytes: 50,
+        }],
     };
-    let t = r.store.apply_layout(&layout);
+    let t = r.store.update_file_layout(&layout);
     r.done(t);
-    let t = r.store.set_min_generation(scope(GONE), Generation(3));
+    let t = r.store.fence_generations_below(scope(GONE), Generation(3));
     r.done(t);
-    let t = r.store.drop_inode(scope(GONE));
+    let t = r.store.drop_inode_in_pg(scope(GONE));
     r.done(t);
-    let t = r.store.freeze(PgId(5), PgEpoch(4));
+    let t = r.store.freeze_pg_writes(PgId(5), PgEpoch(4));
     r.done(t);
     r
 }
 
-fn scope(inode: InodeId) -> Scope {
-    Scope::of(inode, CHUNK, 8)
+fn scope(inode: InodeId) -> FileScope {
+    FileScope::containing_chunk(inode, CHUNK, 8)
 }
 
 fn blocks(of: &[(u8, usize)]) -> Vec<u8> {
@@ -122,7 +128,7 @@ fn blocks(of: &[(u8, usize)]) -> Vec<u8> {
 /// Checks every byte, minimum generation, window and mark that [`make`] wrote.
 fn check(r: &mut Rig) {
     const PAGE: usize = 4096;
-    assert_eq!(r.store.identity(), Identity { node: NodeId(5), ..identity() });
+    assert_eq!(r.store.identity(), StoreIdentity { node_id: NodeId(5), ..identity() });
     // Current data: generation 2 over 1 over the object, then a hole.
     let small = 200_001 - 48 * PAGE;
     let wanted = [
@@ -143,38 +149,46 @@ fn check(r: &mut Rig) {
     // The data that the flush of generation 1 reads.
     let pinned = [(b'a', 100_000), (b'S', 48 * PAGE - 100_000)];
     assert!(r.read_pinned(1, 0..48, BASE) == blocks(&pinned), "the data of the flush");
-    assert!(r.store.sealed(SCOPE, Generation(1)).is_some(), "the seal");
+    assert!(r.store.sealed_dirty_ranges(SCOPE, Generation(1)).is_some(), "the seal");
     // Minimum generations: raised by a seal; set to 9, then raised by a truncate; dropped with the
     // inode.
-    let min_generations = [INODE, OTHER, GONE].map(|i| r.store.min_generation(scope(i)).0);
+    let min_generations = [INODE, OTHER, GONE].map(|i| r.store.min_writable_generation(scope(i)).0);
     assert_eq!(min_generations, [2, 10, 0], "minimum generations");
     let stale = r.op(0, 1, 1, BASE);
     let refused = r.store.begin_write(&stale);
     assert!(matches!(refused, Err(WriteError::StaleGeneration { .. })), "{refused:?}");
-    assert_eq!(r.store.layout_version(scope(OTHER)).0, LayoutVersion(4));
-    assert_eq!(r.store.content(OTHER), ContentId(11));
+    assert_eq!(r.store.layout_version_and_durability(scope(OTHER)).0, LayoutVersion(4));
+    assert_eq!(r.store.newest_content_id(OTHER), ContentId(11));
     // Windows: applied writes, answered writes, and entries that came with a group.
-    let seen = |session, n| r.store.seen(SessionId(session), Sequence(n));
+    let seen = |session, n| r.store.dedup_status_of_write(SessionId(session), Sequence(n));
     assert_eq!(
         [seen(1, 2), seen(1, 3), seen(1, 4), seen(1, 5), seen(1, 6)],
         [
-            Seen::Answered,
-            Seen::Answered,
-            Seen::Applied(Generation(2)),
-            Seen::Applied(Generation(2)),
-            Seen::New
+            WriteDedupStatus::Answered,
+            WriteDedupStatus::Answered,
+            WriteDedupStatus::Applied(Generation(2)),
+            WriteDedupStatus::Applied(Generation(2)),
+            WriteDedupStatus::New
         ]
     );
     assert_eq!(
         [seen(8, 1), seen(8, 3), seen(8, 4), seen(8, 5)],
-        [Seen::Answered, Seen::Applied(Generation(13)), Seen::Applied(Generation(14)), Seen::New]
+        [
+            WriteDedupStatus::Answered,
+            WriteDedupStatus::Applied(Generation(13)),
+            WriteDedupStatus::Applied(Generation(14)),
+            WriteDedupStatus::New
+        ]
     );
     // Groups.
-    assert_eq!((0..8).map(|g| r.store.frozen(PgId(g)).map(|e| e.0)).collect::<Vec<_>>(), {
-        let mut frozen = vec![None; 8];
-        frozen[5] = Some(4);
-        frozen
-    });
+    assert_eq!(
+        (0..8).map(|g| r.store.pg_frozen_epoch(PgId(g)).map(|e| e.0)).collect::<Vec<_>>(),
+        {
+            let mut frozen = vec![None; 8];
+            frozen[5] = Some(4);
+            frozen
+        }
+    );
 }
 
 fn stored(version: u32) -> Memory {
@@ -190,28 +204,31 @@ fn an_image_of_this_version_opens_with_every_byte_generation_and_window() {
     }
     let mut disk = stored(FORMAT_VERSION);
     let report = verify(&mut disk).expect("opens");
-    assert_eq!((report.superblocks, report.bad.len()), (4, 0));
-    assert!(report.checkpoint >= 2 && report.batches >= 5, "both halves: {report:?}");
+    assert_eq!((report.matching_superblock_count, report.bad_blocks.len()), (4, 0));
+    assert!(
+        report.checkpoint_number >= 2 && report.replayed_batch_count >= 5,
+        "both halves: {report:?}"
+    );
     let store = Store::open(&mut disk, CLUSTER).expect("opens");
     let mut r = Rig { disk, store, sequence: 100 };
     check(&mut r);
     // The store must be able to continue from this image.
     let next = ContentId(6);
-    let done = control::FlushDone {
+    let done = control::FlushCommitNotification {
         inode: INODE,
-        generation: Generation(1),
-        content: next,
-        old_content: BASE.content,
-        valid_bytes: BASE.valid_bytes,
-        old_valid_bytes: BASE.valid_bytes,
+        flushed_generation: Generation(1),
+        new_content_id: next,
+        old_content_id: BASE.content_id,
+        new_object_valid_bytes: BASE.object_valid_bytes,
+        old_object_valid_bytes: BASE.object_valid_bytes,
     };
-    let t = r.store.flush_done(SCOPE.pg, &done);
+    let t = r.store.record_flush_done(SCOPE.pg, &done);
     r.done(t);
-    r.write(0, 4096, 3, b'z', BaseLayout { content: next, ..BASE });
+    r.write(0, 4096, 3, b'z', BackingObjectLayout { content_id: next, ..BASE });
     r.checkpoint();
     r.reopen();
-    assert_eq!(r.read(0..1, BaseLayout { content: next, ..BASE }), vec![b'z'; 4096]);
-    assert_eq!(r.read(5..6, BaseLayout { content: next, ..BASE }), vec![b'a'; 4096]);
+    assert_eq!(r.read(0..1, BackingObjectLayout { content_id: next, ..BASE }), vec![b'z'; 4096]);
+    assert_eq!(r.read(5..6, BackingObjectLayout { content_id: next, ..BASE }), vec![b'a'; 4096]);
     assert_eq!(r.read(500..501, NONE), vec![0; 4096]);
 }
 

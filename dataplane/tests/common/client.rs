@@ -1,9 +1,9 @@
 //! A client of one core: presents grants that it signs itself, writes, reads, verifies checksums.
 
 use super::*;
-use ebb_dataplane_protocol::checksum::{crc32c, piece_checksums};
-use ebb_dataplane_protocol::control::{Control, ControlReply};
-use ebb_dataplane_protocol::data::{DataContext, decode_checksums, encode_checksums};
+use ebb_dataplane_protocol::checksum::{crc32c, per_block_checksums};
+use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
+use ebb_dataplane_protocol::data::{DataRequestContext, decode_checksums, encode_checksums};
 
 pub const TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -25,7 +25,7 @@ impl File {
             generation: Generation(1),
             layout: FileLayout {
                 version: LayoutVersion(1),
-                content: ContentId(1),
+                content_id: ContentId(1),
                 ..FileLayout::default()
             },
             mode: GrantMode::Write,
@@ -36,20 +36,24 @@ impl File {
     /// A file with an object in the bucket.
     pub fn backed(inode: u64, key: &str, etag: &str, length: u64) -> Self {
         let mut f = Self::new(inode);
-        f.layout.backing =
-            Some(BackingObject { key: key.into(), etag: etag.into(), length, limit: length });
+        f.layout.backing_object = Some(BackingObject {
+            key: key.into(),
+            etag: etag.into(),
+            length,
+            truncated_to_bytes: length,
+        });
         f
     }
-    pub fn grant(&self, session: SessionId) -> Grant {
-        Grant {
+    pub fn grant(&self, session: SessionId) -> FileAccessGrant {
+        FileAccessGrant {
             cluster: CLUSTER,
             inode: self.inode,
             mode: self.mode,
-            generation: self.generation,
+            write_generation: self.generation,
             session,
             layout: self.layout.clone(),
             min_map_version: self.least_map,
-            alloc_limit: self.alloc_limit,
+            write_offset_limit: self.alloc_limit,
         }
     }
     pub fn signed(&self, session: SessionId) -> SignedGrant {
@@ -57,7 +61,7 @@ impl File {
     }
     /// The grant for requests of the metadata plane.
     pub fn meta_grant(&self) -> SignedGrant {
-        let grant = Grant { mode: GrantMode::Read, ..self.grant(SessionId(0)) };
+        let grant = FileAccessGrant { mode: GrantMode::Read, ..self.grant(SessionId(0)) };
         SignedGrant::sign(&grant, &key())
     }
 }
@@ -78,7 +82,7 @@ pub struct Client {
 impl Client {
     pub async fn new(world: &World, port: u16, session: u64) -> Self {
         Self {
-            connection: world.connect(port, Role::Client, session).await,
+            connection: world.connect(port, CallerRole::Client, session).await,
             session: SessionId(session),
             map_version: MapVersion(1),
             epoch: PgEpoch(1),
@@ -92,38 +96,47 @@ impl Client {
         Sequence(self.sequence.fetch_add(1, std::sync::atomic::Ordering::Relaxed))
     }
 
-    pub async fn present(&self, file: &File) -> Status {
+    pub async fn present(&self, file: &File) -> ReplyStatus {
         self.present_signed(&file.signed(self.session)).await
     }
 
-    pub async fn present_signed(&self, signed: &SignedGrant) -> Status {
+    pub async fn present_signed(&self, signed: &SignedGrant) -> ReplyStatus {
         let header = Header::request(Opcode::PresentGrant, 0);
         let body = codec::encode(signed);
         let reply = self.connection.call(header, body.into(), bytes::Bytes::new(), TIMEOUT).await;
         reply.expect("answered").header.status
     }
 
-    fn header(&self, opcode: Opcode, file: &File, chunk: u32, offset: u32, length: u32) -> Header {
+    fn header(
+        &self,
+        opcode: Opcode,
+        file: &File,
+        chunk: u32,
+        offset_in_chunk: u32,
+        length_in_chunk: u32,
+    ) -> Header {
         Header {
             inode: file.inode,
             chunk: ChunkIndex(chunk),
-            offset,
-            length,
+            offset_in_chunk,
+            length_in_chunk,
             pg: PgId::of_chunk(file.inode, ChunkIndex(chunk), PGS),
             ..Header::request(opcode, 0)
         }
     }
 
-    pub fn context(&self, file: &File, sequence: Sequence) -> DataContext {
-        DataContext {
-            generation: file.generation,
+    pub fn context(&self, file: &File, request_sequence: Sequence) -> DataRequestContext {
+        DataRequestContext {
+            write_generation: file.generation,
             layout_version: file.layout.version,
-            map_version: self.map_version,
+            cluster_map_version: self.map_version,
             pg_epoch: self.epoch,
-            content: file.layout.content,
+            content_id: file.layout.content_id,
             session: self.session,
-            sequence,
-            answered_below: Sequence(sequence.0.saturating_sub(self.unanswered_max)),
+            request_sequence,
+            lowest_unanswered_sequence: Sequence(
+                request_sequence.0.saturating_sub(self.unanswered_max),
+            ),
         }
     }
 
@@ -134,11 +147,11 @@ impl Client {
         chunk: u32,
         offset: u32,
         data: &[u8],
-        context: DataContext,
+        context: DataRequestContext,
     ) -> Option<Frame> {
         let header = self.header(Opcode::Write, file, chunk, offset, data.len() as u32);
         let mut body = context.encode().to_vec();
-        body.extend(encode_checksums(&piece_checksums(u64::from(offset), data)));
+        body.extend(encode_checksums(&per_block_checksums(u64::from(offset), data)));
         let payload = bytes::Bytes::copy_from_slice(data);
         self.connection.call(header, body.into(), payload, TIMEOUT).await.ok()
     }
@@ -149,12 +162,18 @@ impl Client {
         chunk: u32,
         offset: u32,
         data: &[u8],
-        context: DataContext,
+        context: DataRequestContext,
     ) -> Frame {
         self.ask_write(file, chunk, offset, data, context).await.expect("answered")
     }
 
-    pub async fn write_status(&self, file: &File, chunk: u32, offset: u32, data: &[u8]) -> Status {
+    pub async fn write_status(
+        &self,
+        file: &File,
+        chunk: u32,
+        offset: u32,
+        data: &[u8],
+    ) -> ReplyStatus {
         let context = self.context(file, self.next_sequence());
         self.write_as(file, chunk, offset, data, context).await.header.status
     }
@@ -166,7 +185,7 @@ impl Client {
         chunk: u32,
         offset: u32,
         data: &[u8],
-    ) -> Option<Status> {
+    ) -> Option<ReplyStatus> {
         let context = self.context(file, self.next_sequence());
         Some(self.ask_write(file, chunk, offset, data, context).await?.header.status)
     }
@@ -178,8 +197,8 @@ impl Client {
         loop {
             let reply = self.write_as(file, chunk, offset, data, context).await;
             match reply.header.status {
-                Status::Ok => return,
-                Status::Busy | Status::NoLease if Instant::now() < deadline => {
+                ReplyStatus::Ok => return,
+                ReplyStatus::Busy | ReplyStatus::NoLease if Instant::now() < deadline => {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
                 status => panic!("write of {} at {chunk}:{offset}: {status:?}", data.len()),
@@ -197,7 +216,13 @@ impl Client {
             .expect("answered")
     }
 
-    pub async fn read_status(&self, file: &File, chunk: u32, offset: u32, length: u32) -> Status {
+    pub async fn read_status(
+        &self,
+        file: &File,
+        chunk: u32,
+        offset: u32,
+        length: u32,
+    ) -> ReplyStatus {
         self.read_frame(file, chunk, offset, length).await.header.status
     }
 
@@ -206,8 +231,8 @@ impl Client {
         loop {
             let frame = self.read_frame(file, chunk, offset, length).await;
             match frame.header.status {
-                Status::Ok => return checked(&frame, offset, length),
-                Status::Busy | Status::NoLease if Instant::now() < deadline => {
+                ReplyStatus::Ok => return checked(&frame, offset, length),
+                ReplyStatus::Busy | ReplyStatus::NoLease if Instant::now() < deadline => {
                     tokio::time::sleep(Duration::from_millis(10)).await;
                 }
                 status => panic!("read of {length} at {chunk}:{offset}: {status:?}"),
@@ -220,14 +245,20 @@ impl Client {
 pub fn checked(frame: &Frame, offset: u32, length: u32) -> Vec<u8> {
     let crcs = decode_checksums(&frame.body).expect("checksums");
     let h = &frame.header;
-    assert_eq!((h.offset % 4096, h.length % 4096), (0, 0), "the reply must be block-aligned");
-    assert_eq!(h.length as usize, frame.payload.len());
+    assert_eq!(
+        (h.offset_in_chunk % 4096, h.length_in_chunk % 4096),
+        (0, 0),
+        "the reply must be block-aligned"
+    );
+    assert_eq!(h.length_in_chunk as usize, frame.payload.len());
     assert_eq!(crcs.len(), frame.payload.len() / 4096, "one checksum per block");
     for (block, crc) in frame.payload.chunks(4096).zip(&crcs) {
         assert_eq!(crc32c(block), *crc);
     }
-    assert!(h.offset <= offset && h.offset + h.length >= offset + length);
-    let at = (offset - h.offset) as usize;
+    assert!(
+        h.offset_in_chunk <= offset && h.offset_in_chunk + h.length_in_chunk >= offset + length
+    );
+    let at = (offset - h.offset_in_chunk) as usize;
     frame.payload[at..at + length as usize].to_vec()
 }
 
@@ -239,10 +270,10 @@ pub struct MetaPeer {
 
 impl MetaPeer {
     pub async fn new(world: &World, port: u16) -> Self {
-        Self { connection: world.connect(port, Role::Meta, 0).await }
+        Self { connection: world.connect(port, CallerRole::Meta, 0).await }
     }
-    pub async fn control(&self, c: Control) -> ControlReply {
-        self.connection.control(&c, TIMEOUT).await.expect("answered")
+    pub async fn control(&self, c: ControlRequest) -> ControlReply {
+        self.connection.send_control_request(&c, TIMEOUT).await.expect("answered")
     }
     /// Waits until so many bytes are cached durably.
     pub async fn eventually_clean(&self, bytes: u64) {
@@ -253,7 +284,7 @@ impl MetaPeer {
         }
     }
     pub async fn stats(&self) -> ebb_dataplane_protocol::control::CoreStats {
-        match self.control(Control::Stats).await {
+        match self.control(ControlRequest::Stats).await {
             ControlReply::Stats(s) => s,
             other => panic!("{other:?}"),
         }

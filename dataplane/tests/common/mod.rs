@@ -10,12 +10,12 @@ pub mod loopdev;
 
 use ebb_bucket::{Bucket, BucketConfig};
 use ebb_dataplane::NodeConfig;
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::*;
 use ebb_local_s3::{EmbeddedServer, ServerConfig};
 use ebb_metaplane_protocol::{NodeCall, NodeReply, Request, Response};
-use ebb_rpc::server::{Counters, Handler, Peer, serve};
-use ebb_rpc::{Connection, Frame, Identity};
+use ebb_rpc::server::{Peer, RpcRequestHandler, RpcServerCounters, serve};
+use ebb_rpc::{CallerIdentity, Connection, Frame};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
@@ -48,7 +48,7 @@ pub struct MetaState {
     pub acks: std::collections::BTreeMap<NodeId, MapVersion>,
     /// The changes of members that each node asked for.
     pub membership_requests:
-        std::collections::BTreeMap<NodeId, ebb_dataplane_protocol::replica::MembershipRequests>,
+        std::collections::BTreeMap<NodeId, ebb_dataplane_protocol::replica::PgMembershipRequests>,
     /// Whether each registered store is a node of its own, with ids from [`NODE`] on. Otherwise
     /// only the last one exists.
     pub many: bool,
@@ -60,11 +60,11 @@ pub struct FakeMeta {
     state: Arc<Mutex<MetaState>>,
 }
 
-impl Handler for FakeMeta {
+impl RpcRequestHandler for FakeMeta {
     async fn handle(&self, _peer: Peer, frame: Frame) -> Frame {
         if frame.header.opcode == Opcode::Ping {
             return Frame::new(
-                frame.header.reply(Status::Ok),
+                frame.header.reply(ReplyStatus::Ok),
                 Default::default(),
                 Default::default(),
             );
@@ -129,7 +129,7 @@ impl Handler for FakeMeta {
             std::future::pending::<()>().await;
         }
         let body = codec::encode(&Response::Node(Ok(reply)));
-        Frame::new(frame.header.reply(Status::Ok), body.into(), bytes::Bytes::new())
+        Frame::new(frame.header.reply(ReplyStatus::Ok), body.into(), bytes::Bytes::new())
     }
 }
 
@@ -208,9 +208,9 @@ impl World {
             listener,
             key(),
             CLUSTER,
-            ebb_dataplane_protocol::header::BODY_BYTES_MAX_META,
+            ebb_dataplane_protocol::header::METADATA_SERVER_BODY_BYTES_MAX,
             handler,
-            Arc::new(Counters::default()),
+            Arc::new(RpcServerCounters::default()),
             stop.clone(),
         ));
         let key_file = dir.path().join("key");
@@ -324,11 +324,11 @@ impl World {
         .await;
     }
 
-    pub async fn connect(&self, port: u16, role: Role, session: u64) -> Connection {
-        let identity = Identity {
+    pub async fn connect(&self, port: u16, role: CallerRole, session: u64) -> Connection {
+        let identity = CallerIdentity {
             session: SessionId(session),
             cluster: CLUSTER,
-            ..Identity::new(key(), role)
+            ..CallerIdentity::new(key(), role)
         };
         Connection::connect(&format!("127.0.0.1:{port}"), &identity, Duration::from_secs(5))
             .await
@@ -354,7 +354,7 @@ pub async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
 /// The ports of a node, once its ready file exists.
 fn ready_ports(path: &Path) -> Option<Vec<u16>> {
     let text = std::fs::read_to_string(path).ok()?;
-    let ready: ebb_dataplane::Ready = serde_json::from_str(&text).expect("readable");
+    let ready: ebb_dataplane::NodeReadyInfo = serde_json::from_str(&text).expect("readable");
     Some(ready.ports)
 }
 

@@ -8,10 +8,10 @@ use super::history::History;
 use super::troubles::Stage;
 use super::{CLUSTER, PGS, SHARED, World, key};
 use ebb_dataplane::core::*;
-use ebb_dataplane_protocol::auth::Role;
-use ebb_dataplane_protocol::checksum::block_pieces;
+use ebb_dataplane_protocol::auth::CallerRole;
+use ebb_dataplane_protocol::checksum::split_at_block_boundaries;
 use ebb_dataplane_protocol::control::*;
-use ebb_dataplane_protocol::data::{DataContext, encode_checksums};
+use ebb_dataplane_protocol::data::{DataRequestContext, encode_checksums};
 use ebb_dataplane_protocol::*;
 use ebb_store::AlignedBuf;
 use rand::Rng;
@@ -127,7 +127,7 @@ enum Flush {
 /// The end of a flush, which primaries must learn.
 #[derive(Clone, Debug)]
 enum Told {
-    Done(FlushDone),
+    Done(FlushCommitNotification),
     Aborted(Generation),
 }
 
@@ -233,7 +233,7 @@ fn is_done(reply: &Reply<AlignedBuf>) -> bool {
 fn next_inode(last: &mut InodeId, groups: std::ops::Range<u16>) -> InodeId {
     loop {
         last.0 += 1;
-        let of = |stripe| PgId::of(*last, StripeIndex(stripe), PGS).0;
+        let of = |stripe| PgId::of_stripe(*last, StripeIndex(stripe), PGS).0;
         if (0..STRIPES as u32).all(|stripe| groups.contains(&of(stripe))) {
             return *last;
         }
@@ -241,7 +241,7 @@ fn next_inode(last: &mut InodeId, groups: std::ops::Range<u16>) -> InodeId {
 }
 
 fn first_layout() -> FileLayout {
-    FileLayout { version: LayoutVersion(1), content: ContentId(1), ..FileLayout::default() }
+    FileLayout { version: LayoutVersion(1), content_id: ContentId(1), ..FileLayout::default() }
 }
 
 /// The offset of a cell in its file.
@@ -257,11 +257,11 @@ fn bytes_of(value: u64, len: usize) -> Vec<u8> {
 
 impl World {
     fn pg(&self, file: usize, stripe: usize) -> PgId {
-        PgId::of(self.files.all[file].inode, StripeIndex(stripe as u32), PGS)
+        PgId::of_stripe(self.files.all[file].inode, StripeIndex(stripe as u32), PGS)
     }
 
     fn pg_of(&self, file: usize, cell: usize) -> PgId {
-        self.pg(file, CELLS[cell].0 as usize / STRIPE_CHUNKS as usize)
+        self.pg(file, CELLS[cell].0 as usize / CHUNKS_PER_STRIPE as usize)
     }
 
     fn grant(
@@ -272,32 +272,32 @@ impl World {
         least: MapVersion,
     ) -> SignedGrant {
         let f = &self.files.all[file];
-        let grant = Grant {
+        let grant = FileAccessGrant {
             cluster: CLUSTER,
             inode: f.inode,
             mode,
-            generation: f.generation,
+            write_generation: f.generation,
             session,
             layout: f.layout.clone(),
             min_map_version: least,
-            alloc_limit: 2 * STRIPE_BYTES,
+            write_offset_limit: 2 * STRIPE_BYTES,
         };
         SignedGrant::sign(&grant, &key())
     }
 
-    fn context(&self, file: usize, cell: usize, s: usize, sequence: u64) -> DataContext {
+    fn context(&self, file: usize, cell: usize, s: usize, sequence: u64) -> DataRequestContext {
         let f = &self.files.all[file];
         let session = &self.files.sessions[s];
         let below = session.open.iter().copied().min().unwrap_or(sequence);
-        DataContext {
-            generation: f.generation,
+        DataRequestContext {
+            write_generation: f.generation,
             layout_version: f.layout.version,
-            map_version: session.map.version,
+            cluster_map_version: session.map.version,
             pg_epoch: session.map.pgs[usize::from(self.pg_of(file, cell).0)].epoch,
-            content: f.layout.content,
+            content_id: f.layout.content_id,
             session: SessionId(s as u64 + 1),
-            sequence: Sequence(sequence),
-            answered_below: Sequence(below),
+            request_sequence: Sequence(sequence),
+            lowest_unanswered_sequence: Sequence(below),
         }
     }
 
@@ -326,8 +326,8 @@ impl World {
         Header {
             inode: self.files.all[file].inode,
             chunk: ChunkIndex(chunk),
-            offset: at as u32,
-            length: len as u32,
+            offset_in_chunk: at as u32,
+            length_in_chunk: len as u32,
             pg: self.pg_of(file, cell),
             ..Header::request(opcode, 0)
         }
@@ -399,7 +399,7 @@ impl World {
         let data = bytes_of(value, len);
         let header = self.header(Opcode::Write, file, cell);
         let mut body = self.context(file, cell, p.session, p.sequence).encode().to_vec();
-        let crcs: Vec<u32> = block_pieces(at, len).map(|p| crc32c(&data[p])).collect();
+        let crcs: Vec<u32> = split_at_block_boundaries(at, len).map(|p| crc32c(&data[p])).collect();
         body.extend(encode_checksums(&crcs));
         let head = at as usize % 4096;
         let mut buf = AlignedBuf::zeroed((head + len).next_multiple_of(4096));
@@ -414,9 +414,9 @@ impl World {
         let asked = Request::Write { file, cell, value, session: p.session };
         self.ask(
             n,
-            Role::Client,
+            CallerRole::Client,
             session,
-            (header.with_payload(len as u32), body, Some(buf)),
+            (header.with_payload_len(len as u32), body, Some(buf)),
             asked,
         );
     }
@@ -424,7 +424,13 @@ impl World {
     fn present(&mut self, n: u32, file: usize, session: SessionId, least: MapVersion) {
         let grant = self.grant(file, GrantMode::Write, session, least);
         let header = Header::request(Opcode::PresentGrant, 0);
-        self.ask(n, Role::Client, session, (header, codec::encode(&grant), None), Request::Present);
+        self.ask(
+            n,
+            CallerRole::Client,
+            session,
+            (header, codec::encode(&grant), None),
+            Request::Present,
+        );
     }
 
     pub fn read_cell(&mut self, file: usize, cell: usize) {
@@ -436,7 +442,7 @@ impl World {
         let asked = self.tick();
         let truncates = self.files.all[file].cells[cell].history.truncates();
         let asked = Request::Read { file, cell, asked, truncates };
-        self.ask(n, Role::Client, session, (header, body, None), asked);
+        self.ask(n, CallerRole::Client, session, (header, body, None), asked);
     }
 
     // --- data that fills a device ----------------------------------------------------------------
@@ -452,7 +458,7 @@ impl World {
                 let inode = next_inode(&mut self.files.last_inode, SHARED..PGS);
                 let inode = (inode.0..).map(InodeId);
                 let inode =
-                    inode.into_iter().find(|i| PgId::of(*i, StripeIndex(0), PGS).0 == group);
+                    inode.into_iter().find(|i| PgId::of_stripe(*i, StripeIndex(0), PGS).0 == group);
                 let inode = inode.expect("some inode is");
                 self.files.last_inode = inode;
                 self.files.ballast.insert(n, (inode, 0, false));
@@ -464,7 +470,7 @@ impl World {
         let all: Vec<_> = self.files.ballast.iter().map(|(n, b)| (*n, *b)).collect();
         for (n, (inode, piece, goes)) in all {
             if goes || self.files.still {
-                let drop = Control::DropInodes(self.map.version, vec![inode]);
+                let drop = ControlRequest::DropInodes(self.map.version, vec![inode]);
                 self.meta_ask(n, &drop, Request::Unload(n, inode));
             } else if piece < PIECES {
                 self.files.ballast.insert(n, (inode, piece + 1, false));
@@ -482,45 +488,45 @@ impl World {
 
     fn write_ballast(&mut self, n: u32, inode: InodeId, at: u64, len: usize, sequence: u64) {
         let session = SessionId(99);
-        let grant = Grant {
+        let grant = FileAccessGrant {
             cluster: CLUSTER,
             inode,
             mode: GrantMode::Write,
-            generation: Generation(1),
+            write_generation: Generation(1),
             session,
             layout: first_layout(),
             min_map_version: self.map.version,
-            alloc_limit: STRIPE_BYTES,
+            write_offset_limit: STRIPE_BYTES,
         };
         let grant = codec::encode(&SignedGrant::sign(&grant, &key()));
         let header = Header::request(Opcode::PresentGrant, 0);
-        self.ask(n, Role::Client, session, (header, grant, None), Request::Ballast);
-        let pg = PgId::of(inode, StripeIndex(0), PGS);
+        self.ask(n, CallerRole::Client, session, (header, grant, None), Request::Ballast);
+        let pg = PgId::of_stripe(inode, StripeIndex(0), PGS);
         let header = Header {
             inode,
             chunk: ChunkIndex((at / u64::from(CHUNK_BYTES)) as u32),
-            offset: (at % u64::from(CHUNK_BYTES)) as u32,
-            length: len as u32,
+            offset_in_chunk: (at % u64::from(CHUNK_BYTES)) as u32,
+            length_in_chunk: len as u32,
             pg,
             ..Header::request(Opcode::Write, 0)
         };
-        let context = DataContext {
-            generation: Generation(1),
+        let context = DataRequestContext {
+            write_generation: Generation(1),
             layout_version: LayoutVersion(1),
-            map_version: self.map.version,
+            cluster_map_version: self.map.version,
             pg_epoch: self.map.pgs[usize::from(pg.0)].epoch,
-            content: ContentId(1),
+            content_id: ContentId(1),
             session,
-            sequence: Sequence(sequence),
-            answered_below: Sequence(0),
+            request_sequence: Sequence(sequence),
+            lowest_unanswered_sequence: Sequence(0),
         };
         let buf = AlignedBuf::zeroed(len);
         let mut body = context.encode().to_vec();
-        let pieces = block_pieces(0, len);
+        let pieces = split_at_block_boundaries(0, len);
         let crcs: Vec<u32> = pieces.map(|p| crc32c(&buf[p])).collect();
         body.extend(encode_checksums(&crcs));
-        let header = header.with_payload(len as u32);
-        self.ask(n, Role::Client, session, (header, body, Some(buf)), Request::Ballast);
+        let header = header.with_payload_len(len as u32);
+        self.ask(n, CallerRole::Client, session, (header, body, Some(buf)), Request::Ballast);
     }
 
     // --- answers ---------------------------------------------------------------------------------
@@ -530,8 +536,8 @@ impl World {
         match asked {
             Request::Present => {}
             Request::Write { file, cell, value, session } => {
-                self.tally.no_space += u64::from(status == Status::NoSpace);
-                let done = status == Status::Ok || status == Status::Answered;
+                self.tally.no_space += u64::from(status == ReplyStatus::NoSpace);
+                let done = status == ReplyStatus::Ok || status == ReplyStatus::Answered;
                 if !done {
                     self.refused(session);
                     return self.lost(Request::Write { file, cell, value, session });
@@ -546,14 +552,14 @@ impl World {
                 self.trace(|| format!("acked file {file} cell {cell} value {value}"));
             }
             Request::Read { file, cell, asked, truncates } => {
-                if status != Status::Ok {
+                if status != ReplyStatus::Ok {
                     self.refused(READER);
                 } else if self.files.all[file].cells[cell].history.truncates() == truncates {
                     // If the cell was truncated during the read, both results are right.
                     self.check_read(file, cell, asked, &reply);
                 }
             }
-            Request::Ballast => self.tally.full += u64::from(status == Status::NoSpace),
+            Request::Ballast => self.tally.full += u64::from(status == ReplyStatus::NoSpace),
             Request::Discard => {}
             Request::Unload(n, inode) => {
                 if is_done(&reply) && self.files.ballast.get(&n).is_some_and(|b| b.0 == inode) {
@@ -571,7 +577,7 @@ impl World {
                 if let Flush::Sealing(now, sealed) = &mut f.flush
                     && *now == g
                     && done
-                    && status == Status::Ok
+                    && status == ReplyStatus::Ok
                 {
                     sealed[stripe] = true;
                     if *sealed == [true; STRIPES] {
@@ -588,8 +594,8 @@ impl World {
                     return;
                 }
                 match codec::decode::<ControlReply>(&reply.body) {
-                    Ok(ControlReply::Part(StoreOutcome::Stored { etag, .. }))
-                        if status == Status::Ok =>
+                    Ok(ControlReply::Part(S3UploadOutcome::Stored { etag, .. }))
+                        if status == ReplyStatus::Ok =>
                     {
                         parts[stripe] = Some(etag);
                         if let [Some(a), Some(b)] = parts {
@@ -606,7 +612,7 @@ impl World {
                 let done =
                     matches!(codec::decode::<ControlReply>(&reply.body), Ok(ControlReply::Done));
                 if let Some((_, heard)) = &mut f.notice
-                    && status == Status::Ok
+                    && status == ReplyStatus::Ok
                     && done
                 {
                     heard[stripe] = true;
@@ -619,7 +625,7 @@ impl World {
                 let f = &mut self.files.all[file];
                 f.asked[stripe] = false;
                 let done = is_done(&reply);
-                if f.layout.version == version && status == Status::Ok && done {
+                if f.layout.version == version && status == ReplyStatus::Ok && done {
                     f.heard_truncates[stripe] = true;
                     // All primaries have the truncates, so they leave the layout.
                     if f.heard_truncates == [true; STRIPES] {
@@ -631,24 +637,24 @@ impl World {
                 let (told, asked) = self.files.gone.get_mut(&inode).expect("known");
                 asked[stripe] = false;
                 let done = is_done(&reply);
-                told[stripe] |= status == Status::Ok && done;
+                told[stripe] |= status == ReplyStatus::Ok && done;
             }
             Request::Hand(at, epoch, stage) => {
                 let done = is_done(&reply);
-                self.handed(at, epoch, stage, status == Status::Ok && done);
+                self.handed(at, epoch, stage, status == ReplyStatus::Ok && done);
             }
             Request::Holding(pg) => {
                 let Ok(ControlReply::Pg(holding)) = codec::decode(&reply.body) else {
                     panic!("group {pg}: {status:?}");
                 };
-                assert!(!holding.frozen, "group {pg} is still frozen");
+                assert!(!holding.is_frozen, "group {pg} is still frozen");
                 let gone = |i: &&InodeId| self.files.gone.contains_key(i);
                 let left = holding.dirty_inodes.iter().find(gone);
                 assert!(left.is_none(), "group {pg} still holds {left:?}, which was removed");
                 // No flush would store this data, and no node could give the group away.
                 let is_clean = |f: &&File| {
                     let is_told = f.flush == Flush::None && f.notice.is_none();
-                    is_told && f.written <= f.layout.clean_generation
+                    is_told && f.written <= f.layout.last_flushed_generation
                 };
                 let mut clean = self.files.all.iter().filter(is_clean);
                 let left = clean.find(|f| holding.dirty_inodes.contains(&f.inode));
@@ -671,20 +677,22 @@ impl World {
         let version = self.map.version;
         let f = &mut self.files.all[file];
         f.since = version;
-        let old_valid_bytes = f.layout.backing.as_ref().map_or(0, BackingObject::valid_bytes);
-        let old_content = f.layout.content;
-        f.layout.content = ContentId(old_content.0 + 1);
+        let old_object_valid_bytes =
+            f.layout.backing_object.as_ref().map_or(0, BackingObject::valid_bytes);
+        let old_content_id = f.layout.content_id;
+        f.layout.content_id = ContentId(old_content_id.0 + 1);
         f.layout.version = LayoutVersion(f.layout.version.0 + 1);
-        f.layout.clean_generation = g;
-        f.layout.backing = Some(BackingObject { key, etag, length: FILE_BYTES, limit: FILE_BYTES });
+        f.layout.last_flushed_generation = g;
+        f.layout.backing_object =
+            Some(BackingObject { key, etag, length: FILE_BYTES, truncated_to_bytes: FILE_BYTES });
         f.flush = Flush::None;
-        let done = FlushDone {
+        let done = FlushCommitNotification {
             inode: f.inode,
-            generation: g,
-            content: f.layout.content,
-            old_content,
-            valid_bytes: FILE_BYTES,
-            old_valid_bytes,
+            flushed_generation: g,
+            new_content_id: f.layout.content_id,
+            old_content_id,
+            new_object_valid_bytes: FILE_BYTES,
+            old_object_valid_bytes,
         };
         f.notice = Some((Told::Done(done), [false; STRIPES]));
     }
@@ -719,13 +727,13 @@ impl World {
         let mut bytes = Vec::new();
         for piece in &reply.payload {
             match piece {
-                Piece::Buf(buf, range) => bytes.extend_from_slice(&buf[range.clone()]),
-                Piece::Shared(buf, range) => bytes.extend_from_slice(&buf[range.clone()]),
-                Piece::Zeros(n) => bytes.resize(bytes.len() + n, 0),
+                PayloadSegment::Buf(buf, range) => bytes.extend_from_slice(&buf[range.clone()]),
+                PayloadSegment::Shared(buf, range) => bytes.extend_from_slice(&buf[range.clone()]),
+                PayloadSegment::Zeros(n) => bytes.resize(bytes.len() + n, 0),
             }
         }
         let (_, at, len) = CELLS[cell];
-        let from = at as usize - reply.header.offset as usize;
+        let from = at as usize - reply.header.offset_in_chunk as usize;
         let got = &bytes[from..from + len];
         let value = u64::from_le_bytes(got[..8].try_into().expect("eight bytes"));
         assert!(got == bytes_of(value, len), "file {file} cell {cell} is torn around {value}");
@@ -779,7 +787,7 @@ impl World {
     pub fn check_holdings(&mut self) {
         for pg in (0..SHARED).map(PgId) {
             if let Some(n) = self.primary(pg) {
-                self.meta_ask(n, &Control::PgStatus(pg), Request::Holding(pg));
+                self.meta_ask(n, &ControlRequest::PgStatus(pg), Request::Holding(pg));
             }
         }
     }

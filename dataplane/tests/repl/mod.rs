@@ -11,10 +11,10 @@ pub use tally::Tally;
 use super::device::Device;
 use clients::{Files, Request as Asked, S3};
 use ebb_dataplane::core::*;
-use ebb_dataplane_protocol::auth::{ClusterKey, PeerHello, Role};
-use ebb_dataplane_protocol::replica::{MembershipRequest, ReplicationMessage};
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey, PeerHello};
+use ebb_dataplane_protocol::replica::{PgMembershipRequest, ReplicationMessage};
 use ebb_dataplane_protocol::*;
-use ebb_store::{AlignedBuf, Geometry, Identity, Store, format_device};
+use ebb_store::{AlignedBuf, Geometry, Store, StoreIdentity, format_device};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -44,8 +44,8 @@ pub fn core(node: u32) -> CoreRef {
 /// Unlimited memory: the other simulator tests a lack of buffers.
 struct Heap;
 
-impl Buffers<AlignedBuf> for Heap {
-    fn take(&mut self, bytes: usize, _: Purpose) -> Option<AlignedBuf> {
+impl BufferAllocator<AlignedBuf> for Heap {
+    fn try_alloc(&mut self, bytes: usize, _: BufferPurpose) -> Option<AlignedBuf> {
         let mut buf = AlignedBuf::zeroed(bytes.next_multiple_of(4096));
         buf.fill(0xaa);
         Some(buf)
@@ -55,7 +55,7 @@ impl Buffers<AlignedBuf> for Heap {
 struct Node {
     device: Device,
     core: Option<Core<AlignedBuf>>,
-    in_flight: Vec<Command<AlignedBuf>>,
+    in_flight: Vec<IoCommand<AlignedBuf>>,
     /// The end of its newest lease.
     lease_until: u64,
     /// Whether it is cut off from the metadata plane.
@@ -68,17 +68,17 @@ struct Node {
 
 /// A connection from one core to another.
 struct Link {
-    id: LinkId,
-    calls: VecDeque<Call<AlignedBuf>>,
+    id: PeerConnId,
+    calls: VecDeque<PeerRpcCall<AlignedBuf>>,
     /// Calls that were delivered but not answered: request id and the caller's token.
-    served: BTreeMap<u64, Token>,
-    answers: VecDeque<(Token, Header, Vec<u8>)>,
+    served: BTreeMap<u64, IoCommandToken>,
+    answers: VecDeque<(IoCommandToken, Header, Vec<u8>)>,
     /// When each unanswered call was sent.
-    sent: BTreeMap<Token, u64>,
+    sent: BTreeMap<IoCommandToken, u64>,
 }
 
 /// Calls that were sent on a link that has ended.
-type Late = (LinkId, VecDeque<Call<AlignedBuf>>);
+type Late = (PeerConnId, VecDeque<PeerRpcCall<AlignedBuf>>);
 
 pub struct World {
     pub rng: SmallRng,
@@ -105,7 +105,7 @@ pub struct World {
     /// Completions and messages per turn at most.
     pace: usize,
     /// Requested changes of members, and when they are handled. `true`: to make in-sync.
-    membership_requests: Vec<(u64, bool, MembershipRequest)>,
+    membership_requests: Vec<(u64, bool, PgMembershipRequest)>,
     /// Hand-overs in progress, by group.
     hand_overs: BTreeMap<usize, troubles::HandOver>,
     /// Faults that follow others, and their times.
@@ -127,34 +127,34 @@ pub struct World {
     pub tally: Tally,
 }
 
-fn copy_of(call: &Call<AlignedBuf>) -> Call<AlignedBuf> {
-    Call {
-        token: call.token,
-        peer: call.peer,
-        channel: call.channel,
-        link: call.link,
+fn copy_of(call: &PeerRpcCall<AlignedBuf>) -> PeerRpcCall<AlignedBuf> {
+    PeerRpcCall {
+        completion_token: call.completion_token,
+        target_core: call.target_core,
+        conn_kind: call.conn_kind,
+        required_conn: call.required_conn,
         header: call.header,
         body: call.body.clone(),
         payload: call.payload.clone(),
-        want: None,
+        reply_buffer: None,
         timeout_ms: call.timeout_ms,
     }
 }
 
 fn open(device: &mut Device) -> Core<AlignedBuf> {
     let store = Store::open(device, CLUSTER).expect("recovers");
-    let limits = CoreLimits { dram_bytes: 256 << 10, ..CoreLimits::default() };
+    let limits = CoreLimits { dram_cache_bytes: 256 << 10, ..CoreLimits::default() };
     Core::new(store, key(), CLUSTER, limits, Box::new(Heap))
 }
 
-fn fresh(node: u32, store: u128) -> Device {
+fn fresh(node: u32, store_id: u128) -> Device {
     let mut device = Device::new(DEVICE_BYTES);
     let geometry = Geometry::for_device(DEVICE_BYTES).expect("large enough");
-    let identity = Identity {
-        cluster: CLUSTER,
-        store,
-        node: NodeId(node),
-        core: CoreId(0),
+    let identity = StoreIdentity {
+        cluster_id: CLUSTER,
+        store_id,
+        node_id: NodeId(node),
+        core_id: CoreId(0),
         pg_count: PGS.into(),
     };
     format_device(&mut device, geometry, identity).expect("formats");
@@ -322,15 +322,15 @@ impl World {
     fn end_turn(&mut self, n: u32) {
         let now = self.now;
         if let Some(core) = self.nodes.get_mut(&n).and_then(|node| node.core.as_mut()) {
-            core.end_turn(now);
+            core.end_event_loop_turn(now);
             self.collect(n);
         }
     }
 
-    fn handle(&mut self, n: u32, event: Event<AlignedBuf>) {
+    fn handle(&mut self, n: u32, event: CoreEvent<AlignedBuf>) {
         let now = self.now;
         if let Some(core) = self.nodes.get_mut(&n).and_then(|node| node.core.as_mut()) {
-            core.handle(now, event);
+            core.handle_event(now, event);
             self.collect(n);
         }
     }
@@ -338,20 +338,20 @@ impl World {
     fn collect(&mut self, n: u32) {
         let Some(node) = self.nodes.get_mut(&n) else { return };
         let Some(core) = node.core.as_mut() else { return };
-        let commands: Vec<Command<AlignedBuf>> = core.drain().collect();
+        let commands: Vec<IoCommand<AlignedBuf>> = core.drain_commands().collect();
         for command in commands {
             if let Some(hasher) = &mut self.commands {
                 (n, format!("{command:?}")).hash(hasher);
             }
             match command {
-                Command::Reply(reply) => self.replied(n, reply),
-                Command::RefreshMap => self.nodes.get_mut(&n).expect("known").refresh = true,
-                Command::Failed(why) => panic!("no device fails here: {why}"),
-                Command::Call(call) => self.call(n, call),
-                Command::Sync { token } => {
+                IoCommand::Reply(reply) => self.replied(n, reply),
+                IoCommand::RefreshMap => self.nodes.get_mut(&n).expect("known").refresh = true,
+                IoCommand::Failed(why) => panic!("no device fails here: {why}"),
+                IoCommand::Call(call) => self.call(n, call),
+                IoCommand::Sync { token } => {
                     let node = self.nodes.get_mut(&n).expect("known");
                     node.device.sync_all();
-                    node.in_flight.push(Command::Sync { token });
+                    node.in_flight.push(IoCommand::Sync { token });
                 }
                 other => self.nodes.get_mut(&n).expect("known").in_flight.push(other),
             }
@@ -395,36 +395,44 @@ impl World {
             self.deliver(pair);
         } else {
             let link = self.links.get_mut(&pair).expect("known");
-            if let Some((token, header, body)) = link.answers.pop_front() {
-                link.sent.remove(&token);
+            if let Some((completion_token, header, body)) = link.answers.pop_front() {
+                link.sent.remove(&completion_token);
                 let id = link.id;
-                let outcome = Ok((header, body));
-                self.handle(pair.0, Event::Answer(Answer { token, link: id, outcome, buf: None }));
+                let reply = Ok((header, body));
+                self.handle(
+                    pair.0,
+                    CoreEvent::Answer(PeerRpcResult {
+                        completion_token,
+                        conn_id: id,
+                        reply,
+                        payload_buf: None,
+                    }),
+                );
             }
         }
     }
 
-    fn call(&mut self, from: u32, call: Call<AlignedBuf>) {
-        let pair = (from, call.peer.node.0);
+    fn call(&mut self, from: u32, call: PeerRpcCall<AlignedBuf>) {
+        let pair = (from, call.target_core.node.0);
         let known = self.links.get(&pair).map(|l| l.id);
         let elsewhere = call.header.opcode != Opcode::Replicate;
-        if elsewhere || (call.link.is_some() && call.link != known) {
+        if elsewhere || (call.required_conn.is_some() && call.required_conn != known) {
             // The answer comes later, never before the call has returned.
-            self.nodes.get_mut(&from).expect("known").in_flight.push(Command::Call(call));
+            self.nodes.get_mut(&from).expect("known").in_flight.push(IoCommand::Call(call));
             return;
         }
         let next = &mut self.next_link;
         let link = self.links.entry(pair).or_insert_with(|| {
             *next += 1;
             Link {
-                id: LinkId(*next),
+                id: PeerConnId(*next),
                 calls: VecDeque::new(),
                 served: BTreeMap::new(),
                 answers: VecDeque::new(),
                 sent: BTreeMap::new(),
             }
         });
-        link.sent.insert(call.token, self.now);
+        link.sent.insert(call.completion_token, self.now);
         link.calls.push_back(call);
     }
 
@@ -438,15 +446,15 @@ impl World {
         self.late.remove(&pair);
         self.next_request += 1;
         let id = self.next_request;
-        link.served.insert(id, call.token);
-        let conn = ConnRef(link.id.0);
+        link.served.insert(id, call.completion_token);
+        let conn = IncomingConnId(link.id.0);
         self.hand_over(pair, conn, id, call);
     }
 
     /// Delivers a frame of a link that the caller has given up.
     fn deliver_late(&mut self, pair: (u32, u32)) {
         let Some((link, calls)) = self.late.get_mut(&pair) else { return };
-        let (conn, Some(call)) = (ConnRef(link.0), calls.pop_front()) else { return };
+        let (conn, Some(call)) = (IncomingConnId(link.0), calls.pop_front()) else { return };
         if self.nodes[&pair.1].core.is_some() {
             self.tally.late_frames += 1;
             self.next_request += 1;
@@ -455,11 +463,17 @@ impl World {
         }
     }
 
-    fn hand_over(&mut self, pair: (u32, u32), conn: ConnRef, id: u64, call: Call<AlignedBuf>) {
+    fn hand_over(
+        &mut self,
+        pair: (u32, u32),
+        conn: IncomingConnId,
+        id: u64,
+        call: PeerRpcCall<AlignedBuf>,
+    ) {
         self.trace(|| match codec::decode::<ReplicationMessage>(&call.body) {
             Ok(s) => format!(
                 "{} to {}: group {} stream {}.{} {:?}",
-                pair.0, pair.1, s.pg.0, s.stream, s.position, s.ship
+                pair.0, pair.1, s.pg.0, s.stream_id, s.position_in_stream, s.op
             ),
             Err(e) => format!("{e}"),
         });
@@ -476,15 +490,15 @@ impl World {
         let mut header = call.header.with_body(&call.body);
         header.request_id = id;
         let hello = PeerHello {
-            from: core(pair.0),
-            store: 0,
-            boot: 0,
-            to: core(pair.1),
+            caller_core: core(pair.0),
+            caller_store_id: 0,
+            caller_boot_id: 0,
+            callee_core: core(pair.1),
             callee_store_id: 0,
         };
-        let peer = PeerInfo { role: Role::Node, session: SessionId(0), node: Some(hello) };
+        let peer = PeerInfo { role: CallerRole::Node, session: SessionId(0), node: Some(hello) };
         let request = Request { conn, peer, header, body: call.body, payload };
-        self.handle(pair.1, Event::Request(request));
+        self.handle(pair.1, CoreEvent::Request(request));
     }
 
     fn break_link(&mut self, pair: (u32, u32)) {
@@ -493,13 +507,22 @@ impl World {
             let calls = link.calls.iter().map(copy_of).collect();
             self.late.insert(pair, (link.id, calls));
         }
-        let waiting = link.calls.iter().map(|c| c.token).chain(link.served.into_values());
+        let waiting =
+            link.calls.iter().map(|c| c.completion_token).chain(link.served.into_values());
         let answered = link.answers.iter().map(|a| a.0);
-        let tokens: Vec<Token> = waiting.chain(answered).collect();
+        let tokens: Vec<IoCommandToken> = waiting.chain(answered).collect();
         link.calls.clear();
-        for token in tokens {
-            let outcome = Err(PeerError::Broken);
-            self.handle(pair.0, Event::Answer(Answer { token, link: link.id, outcome, buf: None }));
+        for completion_token in tokens {
+            let reply = Err(PeerRpcError::Broken);
+            self.handle(
+                pair.0,
+                CoreEvent::Answer(PeerRpcResult {
+                    completion_token,
+                    conn_id: link.id,
+                    reply,
+                    payload_buf: None,
+                }),
+            );
         }
     }
 
@@ -513,7 +536,7 @@ impl World {
             }
             return self.answered(asked, reply);
         }
-        let link = self.links.values_mut().find(|l| ConnRef(l.id.0) == reply.conn);
+        let link = self.links.values_mut().find(|l| IncomingConnId(l.id.0) == reply.conn);
         if let Some(link) = link
             && let Some(token) = link.served.remove(&id)
         {
@@ -522,44 +545,49 @@ impl World {
         let _ = n;
     }
 
-    fn complete(&mut self, n: u32, command: Command<AlignedBuf>) {
+    fn complete(&mut self, n: u32, command: IoCommand<AlignedBuf>) {
         let node = self.nodes.get_mut(&n).expect("known");
         match command {
-            Command::Read { token, offset, mut buf, range } => {
+            IoCommand::Read { token, offset, mut buf, range } => {
                 node.device.read(offset, &mut buf[range]);
-                self.handle(n, Event::Read { token, buf, ok: true });
+                self.handle(n, CoreEvent::Read { token, buf, ok: true });
             }
-            Command::Write { token, offset, buf, range } => {
+            IoCommand::Write { token, offset, buf, range } => {
                 node.device.write(offset, &buf[range], false);
                 drop(buf);
-                self.handle(n, Event::Written { token, ok: true });
+                self.handle(n, CoreEvent::Written { token, ok: true });
             }
-            Command::WriteMeta { token, offset, bytes, durable } => {
+            IoCommand::WriteMeta { token, offset, bytes, durable } => {
                 node.device.write(offset, &bytes, durable);
                 // Sometimes calls this optional function, as the reactor does, and sometimes not.
                 if token.0.is_multiple_of(2)
                     && let Some(core) = self.nodes.get_mut(&n).and_then(|node| node.core.as_mut())
                 {
-                    core.batch_written(token);
+                    core.try_start_next_journal_batch(token);
                 }
-                self.handle(n, Event::Written { token, ok: true });
+                self.handle(n, CoreEvent::Written { token, ok: true });
             }
-            Command::Sync { token } => self.handle(n, Event::Written { token, ok: true }),
-            Command::Job(job) => {
+            IoCommand::Sync { token } => self.handle(n, CoreEvent::Written { token, ok: true }),
+            IoCommand::Job(job) => {
                 let done = self.s3_call(job);
-                self.handle(n, Event::Job(done));
+                self.handle(n, CoreEvent::Job(done));
             }
             // The link had ended already, or the call is for a former primary: no answer.
-            Command::Call(call) => {
-                let (link, outcome) = match call.link {
-                    Some(link) => (link, Err(PeerError::Broken)),
-                    None => (LinkId(0), Err(PeerError::Unreachable { retry_after_ms: 100 })),
+            IoCommand::Call(call) => {
+                let (link, reply) = match call.required_conn {
+                    Some(link) => (link, Err(PeerRpcError::Broken)),
+                    None => (PeerConnId(0), Err(PeerRpcError::Unreachable { retry_after_ms: 100 })),
                 };
-                let buf = call.want.map(|w| w.buf);
-                let answer = Answer { token: call.token, link, outcome, buf };
-                self.handle(n, Event::Answer(answer));
+                let payload_buf = call.reply_buffer.map(|w| w.buf);
+                let answer = PeerRpcResult {
+                    completion_token: call.completion_token,
+                    conn_id: link,
+                    reply,
+                    payload_buf,
+                };
+                self.handle(n, CoreEvent::Answer(answer));
             }
-            Command::Reply(_) | Command::RefreshMap | Command::Failed(_) => unreachable!(),
+            IoCommand::Reply(_) | IoCommand::RefreshMap | IoCommand::Failed(_) => unreachable!(),
         }
     }
 
@@ -568,7 +596,7 @@ impl World {
     pub fn ask(
         &mut self,
         n: u32,
-        role: Role,
+        role: CallerRole,
         session: SessionId,
         frame: (Header, Vec<u8>, Option<AlignedBuf>),
         asked: Asked,
@@ -582,8 +610,9 @@ impl World {
         header.request_id = id;
         self.asked.insert(id, (n, asked));
         let peer = PeerInfo { role, session, node: None };
-        let request = Request { conn: ConnRef(0), peer, header, body: frame.1, payload: frame.2 };
-        self.handle(n, Event::Request(request));
+        let request =
+            Request { conn: IncomingConnId(0), peer, header, body: frame.1, payload: frame.2 };
+        self.handle(n, CoreEvent::Request(request));
     }
 
     pub fn primary(&self, pg: PgId) -> Option<u32> {
@@ -687,7 +716,11 @@ impl World {
         }
         for (n, node) in &self.nodes {
             if let Some(core) = &node.core {
-                println!("node {n}: {} {:?}", core.in_progress(), core.report().requests);
+                println!(
+                    "node {n}: {} {:?}",
+                    core.describe_work_in_progress(),
+                    core.heartbeat_report().membership_requests
+                );
             }
         }
         panic!(

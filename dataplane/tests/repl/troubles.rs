@@ -2,7 +2,7 @@
 //! that are dropped, added and made in-sync.
 
 use super::*;
-use ebb_dataplane_protocol::control::Control;
+use ebb_dataplane_protocol::control::ControlRequest;
 
 /// A step of a hand-over.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -158,7 +158,7 @@ impl World {
         let due: Vec<_> = self.discards.extract_if(.., |d| d.0 <= now).collect();
         for (_, n, pg, epoch, was_in_sync) in due {
             self.tally.discards += 1;
-            self.meta_ask(n, &Control::DiscardPg(pg, epoch, was_in_sync), Asked::Discard);
+            self.meta_ask(n, &ControlRequest::DiscardPg(pg, epoch, was_in_sync), Asked::Discard);
         }
     }
 
@@ -169,11 +169,11 @@ impl World {
         node.back_at = self.now + down;
         for command in std::mem::take(&mut node.in_flight) {
             match command {
-                Command::Write { offset, buf, range, .. } => {
+                IoCommand::Write { offset, buf, range, .. } => {
                     self.tally.torn += 1;
                     node.device.tear(offset, &buf[range], &mut self.rng);
                 }
-                Command::WriteMeta { offset, bytes, .. } => {
+                IoCommand::WriteMeta { offset, bytes, .. } => {
                     self.tally.torn += 1;
                     node.device.tear(offset, &bytes, &mut self.rng);
                 }
@@ -239,7 +239,7 @@ impl World {
         let node = self.nodes.get_mut(&member).expect("known");
         node.core = Some(open(&mut node.device));
         self.registered(member);
-        self.meta_ask(member, &Control::DiscardPg(pg, epoch, false), Asked::Discard);
+        self.meta_ask(member, &ControlRequest::DiscardPg(pg, epoch, false), Asked::Discard);
         for _ in 0..100 {
             self.end_turn(member);
             self.one_thing();
@@ -263,21 +263,25 @@ impl World {
         let until = self.now + LEASE_MS;
         let node = self.nodes.get_mut(&n).expect("known");
         let Some(running) = node.core.as_ref().filter(|_| !node.cut_off) else { return };
-        let membership_requests = running.report().requests;
+        let membership_requests = running.heartbeat_report().membership_requests;
         (node.refresh, node.lease_until) = (false, until);
         let most = if self.rng.random_bool(0.2) { 1500 } else { 300 };
         let late = if self.calm { 0 } else { self.rng.random_range(0..most) };
-        if !membership_requests.in_sync.is_empty() && !self.calm && self.rng.random_bool(0.1) {
+        if !membership_requests.members_to_mark_in_sync.is_empty()
+            && !self.calm
+            && self.rng.random_bool(0.1)
+        {
             // The request may be granted to a restarted process that does not know of it.
             self.after(50, Soon::Restart(n));
         }
         let due = self.now + late;
+        self.membership_requests.extend(
+            membership_requests.members_to_mark_in_sync.into_iter().map(|w| (due, true, w)),
+        );
         self.membership_requests
-            .extend(membership_requests.in_sync.into_iter().map(|w| (due, true, w)));
-        self.membership_requests
-            .extend(membership_requests.unreachable.into_iter().map(|w| (due, false, w)));
+            .extend(membership_requests.members_to_remove.into_iter().map(|w| (due, false, w)));
         let map = Arc::new(self.map.clone());
-        self.handle(n, Event::Placement { me: core(n), map, lease_until_ms: until });
+        self.handle(n, CoreEvent::Placement { me: core(n), map, lease_until_ms: until });
     }
 
     pub(super) fn in_contact(&self, m: &CoreRef) -> bool {
@@ -348,8 +352,8 @@ impl World {
         let (due, later) =
             std::mem::take(&mut self.membership_requests).into_iter().partition(|w| w.0 <= now);
         self.membership_requests = later;
-        let due: Vec<(u64, bool, MembershipRequest)> = due;
-        for (_, in_sync, MembershipRequest { pg, epoch, member }) in due {
+        let due: Vec<(u64, bool, PgMembershipRequest)> = due;
+        for (_, in_sync, PgMembershipRequest { pg, epoch, member }) in due {
             let at = usize::from(pg.0);
             let entry = &self.map.pgs[at];
             if entry.epoch != epoch {
@@ -469,8 +473,8 @@ impl World {
             return self.set_moving(at, false);
         };
         let control = match h.stage {
-            Stage::Freeze => Control::Freeze(pg, h.epoch),
-            Stage::Yield => Control::Yield(pg, h.epoch),
+            Stage::Freeze => ControlRequest::Freeze(pg, h.epoch),
+            Stage::Yield => ControlRequest::Yield(pg, h.epoch),
         };
         self.hand_overs.get_mut(&at).expect("known").asked = true;
         self.meta_ask(primary.node.0, &control, Asked::Hand(at, h.epoch, h.stage));

@@ -1,6 +1,6 @@
 //! A device with a volatile cache: unsynced blocks may or may not survive a crash.
 
-use ebb_store::OpenDevice;
+use ebb_store::BlockingDeviceIo;
 use rand::Rng;
 use std::collections::BTreeMap;
 use std::io;
@@ -65,7 +65,7 @@ impl Device {
     }
 }
 
-impl OpenDevice for Device {
+impl BlockingDeviceIo for Device {
     fn len(&self) -> io::Result<u64> {
         Ok(self.durable.len() as u64)
     }

@@ -1,10 +1,14 @@
 //! The files of the simulation: their expected content, and the next steps of clients and leader.
 
 use super::*;
-use ebb_dataplane_protocol::checksum::{crc32c, piece_checksums};
-use ebb_dataplane_protocol::control::{FlushDone, PutCondition, PutObject, SealItem, SealedItem};
-use ebb_dataplane_protocol::data::{DataContext, WriteReply, decode_checksums, encode_checksums};
-use ebb_dataplane_protocol::header::{FLAG_RANDOM, FLAG_SEQUENTIAL};
+use ebb_dataplane_protocol::checksum::{crc32c, per_block_checksums};
+use ebb_dataplane_protocol::control::{
+    FlushCommitNotification, InodeSealReply, InodeSealRequest, PutObject, PutPrecondition,
+};
+use ebb_dataplane_protocol::data::{
+    DataRequestContext, WriteReply, decode_checksums, encode_checksums,
+};
+use ebb_dataplane_protocol::header::{FLAG_RANDOM_READ, FLAG_SEQUENTIAL_READ};
 
 const CHUNK: u64 = CHUNK_BYTES as u64;
 /// The largest size of a file: two chunks and a bit, in one stripe.
@@ -144,7 +148,7 @@ impl Files {
                 let mut model = vec![0u8; FILE_MAX as usize];
                 let mut layout = FileLayout {
                     version: LayoutVersion(1),
-                    content: ContentId(10 * i + 1),
+                    content_id: ContentId(10 * i + 1),
                     ..FileLayout::default()
                 };
                 let mut size = 0;
@@ -152,11 +156,11 @@ impl Files {
                     // The file has an object in S3.
                     size = rng.random_range(1..FILE_MAX);
                     rng.fill(&mut model[..size as usize]);
-                    layout.backing = Some(BackingObject {
+                    layout.backing_object = Some(BackingObject {
                         key: format!("f{i}"),
                         etag: "e0".into(),
                         length: size,
-                        limit: size,
+                        truncated_to_bytes: size,
                     });
                 }
                 File {
@@ -210,40 +214,40 @@ impl File {
         self.busy.swap_remove(i);
     }
     fn grant(&self, session: SessionId) -> SignedGrant {
-        let grant = Grant {
+        let grant = FileAccessGrant {
             cluster: CLUSTER,
             inode: self.inode,
             mode: GrantMode::Write,
-            generation: self.generation,
+            write_generation: self.generation,
             session,
             layout: self.layout.clone(),
             min_map_version: MapVersion(1),
-            alloc_limit: FILE_MAX,
+            write_offset_limit: FILE_MAX,
         };
         SignedGrant::sign(&grant, &key())
     }
     fn meta_grant(&self) -> SignedGrant {
-        let grant = Grant {
+        let grant = FileAccessGrant {
             cluster: CLUSTER,
             inode: self.inode,
             mode: GrantMode::Read,
-            generation: self.generation,
+            write_generation: self.generation,
             session: SessionId(0),
             layout: self.layout.clone(),
             min_map_version: MapVersion(1),
-            alloc_limit: FILE_MAX,
+            write_offset_limit: FILE_MAX,
         };
         SignedGrant::sign(&grant, &key())
     }
 }
 
-fn seal_item(inode: InodeId, generation: Generation) -> SealItem {
-    SealItem { inode, generation, alloc_limit: FILE_MAX }
+fn seal_item(inode: InodeId, generation_to_seal: Generation) -> InodeSealRequest {
+    InodeSealRequest { inode, generation_to_seal, write_offset_limit: FILE_MAX }
 }
 
 /// The generation in a write's answer.
 fn generation_of(reply: &Reply<Slot>) -> Generation {
-    WriteReply::decode(&reply.body).expect("a write's answer").generation
+    WriteReply::decode(&reply.body).expect("a write's answer").write_generation
 }
 
 fn write_range(w: &Write) -> std::ops::Range<u64> {
@@ -257,24 +261,29 @@ impl Sim {
         Header {
             inode,
             chunk,
-            offset: (at - chunk.start()) as u32,
-            length: len as u32,
+            offset_in_chunk: (at - chunk.start_offset()) as u32,
+            length_in_chunk: len as u32,
             pg: PgId::of_chunk(inode, chunk, PGS),
             ..Header::request(opcode, 0)
         }
     }
 
-    fn context(&self, file: usize, session: SessionId, sequence: Sequence) -> DataContext {
+    fn context(
+        &self,
+        file: usize,
+        session: SessionId,
+        request_sequence: Sequence,
+    ) -> DataRequestContext {
         let f = &self.files.all[file];
-        DataContext {
-            generation: f.generation,
+        DataRequestContext {
+            write_generation: f.generation,
             layout_version: f.layout.version,
-            map_version: MapVersion(1),
+            cluster_map_version: MapVersion(1),
             pg_epoch: PgEpoch(1),
-            content: f.layout.content,
+            content_id: f.layout.content_id,
             session,
-            sequence,
-            answered_below: Sequence(0),
+            request_sequence,
+            lowest_unanswered_sequence: Sequence(0),
         }
     }
 
@@ -334,7 +343,7 @@ impl Sim {
                     let o = Outstanding { session, what: What::Present };
                     let body = codec::encode(&old.grant(session));
                     self.send(
-                        Role::Client,
+                        CallerRole::Client,
                         Header::request(Opcode::PresentGrant, 0),
                         body,
                         None,
@@ -366,35 +375,38 @@ impl Sim {
     fn present(&mut self, file: usize, session: SessionId) {
         let body = codec::encode(&self.files.all[file].grant(session));
         let o = Outstanding { session, what: What::Present };
-        self.send(Role::Client, Header::request(Opcode::PresentGrant, 0), body, None, o);
+        self.send(CallerRole::Client, Header::request(Opcode::PresentGrant, 0), body, None, o);
     }
 
     fn send_write(&mut self, mut w: Write, duplicate: bool) {
         let header = self.header(Opcode::Write, w.file, w.at, w.data.len());
         let mut context = self.context(w.file, w.session, w.sequence);
         // Only the first request: a retry has the newest generation.
-        context.generation = w.late.take().unwrap_or(context.generation);
+        context.write_generation = w.late.take().unwrap_or(context.write_generation);
         w.least = self.files.all[w.file].highest;
         let mut body = context.encode().to_vec();
-        body.extend(encode_checksums(&piece_checksums(u64::from(header.offset), &w.data)));
-        let head = header.offset as usize % 4096;
+        body.extend(encode_checksums(&per_block_checksums(
+            u64::from(header.offset_in_chunk),
+            &w.data,
+        )));
+        let head = header.offset_in_chunk as usize % 4096;
         let mut slot = self.memory.payload(head + w.data.len());
         slot.bytes_mut().fill(0x55);
         slot.bytes_mut()[head..head + w.data.len()].copy_from_slice(&w.data);
         self.files.all[w.file].busy.push(write_range(&w));
-        let header = header.with_payload(w.data.len() as u32);
+        let header = header.with_payload_len(w.data.len() as u32);
         let session = w.session;
         let what = if duplicate { What::Duplicate(w) } else { What::Write(w) };
-        self.send(Role::Client, header, body, Some(slot), Outstanding { session, what });
+        self.send(CallerRole::Client, header, body, Some(slot), Outstanding { session, what });
     }
 
     fn send_read(&mut self, file: usize, at: u64, expected: Vec<u8>, session: SessionId) {
         let mut header = self.header(Opcode::Read, file, at, expected.len());
-        header.flags = [0, FLAG_SEQUENTIAL, FLAG_RANDOM][(at % 3) as usize];
+        header.flags = [0, FLAG_SEQUENTIAL_READ, FLAG_RANDOM_READ][(at % 3) as usize];
         let body = self.context(file, session, Sequence(0)).encode().to_vec();
         self.files.all[file].busy.push(at..at + expected.len() as u64);
         let o = Outstanding { session, what: What::Read { file, at, expected } };
-        self.send(Role::Client, header, body, None, o);
+        self.send(CallerRole::Client, header, body, None, o);
     }
 
     /// A read by a client that does not know the last commit. Not while a truncate is unacked.
@@ -409,15 +421,15 @@ impl Sim {
         let expected = f.model[at as usize..at as usize + len].to_vec();
         let body = codec::encode(&old.grant(session));
         let o = Outstanding { session, what: What::Present };
-        self.send(Role::Client, Header::request(Opcode::PresentGrant, 0), body, None, o);
+        self.send(CallerRole::Client, Header::request(Opcode::PresentGrant, 0), body, None, o);
         let header = self.header(Opcode::Read, file, at, len);
         let mut context = self.context(file, session, Sequence(0));
         context.layout_version = old.layout.version;
-        context.content = old.layout.content;
+        context.content_id = old.layout.content_id;
         self.files.all[file].busy.push(at..at + len as u64);
         let what = What::OldRead { file, at, expected };
         let body = context.encode().to_vec();
-        self.send(Role::Client, header, body, None, Outstanding { session, what });
+        self.send(CallerRole::Client, header, body, None, Outstanding { session, what });
     }
 
     /// Sends refused writes again, if no other request uses their bytes now.
@@ -453,28 +465,31 @@ impl Sim {
                 f.flush = Flush::Sealing;
                 f.sealed = f.generation;
                 let items = vec![seal_item(f.inode, f.generation)];
-                self.control(&Control::Seal(MapVersion(1), items), What::Seal(file));
+                self.control(&ControlRequest::Seal(MapVersion(1), items), What::Seal(file));
             }
             Flush::Sealed(bytes) if !f.quiet => {
                 if self.rng.random_bool(0.2) {
                     self.files.all[file].flush = Flush::Ending;
                     let f = &self.files.all[file];
                     let items = vec![(f.inode, f.sealed)];
-                    self.control(&Control::FlushAborted(MapVersion(1), items), What::Abort(file));
+                    self.control(
+                        &ControlRequest::FlushAborted(MapVersion(1), items),
+                        What::Abort(file),
+                    );
                     return;
                 }
                 let item = PutObject {
-                    expires_s: None,
+                    signature_expires_at_unix_s: None,
                     inode: f.inode,
-                    generation: f.sealed,
+                    sealed_generation: f.sealed,
                     grant: f.meta_grant(),
                     key: format!("f{file}-{}", f.sealed),
                     size: bytes.len() as u64,
                     metadata: Vec::new(),
-                    condition: PutCondition::None,
+                    precondition: PutPrecondition::None,
                 };
                 f.quiet = true;
-                self.control(&Control::PutObjects(vec![item]), What::Put { file });
+                self.control(&ControlRequest::PutObjects(vec![item]), What::Put { file });
             }
             Flush::Stored(bytes, etag) => {
                 // FlushCommit: a new layout, then FlushDone to the core.
@@ -482,25 +497,28 @@ impl Sim {
                 f.previous = Some((old.clone(), f.generation));
                 let length = bytes.len() as u64;
                 f.layout.version = LayoutVersion(old.version.0 + 1);
-                f.layout.content = ContentId(old.content.0 + 1000);
-                f.layout.clean_generation = f.sealed;
+                f.layout.content_id = ContentId(old.content_id.0 + 1000);
+                f.layout.last_flushed_generation = f.sealed;
                 f.layout.truncates.clear();
-                f.layout.backing = Some(BackingObject {
+                f.layout.backing_object = Some(BackingObject {
                     key: format!("f{file}-{}", f.sealed),
                     etag,
                     length,
-                    limit: length,
+                    truncated_to_bytes: length,
                 });
                 f.flush = Flush::Ending;
-                let done = FlushDone {
+                let done = FlushCommitNotification {
                     inode: f.inode,
-                    generation: f.sealed,
-                    content: f.layout.content,
-                    old_content: old.content,
-                    valid_bytes: length,
-                    old_valid_bytes: old.backing.map_or(0, |b| b.valid_bytes()),
+                    flushed_generation: f.sealed,
+                    new_content_id: f.layout.content_id,
+                    old_content_id: old.content_id,
+                    new_object_valid_bytes: length,
+                    old_object_valid_bytes: old.backing_object.map_or(0, |b| b.valid_bytes()),
                 };
-                self.control(&Control::FlushDone(MapVersion(1), vec![done]), What::FlushDone(file));
+                self.control(
+                    &ControlRequest::FlushDone(MapVersion(1), vec![done]),
+                    What::FlushDone(file),
+                );
             }
             _ => {}
         }
@@ -518,24 +536,26 @@ impl Sim {
         }
         let at = self.rng.random_range(0..=f.size);
         let f = &mut self.files.all[file];
-        f.layout.truncates.push(PendingTruncate { generation: f.generation, at });
+        f.layout
+            .truncates
+            .push(PendingTruncate { last_affected_generation: f.generation, new_size_bytes: at });
         f.layout.version = LayoutVersion(f.layout.version.0 + 1);
         f.generation = f.generation.next();
         f.unsealed = None;
         f.size = at;
         f.model[at as usize..].fill(0);
         f.acked.clear();
-        if let Some(b) = f.layout.backing.as_mut() {
-            b.limit = b.limit.min(at);
+        if let Some(b) = f.layout.backing_object.as_mut() {
+            b.truncated_to_bytes = b.truncated_to_bytes.min(at);
         }
         self.tally.truncates += 1;
         let grant = self.files.all[file].meta_grant();
         let version = self.files.all[file].layout.version;
-        self.control(&Control::ApplyLayouts(vec![grant]), What::Truncate(file, version));
+        self.control(&ControlRequest::ApplyLayouts(vec![grant]), What::Truncate(file, version));
     }
 
     pub fn evict_step(&mut self) {
-        self.control(&Control::EvictClean(vec![]), What::Evict);
+        self.control(&ControlRequest::EvictClean(vec![]), What::Evict);
     }
 
     /// The node crashed before it answered this request: sends it again.
@@ -550,42 +570,54 @@ impl Sim {
             What::Seal(file) => {
                 let f = &self.files.all[file];
                 let items = vec![seal_item(f.inode, f.sealed)];
-                self.control(&Control::Seal(MapVersion(1), items), What::Seal(file));
+                self.control(&ControlRequest::Seal(MapVersion(1), items), What::Seal(file));
             }
             What::Put { file } => self.files.all[file].quiet = false,
             What::FlushDone(file) => {
                 // Without the old content, the core must fetch the bytes again; that is allowed.
                 let f = &self.files.all[file];
-                let length = f.layout.backing.as_ref().map_or(0, |b| b.length);
-                let done = FlushDone {
+                let length = f.layout.backing_object.as_ref().map_or(0, |b| b.length);
+                let done = FlushCommitNotification {
                     inode: f.inode,
-                    generation: f.sealed,
-                    content: f.layout.content,
-                    old_content: ContentId(u64::MAX),
-                    valid_bytes: length,
-                    old_valid_bytes: 0,
+                    flushed_generation: f.sealed,
+                    new_content_id: f.layout.content_id,
+                    old_content_id: ContentId(u64::MAX),
+                    new_object_valid_bytes: length,
+                    old_object_valid_bytes: 0,
                 };
-                self.control(&Control::FlushDone(MapVersion(1), vec![done]), What::FlushDone(file));
+                self.control(
+                    &ControlRequest::FlushDone(MapVersion(1), vec![done]),
+                    What::FlushDone(file),
+                );
             }
             What::Abort(file) => {
                 let f = &self.files.all[file];
                 let items = vec![(f.inode, f.sealed)];
-                self.control(&Control::FlushAborted(MapVersion(1), items), What::Abort(file));
+                self.control(
+                    &ControlRequest::FlushAborted(MapVersion(1), items),
+                    What::Abort(file),
+                );
             }
             What::Truncate(file, _) => {
                 let grant = self.files.all[file].meta_grant();
                 let version = self.files.all[file].layout.version;
-                self.control(&Control::ApplyLayouts(vec![grant]), What::Truncate(file, version));
+                self.control(
+                    &ControlRequest::ApplyLayouts(vec![grant]),
+                    What::Truncate(file, version),
+                );
             }
         }
     }
 
-    pub fn answer(&mut self, o: Outstanding, status: Status, reply: Reply<Slot>) {
+    pub fn answer(&mut self, o: Outstanding, status: ReplyStatus, reply: Reply<Slot>) {
         self.trace(|| format!("{status:?} <- {}", o.what.line()));
         match o.what {
             What::Present => {
                 assert!(
-                    matches!(status, Status::Ok | Status::StaleLayout | Status::Busy),
+                    matches!(
+                        status,
+                        ReplyStatus::Ok | ReplyStatus::StaleLayout | ReplyStatus::Busy
+                    ),
                     "{status:?}"
                 );
             }
@@ -593,21 +625,21 @@ impl Sim {
             What::Duplicate(w) => {
                 self.files.all[w.file].unlock(write_range(&w));
                 match status {
-                    Status::Ok => {
+                    ReplyStatus::Ok => {
                         assert_eq!(generation_of(&reply), w.generation, "not the first generation");
                         self.tally.duplicates += 1;
                     }
-                    Status::NeedGrant => self.present(w.file, w.session),
-                    Status::StaleLayout
-                    | Status::StaleGeneration
-                    | Status::Busy
-                    | Status::NoSpace => {}
+                    ReplyStatus::NeedGrant => self.present(w.file, w.session),
+                    ReplyStatus::StaleLayout
+                    | ReplyStatus::StaleGeneration
+                    | ReplyStatus::Busy
+                    | ReplyStatus::NoSpace => {}
                     other => panic!("a duplicate: {other:?}"),
                 }
             }
             What::OldRead { file, at, expected } => {
                 self.files.all[file].unlock(at..at + expected.len() as u64);
-                if status == Status::Ok {
+                if status == ReplyStatus::Ok {
                     self.tally.old_reads += 1;
                     self.check_read(file, at, &expected, &reply);
                 }
@@ -615,25 +647,25 @@ impl Sim {
             What::Read { file, at, expected } => {
                 self.files.all[file].unlock(at..at + expected.len() as u64);
                 match status {
-                    Status::Ok => self.check_read(file, at, &expected, &reply),
-                    Status::NeedGrant => self.present(file, o.session),
-                    Status::Busy | Status::StaleLayout | Status::BackingChanged => {}
+                    ReplyStatus::Ok => self.check_read(file, at, &expected, &reply),
+                    ReplyStatus::NeedGrant => self.present(file, o.session),
+                    ReplyStatus::Busy | ReplyStatus::StaleLayout | ReplyStatus::BackingChanged => {}
                     other => panic!("a read: {other:?}"),
                 }
             }
             _ => {
-                assert_eq!(status, Status::Ok, "{:?}", o.what);
+                assert_eq!(status, ReplyStatus::Ok, "{:?}", o.what);
                 let answer = codec::decode::<ControlReply>(&reply.body).expect("a reply");
                 self.control_answered(o.what, answer);
             }
         }
     }
 
-    fn write_answered(&mut self, mut w: Write, status: Status, reply: &Reply<Slot>) {
+    fn write_answered(&mut self, mut w: Write, status: ReplyStatus, reply: &Reply<Slot>) {
         let range = write_range(&w);
         self.files.all[w.file].unlock(range.clone());
         match status {
-            Status::Ok => {
+            ReplyStatus::Ok => {
                 self.tally.acked += 1;
                 let f = &mut self.files.all[w.file];
                 f.model[range.start as usize..range.end as usize].copy_from_slice(&w.data);
@@ -650,13 +682,16 @@ impl Sim {
             }
             // The client presents its grant and sends the write again later. A write that may have
             // been applied must be sent until it is answered; any other may be given up.
-            Status::NeedGrant => {
+            ReplyStatus::NeedGrant => {
                 self.tally.refused += 1;
                 self.retries.push(w);
             }
-            Status::Busy | Status::StaleGeneration | Status::StaleLayout | Status::NoSpace => {
+            ReplyStatus::Busy
+            | ReplyStatus::StaleGeneration
+            | ReplyStatus::StaleLayout
+            | ReplyStatus::NoSpace => {
                 self.tally.refused += 1;
-                if status != Status::NoSpace {
+                if status != ReplyStatus::NoSpace {
                     self.retries.push(w);
                 }
             }
@@ -669,16 +704,20 @@ impl Sim {
         let mut bytes = Vec::new();
         for piece in &reply.payload {
             match piece {
-                Piece::Buf(buf, range) => bytes.extend_from_slice(&buf.bytes()[range.clone()]),
-                Piece::Shared(buf, range) => bytes.extend_from_slice(&buf.bytes()[range.clone()]),
-                Piece::Zeros(n) => bytes.resize(bytes.len() + n, 0),
+                PayloadSegment::Buf(buf, range) => {
+                    bytes.extend_from_slice(&buf.bytes()[range.clone()])
+                }
+                PayloadSegment::Shared(buf, range) => {
+                    bytes.extend_from_slice(&buf.bytes()[range.clone()])
+                }
+                PayloadSegment::Zeros(n) => bytes.resize(bytes.len() + n, 0),
             }
         }
         let crcs = decode_checksums(&reply.body).expect("checksums");
         for (block, crc) in bytes.chunks(4096).zip(&crcs) {
             assert_eq!(crc32c(block), *crc, "a checksum does not match the reply");
         }
-        let from = reply.header.chunk.start() + u64::from(reply.header.offset);
+        let from = reply.header.chunk.start_offset() + u64::from(reply.header.offset_in_chunk);
         let got = &bytes[(at - from) as usize..][..expected.len()];
         if got != expected {
             let i = got.iter().zip(expected).position(|(a, b)| a != b).unwrap_or(0);
@@ -709,7 +748,7 @@ impl Sim {
                 f.quiet = false;
                 let Flush::Sealed(bytes) = f.flush.clone() else { panic!("not sealed") };
                 match &outcomes[0] {
-                    StoreOutcome::Stored { etag, .. } => {
+                    S3UploadOutcome::Stored { etag, .. } => {
                         let stored = &self.s3[&format!("f{file}-{}", f.sealed)].body;
                         assert!(
                             f.is_sealed(&bytes, stored),
@@ -742,7 +781,7 @@ impl Sim {
         }
     }
 
-    fn sealed(&mut self, file: usize, item: &SealedItem) {
+    fn sealed(&mut self, file: usize, item: &InodeSealReply) {
         let unanswered = self.requests.values().filter_map(|o| match &o.what {
             What::Write(w) => Some(w),
             _ => None,
@@ -756,7 +795,7 @@ impl Sim {
         f.maybe = maybe;
         // Every write of g is acked or refused now, because replies are sent in order.
         assert!(item.written_end_offset <= end, "{item:?} of {end}");
-        for e in &item.extents {
+        for e in &item.dirty_ranges {
             assert!(
                 e.start < e.end && e.end <= end.next_multiple_of(4096),
                 "{item:?} of {}",

@@ -1,9 +1,9 @@
 //! A job fills the core while S3 is away (R90), and the core crashes now and then (I1).
 
 use super::*;
-use ebb_dataplane_protocol::checksum::piece_checksums;
-use ebb_dataplane_protocol::data::DataContext;
-use ebb_dataplane_protocol::header::FLAG_JOB;
+use ebb_dataplane_protocol::checksum::per_block_checksums;
+use ebb_dataplane_protocol::data::DataRequestContext;
+use ebb_dataplane_protocol::header::FLAG_WRITE_TO_JOB_FILE;
 
 const SESSION: SessionId = SessionId(1);
 
@@ -13,30 +13,33 @@ fn content(inode: InodeId) -> Vec<u8> {
 }
 
 fn checksums(inode: InodeId) -> Vec<u8> {
-    encode_checksums(&piece_checksums(0, &content(inode)))
+    encode_checksums(&per_block_checksums(0, &content(inode)))
 }
 
 impl Sim {
     /// Reads or writes whole files, all at once. Returns the replies.
     fn call(&mut self, opcode: Opcode, flags: u16, files: &[InodeId]) -> Vec<(Header, Vec<u8>)> {
         let asked = Outstanding { session: SESSION, what: What::Collected };
-        let (generation, map_version) = (Generation(1), MapVersion(1));
-        let layout =
-            FileLayout { version: LayoutVersion(1), content: ContentId(1), ..Default::default() };
+        let (write_generation, cluster_map_version) = (Generation(1), MapVersion(1));
+        let layout = FileLayout {
+            version: LayoutVersion(1),
+            content_id: ContentId(1),
+            ..Default::default()
+        };
         for &inode in files {
-            let grant = Grant {
+            let grant = FileAccessGrant {
                 cluster: CLUSTER,
                 inode,
                 mode: GrantMode::Write,
-                generation,
+                write_generation,
                 session: SESSION,
                 layout: layout.clone(),
-                min_map_version: map_version,
-                alloc_limit: CHUNK_BYTES.into(),
+                min_map_version: cluster_map_version,
+                write_offset_limit: CHUNK_BYTES.into(),
             };
             let body = codec::encode(&SignedGrant::sign(&grant, &key()));
             self.send(
-                Role::Client,
+                CallerRole::Client,
                 Header::request(Opcode::PresentGrant, 0),
                 body,
                 None,
@@ -44,28 +47,29 @@ impl Sim {
             );
         }
         self.settle();
-        assert!(self.collected.drain(..).all(|(reply, _)| reply.status == Status::Ok));
+        assert!(self.collected.drain(..).all(|(reply, _)| reply.status == ReplyStatus::Ok));
         for &inode in files {
             let (data, pg) = (content(inode), PgId::of_chunk(inode, ChunkIndex(0), PGS));
-            let length = data.len() as u32;
-            let mut header = Header { inode, pg, length, flags, ..Header::request(opcode, 0) };
-            let context = DataContext {
-                generation,
+            let length_in_chunk = data.len() as u32;
+            let mut header =
+                Header { inode, pg, length_in_chunk, flags, ..Header::request(opcode, 0) };
+            let context = DataRequestContext {
+                write_generation,
                 layout_version: layout.version,
-                map_version,
+                cluster_map_version,
                 pg_epoch: PgEpoch(1),
-                content: layout.content,
+                content_id: layout.content_id,
                 session: SESSION,
-                sequence: Sequence(self.next_request),
-                answered_below: Sequence(0),
+                request_sequence: Sequence(self.next_request),
+                lowest_unanswered_sequence: Sequence(0),
             };
             let (mut body, mut payload) = (context.encode().to_vec(), None);
             if opcode == Opcode::Write {
                 body.extend(checksums(inode));
-                header = header.with_payload(length);
+                header = header.with_payload_len(length_in_chunk);
                 payload.insert(self.memory.payload(data.len())).bytes_mut().copy_from_slice(&data);
             }
-            self.send(Role::Client, header, body, payload, asked.clone());
+            self.send(CallerRole::Client, header, body, payload, asked.clone());
         }
         self.settle();
         std::mem::take(&mut self.collected)
@@ -82,8 +86,8 @@ impl Sim {
             let before = acked.len();
             for (reply, _) in self.call(Opcode::Write, flags, &files) {
                 match reply.status {
-                    Status::Ok => acked.push(reply.inode),
-                    refused => assert_eq!(refused, Status::NoSpace),
+                    ReplyStatus::Ok => acked.push(reply.inode),
+                    refused => assert_eq!(refused, ReplyStatus::NoSpace),
                 }
             }
             if acked.len() == before {
@@ -94,11 +98,11 @@ impl Sim {
 
     /// Returns how many bytes a job could write, and how many other files could write after it.
     pub fn fill_with_a_job_first(&mut self) -> [usize; 2] {
-        let acked = [FLAG_JOB, 0].map(|flags| self.fill(flags));
+        let acked = [FLAG_WRITE_TO_JOB_FILE, 0].map(|flags| self.fill(flags));
         self.crash();
         for files in acked.concat().chunks(2) {
             for (reply, body) in self.call(Opcode::Read, 0, files) {
-                assert_eq!((reply.status, body), (Status::Ok, checksums(reply.inode)));
+                assert_eq!((reply.status, body), (ReplyStatus::Ok, checksums(reply.inode)));
             }
         }
         acked.map(|files| files.into_iter().map(|file| content(file).len()).sum())

@@ -7,11 +7,11 @@ mod jobs;
 
 use device::Device;
 use ebb_dataplane::core::*;
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
-use ebb_dataplane_protocol::control::{Control, ControlReply, StoreOutcome};
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
+use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, S3UploadOutcome};
 use ebb_dataplane_protocol::data::{PeerRead, encode_checksums};
 use ebb_dataplane_protocol::*;
-use ebb_store::{AlignedBuf, Geometry, Identity, Store, format_device};
+use ebb_store::{AlignedBuf, Geometry, Store, StoreIdentity, format_device};
 use files::{Files, Outstanding, What};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng};
@@ -82,14 +82,14 @@ impl Memory {
     }
 }
 
-impl Buffers<Slot> for Memory {
-    fn take(&mut self, bytes: usize, purpose: Purpose) -> Option<Slot> {
+impl BufferAllocator<Slot> for Memory {
+    fn try_alloc(&mut self, bytes: usize, purpose: BufferPurpose) -> Option<Slot> {
         let (pool, max) = match purpose {
-            Purpose::Reply => (&self.clients, self.max),
-            Purpose::Edge | Purpose::Fill => (&self.background, self.max),
-            Purpose::Flush | Purpose::Copy => (&self.flush, isize::MAX),
+            BufferPurpose::Reply => (&self.clients, self.max),
+            BufferPurpose::Edge | BufferPurpose::Fill => (&self.background, self.max),
+            BufferPurpose::Flush | BufferPurpose::Copy => (&self.flush, isize::MAX),
             // The core keeps these buffers as long as it lives.
-            Purpose::Dram => (&self.dram, isize::MAX),
+            BufferPurpose::Dram => (&self.dram, isize::MAX),
         };
         let out = pool.load(Ordering::Relaxed);
         let fits = out == 0 || out.saturating_add(bytes as isize) <= max;
@@ -127,7 +127,7 @@ pub struct Sim {
     memory: Memory,
     now: u64,
     /// Commands without a completion yet.
-    in_flight: Vec<Command<Slot>>,
+    in_flight: Vec<IoCommand<Slot>>,
     s3: BTreeMap<String, Object>,
     etags: u64,
     map: Arc<ClusterMap>,
@@ -148,11 +148,11 @@ impl Sim {
     pub fn new(seed: u64, device_bytes: u64) -> Self {
         let mut device = Device::new(device_bytes);
         let geometry = Geometry::for_device(device_bytes).expect("large enough");
-        let identity = Identity {
-            cluster: CLUSTER,
-            store: 1,
-            node: NodeId(1),
-            core: CoreId(0),
+        let identity = StoreIdentity {
+            cluster_id: CLUSTER,
+            store_id: 1,
+            node_id: NodeId(1),
+            core_id: CoreId(0),
             pg_count: PGS.into(),
         };
         format_device(&mut device, geometry, identity).expect("formats");
@@ -191,7 +191,7 @@ impl Sim {
         };
         sim.files = Files::new(&mut sim.rng);
         for f in &sim.files.all {
-            if let Some(b) = &f.layout.backing {
+            if let Some(b) = &f.layout.backing_object {
                 let body = f.model[..b.length as usize].to_vec();
                 sim.s3.insert(b.key.clone(), Object { etag: b.etag.clone(), body });
             }
@@ -213,10 +213,11 @@ impl Sim {
         for pg in &mut before.pgs {
             (pg.members, pg.epoch) = (vec![FORMER], PgEpoch(0));
         }
-        let before = Event::Placement { me: ME, map: Arc::new(before), lease_until_ms: 0 };
-        self.core.handle(self.now, before);
+        let before = CoreEvent::Placement { me: ME, map: Arc::new(before), lease_until_ms: 0 };
+        self.core.handle_event(self.now, before);
         let map = Arc::clone(&self.map);
-        self.core.handle(self.now, Event::Placement { me: ME, map, lease_until_ms: until });
+        self.core
+            .handle_event(self.now, CoreEvent::Placement { me: ME, map, lease_until_ms: until });
     }
 
     /// Runs random steps, chosen by the seed.
@@ -254,7 +255,11 @@ impl Sim {
             self.turn();
         }
         let waiting: Vec<_> = self.requests.values().map(|o| o.what.name()).take(5).collect();
-        panic!("stuck: {waiting:?} {} {}", self.retries.len(), self.core.in_progress());
+        panic!(
+            "stuck: {waiting:?} {} {}",
+            self.retries.len(),
+            self.core.describe_work_in_progress()
+        );
     }
 
     /// Runs a few completions in random order, and then ends the turn.
@@ -268,58 +273,60 @@ impl Sim {
             let command = self.in_flight.swap_remove(i);
             self.complete(command);
         }
-        self.core.end_turn(self.now);
+        self.core.end_event_loop_turn(self.now);
         self.collect();
         self.retry();
     }
 
     fn collect(&mut self) {
-        let commands: Vec<Command<Slot>> = self.core.drain().collect();
+        let commands: Vec<IoCommand<Slot>> = self.core.drain_commands().collect();
         for command in commands {
             match command {
-                Command::Reply(reply) => self.replied(reply),
-                Command::RefreshMap => {}
-                Command::Failed(why) => panic!("the device never fails here: {why}"),
+                IoCommand::Reply(reply) => self.replied(reply),
+                IoCommand::RefreshMap => {}
+                IoCommand::Failed(why) => panic!("the device never fails here: {why}"),
                 // A sync covers the writes that were complete when it was requested.
-                Command::Sync { token } => {
+                IoCommand::Sync { token } => {
                     self.device.sync_all();
-                    self.in_flight.push(Command::Sync { token });
+                    self.in_flight.push(IoCommand::Sync { token });
                 }
                 other => self.in_flight.push(other),
             }
         }
     }
 
-    fn complete(&mut self, command: Command<Slot>) {
+    fn complete(&mut self, command: IoCommand<Slot>) {
         let now = self.now;
         match command {
-            Command::Read { token, offset, mut buf, range } => {
+            IoCommand::Read { token, offset, mut buf, range } => {
                 self.device.read(offset, &mut buf.bytes_mut()[range]);
-                self.core.handle(now, Event::Read { token, buf, ok: true });
+                self.core.handle_event(now, CoreEvent::Read { token, buf, ok: true });
             }
-            Command::Write { token, offset, buf, range } => {
+            IoCommand::Write { token, offset, buf, range } => {
                 self.device.write(offset, &buf.bytes()[range], false);
                 drop(buf);
-                self.core.handle(now, Event::Written { token, ok: true });
+                self.core.handle_event(now, CoreEvent::Written { token, ok: true });
             }
-            Command::WriteMeta { token, offset, bytes, durable } => {
+            IoCommand::WriteMeta { token, offset, bytes, durable } => {
                 self.device.write(offset, &bytes, durable);
                 // Sometimes calls this optional function, as the reactor does, and sometimes not.
                 if token.0.is_multiple_of(2) {
-                    self.core.batch_written(token);
+                    self.core.try_start_next_journal_batch(token);
                 }
-                self.core.handle(now, Event::Written { token, ok: true });
+                self.core.handle_event(now, CoreEvent::Written { token, ok: true });
             }
-            Command::Sync { token } => self.core.handle(now, Event::Written { token, ok: true }),
-            Command::Job(Job { token, work }) => {
-                let done = self.s3_call(token, work);
-                self.core.handle(now, Event::Job(done));
+            IoCommand::Sync { token } => {
+                self.core.handle_event(now, CoreEvent::Written { token, ok: true })
             }
-            Command::Call(call) => {
+            IoCommand::Job(S3Request { completion_token, operation }) => {
+                let done = self.s3_call(completion_token, operation);
+                self.core.handle_event(now, CoreEvent::Job(done));
+            }
+            IoCommand::Call(call) => {
                 let answer = self.former_holder(call);
-                self.core.handle(now, Event::Answer(answer));
+                self.core.handle_event(now, CoreEvent::Answer(answer));
             }
-            Command::Reply(_) | Command::RefreshMap | Command::Failed(_) => unreachable!(),
+            IoCommand::Reply(_) | IoCommand::RefreshMap | IoCommand::Failed(_) => unreachable!(),
         }
     }
 
@@ -331,9 +338,9 @@ impl Sim {
         self.tally.dram_hits += stats.dram_hits;
     }
 
-    fn s3_call(&mut self, token: Token, work: Work<Slot>) -> JobDone<Slot> {
+    fn s3_call(&mut self, token: IoCommandToken, work: S3Operation<Slot>) -> S3Completion<Slot> {
         match work {
-            Work::Fetch { key, etag, range, mut buf, at, .. } => {
+            S3Operation::Fetch { key, etag, range, mut buf, at, .. } => {
                 let object = self.s3.get(&key).filter(|o| o.etag == etag);
                 let result = match object {
                     Some(o) => {
@@ -341,23 +348,30 @@ impl Sim {
                         buf.bytes_mut()[at..at + part.len()].copy_from_slice(part);
                         Ok(())
                     }
-                    None => Err(FetchError::Changed),
+                    None => Err(S3FetchError::Changed),
                 };
-                JobDone::Fetched { token, buf, result }
+                S3Completion::Fetched { token, buf, result }
             }
-            Work::Put { key, body, .. } => {
+            S3Operation::Put { key, body, .. } => {
                 let mut bytes = Vec::new();
                 for piece in body {
                     match piece {
-                        Piece::Buf(buf, range) => bytes.extend_from_slice(&buf.bytes()[range]),
-                        Piece::Shared(buf, range) => bytes.extend_from_slice(&buf.bytes()[range]),
-                        Piece::Zeros(n) => bytes.resize(bytes.len() + n, 0),
+                        PayloadSegment::Buf(buf, range) => {
+                            bytes.extend_from_slice(&buf.bytes()[range])
+                        }
+                        PayloadSegment::Shared(buf, range) => {
+                            bytes.extend_from_slice(&buf.bytes()[range])
+                        }
+                        PayloadSegment::Zeros(n) => bytes.resize(bytes.len() + n, 0),
                     }
                 }
                 self.etags += 1;
                 let etag = format!("e{}", self.etags);
                 self.s3.insert(key, Object { etag: etag.clone(), body: bytes });
-                JobDone::Stored { token, outcome: StoreOutcome::Stored { etag, crcs: Vec::new() } }
+                S3Completion::Stored {
+                    token,
+                    outcome: S3UploadOutcome::Stored { etag, crcs: Vec::new() },
+                }
             }
             other => panic!("unexpected job: {other:?}"),
         }
@@ -365,23 +379,27 @@ impl Sim {
 
     /// The former primary of all groups has some of the requested data, and some of that is
     /// damaged.
-    fn former_holder(&mut self, mut call: Call<Slot>) -> Answer<Slot> {
-        assert_eq!((call.peer, call.header.opcode), (FORMER, Opcode::PeerRead));
+    fn former_holder(&mut self, mut call: PeerRpcCall<Slot>) -> PeerRpcResult<Slot> {
+        assert_eq!((call.target_core, call.header.opcode), (FORMER, Opcode::PeerRead));
         let ask = PeerRead::decode(&call.body).expect("a question");
         let h = call.header;
         let body = self.files.all.iter().find(|f| f.inode == h.inode).and_then(|f| {
-            let backing = f.layout.backing.as_ref().filter(|_| f.layout.content == ask.content)?;
+            let backing = f
+                .layout
+                .backing_object
+                .as_ref()
+                .filter(|_| f.layout.content_id == ask.content_id)?;
             self.s3.get(&backing.key).filter(|o| o.etag == backing.etag)
         });
-        let mut want = call.want.take().expect("room for the answer");
-        let at = (h.chunk.start() + u64::from(h.offset)) as usize;
-        let outcome = match (self.rng.random_range(0..20), body) {
-            (0, _) => Err(PeerError::Unreachable { retry_after_ms: 100 }),
-            (1, _) => Err(PeerError::Broken),
+        let mut want = call.reply_buffer.take().expect("room for the answer");
+        let at = (h.chunk.start_offset() + u64::from(h.offset_in_chunk)) as usize;
+        let reply = match (self.rng.random_range(0..20), body) {
+            (0, _) => Err(PeerRpcError::Unreachable { retry_after_ms: 100 }),
+            (1, _) => Err(PeerRpcError::Broken),
             (2..12, Some(object)) => {
-                let end = ask.valid_bytes.min(object.body.len() as u64) as usize;
-                let slot = &mut want.buf.bytes_mut()[want.range.clone()];
-                let blocks = &mut slot[..h.length as usize];
+                let end = ask.object_valid_bytes.min(object.body.len() as u64) as usize;
+                let slot = &mut want.buf.bytes_mut()[want.writable_range.clone()];
+                let blocks = &mut slot[..h.length_in_chunk as usize];
                 blocks.fill(0);
                 let have = end.saturating_sub(at).min(blocks.len());
                 blocks[..have].copy_from_slice(&object.body[at..at + have]);
@@ -394,11 +412,19 @@ impl Sim {
                     self.tally.peer_reads += 1;
                 }
                 let body = encode_checksums(&crcs);
-                Ok((h.reply(Status::Ok).with_body(&body).with_payload(h.length), body))
+                Ok((
+                    h.reply(ReplyStatus::Ok).with_body(&body).with_payload_len(h.length_in_chunk),
+                    body,
+                ))
             }
-            _ => Ok((h.reply(Status::NotHere), Vec::new())),
+            _ => Ok((h.reply(ReplyStatus::NotHere), Vec::new())),
         };
-        Answer { token: call.token, link: LinkId(1), outcome, buf: Some(want.buf) }
+        PeerRpcResult {
+            completion_token: call.completion_token,
+            conn_id: PeerConnId(1),
+            reply,
+            payload_buf: Some(want.buf),
+        }
     }
 
     /// Everything in memory is lost. The device keeps all durable data and some of the rest.
@@ -408,11 +434,11 @@ impl Sim {
         self.trace(|| "CRASH".into());
         for command in std::mem::take(&mut self.in_flight) {
             match command {
-                Command::Write { offset, buf, range, .. } => {
+                IoCommand::Write { offset, buf, range, .. } => {
                     self.device.tear(offset, &buf.bytes()[range], &mut self.rng);
                 }
                 // A durable journal write in flight: any mix of its blocks may be written.
-                Command::WriteMeta { offset, bytes, .. } => {
+                IoCommand::WriteMeta { offset, bytes, .. } => {
                     self.device.tear(offset, &bytes, &mut self.rng);
                 }
                 // A real PUT may have arrived, and the leader finds it by its nonce. Not here.
@@ -435,7 +461,7 @@ impl Sim {
 
     fn send(
         &mut self,
-        role: Role,
+        role: CallerRole,
         header: Header,
         body: Vec<u8>,
         payload: Option<Slot>,
@@ -446,14 +472,14 @@ impl Sim {
         let mut header = header.with_body(&body);
         header.request_id = id;
         let session = match role {
-            Role::Client => o.session,
+            CallerRole::Client => o.session,
             _ => SessionId(0),
         };
         self.trace(|| format!("-> {} {header:?}", o.what.line()));
         self.requests.insert(id, o);
         let peer = PeerInfo { role, session, node: None };
-        let request = Request { conn: ConnRef(1), peer, header, body, payload };
-        self.core.handle(self.now, Event::Request(request));
+        let request = Request { conn: IncomingConnId(1), peer, header, body, payload };
+        self.core.handle_event(self.now, CoreEvent::Request(request));
         self.collect();
     }
 
@@ -464,10 +490,10 @@ impl Sim {
         }
     }
 
-    fn control(&mut self, control: &Control, what: What) {
+    fn control(&mut self, control: &ControlRequest, what: What) {
         let header = Header::request(Opcode::Control, 0);
         let o = Outstanding { session: SessionId(0), what };
-        self.send(Role::Meta, header, codec::encode(control), None, o);
+        self.send(CallerRole::Meta, header, codec::encode(control), None, o);
     }
 
     fn replied(&mut self, reply: Reply<Slot>) {
@@ -485,13 +511,13 @@ fn open(device: &mut Device, memory: &Memory) -> Core<Slot> {
     let buffers = Box::new(memory.clone());
     // Small tables, so that the core often forgets entries.
     let limits = CoreLimits {
-        flush_bytes: 8 << 20,
-        uploads: 4,
-        grants: 6,
-        layouts: 3,
-        dram_bytes: 1 << 20,
+        upload_buffer_bytes_max: 8 << 20,
+        uploads_in_flight_max: 4,
+        cached_grants_max: 6,
+        cached_file_layouts_max: 3,
+        dram_cache_bytes: 1 << 20,
         scrub_bytes_per_s: 64 << 20,
-        scrub_rest_ms: 10,
+        scrub_rest_between_passes_ms: 10,
     };
     Core::new(store, key(), CLUSTER, limits, buffers)
 }

@@ -2,57 +2,65 @@
 
 use crate::check::repair::Repairer;
 use crate::dump::DumpLoader;
-use crate::state::counters::Counter;
-use crate::state::entry_cache::EntryCache;
+use crate::state::counters::StateCounter;
+use crate::state::entry_cache::CachingKv;
 use crate::state::inode::{Inode, LoadedInode};
-use crate::state::inode_parts::Directory;
+use crate::state::inode_parts::DirInodeState;
 use crate::state::kv::Kv;
-use crate::state::reply::{done, refused};
-use crate::state::tables::Ctx;
-use crate::users::job::Jobs;
-use crate::{Machine, Reader};
+use crate::state::reply::{command_reply_from_result, refusal_reply};
+use crate::state::tables::CommandContext;
+use crate::users::job::JobCommandHandler;
+use crate::{NamespaceStateMachine, StateReader};
 use ebb_dataplane_protocol::*;
-use ebb_metaplane_protocol::admin::SizingLimits;
+use ebb_metaplane_protocol::admin::AutoscaleLimits;
 use ebb_metaplane_protocol::attr::Permissions;
-use ebb_metaplane_protocol::command::{AccessSettings, Command, CommandReply, LogEntry};
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
+use ebb_metaplane_protocol::command::{Command, CommandReply, FsAccessSettings, LogEntry};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 
-impl Machine {
+impl NamespaceStateMachine {
     /// Applies the commands of a Raft log entry in order, and returns one reply per command. It is
     /// deterministic: the same entries produce the same bytes in every voter's store.
-    pub fn apply(kv: &mut dyn Kv, entry: &LogEntry) -> Vec<CommandReply> {
-        let mut cache = EntryCache::new(kv);
+    pub fn apply_log_entry(kv: &mut dyn Kv, entry: &LogEntry) -> Vec<CommandReply> {
+        let mut cache = CachingKv::new(kv);
         let apply = |command| {
-            let reply = match begin(&mut cache, entry.now) {
+            let reply = match new_command_context(&mut cache, entry.leader_time) {
                 Ok(mut ctx) => ctx.command(command),
                 Err(e) => CommandReply::Refused(e.to_string()),
             };
-            cache.command_done();
+            cache.mark_end_of_command();
             reply
         };
         let replies = entry.commands.iter().map(apply).collect();
-        cache.finish();
+        cache.write_back_counters();
         replies
     }
 }
 
 /// Creates the context for one command: increments the count of applied commands, and advances the
 /// state machine's clock to `now`, unless the clock is already later.
-fn begin(kv: &mut dyn Kv, now: Time) -> FsResult<Ctx<'_>> {
-    let clock = Reader(&*kv).clock()?;
-    let mut ctx = Ctx { kv, now: now.max(clock), sequence: 0, made_at: 0 };
+fn new_command_context(kv: &mut dyn Kv, now: UnixNanos) -> FsResult<CommandContext<'_>> {
+    let clock = StateReader(&*kv).latest_log_entry_time()?;
+    let mut ctx = CommandContext {
+        kv,
+        now: now.max(clock),
+        command_sequence: 0,
+        effective_command_sequence: 0,
+    };
     if ctx.now != clock {
-        ctx.kv.set_counter(Counter::Clock, ctx.now.0 as u64);
+        ctx.kv.set_counter(StateCounter::Clock, ctx.now.0 as u64);
     }
-    ctx.sequence = ctx.kv.next(Counter::Sequence)?;
-    ctx.made_at = ctx.sequence;
+    ctx.command_sequence = ctx.kv.increment_counter(StateCounter::Sequence)?;
+    ctx.effective_command_sequence = ctx.command_sequence;
     Ok(ctx)
 }
 
-fn or_refused<T>(result: FsResult<T>, reply: impl FnOnce(T) -> CommandReply) -> CommandReply {
+fn result_to_command_reply<T>(
+    result: FsResult<T>,
+    reply: impl FnOnce(T) -> CommandReply,
+) -> CommandReply {
     match result {
         Ok(v) => reply(v),
-        Err(e) => refused(&e),
+        Err(e) => refusal_reply(&e),
     }
 }
 
@@ -60,120 +68,205 @@ fn or_refused<T>(result: FsResult<T>, reply: impl FnOnce(T) -> CommandReply) -> 
 /// incarnation.
 const SESSION_NUMBER_BITS: u32 = 32;
 
-impl Ctx<'_> {
-    fn command(&mut self, command: &Command) -> CommandReply {
-        match command {
+impl CommandContext<'_> {
+    fn command(&mut self, apply_command: &Command) -> CommandReply {
+        match apply_command {
             Command::Format { cluster, pg_count, incarnation, lists_root_from_s3, access } => {
-                done(self.format(*cluster, *pg_count, *incarnation, *lists_root_from_s3, *access))
+                command_reply_from_result(self.format_state_machine(
+                    *cluster,
+                    *pg_count,
+                    *incarnation,
+                    *lists_root_from_s3,
+                    *access,
+                ))
             }
-            Command::Client { session, sequence, answered_below, op } => CommandReply::Op(
-                self.client_op(*session, *sequence, *answered_below, |ctx| ctx.op(*session, op)),
-            ),
+            Command::Client { session, sequence, lowest_unanswered_sequence, op } => {
+                CommandReply::Op(self.apply_client_op_once(
+                    *session,
+                    *sequence,
+                    *lowest_unanswered_sequence,
+                    |ctx| ctx.op(*session, op),
+                ))
+            }
             Command::OpenSession { client, label, holder } => {
                 CommandReply::Session(self.open_session(*client, label, *holder))
             }
-            Command::EndSessions(ids) => done(self.end_sessions(ids)),
-            Command::RegisterNode(call) => CommandReply::Node(self.maps().register_node(call)),
-            Command::SetNodeState(node, state) => done(self.maps().set_node_state(*node, *state)),
+            Command::EndSessions(ids) => command_reply_from_result(self.end_sessions(ids)),
+            Command::RegisterNode(call) => {
+                CommandReply::Node(self.cluster_map_editor().register_node(call))
+            }
+            Command::SetNodeState(node, state) => {
+                command_reply_from_result(self.cluster_map_editor().set_node_state(*node, *state))
+            }
             Command::SetDesiredNodes(nodes) => {
-                self.maps().set_desired(*nodes);
+                self.cluster_map_editor().set_desired_node_count(*nodes);
                 CommandReply::Done
             }
             Command::SetSizing(sizing) => {
-                self.kv.set_counter(Counter::Sizing, sizing.map_or(0, SizingLimits::to_bits));
+                self.kv
+                    .set_counter(StateCounter::Sizing, sizing.map_or(0, AutoscaleLimits::to_bits));
                 CommandReply::Done
             }
-            Command::Resize(nodes) => done(self.maps().resize(*nodes)),
-            Command::PgMoving(pg) => done(self.maps().mark_pg_moving(*pg)),
-            Command::SaveDedupWindows { pg, from, entries } => {
-                done(self.maps().save_dedup_windows(*pg, *from, entries))
+            Command::Resize(nodes) => command_reply_from_result(
+                self.cluster_map_editor().set_autoscaled_node_count(*nodes),
+            ),
+            Command::PgMoving(pg) => {
+                command_reply_from_result(self.cluster_map_editor().mark_pg_migrating(*pg))
             }
-            Command::SetPg { pg, from, members } => done(self.maps().set_pg(*pg, *from, members)),
-            Command::ReplaceMember { pg, from, members, applied_count_at_lease_end } => {
-                done(self.maps().replace_member(*pg, *from, members, *applied_count_at_lease_end))
+            Command::SaveDedupWindows { pg, from, entries } => command_reply_from_result(
+                self.cluster_map_editor().save_pg_dedup_entries(*pg, *from, entries),
+            ),
+            Command::SetPg { pg, from, members } => command_reply_from_result(
+                self.cluster_map_editor().set_pg_members(*pg, *from, members),
+            ),
+            Command::ReplaceMember { pg, from, members, command_sequence_at_lease_end } => {
+                command_reply_from_result(self.cluster_map_editor().replace_member(
+                    *pg,
+                    *from,
+                    members,
+                    *command_sequence_at_lease_end,
+                ))
             }
-            Command::AbandonInodes { node, applied_count_at_lease_end, inodes } => {
-                done(self.abandon_inodes(*node, *applied_count_at_lease_end, inodes))
+            Command::AbandonInodes { node, command_sequence_at_lease_end, inodes } => {
+                command_reply_from_result(self.abandon_dirty_data_of_lost_node(
+                    *node,
+                    *command_sequence_at_lease_end,
+                    inodes,
+                ))
             }
-            Command::RemoveNode { node, applied_count_at_lease_end } => {
-                done(self.remove_node(*node, *applied_count_at_lease_end))
+            Command::RemoveNode { node, command_sequence_at_lease_end } => {
+                command_reply_from_result(
+                    self.remove_abandoned_node(*node, *command_sequence_at_lease_end),
+                )
             }
-            Command::SetReplication { replicas, min_in_sync } => {
-                done(self.maps().set_replication(*replicas, *min_in_sync))
-            }
+            Command::SetReplication { replicas, min_in_sync } => command_reply_from_result(
+                self.cluster_map_editor().set_replication(*replicas, *min_in_sync),
+            ),
             Command::AddMember { pg, from, member } => {
-                done(self.maps().add_member(*pg, *from, *member))
+                command_reply_from_result(self.cluster_map_editor().add_member(*pg, *from, *member))
             }
-            Command::MemberInSync { pg, from, member } => {
-                done(self.maps().member_in_sync(*pg, *from, *member))
-            }
-            Command::DropMember { pg, from, member, is_planned } => {
-                done(self.maps().drop_member(*pg, *from, *member, *is_planned))
-            }
+            Command::MemberInSync { pg, from, member } => command_reply_from_result(
+                self.cluster_map_editor().mark_member_in_sync(*pg, *from, *member),
+            ),
+            Command::DropMember { pg, from, member, is_planned } => command_reply_from_result(
+                self.cluster_map_editor().drop_member(*pg, *from, *member, *is_planned),
+            ),
             Command::TakeOver { pg, from, to, keeps_old_primary } => {
-                done(self.maps().take_over(*pg, *from, *to, *keeps_old_primary))
+                command_reply_from_result(self.cluster_map_editor().promote_backup_to_primary(
+                    *pg,
+                    *from,
+                    *to,
+                    *keeps_old_primary,
+                ))
             }
-            Command::SetShutdown(down) => done(self.maps().set_shutdown(*down)),
-            Command::ConfirmShutdown => done(self.maps().confirm_shutdown()),
-            Command::FlushBegin { inodes, via_temporary_key } => {
-                or_refused(self.flush_begin(inodes, *via_temporary_key), CommandReply::Tickets)
+            Command::SetShutdown(down) => command_reply_from_result(
+                self.cluster_map_editor().set_cluster_shutting_down(*down),
+            ),
+            Command::ConfirmShutdown => {
+                command_reply_from_result(self.cluster_map_editor().confirm_cluster_shutdown())
             }
-            Command::FlushSealed(seals) => {
-                or_refused(self.flush_sealed(seals), CommandReply::Plans)
+            Command::FlushBegin { inodes, via_temporary_key } => result_to_command_reply(
+                self.begin_flushes(inodes, *via_temporary_key),
+                CommandReply::Tickets,
+            ),
+            Command::FlushSealed(seals) => result_to_command_reply(
+                self.plan_uploads_of_sealed_inodes(seals),
+                CommandReply::Plans,
+            ),
+            Command::FlushAbort(inodes) => {
+                command_reply_from_result(self.abort_flushes_in_seal_phase(inodes))
             }
-            Command::FlushAbort(inodes) => done(self.flush_abort(inodes)),
-            Command::FlushCommit(outcomes) => done(self.flush_commit(outcomes)),
-            Command::Fenced(seals) => done(self.apply_fence_results(seals)),
-            Command::NoticesDone(ids) => done(self.delete_acknowledged_notices(ids)),
-            Command::KeyBegin(keys) => or_refused(self.begin_key_deletes(keys), CommandReply::Keys),
+            Command::FlushCommit(outcomes) => {
+                command_reply_from_result(self.commit_flush_outcomes(outcomes))
+            }
+            Command::Fenced(seals) => {
+                command_reply_from_result(self.apply_fenced_write_end_offsets(seals))
+            }
+            Command::NoticesDone(ids) => {
+                command_reply_from_result(self.delete_acknowledged_notifications(ids))
+            }
+            Command::KeyBegin(keys) => {
+                result_to_command_reply(self.begin_s3_delete_requests(keys), CommandReply::Keys)
+            }
             Command::FinalCheckBegin(keys) => {
-                or_refused(self.final_check_begin(keys), CommandReply::Keys)
+                result_to_command_reply(self.begin_late_object_checks(keys), CommandReply::Keys)
             }
             Command::KeyDone(results) => {
                 // Apply all results before returning an error. Otherwise one key's error would
                 // leave the requests of the other keys marked as in flight.
                 let all: Vec<_> =
                     results.iter().map(|(nonce, r)| self.apply_s3_result(*nonce, r)).collect();
-                done(all.into_iter().collect())
+                command_reply_from_result(all.into_iter().collect())
             }
             Command::RecordLostReplies(doubts) => {
-                done(doubts.iter().try_for_each(|d| self.record_lost_reply(d.nonce, d.valid_ms)))
+                command_reply_from_result(doubts.iter().try_for_each(|d| {
+                    self.record_lost_s3_reply(d.request_nonce, d.remaining_signature_ttl_ms)
+                }))
             }
-            Command::Ingest { dir, applied_count_at_listing, entries, page } => {
-                done(self.ingest(*dir, *applied_count_at_listing, entries, page.as_ref()))
+            Command::Ingest { dir, command_sequence_at_listing, entries, page } => {
+                command_reply_from_result(self.import_s3_listing(
+                    *dir,
+                    *command_sequence_at_listing,
+                    entries,
+                    page.as_ref(),
+                ))
             }
             Command::SetIngestAttrs(found) => {
-                done(found.iter().try_for_each(|(inode, etag, attrs)| {
+                command_reply_from_result(found.iter().try_for_each(|(inode, etag, attrs)| {
                     self.set_attrs_from_head(*inode, etag, attrs)
                 }))
             }
-            Command::Adopt(changes) => {
-                done(changes.iter().try_for_each(|a| self.apply_outside_change(a).map(|_| ())))
+            Command::Adopt(changes) => command_reply_from_result(
+                changes.iter().try_for_each(|a| self.try_apply_outside_change(a).map(|_| ())),
+            ),
+            Command::BaseChanged(found) => command_reply_from_result(
+                found.iter().try_for_each(|f| self.apply_backing_object_change(f)),
+            ),
+            Command::Rescued(rescue) => {
+                command_reply_from_result(self.replace_file_with_rescued_ranges(rescue))
             }
-            Command::BaseChanged(found) => {
-                done(found.iter().try_for_each(|f| self.apply_base_change(f)))
+            Command::ContinueDirRenames(limit) => {
+                command_reply_from_result(self.advance_dir_rename_walk(*limit))
             }
-            Command::Rescued(rescue) => done(self.replace_with_rescued_ranges(rescue)),
-            Command::ContinueDirRenames(limit) => done(self.advance_dir_rename_walk(*limit)),
-            Command::Load(step, records) => done(DumpLoader { ctx: self }.load(*step, records)),
-            Command::AllowOpenLeases(session) => done(self.allow_open_leases(*session)),
-            Command::DeleteUnlinked(inodes) => done(self.delete_unlinked_files(inodes)),
-            Command::EndGrants(files) => done(self.end_grants(files)),
-            Command::UsageScan(usage_scan) => done(self.apply_usage_scan(usage_scan)),
+            Command::Load(step, records) => {
+                command_reply_from_result(DumpLoader { context: self }.load(*step, records))
+            }
+            Command::AllowOpenLeases(session) => {
+                command_reply_from_result(self.enable_open_leases_for_session(*session))
+            }
+            Command::DeleteUnlinked(inodes) => {
+                command_reply_from_result(self.delete_unlinked_files(inodes))
+            }
+            Command::EndGrants(files) => command_reply_from_result(self.revoke_write_grants(files)),
+            Command::UsageScan(usage_scan) => {
+                command_reply_from_result(self.record_volume_usage_on_nodes(usage_scan))
+            }
             Command::ForgetBillHour(hour) => {
                 self.delete_bill_lines_of_hour(*hour);
                 CommandReply::Done
             }
-            Command::UpdateVolumeIds(limit) => done(self.update_volume_ids(*limit)),
-            Command::SetUserTable { user_table, after } => {
-                done(self.set_user_table(user_table, *after))
+            Command::UpdateVolumeIds(limit) => {
+                command_reply_from_result(self.continue_reassigning_inode_volumes(*limit))
             }
-            Command::Repair(repairs) => done(Repairer { ctx: self }.repair_all(repairs)),
-            Command::Shard(command) => self.shard_command(command),
-            Command::CancelPgMove { pg, from } => done(self.maps().cancel_pg_move(*pg, *from)),
-            Command::NewPrimaryTerm(core, from) => done(self.maps().new_primary_term(*core, *from)),
-            Command::ExtendHolds(ms) => done(Jobs { ctx: self }.extend_holds(*ms)),
-            Command::CleanUpJobs(names) => done(Jobs { ctx: self }.clean_up_jobs(*names)),
+            Command::SetUserTable { user_table, after } => {
+                command_reply_from_result(self.set_user_table(user_table, *after))
+            }
+            Command::Repair(repairs) => {
+                command_reply_from_result(Repairer { context: self }.repair_all(repairs))
+            }
+            Command::Shard(command) => self.apply_shard_command(command),
+            Command::CancelPgMove { pg, from } => {
+                command_reply_from_result(self.cluster_map_editor().cancel_pg_migration(*pg, *from))
+            }
+            Command::NewPrimaryTerm(core, from) => command_reply_from_result(
+                self.cluster_map_editor().begin_primary_terms_on_core(*core, *from),
+            ),
+            Command::ExtendHolds(ms) => command_reply_from_result(
+                JobCommandHandler { context: self }.extend_all_job_holds(*ms),
+            ),
+            Command::CleanUpJobs(names) => command_reply_from_result(
+                JobCommandHandler { context: self }.clean_up_ended_jobs(*names),
+            ),
             Command::UploadBegun(upload) => {
                 self.record_upload_start(upload);
                 CommandReply::Done
@@ -182,40 +275,45 @@ impl Ctx<'_> {
                 self.record_upload_end(upload);
                 CommandReply::Done
             }
-            Command::Revert { inodes, deletes } => done(self.revert(inodes, deletes)),
+            Command::Revert { inodes, deletes } => {
+                command_reply_from_result(self.revert_unflushed_changes(inodes, deletes))
+            }
             Command::UnmappableGone(keys) => {
-                self.forget_unmappable(keys);
+                self.forget_unmappable_s3_keys(keys);
                 CommandReply::Done
             }
         }
     }
 
-    fn format(
+    fn format_state_machine(
         &mut self,
         cluster: ClusterId,
         pg_count: u16,
         incarnation: Incarnation,
-        backed: bool,
-        access: AccessSettings,
+        lists_root_from_s3: bool,
+        access: FsAccessSettings,
     ) -> FsResult<()> {
-        if self.read().is_formatted()? {
+        if self.reader().is_formatted()? {
             return Err(FsError::Invalid("the state machine is formatted already".into()));
         }
-        self.kv.set_counter(Counter::Formatted, 1);
-        if access.read_only {
-            self.kv.set_counter(Counter::ReadOnly, 1);
+        self.kv.set_counter(StateCounter::Formatted, 1);
+        if access.is_read_only {
+            self.kv.set_counter(StateCounter::ReadOnly, 1);
         }
-        self.kv.set_counter(Counter::ClusterHigh, (cluster.0 >> 64) as u64);
-        self.kv.set_counter(Counter::ClusterLow, cluster.0 as u64);
-        self.kv.set_counter(Counter::Incarnation, u64::from(incarnation.0));
+        self.kv.set_counter(StateCounter::ClusterHigh, (cluster.0 >> 64) as u64);
+        self.kv.set_counter(StateCounter::ClusterLow, cluster.0 as u64);
+        self.kv.set_counter(StateCounter::Incarnation, u64::from(incarnation.0));
         // Session ids start with the incarnation, so that a mount that has outlived an earlier
         // cluster can't share its session id with a new client.
-        self.kv.set_counter(Counter::NextSession, u64::from(incarnation.0) << SESSION_NUMBER_BITS);
+        self.kv.set_counter(
+            StateCounter::NextSession,
+            u64::from(incarnation.0) << SESSION_NUMBER_BITS,
+        );
         let count = PgCount::new(pg_count);
-        self.kv.set_counter(Counter::PgCount, u64::from(count.raw()));
+        self.kv.set_counter(StateCounter::PgCount, u64::from(count.raw()));
         // The root directory has inode id 1 in every incarnation of the cluster.
-        self.kv.set_counter(Counter::NextInode, InodeId::ROOT.0);
-        let (mode, uid, gid) = access.root;
+        self.kv.set_counter(StateCounter::NextInode, InodeId::ROOT.0);
+        let (mode, uid, gid) = access.root_mode_uid_gid;
         let mut root = Inode::new(
             InodeId::ROOT,
             FileKind::Directory,
@@ -224,16 +322,16 @@ impl Ctx<'_> {
             Permissions { mode, uid, gid },
             self.now,
         );
-        if backed {
-            root.dir = Some(Directory::listing());
+        if lists_root_from_s3 {
+            root.dir = Some(DirInodeState::new_needing_s3_listing());
         }
-        self.save(LoadedInode::created(root))?;
-        self.maps().put_map(&ClusterMap {
+        self.save_inode(LoadedInode::from_new_inode(root))?;
+        self.cluster_map_editor().put_map(&ClusterMap {
             version: MapVersion(1),
             cluster,
             incarnation,
             nodes: Vec::new(),
-            per_pool: if count.is_pooled() { count.per_pool() } else { 0 },
+            per_pool: if count.has_multiple_pg_pools() { count.per_pool() } else { 0 },
             pgs: vec![PgEntry::default(); usize::from(pg_count)],
         });
         Ok(())

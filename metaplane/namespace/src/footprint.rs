@@ -10,7 +10,7 @@ use std::hash::{DefaultHasher, Hasher};
 /// Returns the inode that the record with this store key belongs to; for a directory entry, the
 /// directory. A remembered reply gets a pseudo id that no inode has, so that a retry can wait for
 /// the recalls of the original command.
-pub fn inode_of(key: &[u8]) -> Option<InodeId> {
+pub fn inode_of_record_key(key: &[u8]) -> Option<InodeId> {
     match *key.first()? {
         INODE_TABLE | DIR_ENTRY_TABLE => u64_at(key, 1).ok().map(InodeId),
         REPLY_TABLE => {
@@ -25,7 +25,7 @@ pub fn inode_of(key: &[u8]) -> Option<InodeId> {
 /// Whether two versions of a record look the same to clients, so that the change needs no recall:
 /// attributes and delegation holder are equal. The progress of a flush (dirty flag, content id,
 /// generation) is ignored; clients may see old values of it.
-pub fn looks_same_to_clients(key: &[u8], before: &[u8], after: &[u8]) -> bool {
+pub fn is_change_invisible_to_clients(key: &[u8], before: &[u8], after: &[u8]) -> bool {
     if before == after {
         return true;
     }
@@ -40,15 +40,15 @@ pub fn looks_same_to_clients(key: &[u8], before: &[u8], after: &[u8]) -> bool {
     else {
         return false;
     };
-    let holder = |n: &Inode| n.dir.as_ref().and_then(|d| d.delegation);
+    let holder = |n: &Inode| n.dir.as_ref().and_then(|d| d.delegation_holder_and_epoch);
     let shown = |n: &Inode| {
-        let (dirty, content, generation) = (false, ContentId(0), Generation(0));
-        Attr { dirty, content, generation, ..n.attr() }
+        let (is_dirty, content_id, write_generation) = (false, ContentId(0), Generation(0));
+        Attr { is_dirty, content_id, write_generation, ..n.attr() }
     };
     shown(&before) == shown(&after) && holder(&before) == holder(&after)
 }
 
 /// Whether a record is the inode of a directory.
-pub fn is_directory(key: &[u8], value: &[u8]) -> bool {
+pub fn is_directory_inode_record(key: &[u8], value: &[u8]) -> bool {
     key.first() == Some(&INODE_TABLE) && codec::decode::<Inode>(value).is_ok_and(|n| n.is_dir())
 }

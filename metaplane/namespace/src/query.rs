@@ -1,18 +1,18 @@
-//! Linearizable reads of clients. The server asks S3 first if [`crate::LookupState`] says so.
+//! Linearizable reads of clients. The server asks S3 first if [`crate::LocalLookupResult`] says so.
 
 use crate::limits::PATH_COMPONENTS_MAX;
-use crate::state::counters::Counter;
+use crate::state::counters::StateCounter;
 use crate::state::kv::KvRead;
-use crate::{DirPage, Machine, Reader};
+use crate::{DirPage, NamespaceStateMachine, StateReader};
 use ebb_dataplane_protocol::{InodeId, NodeState};
 use ebb_metaplane_protocol::query::StatFs;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Query, QueryReply};
 
-impl Machine {
+impl NamespaceStateMachine {
     /// Answers a client's read-only query from the state in `kv`.
-    pub fn query(kv: &dyn KvRead, query: &Query) -> FsResult<QueryReply> {
-        let r = Reader(kv);
-        match query {
+    pub fn query(kv: &dyn KvRead, answer_query: &Query) -> FsResult<QueryReply> {
+        let r = StateReader(kv);
+        match answer_query {
             Query::Lookup { parent, name, .. } | Query::FetchName { parent, name } => {
                 Ok(QueryReply::Attr(r.lookup_existing(*parent, name)?.attr()))
             }
@@ -30,8 +30,8 @@ impl Machine {
                 Ok(QueryReply::Attr(r.inode(*inode)?.attr()))
             }
             Query::ReadDir { inode, after, limit } | Query::ReadNames { inode, after, limit } => {
-                let DirPage { entries, end } = r.page(*inode, after, *limit)?;
-                Ok(QueryReply::Page { entries, end })
+                let DirPage { entries, is_last_page } = r.read_dir_page(*inode, after, *limit)?;
+                Ok(QueryReply::Page { entries, end: is_last_page })
             }
             Query::Fetch(..) => Ok(QueryReply::Fetched(None)),
             Query::Locked(..)
@@ -47,7 +47,7 @@ impl Machine {
             Query::ReadLink(inode) => {
                 let n = r.inode(*inode)?;
                 match n.kind {
-                    FileKind::Symlink => Ok(QueryReply::Link(n.target.clone())),
+                    FileKind::Symlink => Ok(QueryReply::Link(n.kind_specific_data.clone())),
                     _ => Err(FsError::Invalid("not a symbolic link".into())),
                 }
             }
@@ -57,22 +57,22 @@ impl Machine {
             }
             Query::Jobs => Ok(QueryReply::Jobs(r.jobs()?)),
             Query::Map { known_version, .. } => {
-                let map = r.map()?;
+                let map = r.cluster_map()?;
                 Ok(QueryReply::Map((map.version > *known_version).then_some(map)))
             }
             Query::StatFs => {
-                let map = r.map()?;
+                let map = r.cluster_map()?;
                 // Nodes that are still `Joining` store no data, so their capacity doesn't count.
                 let alive = map.nodes.iter().filter(|n| n.state != NodeState::Joining);
                 let devices = alive.filter(|n| !map.is_memory_node(n.id));
                 Ok(QueryReply::StatFs(StatFs {
-                    inodes: r.counter(Counter::Inodes)?,
-                    used_bytes: r.counter(Counter::UsedBytes)?,
+                    used_inode_count: r.counter(StateCounter::Inodes)?,
+                    used_bytes: r.counter(StateCounter::UsedBytes)?,
                     capacity_bytes: devices.map(|n| n.capacity_bytes).sum(),
                     // Only the data nodes know how many bytes are dirty. The metadata server fills
                     // this in from their heartbeats.
                     dirty_bytes: 0,
-                    upload_steps: 0,
+                    upload_progress_count: 0,
                 }))
             }
         }

@@ -4,8 +4,8 @@ use crate::common::{WRITE, World};
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{SetAttr, TimeChange};
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::op::{CommitWrite, Op};
-use ebb_metaplane_protocol::{Attr, FileKind, Time};
+use ebb_metaplane_protocol::op::{Op, WriteCommitRequest};
+use ebb_metaplane_protocol::{Attr, FileKind, UnixNanos};
 
 const ROOT: InodeId = InodeId::ROOT;
 
@@ -35,7 +35,7 @@ fn new_entries_of_a_set_group_id_directory_have_its_group() {
     for made in [link, pipe] {
         assert_eq!(attr(w.op(s, made).expect("made")).gid, 11);
     }
-    let (file, _) = w.read().attr(file).expect("there");
+    let (file, _) = w.read().attr_and_needs_s3_head(file).expect("there");
     assert_eq!((file.mode, file.uid, file.gid), (0o644, 1, 11));
 }
 
@@ -46,24 +46,24 @@ fn a_change_has_the_time_at_which_its_client_made_it() {
     let s = w.session();
     let mut f = w.create(s, ROOT, "f").expect("made");
     w.write(&mut f, 0, b"data").expect("written");
-    let made = w.read().attr(f.inode).expect("there").0.ctime;
-    let commit = |mtime: i64, set| CommitWrite {
+    let made = w.read().attr_and_needs_s3_head(f.inode).expect("there").0.ctime;
+    let commit = |mtime: i64, attr_changes| WriteCommitRequest {
         inode: f.inode,
-        end_offsets: f.ends.clone(),
-        mtime: Some(Time(mtime)),
-        set,
+        end_offsets_by_generation: f.ends.clone(),
+        mtime: Some(UnixNanos(mtime)),
+        attr_changes,
     };
     let mut done = |mtime, set| attr(w.op(s, Op::Commit(commit(mtime, set))).expect("committed"));
     let at = made.0 + 3;
     let a = done(at, SetAttr::default());
-    assert_eq!((a.mtime, a.ctime), (Time(at), Time(at)));
-    let mtime = Some(TimeChange::At(Time(at)));
+    assert_eq!((a.mtime, a.ctime), (UnixNanos(at), UnixNanos(at)));
+    let mtime = Some(TimeChange::At(UnixNanos(at)));
     let a = done(at + 2, SetAttr { mode: Some(0o600), mtime, ..SetAttr::default() });
-    assert_eq!((a.mtime, a.ctime, a.mode), (Time(at), Time(at + 2), 0o600));
+    assert_eq!((a.mtime, a.ctime, a.mode), (UnixNanos(at), UnixNanos(at + 2), 0o600));
     // The client's clock is behind, or ahead.
     let a = done(7, SetAttr::default());
-    assert_eq!((a.mtime, a.ctime), (Time(7), Time(at + 3)), "the ctime never goes back");
+    assert_eq!((a.mtime, a.ctime), (UnixNanos(7), UnixNanos(at + 3)), "the ctime never goes back");
     let a = done(i64::MAX, SetAttr::default());
-    assert!(a.ctime < Time(made.0 + 1_000_000_000), "the ctime is never in the future");
+    assert!(a.ctime < UnixNanos(made.0 + 1_000_000_000), "the ctime is never in the future");
     let _open = w.open(s, f.inode, WRITE).expect("open");
 }

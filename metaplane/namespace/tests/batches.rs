@@ -4,9 +4,9 @@ use crate::common::{WRITE, seeds};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::command::{Command, CommandReply, LogEntry, OpOutcome};
-use ebb_metaplane_protocol::op::{CommitWrite, Op};
-use ebb_metaplane_protocol::{FileKind, Time};
-use ebb_namespace::{Machine, MemKv};
+use ebb_metaplane_protocol::op::{Op, WriteCommitRequest};
+use ebb_metaplane_protocol::{FileKind, UnixNanos};
+use ebb_namespace::{MemKv, NamespaceStateMachine};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 
@@ -51,11 +51,11 @@ impl Client {
                 let set = SetAttr { size: Some(rng.random_range(0..9)), ..SetAttr::default() };
                 Op::SetAttr { inode, set }
             }
-            (9, Some((inode, _, generation))) => Op::Commit(CommitWrite {
+            (9, Some((inode, _, generation))) => Op::Commit(WriteCommitRequest {
                 inode,
-                end_offsets: vec![(generation, 7)],
+                end_offsets_by_generation: vec![(generation, 7)],
                 mtime: None,
-                set: SetAttr::default(),
+                attr_changes: SetAttr::default(),
             }),
             (_, Some((_, handle, _))) => Op::Release { handles: vec![handle] },
         };
@@ -65,7 +65,7 @@ impl Client {
         Command::Client {
             session: SessionId(rng.random_range(1..=SESSIONS)),
             sequence: Sequence(self.sequence),
-            answered_below: Sequence(below),
+            lowest_unanswered_sequence: Sequence(below),
             op,
         }
     }
@@ -76,7 +76,7 @@ impl Client {
                 self.dirs.push(attr.inode);
             }
             CommandReply::Op(Ok(OpOutcome::Opened { attr, handle, grant, .. })) => {
-                self.files.push((attr.inode, *handle, grant.generation));
+                self.files.push((attr.inode, *handle, grant.write_generation));
             }
             _ => {}
         }
@@ -106,15 +106,22 @@ fn commands_do_the_same_together_and_one_by_one() {
                 1 => std::mem::take(&mut first),
                 _ => (0..client.rng.random_range(1..9)).map(|_| client.command()).collect(),
             };
-            let now = Time(step << 40);
+            let leader_time = UnixNanos(step << 40);
             let replies: Vec<CommandReply> = commands
                 .iter()
                 .flat_map(|c| {
-                    Machine::apply(&mut alone, &LogEntry { now, commands: vec![c.clone()] })
+                    NamespaceStateMachine::apply_log_entry(
+                        &mut alone,
+                        &LogEntry { leader_time, commands: vec![c.clone()] },
+                    )
                 })
                 .collect();
-            let entry = LogEntry { now, commands };
-            assert_eq!(Machine::apply(&mut together, &entry), replies, "seed {seed}: {entry:?}");
+            let entry = LogEntry { leader_time, commands };
+            assert_eq!(
+                NamespaceStateMachine::apply_log_entry(&mut together, &entry),
+                replies,
+                "seed {seed}: {entry:?}"
+            );
             assert!(together == alone, "seed {seed}, step {step}: another state after {entry:?}");
             replies.iter().for_each(|reply| client.heard(reply));
         }

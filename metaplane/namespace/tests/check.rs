@@ -6,11 +6,11 @@ use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::FileKind;
 use ebb_metaplane_protocol::check::{Finding, Invariant, Repair};
 use ebb_metaplane_protocol::command::{Command, CommandReply, LogEntry};
-use ebb_metaplane_protocol::dump::{LoadStep, Record};
-use ebb_metaplane_protocol::lock::{Lock, LockMode};
-use ebb_metaplane_protocol::op::{Op, Replace};
-use ebb_metaplane_protocol::{FsError, Query, QueryReply, Time};
-use ebb_namespace::{Machine, MemKv, Reader};
+use ebb_metaplane_protocol::dump::{DumpLoadStep, DumpRecord};
+use ebb_metaplane_protocol::lock::{LockMode, RangeLockRequest};
+use ebb_metaplane_protocol::op::{Op, ReplaceCondition};
+use ebb_metaplane_protocol::{FsError, Query, QueryReply, UnixNanos};
+use ebb_namespace::{MemKv, NamespaceStateMachine, StateReader};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -35,8 +35,14 @@ fn world() -> World {
     // Open files, with a name and without one.
     let mut f = w.create(s, b, "dirty").expect("made");
     w.write(&mut f, 0, b"not in S3").expect("written");
-    for (owner, start) in [(1, 0), (2, 50)] {
-        let lock = Lock { owner, start, end: start + 9, mode: LockMode::Exclusive, pid: 3 };
+    for (owner, first_byte) in [(1, 0), (2, 50)] {
+        let lock = RangeLockRequest {
+            owner,
+            first_byte,
+            last_byte: first_byte + 9,
+            mode: LockMode::Exclusive,
+            pid: 3,
+        };
         let inode = f.grant.inode;
         w.op(s, Op::Lock { inode, file: 1, lock, wait: false }).expect("locked");
     }
@@ -57,7 +63,7 @@ fn world() -> World {
     let twice = w.put_file(s, root, "twice", b"written");
     w.link(s, twice, a, "again").expect("linked");
     w.link(s, twice, root, "more").expect("linked");
-    w.put(s, root, "inline", &[1; 3_000], Replace::Nothing).expect("put");
+    w.put(s, root, "inline", &[1; 3_000], ReplaceCondition::Nothing).expect("put");
     // A store in flight.
     let new = w.put_file(s, a, "new", b"being stored");
     w.begin_flush(vec![new], false);
@@ -69,8 +75,13 @@ fn world() -> World {
 
 fn repair(kv: &mut MemKv, findings: &[Finding]) {
     let repairs: Vec<Repair> = findings.iter().filter_map(|f| f.repair.clone()).collect();
-    let entry = LogEntry { now: Time(1 << 40), commands: vec![Command::Repair(repairs)] };
-    assert_eq!(Machine::apply(kv, &entry), [CommandReply::Done], "{findings:#?}");
+    let entry =
+        LogEntry { leader_time: UnixNanos(1 << 40), commands: vec![Command::Repair(repairs)] };
+    assert_eq!(
+        NamespaceStateMachine::apply_log_entry(kv, &entry),
+        [CommandReply::Done],
+        "{findings:#?}"
+    );
 }
 
 /// Paths of all reachable inodes, with their kinds.
@@ -78,7 +89,9 @@ fn tree(kv: &MemKv) -> BTreeMap<String, (InodeId, FileKind)> {
     let (mut found, mut todo) = (BTreeMap::new(), vec![(String::new(), InodeId::ROOT)]);
     while let Some((path, dir)) = todo.pop() {
         let q = Query::ReadDir { inode: dir, after: Vec::new(), limit: 1000 };
-        let Ok(QueryReply::Page { entries, .. }) = Machine::query(kv, &q) else { continue };
+        let Ok(QueryReply::Page { entries, .. }) = NamespaceStateMachine::query(kv, &q) else {
+            continue;
+        };
         for e in entries {
             let path = format!("{path}/{}", String::from_utf8_lossy(&e.name));
             if e.attr.kind == FileKind::Directory && found.len() < 100 {
@@ -115,7 +128,7 @@ fn each_lost_record_is_found_and_derived_ones_are_made_again() {
         let mut kv = w.kv.clone();
         kv.0.remove(k);
         let findings = check(&kv);
-        rules.extend(findings.iter().map(|f| f.rule));
+        rules.extend(findings.iter().map(|f| f.invariant));
         let silent = match k[0] {
             // Old deletes, the process of a session, settings, and counters that are still above
             // all numbers in use.
@@ -135,7 +148,7 @@ fn each_lost_record_is_found_and_derived_ones_are_made_again() {
         }
         let mut left = check_and_repair(&mut kv);
         // The number of groups is stored twice, and it isn't known which one is right.
-        left.retain(|f| f.rule != Invariant::Map);
+        left.retain(|f| f.invariant != Invariant::Map);
         assert!(left.is_empty(), "without {}: {left:#?}", k.escape_ascii());
         let lost = (k[0] == b'I').then(|| u64::from_be_bytes(k[1..9].try_into().expect("an id")));
         let reached: BTreeSet<InodeId> = tree(&kv).values().map(|(id, _)| *id).collect();
@@ -192,13 +205,14 @@ fn damage_ends_as_a_sound_state() {
         }
         println!("seed {seed}");
         let left = check_and_repair(&mut kv);
-        let unreadable = |f: &Finding| f.rule == Invariant::Readable || f.rule == Invariant::Map;
+        let unreadable =
+            |f: &Finding| f.invariant == Invariant::Readable || f.invariant == Invariant::Map;
         assert!(left.iter().all(unreadable), "seed {seed}: {left:#?}");
         let after = inodes(&kv);
         let reached = tree(&kv).len();
         for gone in before.difference(&after) {
             let id = InodeId(u64::from_be_bytes(gone[1..9].try_into().expect("an id")));
-            let had_name = w.read().attr(id).expect("it was there").0.nlink > 0;
+            let had_name = w.read().attr_and_needs_s3_head(id).expect("it was there").0.nlink > 0;
             assert!(!had_name, "seed {seed}: inode {id} was deleted");
         }
         assert!(reached <= after.len(), "seed {seed}: an inode has two names");
@@ -233,7 +247,11 @@ fn repairs_of_sound_records_change_nothing() {
     let mut kv = w.kv.clone();
     let findings: Vec<Finding> = all
         .into_iter()
-        .map(|r| Finding { rule: Invariant::Readable, what: String::new(), repair: Some(r) })
+        .map(|r| Finding {
+            invariant: Invariant::Readable,
+            description: String::new(),
+            repair: Some(r),
+        })
         .collect();
     repair(&mut kv, &findings);
     for (k, v) in &w.kv.0 {
@@ -243,7 +261,7 @@ fn repairs_of_sound_records_change_nothing() {
     }
     assert!(kv.0.len() <= w.kv.0.len() + 1, "something was added");
     assert_eq!(check(&kv), []);
-    assert!(Reader(&kv).is_formatted().expect("readable"));
+    assert!(StateReader(&kv).is_formatted().expect("readable"));
 }
 
 /// While a dump is loaded, no client can connect, and invalid records change nothing.
@@ -252,16 +270,23 @@ fn a_load_is_for_an_empty_namespace_and_refuses_nonsense() {
     let w = world();
     let records = dump(&w.kv, 100);
     let apply = |kv: &mut MemKv, command| {
-        Machine::apply(kv, &LogEntry { now: Time(9), commands: vec![command] }).remove(0)
+        NamespaceStateMachine::apply_log_entry(
+            kv,
+            &LogEntry { leader_time: UnixNanos(9), commands: vec![command] },
+        )
+        .remove(0)
     };
     let refused = |reply: CommandReply, words: &str| match reply {
         CommandReply::Refused(why) => assert!(why.contains(words), "{why}"),
         other => panic!("{other:?}"),
     };
     let mut kv = w.kv.clone();
-    let begin = || Command::Load(LoadStep::Begin, Vec::new());
+    let begin = || Command::Load(DumpLoadStep::Begin, Vec::new());
     refused(apply(&mut kv, begin()), "names already");
-    refused(apply(&mut kv, Command::Load(LoadStep::Records, records.clone())), "no load has begun");
+    refused(
+        apply(&mut kv, Command::Load(DumpLoadStep::Records, records.clone())),
+        "no load has begun",
+    );
     let mut kv = World::new().kv;
     assert_eq!(apply(&mut kv, begin()), CommandReply::Done);
     let open = Command::OpenSession { client: 1, label: String::new(), holder: None };
@@ -278,17 +303,17 @@ fn a_load_is_for_an_empty_namespace_and_refuses_nonsense() {
     ] {
         let mut stays = file.clone();
         (stays.path, stays.object) = ("stays".into(), None);
-        let bad = Record { path: path.to_owned(), ..file.clone() };
+        let bad = DumpRecord { path: path.to_owned(), ..file.clone() };
         let before = kv.clone();
         assert_eq!(
-            apply(&mut kv, Command::Load(LoadStep::Records, vec![stays])),
+            apply(&mut kv, Command::Load(DumpLoadStep::Records, vec![stays])),
             CommandReply::Done
         );
-        refused(apply(&mut kv, Command::Load(LoadStep::Records, vec![bad])), words);
+        refused(apply(&mut kv, Command::Load(DumpLoadStep::Records, vec![bad])), words);
         assert_eq!(check(&kv), [], "{path}");
         assert!(kv.0.len() >= before.0.len());
     }
-    assert_eq!(apply(&mut kv, Command::Load(LoadStep::End, Vec::new())), CommandReply::Done);
+    assert_eq!(apply(&mut kv, Command::Load(DumpLoadStep::End, Vec::new())), CommandReply::Done);
     assert!(matches!(apply(&mut kv, open), CommandReply::Session(Ok(_))));
     refused(apply(&mut kv, begin()), "names already");
 }

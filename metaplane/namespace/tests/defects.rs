@@ -2,13 +2,13 @@
 //! flush rules of PROTOCOL §2–5 and §8–9.
 
 use crate::common::*;
-use ebb_dataplane_protocol::control::PutCondition;
+use ebb_dataplane_protocol::control::PutPrecondition;
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::command::{Command, CommandReply, OpOutcome};
 use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::op::{Op, OpenMode, RENAME_EXCHANGE};
-use ebb_metaplane_protocol::{FsError, Time};
+use ebb_metaplane_protocol::{FsError, UnixNanos};
 
 const ROOT: InodeId = InodeId::ROOT;
 
@@ -24,7 +24,7 @@ fn plan(w: &mut World, inode: InodeId) -> FlushPlan {
     let ticket = w.begun.pop().expect("it is dirty");
     w.seal(&ticket)
 }
-fn store(p: FlushPlan) -> Box<StorePlan> {
+fn store(p: FlushPlan) -> Box<ObjectUploadPlan> {
     match p {
         FlushPlan::Store(p) => p,
         other => panic!("{other:?}"),
@@ -61,7 +61,11 @@ fn rename_over_a_file_then_flush_never_writes_the_replaced_content() {
     w.take_plan(old, p);
     w.put_file(s, ROOT, "source", b"kept");
     w.rename(s, (ROOT, "source"), (ROOT, "target")).expect("rename");
-    assert_eq!(w.read().counts().expect("readable").dirty_inodes, 1, "only the new file is dirty");
+    assert_eq!(
+        w.read().namespace_status().expect("readable").dirty_inode_count,
+        1,
+        "only the new file is dirty"
+    );
     w.settle_all();
     w.check_bucket();
     assert_eq!(keys(&w), ["target"]);
@@ -77,9 +81,11 @@ fn rename_over_inherits_the_key_and_deletes_nothing() {
     let etag = w.bucket.objects["b"].etag.clone();
     let a = w.put_file(s, ROOT, "a", b"2");
     w.rename(s, (ROOT, "a"), (ROOT, "b")).expect("rename");
-    assert!(w.read().key_work(None, 10, true, Time(w.now)).expect("readable").is_empty());
+    assert!(
+        w.read().pending_s3_key_ops(None, 10, true, UnixNanos(w.now)).expect("readable").is_empty()
+    );
     let p = store(plan(&mut w, a));
-    assert_eq!((p.key.as_str(), &p.condition), ("b", &PutCondition::IfMatch(etag)));
+    assert_eq!((p.key.as_str(), &p.precondition), ("b", &PutPrecondition::IfMatch(etag)));
 }
 
 #[test]
@@ -96,7 +102,9 @@ fn unlink_and_re_create_during_an_upload_keeps_the_new_file() {
     // The first upload arrives, but its reply is lost. Its object must not be deleted now.
     w.flight_done(0, Fate::LostReply, false);
     assert_eq!(body(&w, "x"), b"first");
-    assert!(w.read().key_work(None, 10, true, Time(w.now)).expect("readable").is_empty());
+    assert!(
+        w.read().pending_s3_key_ops(None, 10, true, UnixNanos(w.now)).expect("readable").is_empty()
+    );
     w.settle_all();
     w.check_bucket();
     assert_eq!(body(&w, "x"), b"second");
@@ -116,7 +124,7 @@ fn a_delete_that_has_begun_is_waited_for() {
     w.flight_done(0, Fate::LostReply, true);
     assert_eq!(plan(&mut w, second), FlushPlan::Blocked { blocker: None });
     w.look_up_keys();
-    assert_eq!(store(plan(&mut w, second)).condition, PutCondition::IfAbsent);
+    assert_eq!(store(plan(&mut w, second)).precondition, PutPrecondition::IfAbsent);
 }
 
 #[test]
@@ -132,7 +140,7 @@ fn a_delete_that_has_not_begun_gives_way_to_a_re_created_name() {
     // The leader had chosen the delete before the name was made again.
     let reply = w.apply(Command::KeyBegin(vec![("x".into(), nonce)]));
     assert_eq!(reply, CommandReply::Keys(vec![]));
-    assert_eq!(store(plan(&mut w, second)).condition, PutCondition::IfMatch(etag));
+    assert_eq!(store(plan(&mut w, second)).precondition, PutPrecondition::IfMatch(etag));
 }
 
 #[test]
@@ -183,12 +191,12 @@ fn chmod_reaches_s3_without_moving_bytes() {
     w.settle_all();
     let set = SetAttr { mode: Some(0o600), uid: Some(42), ..SetAttr::default() };
     w.op(s, Op::SetAttr { inode: f, set }).expect("chmod");
-    assert!(w.attr(f).dirty);
+    assert!(w.attr(f).is_dirty);
     w.begin_flush(vec![f], false);
     let ticket = w.begun.pop().expect("it is dirty");
-    assert!(!ticket.needs_seal, "no data may be dirty");
+    assert!(!ticket.may_have_dirty_data, "no data may be dirty");
     let p = store(w.seal(&ticket));
-    assert!(!p.has_data, "a server-side copy is enough");
+    assert!(!p.has_changed_data, "a server-side copy is enough");
     assert_eq!((p.attr.mode, p.attr.uid), (0o600, 42));
     w.take_plan(f, FlushPlan::Store(p));
     w.settle_all();
@@ -205,7 +213,7 @@ fn chmod_during_a_flush_keeps_the_file_dirty() {
     let set = SetAttr { mode: Some(0o600), ..SetAttr::default() };
     w.op(s, Op::SetAttr { inode: f, set }).expect("chmod");
     w.flight_done(0, Fate::Fine, false);
-    assert!(w.attr(f).dirty);
+    assert!(w.attr(f).is_dirty);
     w.settle_all();
     w.check_bucket();
 }
@@ -217,7 +225,16 @@ fn truncate_then_extend_reads_zeros_not_old_bytes() {
     let f = w.put_file(s, ROOT, "f", b"0123456789");
     w.settle_all();
     w.truncate(s, f, 3).expect("shrink");
-    assert_eq!(w.read().control_grant(f).expect("it lives").layout.backing.expect("one").limit, 3);
+    assert_eq!(
+        w.read()
+            .make_read_grant_for_leader(f)
+            .expect("it lives")
+            .layout
+            .backing_object
+            .expect("one")
+            .truncated_to_bytes,
+        3
+    );
     w.truncate(s, f, 8).expect("grow");
     w.settle_all();
     w.check_bucket();
@@ -235,9 +252,15 @@ fn truncate_during_an_upload_limits_the_new_object() {
     w.deliver_all();
     // The truncate is acknowledged and removed before the object arrives with all ten bytes.
     w.flight_done(0, Fate::Fine, false);
-    let b = w.read().control_grant(f).expect("it lives").layout.backing.expect("one");
-    assert_eq!((b.length, b.limit), (10, 4));
-    assert!(w.attr(f).dirty);
+    let b = w
+        .read()
+        .make_read_grant_for_leader(f)
+        .expect("it lives")
+        .layout
+        .backing_object
+        .expect("one");
+    assert_eq!((b.length, b.truncated_to_bytes), (10, 4));
+    assert!(w.attr(f).is_dirty);
     w.truncate(s, f, 7).expect("grow");
     w.settle_all();
     w.check_bucket();
@@ -253,7 +276,10 @@ fn a_late_close_never_regrows_a_truncated_file() {
     w.write(&mut h, 0, &[1; 100]).expect("write");
     w.truncate(b, f, 10).expect("truncate");
     w.deliver_all();
-    assert!(w.read().control_grant(f).expect("it lives").layout.truncates.is_empty(), "acked");
+    assert!(
+        w.read().make_read_grant_for_leader(f).expect("it lives").layout.truncates.is_empty(),
+        "acked"
+    );
     w.close(h).expect("close");
     assert_eq!(w.attr(f).size, 10);
     w.settle_all();
@@ -286,7 +312,7 @@ fn a_write_during_a_flush_keeps_the_file_dirty() {
     w.write(&mut h, 3, b"two").expect("a grant above");
     w.flight_done(0, Fate::Fine, false);
     assert_eq!(body(&w, "f"), b"one");
-    assert!(w.attr(h.inode).dirty);
+    assert!(w.attr(h.inode).is_dirty);
     w.close(h).expect("close");
     w.settle_all();
     w.check_bucket();
@@ -305,7 +331,7 @@ fn no_grant_while_sealing_and_none_below_a_given_up_seal() {
     assert!(is_again(&w.truncate(s, h.inode, 5)));
     w.done(Command::FlushAbort(vec![h.inode]));
     match w.op(s, regrant).expect("granted again") {
-        OpOutcome::Opened { grant, .. } => assert!(grant.generation > t.generation),
+        OpOutcome::Opened { grant, .. } => assert!(grant.write_generation > t.write_generation),
         other => panic!("{other:?}"),
     }
 }
@@ -318,9 +344,9 @@ fn a_flush_that_finds_nothing_makes_no_request() {
     w.settle_all();
     // Opened for writing, but nothing written.
     let h = w.open(s, f, WRITE).expect("open");
-    assert!(w.attr(f).dirty, "dirty before data (I2)");
+    assert!(w.attr(f).is_dirty, "dirty before data (I2)");
     assert_eq!(plan(&mut w, f), FlushPlan::Clean);
-    assert!(!w.attr(f).dirty);
+    assert!(!w.attr(f).is_dirty);
     w.close(h).expect("close");
 }
 
@@ -344,12 +370,12 @@ fn an_expired_writer_is_fenced_and_its_acked_bytes_count() {
     w.settle_all();
     w.check_bucket();
 }
-fn commit(h: &OpenFile) -> ebb_metaplane_protocol::op::CommitWrite {
-    ebb_metaplane_protocol::op::CommitWrite {
+fn commit(h: &OpenFile) -> ebb_metaplane_protocol::op::WriteCommitRequest {
+    ebb_metaplane_protocol::op::WriteCommitRequest {
         inode: h.inode,
-        end_offsets: h.ends.clone(),
+        end_offsets_by_generation: h.ends.clone(),
         mtime: None,
-        set: SetAttr::default(),
+        attr_changes: SetAttr::default(),
     }
 }
 
@@ -363,8 +389,10 @@ fn a_session_ending_fences_only_the_files_that_it_held_for_writing() {
     w.settle_all();
     let _ = w.op(dead, Op::Regrant { handle: h.handle, write: true, write_end: 0 });
     w.done(Command::EndSessions(vec![dead]));
-    let fenced: Vec<_> = w.read().queued_primary_notices(0, 10).expect("readable");
-    assert!(matches!(&fenced[..], [(_, PrimaryNotice::Fence { inode, .. })] if *inode == h.inode));
+    let fenced: Vec<_> = w.read().queued_primary_notifications(0, 10).expect("readable");
+    assert!(
+        matches!(&fenced[..], [(_, NotificationToPrimary::Fence { inode, .. })] if *inode == h.inode)
+    );
 }
 
 #[test]
@@ -376,9 +404,9 @@ fn lost_replies_are_looked_up_never_assumed() {
         let p = plan(&mut w, f);
         w.take_plan(f, p);
         w.flight_done(0, fate, true);
-        assert!(w.attr(f).dirty, "a file in doubt isn't clean (I3)");
+        assert!(w.attr(f).is_dirty, "a file in doubt isn't clean (I3)");
         w.look_up_keys();
-        assert_eq!(w.attr(f).dirty, fate == Fate::LostRequest);
+        assert_eq!(w.attr(f).is_dirty, fate == Fate::LostRequest);
         w.settle_all();
         w.check_bucket();
         assert_eq!(w.bucket.puts, 1);
@@ -393,20 +421,23 @@ fn a_dead_leaders_attempts_are_settled_by_the_next() {
     let p = store(plan(&mut w, f));
     // The PUT arrived, but its leader died before the reply.
     w.fly(&Flight::Put { plan: p.clone(), object: None }, Fate::LostReply);
-    let work = w.read().key_work(None, 10, false, Time(w.now)).expect("readable");
+    let work = w.read().pending_s3_key_ops(None, 10, false, UnixNanos(w.now)).expect("readable");
     assert!(work.is_empty(), "the request isn't in doubt while its leader works on it");
-    let work = w.read().key_work(None, 10, true, Time(w.now)).expect("readable");
+    let work = w.read().pending_s3_key_ops(None, 10, true, UnixNanos(w.now)).expect("readable");
     assert!(matches!(
         &work[0].kind,
-        KeyWorkKind::Resolve { nonces, inode: Some(i), .. } if nonces == &[p.nonce] && *i == f
+        PendingS3KeyOpKind::Resolve { nonces, inode: Some(i), .. } if nonces == &[p.request_nonce] && *i == f
     ));
     w.crash_leader();
     w.look_up_keys();
-    assert!(!w.attr(f).dirty);
+    assert!(!w.attr(f).is_dirty);
     // The old leader's late report changes nothing.
     let before = w.kv.clone();
-    w.report(&Flight::Put { plan: p, object: None }, AttemptResult::Failed("late".into()));
-    assert_eq!(w.read().attr(f), ebb_namespace::Reader(&before).attr(f));
+    w.report(&Flight::Put { plan: p, object: None }, S3MutationResult::Failed("late".into()));
+    assert_eq!(
+        w.read().attr_and_needs_s3_head(f),
+        ebb_namespace::StateReader(&before).attr_and_needs_s3_head(f)
+    );
 }
 
 #[test]
@@ -541,10 +572,10 @@ fn alloc_limit_doubles_and_ends_at_the_largest_file() {
     let mut w = World::new();
     let s = w.session();
     let h = w.create(s, ROOT, "f").expect("create");
-    assert_eq!(h.grant.alloc_limit, STRIPE_BYTES);
+    assert_eq!(h.grant.write_offset_limit, STRIPE_BYTES);
     let mut grow =
         |end| match w.op(s, Op::Regrant { handle: h.handle, write: true, write_end: end }) {
-            Ok(OpOutcome::Opened { grant, .. }) => Ok(grant.alloc_limit),
+            Ok(OpOutcome::Opened { grant, .. }) => Ok(grant.write_offset_limit),
             Ok(other) => panic!("{other:?}"),
             Err(e) => Err(e),
         };
@@ -604,11 +635,14 @@ fn the_dirty_queue_is_by_age_and_steps_over_its_head() {
     let s = w.session();
     let a = w.put_file(s, ROOT, "a", b"1");
     let b = w.put_file(s, ROOT, "b", b"1");
-    let all = w.read().dirty_batch(10, Time(i64::MAX), None).expect("readable");
+    let all = w.read().inodes_due_for_flush(10, UnixNanos(i64::MAX), None).expect("readable");
     assert_eq!(all.iter().map(|d| d.inode).collect::<Vec<_>>(), [a, b]);
-    let rest = w.read().dirty_batch(10, Time(i64::MAX), Some((all[0].since, a))).expect("readable");
+    let rest = w
+        .read()
+        .inodes_due_for_flush(10, UnixNanos(i64::MAX), Some((all[0].dirtied_at, a)))
+        .expect("readable");
     assert_eq!(rest.iter().map(|d| d.inode).collect::<Vec<_>>(), [b]);
-    assert!(w.read().dirty_batch(10, Time(0), None).expect("readable").is_empty());
+    assert!(w.read().inodes_due_for_flush(10, UnixNanos(0), None).expect("readable").is_empty());
 }
 
 /// A file with two dirty bytes in the middle, whose object another program replaced or deleted.
@@ -637,7 +671,7 @@ fn only_the_dirty_ranges_of_a_file_without_its_base_are_stored() {
         let mut w = World::new();
         let f = without_base(&mut w, replaced);
         let name = format!("f.conflict-{:x}", f.0);
-        assert!(w.attr(f).dirty, "not in S3 is not clean (I3)");
+        assert!(w.attr(f).is_dirty, "not in S3 is not clean (I3)");
         assert_eq!(w.lookup(ROOT, &name).expect("it has a conflict name").inode, f);
         w.settle_all();
         let dir = w.lookup(ROOT, &name).expect("it became a directory").inode;
@@ -648,7 +682,10 @@ fn only_the_dirty_ranges_of_a_file_without_its_base_are_stored() {
             (range.size, w.xattrs(range.inode)),
             (2, vec![("user.a".into(), "of f".into())])
         );
-        assert!(w.read().attr(f).is_err() && !w.node.contains_key(&f), "it is deleted");
+        assert!(
+            w.read().attr_and_needs_s3_head(f).is_err() && !w.node.contains_key(&f),
+            "it is deleted"
+        );
         assert_eq!(w.lookup(ROOT, "f").is_ok(), replaced, "only a new object keeps the name");
         assert_eq!(
             w.bucket.objects.get("f").map(|o| o.body.as_slice()),
@@ -670,5 +707,5 @@ fn a_file_that_lost_its_base_and_is_written_anew_needs_none() {
     w.settle_all();
     let key = format!("f.conflict-{:x}", f.0);
     assert_eq!(w.bucket.objects[&key].body, b"anew");
-    assert!(!w.attr(f).dirty);
+    assert!(!w.attr(f).is_dirty);
 }

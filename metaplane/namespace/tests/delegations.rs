@@ -1,14 +1,16 @@
 //! Delegated directories, and files that get their names later (PROTOCOL R49, R50).
 
 use crate::common::*;
-use ebb_client::delegated::{Decided, Delegated, New, Now, Queue};
+use ebb_client::delegated::{
+    ChangeBatchQueue, ClockReadings, DelegationTable, NewInodeSpec, QueueChangeOutcome,
+};
 use ebb_dataplane_protocol::*;
-use ebb_metaplane_protocol::batch::{ALL_DELEGATIONS, BatchReply, Change};
+use ebb_metaplane_protocol::batch::{ALL_DELEGATED_DIRS_WILDCARD, BatchReply, DelegatedChange};
 use ebb_metaplane_protocol::command::{Command, CommandReply, LogEntry};
-use ebb_metaplane_protocol::job::TmpfilePurpose;
-use ebb_metaplane_protocol::op::{Op, RENAME_EXCHANGE, Replace};
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
-use ebb_namespace::Machine;
+use ebb_metaplane_protocol::job::TmpfileDestination;
+use ebb_metaplane_protocol::op::{Op, RENAME_EXCHANGE, ReplaceCondition};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
+use ebb_namespace::NamespaceStateMachine;
 use std::time::Instant;
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -57,7 +59,7 @@ fn operations(d: InodeId) -> Vec<Op> {
 }
 
 fn waits(r: &FsResult<ebb_metaplane_protocol::command::OpOutcome>) -> bool {
-    matches!(r, Err(FsError::Again { why, .. }) if why == ebb_namespace::why::DELEGATED_REASON)
+    matches!(r, Err(FsError::Again { why, .. }) if why == ebb_namespace::why::RETRY_REASON_DIR_DELEGATED)
 }
 
 #[test]
@@ -73,40 +75,41 @@ fn no_other_session_adds_a_name_to_a_delegated_directory() {
         assert_eq!(w.names(d), ["first"]);
         w.kv = before;
     }
-    assert_eq!(w.read().delegated_to_another(d, b), Ok(Some(a)));
-    assert_eq!(w.read().delegated_to_another(d, a), Ok(None));
+    assert_eq!(w.read().other_holder_of_dir_delegation(d, b), Ok(Some(a)));
+    assert_eq!(w.read().other_holder_of_dir_delegation(d, a), Ok(None));
     // The holder can go on. A return needs the delegation's own session.
     w.create(a, d, "second").expect("create");
     w.give_back(b, d);
-    w.give_back(b, ALL_DELEGATIONS);
+    w.give_back(b, ALL_DELEGATED_DIRS_WILDCARD);
     assert!(w.create(b, d, "third").is_err());
-    let back = Op::Batch(batch(w.log.len() as u64, vec![Change::delegation_return(d)], &[]));
+    let back =
+        Op::Batch(batch(w.log.len() as u64, vec![DelegatedChange::delegation_return(d)], &[]));
     w.op(a, back.clone()).expect("given back");
     w.put_file(b, d, "third", b"3");
     assert!(!w.delegate(b, d), "another session has open files there");
     assert!(w.delegate(a, d));
     // A late return of the first delegation doesn't end the second.
     w.op(a, back).expect("nothing is done");
-    assert_eq!(w.read().delegated_to_another(d, b), Ok(Some(a)));
+    assert_eq!(w.read().other_holder_of_dir_delegation(d, b), Ok(Some(a)));
 }
 
 #[test]
 fn a_sessions_end_takes_its_delegations_and_its_unnamed_files_along() {
     let (mut w, a, b, d) = delegated();
-    let before = w.read().counts().expect("readable").inodes;
+    let before = w.read().namespace_status().expect("readable").inode_count;
     let mut files = [(); 5].map(|()| w.reserve(a).expect("room"));
     w.write(&mut files[0], 0, b"data").expect("written");
-    assert_eq!(w.read().counts().expect("readable").inodes, before + 5);
-    let pg = PgId::of(files[0].inode, StripeIndex(0), 64);
+    assert_eq!(w.read().namespace_status().expect("readable").inode_count, before + 5);
+    let pg = PgId::of_stripe(files[0].inode, StripeIndex(0), 64);
     assert!(
         w.read()
-            .dirty_inodes_at_risk(pg, u64::MAX, None, 100)
+            .dirty_inodes_only_on_lost_member(pg, u64::MAX, None, 100)
             .expect("readable")
             .contains(&files[0].inode),
         "a node may have data that S3 doesn't have (I2)"
     );
     w.done(Command::EndSessions(vec![a]));
-    assert_eq!(w.read().counts().expect("readable").inodes, before);
+    assert_eq!(w.read().namespace_status().expect("readable").inode_count, before);
     w.create(b, d, "now mine").expect("create");
     let late = w.publish(&mut files[0], d, "late");
     assert_eq!(late, Err(FsError::SessionExpired));
@@ -120,7 +123,7 @@ fn a_reserved_file_gets_one_name() {
     w.write(&mut files[0], 0, b"content").expect("written");
     let attr = w.publish(&mut files[0], d, "f").expect("named");
     assert_eq!((attr.size, attr.nlink, attr.mode, attr.uid, attr.gid), (7, 1, 0o640, 3, 4));
-    assert!(attr.dirty);
+    assert!(attr.is_dirty);
     assert_eq!(w.names(d), ["f", "first"]);
     // Refused: a second publish, an invalid name.
     assert!(matches!(w.publish(&mut files[0], d, "g"), Err(FsError::Invalid(_))));
@@ -155,13 +158,13 @@ fn a_complete_file_gets_a_name_in_any_directory_and_replaces_the_old_file() {
     assert_eq!(w.bucket.objects["other/f"].body, b"old");
     let mut f = w.reserve(a).expect("room");
     w.write(&mut f, 0, b"new content").expect("written");
-    assert_eq!(w.add(&mut f, other, "f", Replace::Nothing), Err(FsError::Exists));
-    assert_eq!(w.add(&mut f, ROOT, "d", Replace::Any), Err(FsError::IsDirectory));
-    assert!(matches!(w.add(&mut f, other, "a/b", Replace::Any), Err(FsError::Invalid(_))));
+    assert_eq!(w.add(&mut f, other, "f", ReplaceCondition::Nothing), Err(FsError::Exists));
+    assert_eq!(w.add(&mut f, ROOT, "d", ReplaceCondition::Any), Err(FsError::IsDirectory));
+    assert!(matches!(w.add(&mut f, other, "a/b", ReplaceCondition::Any), Err(FsError::Invalid(_))));
     let was = w.lookup(other, "f").expect("there");
-    let later = Replace::Version(was.inode, Time(was.ctime.0 + 1));
+    let later = ReplaceCondition::Version(was.inode, UnixNanos(was.ctime.0 + 1));
     assert_eq!(w.add(&mut f, other, "f", later), Err(FsError::Exists), "another version");
-    let version = Replace::Version(was.inode, was.ctime);
+    let version = ReplaceCondition::Version(was.inode, was.ctime);
     assert_eq!(w.add(&mut f, other, "g", version), Err(FsError::NotFound));
     let attr = w.add(&mut f, other, "f", version).expect("named");
     assert_eq!((attr.size, attr.nlink, attr.inode), (11, 1, f.inode));
@@ -175,7 +178,7 @@ fn a_complete_file_gets_a_name_in_any_directory_and_replaces_the_old_file() {
     w.check_bucket();
     // Another session has the names of this directory.
     let mut f = w.reserve(b).expect("room");
-    assert!(matches!(w.add(&mut f, d, "g", Replace::Any), Err(FsError::Again { .. })));
+    assert!(matches!(w.add(&mut f, d, "g", ReplaceCondition::Any), Err(FsError::Again { .. })));
 }
 
 /// The create was answered, so the file must exist. So must the file that came from the bucket
@@ -189,7 +192,7 @@ fn a_name_that_came_from_the_bucket_meanwhile_stays_and_ours_gets_another() {
     assert_eq!(names.len(), 3, "{names:?}");
     assert!(names[1].starts_with("f.conflict-"), "{names:?}");
     assert_eq!(w.lookup(d, &names[1]).expect("there").inode, ours);
-    assert!(w.batch(a, vec![], &[]).is_recalled, "the client doesn't know all names");
+    assert!(w.batch(a, vec![], &[]).are_delegations_recalled, "the client doesn't know all names");
     w.settle_all();
     assert_eq!(w.bucket.objects[&format!("d/{}", names[1])].body, b"ours");
     w.check_bucket();
@@ -198,15 +201,20 @@ fn a_name_that_came_from_the_bucket_meanwhile_stays_and_ours_gets_another() {
 #[test]
 fn an_open_file_gets_a_handle_before_a_request_removes_its_conflict_name() {
     let (mut w, a, _, d) = delegated();
-    let (mut core, instant, day) =
-        (Delegated::new(Queue::new(0, 999), ()), Instant::now(), Time(0));
-    let (applied, listing) = (w.batch(a, vec![], &[d]), w.read().listing(a, d).expect("readable"));
-    let reply = BatchReply { applied, listings: Vec::from_iter(listing), ..BatchReply::default() };
-    core.ended(&batch(0, vec![], &[d]), Some(reply), instant, instant);
-    let new = New { kind: FileKind::File, mode: 0, uid: 0, gid: 0, inline_data: None };
-    let Decided::Made(file) = core.make(d, b"f", new, Now { instant, day }) else { panic!("asks") };
+    let (mut core, monotonic, wall_clock) =
+        (DelegationTable::new(ChangeBatchQueue::new(0, 999), ()), Instant::now(), UnixNanos(0));
+    let (outcome, listing) =
+        (w.batch(a, vec![], &[d]), w.read().list_delegated_dir(a, d).expect("readable"));
+    let reply = BatchReply { outcome, listings: Vec::from_iter(listing), ..BatchReply::default() };
+    core.handle_batch_reply(&batch(0, vec![], &[d]), Some(reply), monotonic, monotonic);
+    let new = NewInodeSpec { kind: FileKind::File, mode: 0, uid: 0, gid: 0, inline_data: None };
+    let QueueChangeOutcome::Made(file) =
+        core.try_queue_create(d, b"f", new, ClockReadings { monotonic, wall_clock })
+    else {
+        panic!("asks")
+    };
     let unlink = Op::Unlink { parent: d, name: format!("f.conflict-{:x}", file.inode.0).into() };
-    assert_eq!(core.begin_request(&unlink.touches(), None).1, [file.inode]);
+    assert_eq!(core.begin_mutation(&unlink.effects(), None).1, [file.inode]);
 }
 
 #[test]
@@ -233,8 +241,8 @@ fn a_shutdown_takes_queued_files_until_their_delegation_is_returned() {
     w.done(Command::SetShutdown(true));
     assert_eq!(w.reserve(a).map(drop), Err(FsError::ShuttingDown));
     w.make(a, d, "f", None).expect("the create was answered before the shutdown");
-    assert!(w.batch(a, vec![], &[]).is_recalled);
-    w.give_back(a, ALL_DELEGATIONS);
+    assert!(w.batch(a, vec![], &[]).are_delegations_recalled);
+    w.give_back(a, ALL_DELEGATED_DIRS_WILDCARD);
     assert!(!w.delegate(a, d) && w.make(a, d, "late", None).is_none());
     assert_eq!(w.publish(&mut late, d, "late").map(drop), Err(FsError::ShuttingDown));
     assert_eq!(w.names(d), ["f", "first"]);
@@ -247,10 +255,19 @@ fn reserved_files_count_among_the_handles_of_their_session() {
     let (mut w, a, ..) = delegated();
     // Not by `World::apply`, whose checks of this many files take long.
     let mut reserve = |n: u32| {
-        let op = Op::CreateTmpfile { purpose: TmpfilePurpose::Bucket, shard: 0, dir: ROOT };
+        let op = Op::CreateTmpfile { purpose: TmpfileDestination::Bucket, shard: 0, dir: ROOT };
         let sequence = Sequence(100 + u64::from(n));
-        let commands = vec![Command::Client { session: a, sequence, answered_below: sequence, op }];
-        Machine::apply(&mut w.kv, &LogEntry { now: Time(w.now), commands }).remove(0)
+        let commands = vec![Command::Client {
+            session: a,
+            sequence,
+            lowest_unanswered_sequence: sequence,
+            op,
+        }];
+        NamespaceStateMachine::apply_log_entry(
+            &mut w.kv,
+            &LogEntry { leader_time: UnixNanos(w.now), commands },
+        )
+        .remove(0)
     };
     let most = ebb_namespace::limits::HANDLES_PER_SESSION_MAX;
     assert!((1..most).all(|n| matches!(reserve(n), CommandReply::Op(Ok(_)))));
@@ -265,7 +282,7 @@ fn a_rename_that_makes_keys_very_long_waits_for_the_delegations_below() {
     let deep = (0..3).fold(ROOT, |above, _| w.mkdir(b, above, &long).expect("made"));
     assert!(is_again(&w.rename(b, (ROOT, "d"), (deep, "d"))));
     w.make(a, d, &long, None).expect("its key fits");
-    w.give_back(a, ALL_DELEGATIONS);
+    w.give_back(a, ALL_DELEGATED_DIRS_WILDCARD);
     assert_eq!(w.rename(b, (ROOT, "d"), (deep, "d")), Err(FsError::NameTooLong));
 }
 
@@ -276,7 +293,7 @@ fn a_writer_does_not_wait_for_the_holder_that_has_moved_its_file() {
     w.write(&mut file, 0, b"bytes").expect("written");
     let (name, new_name) = (b"f".to_vec(), b"f".to_vec());
     w.op(a, Op::Rename { parent: ROOT, name, new_parent: d, new_name, flags: 0 }).expect("moved");
-    assert_eq!(w.read().listing(a, d), Ok(None), "the holder must not know the size");
+    assert_eq!(w.read().list_delegated_dir(a, d), Ok(None), "the holder must not know the size");
     w.close(file).expect("closed");
 }
 
@@ -288,8 +305,8 @@ fn a_grace_period_is_only_for_inodes_of_a_sessions_own_delegations() {
     let below = w.mkdir(a, d, "below").expect("mkdir");
     let file = w.create(a, d, "second").expect("create").inode;
     let all = [ROOT, d, outside, below, file, InodeId(d.0 + 1_000_000)];
-    assert_eq!(w.read().delegated_among(a, &all), Ok(vec![d, file]));
-    assert_eq!(w.read().delegated_among(b, &all), Ok(vec![]));
+    assert_eq!(w.read().filter_inodes_delegated_to(a, &all), Ok(vec![d, file]));
+    assert_eq!(w.read().filter_inodes_delegated_to(b, &all), Ok(vec![]));
     w.give_back(a, d);
-    assert_eq!(w.read().delegated_among(a, &all), Ok(vec![]));
+    assert_eq!(w.read().filter_inodes_delegated_to(a, &all), Ok(vec![]));
 }

@@ -3,47 +3,51 @@
 use crate::common::*;
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::command::{Command, CommandReply, IngestPage};
+use ebb_metaplane_protocol::command::{Command, CommandReply, S3ListingPageRange};
 use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::op::Op;
-use ebb_metaplane_protocol::{FileKind, FsError, Time};
-use ebb_namespace::{LookupState, Origin};
+use ebb_metaplane_protocol::{FileKind, FsError, UnixNanos};
+use ebb_namespace::{LocalLookupResult, S3ListingState};
 
 const ROOT: InodeId = InodeId::ROOT;
 
-fn attrs(kind: FileKind, is_from_head: bool) -> IngestAttrs {
-    let (more, has_foreign_metadata) = (RareAttrs::None, false);
-    IngestAttrs {
+fn attrs(kind: FileKind, is_from_head_request: bool) -> AttrsFromS3Object {
+    let (extra_attrs, has_foreign_metadata) = (ExtraObjectAttrs::None, false);
+    AttrsFromS3Object {
         kind,
         mode: 0o644,
         uid: 0,
         gid: 0,
-        mtime: Time(5),
-        more,
-        is_from_head,
+        mtime: UnixNanos(5),
+        extra_attrs,
+        is_from_head_request,
         has_foreign_metadata,
     }
 }
-fn file(w: &World, prefix: &str, name: &str, complete: bool) -> IngestEntry {
+fn file(w: &World, prefix: &str, name: &str, complete: bool) -> DirEntryFromS3 {
     let key = format!("{prefix}{name}");
     let o = &w.bucket.objects[&key];
-    let object = IngestObject { key, etag: o.etag.clone(), size: o.body.len() as u64 };
-    IngestEntry { name: name.into(), object: Some(object), attrs: attrs(FileKind::File, complete) }
+    let object = ListedS3Object { key, etag: o.etag.clone(), size: o.body.len() as u64 };
+    DirEntryFromS3 {
+        name: name.into(),
+        object: Some(object),
+        attrs: attrs(FileKind::File, complete),
+    }
 }
-fn dir(name: &str) -> IngestEntry {
-    IngestEntry { name: name.into(), object: None, attrs: attrs(FileKind::Directory, true) }
+fn dir(name: &str) -> DirEntryFromS3 {
+    DirEntryFromS3 { name: name.into(), object: None, attrs: attrs(FileKind::Directory, true) }
 }
-fn page(from: &str, next: Option<&str>) -> Option<IngestPage> {
-    Some(IngestPage { from: from.into(), next: next.map(str::to_owned) })
+fn page(from: &str, next: Option<&str>) -> Option<S3ListingPageRange> {
+    Some(S3ListingPageRange { start_cursor: from.into(), next_cursor: next.map(str::to_owned) })
 }
 fn ingest(
     w: &mut World,
     dir: InodeId,
-    entries: Vec<IngestEntry>,
-    page: Option<IngestPage>,
+    entries: Vec<DirEntryFromS3>,
+    page: Option<S3ListingPageRange>,
 ) -> CommandReply {
-    let listed_at = w.read().sequence().expect("readable");
-    w.apply(Command::Ingest { dir, applied_count_at_listing: listed_at, entries, page })
+    let listed_at = w.read().command_sequence().expect("readable");
+    w.apply(Command::Ingest { dir, command_sequence_at_listing: listed_at, entries, page })
 }
 
 #[test]
@@ -52,8 +56,8 @@ fn a_bucket_appears_page_by_page() {
     w.bucket.foreign_put("a", b"1");
     w.bucket.foreign_put("d/x", b"2");
     assert!(matches!(
-        w.read().lookup_state(ROOT, b"a"),
-        Ok(LookupState::AskS3 { file_key, dir_key }) if file_key == "a" && dir_key == "a/"
+        w.read().lookup_without_s3(ROOT, b"a"),
+        Ok(LocalLookupResult::AskS3 { file_key, dir_key }) if file_key == "a" && dir_key == "a/"
     ));
     let a = file(&w, "", "a", false);
     assert_eq!(ingest(&mut w, ROOT, vec![a.clone()], page("", Some("a"))), CommandReply::Done);
@@ -61,14 +65,18 @@ fn a_bucket_appears_page_by_page() {
     assert!(matches!(repeated, CommandReply::Refused(_)), "the page was already applied");
     assert_eq!(ingest(&mut w, ROOT, vec![dir("d")], page("a", None)), CommandReply::Done);
     assert_eq!(w.names(ROOT), ["a", "d"]);
-    assert_eq!(w.read().lookup_state(ROOT, b"nope"), Ok(LookupState::Absent));
+    assert_eq!(w.read().lookup_without_s3(ROOT, b"nope"), Ok(LocalLookupResult::Absent));
     let d = w.lookup(ROOT, "d").expect("there").inode;
     assert_eq!(
-        w.read().prefix_and_listing_state(d),
-        Ok(("d/".into(), Origin::Listing { continuation: String::new() }))
+        w.read().s3_prefix_and_listing_state(d),
+        Ok(("d/".into(), S3ListingState::Listing { continuation: String::new() }))
     );
-    assert_eq!(w.read().unlisted_dirs_under(ROOT, 10), Ok(vec![d]));
-    assert_eq!(w.read().counts().expect("readable").dirty_inodes, 0, "lookups make nothing dirty");
+    assert_eq!(w.read().unlisted_dirs_in_subtree(ROOT, 10), Ok(vec![d]));
+    assert_eq!(
+        w.read().namespace_status().expect("readable").dirty_inode_count,
+        0,
+        "lookups make nothing dirty"
+    );
 }
 
 /// A listing is valid for a path. When it is applied, another directory may have that path.
@@ -77,8 +85,8 @@ fn a_listing_of_a_path_is_not_put_into_a_directory_that_left_it() {
     let mut w = World::format(true);
     let s = w.session();
     let d = w.mkdir(s, ROOT, "d").expect("made");
-    let found = |key: &str| IngestEntry {
-        object: Some(IngestObject::without_marker(key.into())),
+    let found = |key: &str| DirEntryFromS3 {
+        object: Some(ListedS3Object::for_dir_without_s3_marker(key.into())),
         ..dir("sub")
     };
     w.rename(s, (ROOT, "d"), (ROOT, "e")).expect("renamed");
@@ -98,23 +106,23 @@ fn attributes_come_before_anyone_sees_or_changes_them() {
     ingest(&mut w, ROOT, vec![a], page("", None));
     let id = w.lookup(ROOT, "a").expect("there").inode;
     assert!(matches!(
-        w.read().lookup_state(ROOT, b"a"),
-        Ok(LookupState::Found { needs_attrs: true, .. })
+        w.read().lookup_without_s3(ROOT, b"a"),
+        Ok(LocalLookupResult::Found { needs_attrs: true, .. })
     ));
-    assert_eq!(w.read().key_and_etag_for_head(id), Ok(Some(("a".into(), etag.clone()))));
+    assert_eq!(w.read().key_and_etag_for_s3_head_request(id), Ok(Some(("a".into(), etag.clone()))));
     let chmod = Op::SetAttr { inode: id, set: SetAttr { mode: Some(0o600), ..SetAttr::default() } };
     assert!(is_again(&w.op(s, chmod.clone())));
     // The file is a symbolic link. The HEAD of another object is ignored.
-    let link = IngestAttrs {
+    let link = AttrsFromS3Object {
         kind: FileKind::Symlink,
-        more: RareAttrs::Target(b"target".to_vec()),
+        extra_attrs: ExtraObjectAttrs::Target(b"target".to_vec()),
         ..attrs(FileKind::File, true)
     };
     w.done(Command::SetIngestAttrs(vec![(id, "\"other\"".into(), link.clone())]));
     assert_eq!(w.attr(id).kind, FileKind::File);
     w.done(Command::SetIngestAttrs(vec![(id, etag, link)]));
     assert_eq!(w.attr(id).kind, FileKind::Symlink);
-    assert_eq!(w.read().key_and_etag_for_head(id), Ok(None));
+    assert_eq!(w.read().key_and_etag_for_s3_head_request(id), Ok(None));
     w.op(s, chmod).expect("chmod");
 }
 
@@ -125,12 +133,12 @@ fn a_late_listing_brings_nothing_back() {
     w.bucket.foreign_put("a", b"1");
     let a = file(&w, "", "a", true);
     // The listing begins. Then the name is looked up, unlinked, and its object deleted.
-    let listed_at = w.read().sequence().expect("readable");
+    let listed_at = w.read().command_sequence().expect("readable");
     ingest(&mut w, ROOT, vec![a.clone()], None);
     w.unlink(s, ROOT, "a").expect("unlink");
     let late = Command::Ingest {
         dir: ROOT,
-        applied_count_at_listing: listed_at,
+        command_sequence_at_listing: listed_at,
         entries: vec![a],
         page: None,
     };
@@ -215,14 +223,14 @@ fn a_late_listing_brings_no_directory_back_of_which_much_was_deleted_before() {
         w.unlink(s, d, name).expect("unlink");
     }
     deletes(&mut w);
-    let listed_at = w.read().sequence().expect("readable");
+    let listed_at = w.read().command_sequence().expect("readable");
     w.unlink(s, d, "z").expect("unlink");
     w.op(s, Op::Rmdir { parent: ROOT, name: b"d".to_vec() }).expect("rmdir");
     deletes(&mut w);
     assert!(w.bucket.objects.is_empty());
     w.done(Command::Ingest {
         dir: ROOT,
-        applied_count_at_listing: listed_at,
+        command_sequence_at_listing: listed_at,
         entries: vec![dir("d")],
         page: None,
     });
@@ -238,7 +246,7 @@ fn reserved_and_unusable_names_stay_hidden() {
     w.bucket.foreign_put(".ebb/owner", b"1");
     ingest(&mut w, ROOT, vec![dir(".ebb"), dir("..")], page("", None));
     assert!(w.names(ROOT).is_empty());
-    assert_eq!(w.read().lookup_state(ROOT, b".ebb"), Ok(LookupState::Absent));
+    assert_eq!(w.read().lookup_without_s3(ROOT, b".ebb"), Ok(LocalLookupResult::Absent));
 }
 
 #[test]
@@ -250,7 +258,7 @@ fn a_directory_rename_waits_for_its_listing() {
     let d = w.lookup(ROOT, "d").expect("there").inode;
     let refused = w.rename(s, (ROOT, "d"), (ROOT, "e"));
     assert!(
-        matches!(refused, Err(FsError::Again { ref why, .. }) if why == ebb_namespace::why::LISTING)
+        matches!(refused, Err(FsError::Again { ref why, .. }) if why == ebb_namespace::why::RETRY_REASON_NEEDS_S3_LISTING)
     );
     let rmdir = Op::Rmdir { parent: ROOT, name: b"d".to_vec() };
     assert!(is_again(&w.op(s, rmdir)), "it may not be empty");
@@ -272,19 +280,19 @@ fn an_outside_change_is_adopted_only_when_nothing_is_dirty() {
     ingest(&mut w, ROOT, vec![a], page("", None));
     let id = w.lookup(ROOT, "a").expect("there").inode;
     let h = w.open(s, id, READ).expect("open");
-    let r = w.read().revalidation(id).expect("readable").expect("clean");
+    let r = w.read().s3_revalidation_info(id).expect("readable").expect("clean");
     let etag = w.bucket.foreign_put("a", b"22");
-    let object = Some(ForeignObject { etag, size: 2, attrs: attrs(FileKind::File, true) });
-    let adopt = Command::Adopt(vec![OutsideChange {
+    let new_object = Some(ForeignObject { etag, size: 2, attrs: attrs(FileKind::File, true) });
+    let adopt = Command::Adopt(vec![OutsideS3Change {
         inode: id,
-        lineage: r.lineage,
-        old_etag: Some(r.etag.clone()),
-        object,
+        object_lineage: r.object_lineage,
+        old_etag: Some(r.expected_etag.clone()),
+        new_object,
     }]);
     w.done(adopt.clone());
     let now = w.attr(id);
-    assert_eq!((now.size, now.dirty), (2, false));
-    assert!(now.content > h.grant.layout.content && now.lineage > r.lineage);
+    assert_eq!((now.size, now.is_dirty), (2, false));
+    assert!(now.content_id > h.grant.layout.content_id && now.object_lineage > r.object_lineage);
     let regrant = Op::Regrant { handle: h.handle, write: false, write_end: 0 };
     assert_eq!(w.op(s, regrant), Err(FsError::Stale), "never a mix of two objects");
     let before = w.attr(id);
@@ -295,7 +303,7 @@ fn an_outside_change_is_adopted_only_when_nothing_is_dirty() {
     let mut h = w.open(s, id, WRITE).expect("open");
     w.write(&mut h, 0, b"ours").expect("write");
     w.close(h).expect("close");
-    assert_eq!(w.read().revalidation(id), Ok(None));
+    assert_eq!(w.read().s3_revalidation_info(id), Ok(None));
     w.bucket.foreign_put("a", b"333");
     w.settle_all();
     assert_eq!(w.names(ROOT).len(), 2, "both survive");
@@ -309,16 +317,18 @@ fn an_object_deleted_outside_is_gone_and_queues_nothing() {
     let a = file(&w, "", "a", true);
     ingest(&mut w, ROOT, vec![a], page("", None));
     let id = w.lookup(ROOT, "a").expect("there").inode;
-    let r = w.read().revalidation(id).expect("readable").expect("clean");
+    let r = w.read().s3_revalidation_info(id).expect("readable").expect("clean");
     w.bucket.objects.clear();
-    w.done(Command::Adopt(vec![OutsideChange {
+    w.done(Command::Adopt(vec![OutsideS3Change {
         inode: id,
-        lineage: r.lineage,
-        old_etag: Some(r.etag),
-        object: None,
+        object_lineage: r.object_lineage,
+        old_etag: Some(r.expected_etag),
+        new_object: None,
     }]));
     assert!(w.names(ROOT).is_empty());
-    assert!(w.read().key_work(None, 10, true, Time(w.now)).expect("readable").is_empty());
+    assert!(
+        w.read().pending_s3_key_ops(None, 10, true, UnixNanos(w.now)).expect("readable").is_empty()
+    );
 }
 
 /// `World` checks the state after each command, as `ebb fsck` does.
@@ -329,7 +339,7 @@ fn an_open_file_whose_object_is_deleted_outside_has_no_claim_to_its_key() {
         let s = w.session();
         let inode = w.put_file(s, ROOT, "a", b"old");
         w.settle_all();
-        let r = w.read().revalidation(inode).expect("readable").expect("clean");
+        let r = w.read().s3_revalidation_info(inode).expect("readable").expect("clean");
         let open = (!is_leased).then(|| w.open(s, inode, READ).expect("opened"));
         if is_leased {
             w.done(Command::AllowOpenLeases(s));
@@ -338,8 +348,13 @@ fn an_open_file_whose_object_is_deleted_outside_has_no_claim_to_its_key() {
             w.rename(s, (ROOT, "a"), (ROOT, "b")).expect("renamed");
         }
         w.bucket.objects.clear();
-        let (lineage, old_etag) = (r.lineage, Some(r.etag));
-        w.done(Command::Adopt(vec![OutsideChange { inode, lineage, old_etag, object: None }]));
+        let (object_lineage, old_etag) = (r.object_lineage, Some(r.expected_etag));
+        w.done(Command::Adopt(vec![OutsideS3Change {
+            inode,
+            object_lineage,
+            old_etag,
+            new_object: None,
+        }]));
         assert_eq!((w.attr(inode).nlink, check(&w.kv)), (0, vec![]));
         w.expected.remove(&inode);
         // The same bytes have the same etag.
@@ -369,7 +384,7 @@ fn an_object_deleted_under_a_dirty_file_is_written_again() {
 fn forgotten_deletes_refuse_listings_that_are_older() {
     let mut w = World::format(true);
     let s = w.session();
-    let listed_at = w.read().sequence().expect("readable");
+    let listed_at = w.read().command_sequence().expect("readable");
     for name in ["a", "b", "c"] {
         w.put_file(s, ROOT, name, b"1");
         w.settle_all();
@@ -379,7 +394,7 @@ fn forgotten_deletes_refuse_listings_that_are_older() {
     }
     let old = Command::Ingest {
         dir: ROOT,
-        applied_count_at_listing: listed_at,
+        command_sequence_at_listing: listed_at,
         entries: vec![],
         page: None,
     };
@@ -401,13 +416,13 @@ fn an_outside_change_under_a_pending_chmod_or_rename_is_no_conflict() {
     w.rename(s, (ROOT, "b"), (ROOT, "c")).expect("rename");
     let etag = w.bucket.foreign_put("b", b"also theirs");
     w.expected.insert(b, b"also theirs".to_vec());
-    let layout = w.read().control_grant(b).expect("it lives").layout;
-    let object = Some(ForeignObject { etag, size: 11, attrs: attrs(FileKind::File, true) });
-    w.done(Command::Adopt(vec![OutsideChange {
+    let layout = w.read().make_read_grant_for_leader(b).expect("it lives").layout;
+    let new_object = Some(ForeignObject { etag, size: 11, attrs: attrs(FileKind::File, true) });
+    w.done(Command::Adopt(vec![OutsideS3Change {
         inode: b,
-        lineage: layout.lineage,
-        old_etag: layout.backing.map(|b| b.etag),
-        object,
+        object_lineage: layout.object_lineage,
+        old_etag: layout.backing_object.map(|b| b.etag),
+        new_object,
     }]));
     w.settle_all();
     w.check_bucket();

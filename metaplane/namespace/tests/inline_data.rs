@@ -3,9 +3,11 @@
 
 use crate::common::{World, batch, making};
 use ebb_dataplane_protocol::*;
-use ebb_metaplane_protocol::batch::{CHANGES_PER_BATCH_MAX, Change, ChangeKind, DelegatedAttrs};
-use ebb_metaplane_protocol::op::{Op, Replace};
-use ebb_metaplane_protocol::{FsError, Time};
+use ebb_metaplane_protocol::batch::{
+    CHANGES_PER_BATCH_MAX, DelegatedChange, DelegatedChangeKind, DelegatedInodeAttrs,
+};
+use ebb_metaplane_protocol::op::{Op, ReplaceCondition};
+use ebb_metaplane_protocol::{FsError, UnixNanos};
 
 const ROOT: InodeId = InodeId::ROOT;
 
@@ -15,7 +17,7 @@ fn a_change_that_breaks_a_rule_is_dropped() {
     let [(s, dir, first), (_, theirs, not_own)] = ["own", "theirs"].map(|name| {
         let s = w.session();
         let dir = w.mkdir(s, ROOT, name).expect("made");
-        (s, dir, w.batch(s, vec![], &[dir]).numbers.first().expect("numbers"))
+        (s, dir, w.batch(s, vec![], &[dir]).reserved_inodes.first().expect("numbers"))
     });
     let (good, next) = (making(first + 1, dir, "good", None), first + 2);
     assert!(
@@ -48,9 +50,13 @@ fn a_queued_chmod_keeps_the_etag_of_a_file_that_never_got_its_inline_data() {
     assert!(w.delegate(s, dir));
     let inode = w.make(s, dir, "f", None).expect("made");
     let before = w.attr(inode);
-    let stat = DelegatedAttrs { mode: 0, ctime: Time(w.now), ..DelegatedAttrs::from(&before) };
-    let act = ChangeKind::Set { lineage: before.lineage, stat, inline_data: None };
-    assert!(w.queue(s, Change { dir, inode, act }));
+    let stat = DelegatedInodeAttrs {
+        mode: 0,
+        ctime: UnixNanos(w.now),
+        ..DelegatedInodeAttrs::from(&before)
+    };
+    let kind = DelegatedChangeKind::Set { lineage: before.object_lineage, stat, inline_data: None };
+    assert!(w.queue(s, DelegatedChange { dir, inode, kind }));
     assert_eq!((w.attr(inode).mode, w.attr(inode).etag), (0, before.etag));
 }
 
@@ -61,8 +67,9 @@ fn inline_data_is_limited_and_jobs_get_half() {
     let (s, large) = (w.session(), vec![1; InlineData::BYTES_MAX]);
     let job = crate::jobs::begin(&mut w, s, "job", 0).expect("begun").dir;
     for dir in [job, ROOT] {
-        let mut put =
-            |name: &str, bytes: &[u8]| w.put(s, dir, name, bytes, Replace::Nothing).map(drop);
+        let mut put = |name: &str, bytes: &[u8]| {
+            w.put(s, dir, name, bytes, ReplaceCondition::Nothing).map(drop)
+        };
         let files = (0..5_000).take_while(|n| put(&n.to_string(), &large).is_ok()).count();
         assert_eq!(
             (files * (InlineData::BYTES_MAX - (2 << 10))) >> 20,
@@ -73,5 +80,5 @@ fn inline_data_is_limited_and_jobs_get_half() {
         assert_eq!(put("small", &large[..2 << 10]), Ok(()));
     }
     w.truncate(s, w.lookup(ROOT, "0").expect("there").inode, 1).expect("truncated");
-    w.put(s, ROOT, "more", &large, Replace::Nothing).expect("the truncate has made room");
+    w.put(s, ROOT, "more", &large, ReplaceCondition::Nothing).expect("the truncate has made room");
 }

@@ -5,8 +5,8 @@
 use crate::common::{OpenFile, World, seeds};
 use crate::jobs::{begin, step_jobs};
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::job::TmpfilePurpose;
-use ebb_metaplane_protocol::op::{Op, Replace};
+use ebb_metaplane_protocol::job::TmpfileDestination;
+use ebb_metaplane_protocol::op::{Op, ReplaceCondition};
 use ebb_metaplane_protocol::{Command, FsError};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom, IteratorRandom};
@@ -64,8 +64,8 @@ impl Model {
             // The reply was lost, so the request comes again.
             let again = self.w.log.last().expect("the begin").commands[0].clone();
             self.w.apply(again);
-            self.dirs.push((begun.dir, begun.number));
-            assert!(self.jobs.insert(begun.number, new).is_none());
+            self.dirs.push((begun.dir, begun.id));
+            assert!(self.jobs.insert(begun.id, new).is_none());
             return "a job began";
         };
         let has_ended = self.rng.random_bool(0.4);
@@ -90,14 +90,15 @@ impl Model {
     fn put_step(&mut self, session: SessionId, name: String) -> &'static str {
         if self.puts.len() < 3 {
             let (dir, size) = (self.dir(), self.rng.random_range(1..50));
-            let purpose = if dir.1 == 0 { TmpfilePurpose::Bucket } else { TmpfilePurpose::Job };
+            let purpose =
+                if dir.1 == 0 { TmpfileDestination::Bucket } else { TmpfileDestination::Job };
             let mut file = self.w.reserve_for(session, purpose).expect("made");
             self.w.write(&mut file, 0, &vec![7; size as usize]).expect("written");
             self.puts.push((file, dir, size));
             return "a put began";
         }
         let (mut file, dir, size) = self.puts.swap_remove(self.rng.random_range(0..3));
-        let named = self.w.add(&mut file, dir.0, &name, Replace::Any);
+        let named = self.w.add(&mut file, dir.0, &name, ReplaceCondition::Any);
         assert_eq!(named.is_ok(), self.takes_names(dir), "{named:?}");
         self.files.insert((dir, name), size);
         // The name alone must bring the size, because the worker may die before its close.
@@ -162,7 +163,7 @@ impl Model {
 
     fn compare(&mut self) {
         let jobs = self.w.read().jobs().expect("readable").into_iter();
-        let found: Vec<u64> = jobs.filter(|job| !job.has_ended).map(|job| job.number).collect();
+        let found: Vec<u64> = jobs.filter(|job| !job.has_ended).map(|job| job.id).collect();
         let live = self.jobs.iter().filter(|(_, job)| !job.has_ended).map(|(number, _)| *number);
         assert_eq!(found, live.collect::<Vec<_>>(), "the jobs that live");
         self.files.retain(|((_, job), _), _| *job == 0 || found.contains(job));
@@ -196,7 +197,7 @@ fn jobs_and_their_files_match_a_model_while_processes_die() {
         step_jobs(&mut m.w, 3);
         m.w.settle_all();
         m.w.check_bucket();
-        let inodes = m.w.read().counts().expect("readable").inodes as usize;
+        let inodes = m.w.read().namespace_status().expect("readable").inode_count as usize;
         assert_eq!(inodes, m.w.tree().len() + 3, "the tree, its root, .ebb and .ebb/jobs");
     }
     println!("{seen:#?}");

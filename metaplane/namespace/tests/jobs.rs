@@ -3,12 +3,16 @@
 use crate::common::{READ, World, check, dump};
 use crate::shards::{self, SESSION, SHARDS, TOP};
 use ebb_dataplane_protocol::*;
-use ebb_metaplane_protocol::command::{Command, CommandReply, OpOutcome, Prepare, ShardCommand};
-use ebb_metaplane_protocol::job::{HOLD_MS_MAX, JOBS_MAX, RESERVED_DIR_NAME, TmpfilePurpose};
-use ebb_metaplane_protocol::op::{Op, OpenMode, Replace};
+use ebb_metaplane_protocol::command::{
+    Command, CommandReply, OpOutcome, PrepareCrossShardRename, ShardCommand,
+};
+use ebb_metaplane_protocol::job::{
+    JOB_HOLD_MS_MAX, JOBS_MAX, RESERVED_DIR_NAME, TmpfileDestination,
+};
+use ebb_metaplane_protocol::op::{Op, OpenMode, ReplaceCondition};
 use ebb_metaplane_protocol::shards::shard_of_root_name;
 use ebb_metaplane_protocol::xattr::{REPLICAS_XATTR, XattrMode};
-use ebb_metaplane_protocol::{FsError, FsResult, JobHints, JobInfo, NodeCall, Time};
+use ebb_metaplane_protocol::{FsError, FsResult, JobHints, JobInfo, NodeCall, UnixNanos};
 
 const ROOT: InodeId = InodeId::ROOT;
 
@@ -23,7 +27,7 @@ pub(crate) fn begin(w: &mut World, s: SessionId, label: &str, hold_ms: u64) -> F
 /// Begins a latency-sensitive job. Returns its directory.
 pub(crate) fn begin_in_memory(w: &mut World, s: SessionId) -> InodeId {
     let hints = JobHints { latency_sensitive: true, ..JobHints::default() };
-    match w.op(s, Op::BeginJob { label: "fast".into(), hints, hold_ms: HOLD_MS_MAX }) {
+    match w.op(s, Op::BeginJob { label: "fast".into(), hints, hold_ms: JOB_HOLD_MS_MAX }) {
         Ok(OpOutcome::Job(job)) => job.dir,
         other => panic!("{other:?}"),
     }
@@ -49,7 +53,7 @@ fn register(w: &mut World, store: u128) -> CoreRef {
 /// Does what the leader's loop does. Returns the number of commands.
 pub(crate) fn step_jobs(w: &mut World, names: u32) -> usize {
     for steps in 0..10_000 {
-        if !w.read().has_jobs_to_clean_up(Time(w.now)).expect("readable") {
+        if !w.read().has_jobs_to_clean_up(UnixNanos(w.now)).expect("readable") {
             return steps;
         }
         w.done(Command::CleanUpJobs(names));
@@ -69,25 +73,25 @@ fn a_job_lives_until_its_session_and_its_time_are_over() {
     let held = begin(&mut w, a, "sort", 1).expect("begun: a label may recur");
     let taken = begin(&mut w, a, "sort", 0).expect("begun");
     assert_eq!((with_session.name(), held.name()), ("sort-1".into(), "sort-2".into()));
-    let holds = w.op(b, Op::HoldJob { job: taken.number, hold_ms: 0 });
-    assert!(matches!(holds, Ok(OpOutcome::Job(job)) if job.number == taken.number));
+    let holds = w.op(b, Op::HoldJob { job: taken.id, hold_ms: 0 });
+    assert!(matches!(holds, Ok(OpOutcome::Job(job)) if job.id == taken.id));
     assert_eq!(step_jobs(&mut w, 9), 0, "all are held");
     w.done(Command::EndSessions(vec![a]));
     step_jobs(&mut w, 9);
-    let live = |w: &World| jobs(w).into_iter().map(|job| job.number).collect::<Vec<_>>();
-    assert_eq!(live(&w), [held.number, taken.number]);
-    assert_eq!(jobs(&w)[0].holder, None);
+    let live = |w: &World| jobs(w).into_iter().map(|job| job.id).collect::<Vec<_>>();
+    assert_eq!(live(&w), [held.id, taken.id]);
+    assert_eq!(jobs(&w)[0].holding_session_label, None);
     w.now += 1_000_000;
     step_jobs(&mut w, 9);
-    assert_eq!(live(&w), [taken.number], "its time is over");
+    assert_eq!(live(&w), [taken.id], "its time is over");
     // Each operation on an ended job gets `NoJob`.
-    for op in [Op::HoldJob { job: held.number, hold_ms: 9 }, Op::EndJob { job: held.number }] {
-        assert_eq!(w.op(c, op), Err(FsError::NoJob(held.number)));
+    for op in [Op::HoldJob { job: held.id, hold_ms: 9 }, Op::EndJob { job: held.id }] {
+        assert_eq!(w.op(c, op), Err(FsError::NoJob(held.id)));
     }
     // Also if the leader hasn't ended the job yet.
     w.done(Command::EndSessions(vec![b]));
-    let late = w.op(c, Op::HoldJob { job: taken.number, hold_ms: 9 });
-    assert_eq!(late, Err(FsError::NoJob(taken.number)));
+    let late = w.op(c, Op::HoldJob { job: taken.id, hold_ms: 9 });
+    assert_eq!(late, Err(FsError::NoJob(taken.id)));
     step_jobs(&mut w, 9);
     assert_eq!(live(&w), [0; 0]);
 }
@@ -98,7 +102,7 @@ fn a_begin_that_is_sent_again_makes_one_job() {
     let session = w.session();
     let op = Op::BeginJob { label: "once".into(), hints: JobHints::default(), hold_ms: 0 };
     let sequence = Sequence(7);
-    let command = Command::Client { session, sequence, answered_below: sequence, op };
+    let command = Command::Client { session, sequence, lowest_unanswered_sequence: sequence, op };
     let first = w.apply(command.clone());
     assert!(matches!(first, CommandReply::Op(Ok(OpOutcome::Job(_)))), "{first:?}");
     assert_eq!(w.apply(command), first);
@@ -113,16 +117,16 @@ fn invalid_job_requests_are_refused_and_change_nothing() {
         let refused = begin(&mut w, s, label, 0);
         assert!(matches!(refused, Err(FsError::Invalid(_))), "{label}: {refused:?}");
     }
-    let refused = begin(&mut w, s, "x", HOLD_MS_MAX + 1);
+    let refused = begin(&mut w, s, "x", JOB_HOLD_MS_MAX + 1);
     assert!(matches!(refused, Err(FsError::Invalid(_))), "{refused:?}");
     assert_eq!(w.op(s, Op::EndJob { job: 1 }), Err(FsError::NoJob(1)));
-    assert_eq!(w.read().counts().expect("readable").inodes, 1, "nothing was made");
+    assert_eq!(w.read().namespace_status().expect("readable").inode_count, 1, "nothing was made");
     for _ in 0..JOBS_MAX {
         begin(&mut w, s, &"x".repeat(64), 0).expect("room");
     }
     let refused = begin(&mut w, s, "x", 0);
     assert!(matches!(&refused, Err(FsError::NotPermitted(why)) if why.contains("1024")));
-    let sums = w.read().counts().expect("readable").jobs;
+    let sums = w.read().namespace_status().expect("readable").job_totals;
     assert_eq!((sums.jobs, sums.capacity_bytes, sums.peak_bytes_per_s), (1024, 10_240, 3_072));
     w.done(Command::SetShutdown(true));
     w.op(s, Op::EndJob { job: 1 }).expect("a shutdown waits for this");
@@ -154,10 +158,10 @@ fn no_name_crosses_the_border_of_a_job_and_only_look_ups_find_it() {
     w.link(s, f.inode, one, "made first").expect("named");
     w.close(f).expect("closed");
     // But not outside, if it was made for a job.
-    for purpose in [TmpfilePurpose::Job, TmpfilePurpose::JobInMemory] {
+    for purpose in [TmpfileDestination::Job, TmpfileDestination::JobInMemory] {
         let mut f = w.reserve_for(s, purpose).expect("made");
         assert_eq!(w.link(s, f.inode, d, "x"), Err(FsError::CrossDevice));
-        assert_eq!(w.add(&mut f, d, "x", Replace::Any), Err(FsError::CrossDevice));
+        assert_eq!(w.add(&mut f, d, "x", ReplaceCondition::Any), Err(FsError::CrossDevice));
         w.close(f).expect("closed");
     }
 
@@ -199,10 +203,10 @@ fn an_ended_job_takes_no_new_name_and_goes_in_bounded_steps() {
     assert!(w.delegate(other, dir));
     w.make(other, dir, "first", None).expect("made");
     let mut unnamed = w.reserve(other).expect("made");
-    let used = w.read().counts().expect("readable").used_bytes;
+    let used = w.read().namespace_status().expect("readable").total_file_bytes;
     assert!(used >= 1_000);
 
-    w.op(s, Op::EndJob { job: job.number }).expect("ended");
+    w.op(s, Op::EndJob { job: job.id }).expect("ended");
     let top = w.lookup(ROOT, ".ebb").expect("there").inode;
     let all = w.lookup(top, "jobs").expect("there").inode;
     assert_eq!(w.lookup(all, "build-1"), Err(FsError::NotFound));
@@ -220,8 +224,12 @@ fn an_ended_job_takes_no_new_name_and_goes_in_bounded_steps() {
     assert_eq!(w.attr(open.inode).nlink, 0);
     w.close(open).expect("closed");
     w.close(unnamed).expect("closed");
-    let counts = w.read().counts().expect("readable");
-    assert_eq!((counts.used_bytes, counts.inodes), (0, 3), "the root, .ebb and .ebb/jobs");
+    let counts = w.read().namespace_status().expect("readable");
+    assert_eq!(
+        (counts.total_file_bytes, counts.inode_count),
+        (0, 3),
+        "the root, .ebb and .ebb/jobs"
+    );
     w.deliver_all();
     assert!(w.node.is_empty(), "the data nodes have their space back");
     assert_eq!(w.bucket.objects.len(), 0);
@@ -241,24 +249,32 @@ fn a_jobs_file_is_lost_with_its_only_node_and_goes_with_the_job() {
     let job = begin(&mut w, s, "a", 0).expect("begun");
     let file = w.put_file(s, job.dir, "f", b"bytes");
     w.settle_all();
-    let pg = PgId::of(file, StripeIndex(0), 64);
-    let cut_off = w.read().sequence().expect("readable");
-    assert_eq!(w.read().may_replace_member(pg, cut_off), Ok(false));
+    let pg = PgId::of_stripe(file, StripeIndex(0), 64);
+    let cut_off = w.read().command_sequence().expect("readable");
+    assert_eq!(w.read().can_replace_member_without_loss(pg, cut_off), Ok(false));
     w.done(Command::AbandonInodes {
         node,
-        applied_count_at_lease_end: cut_off,
+        command_sequence_at_lease_end: cut_off,
         inodes: vec![file],
     });
-    assert_eq!(w.read().may_replace_member(pg, cut_off), Ok(true));
+    assert_eq!(w.read().can_replace_member_without_loss(pg, cut_off), Ok(true));
     let lost = w.lookup(job.dir, "f").expect("the name stays").inode;
     assert!(matches!(w.open(s, lost, READ), Err(FsError::Io(_))));
     let f = w.open(s, lost, OpenMode { write: true, truncate: true }).expect("overwritten");
     w.close(f).expect("closed");
-    assert_eq!(w.read().counts().expect("readable").dirty_inodes, 0, "S3 gets nothing of it");
-    w.op(s, Op::EndJob { job: job.number }).expect("ended");
+    assert_eq!(
+        w.read().namespace_status().expect("readable").dirty_inode_count,
+        0,
+        "S3 gets nothing of it"
+    );
+    w.op(s, Op::EndJob { job: job.id }).expect("ended");
     step_jobs(&mut w, 9);
     w.settle_all();
-    assert_eq!(w.read().counts().expect("readable").inodes, 3, "the root, .ebb and .ebb/jobs");
+    assert_eq!(
+        w.read().namespace_status().expect("readable").inode_count,
+        3,
+        "the root, .ebb and .ebb/jobs"
+    );
 }
 
 #[test]
@@ -266,16 +282,18 @@ fn a_memory_node_gets_only_files_of_latency_sensitive_jobs() {
     let mut w = World::new();
     let s = w.session();
     let [device, memory] =
-        [Medium::Device, Medium::Memory].map(|m| register(&mut w, m.new_store_id(1)));
+        [StorageMedium::Device, StorageMedium::Memory].map(|m| register(&mut w, m.new_store_id(1)));
     let (fast, plain) = (begin_in_memory(&mut w, s), begin(&mut w, s, "a", 0).expect("begun").dir);
     let [below, copied] = ["below", "copied"].map(|name| w.mkdir(s, fast, name).expect("made"));
     let (name, value) = (REPLICAS_XATTR.to_vec(), Some(b"2".to_vec()));
     w.op(s, Op::SetXattr { inode: copied, name, value, how: XattrMode::Any }).expect("set");
-    assert_eq!(TmpfilePurpose::of(&w.attr(below)), TmpfilePurpose::JobInMemory);
+    assert_eq!(TmpfileDestination::from_dir_attr(&w.attr(below)), TmpfileDestination::JobInMemory);
     for (dir, may) in [(fast, true), (below, true), (copied, false), (plain, false), (ROOT, false)]
     {
-        let pg = PgId::of(w.put_file(s, dir, "f", b"bytes"), StripeIndex(0), PgCount::new(64));
-        let epoch = |w: &World| w.read().map().expect("readable").group(pg).expect("open").epoch;
+        let pg =
+            PgId::of_stripe(w.put_file(s, dir, "f", b"bytes"), StripeIndex(0), PgCount::new(64));
+        let epoch =
+            |w: &World| w.read().cluster_map().expect("readable").pg(pg).expect("open").epoch;
         w.done(Command::SetPg { pg, from: epoch(&w), members: vec![device] });
         let added = w.apply(Command::AddMember { pg, from: epoch(&w), member: memory });
         let moved = w.apply(Command::SetPg { pg, from: epoch(&w), members: vec![memory] });
@@ -295,10 +313,10 @@ fn one_of_several_shards_has_all_jobs() {
         let (label, hints) = ("a".to_owned(), JobHints::default());
         let begun = w.op(asked_first, Op::BeginJob { label, hints, hold_ms: 0 });
         let Ok(OpOutcome::Job(job)) = begun else { panic!("{begun:?}") };
-        assert_eq!(job.number, u64::from(asked_first) + 1);
-        w.op(asked_first, Op::HoldJob { job: job.number, hold_ms: 5 }).expect("held");
+        assert_eq!(job.id, u64::from(asked_first) + 1);
+        w.op(asked_first, Op::HoldJob { job: job.id, hold_ms: 5 }).expect("held");
         let found = w.reader(asked_first).jobs().map(|jobs| jobs.len() as u64);
-        assert_eq!(found.ok(), (asked_first == home).then_some(job.number));
+        assert_eq!(found.ok(), (asked_first == home).then_some(job.id));
         dir = job.dir;
     }
     let mkdir = |parent, name: &str| {
@@ -311,20 +329,25 @@ fn one_of_several_shards_has_all_jobs() {
     let other = shard_of_root_name(there.as_bytes(), SHARDS);
     w.op(other, mkdir(ROOT, there)).expect("made");
 
-    let prepare = |to, parent, name: &str| {
-        let prepare = Prepare { tx: 1 << 70, to, parent, name: name.into() };
+    let prepare = |destination_shard, source_dir, name: &str| {
+        let prepare = PrepareCrossShardRename {
+            transaction_id: 1 << 70,
+            destination_shard,
+            source_dir,
+            source_name: name.into(),
+        };
         Command::Shard(ShardCommand::Prepare(prepare))
     };
     let out = w.apply(home, prepare(other, dir, "inside"));
     assert_eq!(out, CommandReply::Op(Err(FsError::CrossDevice)));
-    let begun = w.reader(home).sequence().expect("readable");
+    let begun = w.reader(home).command_sequence().expect("readable");
     assert_eq!(w.apply(other, prepare(home, ROOT, there)), CommandReply::Op(Ok(OpOutcome::Done)));
     let commit = ShardCommand::Commit {
         tx: (1 << 70, begun),
-        payload: w.reader(other).payload(1 << 70).expect("prepared"),
+        payload: w.reader(other).encode_cross_shard_rename(1 << 70).expect("prepared"),
         session: SESSION,
         sequence: Sequence(1 << 20),
-        answered_below: Sequence(0),
+        lowest_unanswered_sequence: Sequence(0),
         place: (dir, b"x".to_vec()),
         flags: 0,
     };

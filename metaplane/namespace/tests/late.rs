@@ -3,12 +3,15 @@
 use crate::common::*;
 use ebb_dataplane_protocol::{InlineData, InodeId, Lineage, SessionId};
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::batch::{ALL_DELEGATIONS, Batch, Change, ChangeKind, DelegatedAttrs};
+use ebb_metaplane_protocol::batch::{
+    ALL_DELEGATED_DIRS_WILDCARD, ChangeBatch, DelegatedChange, DelegatedChangeKind,
+    DelegatedInodeAttrs,
+};
 use ebb_metaplane_protocol::command::{Command, OpOutcome};
-use ebb_metaplane_protocol::lock::{Lock, LockMode};
-use ebb_metaplane_protocol::op::CommitWrite;
+use ebb_metaplane_protocol::lock::{LockMode, RangeLockRequest};
+use ebb_metaplane_protocol::op::WriteCommitRequest;
 use ebb_metaplane_protocol::xattr::XattrMode;
-use ebb_metaplane_protocol::{FileKind, FsResult, Op, Time};
+use ebb_metaplane_protocol::{FileKind, FsResult, Op, UnixNanos};
 
 /// A client that has made `open` and `closed` in its directory, and whose session has then ended.
 struct Paused {
@@ -21,7 +24,7 @@ struct Paused {
     closed: InodeId,
     /// Its next inode number, and the time of its queued changes.
     number: u64,
-    at: Time,
+    at: UnixNanos,
 }
 
 /// What another client does with a file. Except with `KeepOpen`, it closes the file afterwards.
@@ -65,33 +68,35 @@ impl Paused {
         assert!(w.delegate(old, dir));
         let open = w.make(old, dir, "open", None).expect("made");
         let closed = w.make(old, dir, "closed", Some(b"closed")).expect("made");
-        let (number, at) = (w.batch(old, vec![], &[]).numbers.first().expect("left"), Time(w.now));
+        let (number, at) =
+            (w.batch(old, vec![], &[]).reserved_inodes.first().expect("left"), UnixNanos(w.now));
         w.done(Command::EndSessions(vec![old]));
         Self { w, old, new, other, dir, open, closed, number, at }
     }
 
     /// Sends its batch number `n`. `false`: changes were dropped.
-    fn send(&mut self, n: u64, changes: &[Change]) -> FsResult<bool> {
-        let batch = Batch { session: self.old, ..batch(1_000 + n, changes.to_vec(), &[]) };
+    fn send(&mut self, n: u64, changes: &[DelegatedChange]) -> FsResult<bool> {
+        let batch = ChangeBatch { session: self.old, ..batch(1_000 + n, changes.to_vec(), &[]) };
         let outcome = self.w.op(self.new, Op::Batch(batch))?;
         Ok(
             matches!(outcome, OpOutcome::Applied(applied) if applied.dirs_with_dropped_changes.is_empty()),
         )
     }
 
-    fn set(&self, inode: InodeId, mode: u32, inline_data: Option<&[u8]>) -> Change {
-        let stat = DelegatedAttrs { mode, ctime: self.at, ..DelegatedAttrs::default() };
-        let act = ChangeKind::Set {
+    fn set(&self, inode: InodeId, mode: u32, inline_data: Option<&[u8]>) -> DelegatedChange {
+        let stat = DelegatedInodeAttrs { mode, ctime: self.at, ..DelegatedInodeAttrs::default() };
+        let kind = DelegatedChangeKind::Set {
             lineage: Lineage(1),
             stat,
             inline_data: inline_data.map(|b| InlineData(b.to_vec())),
         };
-        Change { dir: self.dir, inode, act }
+        DelegatedChange { dir: self.dir, inode, kind }
     }
 
-    fn remove(&self, inode: InodeId, name: &str) -> Change {
-        let act = ChangeKind::Remove { name: name.into(), at: self.at, lineage: Lineage(1) };
-        Change { dir: self.dir, inode, act }
+    fn remove(&self, inode: InodeId, name: &str) -> DelegatedChange {
+        let kind =
+            DelegatedChangeKind::Remove { name: name.into(), at: self.at, lineage: Lineage(1) };
+        DelegatedChange { dir: self.dir, inode, kind }
     }
 
     /// Another client uses a file of the directory.
@@ -105,11 +110,27 @@ impl Paused {
             Use::Read | Use::OpenToWrite => Ok(()),
             Use::Write => w.write(&mut file, 0, b"theirs, longer"),
             Use::WriteWithSlowClock => {
-                let (end_offsets, mtime, set) = (Vec::new(), Some(Time(1)), SetAttr::default());
-                w.op(other, Op::Commit(CommitWrite { inode, end_offsets, mtime, set })).map(drop)
+                let (end_offsets_by_generation, mtime, attr_changes) =
+                    (Vec::new(), Some(UnixNanos(1)), SetAttr::default());
+                w.op(
+                    other,
+                    Op::Commit(WriteCommitRequest {
+                        inode,
+                        end_offsets_by_generation,
+                        mtime,
+                        attr_changes,
+                    }),
+                )
+                .map(drop)
             }
             Use::Lock => {
-                let lock = Lock { owner: 1, start: 0, end: 9, mode: LockMode::Shared, pid: 1 };
+                let lock = RangeLockRequest {
+                    owner: 1,
+                    first_byte: 0,
+                    last_byte: 9,
+                    mode: LockMode::Shared,
+                    pid: 1,
+                };
                 w.op(other, Op::Lock { inode, file: 1, lock, wait: false }).map(drop)
             }
             Use::Truncate => w.truncate(other, inode, 1),
@@ -145,7 +166,7 @@ fn a_late_batch_is_applied_once_with_its_inode_numbers_and_waits_for_a_new_holde
     let made = [making(it.number, it.dir, "new", Some(b"new"))];
     assert!(it.w.delegate(it.other, it.dir));
     assert!(is_again(&it.send(1, &made)));
-    it.w.give_back(it.other, ALL_DELEGATIONS);
+    it.w.give_back(it.other, ALL_DELEGATED_DIRS_WILDCARD);
     assert_eq!(it.send(1, &made), Ok(true));
     assert_eq!(it.w.lookup(it.dir, "new").expect("there").inode, made[0].inode);
     it.w.unlink(it.other, it.dir, "new").expect("removed");
@@ -211,7 +232,7 @@ fn a_late_rmdir_spares_a_directory_in_which_another_client_has_made_a_name() {
     for (is_used, ahead_ns) in [(false, 0), (true, 0), (true, AHEAD_NS[1])] {
         let mut it = Paused::new();
         let mut mkdir = making(it.number, it.dir, "sub", None);
-        if let ChangeKind::Make { kind, .. } = &mut mkdir.act {
+        if let DelegatedChangeKind::Make { kind, .. } = &mut mkdir.kind {
             *kind = FileKind::Directory;
         }
         let sub = mkdir.inode;
@@ -251,7 +272,7 @@ fn late_inline_data_is_stored_although_its_empty_file_was_flushed_or_written() {
             "a delegation" => {
                 assert!(it.w.delegate(it.other, it.dir));
                 assert_eq!(it.stored(), ["closed", ""], "the flush waits for no inline data");
-                it.w.give_back(it.other, ALL_DELEGATIONS);
+                it.w.give_back(it.other, ALL_DELEGATED_DIRS_WILDCARD);
             }
             "a write" => {
                 let mut file = it.w.open(it.other, it.open, WRITE).expect("opened");

@@ -6,7 +6,7 @@ use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::FsError;
 use ebb_metaplane_protocol::attr::{LINKS_MAX, SetAttr};
 use ebb_metaplane_protocol::command::Command;
-use ebb_metaplane_protocol::flush::{FlushPlan, OutsideChange};
+use ebb_metaplane_protocol::flush::{FlushPlan, OutsideS3Change};
 use ebb_metaplane_protocol::op::{Op, OpenMode, RENAME_EXCHANGE};
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -72,7 +72,7 @@ fn an_impossible_link_is_refused_and_changes_nothing() {
     assert_eq!(w.kv.0.len(), before);
     w.write(&mut gone, 0, b"still").expect("open files live on");
     // The hidden inodes of further names can't be used.
-    let hidden = w.read().links(id).expect("readable")[0];
+    let hidden = w.read().hard_links_of_file(id).expect("readable")[0];
     for op in [
         Op::Link { inode: hidden, parent: ROOT, name: b"e".to_vec() },
         Op::Open { inode: hidden, open: READ },
@@ -129,22 +129,22 @@ fn the_content_is_uploaded_once() {
     let s = w.session();
     let id = w.put_file(s, ROOT, "a", b"bytes");
     w.link(s, id, ROOT, "b").expect("linked");
-    let link = w.read().links(id).expect("readable")[0];
+    let link = w.read().hard_links_of_file(id).expect("readable")[0];
     // The copy has to wait for the file.
     w.begin_flush(vec![link, id], false);
     let tickets: Vec<_> = std::mem::take(&mut w.begun);
     let first = w.seal(&tickets[0]);
     assert_eq!(first, FlushPlan::Blocked { blocker: Some(id) });
     let FlushPlan::Store(plan) = w.seal(&tickets[1]) else { panic!("the file has bytes") };
-    assert!(plan.has_data);
+    assert!(plan.has_changed_data);
     w.take_plan(id, FlushPlan::Store(plan));
     w.flight_done(0, Fate::Fine, false);
     w.begin_flush(vec![link], false);
     let ticket = w.begun.pop().expect("dirty");
-    assert!(!ticket.needs_seal, "no node is asked");
+    assert!(!ticket.may_have_dirty_data, "no node is asked");
     let FlushPlan::Store(plan) = w.seal(&ticket) else { panic!("the name has no object yet") };
-    let from = plan.layout.backing.as_ref().map(|b| b.key.as_str());
-    assert_eq!((plan.key.as_str(), plan.has_data, from), ("b", false, Some("a")));
+    let from = plan.layout_before_flush.backing_object.as_ref().map(|b| b.key.as_str());
+    assert_eq!((plan.key.as_str(), plan.has_changed_data, from), ("b", false, Some("a")));
     w.take_plan(link, FlushPlan::Store(plan));
     w.settle_all();
     w.check_bucket();
@@ -169,9 +169,9 @@ fn nothing_is_clean_before_every_name_holds_it() {
     w.take_plan(id, plan);
     w.flight_done(0, Fate::Fine, false);
     assert_eq!((body(&w, "a"), body(&w, "b")), (&b"NEWes"[..], &b"bytes"[..]));
-    let links = w.read().dirty_links(&[id]).expect("readable");
+    let links = w.read().hard_links_needing_flush(&[id]).expect("readable");
     assert_eq!(links.len(), 1, "the file is clean, its further name isn't");
-    assert!(w.read().counts().expect("readable").dirty_inodes > 0);
+    assert!(w.read().namespace_status().expect("readable").dirty_inode_count > 0);
     w.close(f).expect("closed");
     w.settle_all();
     w.check_bucket();
@@ -203,7 +203,7 @@ fn the_last_name_takes_the_data_along_and_no_other() {
                     assert_eq!(w.bucket.puts, puts + marks, "{why}");
                 }
             }
-            assert!(w.read().attr(id).is_err(), "nothing is left of it");
+            assert!(w.read().attr_and_needs_s3_head(id).is_err(), "nothing is left of it");
             let left: Vec<_> = w.bucket.objects.keys().collect();
             assert_eq!(left, ["d/"]);
         }
@@ -220,7 +220,7 @@ fn an_open_file_outlives_its_last_name() {
     assert_eq!(w.link(s, id, ROOT, "c").map(|_| ()), Err(FsError::NotFound));
     w.write(&mut f, 0, b"more").expect("open files live on");
     w.close(f).expect("closed");
-    assert!(w.read().attr(id).is_err());
+    assert!(w.read().attr_and_needs_s3_head(id).is_err());
     w.settle_all();
     w.check_bucket();
 }
@@ -266,11 +266,16 @@ fn names_go_with_their_directories() {
 #[test]
 fn an_object_deleted_outside_takes_its_name_along_and_nothing_else() {
     let (mut w, s, id) = two_names();
-    let known = w.read().revalidation(id).expect("readable").expect("clean");
-    w.bucket.objects.remove(&known.key);
+    let known = w.read().s3_revalidation_info(id).expect("readable").expect("clean");
+    w.bucket.objects.remove(&known.s3_key);
     let open = w.open(s, id, READ).expect("opened");
-    let (lineage, old_etag) = (known.lineage, Some(known.etag));
-    w.done(Command::Adopt(vec![OutsideChange { inode: id, lineage, old_etag, object: None }]));
+    let (object_lineage, old_etag) = (known.object_lineage, Some(known.expected_etag));
+    w.done(Command::Adopt(vec![OutsideS3Change {
+        inode: id,
+        object_lineage,
+        old_etag,
+        new_object: None,
+    }]));
     assert_eq!((w.names(ROOT), w.attr(id).nlink), (vec!["b".to_owned()], 1));
     let again = w.op(s, Op::Regrant { handle: open.handle, write: false, write_end: 0 });
     assert!(again.is_ok(), "an open file can still be read: {again:?}");
@@ -285,17 +290,22 @@ fn an_object_deleted_outside_takes_its_name_along_and_nothing_else() {
 fn a_foreign_object_at_another_name_takes_that_name_and_nothing_else() {
     for replaced in [false, true] {
         let (mut w, _, id) = two_names();
-        let link = w.read().links(id).expect("readable")[0];
-        let known = w.read().revalidation(link).expect("readable").expect("clean");
-        assert_eq!(known.key, "b");
+        let link = w.read().hard_links_of_file(id).expect("readable")[0];
+        let known = w.read().s3_revalidation_info(link).expect("readable").expect("clean");
+        assert_eq!(known.s3_key, "b");
         w.bucket.objects.remove("b");
-        let object = replaced.then(|| {
+        let new_object = replaced.then(|| {
             let etag = w.bucket.foreign_put("b", b"theirs");
             let attrs = attrs_of(&w.bucket.objects["b"]);
             ebb_metaplane_protocol::flush::ForeignObject { etag, size: 6, attrs }
         });
-        let (lineage, old_etag) = (known.lineage, Some(known.etag));
-        w.done(Command::Adopt(vec![OutsideChange { inode: link, lineage, old_etag, object }]));
+        let (object_lineage, old_etag) = (known.object_lineage, Some(known.expected_etag));
+        w.done(Command::Adopt(vec![OutsideS3Change {
+            inode: link,
+            object_lineage,
+            old_etag,
+            new_object,
+        }]));
         assert_eq!(w.attr(id).nlink, 1);
         if replaced {
             let theirs = w.lookup(ROOT, "b").expect("there");
@@ -339,12 +349,17 @@ fn a_base_deleted_outside_is_found_under_another_name() {
 #[test]
 fn a_change_outside_reaches_all_names() {
     let (mut w, _, id) = two_names();
-    let known = w.read().revalidation(id).expect("readable").expect("clean");
+    let known = w.read().s3_revalidation_info(id).expect("readable").expect("clean");
     let etag = w.bucket.foreign_put("a", b"changed");
     let attrs = attrs_of(&w.bucket.objects["a"]);
-    let object = Some(ebb_metaplane_protocol::flush::ForeignObject { etag, size: 7, attrs });
-    let (lineage, old_etag) = (known.lineage, Some(known.etag));
-    w.done(Command::Adopt(vec![OutsideChange { inode: id, lineage, old_etag, object }]));
+    let new_object = Some(ebb_metaplane_protocol::flush::ForeignObject { etag, size: 7, attrs });
+    let (object_lineage, old_etag) = (known.object_lineage, Some(known.expected_etag));
+    w.done(Command::Adopt(vec![OutsideS3Change {
+        inode: id,
+        object_lineage,
+        old_etag,
+        new_object,
+    }]));
     w.expected.insert(id, b"changed".to_vec());
     w.settle_all();
     assert_eq!(body(&w, "b"), b"changed");

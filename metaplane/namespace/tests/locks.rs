@@ -5,18 +5,24 @@ use crate::common::{READ, WRITE, World, is_again};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::command::{Command, CommandReply};
-use ebb_metaplane_protocol::lock::{Lock, LockMode, end};
+use ebb_metaplane_protocol::lock::{LockMode, RangeLockRequest, new_append_lock_request};
 use ebb_metaplane_protocol::op::{Op, OpenMode};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_namespace::limits::LOCKS_PER_INODE_MAX;
 
 const ROOT: InodeId = InodeId::ROOT;
 
-fn lock(owner: u64, start: u64, end: u64, mode: LockMode) -> Lock {
-    Lock { owner, start, end, mode, pid: 1 }
+fn lock(owner: u64, first_byte: u64, last_byte: u64, mode: LockMode) -> RangeLockRequest {
+    RangeLockRequest { owner, first_byte, last_byte, mode, pid: 1 }
 }
 
-fn take(w: &mut World, s: SessionId, inode: InodeId, lock: Lock, wait: bool) -> FsResult<()> {
+fn take(
+    w: &mut World,
+    s: SessionId,
+    inode: InodeId,
+    lock: RangeLockRequest,
+    wait: bool,
+) -> FsResult<()> {
     w.op(s, Op::Lock { inode, file: 1, lock, wait }).map(drop)
 }
 
@@ -75,7 +81,7 @@ fn a_repeated_lock_is_not_taken_again() {
     let command = |n: u64, lock| Command::Client {
         session: a,
         sequence: Sequence(1_000 + n),
-        answered_below: Sequence(1_000),
+        lowest_unanswered_sequence: Sequence(1_000),
         op: Op::Lock { inode: f, file: 1, lock, wait: false },
     };
     let first = w.apply(command(0, all));
@@ -85,7 +91,7 @@ fn a_repeated_lock_is_not_taken_again() {
     assert_eq!(w.apply(command(0, all)), first, "the remembered reply");
     assert_eq!(take(&mut w, b, f, lock(1, 0, 0, LockMode::Shared), false), Ok(()));
     let found = w.read().conflicting_lock(a, f, &all).expect("readable").expect("b's");
-    assert_eq!((found.start, found.end, found.exclusive), (0, 0, false));
+    assert_eq!((found.first_byte, found.last_byte, found.is_exclusive), (0, 0, false));
 }
 
 #[test]
@@ -129,7 +135,7 @@ fn the_end_of_a_file_is_one_sessions_at_a_time() {
     // Locks of programs are of another kind.
     let reader = w.open(b, f, READ).expect("open");
     take(&mut w, b, f, lock(1, 0, u64::MAX, LockMode::Exclusive), false).expect("free");
-    take(&mut w, a, f, end(LockMode::Unlock), false).expect("given back");
+    take(&mut w, a, f, new_append_lock_request(LockMode::Unlock), false).expect("given back");
     assert!(append(&mut w, b, Some(reader.handle)).is_ok());
     assert!(is_again(&append(&mut w, a, Some(handle))));
     w.done(Command::EndSessions(vec![b]));

@@ -24,18 +24,18 @@ pub(crate) fn register(w: &mut World, store: u128, boot: u128) -> CoreRef {
 }
 
 fn entry(w: &World) -> PgEntry {
-    w.read().map().expect("readable").pgs[usize::from(PG.0)].clone()
+    w.read().cluster_map().expect("readable").pgs[usize::from(PG.0)].clone()
 }
 
 fn version(w: &World) -> MapVersion {
-    w.read().map().expect("readable").version
+    w.read().cluster_map().expect("readable").version
 }
 
 /// Applies a command that must be refused without a change.
 fn refused(w: &mut World, c: Command) {
-    let before = w.read().map().expect("readable");
+    let before = w.read().cluster_map().expect("readable");
     assert!(matches!(w.apply(c.clone()), CommandReply::Refused(_)), "{c:?}");
-    assert_eq!(w.read().map().expect("readable"), before);
+    assert_eq!(w.read().cluster_map().expect("readable"), before);
 }
 
 fn add(from: u64, member: CoreRef) -> Command {
@@ -181,11 +181,11 @@ fn the_last_in_sync_member_is_never_dropped() {
 #[test]
 fn a_member_leaves_by_plan_only_if_enough_in_sync_ones_remain() {
     let (mut w, [a, b, c]) = pair();
-    assert_eq!(w.read().replication().expect("readable"), (1, 1));
+    assert_eq!(w.read().replica_and_min_in_sync_counts().expect("readable"), (1, 1));
     refused(&mut w, Command::SetReplication { replicas: 2, min_in_sync: 3 });
     let before = version(&w);
     w.done(Command::SetReplication { replicas: 2, min_in_sync: 2 });
-    assert_eq!(w.read().replication().expect("readable"), (2, 2));
+    assert_eq!(w.read().replica_and_min_in_sync_counts().expect("readable"), (2, 2));
     assert!(version(&w) > before && entry(&w).min_in_sync == 2, "nodes get a new map");
     refused(&mut w, drop_it(3, b, true));
     w.done(add(3, c));
@@ -240,22 +240,25 @@ fn an_abandoned_node_takes_nothing_along_that_others_have() {
     w.done(Command::SetPg { pg: PgId(5), from: PgEpoch(0), members: vec![c] });
     w.done(Command::AddMember { pg: PgId(5), from: PgEpoch(1), member: a });
     let s = w.session();
-    let group = |inode| PgId::of(inode, StripeIndex(0), 64);
+    let group = |inode| PgId::of_stripe(inode, StripeIndex(0), 64);
     let files: Vec<InodeId> =
         (0..256).map(|i| w.put_file(s, InodeId::ROOT, &format!("f{i}"), b"dirty")).collect();
     let of = |pg| files.iter().copied().filter(|f| group(*f) == pg).collect::<Vec<_>>();
     let (shared, alone, others) = (of(PG), of(PgId(4)), of(PgId(5)));
     assert!(!shared.is_empty() && !alone.is_empty() && !others.is_empty());
-    let cut_off = w.read().sequence().expect("readable");
+    let cut_off = w.read().command_sequence().expect("readable");
     let inodes = [shared.clone(), alone.clone(), others.clone()].concat();
-    refused(&mut w, Command::RemoveNode { node: a.node, applied_count_at_lease_end: cut_off });
-    w.done(Command::AbandonInodes { node: a.node, applied_count_at_lease_end: cut_off, inodes });
+    refused(&mut w, Command::RemoveNode { node: a.node, command_sequence_at_lease_end: cut_off });
+    w.done(Command::AbandonInodes { node: a.node, command_sequence_at_lease_end: cut_off, inodes });
     for f in shared.iter().chain(&others) {
-        assert!(w.read().attr(*f).is_ok(), "{f} was given up, but another member has it");
+        assert!(
+            w.read().attr_and_needs_s3_head(*f).is_ok(),
+            "{f} was given up, but another member has it"
+        );
     }
-    assert!(alone.iter().all(|f| w.read().attr(*f).is_err()));
-    w.done(Command::RemoveNode { node: a.node, applied_count_at_lease_end: cut_off });
-    let map = w.read().map().expect("readable");
+    assert!(alone.iter().all(|f| w.read().attr_and_needs_s3_head(*f).is_err()));
+    w.done(Command::RemoveNode { node: a.node, command_sequence_at_lease_end: cut_off });
+    let map = w.read().cluster_map().expect("readable");
     let e = &map.pgs[usize::from(PG.0)];
     assert_eq!((&e.members[..], e.epoch), (&[b][..], PgEpoch(4)));
     assert_eq!((e.since_map_version, e.windows_since), (map.version, PgEpoch(0)), "a take-over");
@@ -269,7 +272,7 @@ fn a_leaving_node_is_taken_back_only_after_a_restart() {
     let node = register(&mut w, 77, 1).node;
     let set = |w: &mut World, state| {
         w.done(Command::SetNodeState(node, state));
-        w.read().map().expect("readable").node(node).map(|n| n.state)
+        w.read().cluster_map().expect("readable").node(node).map(|n| n.state)
     };
     for state in [NodeState::Leaving, NodeState::Active, NodeState::Draining] {
         assert_eq!(set(&mut w, state), Some(NodeState::Leaving), "R136");
@@ -281,8 +284,9 @@ fn a_leaving_node_is_taken_back_only_after_a_restart() {
 #[test]
 fn a_node_that_was_removed_without_groups_may_erase_its_store() {
     let (mut w, _) = pair();
-    let (node, cut_off) = (register(&mut w, 77, 1).node, w.read().sequence().expect("readable"));
-    w.done(Command::RemoveNode { node, applied_count_at_lease_end: cut_off });
+    let (node, cut_off) =
+        (register(&mut w, 77, 1).node, w.read().command_sequence().expect("readable"));
+    w.done(Command::RemoveNode { node, command_sequence_at_lease_end: cut_off });
     let (name, host, known_as) = (String::new(), "h".into(), Some(node));
     let call = NodeCall::Register {
         name,

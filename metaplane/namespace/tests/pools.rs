@@ -3,25 +3,25 @@
 use crate::common::{World, attrs_of, check, dump, is_again, load};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::command::Command;
-use ebb_metaplane_protocol::flush::{IngestAttrs, IngestEntry, IngestObject};
+use ebb_metaplane_protocol::flush::{AttrsFromS3Object, DirEntryFromS3, ListedS3Object};
 use ebb_metaplane_protocol::{FsError, FsResult};
 
 const ROOT: InodeId = InodeId::ROOT;
-const THREE_TWO: Copies = Copies { replicas: 3, min_in_sync: 2 };
+const THREE_TWO: ReplicationPolicy = ReplicationPolicy { replica_count: 3, min_in_sync: 2 };
 
 fn set(w: &mut World, inode: InodeId, value: Option<&str>) -> FsResult<()> {
     w.set_xattr(inode, "user.ebb.replicas", value.map(str::as_bytes))
 }
 
 fn map(w: &World) -> ClusterMap {
-    w.read().map().expect("readable")
+    w.read().cluster_map().expect("readable")
 }
 
 /// The copies of a file's data.
-fn copies(w: &World, inode: InodeId) -> Option<Copies> {
+fn copies(w: &World, inode: InodeId) -> Option<ReplicationPolicy> {
     let map = map(w);
     let (pg, entry) = map.pg_of(inode, ChunkIndex(0)).expect("its group is in the map");
-    let copies = map.copies(pg);
+    let copies = map.replication_policy(pg);
     assert_eq!(entry.min_in_sync.max(1), copies.map_or(1, |c| c.min_in_sync));
     copies
 }
@@ -44,11 +44,14 @@ fn files_have_the_copies_of_the_directory_that_they_are_made_in() {
     // Its groups serve at once, on the same cores as the cluster's groups.
     let now = map(&w);
     assert!(now.version > version);
-    assert_eq!(now.groups().count(), 128);
-    for (pg, entry) in now.groups().skip(64) {
+    assert_eq!(now.pgs_in_use().count(), 128);
+    for (pg, entry) in now.pgs_in_use().skip(64) {
         let like = usize::from(pg.0 % 64);
         assert_eq!((entry.primary(), entry.epoch), (now.pgs[like].primary(), PgEpoch(1)));
-        assert_eq!((entry.since_map_version, now.replicas(pg, 1)), (now.version, 3));
+        assert_eq!(
+            (entry.since_map_version, now.replica_count_or_default(pg, 1)),
+            (now.version, 3)
+        );
     }
     // The cluster's own setting doesn't change them.
     w.done(Command::SetReplication { replicas: 2, min_in_sync: 1 });
@@ -136,36 +139,35 @@ fn a_policy_comes_back_from_the_bucket_and_from_a_dump() {
     // Another cluster finds the directory, and a file in it.
     let marker = w.bucket.objects["d/"].clone();
     let mut w = World::format(true);
-    let entry = |name: &str, object: Option<IngestObject>, attrs: IngestAttrs| IngestEntry {
-        name: name.into(),
-        object,
-        attrs,
+    let entry = |name: &str, object: Option<ListedS3Object>, attrs: AttrsFromS3Object| {
+        DirEntryFromS3 { name: name.into(), object, attrs }
     };
     let found = |w: &mut World, dir, entry| {
-        let listed_at = w.read().sequence().expect("readable");
+        let listed_at = w.read().command_sequence().expect("readable");
         w.done(Command::Ingest {
             dir,
-            applied_count_at_listing: listed_at,
+            command_sequence_at_listing: listed_at,
             entries: vec![entry],
             page: None,
         });
     };
-    let object = IngestObject { key: "d/".into(), etag: marker.etag.clone(), size: 0 };
+    let object = ListedS3Object { key: "d/".into(), etag: marker.etag.clone(), size: 0 };
     found(&mut w, ROOT, entry("d", Some(object), attrs_of(&marker)));
     let d = w.lookup(ROOT, "d").expect("found").inode;
-    let plain = IngestAttrs { kind: ebb_metaplane_protocol::FileKind::File, ..attrs_of(&marker) };
-    let object = IngestObject { key: "d/f".into(), etag: "e".into(), size: 4 };
+    let plain =
+        AttrsFromS3Object { kind: ebb_metaplane_protocol::FileKind::File, ..attrs_of(&marker) };
+    let object = ListedS3Object { key: "d/f".into(), etag: "e".into(), size: 4 };
     found(&mut w, d, entry("f", Some(object), plain.clone()));
     let f = w.lookup(d, "f").expect("found").inode;
     assert_eq!(copies(&w, f), Some(THREE_TWO));
     // A directory that exists only because of an object below it.
-    let bare = IngestAttrs {
+    let bare = AttrsFromS3Object {
         kind: ebb_metaplane_protocol::FileKind::Directory,
-        more: ebb_metaplane_protocol::flush::RareAttrs::None,
-        is_from_head: false,
+        extra_attrs: ebb_metaplane_protocol::flush::ExtraObjectAttrs::None,
+        is_from_head_request: false,
         ..plain
     };
-    let whole = IngestAttrs { is_from_head: true, ..bare.clone() };
+    let whole = AttrsFromS3Object { is_from_head_request: true, ..bare.clone() };
     let s = w.session();
     // One is found by a lookup, the other by a listing, after which its attributes are read.
     for (name, shown) in [("looked-up", &whole), ("listed", &bare)] {
@@ -193,9 +195,9 @@ fn notes_on_the_map_may_be_missing_and_not_wrong() {
     assert_eq!(w.read().map_version().expect("readable"), version);
     let file = w.put_file(s, d, "after", b"data");
     assert_eq!(copies(&w, file), Some(THREE_TWO));
-    let grant = w.read().control_grant(file).expect("a grant");
+    let grant = w.read().make_read_grant_for_leader(file).expect("a grant");
     assert_eq!((grant.min_map_version, map(&w).version), (version, version));
     assert_eq!(check(&w.kv), []);
     w.kv.0.insert(vec![b'M', 32], (version.0 + 1).to_le_bytes().to_vec());
-    assert!(check(&w.kv).iter().any(|f| f.what.contains("version")));
+    assert!(check(&w.kv).iter().any(|f| f.description.contains("version")));
 }

@@ -7,8 +7,8 @@ use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::command::{Command, CommandReply, LogEntry, OpOutcome};
 use ebb_metaplane_protocol::op::{Op, OpenMode, RENAME_EXCHANGE, RENAME_NOREPLACE};
-use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Query, QueryReply, Time};
-use ebb_namespace::{Machine, MemKv, Reader};
+use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Query, QueryReply, UnixNanos};
+use ebb_namespace::{MemKv, NamespaceStateMachine, StateReader};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -174,15 +174,15 @@ struct Run {
 impl Run {
     fn apply(&mut self, command: Command) -> CommandReply {
         self.now += 1;
-        let entry = LogEntry { now: Time(self.now), commands: vec![command] };
+        let entry = LogEntry { leader_time: UnixNanos(self.now), commands: vec![command] };
         self.log.push(entry.clone());
-        Machine::apply(&mut self.kv, &entry).pop().expect("a reply")
+        NamespaceStateMachine::apply_log_entry(&mut self.kv, &entry).pop().expect("a reply")
     }
     fn op(&mut self, session: SessionId, op: Op) -> FsResult<OpOutcome> {
         let s = self.sequence.entry(session).or_default();
         *s += 1;
         let (sequence, below) = (Sequence(*s), Sequence(*s));
-        let command = Command::Client { session, sequence, answered_below: below, op };
+        let command = Command::Client { session, sequence, lowest_unanswered_sequence: below, op };
         let first = self.apply(command.clone());
         if self.rng.random_bool(0.2) {
             // The reply was lost, so the client repeats the request.
@@ -199,7 +199,7 @@ impl Run {
         assert_eq!(errno, model.err(), "{op}: {ours:?}");
     }
     fn attr(&self, id: u64) -> FsResult<Attr> {
-        match Machine::query(&self.kv, &Query::GetAttr(InodeId(id)))? {
+        match NamespaceStateMachine::query(&self.kv, &Query::GetAttr(InodeId(id)))? {
             QueryReply::Attr(a) => Ok(a),
             other => panic!("{other:?}"),
         }
@@ -217,7 +217,8 @@ impl Run {
                         let after =
                             all.last().map_or(Vec::new(), |(n, _): &(Vec<u8>, u64)| n.clone());
                         let q = Query::ReadDir { inode: InodeId(id), after, limit };
-                        let Ok(QueryReply::Page { entries, end }) = Machine::query(&self.kv, &q)
+                        let Ok(QueryReply::Page { entries, end }) =
+                            NamespaceStateMachine::query(&self.kv, &q)
                         else {
                             panic!("a directory lists")
                         };
@@ -230,30 +231,35 @@ impl Run {
                         entries.iter().map(|(n, i)| (n.clone().into_bytes(), *i)).collect();
                     assert_eq!(all, want);
                     let q = Query::Parent(InodeId(id));
-                    let Ok(QueryReply::Attr(p)) = Machine::query(&self.kv, &q) else {
+                    let Ok(QueryReply::Attr(p)) = NamespaceStateMachine::query(&self.kv, &q) else {
                         panic!("a directory has a parent")
                     };
                     assert_eq!(p.inode.0, node.parent);
                 }
                 What::Link(target) => {
                     let q = Query::ReadLink(InodeId(id));
-                    assert_eq!(Machine::query(&self.kv, &q), Ok(QueryReply::Link(target.clone())));
+                    assert_eq!(
+                        NamespaceStateMachine::query(&self.kv, &q),
+                        Ok(QueryReply::Link(target.clone()))
+                    );
                 }
                 What::File => assert_eq!(a.kind, FileKind::File),
                 What::Special(_) => assert!(a.kind.is_special()),
             }
         }
-        let counts = Reader(&self.kv).counts().expect("readable");
+        let counts = StateReader(&self.kv).namespace_status().expect("readable");
         let more = |n: &Node| match n.what {
             What::Dir(_) => 0,
             _ => u64::from(n.nlink.saturating_sub(1)),
         };
         let other_names: u64 = self.model.0.values().map(more).sum();
-        assert_eq!(counts.inodes, self.model.0.len() as u64 + other_names);
+        assert_eq!(counts.inode_count, self.model.0.len() as u64 + other_names);
         let used = self.model.0.values().filter(|n| matches!(n.what, What::File));
-        assert_eq!(counts.used_bytes, used.map(|n| n.size).sum::<u64>());
-        let dirty = Reader(&self.kv).dirty_batch(10_000, Time(i64::MAX), None).expect("readable");
-        assert_eq!(counts.dirty_inodes, dirty.len() as u64);
+        assert_eq!(counts.total_file_bytes, used.map(|n| n.size).sum::<u64>());
+        let dirty = StateReader(&self.kv)
+            .inodes_due_for_flush(10_000, UnixNanos(i64::MAX), None)
+            .expect("readable");
+        assert_eq!(counts.dirty_inode_count, dirty.len() as u64);
     }
 
     fn step(&mut self, sessions: &[SessionId]) {
@@ -293,7 +299,7 @@ impl Run {
                     let id = attr.inode.0;
                     assert_eq!(created, known == Ok(None));
                     assert_eq!(grant.mode, GrantMode::Write);
-                    assert!(attr.dirty, "no write grant without dirtiness (I2)");
+                    assert!(attr.is_dirty, "no write grant without dirtiness (I2)");
                     if created {
                         self.model.add(p, n, id, What::File, 0o640);
                     } else if open.truncate {
@@ -333,7 +339,7 @@ impl Run {
                             if kind == FileKind::BlockDevice { u64::from(device) } else { 0 };
                         let is_device = kind == FileKind::BlockDevice;
                         let content = if is_device {
-                            ebb_metaplane_protocol::attr::device_text(device)
+                            ebb_metaplane_protocol::attr::format_device_number(device)
                         } else {
                             vec![]
                         };
@@ -384,8 +390,9 @@ impl Run {
                 let got = self.op(s, Op::SetAttr { inode: InodeId(id), set });
                 if is_again(&got) {
                     // Eight truncates wait for acknowledgements, so the operation was refused.
-                    for (notice, _) in
-                        Reader(&self.kv).queued_primary_notices(0, 10_000).expect("readable")
+                    for (notice, _) in StateReader(&self.kv)
+                        .queued_primary_notifications(0, 10_000)
+                        .expect("readable")
                     {
                         self.apply(Command::NoticesDone(vec![notice]));
                     }
@@ -479,7 +486,7 @@ fn the_tree_is_posix() {
         r.compare();
         let mut other = MemKv::default();
         for entry in &r.log {
-            Machine::apply(&mut other, entry);
+            NamespaceStateMachine::apply_log_entry(&mut other, entry);
         }
         assert!(other == r.kv, "seed {seed}: two voters differ");
         assert!(r.linked > 0, "no file got a further name");

@@ -11,7 +11,12 @@ fn mkdir(name: &str) -> Op {
     Op::Mkdir { parent: InodeId::ROOT, name: name.into(), mode: 0o755, uid: 0, gid: 0 }
 }
 fn client(session: SessionId, sequence: u64, below: u64, op: Op) -> Command {
-    Command::Client { session, sequence: Sequence(sequence), answered_below: Sequence(below), op }
+    Command::Client {
+        session,
+        sequence: Sequence(sequence),
+        lowest_unanswered_sequence: Sequence(below),
+        op,
+    }
 }
 
 #[test]
@@ -36,7 +41,7 @@ fn a_retry_gets_the_first_answer_and_an_unknown_old_one_is_never_done() {
 fn remembered_replies_are_bounded() {
     let mut w = World::new();
     let s = w.session();
-    let max = ebb_namespace::limits::REPLIES_PER_SESSION_MAX;
+    let max = ebb_namespace::limits::CACHED_REPLIES_PER_SESSION_MAX;
     for i in 1..=max {
         w.apply(client(s, i, 0, Op::Release { handles: vec![HandleId(0)] }));
     }
@@ -50,7 +55,7 @@ fn remembered_replies_are_bounded() {
 fn the_oldest_request_is_taken_when_there_is_no_room_for_replies() {
     let mut w = World::new();
     let s = w.session();
-    for i in 2..=ebb_namespace::limits::REPLIES_PER_SESSION_MAX + 1 {
+    for i in 2..=ebb_namespace::limits::CACHED_REPLIES_PER_SESSION_MAX + 1 {
         w.apply(client(s, i, 1, Op::Release { handles: vec![HandleId(0)] }));
     }
     let CommandReply::Op(r) = w.apply(client(s, 1, 1, mkdir("d"))) else { panic!("an op") };
@@ -60,7 +65,7 @@ fn the_oldest_request_is_taken_when_there_is_no_room_for_replies() {
 #[test]
 fn sessions_are_found_again_and_leave_nothing() {
     let mut w = World::new();
-    let before = w.read().counts().expect("readable");
+    let before = w.read().namespace_status().expect("readable");
     let open = Command::OpenSession { client: 9, label: "h".into(), holder: None };
     let CommandReply::Session(Ok(s)) = w.apply(open.clone()) else { panic!("a session") };
     assert_eq!(w.apply(open), CommandReply::Session(Ok(s)));
@@ -68,10 +73,13 @@ fn sessions_are_found_again_and_leave_nothing() {
     w.unlink(s, InodeId::ROOT, "f").expect("unlink");
     assert_eq!(w.attr(h.inode).nlink, 0, "open files stay");
     w.done(Command::EndSessions(vec![s, s]));
-    assert!(w.read().attr(h.inode).is_err(), "it is deleted with its last handle");
+    assert!(
+        w.read().attr_and_needs_s3_head(h.inode).is_err(),
+        "it is deleted with its last handle"
+    );
     w.deliver_all();
-    let after = w.read().counts().expect("readable");
-    assert_eq!((after.inodes, after.sessions), (before.inodes, 0));
+    let after = w.read().namespace_status().expect("readable");
+    assert_eq!((after.inode_count, after.session_count), (before.inode_count, 0));
     assert_eq!(w.op(s, mkdir("d")), Err(FsError::SessionExpired));
 }
 
@@ -79,7 +87,7 @@ fn sessions_are_found_again_and_leave_nothing() {
 fn a_clock_that_jumps_back_changes_nothing() {
     let mut w = World::new();
     let s = w.session();
-    let clock = w.read().clock().expect("readable");
+    let clock = w.read().latest_log_entry_time().expect("readable");
     w.now = 5;
     let d = w.mkdir(s, InodeId::ROOT, "d").expect("mkdir");
     assert!(w.attr(d).mtime >= clock);
@@ -105,18 +113,18 @@ fn a_known_store_keeps_its_node_and_stale_decisions_are_refused() {
         other => panic!("{other:?}"),
     };
     let a = node(w.apply(register(1, vec![10, 11])));
-    let v = w.read().map().expect("readable").version;
+    let v = w.read().cluster_map().expect("readable").version;
     assert_eq!(node(w.apply(register(1, vec![10, 11]))), a);
-    assert_eq!(w.read().map().expect("readable").version, v, "nothing changed");
+    assert_eq!(w.read().cluster_map().expect("readable").version, v, "nothing changed");
     assert_eq!(node(w.apply(register(1, vec![12, 13]))), a);
-    assert!(w.read().map().expect("readable").version > v, "new ports need a new map");
+    assert!(w.read().cluster_map().expect("readable").version > v, "new ports need a new map");
     let b = node(w.apply(register(2, vec![20])));
     assert_ne!(a, b);
 
     let core_of = |node, core| CoreRef { node, core: CoreId(core) };
     let set = |pg, from, members| Command::SetPg { pg: PgId(pg), from: PgEpoch(from), members };
     w.done(set(3, 0, vec![core_of(a, 1)]));
-    let map = w.read().map().expect("readable");
+    let map = w.read().cluster_map().expect("readable");
     assert_eq!(map.pgs[3].epoch, PgEpoch(1));
     assert_eq!(map.pgs[3].since_map_version, map.version);
     for bad in [
@@ -127,7 +135,7 @@ fn a_known_store_keeps_its_node_and_stale_decisions_are_refused() {
     ] {
         assert!(matches!(w.apply(bad), CommandReply::Refused(_)));
     }
-    assert_eq!(w.read().map().expect("readable"), map, "a refusal changes nothing");
+    assert_eq!(w.read().cluster_map().expect("readable"), map, "a refusal changes nothing");
     let gone = |n| Command::SetNodeState(n, NodeState::Gone);
     assert!(matches!(w.apply(gone(a)), CommandReply::Refused(_)), "it has a group (I8)");
     w.done(set(3, 1, vec![]));
@@ -143,7 +151,7 @@ fn grants_name_the_map_they_were_issued_under() {
     let s = w.session();
     w.apply(register(1, vec![10]));
     let h = w.create(s, InodeId::ROOT, "f").expect("create");
-    let version = w.read().map().expect("readable").version;
+    let version = w.read().cluster_map().expect("readable").version;
     assert_eq!(h.grant.min_map_version, version);
     assert_eq!((h.grant.session, h.grant.cluster), (s, ClusterId(7)));
 }
@@ -153,8 +161,8 @@ fn the_last_wanted_size_that_was_not_zero_is_kept() {
     let mut w = World::new();
     w.done(Command::SetDesiredNodes(3));
     w.done(Command::SetDesiredNodes(0));
-    let c = w.read().counts().expect("readable");
-    assert_eq!((c.desired_nodes, c.wake_nodes), (0, 3));
+    let c = w.read().namespace_status().expect("readable");
+    assert_eq!((c.desired_node_count, c.last_nonzero_desired_node_count), (0, 3));
 }
 
 #[test]
@@ -164,7 +172,7 @@ fn a_truncate_has_to_wait_only_while_another_session_may_write() {
     let mut h = w.create(a, InodeId::ROOT, "f").expect("create");
     w.write(&mut h, 0, b"abc").expect("write");
     let f = h.inode;
-    let waits = |w: &World, s| w.read().another_session_writes(f, s).expect("readable");
+    let waits = |w: &World, s| w.read().has_writer_in_other_session(f, s).expect("readable");
     assert!(!waits(&w, a), "the session's own grant has the truncate");
     assert!(waits(&w, b));
     let reader = w.open(b, f, READ).expect("open");
@@ -195,11 +203,11 @@ fn many_handles_end_in_one_entry_and_only_the_sessions_own() {
     let theirs = w.open(other, b.inode, OpenMode::default()).expect("open");
     w.unlink(s, InodeId::ROOT, "a").expect("unlink");
     w.unlink(s, InodeId::ROOT, "b").expect("unlink");
-    assert!(w.read().attr(a.inode).is_ok(), "an open file stays");
+    assert!(w.read().attr_and_needs_s3_head(a.inode).is_ok(), "an open file stays");
     let handles = vec![a.handle, b.handle, theirs.handle, HandleId(u64::MAX)];
     w.op(s, Op::Release { handles }).expect("released");
-    assert!(w.read().attr(a.inode).is_err(), "its last handle ended");
-    assert!(w.read().attr(b.inode).is_ok(), "another session's handle did not");
+    assert!(w.read().attr_and_needs_s3_head(a.inode).is_err(), "its last handle ended");
+    assert!(w.read().attr_and_needs_s3_head(b.inode).is_ok(), "another session's handle did not");
     let too_many = vec![HandleId(1); HANDLES_PER_RELEASE_MAX + 1];
     let refused = w.op(s, Op::Release { handles: too_many });
     assert!(matches!(refused, Err(FsError::Invalid(_))));
@@ -216,14 +224,15 @@ fn windows_of_a_group_without_a_node_are_kept_until_it_has_one() {
     w.done(set(pg, 0, holder.clone()));
     let entry = |session, n| DedupEntry {
         session,
-        answered_below_sequence: Sequence(1),
-        sequence: Sequence(n),
-        generation: Generation(n + 7),
+        lowest_unanswered_sequence: Sequence(1),
+        request_sequence: Sequence(n),
+        write_generation: Generation(n + 7),
         inode: InodeId(n + 9),
         chunk: ChunkIndex(n as u32),
     };
     let keep = |pg, from, entries| Command::SaveDedupWindows { pg, from: PgEpoch(from), entries };
-    let kept = |w: &World, pg, after| w.read().saved_dedup_entries(pg, after, 3).expect("readable");
+    let kept =
+        |w: &World, pg, after| w.read().saved_pg_dedup_entries(pg, after, 3).expect("readable");
     let mine: Vec<DedupEntry> = (1..=5).map(|n| entry(live, n)).collect();
     w.done(keep(pg, 1, mine.iter().copied().chain([entry(SessionId(999), 1)]).collect()));
     // Repeated, as after a leader's death, and in pages. Entries of an old epoch are refused.
@@ -257,30 +266,30 @@ fn a_replacement_and_the_check_for_dirty_data_are_one_decision() {
     for pg in (0..64).map(PgId) {
         w.done(Command::SetPg { pg, from: PgEpoch(0), members: on(lost) });
     }
-    let group = |inode| PgId::of(inode, StripeIndex(0), 64);
+    let group = |inode| PgId::of_stripe(inode, StripeIndex(0), 64);
     let f = w.put_file(s, InodeId::ROOT, "f", b"clean");
     w.settle_all();
     let dirty = w.put_file(s, InodeId::ROOT, "dirty", b"dirty");
     assert_ne!(group(f), group(dirty));
     // From here on the node accepts no write.
-    let cut_off = w.read().sequence().expect("readable");
+    let cut_off = w.read().command_sequence().expect("readable");
     // A client opens the clean file for writing before the replacement is decided.
     let late = w.open(s, f, WRITE).expect("open");
     let replace_member = |pg, from, cut_off| Command::ReplaceMember {
         pg,
         from: PgEpoch(from),
         members: on(other),
-        applied_count_at_lease_end: cut_off,
+        command_sequence_at_lease_end: cut_off,
     };
     let refused = |w: &mut World, c| assert!(matches!(w.apply(c), CommandReply::Refused(_)));
-    let before = w.read().map().expect("readable");
+    let before = w.read().cluster_map().expect("readable");
     refused(&mut w, replace_member(group(dirty), 1, cut_off));
     refused(&mut w, replace_member(group(f), 0, cut_off));
-    let now = w.read().sequence().expect("readable");
+    let now = w.read().command_sequence().expect("readable");
     refused(&mut w, replace_member(group(f), 1, now));
-    assert_eq!(w.read().map().expect("readable"), before, "a refusal changes nothing");
+    assert_eq!(w.read().cluster_map().expect("readable"), before, "a refusal changes nothing");
     w.done(replace_member(group(f), 1, cut_off));
-    let map = w.read().map().expect("readable");
+    let map = w.read().cluster_map().expect("readable");
     let entry = &map.pgs[usize::from(group(f).0)];
     assert_eq!((&entry.members, entry.epoch), (&on(other), PgEpoch(2)));
     // R26: the new grant names an older map. R27: the new member doesn't know the windows.
@@ -288,7 +297,7 @@ fn a_replacement_and_the_check_for_dirty_data_are_one_decision() {
     assert_eq!(entry.windows_since, PgEpoch(2));
     // In a planned move the windows are handed over.
     w.done(Command::SetPg { pg: group(f), from: PgEpoch(2), members: on(lost) });
-    let map = w.read().map().expect("readable");
+    let map = w.read().cluster_map().expect("readable");
     assert_eq!(map.pgs[usize::from(group(f).0)].windows_since, PgEpoch(2));
 }
 
@@ -298,11 +307,12 @@ fn a_file_counts_in_every_group_that_a_grant_reaches() {
     let s = w.session();
     let h = w.create(s, InodeId::ROOT, "f").expect("create");
     let held = |w: &World| -> Vec<PgId> {
-        let holds = |pg: &PgId| !w.read().may_replace_member(*pg, u64::MAX).expect("readable");
+        let holds =
+            |pg: &PgId| !w.read().can_replace_member_without_loss(*pg, u64::MAX).expect("readable");
         (0..64).map(PgId).filter(holds).collect()
     };
     let expect = |limit: u64| {
-        let of = |stripe| PgId::of(h.inode, StripeIndex(stripe), 64);
+        let of = |stripe| PgId::of_stripe(h.inode, StripeIndex(stripe), 64);
         let mut all: Vec<PgId> = (0..StripeIndex::count_for_bytes(limit)).map(of).collect();
         all.sort_unstable();
         all.dedup();
@@ -314,13 +324,13 @@ fn a_file_counts_in_every_group_that_a_grant_reaches() {
         let regrant =
             Op::Regrant { handle: h.handle, write: true, write_end: stripes * STRIPE_BYTES };
         w.op(s, regrant).expect("a larger grant");
-        limit = w.read().control_grant(h.inode).expect("there").alloc_limit;
+        limit = w.read().make_read_grant_for_leader(h.inode).expect("there").write_offset_limit;
         assert_eq!(held(&w), expect(limit), "{stripes} stripes");
     }
     assert!(limit >= 300 * STRIPE_BYTES);
     // Without a name the file isn't flushed, but still has its only copy on the node.
     w.unlink(s, InodeId::ROOT, "f").expect("unlink");
-    assert_eq!(w.read().counts().expect("readable").dirty_inodes, 0);
+    assert_eq!(w.read().namespace_status().expect("readable").dirty_inode_count, 0);
     assert_eq!(held(&w), expect(limit));
     w.close(h.clone()).expect("close");
     assert_eq!(held(&w), []);

@@ -2,7 +2,9 @@
 
 use crate::shards::{SESSION, SHARDS, TOP, World};
 use ebb_dataplane_protocol::*;
-use ebb_metaplane_protocol::command::{Command, CommandReply, OpOutcome, Prepare, ShardCommand};
+use ebb_metaplane_protocol::command::{
+    Command, CommandReply, OpOutcome, PrepareCrossShardRename, ShardCommand,
+};
 use ebb_metaplane_protocol::op::Op;
 use ebb_metaplane_protocol::shards::shard_of_root_name;
 
@@ -27,14 +29,19 @@ fn a_shard_with_an_older_map_takes_no_file_in() {
     w.done(from, Command::PgMoving(PgId(0)));
     w.done(from, Command::CancelPgMove { pg: PgId(0), from: PgEpoch(0) });
     for tx in [7, 8] {
-        let prepare = Prepare { tx, to, parent: a, name: name.clone() };
+        let prepare = PrepareCrossShardRename {
+            transaction_id: tx,
+            destination_shard: to,
+            source_dir: a,
+            source_name: name.clone(),
+        };
         w.apply(from, Command::Shard(ShardCommand::Prepare(prepare)));
         let commit = ShardCommand::Commit {
-            tx: (tx, w.reader(to).sequence().expect("known")),
-            payload: w.reader(from).payload(tx).expect("at rest"),
+            tx: (tx, w.reader(to).command_sequence().expect("known")),
+            payload: w.reader(from).encode_cross_shard_rename(tx).expect("at rest"),
             session: SESSION,
             sequence: Sequence(900),
-            answered_below: Sequence(0),
+            lowest_unanswered_sequence: Sequence(0),
             place: (b, name.clone()),
             flags: 0,
         };
@@ -42,7 +49,7 @@ fn a_shard_with_an_older_map_takes_no_file_in() {
         let CommandReply::Committed(_, committed) = reply else { panic!("{reply:?}") };
         assert_eq!(committed, tx == 8, "the shard has the map at the second attempt");
         w.done(from, Command::Shard(ShardCommand::Finish(tx, committed)));
-        let map = w.reader(from).map().expect("there");
+        let map = w.reader(from).cluster_map().expect("there");
         w.done(
             to,
             Command::Shard(ShardCommand::CopyClusterState { map: Some(map), nodes: (1, 1) }),

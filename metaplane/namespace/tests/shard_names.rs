@@ -4,8 +4,10 @@ use crate::common::{WRITE, batch, is_again};
 use crate::shards::{SESSION, SHARDS, TOP, World};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId};
 use ebb_metaplane_protocol::FsError;
-use ebb_metaplane_protocol::batch::{Batch, Change};
-use ebb_metaplane_protocol::command::{Command, CommandReply, OpOutcome, Prepare, ShardCommand};
+use ebb_metaplane_protocol::batch::{ChangeBatch, DelegatedChange};
+use ebb_metaplane_protocol::command::{
+    Command, CommandReply, OpOutcome, PrepareCrossShardRename, ShardCommand,
+};
 use ebb_metaplane_protocol::op::Op;
 use ebb_metaplane_protocol::shards::shard_of_root_name;
 
@@ -25,10 +27,15 @@ fn no_name_enters_or_leaves_a_delegated_directory() {
     let (name, exclusive, open) = ("f".into(), true, WRITE);
     let made = w.op(1, Op::Create { parent: dir, name, mode, uid, gid, exclusive, open });
     made.expect("made");
-    let on_shard = |batch| Op::Batch(Batch { shard: 1, ..batch });
+    let on_shard = |batch| Op::Batch(ChangeBatch { shard: 1, ..batch });
     w.op(1, on_shard(batch(1, vec![], &[dir]))).expect("delegated");
-    let prepare = |to, parent, name: &str| {
-        Command::Shard(ShardCommand::Prepare(Prepare { tx: 7, to, parent, name: name.into() }))
+    let prepare = |destination_shard, source_dir, name: &str| {
+        Command::Shard(ShardCommand::Prepare(PrepareCrossShardRename {
+            transaction_id: 7,
+            destination_shard,
+            source_dir,
+            source_name: name.into(),
+        }))
     };
     for leaving in [prepare(2, InodeId::ROOT, top), prepare(2, dir, "f")] {
         assert!(matches!(w.apply(1, leaving), CommandReply::Op(reply) if is_again(&reply)));
@@ -45,17 +52,18 @@ fn no_name_enters_or_leaves_a_delegated_directory() {
     );
     w.apply(2, prepare(1, InodeId::ROOT, other));
     let commit = Command::Shard(ShardCommand::Commit {
-        tx: (7, w.reader(1).sequence().expect("readable")),
-        payload: w.reader(2).payload(7).expect("prepared"),
+        tx: (7, w.reader(1).command_sequence().expect("readable")),
+        payload: w.reader(2).encode_cross_shard_rename(7).expect("prepared"),
         session,
         sequence: Sequence(1),
-        answered_below: Sequence(0),
+        lowest_unanswered_sequence: Sequence(0),
         place: (dir, "x".into()),
         flags: 0,
     });
     let early = w.apply(1, commit.clone());
     assert!(matches!(early, CommandReply::Committed(reply, false) if is_again(&reply)));
-    w.op(1, on_shard(batch(2, vec![Change::delegation_return(dir)], &[]))).expect("returned");
+    w.op(1, on_shard(batch(2, vec![DelegatedChange::delegation_return(dir)], &[])))
+        .expect("returned");
     assert_eq!(w.apply(1, commit), CommandReply::Committed(Ok(OpOutcome::Done), true));
 }
 
@@ -74,15 +82,20 @@ fn the_leader_gets_the_layout_of_a_moving_file_and_knows_when_a_moved_one_is_gon
     let made = w.op(1, Op::Create { parent, name, mode, uid, gid, exclusive, open });
     let Ok(OpOutcome::Opened { attr, handle, .. }) = made else { panic!("{made:?}") };
     w.op(1, Op::Release { handles: vec![handle] }).expect("closed");
-    let prepare = Prepare { tx: 7, to: 2, parent, name: from };
+    let prepare = PrepareCrossShardRename {
+        transaction_id: 7,
+        destination_shard: 2,
+        source_dir: parent,
+        source_name: from,
+    };
     w.apply(1, Command::Shard(ShardCommand::Prepare(prepare)));
-    let moving = w.reader(1).control_grant(attr.inode).map(|grant| grant.inode);
+    let moving = w.reader(1).make_read_grant_for_leader(attr.inode).map(|grant| grant.inode);
     let commit = ShardCommand::Commit {
-        tx: (7, w.reader(2).sequence().expect("readable")),
-        payload: w.reader(1).payload(7).expect("prepared"),
+        tx: (7, w.reader(2).command_sequence().expect("readable")),
+        payload: w.reader(1).encode_cross_shard_rename(7).expect("prepared"),
         session: SESSION,
         sequence: Sequence(1 << 40),
-        answered_below: Sequence(0),
+        lowest_unanswered_sequence: Sequence(0),
         place: (parent, to.clone()),
         flags: 0,
     };
@@ -91,6 +104,6 @@ fn the_leader_gets_the_layout_of_a_moving_file_and_knows_when_a_moved_one_is_gon
     w.done(1, Command::Shard(ShardCommand::Finish(7, true)));
     w.op(2, Op::Unlink { parent, name: to }).expect("removed");
     w.done(2, Command::DeleteUnlinked(vec![attr.inode]));
-    let gone = w.reader(2).control_grant(attr.inode).map(|grant| grant.inode);
+    let gone = w.reader(2).make_read_grant_for_leader(attr.inode).map(|grant| grant.inode);
     assert_eq!((moving, gone), (Ok(attr.inode), Err(FsError::Stale)));
 }

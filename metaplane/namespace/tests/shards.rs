@@ -4,18 +4,18 @@
 mod recalls;
 
 use crate::common::{WRITE, check, seeds};
-use ebb_dataplane_protocol::control::PutCondition;
+use ebb_dataplane_protocol::control::PutPrecondition;
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::command::{
-    Command, CommandReply, LogEntry, OpOutcome, Prepare, ShardCommand,
+    Command, CommandReply, LogEntry, OpOutcome, PrepareCrossShardRename, ShardCommand,
 };
 use ebb_metaplane_protocol::flush::*;
-use ebb_metaplane_protocol::op::{CommitWrite, Op, RENAME_NOREPLACE};
+use ebb_metaplane_protocol::op::{Op, RENAME_NOREPLACE, WriteCommitRequest};
 use ebb_metaplane_protocol::shards::{
-    OutboxMessage, Shard, shard_of_handle, shard_of_inode, shard_of_root_name,
+    ShardIdentity, ShardMessage, shard_of_handle, shard_of_inode, shard_of_root_name,
 };
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Query, QueryReply, Time};
-use ebb_namespace::{Kv, KvRead, Machine, MemKv, Reader};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Query, QueryReply, UnixNanos};
+use ebb_namespace::{Kv, KvRead, MemKv, NamespaceStateMachine, StateReader};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use std::collections::BTreeMap;
@@ -49,7 +49,7 @@ struct Late {
 /// An upload in flight.
 struct Upload {
     own: u8,
-    plan: Box<StorePlan>,
+    plan: Box<ObjectUploadPlan>,
     inode: InodeId,
     generation: Generation,
     nonce: u128,
@@ -86,7 +86,7 @@ pub(crate) struct World {
     renames: Vec<(Path, Path)>,
     uploads: Vec<Upload>,
     /// Messages that were taken, and their sender.
-    taken: Vec<(u8, OutboxMessage)>,
+    taken: Vec<(u8, ShardMessage)>,
     open: Vec<(InodeId, HandleId, Generation)>,
     asked: Vec<Asked>,
     /// Operations that every shard sent on to another one.
@@ -136,7 +136,10 @@ impl World {
             };
             w.done(
                 own,
-                Command::Shard(ShardCommand::SetShardIdentity(Shard { own, count: SHARDS })),
+                Command::Shard(ShardCommand::SetShardIdentity(ShardIdentity {
+                    index: own,
+                    shard_count: SHARDS,
+                })),
             );
             w.done(own, format);
             let open = match own {
@@ -160,8 +163,10 @@ impl World {
 
     pub(crate) fn apply(&mut self, shard: u8, command: Command) -> CommandReply {
         self.now += 1_000;
-        let entry = LogEntry { now: Time(self.now), commands: vec![command] };
-        let reply = Machine::apply(&mut self.shards[usize::from(shard)], &entry).remove(0);
+        let entry = LogEntry { leader_time: UnixNanos(self.now), commands: vec![command] };
+        let reply =
+            NamespaceStateMachine::apply_log_entry(&mut self.shards[usize::from(shard)], &entry)
+                .remove(0);
         if self.trace {
             println!("{shard} {:?} -> {reply:?}", entry.commands[0]);
         }
@@ -173,8 +178,8 @@ impl World {
         assert_eq!(reply, CommandReply::Done, "{command:?}");
     }
 
-    pub(crate) fn reader(&self, shard: u8) -> Reader<'_> {
-        Reader(&self.shards[usize::from(shard)])
+    pub(crate) fn reader(&self, shard: u8) -> StateReader<'_> {
+        StateReader(&self.shards[usize::from(shard)])
     }
 
     /// Sends an operation as a client does: to the likely shard, and on to the one in the reply.
@@ -198,8 +203,8 @@ impl World {
     fn walk(&mut self, home: u8, sequence: Sequence, op: &Op) -> Option<FsResult<OpOutcome>> {
         let mut path = vec![home];
         loop {
-            let (session, answered_below, op) = (SESSION, Sequence(0), op.clone());
-            let command = Command::Client { session, sequence, answered_below, op };
+            let (session, lowest_unanswered_sequence, op) = (SESSION, Sequence(0), op.clone());
+            let command = Command::Client { session, sequence, lowest_unanswered_sequence, op };
             match self.apply(path[path.len() - 1], command) {
                 CommandReply::Op(Err(FsError::Elsewhere { shard, .. })) => {
                     if path.contains(&shard) {
@@ -224,21 +229,26 @@ impl World {
             How::Op(op) => self.walk(home, sequence, &op).expect("answered before"),
             How::Between(from, place, flags) => {
                 let tx = u128::from(self.number()) << 70 | 5;
-                let begun = self.reader(home).sequence().expect("known");
-                let prepare = Prepare { tx, to: home, parent: from.1, name: from.2 };
+                let begun = self.reader(home).command_sequence().expect("known");
+                let prepare = PrepareCrossShardRename {
+                    transaction_id: tx,
+                    destination_shard: home,
+                    source_dir: from.1,
+                    source_name: from.2,
+                };
                 let prepare = Command::Shard(ShardCommand::Prepare(prepare));
                 if !matches!(self.apply(from.0, prepare), CommandReply::Op(Ok(_))) {
                     return;
                 }
                 // There is a new file of that name.
-                if let Ok(payload) = self.reader(from.0).payload(tx) {
-                    let (session, answered_below) = (SESSION, Sequence(0));
+                if let Ok(payload) = self.reader(from.0).encode_cross_shard_rename(tx) {
+                    let (session, lowest_unanswered_sequence) = (SESSION, Sequence(0));
                     let commit = ShardCommand::Commit {
                         tx: (tx, begun),
                         payload,
                         session,
                         sequence,
-                        answered_below,
+                        lowest_unanswered_sequence,
                         place,
                         flags,
                     };
@@ -263,7 +273,7 @@ impl World {
         let (shard, mut at) = (shard_of_root_name(first.as_bytes(), SHARDS), InodeId::ROOT);
         for name in path {
             let query = Query::Lookup { parent: at, name: name.clone().into_bytes(), prefetch: 0 };
-            match Machine::query(&self.shards[usize::from(shard)], &query)? {
+            match NamespaceStateMachine::query(&self.shards[usize::from(shard)], &query)? {
                 QueryReply::Attr(attr) => at = attr.inode,
                 other => panic!("{other:?}"),
             }
@@ -321,7 +331,7 @@ impl World {
                 let mut node = node;
                 if let OpOutcome::Opened { attr, handle, grant, .. } = outcome {
                     node = Node::Leaf(format!("data-{}", attr.inode));
-                    self.open.push((attr.inode, handle, grant.generation));
+                    self.open.push((attr.inode, handle, grant.write_generation));
                 }
                 self.model.insert(path, node);
             }
@@ -355,12 +365,12 @@ impl World {
         let at = self.rng.random_range(0..self.open.len());
         let (inode, handle, generation) = self.open[at];
         if self.rng.random_bool(0.5) {
-            let set = Default::default();
-            let c = CommitWrite {
+            let attr_changes = Default::default();
+            let c = WriteCommitRequest {
                 inode,
-                end_offsets: vec![(generation, 5)],
-                mtime: Some(Time(self.now)),
-                set,
+                end_offsets_by_generation: vec![(generation, 5)],
+                mtime: Some(UnixNanos(self.now)),
+                attr_changes,
             };
             match self.op(shard_of_inode(inode, SHARDS), Op::Commit(c)) {
                 Ok(_) | Err(FsError::Again { .. }) => {}
@@ -444,9 +454,14 @@ impl World {
         may: bool,
     ) {
         let sequence = Sequence(self.number());
-        let begun = self.reader(dest.0).sequence().expect("known");
+        let begun = self.reader(dest.0).command_sequence().expect("known");
         let tx = u128::from(self.number()) << 70 | 3;
-        let prepare = Prepare { tx, to: dest.0, parent: source.1, name: source.2.clone() };
+        let prepare = PrepareCrossShardRename {
+            transaction_id: tx,
+            destination_shard: dest.0,
+            source_dir: source.1,
+            source_name: source.2.clone(),
+        };
         let how = How::Between(source.clone(), (dest.1, dest.2.clone()), flags);
         let asked = |answer| Asked { home: dest.0, sequence, how, answer };
         match self.apply(source.0, Command::Shard(ShardCommand::Prepare(prepare))) {
@@ -454,9 +469,10 @@ impl World {
             CommandReply::Op(Err(FsError::Again { .. })) => return,
             CommandReply::Op(Err(error)) => {
                 assert!(!may, "{from:?} to {to:?}: {error}");
-                let (session, answered_below) = (SESSION, Sequence(0));
+                let (session, lowest_unanswered_sequence) = (SESSION, Sequence(0));
                 let answer = Err(error.clone());
-                let refuse = ShardCommand::Refuse { session, sequence, answered_below, error };
+                let refuse =
+                    ShardCommand::Refuse { session, sequence, lowest_unanswered_sequence, error };
                 let refused = self.apply(dest.0, Command::Shard(refuse));
                 assert_eq!(refused, CommandReply::Op(answer.clone()));
                 return self.asked.push(asked(answer));
@@ -467,7 +483,7 @@ impl World {
             return;
         }
         let finish = |committed| Command::Shard(ShardCommand::Finish(tx, committed));
-        let payload = match self.reader(source.0).payload(tx) {
+        let payload = match self.reader(source.0).encode_cross_shard_rename(tx) {
             Ok(payload) => payload,
             Err(FsError::Again { .. }) => return self.done(source.0, finish(false)),
             Err(e) => panic!("{from:?}: {e}"),
@@ -477,7 +493,7 @@ impl World {
             payload,
             session: SESSION,
             sequence,
-            answered_below: Sequence(0),
+            lowest_unanswered_sequence: Sequence(0),
             place: (dest.1, dest.2),
             flags,
         };
@@ -511,16 +527,21 @@ impl World {
     /// The work that a new leader finds.
     fn recover(&mut self) {
         for own in 0..SHARDS {
-            for (tx, p) in
-                self.reader(own).undecided_transactions(Time(i64::MAX), 99).expect("readable")
+            for (tx, p) in self
+                .reader(own)
+                .undecided_cross_shard_renames(UnixNanos(i64::MAX), 99)
+                .expect("readable")
             {
                 let decide = Command::Shard(ShardCommand::Decide(tx));
-                let CommandReply::Decided(committed) = self.apply(p.to, decide) else {
+                let CommandReply::Decided(committed) = self.apply(p.destination_shard, decide)
+                else {
                     panic!("no decision")
                 };
                 self.done(own, Command::Shard(ShardCommand::Finish(tx, committed)));
             }
-            for (tx, source) in self.reader(own).committed_transactions(99).expect("readable") {
+            for (tx, source) in
+                self.reader(own).committed_cross_shard_renames(99).expect("readable")
+            {
                 self.done(source, Command::Shard(ShardCommand::Finish(tx, true)));
                 self.done(own, Command::Shard(ShardCommand::Forget(vec![tx])));
             }
@@ -546,26 +567,29 @@ impl World {
     }
 
     fn send_messages(&mut self, own: u8) {
-        let messages = self.reader(own).messages(99).expect("readable");
+        let messages = self.reader(own).outgoing_shard_messages(99).expect("readable");
         for message in messages {
             let take = || Command::Shard(ShardCommand::TakeMessages(own, vec![message.clone()]));
-            if self.apply(message.to, take()) != CommandReply::Done {
+            if self.apply(message.destination_shard, take()) != CommandReply::Done {
                 // A transaction must be finished first. Later messages wait, because they are taken
                 // in order.
                 return;
             }
             if self.rng.random_bool(0.3) {
                 // The reply was lost.
-                self.done(message.to, take());
+                self.done(message.destination_shard, take());
             }
-            self.done(own, Command::Shard(ShardCommand::MessagesTaken(vec![message.number])));
+            self.done(
+                own,
+                Command::Shard(ShardCommand::MessagesTaken(vec![message.message_sequence])),
+            );
             self.taken.push((own, message));
         }
         if !self.taken.is_empty() && self.rng.random_bool(0.3) {
             // One message comes late, from an earlier leader.
             let at = self.rng.random_range(0..self.taken.len());
             let (from, message) = self.taken[at].clone();
-            let to = message.to;
+            let to = message.destination_shard;
             self.apply(to, Command::Shard(ShardCommand::TakeMessages(from, vec![message])));
         }
     }
@@ -574,14 +598,18 @@ impl World {
     fn store(&mut self, own: u8) {
         self.now += 1_000_000_000;
         self.land();
-        while self.reader(own).pending_dir_renames().expect("counted") > 0 {
+        while self.reader(own).pending_dir_rename_count().expect("counted") > 0 {
             self.done(own, Command::ContinueDirRenames(100));
         }
-        let (now, reader) = (Time(self.now), self.reader(own));
-        let dirty: Vec<InodeId> =
-            reader.dirty_batch(99, now, None).expect("readable").iter().map(|d| d.inode).collect();
+        let (now, reader) = (UnixNanos(self.now), self.reader(own));
+        let dirty: Vec<InodeId> = reader
+            .inodes_due_for_flush(99, now, None)
+            .expect("readable")
+            .iter()
+            .map(|d| d.inode)
+            .collect();
         let notices: Vec<u64> = reader
-            .queued_primary_notices(0, 999)
+            .queued_primary_notifications(0, 999)
             .expect("readable")
             .into_iter()
             .map(|n| n.0)
@@ -590,19 +618,25 @@ impl World {
         for blocker in self.flush(own, dirty, false) {
             if self.rng.random_bool(0.3) {
                 // The shard that has the blocker stores it under a temporary key.
-                let has = (0..SHARDS).find(|s| self.reader(*s).attr(blocker).is_ok());
+                let has =
+                    (0..SHARDS).find(|s| self.reader(*s).attr_and_needs_s3_head(blocker).is_ok());
                 has.map(|shard| self.flush(shard, vec![blocker], true));
             }
         }
-        for w in self.reader(own).key_work(None, 99, false, now).expect("readable") {
-            assert_eq!(w.kind, KeyWorkKind::Delete);
+        for w in self.reader(own).pending_s3_key_ops(None, 99, false, now).expect("readable") {
+            assert_eq!(w.kind, PendingS3KeyOpKind::Delete);
             let nonce = u128::from(self.number());
             let begin = Command::KeyBegin(vec![(w.key.clone(), nonce)]);
             if self.apply(own, begin) == CommandReply::Keys(vec![w.key.clone()]) {
                 let there = self.bucket.remove(&w.key).map(|o| o.etag);
-                let meant = there.map(PutCondition::IfMatch);
-                assert_eq!(meant, Some(w.condition), "deletes another shard's object: {}", w.key);
-                self.done(own, Command::KeyDone(vec![(nonce, AttemptResult::Deleted)]));
+                let meant = there.map(PutPrecondition::IfMatch);
+                assert_eq!(
+                    meant,
+                    Some(w.precondition),
+                    "deletes another shard's object: {}",
+                    w.key
+                );
+                self.done(own, Command::KeyDone(vec![(nonce, S3MutationResult::Deleted)]));
             }
         }
     }
@@ -613,11 +647,18 @@ impl World {
         let begin = Command::FlushBegin { inodes, via_temporary_key: via_temporary };
         let CommandReply::Tickets(tickets) = self.apply(own, begin) else { panic!("no tickets") };
         for t in tickets {
-            let nonce = u128::from(self.number());
-            let (inode, generation, has_data) = (t.inode, t.generation, t.needs_seal);
-            let high_water = if has_data { 5 } else { 0 };
-            let seal =
-                SealedInode { inode, generation, has_data, high_water, nonce, expires_s: None };
+            let request_nonce = u128::from(self.number());
+            let (inode, sealed_generation, has_dirty_data) =
+                (t.inode, t.write_generation, t.may_have_dirty_data);
+            let written_end_offset = if has_dirty_data { 5 } else { 0 };
+            let seal = InodeSealResult {
+                inode,
+                sealed_generation,
+                has_dirty_data,
+                written_end_offset,
+                request_nonce,
+                signature_expires_at_unix_s: None,
+            };
             let CommandReply::Plans(plans) = self.apply(own, Command::FlushSealed(vec![seal]))
             else {
                 panic!("no plans")
@@ -625,7 +666,13 @@ impl World {
             match &plans[0] {
                 FlushPlan::Store(plan) => {
                     let plan = plan.clone();
-                    self.uploads.push(Upload { own, plan, inode, generation, nonce });
+                    self.uploads.push(Upload {
+                        own,
+                        plan,
+                        inode,
+                        generation: sealed_generation,
+                        nonce: request_nonce,
+                    });
                     if self.rng.random_bool(0.8) {
                         self.land();
                     }
@@ -639,22 +686,24 @@ impl World {
 
     /// Ends all uploads in flight.
     fn land(&mut self) {
-        for Upload { own, plan, inode, generation, nonce } in std::mem::take(&mut self.uploads) {
+        for Upload { own, plan, inode, generation: write_generation, nonce: request_nonce } in
+            std::mem::take(&mut self.uploads)
+        {
             let result = self.put(&plan);
-            let outcome = FlushOutcome { inode, generation, nonce, result };
+            let outcome = FlushOutcome { inode, write_generation, request_nonce, result };
             self.done(own, Command::FlushCommit(vec![outcome]));
         }
     }
 
-    fn put(&mut self, plan: &StorePlan) -> AttemptResult {
+    fn put(&mut self, plan: &ObjectUploadPlan) -> S3MutationResult {
         let there = self.bucket.get(&plan.key).map(|o| o.etag.clone());
-        let condition = there.map_or(PutCondition::IfAbsent, PutCondition::IfMatch);
-        assert_eq!(condition, plan.condition, "two shards wrote to {}", plan.key);
+        let condition = there.map_or(PutPrecondition::IfAbsent, PutPrecondition::IfMatch);
+        assert_eq!(condition, plan.precondition, "two shards wrote to {}", plan.key);
         let length = plan.attr.size;
-        let body = match (&plan.target, &plan.layout.backing) {
+        let body = match (&plan.inline_body, &plan.layout_before_flush.backing_object) {
             (Some(target), _) => String::from_utf8(target.clone()).expect("text"),
             _ if plan.attr.kind == FileKind::Directory => String::new(),
-            _ if plan.has_data || length == 0 => format!("data-{}", plan.inode),
+            _ if plan.has_changed_data || length == 0 => format!("data-{}", plan.inode),
             (None, Some(b)) => {
                 let base = self.bucket.get(&b.key).expect("the old object exists");
                 assert_eq!(base.etag, b.etag);
@@ -664,18 +713,19 @@ impl World {
         };
         let etag = self.number().to_string();
         self.bucket.insert(plan.key.clone(), Object { etag: etag.clone(), body });
-        AttemptResult::Stored { etag, length }
+        S3MutationResult::Stored { etag, length }
     }
 
     /// Compares the tree of all shards together with the model, and checks each shard.
     fn compare(&self) {
         for (path, node) in self.model.iter().filter(|(p, _)| !p.is_empty()) {
             let (shard, inode) = self.find(path).unwrap_or_else(|e| panic!("{path:?}: {e}"));
-            let attr = self.reader(shard).attr(inode).expect("there").0;
+            let attr = self.reader(shard).attr_and_needs_s3_head(inode).expect("there").0;
             assert_eq!(attr.kind == FileKind::Directory, *node == Node::Dir, "{path:?}");
         }
-        let known: u64 =
-            (0..SHARDS).map(|s| self.reader(s).counts().expect("counted").inodes - 1).sum();
+        let known: u64 = (0..SHARDS)
+            .map(|s| self.reader(s).namespace_status().expect("counted").inode_count - 1)
+            .sum();
         let unlinked = self.open.iter().filter(|(inode, ..)| {
             let body = format!("data-{inode}");
             !self.model.values().any(|n| *n == Node::Leaf(body.clone()))

@@ -3,12 +3,14 @@
 
 use crate::common::{READ, World, batch, is_again, making};
 use ebb_dataplane_protocol::*;
-use ebb_metaplane_protocol::batch::{ALL_DELEGATIONS, Batch, CHANGES_PER_BATCH_MAX};
+use ebb_metaplane_protocol::batch::{
+    ALL_DELEGATED_DIRS_WILDCARD, CHANGES_PER_BATCH_MAX, ChangeBatch,
+};
 use ebb_metaplane_protocol::command::{Command, CommandReply, OpOutcome};
-use ebb_metaplane_protocol::job::TmpfilePurpose;
-use ebb_metaplane_protocol::op::{Op, Replace};
-use ebb_metaplane_protocol::rights::Holder;
-use ebb_metaplane_protocol::user_table::{Change, Limits};
+use ebb_metaplane_protocol::job::TmpfileDestination;
+use ebb_metaplane_protocol::op::{Op, ReplaceCondition};
+use ebb_metaplane_protocol::rights::SessionTokenInfo;
+use ebb_metaplane_protocol::user_table::{QuotaLimits, UserTableChange};
 use ebb_metaplane_protocol::{FsError, FsResult};
 
 const ROOT: InodeId = InodeId::ROOT;
@@ -21,17 +23,18 @@ const WEIGHT: usize = InlineData::BYTES_MAX - (2 << 10);
 /// Ada has the volumes `ada` and `more`, and Bob has `bob`. Each volume, and each user's jobs, may
 /// have this many names.
 fn team(names: u64) -> World {
-    let (mut w, limits) = (World::new(), Limits { names, ..Limits::default() });
+    let (mut w, limits) = (World::new(), QuotaLimits { names, ..QuotaLimits::default() });
     w.check_every = 5_000;
     let s = w.session();
     for name in ["ada", "bob"] {
         let (name, logins, job_limits) = (name.into(), Vec::new(), Some(limits));
-        w.change(&Change::AddUser { name, is_admin: None, logins, job_limits }).expect("added");
+        w.change(&UserTableChange::AddUser { name, is_admin: None, logins, job_limits })
+            .expect("added");
     }
     for (path, owner) in [("ada", "ada"), ("more", "ada"), ("bob", "bob")] {
         w.mkdir(s, ROOT, path).expect("made");
         let (path, owner) = (path.into(), Some(owner.into()));
-        w.change(&Change::CreateVolume { path, owner, limits }).expect("made");
+        w.change(&UserTableChange::CreateVolume { path, owner, limits }).expect("made");
     }
     w
 }
@@ -40,10 +43,10 @@ impl World {
     fn session_of(&mut self, user: UserId) -> SessionId {
         let (client, version) =
             (1_000 + self.nonce(), self.read().user_table_version().expect("read"));
-        let holder = Some(Holder {
+        let holder = Some(SessionTokenInfo {
             user,
-            principal: user.0.into(),
-            until: u64::MAX,
+            token_identity_hash: user.0.into(),
+            expires_at_unix_s: u64::MAX,
             user_table_version: version,
         });
         match self.apply(Command::OpenSession { client, label: String::new(), holder }) {
@@ -67,7 +70,7 @@ impl World {
 
     fn put_large(&mut self, s: SessionId, dir: InodeId) -> FsResult<()> {
         let name = self.nonce().to_string();
-        self.put(s, dir, &name, &LARGE, Replace::Nothing).map(|_| self.expected.clear())
+        self.put(s, dir, &name, &LARGE, ReplaceCondition::Nothing).map(|_| self.expected.clear())
     }
 
     /// Puts inline files until one is refused. Returns their weight in MiB.
@@ -77,7 +80,8 @@ impl World {
 
     /// Makes a file for each inode number of the session, in one batch. Returns how many.
     fn use_numbers(&mut self, s: SessionId, dir: InodeId) -> u64 {
-        let numbers = self.batch(s, Vec::new(), &[]).numbers.0.into_iter().flat_map(|(a, b)| a..b);
+        let numbers =
+            self.batch(s, Vec::new(), &[]).reserved_inodes.0.into_iter().flat_map(|(a, b)| a..b);
         let file = |number: u64| making(number, dir, &number.to_string(), Some(b""));
         let changes = Vec::from_iter(numbers.take(CHANGES_PER_BATCH_MAX).map(file));
         let made = changes.len() as u64;
@@ -123,17 +127,23 @@ fn a_late_batch_needs_no_space_in_a_full_table_of_inline_data() {
     let mut w = team(u64::MAX);
     let (old, new, operator) = (w.session_of(BOB), w.session_of(BOB), w.session());
     let dirs = [w.top("bob"), w.new_job(new)];
-    let first = w.batch(old, Vec::new(), &dirs).numbers.first().expect("numbers");
+    let first = w.batch(old, Vec::new(), &dirs).reserved_inodes.first().expect("numbers");
     w.done(Command::EndSessions(vec![old]));
     let job = w.new_job(operator);
     assert_eq!([job, ROOT].map(|dir| w.fill_with_inline_files(operator, dir)), [127, 127]);
     // The last bytes.
     for length in (0..17).rev().map(|bits| (2 << 10) + (1 << bits)) {
-        let _ = w.put(operator, ROOT, &format!("rest{length}"), &LARGE[..length], Replace::Nothing);
+        let _ = w.put(
+            operator,
+            ROOT,
+            &format!("rest{length}"),
+            &LARGE[..length],
+            ReplaceCondition::Nothing,
+        );
     }
     for (n, dir) in (0..).zip(dirs) {
         let changes = vec![making(first + n, dir, "late", Some(&LARGE))];
-        let late = Batch { session: old, ..batch(1 << 40 | n, changes, &[]) };
+        let late = ChangeBatch { session: old, ..batch(1 << 40 | n, changes, &[]) };
         let reply = w.op(new, Op::Batch(late));
         assert!(
             matches!(&reply, Ok(OpOutcome::Applied(a)) if a.dirs_with_dropped_changes.is_empty()),
@@ -167,12 +177,12 @@ fn the_queues_of_many_sessions_make_no_name_beyond_a_quota() {
         // Half of them use their last numbers. The others return theirs, or end.
         for (n, (s, dir)) in holders.iter().copied().enumerate().skip(1) {
             match n % 4 {
-                0 => w.give_back(s, ALL_DELEGATIONS),
+                0 => w.give_back(s, ALL_DELEGATED_DIRS_WILDCARD),
                 1 => w.done(Command::EndSessions(vec![s])),
                 _ => names += w.use_numbers(s, dir),
             }
         }
-        holders.iter().step_by(4).for_each(|(s, _)| w.give_back(*s, ALL_DELEGATIONS));
+        holders.iter().step_by(4).for_each(|(s, _)| w.give_back(*s, ALL_DELEGATED_DIRS_WILDCARD));
         while w.new_dir(s, dir).is_ok() {
             names += 1;
         }
@@ -191,14 +201,15 @@ fn requests_and_late_batches_wait_for_names_that_are_reserved() {
     let mut w = team(u64::MAX);
     let ([old, holder, s], top) = ([(); 3].map(|()| w.session_of(ADA)), w.top("ada"));
     let [late_dir, dir] = [(); 2].map(|()| w.new_dir(s, top).expect("made"));
-    let number = w.batch(old, Vec::new(), &[late_dir]).numbers.first().expect("numbers");
+    let number = w.batch(old, Vec::new(), &[late_dir]).reserved_inodes.first().expect("numbers");
     w.done(Command::EndSessions(vec![old]));
     assert!(w.delegate(holder, dir));
-    w.change(&Change::Limit { path: "ada".into(), bytes: None, names: Some(5) }).expect("set");
+    w.change(&UserTableChange::Limit { path: "ada".into(), bytes: None, names: Some(5) })
+        .expect("set");
     let changes = vec![making(number, late_dir, "late", None)];
-    let late = Op::Batch(Batch { session: old, ..batch(1 << 40, changes, &[]) });
+    let late = Op::Batch(ChangeBatch { session: old, ..batch(1 << 40, changes, &[]) });
     assert!(is_again(&w.new_dir(s, top)) && is_again(&w.op(s, late.clone())));
-    w.give_back(holder, ALL_DELEGATIONS);
+    w.give_back(holder, ALL_DELEGATED_DIRS_WILDCARD);
     w.op(s, late).expect("applied");
     w.new_dir(s, top).expect("the last name");
     assert_eq!(w.new_dir(s, top), Err(FsError::QuotaExceeded));
@@ -208,10 +219,10 @@ fn requests_and_late_batches_wait_for_names_that_are_reserved() {
 fn a_quota_of_names_limits_the_files_without_a_name() {
     let mut w = team(100);
     let (ada, bob, dir) = (w.session_of(ADA), w.session_of(BOB), w.top("ada"));
-    let inode = w.put(ada, dir, "f", b"", Replace::Nothing).expect("made").inode;
+    let inode = w.put(ada, dir, "f", b"", ReplaceCondition::Nothing).expect("made").inode;
     w.open(ada, inode, READ).expect("opened");
-    let reserve = |dir| Op::CreateTmpfile { purpose: TmpfilePurpose::Bucket, shard: 0, dir };
+    let reserve = |dir| Op::CreateTmpfile { purpose: TmpfileDestination::Bucket, shard: 0, dir };
     assert_eq!((0..20_000).take_while(|_| w.op(ada, reserve(dir)).is_ok()).count(), 16_384);
-    assert!(is_again(&w.put(ada, dir, "f", b"", Replace::Any)), "the old file would stay");
+    assert!(is_again(&w.put(ada, dir, "f", b"", ReplaceCondition::Any)), "the old file would stay");
     w.op(bob, reserve(w.top("bob"))).expect("another volume has room");
 }

@@ -4,11 +4,11 @@
 use crate::common::{World, seeds};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::bill::{BillLine, CachedBytes, UsageByteMs};
+use ebb_metaplane_protocol::bill::{BillLine, ByteMillisUsage, VolumeCachedBytes};
 use ebb_metaplane_protocol::command::{Command, OpOutcome};
-use ebb_metaplane_protocol::job::TmpfilePurpose;
-use ebb_metaplane_protocol::op::{Op, OpenMode, Replace};
-use ebb_metaplane_protocol::user_table::{Change, Limits};
+use ebb_metaplane_protocol::job::TmpfileDestination;
+use ebb_metaplane_protocol::op::{Op, OpenMode, ReplaceCondition};
+use ebb_metaplane_protocol::user_table::{QuotaLimits, UserTableChange};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
@@ -19,7 +19,7 @@ const MIB: u64 = 1 << 20;
 const ANY: u64 = u64::MAX;
 
 impl World {
-    pub(crate) fn change(&mut self, change: &Change) -> FsResult<()> {
+    pub(crate) fn change(&mut self, change: &UserTableChange) -> FsResult<()> {
         let before = self.read().user_table()?;
         let user_table = Box::new(before.with_change(change, 0)?);
         self.done(Command::SetUserTable { user_table, after: Some(before.version) });
@@ -27,12 +27,12 @@ impl World {
     }
 
     pub(crate) fn volume(&mut self, path: &str, bytes: u64, names: u64) -> FsResult<()> {
-        let limits = Limits { bytes, names };
-        self.change(&Change::CreateVolume { path: path.into(), owner: None, limits })
+        let limits = QuotaLimits { bytes, names };
+        self.change(&UserTableChange::CreateVolume { path: path.into(), owner: None, limits })
     }
 
     pub(crate) fn stamp_all(&mut self) {
-        while self.read().is_volume_pass_running().expect("readable") {
+        while self.read().is_reassigning_inode_volumes().expect("readable") {
             self.done(Command::UpdateVolumeIds(7));
         }
     }
@@ -40,7 +40,12 @@ impl World {
 
 /// Names and bytes of each volume. Its directory is one of the names.
 fn used(w: &World) -> Vec<(u64, u64)> {
-    w.read().volume_uses().expect("readable").iter().map(|u| (u.names, u.bytes)).collect()
+    w.read()
+        .usage_of_all_volumes()
+        .expect("readable")
+        .iter()
+        .map(|u| (u.dir_entry_count, u.used_bytes))
+        .collect()
 }
 
 #[test]
@@ -78,13 +83,14 @@ fn a_call_beyond_a_quota_is_refused_and_changes_nothing() {
     assert_eq!(used(&w), [(4, MIB + 21 + 1000)]);
     full(w.create(s, d, "new").map(drop));
     full(
-        w.op(s, Op::CreateTmpfile { purpose: TmpfilePurpose::Bucket, shard: 0, dir: d }).map(drop),
+        w.op(s, Op::CreateTmpfile { purpose: TmpfileDestination::Bucket, shard: 0, dir: d })
+            .map(drop),
     );
     w.mkdir(s, d, "a directory has no bytes").expect("made");
-    let raise = Change::Limit { path: "d".into(), bytes: Some(2 * MIB), names: Some(ANY) };
+    let raise = UserTableChange::Limit { path: "d".into(), bytes: Some(2 * MIB), names: Some(ANY) };
     w.change(&raise).expect("raised");
     w.put_file(s, d, "new", &[1; 1000]);
-    w.change(&Change::RemoveVolume("d".into())).expect("removed");
+    w.change(&UserTableChange::RemoveVolume("d".into())).expect("removed");
     w.put_file(s, d, "more", &[1; 2 << 20]);
     w.stamp_all();
     assert_eq!(w.attr(a).volume, VolumeId::NONE);
@@ -147,13 +153,13 @@ fn nothing_crosses_a_border_not_even_before_the_pass_has_ended() {
         for (file, to) in [(in_a, b), (in_a, ROOT), (outside, a)] {
             crosses(w.link(s, file, to, "g").map(drop));
         }
-        let reserve = Op::CreateTmpfile { purpose: TmpfilePurpose::Bucket, shard: 0, dir: a };
+        let reserve = Op::CreateTmpfile { purpose: TmpfileDestination::Bucket, shard: 0, dir: a };
         let Ok(OpOutcome::Opened { attr, handle, grant, .. }) = w.op(s, reserve) else {
             panic!("not reserved")
         };
         let inode = attr.inode;
         let mut f = crate::common::OpenFile { session: s, handle, inode, grant, ends: Vec::new() };
-        crosses(w.add(&mut f, b, "g", Replace::Any).map(drop));
+        crosses(w.add(&mut f, b, "g", ReplaceCondition::Any).map(drop));
         crosses(w.link(s, inode, b, "g").map(drop));
         let stays = |r: FsResult<()>| assert_eq!(r, Err(FsError::Busy));
         stays(w.rename(s, (teams, "a"), (teams, "c")));
@@ -176,8 +182,8 @@ fn a_mark_in_the_bucket_joins_no_names_of_two_volumes() {
     let file = w.put_file(s, a, "f", b"secret");
     w.link(s, file, a, "g").expect("linked");
     w.link(s, file, b, "h").expect("linked");
-    assert_eq!(w.read().find_link_across_path("b", &mut None, 9), Ok(Some("b/h".into())));
-    assert_eq!(w.read().find_link_across_path("c", &mut None, 9), Ok(None));
+    assert_eq!(w.read().find_hard_link_crossing_subtree("b", &mut None, 9), Ok(Some("b/h".into())));
+    assert_eq!(w.read().find_hard_link_crossing_subtree("c", &mut None, 9), Ok(None));
     w.settle_all();
     let mut next = World::format(true);
     next.volume("b", ANY, ANY).expect("made");
@@ -195,7 +201,7 @@ fn names_are_delegated_until_a_volume_is_nearly_full() {
     w.volume("roomy", 1 << 40, 1 << 20).expect("made");
     w.volume("tight", 1 << 40, 1_000).expect("made");
     assert!(
-        !w.read().is_volume_pass_running().expect("readable"),
+        !w.read().is_reassigning_inode_volumes().expect("readable"),
         "empty directories need no pass"
     );
     assert!(w.delegate(s, roomy) && !w.delegate(s, tight));
@@ -238,12 +244,13 @@ fn sums_stay_right_while_volumes_and_files_change() {
             // Any of these may be refused.
             match random.random_range(0..12) {
                 0 => {
-                    let path = w.read().prefix_of(dir).expect("a path");
+                    let path = w.read().s3_prefix_of_dir(dir).expect("a path");
                     let path = path.trim_end_matches('/');
                     let limits = [(ANY, 9), (MIB, 20), (4096, ANY), (ANY, ANY)];
                     let (bytes, names) = *limits.choose(&mut random).expect("some");
-                    if w.change(&Change::RemoveVolume(path.into())).is_err()
-                        && w.read().find_link_across_path(path, &mut None, 1_000) == Ok(None)
+                    if w.change(&UserTableChange::RemoveVolume(path.into())).is_err()
+                        && w.read().find_hard_link_crossing_subtree(path, &mut None, 1_000)
+                            == Ok(None)
                     {
                         drop(w.volume(path, bytes, names));
                     }
@@ -300,11 +307,12 @@ fn the_bill_is_the_sum_of_bytes_times_time() {
         let d = w.mkdir(s, ROOT, "d").expect("made");
         w.volume("d", ANY, ANY).expect("made");
         let file = w.put_file(s, d, "f", &[]);
-        let ms = |w: &World| (w.read().clock().expect("readable").0 / 1_000_000) as u128;
+        let ms =
+            |w: &World| (w.read().latest_log_entry_time().expect("readable").0 / 1_000_000) as u128;
         let (mut right, mut in_bucket, mut held) =
-            (UsageByteMs::default(), UsageByteMs::default(), [0, 0]);
+            (ByteMillisUsage::default(), ByteMillisUsage::default(), [0, 0]);
         let sum = |lines: &[BillLine]| {
-            lines.iter().fold(UsageByteMs::default(), |sum, l| sum.plus(l.used))
+            lines.iter().fold(ByteMillisUsage::default(), |sum, l| sum.plus(l.used))
         };
         let mut before = ms(&w);
         for step in 0..=100 {
@@ -313,7 +321,7 @@ fn the_bill_is_the_sum_of_bytes_times_time() {
             w.now += random.random_range(0..HOUR / 4);
             let bytes = random.random_range(0..1 << 30);
             if step == 100 {
-                w.change(&Change::RemoveVolume("d".into())).expect("removed");
+                w.change(&UserTableChange::RemoveVolume("d".into())).expect("removed");
             } else if random.random_bool(0.5) {
                 let set = SetAttr { size: Some(bytes), ..SetAttr::default() };
                 w.op(s, Op::SetAttr { inode: file, set }).expect("set");
@@ -321,16 +329,21 @@ fn the_bill_is_the_sum_of_bytes_times_time() {
             } else {
                 w.done(Command::UsageScan(vec![(
                     VolumeId(1),
-                    CachedBytes { device: bytes, memory: 0 },
+                    VolumeCachedBytes { device_bytes: bytes, memory_bytes: 0 },
                 )]));
                 held[1] = bytes;
             }
             let time = ms(&w) - before;
             before += time;
-            right =
-                right.plus(UsageByteMs { stored: stored * time, device: device * time, memory: 0 });
-            let hours =
-                w.read().bill_lines_by_hour(w.read().clock().expect("readable")).expect("readable");
+            right = right.plus(ByteMillisUsage {
+                stored: stored * time,
+                device: device * time,
+                memory: 0,
+            });
+            let hours = w
+                .read()
+                .bill_lines_by_hour(w.read().latest_log_entry_time().expect("readable"))
+                .expect("readable");
             let shown = hours.iter().fold(in_bucket, |all, (_, lines)| all.plus(sum(lines)));
             assert_eq!(shown, right, "seed {seed}, step {step}");
             if let Some(hour) = w.read().oldest_finished_bill_hour().expect("readable") {

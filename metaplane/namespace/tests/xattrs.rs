@@ -5,8 +5,8 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::check::{Invariant, Repair};
 use ebb_metaplane_protocol::command::{Command, CommandReply};
-use ebb_metaplane_protocol::dump::Record;
-use ebb_metaplane_protocol::flush::{ForeignObject, OutsideChange};
+use ebb_metaplane_protocol::dump::DumpRecord;
+use ebb_metaplane_protocol::flush::{ForeignObject, OutsideS3Change};
 use ebb_metaplane_protocol::op::Op;
 use ebb_metaplane_protocol::xattr::{XATTRS_TEXT_BYTES_MAX, XattrMode, Xattrs};
 use ebb_metaplane_protocol::{FsError, FsResult};
@@ -45,7 +45,7 @@ fn they_are_made_replaced_and_removed_as_linux_has_it() {
     let d = w.mkdir(s, ROOT, "d").expect("made");
     w.settle_all();
     for inode in [f, d, ROOT] {
-        assert!(w.xattrs(inode).is_empty() && !w.attr(inode).xattrs);
+        assert!(w.xattrs(inode).is_empty() && !w.attr(inode).has_xattrs);
         let (mode, ctime) = (w.attr(inode).mode, w.attr(inode).ctime);
         set(&mut w, inode, "user.b", b"\0\xff").expect("set");
         set(&mut w, inode, "user.a", b"1").expect("set");
@@ -56,8 +56,8 @@ fn they_are_made_replaced_and_removed_as_linux_has_it() {
         change(&mut w, inode, "user.a", Some(b"2"), XattrMode::Replace).expect("it is there");
         assert_eq!(w.xattrs(inode), pairs(&[("user.a", b"2"), ("user.b", b"\0\xff")]));
         let attr = w.attr(inode);
-        assert_eq!((attr.mode, attr.dirty), (mode, inode != ROOT));
-        assert!(attr.ctime > ctime && attr.xattrs);
+        assert_eq!((attr.mode, attr.is_dirty), (mode, inode != ROOT));
+        assert!(attr.ctime > ctime && attr.has_xattrs);
         // Change the mode, and change it back.
         for mode in [Some(0o7777), Some(mode)] {
             w.op(s, Op::SetAttr { inode, set: SetAttr { mode, ..SetAttr::default() } })
@@ -159,13 +159,18 @@ fn an_outside_change_brings_its_own() {
     for (body, xattrs) in
         [("theirs", pairs(&[("user.theirs", b"2")])), ("theirs again", Xattrs::new())]
     {
-        let r = w.read().revalidation(f).expect("readable").expect("clean");
+        let r = w.read().s3_revalidation_info(f).expect("readable").expect("clean");
         let etag = w.bucket.foreign_put("f", body.as_bytes());
         w.bucket.objects.get_mut("f").expect("put").xattrs.clone_from(&xattrs);
         let attrs = attrs_of(&w.bucket.objects["f"]);
-        let object = Some(ForeignObject { etag, size: body.len() as u64, attrs });
-        let (lineage, old_etag) = (r.lineage, Some(r.etag));
-        w.done(Command::Adopt(vec![OutsideChange { inode: f, lineage, old_etag, object }]));
+        let new_object = Some(ForeignObject { etag, size: body.len() as u64, attrs });
+        let (object_lineage, old_etag) = (r.object_lineage, Some(r.expected_etag));
+        w.done(Command::Adopt(vec![OutsideS3Change {
+            inode: f,
+            object_lineage,
+            old_etag,
+            new_object,
+        }]));
         assert_eq!(w.xattrs(f), xattrs);
     }
     assert_eq!(records(&w), 0);
@@ -192,7 +197,7 @@ fn a_dump_has_them_and_a_load_brings_them_back() {
     let (kv, replies) = load(&records, 2);
     assert!(replies.iter().all(|r| *r == CommandReply::Done), "{replies:?}");
     assert_eq!((dump(&kv, 100), check(&kv)), (records.clone(), vec![]));
-    let nonsense = Record { xattrs: "user.a".into(), ..file.clone() };
+    let nonsense = DumpRecord { xattrs: "user.a".into(), ..file.clone() };
     let (_, replies) = load(&[records[0].clone(), nonsense], 9);
     let refused = |r: &CommandReply| matches!(r, CommandReply::Refused(why) if why.contains("extended attributes"));
     assert!(replies.iter().any(refused), "{replies:?}");
@@ -213,13 +218,14 @@ fn an_inodes_flag_and_its_record_are_repaired_both_ways() {
     w.kv.0.insert(place(InodeId(777)), record.clone());
     w.kv.0.remove(&place(f));
     let findings = check(&w.kv);
-    assert_eq!(findings.iter().map(|f| f.rule).collect::<Vec<_>>(), [Invariant::Xattrs; 3]);
+    assert_eq!(findings.iter().map(|f| f.invariant).collect::<Vec<_>>(), [Invariant::Xattrs; 3]);
     let repairs: Vec<Repair> = findings.into_iter().filter_map(|f| f.repair).collect();
     w.done(Command::Repair(repairs));
     assert_eq!(check(&w.kv), []);
     assert_eq!((records(&w), w.xattrs(g)), (1, pairs(&[("user.a", b"kept")])));
-    assert!(w.attr(g).dirty, "its object lacks them");
-    let source = w.read().key_and_etag_for_head(f).expect("readable").expect("a HEAD is due");
+    assert!(w.attr(g).is_dirty, "its object lacks them");
+    let source =
+        w.read().key_and_etag_for_s3_head_request(f).expect("readable").expect("a HEAD is due");
     let found = attrs_of(&w.bucket.objects["f"]);
     w.done(Command::SetIngestAttrs(vec![(f, source.1, found)]));
     assert_eq!(w.xattrs(f), pairs(&[("user.a", b"kept")]));

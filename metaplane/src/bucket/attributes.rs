@@ -1,17 +1,21 @@
 //! Converts between object metadata and the state machine's attributes.
 
 use super::{headers, link_mark};
-use ebb_bucket::attributes::{AGENT_ENTRY, EBB_LINK, OWN_METADATA_ENTRIES, XATTRS_ENTRY};
+use ebb_bucket::attributes::{
+    EBBTIDE_METADATA_KEYS, HARD_LINK_METADATA_KEY, USER_AGENT_METADATA_KEY, XATTRS_METADATA_KEY,
+};
 use ebb_bucket::{
-    Attributes, Bucket, BucketConfig, EbbTag, ListedObject, METADATA_BYTES_MAX, Metadata,
-    ObjectInfo, Timestamp, content_type, metadata_bytes,
+    Bucket, BucketConfig, ListedObject, METADATA_BYTES_MAX, Metadata, ObjectInfo, ObjectOriginTag,
+    PosixAttributes, TimestampNanos, content_type, metadata_bytes,
 };
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ClusterId, InodeId};
-use ebb_metaplane_protocol::flush::{ForeignObject, IngestAttrs, RareAttrs, StorePlan};
-use ebb_metaplane_protocol::object::CONTENT_BOUND_HEADERS;
+use ebb_metaplane_protocol::flush::{
+    AttrsFromS3Object, ExtraObjectAttrs, ForeignObject, ObjectUploadPlan,
+};
+use ebb_metaplane_protocol::object::HEADERS_CLEARED_ON_WRITE;
 use ebb_metaplane_protocol::xattr::{self, Xattrs};
-use ebb_metaplane_protocol::{Attr, FileKind, FsResult, Time};
+use ebb_metaplane_protocol::{Attr, FileKind, FsResult, UnixNanos};
 
 /// Maximum length in bytes of a symbolic link's target.
 const SYMLINK_TARGET_BYTES_MAX: u64 = 4095;
@@ -30,56 +34,62 @@ fn convert_file_kind(kind: ebb_bucket::FileKind) -> FileKind {
 }
 
 /// Returns the incomplete file attributes that can be derived from an entry of an S3 listing.
-pub(crate) fn from_listed_object(config: &BucketConfig, object: &ListedObject) -> IngestAttrs {
-    to_ingest_attrs(
-        &config.attributes_for(&object.key, Timestamp::from(object.last_modified)),
+pub(crate) fn attrs_from_listed_object(
+    config: &BucketConfig,
+    object: &ListedObject,
+) -> AttrsFromS3Object {
+    to_imported_attrs(
+        &config.attributes_for(&object.key, TimestampNanos::from(object.last_modified)),
         false,
     )
 }
 
 /// Returns the attributes of a directory that exists only as a prefix of S3 keys. S3 has no
 /// modification time for a prefix, so the present time is used.
-pub(crate) fn for_prefix_directory(config: &BucketConfig, complete: bool) -> IngestAttrs {
-    to_ingest_attrs(
-        &config.attributes_for("/", Timestamp(ebb_voter::raft::clock::now().0)),
-        complete,
+pub(crate) fn default_attrs_for_prefix_dir(
+    config: &BucketConfig,
+    is_from_head: bool,
+) -> AttrsFromS3Object {
+    to_imported_attrs(
+        &config.attributes_for("/", TimestampNanos(ebb_voter::raft::clock::now().0)),
+        is_from_head,
     )
 }
 
-fn to_ingest_attrs(a: &Attributes, is_from_head: bool) -> IngestAttrs {
-    IngestAttrs {
+fn to_imported_attrs(a: &PosixAttributes, is_from_head_request: bool) -> AttrsFromS3Object {
+    AttrsFromS3Object {
         kind: convert_file_kind(a.kind),
         mode: a.permissions,
         uid: a.uid,
         gid: a.gid,
-        mtime: Time(a.mtime.0),
-        more: RareAttrs::None,
-        is_from_head,
+        mtime: UnixNanos(a.mtime.0),
+        extra_attrs: ExtraObjectAttrs::None,
+        is_from_head_request,
         has_foreign_metadata: false,
     }
 }
 
 /// Converts the reply to a HEAD into complete attributes. For a symbolic link or a special file,
 /// also fetches the object's content, such as the link's target.
-pub(crate) async fn from_object(
+pub(crate) async fn attrs_from_head_reply(
     bucket: &Bucket,
     key: &str,
     info: &ObjectInfo,
-) -> FsResult<IngestAttrs> {
-    let fallback = bucket.config().attributes_for(key, Timestamp::from(info.last_modified));
-    let found = Attributes::from_metadata(key, &info.metadata, &fallback);
-    let mut attrs = to_ingest_attrs(&found, true);
+) -> FsResult<AttrsFromS3Object> {
+    let fallback = bucket.config().attributes_for(key, TimestampNanos::from(info.last_modified));
+    let found = PosixAttributes::from_metadata(key, &info.metadata, &fallback);
+    let mut attrs = to_imported_attrs(&found, true);
     attrs.has_foreign_metadata = has_foreign_metadata(key, &info.metadata);
     let mut xattrs = xattrs_of(&info.metadata);
     if attrs.kind == FileKind::File {
         let unusual = foreign_metadata_entries(&info.metadata)
             .filter(|(name, value)| !is_default_metadata_entry(key, name, value));
-        headers::record_in_xattrs(unusual, info.etag.as_str(), &mut xattrs);
+        headers::import_headers_into_xattrs(unusual, info.etag.as_str(), &mut xattrs);
     }
-    let mark = info.metadata.get(EBB_LINK);
-    let link = mark.and_then(|mark| link_mark::check(mark, key, info.size, &found));
+    let mark = info.metadata.get(HARD_LINK_METADATA_KEY);
+    let link = mark.and_then(|mark| link_mark::verify_hard_link_mark(mark, key, info.size, &found));
     let text = match info.size {
-        _ if !attrs.kind.is_inline() => None,
+        _ if !attrs.kind.has_content_in_inode() => None,
         0 => Some(Vec::new()),
         1..=SYMLINK_TARGET_BYTES_MAX => {
             let text = bucket.get_bytes(key, Some(&info.etag), 0..info.size).await;
@@ -87,20 +97,23 @@ pub(crate) async fn from_object(
         }
         _ => None,
     };
-    let text = text.filter(|text| attrs.kind.is_valid_inline_content(text));
-    if attrs.kind.is_inline() && text.is_none() {
+    let text = text.filter(|text| attrs.kind.is_valid_content_for_kind(text));
+    if attrs.kind.has_content_in_inode() && text.is_none() {
         // The object's content is invalid for a symbolic link or a special file, so Ebbtide didn't
         // write the object. Clients see it as a regular file.
         attrs.kind = FileKind::File;
     }
-    attrs.more = RareAttrs::of(text, xattrs, link);
+    attrs.extra_attrs = ExtraObjectAttrs::new(text, xattrs, link);
     Ok(attrs)
 }
 
 /// Parses the extended attributes in an object's metadata. The result is empty if another program
 /// wrote invalid text into that metadata entry.
 fn xattrs_of(metadata: &Metadata) -> Xattrs {
-    metadata.get(XATTRS_ENTRY).and_then(|text| xattr::of_text(text)).unwrap_or_default()
+    metadata
+        .get(XATTRS_METADATA_KEY)
+        .and_then(|text| xattr::decode_xattrs(text))
+        .unwrap_or_default()
 }
 
 /// Returns the etag, size and file attributes of an S3 object that another program wrote.
@@ -112,12 +125,12 @@ pub(crate) async fn describe_foreign_object(
     Ok(ForeignObject {
         etag: info.etag.as_str().to_owned(),
         size: info.size,
-        attrs: from_object(bucket, key, info).await?,
+        attrs: attrs_from_head_reply(bucket, key, info).await?,
     })
 }
 
-fn to_bucket_attributes(attr: &Attr) -> Attributes {
-    Attributes {
+fn to_bucket_attributes(attr: &Attr) -> PosixAttributes {
+    PosixAttributes {
         kind: match attr.kind {
             FileKind::File | FileKind::HardLink => ebb_bucket::FileKind::File,
             FileKind::Directory => ebb_bucket::FileKind::Directory,
@@ -130,14 +143,14 @@ fn to_bucket_attributes(attr: &Attr) -> Attributes {
         permissions: attr.mode,
         uid: attr.uid,
         gid: attr.gid,
-        mtime: Timestamp(attr.mtime.0),
-        atime: Timestamp(attr.atime.0),
+        mtime: TimestampNanos(attr.mtime.0),
+        atime: TimestampNanos(attr.atime.0),
     }
 }
 
 /// Returns the entries of an object's metadata that other programs wrote: all except Ebbtide's own.
 fn foreign_metadata_entries(metadata: &Metadata) -> impl Iterator<Item = (&String, &String)> {
-    let is_ours = |name: &str| OWN_METADATA_ENTRIES.contains(&name) || name.starts_with("ebb-");
+    let is_ours = |name: &str| EBBTIDE_METADATA_KEYS.contains(&name) || name.starts_with("ebb-");
     metadata.iter().filter(move |(name, _)| !is_ours(name))
 }
 
@@ -154,7 +167,7 @@ fn is_default_metadata_entry(key: &str, name: &str, value: &str) -> bool {
 /// Whether an object's metadata differs from what Ebbtide would write. If so, a flush reads that
 /// metadata again before it replaces the object.
 fn has_foreign_metadata(key: &str, metadata: &Metadata) -> bool {
-    EbbTag::from_metadata(metadata).is_none()
+    ObjectOriginTag::from_metadata(metadata).is_none()
         || !foreign_metadata_entries(metadata)
             .all(|(name, value)| is_default_metadata_entry(key, name, value))
 }
@@ -163,74 +176,89 @@ fn has_foreign_metadata(key: &str, metadata: &Metadata) -> bool {
 /// being replaced (R76). If the result exceeds S3's size limit, Ebbtide's entries are dropped. The
 /// state machine has those attributes, too; only a new cluster that starts from the bucket would
 /// miss them.
-pub(crate) fn merge_metadata(before: &Metadata, ours: Metadata, plan: &StorePlan) -> Metadata {
-    let kept = foreign_metadata_entries(before)
-        .filter(|(name, _)| !plan.has_data || !CONTENT_BOUND_HEADERS.contains(&name.as_str()));
-    let mut merge_metadata: Metadata =
-        kept.map(|(name, value)| (name.clone(), value.clone())).collect();
+pub(crate) fn merge_with_foreign_metadata(
+    before: &Metadata,
+    ours: Metadata,
+    plan: &ObjectUploadPlan,
+) -> Metadata {
+    let kept = foreign_metadata_entries(before).filter(|(name, _)| {
+        !plan.has_changed_data || !HEADERS_CLEARED_ON_WRITE.contains(&name.as_str())
+    });
+    let mut merged: Metadata = kept.map(|(name, value)| (name.clone(), value.clone())).collect();
     for (name, value) in ours {
-        merge_metadata.entry(name).or_insert(value);
+        merged.entry(name).or_insert(value);
     }
     let mut dropped = Vec::new();
-    for name in OWN_METADATA_ENTRIES {
-        if metadata_bytes(&merge_metadata) <= METADATA_BYTES_MAX {
+    for name in EBBTIDE_METADATA_KEYS {
+        if metadata_bytes(&merged) <= METADATA_BYTES_MAX {
             break;
         }
-        dropped.extend(merge_metadata.remove(name).map(|_| name));
+        dropped.extend(merged.remove(name).map(|_| name));
     }
     if !dropped.is_empty() {
         tracing::warn!(key = plan.key, ?dropped, "no room for some attributes");
     }
-    merge_metadata
+    merged
 }
 
 /// Builds the S3 metadata for the object that a flush plan writes: the file's attributes, and a tag
 /// with the nonce that identifies this upload attempt.
-pub(crate) fn metadata_of(cluster: ClusterId, secret: &ClusterKey, plan: &StorePlan) -> Metadata {
+pub(crate) fn s3_metadata_for_upload(
+    cluster: ClusterId,
+    secret: &ClusterKey,
+    plan: &ObjectUploadPlan,
+) -> Metadata {
     let mut metadata = to_bucket_attributes(&plan.attr).to_metadata();
     if let Some(known) = content_type(&plan.key).filter(|_| plan.attr.kind == FileKind::File) {
         metadata.insert(CONTENT_TYPE.to_owned(), known.to_owned());
     }
-    let tag = EbbTag {
+    let tag = ObjectOriginTag {
         cluster: cluster.0,
         inode: plan.inode.0,
-        generation: plan.generation.0,
-        nonce: plan.nonce,
+        generation: plan.write_generation.0,
+        nonce: plan.request_nonce,
     };
-    tag.write_to(&mut metadata);
-    if let Some(version) = plan.link {
+    tag.write_to_metadata(&mut metadata);
+    if let Some(version) = plan.hard_link_version {
         // S3 limits the size of metadata. So the mark of a hard-linked file replaces the entry with
         // the writing program's name, which nothing reads.
-        metadata.remove(AGENT_ENTRY);
-        metadata.insert(EBB_LINK.to_owned(), link_mark::sign(secret, version, &plan.key));
+        metadata.remove(USER_AGENT_METADATA_KEY);
+        metadata.insert(
+            HARD_LINK_METADATA_KEY.to_owned(),
+            link_mark::sign_hard_link_mark(secret, version, &plan.key),
+        );
     }
-    headers::with_xattrs(metadata, plan)
+    headers::add_xattrs_to_s3_metadata(metadata, plan)
 }
 
 /// The time at which S3 wrote an object, rounded down to whole seconds, as a HEAD reports it.
-pub(crate) fn written_at(at: Timestamp) -> Time {
-    const SECOND: i64 = 1_000_000_000;
-    Time(at.0.div_euclid(SECOND).saturating_mul(SECOND))
+pub(crate) fn round_down_to_whole_seconds(at: TimestampNanos) -> UnixNanos {
+    const NANOS_PER_SECOND: i64 = 1_000_000_000;
+    UnixNanos(at.0.div_euclid(NANOS_PER_SECOND).saturating_mul(NANOS_PER_SECOND))
 }
 
 /// Whether this cluster wrote the object, and for this inode.
 pub(crate) fn is_object_of_inode(cluster: ClusterId, info: &ObjectInfo, inode: InodeId) -> bool {
-    EbbTag::from_metadata(&info.metadata)
+    ObjectOriginTag::from_metadata(&info.metadata)
         .is_some_and(|tag| tag.cluster == cluster.0 && tag.inode == inode.0)
 }
 
 /// Whether this cluster wrote the object, in an upload attempt that one of `nonces` identifies.
-pub(crate) fn is_object_of_attempt(cluster: ClusterId, info: &ObjectInfo, nonces: &[u128]) -> bool {
-    EbbTag::from_metadata(&info.metadata)
+pub(crate) fn is_object_with_request_nonce(
+    cluster: ClusterId,
+    info: &ObjectInfo,
+    nonces: &[u128],
+) -> bool {
+    ObjectOriginTag::from_metadata(&info.metadata)
         .is_some_and(|tag| tag.cluster == cluster.0 && nonces.contains(&tag.nonce))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ebb_dataplane_protocol::control::PutCondition;
+    use ebb_dataplane_protocol::control::PutPrecondition;
     use ebb_dataplane_protocol::{ContentId, FileLayout, Generation, Lineage};
-    use ebb_metaplane_protocol::flush::LinkVersion;
+    use ebb_metaplane_protocol::flush::HardLinkVersion;
     use ebb_metaplane_protocol::xattr::{XATTRS_TEXT_BYTES_MAX, XattrMode};
 
     /// All entries at their longest, with some room for later versions. Some servers also count the
@@ -239,8 +267,13 @@ mod tests {
     fn an_objects_metadata_is_never_too_long() {
         let mut xattrs = Xattrs::new();
         let free_bytes = XATTRS_TEXT_BYTES_MAX - "user.a=".len();
-        xattr::change(&mut xattrs, b"user.a", Some(&vec![b'x'; free_bytes]), XattrMode::Any)
-            .expect("to the last byte");
+        xattr::set_or_remove_xattr(
+            &mut xattrs,
+            b"user.a",
+            Some(&vec![b'x'; free_bytes]),
+            XattrMode::Any,
+        )
+        .expect("to the last byte");
         let attr = Attr {
             inode: InodeId(u64::MAX),
             kind: FileKind::Symlink,
@@ -249,36 +282,41 @@ mod tests {
             gid: u32::MAX,
             nlink: 1,
             size: u64::MAX,
-            atime: Time(i64::MIN),
-            mtime: Time(i64::MIN),
-            ctime: Time(i64::MIN),
+            atime: UnixNanos(i64::MIN),
+            mtime: UnixNanos(i64::MIN),
+            ctime: UnixNanos(i64::MIN),
             etag: Default::default(),
-            is_implied_dir: false,
-            generation: Generation(u64::MAX),
-            content: ContentId(u64::MAX),
-            lineage: Lineage(u64::MAX),
-            dirty: true,
-            xattrs: true,
-            in_job: false,
+            is_dir_without_s3_marker: false,
+            write_generation: Generation(u64::MAX),
+            content_id: ContentId(u64::MAX),
+            object_lineage: Lineage(u64::MAX),
+            is_dirty: true,
+            has_xattrs: true,
+            is_in_job_dir: false,
             volume: Default::default(),
         };
-        let plan = StorePlan {
-            expires_s: None,
+        let plan = ObjectUploadPlan {
+            signature_expires_at_unix_s: None,
             inode: InodeId(u64::MAX),
-            generation: Generation(u64::MAX),
+            write_generation: Generation(u64::MAX),
             attr,
             key: "k".repeat(1_024),
-            condition: PutCondition::None,
-            nonce: u128::MAX,
-            layout: FileLayout::default(),
-            has_data: true,
-            target: None,
+            precondition: PutPrecondition::None,
+            request_nonce: u128::MAX,
+            layout_before_flush: FileLayout::default(),
+            has_changed_data: true,
+            inline_body: None,
             xattrs: xattrs.clone(),
-            link: Some(LinkVersion { file: u64::MAX, content: u64::MAX, meta_version: u64::MAX }),
+            hard_link_version: Some(HardLinkVersion {
+                inode_id: u64::MAX,
+                content_id: u64::MAX,
+                attr_version: u64::MAX,
+            }),
             has_foreign_metadata: false,
             forces_multipart: false,
         };
-        let metadata = metadata_of(ClusterId(u128::MAX), &ClusterKey::new([1; 32]), &plan);
+        let metadata =
+            s3_metadata_for_upload(ClusterId(u128::MAX), &ClusterKey::new([1; 32]), &plan);
         let bytes = metadata_bytes(&metadata);
         assert!(bytes + 64 <= METADATA_BYTES_MAX, "{bytes}");
         assert!(metadata.values().all(|v| v.bytes().all(|b| b.is_ascii_graphic())));
@@ -288,7 +326,7 @@ mod tests {
     #[test]
     fn malformed_metadata_of_other_tools_gives_no_attribute() {
         for bad in ["nonsense", "user.a=1,user.a=2", "user.a=\u{1F600}", &"x".repeat(100_000)] {
-            let metadata = [(XATTRS_ENTRY.to_owned(), bad.to_owned())].into();
+            let metadata = [(XATTRS_METADATA_KEY.to_owned(), bad.to_owned())].into();
             assert_eq!(xattrs_of(&metadata), Xattrs::new());
         }
     }

@@ -5,11 +5,11 @@
 //! for their whole queues. Callers with the cluster key count as one user, and the leader's own
 //! loops as another.
 //!
-//! A task knows its [`Client`] from [`Client::serve`], or from [`spawn`].
+//! A task knows its [`S3Requester`] from [`S3Requester::run_as_requester`], or from [`spawn`].
 
 use ebb_bucket::{ErrorKind, Operation, S3Error};
 use ebb_dataplane_protocol::UserId;
-use ebb_dataplane_protocol::share::has_capacity;
+use ebb_dataplane_protocol::share::fair_share_allows_entry;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
@@ -18,136 +18,140 @@ use tokio::task::JoinHandle;
 /// Maximum number of clients' S3 requests that wait for a permit to be sent.
 const WAITING_REQUESTS_MAX: usize = 32_768;
 /// A connection may always have this many waiting requests, even if the queue is full.
-const WAITING_REQUESTS_PER_CONNECTION_MIN: usize = 4;
+const GUARANTEED_WAITERS_PER_CONNECTION: usize = 4;
 
 tokio::task_local! {
-    static CURRENT_CLIENT: Client;
+    static CURRENT_S3_REQUESTER: S3Requester;
 }
 
 /// The user and the connection on whose behalf a task sends S3 requests.
-pub(crate) struct Client {
+pub(crate) struct S3Requester {
     user: UserId,
-    connection: u64,
+    connection_id: u64,
     /// The permit that counts the client's request against its user's limit of concurrent requests.
     /// The permit is released when the request first needs S3.
-    user_permit: Mutex<Option<OwnedSemaphorePermit>>,
+    user_concurrency_permit: Mutex<Option<OwnedSemaphorePermit>>,
 }
 
-impl Client {
+impl S3Requester {
     pub(crate) fn new(
         user: UserId,
-        connection: u64,
+        connection_id: u64,
         user_permit: Option<OwnedSemaphorePermit>,
     ) -> Self {
-        Self { user, connection, user_permit: Mutex::new(user_permit) }
+        Self { user, connection_id, user_concurrency_permit: Mutex::new(user_permit) }
     }
 
     /// Runs `work`, and accounts all its S3 requests to this client in the fair queue.
-    pub(crate) fn serve<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
-        CURRENT_CLIENT.scope(self, work)
+    pub(crate) fn run_as_requester<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
+        CURRENT_S3_REQUESTER.scope(self, work)
     }
 
-    fn release_user_permit(&self) {
-        self.user_permit.lock().unwrap_or_else(PoisonError::into_inner).take();
+    fn release_user_concurrency_permit(&self) {
+        self.user_concurrency_permit.lock().unwrap_or_else(PoisonError::into_inner).take();
     }
 }
 
 /// Spawns a task whose requests to S3 count for the present task's client.
-pub(crate) fn spawn<T: Send + 'static>(
+pub(crate) fn spawn_for_current_requester<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {
-    match CURRENT_CLIENT.try_with(|client| Client::new(client.user, client.connection, None)) {
-        Ok(client) => tokio::spawn(client.serve(work)),
+    match CURRENT_S3_REQUESTER
+        .try_with(|client| S3Requester::new(client.user, client.connection_id, None))
+    {
+        Ok(client) => tokio::spawn(client.run_as_requester(work)),
         Err(_) => tokio::spawn(work),
     }
 }
 
 /// The user to whom an S3 request is accounted. `None` stands for the leader's own loops.
-type QueueOwner = Option<UserId>;
+type AccountedUser = Option<UserId>;
 
 /// The running and waiting S3 requests of one user.
 #[derive(Default)]
 struct UserQueue {
-    running_requests: usize,
-    waiting_requests: usize,
+    running_request_count: usize,
+    waiting_request_count: usize,
     /// The user's connections that have waiting requests, in round-robin order. The first
     /// connection gets the user's next permit.
-    round_robin_order: VecDeque<u64>,
-    requests: HashMap<u64, VecDeque<oneshot::Sender<S3Permit>>>,
+    round_robin_connection_ids: VecDeque<u64>,
+    waiters_by_connection: HashMap<u64, VecDeque<oneshot::Sender<S3Permit>>>,
 }
 
 impl UserQueue {
     fn push(&mut self, connection: u64, request: oneshot::Sender<S3Permit>) {
-        let requests = self.requests.entry(connection).or_default();
+        let requests = self.waiters_by_connection.entry(connection).or_default();
         if requests.is_empty() {
-            self.round_robin_order.push_back(connection);
+            self.round_robin_connection_ids.push_back(connection);
         }
         requests.push_back(request);
-        self.waiting_requests += 1;
+        self.waiting_request_count += 1;
     }
 
     fn pop(&mut self) -> Option<oneshot::Sender<S3Permit>> {
-        let connection = self.round_robin_order.pop_front()?;
-        let mut requests = self.requests.remove(&connection)?;
+        let connection = self.round_robin_connection_ids.pop_front()?;
+        let mut requests = self.waiters_by_connection.remove(&connection)?;
         let request = requests.pop_front();
         if !requests.is_empty() {
-            self.requests.insert(connection, requests);
-            self.round_robin_order.push_back(connection);
+            self.waiters_by_connection.insert(connection, requests);
+            self.round_robin_connection_ids.push_back(connection);
         }
-        self.waiting_requests -= 1;
+        self.waiting_request_count -= 1;
         request
     }
 }
 
 #[derive(Default)]
 struct QueueState {
-    running_requests: usize,
-    waiting_requests: usize,
+    running_request_count: usize,
+    waiting_request_count: usize,
     /// The users with waiting requests, in round-robin order. The next permit goes to the first
     /// user that holds less than its fair share of the permits.
-    round_robin_order: VecDeque<QueueOwner>,
+    round_robin_users: VecDeque<AccountedUser>,
     /// The queue of each user. The size of the user table bounds the number of entries.
-    queues: HashMap<QueueOwner, UserQueue>,
+    queues: HashMap<AccountedUser, UserQueue>,
 }
 
 impl QueueState {
-    fn has_room_to_wait(&self, account: QueueOwner, connection: u64) -> bool {
+    fn can_enqueue_request(&self, account: AccountedUser, connection: u64) -> bool {
         let queue = self.queues.get(&account);
-        let own = queue.and_then(|queue| queue.requests.get(&connection)).map_or(0, VecDeque::len);
+        let own = queue
+            .and_then(|queue| queue.waiters_by_connection.get(&connection))
+            .map_or(0, VecDeque::len);
         account.is_none()
-            || own < WAITING_REQUESTS_PER_CONNECTION_MIN
-            || self.waiting_requests < WAITING_REQUESTS_MAX
-                && has_capacity(
+            || own < GUARANTEED_WAITERS_PER_CONNECTION
+            || self.waiting_request_count < WAITING_REQUESTS_MAX
+                && fair_share_allows_entry(
                     WAITING_REQUESTS_MAX,
-                    self.waiting_requests,
-                    queue.map_or(0, |queue| queue.waiting_requests),
+                    self.waiting_request_count,
+                    queue.map_or(0, |queue| queue.waiting_request_count),
                 )
     }
 }
 
 /// A queue that shares the permits for S3 HEAD and LIST requests fairly among users. All metadata
 /// shards of a process use the same queue, as they use the same S3 client.
-pub(crate) struct FairQueue {
+pub(crate) struct S3RequestFairQueue {
     permits_max: usize,
     state: Mutex<QueueState>,
 }
 
 /// The right to have one request in flight at S3.
 pub(crate) struct S3Permit {
-    fair_queue: Arc<FairQueue>,
-    account: QueueOwner,
+    fair_queue: Arc<S3RequestFairQueue>,
+    user: AccountedUser,
 }
 
 impl Drop for S3Permit {
     fn drop(&mut self) {
         let mut state = self.fair_queue.state();
-        state.running_requests -= 1;
-        state.queues.entry(self.account).and_modify(|queue| queue.running_requests -= 1);
+        state.running_request_count -= 1;
+        state.queues.entry(self.user).and_modify(|queue| queue.running_request_count -= 1);
         self.fair_queue.grant_permits(state);
     }
 }
 
-impl FairQueue {
+impl S3RequestFairQueue {
     /// Creates the queue. `concurrency` is the S3 client's limit of requests in flight. The queue
     /// hands out three quarters of that limit, so the rest stays free for uploads and deletes.
     pub(crate) fn new(concurrency: usize) -> Arc<Self> {
@@ -165,9 +169,9 @@ impl FairQueue {
         op: Operation,
         key: &str,
     ) -> Result<S3Permit, S3Error> {
-        let client = CURRENT_CLIENT.try_with(|client| {
-            client.release_user_permit();
-            (Some(client.user), client.connection)
+        let client = CURRENT_S3_REQUESTER.try_with(|client| {
+            client.release_user_concurrency_permit();
+            (Some(client.user), client.connection_id)
         });
         let (account, connection) = client.unwrap_or_default();
         let why = "not sent: too many other requests wait for S3";
@@ -175,14 +179,14 @@ impl FairQueue {
         let (request, permit) = oneshot::channel();
         {
             let mut state = self.state();
-            if !state.has_room_to_wait(account, connection) {
+            if !state.can_enqueue_request(account, connection) {
                 return Err(refusal());
             }
-            state.waiting_requests += 1;
+            state.waiting_request_count += 1;
             let queue = state.queues.entry(account).or_default();
             queue.push(connection, request);
-            if queue.waiting_requests == 1 {
-                state.round_robin_order.push_back(account);
+            if queue.waiting_request_count == 1 {
+                state.round_robin_users.push_back(account);
             }
             self.grant_permits(state);
         }
@@ -192,34 +196,39 @@ impl FairQueue {
     /// Gives the free permits to waiting requests.
     fn grant_permits(self: &Arc<Self>, mut state: MutexGuard<'_, QueueState>) {
         let QueueState {
-            running_requests: running,
-            waiting_requests: waiting,
-            round_robin_order: order,
+            running_request_count: running,
+            waiting_request_count: waiting,
+            round_robin_users: order,
             queues,
         } = &mut *state;
         let mut chosen = Vec::new();
         while *running < self.permits_max {
-            let may_run = |account: &QueueOwner| {
-                has_capacity(self.permits_max, *running, queues[account].running_requests)
+            let may_run = |account: &AccountedUser| {
+                fair_share_allows_entry(
+                    self.permits_max,
+                    *running,
+                    queues[account].running_request_count,
+                )
             };
             let next = order.iter().position(may_run).and_then(|at| order.remove(at));
             let Some(account) = next else { break };
             let queue = queues.entry(account).or_default();
             let Some(request) = queue.pop() else { continue };
             *waiting -= 1;
-            if queue.waiting_requests > 0 {
+            if queue.waiting_request_count > 0 {
                 order.push_back(account);
             }
             if !request.is_closed() {
-                (*running, queue.running_requests) = (*running + 1, queue.running_requests + 1);
+                (*running, queue.running_request_count) =
+                    (*running + 1, queue.running_request_count + 1);
                 chosen.push((request, account));
             }
         }
         // The mutex must be unlocked before the permits are sent. The permit of a cancelled request
         // is dropped in this loop, and its `Drop` locks the mutex, which would deadlock.
         drop(state);
-        for (request, account) in chosen {
-            drop(request.send(S3Permit { fair_queue: Arc::clone(self), account }));
+        for (request, user) in chosen {
+            drop(request.send(S3Permit { fair_queue: Arc::clone(self), user }));
         }
     }
 }
@@ -233,24 +242,25 @@ mod tests {
 
     type Request = BoxFuture<'static, Result<S3Permit, S3Error>>;
 
-    fn request(fair_queue: &Arc<FairQueue>, client: Client) -> Request {
+    fn request(fair_queue: &Arc<S3RequestFairQueue>, client: S3Requester) -> Request {
         let fair_queue = Arc::clone(fair_queue);
-        let take =
-            client.serve(async move { fair_queue.acquire_permit(Operation::Head, "key").await });
+        let take = client.run_as_requester(async move {
+            fair_queue.acquire_permit(Operation::Head, "key").await
+        });
         tokio::task::unconstrained(take).boxed()
     }
 
     /// Sends requests on one connection. Returns the permits that it got at once, and the requests
     /// that wait.
     fn send(
-        fair_queue: &Arc<FairQueue>,
+        fair_queue: &Arc<S3RequestFairQueue>,
         user: u32,
         connection: u64,
         n: usize,
     ) -> (Vec<S3Permit>, Vec<Request>) {
         let (mut running, mut waiting) = (Vec::new(), Vec::new());
         for _ in 0..n {
-            let mut one = request(fair_queue, Client::new(UserId(user), connection, None));
+            let mut one = request(fair_queue, S3Requester::new(UserId(user), connection, None));
             match (&mut one).now_or_never() {
                 Some(permit) => running.extend(permit.ok()),
                 None => waiting.push(one),
@@ -261,17 +271,17 @@ mod tests {
 
     #[test]
     fn one_user_leaves_permits_and_places_in_the_queue_to_others() {
-        let fair_queue = FairQueue::new(64);
+        let fair_queue = S3RequestFairQueue::new(64);
         let (running, waiting) = send(&fair_queue, 1, 1, 2 * WAITING_REQUESTS_MAX);
         assert_eq!((running.len(), waiting.len()), (36, WAITING_REQUESTS_MAX / 4 * 3));
         let (others, waiting) = send(&fair_queue, 2, 2, 100);
         assert_eq!((others.len(), waiting.len()), (12, 88));
-        assert_eq!(send(&fair_queue, 1, 3, 100).1.len(), WAITING_REQUESTS_PER_CONNECTION_MIN);
+        assert_eq!(send(&fair_queue, 1, 3, 100).1.len(), GUARANTEED_WAITERS_PER_CONNECTION);
     }
 
     #[test]
     fn a_new_connection_waits_for_one_request_of_each_other() {
-        let fair_queue = FairQueue::new(64);
+        let fair_queue = S3RequestFairQueue::new(64);
         let (mut running, _first) = send(&fair_queue, 1, 1, 1_000);
         let (_, _second) = send(&fair_queue, 1, 2, 1_000);
         let mut new = send(&fair_queue, 1, 3, 1).1.remove(0);
@@ -283,10 +293,10 @@ mod tests {
 
     #[test]
     fn a_request_that_waits_releases_its_users_permit_and_loses_no_s3_permit_when_it_gives_up() {
-        let (fair_queue, permits) = (FairQueue::new(64), Arc::new(Semaphore::new(1)));
+        let (fair_queue, permits) = (S3RequestFairQueue::new(64), Arc::new(Semaphore::new(1)));
         let (running, given_up) = send(&fair_queue, 1, 1, 1_000);
         let user_permit = Arc::clone(&permits).try_acquire_owned().ok();
-        let mut late = request(&fair_queue, Client::new(UserId(1), 1, user_permit));
+        let mut late = request(&fair_queue, S3Requester::new(UserId(1), 1, user_permit));
         assert!((&mut late).now_or_never().is_none());
         assert_eq!(permits.available_permits(), 1);
         drop((late, given_up, running));

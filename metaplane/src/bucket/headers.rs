@@ -1,9 +1,9 @@
-//! Converts between a file's [`Headers`] and those of its object (R128).
+//! Converts between a file's [`S3ObjectHeaders`] and those of its object (R128).
 
-use ebb_bucket::attributes::{OWN_METADATA_ENTRIES, XATTRS_ENTRY};
+use ebb_bucket::attributes::{EBBTIDE_METADATA_KEYS, XATTRS_METADATA_KEY};
 use ebb_bucket::{METADATA_BYTES_MAX, Metadata, metadata_bytes};
-use ebb_metaplane_protocol::flush::StorePlan;
-use ebb_metaplane_protocol::object::{Etag, HEADERS_XATTR, Headers, STORED_HTTP_HEADERS};
+use ebb_metaplane_protocol::flush::ObjectUploadPlan;
+use ebb_metaplane_protocol::object::{Etag, HEADERS_XATTR, S3ObjectHeaders, STORED_HTTP_HEADERS};
 use ebb_metaplane_protocol::xattr::{self, XattrMode, Xattrs};
 
 /// Whether this header may be sent to S3. The client that writes a file chooses its headers, and
@@ -14,7 +14,7 @@ fn is_allowed_header(name: &str, value: &str) -> bool {
         Some(header) => STORED_HTTP_HEADERS.contains(&header),
         None => {
             name.bytes().all(is_plain)
-                && !OWN_METADATA_ENTRIES.contains(&name)
+                && !EBBTIDE_METADATA_KEYS.contains(&name)
                 && !name.starts_with("ebb-")
         }
     };
@@ -22,24 +22,24 @@ fn is_allowed_header(name: &str, value: &str) -> bool {
     is_allowed && is_text && !name.is_empty() && !value.is_empty()
 }
 
-fn store_in_xattrs(xattrs: &mut Xattrs, headers: &Headers, etag: Etag) -> bool {
-    let record = headers.record(etag);
-    xattr::change(xattrs, HEADERS_XATTR, record.as_deref(), XattrMode::Any).is_ok()
+fn try_store_headers_in_xattrs(xattrs: &mut Xattrs, headers: &S3ObjectHeaders, etag: Etag) -> bool {
+    let record = headers.to_xattr_value(etag);
+    xattr::set_or_remove_xattr(xattrs, HEADERS_XATTR, record.as_deref(), XattrMode::Any).is_ok()
 }
 
 /// Records an object's headers in the file's extended attributes. Headers that don't fit are
 /// skipped.
-pub(super) fn record_in_xattrs<'a>(
+pub(super) fn import_headers_into_xattrs<'a>(
     found: impl Iterator<Item = (&'a String, &'a String)>,
     etag: &str,
     xattrs: &mut Xattrs,
 ) {
-    let etag = Etag::of_object(etag);
-    let mut headers = Headers::of(xattrs, etag);
+    let etag = Etag::from_s3_etag(etag);
+    let mut headers = S3ObjectHeaders::from_xattrs(xattrs, etag);
     for (name, value) in found.filter(|(name, value)| is_allowed_header(name, value)) {
         let mut more = headers.clone();
         more.0.insert(name.clone(), value.clone());
-        if store_in_xattrs(xattrs, &more, etag) {
+        if try_store_headers_in_xattrs(xattrs, &more, etag) {
             headers = more;
         }
     }
@@ -48,23 +48,26 @@ pub(super) fn record_in_xattrs<'a>(
 /// Returns the object metadata `ours` with the file's extended attributes added. HTTP headers that
 /// are kept in those attributes become real headers of the object, except for any header that S3
 /// would refuse.
-pub(super) fn with_xattrs(ours: Metadata, plan: &StorePlan) -> Metadata {
+pub(super) fn add_xattrs_to_s3_metadata(
+    own_metadata: Metadata,
+    plan: &ObjectUploadPlan,
+) -> Metadata {
     let with = |mut metadata: Metadata, xattrs: &Xattrs| {
         if !xattrs.is_empty() {
-            metadata.insert(XATTRS_ENTRY.to_owned(), xattr::text(xattrs));
+            metadata.insert(XATTRS_METADATA_KEY.to_owned(), xattr::encode_xattrs(xattrs));
         }
         metadata
     };
-    let headers = Headers::of(&plan.xattrs, plan.attr.etag).0.into_iter();
+    let headers = S3ObjectHeaders::from_xattrs(&plan.xattrs, plan.attr.etag).0.into_iter();
     let (sent, kept): (Metadata, Metadata) = headers.partition(|(n, v)| is_allowed_header(n, v));
     let mut xattrs = plan.xattrs.clone();
-    store_in_xattrs(&mut xattrs, &Headers(kept), plan.attr.etag);
-    let metadata = with(ours.clone().into_iter().chain(sent).collect(), &xattrs);
+    try_store_headers_in_xattrs(&mut xattrs, &S3ObjectHeaders(kept), plan.attr.etag);
+    let metadata = with(own_metadata.clone().into_iter().chain(sent).collect(), &xattrs);
     // S3 counts a prefix for each header. So many short headers may exceed its limit, although they
     // fit as one extended attribute.
     match metadata_bytes(&metadata) <= METADATA_BYTES_MAX {
         true => metadata,
-        false => with(ours, &plan.xattrs),
+        false => with(own_metadata, &plan.xattrs),
     }
 }
 
@@ -74,7 +77,7 @@ mod tests {
 
     #[test]
     fn no_writer_of_a_file_sets_rights_or_entries_of_ebbtide() {
-        for name in OWN_METADATA_ENTRIES.into_iter().chain([
+        for name in EBBTIDE_METADATA_KEYS.into_iter().chain([
             ":x-amz-acl",
             ":x-amz-storage-class",
             ":host",

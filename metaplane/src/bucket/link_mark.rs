@@ -8,24 +8,29 @@
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
-use ebb_bucket::Attributes;
+use ebb_bucket::PosixAttributes;
 use ebb_dataplane_protocol::auth::ClusterKey;
-use ebb_metaplane_protocol::flush::{LinkTag, LinkVersion};
+use ebb_metaplane_protocol::flush::{HardLinkTag, HardLinkVersion};
 use ring::digest::{SHA256, digest};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
 /// The prefix of a link mark that gives its format version. Marks of version 1 had no signature,
 /// and are ignored.
-const MARK_VERSION_PREFIX: &str = "2.";
+const HARD_LINK_MARK_VERSION_PREFIX: &str = "2.";
 
 /// Returns the link mark (the signed metadata entry of a hard-linked file) for the object at `key`.
 /// `key` is relative to the cluster's prefix in the bucket.
-pub(super) fn sign(secret: &ClusterKey, version: LinkVersion, key: &str) -> String {
-    let numbers = [version.file, version.content, version.meta_version].map(u64::to_be_bytes);
+pub(super) fn sign_hard_link_mark(
+    secret: &ClusterKey,
+    version: HardLinkVersion,
+    key: &str,
+) -> String {
+    let numbers =
+        [version.inode_id, version.content_id, version.attr_version].map(u64::to_be_bytes);
     let seed = secret.sign(&[b"ebb-link", &numbers.concat()]);
     let pair = Ed25519KeyPair::from_seed_unchecked(&seed).expect("a MAC is as long as a seed");
     let bytes = [pair.public_key().as_ref(), pair.sign(key.as_bytes()).as_ref()].concat();
-    format!("{MARK_VERSION_PREFIX}{}", BASE64.encode(bytes))
+    format!("{HARD_LINK_MARK_VERSION_PREFIX}{}", BASE64.encode(bytes))
 }
 
 /// Verifies a mark, and returns the tag that all names of its file share. `None`: the mark is
@@ -33,30 +38,38 @@ pub(super) fn sign(secret: &ClusterKey, version: LinkVersion, key: &str) -> Stri
 ///
 /// The tag includes size, mode and owner. So if another writer replaces an object and keeps its
 /// mark, the file's other names get neither the new length nor the new owner.
-pub(super) fn check(mark: &str, key: &str, size: u64, found: &Attributes) -> Option<LinkTag> {
-    let bytes: [u8; 96] =
-        BASE64.decode(mark.trim().strip_prefix(MARK_VERSION_PREFIX)?).ok()?.try_into().ok()?;
+pub(super) fn verify_hard_link_mark(
+    mark: &str,
+    key: &str,
+    size: u64,
+    attrs: &PosixAttributes,
+) -> Option<HardLinkTag> {
+    let bytes: [u8; 96] = BASE64
+        .decode(mark.trim().strip_prefix(HARD_LINK_MARK_VERSION_PREFIX)?)
+        .ok()?
+        .try_into()
+        .ok()?;
     let (public, signature) = bytes.split_at(32);
     UnparsedPublicKey::new(&ED25519, public).verify(key.as_bytes(), signature).ok()?;
-    let access = [found.mode(), found.uid, found.gid].map(u32::to_be_bytes).concat();
+    let access = [attrs.mode(), attrs.uid, attrs.gid].map(u32::to_be_bytes).concat();
     let hash = digest(&SHA256, &[public, &size.to_be_bytes(), &access].concat());
-    hash.as_ref().try_into().ok().map(LinkTag)
+    hash.as_ref().try_into().ok().map(HardLinkTag)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ebb_bucket::Timestamp;
+    use ebb_bucket::TimestampNanos;
 
-    const FILE: LinkVersion = LinkVersion { file: 7, content: 1, meta_version: 2 };
+    const FILE: HardLinkVersion = HardLinkVersion { inode_id: 7, content_id: 1, attr_version: 2 };
 
-    fn tag(mark: &str, key: &str) -> Option<LinkTag> {
-        check(mark, key, 5, &Attributes::default_for(key, Timestamp(0)))
+    fn tag(mark: &str, key: &str) -> Option<HardLinkTag> {
+        verify_hard_link_mark(mark, key, 5, &PosixAttributes::default_for(key, TimestampNanos(0)))
     }
 
     #[test]
     fn a_link_mark_counts_only_at_its_own_key() {
-        let mark = sign(&ClusterKey::new([1; 32]), FILE, "a/b");
+        let mark = sign_hard_link_mark(&ClusterKey::new([1; 32]), FILE, "a/b");
         assert!(tag(&mark, "a/b").is_some());
         for other in ["a/c", "b", "backup/a/b", ""] {
             assert_eq!(tag(&mark, other), None, "{other}");
@@ -69,13 +82,21 @@ mod tests {
     #[test]
     fn only_the_cluster_that_stored_a_file_adds_a_name_to_it() {
         let (ours, theirs) = (ClusterKey::new([1; 32]), ClusterKey::new([2; 32]));
-        let of = |secret, version, key| tag(&sign(secret, version, key), key).expect("valid");
+        let of = |secret, version, key| {
+            tag(&sign_hard_link_mark(secret, version, key), key).expect("valid")
+        };
         let file = of(&ours, FILE, "a");
         assert_eq!(of(&ours, FILE, "b"), file);
         assert_ne!(of(&theirs, FILE, "b"), file);
-        assert_ne!(of(&ours, LinkVersion { content: 2, ..FILE }, "b"), file);
-        let (mark, plain) = (sign(&ours, FILE, "b"), Attributes::default_for("b", Timestamp(0)));
-        assert_ne!(check(&mark, "b", 6, &plain), Some(file));
-        assert_ne!(check(&mark, "b", 5, &Attributes { uid: 1, ..plain }), Some(file));
+        assert_ne!(of(&ours, HardLinkVersion { content_id: 2, ..FILE }, "b"), file);
+        let (mark, plain) = (
+            sign_hard_link_mark(&ours, FILE, "b"),
+            PosixAttributes::default_for("b", TimestampNanos(0)),
+        );
+        assert_ne!(verify_hard_link_mark(&mark, "b", 6, &plain), Some(file));
+        assert_ne!(
+            verify_hard_link_mark(&mark, "b", 5, &PosixAttributes { uid: 1, ..plain }),
+            Some(file)
+        );
     }
 }

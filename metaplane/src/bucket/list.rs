@@ -5,14 +5,14 @@
 //! LIST, so that names which changed since then are skipped. In a long listing, the LIST of the
 //! next page is in flight while a page is committed.
 
-use super::{Objects, attributes, fair_queue};
-use crate::base::count;
+use super::{BucketManager, attributes, fair_queue};
+use crate::base::increment_counter;
 use ebb_bucket::{BucketConfig, ListPage, ListRequest, ListedObject, Operation, S3Error};
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::command::IngestPage;
-use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
+use ebb_metaplane_protocol::command::S3ListingPageRange;
+use ebb_metaplane_protocol::flush::{DirEntryFromS3, ListedS3Object};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
-use ebb_namespace::Origin;
+use ebb_namespace::S3ListingState;
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
@@ -35,7 +35,7 @@ struct PageRequest {
     sent_at: Instant,
     /// The state machine's sequence number from before the LIST was sent. Names that changed after
     /// that number are skipped when the page is committed.
-    sequence_before_list: u64,
+    command_sequence_before_list: u64,
     /// The task that fetches the page. The outer error means that the fair queue refused to send
     /// the LIST; only the inner error comes from S3.
     page: JoinHandle<Result<Result<ListPage, S3Error>, S3Error>>,
@@ -43,10 +43,10 @@ struct PageRequest {
 
 /// The prefetched pages of long listings, by their prefix and the key after which they begin.
 #[derive(Debug, Default)]
-pub(crate) struct PrefetchedPages(Mutex<HashMap<(String, String), PageRequest>>);
+pub(crate) struct S3ListPagePrefetches(Mutex<HashMap<(String, String), PageRequest>>);
 
-impl PrefetchedPages {
-    fn lock_and_drop_expired(&self) -> MutexGuard<'_, HashMap<(String, String), PageRequest>> {
+impl S3ListPagePrefetches {
+    fn lock_unexpired_requests(&self) -> MutexGuard<'_, HashMap<(String, String), PageRequest>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, asked| asked.sent_at.elapsed() < PREFETCHED_PAGE_AGE_MAX);
         all
@@ -65,7 +65,7 @@ impl<K> Default for ListingLocks<K> {
 }
 
 impl<K: Eq + Hash> ListingLocks<K> {
-    pub(super) fn lock(&self, what: K) -> Arc<tokio::sync::Mutex<()>> {
+    pub(super) fn mutex_for_key(&self, what: K) -> Arc<tokio::sync::Mutex<()>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(lock) = all.get(&what).and_then(Weak::upgrade) {
             return lock;
@@ -77,40 +77,40 @@ impl<K: Eq + Hash> ListingLocks<K> {
     }
 }
 
-impl Objects {
+impl BucketManager {
     /// Lists one more page of a directory. Returns `true` if the listing is complete.
-    pub(crate) async fn list_page(&self, dir: InodeId) -> FsResult<bool> {
+    pub(crate) async fn try_finish_listing_with_next_page(&self, dir: InodeId) -> FsResult<bool> {
         tokio::select! {
-            is_complete = self.list_next_page(dir) => is_complete,
-            error = self.until_s3_is_down() => Err(super::fs_error(&error)),
+            is_complete = self.fetch_and_commit_listing_page(dir) => is_complete,
+            error = self.wait_for_s3_outage() => Err(super::fs_error(&error)),
         }
     }
 
-    async fn list_next_page(&self, dir: InodeId) -> FsResult<bool> {
-        let lock = self.listing_locks.lock(dir);
+    async fn fetch_and_commit_listing_page(&self, dir: InodeId) -> FsResult<bool> {
+        let lock = self.dir_listing_locks.mutex_for_key(dir);
         let before = self.listing_progress(dir)?;
-        let Origin::Listing { continuation: seen } = &before.1 else { return Ok(true) };
+        let S3ListingState::Listing { continuation: seen } = &before.1 else { return Ok(true) };
         let _listing = lock.lock().await;
         // Reads the progress again: another task may have listed this page while we waited for the
         // lock.
         let (prefix, origin, sequence) = self.listing_progress(dir)?;
-        let Origin::Listing { continuation } = origin else { return Ok(true) };
+        let S3ListingState::Listing { continuation } = origin else { return Ok(true) };
         if continuation != *seen {
             return Ok(false);
         }
         self.check_disk_has_space()?;
         let early = self
-            .prefetched_pages
-            .lock_and_drop_expired()
+            .prefetched_listing_pages
+            .lock_unexpired_requests()
             .remove(&(prefix.clone(), continuation.clone()));
-        let PageRequest { sequence_before_list: listed_at, page, .. } =
-            early.unwrap_or_else(|| self.request_page(&prefix, &continuation, sequence));
+        let PageRequest { command_sequence_before_list: sequence_before_list, page, .. } =
+            early.unwrap_or_else(|| self.spawn_list_request(&prefix, &continuation, sequence));
         let page = page.await.map_err(|e| FsError::Io(format!("a listing ended early: {e}")))?;
         let page = page
             .and_then(|page| self.s3_health.record_result(page))
             .map_err(|e| super::fs_error(&e))?;
         let (entries, last) = entries_of_page(&self.config.bucket, &page, &prefix);
-        let next = page.next.is_some().then_some(last);
+        let next = page.next_continuation_token.is_some().then_some(last);
         let complete = next.is_none();
         if continuation.is_empty() {
             match page.objects.iter().any(|object| object.key == prefix) {
@@ -118,16 +118,20 @@ impl Objects {
                 false => self.set_default_dir_attrs(dir).await?,
             }
         } else if let Some(next) = &next {
-            let mut early = self.prefetched_pages.lock_and_drop_expired();
+            let mut early = self.prefetched_listing_pages.lock_unexpired_requests();
             if early.len() < PREFETCHED_PAGES_MAX {
-                let asked = self.request_page(&prefix, next, sequence);
+                let asked = self.spawn_list_request(&prefix, next, sequence);
                 early.insert((prefix, next.clone()), asked);
             }
         }
-        let page = IngestPage { from: continuation, next };
-        let command =
-            Command::Ingest { dir, applied_count_at_listing: listed_at, entries, page: Some(page) };
-        match self.submit_internal(command).await {
+        let page = S3ListingPageRange { start_cursor: continuation, next_cursor: next };
+        let command = Command::Ingest {
+            dir,
+            command_sequence_at_listing: sequence_before_list,
+            entries,
+            page: Some(page),
+        };
+        match self.submit_server_command(command).await {
             // The directory changed during the listing. A caller that needs the names lists again.
             Err(FsError::Invalid(_)) => Ok(false),
             Err(e) => Err(e),
@@ -136,29 +140,42 @@ impl Objects {
     }
 
     /// Sends the LIST for the page that begins after the key `after`.
-    fn request_page(&self, prefix: &str, after: &str, listed_at: u64) -> PageRequest {
-        count(&self.counts.s3_lists);
+    fn spawn_list_request(
+        &self,
+        prefix: &str,
+        after: &str,
+        sequence_before_list: u64,
+    ) -> PageRequest {
+        increment_counter(&self.event_counters.s3_list_requests);
         let request = ListRequest {
             prefix: prefix.to_owned(),
             delimiter: Some("/".into()),
             start_after: (!after.is_empty()).then(|| after.to_owned()),
-            continuation: None,
+            continuation_token: None,
             max_keys: Some(LIST_PAGE_KEYS_MAX),
         };
-        let (bucket, fair_queue) = (self.bucket.clone(), Arc::clone(&self.fair_queue));
-        let page = fair_queue::spawn(async move {
+        let (bucket, fair_queue) = (self.bucket.clone(), Arc::clone(&self.s3_request_queue));
+        let page = fair_queue::spawn_for_current_requester(async move {
             let _permit = fair_queue.acquire_permit(Operation::List, &request.prefix).await?;
             Ok(bucket.list(&request).await)
         });
-        PageRequest { sent_at: Instant::now(), sequence_before_list: listed_at, page }
+        PageRequest {
+            sent_at: Instant::now(),
+            command_sequence_before_list: sequence_before_list,
+            page,
+        }
     }
 
     /// Loads a directory's attributes, which say how many copies the files in it get.
     pub(super) async fn load_directory_attrs(&self, dir: InodeId) -> FsResult<()> {
-        match self.voter.peek(|_, r| r.attr(dir)).map_err(crate::base::fs_error)? {
+        match self
+            .voter
+            .read_local_state(|_, r| r.attr_and_needs_s3_head(dir))
+            .map_err(crate::base::fs_error)?
+        {
             // If S3 refuses the HEAD of the directory's marker object, that error is ignored, so
             // that the names in the directory stay visible.
-            Ok((_, true)) => self.fetch_readable_attrs(vec![dir]).await.map(drop),
+            Ok((_, true)) => self.fetch_attrs_where_s3_permits(vec![dir]).await.map(drop),
             // Either the attributes are known, or reading them failed. The caller's Raft command
             // reports such a failure.
             Ok((_, false)) | Err(_) => Ok(()),
@@ -167,22 +184,22 @@ impl Objects {
 
     /// Returns a directory's S3 prefix, the progress of its listing, and the state machine's
     /// present sequence number.
-    fn listing_progress(&self, dir: InodeId) -> FsResult<(String, Origin, u64)> {
-        let read = self.voter.peek(|_, r| {
-            let (prefix, origin) = r.prefix_and_listing_state(dir)?;
-            Ok((prefix, origin, r.sequence()?))
+    fn listing_progress(&self, dir: InodeId) -> FsResult<(String, S3ListingState, u64)> {
+        let read = self.voter.read_local_state(|_, r| {
+            let (prefix, origin) = r.s3_prefix_and_listing_state(dir)?;
+            Ok((prefix, origin, r.command_sequence()?))
         });
         read.map_err(crate::base::fs_error)?
     }
 
     /// Whether at least the first page of a directory's S3 listing has been committed.
-    pub(super) fn has_first_page(&self, dir: InodeId) -> FsResult<bool> {
-        Ok(self.listing_progress(dir)?.1 != Origin::Listing { continuation: String::new() })
+    pub(super) fn is_first_page_imported(&self, dir: InodeId) -> FsResult<bool> {
+        Ok(self.listing_progress(dir)?.1 != S3ListingState::Listing { continuation: String::new() })
     }
 
     /// Lists all remaining pages of a directory from S3.
     pub(crate) async fn list_whole_directory(&self, dir: InodeId) -> FsResult<()> {
-        while !self.list_page(dir).await? {}
+        while !self.try_finish_listing_with_next_page(dir).await? {}
         Ok(())
     }
 
@@ -192,7 +209,7 @@ impl Objects {
         loop {
             let dirs = self
                 .voter
-                .peek(|_, r| r.unlisted_dirs_under(root, 32))
+                .read_local_state(|_, r| r.unlisted_dirs_in_subtree(root, 32))
                 .map_err(crate::base::fs_error)??;
             if dirs.is_empty() {
                 return Ok(());
@@ -205,14 +222,14 @@ impl Objects {
     /// Begins to list a directory in which a client looked up a name. Later lookups of missing
     /// names then need no request to S3.
     pub(crate) fn list_in_background(self: &Arc<Self>, dir: InodeId) {
-        let lock = self.listing_locks.lock(dir);
+        let lock = self.dir_listing_locks.mutex_for_key(dir);
         if lock.try_lock().is_err() {
             return;
         }
         let objects = Arc::clone(self);
-        fair_queue::spawn(async move {
+        fair_queue::spawn_for_current_requester(async move {
             for _ in 0..BACKGROUND_LISTING_PAGES_MAX {
-                match objects.list_page(dir).await {
+                match objects.try_finish_listing_with_next_page(dir).await {
                     Ok(false) => {}
                     Ok(true) => return,
                     Err(e) => {
@@ -230,7 +247,7 @@ pub(super) fn entries_of_page(
     config: &BucketConfig,
     page: &ListPage,
     prefix: &str,
-) -> (Vec<IngestEntry>, String) {
+) -> (Vec<DirEntryFromS3>, String) {
     let mut entries = Vec::with_capacity(page.objects.len() + page.prefixes.len());
     let mut last = String::new();
     for object in &page.objects {
@@ -251,24 +268,28 @@ pub(super) fn entries_of_page(
 }
 
 /// Builds the directory entry for a file that an S3 listing shows.
-pub(super) fn file_entry(config: &BucketConfig, name: &str, object: &ListedObject) -> IngestEntry {
-    IngestEntry {
+pub(super) fn file_entry(
+    config: &BucketConfig,
+    name: &str,
+    object: &ListedObject,
+) -> DirEntryFromS3 {
+    DirEntryFromS3 {
         name: name.as_bytes().to_vec(),
-        object: Some(IngestObject {
+        object: Some(ListedS3Object {
             key: object.key.clone(),
             etag: object.etag.as_str().to_owned(),
             size: object.size,
         }),
-        attrs: attributes::from_listed_object(config, object),
+        attrs: attributes::attrs_from_listed_object(config, object),
     }
 }
 
 /// Builds the directory entry for a subdirectory that is known only as a prefix of S3 keys.
-pub(super) fn directory_entry(config: &BucketConfig, name: &str, prefix: String) -> IngestEntry {
-    IngestEntry {
+pub(super) fn directory_entry(config: &BucketConfig, name: &str, prefix: String) -> DirEntryFromS3 {
+    DirEntryFromS3 {
         name: name.as_bytes().to_vec(),
-        object: Some(IngestObject::without_marker(prefix)),
-        attrs: attributes::for_prefix_directory(config, false),
+        object: Some(ListedS3Object::for_dir_without_s3_marker(prefix)),
+        attrs: attributes::default_attrs_for_prefix_dir(config, false),
     }
 }
 
@@ -279,7 +300,11 @@ mod tests {
     /// The state machine compares this key with the directory's current prefix.
     #[test]
     fn every_entry_says_where_it_was_found() {
-        let page = ListPage { objects: Vec::new(), prefixes: vec!["d/sub/".into()], next: None };
+        let page = ListPage {
+            objects: Vec::new(),
+            prefixes: vec!["d/sub/".into()],
+            next_continuation_token: None,
+        };
         let (entries, _) = entries_of_page(&BucketConfig::new("b"), &page, "d/");
         let keys: Vec<_> = entries.iter().map(|e| Some(e.object.as_ref()?.key.as_str())).collect();
         assert_eq!(keys, [Some("d/sub/")]);

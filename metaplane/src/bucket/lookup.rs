@@ -1,16 +1,16 @@
 //! Looks up a name in a directory that isn't completely listed: a HEAD of the file's key and a LIST
 //! below the directory's key. Commits what it finds.
 
-use super::Objects;
+use super::BucketManager;
 use super::attributes;
 use super::fair_queue::S3Permit;
 use super::list::directory_entry;
-use crate::base::count;
+use crate::base::increment_counter;
 use ebb_bucket::{ErrorKind, ListPage, ListRequest, ObjectInfo, Operation, S3Error};
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::flush::{IngestEntry, IngestObject};
+use ebb_metaplane_protocol::flush::{DirEntryFromS3, ListedS3Object};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
-use ebb_namespace::LookupState;
+use ebb_namespace::LocalLookupResult;
 use ebb_rpc::awake;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
@@ -21,22 +21,25 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 /// While a LIST has no reply, a HEAD is sent at this interval to test whether S3 answers at all.
 const S3_PING_INTERVAL: Duration = Duration::from_secs(3);
 
-impl Objects {
+impl BucketManager {
     /// Sends a HEAD for `key`. Returns `None` if there is no such object.
-    pub(crate) async fn head(&self, key: &str) -> Result<Option<ObjectInfo>, S3Error> {
-        self.head_with_permit(self.fair_queue.acquire_permit(Operation::Head, key).await?, key)
-            .await
+    pub(crate) async fn head_object(&self, key: &str) -> Result<Option<ObjectInfo>, S3Error> {
+        self.head_object_with_permit(
+            self.s3_request_queue.acquire_permit(Operation::Head, key).await?,
+            key,
+        )
+        .await
     }
 
-    /// Like [`Self::head`], for a caller that already has a permit of the fair queue.
-    pub(super) async fn head_with_permit(
+    /// Like [`Self::head_object`], for a caller that already has a permit of the fair queue.
+    pub(super) async fn head_object_with_permit(
         &self,
         _permit: S3Permit,
         key: &str,
     ) -> Result<Option<ObjectInfo>, S3Error> {
-        count(&self.counts.s3_heads);
+        increment_counter(&self.event_counters.s3_head_requests);
         let silent = || S3Error::new(ErrorKind::Timeout, Operation::Head, key, "no reply in time");
-        let found = awake::timeout(HEAD_TIMEOUT, self.bucket.head(key)).await;
+        let found = awake::timeout_excluding_stalls(HEAD_TIMEOUT, self.bucket.head(key)).await;
         match self.s3_health.record_result(found.unwrap_or_else(|_| Err(silent()))) {
             Ok(info) => Ok(Some(info)),
             Err(e) if e.is_not_found() => Ok(None),
@@ -44,31 +47,34 @@ impl Objects {
         }
     }
 
-    /// Like [`Self::head`], for an object that is known to have existed. The reply to a HEAD has no
+    /// Like [`Self::head_object`], for an object that is known to have existed. The reply to a HEAD has no
     /// body, so a 404 may be about the whole bucket, or come from a proxy. The object counts as
     /// missing only if a LIST then succeeds.
-    pub(crate) async fn head_known_object(&self, key: &str) -> Result<Option<ObjectInfo>, S3Error> {
-        self.head_known_object_with_permit(
-            self.fair_queue.acquire_permit(Operation::Head, key).await?,
+    pub(crate) async fn head_object_confirming_404(
+        &self,
+        key: &str,
+    ) -> Result<Option<ObjectInfo>, S3Error> {
+        self.head_confirming_404_with_permit(
+            self.s3_request_queue.acquire_permit(Operation::Head, key).await?,
             key,
         )
         .await
     }
 
-    /// Like [`Self::head_known_object`], for a caller that already has a permit of the fair queue.
-    pub(super) async fn head_known_object_with_permit(
+    /// Like [`Self::head_object_confirming_404`], for a caller that already has a permit of the fair queue.
+    pub(super) async fn head_confirming_404_with_permit(
         &self,
         permit: S3Permit,
         key: &str,
     ) -> Result<Option<ObjectInfo>, S3Error> {
-        if let Some(info) = self.head_with_permit(permit, key).await? {
+        if let Some(info) = self.head_object_with_permit(permit, key).await? {
             return Ok(Some(info));
         }
         match self.has_key_with_prefix(key).await {
             Ok(false) => Ok(None),
             // The LIST found a key. Either that is another key which begins with `key`, or the 404
             // was wrong. A second HEAD decides.
-            Ok(true) => self.head(key).await,
+            Ok(true) => self.head_object(key).await,
             Err(e) if e.is_not_found() => Err(S3Error { kind: ErrorKind::NoSuchBucket, ..e }),
             Err(e) => Err(e),
         }
@@ -77,31 +83,34 @@ impl Objects {
     /// Pings S3 periodically, and returns when a ping gets no reply. Callers run this concurrently
     /// with a LIST instead of giving the LIST a short timeout, because a LIST may be slow on a
     /// healthy server.
-    pub(super) async fn until_s3_is_down(&self) -> S3Error {
+    pub(super) async fn wait_for_s3_outage(&self) -> S3Error {
         loop {
             tokio::time::sleep(S3_PING_INTERVAL).await;
             if self.s3_health.has_answered_within(S3_PING_INTERVAL) {
                 continue;
             }
-            if let Some(error) = self.head(".ebb/owner").await.err().filter(S3Error::is_transient) {
+            if let Some(error) =
+                self.head_object(".ebb/owner").await.err().filter(S3Error::is_transient)
+            {
                 return error;
             }
         }
     }
 
     /// Waits for a permit of the fair queue, and sends a LIST.
-    pub(super) async fn list_with_permit(
+    pub(super) async fn list_through_fair_queue(
         &self,
         request: &ListRequest,
     ) -> Result<ListPage, S3Error> {
-        let _permit = self.fair_queue.acquire_permit(Operation::List, &request.prefix).await?;
+        let _permit =
+            self.s3_request_queue.acquire_permit(Operation::List, &request.prefix).await?;
         self.s3_health.record_result(self.bucket.list(request).await)
     }
 
     /// Whether any key in the bucket begins with `prefix`. A key that equals `prefix` counts.
     async fn has_key_with_prefix(&self, prefix: &str) -> Result<bool, S3Error> {
         self.has_key_with_prefix_with_permit(
-            self.fair_queue.acquire_permit(Operation::List, prefix).await?,
+            self.s3_request_queue.acquire_permit(Operation::List, prefix).await?,
             prefix,
         )
         .await
@@ -112,51 +121,59 @@ impl Objects {
         _permit: S3Permit,
         prefix: &str,
     ) -> Result<bool, S3Error> {
-        count(&self.counts.s3_lists);
+        increment_counter(&self.event_counters.s3_list_requests);
         let request =
             ListRequest { prefix: prefix.to_owned(), max_keys: Some(1), ..ListRequest::default() };
         let page = tokio::select! {
             page = self.bucket.list(&request) => self.s3_health.record_result(page)?,
-            error = self.until_s3_is_down() => return Err(error),
+            error = self.wait_for_s3_outage() => return Err(error),
         };
         Ok(!page.objects.is_empty())
     }
 
     /// Looks up a name in S3, and commits the file or directory that is found. Returns `false` if
     /// the name doesn't exist. After `true`, the caller must read the state machine again.
-    pub(crate) async fn look_up(
+    pub(crate) async fn look_up_name_in_s3(
         &self,
         dir: InodeId,
         name: &[u8],
         file_key: &str,
         dir_key: &str,
     ) -> FsResult<bool> {
-        let is_enough = self.voter.peek(|_, r| self.is_listing_enough(r, dir));
-        if is_enough.map_err(crate::base::fs_error)? && !self.has_first_page(dir)? {
+        let is_enough =
+            self.voter.read_local_state(|_, r| self.is_s3_listing_enough_for_stat(r, dir));
+        if is_enough.map_err(crate::base::fs_error)? && !self.is_first_page_imported(dir)? {
             // Lists the first page instead of sending a HEAD: in most directories that page has all
             // names.
-            return self.list_page(dir).await.map(|_| true);
+            return self.try_finish_listing_with_next_page(dir).await.map(|_| true);
         }
         self.load_directory_attrs(dir).await?;
         let failed = |e: S3Error| super::fs_error(&e);
-        let listed_at = self.voter.peek(|_, r| r.sequence()).map_err(crate::base::fs_error)??;
+        let sequence_before_list = self
+            .voter
+            .read_local_state(|_, r| r.command_sequence())
+            .map_err(crate::base::fs_error)??;
         // While this lookup waits for an S3 permit, another request may find the name. So each S3
         // request below first checks that it is still needed (R150).
         let (is_answered, is_file) = (AtomicBool::new(false), AtomicBool::new(false));
         let is_unknown = || {
-            let state = self.voter.peek(|_, r| r.lookup_state(dir, name));
-            is_answered.fetch_or(!matches!(state, Ok(Ok(LookupState::AskS3 { .. }))), Relaxed);
+            let state = self.voter.read_local_state(|_, r| r.lookup_without_s3(dir, name));
+            is_answered
+                .fetch_or(!matches!(state, Ok(Ok(LocalLookupResult::AskS3 { .. }))), Relaxed);
             !is_answered.load(Relaxed)
         };
         let file = async {
-            let permit = self.fair_queue.acquire_permit(Operation::Head, file_key).await?;
-            let file =
-                if is_unknown() { self.head_with_permit(permit, file_key).await? } else { None };
+            let permit = self.s3_request_queue.acquire_permit(Operation::Head, file_key).await?;
+            let file = if is_unknown() {
+                self.head_object_with_permit(permit, file_key).await?
+            } else {
+                None
+            };
             is_file.store(file.is_some(), Relaxed);
             Ok(file)
         };
         let below = async {
-            let permit = self.fair_queue.acquire_permit(Operation::List, dir_key).await?;
+            let permit = self.s3_request_queue.acquire_permit(Operation::List, dir_key).await?;
             Ok(is_unknown()
                 && !is_file.load(Relaxed)
                 && self.has_key_with_prefix_with_permit(permit, dir_key).await?)
@@ -173,26 +190,28 @@ impl Objects {
             file => file?,
         };
         let entry = match (file, below) {
-            (Some(info), _) => IngestEntry {
+            (Some(info), _) => DirEntryFromS3 {
                 name: name.to_vec(),
-                object: Some(IngestObject {
+                object: Some(ListedS3Object {
                     key: file_key.to_owned(),
                     etag: info.etag.as_str().to_owned(),
                     size: info.size,
                 }),
-                attrs: attributes::from_object(&self.bucket, file_key, &info).await?,
+                attrs: attributes::attrs_from_head_reply(&self.bucket, file_key, &info).await?,
             },
             (None, true) => self.fetch_directory_entry(name, dir_key).await?,
             (None, false) => return Ok(false),
         };
-        self.commit_entry(dir, listed_at, entry).await.map(|()| true)
+        self.import_entry_from_s3(dir, sequence_before_list, entry).await.map(|()| true)
     }
 
     /// Checks whether S3 has a subdirectory `name` that the listing of `dir` hasn't reached yet,
     /// and if so commits that subdirectory.
-    pub(crate) async fn look_up_directory(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
-        let known = self.voter.peek(|_, r| (r.lookup_state(dir, name), r.sequence()));
-        let (Ok(LookupState::AskS3 { dir_key, .. }), Ok(listed_at)) =
+    pub(crate) async fn look_up_directory_in_s3(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
+        let known = self
+            .voter
+            .read_local_state(|_, r| (r.lookup_without_s3(dir, name), r.command_sequence()));
+        let (Ok(LocalLookupResult::AskS3 { dir_key, .. }), Ok(sequence_before_list)) =
             known.map_err(crate::base::fs_error)?
         else {
             return Ok(());
@@ -201,15 +220,20 @@ impl Objects {
             return Ok(());
         }
         let entry = directory_entry(&self.config.bucket, &String::from_utf8_lossy(name), dir_key);
-        self.commit_entry(dir, listed_at, entry).await
+        self.import_entry_from_s3(dir, sequence_before_list, entry).await
     }
 
-    async fn commit_entry(&self, dir: InodeId, listed_at: u64, entry: IngestEntry) -> FsResult<()> {
+    async fn import_entry_from_s3(
+        &self,
+        dir: InodeId,
+        sequence_before_list: u64,
+        entry: DirEntryFromS3,
+    ) -> FsResult<()> {
         let entries = vec![entry];
         match self
-            .submit_internal(Command::Ingest {
+            .submit_server_command(Command::Ingest {
                 dir,
-                applied_count_at_listing: listed_at,
+                command_sequence_at_listing: sequence_before_list,
                 entries,
                 page: None,
             })
@@ -225,10 +249,10 @@ impl Objects {
     /// Checks whether an S3 key that can't be shown as a path still exists. If the key exists,
     /// returns an error, which refuses the operation that would leave the object behind (R77).
     /// Otherwise commits that the key is gone.
-    pub(crate) async fn check_unmappable_key_is_gone(&self, key: &str) -> FsResult<()> {
+    pub(crate) async fn check_unmappable_s3_key_is_gone(&self, key: &str) -> FsResult<()> {
         let there = match key.ends_with('/') {
             true => self.has_key_with_prefix(key).await,
-            false => self.head(key).await.map(|info| info.is_some()),
+            false => self.head_object(key).await.map(|info| info.is_some()),
         };
         if there.map_err(|e| super::fs_error(&e))? {
             let why = format!(
@@ -236,11 +260,11 @@ impl Objects {
             );
             return Err(FsError::NotPermitted(why));
         }
-        self.submit_internal(Command::UnmappableGone(vec![key.to_owned()])).await.map(drop)
+        self.submit_server_command(Command::UnmappableGone(vec![key.to_owned()])).await.map(drop)
     }
 
-    async fn fetch_directory_entry(&self, name: &[u8], dir_key: &str) -> FsResult<IngestEntry> {
-        let marker = match self.head(dir_key).await.map_err(|e| super::fs_error(&e)) {
+    async fn fetch_directory_entry(&self, name: &[u8], dir_key: &str) -> FsResult<DirEntryFromS3> {
+        let marker = match self.head_object(dir_key).await.map_err(|e| super::fs_error(&e)) {
             // S3 refuses the HEAD of the directory's marker object. The directory is entered
             // without those attributes, so that the names in it stay visible.
             Err(FsError::S3Refused(_)) => {
@@ -253,19 +277,19 @@ impl Objects {
             marker => marker?,
         };
         Ok(match marker {
-            Some(info) => IngestEntry {
+            Some(info) => DirEntryFromS3 {
                 name: name.to_vec(),
-                object: Some(IngestObject {
+                object: Some(ListedS3Object {
                     key: dir_key.to_owned(),
                     etag: info.etag.as_str().to_owned(),
                     size: info.size,
                 }),
-                attrs: attributes::from_object(&self.bucket, dir_key, &info).await?,
+                attrs: attributes::attrs_from_head_reply(&self.bucket, dir_key, &info).await?,
             },
-            None => IngestEntry {
+            None => DirEntryFromS3 {
                 name: name.to_vec(),
-                object: Some(IngestObject::without_marker(dir_key.to_owned())),
-                attrs: attributes::for_prefix_directory(&self.config.bucket, true),
+                object: Some(ListedS3Object::for_dir_without_s3_marker(dir_key.to_owned())),
+                attrs: attributes::default_attrs_for_prefix_dir(&self.config.bucket, true),
             },
         })
     }

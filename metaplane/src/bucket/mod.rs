@@ -28,11 +28,11 @@ pub(crate) mod seen;
 mod sweep;
 mod user_table;
 
-use crate::base::Base;
+use crate::base::ShardContext;
 use crate::s3_health::S3Health;
-use ebb_bucket::{Bucket, Conditions, ErrorKind, EtagForm, S3Error};
+use ebb_bucket::{Bucket, ErrorKind, EtagForm, S3Capabilities, S3Error};
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::command::AccessSettings;
+use ebb_metaplane_protocol::command::FsAccessSettings;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -43,106 +43,106 @@ pub(crate) const DELETE_DENIED_MESSAGE: &str = "the credentials lack s3:DeleteOb
 
 /// The leader's access to the bucket: the S3 client, and the state of listings, scans and bucket
 /// ownership. This part of the server never calls a data node.
-pub(crate) struct Objects {
-    base: Arc<Base>,
+pub(crate) struct BucketManager {
+    shard_context: Arc<ShardContext>,
     pub(crate) bucket: Bucket,
     /// The conditional requests and other features that the S3 server supports. Set when the bucket
     /// is probed.
-    pub(crate) s3_conditions: OnceLock<Conditions>,
+    pub(crate) s3_capabilities: OnceLock<S3Capabilities>,
     pub(crate) s3_health: S3Health,
-    fair_queue: Arc<fair_queue::FairQueue>,
+    s3_request_queue: Arc<fair_queue::S3RequestFairQueue>,
     /// One lock for each directory that is being listed from S3.
-    listing_locks: list::ListingLocks<InodeId>,
-    prefetched_pages: list::PrefetchedPages,
+    dir_listing_locks: list::ListingLocks<InodeId>,
+    prefetched_listing_pages: list::S3ListPagePrefetches,
     /// One lock for each running scan of the bucket for outside changes, by the scan's first key.
-    scan_locks: list::ListingLocks<String>,
-    comparisons: outside::BucketComparisons,
+    scan_locks_by_start_key: list::ListingLocks<String>,
+    revalidation_tracker: outside::S3RevalidationTracker,
     /// The Raft term in which this process took ownership of the bucket, or 0 if it doesn't own the
     /// bucket. The process may change the bucket only while it leads in that term.
-    pub(crate) bucket_owned_in_term: AtomicU64,
+    pub(crate) bucket_owned_in_raft_term: AtomicU64,
     /// The last Raft term in which this process, as a new leader, recorded the previous leader's
     /// unanswered S3 requests in the Raft log. Uploads wait for that step.
     pub(crate) s3_requests_recovered_in_term: AtomicU64,
     pub(crate) ownership: owner::BucketOwnership,
     /// The version of the user table that this process has last seen in the bucket.
-    stored_user_table_version: tokio::sync::Mutex<u64>,
+    user_table_version_in_s3: tokio::sync::Mutex<u64>,
 }
 
-impl std::ops::Deref for Objects {
-    type Target = Base;
+impl std::ops::Deref for BucketManager {
+    type Target = ShardContext;
 
-    fn deref(&self) -> &Base {
-        &self.base
+    fn deref(&self) -> &ShardContext {
+        &self.shard_context
     }
 }
 
-impl Objects {
+impl BucketManager {
     pub(crate) fn new(
-        base: Arc<Base>,
+        shard_context: Arc<ShardContext>,
         bucket: Bucket,
-        fair_queue: Arc<fair_queue::FairQueue>,
+        fair_queue: Arc<fair_queue::S3RequestFairQueue>,
     ) -> Self {
         Self {
-            base,
+            shard_context,
             bucket,
-            fair_queue,
-            s3_conditions: Default::default(),
+            s3_request_queue: fair_queue,
+            s3_capabilities: Default::default(),
             s3_health: Default::default(),
-            listing_locks: Default::default(),
-            prefetched_pages: Default::default(),
-            scan_locks: Default::default(),
-            comparisons: Default::default(),
-            bucket_owned_in_term: Default::default(),
+            dir_listing_locks: Default::default(),
+            prefetched_listing_pages: Default::default(),
+            scan_locks_by_start_key: Default::default(),
+            revalidation_tracker: Default::default(),
+            bucket_owned_in_raft_term: Default::default(),
             s3_requests_recovered_in_term: Default::default(),
             ownership: Default::default(),
-            stored_user_table_version: Default::default(),
+            user_table_version_in_s3: Default::default(),
         }
     }
 
     /// The bucket's configuration for data nodes, as JSON.
-    pub(crate) fn config_for_nodes(&self) -> FsResult<String> {
+    pub(crate) fn bucket_config_json_for_nodes(&self) -> FsResult<String> {
         let mut config = self.config.bucket.clone();
         if !config.read_only {
-            config.etag_form = self.bucket.etag_form().unwrap_or(EtagForm::Untested);
+            config.etag_form = self.bucket.if_match_etag_form().unwrap_or(EtagForm::Untested);
         }
         serde_json::to_string(&config).map_err(|e| FsError::Io(e.to_string()))
     }
 
     /// Returns which conditional requests the S3 server honours. Until the server has been probed,
     /// reports none, which is the safe assumption.
-    pub(crate) fn conditions(&self) -> Conditions {
-        self.s3_conditions.get().copied().unwrap_or_default()
+    pub(crate) fn probed_s3_capabilities(&self) -> S3Capabilities {
+        self.s3_capabilities.get().copied().unwrap_or_default()
     }
 
     /// Returns the settings with which a new state machine is formatted: the read-only flag, and
     /// the root directory's mode and owner.
-    pub(crate) fn root_access_settings(&self) -> AccessSettings {
+    pub(crate) fn initial_access_settings(&self) -> FsAccessSettings {
         let bucket = &self.config.bucket;
-        AccessSettings {
-            read_only: bucket.read_only,
-            root: (bucket.dir_mode, bucket.uid, bucket.gid),
+        FsAccessSettings {
+            is_read_only: bucket.read_only,
+            root_mode_uid_gid: (bucket.dir_mode, bucket.uid, bucket.gid),
         }
     }
 
     /// Warnings about the features and rights that the S3 server or the credentials lack.
-    pub(crate) fn s3_feature_warnings(&self) -> Vec<String> {
+    pub(crate) fn s3_capability_warnings(&self) -> Vec<String> {
         if self.config.bucket.read_only {
             return Vec::new();
         }
         // There are no warnings until S3 has answered the probe.
-        self.s3_conditions.get().map(missing_feature_warnings).unwrap_or_default()
+        self.s3_capabilities.get().map(missing_s3_capability_warnings).unwrap_or_default()
     }
 
-    pub(crate) fn owns_bucket(&self) -> bool {
-        let term = self.bucket_owned_in_term.load(Ordering::Acquire);
+    pub(crate) fn is_bucket_owner(&self) -> bool {
+        let term = self.bucket_owned_in_raft_term.load(Ordering::Acquire);
         term != 0 && self.voter.leading_term() == Some(term)
     }
 
     /// Whether files may be uploaded: this leader owns the bucket, and has logged the unanswered S3
     /// requests of the previous leader.
-    pub(crate) fn may_upload(&self) -> bool {
+    pub(crate) fn can_upload(&self) -> bool {
         let settled = self.s3_requests_recovered_in_term.load(Ordering::Acquire);
-        self.owns_bucket() && self.voter.leading_term() == Some(settled)
+        self.is_bucket_owner() && self.voter.leading_term() == Some(settled)
     }
 }
 
@@ -158,13 +158,13 @@ pub(crate) fn fs_error(e: &S3Error) -> FsError {
 
 /// Returns one warning for each S3 feature or permission that the probe of the bucket found
 /// missing.
-fn missing_feature_warnings(found: &Conditions) -> Vec<String> {
+fn missing_s3_capability_warnings(found: &S3Capabilities) -> Vec<String> {
     let mut warnings = Vec::new();
-    if !found.missing().is_empty() {
+    if !found.unsupported_precondition_names().is_empty() {
         warnings.push(format!(
             "the S3 server lacks the conditions {}: a change that another program makes at the \
                  same moment may be overwritten",
-            found.missing().join(", ")
+            found.unsupported_precondition_names().join(", ")
         ));
     }
     if !found.part_copy {
@@ -200,9 +200,11 @@ fn missing_feature_warnings(found: &Conditions) -> Vec<String> {
 
 /// Probes a bucket as a metadata server does at its start, and returns the warnings that it would
 /// show. The test objects are deleted afterwards.
-pub async fn lacks_of_bucket(bucket: &ebb_bucket::Bucket) -> Result<Vec<String>, crate::MetaError> {
-    let found = ebb_bucket::probe::probe(bucket, "doctor").await;
+pub async fn probe_bucket_for_warnings(
+    bucket: &ebb_bucket::Bucket,
+) -> Result<Vec<String>, crate::MetaError> {
+    let found = ebb_bucket::probe::probe_s3_capabilities(bucket, "doctor").await;
     found
-        .map(|found| missing_feature_warnings(&found))
+        .map(|found| missing_s3_capability_warnings(&found))
         .map_err(|e| crate::MetaError::from_probe_error(&e, bucket.config()))
 }

@@ -6,12 +6,12 @@
 //! object, the owner writes it again. A read-only cluster owns nothing, and never reads the object
 //! (R105).
 
-use super::Objects;
+use super::BucketManager;
 use crate::base::StopSignal;
 use crate::config::MetaConfig;
-use crate::error::{MetaError, endpoint};
+use crate::error::{MetaError, endpoint_for_display};
 use bytes::Bytes;
-use ebb_bucket::{Condition, Conditions, ErrorKind, Etag, Metadata, S3Error};
+use ebb_bucket::{ErrorKind, Etag, Metadata, S3Capabilities, S3Error, WritePrecondition};
 use ebb_dataplane_protocol::Incarnation;
 use ebb_metaplane_protocol::command::ShardCommand;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
@@ -35,7 +35,7 @@ const OWNER_OBJECT_BYTES_MAX: u64 = 64 << 10;
 
 /// The JSON content of `.ebb/owner`, which records the cluster that owns the bucket.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub(crate) struct OwnerObject {
+pub(crate) struct BucketOwnerObject {
     cluster: String,
     incarnation: u16,
     /// A counter that each compare-and-swap of the owner object increments.
@@ -57,32 +57,32 @@ pub(crate) struct OwnerObject {
 }
 
 /// Pause between two checks whether the probe of the S3 server's features has finished.
-const PROBE_POLL_INTERVAL: Duration = Duration::from_millis(50);
+const S3_CAPABILITY_PROBE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The change that a compare-and-swap makes to the owner object.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum OwnerUpdate {
+enum BucketOwnershipUpdate {
     /// Renews the ownership. A bucket that is marked as asleep (its cluster was shut down) keeps
     /// that mark.
-    Keep,
-    Sleep,
-    Wake,
+    Renew,
+    MarkShutDown,
+    MarkRunning,
 }
 
 /// The owner object as this leader last wrote it, or last read it while the bucket was asleep.
 #[derive(Debug)]
-struct CachedOwnerObject {
+struct CachedBucketOwnerObject {
     /// The Raft term in which this leader wrote or read the owner object. In a later term this copy
     /// is outdated: another leader has changed the object, or will.
-    term: u64,
-    owner: OwnerObject,
+    raft_term: u64,
+    owner_object: BucketOwnerObject,
     etag: Etag,
 }
 
 /// What this process knows about the bucket's owner object, `.ebb/owner`.
 #[derive(Debug, Default)]
 pub(crate) struct BucketOwnership {
-    cached_owner_object: Mutex<Option<CachedOwnerObject>>,
+    cached_owner_object: Mutex<Option<CachedBucketOwnerObject>>,
     /// Another cluster has taken the bucket. That cluster may still run, even if the owner object
     /// is gone.
     is_lost: AtomicBool,
@@ -104,7 +104,7 @@ pub(crate) const BUCKET_LOST_MESSAGE: &str = "another cluster took the bucket \
 
 /// The outcome of an attempt to renew this cluster's ownership of the bucket.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum RenewOutcome {
+enum OwnershipRenewalOutcome {
     StillOwner,
     /// A delayed write by an earlier leader of this cluster changed the owner object. This leader
     /// must take ownership of the bucket again.
@@ -126,14 +126,14 @@ fn now_ms() -> i64 {
 /// Returns the incarnation number for a new read-only cluster. Such a cluster can't write a counter
 /// to the owner object, so the number is derived from the clock. The numbers should differ, so that
 /// a mount that outlives its cluster doesn't find its session and inode ids in the next cluster.
-fn read_only_incarnation() -> Incarnation {
+fn incarnation_for_read_only_cluster() -> Incarnation {
     Incarnation(1_024 + (now_ms() / 1_000).rem_euclid(3_072) as u16)
 }
 
-impl Objects {
+impl BucketManager {
     /// Reads up to `most` bytes of an object below `.ebb/`. Returns the bytes and the etag, or
     /// `None` if the object doesn't exist.
-    pub(crate) async fn read_cluster_object(
+    pub(crate) async fn read_ebb_dir_object(
         &self,
         key: &str,
         most: u64,
@@ -151,16 +151,16 @@ impl Objects {
 
     /// Writes an object below `.ebb/` by compare-and-swap: only if the object still has the etag
     /// `from`, or, with `from` = `None`, still doesn't exist.
-    pub(super) async fn swap_cluster_object(
+    pub(super) async fn compare_and_swap_ebb_dir_object(
         &self,
         key: &str,
-        from: Option<&Etag>,
+        expected_etag: Option<&Etag>,
         body: Vec<u8>,
     ) -> Result<Etag, S3Error> {
-        let c: Conditions = self.conditions();
-        let condition = match from {
-            None if c.put_if_absent => Condition::IfAbsent,
-            Some(etag) if c.put_if_match => Condition::IfMatch(etag.clone()),
+        let c: S3Capabilities = self.probed_s3_capabilities();
+        let condition = match expected_etag {
+            None if c.put_if_absent => WritePrecondition::IfAbsent,
+            Some(etag) if c.put_if_match => WritePrecondition::IfMatch(etag.clone()),
             // The S3 server doesn't support this conditional PUT, so the etag is checked with a
             // HEAD before the write. That isn't atomic, and `ebb status` warns of it.
             _ => {
@@ -169,11 +169,11 @@ impl Objects {
                     Err(e) if e.is_not_found() => None,
                     Err(e) => return Err(e),
                 };
-                if found.as_ref() != from {
+                if found.as_ref() != expected_etag {
                     let (kind, put) = (ErrorKind::PreconditionFailed, ebb_bucket::Operation::Put);
                     return Err(S3Error::new(kind, put, key, "another process has changed it"));
                 }
-                Condition::None
+                WritePrecondition::None
             }
         };
         self.bucket.put(key, body, &Metadata::new(), &condition).await
@@ -181,16 +181,17 @@ impl Objects {
 
     /// Replaces an object below `.ebb`. The write is conditional, so a request that S3 executes
     /// late can't overwrite a newer object.
-    pub(crate) async fn replace_cluster_object(&self, key: &str, body: Vec<u8>) -> FsResult<()> {
-        let found = self.head(key).await.map_err(|e| super::fs_error(&e))?;
-        let swapped =
-            self.swap_cluster_object(key, found.as_ref().map(|info| &info.etag), body).await;
+    pub(crate) async fn replace_ebb_dir_object(&self, key: &str, body: Vec<u8>) -> FsResult<()> {
+        let found = self.head_object(key).await.map_err(|e| super::fs_error(&e))?;
+        let swapped = self
+            .compare_and_swap_ebb_dir_object(key, found.as_ref().map(|info| &info.etag), body)
+            .await;
         swapped.map(drop).map_err(|e| super::fs_error(&e))
     }
 
-    async fn read_owner(&self) -> Result<Option<(OwnerObject, Etag)>, S3Error> {
+    async fn read_owner_object(&self) -> Result<Option<(BucketOwnerObject, Etag)>, S3Error> {
         let Some((bytes, etag)) =
-            self.read_cluster_object(OWNER_OBJECT_KEY, OWNER_OBJECT_BYTES_MAX).await?
+            self.read_ebb_dir_object(OWNER_OBJECT_KEY, OWNER_OBJECT_BYTES_MAX).await?
         else {
             return Ok(None);
         };
@@ -203,39 +204,41 @@ impl Objects {
 
     /// Replaces the owner object by compare-and-swap against the etag `from`. Returns `Ok(None)` if
     /// another process has changed the object.
-    async fn swap_owner(
+    async fn compare_and_swap_owner_object(
         &self,
         from: Option<&Etag>,
-        owner: OwnerObject,
-    ) -> Result<Option<(OwnerObject, Etag)>, S3Error> {
+        owner: BucketOwnerObject,
+    ) -> Result<Option<(BucketOwnerObject, Etag)>, S3Error> {
         let body = serde_json::to_vec(&owner).unwrap_or_default();
-        match self.swap_cluster_object(OWNER_OBJECT_KEY, from, body).await {
+        match self.compare_and_swap_ebb_dir_object(OWNER_OBJECT_KEY, from, body).await {
             Ok(etag) => Ok(Some((owner, etag))),
             Err(e) if matches!(e.kind, ErrorKind::PreconditionFailed | ErrorKind::Conflict) => {
-                self.read_owner_if_equal(&owner).await
+                self.read_back_written_owner_object(&owner).await
             }
             // AWS answers a PUT with If-Match with 404 if the object was deleted. That counts as a
             // change by another process.
             Err(e) if e.is_not_found() => Ok(None),
-            Err(e) if e.is_ambiguous() => match self.read_owner_if_equal(&owner).await? {
-                Some(held) => Ok(Some(held)),
-                None => Err(e),
-            },
+            Err(e) if e.is_ambiguous() => {
+                match self.read_back_written_owner_object(&owner).await? {
+                    Some(held) => Ok(Some(held)),
+                    None => Err(e),
+                }
+            }
             Err(e) => Err(e),
         }
     }
 
-    async fn read_owner_if_equal(
+    async fn read_back_written_owner_object(
         &self,
-        owner: &OwnerObject,
-    ) -> Result<Option<(OwnerObject, Etag)>, S3Error> {
-        Ok(self.read_owner().await?.filter(|(found, _)| found == owner))
+        owner: &BucketOwnerObject,
+    ) -> Result<Option<(BucketOwnerObject, Etag)>, S3Error> {
+        Ok(self.read_owner_object().await?.filter(|(found, _)| found == owner))
     }
 
     /// Takes ownership of the bucket and returns the incarnation. `ours` is the incarnation in this
     /// server's state machine, if that is formatted. Retries for as long as the configuration
     /// allows.
-    pub(crate) async fn take_bucket(
+    pub(crate) async fn acquire_bucket_ownership(
         &self,
         term: u64,
         ours: Option<Incarnation>,
@@ -245,7 +248,7 @@ impl Objects {
         let begun = Instant::now();
         let mut pause = Duration::from_millis(100);
         loop {
-            let error = match self.try_take_bucket(term, ours, writer).await {
+            let error = match self.try_acquire_bucket_ownership(term, ours, writer).await {
                 Ok(Ok(incarnation)) => return Ok(incarnation),
                 Ok(Err(fatal)) => return Err(fatal),
                 Err(e) => e,
@@ -262,15 +265,15 @@ impl Objects {
         }
     }
 
-    async fn try_take_bucket(
+    async fn try_acquire_bucket_ownership(
         &self,
         term: u64,
         ours: Option<Incarnation>,
         writer: u128,
     ) -> Result<Result<Incarnation, MetaError>, S3Error> {
-        let cluster = self.cluster.to_string();
-        let found = self.read_owner().await?;
-        let mut next = OwnerObject {
+        let cluster = self.cluster_id.to_string();
+        let found = self.read_owner_object().await?;
+        let mut next = BucketOwnerObject {
             cluster: cluster.clone(),
             incarnation: ours.map_or(1, |i| i.0),
             n: 1,
@@ -332,12 +335,12 @@ impl Objects {
             }
         };
         let incarnation = Incarnation(next.incarnation);
-        match self.swap_owner(etag, next).await? {
-            Some((owner, etag)) => {
+        match self.compare_and_swap_owner_object(etag, next).await? {
+            Some((owner_object, etag)) => {
                 *self.ownership.cached_owner_object.lock().await =
-                    Some(CachedOwnerObject { term, owner, etag });
+                    Some(CachedBucketOwnerObject { raft_term: term, owner_object, etag });
                 self.ownership.is_lost.store(false, Ordering::Relaxed);
-                self.bucket_owned_in_term.store(term, Ordering::Release);
+                self.bucket_owned_in_raft_term.store(term, Ordering::Release);
                 Ok(Ok(incarnation))
             }
             // Another process won the compare-and-swap. After this error the caller reads the owner
@@ -352,33 +355,37 @@ impl Objects {
     }
 
     /// Whether this leader has read the owner object in its present term.
-    pub(crate) async fn has_read_owner(&self) -> bool {
+    pub(crate) async fn has_owner_object_for_current_term(&self) -> bool {
         let term = self.voter.leading_term();
         self.ownership
             .cached_owner_object
             .lock()
             .await
             .as_ref()
-            .is_some_and(|h| Some(h.term) == term)
+            .is_some_and(|h| Some(h.raft_term) == term)
     }
 
     /// Takes ownership of the bucket over from an earlier leader, and retries until that succeeds.
     /// Returns `false` if this voter stopped leading first.
-    async fn take_over_bucket(&self, stop: &StopSignal, every: Duration) -> bool {
+    async fn acquire_bucket_after_failover(
+        &self,
+        stop: &StopSignal,
+        retry_interval: Duration,
+    ) -> bool {
         loop {
             // Waits until the S3 server has been probed: how the owner object is written depends on
             // the conditional requests that the server supports.
-            let pause = match self.s3_conditions.get() {
-                None => PROBE_POLL_INTERVAL,
-                Some(_) => match self.take_bucket_and_format(false).await {
+            let pause = match self.s3_capabilities.get() {
+                None => S3_CAPABILITY_PROBE_POLL_INTERVAL,
+                Some(_) => match self.acquire_bucket_and_format_shard(false).await {
                     Ok(()) => return true,
                     Err(e) => {
                         tracing::error!(error = %e, "the leader can't take ownership of the bucket");
-                        every.min(Duration::from_secs(1))
+                        retry_interval.min(Duration::from_secs(1))
                     }
                 },
             };
-            if stop.sleep(pause).await {
+            if stop.sleep_and_check_stop(pause).await {
                 return false;
             }
         }
@@ -389,30 +396,39 @@ impl Objects {
         if self.config.bucket.read_only {
             return;
         }
-        let mut attached = self.has_read_owner().await;
+        let mut attached = self.has_owner_object_for_current_term().await;
         loop {
-            if !attached && !self.take_over_bucket(&stop, OWNERSHIP_CHECK_INTERVAL).await {
+            if !attached
+                && !self.acquire_bucket_after_failover(&stop, OWNERSHIP_CHECK_INTERVAL).await
+            {
                 return;
             }
             attached = true;
             // Wakes the loops that need ownership of the bucket. Otherwise they would start only at
             // their next periodic check.
-            self.wakes.command_applied.notify_one();
-            self.wakes.flush_due.notify_one();
-            if stop.wait(&self.wakes.bucket_ownership, OWNERSHIP_CHECK_INTERVAL).await {
+            self.loop_wakeups.command_applied.notify_one();
+            self.loop_wakeups.flush_due.notify_one();
+            if stop
+                .wait_and_check_stop(
+                    &self.loop_wakeups.bucket_ownership_check_due,
+                    OWNERSHIP_CHECK_INTERVAL,
+                )
+                .await
+            {
                 return;
             }
-            let renewed = self.s3_health.wait_for_call(
+            let renewed = self.s3_health.await_s3_call_noting_stall(
                 "the renewal of .ebb/owner",
-                self.renew_ownership(OwnerUpdate::Keep),
+                self.renew_bucket_ownership(BucketOwnershipUpdate::Renew),
             );
             match renewed.await {
-                Ok(RenewOutcome::StillOwner) => {}
-                Ok(RenewOutcome::ChangedByEarlierLeader | RenewOutcome::NotReadYet) => {
-                    attached = false
-                }
-                Ok(RenewOutcome::Lost) => {
-                    if self.bucket_owned_in_term.swap(0, Ordering::AcqRel) != 0 {
+                Ok(OwnershipRenewalOutcome::StillOwner) => {}
+                Ok(
+                    OwnershipRenewalOutcome::ChangedByEarlierLeader
+                    | OwnershipRenewalOutcome::NotReadYet,
+                ) => attached = false,
+                Ok(OwnershipRenewalOutcome::Lost) => {
+                    if self.bucket_owned_in_raft_term.swap(0, Ordering::AcqRel) != 0 {
                         tracing::error!(
                             "another cluster took the bucket: this one stores nothing any more"
                         );
@@ -425,27 +441,35 @@ impl Objects {
         }
     }
 
-    /// Rewrites the owner object by compare-and-swap. For [`OwnerUpdate::Keep`] a HEAD is enough,
+    /// Rewrites the owner object by compare-and-swap. For [`BucketOwnershipUpdate::Renew`] a HEAD is enough,
     /// if the object is unchanged and was written within [`OWNER_OBJECT_REWRITE_INTERVAL`].
-    async fn renew_ownership(&self, what: OwnerUpdate) -> Result<RenewOutcome, S3Error> {
+    async fn renew_bucket_ownership(
+        &self,
+        update: BucketOwnershipUpdate,
+    ) -> Result<OwnershipRenewalOutcome, S3Error> {
         let mut slot = self.ownership.cached_owner_object.lock().await;
         let lead = self.voter.leading_term();
-        let Some(held) = slot.as_mut().filter(|h| Some(h.term) == lead) else {
-            return Ok(RenewOutcome::NotReadYet);
+        let Some(held) = slot.as_mut().filter(|h| Some(h.raft_term) == lead) else {
+            return Ok(OwnershipRenewalOutcome::NotReadYet);
         };
-        if held.owner.asleep && what == OwnerUpdate::Keep {
-            return Ok(RenewOutcome::StillOwner);
+        if held.owner_object.asleep && update == BucketOwnershipUpdate::Renew {
+            return Ok(OwnershipRenewalOutcome::StillOwner);
         }
-        let asleep = what == OwnerUpdate::Sleep;
-        let owner = &held.owner;
-        let next = OwnerObject { n: owner.n + 1, asleep, renewed_ms: now_ms(), ..owner.clone() };
+        let asleep = update == BucketOwnershipUpdate::MarkShutDown;
+        let owner = &held.owner_object;
+        let next =
+            BucketOwnerObject { n: owner.n + 1, asleep, renewed_ms: now_ms(), ..owner.clone() };
         if self.ownership.is_lost() {
-            return Ok(RenewOutcome::Lost);
+            return Ok(OwnershipRenewalOutcome::Lost);
         }
-        let age_ms = u128::from(now_ms().abs_diff(held.owner.renewed_ms));
-        if what == OwnerUpdate::Keep && age_ms < OWNER_OBJECT_REWRITE_INTERVAL.as_millis() {
+        let age_ms = u128::from(now_ms().abs_diff(held.owner_object.renewed_ms));
+        if update == BucketOwnershipUpdate::Renew
+            && age_ms < OWNER_OBJECT_REWRITE_INTERVAL.as_millis()
+        {
             match self.bucket.head(OWNER_OBJECT_KEY).await {
-                Ok(info) if info.etag == held.etag => return Ok(RenewOutcome::StillOwner),
+                Ok(info) if info.etag == held.etag => {
+                    return Ok(OwnershipRenewalOutcome::StillOwner);
+                }
                 Err(e) if e.is_transient() => return Err(e),
                 // The owner object has changed or can't be read. The compare-and-swap below finds
                 // out why.
@@ -454,14 +478,16 @@ impl Objects {
         }
         // A write that gets no reply may still take effect, so a HEAD proves nothing afterwards.
         // Resetting the time makes each later renewal write the object, until one write succeeds.
-        held.owner.renewed_ms = 0;
+        held.owner_object.renewed_ms = 0;
         let mut from = Some(held.etag.clone());
         let found = loop {
-            if let Some((owner, etag)) = self.swap_owner(from.as_ref(), next.clone()).await? {
-                (held.owner, held.etag) = (owner, etag);
-                return Ok(RenewOutcome::StillOwner);
+            if let Some((owner, etag)) =
+                self.compare_and_swap_owner_object(from.as_ref(), next.clone()).await?
+            {
+                (held.owner_object, held.etag) = (owner, etag);
+                return Ok(OwnershipRenewalOutcome::StillOwner);
             }
-            match self.read_owner().await? {
+            match self.read_owner_object().await? {
                 Some(found) => break found,
                 None if from.take().is_some() => {
                     tracing::warn!("another program deleted {OWNER_OBJECT_KEY}; writing it again");
@@ -480,73 +506,77 @@ impl Objects {
         match found {
             // An earlier write of this process took effect late, and has the opposite value of
             // `asleep`. So the write is repeated against the new etag.
-            (found, etag) if found.writer == held.owner.writer && found.asleep != asleep => {
-                (held.owner.n, held.etag) = (found.n, etag);
+            (found, etag) if found.writer == held.owner_object.writer && found.asleep != asleep => {
+                (held.owner_object.n, held.etag) = (found.n, etag);
                 drop(slot);
-                Box::pin(self.renew_ownership(what)).await
+                Box::pin(self.renew_bucket_ownership(update)).await
             }
             // This process wrote the object that is there, and only the reply was lost. So the
             // renewal has succeeded.
-            (found, etag) if found.writer == held.owner.writer => {
-                (held.owner, held.etag) = (found, etag);
-                Ok(RenewOutcome::StillOwner)
+            (found, etag) if found.writer == held.owner_object.writer => {
+                (held.owner_object, held.etag) = (found, etag);
+                Ok(OwnershipRenewalOutcome::StillOwner)
             }
             (found, _)
-                if found.cluster == held.owner.cluster
-                    && found.incarnation == held.owner.incarnation =>
+                if found.cluster == held.owner_object.cluster
+                    && found.incarnation == held.owner_object.incarnation =>
             {
                 *slot = None;
-                Ok(RenewOutcome::ChangedByEarlierLeader)
+                Ok(OwnershipRenewalOutcome::ChangedByEarlierLeader)
             }
             _ => {
                 self.ownership.is_lost.store(true, Ordering::Relaxed);
-                Ok(RenewOutcome::Lost)
+                Ok(OwnershipRenewalOutcome::Lost)
             }
         }
     }
 
     /// Like `renew`, but each outcome except success is an error.
-    async fn renew_ownership_or_fail(&self, what: OwnerUpdate) -> FsResult<()> {
-        match self.renew_ownership(what).await {
-            Ok(RenewOutcome::StillOwner) => Ok(()),
-            Ok(RenewOutcome::NotReadYet | RenewOutcome::ChangedByEarlierLeader) => {
-                self.wakes.bucket_ownership.notify_one();
-                Err(ebb_namespace::again("the new leader doesn't own the bucket yet"))
+    async fn renew_bucket_ownership_or_fail(&self, update: BucketOwnershipUpdate) -> FsResult<()> {
+        match self.renew_bucket_ownership(update).await {
+            Ok(OwnershipRenewalOutcome::StillOwner) => Ok(()),
+            Ok(
+                OwnershipRenewalOutcome::NotReadYet
+                | OwnershipRenewalOutcome::ChangedByEarlierLeader,
+            ) => {
+                self.loop_wakeups.bucket_ownership_check_due.notify_one();
+                Err(ebb_namespace::retry_later_error("the new leader doesn't own the bucket yet"))
             }
-            Ok(RenewOutcome::Lost) => Err(FsError::Io(BUCKET_LOST_MESSAGE.into())),
+            Ok(OwnershipRenewalOutcome::Lost) => Err(FsError::Io(BUCKET_LOST_MESSAGE.into())),
             Err(e) => Err(super::fs_error(&e)),
         }
     }
 
     /// Marks the bucket as asleep in the owner object: the cluster has shut down, and the bucket
     /// has everything that a new cluster needs.
-    pub(crate) async fn mark_bucket_shut_down(&self) -> FsResult<()> {
-        self.renew_ownership_or_fail(OwnerUpdate::Sleep).await?;
-        self.bucket_owned_in_term.store(0, Ordering::Release);
+    pub(crate) async fn mark_owner_object_shut_down(&self) -> FsResult<()> {
+        self.renew_bucket_ownership_or_fail(BucketOwnershipUpdate::MarkShutDown).await?;
+        self.bucket_owned_in_raft_term.store(0, Ordering::Release);
         Ok(())
     }
 
     /// Removes the shutdown mark (`asleep`) from the owner object, after a shutdown was cancelled.
-    pub(crate) async fn mark_bucket_running(&self) -> FsResult<()> {
+    pub(crate) async fn mark_owner_object_running(&self) -> FsResult<()> {
         let term = self.voter.leading_term().unwrap_or(0);
-        self.renew_ownership_or_fail(OwnerUpdate::Wake).await?;
-        self.bucket_owned_in_term.store(term, Ordering::Release);
+        self.renew_bucket_ownership_or_fail(BucketOwnershipUpdate::MarkRunning).await?;
+        self.bucket_owned_in_raft_term.store(term, Ordering::Release);
         Ok(())
     }
 
     /// Whether the owner object says that this cluster has shut down (is `asleep`). A new leader
     /// then leaves that mark in place.
-    async fn is_bucket_marked_shut_down(
+    async fn is_owner_object_marked_shut_down(
         &self,
-        term: u64,
+        raft_term: u64,
         ours: Incarnation,
     ) -> Result<bool, S3Error> {
-        let found = self.read_owner().await?;
-        let cluster = self.cluster.to_string();
-        let asleep = |o: &OwnerObject| o.asleep && o.cluster == cluster && o.incarnation == ours.0;
-        let Some((owner, etag)) = found.filter(|(o, _)| asleep(o)) else { return Ok(false) };
+        let found = self.read_owner_object().await?;
+        let cluster = self.cluster_id.to_string();
+        let asleep =
+            |o: &BucketOwnerObject| o.asleep && o.cluster == cluster && o.incarnation == ours.0;
+        let Some((owner_object, etag)) = found.filter(|(o, _)| asleep(o)) else { return Ok(false) };
         *self.ownership.cached_owner_object.lock().await =
-            Some(CachedOwnerObject { term, owner, etag });
+            Some(CachedBucketOwnerObject { raft_term, owner_object, etag });
         Ok(true)
     }
 
@@ -556,7 +586,10 @@ impl Objects {
     /// With `starting`, a cluster that was shut down resumes. Without `starting`, this voter
     /// succeeds another leader: a bucket that is marked as asleep stays so, and the shutdown
     /// continues.
-    pub(crate) async fn take_bucket_and_format(&self, starting: bool) -> Result<(), MetaError> {
+    pub(crate) async fn acquire_bucket_and_format_shard(
+        &self,
+        is_cluster_starting: bool,
+    ) -> Result<(), MetaError> {
         let raft = |e: String| MetaError::from(VoterError::Raft(e));
         let Some(term) = self.voter.leading_term() else {
             return Err(raft("another voter leads".into()));
@@ -572,16 +605,16 @@ impl Objects {
                 if shard != self.shard {
                     return Err(FsError::Invalid(format!(
                         "the cluster was made with {} metadata shards: the number can change only after `ebb down`",
-                        shard.count
+                        shard.shard_count
                     )));
                 }
-                if r.is_read_only()? != read_only {
+                if r.is_cluster_read_only()? != read_only {
                     return Err(FsError::Invalid(format!(
                         "the cluster was made with read_only = {}, which can't change: use another directory for a new cluster",
                         !read_only
                     )));
                 }
-                Ok(Some((r.cluster()?, r.map()?.incarnation, r.counts()?.shutting_down)))
+                Ok(Some((r.cluster_id()?, r.cluster_map()?.incarnation, r.namespace_status()?.is_shutting_down)))
             })
             .await
             .map_err(|e| raft(e.to_string()))?
@@ -590,54 +623,54 @@ impl Objects {
                 e => raft(e.to_string()),
             })?;
         if let Some((cluster, ..)) = &state
-            && *cluster != self.cluster
+            && *cluster != self.cluster_id
         {
             return Err(MetaError::OtherCluster {
                 dir: self.config.dir.clone(),
                 found: cluster.to_string(),
-                wanted: self.cluster.to_string(),
+                wanted: self.cluster_id.to_string(),
             });
         }
         let ours = state.as_ref().map(|s| s.1);
-        if let (Some((_, ours, true)), false) = (&state, starting)
+        if let (Some((_, ours, true)), false) = (&state, is_cluster_starting)
             && self
-                .is_bucket_marked_shut_down(term, *ours)
+                .is_owner_object_marked_shut_down(term, *ours)
                 .await
                 .map_err(|e| s3_down_error(&self.config, &e))?
         {
             return Ok(());
         }
         let incarnation = match read_only {
-            true => ours.unwrap_or_else(read_only_incarnation),
-            false => self.take_bucket(term, ours, ebb_voter::random()).await?,
+            true => ours.unwrap_or_else(incarnation_for_read_only_cluster),
+            false => self.acquire_bucket_ownership(term, ours, ebb_voter::random_u128()).await?,
         };
         match state {
             None => {
-                let be = Command::Shard(ShardCommand::SetShardIdentity(self.shard));
-                self.submit_internal(be).await.map_err(|e| raft(e.to_string()))?;
+                let set_identity = Command::Shard(ShardCommand::SetShardIdentity(self.shard));
+                self.submit_server_command(set_identity).await.map_err(|e| raft(e.to_string()))?;
                 if let Some(table) = self.read_user_table().await?.map(Box::new) {
                     let copy = Command::SetUserTable { user_table: table, after: None };
-                    self.submit_internal(copy).await.map_err(|e| raft(e.to_string()))?;
+                    self.submit_server_command(copy).await.map_err(|e| raft(e.to_string()))?;
                 }
                 let format = Command::Format {
-                    cluster: self.cluster,
+                    cluster: self.cluster_id,
                     pg_count: self.config.pg_count,
                     incarnation,
                     lists_root_from_s3: true,
-                    access: self.root_access_settings(),
+                    access: self.initial_access_settings(),
                 };
-                self.submit_internal(format).await.map_err(|e| raft(e.to_string()))?;
+                self.submit_server_command(format).await.map_err(|e| raft(e.to_string()))?;
             }
-            Some((.., true)) if starting => {
+            Some((.., true)) if is_cluster_starting => {
                 let up = Command::SetShutdown(false);
-                self.submit_internal(up).await.map_err(|e| raft(e.to_string()))?;
+                self.submit_server_command(up).await.map_err(|e| raft(e.to_string()))?;
             }
             Some(_) => {}
         }
         if read_only {
             return Ok(());
         }
-        self.delete_old_job_objects(incarnation);
+        self.spawn_delete_of_old_spill_objects(incarnation);
         Ok(())
     }
 }
@@ -645,7 +678,7 @@ impl Objects {
 /// Builds the error that ends the server's start when S3 was unavailable for too long.
 pub(crate) fn s3_down_error(config: &MetaConfig, e: &S3Error) -> MetaError {
     MetaError::S3Down {
-        endpoint: endpoint(&config.bucket),
+        endpoint: endpoint_for_display(&config.bucket),
         why: e.to_string(),
         seconds: config.s3_start_timeout_s,
     }

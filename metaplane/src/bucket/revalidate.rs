@@ -1,36 +1,37 @@
 //! Compares a clean file with its object in S3, and adopts changes. If S3 doesn't reply in time,
 //! the known metadata stays in use.
 
-use super::Objects;
+use super::BucketManager;
 use super::attributes;
-use super::outside::S3_COMPARISON_WAIT_MAX;
-use crate::base::{count, fs_error};
+use super::outside::S3_REVALIDATION_WAIT_MAX;
+use crate::base::{fs_error, increment_counter};
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::flush::OutsideChange;
+use ebb_metaplane_protocol::flush::OutsideS3Change;
 use ebb_metaplane_protocol::{Command, FsResult};
-use ebb_namespace::Revalidation;
+use ebb_namespace::S3RevalidationInfo;
 use std::time::Instant;
 
-impl Objects {
+impl BucketManager {
     /// Compares a file with its object now. A difference counts as an outside change only if this
     /// cluster has no S3 request in flight for the file (R35).
-    pub(crate) async fn compare_file_with_s3(&self, inode: InodeId) -> FsResult<()> {
-        let known = self.voter.peek(|_, r| r.revalidation(inode)).map_err(fs_error)?;
+    pub(crate) async fn revalidate_file_now(&self, inode: InodeId) -> FsResult<()> {
+        let known =
+            self.voter.read_local_state(|_, r| r.s3_revalidation_info(inode)).map_err(fs_error)?;
         match known {
-            Ok(Some(known)) => self.compare_with_known_object(inode, known).await,
+            Ok(Some(known)) => self.revalidate_file_with_head(inode, known).await,
             _ => Ok(()),
         }
     }
 
-    pub(super) async fn compare_with_known_object(
+    pub(super) async fn revalidate_file_with_head(
         &self,
         inode: InodeId,
-        known: Revalidation,
+        known: S3RevalidationInfo,
     ) -> FsResult<()> {
         let asked = Instant::now();
-        let info = match ebb_rpc::awake::timeout(
-            S3_COMPARISON_WAIT_MAX,
-            self.head_known_object(&known.key),
+        let info = match ebb_rpc::awake::timeout_excluding_stalls(
+            S3_REVALIDATION_WAIT_MAX,
+            self.head_object_confirming_404(&known.s3_key),
         )
         .await
         {
@@ -41,38 +42,45 @@ impl Objects {
                 return Ok(());
             }
         };
-        let same = info.as_ref().filter(|i| i.etag.as_str() == known.etag);
+        let same = info.as_ref().filter(|i| i.etag.as_str() == known.expected_etag);
         if let Some(info) = same {
-            self.comparisons.record_key_compared(&known.key, asked);
-            let written = attributes::written_at(info.last_modified.into());
-            if written <= known.validated_at
-                || self.comparisons.unchecked_mtime(inode, written) < written
+            self.revalidation_tracker.record_key_revalidated(&known.s3_key, asked);
+            let written = attributes::round_down_to_whole_seconds(info.last_modified.into());
+            if written <= known.revalidated_at
+                || self.revalidation_tracker.mask_already_revalidated_mtime(inode, written)
+                    < written
             {
                 return Ok(());
             }
-            self.comparisons.record_mtime_checked(inode, written);
-            if attributes::is_object_of_inode(self.cluster, info, inode) {
+            self.revalidation_tracker.record_s3_mtime_revalidated(inode, written);
+            if attributes::is_object_of_inode(self.cluster_id, info, inode) {
                 return Ok(());
             }
         }
         let object = match &info {
             None => None,
             Some(i) => {
-                Some(attributes::describe_foreign_object(&self.bucket, &known.key, i).await?)
+                Some(attributes::describe_foreign_object(&self.bucket, &known.s3_key, i).await?)
             }
         };
         if let Some(object) = object.as_ref().filter(|_| same.is_some()) {
-            let has =
-                self.voter.peek(|_, r| r.has_attrs(inode, &object.attrs)).map_err(fs_error)?;
+            let has = self
+                .voter
+                .read_local_state(|_, r| r.matches_s3_object_attrs(inode, &object.attrs))
+                .map_err(fs_error)?;
             if has.unwrap_or(true) {
                 return Ok(());
             }
         }
-        count(&self.counts.outside_changes);
-        tracing::info!(key = known.key, "another program changed the object");
-        let adopt =
-            OutsideChange { inode, lineage: known.lineage, old_etag: Some(known.etag), object };
-        self.submit_internal(Command::Adopt(vec![adopt])).await?;
+        increment_counter(&self.event_counters.outside_s3_changes);
+        tracing::info!(key = known.s3_key, "another program changed the object");
+        let adopt = OutsideS3Change {
+            inode,
+            object_lineage: known.object_lineage,
+            old_etag: Some(known.expected_etag),
+            new_object: object,
+        };
+        self.submit_server_command(Command::Adopt(vec![adopt])).await?;
         Ok(())
     }
 }

@@ -9,16 +9,16 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of compared key ranges that are remembered. At the limit all ranges are
 /// forgotten, which only costs more LIST requests.
-const KEY_RANGES_MAX: usize = 10_000;
+const REVALIDATED_KEY_RANGES_MAX: usize = 10_000;
 
 /// Returns the smallest S3 key that sorts after `key`.
-pub(super) fn key_after(key: &str) -> String {
+pub(super) fn lexicographic_successor_key(key: &str) -> String {
     format!("{key}\0")
 }
 
 /// A key that sorts before `key` and all keys that begin with it, but after most other smaller
 /// keys. A LIST that starts after it includes `key`.
-pub(crate) fn key_before(key: &str) -> String {
+pub(crate) fn start_after_key_preceding(key: &str) -> String {
     let mut chars = key.chars();
     let Some(last) = chars.next_back() else { return String::new() };
     let mut less = chars.as_str().to_owned();
@@ -40,27 +40,32 @@ pub(super) fn key_range_of_prefix(prefix: &str) -> (&str, Option<String>) {
 }
 
 #[derive(Clone, Debug)]
-struct KeyRange {
+struct RevalidatedKeyRange {
     /// The first key after the range. `None`: the range reaches to the end of the bucket.
     end_key: Option<String>,
-    compared_at: Instant,
-    last_used_at: Instant,
+    revalidated_at: Instant,
+    last_client_access_at: Instant,
 }
 
 /// The ranges of S3 keys that were compared with the bucket, by their first key. The ranges don't
 /// overlap.
 #[derive(Debug, Default)]
-pub(super) struct ComparedRanges(BTreeMap<String, KeyRange>);
+pub(super) struct RevalidatedS3KeyRanges(BTreeMap<String, RevalidatedKeyRange>);
 
-fn is_before_end(key: &str, end: Option<&str>) -> bool {
+fn is_before_range_end(key: &str, end: Option<&str>) -> bool {
     end.is_none_or(|end| key < end)
 }
 
-impl ComparedRanges {
+impl RevalidatedS3KeyRanges {
     /// Records that the keys in `from..end` were compared with the bucket, by a request that was
     /// sent at `at`. The new range inherits the time of last use from the ranges that it replaces.
-    pub(super) fn record_compared(&mut self, from: &str, end: Option<String>, at: Instant) {
-        if self.0.len() >= KEY_RANGES_MAX {
+    pub(super) fn record_range_revalidated(
+        &mut self,
+        from: &str,
+        end: Option<String>,
+        at: Instant,
+    ) {
+        if self.0.len() >= REVALIDATED_KEY_RANGES_MAX {
             self.0.clear();
         }
         self.split_at(from);
@@ -69,23 +74,23 @@ impl ComparedRanges {
         }
         let mut used = None;
         while let Some((key, part)) = self.0.range(from.to_owned()..).next()
-            && is_before_end(key, end.as_deref())
+            && is_before_range_end(key, end.as_deref())
         {
-            used = used.max(Some(part.last_used_at));
+            used = used.max(Some(part.last_client_access_at));
             let key = key.clone();
             self.0.remove(&key);
         }
         let used = used.unwrap_or(at);
         self.0.insert(
             from.to_owned(),
-            KeyRange { end_key: end, compared_at: at, last_used_at: used },
+            RevalidatedKeyRange { end_key: end, revalidated_at: at, last_client_access_at: used },
         );
     }
 
     /// Splits the range that includes `key`, so that a range begins at `key`.
     fn split_at(&mut self, key: &str) {
         let Some((_, part)) = self.0.range_mut(..key.to_owned()).next_back() else { return };
-        if is_before_end(key, part.end_key.as_deref()) {
+        if is_before_range_end(key, part.end_key.as_deref()) {
             let rest = part.clone();
             part.end_key = Some(key.to_owned());
             self.0.insert(key.to_owned(), rest);
@@ -94,7 +99,7 @@ impl ComparedRanges {
 
     /// Returns when the least recently compared key in `from..end` was compared with the bucket, or
     /// `None` if some key never was. Also marks the key ranges as in use.
-    pub(super) fn oldest_comparison_in(
+    pub(super) fn oldest_revalidation_in_range(
         &mut self,
         from: &str,
         end: Option<&str>,
@@ -103,11 +108,12 @@ impl ComparedRanges {
         let first = self.0.range(..=from.to_owned()).next_back()?.0.clone();
         let (mut oldest, mut known_to) = (None, from.to_owned());
         for (key, part) in self.0.range_mut(first..) {
-            if *key > known_to || !is_before_end(&known_to, part.end_key.as_deref()) {
+            if *key > known_to || !is_before_range_end(&known_to, part.end_key.as_deref()) {
                 return None;
             }
-            part.last_used_at = now;
-            oldest = Some(oldest.map_or(part.compared_at, |at: Instant| at.min(part.compared_at)));
+            part.last_client_access_at = now;
+            oldest =
+                Some(oldest.map_or(part.revalidated_at, |at: Instant| at.min(part.revalidated_at)));
             match &part.end_key {
                 Some(part_end) if end.is_none_or(|end| part_end.as_str() < end) => {
                     known_to.clone_from(part_end);
@@ -119,20 +125,20 @@ impl ComparedRanges {
     }
 
     /// Returns when the key range that includes `key` was last compared with the bucket.
-    pub(super) fn key_compared_at(&self, key: &str) -> Option<Instant> {
+    pub(super) fn key_revalidated_at(&self, key: &str) -> Option<Instant> {
         let (_, part) = self.0.range(..=key.to_owned()).next_back()?;
-        is_before_end(key, part.end_key.as_deref()).then_some(part.compared_at)
+        is_before_range_end(key, part.end_key.as_deref()).then_some(part.revalidated_at)
     }
 
     /// Returns the first key at or after `from` that hasn't been compared with the bucket since the
     /// instant `since`.
-    pub(super) fn first_key_not_compared_since(
+    pub(super) fn first_key_not_revalidated_since(
         &self,
         from: &str,
         since: Instant,
     ) -> Option<String> {
         let mut key = from.to_owned();
-        while self.key_compared_at(&key).is_some_and(|at| at >= since) {
+        while self.key_revalidated_at(&key).is_some_and(|at| at >= since) {
             key = self.0.range(..=key).next_back()?.1.end_key.clone()?;
         }
         Some(key)
@@ -140,18 +146,18 @@ impl ComparedRanges {
 
     /// Returns the first key of each range that is due for a scan: used less than `keep` ago, and
     /// compared at least `age` ago. The range with the oldest comparison comes first.
-    pub(super) fn ranges_due_for_scan(
+    pub(super) fn ranges_due_for_rescan(
         &self,
         now: Instant,
-        keep: Duration,
+        idle_timeout: Duration,
         age: Duration,
     ) -> Vec<String> {
-        let is_due = |part: &KeyRange| {
-            now.saturating_duration_since(part.last_used_at) < keep
-                && now.saturating_duration_since(part.compared_at) >= age
+        let is_due = |part: &RevalidatedKeyRange| {
+            now.saturating_duration_since(part.last_client_access_at) < idle_timeout
+                && now.saturating_duration_since(part.revalidated_at) >= age
         };
         let mut due: Vec<_> = self.0.iter().filter(|(_, part)| is_due(part)).collect();
-        due.sort_by_key(|(_, part)| part.compared_at);
+        due.sort_by_key(|(_, part)| part.revalidated_at);
         due.into_iter().map(|(key, _)| key.clone()).collect()
     }
 }
@@ -165,10 +171,10 @@ mod tests {
     #[test]
     fn a_listing_that_starts_before_a_key_includes_it() {
         for key in ["a", "a/", "dir/b", "\0", "x\0", "\u{e000}", "é", "a/\u{10ffff}"] {
-            assert!(key_before(key).as_str() < key, "{key:?}");
+            assert!(start_after_key_preceding(key).as_str() < key, "{key:?}");
         }
-        assert_eq!(key_before("dir/"), "dir.");
-        assert_eq!(key_before(&key_after("k")), "k");
+        assert_eq!(start_after_key_preceding("dir/"), "dir.");
+        assert_eq!(start_after_key_preceding(&lexicographic_successor_key("k")), "k");
         assert_eq!(key_range_of_prefix("a/b/"), ("a/b/", Some("a/b0".to_owned())));
         assert_eq!(key_range_of_prefix(""), ("", None));
     }
@@ -181,19 +187,20 @@ mod tests {
         let key = |i: u32| char::from_u32(u32::from('a') + i).expect("a letter").to_string();
         for seed in seed..seed + 200 {
             let mut rng = StdRng::seed_from_u64(seed);
-            let (mut seen, mut each) = (ComparedRanges::default(), [None::<Instant>; 20]);
+            let (mut seen, mut each) = (RevalidatedS3KeyRanges::default(), [None::<Instant>; 20]);
             for step in 0..60u64 {
                 let from = rng.random_range(0..20u32);
                 let end = rng.random_range(from + 1..=20);
                 let end_key = (end < 20).then(|| key(end));
                 if rng.random_bool(0.5) {
                     let at = begun + Duration::from_secs(step);
-                    seen.record_compared(&key(from), end_key, at);
+                    seen.record_range_revalidated(&key(from), end_key, at);
                     each[from as usize..end as usize].fill(Some(at));
                 } else {
                     let keys = &each[from as usize..end as usize];
                     let oldest = keys.iter().copied().min().flatten();
-                    let known = seen.oldest_comparison_in(&key(from), end_key.as_deref(), begun);
+                    let known =
+                        seen.oldest_revalidation_in_range(&key(from), end_key.as_deref(), begun);
                     assert_eq!(known, oldest, "EBB_SEED={seed}: {from}..{end} in {seen:?}");
                 }
             }
@@ -204,20 +211,20 @@ mod tests {
     fn only_used_and_old_parts_are_due() {
         let now = Instant::now() + Duration::from_secs(1_000);
         let ago = |s| now - Duration::from_secs(s);
-        let mut seen = ComparedRanges::default();
+        let mut seen = RevalidatedS3KeyRanges::default();
         for (from, end, at, used) in
             [("a", "b", 90, 70), ("b", "c", 10, 5), ("c", "d", 1, 1), ("d", "e", 20, 1)]
         {
-            seen.record_compared(from, Some(end.to_owned()), ago(at));
-            seen.oldest_comparison_in(from, Some(end), ago(used));
+            seen.record_range_revalidated(from, Some(end.to_owned()), ago(at));
+            seen.oldest_revalidation_in_range(from, Some(end), ago(used));
         }
-        let due = |seen: &ComparedRanges| {
-            seen.ranges_due_for_scan(now, Duration::from_secs(60), Duration::from_secs(2))
+        let due = |seen: &RevalidatedS3KeyRanges| {
+            seen.ranges_due_for_rescan(now, Duration::from_secs(60), Duration::from_secs(2))
         };
         assert_eq!(due(&seen), ["d", "b"]);
         // A comparison doesn't count as a use: a new range keeps the time of the last use.
-        seen.record_compared("a", Some("c".to_owned()), ago(3));
+        seen.record_range_revalidated("a", Some("c".to_owned()), ago(3));
         assert_eq!(due(&seen), ["d", "a"]);
-        assert_eq!(seen.oldest_comparison_in("a", Some("c"), now), Some(ago(3)));
+        assert_eq!(seen.oldest_revalidation_in_range("a", Some("c"), now), Some(ago(3)));
     }
 }

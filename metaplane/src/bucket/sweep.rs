@@ -1,36 +1,41 @@
 //! Deletes the temporary objects of job files that earlier incarnations of the cluster spilled to
 //! the bucket (PROTOCOL R89).
 
-use super::Objects;
+use super::BucketManager;
 use ebb_bucket::{Bucket, ListRequest, S3Error};
 use ebb_dataplane_protocol::Incarnation;
-use ebb_metaplane_protocol::job::SPILL_KEY_PREFIX;
+use ebb_metaplane_protocol::job::SPILL_S3_KEY_PREFIX;
 use futures::{StreamExt, TryStreamExt};
 
 /// Maximum number of objects that are deleted concurrently.
 const DELETES_IN_FLIGHT_MAX: usize = 16;
 
-impl Objects {
+impl BucketManager {
     /// Deletes the spilled job files of earlier incarnations, in the background.
-    pub(crate) fn delete_old_job_objects(&self, ours: Incarnation) {
-        if ours == Incarnation(1) {
+    pub(crate) fn spawn_delete_of_old_spill_objects(&self, current_incarnation: Incarnation) {
+        if current_incarnation == Incarnation(1) {
             return;
         }
         let bucket = self.bucket.clone();
-        self.background.spawn(async move {
-            if let Err(error) = delete_spilled_objects(&bucket, ours).await {
+        self.background_runtime.spawn(async move {
+            if let Err(error) = delete_old_spill_objects(&bucket, current_incarnation).await {
                 tracing::warn!(%error, "objects of ended jobs stay until the next leader");
             }
         });
     }
 }
 
-async fn delete_spilled_objects(bucket: &Bucket, ours: Incarnation) -> Result<(), S3Error> {
+async fn delete_old_spill_objects(
+    bucket: &Bucket,
+    current_incarnation: Incarnation,
+) -> Result<(), S3Error> {
     let is_old = |key: &str| {
-        let incarnation = key.strip_prefix(SPILL_KEY_PREFIX).and_then(|rest| rest.split_once('/'));
-        incarnation.is_some_and(|(number, _)| number.parse().is_ok_and(|n: u16| n < ours.0))
+        let incarnation =
+            key.strip_prefix(SPILL_S3_KEY_PREFIX).and_then(|rest| rest.split_once('/'));
+        incarnation
+            .is_some_and(|(number, _)| number.parse().is_ok_and(|n: u16| n < current_incarnation.0))
     };
-    let mut request = ListRequest { prefix: SPILL_KEY_PREFIX.into(), ..ListRequest::default() };
+    let mut request = ListRequest { prefix: SPILL_S3_KEY_PREFIX.into(), ..ListRequest::default() };
     loop {
         let mut page = bucket.list(&request).await?;
         page.objects.retain(|object| is_old(&object.key));
@@ -41,7 +46,7 @@ async fn delete_spilled_objects(bucket: &Bucket, ours: Incarnation) -> Result<()
                 bucket.delete(&object.key, None).await
             })
             .await?;
-        let Some(next) = page.next else { return Ok(()) };
-        request.continuation = Some(next);
+        let Some(next) = page.next_continuation_token else { return Ok(()) };
+        request.continuation_token = Some(next);
     }
 }

@@ -3,7 +3,7 @@
 //! A new cluster reads it before it serves. Else `ebb down` and `ebb up` would revive revoked
 //! tokens. A cluster that never had a user or a volume has no such object.
 
-use super::Objects;
+use super::BucketManager;
 use crate::base::fs_error;
 use crate::error::MetaError;
 use ebb_metaplane_protocol::user_table::{USER_TABLE_BYTES_MAX, UserTable};
@@ -16,13 +16,13 @@ const USER_TABLE_JSON_BYTES_MAX: u64 = 16 * USER_TABLE_BYTES_MAX as u64;
 
 fn parse(bytes: &[u8]) -> Result<UserTable, String> {
     let table: UserTable = serde_json::from_slice(bytes).map_err(|e| e.to_string())?;
-    table.check().map(|()| table).map_err(|e| e.to_string())
+    table.check_invariants().map(|()| table).map_err(|e| e.to_string())
 }
 
-impl Objects {
+impl BucketManager {
     /// Reads the user table that an earlier cluster has left in the bucket.
     pub(super) async fn read_user_table(&self) -> Result<Option<UserTable>, MetaError> {
-        let found = self.read_cluster_object(USER_TABLE_KEY, USER_TABLE_JSON_BYTES_MAX).await;
+        let found = self.read_ebb_dir_object(USER_TABLE_KEY, USER_TABLE_JSON_BYTES_MAX).await;
         let found = found.map_err(|e| super::owner::s3_down_error(&self.config, &e))?;
         found.map(|(bytes, _)| parse(&bytes)).transpose().map_err(|why| {
             MetaError::Config(format!(
@@ -35,17 +35,18 @@ impl Objects {
     /// Writes the present user table to the bucket, unless the bucket already has it. With
     /// `verify`, reads the object even if this leader has already written this version, because
     /// another program may have deleted the object.
-    pub(crate) async fn store_user_table(&self, verify: bool) -> FsResult<()> {
-        let mut stored = self.stored_user_table_version.lock().await;
-        let version = self.voter.peek(|_, r| r.user_table_version()).map_err(fs_error)??;
-        if version == 0 || self.config.bucket.read_only || *stored == version && !verify {
+    pub(crate) async fn upload_user_table(&self, rereads_object: bool) -> FsResult<()> {
+        let mut stored = self.user_table_version_in_s3.lock().await;
+        let version =
+            self.voter.read_local_state(|_, r| r.user_table_version()).map_err(fs_error)??;
+        if version == 0 || self.config.bucket.read_only || *stored == version && !rereads_object {
             return Ok(());
         }
-        if !self.owns_bucket() {
-            return Err(ebb_namespace::again("this leader doesn't own the bucket"));
+        if !self.is_bucket_owner() {
+            return Err(ebb_namespace::retry_later_error("this leader doesn't own the bucket"));
         }
         let found = self
-            .read_cluster_object(USER_TABLE_KEY, USER_TABLE_JSON_BYTES_MAX)
+            .read_ebb_dir_object(USER_TABLE_KEY, USER_TABLE_JSON_BYTES_MAX)
             .await
             .map_err(|e| super::fs_error(&e))?;
         // The table is read after the object, so a deposed leader can't overwrite a newer table.
@@ -53,7 +54,11 @@ impl Objects {
         let body = serde_json::to_vec_pretty(&table).map_err(|e| FsError::Io(e.to_string()))?;
         if found.as_ref().is_none_or(|(bytes, _)| *bytes != body) {
             let swapped = self
-                .swap_cluster_object(USER_TABLE_KEY, found.as_ref().map(|(_, etag)| etag), body)
+                .compare_and_swap_ebb_dir_object(
+                    USER_TABLE_KEY,
+                    found.as_ref().map(|(_, etag)| etag),
+                    body,
+                )
                 .await;
             swapped.map_err(|e| super::fs_error(&e))?;
         }

@@ -8,40 +8,49 @@ use ebb_metaplane_protocol::shards::{ShardCall, ShardReply};
 
 impl Flusher {
     /// Flushes those of the inodes that are in this metadata shard. Returns how many failed.
-    pub(crate) async fn flush_in_this_shard(&self, inodes: Vec<InodeId>) -> FsResult<u64> {
+    pub(crate) async fn flush_here_and_count_failures(
+        &self,
+        inodes: Vec<InodeId>,
+    ) -> FsResult<u64> {
         let here = inodes
             .iter()
             .copied()
-            .filter(|inode| self.other_shard_with(*inode).is_none())
+            .filter(|inode| self.remote_shard_of_inode(*inode).is_none())
             .collect();
-        let results = self.flush_with_blockers(here).await;
+        let results = self.flush_inodes_and_blockers(here).await;
         let has_failed = |result: &FlushResult| {
             matches!(result, FlushResult::Failed(_) | FlushResult::Refused(_))
         };
         let failed = results.iter().filter(|(_, result)| has_failed(result)).count();
-        Ok(failed as u64 + self.spill_in_this_shard(inodes).await?)
+        Ok(failed as u64 + self.spill_here_and_count_failures(inodes).await?)
     }
 
     /// Flushes inodes, whichever metadata shard has them. An inode without an S3 key is spilled:
     /// written to a temporary key. Returns the number of inodes that failed.
-    pub(crate) async fn flush_in_any_shard(&self, inodes: Vec<InodeId>) -> u64 {
-        self.store_in_all_shards(ShardCall::Flush(inodes.clone()), self.flush_in_this_shard(inodes))
-            .await
+    pub(crate) async fn flush_and_count_failures(&self, inodes: Vec<InodeId>) -> u64 {
+        self.sum_failures_over_all_shards(
+            ShardCall::Flush(inodes.clone()),
+            self.flush_here_and_count_failures(inodes),
+        )
+        .await
     }
 
     /// Spills those of the inodes that have no S3 key (writes them to temporary keys), whichever
     /// metadata shard has them. Returns the number of inodes that failed.
-    pub(crate) async fn spill_in_any_shard(&self, inodes: Vec<InodeId>) -> u64 {
-        self.store_in_all_shards(ShardCall::Spill(inodes.clone()), self.spill_in_this_shard(inodes))
-            .await
+    pub(crate) async fn spill_files_and_count_failures(&self, inodes: Vec<InodeId>) -> u64 {
+        self.sum_failures_over_all_shards(
+            ShardCall::Spill(inodes.clone()),
+            self.spill_here_and_count_failures(inodes),
+        )
+        .await
     }
 
-    async fn store_in_all_shards(
+    async fn sum_failures_over_all_shards(
         &self,
         call: ShardCall,
         own: impl Future<Output = FsResult<u64>>,
     ) -> u64 {
-        let (own, others) = futures::join!(own, self.ask_other_shards(&call));
+        let (own, others) = futures::join!(own, self.call_other_shard_leaders(&call));
         let failed = |reply| match reply {
             ShardReply::Number(failed) => failed,
             _ => 1,
@@ -50,21 +59,25 @@ impl Flusher {
     }
 
     /// Asks another metadata shard to move an inode's object away from a key that this shard needs.
-    pub(crate) async fn ask_shard_to_free_s3_key(
+    pub(crate) async fn ask_shard_to_vacate_s3_key(
         &self,
         shard: u8,
         inode: InodeId,
         via_temporary: bool,
     ) -> FlushResult {
-        match self.ask_shard(shard, ShardCall::UnblockKey(inode, via_temporary)).await {
+        match self.call_shard_leader(shard, ShardCall::UnblockKey(inode, via_temporary)).await {
             Ok(ShardReply::Number(0)) => FlushResult::Done(0),
             _ => FlushResult::Skipped,
         }
     }
 
-    /// Executes another shard's [`Self::ask_shard_to_free_s3_key`]. Returns 0 if the object was
+    /// Executes another shard's [`Self::ask_shard_to_vacate_s3_key`]. Returns 0 if the object was
     /// moved.
-    pub(crate) async fn free_s3_key(&self, inode: InodeId, via_temporary: bool) -> u64 {
+    pub(crate) async fn vacate_s3_key_and_count_failures(
+        &self,
+        inode: InodeId,
+        via_temporary: bool,
+    ) -> u64 {
         let results = self.flush_batch(vec![inode], via_temporary).await;
         results.iter().filter(|(_, r)| !matches!(r, FlushResult::Done(_))).count() as u64
     }

@@ -10,16 +10,16 @@ use std::hash::Hash;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-const RETRY_PAUSE_MIN: Duration = Duration::from_millis(200);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
-const RETRY_PAUSE_AFTER_REFUSAL_MIN: Duration = Duration::from_secs(1);
-const RETRY_PAUSE_AFTER_REFUSAL_MAX: Duration = Duration::from_secs(300);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
+const S3_REFUSAL_RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const S3_REFUSAL_RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
 /// For how long a change without file data, such as a rename, is retried automatically after S3
 /// first refused it.
 const REFUSED_CHANGE_RETRY_PERIOD: Duration = Duration::from_secs(15 * 60);
 /// `ebb status` warns of an upload or a delete that has been failing for this long. It warns at
 /// once if S3 refuses the request.
-const FAILURE_WARNING_DELAY: Duration = Duration::from_secs(10);
+const WARN_AFTER_FAILING_FOR: Duration = Duration::from_secs(10);
 /// Maximum number of failures that are remembered. At the limit, all failures are forgotten.
 const REMEMBERED_FAILURES_MAX: usize = 200_000;
 
@@ -36,8 +36,8 @@ pub(crate) enum FailureCause {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Failure {
-    pub(crate) why: String,
+pub(crate) struct S3WriteFailure {
+    pub(crate) error_message: String,
     pub(crate) cause: FailureCause,
     pub(crate) first_failed_at: Instant,
     /// When the most recent attempt failed.
@@ -46,9 +46,9 @@ pub(crate) struct Failure {
     retry_at: Option<Instant>,
 }
 
-impl Failure {
+impl S3WriteFailure {
     /// Returns a message with the reason for the failure, and what a user can do about it.
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn message_with_advice(&self) -> String {
         let advice = match self.cause {
             FailureCause::Transient => "",
             FailureCause::RefusedData => {
@@ -58,23 +58,21 @@ impl Failure {
                 ". Fix the cause and run `ebb flush`, or take the change back with `ebb revert`"
             }
         };
-        format!("{}{advice}", self.why)
+        format!("{}{advice}", self.error_message)
     }
 }
 
-fn retry_pause(cause: FailureCause, failing_for: Duration) -> Option<Duration> {
+fn retry_delay(cause: FailureCause, failing_for: Duration) -> Option<Duration> {
     match cause {
-        FailureCause::Transient => Some(failing_for.clamp(RETRY_PAUSE_MIN, RETRY_PAUSE_MAX)),
+        FailureCause::Transient => Some(failing_for.clamp(RETRY_DELAY_MIN, RETRY_DELAY_MAX)),
         FailureCause::RefusedChange if failing_for >= REFUSED_CHANGE_RETRY_PERIOD => None,
-        _ => Some(
-            (failing_for * 3).clamp(RETRY_PAUSE_AFTER_REFUSAL_MIN, RETRY_PAUSE_AFTER_REFUSAL_MAX),
-        ),
+        _ => Some((failing_for * 3).clamp(S3_REFUSAL_RETRY_DELAY_MIN, S3_REFUSAL_RETRY_DELAY_MAX)),
     }
 }
 
 /// A table of failed S3 work with its retry times, indexed by inode or by S3 key.
 #[derive(Debug)]
-pub(crate) struct FailureTable<K>(Mutex<HashMap<K, Failure>>);
+pub(crate) struct FailureTable<K>(Mutex<HashMap<K, S3WriteFailure>>);
 
 impl<K> Default for FailureTable<K> {
     fn default() -> Self {
@@ -83,24 +81,36 @@ impl<K> Default for FailureTable<K> {
 }
 
 impl<K: Clone + Eq + Hash> FailureTable<K> {
-    fn lock_table(&self) -> MutexGuard<'_, HashMap<K, Failure>> {
+    fn lock_table(&self) -> MutexGuard<'_, HashMap<K, S3WriteFailure>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn record_failure(&self, of: K, cause: FailureCause, why: String, now: Instant) {
+    pub(crate) fn record_failure(
+        &self,
+        of: K,
+        cause: FailureCause,
+        error_message: String,
+        now: Instant,
+    ) {
         let mut all = self.lock_table();
         if all.len() >= REMEMBERED_FAILURES_MAX {
             all.clear();
         }
         let since = all.get(&of).map_or(now, |before| before.first_failed_at);
-        let next = retry_pause(cause, now - since).map(|pause| now + pause);
+        let next = retry_delay(cause, now - since).map(|pause| now + pause);
         all.insert(
             of,
-            Failure { why, cause, first_failed_at: since, last_failed_at: now, retry_at: next },
+            S3WriteFailure {
+                error_message,
+                cause,
+                first_failed_at: since,
+                last_failed_at: now,
+                retry_at: next,
+            },
         );
     }
 
-    pub(crate) fn get(&self, of: &K) -> Option<Failure> {
+    pub(crate) fn get(&self, of: &K) -> Option<S3WriteFailure> {
         self.lock_table().get(of).cloned()
     }
 
@@ -113,7 +123,7 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
 
     /// Ends the backoff of each failure for which `which` returns `true`, so that its retry is due
     /// at once.
-    pub(crate) fn retry_now(&self, which: impl Fn(&K) -> bool) {
+    pub(crate) fn end_backoff_where(&self, which: impl Fn(&K) -> bool) {
         let mut all = self.lock_table();
         all.iter_mut()
             .filter(|(of, _)| which(of))
@@ -135,7 +145,7 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
         self.lock_table().retain(|of, _| keeps(of));
     }
 
-    pub(crate) fn with_cause(&self, cause: FailureCause) -> Vec<K> {
+    pub(crate) fn keys_failed_with_cause(&self, cause: FailureCause) -> Vec<K> {
         self.lock_table()
             .iter()
             .filter(|(_, f)| f.cause == cause)
@@ -143,16 +153,20 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
             .collect()
     }
 
-    pub(crate) fn has_refusal(&self) -> bool {
+    pub(crate) fn has_permanent_s3_failure(&self) -> bool {
         self.lock_table().values().any(|failure| failure.cause != FailureCause::Transient)
     }
 
     /// Returns the number of overdue failures (refused by S3, or failing for
-    /// [`FAILURE_WARNING_DELAY`]), and the `limit` oldest of those failures.
-    pub(crate) fn list_overdue(&self, limit: usize, now: Instant) -> (usize, Vec<(K, Failure)>) {
+    /// [`WARN_AFTER_FAILING_FOR`]), and the `limit` oldest of those failures.
+    pub(crate) fn list_overdue(
+        &self,
+        limit: usize,
+        now: Instant,
+    ) -> (usize, Vec<(K, S3WriteFailure)>) {
         let all = self.lock_table();
-        let is_overdue = |f: &Failure| {
-            f.cause != FailureCause::Transient || now - f.first_failed_at >= FAILURE_WARNING_DELAY
+        let is_overdue = |f: &S3WriteFailure| {
+            f.cause != FailureCause::Transient || now - f.first_failed_at >= WARN_AFTER_FAILING_FOR
         };
         let mut overdue: Vec<_> = all.iter().filter(|(_, f)| is_overdue(f)).collect();
         let count = overdue.len();

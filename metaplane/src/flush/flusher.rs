@@ -8,23 +8,23 @@
 use super::Flusher;
 use super::failures::{FailureCause, FailureTable};
 use super::group::{
-    PlannedUpload, SIGNATURE_EXPIRED_ERROR_SUFFIX, UPLOADS_IN_FLIGHT_MAX, UploadGroup,
+    PlannedUpload, SIGNATURE_EXPIRED_ERROR_SUFFIX, UPLOADS_IN_FLIGHT_MAX, UploadBatch,
 };
-use super::lanes::{BatchPermit, UploadLane};
+use super::lanes::{FlushBatchPermit, UploadSizeClass};
 use super::pace::UploadThrottle;
-use super::round::{DueBatch, FairShareSubtree, FlushRound, FlushUrgency};
+use super::round::{DirtyQueuePass, FairShareSubtree, FlushUrgency, InodesDueForFlush};
 use super::store::object_length_of;
-use super::uploads::RunningUploads;
+use super::uploads::RunningMultipartUploads;
 use crate::base::StopSignal;
-use crate::nodes::seal::{FileToSeal, SealResult};
-use ebb_dataplane_protocol::share::has_capacity;
+use crate::nodes::seal::{FileToSeal, SealedFileRanges};
+use ebb_dataplane_protocol::share::fair_share_allows_entry;
 use ebb_dataplane_protocol::{InodeId, STRIPE_BYTES};
-use ebb_metaplane_protocol::admin::Conflict;
+use ebb_metaplane_protocol::admin::S3KeyConflict;
 use ebb_metaplane_protocol::flush::*;
-use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, Time};
-use ebb_namespace::{Change, DirtyInode, FlushStage, Reader};
+use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, UnixNanos};
+use ebb_namespace::{DirtyInode, FlushStage, StateReader, UnflushedInodeChange};
 use ebb_voter::raft::clock::now;
-use ebb_voter::random;
+use ebb_voter::random_u128;
 use futures::StreamExt;
 use std::collections::{HashMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -34,63 +34,63 @@ use tokio::sync::Semaphore;
 
 /// Maximum number of inodes in one flush batch. Applying each Raft command of a batch takes some
 /// milliseconds, during which other requests wait.
-pub(crate) const BATCH_INODES_MAX: usize = 200;
+pub(crate) const FLUSH_BATCH_INODES_MAX: usize = 200;
 /// Maximum number of batches of the flush loop whose small uploads are in flight at once.
-const CONCURRENT_BATCHES_MAX: usize = 4;
+const CONCURRENT_FLUSH_BATCHES_MAX: usize = 4;
 /// While a data node is filling up, dirty data is flushed at this age in ms at the latest. Younger
 /// data would probably be overwritten, and have to be uploaded again.
-const FLUSH_AGE_UNDER_PRESSURE_MS: i64 = 1_000;
+const SPACE_PRESSURE_FLUSH_DELAY_MS: i64 = 1_000;
 /// After each pass over the queue of dirty inodes, the flush loop pauses for this multiple of the
 /// time that it spent reading the queue. So a long queue takes at most a third of a processor.
-const PAUSE_PER_QUEUE_READ_TIME: u32 = 2;
+const PAUSE_PER_DIRTY_QUEUE_READ_TIME: u32 = 2;
 /// How often the recorded flush failures are checked against the inodes' present state, to forget
 /// those that no longer apply.
-const FAILURE_REVIEW_INTERVAL: Duration = Duration::from_secs(1);
+const STALE_FAILURE_PRUNE_INTERVAL: Duration = Duration::from_secs(1);
 /// After an inode has been failing for this long, its PUTs get a signature of normal lifetime, not
 /// a short-lived one.
 const SHORT_LIVED_SIGNATURE_RETRY_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum length of a chain of inodes in which each inode needs the S3 key that the next inode's
 /// object occupies.
-const BLOCKED_INODE_CHAIN_LENGTH_MAX: usize = 16;
+const BLOCKED_FLUSH_CHAIN_LENGTH_MAX: usize = 16;
 
 /// The record of one inode whose flush is running.
 #[derive(Debug)]
-pub(super) struct ActiveFlush {
+pub(super) struct ActiveInodeFlush {
     pub(super) started_at: Instant,
-    lane: UploadLane,
+    size_class: UploadSizeClass,
     /// The volume or top-level directory whose share of the upload lane (size class) this flush
-    /// uses. `None` if the inode was expected in [`UploadLane::Small`], which isn't divided into
+    /// uses. `None` if the inode was expected in [`UploadSizeClass::Small`], which isn't divided into
     /// shares.
-    subtree: Option<FairShareSubtree>,
+    fair_share_subtree: Option<FairShareSubtree>,
 }
 
 /// The flush state of this process: the inodes that are being flushed, and the flushes and deletes
 /// that have failed.
 #[derive(Debug)]
 pub(crate) struct FlushTracker {
-    active_by_inode: Mutex<HashMap<InodeId, ActiveFlush>>,
+    active_by_inode: Mutex<HashMap<InodeId, ActiveInodeFlush>>,
     /// The sum of the counters of flushed files and upload steps, and when that sum was last seen
     /// to change. The status uses this to warn of stalled flushes.
-    pub(super) last_progress: Mutex<(u64, Instant)>,
+    pub(super) last_upload_progress: Mutex<(u64, Instant)>,
     upload_throttle: Mutex<UploadThrottle>,
-    pub(crate) failures: FailureTable<InodeId>,
+    pub(crate) flush_failures: FailureTable<InodeId>,
     /// For each failed inode, the change that its flush tried to make.
-    pub(super) failed_changes: Mutex<HashMap<InodeId, Change>>,
+    pub(super) failed_change_by_inode: Mutex<HashMap<InodeId, UnflushedInodeChange>>,
     /// The failed deletes, and the S3 requests whose outcome is unknown, by S3 key.
-    pub(crate) key_failures: FailureTable<String>,
+    pub(crate) failures_by_s3_key: FailureTable<String>,
     /// Set when a caller waits for the deletes of S3 objects, so that the loop in `keys.rs` doesn't
     /// delay them.
-    pub(super) are_deletes_awaited: AtomicBool,
-    pub(super) uploads: RunningUploads,
+    pub(super) should_skip_delete_delay: AtomicBool,
+    pub(super) multipart_uploads: RunningMultipartUploads,
     /// Limits the memory, one permit per byte, for the upload parts that the leader downloads and
     /// uploads itself because the S3 server can't copy parts.
-    pub(super) relay_memory_permits: Semaphore,
+    pub(super) part_relay_memory_permits: Semaphore,
     /// The most recent conflicts with other writers of the bucket, each with its inode and the time
     /// when it was found.
-    pub(super) conflicts: Mutex<VecDeque<(Conflict, InodeId, Instant)>>,
+    pub(super) recent_s3_write_conflicts: Mutex<VecDeque<(S3KeyConflict, InodeId, Instant)>>,
     batch_permits: Arc<Semaphore>,
-    /// Whether the last batch with a large PUT reached the speed `FAST_LINK_BYTES_PER_S`.
-    pub(super) is_link_fast: AtomicBool,
+    /// Whether the last batch with a large PUT reached the speed `FAST_S3_LINK_BYTES_PER_S`.
+    pub(super) is_s3_link_fast: AtomicBool,
     /// While this is set, every dirty inode is flushed, whatever its age.
     pub(crate) is_flushing_everything: AtomicBool,
 }
@@ -99,17 +99,17 @@ impl FlushTracker {
     pub(crate) fn new() -> Self {
         Self {
             active_by_inode: Mutex::default(),
-            last_progress: Mutex::new((0, Instant::now())),
+            last_upload_progress: Mutex::new((0, Instant::now())),
             upload_throttle: Mutex::default(),
-            failures: FailureTable::default(),
-            failed_changes: Mutex::default(),
-            key_failures: FailureTable::default(),
-            are_deletes_awaited: AtomicBool::new(false),
-            uploads: RunningUploads::default(),
-            relay_memory_permits: Semaphore::new(super::parts::RELAYED_BYTES_MAX),
-            conflicts: Mutex::default(),
-            batch_permits: Arc::new(Semaphore::new(CONCURRENT_BATCHES_MAX)),
-            is_link_fast: AtomicBool::new(false),
+            flush_failures: FailureTable::default(),
+            failed_change_by_inode: Mutex::default(),
+            failures_by_s3_key: FailureTable::default(),
+            should_skip_delete_delay: AtomicBool::new(false),
+            multipart_uploads: RunningMultipartUploads::default(),
+            part_relay_memory_permits: Semaphore::new(super::parts::PART_RELAY_MEMORY_BYTES_MAX),
+            recent_s3_write_conflicts: Mutex::default(),
+            batch_permits: Arc::new(Semaphore::new(CONCURRENT_FLUSH_BATCHES_MAX)),
+            is_s3_link_fast: AtomicBool::new(false),
             is_flushing_everything: AtomicBool::new(false),
         }
     }
@@ -118,17 +118,17 @@ impl FlushTracker {
     /// earlier leadership, and any request to flush everything. Flushes that still run end by
     /// themselves.
     pub(crate) fn reset_for_new_leadership(&self) {
-        self.failures.retain(|_| false);
-        self.key_failures.retain(|_| false);
+        self.flush_failures.retain(|_| false);
+        self.failures_by_s3_key.retain(|_| false);
         self.is_flushing_everything.store(false, Ordering::Release);
     }
 
     /// Whether a flush is running, or has ended but isn't in the counters yet.
-    pub(crate) fn is_busy(&self) -> bool {
-        !self.lock_active().is_empty()
+    pub(crate) fn has_active_flushes(&self) -> bool {
+        !self.lock_active_flushes().is_empty()
     }
 
-    pub(super) fn lock_active(&self) -> MutexGuard<'_, HashMap<InodeId, ActiveFlush>> {
+    pub(super) fn lock_active_flushes(&self) -> MutexGuard<'_, HashMap<InodeId, ActiveInodeFlush>> {
         self.active_by_inode.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -139,112 +139,119 @@ impl FlushTracker {
     /// Marks inodes as being flushed, and skips those that another flush has. With `is_limited`,
     /// also skips an inode whose upload lane (size class) is full, or whose volume or top-level
     /// directory already uses three quarters of that lane (R122).
-    fn claim_inodes(
+    fn mark_inodes_flushing(
         &self,
-        inodes: Vec<(InodeId, ActiveFlush)>,
+        inodes: Vec<(InodeId, ActiveInodeFlush)>,
         is_limited: bool,
-    ) -> ClaimedInodes<'_> {
-        let mut active = self.lock_active();
-        let mut in_lane: HashMap<UploadLane, usize> = HashMap::new();
-        let mut of_tree: HashMap<(UploadLane, Option<FairShareSubtree>), usize> = HashMap::new();
-        for flush in active.values().filter(|flush| flush.lane != UploadLane::Small) {
-            *in_lane.entry(flush.lane).or_default() += 1;
-            *of_tree.entry((flush.lane, flush.subtree)).or_default() += 1;
+    ) -> FlushingInodesGuard<'_> {
+        let mut active = self.lock_active_flushes();
+        let mut in_lane: HashMap<UploadSizeClass, usize> = HashMap::new();
+        let mut of_tree: HashMap<(UploadSizeClass, Option<FairShareSubtree>), usize> =
+            HashMap::new();
+        for flush in active.values().filter(|flush| flush.size_class != UploadSizeClass::Small) {
+            *in_lane.entry(flush.size_class).or_default() += 1;
+            *of_tree.entry((flush.size_class, flush.fair_share_subtree)).or_default() += 1;
         }
         let mut claimed = Vec::new();
         for (inode, flush) in inodes {
-            let (size, all) = (flush.lane.files_max(), in_lane.entry(flush.lane).or_default());
-            let own = of_tree.entry((flush.lane, flush.subtree)).or_default();
-            let fits = *all < size && has_capacity(size, *all, *own);
+            let (size, all) = (
+                flush.size_class.concurrent_uploads_max(),
+                in_lane.entry(flush.size_class).or_default(),
+            );
+            let own = of_tree.entry((flush.size_class, flush.fair_share_subtree)).or_default();
+            let fits = *all < size && fair_share_allows_entry(size, *all, *own);
             if !active.contains_key(&inode) && (fits || !is_limited) {
                 (*all, *own) = (*all + 1, *own + 1);
                 active.insert(inode, flush);
                 claimed.push(inode);
             }
         }
-        ClaimedInodes(self, claimed)
+        FlushingInodesGuard(self, claimed)
     }
 
-    fn release_inodes(&self, inodes: &[InodeId]) {
-        let mut active = self.lock_active();
+    fn unmark_inodes_flushing(&self, inodes: &[InodeId]) {
+        let mut active = self.lock_active_flushes();
         for id in inodes {
             active.remove(id);
         }
     }
-    pub(crate) fn is_active(&self, inode: InodeId) -> bool {
-        self.lock_active().contains_key(&inode)
+    pub(crate) fn is_inode_being_flushed(&self, inode: InodeId) -> bool {
+        self.lock_active_flushes().contains_key(&inode)
     }
-    pub(super) fn is_in_backoff(&self, inode: InodeId) -> bool {
-        self.failures.is_in_backoff(&inode, std::time::Instant::now())
+    pub(super) fn is_inode_in_backoff(&self, inode: InodeId) -> bool {
+        self.flush_failures.is_in_backoff(&inode, std::time::Instant::now())
     }
 
     /// Whether an inode's next PUT may have a signature that expires within seconds. Returns
     /// `false` if such an expiry could be the cause of the inode's failures.
-    fn may_use_short_lived_signature(&self, inode: InodeId) -> bool {
-        let failure = self.failures.get(&inode);
+    fn can_use_short_lived_signature(&self, inode: InodeId) -> bool {
+        let failure = self.flush_failures.get(&inode);
         failure.is_none_or(|f| {
             f.first_failed_at.elapsed() < SHORT_LIVED_SIGNATURE_RETRY_PERIOD
-                && !f.why.ends_with(SIGNATURE_EXPIRED_ERROR_SUFFIX)
+                && !f.error_message.ends_with(SIGNATURE_EXPIRED_ERROR_SUFFIX)
         })
     }
 
     /// Makes all failed uploads and deletes due for a retry at once, because a user asks for that.
-    pub(crate) fn retry_all_now(&self) {
-        self.failures.retry_now(|_| true);
-        self.key_failures.retry_now(|_| true);
+    pub(crate) fn retry_all_failures_now(&self) {
+        self.flush_failures.end_backoff_where(|_| true);
+        self.failures_by_s3_key.end_backoff_where(|_| true);
     }
 }
 
 /// A guard for inodes that are marked as being flushed. Dropping the guard removes the marks,
 /// however the flush ends.
-pub(super) struct ClaimedInodes<'a>(&'a FlushTracker, pub(super) Vec<InodeId>);
-impl Drop for ClaimedInodes<'_> {
+pub(super) struct FlushingInodesGuard<'a>(&'a FlushTracker, pub(super) Vec<InodeId>);
+impl Drop for FlushingInodesGuard<'_> {
     fn drop(&mut self) {
-        self.0.release_inodes(&self.1);
+        self.0.unmark_inodes_flushing(&self.1);
     }
 }
 
 /// A batch of inodes that are sealed and have their upload plans, divided by upload size.
-struct PlannedBatch<'a> {
+struct PlannedFlushBatch<'a> {
     /// The small uploads, and the inodes that need no upload.
-    small_uploads: UploadGroup<'a>,
+    small_uploads: UploadBatch<'a>,
     /// The large uploads: one group with all large PUTs, and one group for each multipart upload.
-    large_upload_groups: Vec<UploadGroup<'a>>,
+    large_upload_batches: Vec<UploadBatch<'a>>,
 }
 
-impl PlannedBatch<'_> {
+impl PlannedFlushBatch<'_> {
     /// Adds an upload to the upload group of its lane (size class). For a large upload, also moves
     /// the inode's claim and result out of the group of small uploads.
     fn add(&mut self, store: PlannedUpload) {
         let (inode, small) = (store.plan.inode, &mut self.small_uploads);
-        let lane =
-            if store.is_rescue { UploadLane::PartUpload } else { UploadLane::of_plan(&store.plan) };
-        let flushes = small.claim.0;
-        flushes.lock_active().entry(inode).and_modify(|flush| flush.lane = lane);
-        if lane == UploadLane::Small {
+        let lane = if store.is_dirty_range_rescue {
+            UploadSizeClass::PartUpload
+        } else {
+            UploadSizeClass::from_upload_plan(&store.plan)
+        };
+        let flushes = small.flushing_inodes.0;
+        flushes.lock_active_flushes().entry(inode).and_modify(|flush| flush.size_class = lane);
+        if lane == UploadSizeClass::Small {
             return small.uploads.push(store);
         }
-        small.claim.1.retain(|other| *other != inode);
+        small.flushing_inodes.1.retain(|other| *other != inode);
         small.results.remove(&inode);
         let shared = self
-            .large_upload_groups
+            .large_upload_batches
             .iter()
-            .position(|g| g.lane == lane && lane == UploadLane::LargePut);
+            .position(|g| g.size_class == lane && lane == UploadSizeClass::LargePut);
         let at = shared.unwrap_or_else(|| {
-            let (claim, is_small_and_alone) =
-                (ClaimedInodes(flushes, Vec::new()), small.is_small_and_alone);
+            let (flushing_inodes, is_small_and_only_flush) =
+                (FlushingInodesGuard(flushes, Vec::new()), small.is_small_and_only_flush);
             let (stores, results) = Default::default();
-            self.large_upload_groups.push(UploadGroup {
-                claim,
-                lane,
+            self.large_upload_batches.push(UploadBatch {
+                flushing_inodes,
+                size_class: lane,
                 uploads: stores,
                 results,
-                is_small_and_alone,
+                is_small_and_only_flush,
             });
-            self.large_upload_groups.len() - 1
+            self.large_upload_batches.len() - 1
         });
-        let group = &mut self.large_upload_groups[at];
-        group.claim.1.push(inode);
+        let group = &mut self.large_upload_batches[at];
+        group.flushing_inodes.1.push(inode);
         group.results.insert(inode, FlushResult::Skipped);
         group.uploads.push(store);
     }
@@ -268,75 +275,85 @@ pub(crate) enum FlushResult {
 impl Flusher {
     /// The leader's loop that periodically flushes the dirty inodes that are due, until `stop`.
     pub(crate) async fn run_flusher(self: &Arc<Self>, stop: StopSignal) {
-        let tick = self.config.timings.tick();
+        let tick = self.config.timings.idle_loop_interval();
         let mut reviewed = Instant::now();
-        while !stop.wait(&self.wakes.flush_due, tick).await {
-            if !self.objects.may_upload() {
+        while !stop.wait_and_check_stop(&self.loop_wakeups.flush_due, tick).await {
+            if !self.bucket_manager.can_upload() {
                 continue;
             }
-            if reviewed.elapsed() >= FAILURE_REVIEW_INTERVAL && self.review_failures().await.is_ok()
+            if reviewed.elapsed() >= STALE_FAILURE_PRUNE_INTERVAL
+                && self.prune_stale_flush_failures().await.is_ok()
             {
                 reviewed = Instant::now();
             }
-            let mut round = FlushRound::default();
-            if let Err(e) = self.flush_due(&mut round, &stop).await {
+            let mut round = DirtyQueuePass::default();
+            if let Err(e) = self.spawn_flushes_of_due_inodes(&mut round, &stop).await {
                 tracing::debug!(error = %e, "looking for inodes to flush failed; retrying");
             }
-            if stop.sleep(round.queue_read_time * PAUSE_PER_QUEUE_READ_TIME).await {
+            if stop
+                .sleep_and_check_stop(
+                    round.time_spent_reading_queue * PAUSE_PER_DIRTY_QUEUE_READ_TIME,
+                )
+                .await
+            {
                 return;
             }
         }
     }
 
-    async fn flush_due(
+    async fn spawn_flushes_of_due_inodes(
         self: &Arc<Self>,
-        round: &mut FlushRound,
+        round: &mut DirtyQueuePass,
         stop: &StopSignal,
     ) -> FsResult<()> {
         let age = i64::try_from(self.config.timings.flush_after_ms).unwrap_or(i64::MAX);
         loop {
             let before =
-                |age_ms: i64| Time(now().0.saturating_sub(age_ms.saturating_mul(1_000_000)));
-            let urgency = if self.flushes.is_flushing_everything.load(Ordering::Acquire) {
+                |age_ms: i64| UnixNanos(now().0.saturating_sub(age_ms.saturating_mul(1_000_000)));
+            let urgency = if self.flush_tracker.is_flushing_everything.load(Ordering::Acquire) {
                 FlushUrgency::All
-            } else if self.nodes.liveness.is_under_pressure() {
-                FlushUrgency::UnderPressure(before(age.min(FLUSH_AGE_UNDER_PRESSURE_MS)))
+            } else if self.nodes.liveness.has_space_pressure() {
+                FlushUrgency::UnderPressure(before(age.min(SPACE_PRESSURE_FLUSH_DELAY_MS)))
             } else {
                 FlushUrgency::Usual(before(age))
             };
-            let Ok(slot) = Arc::clone(&self.flushes.batch_permits).acquire_owned().await else {
+            let Ok(slot) = Arc::clone(&self.flush_tracker.batch_permits).acquire_owned().await
+            else {
                 return Ok(());
             };
             if stop.is_set() {
                 return Ok(());
             }
-            let DueBatch { inodes: due, repeated_uploads: again } =
-                self.next_due_batch(round, urgency).await?;
+            let InodesDueForFlush { dirty_inodes: due, inodes_to_reupload: again } =
+                self.next_inodes_due_for_flush(round, urgency).await?;
             if due.is_empty() {
                 return Ok(());
             }
             let ready: Vec<InodeId> =
                 due.iter().filter(|d| is_ready_to_flush(d)).map(|d| d.inode).collect();
-            let attrs: Vec<InodeId> =
-                due.iter().filter(|d| d.needs_attrs).map(|d| d.inode).collect();
-            let (flusher, is_full) = (Arc::clone(self), due.len() == BATCH_INODES_MAX);
+            let inodes_needing_attrs: Vec<InodeId> =
+                due.iter().filter(|d| d.needs_attrs_from_s3).map(|d| d.inode).collect();
+            let (flusher, is_full) = (Arc::clone(self), due.len() == FLUSH_BATCH_INODES_MAX);
             tokio::spawn(async move {
-                flusher.load_attributes(attrs).await;
-                let ready = ready.into_iter().filter(|id| !flusher.flushes.is_in_backoff(*id));
+                flusher.load_attributes(inodes_needing_attrs).await;
+                let ready =
+                    ready.into_iter().filter(|id| !flusher.flush_tracker.is_inode_in_backoff(*id));
                 let ended = |inode, result: &FlushResult| {
                     if is_full && matches!(result, FlushResult::Done(_)) {
                         // The batch was full, so more inodes may be due.
-                        flusher.wakes.flush_due.notify_one();
+                        flusher.loop_wakeups.flush_due.notify_one();
                     }
                     if matches!(result, FlushResult::Done(1..)) && again.contains(&inode) {
-                        flusher.flushes.upload_throttle().record_repeated_upload(
+                        flusher.flush_tracker.upload_throttle().start_cooldown_after_reupload(
                             inode,
                             now(),
                             &flusher.config.timings,
                         );
                     }
                 };
-                flusher.flush_in_lanes(ready.collect(), Some(&BatchPermit::new(slot)), ended).await;
+                flusher
+                    .flush_by_size_class(ready.collect(), Some(&FlushBatchPermit::new(slot)), ended)
+                    .await;
             });
         }
     }
@@ -347,7 +364,7 @@ impl Flusher {
         &self,
         inodes: Vec<InodeId>,
     ) -> Vec<(InodeId, FlushResult)> {
-        let Err(error) = self.objects.fetch_missing_attrs(inodes.clone()).await else {
+        let Err(error) = self.bucket_manager.fetch_missing_attrs(inodes.clone()).await else {
             return Vec::new();
         };
         if !matches!(error, FsError::S3Refused(_)) {
@@ -358,7 +375,7 @@ impl Flusher {
         }
         // S3 may have refused only one of the objects, so each is tried alone.
         let alone = |inode| async move {
-            match self.objects.fetch_missing_attrs(vec![inode]).await.err()? {
+            match self.bucket_manager.fetch_missing_attrs(vec![inode]).await.err()? {
                 FsError::S3Refused(why) => Some((inode, FlushResult::Refused(why))),
                 e => Some((inode, FlushResult::Failed(e.to_string()))),
             }
@@ -372,71 +389,74 @@ impl Flusher {
 
     /// Flushes inodes. If another inode's object occupies a key that is needed, that inode is
     /// flushed first.
-    pub(crate) async fn flush_with_blockers(
+    pub(crate) async fn flush_inodes_and_blockers(
         &self,
         inodes: Vec<InodeId>,
     ) -> Vec<(InodeId, FlushResult)> {
-        self.flush_in_lanes(inodes, None, |_, _| {}).await
+        self.flush_by_size_class(inodes, None, |_, _| {}).await
     }
 
-    /// Like [`Self::flush_with_blockers`], and calls `ended` for each inode as soon as the inode's
+    /// Like [`Self::flush_inodes_and_blockers`], and calls `ended` for each inode as soon as the inode's
     /// upload group has ended. `slot` is the batch's concurrency permit, which only the flush loop
     /// passes.
-    async fn flush_in_lanes(
+    async fn flush_by_size_class(
         &self,
         inodes: Vec<InodeId>,
-        slot: Option<&BatchPermit>,
+        slot: Option<&FlushBatchPermit>,
         ended: impl Fn(InodeId, &FlushResult) + Sync,
     ) -> Vec<(InodeId, FlushResult)> {
-        let PlannedBatch { small_uploads: small, large_upload_groups: large } =
-            self.plan_batch(inodes, false, slot).await;
+        let PlannedFlushBatch { small_uploads: small, large_upload_batches: large } =
+            self.plan_flush_batch(inodes, false, slot).await;
         let note = |results: &[(InodeId, FlushResult)]| {
             self.record_flush_results(results);
             results.iter().for_each(|(inode, result)| ended(*inode, result));
         };
         let small = async {
-            let stored = self.upload_group(small).await;
+            let stored = self.run_upload_batch(small).await;
             let (mut blocked, mut results): (Vec<_>, Vec<_>) = stored
                 .into_iter()
                 .partition(|(_, result)| matches!(result, FlushResult::Blocked(_)));
             note(&results);
             for (inode, result) in &mut blocked {
                 let FlushResult::Blocked(blocker) = result else { continue };
-                *result = self.flush_blocking_chain(*inode, *blocker, slot).await;
+                *result = self.flush_after_blocking_inodes(*inode, *blocker, slot).await;
             }
             note(&blocked);
-            slot.into_iter().for_each(BatchPermit::release);
+            slot.into_iter().for_each(FlushBatchPermit::release);
             results.append(&mut blocked);
             results
         };
-        let (small, large) = futures::join!(small, self.upload_large_groups(large, &note));
+        let (small, large) = futures::join!(small, self.run_large_upload_batches(large, &note));
         [small, large].concat()
     }
 
     /// Flushes `inode`, whose S3 key the object of `blocker` occupies. The blocker may be blocked
     /// in turn, so the last inode of that chain is flushed first. In a cycle, or for an unlinked
     /// inode, the blocking object moves to a temporary key.
-    async fn flush_blocking_chain(
+    async fn flush_after_blocking_inodes(
         &self,
         inode: InodeId,
         blocker: Option<InodeId>,
-        slot: Option<&BatchPermit>,
+        slot: Option<&FlushBatchPermit>,
     ) -> FlushResult {
         let mut chain = vec![inode];
         let mut next = blocker;
         // The number of steps is bounded, because concurrent renames may keep blocking the key. If
         // the steps run out, the inode is reported as blocked and retried later.
-        for _ in 0..BLOCKED_INODE_CHAIN_LENGTH_MAX * 4 {
+        for _ in 0..BLOCKED_FLUSH_CHAIN_LENGTH_MAX * 4 {
             let Some(at) = next else { break };
             let via_temporary =
-                chain.contains(&at) || chain.len() >= BLOCKED_INODE_CHAIN_LENGTH_MAX;
-            let refused =
-                self.flushes.failures.get(&at).filter(|f| f.cause != FailureCause::Transient);
-            if let Some(failure) = refused.filter(|_| self.flushes.is_in_backoff(at)) {
-                let (path, why) = (self.path_text(at), failure.why);
+                chain.contains(&at) || chain.len() >= BLOCKED_FLUSH_CHAIN_LENGTH_MAX;
+            let refused = self
+                .flush_tracker
+                .flush_failures
+                .get(&at)
+                .filter(|f| f.cause != FailureCause::Transient);
+            if let Some(failure) = refused.filter(|_| self.flush_tracker.is_inode_in_backoff(at)) {
+                let (path, why) = (self.path_text(at), failure.error_message);
                 return FlushResult::Refused(format!("the object of {path} has its key: {why}"));
             }
-            let result = self.flush_one(at, via_temporary, slot).await;
+            let result = self.flush_single_inode(at, via_temporary, slot).await;
             match result {
                 FlushResult::Refused(_) => {
                     self.record_flush_results(&[(at, result)]);
@@ -450,14 +470,16 @@ impl Flusher {
                 // The blocking inode is an unlinked file that is still open, so it has no key of
                 // its own. Its object moves to a temporary key.
                 FlushResult::Skipped if !via_temporary => {
-                    self.flush_one(at, true, slot).await;
+                    self.flush_single_inode(at, true, slot).await;
                 }
                 _ => {}
             }
             // Goes back to the inode that waited for the key just freed. If that key is still
             // occupied, the inode is blocked again.
             match chain.pop() {
-                Some(first) if chain.is_empty() => return self.flush_one(first, false, slot).await,
+                Some(first) if chain.is_empty() => {
+                    return self.flush_single_inode(first, false, slot).await;
+                }
                 Some(waiting) => next = Some(waiting),
                 None => break,
             }
@@ -465,24 +487,27 @@ impl Flusher {
         FlushResult::Blocked(None)
     }
 
-    async fn flush_one(
+    async fn flush_single_inode(
         &self,
         inode: InodeId,
         via_temporary: bool,
-        slot: Option<&BatchPermit>,
+        slot: Option<&FlushBatchPermit>,
     ) -> FlushResult {
-        if let Some(shard) = self.other_shard_with(inode) {
+        if let Some(shard) = self.remote_shard_of_inode(inode) {
             // The blocking inode has moved to another metadata shard, but its object still occupies
             // a key of this shard. Only the other shard can move the object.
-            return self.ask_shard_to_free_s3_key(shard, inode, via_temporary).await;
+            return self.ask_shard_to_vacate_s3_key(shard, inode, via_temporary).await;
         }
-        let PlannedBatch { small_uploads: small, large_upload_groups: large } =
-            self.plan_batch(vec![inode], via_temporary, slot).await;
+        let PlannedFlushBatch { small_uploads: small, large_upload_batches: large } =
+            self.plan_flush_batch(vec![inode], via_temporary, slot).await;
         if let Some(slot) = slot.filter(|_| !large.is_empty()) {
             slot.release();
         }
         let mut result = self
-            .store_groups(PlannedBatch { small_uploads: small, large_upload_groups: large })
+            .upload_planned_batch(PlannedFlushBatch {
+                small_uploads: small,
+                large_upload_batches: large,
+            })
             .await;
         result.pop().map_or(FlushResult::Skipped, |(_, r)| r)
     }
@@ -493,64 +518,81 @@ impl Flusher {
         inodes: Vec<InodeId>,
         via_temporary: bool,
     ) -> Vec<(InodeId, FlushResult)> {
-        self.store_groups(self.plan_batch(inodes, via_temporary, None).await).await
+        self.upload_planned_batch(self.plan_flush_batch(inodes, via_temporary, None).await).await
     }
 
     /// Marks a batch of inodes as being flushed, seals them, and gets their upload plans. With
     /// `slot`, which only the flush loop passes, skips the files whose upload lanes (size classes)
     /// are full.
-    async fn plan_batch(
+    async fn plan_flush_batch(
         &self,
         inodes: Vec<InodeId>,
         via_temporary: bool,
-        slot: Option<&BatchPermit>,
-    ) -> PlannedBatch<'_> {
+        slot: Option<&FlushBatchPermit>,
+    ) -> PlannedFlushBatch<'_> {
         // An error here means a damaged record. It is ignored, because the flush itself reports it.
-        let expect = |r: Reader<'_>, inode| -> FsResult<_> {
-            let lane = UploadLane::predict_for_inode(r, inode)?;
-            let dirty = if lane == UploadLane::Small { None } else { r.dirty_walk(inode)?.1 };
-            Ok((lane, dirty.map(|dirty| FairShareSubtree::of(r, &dirty))))
+        let expect = |r: StateReader<'_>, inode| -> FsResult<_> {
+            let lane = UploadSizeClass::estimate_from_inode_attrs(r, inode)?;
+            let dirty = if lane == UploadSizeClass::Small {
+                None
+            } else {
+                r.begin_dirty_subtree_walk(inode)?.1
+            };
+            Ok((lane, dirty.map(|dirty| FairShareSubtree::from_dirty_inode(r, &dirty))))
         };
         let flush_of = |inode| {
-            let expected = self.voter.peek(|_, r| expect(r, inode)).ok().and_then(Result::ok);
-            let (lane, tree) = expected.unwrap_or((UploadLane::Small, None));
-            ActiveFlush { started_at: Instant::now(), lane, subtree: tree }
+            let expected =
+                self.voter.read_local_state(|_, r| expect(r, inode)).ok().and_then(Result::ok);
+            let (size_class, tree) = expected.unwrap_or((UploadSizeClass::Small, None));
+            ActiveInodeFlush { started_at: Instant::now(), size_class, fair_share_subtree: tree }
         };
         let expected = inodes.iter().map(|inode| (*inode, flush_of(*inode))).collect();
-        let mut small = UploadGroup {
-            claim: self.flushes.claim_inodes(expected, slot.is_some()),
-            lane: UploadLane::Small,
+        let mut small = UploadBatch {
+            flushing_inodes: self.flush_tracker.mark_inodes_flushing(expected, slot.is_some()),
+            size_class: UploadSizeClass::Small,
             uploads: Vec::new(),
             results: inodes.into_iter().map(|inode| (inode, FlushResult::Skipped)).collect(),
-            is_small_and_alone: false,
+            is_small_and_only_flush: false,
         };
         let mut stores = Vec::new();
-        if !self.objects.may_upload() {
+        if !self.bucket_manager.can_upload() {
             small.fail_unfinished("the cluster doesn't own the bucket now");
-        } else if !small.claim.1.is_empty() {
-            match self.seal_and_plan(&small.claim.1, via_temporary, &mut small.results).await {
+        } else if !small.flushing_inodes.1.is_empty() {
+            match self
+                .seal_inodes_and_plan_uploads(
+                    &small.flushing_inodes.1,
+                    via_temporary,
+                    &mut small.results,
+                )
+                .await
+            {
                 Ok(planned) => stores = planned,
                 Err(e) => small.fail_unfinished(&e.to_string()),
             }
         }
-        small.is_small_and_alone = self.flushes.lock_active().len() <= small.claim.1.len()
+        small.is_small_and_only_flush = self.flush_tracker.lock_active_flushes().len()
+            <= small.flushing_inodes.1.len()
             && stores.iter().map(|store| object_length_of(&store.plan)).sum::<u64>()
                 <= STRIPE_BYTES;
-        let mut planned = PlannedBatch { small_uploads: small, large_upload_groups: Vec::new() };
+        let mut planned =
+            PlannedFlushBatch { small_uploads: small, large_upload_batches: Vec::new() };
         stores.into_iter().for_each(|store| planned.add(store));
         planned
     }
 
-    async fn store_groups(&self, planned: PlannedBatch<'_>) -> Vec<(InodeId, FlushResult)> {
-        let large = self.upload_large_groups(planned.large_upload_groups, &|_| {});
-        let (small, large) = futures::join!(self.upload_group(planned.small_uploads), large);
+    async fn upload_planned_batch(
+        &self,
+        planned: PlannedFlushBatch<'_>,
+    ) -> Vec<(InodeId, FlushResult)> {
+        let large = self.run_large_upload_batches(planned.large_upload_batches, &|_| {});
+        let (small, large) = futures::join!(self.run_upload_batch(planned.small_uploads), large);
         [small, large].concat()
     }
 
     /// Seals inodes that the caller has marked as being flushed, gets their plans from the state
     /// machine, and returns the uploads to make. An inode that needs no upload gets its outcome in
     /// `results`.
-    async fn seal_and_plan(
+    async fn seal_inodes_and_plan_uploads(
         &self,
         inodes: &[InodeId],
         via_temporary: bool,
@@ -558,28 +600,32 @@ impl Flusher {
     ) -> FsResult<Vec<PlannedUpload>> {
         let begin =
             Command::FlushBegin { inodes: inodes.to_vec(), via_temporary_key: via_temporary };
-        let reply = self.submit_internal(begin).await?;
+        let reply = self.submit_server_command(begin).await?;
         let CommandReply::Tickets(tickets) = reply else { return Err(unexpected_reply(&reply)) };
         let to_seal: Vec<FileToSeal> = tickets
             .iter()
-            .filter(|t| t.needs_seal)
+            .filter(|t| t.may_have_dirty_data)
             .map(|t| FileToSeal {
                 inode: t.inode,
-                generation: t.generation,
-                alloc_limit: t.alloc_limit,
+                write_generation: t.write_generation,
+                write_offset_limit: t.write_offset_limit,
             })
             .collect();
-        let mut sealed =
-            if to_seal.is_empty() { HashMap::new() } else { self.nodes.seal(&to_seal).await? };
+        let mut sealed = if to_seal.is_empty() {
+            HashMap::new()
+        } else {
+            self.nodes.seal_file_generations(&to_seal).await?
+        };
         let mut seals = Vec::with_capacity(tickets.len());
-        let mut extents: HashMap<InodeId, SealResult> = HashMap::new();
+        let mut seal_results: HashMap<InodeId, SealedFileRanges> = HashMap::new();
         let mut aborted = Vec::new();
         // S3's time is read before the upload attempts are committed to the Raft log. So the
         // lifetime of their signatures begins before any leader can give an attempt up, and a
         // leader that waits for that lifetime has outwaited the request.
-        let now_s = self.objects.bucket.server_time_s();
-        let expires_s = now_s.filter(|_| self.objects.conditions().short_lived_requests);
-        let expires_s = expires_s.map(|now_s| now_s + SHORT_LIVED_PUT_S);
+        let now_s = self.bucket_manager.bucket.server_time_s();
+        let expires_s =
+            now_s.filter(|_| self.bucket_manager.probed_s3_capabilities().short_lived_requests);
+        let expires_s = expires_s.map(|now_s| now_s + SHORT_LIVED_PUT_SIGNATURE_TTL_S);
         for t in &tickets {
             let found = match sealed.remove(&t.inode) {
                 Some(Err(why)) => {
@@ -588,32 +634,32 @@ impl Flusher {
                     continue;
                 }
                 Some(Ok(found)) => found,
-                None => SealResult::default(),
+                None => SealedFileRanges::default(),
             };
-            seals.push(SealedInode {
+            seals.push(InodeSealResult {
                 inode: t.inode,
-                generation: t.generation,
-                has_data: !found.dirty_ranges.is_empty(),
-                high_water: found.high_water,
-                nonce: random(),
-                expires_s: expires_s
-                    .filter(|_| self.flushes.may_use_short_lived_signature(t.inode)),
+                sealed_generation: t.write_generation,
+                has_dirty_data: !found.dirty_byte_ranges.is_empty(),
+                written_end_offset: found.written_end_offset,
+                request_nonce: random_u128(),
+                signature_expires_at_unix_s: expires_s
+                    .filter(|_| self.flush_tracker.can_use_short_lived_signature(t.inode)),
             });
-            extents.insert(t.inode, found);
+            seal_results.insert(t.inode, found);
         }
         if !aborted.is_empty() {
-            self.counts.flush_aborts.fetch_add(aborted.len() as u64, Ordering::Relaxed);
-            self.submit_internal(Command::FlushAbort(aborted)).await?;
+            self.event_counters.flush_aborts.fetch_add(aborted.len() as u64, Ordering::Relaxed);
+            self.submit_server_command(Command::FlushAbort(aborted)).await?;
         }
         if seals.is_empty() {
             return Ok(Vec::new());
         }
         let order: Vec<InodeId> = seals.iter().map(|s| s.inode).collect();
-        let reply = self.submit_internal(Command::FlushSealed(seals)).await?;
+        let reply = self.submit_server_command(Command::FlushSealed(seals)).await?;
         let CommandReply::Plans(plans) = reply else { return Err(unexpected_reply(&reply)) };
         let mut stores = Vec::new();
         for (inode, plan) in order.into_iter().zip(plans) {
-            let sealed = extents.remove(&inode).unwrap_or_default();
+            let seal_result = seal_results.remove(&inode).unwrap_or_default();
             match plan {
                 FlushPlan::Clean => drop(results.insert(inode, FlushResult::Done(0))),
                 FlushPlan::Gone => drop(results.insert(inode, FlushResult::Done(0))),
@@ -621,10 +667,18 @@ impl Flusher {
                     results.insert(inode, FlushResult::Blocked(blocker));
                 }
                 FlushPlan::Rescue(plan) => {
-                    stores.push(PlannedUpload { plan: *plan, sealed, is_rescue: true });
+                    stores.push(PlannedUpload {
+                        plan: *plan,
+                        seal_result,
+                        is_dirty_range_rescue: true,
+                    });
                 }
                 FlushPlan::Store(plan) => {
-                    stores.push(PlannedUpload { plan: *plan, sealed, is_rescue: false });
+                    stores.push(PlannedUpload {
+                        plan: *plan,
+                        seal_result,
+                        is_dirty_range_rescue: false,
+                    });
                 }
             }
         }

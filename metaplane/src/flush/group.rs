@@ -5,12 +5,12 @@
 //! `store.rs` executes a single plan.
 
 use super::Flusher;
-use super::flusher::{ClaimedInodes, FlushResult};
-use super::lanes::{CONCURRENT_MULTIPARTS_MAX, UploadLane};
+use super::flusher::{FlushResult, FlushingInodesGuard};
+use super::lanes::{CONCURRENT_MULTIPARTS_MAX, UploadSizeClass};
 use super::store::object_length_of;
-use crate::base::count;
-use crate::nodes::seal::SealResult;
-use ebb_dataplane_protocol::control::{PutObject, StoreOutcome};
+use crate::base::increment_counter;
+use crate::nodes::seal::SealedFileRanges;
+use ebb_dataplane_protocol::control::{PutObject, S3UploadOutcome};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, InodeId};
 use ebb_metaplane_protocol::flush::*;
 use ebb_metaplane_protocol::{Command, FsResult};
@@ -21,53 +21,53 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// Maximum number of files, and of their bytes, in one `PutObjects` call to a data node.
-const PUT_CALL_FILES_MAX: usize = 32;
-const PUT_CALL_BYTES_MAX: u64 = 32 << 20;
-/// Each byte of inline data counts this many times towards [`PUT_CALL_BYTES_MAX`]. Inline data
+const FILES_PER_UPLOAD_RPC_MAX: usize = 32;
+const BYTES_PER_UPLOAD_RPC_MAX: u64 = 32 << 20;
+/// Each byte of inline data counts this many times towards [`BYTES_PER_UPLOAD_RPC_MAX`]. Inline data
 /// travels in the request itself, which has 256 KiB at most.
-const PUT_CALL_BYTES_PER_INLINE_BYTE: u64 = 512;
+const RPC_BYTES_CHARGED_PER_INLINE_BYTE: u64 = 512;
 /// Maximum number of uploads of one upload group in flight. A `PutObjects` call counts as one
 /// upload.
 pub(super) const UPLOADS_IN_FLIGHT_MAX: usize = 16;
 /// The outcome of an upload waits this long for more outcomes of the same upload group, so that one
 /// Raft log entry commits them all.
-const OUTCOME_BATCHING_DELAY: Duration = Duration::from_millis(500);
+const UPLOAD_RESULT_BATCHING_DELAY: Duration = Duration::from_millis(500);
 /// The suffix of an error text which means that the next PUT must not have a short-lived signature.
 pub(super) const SIGNATURE_EXPIRED_ERROR_SUFFIX: &str = "; the next attempt gets more time";
 /// The upload speed in bytes per second from which the link to S3 counts as fast. A proxy may hold
 /// a PUT until it has the whole body, and on a slow link a short-lived signature expires meanwhile.
 /// So large PUTs get such a signature only on a fast link, or if no more than one stripe is sent in
 /// all.
-const FAST_LINK_BYTES_PER_S: f64 = 8e6;
+const FAST_S3_LINK_BYTES_PER_S: f64 = 8e6;
 
 /// One upload to make: the plan of the object, and the dirty byte ranges that the data nodes
 /// reported when they sealed the file.
 pub(super) struct PlannedUpload {
-    pub(super) plan: StorePlan,
-    pub(super) sealed: SealResult,
+    pub(super) plan: ObjectUploadPlan,
+    pub(super) seal_result: SealedFileRanges,
     /// The S3 object with the file's clean bytes is lost, so only the dirty ranges are uploaded, as
     /// separate objects (R36).
-    pub(super) is_rescue: bool,
+    pub(super) is_dirty_range_rescue: bool,
 }
 
 /// The uploads of one flush batch that are in the same lane (size class). Their inodes are released
 /// together.
-pub(super) struct UploadGroup<'a> {
-    pub(super) claim: ClaimedInodes<'a>,
-    pub(super) lane: UploadLane,
+pub(super) struct UploadBatch<'a> {
+    pub(super) flushing_inodes: FlushingInodesGuard<'a>,
+    pub(super) size_class: UploadSizeClass,
     pub(super) uploads: Vec<PlannedUpload>,
     /// The flush outcome of each inode of this upload group. An outcome is `Skipped` until the
     /// inode's flush has ended.
     pub(super) results: HashMap<InodeId, FlushResult>,
     /// No other flush batch runs, and this batch uploads at most one stripe of bytes. Its PUTs may
-    /// then have short-lived signatures even on a slow link ([`FAST_LINK_BYTES_PER_S`]).
-    pub(super) is_small_and_alone: bool,
+    /// then have short-lived signatures even on a slow link ([`FAST_S3_LINK_BYTES_PER_S`]).
+    pub(super) is_small_and_only_flush: bool,
 }
 
-impl UploadGroup<'_> {
+impl UploadBatch<'_> {
     /// Marks the inodes that have no result yet as failed.
     pub(super) fn fail_unfinished(&mut self, why: &str) {
-        for inode in &self.claim.1 {
+        for inode in &self.flushing_inodes.1 {
             if let Some(result @ FlushResult::Skipped) = self.results.get_mut(inode) {
                 *result = FlushResult::Failed(why.to_owned());
             }
@@ -78,14 +78,14 @@ impl UploadGroup<'_> {
 impl Flusher {
     /// Runs the groups of large uploads of a flush batch. Calls `ended` with the results of each
     /// upload group as it finishes.
-    pub(super) async fn upload_large_groups(
+    pub(super) async fn run_large_upload_batches(
         &self,
-        groups: Vec<UploadGroup<'_>>,
+        groups: Vec<UploadBatch<'_>>,
         ended: &(impl Fn(&[(InodeId, FlushResult)]) + Sync),
     ) -> Vec<(InodeId, FlushResult)> {
-        let mut lanes: HashMap<UploadLane, Vec<BoxFuture<'_, _>>> = HashMap::new();
+        let mut lanes: HashMap<UploadSizeClass, Vec<BoxFuture<'_, _>>> = HashMap::new();
         for group in groups {
-            lanes.entry(group.lane).or_default().push(Box::pin(self.upload_group(group)));
+            lanes.entry(group.size_class).or_default().push(Box::pin(self.run_upload_batch(group)));
         }
         let mut running = futures::stream::SelectAll::new();
         for lane in lanes.into_values() {
@@ -97,31 +97,32 @@ impl Flusher {
             all.extend(results);
             // The finished uploads have freed capacity, so the flush loop can start more large
             // files.
-            self.wakes.flush_due.notify_one();
+            self.loop_wakeups.flush_due.notify_one();
         }
         all
     }
 
     /// Uploads the files of an upload group, commits the outcomes, and releases the inodes for
     /// other flushes.
-    pub(super) async fn upload_group(
+    pub(super) async fn run_upload_batch(
         &self,
-        mut group: UploadGroup<'_>,
+        mut group: UploadBatch<'_>,
     ) -> Vec<(InodeId, FlushResult)> {
-        let stores = std::mem::take(&mut group.uploads);
-        if let Err(e) =
-            self.upload_and_commit(stores, group.is_small_and_alone, &mut group.results).await
+        let uploads = std::mem::take(&mut group.uploads);
+        if let Err(e) = self
+            .upload_objects_and_commit(uploads, group.is_small_and_only_flush, &mut group.results)
+            .await
         {
             group.fail_unfinished(&e.to_string());
         }
         for result in group.results.values() {
             match result {
                 FlushResult::Done(bytes) => {
-                    count(&self.counts.flushed_inodes);
-                    self.counts.flushed_bytes.fetch_add(*bytes, Ordering::Relaxed);
+                    increment_counter(&self.event_counters.flushed_inodes);
+                    self.event_counters.flushed_bytes.fetch_add(*bytes, Ordering::Relaxed);
                 }
                 FlushResult::Failed(_) | FlushResult::Refused(_) => {
-                    count(&self.counts.flush_failures)
+                    increment_counter(&self.event_counters.flush_failures)
                 }
                 _ => {}
             }
@@ -131,78 +132,83 @@ impl Flusher {
 
     /// Uploads only the dirty ranges of a file, as separate objects, because the S3 object with the
     /// file's clean bytes is lost (R36).
-    async fn rescue_and_commit(
+    async fn rescue_dirty_ranges_and_commit(
         &self,
-        plan: &StorePlan,
-        sealed: &SealResult,
+        plan: &ObjectUploadPlan,
+        sealed: &SealedFileRanges,
     ) -> FsResult<FlushResult> {
-        let map = self.map()?;
-        let rescue: BoxFuture<'_, _> = Box::pin(self.rescue_dirty_ranges(plan, sealed, &map));
+        let map = self.cluster_map()?;
+        let rescue: BoxFuture<'_, _> = Box::pin(self.rescue_dirty_ranges_to_s3(plan, sealed, &map));
         match rescue.await {
             Ok(ranges) => {
                 let bytes = ranges.iter().map(|r| r.length).sum();
-                let (inode, generation) = (plan.inode, plan.generation);
-                let rescue = Rescue { inode, generation, ranges };
-                self.submit_internal(Command::Rescued(rescue)).await?;
+                let (inode, sealed_generation) = (plan.inode, plan.write_generation);
+                let rescue = RescuedDirtyRanges { inode, sealed_generation, ranges };
+                self.submit_server_command(Command::Rescued(rescue)).await?;
                 Ok(FlushResult::Done(bytes))
             }
             Err(why) => {
-                self.submit_internal(Command::FlushAbort(vec![plan.inode])).await?;
+                self.submit_server_command(Command::FlushAbort(vec![plan.inode])).await?;
                 Ok(FlushResult::Failed(why))
             }
         }
     }
 
     /// Uploads the objects of `stores`, and commits the outcomes to the Raft log as they arrive.
-    async fn upload_and_commit(
+    async fn upload_objects_and_commit(
         &self,
-        stores: Vec<PlannedUpload>,
+        uploads: Vec<PlannedUpload>,
         is_small_and_alone: bool,
         results: &mut HashMap<InodeId, FlushResult>,
     ) -> FsResult<()> {
-        let mut plans = Vec::with_capacity(stores.len());
-        for PlannedUpload { plan, sealed, is_rescue } in stores {
-            if is_rescue {
-                results.insert(plan.inode, self.rescue_and_commit(&plan, &sealed).await?);
+        let mut plans = Vec::with_capacity(uploads.len());
+        for PlannedUpload { plan, seal_result, is_dirty_range_rescue } in uploads {
+            if is_dirty_range_rescue {
+                results.insert(
+                    plan.inode,
+                    self.rescue_dirty_ranges_and_commit(&plan, &seal_result).await?,
+                );
             } else {
-                plans.push((plan, sealed));
+                plans.push((plan, seal_result));
             }
         }
         if plans.is_empty() {
             return Ok(());
         }
-        let map = self.map()?;
+        let map = self.cluster_map()?;
         let map = &map;
-        self.cache_inline_data(&plans, map).await;
-        let mut work: Vec<BoxFuture<'_, Vec<(StorePlan, StoreOutcome)>>> = Vec::new();
+        self.warm_nodes_with_inline_data(&plans, map).await;
+        let mut work: Vec<BoxFuture<'_, Vec<(ObjectUploadPlan, S3UploadOutcome)>>> = Vec::new();
         let mut puts = Vec::new();
         let may_be_short_lived =
-            is_small_and_alone || self.flushes.is_link_fast.load(Ordering::Relaxed);
+            is_small_and_alone || self.flush_tracker.is_s3_link_fast.load(Ordering::Relaxed);
         for (mut plan, sealed) in plans {
             if !may_be_short_lived && object_length_of(&plan) > SHORT_LIVED_PUT_BYTES_MAX {
-                plan.expires_s = None;
+                plan.signature_expires_at_unix_s = None;
             }
             match plan.upload_method() {
-                _ if self.is_marker_without_metadata(&plan) => work.push(Box::pin(async move {
-                    let outcome = self.store_marker_without_metadata(&plan).await;
-                    vec![(plan, outcome)]
-                })),
+                _ if self.is_dir_marker_without_metadata(&plan) => {
+                    work.push(Box::pin(async move {
+                        let outcome = self.put_dir_marker_without_metadata(&plan).await;
+                        vec![(plan, outcome)]
+                    }))
+                }
                 UploadMethod::LeaderPut => work.push(Box::pin(async move {
-                    let outcome = self.store_from_leader(&plan).await;
+                    let outcome = self.put_object_from_leader(&plan).await;
                     vec![(plan, outcome)]
                 })),
                 UploadMethod::Copy => work.push(Box::pin(async move {
-                    let outcome = self.store_copy(&plan).await;
+                    let outcome = self.copy_backing_object_in_s3(&plan).await;
                     vec![(plan, outcome)]
                 })),
                 UploadMethod::Multipart => work.push(Box::pin(async move {
-                    let outcome = self.store_multipart(&plan, &sealed, map).await;
+                    let outcome = self.upload_object_in_parts(&plan, &sealed, map).await;
                     vec![(plan, outcome)]
                 })),
                 UploadMethod::Put => puts.push(plan),
             }
         }
-        let mut by_core: BTreeMap<_, Vec<(StorePlan, PutObject)>> = BTreeMap::new();
+        let mut by_core: BTreeMap<_, Vec<(ObjectUploadPlan, PutObject)>> = BTreeMap::new();
         let mut settled = Vec::new();
         let mut items = futures::stream::iter(puts)
             .map(|plan| async move { (self.build_put_request(&plan, map).await, plan) })
@@ -218,146 +224,165 @@ impl Flusher {
             work.push(Box::pin(async move { settled }));
         }
         for (core, items) in by_core {
-            for batch in split_into_put_calls(items) {
-                work.push(Box::pin(self.put_through_core(map, core, batch)));
+            for batch in split_into_upload_rpcs(items) {
+                work.push(Box::pin(self.put_on_node_and_measure_bandwidth(map, core, batch)));
             }
         }
         let mut running =
             futures::stream::iter(work).buffer_unordered(UPLOADS_IN_FLIGHT_MAX).fuse();
-        let mut failed = Ok(());
+        let mut commit_result = Ok(());
         while let Some(mut ended) = running.next().await {
-            let more = running.by_ref().take_until(tokio::time::sleep(OUTCOME_BATCHING_DELAY));
+            let more =
+                running.by_ref().take_until(tokio::time::sleep(UPLOAD_RESULT_BATCHING_DELAY));
             ended.extend(more.concat().await);
             if let Err(e) = self.commit_upload_outcomes(ended, results).await {
                 // This leader can't commit any more. The next leader looks up the uploads' outcomes
                 // in S3.
-                failed = Err(e);
+                commit_result = Err(e);
             }
         }
-        failed
+        commit_result
     }
 
     /// Asks a data node's core to send a batch of PUTs to S3, and records whether the link to S3
     /// was fast.
-    async fn put_through_core(
+    async fn put_on_node_and_measure_bandwidth(
         &self,
         map: &ClusterMap,
         core: CoreRef,
-        batch: Vec<(StorePlan, PutObject)>,
-    ) -> Vec<(StorePlan, StoreOutcome)> {
+        batch: Vec<(ObjectUploadPlan, PutObject)>,
+    ) -> Vec<(ObjectUploadPlan, S3UploadOutcome)> {
         let (plans, items): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
         let begun = Instant::now();
-        let Some(outcomes) = self.put_batch(map, core, items).await else {
+        let Some(outcomes) = self.send_put_objects_rpc(map, core, items).await else {
             // The node may still be sending a PUT, so the signature's expiry doesn't limit when S3
             // applies it.
-            let lost = |plan| (StorePlan { expires_s: None, ..plan }, StoreOutcome::Ambiguous);
+            let lost = |plan| {
+                (
+                    ObjectUploadPlan { signature_expires_at_unix_s: None, ..plan },
+                    S3UploadOutcome::Ambiguous,
+                )
+            };
             return plans.into_iter().map(lost).collect();
         };
         if plans.iter().any(|plan| object_length_of(plan) > SHORT_LIVED_PUT_BYTES_MAX)
-            && outcomes.iter().all(|outcome| matches!(outcome, StoreOutcome::Stored { .. }))
+            && outcomes.iter().all(|outcome| matches!(outcome, S3UploadOutcome::Stored { .. }))
         {
             let speed = plans.iter().map(object_length_of).sum::<u64>() as f64
                 / begun.elapsed().as_secs_f64();
-            self.flushes.is_link_fast.store(speed >= FAST_LINK_BYTES_PER_S, Ordering::Relaxed);
+            self.flush_tracker
+                .is_s3_link_fast
+                .store(speed >= FAST_S3_LINK_BYTES_PER_S, Ordering::Relaxed);
         }
         plans.into_iter().zip(outcomes).collect()
     }
 
     /// Whether a short-lived PUT has used a quarter of its signature's lifetime. If so, it may have
     /// failed for lack of time.
-    fn is_signature_near_expiry(&self, plan: &StorePlan) -> bool {
-        let times = plan.expires_s.zip(self.objects.bucket.server_time_s());
-        times.is_some_and(|(expires_s, now_s)| now_s + SHORT_LIVED_PUT_S * 3 / 4 > expires_s)
+    fn is_put_signature_near_expiry(&self, plan: &ObjectUploadPlan) -> bool {
+        let times =
+            plan.signature_expires_at_unix_s.zip(self.bucket_manager.bucket.server_time_s());
+        times.is_some_and(|(expires_s, now_s)| {
+            now_s + SHORT_LIVED_PUT_SIGNATURE_TTL_S * 3 / 4 > expires_s
+        })
     }
 
     async fn commit_upload_outcomes(
         &self,
-        ended: Vec<(StorePlan, StoreOutcome)>,
+        ended: Vec<(ObjectUploadPlan, S3UploadOutcome)>,
         results: &mut HashMap<InodeId, FlushResult>,
     ) -> FsResult<()> {
         let mut resolved = futures::stream::iter(ended)
             .map(|(plan, mut outcome)| async move {
-                let (result, may_land) = self.resolve_outcome(&plan, &mut outcome).await;
+                let (result, may_land) = self.resolve_upload_outcome(&plan, &mut outcome).await;
                 (plan, outcome, result, may_land)
             })
             .buffer_unordered(UPLOADS_IN_FLIGHT_MAX);
-        let (mut outcomes, mut doubts) = (Vec::new(), Vec::new());
+        let (mut outcomes, mut lost_replies) = (Vec::new(), Vec::new());
         let (mut without_base, mut contested) = (Vec::new(), Vec::new());
         while let Some((plan, outcome, result, may_land)) = resolved.next().await {
             if may_land {
-                doubts.push(self.unanswered_request_record(
-                    plan.nonce,
-                    plan.expires_s.map(|_| SHORT_LIVED_PUT_EFFECT_DELAY_MAX_MS),
+                lost_replies.push(self.make_lost_reply_record(
+                    plan.request_nonce,
+                    plan.signature_expires_at_unix_s.map(|_| SHORT_LIVED_PUT_DELAY_MAX_MS),
                 ));
             }
             let flushed = match &outcome {
-                StoreOutcome::Refused(why) => FlushResult::Refused(why.clone()),
-                StoreOutcome::Failed(why) if self.is_signature_near_expiry(&plan) => {
+                S3UploadOutcome::Refused(why) => FlushResult::Refused(why.clone()),
+                S3UploadOutcome::Failed(why) if self.is_put_signature_near_expiry(&plan) => {
                     FlushResult::Failed(format!("{why}{SIGNATURE_EXPIRED_ERROR_SUFFIX}"))
                 }
-                _ => flush_result_of(&result, object_length_of(&plan)),
+                _ => flush_result_from_s3_attempt(&result, object_length_of(&plan)),
             };
             results.insert(plan.inode, flushed);
-            if outcome == StoreOutcome::BaseGone || matches!(result, AttemptResult::Foreign(_)) {
-                let base = plan.layout.backing.as_ref().map(|base| base.key.clone());
+            if outcome == S3UploadOutcome::BaseGone
+                || matches!(result, S3MutationResult::Foreign(_))
+            {
+                let base =
+                    plan.layout_before_flush.backing_object.as_ref().map(|base| base.key.clone());
                 let source =
-                    base.filter(|key| outcome == StoreOutcome::BaseGone && *key != plan.key);
+                    base.filter(|key| outcome == S3UploadOutcome::BaseGone && *key != plan.key);
                 contested.push((plan.inode, plan.key.clone(), source));
             }
             outcomes.push(FlushOutcome {
                 inode: plan.inode,
-                generation: plan.generation,
-                nonce: plan.nonce,
+                write_generation: plan.write_generation,
+                request_nonce: plan.request_nonce,
                 result,
             });
-            if outcome == StoreOutcome::BaseGone {
+            if outcome == S3UploadOutcome::BaseGone {
                 without_base.push(plan);
             }
         }
         drop(resolved);
         // The unanswered requests must be in the Raft log before the results, so that their keys
         // are never treated as settled while S3 may still apply a request (R33).
-        self.commit_unanswered_requests(doubts).await?;
-        self.submit_internal(Command::FlushCommit(outcomes)).await?;
+        self.commit_lost_reply_records(lost_replies).await?;
+        self.submit_server_command(Command::FlushCommit(outcomes)).await?;
         for plan in &without_base {
-            if let Err(e) = self.check_base_object(plan).await {
+            if let Err(e) = self.reconcile_missing_backing_object(plan).await {
                 tracing::debug!(inode = %plan.inode, error = %e, "looking up a base object failed");
             }
         }
-        contested
-            .into_iter()
-            .for_each(|(inode, key, source)| self.record_if_conflict(inode, &key, source));
+        contested.into_iter().for_each(|(inode, key, source)| {
+            self.record_s3_write_conflict_if_any(inode, &key, source)
+        });
         Ok(())
     }
 }
 
-fn flush_result_of(result: &AttemptResult, bytes: u64) -> FlushResult {
+fn flush_result_from_s3_attempt(result: &S3MutationResult, bytes: u64) -> FlushResult {
     match result {
-        AttemptResult::Stored { .. } => FlushResult::Done(bytes),
-        AttemptResult::Failed(why) => FlushResult::Failed(why.clone()),
-        AttemptResult::Foreign(_) => {
+        S3MutationResult::Stored { .. } => FlushResult::Done(bytes),
+        S3MutationResult::Failed(why) => FlushResult::Failed(why.clone()),
+        S3MutationResult::Foreign(_) => {
             FlushResult::Failed("another program's object has its key; it gets another name".into())
         }
-        AttemptResult::Missing | AttemptResult::Deleted => FlushResult::Failed(
+        S3MutationResult::Missing | S3MutationResult::Deleted => FlushResult::Failed(
             "another program deleted its object; the next flush stores it".into(),
         ),
-        AttemptResult::LateObject(_) => FlushResult::Failed(
+        S3MutationResult::LateObject(_) => FlushResult::Failed(
             "S3 applied an earlier, lost request; the next flush stores it again".into(),
         ),
-        AttemptResult::Ambiguous => FlushResult::Failed("no reply from S3; a HEAD follows".into()),
+        S3MutationResult::Ambiguous => {
+            FlushResult::Failed("no reply from S3; a HEAD follows".into())
+        }
     }
 }
 
-/// Splits PUTs into calls of at most [`PUT_CALL_FILES_MAX`] items and [`PUT_CALL_BYTES_MAX`] bytes.
-fn split_into_put_calls(items: Vec<(StorePlan, PutObject)>) -> Vec<Vec<(StorePlan, PutObject)>> {
+/// Splits PUTs into calls of at most [`FILES_PER_UPLOAD_RPC_MAX`] items and [`BYTES_PER_UPLOAD_RPC_MAX`] bytes.
+fn split_into_upload_rpcs(
+    items: Vec<(ObjectUploadPlan, PutObject)>,
+) -> Vec<Vec<(ObjectUploadPlan, PutObject)>> {
     let mut all = Vec::new();
     let mut batch = Vec::new();
     let mut bytes = 0;
     for item in items {
-        let size =
-            item.1.size + u64::from(item.0.layout.inline_bytes) * PUT_CALL_BYTES_PER_INLINE_BYTE;
+        let size = item.1.size
+            + u64::from(item.0.layout_before_flush.inline_data_bytes)
+                * RPC_BYTES_CHARGED_PER_INLINE_BYTE;
         if !batch.is_empty()
-            && (batch.len() >= PUT_CALL_FILES_MAX || bytes + size > PUT_CALL_BYTES_MAX)
+            && (batch.len() >= FILES_PER_UPLOAD_RPC_MAX || bytes + size > BYTES_PER_UPLOAD_RPC_MAX)
         {
             all.push(std::mem::take(&mut batch));
             bytes = 0;

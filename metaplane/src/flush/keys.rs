@@ -10,15 +10,17 @@
 use super::Flusher;
 use super::failures::FailureCause;
 use super::pace::DeleteThrottle;
-use super::store::{UnresolvedUpload, has_enforced_condition};
-use crate::base::{StopSignal, count, fs_error};
+use super::store::{UploadWithUnknownOutcome, is_precondition_enforced_by_s3};
+use crate::base::{StopSignal, fs_error, increment_counter};
 use crate::bucket::attributes;
-use ebb_bucket::{ErrorKind, Etag, S3Error, SHORT_LIVED_TTL};
-use ebb_dataplane_protocol::control::PutCondition;
-use ebb_metaplane_protocol::flush::{AttemptResult, KeyWork, KeyWorkKind, LostReply, UploadMethod};
+use ebb_bucket::{ErrorKind, Etag, S3Error, SHORT_LIVED_SIGNATURE_TTL};
+use ebb_dataplane_protocol::control::PutPrecondition;
+use ebb_metaplane_protocol::flush::{
+    LostS3ReplyRecord, PendingS3KeyOp, PendingS3KeyOpKind, S3MutationResult, UploadMethod,
+};
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use ebb_namespace::FlushStage;
-use ebb_voter::random;
+use ebb_voter::random_u128;
 use futures::{FutureExt, Stream, StreamExt};
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
@@ -30,21 +32,21 @@ const KEYS_PER_PAGE: usize = 200;
 /// Maximum number of S3 requests in flight.
 const S3_REQUESTS_IN_FLIGHT_MAX: usize = 32;
 /// Outcomes of S3 requests that arrive within this time are committed in one Raft command.
-const OUTCOME_BATCHING_DELAY: Duration = Duration::from_millis(250);
+const S3_RESULT_BATCHING_DELAY: Duration = Duration::from_millis(250);
 /// After its signature has expired, a request that S3 has accepted may still run for this long. The
 /// clocks of S3's servers may differ a little, too.
 const GRACE_AFTER_SIGNATURE_EXPIRY: Duration = Duration::from_secs(10);
 
 /// The expected time until the sweep of abandoned multipart uploads has aborted an upload.
-const EXPECTED_UPLOAD_ABORT_TIME: Duration = Duration::from_millis(200);
+const MULTIPART_ABORT_TIME_ESTIMATE: Duration = Duration::from_millis(200);
 
 /// For an unanswered S3 request, the Raft log records how long S3 may still apply it. That
 /// remaining time is logged again when it has shrunk by this much.
-const TIME_LEFT_COMMIT_INTERVAL: Duration = Duration::from_secs(2);
+const REQUEST_TIME_LEFT_LOG_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The S3 requests that got no reply and may still take effect, by nonce. Each pass over the keys
 /// drops the requests whose outcome has become known.
-pub(crate) type UnansweredRequests = HashMap<u128, RequestExpiryTimer>;
+pub(crate) type UnansweredRequestsByNonce = HashMap<u128, RequestExpiryTimer>;
 
 /// This leader's timer for an unanswered S3 request that may still take effect. The timer uses the
 /// monotonic clock. The clocks of two leaders may differ, so only durations go into the Raft log.
@@ -52,67 +54,75 @@ pub(crate) type UnansweredRequests = HashMap<u128, RequestExpiryTimer>;
 pub(crate) struct RequestExpiryTimer {
     started_at: Instant,
     /// For how long, counted from the start of this wait, S3 may still apply the request.
-    may_apply_for: Duration,
+    request_lifetime: Duration,
 }
 
 impl RequestExpiryTimer {
-    fn begin(valid_ms: u64) -> Self {
-        Self { started_at: Instant::now(), may_apply_for: Duration::from_millis(valid_ms) }
+    fn start_with_lifetime_ms(valid_ms: u64) -> Self {
+        Self { started_at: Instant::now(), request_lifetime: Duration::from_millis(valid_ms) }
     }
 
     fn time_left(self) -> Duration {
-        self.may_apply_for.saturating_sub(self.started_at.elapsed())
+        self.request_lifetime.saturating_sub(self.started_at.elapsed())
     }
 }
 
 /// The outcome of one S3 request, waiting to be committed to the Raft log.
 struct S3RequestOutcome {
-    nonce: u128,
-    result: AttemptResult,
+    request_nonce: u128,
+    result: S3MutationResult,
     /// Set if S3 may still apply the request, or to record that it no longer can. This is committed
     /// before `result`.
-    late_arrival_record: Option<LostReply>,
+    lost_reply_record: Option<LostS3ReplyRecord>,
 }
 
 /// The outcome of an attempt to delete an S3 object.
 struct DeleteOutcome {
-    result: AttemptResult,
+    s3_result: S3MutationResult,
     /// S3's reply to the DELETE was lost, so the request may still take effect.
     is_reply_lost: bool,
-    cause: FailureCause,
+    cause_if_failed: FailureCause,
 }
 
 impl DeleteOutcome {
-    fn definite(result: AttemptResult) -> Self {
-        Self { result, is_reply_lost: false, cause: FailureCause::Transient }
+    fn from_known_result(s3_result: S3MutationResult) -> Self {
+        Self { s3_result, is_reply_lost: false, cause_if_failed: FailureCause::Transient }
     }
 
     fn from_error(error: &S3Error) -> Self {
-        let cause = if error.is_permanent() {
+        let cause_if_failed = if error.is_permanent() {
             FailureCause::RefusedChange
         } else {
             FailureCause::Transient
         };
-        Self { cause, ..Self::definite(AttemptResult::Failed(error.to_string())) }
+        Self {
+            cause_if_failed,
+            ..Self::from_known_result(S3MutationResult::Failed(error.to_string()))
+        }
     }
 }
 
 impl Flusher {
     /// A new leader's first step: records that the outcome of the last leader's S3 requests is
     /// unknown, and aborts the flushes that were still sealing their files.
-    pub(crate) async fn recover_from_previous_leader(&self) -> FsResult<UnansweredRequests> {
+    pub(crate) async fn recover_from_previous_leader(&self) -> FsResult<UnansweredRequestsByNonce> {
         // This empty command is a barrier: it changes nothing, and is applied after all earlier
         // commands. If this process leads again in the same term, its last commands may still be in
         // flight (R93).
-        self.submit(Command::FlushAbort(Vec::new())).await?;
-        let mut doubts = UnansweredRequests::default();
+        self.submit_command(Command::FlushAbort(Vec::new())).await?;
+        let mut unanswered = UnansweredRequestsByNonce::default();
         let mut after: Option<String> = None;
         loop {
             let from = after.clone();
             let work = self
                 .voter
-                .step(|_, r| {
-                    r.key_work(from.as_deref(), KEYS_PER_PAGE, true, ebb_voter::raft::clock::now())
+                .read_local_scan_step(|_, r| {
+                    r.pending_s3_key_ops(
+                        from.as_deref(),
+                        KEYS_PER_PAGE,
+                        true,
+                        ebb_voter::raft::clock::now(),
+                    )
                 })
                 .await
                 .map_err(fs_error)??;
@@ -120,146 +130,182 @@ impl Flusher {
             after = Some(last.key.clone());
             let mut new = Vec::new();
             for w in work {
-                let KeyWorkKind::Resolve { nonces, valid_ms, .. } = w.kind else { continue };
-                match valid_ms {
-                    Some(ms) => doubts
-                        .extend(nonces.into_iter().map(|n| (n, RequestExpiryTimer::begin(ms)))),
-                    None => new.extend(
-                        nonces.into_iter().map(|n| self.unanswered_request_record(n, None)),
+                let PendingS3KeyOpKind::Resolve { nonces, remaining_signature_ttl_ms, .. } = w.kind
+                else {
+                    continue;
+                };
+                match remaining_signature_ttl_ms {
+                    Some(ms) => unanswered.extend(
+                        nonces
+                            .into_iter()
+                            .map(|n| (n, RequestExpiryTimer::start_with_lifetime_ms(ms))),
                     ),
+                    None => {
+                        new.extend(nonces.into_iter().map(|n| self.make_lost_reply_record(n, None)))
+                    }
                 }
             }
-            self.commit_unanswered_requests(new).await?;
+            self.commit_lost_reply_records(new).await?;
         }
         let mut after = None;
         loop {
-            let flushes = self.voter.step(|_, r| r.flushes_in_progress(KEYS_PER_PAGE, after)).await;
+            let flushes = self
+                .voter
+                .read_local_scan_step(|_, r| r.flushes_in_progress(KEYS_PER_PAGE, after))
+                .await;
             let flushes = flushes.map_err(fs_error)??;
-            let Some(last) = flushes.last() else { return Ok(doubts) };
-            after = Some((last.since, last.inode));
+            let Some(last) = flushes.last() else { return Ok(unanswered) };
+            after = Some((last.dirtied_at, last.inode));
             let sealing = flushes.iter().filter(|d| matches!(d.stage, FlushStage::Sealing(_)));
             let inodes: Vec<_> = sealing.map(|d| d.inode).collect();
             if !inodes.is_empty() {
-                self.submit(Command::FlushAbort(inodes)).await?;
+                self.submit_command(Command::FlushAbort(inodes)).await?;
             }
         }
     }
 
     /// Builds the record that the reply to an S3 write or delete was lost. S3 may still apply the
     /// request, but not after `at_most_ms`, if that is known.
-    pub(crate) fn unanswered_request_record(
+    pub(crate) fn make_lost_reply_record(
         &self,
-        nonce: u128,
+        request_nonce: u128,
         at_most_ms: Option<u64>,
-    ) -> LostReply {
-        let valid_ms = self.config.timings.request_valid_ms.min(at_most_ms.unwrap_or(u64::MAX));
-        LostReply { nonce, valid_ms }
+    ) -> LostS3ReplyRecord {
+        let remaining_signature_ttl_ms =
+            self.config.timings.request_valid_ms.min(at_most_ms.unwrap_or(u64::MAX));
+        LostS3ReplyRecord { request_nonce, remaining_signature_ttl_ms }
     }
 
     /// Commits the records of unanswered S3 requests. All go into one Raft command, because an
     /// outage of S3 leaves thousands.
-    pub(crate) async fn commit_unanswered_requests(&self, doubts: Vec<LostReply>) -> FsResult<()> {
-        if doubts.is_empty() {
+    pub(crate) async fn commit_lost_reply_records(
+        &self,
+        unanswered: Vec<LostS3ReplyRecord>,
+    ) -> FsResult<()> {
+        if unanswered.is_empty() {
             return Ok(());
         }
-        self.submit(Command::RecordLostReplies(doubts)).await.map(drop)
+        self.submit_command(Command::RecordLostReplies(unanswered)).await.map(drop)
     }
 
     /// Makes the leader send the pending S3 deletes at once, because a caller waits for them.
     /// Normally deletes are delayed while clients are removing files.
-    pub(crate) fn hurry_deletes(&self) {
-        self.flushes.are_deletes_awaited.store(true, Ordering::Release);
-        self.wakes.s3_key_work.notify_one();
+    pub(crate) fn trigger_s3_deletes_now(&self) {
+        self.flush_tracker.should_skip_delete_delay.store(true, Ordering::Release);
+        self.loop_wakeups.s3_key_ops_due.notify_one();
     }
 
     /// The leader's loop that deletes S3 objects and resolves unanswered S3 requests, until `stop`.
-    pub(crate) async fn run_deletes_and_lookups(
+    pub(crate) async fn run_s3_delete_and_resolve_loop(
         &self,
         stop: StopSignal,
-        mut doubts: UnansweredRequests,
+        mut unanswered: UnansweredRequestsByNonce,
     ) {
-        let tick = self.config.timings.tick();
-        let (mut removals, mut pause) = (DeleteThrottle::default(), tick);
+        let tick = self.config.timings.idle_loop_interval();
+        let (mut delete_throttle, mut pause) = (DeleteThrottle::default(), tick);
         // The deletes that the previous leader has left begin at once. They don't wait until
         // clients stop removing files.
-        self.hurry_deletes();
-        while !stop.wait(&self.wakes.s3_key_work, pause).await {
-            let is_awaited = self.flushes.are_deletes_awaited.swap(false, Ordering::AcqRel);
-            let Ok(Ok(left)) = self.voter.peek(|_, r| r.pending_work()) else { continue };
-            let held = removals.remaining_delay(left.pending_keys, is_awaited, Instant::now());
+        self.trigger_s3_deletes_now();
+        while !stop.wait_and_check_stop(&self.loop_wakeups.s3_key_ops_due, pause).await {
+            let is_awaited =
+                self.flush_tracker.should_skip_delete_delay.swap(false, Ordering::AcqRel);
+            let Ok(Ok(left)) = self.voter.read_local_state(|_, r| r.pending_work_counts()) else {
+                continue;
+            };
+            let held = delete_throttle.remaining_delay(
+                left.pending_s3_key_op_count,
+                is_awaited,
+                Instant::now(),
+            );
             pause = held.unwrap_or(tick);
-            if held.is_some() || !self.objects.owns_bucket() {
+            if held.is_some() || !self.bucket_manager.is_bucket_owner() {
                 continue;
             }
-            if let Err(e) = self.process_pending_keys(&stop, &mut doubts).await {
+            if let Err(e) = self.delete_and_resolve_due_s3_keys(&stop, &mut unanswered).await {
                 tracing::debug!(error = %e, "working on S3 keys failed; retrying");
             }
         }
     }
 
-    async fn process_pending_keys(
+    async fn delete_and_resolve_due_s3_keys(
         &self,
         stop: &StopSignal,
-        doubts: &mut UnansweredRequests,
+        unanswered: &mut UnansweredRequestsByNonce,
     ) -> FsResult<()> {
-        let failures = &self.flushes.key_failures;
+        let failures = &self.flush_tracker.failures_by_s3_key;
         let mut after: Option<String> = None;
-        let (mut failing, mut in_doubt) = (HashSet::new(), HashSet::new());
+        let (mut failing, mut unanswered_nonces) = (HashSet::new(), HashSet::new());
         while !stop.is_set() {
             let from = after.clone();
             let mut work = self
                 .voter
-                .step(|_, r| {
-                    r.key_work(from.as_deref(), KEYS_PER_PAGE, false, ebb_voter::raft::clock::now())
+                .read_local_scan_step(|_, r| {
+                    r.pending_s3_key_ops(
+                        from.as_deref(),
+                        KEYS_PER_PAGE,
+                        false,
+                        ebb_voter::raft::clock::now(),
+                    )
                 })
                 .await
                 .map_err(fs_error)??;
             let Some(last) = work.last() else {
-                failing.extend(self.record_delayed_deletes()?);
+                failing.extend(self.report_deletes_blocked_by_puts()?);
                 failures.retain(|key| failing.contains(key));
-                doubts.retain(|nonce, _| in_doubt.contains(nonce));
+                unanswered.retain(|nonce, _| unanswered_nonces.contains(nonce));
                 break;
             };
             after = Some(last.key.clone());
             let keys: Vec<String> = work.iter().map(|w| w.key.clone()).collect();
             for w in &work {
-                if let KeyWorkKind::Resolve { nonces, .. } = &w.kind {
-                    in_doubt.extend(nonces.iter().copied());
+                if let PendingS3KeyOpKind::Resolve { nonces, .. } = &w.kind {
+                    unanswered_nonces.extend(nonces.iter().copied());
                 }
             }
-            self.commit_time_left(&work, doubts).await?;
+            self.commit_time_left_of_requests(&work, unanswered).await?;
             work.retain(|w| !failures.is_in_backoff(&w.key, Instant::now()));
-            self.delete_keys(&work).await?;
-            self.run_final_checks(&work).await?;
-            self.resolve_keys(work, doubts).await?;
+            self.send_due_s3_deletes(&work).await?;
+            self.check_s3_keys_for_late_objects(&work).await?;
+            self.resolve_unanswered_s3_requests(work, unanswered).await?;
             failing.extend(keys.into_iter().filter(|key| failures.get(key).is_some()));
         }
         Ok(())
     }
 
     /// Sends one page of due deletes, from the key `first` on, if `which` accepts their keys.
-    /// [`Self::run_deletes_and_lookups`] would send them, too, but may be waiting for S3's reply
+    /// [`Self::run_s3_delete_and_resolve_loop`] would send them, too, but may be waiting for S3's reply
     /// about another key.
-    pub(crate) async fn delete_now(
+    pub(crate) async fn send_due_s3_deletes_where(
         &self,
         first: &str,
         which: impl Fn(&str) -> bool,
     ) -> FsResult<()> {
-        let after = format!("{}{}", crate::bucket::seen::key_before(first), char::MAX);
+        let after =
+            format!("{}{}", crate::bucket::seen::start_after_key_preceding(first), char::MAX);
         let now = ebb_voter::raft::clock::now();
-        let work =
-            self.voter.step(|_, r| r.key_work(Some(&after), KEYS_PER_PAGE, false, now)).await;
+        let work = self
+            .voter
+            .read_local_scan_step(|_, r| {
+                r.pending_s3_key_ops(Some(&after), KEYS_PER_PAGE, false, now)
+            })
+            .await;
         let mut work = work.map_err(fs_error)??;
-        let failures = &self.flushes.key_failures;
+        let failures = &self.flush_tracker.failures_by_s3_key;
         work.retain(|w| which(&w.key) && !failures.is_in_backoff(&w.key, Instant::now()));
-        if self.objects.owns_bucket() { self.delete_keys(&work).await } else { Ok(()) }
+        if self.bucket_manager.is_bucket_owner() {
+            self.send_due_s3_deletes(&work).await
+        } else {
+            Ok(())
+        }
     }
 
     /// Records, for the status, each delete that must wait because S3 may still apply an unanswered
     /// PUT to its key (R33). Returns those keys.
-    fn record_delayed_deletes(&self) -> FsResult<Vec<String>> {
-        let delayed =
-            self.voter.peek(|_, r| r.delayed_deletes(KEYS_PER_PAGE)).map_err(fs_error)??;
+    fn report_deletes_blocked_by_puts(&self) -> FsResult<Vec<String>> {
+        let delayed = self
+            .voter
+            .read_local_state(|_, r| r.s3_keys_with_delayed_delete(KEYS_PER_PAGE))
+            .map_err(fs_error)??;
         let now = ebb_voter::raft::clock::now();
         for (key, until) in &delayed {
             let seconds = until.0.saturating_sub(now.0).max(0) / 1_000_000_000 + 1;
@@ -268,37 +314,42 @@ impl Flusher {
                  no reply, and the object would be back"
             );
             self.record_key_failure(key, FailureCause::Transient, why);
-            self.flushes.key_failures.retry_no_later_than(key, Instant::now());
+            self.flush_tracker.failures_by_s3_key.retry_no_later_than(key, Instant::now());
         }
         Ok(delayed.into_iter().map(|(key, _)| key).collect())
     }
 
     fn record_key_failure(&self, key: &str, cause: FailureCause, why: String) {
-        self.flushes.key_failures.record_failure(key.to_owned(), cause, why, Instant::now());
+        self.flush_tracker.failures_by_s3_key.record_failure(
+            key.to_owned(),
+            cause,
+            why,
+            Instant::now(),
+        );
     }
 
-    async fn delete_keys(&self, work: &[KeyWork]) -> FsResult<()> {
+    async fn send_due_s3_deletes(&self, work: &[PendingS3KeyOp]) -> FsResult<()> {
         let due: Vec<(String, u128)> = work
             .iter()
-            .filter(|w| w.kind == KeyWorkKind::Delete)
-            .map(|w| (w.key.clone(), random()))
+            .filter(|w| w.kind == PendingS3KeyOpKind::Delete)
+            .map(|w| (w.key.clone(), random_u128()))
             .collect();
         if due.is_empty() {
             return Ok(());
         }
         let nonces: HashMap<String, u128> = due.iter().cloned().collect();
-        let reply = self.submit_internal(Command::KeyBegin(due)).await?;
+        let reply = self.submit_server_command(Command::KeyBegin(due)).await?;
         let CommandReply::Keys(begun) = reply else { return Ok(()) };
         let begun: HashSet<String> = begun.into_iter().collect();
         let begun = work.iter().filter(|w| begun.contains(&w.key));
         let begun = begun.filter_map(|w| Some((w.clone(), *nonces.get(&w.key)?)));
         let deletes = futures::stream::iter(begun.collect::<Vec<_>>())
-            .map(|(w, nonce)| self.send_recorded_delete(w, nonce));
-        self.commit_outcomes(deletes.buffer_unordered(S3_REQUESTS_IN_FLIGHT_MAX)).await
+            .map(|(w, nonce)| self.send_s3_delete_and_track_result(w, nonce));
+        self.commit_s3_request_outcomes(deletes.buffer_unordered(S3_REQUESTS_IN_FLIGHT_MAX)).await
     }
 
     /// Commits the outcomes of S3 requests to the Raft log as they arrive, several in one command.
-    async fn commit_outcomes(
+    async fn commit_s3_request_outcomes(
         &self,
         outcomes: impl Stream<Item = S3RequestOutcome>,
     ) -> FsResult<()> {
@@ -312,18 +363,18 @@ impl Flusher {
         let commit = async move {
             while let Some(first) = ended.recv().await {
                 let (mut some, until) =
-                    (vec![first], tokio::time::Instant::now() + OUTCOME_BATCHING_DELAY);
+                    (vec![first], tokio::time::Instant::now() + S3_RESULT_BATCHING_DELAY);
                 while let Ok(Some(next)) = tokio::time::timeout_at(until, ended.recv()).await {
                     some.push(next);
                 }
-                self.commit_unanswered_requests(
-                    some.iter().filter_map(|o| o.late_arrival_record).collect(),
+                self.commit_lost_reply_records(
+                    some.iter().filter_map(|o| o.lost_reply_record).collect(),
                 )
                 .await?;
-                let results = some.into_iter().map(|o| (o.nonce, o.result)).collect();
+                let results = some.into_iter().map(|o| (o.request_nonce, o.result)).collect();
                 self.voter.submit(Command::KeyDone(results)).await.map_err(fs_error)?;
                 // Flushes that waited for these keys can continue.
-                self.wakes.flush_due.notify_one();
+                self.loop_wakeups.flush_due.notify_one();
             }
             Ok(())
         };
@@ -331,202 +382,265 @@ impl Flusher {
     }
 
     /// Sends an S3 DELETE whose start is already in the Raft log, and returns its outcome.
-    async fn send_recorded_delete(&self, w: KeyWork, nonce: u128) -> S3RequestOutcome {
-        let DeleteOutcome { result, is_reply_lost: lost, cause } = self.delete_key(&w, nonce).await;
-        match &result {
-            AttemptResult::Deleted => {
-                count(&self.counts.keys_deleted);
-                self.flushes.key_failures.forget(&w.key);
-                self.delete_old_checksums(&w.key, &w.condition).await;
+    async fn send_s3_delete_and_track_result(
+        &self,
+        w: PendingS3KeyOp,
+        request_nonce: u128,
+    ) -> S3RequestOutcome {
+        let DeleteOutcome { s3_result, is_reply_lost: lost, cause_if_failed } =
+            self.delete_s3_object_if_unchanged(&w, request_nonce).await;
+        match &s3_result {
+            S3MutationResult::Deleted => {
+                increment_counter(&self.event_counters.keys_deleted);
+                self.flush_tracker.failures_by_s3_key.forget(&w.key);
+                self.delete_checksums_of_old_object(&w.key, &w.precondition).await;
             }
-            AttemptResult::Failed(why) => {
-                self.record_key_failure(&w.key, cause, format!("its object is not deleted: {why}"));
+            S3MutationResult::Failed(why) => {
+                self.record_key_failure(
+                    &w.key,
+                    cause_if_failed,
+                    format!("its object is not deleted: {why}"),
+                );
             }
             _ => {}
         }
         S3RequestOutcome {
-            nonce,
-            result,
-            late_arrival_record: lost.then(|| self.unanswered_request_record(nonce, None)),
+            request_nonce,
+            result: s3_result,
+            lost_reply_record: lost.then(|| self.make_lost_reply_record(request_nonce, None)),
         }
     }
 
     /// Sends a last HEAD for each key whose unanswered requests have expired, to find any object
     /// that such a request has left behind (the final check, R32).
-    async fn run_final_checks(&self, work: &[KeyWork]) -> FsResult<()> {
+    async fn check_s3_keys_for_late_objects(&self, work: &[PendingS3KeyOp]) -> FsResult<()> {
         let due: Vec<(String, u128)> = work
             .iter()
-            .filter(|w| w.kind == KeyWorkKind::FinalCheck)
-            .map(|w| (w.key.clone(), random()))
+            .filter(|w| w.kind == PendingS3KeyOpKind::FinalCheck)
+            .map(|w| (w.key.clone(), random_u128()))
             .collect();
         if due.is_empty() {
             return Ok(());
         }
         let nonces: HashMap<String, u128> = due.iter().cloned().collect();
-        let reply = self.submit_internal(Command::FinalCheckBegin(due)).await?;
+        let reply = self.submit_server_command(Command::FinalCheckBegin(due)).await?;
         let CommandReply::Keys(begun) = reply else { return Ok(()) };
         let begun = begun.into_iter().filter_map(|key| Some((*nonces.get(&key)?, key)));
-        let checks =
-            futures::stream::iter(begun.collect::<Vec<_>>()).map(|(nonce, key)| async move {
-                let result = match self.objects.head(&key).await {
-                    Ok(Some(info)) => match self.find_abandoned_write(&key, &info) {
+        let checks = futures::stream::iter(begun.collect::<Vec<_>>()).map(
+            |(request_nonce, key)| async move {
+                let result = match self.bucket_manager.head_object(&key).await {
+                    Ok(Some(info)) => match self.identify_late_object(&key, &info) {
                         Ok(found) => {
-                            found.map_or(AttemptResult::Deleted, AttemptResult::LateObject)
+                            found.map_or(S3MutationResult::Deleted, S3MutationResult::LateObject)
                         }
-                        Err(e) => AttemptResult::Failed(e.to_string()),
+                        Err(e) => S3MutationResult::Failed(e.to_string()),
                     },
-                    Ok(None) => AttemptResult::Deleted,
+                    Ok(None) => S3MutationResult::Deleted,
                     // S3 will always refuse this HEAD, so a later check wouldn't tell more. The
                     // check ends as if the key had no object.
-                    Err(e) if e.is_permanent() => AttemptResult::Deleted,
-                    Err(e) => AttemptResult::Failed(e.to_string()),
+                    Err(e) if e.is_permanent() => S3MutationResult::Deleted,
+                    Err(e) => S3MutationResult::Failed(e.to_string()),
                 };
-                if let AttemptResult::Failed(why) = &result {
+                if let S3MutationResult::Failed(why) = &result {
                     self.record_key_failure(&key, FailureCause::Transient, why.clone());
                 }
-                S3RequestOutcome { nonce, result, late_arrival_record: None }
-            });
-        self.commit_outcomes(checks.buffer_unordered(S3_REQUESTS_IN_FLIGHT_MAX)).await
+                S3RequestOutcome { request_nonce, result, lost_reply_record: None }
+            },
+        );
+        self.commit_s3_request_outcomes(checks.buffer_unordered(S3_REQUESTS_IN_FLIGHT_MAX)).await
     }
 
-    async fn delete_key(&self, w: &KeyWork, nonce: u128) -> DeleteOutcome {
-        let PutCondition::IfMatch(etag) = &w.condition else {
+    async fn delete_s3_object_if_unchanged(
+        &self,
+        w: &PendingS3KeyOp,
+        nonce: u128,
+    ) -> DeleteOutcome {
+        let PutPrecondition::IfMatch(etag) = &w.precondition else {
             // Without a known etag nothing is deleted: the object may be another program's (I13).
-            return DeleteOutcome::definite(AttemptResult::Deleted);
+            return DeleteOutcome::from_known_result(S3MutationResult::Deleted);
         };
         let expected = Etag::new(etag);
-        let fenced = has_enforced_condition(&self.objects.conditions(), None, &w.condition);
+        let fenced = is_precondition_enforced_by_s3(
+            &self.bucket_manager.probed_s3_capabilities(),
+            None,
+            &w.precondition,
+        );
         let deleted = if fenced {
-            self.objects.bucket.delete(&w.key, Some(&expected)).await
+            self.bucket_manager.bucket.delete(&w.key, Some(&expected)).await
         } else {
             // The server has no conditional DELETE, so check the etag first. Another program may
             // still write in between.
-            match self.look_up_delete(&w.key, Some(&expected)).await {
-                Ok(AttemptResult::Failed(_)) => {}
-                Ok(settled) => return DeleteOutcome::definite(settled),
+            match self.look_up_s3_delete_outcome(&w.key, Some(&expected)).await {
+                Ok(S3MutationResult::Failed(_)) => {}
+                Ok(settled) => return DeleteOutcome::from_known_result(settled),
                 Err(FsError::S3Refused(why)) => {
-                    let failed = DeleteOutcome::definite(AttemptResult::Failed(why));
-                    return DeleteOutcome { cause: FailureCause::RefusedChange, ..failed };
+                    let failed = DeleteOutcome::from_known_result(S3MutationResult::Failed(why));
+                    return DeleteOutcome {
+                        cause_if_failed: FailureCause::RefusedChange,
+                        ..failed
+                    };
                 }
-                Err(e) => return DeleteOutcome::definite(AttemptResult::Failed(e.to_string())),
+                Err(e) => {
+                    return DeleteOutcome::from_known_result(S3MutationResult::Failed(
+                        e.to_string(),
+                    ));
+                }
             }
-            match self.bucket_for_unconditional_request(&w.key, nonce).await {
+            match self.s3_client_with_short_signature_ttl(&w.key, nonce).await {
                 Ok(bucket) => bucket.delete(&w.key, None).await,
-                Err(why) => return DeleteOutcome::definite(AttemptResult::Failed(why)),
+                Err(why) => return DeleteOutcome::from_known_result(S3MutationResult::Failed(why)),
             }
         };
-        let Err(e) = self.objects.s3_health.record_result(deleted) else {
-            return DeleteOutcome::definite(AttemptResult::Deleted);
+        let Err(e) = self.bucket_manager.s3_health.record_result(deleted) else {
+            return DeleteOutcome::from_known_result(S3MutationResult::Deleted);
         };
         let result = match e.kind {
-            ErrorKind::Ambiguous if !fenced => AttemptResult::Ambiguous,
+            ErrorKind::Ambiguous if !fenced => S3MutationResult::Ambiguous,
             ErrorKind::PreconditionFailed | ErrorKind::Conflict | ErrorKind::Ambiguous => {
-                let found = self.look_up_delete(&w.key, Some(&expected)).await;
-                found.unwrap_or(AttemptResult::Ambiguous)
+                let found = self.look_up_s3_delete_outcome(&w.key, Some(&expected)).await;
+                found.unwrap_or(S3MutationResult::Ambiguous)
             }
             _ => return DeleteOutcome::from_error(&e),
         };
-        DeleteOutcome { is_reply_lost: e.is_ambiguous(), ..DeleteOutcome::definite(result) }
+        DeleteOutcome {
+            is_reply_lost: e.is_ambiguous(),
+            ..DeleteOutcome::from_known_result(result)
+        }
     }
 
     /// Finds out with a HEAD whether a delete took effect. Returns `Failed` if the object is still
     /// there, unchanged.
-    async fn look_up_delete(&self, key: &str, expected: Option<&Etag>) -> FsResult<AttemptResult> {
-        let found =
-            self.objects.head_known_object(key).await.map_err(|e| crate::bucket::fs_error(&e))?;
-        let Some(info) = found else { return Ok(AttemptResult::Deleted) };
+    async fn look_up_s3_delete_outcome(
+        &self,
+        key: &str,
+        expected: Option<&Etag>,
+    ) -> FsResult<S3MutationResult> {
+        let found = self
+            .bucket_manager
+            .head_object_confirming_404(key)
+            .await
+            .map_err(|e| crate::bucket::fs_error(&e))?;
+        let Some(info) = found else { return Ok(S3MutationResult::Deleted) };
         if expected.is_none_or(|e| *e == info.etag) {
-            return Ok(AttemptResult::Failed("the object is still there".into()));
+            return Ok(S3MutationResult::Failed("the object is still there".into()));
         }
-        if let Some(found) = self.find_abandoned_write(key, &info)? {
-            return Ok(AttemptResult::LateObject(found));
+        if let Some(found) = self.identify_late_object(key, &info)? {
+            return Ok(S3MutationResult::LateObject(found));
         }
-        Ok(AttemptResult::Foreign(
-            attributes::describe_foreign_object(&self.objects.bucket, key, &info).await?,
+        Ok(S3MutationResult::Foreign(
+            attributes::describe_foreign_object(&self.bucket_manager.bucket, key, &info).await?,
         ))
     }
 
     /// Starts a timer for each new unanswered S3 request. Commits the remaining time of the older
     /// requests, so that the next leader needn't wait from the
     /// start.
-    async fn commit_time_left(
+    async fn commit_time_left_of_requests(
         &self,
-        work: &[KeyWork],
-        doubts: &mut UnansweredRequests,
+        work: &[PendingS3KeyOp],
+        unanswered: &mut UnansweredRequestsByNonce,
     ) -> FsResult<()> {
         let mut shorter = Vec::new();
         for w in work {
-            let KeyWorkKind::Resolve { nonces, method, valid_ms: Some(logged_ms), .. } = &w.kind
+            let PendingS3KeyOpKind::Resolve {
+                nonces,
+                method,
+                remaining_signature_ttl_ms: Some(logged_ms),
+                ..
+            } = &w.kind
             else {
                 continue;
             };
-            let Some(&nonce) = nonces.last() else { continue };
-            let wait = doubts.entry(nonce).or_insert_with(|| RequestExpiryTimer::begin(*logged_ms));
-            if self.waits_for_expiry(*method, &w.condition) {
-                wait.may_apply_for = wait.may_apply_for.min(self.late_arrival_limit(*method));
+            let Some(&request_nonce) = nonces.last() else { continue };
+            let wait = unanswered
+                .entry(request_nonce)
+                .or_insert_with(|| RequestExpiryTimer::start_with_lifetime_ms(*logged_ms));
+            if self.must_wait_for_signature_expiry(*method, &w.precondition) {
+                wait.request_lifetime =
+                    wait.request_lifetime.min(self.s3_late_execution_delay_max(*method));
                 let left = wait.time_left();
-                if left + TIME_LEFT_COMMIT_INTERVAL <= Duration::from_millis(*logged_ms) {
-                    let valid_ms = left.as_micros().div_ceil(1_000) as u64;
-                    shorter.push(LostReply { nonce, valid_ms });
+                if left + REQUEST_TIME_LEFT_LOG_INTERVAL <= Duration::from_millis(*logged_ms) {
+                    let remaining_signature_ttl_ms = left.as_micros().div_ceil(1_000) as u64;
+                    shorter.push(LostS3ReplyRecord { request_nonce, remaining_signature_ttl_ms });
                 }
             }
         }
-        self.commit_unanswered_requests(shorter).await
+        self.commit_lost_reply_records(shorter).await
     }
 
     /// Whether the leader must wait for an unanswered request's signature to expire, because
     /// neither a condition nor an abort can keep S3 from applying the request.
-    fn waits_for_expiry(&self, method: Option<UploadMethod>, condition: &PutCondition) -> bool {
-        !self.can_be_aborted(method)
-            && !has_enforced_condition(&self.objects.conditions(), method, condition)
+    fn must_wait_for_signature_expiry(
+        &self,
+        method: Option<UploadMethod>,
+        condition: &PutPrecondition,
+    ) -> bool {
+        !self.is_abortable_multipart_upload(method)
+            && !is_precondition_enforced_by_s3(
+                &self.bucket_manager.probed_s3_capabilities(),
+                method,
+                condition,
+            )
     }
 
     /// Whether the request completes a multipart upload. Aborting the upload then keeps the request
     /// from taking effect, if the credentials allow aborts (R97).
-    fn can_be_aborted(&self, method: Option<UploadMethod>) -> bool {
-        method == Some(UploadMethod::Multipart) && !self.objects.conditions().abort_denied
+    fn is_abortable_multipart_upload(&self, method: Option<UploadMethod>) -> bool {
+        method == Some(UploadMethod::Multipart)
+            && !self.bucket_manager.probed_s3_capabilities().abort_denied
     }
 
     /// Looks up in S3 the unanswered requests among `work`, and commits the outcomes that are now
     /// known.
-    async fn resolve_keys(&self, work: Vec<KeyWork>, doubts: &UnansweredRequests) -> FsResult<()> {
+    async fn resolve_unanswered_s3_requests(
+        &self,
+        work: Vec<PendingS3KeyOp>,
+        unanswered: &UnansweredRequestsByNonce,
+    ) -> FsResult<()> {
         let mut due = Vec::new();
         for w in work {
-            let KeyWorkKind::Resolve { nonces, method, .. } = &w.kind else { continue };
-            let Some((&nonce, wait)) = nonces.last().and_then(|n| doubts.get_key_value(n)) else {
+            let PendingS3KeyOpKind::Resolve { nonces, method, .. } = &w.kind else { continue };
+            let Some((&nonce, wait)) = nonces.last().and_then(|n| unanswered.get_key_value(n))
+            else {
                 continue;
             };
             // How long the request may still take effect is computed before the lookup in S3. Only
             // a lookup that begins after that time shows the request's final outcome.
-            let lands_for = if self.can_be_aborted(*method) {
-                Some(if self.has_upload(&w.key)? {
-                    EXPECTED_UPLOAD_ABORT_TIME
+            let lands_for = if self.is_abortable_multipart_upload(*method) {
+                Some(if self.has_open_multipart_upload(&w.key)? {
+                    MULTIPART_ABORT_TIME_ESTIMATE
                 } else {
                     Duration::ZERO
                 })
             } else {
-                self.waits_for_expiry(*method, &w.condition).then(|| wait.time_left())
+                self.must_wait_for_signature_expiry(*method, &w.precondition)
+                    .then(|| wait.time_left())
             };
-            due.push(self.resolve_key(w, nonce, wait.started_at.elapsed(), lands_for));
+            due.push(self.resolve_unanswered_s3_request(
+                w,
+                nonce,
+                wait.started_at.elapsed(),
+                lands_for,
+            ));
         }
         let lookups = futures::stream::iter(due).buffer_unordered(S3_REQUESTS_IN_FLIGHT_MAX);
-        self.commit_outcomes(lookups.filter_map(std::future::ready)).await
+        self.commit_s3_request_outcomes(lookups.filter_map(std::future::ready)).await
     }
 
     /// Looks up the outcome of one unanswered S3 request. `lands_for` is how long the request may
     /// still take effect, or `None` if its condition makes a late arrival harmless. Returns `None`
     /// if the outcome is still unknown.
-    async fn resolve_key(
+    async fn resolve_unanswered_s3_request(
         &self,
-        w: KeyWork,
-        nonce: u128,
+        w: PendingS3KeyOp,
+        request_nonce: u128,
         waited: Duration,
         lands_for: Option<Duration>,
     ) -> Option<S3RequestOutcome> {
-        let found = match self.look_up_request_outcome(&w).await {
+        let found = match self.look_up_s3_request_outcome(&w).await {
             // If S3 refuses the lookup, the request is given up. The next request for the key
             // reports the refusal.
-            Err(FsError::S3Refused(_)) => Ok(AttemptResult::Ambiguous),
+            Err(FsError::S3Refused(_)) => Ok(S3MutationResult::Ambiguous),
             found => found,
         };
         let result = match (found, lands_for) {
@@ -538,7 +652,7 @@ impl Flusher {
                 );
                 return None;
             }
-            (Ok(stored @ AttemptResult::Stored { .. }), _) => stored,
+            (Ok(stored @ S3MutationResult::Stored { .. }), _) => stored,
             // The request has no condition that S3 enforces, so it takes effect whenever it
             // arrives. The key must wait until the request has expired.
             (_, Some(left)) if !left.is_zero() => {
@@ -547,59 +661,63 @@ impl Flusher {
                     left.as_secs() + 1
                 );
                 self.record_key_failure(&w.key, FailureCause::Transient, why);
-                self.flushes.key_failures.retry_no_later_than(&w.key, Instant::now() + left);
+                self.flush_tracker
+                    .failures_by_s3_key
+                    .retry_no_later_than(&w.key, Instant::now() + left);
                 return None;
             }
             // The key has no object from this request, but the request may still be in flight. It
             // is given up only after `resolve_after_ms`.
-            (Ok(AttemptResult::Ambiguous), _) => {
+            (Ok(S3MutationResult::Ambiguous), _) => {
                 if waited < Duration::from_millis(self.config.timings.resolve_after_ms) {
                     return None;
                 }
-                AttemptResult::Failed("it never arrived".into())
+                S3MutationResult::Failed("it never arrived".into())
             }
             (Ok(result), _) => result,
         };
-        self.flushes.key_failures.forget(&w.key);
-        if let KeyWorkKind::Resolve { inode: Some(inode), .. } = w.kind {
-            self.flushes.failures.retry_no_later_than(&inode, Instant::now());
+        self.flush_tracker.failures_by_s3_key.forget(&w.key);
+        if let PendingS3KeyOpKind::Resolve { inode: Some(inode), .. } = w.kind {
+            self.flush_tracker.flush_failures.retry_no_later_than(&inode, Instant::now());
         }
         // The request has expired: nothing has to wait for it any more (R33).
-        let doubt = (lands_for == Some(Duration::ZERO)).then_some(LostReply { nonce, valid_ms: 0 });
-        Some(S3RequestOutcome { nonce, result, late_arrival_record: doubt })
+        let lost_reply = (lands_for == Some(Duration::ZERO))
+            .then_some(LostS3ReplyRecord { request_nonce, remaining_signature_ttl_ms: 0 });
+        Some(S3RequestOutcome { request_nonce, result, lost_reply_record: lost_reply })
     }
 
     /// Returns for how long after it was sent an S3 request without an enforced condition may take
     /// effect.
-    fn late_arrival_limit(&self, method: Option<UploadMethod>) -> Duration {
+    fn s3_late_execution_delay_max(&self, method: Option<UploadMethod>) -> Duration {
         let usual = Duration::from_millis(self.config.timings.request_valid_ms);
-        let is_short_lived = self.objects.conditions().short_lived_requests
+        let is_short_lived = self.bucket_manager.probed_s3_capabilities().short_lived_requests
             && matches!(method, None | Some(UploadMethod::Copy));
         if is_short_lived {
-            usual.min(SHORT_LIVED_TTL + GRACE_AFTER_SIGNATURE_EXPIRY)
+            usual.min(SHORT_LIVED_SIGNATURE_TTL + GRACE_AFTER_SIGNATURE_EXPIRY)
         } else {
             usual
         }
     }
 
-    async fn look_up_request_outcome(&self, w: &KeyWork) -> FsResult<AttemptResult> {
-        let KeyWorkKind::Resolve { nonces, inode, length, .. } = &w.kind else {
-            return Ok(AttemptResult::Ambiguous);
+    async fn look_up_s3_request_outcome(&self, w: &PendingS3KeyOp) -> FsResult<S3MutationResult> {
+        let PendingS3KeyOpKind::Resolve { nonces: request_nonces, inode, length, .. } = &w.kind
+        else {
+            return Ok(S3MutationResult::Ambiguous);
         };
         if inode.is_none() {
-            let expected = match &w.condition {
-                PutCondition::IfMatch(etag) => Some(Etag::new(etag)),
+            let expected = match &w.precondition {
+                PutPrecondition::IfMatch(etag) => Some(Etag::new(etag)),
                 _ => None,
             };
-            return self.look_up_delete(&w.key, expected.as_ref()).await;
+            return self.look_up_s3_delete_outcome(&w.key, expected.as_ref()).await;
         }
-        let upload = UnresolvedUpload {
-            key: &w.key,
-            nonces,
-            length: *length,
-            condition: &w.condition,
-            was_refused: false,
+        let upload = UploadWithUnknownOutcome {
+            s3_key: &w.key,
+            request_nonces,
+            object_bytes: *length,
+            precondition: &w.precondition,
+            was_refused_by_s3: false,
         };
-        self.look_up_outcome(&upload).await
+        self.look_up_upload_outcome_in_s3(&upload).await
     }
 }

@@ -29,31 +29,35 @@ mod spill;
 mod store;
 mod uploads;
 
-use crate::base::Base;
-use crate::bucket::Objects;
-use crate::nodes::Nodes;
+use crate::base::ShardContext;
+use crate::bucket::BucketManager;
+use crate::nodes::DataNodeManager;
 use flusher::FlushTracker;
 use std::sync::Arc;
 
 /// The part of the leader that writes dirty files to S3 and deletes old objects. It also remembers
 /// the flushes that have failed.
 pub(crate) struct Flusher {
-    base: Arc<Base>,
-    objects: Arc<Objects>,
-    nodes: Arc<Nodes>,
-    pub(crate) flushes: FlushTracker,
+    shard_context: Arc<ShardContext>,
+    bucket_manager: Arc<BucketManager>,
+    nodes: Arc<DataNodeManager>,
+    pub(crate) flush_tracker: FlushTracker,
 }
 
 impl std::ops::Deref for Flusher {
-    type Target = Base;
+    type Target = ShardContext;
 
-    fn deref(&self) -> &Base {
-        &self.base
+    fn deref(&self) -> &ShardContext {
+        &self.shard_context
     }
 }
 
 impl Flusher {
-    pub(crate) fn new(base: Arc<Base>, objects: Arc<Objects>, nodes: Arc<Nodes>) -> Self {
-        Self { base, objects, nodes, flushes: FlushTracker::new() }
+    pub(crate) fn new(
+        shard_context: Arc<ShardContext>,
+        bucket_manager: Arc<BucketManager>,
+        nodes: Arc<DataNodeManager>,
+    ) -> Self {
+        Self { shard_context, bucket_manager, nodes, flush_tracker: FlushTracker::new() }
     }
 }

@@ -2,13 +2,13 @@
 //! `ebb status`, and `ebb revert` (PROTOCOL R98).
 
 use super::Flusher;
-use super::failures::{Failure, FailureCause};
-use super::flusher::{BATCH_INODES_MAX, FlushResult};
+use super::failures::{FailureCause, S3WriteFailure};
+use super::flusher::{FLUSH_BATCH_INODES_MAX, FlushResult};
 use crate::base::fs_error;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::admin::{Conflict, FlushReport, UnstoredChanges};
+use ebb_metaplane_protocol::admin::{FlushReport, S3KeyConflict, WriteBackProblems};
 use ebb_metaplane_protocol::{Command, FsResult};
-use ebb_namespace::Change;
+use ebb_namespace::UnflushedInodeChange;
 use std::collections::{HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
@@ -16,30 +16,30 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of overdue files that `ebb status` lists by name. The same limit applies to S3
 /// keys and to conflicts.
-const LISTED_IN_STATUS_MAX: usize = 5;
+const STATUS_WARNINGS_PER_KIND_MAX: usize = 5;
 /// The status warns if flushes run and make no progress for this long.
-const STALL_WARNING_DELAY: Duration = Duration::from_secs(20);
+const FLUSH_STALL_WARNING_DELAY: Duration = Duration::from_secs(20);
 /// For how long `ebb status` shows a conflict with another writer of the bucket.
-const CONFLICT_WARNING_DURATION: Duration = Duration::from_secs(3_600);
+const S3_CONFLICT_WARNING_RETENTION: Duration = Duration::from_secs(3_600);
 
 /// Whether a file was renamed to `name.conflict-<id>` after a conflict with another writer (R36).
-pub(crate) fn has_conflict_name(inode: InodeId, path: &str) -> bool {
+pub(crate) fn path_has_conflict_suffix(inode: InodeId, path: &str) -> bool {
     path.contains(&format!(".conflict-{:x}", inode.0))
 }
 
 impl Flusher {
-    fn failed_changes(&self) -> MutexGuard<'_, HashMap<InodeId, Change>> {
-        self.flushes.failed_changes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn failed_changes_guard(&self) -> MutexGuard<'_, HashMap<InodeId, UnflushedInodeChange>> {
+        self.flush_tracker.failed_change_by_inode.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn unflushed_change_of(&self, inode: InodeId) -> Option<Change> {
-        self.voter.peek(|_, r| r.change_of(inode)).ok()?.ok()?
+    fn pending_s3_change_of_inode(&self, inode: InodeId) -> Option<UnflushedInodeChange> {
+        self.voter.read_local_state(|_, r| r.unflushed_change(inode)).ok()?.ok()?
     }
 
     /// Records which of these flushes failed, and why. Forgets earlier failures of those that
     /// succeeded.
     pub(super) fn record_flush_results(&self, results: &[(InodeId, FlushResult)]) {
-        let failures = &self.flushes.failures;
+        let failures = &self.flush_tracker.flush_failures;
         for (inode, result) in results {
             let why = match result {
                 FlushResult::Skipped => continue,
@@ -52,69 +52,79 @@ impl Flusher {
                     "its key is busy, or waits for an unanswered request".into()
                 }
             };
-            let Some(change) = self.unflushed_change_of(*inode) else { continue };
+            let Some(change) = self.pending_s3_change_of_inode(*inode) else { continue };
             let cause = match result {
                 FlushResult::Refused(_) if change.can_revert => FailureCause::RefusedChange,
                 FlushResult::Refused(_) => FailureCause::RefusedData,
                 _ => FailureCause::Transient,
             };
             failures.record_failure(*inode, cause, why, Instant::now());
-            self.failed_changes().insert(*inode, change);
+            self.failed_changes_guard().insert(*inode, change);
         }
     }
 
     /// Forgets the flush failures of inodes that were uploaded or removed meanwhile. If S3 refused
     /// an inode and the inode has changed since, it is retried at once: a refused rename may have
     /// been undone, for example.
-    pub(super) async fn review_failures(&self) -> FsResult<()> {
-        let inodes: Vec<InodeId> = self.failed_changes().keys().copied().collect();
+    pub(super) async fn prune_stale_flush_failures(&self) -> FsResult<()> {
+        let inodes: Vec<InodeId> = self.failed_changes_guard().keys().copied().collect();
         let mut changed = HashSet::new();
-        for some in inodes.chunks(BATCH_INODES_MAX) {
-            let read = self.voter.step(|_, r| some.iter().map(|id| r.change_of(*id)).collect());
-            let now: FsResult<Vec<Option<Change>>> = read.await.map_err(fs_error)?;
-            let mut failed = self.failed_changes();
+        for some in inodes.chunks(FLUSH_BATCH_INODES_MAX) {
+            let read = self.voter.read_local_scan_step(|_, r| {
+                some.iter().map(|id| r.unflushed_change(*id)).collect()
+            });
+            let now: FsResult<Vec<Option<UnflushedInodeChange>>> = read.await.map_err(fs_error)?;
+            let mut failed = self.failed_changes_guard();
             for (inode, now) in some.iter().zip(now?) {
-                let failure = self.flushes.failures.get(inode);
+                let failure = self.flush_tracker.flush_failures.get(inode);
                 match (failure, failed.remove(inode), now) {
                     // The failure is kept only if the file is still dirty since the same time, and
                     // hasn't lost or gained its key. Dirtiness alone isn't enough: a removed file
                     // stays dirty while it is open.
                     (Some(failure), Some(then), Some(now))
-                        if then.since == now.since && then.key.is_some() == now.key.is_some() =>
+                        if then.dirtied_at == now.dirtied_at
+                            && then.target_s3_key.is_some() == now.target_s3_key.is_some() =>
                     {
                         if then != now && failure.cause != FailureCause::Transient {
                             changed.insert(*inode);
                         }
                         failed.insert(*inode, now);
                     }
-                    _ => self.flushes.failures.forget(inode),
+                    _ => self.flush_tracker.flush_failures.forget(inode),
                 }
             }
         }
-        self.flushes.failures.retry_now(|inode| changed.contains(inode));
+        self.flush_tracker.flush_failures.end_backoff_where(|inode| changed.contains(inode));
         Ok(())
     }
 
     /// Returns why an inode isn't in S3, if its flush has failed. A failure that is recorded for
     /// the inode's S3 key is preferred, because it is more specific.
     pub(crate) fn failure_reason(&self, inode: InodeId) -> Option<String> {
-        let key = self.unflushed_change_of(inode)?.key;
-        let of_key = key.and_then(|key| self.flushes.key_failures.get(&key));
-        of_key.or_else(|| self.flushes.failures.get(&inode)).map(|failure| failure.text())
+        let key = self.pending_s3_change_of_inode(inode)?.target_s3_key;
+        let of_key = key.and_then(|key| self.flush_tracker.failures_by_s3_key.get(&key));
+        of_key
+            .or_else(|| self.flush_tracker.flush_failures.get(&inode))
+            .map(|failure| failure.message_with_advice())
     }
 
     /// Logs a conflict and remembers it for the status, if the file was renamed to
     /// `name.conflict-<id>` (R36). Either another program's object occupies `key`, or the object at
     /// `source`, from which the file was renamed, is gone.
-    pub(super) fn record_if_conflict(&self, inode: InodeId, key: &str, source: Option<String>) {
+    pub(super) fn record_s3_write_conflict_if_any(
+        &self,
+        inode: InodeId,
+        key: &str,
+        lost_source_key: Option<String>,
+    ) {
         let path = self.path_text(inode);
-        if !has_conflict_name(inode, &path) || path[1..] == *key {
+        if !path_has_conflict_suffix(inode, &path) || path[1..] == *key {
             return;
         }
-        let is_lost = source.is_some();
-        let text = match source {
-            Some(source) => format!(
-                "conflict: /{key} is lost: another program replaced or deleted '{source}' before \
+        let is_lost = lost_source_key.is_some();
+        let text = match lost_source_key {
+            Some(lost_source_key) => format!(
+                "conflict: /{key} is lost: another program replaced or deleted '{lost_source_key}' before \
                  its rename was stored. A bucket with versions still has the old object. Bytes \
                  that were written here are in {path}"
             ),
@@ -124,34 +134,47 @@ impl Flusher {
             ),
         };
         tracing::warn!("{text}");
-        let mut conflicts = self.flushes.conflicts.lock().unwrap_or_else(PoisonError::into_inner);
-        conflicts.truncate(LISTED_IN_STATUS_MAX - 1);
-        conflicts.push_front((Conflict { text, is_lost }, inode, Instant::now()));
+        let mut conflicts = self
+            .flush_tracker
+            .recent_s3_write_conflicts
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        conflicts.truncate(STATUS_WARNINGS_PER_KIND_MAX - 1);
+        conflicts.push_front((
+            S3KeyConflict { description: text, is_data_lost: is_lost },
+            inode,
+            Instant::now(),
+        ));
     }
 
     /// The remembered conflicts that were found at or after `since`, with their inodes.
-    pub(crate) fn conflicts_since(&self, since: Instant) -> Vec<(InodeId, String)> {
-        let conflicts = self.flushes.conflicts.lock().unwrap_or_else(PoisonError::into_inner);
+    pub(crate) fn s3_conflict_messages_since(&self, since: Instant) -> Vec<(InodeId, String)> {
+        let conflicts = self
+            .flush_tracker
+            .recent_s3_write_conflicts
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         let recent = conflicts.iter().filter(|(_, _, found)| *found >= since);
-        recent.map(|(conflict, inode, _)| (*inode, conflict.text.clone())).collect()
+        recent.map(|(conflict, inode, _)| (*inode, conflict.description.clone())).collect()
     }
 
     /// Returns a warning if the running flushes have made no progress for a while. Such flushes
     /// aren't recorded as failures until they time out.
-    fn stall_warning(&self, now: Instant) -> Option<String> {
-        let counts = [&self.counts.flushed_inodes, &self.counts.upload_steps];
+    fn flush_stall_warning(&self, now: Instant) -> Option<String> {
+        let counts =
+            [&self.event_counters.flushed_inodes, &self.event_counters.upload_progress_count];
         let count = counts.iter().map(|count| count.load(Ordering::Relaxed)).sum();
         let mut progress =
-            self.flushes.last_progress.lock().unwrap_or_else(PoisonError::into_inner);
+            self.flush_tracker.last_upload_progress.lock().unwrap_or_else(PoisonError::into_inner);
         if progress.0 != count {
             *progress = (count, now);
         }
-        let (progressed, active) = (progress.1, self.flushes.lock_active());
+        let (progressed, active) = (progress.1, self.flush_tracker.lock_active_flushes());
         let (inode, begun) =
             active.iter().map(|(id, a)| (*id, a.started_at)).min_by_key(|(_, at)| *at)?;
         let (files, silent) = (active.len(), now - begun.max(progressed));
         drop((progress, active));
-        (silent >= STALL_WARNING_DELAY).then(|| {
+        (silent >= FLUSH_STALL_WARNING_DELAY).then(|| {
             let (path, seconds) = (self.path_text(inode), silent.as_secs());
             format!("{path} is overdue: S3 has taken nothing of {files} files for {seconds} s")
         })
@@ -160,17 +183,18 @@ impl Flusher {
     /// Returns, for `ebb status`, the files and S3 keys of this metadata shard whose upload or
     /// delete keeps failing, and the recent conflicts. A conflict is no longer shown once a user
     /// renames or removes its file.
-    pub(crate) fn overdue_report(&self) -> UnstoredChanges {
+    pub(crate) fn report_overdue_s3_changes(&self) -> WriteBackProblems {
         let now = Instant::now();
-        let waited = |failure: &Failure| (now - failure.first_failed_at).as_secs();
+        let waited = |failure: &S3WriteFailure| (now - failure.first_failed_at).as_secs();
         let (mut files, mut named_files) =
-            self.flushes.failures.list_overdue(BATCH_INODES_MAX, now);
+            self.flush_tracker.flush_failures.list_overdue(FLUSH_BATCH_INODES_MAX, now);
         // Drops the files that a running flush has uploaded since their failure.
         let failed = named_files.len();
-        named_files.retain(|(inode, _)| self.unflushed_change_of(*inode).is_some());
+        named_files.retain(|(inode, _)| self.pending_s3_change_of_inode(*inode).is_some());
         files -= failed - named_files.len();
-        named_files.truncate(LISTED_IN_STATUS_MAX);
-        let (keys, named_keys) = self.flushes.key_failures.list_overdue(LISTED_IN_STATUS_MAX, now);
+        named_files.truncate(STATUS_WARNINGS_PER_KIND_MAX);
+        let (keys, named_keys) =
+            self.flush_tracker.failures_by_s3_key.list_overdue(STATUS_WARNINGS_PER_KIND_MAX, now);
         let more = files + keys - named_files.len() - named_keys.len();
         let (mut warnings, mut named) = (Vec::new(), HashSet::new());
         for (inode, failure) in named_files {
@@ -181,52 +205,68 @@ impl Flusher {
         }
         for (key, failure) in named_keys {
             if !named.contains(&format!("/{}", key.trim_end_matches('/'))) {
-                let (seconds, why) = (waited(&failure), failure.text());
+                let (seconds, why) = (waited(&failure), failure.message_with_advice());
                 warnings.push(format!("the key '{key}' is overdue since {seconds} s: {why}"));
             }
         }
         warnings.extend((more > 0).then(|| format!("{more} more files or keys are overdue")));
-        warnings.extend(self.stall_warning(now));
-        let found = self.flushes.conflicts.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let conflicts = found
+        warnings.extend(self.flush_stall_warning(now));
+        let found = self
+            .flush_tracker
+            .recent_s3_write_conflicts
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        let key_conflicts = found
             .into_iter()
-            .filter(|(_, _, found)| now - *found < CONFLICT_WARNING_DURATION)
-            .filter(|(c, inode, _)| c.is_lost || has_conflict_name(*inode, &self.path_text(*inode)))
+            .filter(|(_, _, found)| now - *found < S3_CONFLICT_WARNING_RETENTION)
+            .filter(|(c, inode, _)| {
+                c.is_data_lost || path_has_conflict_suffix(*inode, &self.path_text(*inode))
+            })
             .map(|(conflict, ..)| conflict)
             .collect();
-        let is_refused =
-            self.flushes.failures.has_refusal() || self.flushes.key_failures.has_refusal();
-        UnstoredChanges { overdue: warnings, is_refused, conflicts }
+        let is_refused_by_s3 = self.flush_tracker.flush_failures.has_permanent_s3_failure()
+            || self.flush_tracker.failures_by_s3_key.has_permanent_s3_failure();
+        WriteBackProblems { overdue_flush_warnings: warnings, is_refused_by_s3, key_conflicts }
     }
 
     /// Undoes, in this metadata shard, the changes without file data (such as renames and deletes)
     /// that S3 has refused. The report counts the undone changes as flushed, and names the refused
     /// files that remain.
-    pub(crate) async fn revert(&self) -> FsResult<FlushReport> {
-        let (failures, key_failures) = (&self.flushes.failures, &self.flushes.key_failures);
+    pub(crate) async fn revert_changes_refused_by_s3(&self) -> FsResult<FlushReport> {
+        let (failures, key_failures) =
+            (&self.flush_tracker.flush_failures, &self.flush_tracker.failures_by_s3_key);
         let (inodes, deletes) = (
-            failures.with_cause(FailureCause::RefusedChange),
-            key_failures.with_cause(FailureCause::RefusedChange),
+            failures.keys_failed_with_cause(FailureCause::RefusedChange),
+            key_failures.keys_failed_with_cause(FailureCause::RefusedChange),
         );
-        for inodes in inodes.chunks(BATCH_INODES_MAX) {
+        for inodes in inodes.chunks(FLUSH_BATCH_INODES_MAX) {
             let revert = Command::Revert { inodes: inodes.to_vec(), deletes: Vec::new() };
-            self.submit_internal(revert).await?;
+            self.submit_server_command(revert).await?;
         }
-        for keys in deletes.chunks(BATCH_INODES_MAX) {
-            self.submit_internal(Command::Revert { inodes: Vec::new(), deletes: keys.to_vec() })
-                .await?;
+        for keys in deletes.chunks(FLUSH_BATCH_INODES_MAX) {
+            self.submit_server_command(Command::Revert {
+                inodes: Vec::new(),
+                deletes: keys.to_vec(),
+            })
+            .await?;
             keys.iter().for_each(|key| key_failures.forget(key));
         }
-        self.review_failures().await?;
-        let mut left = failures.with_cause(FailureCause::RefusedChange);
-        let flushed = (inodes.len() + deletes.len()).saturating_sub(left.len()) as u64;
-        left.extend(failures.with_cause(FailureCause::RefusedData));
+        self.prune_stale_flush_failures().await?;
+        let mut left = failures.keys_failed_with_cause(FailureCause::RefusedChange);
+        let flushed_inode_count = (inodes.len() + deletes.len()).saturating_sub(left.len()) as u64;
+        left.extend(failures.keys_failed_with_cause(FailureCause::RefusedData));
         // Retries all failed flushes at once: some may have waited for S3 keys that the undone
         // changes occupied.
-        failures.retry_now(|_| true);
-        let named = left.iter().take(LISTED_IN_STATUS_MAX);
-        let failed =
+        failures.end_backoff_where(|_| true);
+        let named = left.iter().take(STATUS_WARNINGS_PER_KIND_MAX);
+        let failed_paths_and_reasons =
             named.filter_map(|id| Some((self.path_text(*id), self.failure_reason(*id)?))).collect();
-        Ok(FlushReport { flushed, remaining: left.len() as u64, failed, ..FlushReport::default() })
+        Ok(FlushReport {
+            flushed_inode_count,
+            dirty_inode_count: left.len() as u64,
+            failed_paths_and_reasons,
+            ..FlushReport::default()
+        })
     }
 }

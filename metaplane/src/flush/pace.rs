@@ -8,15 +8,15 @@
 //!
 //! Deletes wait, too, while a client removes files ([`DeleteThrottle`]).
 
-use crate::config::Timings;
+use crate::config::MetaServerTimings;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::Time;
+use ebb_metaplane_protocol::UnixNanos;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
 /// Maximum number of files for which a pause between uploads is remembered. At the limit, the half
 /// with the shortest pauses is forgotten.
-const PAUSED_FILES_MAX: usize = 100_000;
+const REUPLOAD_COOLDOWNS_MAX: usize = 100_000;
 
 /// The facts about a file that [`UploadThrottle::should_delay`] needs. The file has been dirty for
 /// `flush_after_ms`.
@@ -24,26 +24,26 @@ const PAUSED_FILES_MAX: usize = 100_000;
 pub(super) struct DirtyFile {
     pub(super) inode: InodeId,
     /// When the file became dirty.
-    pub(super) dirty_since: Time,
+    pub(super) dirtied_at: UnixNanos,
     /// A client has the file open for writing.
     pub(super) is_open_for_writing: bool,
     /// The upload would replace the file's own object. False for a new or renamed file.
-    pub(super) is_stored_again: bool,
+    pub(super) is_reupload: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct UploadPause {
-    started_at: Time,
+struct ReuploadCooldown {
+    started_at: UnixNanos,
     duration_ms: u64,
 }
 
 /// The pauses of the files that were uploaded more than once.
 #[derive(Debug, Default)]
 pub(super) struct UploadThrottle {
-    pauses: HashMap<InodeId, UploadPause>,
+    cooldowns: HashMap<InodeId, ReuploadCooldown>,
 }
 
-fn ms_between(from: Time, to: Time) -> u64 {
+fn ms_between(from: UnixNanos, to: UnixNanos) -> u64 {
     // Absolute, because a clock that was set back must not delay a file for long.
     to.0.abs_diff(from.0) / 1_000_000
 }
@@ -51,37 +51,47 @@ fn ms_between(from: Time, to: Time) -> u64 {
 impl UploadThrottle {
     /// Whether the flush loop should postpone the file's upload, because the file is open for
     /// writing or was uploaded recently.
-    pub(super) fn should_delay(&self, file: DirtyFile, now: Time, timings: &Timings) -> bool {
-        let pause = self.pauses.get(&file.inode).filter(|_| file.is_stored_again);
+    pub(super) fn should_delay(
+        &self,
+        file: DirtyFile,
+        now: UnixNanos,
+        timings: &MetaServerTimings,
+    ) -> bool {
+        let pause = self.cooldowns.get(&file.inode).filter(|_| file.is_reupload);
         let is_paused =
             pause.is_some_and(|pause| ms_between(pause.started_at, now) < pause.duration_ms);
         (file.is_open_for_writing || is_paused)
-            && ms_between(file.dirty_since, now) < timings.flush_after_max_ms
+            && ms_between(file.dirtied_at, now) < timings.flush_after_max_ms
     }
 
     /// Records that a file was uploaded again, and doubles its pause. The pause is also halved for
     /// each `flush_after_max_ms` since the last upload. So on average no file is uploaded more than
     /// once in that time.
-    pub(super) fn record_repeated_upload(&mut self, inode: InodeId, now: Time, timings: &Timings) {
+    pub(super) fn start_cooldown_after_reupload(
+        &mut self,
+        inode: InodeId,
+        now: UnixNanos,
+        timings: &MetaServerTimings,
+    ) {
         let (least, most) = (timings.flush_after_ms.max(1), timings.flush_after_max_ms.max(1));
         let last = self
-            .pauses
+            .cooldowns
             .get(&inode)
             .copied()
-            .unwrap_or(UploadPause { started_at: now, duration_ms: least });
+            .unwrap_or(ReuploadCooldown { started_at: now, duration_ms: least });
         let halvings = (ms_between(last.started_at, now) / most).min(63);
         let ms = (last.duration_ms.saturating_mul(2) >> halvings).max(least).min(most);
-        if self.pauses.len() >= PAUSED_FILES_MAX {
-            let mut all: Vec<_> = self.pauses.drain().collect();
+        if self.cooldowns.len() >= REUPLOAD_COOLDOWNS_MAX {
+            let mut all: Vec<_> = self.cooldowns.drain().collect();
             all.sort_unstable_by_key(|(_, pause)| (pause.duration_ms, pause.started_at));
-            self.pauses.extend(all.drain(PAUSED_FILES_MAX / 2..));
+            self.cooldowns.extend(all.drain(REUPLOAD_COOLDOWNS_MAX / 2..));
         }
-        self.pauses.insert(inode, UploadPause { started_at: now, duration_ms: ms });
+        self.cooldowns.insert(inode, ReuploadCooldown { started_at: now, duration_ms: ms });
     }
 }
 
 /// Deletes of S3 objects begin when clients have removed no file for this long.
-const QUIET_TIME_BEFORE_DELETES: Duration = Duration::from_millis(100);
+const S3_DELETE_DEBOUNCE_TIME: Duration = Duration::from_millis(100);
 /// Maximum time for which deletes of S3 objects are delayed while clients keep removing files.
 const DELETE_DELAY_MAX: Duration = Duration::from_secs(5);
 
@@ -89,10 +99,10 @@ const DELETE_DELAY_MAX: Duration = Duration::from_secs(5);
 /// the Raft log and the processors with the program that removes the files.
 #[derive(Debug, Default)]
 pub(super) struct DeleteThrottle {
-    pending_keys: u64,
+    last_delete_backlog_count: u64,
     /// When the number of pending deletes first grew, and when it last grew. `None` while deletes
     /// aren't being delayed.
-    first_and_last_growth_at: Option<(Instant, Instant)>,
+    backlog_growth_period: Option<(Instant, Instant)>,
 }
 
 impl DeleteThrottle {
@@ -104,13 +114,13 @@ impl DeleteThrottle {
         is_awaited: bool,
         now: Instant,
     ) -> Option<Duration> {
-        if pending > std::mem::replace(&mut self.pending_keys, pending) {
-            self.first_and_last_growth_at.get_or_insert((now, now)).1 = now;
+        if pending > std::mem::replace(&mut self.last_delete_backlog_count, pending) {
+            self.backlog_growth_period.get_or_insert((now, now)).1 = now;
         }
-        let (first, last) = self.first_and_last_growth_at?;
-        let end = (last + QUIET_TIME_BEFORE_DELETES).min(first + DELETE_DELAY_MAX);
-        self.first_and_last_growth_at.take_if(|_| is_awaited || end <= now);
-        self.first_and_last_growth_at.map(|_| end - now)
+        let (first, last) = self.backlog_growth_period?;
+        let end = (last + S3_DELETE_DEBOUNCE_TIME).min(first + DELETE_DELAY_MAX);
+        self.backlog_growth_period.take_if(|_| is_awaited || end <= now);
+        self.backlog_growth_period.map(|_| end - now)
     }
 }
 
@@ -136,28 +146,28 @@ mod tests {
     const DAY_S: i64 = 24 * 3_600;
     const FILE: InodeId = InodeId(7);
 
-    fn at(second: i64) -> Time {
-        Time(second * 1_000_000_000)
+    fn at(second: i64) -> UnixNanos {
+        UnixNanos(second * 1_000_000_000)
     }
 
     /// The seconds of a day at which the flush loop stores a file. Checks the limit of each wait.
     fn stores(is_open: impl Fn(i64) -> bool, changes: impl Fn(i64) -> bool) -> Vec<i64> {
-        let (mut pace, timings) = (UploadThrottle::default(), Timings::default());
+        let (mut pace, timings) = (UploadThrottle::default(), MetaServerTimings::default());
         let (mut dirty, mut stores) = (None, Vec::new());
         for now in 0..DAY_S {
             dirty = dirty.or(changes(now).then_some(now));
             let Some(since) = dirty.filter(|since| now - since >= 5) else { continue };
             assert!(now - since <= 600, "dirty since {since}, at {now}");
-            let (is_open, is_stored_again) = (is_open(now), !stores.is_empty());
+            let (is_open, is_reupload) = (is_open(now), !stores.is_empty());
             let file = DirtyFile {
                 inode: FILE,
-                dirty_since: at(since),
+                dirtied_at: at(since),
                 is_open_for_writing: is_open,
-                is_stored_again,
+                is_reupload,
             };
             if !pace.should_delay(file, at(now), &timings) {
-                if is_stored_again {
-                    pace.record_repeated_upload(FILE, at(now), &timings);
+                if is_reupload {
+                    pace.start_cooldown_after_reupload(FILE, at(now), &timings);
                 }
                 dirty = None;
                 stores.push(now);
@@ -195,23 +205,19 @@ mod tests {
 
     #[test]
     fn a_new_name_ends_the_pause_and_many_other_files_do_not() {
-        let (mut pace, timings) = (UploadThrottle::default(), Timings::default());
-        (0..5).for_each(|_| pace.record_repeated_upload(FILE, at(0), &timings));
-        for other in 0..3 * PAUSED_FILES_MAX as u64 {
-            pace.record_repeated_upload(InodeId(100 + other), at(1), &timings);
-            assert!(pace.pauses.len() <= PAUSED_FILES_MAX);
+        let (mut pace, timings) = (UploadThrottle::default(), MetaServerTimings::default());
+        (0..5).for_each(|_| pace.start_cooldown_after_reupload(FILE, at(0), &timings));
+        for other in 0..3 * REUPLOAD_COOLDOWNS_MAX as u64 {
+            pace.start_cooldown_after_reupload(InodeId(100 + other), at(1), &timings);
+            assert!(pace.cooldowns.len() <= REUPLOAD_COOLDOWNS_MAX);
         }
         let file = DirtyFile {
             inode: FILE,
-            dirty_since: at(1),
+            dirtied_at: at(1),
             is_open_for_writing: false,
-            is_stored_again: true,
+            is_reupload: true,
         };
         assert!(pace.should_delay(file, at(100), &timings));
-        assert!(!pace.should_delay(
-            DirtyFile { is_stored_again: false, ..file },
-            at(100),
-            &timings
-        ));
+        assert!(!pace.should_delay(DirtyFile { is_reupload: false, ..file }, at(100), &timings));
     }
 }

@@ -11,11 +11,11 @@ use super::Flusher;
 use super::store::object_length_of;
 use super::uploads::{OpenUpload, TEMPORARY_OBJECT_PREFIX};
 use crate::nodes::cores;
-use crate::nodes::seal::SealResult;
-use ebb_bucket::{Condition, ErrorKind, Etag, Metadata, Part};
-use ebb_dataplane_protocol::control::{Control, ControlReply, StoreOutcome, UploadPart};
+use crate::nodes::seal::SealedFileRanges;
+use ebb_bucket::{ErrorKind, Etag, Metadata, Part, WritePrecondition};
+use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, S3UploadOutcome, UploadPart};
 use ebb_dataplane_protocol::{BackingObject, ClusterMap, STRIPE_BYTES, StripeIndex};
-use ebb_metaplane_protocol::flush::StorePlan;
+use ebb_metaplane_protocol::flush::ObjectUploadPlan;
 use futures::{StreamExt, TryStreamExt};
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -28,7 +28,7 @@ const PART_ATTEMPTS_MAX: usize = 3;
 
 /// Maximum number of bytes of parts that the leader has downloaded from S3 and not yet uploaded
 /// again.
-pub(super) const RELAYED_BYTES_MAX: usize = 128 << 20;
+pub(super) const PART_RELAY_MEMORY_BYTES_MAX: usize = 128 << 20;
 
 // The two sizes must be equal, because an object's stored checksums have one line for each stripe.
 const _: () = assert!(STRIPE_BYTES == ebb_bucket::CHECKSUMMED_PART_BYTES);
@@ -38,31 +38,40 @@ pub(super) type StripeChecksums = Vec<Vec<u32>>;
 
 /// Describes where the bytes of a new object come from: the file's old object for clean stripes,
 /// and the data nodes for dirty stripes.
-pub(super) struct ObjectSource<'a> {
-    plan: &'a StorePlan,
+pub(super) struct MultipartUploadSource<'a> {
+    plan: &'a ObjectUploadPlan,
     map: &'a ClusterMap,
     /// The stripes that have dirty data.
     dirty_stripes: BTreeSet<u32>,
 }
 
-impl<'a> ObjectSource<'a> {
-    pub(super) fn new(plan: &'a StorePlan, sealed: &SealResult, map: &'a ClusterMap) -> Self {
-        let extents = sealed.dirty_ranges.iter().filter(|e| e.start < e.end);
+impl<'a> MultipartUploadSource<'a> {
+    pub(super) fn new(
+        plan: &'a ObjectUploadPlan,
+        sealed: &SealedFileRanges,
+        map: &'a ClusterMap,
+    ) -> Self {
+        let extents = sealed.dirty_byte_ranges.iter().filter(|e| e.start < e.end);
         let dirty = extents
             .flat_map(|e| (e.start / STRIPE_BYTES) as u32..StripeIndex::count_for_bytes(e.end));
         Self { plan, map, dirty_stripes: dirty.collect() }
     }
 
     fn byte_range_of(&self, stripes: &Range<u32>) -> Range<u64> {
-        StripeIndex(stripes.start).start()
-            ..StripeIndex(stripes.end).start().min(self.plan.attr.size)
+        StripeIndex(stripes.start).start_offset()
+            ..StripeIndex(stripes.end).start_offset().min(self.plan.attr.size)
     }
 
     /// Returns the existing S3 object from which these stripes can be copied. Returns `None` if a
     /// stripe is dirty, or the object doesn't have all their bytes.
     fn copyable_object_for(&self, stripes: &Range<u32>) -> Option<&'a BackingObject> {
         let is_clean = self.dirty_stripes.range(stripes.clone()).next().is_none();
-        let base = self.plan.layout.backing.as_ref().filter(|_| self.plan.is_on_nodes());
+        let base = self
+            .plan
+            .layout_before_flush
+            .backing_object
+            .as_ref()
+            .filter(|_| self.plan.is_nonempty_non_inline_file());
         base.filter(|base| is_clean && self.byte_range_of(stripes).end <= base.valid_bytes())
     }
 }
@@ -75,34 +84,37 @@ pub(super) struct CopySource<'a> {
     pub(super) etag: Option<&'a Etag>,
     /// The length of the whole object.
     pub(super) length: u64,
-    pub(super) bytes: Range<u64>,
+    pub(super) byte_range: Range<u64>,
 }
 
 /// Divides an object of `length` bytes into at most `parts_max` upload parts, and returns the range
 /// of stripes of each part.
-fn stripes_of_parts(length: u64, parts_max: u32) -> impl Iterator<Item = Range<u32>> {
+fn stripe_range_of_each_part(length: u64, parts_max: u32) -> impl Iterator<Item = Range<u32>> {
     let stripes = StripeIndex::count_for_bytes(length).max(1);
     let each = stripes.div_ceil(parts_max.max(1));
     (0..stripes.div_ceil(each)).map(move |part| part * each..stripes.min((part + 1) * each))
 }
 
 /// Sends the request for a part, and retries it after a transient failure.
-async fn send_part_with_retries<F>(number: u32, send: impl Fn() -> F) -> Result<Part, StoreOutcome>
+async fn send_part_with_retries<F>(
+    number: u32,
+    send: impl Fn() -> F,
+) -> Result<Part, S3UploadOutcome>
 where
-    F: Future<Output = StoreOutcome>,
+    F: Future<Output = S3UploadOutcome>,
 {
     let mut why = String::new();
     for _ in 0..PART_ATTEMPTS_MAX {
         why = match send().await {
-            StoreOutcome::Stored { etag, crcs } => {
+            S3UploadOutcome::Stored { etag, crcs } => {
                 return Ok(Part { number, etag: Etag::new(etag), crcs });
             }
-            StoreOutcome::Ambiguous => "the reply to a part was lost".into(),
-            StoreOutcome::Failed(why) => why,
+            S3UploadOutcome::Ambiguous => "the reply to a part was lost".into(),
+            S3UploadOutcome::Failed(why) => why,
             other => return Err(other),
         };
     }
-    Err(StoreOutcome::Failed(why))
+    Err(S3UploadOutcome::Failed(why))
 }
 
 impl Flusher {
@@ -110,15 +122,16 @@ impl Flusher {
     /// checksums of the object's stripes.
     pub(super) async fn upload_parts(
         &self,
-        source: &ObjectSource<'_>,
+        source: &MultipartUploadSource<'_>,
         upload: &OpenUpload<'_>,
-    ) -> Result<(Vec<Part>, StripeChecksums), StoreOutcome> {
-        let parts = stripes_of_parts(object_length_of(source.plan), self.config.bucket.parts_max);
+    ) -> Result<(Vec<Part>, StripeChecksums), S3UploadOutcome> {
+        let parts =
+            stripe_range_of_each_part(object_length_of(source.plan), self.config.bucket.parts_max);
         let mut parts: Vec<(Part, StripeChecksums)> =
             futures::stream::iter(Vec::from_iter(parts.zip(1..)))
-                .map(|(stripes, number)| self.make_part(source, upload, number, stripes))
+                .map(|(stripes, number)| self.upload_or_copy_part(source, upload, number, stripes))
                 .buffer_unordered(PARTS_IN_FLIGHT_MAX)
-                .inspect_ok(|_| self.count_upload_step(source.plan))
+                .inspect_ok(|_| self.record_upload_progress(source.plan))
                 .try_collect()
                 .await?;
         parts.sort_by_key(|(part, _)| part.number);
@@ -126,16 +139,16 @@ impl Flusher {
         Ok((parts, sums.into_iter().flatten().collect()))
     }
 
-    async fn make_part(
+    async fn upload_or_copy_part(
         &self,
-        source: &ObjectSource<'_>,
+        source: &MultipartUploadSource<'_>,
         upload: &OpenUpload<'_>,
         number: u32,
         stripes: Range<u32>,
-    ) -> Result<(Part, StripeChecksums), StoreOutcome> {
+    ) -> Result<(Part, StripeChecksums), S3UploadOutcome> {
         if stripes.len() == 1 {
             return self
-                .make_part_from_stripe(source, upload, number, StripeIndex(stripes.start))
+                .make_part_from_single_stripe(source, upload, number, StripeIndex(stripes.start))
                 .await;
         }
         if let Some(copied) = self.copy_clean_part(source, upload, number, &stripes).await? {
@@ -145,12 +158,12 @@ impl Flusher {
         let (staged, sums) =
             self.upload_temporary_object(source, stripes.map(StripeIndex).collect(), 1).await?;
         let length = bytes.end - bytes.start;
-        let from = CopySource { key: staged.key(), etag: None, length, bytes: 0..length };
+        let from = CopySource { key: staged.key(), etag: None, length, byte_range: 0..length };
         let copied = self.copy_part(upload, number, from).await;
-        self.end_upload(staged, true).await;
+        self.clean_up_multipart_upload(staged, true).await;
         match copied {
-            Err(StoreOutcome::ConditionFailed) => {
-                Err(StoreOutcome::Failed("another program deleted a staged object".into()))
+            Err(S3UploadOutcome::ConditionFailed) => {
+                Err(S3UploadOutcome::Failed("another program deleted a staged object".into()))
             }
             copied => Ok((copied?, sums)),
         }
@@ -164,31 +177,35 @@ impl Flusher {
     /// completion.
     pub(super) async fn upload_temporary_object(
         &self,
-        source: &ObjectSource<'_>,
+        source: &MultipartUploadSource<'_>,
         stripes: Vec<StripeIndex>,
         in_flight: usize,
-    ) -> Result<(OpenUpload<'_>, StripeChecksums), StoreOutcome> {
-        let key = format!("{TEMPORARY_OBJECT_PREFIX}{:032x}", ebb_voter::random());
-        let upload = self.begin_upload(&key, &Metadata::new()).await?;
+    ) -> Result<(OpenUpload<'_>, StripeChecksums), S3UploadOutcome> {
+        let key = format!("{TEMPORARY_OBJECT_PREFIX}{:032x}", ebb_voter::random_u128());
+        let upload = self.begin_multipart_upload(&key, &Metadata::new()).await?;
         let fill = async {
             let (parts, sums): (Vec<Part>, Vec<StripeChecksums>) =
                 futures::stream::iter(Vec::from_iter(stripes.into_iter().zip(1..)))
                     .map(|(stripe_index, number)| {
-                        self.make_part_from_stripe(source, &upload, number, stripe_index)
+                        self.make_part_from_single_stripe(source, &upload, number, stripe_index)
                     })
                     .buffered(in_flight)
-                    .inspect_ok(|_| self.count_upload_step(source.plan))
+                    .inspect_ok(|_| self.record_upload_progress(source.plan))
                     .try_collect()
                     .await?;
-            let bucket = &self.objects.bucket;
-            let done = bucket.complete_multipart(&key, &upload.id, &parts, &Condition::None).await;
-            self.objects.s3_health.record_result(done).map_err(|e| e.outcome_of_unsent())?;
+            let bucket = &self.bucket_manager.bucket;
+            let done =
+                bucket.complete_multipart(&key, &upload.id, &parts, &WritePrecondition::None).await;
+            self.bucket_manager
+                .s3_health
+                .record_result(done)
+                .map_err(|e| e.outcome_for_unsent_mutation())?;
             Ok(sums.into_iter().flatten().collect())
         };
         match fill.await {
             Ok(sums) => Ok((upload, sums)),
             Err(outcome) => {
-                self.end_upload(upload, false).await;
+                self.clean_up_multipart_upload(upload, false).await;
                 Err(outcome)
             }
         }
@@ -201,18 +218,19 @@ impl Flusher {
         upload: &OpenUpload<'_>,
         number: u32,
         from: CopySource<'_>,
-    ) -> Result<Part, StoreOutcome> {
-        let (bucket, conditions) = (&self.objects.bucket, self.objects.conditions());
+    ) -> Result<Part, S3UploadOutcome> {
+        let (bucket, conditions) =
+            (&self.bucket_manager.bucket, self.bucket_manager.probed_s3_capabilities());
         let condition = from.etag.filter(|_| conditions.part_copy_if_match);
         let copy = || async {
             if !conditions.part_copy {
-                return self.relay_part(upload, number, &from).await;
+                return self.relay_part_through_leader(upload, number, &from).await;
             }
-            let range = (from.bytes != (0..from.length)).then(|| from.bytes.clone());
+            let range = (from.byte_range != (0..from.length)).then(|| from.byte_range.clone());
             let (to, id) = (upload.key(), &upload.id);
             let copied = bucket.upload_part_copy(to, id, number, from.key, condition, range).await;
-            super::store::to_store_outcome(
-                self.objects.s3_health.record_result(copied).map(|part| part.etag),
+            super::store::to_upload_outcome(
+                self.bucket_manager.s3_health.record_result(copied).map(|part| part.etag),
             )
         };
         let copied = send_part_with_retries(number, copy).await;
@@ -223,12 +241,12 @@ impl Flusher {
         let is_checked = condition.is_some() || !conditions.part_copy && copied.is_ok();
         if let Some(etag) = from.etag.filter(|_| !is_checked) {
             let found = self
-                .objects
-                .head_known_object(from.key)
+                .bucket_manager
+                .head_object_confirming_404(from.key)
                 .await
-                .map_err(|e| e.outcome_of_unsent())?;
+                .map_err(|e| e.outcome_for_unsent_mutation())?;
             if found.is_none_or(|info| info.etag != *etag) {
-                return Err(StoreOutcome::ConditionFailed);
+                return Err(S3UploadOutcome::ConditionFailed);
             }
         }
         copied
@@ -236,33 +254,44 @@ impl Flusher {
 
     /// Makes one attempt to copy a part through the leader's memory: downloads the bytes and
     /// uploads them. This is for S3 servers that can't copy parts.
-    async fn relay_part(
+    async fn relay_part_through_leader(
         &self,
         upload: &OpenUpload<'_>,
         number: u32,
         from: &CopySource<'_>,
-    ) -> StoreOutcome {
-        let length = (from.bytes.end - from.bytes.start) as usize;
-        if length > RELAYED_BYTES_MAX {
+    ) -> S3UploadOutcome {
+        let length = (from.byte_range.end - from.byte_range.start) as usize;
+        if length > PART_RELAY_MEMORY_BYTES_MAX {
             let why = "the S3 server lacks UploadPartCopy, which a file of this size needs";
-            return StoreOutcome::Refused(why.into());
+            return S3UploadOutcome::Refused(why.into());
         }
-        let _memory = self.flushes.relay_memory_permits.acquire_many(length as u32).await;
-        let (bucket, mut body) = (&self.objects.bucket, Vec::with_capacity(length));
+        let _memory =
+            self.flush_tracker.part_relay_memory_permits.acquire_many(length as u32).await;
+        let (bucket, mut body) = (&self.bucket_manager.bucket, Vec::with_capacity(length));
         let take = |at, piece: &[u8]| {
             body.truncate(at);
             body.extend_from_slice(piece);
         };
-        let read = bucket.fetch(from.key, from.etag, from.bytes.clone(), Some(from.length), take);
-        match self.objects.s3_health.record_result(read.await) {
+        let read = bucket.read_verified_range(
+            from.key,
+            from.etag,
+            from.byte_range.clone(),
+            Some(from.length),
+            take,
+        );
+        match self.bucket_manager.s3_health.record_result(read.await) {
             Ok(bytes) if bytes == length as u64 => {}
-            Ok(bytes) => return StoreOutcome::Failed(format!("S3 sent {bytes} of {length} bytes")),
-            Err(e) if e.kind == ErrorKind::Corrupt => return StoreOutcome::Damaged(e.to_string()),
+            Ok(bytes) => {
+                return S3UploadOutcome::Failed(format!("S3 sent {bytes} of {length} bytes"));
+            }
+            Err(e) if e.kind == ErrorKind::Corrupt => {
+                return S3UploadOutcome::Damaged(e.to_string());
+            }
             Err(e) => return e.outcome(),
         }
         let sent = bucket.upload_part(upload.key(), &upload.id, number, body).await;
-        super::store::to_store_outcome(
-            self.objects.s3_health.record_result(sent).map(|part| part.etag),
+        super::store::to_upload_outcome(
+            self.bucket_manager.s3_health.record_result(sent).map(|part| part.etag),
         )
     }
 
@@ -271,21 +300,21 @@ impl Flusher {
     /// have the bytes in their caches.
     async fn copy_clean_part(
         &self,
-        source: &ObjectSource<'_>,
+        source: &MultipartUploadSource<'_>,
         upload: &OpenUpload<'_>,
         number: u32,
         stripes: &Range<u32>,
-    ) -> Result<Option<(Part, StripeChecksums)>, StoreOutcome> {
+    ) -> Result<Option<(Part, StripeChecksums)>, S3UploadOutcome> {
         let Some(base) = source.copyable_object_for(stripes) else { return Ok(None) };
         let (bytes, etag) = (source.byte_range_of(stripes), Etag::new(&base.etag));
         let from = CopySource {
             key: &base.key,
             etag: Some(&etag),
             length: base.length,
-            bytes: bytes.clone(),
+            byte_range: bytes.clone(),
         };
         let part = match self.copy_part(upload, number, from).await {
-            Err(StoreOutcome::ConditionFailed) => return Ok(None),
+            Err(S3UploadOutcome::ConditionFailed) => return Ok(None),
             part => part?,
         };
         let mut sums = StripeChecksums::new();
@@ -295,7 +324,10 @@ impl Flusher {
             let is_same = bytes.end == base.length || start + STRIPE_BYTES <= bytes.end;
             sums.push(match is_same && base.length > STRIPE_BYTES {
                 true => {
-                    self.objects.bucket.part_checksums(&base.key, &etag, base.length, start).await
+                    self.bucket_manager
+                        .bucket
+                        .part_checksums(&base.key, &etag, base.length, start)
+                        .await
                 }
                 false => Vec::new(),
             });
@@ -305,13 +337,13 @@ impl Flusher {
 
     /// Makes an upload part from one stripe. S3 copies the stripe if it is clean; otherwise the
     /// stripe is uploaded.
-    async fn make_part_from_stripe(
+    async fn make_part_from_single_stripe(
         &self,
-        source: &ObjectSource<'_>,
+        source: &MultipartUploadSource<'_>,
         upload: &OpenUpload<'_>,
         number: u32,
         stripe_index: StripeIndex,
-    ) -> Result<(Part, StripeChecksums), StoreOutcome> {
+    ) -> Result<(Part, StripeChecksums), S3UploadOutcome> {
         if let Some(copied) = self
             .copy_clean_part(source, upload, number, &(stripe_index.0..stripe_index.0 + 1))
             .await?
@@ -327,14 +359,14 @@ impl Flusher {
                 let crcs = std::mem::take(&mut part.crcs);
                 Ok((part, vec![crcs]))
             }
-            Err(StoreOutcome::ConditionFailed) => {
-                Err(StoreOutcome::Failed("another program aborted the upload".into()))
+            Err(S3UploadOutcome::ConditionFailed) => {
+                Err(S3UploadOutcome::Failed("another program aborted the upload".into()))
             }
             // The stripe is clean, so its data node was never asked to seal it. The node was tried
             // only because the copy from the old object failed, so this means that the old object
             // is gone.
-            Err(StoreOutcome::NotSealed) if !source.dirty_stripes.contains(&stripe_index.0) => {
-                Err(StoreOutcome::BaseGone)
+            Err(S3UploadOutcome::NotSealed) if !source.dirty_stripes.contains(&stripe_index.0) => {
+                Err(S3UploadOutcome::BaseGone)
             }
             Err(other) => Err(other),
         }
@@ -345,22 +377,24 @@ impl Flusher {
     /// has no data node.
     async fn send_stripe(
         &self,
-        source: &ObjectSource<'_>,
+        source: &MultipartUploadSource<'_>,
         upload: &OpenUpload<'_>,
         number: u32,
         stripe_index: StripeIndex,
-    ) -> StoreOutcome {
-        let ObjectSource { plan, map, .. } = *source;
+    ) -> S3UploadOutcome {
+        let MultipartUploadSource { plan, map, .. } = *source;
         let bytes = source.byte_range_of(&(stripe_index.0..stripe_index.0 + 1));
         let length = (bytes.end - bytes.start) as u32;
         let is_hole = !source.dirty_stripes.contains(&stripe_index.0)
-            && plan.layout.valid_bytes() <= bytes.start;
+            && plan.layout_before_flush.object_or_inline_valid_bytes() <= bytes.start;
         let body = match cores::primary_of_stripe(map, plan.inode, stripe_index) {
-            _ if !plan.is_on_nodes() => plan.target.clone().unwrap_or_default(),
+            _ if !plan.is_nonempty_non_inline_file() => {
+                plan.inline_body.clone().unwrap_or_default()
+            }
             Some(core) => {
-                let request = Control::UploadPart(UploadPart {
+                let request = ControlRequest::UploadPart(UploadPart {
                     inode: plan.inode,
-                    generation: plan.generation,
+                    sealed_generation: plan.write_generation,
                     grant: self.read_grant_for_plan(plan, map),
                     key: upload.key().to_owned(),
                     upload_id: upload.id.as_str().to_owned(),
@@ -368,25 +402,31 @@ impl Flusher {
                     stripe: stripe_index,
                     length,
                 });
-                return match self.nodes.cores.call_for_upload(map, core, &request).await {
+                return match self
+                    .nodes
+                    .core_connections
+                    .send_upload_rpc_with_keepalive(map, core, &request)
+                    .await
+                {
                     Ok(ControlReply::Part(outcome)) => outcome,
                     Ok(other) => {
-                        StoreOutcome::Failed(cores::unexpected_reply(core, &other).to_string())
+                        S3UploadOutcome::Failed(cores::unexpected_reply(core, &other).to_string())
                     }
-                    Err(e) => StoreOutcome::Failed(e.to_string()),
+                    Err(e) => S3UploadOutcome::Failed(e.to_string()),
                 };
             }
             // The leader sends the zeros of a hole itself. This happens while the cluster scales to
             // zero, when placement groups without dirty data lose their node first.
             None if is_hole => vec![0; length as usize],
             None => {
-                self.request_data_nodes();
-                return StoreOutcome::Failed("no data node holds the stripe's group".into());
+                self.request_data_node_start();
+                return S3UploadOutcome::Failed("no data node holds the stripe's group".into());
             }
         };
-        let sent = self.objects.bucket.upload_part(upload.key(), &upload.id, number, body).await;
-        match self.objects.s3_health.record_result(sent) {
-            Ok(Part { etag, crcs, .. }) => StoreOutcome::Stored { etag: etag.to_string(), crcs },
+        let sent =
+            self.bucket_manager.bucket.upload_part(upload.key(), &upload.id, number, body).await;
+        match self.bucket_manager.s3_health.record_result(sent) {
+            Ok(Part { etag, crcs, .. }) => S3UploadOutcome::Stored { etag: etag.to_string(), crcs },
             Err(e) => e.outcome(),
         }
     }
@@ -401,7 +441,7 @@ mod tests {
     fn the_parts_of_any_file_fit_the_limits_of_s3_and_have_each_stripe_once() {
         let limit = 10_000 * STRIPE_BYTES;
         for length in [0, 1, STRIPE_BYTES + 1, limit, limit + 1, 1 << 40, FILE_BYTES_MAX] {
-            let parts: Vec<_> = stripes_of_parts(length, 10_000).collect();
+            let parts: Vec<_> = stripe_range_of_each_part(length, 10_000).collect();
             assert!(parts.len() <= 10_000 && parts[0].len() as u64 * STRIPE_BYTES <= 5 << 30);
             assert!(
                 parts.iter().cloned().flatten().eq(0..StripeIndex::count_for_bytes(length).max(1))

@@ -7,19 +7,19 @@
 //! An upload with an unknown outcome is aborted, so none takes effect late.
 
 use super::Flusher;
-use super::parts::{CopySource, ObjectSource, PARTS_IN_FLIGHT_MAX};
+use super::parts::{CopySource, MultipartUploadSource, PARTS_IN_FLIGHT_MAX};
 use crate::bucket::attributes;
-use crate::nodes::seal::SealResult;
-use ebb_bucket::{Condition, EbbTag};
-use ebb_dataplane_protocol::control::StoreOutcome;
+use crate::nodes::seal::SealedFileRanges;
+use ebb_bucket::{ObjectOriginTag, WritePrecondition};
+use ebb_dataplane_protocol::control::S3UploadOutcome;
 use ebb_dataplane_protocol::{ByteRange, ClusterMap, STRIPE_BYTES, StripeIndex};
-use ebb_metaplane_protocol::flush::{RescuedRange, StorePlan};
+use ebb_metaplane_protocol::flush::{ObjectUploadPlan, RescuedDirtyRange};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 
 /// Maximum number of dirty ranges of one file that are rescued as separate objects. A file with
 /// more ranges stays dirty, and its flush error says so.
-const RESCUED_RANGES_MAX: usize = 10_000;
+const RESCUED_RANGES_PER_FILE_MAX: usize = 10_000;
 /// The size in bytes of each part that S3 copies for a rescued range. Only the last part is
 /// smaller.
 const COPY_PART_BYTES: u64 = 1 << 30;
@@ -64,14 +64,14 @@ fn offset_in_temporary_object(stripes: &[StripeIndex], at: u64) -> u64 {
 impl Flusher {
     /// Uploads each dirty range of a file as a separate object, because the object with the file's
     /// clean bytes is lost. An error is a message that says why the ranges aren't in S3 yet.
-    pub(crate) async fn rescue_dirty_ranges(
+    pub(crate) async fn rescue_dirty_ranges_to_s3(
         &self,
-        plan: &StorePlan,
-        sealed: &SealResult,
+        plan: &ObjectUploadPlan,
+        sealed: &SealedFileRanges,
         map: &ClusterMap,
-    ) -> Result<Vec<RescuedRange>, String> {
-        let ranges = merge_ranges(&sealed.dirty_ranges, plan.attr.size);
-        if ranges.len() > RESCUED_RANGES_MAX {
+    ) -> Result<Vec<RescuedDirtyRange>, String> {
+        let ranges = merge_ranges(&sealed.dirty_byte_ranges, plan.attr.size);
+        if ranges.len() > RESCUED_RANGES_PER_FILE_MAX {
             return Err(format!(
                 "another program changed its object, and its {} dirty ranges are too many to store \
                  one by one; overwrite the whole file or remove it",
@@ -83,22 +83,27 @@ impl Flusher {
         }
         let stripes = stripes_of(&ranges);
         let mut dirty_only = plan.clone();
-        dirty_only.layout.backing = None;
-        let source = ObjectSource::new(&dirty_only, sealed, map);
+        dirty_only.layout_before_flush.backing_object = None;
+        let source = MultipartUploadSource::new(&dirty_only, sealed, map);
         let staged =
             self.upload_temporary_object(&source, stripes.clone(), PARTS_IN_FLIGHT_MAX).await;
         let (staged, _) = staged.map_err(rescue_error_text)?;
-        let mut copies: Vec<BoxFuture<'_, Result<RescuedRange, StoreOutcome>>> = Vec::new();
+        let mut copies: Vec<BoxFuture<'_, Result<RescuedDirtyRange, S3UploadOutcome>>> = Vec::new();
         for range in ranges {
-            copies.push(Box::pin(self.copy_range(plan, staged.key(), &stripes, range)));
+            copies.push(Box::pin(self.copy_rescued_range_to_new_object(
+                plan,
+                staged.key(),
+                &stripes,
+                range,
+            )));
         }
         let stored = futures::stream::iter(copies)
             .buffer_unordered(PARTS_IN_FLIGHT_MAX)
             .try_collect::<Vec<_>>()
             .await;
-        self.end_upload(staged, true).await;
+        self.clean_up_multipart_upload(staged, true).await;
         let mut stored = stored.map_err(rescue_error_text)?;
-        stored.sort_unstable_by_key(|r| r.offset);
+        stored.sort_unstable_by_key(|r| r.file_offset);
         tracing::warn!(
             key = plan.key,
             ranges = stored.len(),
@@ -108,21 +113,21 @@ impl Flusher {
     }
 
     /// Copies one dirty range from the staged object to an object of its own.
-    async fn copy_range(
+    async fn copy_rescued_range_to_new_object(
         &self,
-        plan: &StorePlan,
+        plan: &ObjectUploadPlan,
         staged: &str,
         stripes: &[StripeIndex],
         range: ByteRange,
-    ) -> Result<RescuedRange, StoreOutcome> {
+    ) -> Result<RescuedDirtyRange, S3UploadOutcome> {
         let length = range.end - range.start;
         let key = format!("{}/{}-{length}", plan.key, range.start);
-        let condition = self.range_condition(plan, &key).await?;
-        let metadata = attributes::metadata_of(self.cluster, &self.key, plan);
-        let upload = self.begin_upload(&key, &metadata).await?;
+        let condition = self.precondition_for_rescued_range(plan, &key).await?;
+        let metadata = attributes::s3_metadata_for_upload(self.cluster_id, &self.cluster_key, plan);
+        let upload = self.begin_multipart_upload(&key, &metadata).await?;
         let copy = async {
             let (from, mut parts) = (offset_in_temporary_object(stripes, range.start), Vec::new());
-            let step = match self.objects.conditions().part_copy {
+            let step = match self.bucket_manager.probed_s3_capabilities().part_copy {
                 true => COPY_PART_BYTES,
                 // The S3 server can't copy parts, so each part goes through the leader's memory and
                 // must be small.
@@ -130,48 +135,66 @@ impl Flusher {
                     STRIPE_BYTES.max(length.div_ceil(self.config.bucket.parts_max.max(1).into()))
                 }
             };
-            let last = stripes.last().map_or(0, |stripe| stripe.start());
+            let last = stripes.last().map_or(0, |stripe| stripe.start_offset());
             let staged_bytes =
                 offset_in_temporary_object(stripes, last) + STRIPE_BYTES.min(plan.attr.size - last);
             for (at, number) in (0..length).step_by(step as usize).zip(1..) {
-                let bytes = from + at..from + (at + step).min(length);
-                let part = CopySource { key: staged, etag: None, length: staged_bytes, bytes };
+                let byte_range = from + at..from + (at + step).min(length);
+                let part = CopySource { key: staged, etag: None, length: staged_bytes, byte_range };
                 parts.push(self.copy_part(&upload, number, part).await?);
             }
-            let done = self.objects.bucket.complete_multipart(&key, &upload.id, &parts, &condition);
-            self.objects.s3_health.record_result(done.await).map_err(|e| e.outcome_of_unsent())
+            let done =
+                self.bucket_manager.bucket.complete_multipart(&key, &upload.id, &parts, &condition);
+            self.bucket_manager
+                .s3_health
+                .record_result(done.await)
+                .map_err(|e| e.outcome_for_unsent_mutation())
         };
         // After a failure the upload is aborted. If the object was completed and only S3's reply
         // was lost, the next attempt replaces the object.
         let copied = copy.await;
-        self.end_upload(upload, copied.is_ok()).await;
-        Ok(RescuedRange { offset: range.start, length, etag: copied?.as_str().to_owned() })
+        self.clean_up_multipart_upload(upload, copied.is_ok()).await;
+        Ok(RescuedDirtyRange {
+            file_offset: range.start,
+            length,
+            object_etag: copied?.as_str().to_owned(),
+        })
     }
 
     /// Returns the S3 precondition for writing a rescued range to `key`. Fails if the key has an
     /// object that no earlier rescue of this file wrote: another program's object must not be
     /// replaced (I13).
-    async fn range_condition(
+    async fn precondition_for_rescued_range(
         &self,
-        plan: &StorePlan,
+        plan: &ObjectUploadPlan,
         key: &str,
-    ) -> Result<Condition, StoreOutcome> {
-        let honoured = self.objects.conditions();
-        let is_ours = |tag: EbbTag| (tag.cluster, tag.inode) == (self.cluster.0, plan.inode.0);
-        match self.objects.head(key).await.map_err(|e| e.outcome_of_unsent())? {
-            None if honoured.complete_if_absent => Ok(Condition::IfAbsent),
-            Some(info) if !EbbTag::from_metadata(&info.metadata).is_some_and(is_ours) => {
-                Err(StoreOutcome::Failed(format!("another program's object has the key '{key}'")))
+    ) -> Result<WritePrecondition, S3UploadOutcome> {
+        let honoured = self.bucket_manager.probed_s3_capabilities();
+        let is_ours =
+            |tag: ObjectOriginTag| (tag.cluster, tag.inode) == (self.cluster_id.0, plan.inode.0);
+        match self
+            .bucket_manager
+            .head_object(key)
+            .await
+            .map_err(|e| e.outcome_for_unsent_mutation())?
+        {
+            None if honoured.complete_if_absent => Ok(WritePrecondition::IfAbsent),
+            Some(info) if !ObjectOriginTag::from_metadata(&info.metadata).is_some_and(is_ours) => {
+                Err(S3UploadOutcome::Failed(format!(
+                    "another program's object has the key '{key}'"
+                )))
             }
-            Some(info) if honoured.complete_if_match => Ok(Condition::IfMatch(info.etag)),
-            _ => Ok(Condition::None),
+            Some(info) if honoured.complete_if_match => Ok(WritePrecondition::IfMatch(info.etag)),
+            _ => Ok(WritePrecondition::None),
         }
     }
 }
 
-fn rescue_error_text(outcome: StoreOutcome) -> String {
+fn rescue_error_text(outcome: S3UploadOutcome) -> String {
     match outcome {
-        StoreOutcome::Failed(why) | StoreOutcome::Refused(why) | StoreOutcome::Damaged(why) => {
+        S3UploadOutcome::Failed(why)
+        | S3UploadOutcome::Refused(why)
+        | S3UploadOutcome::Damaged(why) => {
             format!("storing its dirty data: {why}")
         }
         other => format!("storing its dirty data: {other:?}"),

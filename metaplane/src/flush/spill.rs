@@ -6,7 +6,7 @@
 //! a placement group is to have no data node.
 
 use super::Flusher;
-use super::flusher::{BATCH_INODES_MAX, FlushResult};
+use super::flusher::{FLUSH_BATCH_INODES_MAX, FlushResult};
 use crate::base::{StopSignal, fs_error};
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::{CoreRef, InodeId};
@@ -23,43 +23,46 @@ use std::time::Duration;
 const SPILL_START_PRESSURE_PERMILLE: u16 = 850;
 /// When dirty data fills this many thousandths of a core that stores in memory, new files go to
 /// nodes with devices. Files that are already in memory may still grow.
-const MEMORY_SHORT_PRESSURE_PERMILLE: u16 = 500;
+const MEMORY_NODE_LOW_SPACE_PERMILLE: u16 = 500;
 /// A spill aims to lower a core's dirty data to this many thousandths of the core's capacity.
 const SPILL_TARGET_PRESSURE_PERMILLE: u16 = 700;
 /// Maximum number of bytes that one core spills to S3 before the leader checks all cores again.
-const SPILL_BYTES_PER_ROUND_MAX: u64 = 1 << 30;
+const SPILL_BYTES_PER_PASS_MAX: u64 = 1 << 30;
 /// How long the first spill to S3 is delayed, so that automatic sizing can add data nodes instead.
-const FIRST_SPILL_DELAY: Duration = Duration::from_secs(10);
-/// A spill within this time after the last one begins without the wait of [`FIRST_SPILL_DELAY`].
+const SPILL_DELAY_FOR_AUTOSCALE: Duration = Duration::from_secs(10);
+/// A spill within this time after the last one begins without the wait of [`SPILL_DELAY_FOR_AUTOSCALE`].
 const RECENT_SPILL_AGE_MAX: Duration = Duration::from_secs(60);
 /// Pause between two checks of how full of dirty data the data nodes are.
-const PRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(100);
+const SPACE_PRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Flusher {
     /// The leader's loop that frees space on full cores, by writing files without an S3 key to
     /// temporary objects.
-    pub(crate) async fn run_spills(&self, stop: StopSignal) {
+    pub(crate) async fn run_spill_to_s3_loop(&self, stop: StopSignal) {
         if self.config.bucket.read_only {
             return;
         }
         let (mut full_since, mut spilled) = (None, None::<Instant>);
-        while !stop.sleep(PRESSURE_POLL_INTERVAL).await {
+        while !stop.sleep_and_check_stop(SPACE_PRESSURE_POLL_INTERVAL).await {
             let full = self
                 .nodes
                 .liveness
-                .cores_with_pressure_at_least(SPILL_START_PRESSURE_PERMILLE, spilled);
+                .cores_with_space_pressure_at_least(SPILL_START_PRESSURE_PERMILLE, spilled);
             if full.is_empty() {
                 full_since = None;
                 continue;
             }
-            let is_new = full_since.get_or_insert_with(Instant::now).elapsed() < FIRST_SPILL_DELAY
+            let is_new = full_since.get_or_insert_with(Instant::now).elapsed()
+                < SPILL_DELAY_FOR_AUTOSCALE
                 && spilled.is_none_or(|at| at.elapsed() >= RECENT_SPILL_AGE_MAX);
             // Waits for automatic sizing to add data nodes. That doesn't help a full node that
             // stores in memory, because automatic sizing adds no such nodes.
-            if is_new && self.is_sizing_automatic() && !self.is_any_in_memory(&full) {
+            if is_new && self.is_autoscale_enabled() && !self.is_any_core_memory_backed(&full) {
                 continue;
             }
-            let results = join_all(full.iter().map(|(core, stats)| self.spill_core(*core, stats)));
+            let results = join_all(
+                full.iter().map(|(core, stats)| self.spill_dirty_files_of_core(*core, stats)),
+            );
             for error in results.await.into_iter().filter_map(Result::err) {
                 tracing::debug!(%error, "a spill failed; retrying");
             }
@@ -69,35 +72,38 @@ impl Flusher {
 
     /// Whether the data nodes that store in memory are short of space. New files of
     /// latency-sensitive jobs then go to nodes with devices.
-    pub(crate) fn is_memory_short(&self) -> bool {
-        let pressed =
-            self.nodes.liveness.cores_with_pressure_at_least(MEMORY_SHORT_PRESSURE_PERMILLE, None);
-        self.nodes.liveness.is_memory_reported_short()
-            || !pressed.is_empty() && self.is_any_in_memory(&pressed)
+    pub(crate) fn is_memory_node_space_low(&self) -> bool {
+        let pressed = self
+            .nodes
+            .liveness
+            .cores_with_space_pressure_at_least(MEMORY_NODE_LOW_SPACE_PERMILLE, None);
+        self.nodes.liveness.is_memory_node_space_reported_low()
+            || !pressed.is_empty() && self.is_any_core_memory_backed(&pressed)
     }
 
-    fn is_any_in_memory(&self, cores: &[(CoreRef, CoreStats)]) -> bool {
-        self.map().is_ok_and(|map| cores.iter().any(|(core, _)| map.is_memory_node(core.node)))
+    fn is_any_core_memory_backed(&self, cores: &[(CoreRef, CoreStats)]) -> bool {
+        self.cluster_map()
+            .is_ok_and(|map| cores.iter().any(|(core, _)| map.is_memory_node(core.node)))
     }
 
-    fn is_sizing_automatic(&self) -> bool {
-        let counts = self.voter.peek(|_, r| r.counts());
-        matches!(counts, Ok(Ok(c)) if c.sizing.is_some_and(|sizing| !sizing.dry_run))
+    fn is_autoscale_enabled(&self) -> bool {
+        let counts = self.voter.read_local_state(|_, r| r.namespace_status());
+        matches!(counts, Ok(Ok(c)) if c.autoscale_limits.is_some_and(|sizing| !sizing.dry_run))
     }
 
     /// Spills files of a full core to temporary S3 objects, beginning with the placement groups
     /// that have the most dirty data.
-    async fn spill_core(&self, core: CoreRef, stats: &CoreStats) -> FsResult<()> {
-        let map = self.map()?;
+    async fn spill_dirty_files_of_core(&self, core: CoreRef, stats: &CoreStats) -> FsResult<()> {
+        let map = self.cluster_map()?;
         let mut groups = Vec::new();
-        for (pg, _) in map.groups().filter(|(_, group)| group.members.contains(&core)) {
-            groups.push(self.nodes.query_pg_holding(&map, core, pg).await?);
+        for (pg, _) in map.pgs_in_use().filter(|(_, group)| group.members.contains(&core)) {
+            groups.push(self.nodes.query_pg_dirty_state(&map, core, pg).await?);
         }
         groups.sort_by_key(|group| Reverse(group.dirty_bytes));
         let stays = stats.dirty_bytes / u64::from(stats.pressure_permille)
             * u64::from(SPILL_TARGET_PRESSURE_PERMILLE);
         let dirty: u64 = groups.iter().map(|group| group.dirty_bytes).sum();
-        let mut surplus = dirty.saturating_sub(stays).min(SPILL_BYTES_PER_ROUND_MAX);
+        let mut surplus = dirty.saturating_sub(stays).min(SPILL_BYTES_PER_PASS_MAX);
         let mut inodes = BTreeSet::new();
         for group in groups {
             if surplus == 0 {
@@ -106,9 +112,9 @@ impl Flusher {
             surplus = surplus.saturating_sub(group.dirty_bytes);
             inodes.extend(group.dirty_inodes);
         }
-        for batch in Vec::from_iter(inodes).chunks(BATCH_INODES_MAX) {
-            if self.spill_in_any_shard(batch.to_vec()).await > 0 {
-                return Err(ebb_namespace::again("S3 did not take all files"));
+        for batch in Vec::from_iter(inodes).chunks(FLUSH_BATCH_INODES_MAX) {
+            if self.spill_files_and_count_failures(batch.to_vec()).await > 0 {
+                return Err(ebb_namespace::retry_later_error("S3 did not take all files"));
             }
         }
         Ok(())
@@ -116,8 +122,13 @@ impl Flusher {
 
     /// Writes to temporary S3 objects those of the inodes that are in this metadata shard and have
     /// no S3 key. Returns the number of inodes that failed.
-    pub(crate) async fn spill_in_this_shard(&self, mut inodes: Vec<InodeId>) -> FsResult<u64> {
-        let read = self.voter.peek(|_, r| inodes.retain(|inode| r.key_of(*inode) == Ok(None)));
+    pub(crate) async fn spill_here_and_count_failures(
+        &self,
+        mut inodes: Vec<InodeId>,
+    ) -> FsResult<u64> {
+        let read = self.voter.read_local_state(|_, r| {
+            inodes.retain(|inode| r.s3_key_of_inode_id(*inode) == Ok(None))
+        });
         read.map_err(fs_error)?;
         let results = self.flush_batch(inodes, true).await;
         self.record_flush_results(&results);
@@ -125,7 +136,7 @@ impl Flusher {
         for (_, result) in results {
             match result {
                 FlushResult::Done(bytes) => {
-                    self.counts.spilled_bytes.fetch_add(bytes, Ordering::Relaxed);
+                    self.event_counters.bytes_spilled_to_s3.fetch_add(bytes, Ordering::Relaxed);
                 }
                 FlushResult::Failed(_) | FlushResult::Refused(_) | FlushResult::Blocked(_) => {
                     failed += 1

@@ -7,8 +7,8 @@
 use super::Flusher;
 use crate::base::{StopSignal, fs_error};
 use ebb_bucket::{Metadata, S3Error, UploadId};
-use ebb_dataplane_protocol::control::StoreOutcome;
-use ebb_metaplane_protocol::flush::Upload;
+use ebb_dataplane_protocol::control::S3UploadOutcome;
+use ebb_metaplane_protocol::flush::MultipartUploadRef;
 use ebb_metaplane_protocol::{Command, FsResult};
 use futures::StreamExt;
 use std::collections::HashSet;
@@ -19,17 +19,17 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 pub(super) const TEMPORARY_OBJECT_PREFIX: &str = ".ebb/stage/";
 /// Maximum number of recorded multipart uploads that one sweep reads. Fewer uploads than this run
 /// at once, so a sweep always reaches abandoned uploads.
-const UPLOADS_PER_SWEEP_MAX: usize = 4_096;
+const MULTIPART_CLEANUP_BATCH_MAX: usize = 4_096;
 /// Maximum number of abandoned multipart uploads that are aborted concurrently.
 const ABORTS_IN_FLIGHT_MAX: usize = 16;
 
 /// The multipart uploads that flushes of this process are using. The sweep of abandoned uploads
 /// skips them.
 #[derive(Debug, Default)]
-pub(super) struct RunningUploads(Mutex<HashSet<Upload>>);
+pub(super) struct RunningMultipartUploads(Mutex<HashSet<MultipartUploadRef>>);
 
-impl RunningUploads {
-    fn lock_set(&self) -> MutexGuard<'_, HashSet<Upload>> {
+impl RunningMultipartUploads {
+    fn lock_uploads(&self) -> MutexGuard<'_, HashSet<MultipartUploadRef>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -37,41 +37,47 @@ impl RunningUploads {
 /// A multipart upload that a flush is using. If this is dropped before the upload has ended, the
 /// sweep aborts the upload.
 pub(super) struct OpenUpload<'a> {
-    running_uploads: &'a RunningUploads,
-    log_record: Upload,
+    running_uploads: &'a RunningMultipartUploads,
+    upload_in_raft_log: MultipartUploadRef,
     pub(super) id: UploadId,
 }
 
 impl OpenUpload<'_> {
     pub(super) fn key(&self) -> &str {
-        &self.log_record.key
+        &self.upload_in_raft_log.key
     }
 }
 
 impl Drop for OpenUpload<'_> {
     fn drop(&mut self) {
-        self.running_uploads.lock_set().remove(&self.log_record);
+        self.running_uploads.lock_uploads().remove(&self.upload_in_raft_log);
     }
 }
 
 impl Flusher {
     /// Creates a multipart upload, and records it in the Raft log. If S3's reply is lost, an
     /// unrecorded upload without parts stays in the bucket, which costs nothing.
-    pub(super) async fn begin_upload(
+    pub(super) async fn begin_multipart_upload(
         &self,
         key: &str,
         metadata: &Metadata,
-    ) -> Result<OpenUpload<'_>, StoreOutcome> {
-        let created = self.objects.bucket.create_multipart(key, metadata).await;
-        let id =
-            self.objects.s3_health.record_result(created).map_err(|e| e.outcome_of_unsent())?;
-        let logged = Upload { key: key.to_owned(), id: id.as_str().to_owned() };
-        self.flushes.uploads.lock_set().insert(logged.clone());
-        let begun =
-            OpenUpload { running_uploads: &self.flushes.uploads, log_record: logged.clone(), id };
-        if let Err(e) = self.submit_internal(Command::UploadBegun(logged)).await {
-            self.end_upload(begun, false).await;
-            return Err(StoreOutcome::Failed(e.to_string()));
+    ) -> Result<OpenUpload<'_>, S3UploadOutcome> {
+        let created = self.bucket_manager.bucket.create_multipart(key, metadata).await;
+        let id = self
+            .bucket_manager
+            .s3_health
+            .record_result(created)
+            .map_err(|e| e.outcome_for_unsent_mutation())?;
+        let logged = MultipartUploadRef { key: key.to_owned(), upload_id: id.as_str().to_owned() };
+        self.flush_tracker.multipart_uploads.lock_uploads().insert(logged.clone());
+        let begun = OpenUpload {
+            running_uploads: &self.flush_tracker.multipart_uploads,
+            upload_in_raft_log: logged.clone(),
+            id,
+        };
+        if let Err(e) = self.submit_server_command(Command::UploadBegun(logged)).await {
+            self.clean_up_multipart_upload(begun, false).await;
+            return Err(S3UploadOutcome::Failed(e.to_string()));
         }
         Ok(begun)
     }
@@ -79,15 +85,19 @@ impl Flusher {
     /// Ends a multipart upload: aborts the upload unless `is_complete`, and deletes its object if
     /// that was only temporary. Returns `true` if that succeeded, so that the upload can't be
     /// completed later.
-    pub(super) async fn end_upload(&self, upload: OpenUpload<'_>, is_complete: bool) -> bool {
-        self.clean_up_upload(&upload.log_record, is_complete).await
+    pub(super) async fn clean_up_multipart_upload(
+        &self,
+        upload: OpenUpload<'_>,
+        is_complete: bool,
+    ) -> bool {
+        self.clean_up_logged_upload(&upload.upload_in_raft_log, is_complete).await
     }
 
-    async fn clean_up_upload(&self, upload: &Upload, is_complete: bool) -> bool {
-        let bucket = &self.objects.bucket;
+    async fn clean_up_logged_upload(&self, upload: &MultipartUploadRef, is_complete: bool) -> bool {
+        let bucket = &self.bucket_manager.bucket;
         let remove = async {
             if !is_complete {
-                bucket.abort_multipart(&upload.key, &UploadId::new(&upload.id)).await?;
+                bucket.abort_multipart(&upload.key, &UploadId::new(&upload.upload_id)).await?;
             }
             if upload.key.starts_with(TEMPORARY_OBJECT_PREFIX) {
                 bucket.delete(&upload.key, None).await?;
@@ -102,25 +112,27 @@ impl Flusher {
             Err(_) => return false,
             Ok(()) => {}
         }
-        if let Err(error) = self.submit_internal(Command::UploadEnded(upload.clone())).await {
+        if let Err(error) = self.submit_server_command(Command::UploadEnded(upload.clone())).await {
             tracing::debug!(%error, "the next leader ends the upload again");
         }
         removed.is_ok()
     }
 
     /// Whether the state machine has a multipart upload to `key` that hasn't ended.
-    pub(super) fn has_upload(&self, key: &str) -> FsResult<bool> {
-        let uploads =
-            self.voter.peek(|_, r| r.uploads(UPLOADS_PER_SWEEP_MAX)).map_err(fs_error)??;
+    pub(super) fn has_open_multipart_upload(&self, key: &str) -> FsResult<bool> {
+        let uploads = self
+            .voter
+            .read_local_state(|_, r| r.unfinished_multipart_uploads(MULTIPART_CLEANUP_BATCH_MAX))
+            .map_err(fs_error)??;
         Ok(uploads.iter().any(|upload| upload.key == key))
     }
 
     /// The leader's loop that aborts abandoned uploads. It is separate from the loop for deletes,
     /// because S3 may answer an abort only when the upload's parts have arrived.
-    pub(crate) async fn run_upload_sweeps(&self, stop: StopSignal) {
-        while !stop.sleep(self.config.timings.tick()).await {
-            if self.objects.owns_bucket()
-                && let Err(error) = self.sweep_uploads().await
+    pub(crate) async fn run_abandoned_upload_cleanup(&self, stop: StopSignal) {
+        while !stop.sleep_and_check_stop(self.config.timings.idle_loop_interval()).await {
+            if self.bucket_manager.is_bucket_owner()
+                && let Err(error) = self.abort_abandoned_uploads().await
             {
                 tracing::debug!(%error, "looking for uploads to abort failed; retrying");
             }
@@ -128,12 +140,14 @@ impl Flusher {
     }
 
     /// Aborts the recorded multipart uploads that no flush of this process is using.
-    async fn sweep_uploads(&self) -> FsResult<()> {
-        let mut left =
-            self.voter.peek(|_, r| r.uploads(UPLOADS_PER_SWEEP_MAX)).map_err(fs_error)??;
-        left.retain(|upload| !self.flushes.uploads.lock_set().contains(upload));
+    async fn abort_abandoned_uploads(&self) -> FsResult<()> {
+        let mut left = self
+            .voter
+            .read_local_state(|_, r| r.unfinished_multipart_uploads(MULTIPART_CLEANUP_BATCH_MAX))
+            .map_err(fs_error)??;
+        left.retain(|upload| !self.flush_tracker.multipart_uploads.lock_uploads().contains(upload));
         let end = |upload| async move {
-            self.clean_up_upload(&upload, false).await;
+            self.clean_up_logged_upload(&upload, false).await;
         };
         futures::stream::iter(left).for_each_concurrent(ABORTS_IN_FLIGHT_MAX, end).await;
         Ok(())

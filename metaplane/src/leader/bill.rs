@@ -5,16 +5,16 @@
 
 use crate::base::{StopSignal, fs_error};
 use crate::nodes::cores;
-use crate::service::Service;
+use crate::service::MetadataShardService;
 use ebb_bucket::ListRequest;
-use ebb_dataplane_protocol::control::{Control, ControlReply, FileUsage, UsageScanCursor};
+use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, FileUsage, UsageScanCursor};
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, InodeId, UserId, VolumeId};
 use ebb_metaplane_protocol::bill::{
-    BILL_LINES_MAX, BillLine, BillLinesByHour, CachedBytes, hour_of,
+    BILL_LINES_MAX, BillLine, BillLinesByHour, VolumeCachedBytes, hours_since_epoch,
 };
 use ebb_metaplane_protocol::rights::JOBS_PATH;
-use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
-use ebb_metaplane_protocol::{Command, FsError, FsResult, Time};
+use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
+use ebb_metaplane_protocol::{Command, FsError, FsResult, UnixNanos};
 use ebb_voter::raft::clock::now;
 use futures::StreamExt;
 use std::collections::{BTreeMap, HashSet};
@@ -27,7 +27,7 @@ const BILLING_OBJECT_BYTES_MAX: u64 = 32 << 20;
 const USAGE_SCAN_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of cores that are scanned concurrently, and of billing objects that are read
 /// concurrently.
-const CONCURRENT_READS_MAX: usize = 16;
+const CONCURRENT_USAGE_READS_MAX: usize = 16;
 /// The time between two usage scans while a volume has more dirty data than its quota.
 const OVER_QUOTA_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -39,9 +39,9 @@ fn billing_prefix_of_hour(hour: u64) -> String {
 
 /// Accumulates billing lines into one total for each pair of user and path.
 #[derive(Default)]
-struct BillingTotals(BTreeMap<(String, String), BillLine>);
+struct BillingTotalsByUserAndPath(BTreeMap<(String, String), BillLine>);
 
-impl BillingTotals {
+impl BillingTotalsByUserAndPath {
     fn add(&mut self, line: BillLine) {
         let key = (line.user.clone(), line.path.clone());
         let before = self.0.get(&key).map(|sum| sum.used).unwrap_or_default();
@@ -66,27 +66,31 @@ impl BillingTotals {
     }
 }
 
-impl Service {
+impl MetadataShardService {
     /// The leader's loop that scans the data nodes' usage, and writes the billing lines of past
     /// hours to the bucket.
     pub(crate) async fn run_usage_scans(&self, stop: StopSignal) {
         let every = Duration::from_millis(self.config.timings.usage_scan_ms);
         while !stop
-            .sleep(if self.users.is_any_over_quota() {
+            .sleep_and_check_stop(if self.user_limiter.is_any_over_quota() {
                 every.min(OVER_QUOTA_SCAN_INTERVAL)
             } else {
                 every
             })
             .await
         {
-            if let Err(e) = self.scan_usage().await.and(self.store_past_billing_hours().await) {
+            if let Err(e) =
+                self.scan_usage_on_data_nodes().await.and(self.upload_past_billing_hours().await)
+            {
                 tracing::debug!(error = %e, "the usage scan failed");
             }
         }
     }
 
-    async fn scan_usage(&self) -> FsResult<()> {
-        let read = self.voter.peek(|_, r| -> FsResult<_> { Ok((r.map()?, r.counts()?.jobs.jobs)) });
+    async fn scan_usage_on_data_nodes(&self) -> FsResult<()> {
+        let read = self.voter.read_local_state(|_, r| -> FsResult<_> {
+            Ok((r.cluster_map()?, r.namespace_status()?.job_totals.jobs))
+        });
         let (map, jobs) = read.map_err(fs_error)??;
         let has_users = self.user_table()?.version > 0;
         if jobs == 0 && !has_users {
@@ -96,18 +100,21 @@ impl Service {
             (0..node.ports.len() as u16).map(|core| CoreRef { node: node.id, core: CoreId(core) })
         });
         let asked: Vec<_> = cores.map(|core| self.scan_core_usage(&map, core)).collect();
-        let mut answers = futures::stream::iter(asked).buffer_unordered(CONCURRENT_READS_MAX);
-        let mut volumes: BTreeMap<VolumeId, (CachedBytes, u64)> = BTreeMap::new();
+        let mut answers = futures::stream::iter(asked).buffer_unordered(CONCURRENT_USAGE_READS_MAX);
+        let mut volumes: BTreeMap<VolumeId, (VolumeCachedBytes, u64)> = BTreeMap::new();
         while let Some((core, files)) = answers.next().await {
-            let step = self.voter.step(|_, r| {
+            let step = self.voter.read_local_scan_step(|_, r| {
                 // A file that this metadata shard doesn't have is counted by the shard that has it.
                 for (volume, file) in
                     files.iter().filter_map(|f| Some((r.volume_of_inode(f.inode).ok()?, f)))
                 {
                     let (cached, dirty) = volumes.entry(volume).or_default();
                     let is_memory = map.is_memory_node(core.node);
-                    *(if is_memory { &mut cached.memory } else { &mut cached.device }) +=
-                        file.bytes;
+                    *(if is_memory {
+                        &mut cached.memory_bytes
+                    } else {
+                        &mut cached.device_bytes
+                    }) += file.bytes;
                     *dirty += file.dirty_bytes;
                 }
             });
@@ -115,11 +122,11 @@ impl Service {
             // A core eventually forgets that a file was deleted, and then accepts writes under the
             // file's old grant. So the grants of deleted files that have dirty data are revoked
             // again.
-            let read = self.voter.peek(|_, r| {
+            let read = self.voter.read_local_state(|_, r| {
                 let dirty = files.iter().filter(|file| has_users && file.dirty_bytes > 0);
                 dirty
                     .map(|file| file.inode)
-                    .filter(|inode| r.has_deleted(*inode) == Ok(true))
+                    .filter(|inode| r.was_inode_deleted_in_this_shard(*inode) == Ok(true))
                     .collect()
             });
             self.revoke_write_grants(read.map_err(fs_error)?).await?;
@@ -131,25 +138,27 @@ impl Service {
         )
         .await?;
         let usage = volumes.into_iter().map(|(volume, (cached, _))| (volume, cached)).collect();
-        self.submit_internal(Command::UsageScan(usage)).await.map(drop)
+        self.submit_server_command(Command::UsageScan(usage)).await.map(drop)
     }
 
     /// Asks a core how many bytes it holds of each file. A core that doesn't answer adds nothing to
     /// the bill.
     async fn scan_core_usage(&self, map: &ClusterMap, core: CoreRef) -> (CoreRef, Vec<FileUsage>) {
-        let mut next =
-            Some(UsageScanCursor { from: InodeId(0), sample_phase: ebb_voter::random() as u64 });
+        let mut next = Some(UsageScanCursor {
+            first_inode: InodeId(0),
+            sampling_phase_bytes: ebb_voter::random_u128() as u64,
+        });
         let mut files = Vec::new();
         while let Some(at) = next.take() {
             match self
                 .nodes
-                .cores
-                .call(map, core, &Control::UsageScan(at), USAGE_SCAN_CALL_TIMEOUT)
+                .core_connections
+                .call(map, core, &ControlRequest::UsageScan(at), USAGE_SCAN_CALL_TIMEOUT)
                 .await
             {
                 Ok(ControlReply::UsageScan(page)) => {
                     files.extend(page.files);
-                    next = page.next;
+                    next = page.next_page_cursor;
                 }
                 Ok(other) => {
                     tracing::warn!(error = %cores::unexpected_reply(core, &other), "no usage scan")
@@ -161,47 +170,50 @@ impl Service {
     }
 
     fn billing_object_key(&self, hour: u64, shard: u8) -> FsResult<String> {
-        let incarnation = self.voter.peek(|_, r| r.map()).map_err(fs_error)??.incarnation;
+        let incarnation =
+            self.voter.read_local_state(|_, r| r.cluster_map()).map_err(fs_error)??.incarnation;
         Ok(format!("{}-{incarnation}.{shard}", billing_prefix_of_hour(hour)))
     }
 
     /// Returns this metadata shard's billing lines up to now, grouped by hour.
     pub(crate) async fn shard_billing_lines(&self) -> FsResult<BillLinesByHour> {
         self.voter
-            .read(|_, r| r.bill_lines_by_hour(now().max(r.clock()?)))
+            .read(|_, r| r.bill_lines_by_hour(now().max(r.latest_log_entry_time()?)))
             .await
             .map_err(fs_error)?
     }
 
     /// Writes this metadata shard's billing lines to the bucket: those of the hour `only`, or with
     /// `None` those of all hours, as a shutdown needs.
-    pub(crate) async fn store_billing_hours(&self, only: Option<u64>) -> FsResult<()> {
+    pub(crate) async fn upload_billing_lines(&self, only_hour: Option<u64>) -> FsResult<()> {
         if self.config.bucket.read_only || self.user_table()?.version == 0 {
             return Ok(());
         }
-        if !self.objects.owns_bucket() {
-            return Err(ebb_namespace::again("this leader doesn't own the bucket"));
+        if !self.bucket_manager.is_bucket_owner() {
+            return Err(ebb_namespace::retry_later_error("this leader doesn't own the bucket"));
         }
         for (hour, lines) in self.shard_billing_lines().await? {
-            if only.is_none_or(|only| only == hour) {
+            if only_hour.is_none_or(|only_hour| only_hour == hour) {
                 let body = serde_json::to_vec(&lines).map_err(|e| FsError::Io(e.to_string()))?;
-                self.objects
-                    .replace_cluster_object(&self.billing_object_key(hour, self.shard.own)?, body)
+                self.bucket_manager
+                    .replace_ebb_dir_object(&self.billing_object_key(hour, self.shard.index)?, body)
                     .await?;
             }
         }
         Ok(())
     }
 
-    async fn store_past_billing_hours(&self) -> FsResult<()> {
+    async fn upload_past_billing_hours(&self) -> FsResult<()> {
         // A read-only cluster can't write to the bucket, so its billing lines stay in the state
         // machine.
         while !self.config.bucket.read_only
-            && let Some(hour) =
-                self.voter.peek(|_, r| r.oldest_finished_bill_hour()).map_err(fs_error)??
+            && let Some(hour) = self
+                .voter
+                .read_local_state(|_, r| r.oldest_finished_bill_hour())
+                .map_err(fs_error)??
         {
-            self.store_billing_hours(Some(hour)).await?;
-            self.submit_internal(Command::ForgetBillHour(hour)).await?;
+            self.upload_billing_lines(Some(hour)).await?;
+            self.submit_server_command(Command::ForgetBillHour(hour)).await?;
         }
         Ok(())
     }
@@ -210,11 +222,11 @@ impl Service {
     /// user `of`, or with `None` those of all users.
     pub(crate) async fn sum_billing_lines(
         &self,
-        since: Time,
+        since: UnixNanos,
         of: Option<UserId>,
     ) -> FsResult<Vec<BillLine>> {
         let (first, mut sums, mut known) =
-            (hour_of(since), BillingTotals::default(), HashSet::new());
+            (hours_since_epoch(since), BillingTotalsByUserAndPath::default(), HashSet::new());
         let mut add = |lines: Vec<BillLine>| {
             let is_asked = |line: &BillLine| of.is_none_or(|user| user == line.owner);
             lines.into_iter().filter(is_asked).for_each(|line| sums.add(line));
@@ -222,12 +234,12 @@ impl Service {
         // The metadata shards are read before the bucket, so that an hour which is written to the
         // bucket meanwhile isn't missed. That hour is seen in both places, and `known` makes it
         // count once.
-        for shard in 0..self.shard.count {
-            let hours = match shard == self.shard.own {
+        for shard in 0..self.shard.shard_count {
+            let hours = match shard == self.shard.index {
                 true => self.shard_billing_lines().await?,
-                false => match self.ask_shard(shard, ShardCall::Hours).await? {
+                false => match self.call_shard_leader(shard, ShardCall::Hours).await? {
                     ShardReply::Hours(hours) => hours,
-                    other => return unexpected(&other),
+                    other => return unexpected_shard_reply_error(&other),
                 },
             };
             for (hour, lines) in hours.into_iter().filter(|(hour, _)| *hour >= first) {
@@ -242,26 +254,27 @@ impl Service {
             ..ListRequest::default()
         };
         loop {
-            let page = self.objects.bucket.list(&request).await;
+            let page = self.bucket_manager.bucket.list(&request).await;
             let page = page.map_err(|e| crate::bucket::fs_error(&e))?;
             let keys = page.objects.into_iter().map(|object| object.key);
             let reads: Vec<_> = keys
                 .filter(|key| !known.contains(key))
                 .map(|key| self.read_billing_lines(key))
                 .collect();
-            let mut reads = futures::stream::iter(reads).buffer_unordered(CONCURRENT_READS_MAX);
+            let mut reads =
+                futures::stream::iter(reads).buffer_unordered(CONCURRENT_USAGE_READS_MAX);
             while let Some(lines) = reads.next().await {
                 add(lines?);
             }
-            let Some(next) = page.next else { break };
-            request.continuation = Some(next);
+            let Some(next) = page.next_continuation_token else { break };
+            request.continuation_token = Some(next);
         }
         sums.merge_smallest_jobs();
         Ok(sums.0.into_values().collect())
     }
 
     async fn read_billing_lines(&self, key: String) -> FsResult<Vec<BillLine>> {
-        let found = self.objects.read_cluster_object(&key, BILLING_OBJECT_BYTES_MAX).await;
+        let found = self.bucket_manager.read_ebb_dir_object(&key, BILLING_OBJECT_BYTES_MAX).await;
         let Some((bytes, _)) = found.map_err(|e| crate::bucket::fs_error(&e))? else {
             return Ok(Vec::new());
         };

@@ -2,15 +2,17 @@
 //! [`crate::nodes::members`] plans. Each step is valid only for the group's epoch for which it was
 //! planned (R43). All lasting state is in the cluster map, so a new leader plans again and goes on.
 
-use crate::base::{StopSignal, again, count, fs_error};
-use crate::nodes::members::{MembershipStep, PlanInput, TargetMembers, plan};
-use crate::nodes::move_queue::ReleaseMode;
-use crate::service::Service;
-use ebb_dataplane_protocol::control::{Control, PgDirtyState};
+use crate::base::{StopSignal, fs_error, increment_counter, retry_later_error};
+use crate::nodes::members::{
+    PgMembershipChange, PgMembershipPlanInput, TargetMembers, plan_membership_changes,
+};
+use crate::nodes::move_queue::PgDataCleanupMode;
+use crate::service::MetadataShardService;
+use ebb_dataplane_protocol::control::{ControlRequest, PgDirtyState};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, InodeId, PgEntry, PgId};
 use ebb_metaplane_protocol::admin::UnreachableNode;
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
-use ebb_namespace::MachineCounts;
+use ebb_namespace::NamespaceStatus;
 use futures::future::join_all;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -18,29 +20,29 @@ use std::time::{Duration, Instant};
 
 /// Maximum pause between two planning rounds for the members of placement groups. It is short,
 /// because a lost node must be replaced soon.
-const PG_PLAN_INTERVAL_MAX: Duration = Duration::from_millis(200);
+const PG_MEMBER_PLANNING_INTERVAL_MAX: Duration = Duration::from_millis(200);
 /// Minimum pause between two planning rounds, so that the requests of many simultaneous heartbeats
 /// are handled in one round.
-const PG_PLAN_INTERVAL_MIN: Duration = Duration::from_millis(5);
+const PG_MEMBER_PLANNING_INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// Maximum number of times that a moving placement group is flushed while it still accepts writes.
 /// Data that is still dirty then is flushed after the group is frozen (refuses writes).
-const FLUSH_ROUNDS_BEFORE_FREEZE: usize = 3;
+const FLUSHES_BEFORE_PG_FREEZE_MAX: usize = 3;
 /// Pause between two checks whether a frozen placement group still has dirty data.
-const FROZEN_PG_POLL_INTERVAL: Duration = Duration::from_millis(10);
+const PG_MIGRATION_DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Pause before a retry, after a flush or a membership change of a placement group has failed.
-const PAUSE_AFTER_FAILURE: Duration = Duration::from_millis(500);
+const PG_MIGRATION_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Pause before the retry of a failed hand-over of a placement group, if the hand-over only
 /// balances the primaries among the nodes. The pause is long, because writers wait during each
 /// attempt.
-const HAND_OVER_RETRY_PAUSE: Duration = Duration::from_secs(30);
+const PRIMARY_HANDOVER_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Whether S3 has all the data that a core holds of a placement group: no dirty bytes and no pins.
-fn is_clean(holding: &PgDirtyState) -> bool {
-    holding.dirty_bytes == 0 && holding.pins == 0
+fn is_pg_fully_flushed(dirty_state: &PgDirtyState) -> bool {
+    dirty_state.dirty_bytes == 0 && dirty_state.flush_pinned_inode_count == 0
 }
 
 fn pg_entry(map: &ClusterMap, pg: PgId) -> FsResult<&PgEntry> {
-    map.group(pg).ok_or_else(|| FsError::Invalid(format!("there is no placement group {pg}")))
+    map.pg(pg).ok_or_else(|| FsError::Invalid(format!("there is no placement group {pg}")))
 }
 
 /// Checks that the cores `to` are in the cluster map: a node may leave while placement groups move
@@ -52,15 +54,21 @@ pub(crate) fn check_cores_exist(map: &ClusterMap, to: &[CoreRef]) -> FsResult<()
     }
 }
 
-impl Service {
+impl MetadataShardService {
     /// The leader's loop that plans and changes the members of the placement groups.
-    pub(crate) async fn run_pg_membership(self: &Arc<Self>, stop: StopSignal) {
-        *self.nodes.group_moves.state() = Default::default();
-        while !stop.wait(&self.wakes.pg_membership, PG_PLAN_INTERVAL_MAX).await {
+    pub(crate) async fn run_pg_membership_reconciler(self: &Arc<Self>, stop: StopSignal) {
+        *self.nodes.pg_migrations.state() = Default::default();
+        while !stop
+            .wait_and_check_stop(
+                &self.loop_wakeups.pg_membership_change_requested,
+                PG_MEMBER_PLANNING_INTERVAL_MAX,
+            )
+            .await
+        {
             if let Err(e) = self.reconcile_pg_members(&stop).await {
                 tracing::debug!(error = %e, "planning the groups' members failed");
             }
-            if stop.sleep(PG_PLAN_INTERVAL_MIN).await {
+            if stop.sleep_and_check_stop(PG_MEMBER_PLANNING_INTERVAL_MIN).await {
                 return;
             }
         }
@@ -71,39 +79,39 @@ impl Service {
     pub(crate) fn plan_pg_members(
         &self,
         map: &ClusterMap,
-        counts: &MachineCounts,
+        counts: &NamespaceStatus,
         cut_offs: &[UnreachableNode],
-    ) -> (TargetMembers, Vec<(PgId, MembershipStep)>) {
+    ) -> (TargetMembers, Vec<(PgId, PgMembershipChange)>) {
         let (liveness, lease) =
             (&self.nodes.liveness, Duration::from_millis(self.config.timings.lease_ms));
-        let mut moves = self.nodes.group_moves.state();
+        let mut moves = self.nodes.pg_migrations.state();
         moves.retry_at_by_pg.retain(|_, until| *until > Instant::now());
-        let known = PlanInput {
+        let known = PgMembershipPlanInput {
             map,
-            default_replicas: self.config.replicas,
+            default_replica_count: self.config.replicas,
             alive_nodes: &map
                 .nodes
                 .iter()
                 .map(|n| n.id)
-                .filter(|n| liveness.is_alive(*n, lease))
+                .filter(|n| liveness.has_heartbeat_within(*n, lease))
                 .collect(),
             lease_expired_nodes: &cut_offs.iter().map(|c| c.node).collect(),
             membership_requests: &liveness.membership_requests(),
-            pgs_waiting_for_node: &cut_offs.iter().flat_map(|c| &c.waiting).copied().collect(),
-            manual_targets: &moves.manual_targets,
-            busy_pgs: &moves
-                .running_pgs
+            pgs_waiting_for_lost_node: &cut_offs.iter().flat_map(|c| &c.waiting).copied().collect(),
+            operator_requested_members: &moves.operator_requested_members,
+            pgs_with_unfinished_change: &moves
+                .migrating_pgs
                 .iter()
                 .chain(moves.retry_at_by_pg.keys())
                 .copied()
                 .collect(),
-            fully_replicated_primaries: &liveness.fully_replicated_cores(),
-            running_step_count: moves.running_pgs.len(),
-            wants_nodes: counts.desired_nodes > 0,
-            is_shutting_down: counts.shutting_down,
+            fully_replicated_primaries: &liveness.in_sync_cores_with_map_version(),
+            running_change_count: moves.migrating_pgs.len(),
+            is_desired_node_count_nonzero: counts.desired_node_count > 0,
+            is_cluster_shutting_down: counts.is_shutting_down,
         };
-        let targets = known.targets();
-        let steps = plan(&known, &targets);
+        let targets = known.target_members_by_pg();
+        let steps = plan_membership_changes(&known, &targets);
         (targets, steps)
     }
 
@@ -111,60 +119,67 @@ impl Service {
     /// wait for the node. If a metadata shard doesn't answer in time, all groups of those nodes
     /// count as waiting. So a silent shard doesn't delay the promotion of backups.
     async fn lost_nodes(&self, map: &ClusterMap) -> Vec<UnreachableNode> {
-        if let Ok(Ok(known)) =
-            tokio::time::timeout(PG_PLAN_INTERVAL_MAX * 5, self.nodes.nodes_with_expired_lease(map))
-                .await
+        if let Ok(Ok(known)) = tokio::time::timeout(
+            PG_MEMBER_PLANNING_INTERVAL_MAX * 5,
+            self.nodes.nodes_with_expired_lease(map),
+        )
+        .await
         {
             return known;
         }
         let lost =
             map.nodes.iter().map(|n| n.id).filter(|node| self.nodes.has_lease_expired(*node));
-        let waiting = |node| map.groups_of(node).map(|(pg, _)| pg).collect();
+        let waiting = |node| map.pgs_of_node(node).map(|(pg, _)| pg).collect();
         lost.map(|node| UnreachableNode { node, since_ms: 0, waiting: waiting(node) }).collect()
     }
 
     /// Runs one planning round for the members of the placement groups, and executes the planned
     /// steps.
     async fn reconcile_pg_members(self: &Arc<Self>, stop: &StopSignal) -> FsResult<()> {
-        let asked = self.nodes.group_moves.state().manual_targets.clone();
-        let read = self
-            .voter
-            .peek(|_, r| -> FsResult<_> { Ok((r.replication()?, r.map()?, r.counts()?)) });
-        let (now, map, counts) = read.map_err(fs_error)??;
+        let asked = self.nodes.pg_migrations.state().operator_requested_members.clone();
+        let read = self.voter.read_local_state(|_, r| -> FsResult<_> {
+            Ok((r.replica_and_min_in_sync_counts()?, r.cluster_map()?, r.namespace_status()?))
+        });
+        let (current_replication, map, counts) = read.map_err(fs_error)??;
         if map.pgs.is_empty() {
             return Ok(());
         }
         let (replicas, min_in_sync) = (self.config.replicas, self.config.min_in_sync);
-        if now != (replicas, min_in_sync) {
-            self.submit_internal(Command::SetReplication { replicas, min_in_sync }).await?;
+        if current_replication != (replicas, min_in_sync) {
+            self.submit_server_command(Command::SetReplication { replicas, min_in_sync }).await?;
         }
         let mut new_primary_terms = self
             .nodes
             .liveness
             .membership_requests()
             .into_iter()
-            .flat_map(|(_, w)| w.new_primary_terms);
+            .flat_map(|(_, w)| w.primary_term_requests);
         if let Some((core, from)) = new_primary_terms.find(|(_, from)| *from == map.version) {
-            self.submit_internal(Command::NewPrimaryTerm(core, from)).await?;
+            self.submit_server_command(Command::NewPrimaryTerm(core, from)).await?;
             tracing::info!(?core, "a core leads its groups anew, to make room in its index");
             return Ok(());
         }
         let (targets, steps) = self.plan_pg_members(&map, &counts, &self.lost_nodes(&map).await);
         {
-            let mut moves = self.nodes.group_moves.state();
+            let mut moves = self.nodes.pg_migrations.state();
             let is_done = |pg: &PgId, to: &[CoreRef]| {
                 !targets.contains_key(pg) || check_cores_exist(&map, to).is_err()
             };
-            moves.manual_targets.retain(|pg, to| asked.get(pg) != Some(to) || !is_done(pg, to));
-            moves.targets = targets;
+            moves
+                .operator_requested_members
+                .retain(|pg, to| asked.get(pg) != Some(to) || !is_done(pg, to));
+            moves.target_members_by_pg = targets;
         }
         let map = Arc::new(map);
-        let taken =
-            join_all(steps.iter().map(|(pg, step)| self.execute_pg_step(&map, *pg, *step, stop)));
+        let taken = join_all(
+            steps
+                .iter()
+                .map(|(pg, step)| self.execute_pg_membership_change(&map, *pg, *step, stop)),
+        );
         let mut copying = BTreeSet::new();
         for ((pg, step), result) in steps.iter().zip(taken.await) {
             match result {
-                Ok(()) if matches!(step, MembershipStep::Add(_)) => {
+                Ok(()) if matches!(step, PgMembershipChange::Add(_)) => {
                     copying.extend(pg_entry(&map, *pg)?.primary())
                 }
                 Ok(()) => {}
@@ -176,9 +191,11 @@ impl Service {
         for primary in copying {
             // Tells the primary about the new cluster map. Otherwise it would begin to copy to its
             // new member only after its next heartbeat.
-            let (nodes, map) = (Arc::clone(&self.nodes), self.map()?);
+            let (nodes, map) = (Arc::clone(&self.nodes), self.cluster_map()?);
             tokio::spawn(async move {
-                nodes.send_control(&map, primary, &Control::AwaitMap(map.version)).await
+                nodes
+                    .send_control_request(&map, primary, &ControlRequest::AwaitMap(map.version))
+                    .await
             });
         }
         Ok(())
@@ -186,131 +203,141 @@ impl Service {
 
     /// Executes one planned change of a placement group's members. A step that waits for nodes or
     /// for S3 continues in the background.
-    async fn execute_pg_step(
+    async fn execute_pg_membership_change(
         self: &Arc<Self>,
         map: &Arc<ClusterMap>,
         pg: PgId,
-        step: MembershipStep,
+        step: PgMembershipChange,
         stop: &StopSignal,
     ) -> FsResult<()> {
         let group = pg_entry(map, pg)?;
         let from = group.epoch;
         let (command, counter) = match step {
-            MembershipStep::TakeOver(to) => return self.nodes.promote_backup(pg, group, to).await,
-            MembershipStep::HandOver(_) | MembershipStep::Replace(_) => {
-                self.spawn_pg_step(map, pg, step, stop);
+            PgMembershipChange::TakeOver(to) => {
+                return self.nodes.promote_backup(pg, group, to).await;
+            }
+            PgMembershipChange::HandOver(_) | PgMembershipChange::Replace(_) => {
+                self.spawn_pg_membership_change(map, pg, step, stop);
                 return Ok(());
             }
-            MembershipStep::Stay => (Command::CancelPgMove { pg, from }, None),
-            MembershipStep::Add(member) => {
-                (Command::AddMember { pg, from, member }, Some(&self.counts.members_added))
-            }
-            MembershipStep::InSync(member) => {
-                (Command::MemberInSync { pg, from, member }, Some(&self.counts.members_in_sync))
-            }
-            MembershipStep::Lost(member) | MembershipStep::Surplus(member) => {
-                let planned = matches!(step, MembershipStep::Surplus(_));
+            PgMembershipChange::Stay => (Command::CancelPgMove { pg, from }, None),
+            PgMembershipChange::Add(member) => (
+                Command::AddMember { pg, from, member },
+                Some(&self.event_counters.pg_members_added),
+            ),
+            PgMembershipChange::InSync(member) => (
+                Command::MemberInSync { pg, from, member },
+                Some(&self.event_counters.pg_members_marked_in_sync),
+            ),
+            PgMembershipChange::Lost(member) | PgMembershipChange::Surplus(member) => {
+                let planned = matches!(step, PgMembershipChange::Surplus(_));
                 (
                     Command::DropMember { pg, from, member, is_planned: planned },
-                    Some(&self.counts.members_dropped),
+                    Some(&self.event_counters.pg_members_dropped),
                 )
             }
         };
-        self.submit_internal(command).await?;
-        counter.map(count);
+        self.submit_server_command(command).await?;
+        counter.map(increment_counter);
         match step {
-            MembershipStep::Surplus(old) => {
-                let how = ReleaseMode::Discard { was_in_sync: group.members.contains(&old) };
-                self.nodes.group_moves.state().pending_releases.push((pg, old, how));
-                self.wakes.pg_releases.notify_one();
+            PgMembershipChange::Surplus(old) => {
+                let how = PgDataCleanupMode::Discard { was_in_sync: group.members.contains(&old) };
+                self.nodes.pg_migrations.state().ex_members_to_clean_up.push((pg, old, how));
+                self.loop_wakeups.former_pg_member_cleanup_due.notify_one();
             }
-            MembershipStep::Lost(_) if map.replicas(pg, self.config.replicas) <= 1 => {
-                self.spawn_pg_step(map, pg, step, stop)
+            PgMembershipChange::Lost(_)
+                if map.replica_count_or_default(pg, self.config.replicas) <= 1 =>
+            {
+                self.spawn_pg_membership_change(map, pg, step, stop)
             }
-            MembershipStep::Lost(_) => tracing::warn!(%pg, ?step, "the group lost a member"),
+            PgMembershipChange::Lost(_) => tracing::warn!(%pg, ?step, "the group lost a member"),
             _ => tracing::debug!(%pg, ?step, "the group's members change"),
         }
-        self.wakes.pg_membership.notify_one();
+        self.loop_wakeups.pg_membership_change_requested.notify_one();
         Ok(())
     }
 
-    fn spawn_pg_step(
+    fn spawn_pg_membership_change(
         self: &Arc<Self>,
         map: &Arc<ClusterMap>,
         pg: PgId,
-        step: MembershipStep,
+        step: PgMembershipChange,
         stop: &StopSignal,
     ) {
-        if !self.nodes.group_moves.state().running_pgs.insert(pg) {
+        if !self.nodes.pg_migrations.state().migrating_pgs.insert(pg) {
             return;
         }
         let (service, map, stop) = (Arc::clone(self), Arc::clone(map), stop.clone());
         tokio::spawn(async move {
-            let result = service.run_long_pg_step(&map, pg, step, &stop).await;
+            let result = service.run_slow_pg_membership_change(&map, pg, step, &stop).await;
             match &result {
-                Ok(()) => count(&service.counts.pg_moves),
+                Ok(()) => increment_counter(&service.event_counters.pg_migrations_completed),
                 Err(FsError::Invalid(why)) => {
                     tracing::warn!(%pg, ?step, why, "the group can't move there")
                 }
                 Err(error) => tracing::debug!(%pg, ?step, %error, "moving a group failed"),
             }
-            if result.is_err() && stop.sleep(PAUSE_AFTER_FAILURE).await || stop.is_set() {
+            if result.is_err() && stop.sleep_and_check_stop(PG_MIGRATION_RETRY_DELAY).await
+                || stop.is_set()
+            {
                 return;
             }
-            let primary = map.group(pg).and_then(|group| map.node(group.primary()?.node));
-            let is_urgent = map.replicas(pg, service.config.replicas) <= 1
+            let primary = map.pg(pg).and_then(|group| map.node(group.primary()?.node));
+            let is_urgent = map.replica_count_or_default(pg, service.config.replicas) <= 1
                 || primary.is_none_or(|n| n.state.is_draining());
-            let mut moves = service.nodes.group_moves.state();
+            let mut moves = service.nodes.pg_migrations.state();
             match result {
-                Err(_) if matches!(step, MembershipStep::HandOver(_)) && !is_urgent => {
-                    moves.retry_at_by_pg.insert(pg, Instant::now() + HAND_OVER_RETRY_PAUSE);
+                Err(_) if matches!(step, PgMembershipChange::HandOver(_)) && !is_urgent => {
+                    moves.retry_at_by_pg.insert(pg, Instant::now() + PRIMARY_HANDOVER_RETRY_DELAY);
                 }
-                Err(FsError::Invalid(_)) => drop(moves.manual_targets.remove(&pg)),
+                Err(FsError::Invalid(_)) => drop(moves.operator_requested_members.remove(&pg)),
                 _ => {}
             }
-            moves.running_pgs.remove(&pg);
-            service.wakes.pg_membership.notify_one();
+            moves.migrating_pgs.remove(&pg);
+            service.loop_wakeups.pg_membership_change_requested.notify_one();
         });
     }
 
-    async fn run_long_pg_step(
+    async fn run_slow_pg_membership_change(
         &self,
         map: &ClusterMap,
         pg: PgId,
-        step: MembershipStep,
+        step: PgMembershipChange,
         stop: &StopSignal,
     ) -> FsResult<()> {
         let group = pg_entry(map, pg)?;
-        if !matches!(step, MembershipStep::Lost(_))
-            && pg_entry(&self.map()?, pg)?.epoch != group.epoch
+        if !matches!(step, PgMembershipChange::Lost(_))
+            && pg_entry(&self.cluster_map()?, pg)?.epoch != group.epoch
         {
             // The placement group's epoch has changed since this step was planned, so the step is
             // outdated and is dropped.
             return Ok(());
         }
         match (step, group.primary()) {
-            (MembershipStep::HandOver(to), _) => {
+            (PgMembershipChange::HandOver(to), _) => {
                 self.nodes.hand_over_primary(map, pg, group, to).await
             }
-            (MembershipStep::Replace(to), None) => {
+            (PgMembershipChange::Replace(to), None) => {
                 self.nodes.discard_stale_data_on_new_members(map, pg, group, to.as_slice()).await?;
-                self.nodes.transfer_session_windows(map, pg, group, to.as_slice()).await?;
-                self.commit_pg_members(pg, group, to.as_slice()).await
+                self.nodes.transfer_dedup_entries(map, pg, group, to.as_slice()).await?;
+                self.commit_new_pg_members(pg, group, to.as_slice()).await
             }
-            (MembershipStep::Replace(to), Some(lost))
+            (PgMembershipChange::Replace(to), Some(lost))
                 if self.nodes.has_lease_expired(lost.node) =>
             {
-                self.nodes.replace_lost_members(map, pg, group, to.as_slice()).await
+                self.nodes.replace_lost_pg_members(map, pg, group, to.as_slice()).await
             }
-            (MembershipStep::Replace(to), Some(donor)) => {
-                self.flush_and_replace_members(map, pg, donor, to.as_slice(), stop).await
+            (PgMembershipChange::Replace(to), Some(donor)) => {
+                self.migrate_pg_by_flushing(map, pg, donor, to.as_slice(), stop).await
             }
             // The new member was dropped: it had no space for its copy, or wasn't reachable. The
             // placement group is flushed, so that the next attempt has no dirty data to copy.
             (_, Some(primary)) => {
-                self.flush_reported_inodes(&self.nodes.query_pg_holding(map, primary, pg).await?)
-                    .await;
-                Err(again("the target did not take the copy"))
+                self.flush_dirty_inodes_of_pg(
+                    &self.nodes.query_pg_dirty_state(map, primary, pg).await?,
+                )
+                .await;
+                Err(retry_later_error("the target did not take the copy"))
             }
             (_, None) => Ok(()),
         }
@@ -319,7 +346,7 @@ impl Service {
     /// Replaces a placement group's members without copying data: flushes the group, makes it
     /// refuse writes, flushes the rest, and transfers its record of applied writes (the session
     /// windows) to the new members.
-    async fn flush_and_replace_members(
+    async fn migrate_pg_by_flushing(
         &self,
         map: &ClusterMap,
         pg: PgId,
@@ -328,108 +355,118 @@ impl Service {
         stop: &StopSignal,
     ) -> FsResult<()> {
         let group = pg_entry(map, pg)?;
-        let is_wanted = || match self.nodes.group_moves.state().targets.get(&pg) {
+        let is_wanted = || match self.nodes.pg_migrations.state().target_members_by_pg.get(&pg) {
             Some(target) if target == to && !stop.is_set() => Ok(()),
-            _ => Err(again("the group has a new target, or the leader is changing")),
+            _ => Err(retry_later_error("the group has a new target, or the leader is changing")),
         };
         self.nodes.discard_stale_data_on_new_members(map, pg, group, to).await?;
         if !group.moving {
-            self.submit_internal(Command::PgMoving(pg)).await?;
+            self.submit_server_command(Command::PgMoving(pg)).await?;
         }
-        for _ in 0..FLUSH_ROUNDS_BEFORE_FREEZE {
-            let holding = self.nodes.query_pg_holding(map, donor, pg).await?;
-            if is_clean(&holding) {
+        for _ in 0..FLUSHES_BEFORE_PG_FREEZE_MAX {
+            let dirty_state = self.nodes.query_pg_dirty_state(map, donor, pg).await?;
+            if is_pg_fully_flushed(&dirty_state) {
                 break;
             }
-            self.flush_reported_inodes(&holding).await;
+            self.flush_dirty_inodes_of_pg(&dirty_state).await;
             is_wanted()?;
         }
         // After the freeze the old primary refuses writes. The freeze is in that primary's journal,
         // so the new epoch can be committed without another acknowledgement.
-        self.nodes.send_control(map, donor, &Control::Freeze(pg, group.epoch)).await?;
+        self.nodes
+            .send_control_request(map, donor, &ControlRequest::Freeze(pg, group.epoch))
+            .await?;
         loop {
             is_wanted()?;
-            let holding = self.nodes.query_pg_holding(map, donor, pg).await?;
-            if is_clean(&holding) {
+            let dirty_state = self.nodes.query_pg_dirty_state(map, donor, pg).await?;
+            if is_pg_fully_flushed(&dirty_state) {
                 break;
             }
-            self.flush_reported_inodes(&holding).await;
+            self.flush_dirty_inodes_of_pg(&dirty_state).await;
             // The core releases its pins when it is told that the flushes are done, so those
             // notices are sent at once.
-            self.wakes.notices_pending.notify_one();
-            tokio::time::sleep(FROZEN_PG_POLL_INTERVAL).await;
+            self.loop_wakeups.notifications_to_nodes_pending.notify_one();
+            tokio::time::sleep(PG_MIGRATION_DRAIN_POLL_INTERVAL).await;
         }
-        self.nodes.transfer_session_windows(map, pg, group, to).await?;
-        self.commit_pg_members(pg, group, to).await?;
+        self.nodes.transfer_dedup_entries(map, pg, group, to).await?;
+        self.commit_new_pg_members(pg, group, to).await?;
         // The in-sync backups applied the same flushes as the primary, so their copies are clean.
         // Only a member that was still syncing must discard its data.
         let how = |m| match group.members.contains(&m) {
-            true => ReleaseMode::Release,
-            false => ReleaseMode::Discard { was_in_sync: false },
+            true => PgDataCleanupMode::Release,
+            false => PgDataCleanupMode::Discard { was_in_sync: false },
         };
         self.nodes
-            .group_moves
+            .pg_migrations
             .state()
-            .pending_releases
-            .extend(group.holders().map(|m| (pg, m, how(m))));
-        self.wakes.pg_releases.notify_one();
+            .ex_members_to_clean_up
+            .extend(group.in_sync_and_syncing_members().map(|m| (pg, m, how(m))));
+        self.loop_wakeups.former_pg_member_cleanup_due.notify_one();
         Ok(())
     }
 
-    async fn commit_pg_members(&self, pg: PgId, was: &PgEntry, to: &[CoreRef]) -> FsResult<()> {
+    async fn commit_new_pg_members(&self, pg: PgId, was: &PgEntry, to: &[CoreRef]) -> FsResult<()> {
         let members = to.to_vec();
-        self.submit_internal(Command::SetPg { pg, from: was.epoch, members }).await?;
+        self.submit_server_command(Command::SetPg { pg, from: was.epoch, members }).await?;
         tracing::info!(%pg, holder = ?to.first(), "the group has a new primary");
         Ok(())
     }
 
     /// Flushes the inodes that a core reported as dirty in one placement group. Pauses if some
     /// flush fails.
-    async fn flush_reported_inodes(&self, holding: &PgDirtyState) {
-        let inodes: Vec<InodeId> = holding.dirty_inodes.clone();
-        if self.flusher.flush_in_any_shard(inodes).await > 0 {
-            tokio::time::sleep(PAUSE_AFTER_FAILURE).await;
+    async fn flush_dirty_inodes_of_pg(&self, dirty_state: &PgDirtyState) {
+        let inodes: Vec<InodeId> = dirty_state.dirty_inodes.clone();
+        if self.flusher.flush_and_count_failures(inodes).await > 0 {
+            tokio::time::sleep(PG_MIGRATION_RETRY_DELAY).await;
         }
     }
 
     /// The leader's loop that tells former members of placement groups to drop the groups' data. A
     /// former member that is down drops the data when it returns and reads the cluster map.
-    pub(crate) async fn run_pg_releases(self: &Arc<Self>, stop: StopSignal) {
-        while !stop.wait(&self.wakes.pg_releases, self.config.timings.tick()).await {
-            let releases = std::mem::take(&mut self.nodes.group_moves.state().pending_releases);
-            let Ok(map) = self.map() else { continue };
+    pub(crate) async fn run_former_pg_member_cleanup(self: &Arc<Self>, stop: StopSignal) {
+        while !stop
+            .wait_and_check_stop(
+                &self.loop_wakeups.former_pg_member_cleanup_due,
+                self.config.timings.idle_loop_interval(),
+            )
+            .await
+        {
+            let releases =
+                std::mem::take(&mut self.nodes.pg_migrations.state().ex_members_to_clean_up);
+            let Ok(map) = self.cluster_map() else { continue };
             join_all(
-                releases
-                    .into_iter()
-                    .map(|(pg, donor, how)| self.release_pg_on_former_member(&map, pg, donor, how)),
+                releases.into_iter().map(|(pg, donor, how)| {
+                    self.drop_pg_data_on_former_member(&map, pg, donor, how)
+                }),
             )
             .await;
             self.nodes.discard_stale_pg_data(&map).await;
         }
     }
 
-    async fn release_pg_on_former_member(
+    async fn drop_pg_data_on_former_member(
         &self,
         map: &ClusterMap,
         pg: PgId,
         donor: CoreRef,
-        how: ReleaseMode,
+        how: PgDataCleanupMode,
     ) {
         let Ok(group) = pg_entry(map, pg) else { return };
-        if map.node(donor.node).is_none() || group.holders().any(|m| m == donor) {
+        if map.node(donor.node).is_none() || group.in_sync_and_syncing_members().any(|m| m == donor)
+        {
             return;
         }
         let release = match how {
-            ReleaseMode::Release => Control::ReleasePg(pg, group.epoch),
-            ReleaseMode::Discard { was_in_sync } => {
-                Control::DiscardPg(pg, group.epoch, was_in_sync)
+            PgDataCleanupMode::Release => ControlRequest::ReleasePg(pg, group.epoch),
+            PgDataCleanupMode::Discard { was_in_sync } => {
+                ControlRequest::DiscardPg(pg, group.epoch, was_in_sync)
             }
         };
-        if let Err(e) = self.nodes.send_control(map, donor, &release).await {
+        if let Err(e) = self.nodes.send_control_request(map, donor, &release).await {
             tracing::debug!(%pg, error = %e, "releasing a group failed");
             let lease = Duration::from_millis(self.config.timings.lease_ms);
-            if self.nodes.liveness.is_alive(donor.node, lease * 10) {
-                self.nodes.group_moves.state().pending_releases.push((pg, donor, how));
+            if self.nodes.liveness.has_heartbeat_within(donor.node, lease * 10) {
+                self.nodes.pg_migrations.state().ex_members_to_clean_up.push((pg, donor, how));
             }
         }
     }

@@ -2,11 +2,13 @@
 //! number of data nodes.
 
 use crate::base::StopSignal;
-use crate::service::Service;
+use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{NodeInfo, NodeState};
 use ebb_metaplane_protocol::FsResult;
-use ebb_metaplane_protocol::history::{Decision, History, SAMPLE_INTERVAL_MS, Sample};
-use ebb_namespace::MachineCounts;
+use ebb_metaplane_protocol::history::{
+    AutoscaleDecision, ClusterLoadHistory, ClusterLoadSample, SAMPLE_INTERVAL_MS,
+};
+use ebb_namespace::NamespaceStatus;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -14,13 +16,13 @@ fn now_ms() -> u64 {
     (ebb_voter::raft::clock::now().0 / 1_000_000).max(0) as u64
 }
 
-impl Service {
-    fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
+impl MetadataShardService {
+    fn lock_load_history(&self) -> MutexGuard<'_, ClusterLoadHistory> {
+        self.load_history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn current_history(&self) -> History {
-        History { now_ms: now_ms(), ..self.history().clone() }
+    pub(crate) fn load_history_snapshot(&self) -> ClusterLoadHistory {
+        ClusterLoadHistory { now_ms: now_ms(), ..self.lock_load_history().clone() }
     }
 
     /// The leader's loop that adds a sample of the cluster status to the history at fixed
@@ -34,15 +36,15 @@ impl Service {
                             && !status.map.is_memory_node(node.id)
                             && status.cut_off.iter().all(|outage| outage.node != node.id)
                 };
-                self.history().record_sample(Sample {
-                    at_ms: now_ms(),
-                    nodes: status.map.nodes.iter().filter(serves).count() as u32,
-                    dirty_bytes: self.nodes.liveness.dirty_bytes(),
-                    s3_failing: status.s3_failing,
-                    totals: status.totals,
+                self.lock_load_history().record_sample(ClusterLoadSample {
+                    sampled_at_ms: now_ms(),
+                    data_node_count: status.map.nodes.iter().filter(serves).count() as u32,
+                    dirty_bytes: self.nodes.liveness.total_dirty_bytes_on_nodes(),
+                    has_s3_failure: status.s3_failing,
+                    request_totals: status.totals,
                 });
             }
-            if stop.sleep(Duration::from_millis(SAMPLE_INTERVAL_MS)).await {
+            if stop.sleep_and_check_stop(Duration::from_millis(SAMPLE_INTERVAL_MS)).await {
                 return;
             }
         }
@@ -51,7 +53,13 @@ impl Service {
     /// Records in the cluster's history that the desired number of data nodes has changed.
     pub(crate) fn record_resize(&self, from: u32, to: u32, reason: &str, dry_run: bool) {
         let reason = reason.to_owned();
-        self.history().record_decision(Decision { at_ms: now_ms(), from, to, reason, dry_run });
+        self.lock_load_history().record_autoscale_decision(AutoscaleDecision {
+            at_ms: now_ms(),
+            from,
+            to,
+            reason,
+            dry_run,
+        });
     }
 
     /// Returns the reason to record in the history when a fixed number of data nodes is set. The
@@ -59,12 +67,12 @@ impl Service {
     /// operator has set it.
     pub(crate) fn manual_resize_reason(
         &self,
-        before: &MachineCounts,
+        before: &NamespaceStatus,
         nodes: u32,
     ) -> FsResult<&'static str> {
-        Ok(match (before.desired_nodes, before.wake_nodes) {
+        Ok(match (before.desired_node_count, before.last_nonzero_desired_node_count) {
             (0, 0) => "the cluster is new",
-            (0, last) if last == nodes && self.nodes.should_start_nodes(&self.map()?) => {
+            (0, last) if last == nodes && self.nodes.should_start_nodes(&self.cluster_map()?) => {
                 "a client needs a node"
             }
             _ => "an operator has set this number",

@@ -10,7 +10,7 @@
 //!
 //! 1. `sessions.rs` notices that the session isn't renewed, and ends it.
 //! 2. `open_leases.rs` removes the file, since no session has it open under a lease any more.
-//! 3. `run_loop_waker` sees the notices and deletes that this leaves, and wakes their loops in
+//! 3. `run_background_loop_waker` sees the notices and deletes that this leaves, and wakes their loops in
 //!    [`crate::nodes`] and [`crate::flush`].
 //! 4. `walks.rs` removes the files of the client's jobs, a step at a time.
 //!
@@ -29,7 +29,7 @@ mod users;
 pub(crate) mod walks;
 
 use crate::base::StopSignal;
-use crate::service::Service;
+use crate::service::MetadataShardService;
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
 use futures::StreamExt;
 use std::sync::Arc;
@@ -63,15 +63,15 @@ const LEADERSHIP_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// term is a separate leadership, even if this task saw no gap between two terms. A leader that
 /// reaches no majority stops serving at once, since another voter may lead by now. If no other
 /// voter is elected, this leader resumes when it reaches a majority again.
-pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
+pub(crate) async fn run(service: Arc<MetadataShardService>, shutdown: CancellationToken) {
     let mut changes = service.voter.raft_state_changes();
     let mut lead: Option<Leadership> = None;
     let began = Instant::now();
     // A cluster that was shut down resumes when its servers start again. `starting` is cleared only
     // when a leader has resumed it, not at the first election: while servers start one after the
     // other, the leader changes several times.
-    let was_down = matches!(service.voter.peek(|_, r| r.counts()), Ok(Ok(c)) if c.shutting_down);
-    let starting = Arc::new(AtomicBool::new(true));
+    let was_down = matches!(service.voter.read_local_state(|_, r| r.namespace_status()), Ok(Ok(c)) if c.is_shutting_down);
+    let is_cluster_starting = Arc::new(AtomicBool::new(true));
     loop {
         let term = service.voter.leading_term();
         if let Some(over) = lead.take_if(|l| Some(l.term) != term) {
@@ -85,10 +85,12 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
             // lease (R23).
             service.nodes.liveness.clear();
             service.nodes.cluster_counters.clear();
-            service.voter.leases().lead(service.shard.own, term);
-            service.flusher.flushes.reset_for_new_leadership();
-            if let Ok(Ok(stamped)) = service.voter.peek(|_, r| r.clock()) {
-                ebb_voter::raft::clock::advance_to_at_least(stamped);
+            service.voter.leases().reset_if_new_leader_term(service.shard.index, term);
+            service.flusher.flush_tracker.reset_for_new_leadership();
+            if let Ok(Ok(stamped)) =
+                service.voter.read_local_state(|_, r| r.latest_log_entry_time())
+            {
+                ebb_voter::raft::clock::advance_leader_clock_to_at_least(stamped);
             }
             lead = Some(Leadership { term, elected_at: Instant::now(), stop, is_serving: false });
         }
@@ -101,15 +103,19 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
             } else if !lead.is_serving
                 && heard
                 && service.can_serve().await
-                && service.leases_have_ended(lead.elected_at)
+                && service.have_old_leader_leases_expired(lead.elected_at)
             {
                 lead.stop = shutdown.child_token();
                 lead.is_serving = true;
                 if !was_down && began.elapsed() >= CLUSTER_STARTUP_PERIOD {
-                    starting.store(false, Ordering::Relaxed);
+                    is_cluster_starting.store(false, Ordering::Relaxed);
                 }
-                spawn_leader_loops(&service, StopSignal(lead.stop.clone()), Arc::clone(&starting));
-                service.voter.start_serving(lead.term);
+                spawn_leader_background_loops(
+                    &service,
+                    StopSignal(lead.stop.clone()),
+                    Arc::clone(&is_cluster_starting),
+                );
+                service.voter.start_serving_clients(lead.term);
                 tracing::info!(term = lead.term, "this voter is the leader");
             }
         }
@@ -136,59 +142,63 @@ pub(crate) async fn run(service: Arc<Service>, shutdown: CancellationToken) {
 }
 
 /// Spawns the leader's background loops. They all end at `stop`.
-fn spawn_leader_loops(service: &Arc<Service>, stop: StopSignal, starting: Arc<AtomicBool>) {
+fn spawn_leader_background_loops(
+    service: &Arc<MetadataShardService>,
+    stop: StopSignal,
+    is_cluster_starting: Arc<AtomicBool>,
+) {
     macro_rules! task {
         ($($name:ident).+) => {{
             let (service, stop) = (Arc::clone(service), stop.clone());
             tokio::spawn(async move { service.$($name).+(stop).await });
         }};
     }
-    task!(record_own_address);
-    task!(nodes.run_notice_delivery);
+    task!(update_own_raft_address);
+    task!(nodes.run_primary_notification_loop);
     task!(run_unlinked_file_removal);
-    task!(run_tree_traversals);
-    task!(run_loop_waker);
-    task!(run_volume_listing);
-    task!(run_user_limits);
+    task!(run_background_tree_walks);
+    task!(run_background_loop_waker);
+    task!(run_volume_import_loop);
+    task!(run_user_limit_enforcement);
     task!(run_usage_scans);
-    task!(run_transfers);
-    if service.shard.is_first() {
+    task!(run_cross_shard_work_loop);
+    if service.shard.is_first_shard() {
         // These loops run once in the whole cluster, so only the first metadata shard starts them.
         task!(run_leader_balancing);
         task!(run_session_expiry);
         task!(run_status_sampling);
-        task!(run_user_table_store);
+        task!(run_user_table_upload_loop);
         task!(run_revoked_session_cleanup);
-        task!(run_shutdown_lease);
-        task!(objects.run_ownership_renewal);
-        task!(run_pg_membership);
-        task!(run_pg_releases);
-        task!(flusher.run_spills);
+        task!(run_abandoned_shutdown_watchdog);
+        task!(bucket_manager.run_ownership_renewal);
+        task!(run_pg_membership_reconciler);
+        task!(run_former_pg_member_cleanup);
+        task!(flusher.run_spill_to_s3_loop);
         task!(nodes.run_lost_job_file_cleanup);
         let (planning, stop) = (Arc::clone(service), stop.clone());
-        tokio::spawn(async move { planning.run_node_planner(stop, &starting).await });
+        tokio::spawn(async move { planning.run_node_planner(stop, &is_cluster_starting).await });
     } else {
-        task!(run_first_shard_sync);
-        task!(run_session_sync);
+        task!(run_cluster_state_sync_loop);
+        task!(run_ended_session_sync_loop);
     }
-    let (objects, stop_scans) = (Arc::clone(&service.objects), stop.clone());
-    service.background.spawn(async move { objects.run_bucket_scans(stop_scans).await });
+    let (objects, stop_scans) = (Arc::clone(&service.bucket_manager), stop.clone());
+    service.background_runtime.spawn(async move { objects.run_bucket_scans(stop_scans).await });
     let stores = Arc::clone(service);
-    service.background.spawn(async move { stores.run_bucket_writers(stop).await });
+    service.background_runtime.spawn(async move { stores.run_s3_write_loops(stop).await });
 }
 
-/// How long `run_loop_waker` lets Raft commands accumulate before it checks which background loops
+/// How long `run_background_loop_waker` lets Raft commands accumulate before it checks which background loops
 /// have new work. A task that waits for a loop's result wakes that loop directly, without this
 /// delay.
-const LOOP_WAKE_DELAY: Duration = Duration::from_millis(10);
+const BACKGROUND_LOOP_WAKEUP_DELAY: Duration = Duration::from_millis(10);
 
-impl Service {
+impl MetadataShardService {
     fn end_leadership(&self, lead: &Leadership) {
         if lead.is_serving {
             tracing::info!(term = lead.term, "this voter is no longer the leader");
         }
         lead.stop.cancel();
-        self.voter.end_serving();
+        self.voter.stop_serving_clients();
     }
 
     /// Whether the state machine is formatted, so that this leader can serve. If it isn't, tries to
@@ -205,8 +215,12 @@ impl Service {
             // majority.
             _ => return false,
         }
-        let formatted = match self.shard.is_first() {
-            true => self.objects.take_bucket_and_format(true).await.map_err(|e| e.to_string()),
+        let formatted = match self.shard.is_first_shard() {
+            true => self
+                .bucket_manager
+                .acquire_bucket_and_format_shard(true)
+                .await
+                .map_err(|e| e.to_string()),
             false => self.format_shard().await.map_err(|e| e.to_string()),
         };
         if let Err(error) = formatted {
@@ -218,27 +232,29 @@ impl Service {
 
     /// Whether all leases that an earlier leader gave have ended (R55). Without sessions there are
     /// no leases.
-    fn leases_have_ended(&self, since: Instant) -> bool {
-        let sessions = self.voter.peek(|_, r| r.session_count());
-        matches!(sessions, Ok(Ok(0))) || since.elapsed() >= CACHE_LEASE_DURATION
+    fn have_old_leader_leases_expired(&self, elected_at: Instant) -> bool {
+        let sessions = self.voter.read_local_state(|_, r| r.session_count());
+        matches!(sessions, Ok(Ok(0))) || elected_at.elapsed() >= CACHE_LEASE_DURATION
     }
 
     /// Wakes each background loop for which applied commands have left work. One check covers many
     /// commands, because each woken loop scans a table, which delays the clients' commands.
-    async fn run_loop_waker(self: &Arc<Self>, stop: StopSignal) {
-        let tick = self.config.timings.tick();
-        while !stop.wait(&self.wakes.command_applied, tick).await {
-            if stop.sleep(LOOP_WAKE_DELAY).await {
+    async fn run_background_loop_waker(self: &Arc<Self>, stop: StopSignal) {
+        let tick = self.config.timings.idle_loop_interval();
+        while !stop.wait_and_check_stop(&self.loop_wakeups.command_applied, tick).await {
+            if stop.sleep_and_check_stop(BACKGROUND_LOOP_WAKEUP_DELAY).await {
                 return;
             }
-            let Ok(Ok(left)) = self.voter.peek(|_, r| r.pending_work()) else { continue };
-            let wakes = &self.wakes;
+            let Ok(Ok(left)) = self.voter.read_local_state(|_, r| r.pending_work_counts()) else {
+                continue;
+            };
+            let wakes = &self.loop_wakeups;
             for (left, wake) in [
-                (left.primary_notices, &wakes.notices_pending),
-                (left.pending_keys, &wakes.s3_key_work),
-                (left.dir_renames, &wakes.tree_traversals),
-                (left.lingering, &wakes.open_leases),
-                (left.messages, &wakes.shard_messages),
+                (left.queued_primary_notification_count, &wakes.notifications_to_nodes_pending),
+                (left.pending_s3_key_op_count, &wakes.s3_key_ops_due),
+                (left.pending_tree_walk_count, &wakes.tree_walk_due),
+                (left.unlinked_leased_files_flag, &wakes.leased_file_unlinked),
+                (left.shard_messages_queued_flag, &wakes.shard_message_send_due),
             ] {
                 if left > 0 {
                     wake.notify_one();
@@ -250,14 +266,14 @@ impl Service {
     /// Completes an interrupted change of voters, and records this leader's present address in the
     /// Raft membership, and retries until that
     /// succeeds.
-    async fn record_own_address(self: &Arc<Self>, stop: StopSignal) {
+    async fn update_own_raft_address(self: &Arc<Self>, stop: StopSignal) {
         let update = || async {
             self.voter.end_joint_membership().await.map_err(|e| e.to_string())?;
             self.voter.update_own_address().await
         };
         while let Err(e) = update().await {
             tracing::debug!(error = %e, "updating the membership failed; retrying");
-            if stop.sleep(Duration::from_millis(500)).await {
+            if stop.sleep_and_check_stop(Duration::from_millis(500)).await {
                 return;
             }
         }
@@ -265,22 +281,22 @@ impl Service {
 
     /// Records the last leader's unanswered S3 requests in the Raft log, and then runs the loops
     /// that change the bucket: flushes, deletes, and aborts of abandoned uploads.
-    async fn run_bucket_writers(self: &Arc<Self>, stop: StopSignal) {
-        let doubts = loop {
+    async fn run_s3_write_loops(self: &Arc<Self>, stop: StopSignal) {
+        let unanswered = loop {
             match self.flusher.recover_from_previous_leader().await {
-                Ok(doubts) => break doubts,
+                Ok(unanswered) => break unanswered,
                 Err(e) => tracing::debug!(error = %e, "taking over from the last leader"),
             }
-            if stop.sleep(Duration::from_millis(200)).await {
+            if stop.sleep_and_check_stop(Duration::from_millis(200)).await {
                 return;
             }
         };
-        self.objects
+        self.bucket_manager
             .s3_requests_recovered_in_term
             .store(self.voter.leading_term().unwrap_or(0), Ordering::Release);
         futures::future::join3(
-            self.flusher.run_deletes_and_lookups(stop.clone(), doubts),
-            self.flusher.run_upload_sweeps(stop.clone()),
+            self.flusher.run_s3_delete_and_resolve_loop(stop.clone(), unanswered),
+            self.flusher.run_abandoned_upload_cleanup(stop.clone()),
             self.flusher.run_flusher(stop.clone()),
         )
         .await;

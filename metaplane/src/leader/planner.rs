@@ -3,38 +3,45 @@
 //! decides, a pure function that the program passes in. Operators start and stop the processes.
 
 use crate::base::StopSignal;
-use crate::config::Planner;
-use crate::service::Service;
-use ebb_dataplane_protocol::auth::Role;
+use crate::config::NodeScalingPlanner;
+use crate::service::MetadataShardService;
+use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_metaplane_protocol::{AdminCall, FsResult};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// Pause between two runs of the planner that adds and removes data nodes.
-const NODE_PLAN_INTERVAL: Duration = Duration::from_millis(200);
+const NODE_SCALING_INTERVAL: Duration = Duration::from_millis(200);
 
-impl Service {
+impl MetadataShardService {
     /// The leader's loop that runs the planner which adds and removes data nodes. `starting` means
     /// that the servers have just started, so a cluster that was shut down must resume. The first
     /// successful run clears `starting`.
     pub(crate) async fn run_node_planner(
         self: &Arc<Self>,
         stop: StopSignal,
-        starting: &AtomicBool,
+        is_cluster_starting: &AtomicBool,
     ) {
         let Some(planner) = self.config.planner.filter(|_| self.config.nodes > 0) else { return };
-        while !stop.sleep(NODE_PLAN_INTERVAL).await {
-            match self.plan_data_nodes(planner, starting.load(Ordering::Relaxed)).await {
-                Ok(()) => starting.store(false, Ordering::Relaxed),
+        while !stop.sleep_and_check_stop(NODE_SCALING_INTERVAL).await {
+            match self
+                .plan_and_apply_node_scaling(planner, is_cluster_starting.load(Ordering::Relaxed))
+                .await
+            {
+                Ok(()) => is_cluster_starting.store(false, Ordering::Relaxed),
                 Err(error) => tracing::debug!(%error, "planning the data nodes failed"),
             }
         }
     }
 
-    async fn plan_data_nodes(self: &Arc<Self>, planner: Planner, starting: bool) -> FsResult<()> {
+    async fn plan_and_apply_node_scaling(
+        self: &Arc<Self>,
+        planner: NodeScalingPlanner,
+        is_cluster_starting: bool,
+    ) -> FsResult<()> {
         let status = self.status().await?;
-        let calls = if status.shutting_down && starting {
+        let calls = if status.shutting_down && is_cluster_starting {
             vec![AdminCall::Resume]
         } else if status.desired_nodes == 0 && status.wake_nodes == 0 && !status.shutting_down {
             // The cluster is new: no number of data nodes was ever requested. It gets the number
@@ -44,7 +51,7 @@ impl Service {
             planner(&status)
         };
         for call in calls {
-            self.admin(Role::Controller, call).await?;
+            self.handle_admin_call(CallerRole::Controller, call).await?;
         }
         Ok(())
     }

@@ -4,8 +4,8 @@
 //! A new leader has no renewals in memory, so it first gives every session a full lease. The
 //! leader's own stalls don't count against a session (R101).
 
-use crate::base::{StopSignal, count, fs_error};
-use crate::service::Service;
+use crate::base::{StopSignal, fs_error, increment_counter};
+use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::SessionId;
 use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_rpc::awake::Instant;
@@ -19,15 +19,15 @@ const SESSION_EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(1_000);
 const CONCURRENT_SESSION_ENDS_MAX: usize = 256;
 /// A session with more open handles than this counts as large. Only one command that ends a large
 /// session runs at a time (the second lock of [`SessionRenewals`]).
-const SMALL_SESSION_HANDLES_MAX: u32 = 128;
+const LARGE_SESSION_HANDLE_THRESHOLD: u32 = 128;
 
-impl Service {
+impl MetadataShardService {
     /// The leader's loop that ends expired sessions.
     pub(crate) async fn run_session_expiry(&self, stop: StopSignal) {
         // Renewals from an earlier leadership are outdated: since then clients have renewed at
         // another leader, or have reached none.
-        self.sessions.clear();
-        while !stop.sleep(SESSION_EXPIRY_POLL_INTERVAL).await {
+        self.session_renewals.clear();
+        while !stop.sleep_and_check_stop(SESSION_EXPIRY_POLL_INTERVAL).await {
             if let Err(e) = self.end_expired_sessions().await {
                 tracing::debug!(error = %e, "ending expired sessions failed");
             }
@@ -38,32 +38,34 @@ impl Service {
         // The time is taken before the read. A slow read delays renewals, too, so its duration must
         // not count against the sessions.
         let now = Instant::now();
-        let all = self.voter.read(|_, r| r.sessions()).await.map_err(fs_error)??;
-        let gone = self.sessions.find_expired(all.into_iter().map(|(id, _)| id).collect(), now);
+        let all = self.voter.read(|_, r| r.session_ids_and_labels()).await.map_err(fs_error)??;
+        let gone =
+            self.session_renewals.find_expired(all.into_iter().map(|(id, _)| id).collect(), now);
         if gone.is_empty() {
             return Ok(());
         }
         for session in &gone {
             tracing::info!(%session, "the session expired; its writes are fenced");
-            count(&self.counts.sessions_expired);
+            increment_counter(&self.event_counters.sessions_expired);
         }
         self.end_sessions(gone).await
     }
 
     async fn end_session_in_steps(&self, session: SessionId) -> FsResult<()> {
-        let handles = || self.voter.peek(|_, r| r.handle_count(session)).map_err(fs_error)?;
+        let handles =
+            || self.voter.read_local_state(|_, r| r.handle_count(session)).map_err(fs_error)?;
         loop {
             let before = handles()?;
             let step = Command::EndSessions(vec![session]);
-            if before > Some(SMALL_SESSION_HANDLES_MAX) {
+            if before > Some(LARGE_SESSION_HANDLE_THRESHOLD) {
                 // Only one command that closes many handles runs at a time, so that other commands
                 // get in between. The command doesn't wait for the recall of leases: a user could
                 // delay that, and all other sessions would wait for this lock.
-                let _alone = self.sessions.large_end.lock().await;
+                let _alone = self.session_renewals.large_session_teardown_lock.lock().await;
                 self.voter.submit_without_waiting(step).await.map_err(fs_error)?;
-                self.wakes.command_applied.notify_one();
+                self.loop_wakeups.command_applied.notify_one();
             } else {
-                self.submit(step).await?;
+                self.submit_command(step).await?;
             }
             // Stops when the session is gone, or when a command closed no handle. The latter
             // happens while one of the session's files is moving to another metadata shard; the
@@ -79,24 +81,25 @@ impl Service {
         // Sessions that were opened with a token are ended one per command, and the others all in
         // one command. The commands for tokens run concurrently, because each may wait for leases
         // to be recalled.
-        let (tokens, keys): (Vec<_>, Vec<_>) = ended.iter().partition(|id| id.is_of_token());
-        let ends = tokens.into_iter().map(|session| self.end_session_in_steps(session));
+        let (token_sessions, cluster_key_sessions): (Vec<_>, Vec<_>) =
+            ended.iter().partition(|id| id.is_token_authenticated());
+        let ends = token_sessions.into_iter().map(|session| self.end_session_in_steps(session));
         let (mut ends, mut result) = (
             futures::stream::iter(Vec::from_iter(ends))
                 .buffer_unordered(CONCURRENT_SESSION_ENDS_MAX),
             Ok(()),
         );
-        if !keys.is_empty() {
-            self.submit(Command::EndSessions(keys)).await?;
+        if !cluster_key_sessions.is_empty() {
+            self.submit_command(Command::EndSessions(cluster_key_sessions)).await?;
         }
         while let Some(end) = ends.next().await {
             result = result.and(end);
         }
         result?;
         for session in ended {
-            self.voter.leases().forget(session);
+            self.voter.leases().remove_session(session);
         }
-        self.wakes.open_leases.notify_one();
+        self.loop_wakeups.leased_file_unlinked.notify_one();
         Ok(())
     }
 }

@@ -2,8 +2,8 @@
 //! (PROTOCOL R102). If that command is killed, the lease ends and the cluster works again.
 
 use crate::base::{StopSignal, fs_error};
-use crate::service::Service;
-use ebb_metaplane_protocol::admin::UNCONFIRMED_SHUTDOWN_TIMEOUT;
+use crate::service::MetadataShardService;
+use ebb_metaplane_protocol::admin::SHUTDOWN_CONFIRM_CALL_TIMEOUT;
 use ebb_metaplane_protocol::{Command, FsResult};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use std::time::Duration;
 /// Pause between two checks whether `ebb down` has stopped renewing the lease of its shutdown.
 const SHUTDOWN_LEASE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-impl Service {
+impl MetadataShardService {
     /// The leader's loop that cancels an unfinished shutdown when `ebb down` stops renewing its
     /// lease.
-    pub(crate) async fn run_shutdown_lease(&self, stop: StopSignal) {
+    pub(crate) async fn run_abandoned_shutdown_watchdog(&self, stop: StopSignal) {
         // A new leader gives the shutdown a whole new lease.
-        drop(self.shutdown_lease.begin_call().await);
-        while !stop.sleep(SHUTDOWN_LEASE_POLL_INTERVAL).await {
+        drop(self.shutdown_lease.begin_shutdown_call().await);
+        while !stop.sleep_and_check_stop(SHUTDOWN_LEASE_POLL_INTERVAL).await {
             if let Err(error) = self.undo_abandoned_shutdown().await {
                 tracing::debug!(%error, "undoing a shutdown failed; retrying");
             }
@@ -26,10 +26,11 @@ impl Service {
 
     async fn undo_abandoned_shutdown(&self) -> FsResult<()> {
         let asked = self.shutdown_lease.0.lock().await;
-        let counts = self.voter.peek(|_, r| r.counts()).map_err(fs_error)??;
-        if counts.shutting_down
-            && !counts.is_down
-            && asked.elapsed() >= UNCONFIRMED_SHUTDOWN_TIMEOUT
+        let counts =
+            self.voter.read_local_state(|_, r| r.namespace_status()).map_err(fs_error)??;
+        if counts.is_shutting_down
+            && !counts.is_shutdown_confirmed
+            && asked.elapsed() >= SHUTDOWN_CONFIRM_CALL_TIMEOUT
         {
             self.cancel_shutdown().await?;
             tracing::warn!("`ebb down` has ended before its shutdown: the cluster works again");
@@ -39,13 +40,13 @@ impl Service {
 
     /// Cancels a shutdown, so that the cluster accepts changes again.
     pub(crate) async fn cancel_shutdown(&self) -> FsResult<()> {
-        self.flusher.flushes.is_flushing_everything.store(false, Ordering::Release);
+        self.flusher.flush_tracker.is_flushing_everything.store(false, Ordering::Release);
         // If the bucket isn't marked as asleep yet, resuming needs no request to S3, which may be
         // unavailable.
-        if !self.objects.owns_bucket() && !self.config.bucket.read_only {
-            self.objects.mark_bucket_running().await?;
+        if !self.bucket_manager.is_bucket_owner() && !self.config.bucket.read_only {
+            self.bucket_manager.mark_owner_object_running().await?;
         }
         self.set_shutdown_in_other_shards(false).await?;
-        self.submit_internal(Command::SetShutdown(false)).await.map(drop)
+        self.submit_server_command(Command::SetShutdown(false)).await.map(drop)
     }
 }

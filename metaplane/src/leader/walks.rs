@@ -3,48 +3,59 @@
 //! and removing the files of jobs that have ended.
 
 use crate::base::{StopSignal, fs_error};
-use crate::service::Service;
+use crate::service::MetadataShardService;
 use ebb_metaplane_protocol::{Command, FsResult};
 use ebb_rpc::awake;
 use ebb_voter::raft::clock::now;
 
 /// Maximum number of entries that one Raft command of a long-running tree traversal handles.
-const ENTRIES_PER_TRAVERSAL_STEP: u32 = 500;
+const ENTRIES_PER_WALK_STEP: u32 = 500;
 
-impl Service {
+impl MetadataShardService {
     /// The leader's loop that advances the long-running traversals: of renamed directories, of all
     /// inodes after a change of volumes, and of ended jobs.
-    pub(crate) async fn run_tree_traversals(&self, stop: StopSignal) {
-        let tick = self.config.timings.tick() * 4;
+    pub(crate) async fn run_background_tree_walks(&self, stop: StopSignal) {
+        let tick = self.config.timings.idle_loop_interval() * 4;
         *self.stall_time_added_to_job_holds.lock().await = awake::total_stall_time();
-        while !stop.wait(&self.wakes.tree_traversals, tick).await {
-            if let Err(e) = self.advance_tree_traversals(&stop).await {
+        while !stop.wait_and_check_stop(&self.loop_wakeups.tree_walk_due, tick).await {
+            if let Err(e) = self.advance_background_tree_walks(&stop).await {
                 tracing::debug!(error = %e, "a walk over many files failed; retrying");
             }
         }
     }
 
-    async fn advance_tree_traversals(&self, stop: &StopSignal) -> FsResult<()> {
+    async fn advance_background_tree_walks(&self, stop: &StopSignal) -> FsResult<()> {
         while !stop.is_set()
-            && self.voter.peek(|_, r| r.pending_dir_renames()).map_err(fs_error)?? > 0
+            && self
+                .voter
+                .read_local_state(|_, r| r.pending_dir_rename_count())
+                .map_err(fs_error)??
+                > 0
         {
             self.voter
-                .submit(Command::ContinueDirRenames(ENTRIES_PER_TRAVERSAL_STEP))
+                .submit(Command::ContinueDirRenames(ENTRIES_PER_WALK_STEP))
                 .await
                 .map_err(fs_error)?;
         }
         while !stop.is_set()
-            && self.voter.peek(|_, r| r.is_volume_pass_running()).map_err(fs_error)??
+            && self
+                .voter
+                .read_local_state(|_, r| r.is_reassigning_inode_volumes())
+                .map_err(fs_error)??
         {
-            self.submit_internal(Command::UpdateVolumeIds(ENTRIES_PER_TRAVERSAL_STEP)).await?;
+            self.submit_server_command(Command::UpdateVolumeIds(ENTRIES_PER_WALK_STEP)).await?;
         }
         while !stop.is_set() {
             let at = now();
-            self.extend_job_holds_by_stall_time().await?;
-            if !self.voter.peek(|_, r| r.has_jobs_to_clean_up(at)).map_err(fs_error)?? {
+            self.extend_job_holds_by_leader_stall().await?;
+            if !self
+                .voter
+                .read_local_state(|_, r| r.has_jobs_to_clean_up(at))
+                .map_err(fs_error)??
+            {
                 break;
             }
-            self.submit_internal(Command::CleanUpJobs(ENTRIES_PER_TRAVERSAL_STEP)).await?;
+            self.submit_server_command(Command::CleanUpJobs(ENTRIES_PER_WALK_STEP)).await?;
         }
         Ok(())
     }
@@ -52,12 +63,20 @@ impl Service {
     /// Extends the leases that keep jobs alive (their holds) by the time for which this process has
     /// stalled since the last call (R101). A hold expires by the Raft log's clock, which runs on
     /// during a stall, when no client can renew it.
-    pub(crate) async fn extend_job_holds_by_stall_time(&self) -> FsResult<()> {
+    pub(crate) async fn extend_job_holds_by_leader_stall(&self) -> FsResult<()> {
         let mut added = self.stall_time_added_to_job_holds.lock().await;
         let stalled = awake::total_stall_time();
         let ms = stalled.saturating_sub(*added).as_millis() as u64;
-        if ms > 0 && self.voter.peek(|_, r| r.counts()).map_err(fs_error)??.jobs.jobs > 0 {
-            self.submit_internal(Command::ExtendHolds(ms)).await?;
+        if ms > 0
+            && self
+                .voter
+                .read_local_state(|_, r| r.namespace_status())
+                .map_err(fs_error)??
+                .job_totals
+                .jobs
+                > 0
+        {
+            self.submit_server_command(Command::ExtendHolds(ms)).await?;
         }
         *added = stalled;
         Ok(())

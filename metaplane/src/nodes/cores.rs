@@ -1,9 +1,9 @@
 //! Connections to the cores of data nodes: one per core, opened at first use and after a failure.
 
 use ebb_bucket::SMALL_PUT_BYTES_MAX;
-use ebb_dataplane_protocol::control::{Control, ControlReply};
-use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreRef, STRIPE_CHUNKS, StripeIndex};
-use ebb_rpc::{Connection, Identity, RpcError};
+use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
+use ebb_dataplane_protocol::{CHUNKS_PER_STRIPE, ChunkIndex, ClusterMap, CoreRef, StripeIndex};
+use ebb_rpc::{CallerIdentity, Connection, RpcError};
 use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -49,7 +49,7 @@ pub(crate) enum CoreError {
 /// The connection to one core, with the semaphores that limit the calls for large uploads on that
 /// connection.
 struct CoreConnection {
-    connection: tokio::sync::Mutex<Option<(String, Connection)>>,
+    address_and_connection: tokio::sync::Mutex<Option<(String, Connection)>>,
     part_upload_permits: Semaphore,
     large_put_permits: Semaphore,
 }
@@ -58,7 +58,7 @@ impl Default for CoreConnection {
     fn default() -> Self {
         let [parts, large_puts] = [LARGE_UPLOAD_CALLS_PER_CORE_MAX; 2].map(Semaphore::new);
         Self {
-            connection: Default::default(),
+            address_and_connection: Default::default(),
             part_upload_permits: parts,
             large_put_permits: large_puts,
         }
@@ -67,12 +67,12 @@ impl Default for CoreConnection {
 
 /// The leader's connections to the cores of all data nodes.
 pub(crate) struct CoreConnections {
-    identity: Identity,
+    identity: CallerIdentity,
     connections: Mutex<HashMap<CoreRef, Arc<CoreConnection>>>,
 }
 
 impl CoreConnections {
-    pub(crate) fn new(identity: Identity) -> Self {
+    pub(crate) fn new(identity: CallerIdentity) -> Self {
         Self { identity, connections: Mutex::new(HashMap::new()) }
     }
 
@@ -88,7 +88,7 @@ impl CoreConnections {
         let (host, port) = map.address(core).ok_or(CoreError::Unknown(core))?;
         let address = format!("{host}:{port}");
         let slot = self.connection_entry(map, core);
-        let mut slot = slot.connection.lock().await;
+        let mut slot = slot.address_and_connection.lock().await;
         if let Some((at, connection)) = slot.as_ref()
             && *at == address
             && !connection.is_closed()
@@ -107,11 +107,11 @@ impl CoreConnections {
         &self,
         map: &ClusterMap,
         core: CoreRef,
-        request: &Control,
+        request: &ControlRequest,
         timeout: Duration,
     ) -> Result<ControlReply, CoreError> {
         let connection = self.connection(map, core).await?;
-        let result = connection.control(request, timeout).await;
+        let result = connection.send_control_request(request, timeout).await;
         if let Err(RpcError::Timeout { .. }) = &result {
             // The core may be stuck: the next request uses a new connection.
             connection.close();
@@ -124,16 +124,18 @@ impl CoreConnections {
 
     /// Sends a request that makes a core upload to S3. Only the node knows how slow its link to S3
     /// is, so the call waits as long as the core answers pings.
-    pub(crate) async fn call_for_upload(
+    pub(crate) async fn send_upload_rpc_with_keepalive(
         &self,
         map: &ClusterMap,
         core: CoreRef,
-        request: &Control,
+        request: &ControlRequest,
     ) -> Result<ControlReply, CoreError> {
         let slot = self.connection_entry(map, core);
         let _permit = match request {
-            Control::UploadPart(_) => slot.part_upload_permits.acquire().await.ok(),
-            Control::PutObjects(items) if items.iter().any(|i| i.size > SMALL_PUT_BYTES_MAX) => {
+            ControlRequest::UploadPart(_) => slot.part_upload_permits.acquire().await.ok(),
+            ControlRequest::PutObjects(items)
+                if items.iter().any(|i| i.size > SMALL_PUT_BYTES_MAX) =>
+            {
                 slot.large_put_permits.acquire().await.ok()
             }
             _ => None,
@@ -143,7 +145,7 @@ impl CoreConnections {
                 tokio::time::sleep(UPLOAD_PING_INTERVAL).await;
                 // The ping's result isn't needed: a timeout closes the connection, which makes the
                 // upload call fail.
-                let _ = self.call(map, core, &Control::Stats, PING_TIMEOUT).await;
+                let _ = self.call(map, core, &ControlRequest::Stats, PING_TIMEOUT).await;
             }
         };
         tokio::select! {
@@ -153,11 +155,11 @@ impl CoreConnections {
     }
 
     /// Sends a request to a core, and fails unless the reply is `Done`.
-    pub(crate) async fn call_expecting_done(
+    pub(crate) async fn send_control_expecting_ack(
         &self,
         map: &ClusterMap,
         core: CoreRef,
-        request: &Control,
+        request: &ControlRequest,
         timeout: Duration,
     ) -> Result<(), CoreError> {
         match self.call(map, core, request, timeout).await? {
@@ -204,5 +206,5 @@ pub(crate) fn primary_of_stripe(
     inode: ebb_dataplane_protocol::InodeId,
     stripe: StripeIndex,
 ) -> Option<CoreRef> {
-    map.pg_of(inode, ChunkIndex(stripe.0 * STRIPE_CHUNKS))?.1.primary()
+    map.pg_of(inode, ChunkIndex(stripe.0 * CHUNKS_PER_STRIPE))?.1.primary()
 }

@@ -12,7 +12,7 @@
 //! other effect: only the node itself or an operator can declare the node gone.
 
 use ebb_dataplane_protocol::control::CoreStats;
-use ebb_dataplane_protocol::replica::MembershipRequests;
+use ebb_dataplane_protocol::replica::PgMembershipRequests;
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, MapVersion, NodeId, PgId};
 use ebb_metaplane_protocol::admin::NodeStatus;
 use ebb_rpc::awake::Instant;
@@ -24,7 +24,7 @@ use std::time::Duration;
 /// earlier than usual.
 const EARLY_FLUSH_PRESSURE_PERMILLE: u16 = 500;
 /// A data node's report of how full it is gets ignored once it is older than this.
-const PRESSURE_REPORT_AGE_MAX: Duration = Duration::from_secs(5);
+const SPACE_PRESSURE_REPORT_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// What a data node reported in its last heartbeat, and when.
 #[derive(Clone, Debug)]
@@ -35,16 +35,16 @@ pub(crate) struct LastHeartbeat {
     pub(crate) boot_id: u128,
     /// The data node stores its data in memory, not on a device. A flush frees no space on such a
     /// node.
-    pub(crate) is_in_memory: bool,
+    pub(crate) is_memory_node: bool,
     pub(crate) map_version: MapVersion,
     pub(crate) stats: Vec<CoreStats>,
-    pub(crate) dirty_groups: Vec<PgId>,
-    pub(crate) membership_requests: MembershipRequests,
+    pub(crate) dirty_pgs: Vec<PgId>,
+    pub(crate) membership_requests: PgMembershipRequests,
     /// The data node's last S3 error, with the error's age in ms when the heartbeat was sent.
-    pub(crate) s3_error: Option<(String, u64)>,
+    pub(crate) last_s3_error_and_age_ms: Option<(String, u64)>,
     /// The node's last S3 request failed.
-    pub(crate) s3_failing: bool,
-    pub(crate) upload_steps: u64,
+    pub(crate) is_s3_failing: bool,
+    pub(crate) upload_progress_count: u64,
     pub(crate) clock_ahead_ms: i64,
 }
 
@@ -56,13 +56,13 @@ struct NodeLease {
     renewed_at: Instant,
     /// The state machine's sequence number, read after the lease had ended. The node can't have
     /// used a grant from a later command.
-    sequence_at_expiry: Option<u64>,
+    command_sequence_at_lease_expiry: Option<u64>,
     /// The sequence number of each other metadata shard's state machine, by shard, read after the
     /// lease had ended.
     sequence_at_expiry_by_shard: BTreeMap<u8, u64>,
-    /// The number of [`LeaseRenewalBlock`] guards for this node. While the number is above zero,
+    /// The number of [`DenyLeaseRenewalGuard`] guards for this node. While the number is above zero,
     /// the node gets no lease.
-    renewal_blocks: u32,
+    deny_renewal_guard_count: u32,
 }
 
 #[derive(Debug)]
@@ -74,27 +74,27 @@ struct LivenessTable {
     leases: HashMap<NodeId, NodeLease>,
     /// The leader of the first metadata shard has reported that a data node is filling up with
     /// dirty data.
-    is_under_pressure: bool,
+    has_space_pressure: bool,
     /// The leader of the first metadata shard has reported that a data node which stores in memory
     /// is half full.
-    is_memory_short: bool,
+    is_memory_node_space_low: bool,
 }
 
 /// The leader's in-memory record of the heartbeats and leases of all data nodes.
 #[derive(Debug)]
-pub(crate) struct Liveness(Mutex<LivenessTable>);
+pub(crate) struct DataNodeLiveness(Mutex<LivenessTable>);
 
-impl Default for Liveness {
+impl Default for DataNodeLiveness {
     fn default() -> Self {
         let (heartbeats, leases) = (HashMap::new(), HashMap::new());
-        let (since, is_under_pressure, is_memory_short) = (Instant::now(), false, false);
+        let (since, has_space_pressure, is_memory_node_space_low) = (Instant::now(), false, false);
         Self(Mutex::new(LivenessTable {
             leadership_started_at: since,
             leadership_number: 0,
             heartbeats,
             leases,
-            is_under_pressure,
-            is_memory_short,
+            has_space_pressure,
+            is_memory_node_space_low,
         }))
     }
 }
@@ -104,53 +104,53 @@ impl LivenessTable {
         let from = self.leadership_started_at;
         let lease = || NodeLease {
             renewed_at: from,
-            sequence_at_expiry: None,
+            command_sequence_at_lease_expiry: None,
             sequence_at_expiry_by_shard: BTreeMap::new(),
-            renewal_blocks: 0,
+            deny_renewal_guard_count: 0,
         };
         self.leases.entry(node).or_insert_with(lease)
     }
-    fn renew(&mut self, node: NodeId) {
+    fn renew_node_lease(&mut self, node: NodeId) {
         let lease = self.lease(node);
-        (lease.renewed_at, lease.sequence_at_expiry) = (Instant::now(), None);
+        (lease.renewed_at, lease.command_sequence_at_lease_expiry) = (Instant::now(), None);
         lease.sequence_at_expiry_by_shard.clear();
     }
-    fn time_since_renewal(&self, node: NodeId) -> Duration {
+    fn time_since_lease_renewal(&self, node: NodeId) -> Duration {
         self.leases.get(&node).map_or(self.leadership_started_at, |l| l.renewed_at).elapsed()
     }
 }
 
 /// A guard that keeps a data node from getting a new lease for as long as the guard exists.
 #[derive(Debug)]
-pub(crate) struct LeaseRenewalBlock<'a> {
-    liveness: &'a Liveness,
+pub(crate) struct DenyLeaseRenewalGuard<'a> {
+    liveness: &'a DataNodeLiveness,
     node: NodeId,
     leadership_number: u64,
 }
 
-impl LeaseRenewalBlock<'_> {
+impl DenyLeaseRenewalGuard<'_> {
     /// Whether this guard is still in force: the leadership in which it was made still lasts.
     pub(crate) fn is_in_force(&self) -> bool {
         self.liveness.table().leadership_number == self.leadership_number
     }
     /// Keeps the node from getting a lease for the rest of this leadership. Used when a command
     /// that takes the node's placement group away has an unknown outcome, and may still be applied.
-    pub(crate) fn keep_for_this_leadership(self) {
+    pub(crate) fn keep_until_leadership_ends(self) {
         std::mem::forget(self);
     }
 }
 
-impl Drop for LeaseRenewalBlock<'_> {
+impl Drop for DenyLeaseRenewalGuard<'_> {
     fn drop(&mut self) {
         let mut table = self.liveness.table();
         if table.leadership_number == self.leadership_number {
             let lease = table.lease(self.node);
-            lease.renewal_blocks = lease.renewal_blocks.saturating_sub(1);
+            lease.deny_renewal_guard_count = lease.deny_renewal_guard_count.saturating_sub(1);
         }
     }
 }
 
-impl Liveness {
+impl DataNodeLiveness {
     fn table(&self) -> MutexGuard<'_, LivenessTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -168,10 +168,10 @@ impl Liveness {
     /// for the reply is read. Returns `false` if the node is barred from leases.
     pub(crate) fn begin_lease(&self, node: NodeId) -> bool {
         let mut table = self.table();
-        if table.lease(node).renewal_blocks > 0 {
+        if table.lease(node).deny_renewal_guard_count > 0 {
             return false;
         }
-        table.renew(node);
+        table.renew_node_lease(node);
         true
     }
 
@@ -183,10 +183,10 @@ impl Liveness {
     /// Records that a data node's heartbeat has arrived. Called before the heartbeat is answered,
     /// so that a slow leader doesn't take the node for dead (R101).
     pub(crate) fn record_heartbeat_arrival(&self, node: NodeId, boot: u128) {
-        if let Some(heartbeats) =
+        if let Some(heartbeat) =
             self.table().heartbeats.get_mut(&node).filter(|h| h.boot_id == boot)
         {
-            heartbeats.latest_arrival_at = Instant::now();
+            heartbeat.latest_arrival_at = Instant::now();
         }
     }
 
@@ -194,24 +194,24 @@ impl Liveness {
     pub(crate) fn record_heartbeat(
         &self,
         node: NodeId,
-        what: LastHeartbeat,
+        heartbeat: LastHeartbeat,
     ) -> Option<LastHeartbeat> {
-        self.table().heartbeats.insert(node, what)
+        self.table().heartbeats.insert(node, heartbeat)
     }
 
     /// The membership changes that the nodes requested with their last heartbeats.
-    pub(crate) fn membership_requests(&self) -> Vec<(NodeId, MembershipRequests)> {
+    pub(crate) fn membership_requests(&self) -> Vec<(NodeId, PgMembershipRequests)> {
         let table = self.table();
         let some = table
             .heartbeats
             .iter()
-            .filter(|(_, h)| h.membership_requests != MembershipRequests::default());
+            .filter(|(_, h)| h.membership_requests != PgMembershipRequests::default());
         some.map(|(node, h)| (*node, h.membership_requests.clone())).collect()
     }
 
     /// Returns the cores that report no member still syncing in any of their placement groups, each
     /// with the cluster map version of that report.
-    pub(crate) fn fully_replicated_cores(&self) -> BTreeMap<CoreRef, MapVersion> {
+    pub(crate) fn in_sync_cores_with_map_version(&self) -> BTreeMap<CoreRef, MapVersion> {
         let mut fully_replicated = BTreeMap::new();
         for (node, h) in &self.table().heartbeats {
             for (core, _) in h.stats.iter().enumerate().filter(|(_, s)| s.members_syncing == 0) {
@@ -224,18 +224,18 @@ impl Liveness {
 
     /// Records that a data node has registered. Forgets the heartbeat of the node's previous
     /// process, and renews the lease, for which the node will soon ask.
-    pub(crate) fn record_registration(&self, node: NodeId, boot: u128) {
+    pub(crate) fn record_node_registration(&self, node: NodeId, boot: u128) {
         let mut table = self.table();
         if table.heartbeats.get(&node).is_some_and(|h| h.boot_id != boot) {
             table.heartbeats.remove(&node);
         }
-        if table.lease(node).renewal_blocks == 0 {
-            table.renew(node);
+        if table.lease(node).deny_renewal_guard_count == 0 {
+            table.renew_node_lease(node);
         }
     }
 
     /// Returns how long ago a data node's lease ended, and the sequence number that
-    /// [`Liveness::record_sequence_at_expiry`] has recorded, if any. Returns `None` if the node may
+    /// [`DataNodeLiveness::record_sequence_at_lease_expiry`] has recorded, if any. Returns `None` if the node may
     /// still have a lease. `wait` is the lease time plus the margin for clock drift.
     pub(crate) fn time_since_lease_expiry(
         &self,
@@ -243,35 +243,35 @@ impl Liveness {
         wait: Duration,
     ) -> Option<(Duration, Option<u64>)> {
         let table = self.table();
-        let since = table.time_since_renewal(node).checked_sub(wait)?;
-        Some((since, table.leases.get(&node).and_then(|l| l.sequence_at_expiry)))
+        let since = table.time_since_lease_renewal(node).checked_sub(wait)?;
+        Some((since, table.leases.get(&node).and_then(|l| l.command_sequence_at_lease_expiry)))
     }
 
     /// Records the state machine's sequence number, which the caller has read after the node's
     /// lease ended. Only the first call records its number, and all calls return that first number.
     /// Returns `None` if the node has a lease again.
-    pub(crate) fn record_sequence_at_expiry(
+    pub(crate) fn record_sequence_at_lease_expiry(
         &self,
         node: NodeId,
         wait: Duration,
         sequence: u64,
     ) -> Option<u64> {
         let mut table = self.table();
-        if table.time_since_renewal(node) < wait {
+        if table.time_since_lease_renewal(node) < wait {
             return None;
         }
-        Some(*table.lease(node).sequence_at_expiry.get_or_insert(sequence))
+        Some(*table.lease(node).command_sequence_at_lease_expiry.get_or_insert(sequence))
     }
 
     /// Returns the sequence number that another metadata shard had after the node's lease ended, if
-    /// [`Liveness::record_shard_sequence_at_expiry`] has recorded it.
-    pub(crate) fn shard_sequence_at_expiry(&self, node: NodeId, shard: u8) -> Option<u64> {
+    /// [`DataNodeLiveness::record_shard_sequence_at_lease_expiry`] has recorded it.
+    pub(crate) fn shard_sequence_at_lease_expiry(&self, node: NodeId, shard: u8) -> Option<u64> {
         self.table().leases.get(&node)?.sequence_at_expiry_by_shard.get(&shard).copied()
     }
 
-    /// Like [`Liveness::record_sequence_at_expiry`], but records the sequence number of another
+    /// Like [`DataNodeLiveness::record_sequence_at_lease_expiry`], but records the sequence number of another
     /// metadata shard's state machine.
-    pub(crate) fn record_shard_sequence_at_expiry(
+    pub(crate) fn record_shard_sequence_at_lease_expiry(
         &self,
         node: NodeId,
         wait: Duration,
@@ -279,7 +279,7 @@ impl Liveness {
         sequence: u64,
     ) -> Option<u64> {
         let mut table = self.table();
-        if table.time_since_renewal(node) < wait {
+        if table.time_since_lease_renewal(node) < wait {
             return None;
         }
         Some(*table.lease(node).sequence_at_expiry_by_shard.entry(shard).or_insert(sequence))
@@ -287,42 +287,47 @@ impl Liveness {
 
     /// Records whether data nodes are filling up, as the first metadata shard reports it. Only that
     /// shard gets the nodes' heartbeats.
-    pub(crate) fn record_pressure(&self, is_under_pressure: bool, is_memory_short: bool) {
+    pub(crate) fn record_space_pressure(&self, is_under_pressure: bool, is_memory_short: bool) {
         let mut table = self.table();
-        (table.is_under_pressure, table.is_memory_short) = (is_under_pressure, is_memory_short);
+        (table.has_space_pressure, table.is_memory_node_space_low) =
+            (is_under_pressure, is_memory_short);
     }
 
     /// Whether the first metadata shard has reported a memory node that is half full.
-    pub(crate) fn is_memory_reported_short(&self) -> bool {
-        self.table().is_memory_short
+    pub(crate) fn is_memory_node_space_reported_low(&self) -> bool {
+        self.table().is_memory_node_space_low
     }
 
     /// Returns a guard that keeps a data node from getting a new lease. Returns `None` if the node
     /// may still have a lease.
-    pub(crate) fn block_lease_renewal(
+    pub(crate) fn deny_lease_renewal(
         &self,
         node: NodeId,
         wait: Duration,
-    ) -> Option<LeaseRenewalBlock<'_>> {
+    ) -> Option<DenyLeaseRenewalGuard<'_>> {
         let mut table = self.table();
-        if table.time_since_renewal(node) < wait {
+        if table.time_since_lease_renewal(node) < wait {
             return None;
         }
-        table.lease(node).renewal_blocks += 1;
-        Some(LeaseRenewalBlock { liveness: self, node, leadership_number: table.leadership_number })
+        table.lease(node).deny_renewal_guard_count += 1;
+        Some(DenyLeaseRenewalGuard {
+            liveness: self,
+            node,
+            leadership_number: table.leadership_number,
+        })
     }
 
     /// Whether a node sent a heartbeat within `limit`.
-    pub(crate) fn is_alive(&self, node: NodeId, limit: Duration) -> bool {
+    pub(crate) fn has_heartbeat_within(&self, node: NodeId, limit: Duration) -> bool {
         self.table().heartbeats.get(&node).is_some_and(|h| h.latest_arrival_at.elapsed() <= limit)
     }
 
     /// Whether a data node has reported that it has no dirty data and no pins, while it knew the
     /// cluster map version `map` or a newer one.
-    pub(crate) fn is_clean(&self, node: NodeId, map: MapVersion) -> bool {
+    pub(crate) fn is_node_fully_flushed(&self, node: NodeId, map: MapVersion) -> bool {
         self.table().heartbeats.get(&node).is_some_and(|h| {
             h.map_version >= map
-                && h.dirty_groups.is_empty()
+                && h.dirty_pgs.is_empty()
                 && h.stats.iter().all(|c| c.dirty_bytes == 0 && c.pins == 0)
         })
     }
@@ -333,40 +338,42 @@ impl Liveness {
     pub(crate) fn pgs_with_stale_data(&self, map: &ClusterMap) -> Vec<(NodeId, PgId)> {
         let table = self.table();
         let current = table.heartbeats.iter().filter(|(_, h)| h.map_version >= map.version);
-        let dirty = current.flat_map(|(node, h)| h.dirty_groups.iter().map(|pg| (*node, *pg)));
+        let dirty = current.flat_map(|(node, h)| h.dirty_pgs.iter().map(|pg| (*node, *pg)));
         dirty
             .filter(|(node, pg)| {
                 let entry = map.pgs.get(usize::from(pg.0));
-                entry.is_some_and(|e| e.holders().all(|m| m.node != *node))
+                entry.is_some_and(|e| e.in_sync_and_syncing_members().all(|m| m.node != *node))
             })
             .collect()
     }
 
     /// Whether dirty data fills some data node so far that files must be flushed earlier than
     /// usual.
-    pub(crate) fn is_under_pressure(&self) -> bool {
+    pub(crate) fn has_space_pressure(&self) -> bool {
         let table = self.table();
-        if table.is_under_pressure {
+        if table.has_space_pressure {
             return true;
         }
         let lately = table
             .heartbeats
             .values()
-            .filter(|h| h.recorded_at.elapsed() <= PRESSURE_REPORT_AGE_MAX);
-        let mut stats = lately.filter(|h| !h.is_in_memory).flat_map(|h| &h.stats);
+            .filter(|h| h.recorded_at.elapsed() <= SPACE_PRESSURE_REPORT_AGE_MAX);
+        let mut stats = lately.filter(|h| !h.is_memory_node).flat_map(|h| &h.stats);
         stats.any(|c| c.pressure_permille >= EARLY_FLUSH_PRESSURE_PERMILLE)
     }
 
     /// Returns the cores whose dirty data fills at least `permille` thousandths of their capacity.
     /// Only recent heartbeats that arrived after `since` count.
-    pub(crate) fn cores_with_pressure_at_least(
+    pub(crate) fn cores_with_space_pressure_at_least(
         &self,
         permille: u16,
         since: Option<Instant>,
     ) -> Vec<(CoreRef, CoreStats)> {
         let mut full = Vec::new();
         for (node, h) in &self.table().heartbeats {
-            if h.recorded_at.elapsed() <= PRESSURE_REPORT_AGE_MAX && Some(h.recorded_at) > since {
+            if h.recorded_at.elapsed() <= SPACE_PRESSURE_REPORT_AGE_MAX
+                && Some(h.recorded_at) > since
+            {
                 let cores = (0..).map(|i| CoreRef { node: *node, core: CoreId(i) });
                 full.extend(cores.zip(h.stats.iter().copied()));
             }
@@ -376,13 +383,13 @@ impl Liveness {
     }
 
     /// Returns the sum of the dirty bytes that all data nodes reported in their last heartbeats.
-    pub(crate) fn dirty_bytes(&self) -> u64 {
+    pub(crate) fn total_dirty_bytes_on_nodes(&self) -> u64 {
         self.table().heartbeats.values().flat_map(|h| &h.stats).map(|c| c.dirty_bytes).sum()
     }
 
     /// Whether a node's last S3 request failed.
     pub(crate) fn is_s3_failing(&self, node: NodeId) -> bool {
-        self.table().heartbeats.get(&node).is_some_and(|h| h.s3_failing)
+        self.table().heartbeats.get(&node).is_some_and(|h| h.is_s3_failing)
     }
 
     /// A node's state, for `ebb status`.
@@ -397,7 +404,7 @@ impl Liveness {
                     clock_ahead_ms: h.clock_ahead_ms,
                     acked_map: h.map_version.0,
                     cores: h.stats.clone(),
-                    s3_error: h.s3_error.clone().map(|(what, ms)| (what, ms + age)),
+                    s3_error: h.last_s3_error_and_age_ms.clone().map(|(what, ms)| (what, ms + age)),
                 }
             }
             None => NodeStatus {
@@ -422,11 +429,11 @@ mod tests {
     #[test]
     fn a_node_is_cut_off_only_after_lease_and_drift_since_the_last_lease_or_the_leaders_start() {
         let wait = Duration::from_millis(60);
-        let l = Liveness::default();
+        let l = DataNodeLiveness::default();
         l.clear();
         assert!(
             l.time_since_lease_expiry(NODE, wait).is_none()
-                && l.block_lease_renewal(NODE, wait).is_none(),
+                && l.deny_lease_renewal(NODE, wait).is_none(),
             "a new leader"
         );
         std::thread::sleep(wait);
@@ -434,7 +441,7 @@ mod tests {
         assert!(l.begin_lease(NODE));
         assert!(
             l.time_since_lease_expiry(NODE, wait).is_none()
-                && l.block_lease_renewal(NODE, wait).is_none(),
+                && l.deny_lease_renewal(NODE, wait).is_none(),
             "a lease"
         );
         std::thread::sleep(wait);
@@ -445,16 +452,20 @@ mod tests {
 
     #[test]
     fn no_lease_is_given_while_a_replacement_is_under_way() {
-        let l = Liveness::default();
+        let l = DataNodeLiveness::default();
         let wait = Duration::ZERO;
-        assert_eq!(l.record_sequence_at_expiry(NODE, wait, 7), Some(7));
-        assert_eq!(l.record_sequence_at_expiry(NODE, wait, 9), Some(7), "the first one stays");
+        assert_eq!(l.record_sequence_at_lease_expiry(NODE, wait, 7), Some(7));
+        assert_eq!(
+            l.record_sequence_at_lease_expiry(NODE, wait, 9),
+            Some(7),
+            "the first one stays"
+        );
         let (a, b) = (
-            l.block_lease_renewal(NODE, wait).expect("cut off"),
-            l.block_lease_renewal(NODE, wait).expect("twice"),
+            l.deny_lease_renewal(NODE, wait).expect("cut off"),
+            l.deny_lease_renewal(NODE, wait).expect("twice"),
         );
         drop(a);
-        l.record_registration(NODE, 1);
+        l.record_node_registration(NODE, 1);
         assert!(!l.begin_lease(NODE) && b.is_in_force());
         drop(b);
         assert!(l.begin_lease(NODE));
@@ -463,9 +474,9 @@ mod tests {
             None,
             "what was read then is old"
         );
-        l.block_lease_renewal(NODE, wait).expect("cut off").keep_for_this_leadership();
+        l.deny_lease_renewal(NODE, wait).expect("cut off").keep_until_leadership_ends();
         assert!(!l.begin_lease(NODE), "its outcome is not known");
-        let late = l.block_lease_renewal(NODE, wait).expect("cut off");
+        let late = l.deny_lease_renewal(NODE, wait).expect("cut off");
         l.clear();
         assert!(l.begin_lease(NODE) && !late.is_in_force(), "the next leader's map says");
         drop(late);

@@ -10,7 +10,7 @@ struct ModelCluster {
     replicas: u8,
     alive: BTreeSet<NodeId>,
     cut_off: BTreeSet<NodeId>,
-    membership_requests: Vec<(NodeId, MembershipRequests)>,
+    membership_requests: Vec<(NodeId, PgMembershipRequests)>,
     busy: BTreeSet<PgId>,
     waiting: BTreeSet<PgId>,
     fully_replicated: BTreeMap<CoreRef, MapVersion>,
@@ -61,22 +61,22 @@ impl ModelCluster {
         self.cut_off.insert(NodeId(n));
     }
 
-    fn plan(&self) -> Vec<(PgId, MembershipStep)> {
-        let known = PlanInput {
+    fn plan(&self) -> Vec<(PgId, PgMembershipChange)> {
+        let known = PgMembershipPlanInput {
             map: &self.map,
-            default_replicas: self.replicas,
+            default_replica_count: self.replicas,
             alive_nodes: &self.alive,
             lease_expired_nodes: &self.cut_off,
             membership_requests: &self.membership_requests,
-            busy_pgs: &self.busy,
+            pgs_with_unfinished_change: &self.busy,
             fully_replicated_primaries: &self.fully_replicated,
-            pgs_waiting_for_node: &self.waiting,
-            manual_targets: &TargetMembers::new(),
-            running_step_count: 0,
-            wants_nodes: true,
-            is_shutting_down: false,
+            pgs_waiting_for_lost_node: &self.waiting,
+            operator_requested_members: &TargetMembers::new(),
+            running_change_count: 0,
+            is_desired_node_count_nonzero: true,
+            is_cluster_shutting_down: false,
         };
-        plan(&known, &known.targets())
+        plan_membership_changes(&known, &known.target_members_by_pg())
     }
 
     /// Executes the plan. Then primaries ask to make their syncing members in-sync.
@@ -86,33 +86,36 @@ impl ModelCluster {
             let e = &mut self.map.pgs[usize::from(pg.0)];
             e.epoch = PgEpoch(e.epoch.0 + 1);
             match *step {
-                MembershipStep::TakeOver(to) => {
+                PgMembershipChange::TakeOver(to) => {
                     assert!(e.members[1..].contains(&to), "R44");
                     e.members.remove(0);
                     e.members.retain(|m| *m != to);
                     e.members.insert(0, to);
                 }
-                MembershipStep::HandOver(to) => {
+                PgMembershipChange::HandOver(to) => {
                     assert!(e.members[1..].contains(&to), "R44");
                     e.members.retain(|m| *m != to);
                     e.members.insert(0, to);
                 }
-                MembershipStep::Add(who) => {
-                    assert!(e.holders().all(|m| m.node != who.node), "one copy on a node");
+                PgMembershipChange::Add(who) => {
+                    assert!(
+                        e.in_sync_and_syncing_members().all(|m| m.node != who.node),
+                        "one copy on a node"
+                    );
                     e.syncing.push(who);
                 }
-                MembershipStep::InSync(who) => {
+                PgMembershipChange::InSync(who) => {
                     e.syncing.retain(|m| *m != who);
                     e.members.push(who);
                 }
-                MembershipStep::Replace(to) => {
+                PgMembershipChange::Replace(to) => {
                     let can_copy = |p: CoreRef| self.alive.contains(&p.node) && to.is_some();
                     assert!(!e.primary().is_some_and(can_copy), "it needs S3, and a copy doesn't");
                     assert!(!self.waiting.contains(pg), "R24");
                     (e.members, e.syncing) = (Vec::from_iter(to), Vec::new());
                 }
-                MembershipStep::Stay => e.moving = false,
-                MembershipStep::Lost(who) | MembershipStep::Surplus(who) => {
+                PgMembershipChange::Stay => e.moving = false,
+                PgMembershipChange::Lost(who) | PgMembershipChange::Surplus(who) => {
                     assert_ne!(e.primary(), Some(who), "R43");
                     e.members.retain(|m| *m != who);
                     e.syncing.retain(|m| *m != who);
@@ -125,15 +128,15 @@ impl ModelCluster {
             self.least.min(self.map.pgs.iter().map(|e| e.members.len()).min().expect("groups"));
         self.membership_requests.clear();
         for n in &self.alive {
-            let mut w = MembershipRequests::default();
+            let mut w = PgMembershipRequests::default();
             for (i, e) in self.map.pgs.iter().enumerate() {
                 if e.primary().is_some_and(|p| p.node == *n) {
-                    let request = |m: &CoreRef| MembershipRequest {
+                    let request = |m: &CoreRef| PgMembershipRequest {
                         pg: PgId(i as u16),
                         epoch: e.epoch,
                         member: *m,
                     };
-                    w.in_sync.extend(e.syncing.iter().map(request));
+                    w.members_to_mark_in_sync.extend(e.syncing.iter().map(request));
                 }
             }
             self.membership_requests.push((*n, w));
@@ -155,7 +158,7 @@ impl ModelCluster {
         let nodes: Vec<&NodeInfo> =
             self.map.nodes.iter().filter(|n| self.alive.contains(&n.id)).collect();
         self.map.pgs.iter().enumerate().all(|(i, e)| {
-            let mut want = members_of(PgId(i as u16), &nodes, usize::from(self.replicas));
+            let mut want = choose_replica_cores(PgId(i as u16), &nodes, usize::from(self.replicas));
             let right = e.primary() == want.first().copied() && e.syncing.is_empty();
             let mut have = e.members.clone();
             have.sort_unstable();
@@ -181,7 +184,7 @@ fn groups_get_their_members_a_few_at_a_time_and_their_best_primary() {
     // When it is drained, it gives all groups back.
     cluster.map.nodes[3].state = NodeState::Draining;
     cluster.settle();
-    assert_eq!(cluster.map.groups_of(NodeId(4)).count(), 0);
+    assert_eq!(cluster.map.pgs_of_node(NodeId(4)).count(), 0);
     assert_eq!(cluster.least, 2);
 }
 
@@ -198,7 +201,7 @@ fn a_lost_node_is_replaced_everywhere() {
     for (i, next_leader) in led.iter().zip(heirs) {
         assert_eq!(cluster.map.pgs[*i].primary(), Some(next_leader));
     }
-    assert_eq!(cluster.map.groups_of(NodeId(2)).count(), 0);
+    assert_eq!(cluster.map.pgs_of_node(NodeId(2)).count(), 0);
     cluster.settle();
     assert!(cluster.fully_replicated());
 }
@@ -211,16 +214,16 @@ fn a_takeover_needs_an_expired_lease_and_a_member_in_contact() {
     let before = cluster.map.clone();
     // Node 2 is silent, but not cut off.
     assert!(
-        cluster
-            .plan()
-            .iter()
-            .all(|(_, s)| !matches!(s, MembershipStep::TakeOver(_) | MembershipStep::Lost(_)))
+        cluster.plan().iter().all(|(_, s)| !matches!(
+            s,
+            PgMembershipChange::TakeOver(_) | PgMembershipChange::Lost(_)
+        ))
     );
     // Groups whose primary and backup are both lost wait, and keep their members.
     cluster.lose(2);
     cluster.lose(3);
     let is_lost = |(_, e): &(PgId, &PgEntry)| !e.members.contains(&on(1));
-    cluster.waiting = before.groups().filter(is_lost).map(|(pg, _)| pg).collect();
+    cluster.waiting = before.pgs_in_use().filter(is_lost).map(|(pg, _)| pg).collect();
     for (pg, step) in cluster.plan() {
         let e = &before.pgs[usize::from(pg.0)];
         assert!(e.members.contains(&on(1)), "{pg} {step:?}");
@@ -242,7 +245,7 @@ fn no_member_is_dropped_while_the_primary_is_silent() {
     cluster.lose(2);
     let steps = cluster.plan();
     assert!(
-        steps.iter().any(|(_, s)| *s == MembershipStep::Lost(on(2))),
+        steps.iter().any(|(_, s)| *s == PgMembershipChange::Lost(on(2))),
         "its primary is in contact"
     );
     for (pg, step) in steps {
@@ -263,7 +266,7 @@ fn a_syncing_member_never_takes_over_and_goes_when_it_is_lost() {
     cluster.cut_off.clear();
     cluster.alive.insert(NodeId(1));
     cluster.lose(2);
-    assert!(cluster.plan().contains(&(PgId(pg as u16), MembershipStep::Lost(on(2)))));
+    assert!(cluster.plan().contains(&(PgId(pg as u16), PgMembershipChange::Lost(on(2)))));
 }
 
 #[test]
@@ -272,10 +275,10 @@ fn only_the_primarys_requests_of_this_epoch_count() {
     cluster.settle();
     let e = cluster.map.pgs[5].clone();
     let (primary, member) = (e.members[0], e.members[1]);
-    let request = |epoch, member| MembershipRequests {
-        unreachable: vec![MembershipRequest { pg: PgId(5), epoch, member }],
-        in_sync: vec![MembershipRequest { pg: PgId(5), epoch, member }],
-        ..MembershipRequests::default()
+    let request = |epoch, member| PgMembershipRequests {
+        members_to_remove: vec![PgMembershipRequest { pg: PgId(5), epoch, member }],
+        members_to_mark_in_sync: vec![PgMembershipRequest { pg: PgId(5), epoch, member }],
+        ..PgMembershipRequests::default()
     };
     let last = PgEpoch(e.epoch.0 - 1);
     for (node, membership_requests) in [
@@ -288,21 +291,21 @@ fn only_the_primarys_requests_of_this_epoch_count() {
         assert!(cluster.plan().is_empty(), "{node} {:?}", cluster.membership_requests);
     }
     cluster.membership_requests = vec![(primary.node, request(e.epoch, member))];
-    assert_eq!(cluster.plan(), [(PgId(5), MembershipStep::Lost(member))]);
+    assert_eq!(cluster.plan(), [(PgId(5), PgMembershipChange::Lost(member))]);
 }
 
 #[test]
 fn groups_with_one_copy_move_by_copies_unless_there_is_no_node() {
     let mut cluster = ModelCluster::new(4, 1);
     let shares =
-        |cluster: &ModelCluster| [1, 2, 3, 4].map(|n| cluster.map.groups_of(NodeId(n)).count());
+        |cluster: &ModelCluster| [1, 2, 3, 4].map(|n| cluster.map.pgs_of_node(NodeId(n)).count());
     cluster.settle();
     assert_eq!((shares(&cluster), cluster.least), ([16; 4], 1));
     cluster.map.nodes[3].state = NodeState::Leaving;
     cluster.settle();
     assert_eq!((shares(&cluster), cluster.least), ([22, 21, 21, 0], 1));
     // A lost node keeps only the groups that wait for it, and holds up no other move.
-    cluster.waiting = cluster.map.groups_of(NodeId(1)).map(|(pg, _)| pg).take(3).collect();
+    cluster.waiting = cluster.map.pgs_of_node(NodeId(1)).map(|(pg, _)| pg).take(3).collect();
     cluster.lose(1);
     cluster.map.nodes[2].state = NodeState::Draining;
     cluster.settle();
@@ -312,14 +315,14 @@ fn groups_with_one_copy_move_by_copies_unless_there_is_no_node() {
     assert_eq!(shares(&cluster), [3, 0, 0, 0]);
     cluster.join(5);
     cluster.settle();
-    assert_eq!(cluster.map.groups_of(NodeId(5)).count(), 61);
+    assert_eq!(cluster.map.pgs_of_node(NodeId(5)).count(), 61);
 }
 
 #[test]
 fn a_frozen_group_without_a_step_takes_writes_again() {
     let mut cluster = ModelCluster::new(1, 1);
     cluster.map.pgs[3].moving = true;
-    assert_eq!(cluster.plan(), [(PgId(3), MembershipStep::Stay)]);
+    assert_eq!(cluster.plan(), [(PgId(3), PgMembershipChange::Stay)]);
     cluster.busy.insert(PgId(3));
     assert_eq!(cluster.plan(), []);
 }

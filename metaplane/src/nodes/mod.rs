@@ -26,87 +26,90 @@ pub(crate) mod seal;
 pub(crate) mod tally;
 pub(crate) mod windows;
 
-use crate::base::{Base, again};
+use crate::base::{ShardContext, retry_later_error};
 use cores::CoreConnections;
-use ebb_dataplane_protocol::control::{Control, ControlReply, PgDirtyState};
+use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, PgDirtyState};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, PgId};
 use ebb_metaplane_protocol::FsResult;
-use ebb_rpc::Identity;
-use liveness::Liveness;
+use ebb_rpc::CallerIdentity;
+use liveness::DataNodeLiveness;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 /// The timeout of a control call from the leader to a data node's core.
-const CORE_CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const CONTROL_REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The leader's access to the data nodes: their liveness and counters, and the connections to their
 /// cores.
-pub(crate) struct Nodes {
-    base: Arc<Base>,
-    pub(crate) cores: CoreConnections,
-    pub(crate) liveness: Liveness,
+pub(crate) struct DataNodeManager {
+    shard_context: Arc<ShardContext>,
+    pub(crate) core_connections: CoreConnections,
+    pub(crate) liveness: DataNodeLiveness,
     pub(crate) cluster_counters: tally::ClusterCounters,
     /// Set when a client or a flush needs a placement group that has no data node. The controller
     /// then starts nodes.
     pub(crate) is_node_start_requested: AtomicBool,
-    pub(crate) group_moves: move_queue::PgMoveTracker,
+    pub(crate) pg_migrations: move_queue::PgMigrationTracker,
 }
 
-impl std::ops::Deref for Nodes {
-    type Target = Base;
+impl std::ops::Deref for DataNodeManager {
+    type Target = ShardContext;
 
-    fn deref(&self) -> &Base {
-        &self.base
+    fn deref(&self) -> &ShardContext {
+        &self.shard_context
     }
 }
 
-impl Nodes {
-    pub(crate) fn new(base: Arc<Base>, identity: Identity) -> Self {
-        let (liveness, tally, wake_wanted, group_moves) = Default::default();
-        let cores = CoreConnections::new(identity);
+impl DataNodeManager {
+    pub(crate) fn new(shard_context: Arc<ShardContext>, identity: CallerIdentity) -> Self {
+        let (liveness, tally, wake_wanted, pg_migrations) = Default::default();
+        let core_connections = CoreConnections::new(identity);
         Self {
-            base,
-            cores,
+            shard_context,
+            core_connections,
             liveness,
             cluster_counters: tally,
             is_node_start_requested: wake_wanted,
-            group_moves,
+            pg_migrations,
         }
     }
 
     /// Whether data nodes must be started because a client needs one. The request is cleared once
     /// every placement group has a member.
     pub(crate) fn should_start_nodes(&self, map: &ClusterMap) -> bool {
-        let unheld = map.groups().any(|(_, g)| g.members.is_empty());
+        let unheld = map.pgs_in_use().any(|(_, g)| g.members.is_empty());
         self.is_node_start_requested.fetch_and(unheld, Ordering::AcqRel) && unheld
     }
 
     /// Sends a control request to a core, and waits until the core has carried it out. Any failure
     /// becomes `FsError::Again`.
-    pub(crate) async fn send_control(
+    pub(crate) async fn send_control_request(
         &self,
         map: &ClusterMap,
         core: CoreRef,
-        request: &Control,
+        request: &ControlRequest,
     ) -> FsResult<()> {
-        self.cores
-            .call_expecting_done(map, core, request, CORE_CALL_TIMEOUT)
+        self.core_connections
+            .send_control_expecting_ack(map, core, request, CONTROL_REQUEST_TIMEOUT)
             .await
-            .map_err(|e| again(&e.to_string()))
+            .map_err(|e| retry_later_error(&e.to_string()))
     }
 
     /// Asks a core for the dirty data and the pins that it holds for a placement group.
-    pub(crate) async fn query_pg_holding(
+    pub(crate) async fn query_pg_dirty_state(
         &self,
         map: &ClusterMap,
         core: CoreRef,
         pg: PgId,
     ) -> FsResult<PgDirtyState> {
-        let reply = self.cores.call(map, core, &Control::PgStatus(pg), CORE_CALL_TIMEOUT).await;
-        match reply.map_err(|e| again(&e.to_string()))? {
+        let reply = self
+            .core_connections
+            .call(map, core, &ControlRequest::PgStatus(pg), CONTROL_REQUEST_TIMEOUT)
+            .await;
+        match reply.map_err(|e| retry_later_error(&e.to_string()))? {
             ControlReply::Pg(holding) => Ok(holding),
-            other => Err(again(&cores::unexpected_reply(core, &other).to_string())),
+            other => Err(retry_later_error(&cores::unexpected_reply(core, &other).to_string())),
         }
     }
 }

@@ -6,82 +6,92 @@
 //! own notices, and the next round tries that core again. Placement groups without a member and
 //! nodes that are gone need no notices.
 
-use super::Nodes;
+use super::DataNodeManager;
 use super::cores;
 use super::seal;
 use super::seal::FileToSeal;
 use crate::base::{StopSignal, fs_error};
-use ebb_dataplane_protocol::control::{Control, FlushDone, INODES_PER_REQUEST_MAX};
+use ebb_dataplane_protocol::control::{
+    ControlRequest, FlushCommitNotification, INODES_PER_REQUEST_MAX,
+};
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, InlineData, InodeId, MapVersion, SignedGrant};
-use ebb_metaplane_protocol::flush::{PrimaryNotice, SealedInode};
+use ebb_metaplane_protocol::flush::{InodeSealResult, NotificationToPrimary};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
-use ebb_voter::random;
+use ebb_voter::random_u128;
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// Number of notices (queued instructions to primaries) that are read from the state machine and
 /// delivered at once.
-const NOTICES_PER_PAGE: usize = 1_000;
+const NOTIFICATIONS_PER_PAGE: usize = 1_000;
 /// Maximum number of pages of notices in one delivery round. The next round starts again at the
 /// oldest undelivered notice.
-const NOTICE_PAGES_PER_ROUND_MAX: usize = 64;
+const NOTIFICATION_PAGES_PER_PASS_MAX: usize = 64;
 /// The timeout of a call that delivers notices (queued instructions) to a core.
-const NOTICE_CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const NOTIFICATION_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// One message to a core, with the ids of the notices (queued instructions) that it carries.
-struct CoreMessage {
-    notice_ids: Vec<u64>,
-    payload: NoticePayload,
+struct MessageToPrimary {
+    notification_ids: Vec<u64>,
+    payload: NotificationPayload,
 }
 
 /// Maximum number of file layouts in one message to a core. A layout with inline data counts once
 /// for each 2 KiB.
-const LAYOUTS_PER_MESSAGE_MAX: usize = 48;
+const FILE_LAYOUTS_PER_MESSAGE_MAX: usize = 48;
 const _: () = assert!(
-    (LAYOUTS_PER_MESSAGE_MAX + 1) * 2048 + InlineData::BYTES_MAX
-        < ebb_dataplane_protocol::header::BODY_BYTES_MAX_DATA as usize
+    (FILE_LAYOUTS_PER_MESSAGE_MAX + 1) * 2048 + InlineData::BYTES_MAX
+        < ebb_dataplane_protocol::header::DATA_NODE_BODY_BYTES_MAX as usize
 );
 
-enum NoticePayload {
-    Done(Vec<FlushDone>),
+enum NotificationPayload {
+    Done(Vec<FlushCommitNotification>),
     Aborted(Vec<(InodeId, ebb_dataplane_protocol::Generation)>),
     Layouts(Vec<SignedGrant>),
     Drop(Vec<InodeId>),
 }
 
-impl NoticePayload {
-    fn len(&self) -> usize {
+impl NotificationPayload {
+    fn size_in_entries(&self) -> usize {
         match self {
             Self::Done(v) => v.len(),
             Self::Aborted(v) => v.len(),
-            Self::Layouts(v) => v.iter().map(|grant| grant.bytes.len().div_ceil(2048)).sum(),
+            Self::Layouts(v) => {
+                v.iter().map(|grant| grant.encoded_grant.len().div_ceil(2048)).sum()
+            }
             Self::Drop(v) => v.len(),
         }
     }
     /// Converts the payload into a request to a core. `map` is the version of the cluster map by
     /// which the receiving cores were chosen.
-    fn into_control(self, map: MapVersion) -> Control {
+    fn into_control_request(self, map: MapVersion) -> ControlRequest {
         match self {
-            Self::Done(v) => Control::FlushDone(map, v),
-            Self::Aborted(v) => Control::FlushAborted(map, v),
-            Self::Layouts(v) => Control::ApplyLayouts(v),
-            Self::Drop(v) => Control::DropInodes(map, v),
+            Self::Done(v) => ControlRequest::FlushDone(map, v),
+            Self::Aborted(v) => ControlRequest::FlushAborted(map, v),
+            Self::Layouts(v) => ControlRequest::ApplyLayouts(v),
+            Self::Drop(v) => ControlRequest::DropInodes(map, v),
         }
     }
     /// Returns the maximum number of items in one message of this kind. A signed layout may take 2
     /// KiB (a key, an etag, eight pending truncates), and a core accepts messages of 256 KiB.
-    fn items_max(&self) -> usize {
+    fn entries_per_message_max(&self) -> usize {
         match self {
-            Self::Layouts(_) => LAYOUTS_PER_MESSAGE_MAX,
+            Self::Layouts(_) => FILE_LAYOUTS_PER_MESSAGE_MAX,
             _ => INODES_PER_REQUEST_MAX / 4,
         }
     }
 
     /// Adds items to the last message if that has the same kind and isn't full. Otherwise begins a
     /// new message.
-    fn append(messages: &mut Vec<CoreMessage>, id: u64, payload: Self) {
-        if let Some(last) = messages.last_mut().filter(|m| m.payload.len() < m.payload.items_max())
+    fn append_to_messages(
+        messages: &mut Vec<MessageToPrimary>,
+        notification_id: u64,
+        payload: Self,
+    ) {
+        if let Some(last) = messages
+            .last_mut()
+            .filter(|m| m.payload.size_in_entries() < m.payload.entries_per_message_max())
         {
             match (&mut last.payload, payload) {
                 (Self::Done(a), Self::Done(b)) => a.extend(b),
@@ -89,48 +99,59 @@ impl NoticePayload {
                 (Self::Layouts(a), Self::Layouts(b)) => a.extend(b),
                 (Self::Drop(a), Self::Drop(b)) => a.extend(b),
                 (_, payload) => {
-                    return messages.push(CoreMessage { notice_ids: vec![id], payload });
+                    return messages.push(MessageToPrimary {
+                        notification_ids: vec![notification_id],
+                        payload,
+                    });
                 }
             }
-            last.notice_ids.push(id);
+            last.notification_ids.push(notification_id);
         } else {
-            messages.push(CoreMessage { notice_ids: vec![id], payload });
+            messages.push(MessageToPrimary { notification_ids: vec![notification_id], payload });
         }
     }
 }
 
-fn inode_and_alloc_limit(notice: &PrimaryNotice) -> (InodeId, u64) {
+fn inode_and_write_offset_limit(notice: &NotificationToPrimary) -> (InodeId, u64) {
     match notice {
-        PrimaryNotice::FlushDone { inode, alloc_limit, .. }
-        | PrimaryNotice::FlushAborted { inode, alloc_limit, .. }
-        | PrimaryNotice::ApplyLayout { inode, alloc_limit, .. }
-        | PrimaryNotice::Drop { inode, alloc_limit }
-        | PrimaryNotice::Fence { inode, alloc_limit, .. } => (*inode, *alloc_limit),
+        NotificationToPrimary::FlushDone { inode, write_offset_limit: alloc_limit, .. }
+        | NotificationToPrimary::FlushAborted { inode, write_offset_limit: alloc_limit, .. }
+        | NotificationToPrimary::ApplyLayout { inode, write_offset_limit: alloc_limit, .. }
+        | NotificationToPrimary::Drop { inode, write_offset_limit: alloc_limit }
+        | NotificationToPrimary::Fence { inode, write_offset_limit: alloc_limit, .. } => {
+            (*inode, *alloc_limit)
+        }
     }
 }
 
-impl Nodes {
+impl DataNodeManager {
     /// The leader's loop that delivers notices to primaries: the state machine's queued
     /// instructions about flushed, truncated and deleted files.
-    pub(crate) async fn run_notice_delivery(&self, stop: StopSignal) {
-        let tick = self.config.timings.tick();
+    pub(crate) async fn run_primary_notification_loop(&self, stop: StopSignal) {
+        let tick = self.config.timings.idle_loop_interval();
         loop {
-            match self.deliver_pending_notices(&stop).await {
+            match self.deliver_pending_notifications(&stop).await {
                 // Some primaries didn't acknowledge. The loop sleeps for a whole tick and ignores
                 // wake-ups, so that it doesn't spin on an unreachable core.
                 Ok(true) => {
-                    if stop.sleep(tick).await {
+                    if stop.sleep_and_check_stop(tick).await {
                         return;
                     }
                 }
                 Ok(false) => {
-                    if stop.wait(&self.wakes.notices_pending, tick).await {
+                    if stop
+                        .wait_and_check_stop(
+                            &self.loop_wakeups.notifications_to_nodes_pending,
+                            tick,
+                        )
+                        .await
+                    {
                         return;
                     }
                 }
                 Err(e) => {
                     tracing::debug!(error = %e, "delivering notices failed; retrying");
-                    if stop.sleep(tick).await {
+                    if stop.sleep_and_check_stop(tick).await {
                         return;
                     }
                 }
@@ -140,30 +161,34 @@ impl Nodes {
 
     /// Delivers the pending notices (queued instructions) to their primaries. Returns `true` if
     /// some couldn't be delivered.
-    async fn deliver_pending_notices(&self, stop: &StopSignal) -> FsResult<bool> {
+    async fn deliver_pending_notifications(&self, stop: &StopSignal) -> FsResult<bool> {
         let mut after = 0;
         let mut stuck = false;
         let mut silent = HashSet::new();
-        for _ in 0..NOTICE_PAGES_PER_ROUND_MAX {
+        for _ in 0..NOTIFICATION_PAGES_PER_PASS_MAX {
             if stop.is_set() {
                 return Ok(false);
             }
             let page = self
                 .voter
-                .peek(|_, r| r.queued_primary_notices(after, NOTICES_PER_PAGE))
+                .read_local_state(|_, r| {
+                    r.queued_primary_notifications(after, NOTIFICATIONS_PER_PAGE)
+                })
                 .map_err(fs_error)??;
             let Some((last, _)) = page.last() else { break };
             after = *last;
             let n = page.len();
-            let acked = self.deliver_notice_page(page, &mut silent).await?;
+            let acked = self.deliver_notification_page(page, &mut silent).await?;
             stuck |= acked.len() < n;
-            self.counts.notices_delivered.fetch_add(acked.len() as u64, Ordering::Relaxed);
+            self.event_counters
+                .notifications_to_nodes_delivered
+                .fetch_add(acked.len() as u64, Ordering::Relaxed);
             if !acked.is_empty() {
                 self.voter.submit(Command::NoticesDone(acked)).await.map_err(fs_error)?;
                 // Pending truncates were acknowledged: the calls that wait for that can return, and
                 // flushes may begin.
-                self.wakes.notices_acked.notify_waiters();
-                self.wakes.flush_due.notify_one();
+                self.loop_wakeups.notifications_to_nodes_acked.notify_waiters();
+                self.loop_wakeups.flush_due.notify_one();
             }
         }
         Ok(stuck)
@@ -171,26 +196,35 @@ impl Nodes {
 
     /// Sends a page of notices (queued instructions) to the primaries of their files. Returns the
     /// ids of the notices that all those primaries acknowledged.
-    async fn deliver_notice_page(
+    async fn deliver_notification_page(
         &self,
-        page: Vec<(u64, PrimaryNotice)>,
+        page: Vec<(u64, NotificationToPrimary)>,
         silent: &mut HashSet<CoreRef>,
     ) -> FsResult<Vec<u64>> {
-        let map = self.map()?;
-        let mut by_core: BTreeMap<CoreRef, Vec<CoreMessage>> = BTreeMap::new();
+        let map = self.cluster_map()?;
+        let mut by_core: BTreeMap<CoreRef, Vec<MessageToPrimary>> = BTreeMap::new();
         let mut pending: BTreeSet<u64> = BTreeSet::new();
         let mut fences = Vec::new();
         let mut ids = Vec::with_capacity(page.len());
         for (id, notice) in page {
             ids.push(id);
-            if let PrimaryNotice::Fence { inode, generation, alloc_limit } = notice {
-                fences.push((id, FileToSeal { inode, generation, alloc_limit }));
+            if let NotificationToPrimary::Fence {
+                inode,
+                generation: write_generation,
+                write_offset_limit,
+            } = notice
+            {
+                fences.push((id, FileToSeal { inode, write_generation, write_offset_limit }));
                 continue;
             }
-            let (inode, limit) = inode_and_alloc_limit(&notice);
+            let (inode, limit) = inode_and_write_offset_limit(&notice);
             for core in cores::primaries_of_file(&map, inode, limit) {
-                let Some(payload) = self.payload_of_notice(&notice)? else { break };
-                NoticePayload::append(by_core.entry(core).or_default(), id, payload);
+                let Some(payload) = self.build_notification_payload(&notice)? else { break };
+                NotificationPayload::append_to_messages(
+                    by_core.entry(core).or_default(),
+                    id,
+                    payload,
+                );
                 pending.insert(id);
             }
         }
@@ -202,18 +236,18 @@ impl Nodes {
             let mut failed = refused_ref.contains(&core);
             for m in messages {
                 if failed {
-                    missed.extend(m.notice_ids);
+                    missed.extend(m.notification_ids);
                     continue;
                 }
-                let request = m.payload.into_control(map_ref.version);
+                let request = m.payload.into_control_request(map_ref.version);
                 if let Err(e) = self
-                    .cores
-                    .call_expecting_done(map_ref, core, &request, NOTICE_CALL_TIMEOUT)
+                    .core_connections
+                    .send_control_expecting_ack(map_ref, core, &request, NOTIFICATION_CALL_TIMEOUT)
                     .await
                 {
                     tracing::debug!(error = %e, "a notice was not delivered");
                     failed = true;
-                    missed.extend(m.notice_ids);
+                    missed.extend(m.notification_ids);
                 }
             }
             (core, missed)
@@ -225,13 +259,16 @@ impl Nodes {
                 missed.extend(ids);
             }
         }
-        missed.extend(self.fence_ended_writers(&fences).await?);
+        missed.extend(self.fence_writes_of_ended_sessions(&fences).await?);
         Ok(ids.into_iter().filter(|id| !missed.contains(id)).collect())
     }
 
-    fn payload_of_notice(&self, notice: &PrimaryNotice) -> FsResult<Option<NoticePayload>> {
+    fn build_notification_payload(
+        &self,
+        notice: &NotificationToPrimary,
+    ) -> FsResult<Option<NotificationPayload>> {
         Ok(Some(match notice {
-            PrimaryNotice::FlushDone {
+            NotificationToPrimary::FlushDone {
                 inode,
                 generation,
                 content,
@@ -239,34 +276,44 @@ impl Nodes {
                 valid_bytes,
                 old_valid_bytes,
                 ..
-            } => NoticePayload::Done(vec![FlushDone {
+            } => NotificationPayload::Done(vec![FlushCommitNotification {
                 inode: *inode,
-                generation: *generation,
-                content: *content,
-                old_content: *old_content,
-                valid_bytes: *valid_bytes,
-                old_valid_bytes: *old_valid_bytes,
+                flushed_generation: *generation,
+                new_content_id: *content,
+                old_content_id: *old_content,
+                new_object_valid_bytes: *valid_bytes,
+                old_object_valid_bytes: *old_valid_bytes,
             }]),
-            PrimaryNotice::FlushAborted { inode, generation, .. } => {
-                NoticePayload::Aborted(vec![(*inode, *generation)])
+            NotificationToPrimary::FlushAborted { inode, generation, .. } => {
+                NotificationPayload::Aborted(vec![(*inode, *generation)])
             }
-            PrimaryNotice::ApplyLayout { inode, .. } => {
-                match self.voter.peek(|_, r| r.control_grant(*inode)).map_err(fs_error)? {
-                    Ok(grant) => NoticePayload::Layouts(vec![SignedGrant::sign(&grant, &self.key)]),
+            NotificationToPrimary::ApplyLayout { inode, .. } => {
+                match self
+                    .voter
+                    .read_local_state(|_, r| r.make_read_grant_for_leader(*inode))
+                    .map_err(fs_error)?
+                {
+                    Ok(grant) => NotificationPayload::Layouts(vec![SignedGrant::sign(
+                        &grant,
+                        &self.cluster_key,
+                    )]),
                     // The inode was deleted, so its layout needn't be sent. A later `Drop` notice
                     // tells the primaries to drop its data.
                     Err(FsError::Stale) => return Ok(None),
                     Err(e) => return Err(e),
                 }
             }
-            PrimaryNotice::Drop { inode, .. } => NoticePayload::Drop(vec![*inode]),
-            PrimaryNotice::Fence { .. } => return Ok(None),
+            NotificationToPrimary::Drop { inode, .. } => NotificationPayload::Drop(vec![*inode]),
+            NotificationToPrimary::Fence { .. } => return Ok(None),
         }))
     }
 
     /// Fences the writers of ended sessions: seals the files that those sessions were writing, and
     /// commits the files' sizes. Returns the ids of the fence notices whose seal failed.
-    async fn fence_ended_writers(&self, fences: &[(u64, FileToSeal)]) -> FsResult<Vec<u64>> {
+    async fn fence_writes_of_ended_sessions(
+        &self,
+        fences: &[(u64, FileToSeal)],
+    ) -> FsResult<Vec<u64>> {
         if fences.is_empty() {
             return Ok(Vec::new());
         }
@@ -281,24 +328,24 @@ impl Nodes {
                 rest.into_iter().partition(|(_, s)| seen.insert(s.inode));
             rest = later;
             let items: Vec<FileToSeal> = round.iter().map(|(_, s)| *s).collect();
-            let mut sealed: HashMap<InodeId, Result<seal::SealResult, String>> =
-                self.seal(&items).await?;
+            let mut sealed: HashMap<InodeId, Result<seal::SealedFileRanges, String>> =
+                self.seal_file_generations(&items).await?;
             for (id, item) in round {
                 match sealed.remove(&item.inode) {
-                    Some(Ok(found)) => reports.push(SealedInode {
-                        expires_s: None,
+                    Some(Ok(found)) => reports.push(InodeSealResult {
+                        signature_expires_at_unix_s: None,
                         inode: item.inode,
-                        generation: item.generation,
-                        has_data: !found.dirty_ranges.is_empty(),
-                        high_water: found.high_water,
-                        nonce: random(),
+                        sealed_generation: item.write_generation,
+                        has_dirty_data: !found.dirty_byte_ranges.is_empty(),
+                        written_end_offset: found.written_end_offset,
+                        request_nonce: random_u128(),
                     }),
                     _ => missed.push(*id),
                 }
             }
         }
         if !reports.is_empty() {
-            self.submit(Command::Fenced(reports)).await?;
+            self.submit_command(Command::Fenced(reports)).await?;
         }
         Ok(missed)
     }

@@ -11,13 +11,13 @@
 //! another voter leads and then the first leads again. This needs the votes of others, so it can't
 //! happen with one voter.
 
-use super::Nodes;
-use super::liveness::LeaseRenewalBlock;
-use crate::base::{again, count, fs_error};
-use ebb_dataplane_protocol::control::Control;
+use super::DataNodeManager;
+use super::liveness::DenyLeaseRenewalGuard;
+use crate::base::{fs_error, increment_counter, retry_later_error};
+use ebb_dataplane_protocol::control::ControlRequest;
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, NodeId, PgEntry, PgEpoch, PgId};
 use ebb_metaplane_protocol::admin::UnreachableNode;
-use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
+use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +26,7 @@ use std::time::Duration;
 /// clocks run at different rates.
 const CLOCK_DRIFT_MARGIN: Duration = Duration::from_millis(500);
 
-impl Nodes {
+impl DataNodeManager {
     /// Returns how long after its last renewal a data node's lease has certainly ended (R23).
     pub(crate) fn lease_time_with_margin(&self) -> Duration {
         Duration::from_millis(self.config.timings.lease_ms) + CLOCK_DRIFT_MARGIN
@@ -39,40 +39,52 @@ impl Nodes {
     /// Returns how long ago a data node's lease ended, and a sequence number of the state machine
     /// that was read after that end. The node can't have used grants from later commands. Returns
     /// `None` if the node may still have a lease.
-    pub(crate) async fn lease_expiry_of(&self, node: NodeId) -> FsResult<Option<(Duration, u64)>> {
+    pub(crate) async fn lease_expiry_and_command_sequence(
+        &self,
+        node: NodeId,
+    ) -> FsResult<Option<(Duration, u64)>> {
         let wait = self.lease_time_with_margin();
-        let Some((since, over)) = self.liveness.time_since_lease_expiry(node, wait) else {
+        let Some((since, sequence_at_expiry)) = self.liveness.time_since_lease_expiry(node, wait)
+        else {
             return Ok(None);
         };
-        if let Some(over) = over {
-            return Ok(Some((since, over)));
+        if let Some(sequence_at_expiry) = sequence_at_expiry {
+            return Ok(Some((since, sequence_at_expiry)));
         }
         // This read is linearizable: every grant that a client has received is applied before it.
-        let now = self.voter.read(|_, r| r.sequence()).await.map_err(fs_error)??;
-        Ok(self.liveness.record_sequence_at_expiry(node, wait, now).map(|over| (since, over)))
+        let command_sequence =
+            self.voter.read(|_, r| r.command_sequence()).await.map_err(fs_error)??;
+        Ok(self
+            .liveness
+            .record_sequence_at_lease_expiry(node, wait, command_sequence)
+            .map(|sequence_at_expiry| (since, sequence_at_expiry)))
     }
 
     /// Returns, for each other metadata shard, a sequence number of its state machine that was read
     /// after the data node's lease ended.
-    pub(crate) async fn shard_sequences_at_expiry(&self, node: NodeId) -> FsResult<Vec<(u8, u64)>> {
+    pub(crate) async fn shard_command_sequences_at_expiry(
+        &self,
+        node: NodeId,
+    ) -> FsResult<Vec<(u8, u64)>> {
         let mut found = Vec::new();
-        for shard in self.shard.others() {
-            let over = match self.liveness.shard_sequence_at_expiry(node, shard) {
-                Some(over) => over,
-                None => match self.ask_shard(shard, ShardCall::Sequence).await? {
-                    ShardReply::Number(now) => self
+        for shard in self.shard.other_shard_indexes() {
+            let sequence_at_expiry = match self.liveness.shard_sequence_at_lease_expiry(node, shard)
+            {
+                Some(sequence_at_expiry) => sequence_at_expiry,
+                None => match self.call_shard_leader(shard, ShardCall::Sequence).await? {
+                    ShardReply::Number(command_sequence) => self
                         .liveness
-                        .record_shard_sequence_at_expiry(
+                        .record_shard_sequence_at_lease_expiry(
                             node,
                             self.lease_time_with_margin(),
                             shard,
-                            now,
+                            command_sequence,
                         )
-                        .ok_or_else(|| again("the node is back"))?,
-                    other => return unexpected(&other),
+                        .ok_or_else(|| retry_later_error("the node is back"))?,
+                    other => return unexpected_shard_reply_error(&other),
                 },
             };
-            found.push((shard, over));
+            found.push((shard, sequence_at_expiry));
         }
         Ok(found)
     }
@@ -84,7 +96,7 @@ impl Nodes {
         for (pg, group) in groups {
             let mut over: BTreeMap<u8, u64> = BTreeMap::new();
             for m in &group.members {
-                for (shard, at) in self.shard_sequences_at_expiry(m.node).await? {
+                for (shard, at) in self.shard_command_sequences_at_expiry(m.node).await? {
                     let latest = over.entry(shard).or_default();
                     *latest = at.max(*latest);
                 }
@@ -93,9 +105,10 @@ impl Nodes {
         }
         let mut held = Vec::new();
         for (shard, groups) in by_shard {
-            match self.ask_shard(shard, ShardCall::GroupsAwaitingLostMember(groups)).await? {
+            match self.call_shard_leader(shard, ShardCall::GroupsAwaitingLostMember(groups)).await?
+            {
                 ShardReply::Groups(theirs) => held.extend(theirs),
-                other => return unexpected(&other),
+                other => return unexpected_shard_reply_error(&other),
             }
         }
         held.sort_unstable();
@@ -105,14 +118,16 @@ impl Nodes {
 
     /// Gives a placement group to the cores `to`, after the leases of all its members have ended.
     /// Fails if the old members may have data that S3 lacks.
-    pub(crate) async fn replace_lost_members(
+    pub(crate) async fn replace_lost_pg_members(
         &self,
         map: &ClusterMap,
         pg: PgId,
         group: &PgEntry,
         to: &[CoreRef],
     ) -> FsResult<()> {
-        let Some(donor) = group.primary() else { return Err(again("the group has no primary")) };
+        let Some(donor) = group.primary() else {
+            return Err(retry_later_error("the group has no primary"));
+        };
         if to.iter().any(|core| self.has_lease_expired(core.node)) {
             return Err(FsError::Invalid("the target node is cut off, too".into()));
         }
@@ -122,21 +137,22 @@ impl Nodes {
             // Sends an empty record of applied writes (session windows), only to tell the core the
             // new epoch. A delayed release from an older epoch then can't make the core drop this
             // epoch's record.
-            let take = Control::TakeWindows(pg, next, Vec::new());
-            self.send_control(map, *core, &take).await?;
+            let take = ControlRequest::TakeWindows(pg, next, Vec::new());
+            self.send_control_request(map, *core, &take).await?;
         }
-        let back = || again("the group's old node is back");
+        let back = || retry_later_error("the group's old node is back");
         // The leases of all in-sync members must have ended, and none may get a new lease. A member
         // that is still in contact would be promoted instead.
-        let mut bars = Vec::with_capacity(group.members.len());
-        let mut cut_off = 0;
+        let mut renewal_blocks = Vec::with_capacity(group.members.len());
+        let mut sequence_at_expiry = 0;
         for m in &group.members {
-            bars.push(
+            renewal_blocks.push(
                 self.liveness
-                    .block_lease_renewal(m.node, self.lease_time_with_margin())
+                    .deny_lease_renewal(m.node, self.lease_time_with_margin())
                     .ok_or_else(back)?,
             );
-            cut_off = cut_off.max(self.lease_expiry_of(m.node).await?.ok_or_else(back)?.1);
+            sequence_at_expiry = sequence_at_expiry
+                .max(self.lease_expiry_and_command_sequence(m.node).await?.ok_or_else(back)?.1);
         }
         // The result of this check can't become outdated: another metadata shard's later grants
         // need a newer cluster map than the one in which the new members take the placement group
@@ -144,25 +160,27 @@ impl Nodes {
         if !self.pgs_dirty_in_other_shards(&[(pg, group)]).await?.is_empty() {
             return Err(FsError::Invalid(format!("group {pg} has data that S3 lacks")));
         }
-        if !bars.iter().all(LeaseRenewalBlock::is_in_force) {
-            return Err(again("the leader is changing"));
+        if !renewal_blocks.iter().all(DenyLeaseRenewalGuard::is_in_force) {
+            return Err(retry_later_error("the leader is changing"));
         }
         let members = to.to_vec();
         let command = Command::ReplaceMember {
             pg,
             from: group.epoch,
             members,
-            applied_count_at_lease_end: cut_off,
+            command_sequence_at_lease_end: sequence_at_expiry,
         };
-        match self.submit(command).await {
+        match self.submit_command(command).await {
             Ok(CommandReply::Refused(why)) => Err(FsError::Invalid(why)),
             Ok(_) => {
-                count(&self.counts.pg_replacements);
+                increment_counter(&self.event_counters.pg_member_replacements);
                 tracing::warn!(%pg, lost = %donor.node, holder = ?to.first(), "the group has a replacement");
                 Ok(())
             }
             Err(e) => {
-                bars.into_iter().for_each(LeaseRenewalBlock::keep_for_this_leadership);
+                renewal_blocks
+                    .into_iter()
+                    .for_each(DenyLeaseRenewalGuard::keep_until_leadership_ends);
                 Err(e)
             }
         }
@@ -180,8 +198,15 @@ impl Nodes {
         if group.epoch == PgEpoch(0) {
             return Ok(());
         }
-        for core in to.iter().filter(|core| group.holders().all(|m| m != **core)) {
-            self.send_control(map, *core, &Control::DiscardPg(pg, group.epoch, false)).await?;
+        for core in
+            to.iter().filter(|core| group.in_sync_and_syncing_members().all(|m| m != **core))
+        {
+            self.send_control_request(
+                map,
+                *core,
+                &ControlRequest::DiscardPg(pg, group.epoch, false),
+            )
+            .await?;
         }
         Ok(())
     }
@@ -195,8 +220,13 @@ impl Nodes {
             };
             for core in 0..info.ports.len() {
                 let core = CoreRef { node, core: CoreId(core as u16) };
-                if let Err(e) =
-                    self.send_control(map, core, &Control::DiscardPg(pg, group.epoch, false)).await
+                if let Err(e) = self
+                    .send_control_request(
+                        map,
+                        core,
+                        &ControlRequest::DiscardPg(pg, group.epoch, false),
+                    )
+                    .await
                 {
                     tracing::debug!(%pg, %node, error = %e, "dropping old data of a group failed");
                 }
@@ -213,13 +243,14 @@ impl Nodes {
         let mut found = Vec::new();
         let mut cut_off_nodes = BTreeMap::new();
         for node in map.nodes.iter().map(|n| n.id) {
-            cut_off_nodes.extend(self.lease_expiry_of(node).await?.map(|c| (node, c)));
+            cut_off_nodes
+                .extend(self.lease_expiry_and_command_sequence(node).await?.map(|c| (node, c)));
         }
         for (node, (since, _)) in &cut_off_nodes {
             let (node, since) = (*node, *since);
-            let waiting = self.voter.peek(|_, r| -> FsResult<(Vec<PgId>, Vec<_>)> {
+            let waiting = self.voter.read_local_state(|_, r| -> FsResult<(Vec<PgId>, Vec<_>)> {
                 let (mut waiting, mut others) = (Vec::new(), Vec::new());
-                for (pg, group) in map.groups_of(node) {
+                for (pg, group) in map.pgs_of_node(node) {
                     // A placement group that still has an in-sync member in contact doesn't wait
                     // for this node.
                     let over = group.members.iter().map(|m| Some(cut_off_nodes.get(&m.node)?.1));
@@ -228,7 +259,7 @@ impl Nodes {
                     if !group.members.iter().any(|m| m.node == node) {
                         continue;
                     }
-                    match r.may_replace_member(pg, over)? {
+                    match r.can_replace_member_without_loss(pg, over)? {
                         false => waiting.push(pg),
                         true => others.push((pg, group)),
                     }
@@ -237,7 +268,7 @@ impl Nodes {
             });
             let (mut waiting, others) = waiting.map_err(fs_error)??;
             // If another metadata shard doesn't answer, its placement groups are reported as not
-            // waiting. That is safe, because `replace_lost_members` asks again before it acts.
+            // waiting. That is safe, because `replace_lost_pg_members` asks again before it acts.
             waiting.extend(self.pgs_dirty_in_other_shards(&others).await.unwrap_or_default());
             waiting.sort_unstable();
             found.push(UnreachableNode { node, since_ms: since.as_millis() as u64, waiting });

@@ -6,13 +6,13 @@
 //! stays a member. Primaries learn of new epochs with their next heartbeat. Members accept requests
 //! under an older epoch as long as the primary is the same, so no core must be notified first.
 
-use super::Nodes;
-use crate::base::{again, count};
-use ebb_dataplane_protocol::control::Control;
+use super::DataNodeManager;
+use crate::base::{increment_counter, retry_later_error};
+use ebb_dataplane_protocol::control::ControlRequest;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, PgEntry, PgEpoch, PgId};
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult};
 
-impl Nodes {
+impl DataNodeManager {
     /// Promotes the in-sync backup `to` to primary of a placement group, after the old primary's
     /// lease has ended.
     pub(crate) async fn promote_backup(
@@ -21,27 +21,29 @@ impl Nodes {
         group: &PgEntry,
         to: CoreRef,
     ) -> FsResult<()> {
-        let Some(lost) = group.primary() else { return Err(again("the group has no primary")) };
-        let back = || again("its primary is back");
-        let bar = self
+        let Some(lost) = group.primary() else {
+            return Err(retry_later_error("the group has no primary"));
+        };
+        let back = || retry_later_error("its primary is back");
+        let renewal_block = self
             .liveness
-            .block_lease_renewal(lost.node, self.lease_time_with_margin())
+            .deny_lease_renewal(lost.node, self.lease_time_with_margin())
             .ok_or_else(back)?;
-        if !bar.is_in_force() {
-            return Err(again("the leader is changing"));
+        if !renewal_block.is_in_force() {
+            return Err(retry_later_error("the leader is changing"));
         }
         let command = Command::TakeOver { pg, from: group.epoch, to, keeps_old_primary: false };
-        match self.submit(command).await {
+        match self.submit_command(command).await {
             Ok(CommandReply::Refused(why)) => Err(FsError::Invalid(why)),
             Ok(_) => {
-                count(&self.counts.take_overs);
+                increment_counter(&self.event_counters.pg_primary_failovers);
                 tracing::warn!(%pg, lost = %lost.node, holder = ?to, "a member took the group over");
                 Ok(())
             }
             Err(e) => {
                 // The command's outcome is unknown, and the new epoch may still be committed. So
                 // the old primary must get no lease for the rest of this leadership.
-                bar.keep_for_this_leadership();
+                renewal_block.keep_until_leadership_ends();
                 Err(e)
             }
         }
@@ -49,7 +51,7 @@ impl Nodes {
 
     /// Whether the placement group's epoch is no longer `from`.
     fn has_epoch_changed(&self, pg: PgId, from: PgEpoch) -> bool {
-        let group = self.map().ok().and_then(|map| map.pgs.get(usize::from(pg.0)).cloned());
+        let group = self.cluster_map().ok().and_then(|map| map.pgs.get(usize::from(pg.0)).cloned());
         group.is_some_and(|group| group.epoch != from)
     }
 
@@ -63,14 +65,16 @@ impl Nodes {
         group: &PgEntry,
         to: CoreRef,
     ) -> FsResult<()> {
-        let Some(old) = group.primary() else { return Err(again("the group has no primary")) };
+        let Some(old) = group.primary() else {
+            return Err(retry_later_error("the group has no primary"));
+        };
         let from = group.epoch;
         // Marks the placement group as moving in the cluster map, so that a later leader knows that
         // the group may be frozen.
-        self.submit_internal(Command::PgMoving(pg)).await?;
+        self.submit_server_command(Command::PgMoving(pg)).await?;
         let frozen = async {
-            for request in [Control::Freeze(pg, from), Control::Yield(pg, from)] {
-                self.send_control(map, old, &request).await?;
+            for request in [ControlRequest::Freeze(pg, from), ControlRequest::Yield(pg, from)] {
+                self.send_control_request(map, old, &request).await?;
             }
             Ok::<_, FsError>(())
         };
@@ -78,7 +82,7 @@ impl Nodes {
             Err(e) => Err(e),
             Ok(()) => {
                 match self
-                    .submit(Command::TakeOver { pg, from, to, keeps_old_primary: true })
+                    .submit_command(Command::TakeOver { pg, from, to, keeps_old_primary: true })
                     .await?
                 {
                     CommandReply::Refused(why) => Err(FsError::Invalid(why)),
@@ -95,10 +99,10 @@ impl Nodes {
             }
             // The hand-over failed. A new epoch with the same members lets the primary accept
             // writes again.
-            self.submit_internal(Command::CancelPgMove { pg, from }).await?;
+            self.submit_server_command(Command::CancelPgMove { pg, from }).await?;
             return Err(e);
         }
-        count(&self.counts.hand_overs);
+        increment_counter(&self.event_counters.pg_primary_handovers);
         tracing::info!(%pg, ?old, holder = ?to, "the group's primary handed over");
         Ok(())
     }

@@ -14,7 +14,7 @@ const SILENT_PROCESS_RETENTION: Duration = Duration::from_secs(3_600);
 
 /// A process that reports counters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum ReportingProcess {
+pub(crate) enum CounterSourceProcess {
     /// A data node, identified by its boot id.
     Node(u128),
     /// Another metadata server, identified by its voter id and its process id.
@@ -23,10 +23,10 @@ pub(crate) enum ReportingProcess {
 
 #[derive(Debug, Default)]
 struct ClusterCountersState {
-    sum: RequestTotals,
+    cluster_totals: RequestTotals,
     /// The values that this process's own counters had when they were last added to the sum.
-    own_last_counted: RequestTotals,
-    last_counted_by_process: HashMap<ReportingProcess, (RequestTotals, Instant)>,
+    last_totals_of_this_process: RequestTotals,
+    last_totals_by_process: HashMap<CounterSourceProcess, (RequestTotals, Instant)>,
 }
 
 #[derive(Debug, Default)]
@@ -34,9 +34,16 @@ pub(crate) struct ClusterCounters(Mutex<ClusterCountersState>);
 
 /// Adds to `sum` how much a process's counters have grown from `counted` to `now`, and updates
 /// `counted`. An outdated report adds nothing.
-fn add_growth(sum: &mut RequestTotals, counted: &mut RequestTotals, now: RequestTotals) {
-    *sum = sum.zip(now.zip(*counted, u64::saturating_sub), u64::saturating_add);
-    *counted = counted.zip(now, u64::max);
+fn add_counter_deltas(
+    sum: &mut RequestTotals,
+    last_totals: &mut RequestTotals,
+    current_totals: RequestTotals,
+) {
+    *sum = sum.combine_with(
+        current_totals.combine_with(*last_totals, u64::saturating_sub),
+        u64::saturating_add,
+    );
+    *last_totals = last_totals.combine_with(current_totals, u64::max);
 }
 
 impl ClusterCounters {
@@ -47,28 +54,34 @@ impl ClusterCounters {
     /// Resets the cluster-wide sum of counters to zero. Called when a new leadership begins.
     pub(crate) fn clear(&self) {
         let mut state = self.state();
-        state.sum = RequestTotals::default();
-        state.last_counted_by_process.clear();
+        state.cluster_totals = RequestTotals::default();
+        state.last_totals_by_process.clear();
     }
 
     /// Adds the growth of a process's counters to the cluster-wide sum. The first report of a
     /// process only sets its baseline, so a process that has just started should report zeros.
-    pub(crate) fn report(&self, source: ReportingProcess, now: RequestTotals) {
-        let ClusterCountersState { sum, last_counted_by_process: counted, .. } = &mut *self.state();
+    pub(crate) fn record_process_totals(
+        &self,
+        source: CounterSourceProcess,
+        current_totals: RequestTotals,
+    ) {
+        let ClusterCountersState { cluster_totals, last_totals_by_process: counted, .. } =
+            &mut *self.state();
         if !counted.contains_key(&source) {
             counted.retain(|_, (_, at)| at.elapsed() < SILENT_PROCESS_RETENTION);
         }
-        let (counted, at) = counted.entry(source).or_insert((now, Instant::now()));
+        let (counted, at) = counted.entry(source).or_insert((current_totals, Instant::now()));
         *at = Instant::now();
-        add_growth(sum, counted, now);
+        add_counter_deltas(cluster_totals, counted, current_totals);
     }
 
     /// Returns the cluster-wide sum of counters, after adding the growth of this process's own
     /// counters.
-    pub(crate) fn sum(&self, own_now: RequestTotals) -> RequestTotals {
-        let ClusterCountersState { sum, own_last_counted: own, .. } = &mut *self.state();
-        add_growth(sum, own, own_now);
-        *sum
+    pub(crate) fn update_cluster_totals(&self, own_totals: RequestTotals) -> RequestTotals {
+        let ClusterCountersState { cluster_totals, last_totals_of_this_process: own, .. } =
+            &mut *self.state();
+        add_counter_deltas(cluster_totals, own, own_totals);
+        *cluster_totals
     }
 }
 
@@ -81,8 +94,10 @@ mod tests {
         let tally = ClusterCounters::default();
         let hits = |hits| RequestTotals { hits, ..RequestTotals::default() };
         let after = |boot, reports: &[u64], own| {
-            reports.iter().for_each(|n| tally.report(ReportingProcess::Node(boot), hits(*n)));
-            tally.sum(hits(own)).hits
+            reports.iter().for_each(|n| {
+                tally.record_process_totals(CounterSourceProcess::Node(boot), hits(*n))
+            });
+            tally.update_cluster_totals(hits(own)).hits
         };
         assert_eq!(after(1, &[0, 7], 100), 107);
         assert_eq!(after(1, &[9, 8, 9], 100), 109, "a late report");

@@ -5,14 +5,14 @@ use crate::flush::failures::FailureCause;
 use crate::flush::flusher::{FlushResult, is_ready_to_flush};
 use crate::leader::group_moves::check_cores_exist;
 use crate::nodes::cores;
-use crate::service::Service;
+use crate::service::MetadataShardService;
 use crate::service::shutdown::ShutdownProgress;
-use ebb_dataplane_protocol::auth::Role;
-use ebb_dataplane_protocol::control::{Control, INODES_PER_REQUEST_MAX};
+use ebb_dataplane_protocol::auth::CallerRole;
+use ebb_dataplane_protocol::control::{ControlRequest, INODES_PER_REQUEST_MAX};
 use ebb_dataplane_protocol::{
     ByteRange, CoreRef, InodeId, NodeId, NodeState, STRIPE_BYTES, SignedGrant, StripeIndex,
 };
-use ebb_metaplane_protocol::admin::{FlushReport, SizingLimits};
+use ebb_metaplane_protocol::admin::{AutoscaleLimits, FlushReport};
 use ebb_metaplane_protocol::check;
 use ebb_metaplane_protocol::dump::RECORDS_PER_PAGE_MAX;
 use ebb_metaplane_protocol::lease::CACHE_LEASE_DURATION;
@@ -27,61 +27,62 @@ use std::sync::{Arc, PoisonError};
 use std::time::Duration;
 
 /// Number of inodes that a subtree traversal visits in one read of the state.
-const INODES_PER_STEP: usize = 1_000;
+const INODES_PER_TREE_WALK_STEP: usize = 1_000;
 /// Maximum number of failures that a flush report lists by name.
-const LISTED_FAILURES_MAX: usize = 20;
+const REPORTED_FLUSH_FAILURES_MAX: usize = 20;
 /// Number of failed attempts after which a requested flush gives an inode up.
 const FLUSH_ATTEMPTS_MAX: usize = 4;
 /// Minimum time for which a flush retries an inode: a busy node may accept a moment later.
-const RETRY_TIME_MIN: Duration = Duration::from_secs(3);
+const FLUSH_GIVE_UP_DELAY_MIN: Duration = Duration::from_secs(3);
 /// How long a requested flush waits for a file or key that is blocked by an occupied S3 key, an
 /// unanswered S3 request, or a data node. Time in which another flush uploads it doesn't count.
-pub(super) const BLOCKED_WAIT_MAX: Duration = Duration::from_secs(60);
+pub(super) const BLOCKED_FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
 /// How long a shutdown that drops dirty data waits for its last writes to the bucket.
 const BUCKET_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a requested flush waits for a new leader to take ownership of the bucket.
-const OWNERSHIP_WAIT_MAX: Duration = Duration::from_secs(10);
+const BUCKET_OWNERSHIP_WAIT_MAX: Duration = Duration::from_secs(10);
 /// The first pause between two attempts of a requested flush. It doubles after each failure.
-const PAUSE_MIN: Duration = Duration::from_millis(50);
-const PAUSE_MAX: Duration = Duration::from_millis(800);
+const FLUSH_RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
+const FLUSH_RETRY_DELAY_MAX: Duration = Duration::from_millis(800);
 /// One shutdown call works for this long, then reports its progress. The caller calls again.
-const SHUTDOWN_CALL_DURATION: Duration = Duration::from_secs(1);
+const SHUTDOWN_PROGRESS_REPLY_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a waiting shutdown checks which sessions have unlinked files open.
-const UNLINKED_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const OPEN_UNLINKED_FILES_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout of a call that tells a core to evict clean data.
-const EVICT_TIMEOUT: Duration = Duration::from_secs(10);
+const CACHE_EVICT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of concurrent calls that load S3 data into a core's cache, and their timeout.
-const WARM_CONCURRENCY: usize = 16;
-const WARM_TIMEOUT: Duration = Duration::from_secs(120);
+const CACHE_WARM_CONCURRENCY: usize = 16;
+const CACHE_WARM_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The failure record of a file that a requested flush couldn't upload yet.
-struct FailingFile {
+struct FileFlushFailure {
     failing_since: Instant,
     /// The number of failed attempts. Waits aren't counted.
-    attempts: usize,
-    why: String,
+    failed_attempt_count: usize,
+    reason: String,
 }
 
-impl FailingFile {
+impl FileFlushFailure {
     fn new() -> Self {
-        Self { failing_since: Instant::now(), attempts: 0, why: String::new() }
+        Self { failing_since: Instant::now(), failed_attempt_count: 0, reason: String::new() }
     }
 
     fn should_give_up(&self) -> bool {
         let long = self.failing_since.elapsed();
-        self.attempts >= FLUSH_ATTEMPTS_MAX && long >= RETRY_TIME_MIN || long >= BLOCKED_WAIT_MAX
+        self.failed_attempt_count >= FLUSH_ATTEMPTS_MAX && long >= FLUSH_GIVE_UP_DELAY_MIN
+            || long >= BLOCKED_FLUSH_WAIT_MAX
     }
 }
 
-impl Service {
-    pub(crate) async fn admin(
+impl MetadataShardService {
+    pub(crate) async fn handle_admin_call(
         self: &Arc<Self>,
-        asker: Role,
+        asker: CallerRole,
         call: AdminCall,
     ) -> FsResult<AdminReply> {
         // A call from another metadata server concerns only this shard: that server asks each shard
         // itself.
-        if asker != Role::Meta
+        if asker != CallerRole::Meta
             && let Some(reply) = Box::pin(self.forward_admin_call(&call)).await?
         {
             return Ok(reply);
@@ -89,24 +90,24 @@ impl Service {
         let done = |_| AdminReply::Done;
         match call {
             AdminCall::Status => Ok(AdminReply::Status(Box::new(self.status().await?))),
-            AdminCall::History => Ok(AdminReply::History(self.current_history())),
+            AdminCall::History => Ok(AdminReply::History(self.load_history_snapshot())),
             AdminCall::Labels(start) => {
-                let labels = self.voter.read(|_, r| r.labels_of_cluster_key_sessions(&start)).await;
+                let labels = self.voter.read(|_, r| r.non_token_session_labels(&start)).await;
                 Ok(AdminReply::Labels(labels.map_err(fs_error)??))
             }
             AdminCall::SetDesiredNodes { nodes } => {
                 self.check_enough_nodes(nodes).await?;
-                let before = self.counts_now()?;
+                let before = self.current_namespace_status()?;
                 let reason = self.manual_resize_reason(&before, nodes)?;
-                if before.sizing.is_some() {
-                    self.submit_internal(Command::SetSizing(None)).await?;
+                if before.autoscale_limits.is_some() {
+                    self.submit_server_command(Command::SetSizing(None)).await?;
                 }
-                self.submit_internal(Command::SetDesiredNodes(nodes)).await?;
-                self.record_resize(before.desired_nodes, nodes, reason, false);
+                self.submit_server_command(Command::SetDesiredNodes(nodes)).await?;
+                self.record_resize(before.desired_node_count, nodes, reason, false);
                 Ok(AdminReply::Done)
             }
             AdminCall::EnableAutoSizing(sizing) => {
-                let top = SizingLimits::NODES_MAX;
+                let top = AutoscaleLimits::NODES_MAX;
                 if sizing.min.max(sizing.max) > top || (1..sizing.min).contains(&sizing.max) {
                     return Err(FsError::Invalid(format!(
                         "{} to {} nodes: the limits must be in order, and at most {top}",
@@ -114,18 +115,19 @@ impl Service {
                     )));
                 }
                 self.check_enough_nodes(sizing.max).await?;
-                self.submit_internal(Command::SetSizing(Some(sizing))).await.map(done)
+                self.submit_server_command(Command::SetSizing(Some(sizing))).await.map(done)
             }
             AdminCall::Resize { nodes, reason } => {
-                let counts = self.counts_now()?;
-                let is_dry = counts.sizing.is_none_or(|sizing| sizing.dry_run);
-                if nodes != counts.desired_nodes && !is_dry {
-                    self.submit_internal(Command::Resize(nodes)).await?;
+                let counts = self.current_namespace_status()?;
+                let is_dry = counts.autoscale_limits.is_none_or(|sizing| sizing.dry_run);
+                if nodes != counts.desired_node_count && !is_dry {
+                    self.submit_server_command(Command::Resize(nodes)).await?;
                 }
-                if counts.sizing.is_some() {
-                    self.record_resize(counts.desired_nodes, nodes, &reason, is_dry);
+                if counts.autoscale_limits.is_some() {
+                    self.record_resize(counts.desired_node_count, nodes, &reason, is_dry);
                 }
-                *self.resize_reason.lock().unwrap_or_else(PoisonError::into_inner) = reason;
+                *self.node_count_change_reason.lock().unwrap_or_else(PoisonError::into_inner) =
+                    reason;
                 Ok(AdminReply::Done)
             }
             AdminCall::SetWarnings(warnings) => {
@@ -138,62 +140,72 @@ impl Service {
                 self.set_node_state(node, state).await.map(|()| AdminReply::Done)
             }
             AdminCall::MovePg { pg, to } => {
-                let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
-                if map.group(pg).is_none() {
+                let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
+                if map.pg(pg).is_none() {
                     return Err(FsError::Invalid(format!("there is no placement group {pg}")));
                 }
                 check_cores_exist(&map, &to)?;
-                self.nodes.group_moves.state().manual_targets.insert(pg, to);
-                self.wakes.pg_membership.notify_one();
+                self.nodes.pg_migrations.state().operator_requested_members.insert(pg, to);
+                self.loop_wakeups.pg_membership_change_requested.notify_one();
                 Ok(AdminReply::Done)
             }
             AdminCall::Flush { inode, wait } => {
-                self.voter.read(|_, r| r.attr(inode)).await.map_err(fs_error)??;
+                self.voter
+                    .read(|_, r| r.attr_and_needs_s3_head(inode))
+                    .await
+                    .map_err(fs_error)??;
                 if wait {
                     return Ok(AdminReply::Flushed(self.sync_subtree(inode).await?));
                 }
                 let service = Arc::clone(self);
                 tokio::spawn(async move { service.sync_subtree(inode).await });
-                let remaining = self.counts_now()?.dirty_inodes;
-                Ok(AdminReply::Flushed(FlushReport { remaining, ..FlushReport::default() }))
+                let dirty_inode_count = self.current_namespace_status()?.dirty_inode_count;
+                Ok(AdminReply::Flushed(FlushReport { dirty_inode_count, ..FlushReport::default() }))
             }
             AdminCall::Store { inode } => {
-                self.flush_file_now(inode).await.map(|()| AdminReply::Done)
+                self.flush_write_through_file(inode).await.map(|()| AdminReply::Done)
             }
-            AdminCall::Revert => Ok(AdminReply::Flushed(self.flusher.revert().await?)),
-            AdminCall::Evict { inode } => self.evict(inode).await.map(|()| AdminReply::Done),
+            AdminCall::Revert => {
+                Ok(AdminReply::Flushed(self.flusher.revert_changes_refused_by_s3().await?))
+            }
+            AdminCall::Evict { inode } => {
+                self.evict_subtree_from_cache(inode).await.map(|()| AdminReply::Done)
+            }
             AdminCall::Warm { inode } => {
-                self.voter.read(|_, r| r.attr(inode)).await.map_err(fs_error)??;
+                self.voter
+                    .read(|_, r| r.attr_and_needs_s3_head(inode))
+                    .await
+                    .map_err(fs_error)??;
                 let service = Arc::clone(self);
                 tokio::spawn(async move {
-                    if let Err(e) = service.warm(inode).await {
+                    if let Err(e) = service.warm_cache_for_subtree(inode).await {
                         tracing::warn!(%inode, error = %e, "warming stopped");
                     }
                 });
                 Ok(AdminReply::Done)
             }
             AdminCall::Shutdown { abandon } => {
-                let _step = self.shutdown_lease.begin_call().await;
-                Ok(AdminReply::Flushed(self.shut_down(abandon).await?))
+                let _step = self.shutdown_lease.begin_shutdown_call().await;
+                Ok(AdminReply::Flushed(self.advance_cluster_shutdown(abandon).await?))
             }
             AdminCall::ConfirmShutdown => {
-                let _step = self.shutdown_lease.begin_call().await;
-                self.submit_internal(Command::ConfirmShutdown).await.map(done)
+                let _step = self.shutdown_lease.begin_shutdown_call().await;
+                self.submit_server_command(Command::ConfirmShutdown).await.map(done)
             }
             AdminCall::Resume => {
-                let _step = self.shutdown_lease.begin_call().await;
+                let _step = self.shutdown_lease.begin_shutdown_call().await;
                 self.cancel_shutdown().await.map(|()| AdminReply::Done)
             }
             AdminCall::Abandon { node, yes } => {
-                Ok(AdminReply::Abandoned(self.nodes.abandon_node(node, yes).await?))
+                Ok(AdminReply::Abandoned(self.nodes.preview_or_abandon_node(node, yes).await?))
             }
             AdminCall::StoreLost { node } => {
-                self.nodes.give_up_jobs_on(node).await.map(|()| AdminReply::Done)
+                self.nodes.abandon_job_files_on_node(node).await.map(|()| AdminReply::Done)
             }
             AdminCall::ForgetNode { node } => {
                 self.nodes.forget_node(node).await.map(|()| AdminReply::Done)
             }
-            AdminCall::Check(check) => Ok(AdminReply::Check(self.run_fsck(check).await?)),
+            AdminCall::Check(check) => Ok(AdminReply::Check(self.start_or_poll_fsck(check).await?)),
             AdminCall::Repair(repairs) if repairs.len() > check::FINDINGS_PER_CALL_MAX => {
                 Err(FsError::Invalid(format!(
                     "more than {} repairs in one call",
@@ -201,18 +213,20 @@ impl Service {
                 )))
             }
             AdminCall::Repair(repairs) => {
-                self.submit_internal(Command::Repair(repairs)).await.map(done)
+                self.submit_server_command(Command::Repair(repairs)).await.map(done)
             }
-            AdminCall::Dump(from) => Ok(AdminReply::Dump(self.dump(from).await?)),
+            AdminCall::Dump(from) => {
+                Ok(AdminReply::Dump(self.next_metadata_dump_page(from).await?))
+            }
             AdminCall::Load(_, records) if records.len() > RECORDS_PER_PAGE_MAX => Err(
                 FsError::Invalid(format!("more than {RECORDS_PER_PAGE_MAX} records in one call")),
             ),
             AdminCall::Load(step, records) => {
-                self.submit_internal(Command::Load(step, records)).await.map(done)
+                self.submit_server_command(Command::Load(step, records)).await.map(done)
             }
             AdminCall::Shards => {
                 let renames = self.cross_shard_rename_count().await?;
-                Ok(AdminReply::Shards { count: self.shard.count, renames })
+                Ok(AdminReply::Shards { count: self.shard.shard_count, renames })
             }
             AdminCall::Change(change) => {
                 self.change_user_table(&change).await.map(|()| AdminReply::Done)
@@ -225,13 +239,15 @@ impl Service {
                 .sum_billing_lines(since, self.user_named(user.as_ref())?)
                 .await
                 .map(AdminReply::Usage),
-            AdminCall::Clear { inode } => self.clear_cache(inode).await.map(|()| AdminReply::Done),
+            AdminCall::Clear { inode } => {
+                self.flush_relist_and_evict_subtree(inode).await.map(|()| AdminReply::Done)
+            }
             AdminCall::Volumes => self.volume_statuses(None).await.map(AdminReply::Volumes),
             AdminCall::Token(user) => self.issue_token(&user).await.map(AdminReply::Token),
             AdminCall::StrayData => {
                 Ok(AdminReply::StrayData(self.find_stray_dirty_inodes().await?))
             }
-            AdminCall::Voters => Ok(AdminReply::Voters(self.shard_voters().await?)),
+            AdminCall::Voters => Ok(AdminReply::Voters(self.voters_of_this_shard().await?)),
             AdminCall::AddVoter { id, address } => {
                 self.voter.add_voter(id, address).await.map(|()| AdminReply::Done)
             }
@@ -244,7 +260,7 @@ impl Service {
     /// Fails if this process no longer leads in the term in which a long call began. The caller
     /// then repeats the call at the new leader.
     pub(crate) fn check_still_leader(&self, term: Option<u64>) -> FsResult<()> {
-        match self.voter.serving_term() {
+        match self.voter.serving_term_or_leader_hint() {
             Ok(_) if self.voter.leading_term() == term => Ok(()),
             other => Err(FsError::NotLeader(other.err().flatten())),
         }
@@ -252,9 +268,9 @@ impl Service {
 
     /// Fails if `nodes` data nodes (unless zero) are too few for the copies that writes need.
     async fn check_enough_nodes(&self, nodes: u32) -> FsResult<()> {
-        let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
+        let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
         // Includes the copies that single directories require with `user.ebb.replicas`.
-        let asked = map.groups().map(|(_, g)| g.min_in_sync).max();
+        let asked = map.pgs_in_use().map(|(_, g)| g.min_in_sync).max();
         let min = u32::from(self.config.min_in_sync.max(asked.unwrap_or(0)));
         if nodes > 0 && nodes < min {
             return Err(FsError::Invalid(format!(
@@ -264,32 +280,32 @@ impl Service {
         Ok(())
     }
 
-    fn counts_now(&self) -> FsResult<ebb_namespace::MachineCounts> {
-        self.voter.peek(|_, r| r.counts()).map_err(fs_error)?
+    fn current_namespace_status(&self) -> FsResult<ebb_namespace::NamespaceStatus> {
+        self.voter.read_local_state(|_, r| r.namespace_status()).map_err(fs_error)?
     }
 
     async fn set_node_state(&self, node: NodeId, state: NodeState) -> FsResult<()> {
         if state == NodeState::Gone {
-            let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
+            let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
             if map.node(node).is_none() {
                 return Ok(());
             }
-            if map.groups_of(node).next().is_some() {
+            if map.pgs_of_node(node).next().is_some() {
                 return Err(FsError::Invalid(format!("node {node} still holds groups")));
             }
             // The node itself must have reported that it has no dirty data, under a cluster map in
             // which it has no placement group. Otherwise removing it could lose data (I8).
-            if !self.nodes.liveness.is_clean(node, map.version) {
+            if !self.nodes.liveness.is_node_fully_flushed(node, map.version) {
                 return Err(FsError::Again {
                     retry_after_ms: 500,
                     why: format!("node {node} has not reported yet that it holds nothing"),
                 });
             }
         }
-        self.submit_internal(Command::SetNodeState(node, state)).await?;
-        self.wakes.pg_membership.notify_one();
+        self.submit_server_command(Command::SetNodeState(node, state)).await?;
+        self.loop_wakeups.pg_membership_change_requested.notify_one();
         if state.is_draining() {
-            self.wakes.flush_due.notify_one();
+            self.loop_wakeups.flush_due.notify_one();
         }
         Ok(())
     }
@@ -301,15 +317,16 @@ impl Service {
         let mut report = FlushReport::default();
         let term = self.voter.leading_term();
         self.wait_for_queued_changes(root).await?;
-        self.flush_tree(term, root, &mut report).await?;
-        let open = self.free_keys_of_unlinked_files(term, BLOCKED_WAIT_MAX, |_| true).await?;
-        self.report_undeleted(&mut report, open);
-        self.finish_deletes(term, &mut report).await?;
+        self.flush_subtree(term, root, &mut report).await?;
+        let open =
+            self.move_unlinked_files_to_temp_keys(term, BLOCKED_FLUSH_WAIT_MAX, |_| true).await?;
+        self.report_undeleted_objects(&mut report, open);
+        self.wait_for_all_object_deletes(term, &mut report).await?;
         Ok(report)
     }
 
     /// Flushes everything in a subtree that is dirty now.
-    pub(super) async fn flush_tree(
+    pub(super) async fn flush_subtree(
         self: &Arc<Self>,
         term: Option<u64>,
         root: InodeId,
@@ -317,26 +334,39 @@ impl Service {
     ) -> FsResult<()> {
         // Pending directory renames come first: until they are complete, some files aren't marked
         // dirty yet.
-        let last = self.voter.peek(|_, r| r.last_dir_rename_number()).map_err(fs_error)??;
-        while !self.voter.peek(|_, r| r.are_dir_renames_done(last)).map_err(fs_error)?? {
+        let last =
+            self.voter.read_local_state(|_, r| r.last_dir_rename_id()).map_err(fs_error)??;
+        while !self
+            .voter
+            .read_local_state(|_, r| r.are_dir_renames_done_up_to(last))
+            .map_err(fs_error)??
+        {
             self.check_still_leader(term)?;
-            self.wakes.tree_traversals.notify_one();
-            tokio::time::sleep(PAUSE_MIN).await;
+            self.loop_wakeups.tree_walk_due.notify_one();
+            tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
         }
-        let (mut walk, own) = self.voter.peek(|_, r| r.dirty_walk(root)).map_err(fs_error)??;
+        let (mut walk, own) = self
+            .voter
+            .read_local_state(|_, r| r.begin_dirty_subtree_walk(root))
+            .map_err(fs_error)??;
         let mut found: Vec<InodeId> = own.into_iter().map(|d| d.inode).collect();
         loop {
             if !walk.is_done() {
-                let dirty = self.voter.step(|_, r| r.dirty_under(&mut walk, INODES_PER_STEP));
+                let dirty = self.voter.read_local_scan_step(|_, r| {
+                    r.next_dirty_inodes_in_subtree(&mut walk, INODES_PER_TREE_WALK_STEP)
+                });
                 let dirty = dirty.await.map_err(fs_error)??;
                 found.extend(dirty.into_iter().map(|d| d.inode));
             }
-            if found.len() >= INODES_PER_STEP || walk.is_done() {
+            if found.len() >= INODES_PER_TREE_WALK_STEP || walk.is_done() {
                 let mut these = std::mem::take(&mut found);
                 self.flush_with_retries(term, these.clone(), report).await?;
                 // A clean file may have a new hard link, which needs an object, too.
                 these.extend(walk.is_done().then_some(root));
-                let links = self.voter.peek(|_, r| r.dirty_links(&these)).map_err(fs_error)??;
+                let links = self
+                    .voter
+                    .read_local_state(|_, r| r.hard_links_needing_flush(&these))
+                    .map_err(fs_error)??;
                 self.flush_with_retries(term, links, report).await?;
             }
             if walk.is_done() && found.is_empty() {
@@ -346,13 +376,13 @@ impl Service {
     }
 
     /// Waits until the S3 objects at `due` are deleted, or until `end`. Returns the keys left.
-    pub(crate) async fn wait_for_deletes(
+    pub(crate) async fn wait_for_object_deletes(
         &self,
         mut due: Vec<String>,
         end: Instant,
     ) -> FsResult<Vec<String>> {
         loop {
-            let still = self.voter.peek(|_, r| -> FsResult<Vec<String>> {
+            let still = self.voter.read_local_state(|_, r| -> FsResult<Vec<String>> {
                 let mut still = Vec::new();
                 for key in due {
                     if r.is_delete_due(&key)? {
@@ -365,29 +395,37 @@ impl Service {
             if due.is_empty() || Instant::now() >= end {
                 return Ok(due);
             }
-            self.flusher.hurry_deletes();
-            tokio::time::sleep(PAUSE_MIN).await;
+            self.flusher.trigger_s3_deletes_now();
+            tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
         }
     }
 
     /// Adds to a flush report the S3 keys whose objects should have been deleted, but still exist.
-    fn report_undeleted(&self, report: &mut FlushReport, keys: Vec<String>) {
-        report.remaining += keys.len() as u64;
-        for key in keys.into_iter().take(LISTED_FAILURES_MAX.saturating_sub(report.failed.len())) {
-            let why = match self.flusher.flushes.key_failures.get(&key) {
-                Some(failure) => failure.text(),
+    fn report_undeleted_objects(&self, report: &mut FlushReport, keys: Vec<String>) {
+        report.dirty_inode_count += keys.len() as u64;
+        for key in keys
+            .into_iter()
+            .take(REPORTED_FLUSH_FAILURES_MAX.saturating_sub(report.failed_paths_and_reasons.len()))
+        {
+            let why = match self.flusher.flush_tracker.failures_by_s3_key.get(&key) {
+                Some(failure) => failure.message_with_advice(),
                 None => "removed or renamed here, but not yet deleted from the bucket".to_owned(),
             };
-            report.failed.push((key, why));
+            report.failed_paths_and_reasons.push((key, why));
         }
     }
 
     /// Waits for the pending deletes of S3 objects, and adds those that fail to `report`. This
     /// includes the old objects of files that were renamed into this metadata shard from another
     /// shard.
-    async fn finish_deletes(&self, term: Option<u64>, report: &mut FlushReport) -> FsResult<()> {
-        let (failures, asked) = (&self.flusher.flushes.key_failures, std::time::Instant::now());
-        failures.retry_now(|_| true);
+    async fn wait_for_all_object_deletes(
+        &self,
+        term: Option<u64>,
+        report: &mut FlushReport,
+    ) -> FsResult<()> {
+        let (failures, asked) =
+            (&self.flusher.flush_tracker.failures_by_s3_key, std::time::Instant::now());
+        failures.end_backoff_where(|_| true);
         let is_refused = |key: &String| {
             failures
                 .get(key)
@@ -395,8 +433,12 @@ impl Service {
         };
         let mut after: Option<String> = None;
         loop {
-            let due =
-                self.voter.step(|_, r| r.deletes_due(after.as_deref(), INODES_PER_STEP)).await;
+            let due = self
+                .voter
+                .read_local_scan_step(|_, r| {
+                    r.s3_keys_awaiting_delete(after.as_deref(), INODES_PER_TREE_WALK_STEP)
+                })
+                .await;
             let mut due = due.map_err(fs_error)??;
             let Some(last) = due.last() else { break };
             after = Some(last.clone());
@@ -404,43 +446,48 @@ impl Service {
             while !due.is_empty() {
                 self.check_still_leader(term)?;
                 let before = due.len();
-                due = self.wait_for_deletes(due, Instant::now() + PAUSE_MAX).await?;
+                due = self
+                    .wait_for_object_deletes(due, Instant::now() + FLUSH_RETRY_DELAY_MAX)
+                    .await?;
                 if due.iter().all(is_refused) {
-                    self.report_undeleted(report, std::mem::take(&mut due));
+                    self.report_undeleted_objects(report, std::mem::take(&mut due));
                 } else if due.len() < before {
                     progressed = Instant::now();
-                } else if progressed.elapsed() >= BLOCKED_WAIT_MAX {
-                    self.report_undeleted(report, due);
+                } else if progressed.elapsed() >= BLOCKED_FLUSH_WAIT_MAX {
+                    self.report_undeleted_objects(report, due);
                     return Ok(());
                 }
             }
         }
-        self.finish_deletes_elsewhere(term, report).await
+        self.wait_for_deletes_in_other_shards(term, report).await
     }
 
     /// Waits until other metadata shards have deleted the old objects of files renamed to this one.
-    pub(super) async fn finish_deletes_elsewhere(
+    pub(super) async fn wait_for_deletes_in_other_shards(
         &self,
         term: Option<u64>,
         report: &mut FlushReport,
     ) -> FsResult<()> {
         let begun = Instant::now();
-        let last = self.voter.peek(|_, r| r.last_message()).map_err(fs_error)??;
+        let last = self
+            .voter
+            .read_local_state(|_, r| r.last_shard_message_number())
+            .map_err(fs_error)??;
         loop {
             let untaken = self
                 .voter
-                .peek(|_, r| r.keys_to_delete_in_other_shards(last))
+                .read_local_state(|_, r| r.s3_keys_to_delete_in_other_shards(last))
                 .map_err(fs_error)??;
             if untaken.is_empty() {
                 return Ok(());
             }
-            if begun.elapsed() >= BLOCKED_WAIT_MAX {
-                self.report_undeleted(report, untaken);
+            if begun.elapsed() >= BLOCKED_FLUSH_WAIT_MAX {
+                self.report_undeleted_objects(report, untaken);
                 return Ok(());
             }
             self.check_still_leader(term)?;
-            self.wakes.shard_messages.notify_one();
-            tokio::time::sleep(PAUSE_MIN).await;
+            self.loop_wakeups.shard_message_send_due.notify_one();
+            tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
         }
     }
 
@@ -452,22 +499,22 @@ impl Service {
         report: &mut FlushReport,
     ) -> FsResult<()> {
         let mut waiting: BTreeSet<InodeId> = inodes.into_iter().collect();
-        let mut failures: HashMap<InodeId, FailingFile> = HashMap::new();
-        let (mut pause, mut refused) = (PAUSE_MIN, HashSet::new());
+        let mut failures: HashMap<InodeId, FileFlushFailure> = HashMap::new();
+        let (mut pause, mut refused) = (FLUSH_RETRY_DELAY_MIN, HashSet::new());
         let begun = Instant::now();
         while !waiting.is_empty() {
             self.check_still_leader(term)?;
-            if !self.objects.may_upload() && begun.elapsed() < OWNERSHIP_WAIT_MAX {
+            if !self.bucket_manager.can_upload() && begun.elapsed() < BUCKET_OWNERSHIP_WAIT_MAX {
                 // A new leader first has to take ownership of the bucket.
-                tokio::time::sleep(PAUSE_MIN).await;
+                tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
                 continue;
             }
             let ids: Vec<InodeId> = waiting.iter().copied().collect();
             let states = self
                 .voter
-                .peek(|_, r| -> FsResult<Vec<_>> {
+                .read_local_state(|_, r| -> FsResult<Vec<_>> {
                     ids.iter()
-                        .map(|id| Ok((*id, r.dirty_walk(*id).ok().and_then(|w| w.1))))
+                        .map(|id| Ok((*id, r.begin_dirty_subtree_walk(*id).ok().and_then(|w| w.1))))
                         .collect()
                 })
                 .map_err(fs_error)??;
@@ -477,38 +524,38 @@ impl Service {
                 let Some(d) = state else {
                     // Another flush stored it, or it was removed.
                     waiting.remove(&id);
-                    report.flushed += 1;
+                    report.flushed_inode_count += 1;
                     continue;
                 };
-                if self.flusher.flushes.is_active(id) {
+                if self.flusher.flush_tracker.is_inode_being_flushed(id) {
                     // Another flush is uploading the file. That time doesn't count as failing.
                     failures.entry(id).and_modify(|f| f.failing_since = Instant::now());
-                } else if d.needs_attrs {
+                } else if d.needs_attrs_from_s3 {
                     attrs.push(id);
                 } else if is_ready_to_flush(&d) {
                     ready.push(id);
                 } else {
-                    let f = failures.entry(id).or_insert_with(FailingFile::new);
-                    f.why = match d.stage {
+                    let f = failures.entry(id).or_insert_with(FileFlushFailure::new);
+                    f.reason = match d.stage {
                         FlushStage::Flushing(..) => "its last request got no reply".into(),
                         _ => "a data node doesn't answer".into(),
                     };
-                    self.flusher.hurry_deletes();
+                    self.flusher.trigger_s3_deletes_now();
                 }
             }
             let mut paused = ready.is_empty();
             let mut failed = false;
             let mut results = self.flusher.load_attributes(attrs).await;
-            for batch in ready.chunks(INODES_PER_STEP) {
-                results.extend(self.flusher.flush_with_blockers(batch.to_vec()).await);
+            for batch in ready.chunks(INODES_PER_TREE_WALK_STEP) {
+                results.extend(self.flusher.flush_inodes_and_blockers(batch.to_vec()).await);
             }
             for (id, result) in results {
                 refused.extend(matches!(result, FlushResult::Refused(_)).then_some(id));
                 let (attempts, why) = match result {
                     FlushResult::Done(bytes) => {
                         waiting.remove(&id);
-                        report.flushed += 1;
-                        report.bytes += bytes;
+                        report.flushed_inode_count += 1;
+                        report.uploaded_bytes += bytes;
                         continue;
                     }
                     FlushResult::Skipped => {
@@ -519,48 +566,54 @@ impl Service {
                     FlushResult::Blocked(_) => (0, "its key is busy".into()),
                 };
                 failed |= !paused || attempts > 0;
-                let f = failures.entry(id).or_insert_with(FailingFile::new);
-                (f.attempts, f.why) = (f.attempts + attempts, why);
+                let f = failures.entry(id).or_insert_with(FileFlushFailure::new);
+                (f.failed_attempt_count, f.reason) = (f.failed_attempt_count + attempts, why);
             }
             let given_up: Vec<InodeId> = failures
                 .iter()
                 // A file isn't given up while another flush has it, because that flush may succeed.
-                .filter(|(id, f)| f.should_give_up() && !self.flusher.flushes.is_active(**id))
+                .filter(|(id, f)| {
+                    f.should_give_up() && !self.flusher.flush_tracker.is_inode_being_flushed(**id)
+                })
                 .filter(|(id, _)| waiting.contains(id))
                 .map(|(id, _)| *id)
                 .collect();
             for id in given_up {
                 waiting.remove(&id);
-                report.remaining += 1;
-                report.is_refused |= refused.contains(&id);
-                if report.failed.len() < LISTED_FAILURES_MAX {
+                report.dirty_inode_count += 1;
+                report.is_refused_by_s3 |= refused.contains(&id);
+                if report.failed_paths_and_reasons.len() < REPORTED_FLUSH_FAILURES_MAX {
                     let why =
-                        self.flusher.failure_reason(id).or(failures.remove(&id).map(|f| f.why));
+                        self.flusher.failure_reason(id).or(failures.remove(&id).map(|f| f.reason));
                     let why = why.unwrap_or_default();
-                    report.failed.push((self.path_text(id), why));
+                    report.failed_paths_and_reasons.push((self.path_text(id), why));
                 }
             }
             if (paused || failed) && !waiting.is_empty() {
                 // Each attempt pins data at the cores, until they are told its outcome.
-                self.wakes.notices_pending.notify_one();
+                self.loop_wakeups.notifications_to_nodes_pending.notify_one();
                 tokio::time::sleep(pause).await;
-                pause = if failed { (pause * 2).min(PAUSE_MAX) } else { PAUSE_MIN };
+                pause = if failed {
+                    (pause * 2).min(FLUSH_RETRY_DELAY_MAX)
+                } else {
+                    FLUSH_RETRY_DELAY_MIN
+                };
             }
         }
         Ok(())
     }
 
-    pub(super) async fn evict(&self, root: InodeId) -> FsResult<()> {
-        let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
+    pub(super) async fn evict_subtree_from_cache(&self, root: InodeId) -> FsResult<()> {
+        let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
         let holders: HashSet<CoreRef> = map.pgs.iter().filter_map(|g| g.primary()).collect();
         let tell = |inodes: Vec<InodeId>| {
             let (map, holders) = (&map, &holders);
             async move {
-                let request = Control::EvictClean(inodes);
+                let request = ControlRequest::EvictClean(inodes);
                 for core in holders {
                     self.nodes
-                        .cores
-                        .call_expecting_done(map, *core, &request, EVICT_TIMEOUT)
+                        .core_connections
+                        .send_control_expecting_ack(map, *core, &request, CACHE_EVICT_CALL_TIMEOUT)
                         .await
                         .map_err(|e| FsError::Io(e.to_string()))?;
                 }
@@ -570,12 +623,17 @@ impl Service {
         if root == InodeId::ROOT {
             return tell(Vec::new()).await;
         }
-        let (mut walk, _) = self.voter.peek(|_, r| r.dirty_walk(root)).map_err(fs_error)??;
+        let (mut walk, _) = self
+            .voter
+            .read_local_state(|_, r| r.begin_dirty_subtree_walk(root))
+            .map_err(fs_error)??;
         tell(vec![root]).await?;
         while !walk.is_done() {
             let step = self
                 .voter
-                .step(|_, r| r.inodes_under(&mut walk, INODES_PER_REQUEST_MAX))
+                .read_local_scan_step(|_, r| {
+                    r.next_inodes_resolving_hard_links(&mut walk, INODES_PER_REQUEST_MAX)
+                })
                 .await
                 .map_err(fs_error)??;
             if !step.is_empty() {
@@ -585,15 +643,18 @@ impl Service {
         Ok(())
     }
 
-    pub(super) async fn warm(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
-        self.objects.list_subtree(root).await?;
+    pub(super) async fn warm_cache_for_subtree(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
+        self.bucket_manager.list_subtree(root).await?;
         self.start_nodes_and_wait().await?;
-        let (mut walk, _) = self.voter.peek(|_, r| r.dirty_walk(root)).map_err(fs_error)??;
+        let (mut walk, _) = self
+            .voter
+            .read_local_state(|_, r| r.begin_dirty_subtree_walk(root))
+            .map_err(fs_error)??;
         let mut inodes = vec![root];
         loop {
             futures::stream::iter(std::mem::take(&mut inodes))
-                .for_each_concurrent(WARM_CONCURRENCY, |inode| async move {
-                    if let Err(e) = self.warm_file(inode).await {
+                .for_each_concurrent(CACHE_WARM_CONCURRENCY, |inode| async move {
+                    if let Err(e) = self.warm_cache_for_file(inode).await {
                         tracing::debug!(%inode, error = %e, "warming a file failed");
                     }
                 })
@@ -603,7 +664,9 @@ impl Service {
             }
             inodes = self
                 .voter
-                .step(|_, r| r.inodes_under(&mut walk, INODES_PER_STEP))
+                .read_local_scan_step(|_, r| {
+                    r.next_inodes_resolving_hard_links(&mut walk, INODES_PER_TREE_WALK_STEP)
+                })
                 .await
                 .map_err(fs_error)??;
         }
@@ -613,40 +676,45 @@ impl Service {
     /// their final nodes, because a group that moves later leaves its cached data behind.
     async fn start_nodes_and_wait(&self) -> FsResult<()> {
         self.nodes.is_node_start_requested.store(true, Ordering::Release);
-        if !self.nodes.should_start_nodes(&self.map()?) {
+        if !self.nodes.should_start_nodes(&self.cluster_map()?) {
             return Ok(());
         }
         let begun = Instant::now();
-        while begun.elapsed() < WARM_TIMEOUT {
+        while begun.elapsed() < CACHE_WARM_TIMEOUT {
             let s = Box::pin(self.status()).await?;
             let active = s.map.nodes.iter().filter(|n| n.state == NodeState::Active).count();
-            let check_cores_exist = !s.wake_wanted && active >= s.desired_nodes as usize;
-            if check_cores_exist && s.moves.is_empty() && s.count_misplaced_groups() == 0 {
+            let has_enough_nodes = !s.wake_wanted && active >= s.desired_nodes as usize;
+            if has_enough_nodes && s.moves.is_empty() && s.count_misplaced_pgs() == 0 {
                 break;
             }
-            tokio::time::sleep(PAUSE_MIN).await;
+            tokio::time::sleep(FLUSH_RETRY_DELAY_MIN).await;
         }
         Ok(())
     }
 
-    async fn warm_file(&self, inode: InodeId) -> FsResult<()> {
+    async fn warm_cache_for_file(&self, inode: InodeId) -> FsResult<()> {
         let (attr, grant) = self
             .voter
-            .peek(|_, r| -> FsResult<_> { Ok((r.attr(inode)?.0, r.control_grant(inode)?)) })
+            .read_local_state(|_, r| -> FsResult<_> {
+                Ok((r.attr_and_needs_s3_head(inode)?.0, r.make_read_grant_for_leader(inode)?))
+            })
             .map_err(fs_error)??;
         if attr.kind != FileKind::File {
             return Ok(());
         }
-        let map = self.map()?;
-        let grant = SignedGrant::sign(&grant, &self.key);
+        let map = self.cluster_map()?;
+        let grant = SignedGrant::sign(&grant, &self.cluster_key);
         for stripe in 0..StripeIndex::count_for_bytes(attr.size) {
             let stripe = StripeIndex(stripe);
             let Some(core) = cores::primary_of_stripe(&map, inode, stripe) else { continue };
-            let end = (stripe.start() + STRIPE_BYTES).min(attr.size);
-            let request = Control::Warm(grant.clone(), ByteRange { start: stripe.start(), end });
+            let end = (stripe.start_offset() + STRIPE_BYTES).min(attr.size);
+            let request = ControlRequest::Warm(
+                grant.clone(),
+                ByteRange { start: stripe.start_offset(), end },
+            );
             self.nodes
-                .cores
-                .call_expecting_done(&map, core, &request, WARM_TIMEOUT)
+                .core_connections
+                .send_control_expecting_ack(&map, core, &request, CACHE_WARM_TIMEOUT)
                 .await
                 .map_err(|e| FsError::Io(e.to_string()))?;
         }
@@ -654,109 +722,131 @@ impl Service {
     }
 
     /// Advances the shutdown for a while. When the report has zero `remaining`, it is complete.
-    async fn shut_down(self: &Arc<Self>, abandon: bool) -> FsResult<FlushReport> {
+    async fn advance_cluster_shutdown(
+        self: &Arc<Self>,
+        abandon_dirty_data: bool,
+    ) -> FsResult<FlushReport> {
         let term = self.voter.leading_term();
         let read_only = self.config.bucket.read_only;
-        if !read_only && !self.objects.owns_bucket() && !self.objects.has_read_owner().await {
-            self.wakes.bucket_ownership.notify_one();
-            return Err(ebb_namespace::again("the new leader doesn't own the bucket yet"));
+        if !read_only
+            && !self.bucket_manager.is_bucket_owner()
+            && !self.bucket_manager.has_owner_object_for_current_term().await
+        {
+            self.loop_wakeups.bucket_ownership_check_due.notify_one();
+            return Err(ebb_namespace::retry_later_error(
+                "the new leader doesn't own the bucket yet",
+            ));
         }
-        self.submit_internal(Command::SetShutdown(true)).await?;
+        self.submit_server_command(Command::SetShutdown(true)).await?;
         self.set_shutdown_in_other_shards(true).await?;
         if read_only {
             return Ok(FlushReport::default());
         }
-        if abandon {
+        if abandon_dirty_data {
             let release = async {
                 // Without the user table, revoked tokens would work again after a restart (R119).
-                self.objects.store_user_table(false).await?;
-                self.objects.mark_bucket_shut_down().await
+                self.bucket_manager.upload_user_table(false).await?;
+                self.bucket_manager.mark_owner_object_shut_down().await
             };
             let released = tokio::time::timeout(BUCKET_RELEASE_TIMEOUT, release);
             let silent = |_| FsError::S3Unavailable("the bucket could not be released".into());
             released.await.map_err(silent)??;
             return Ok(FlushReport::default());
         }
-        if !self.objects.owns_bucket()
-            && self.counts_now()?.dirty_inodes + self.work_left_in_other_shards().await? == 0
+        if !self.bucket_manager.is_bucket_owner()
+            && self.current_namespace_status()?.dirty_inode_count
+                + self.count_shutdown_work_in_other_shards().await?
+                == 0
         {
             // An earlier call has already finished the shutdown, and marked the bucket as asleep.
             return Ok(FlushReport::default());
         }
-        if !self.flusher.flushes.is_flushing_everything.swap(true, Ordering::AcqRel) {
-            self.flusher.flushes.retry_all_now();
+        if !self.flusher.flush_tracker.is_flushing_everything.swap(true, Ordering::AcqRel) {
+            self.flusher.flush_tracker.retry_all_failures_now();
         }
-        let steps = self.counts.upload_steps.load(Ordering::Relaxed);
-        let before = self.counts.flushed_inodes.load(Ordering::Relaxed);
-        let bytes = self.counts.flushed_bytes.load(Ordering::Relaxed);
+        let steps = self.event_counters.upload_progress_count.load(Ordering::Relaxed);
+        let before = self.event_counters.flushed_inodes.load(Ordering::Relaxed);
+        let bytes = self.event_counters.flushed_bytes.load(Ordering::Relaxed);
         let begun = Instant::now();
-        let (mut stored, mut was_done) = (ShutdownProgress::default(), false);
+        let (mut progress, mut was_done) = (ShutdownProgress::default(), false);
         let mut report = loop {
             self.check_still_leader(term)?;
-            let left = self.count_shutdown_work(&mut stored).await?
-                + self.work_left_in_other_shards().await?;
-            let left = left.max(u64::from(self.flusher.flushes.is_busy()));
+            let left = self.count_shutdown_work(&mut progress).await?
+                + self.count_shutdown_work_in_other_shards().await?;
+            let left = left.max(u64::from(self.flusher.flush_tracker.has_active_flushes()));
             // Two checks in a row must find nothing left: a message between metadata shards may
             // give work to a shard that has just reported none.
             if left == 0 && was_done {
-                self.objects.store_user_table(true).await?;
-                self.store_billing_hours(None).await?;
-                self.ask_other_shards(&ShardCall::StoreHours).await?;
-                self.objects.mark_bucket_shut_down().await?;
-                self.flusher.flushes.is_flushing_everything.store(false, Ordering::Release);
+                self.bucket_manager.upload_user_table(true).await?;
+                self.upload_billing_lines(None).await?;
+                self.call_other_shard_leaders(&ShardCall::StoreHours).await?;
+                self.bucket_manager.mark_owner_object_shut_down().await?;
+                self.flusher.flush_tracker.is_flushing_everything.store(false, Ordering::Release);
                 break FlushReport::default();
             }
             was_done = left == 0;
             // Work must be left: a report of zero would tell the caller that the shutdown is done.
-            if !was_done && begun.elapsed() >= SHUTDOWN_CALL_DURATION {
+            if !was_done && begun.elapsed() >= SHUTDOWN_PROGRESS_REPLY_INTERVAL {
                 break FlushReport {
-                    remaining: left,
-                    failed: self.shutdown_blockers()?,
+                    dirty_inode_count: left,
+                    failed_paths_and_reasons: self.shutdown_blocker_paths_and_reasons()?,
                     ..FlushReport::default()
                 };
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         };
-        report.is_uploading = self.counts.upload_steps.load(Ordering::Relaxed) > steps;
-        report.flushed = self.counts.flushed_inodes.load(Ordering::Relaxed) - before;
-        report.bytes = self.counts.flushed_bytes.load(Ordering::Relaxed) - bytes;
+        report.is_uploading =
+            self.event_counters.upload_progress_count.load(Ordering::Relaxed) > steps;
+        report.flushed_inode_count =
+            self.event_counters.flushed_inodes.load(Ordering::Relaxed) - before;
+        report.uploaded_bytes = self.event_counters.flushed_bytes.load(Ordering::Relaxed) - bytes;
         Ok(report)
     }
 
     /// Counts the work items that a shutdown still waits for, and wakes the loops that do them.
-    pub(crate) async fn count_shutdown_work(&self, stored: &mut ShutdownProgress) -> FsResult<u64> {
+    pub(crate) async fn count_shutdown_work(
+        &self,
+        progress: &mut ShutdownProgress,
+    ) -> FsResult<u64> {
         // Delegations are recalled before the counts are read. While a session has a delegation, it
         // may have queued changes that the counts lack.
-        let holders = self.recall_below(InodeId::ROOT)?.len() as u64;
-        let c = self.counts_now()?;
-        let transfers = self.voter.peek(|_, r| r.has_transfers()).map_err(fs_error)?;
-        let uploads = self.voter.peek(|_, r| r.uploads(1)).map_err(fs_error)??;
+        let holders = self.recall_delegations_of_subtree(InodeId::ROOT)?.len() as u64;
+        let c = self.current_namespace_status()?;
+        let transfers = self
+            .voter
+            .read_local_state(|_, r| r.has_pending_cross_shard_work())
+            .map_err(fs_error)?;
+        let uploads = self
+            .voter
+            .read_local_state(|_, r| r.unfinished_multipart_uploads(1))
+            .map_err(fs_error)??;
         let rest = holders
-            + c.dirty_inodes
-            + u64::from(c.dirty_inodes == 0) * uploads.len() as u64
-            + c.pending_keys
-            + c.primary_notices
-            + c.dir_renames
+            + c.dirty_inode_count
+            + u64::from(c.dirty_inode_count == 0) * uploads.len() as u64
+            + c.pending_s3_key_op_count
+            + c.queued_primary_notification_count
+            + c.pending_dir_rename_count
             + u64::from(transfers)
-            + u64::from(c.jobs.jobs);
+            + u64::from(c.job_totals.jobs);
         if rest > 0 {
-            self.wakes.shard_messages.notify_one();
-            self.wakes.flush_due.notify_one();
-            self.wakes.notices_pending.notify_one();
-            self.flusher.hurry_deletes();
+            self.loop_wakeups.shard_message_send_due.notify_one();
+            self.loop_wakeups.flush_due.notify_one();
+            self.loop_wakeups.notifications_to_nodes_pending.notify_one();
+            self.flusher.trigger_s3_deletes_now();
             return Ok(rest);
         }
-        let since = *stored.last_phase_started_at.get_or_insert_with(Instant::now);
+        let since = *progress.final_phase_started_at.get_or_insert_with(Instant::now);
         let mut left = self.count_unlinked_leased_files()?;
         // Ends the sessions that have unlinked files open, or those files' objects would stay in
         // the bucket. The check is rate-limited, because it reads the record of every open file.
         if left == 0
-            || stored
-                .unlinked_readers_checked_at
-                .is_none_or(|at| at.elapsed() >= UNLINKED_POLL_INTERVAL)
+            || progress
+                .open_unlinked_files_checked_at
+                .is_none_or(|at| at.elapsed() >= OPEN_UNLINKED_FILES_POLL_INTERVAL)
         {
-            let readers = self.readers_of_unlinked(since.elapsed() >= CACHE_LEASE_DURATION)?;
-            stored.unlinked_readers_checked_at = Some(Instant::now());
+            let readers =
+                self.sessions_using_unlinked_files(since.elapsed() >= CACHE_LEASE_DURATION)?;
+            progress.open_unlinked_files_checked_at = Some(Instant::now());
             left += readers.len() as u64;
             if !readers.is_empty() {
                 tracing::info!(?readers, "ending the sessions that have unlinked files open");
@@ -767,18 +857,27 @@ impl Service {
     }
 
     /// Lists what delays a shutdown, and why: failed flushes and deletes, jobs, lost S3 replies.
-    fn shutdown_blockers(&self) -> FsResult<Vec<(String, String)>> {
-        let everything = ebb_metaplane_protocol::Time(i64::MAX);
+    fn shutdown_blocker_paths_and_reasons(&self) -> FsResult<Vec<(String, String)>> {
+        let everything = ebb_metaplane_protocol::UnixNanos(i64::MAX);
         let dirty = self
             .voter
-            .peek(|_, r| r.dirty_batch(INODES_PER_STEP, everything, None))
+            .read_local_state(|_, r| {
+                r.inodes_due_for_flush(INODES_PER_TREE_WALK_STEP, everything, None)
+            })
             .map_err(fs_error)??;
-        let keys =
-            self.voter.peek(|_, r| r.dangling_keys(LISTED_FAILURES_MAX)).map_err(fs_error)??;
-        let jobs = self.voter.peek(|_, r| r.jobs()).map_err(fs_error)?.unwrap_or_default();
+        let keys = self
+            .voter
+            .read_local_state(|_, r| r.s3_keys_with_dangling_requests(REPORTED_FLUSH_FAILURES_MAX))
+            .map_err(fs_error)??;
+        let jobs =
+            self.voter.read_local_state(|_, r| r.jobs()).map_err(fs_error)?.unwrap_or_default();
         let jobs = jobs.into_iter().map(|job| (job.path(), "this job has not ended".to_owned()));
         let now = std::time::Instant::now();
-        let (_, refused) = self.flusher.flushes.key_failures.list_overdue(LISTED_FAILURES_MAX, now);
+        let (_, refused) = self
+            .flusher
+            .flush_tracker
+            .failures_by_s3_key
+            .list_overdue(REPORTED_FLUSH_FAILURES_MAX, now);
         let at = ebb_voter::raft::clock::now().0;
         let waiting = keys.into_iter().map(|(key, until)| {
             let left = until.0.saturating_sub(at).max(0) / 1_000_000_000;
@@ -790,9 +889,9 @@ impl Service {
         Ok(dirty
             .iter()
             .filter_map(|d| Some((self.path_text(d.inode), self.flusher.failure_reason(d.inode)?)))
-            .take(LISTED_FAILURES_MAX)
-            .chain(refused.into_iter().map(|(key, failure)| (key, failure.text())))
-            .chain(jobs.take(LISTED_FAILURES_MAX))
+            .take(REPORTED_FLUSH_FAILURES_MAX)
+            .chain(refused.into_iter().map(|(key, failure)| (key, failure.message_with_advice())))
+            .chain(jobs.take(REPORTED_FLUSH_FAILURES_MAX))
             .chain(waiting)
             .collect())
     }

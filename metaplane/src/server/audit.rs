@@ -1,16 +1,18 @@
 //! The audit trail: one event for each session, open, change and refusal of a token, and for each
 //! call with which an operator changes something (R125). The program `ebb` writes them to files.
 
-use crate::service::Service;
+use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::batch::{Batch, CHANGES_PER_BATCH_MAX, Change, ChangeKind};
+use ebb_metaplane_protocol::batch::{
+    CHANGES_PER_BATCH_MAX, ChangeBatch, DelegatedChange, DelegatedChangeKind,
+};
 use ebb_metaplane_protocol::rights::RequiredRight;
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::{
     AdminCall, FileKind, FsError, Op, OpReply, Query, QueryReply, Request, Response, SessionCall,
 };
 use ebb_rpc::server::Peer;
-use ebb_rpc::{AUDIT, AUDIT_ADMIN};
+use ebb_rpc::{ADMIN_AUDIT_LOG_TARGET, AUDIT_LOG_TARGET};
 
 /// One entry of the audit trail: a request's action and paths. The paths are looked up before the
 /// request is executed, because the request may change them.
@@ -23,15 +25,15 @@ pub(super) struct AuditEvent {
     detail: Option<String>,
     /// The changes of a batch request, as directory, action and path. Each change gets its own line
     /// in the audit trail.
-    batch_changes: Vec<(InodeId, &'static str, String)>,
+    batch_change_lines: Vec<(InodeId, &'static str, String)>,
     /// The request is logged only if it is refused.
     is_logged_only_if_refused: bool,
     is_admin: bool,
     /// The request is a retry: the state machine remembers its reply, and doesn't execute it again.
-    is_repeated: bool,
+    is_retried_request: bool,
 }
 
-fn audit_action_of(op: &Op) -> (&'static str, bool) {
+fn classify_op_for_audit(op: &Op) -> (&'static str, bool) {
     let name = match op {
         Op::Create { .. } | Op::Publish(_) => "create",
         Op::Batch(_) => return ("batch", true),
@@ -80,7 +82,7 @@ fn is_refusal(error: &FsError) -> bool {
     matches!(error, Denied(_) | Stale | NotPermitted(_) | QuotaExceeded | CrossDevice | NoJob(_))
 }
 
-impl Service {
+impl MetadataShardService {
     fn path_of_entry(&self, place: NameInDir<'_>) -> String {
         format!("{}/{}", self.path_text(place.dir), String::from_utf8_lossy(place.name))
     }
@@ -98,12 +100,12 @@ impl Service {
             path: None,
             inode: None,
             detail: None,
-            batch_changes: Vec::new(),
+            batch_change_lines: Vec::new(),
             is_logged_only_if_refused: is_quiet,
             is_admin: false,
-            is_repeated: false,
+            is_retried_request: false,
         };
-        let is_token = peer.token.is_some();
+        let is_token = peer.token_claims_and_hash.is_some();
         Some(match request {
             Request::Admin(call) => {
                 let has_users = || self.user_table().is_ok_and(|table| table.version > 0);
@@ -127,14 +129,14 @@ impl Service {
             }
             _ if !is_token => return None,
             Request::Mutate { session, sequence, op, .. } => {
-                let is_repeated = matches!(
-                    self.voter.peek(|_, r| r.remembered_reply(*session, *sequence)),
+                let is_retried_request = matches!(
+                    self.voter.read_local_state(|_, r| r.cached_reply(*session, *sequence)),
                     Ok(Ok(Some(_)))
                 );
                 let event =
-                    |action, is_quiet| AuditEvent { is_repeated, ..event(action, is_quiet) };
-                let ((action, is_quiet), touches) = (audit_action_of(op), op.touches());
-                let mut paths = touches.names().map(|place| self.path_of_entry(place));
+                    |action, is_quiet| AuditEvent { is_retried_request, ..event(action, is_quiet) };
+                let ((action, is_quiet), touches) = (classify_op_for_audit(op), op.effects());
+                let mut paths = touches.affected_names().map(|place| self.path_of_entry(place));
                 match op {
                     Op::BeginJob { label, .. } => {
                         AuditEvent { detail: Some(label.clone()), ..event(action, false) }
@@ -143,9 +145,9 @@ impl Service {
                         AuditEvent { detail: Some(job.to_string()), ..event(action, false) }
                     }
                     Op::Regrant { handle, write: true, .. }
-                        if let Ok(Ok(Some(file))) = self
-                            .voter
-                            .peek(|_, r| r.file_of_read_only_handle(*session, *handle)) =>
+                        if let Ok(Ok(Some(file))) = self.voter.read_local_state(|_, r| {
+                            r.file_of_read_only_handle(*session, *handle)
+                        }) =>
                     {
                         AuditEvent {
                             path: Some(self.path_text(file)),
@@ -153,18 +155,21 @@ impl Service {
                         }
                     }
                     Op::Batch(batch) => AuditEvent {
-                        batch_changes: self.audit_lines_of_batch(batch),
+                        batch_change_lines: self.audit_lines_of_batch(batch),
                         ..event(action, true)
                     },
-                    _ if is_quiet => AuditEvent { inode: touches.inode, ..event(action, true) },
+                    _ if is_quiet => {
+                        AuditEvent { inode: touches.target_inode, ..event(action, true) }
+                    }
                     Op::Link { inode, .. } => AuditEvent {
                         path: Some(self.path_text(*inode)),
                         detail: paths.next(),
                         ..event(action, false)
                     },
                     _ => {
-                        let path =
-                            paths.next().or_else(|| touches.inode.map(|i| self.path_text(i)));
+                        let path = paths
+                            .next()
+                            .or_else(|| touches.target_inode.map(|i| self.path_text(i)));
                         AuditEvent { path, detail: paths.next(), ..event(action, false) }
                     }
                 }
@@ -191,74 +196,80 @@ impl Service {
 
     /// Writes an audit line for each change of a batch, and for each file that was prefetched to a
     /// client with an open. The client may open prefetched files without another request.
-    pub(super) fn audit_batch_and_prefetch(
+    pub(super) fn write_per_file_audit_lines(
         &self,
         peer: &Peer,
         event: &AuditEvent,
         response: &Response,
     ) {
         if let Response::Op(Ok(OpReply::Batched(done))) = response {
-            for (dir, action, path) in &event.batch_changes {
-                let result = match done.applied.dirs_with_dropped_changes.contains(dir) {
+            for (dir, action, path) in &event.batch_change_lines {
+                let result = match done.outcome.dirs_with_dropped_changes.contains(dir) {
                     true => "not all changes in the directory were allowed",
-                    false if event.is_repeated => "repeated",
+                    false if event.is_retried_request => "repeated",
                     false => "ok",
                 };
                 let (path, more) = (Some(path.clone()), Vec::new());
                 write_audit_line(
                     peer,
-                    &AuditEvent { action, path, detail: None, batch_changes: more, ..*event },
+                    &AuditEvent { action, path, detail: None, batch_change_lines: more, ..*event },
                     result,
                 );
             }
         }
         let Response::Query(Ok(QueryReply::Fetched(Some(fetched)))) = response else { return };
-        for file in &fetched.prefetch {
+        for file in &fetched.prefetched_files {
             let (path, detail) = (Some(self.path_text(file.attr.inode)), Some("ahead".into()));
             write_audit_line(
                 peer,
-                &AuditEvent { path, detail, batch_changes: Vec::new(), ..*event },
+                &AuditEvent { path, detail, batch_change_lines: Vec::new(), ..*event },
                 "ok",
             );
         }
     }
 
-    fn audit_lines_of_batch(&self, batch: &Batch) -> Vec<(InodeId, &'static str, String)> {
+    fn audit_lines_of_batch(&self, batch: &ChangeBatch) -> Vec<(InodeId, &'static str, String)> {
         // Maps inodes to their path and whether they are directories. It includes the inodes that
         // this batch creates, which the state machine doesn't have yet.
         let mut known = std::collections::HashMap::new();
         let mut lines = Vec::new();
-        for change @ Change { dir, inode, act } in batch.changes.iter().take(CHANGES_PER_BATCH_MAX)
+        for change @ DelegatedChange { dir, inode, kind: act } in
+            batch.changes.iter().take(CHANGES_PER_BATCH_MAX)
         {
             let mut find = |inode: InodeId| -> (String, bool) {
-                let is_dir = |r: ebb_namespace::Reader<'_>| {
-                    r.attr(inode).is_ok_and(|(attr, _)| attr.kind == FileKind::Directory)
+                let is_dir = |r: ebb_namespace::StateReader<'_>| {
+                    r.attr_and_needs_s3_head(inode)
+                        .is_ok_and(|(attr, _)| attr.kind == FileKind::Directory)
                 };
-                let read =
-                    || (self.path_text(inode), self.voter.peek(|_, r| is_dir(r)).unwrap_or(false));
+                let read = || {
+                    (
+                        self.path_text(inode),
+                        self.voter.read_local_state(|_, r| is_dir(r)).unwrap_or(false),
+                    )
+                };
                 known.entry(inode).or_insert_with(read).clone()
             };
             let action = match act {
-                ChangeKind::Make { kind: FileKind::Directory, .. } => "mkdir",
-                ChangeKind::Make { kind: FileKind::Symlink, .. } => "symlink",
-                ChangeKind::Make { .. } => "create",
-                ChangeKind::Set { inline_data: Some(_), .. } => "write",
-                ChangeKind::Set { .. } => "setattr",
-                ChangeKind::Remove { .. } if find(*inode).1 => "rmdir",
-                ChangeKind::Remove { .. } => "unlink",
-                ChangeKind::Return { .. } => continue,
+                DelegatedChangeKind::Make { kind: FileKind::Directory, .. } => "mkdir",
+                DelegatedChangeKind::Make { kind: FileKind::Symlink, .. } => "symlink",
+                DelegatedChangeKind::Make { .. } => "create",
+                DelegatedChangeKind::Set { inline_data: Some(_), .. } => "write",
+                DelegatedChangeKind::Set { .. } => "setattr",
+                DelegatedChangeKind::Remove { .. } if find(*inode).1 => "rmdir",
+                DelegatedChangeKind::Remove { .. } => "unlink",
+                DelegatedChangeKind::Return { .. } => continue,
             };
-            let mut path = match change.name() {
+            let mut path = match change.entry_name() {
                 Some(name) => format!("{}/{}", find(*dir).0, String::from_utf8_lossy(name)),
                 None => find(*inode).0,
             };
             // The path is truncated because the client's names aren't validated yet, and may be of
             // any length.
             path.truncate(path.floor_char_boundary(ebb_namespace::limits::KEY_BYTES_MAX + 1));
-            if let ChangeKind::Make { kind, .. } = act
+            if let DelegatedChangeKind::Make { kind, .. } = act
                 // The new path is remembered only if the inode doesn't exist yet. Otherwise a
                 // client could make changes to an existing inode appear under a path of its choice.
-                && !matches!(self.voter.peek(|_, r| r.attr(*inode)), Ok(Ok(_)))
+                && !matches!(self.voter.read_local_state(|_, r| r.attr_and_needs_s3_head(*inode)), Ok(Ok(_)))
             {
                 known.entry(*inode).or_insert((path.clone(), *kind == FileKind::Directory));
             }
@@ -269,7 +280,12 @@ impl Service {
 
     /// Writes an event and the request's result to the audit trail. Skips errors after which the
     /// client retries.
-    pub(super) fn audit(&self, peer: &Peer, mut event: AuditEvent, error: Option<&FsError>) {
+    pub(super) fn write_audit_event(
+        &self,
+        peer: &Peer,
+        mut event: AuditEvent,
+        error: Option<&FsError>,
+    ) {
         let is_retried = matches!(
             error,
             Some(FsError::Again { .. } | FsError::NotLeader(_) | FsError::Elsewhere { .. })
@@ -278,7 +294,7 @@ impl Service {
             return;
         }
         event.path = event.path.or_else(|| event.inode.map(|inode| self.path_text(inode)));
-        let done = if event.is_repeated { "repeated" } else { "ok" };
+        let done = if event.is_retried_request { "repeated" } else { "ok" };
         let result = error.map_or(done.to_owned(), FsError::to_string);
         write_audit_line(peer, &event, &result);
     }
@@ -291,23 +307,23 @@ pub(super) fn report_invalid_token(peer: &Peer, why: &str) {
         path: None,
         inode: None,
         detail: None,
-        batch_changes: Vec::new(),
+        batch_change_lines: Vec::new(),
         is_logged_only_if_refused: false,
         is_admin: false,
-        is_repeated: false,
+        is_retried_request: false,
     };
     write_audit_line(peer, &event, why);
 }
 
 fn write_audit_line(peer: &Peer, event: &AuditEvent, result: &str) {
-    let user = peer.token.as_ref().map_or("(key)", |token| token.0.user.as_str());
+    let user = peer.token_claims_and_hash.as_ref().map_or("(key)", |token| token.0.user.as_str());
     let (action, path, detail) = (event.action, event.path.as_deref(), event.detail.as_deref());
     match event.is_admin {
         true => {
-            tracing::info!(target: AUDIT_ADMIN, user, action, path, detail, result, from = %peer.address)
+            tracing::info!(target: ADMIN_AUDIT_LOG_TARGET, user, action, path, detail, result, from = %peer.address)
         }
         false => {
-            tracing::info!(target: AUDIT, user, action, path, detail, result, from = %peer.address)
+            tracing::info!(target: AUDIT_LOG_TARGET, user, action, path, detail, result, from = %peer.address)
         }
     }
 }

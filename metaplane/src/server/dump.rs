@@ -4,21 +4,24 @@
 //! caller asks for it any more.
 
 use crate::base::fs_error;
-use crate::service::Service;
+use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{InodeId, codec};
 use ebb_metaplane_protocol::dump::{DumpPage, RECORDS_PER_PAGE_MAX};
 use ebb_metaplane_protocol::{FsError, FsResult};
-use ebb_namespace::{Reader, Walk};
-use ebb_voter::raft::kv::FrozenState;
+use ebb_namespace::{StateReader, SubtreeWalkCursor};
+use ebb_voter::raft::kv::PointInTimeStateView;
 
-impl Service {
+impl MetadataShardService {
     /// Returns one page of a metadata dump. With `from` = `None`, takes a new snapshot and returns
     /// its first page; otherwise continues at the given dump number and position.
-    pub(super) async fn dump(&self, from: Option<(u64, Vec<u8>)>) -> FsResult<DumpPage> {
-        let (dump_number, walk) = match from {
+    pub(super) async fn next_metadata_dump_page(
+        &self,
+        dump_number_and_cursor: Option<(u64, Vec<u8>)>,
+    ) -> FsResult<DumpPage> {
+        let (dump_number, walk) = match dump_number_and_cursor {
             None => (self.begin_dump().await?, None),
             Some((dump_number, at)) => {
-                let walk: Walk = codec::decode(&at)
+                let walk: SubtreeWalkCursor = codec::decode(&at)
                     .map_err(|_| FsError::Invalid("invalid position in a dump".into()))?;
                 (dump_number, Some(walk))
             }
@@ -26,13 +29,13 @@ impl Service {
         let frozen_state = self.current_dump.snapshot(dump_number).ok_or_else(|| {
             FsError::Invalid("this dump ended (new leader, or a timeout): start again".into())
         })?;
-        let cluster = self.cluster.to_string();
+        let cluster = self.cluster_id.to_string();
         let page = tokio::task::spawn_blocking(move || {
             read_dump_page(&frozen_state, dump_number, walk, cluster)
         })
         .await;
         let page = page.map_err(|e| FsError::Io(e.to_string()))??;
-        if page.next.is_none() {
+        if page.next_cursor.is_none() {
             self.current_dump.end(dump_number);
         }
         Ok(page)
@@ -41,11 +44,13 @@ impl Service {
     async fn begin_dump(&self) -> FsResult<u64> {
         // The snapshot includes everything that was acknowledged before this call.
         self.voter.read(|_, _| ()).await.map_err(fs_error)?;
-        let frozen_state = self.voter.frozen_state().await.map_err(fs_error)?;
-        if Reader(&frozen_state.view()).has_prepared_renames() {
+        let frozen_state = self.voter.point_in_time_view().await.map_err(fs_error)?;
+        if StateReader(&frozen_state.reader()).has_prepared_renames() {
             // A rename between metadata shards is in progress, so the renamed file would be in the
             // dump twice, or not at all.
-            return Err(ebb_namespace::again("a name is on its way to another metadata shard"));
+            return Err(ebb_namespace::retry_later_error(
+                "a name is on its way to another metadata shard",
+            ));
         }
         self.current_dump.begin(frozen_state)
     }
@@ -53,22 +58,23 @@ impl Service {
 
 /// Reads one page of a dump. Blocks on disk.
 fn read_dump_page(
-    frozen_state: &FrozenState,
-    dump: u64,
-    walk: Option<Walk>,
-    cluster: String,
+    frozen_state: &PointInTimeStateView,
+    dump_id: u64,
+    walk: Option<SubtreeWalkCursor>,
+    cluster_id: String,
 ) -> FsResult<DumpPage> {
-    let view = frozen_state.view();
-    let r = Reader(&view);
+    let view = frozen_state.reader();
+    let r = StateReader(&view);
     let first = walk.is_none();
-    let mut walk = walk.unwrap_or_else(|| Walk::below(InodeId::ROOT));
+    let mut walk = walk.unwrap_or_else(|| SubtreeWalkCursor::at_start_of_dir(InodeId::ROOT));
     let mut records = Vec::new();
     if first {
-        records.push(r.dump_root()?);
+        records.push(r.root_dump_record()?);
     }
-    records.extend(r.dump_page(&mut walk, RECORDS_PER_PAGE_MAX - records.len())?);
-    let (started_at, inodes) = (ebb_voter::raft::clock::now(), r.counts()?.inodes);
-    view.check().map_err(|e| FsError::Io(e.to_string()))?;
-    let next = (!walk.is_done()).then(|| codec::encode(&walk).to_vec());
-    Ok(DumpPage { dump, cluster, started_at, inodes, records, next })
+    records.extend(r.next_dump_records(&mut walk, RECORDS_PER_PAGE_MAX - records.len())?);
+    let (started_at, inode_count) =
+        (ebb_voter::raft::clock::now(), r.namespace_status()?.inode_count);
+    view.take_storage_error().map_err(|e| FsError::Io(e.to_string()))?;
+    let next_cursor = (!walk.is_done()).then(|| codec::encode(&walk).to_vec());
+    Ok(DumpPage { dump_id, cluster_id, started_at, inode_count, records, next_cursor })
 }

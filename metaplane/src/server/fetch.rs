@@ -6,18 +6,18 @@
 //! request to S3 and no recall. Then one read of the state returns all of those files, under one
 //! lease.
 
-use super::query::is_delegated;
+use super::query::is_dir_delegated_to_other_session;
 use crate::base::fs_error;
-use crate::service::Service;
-use ebb_dataplane_protocol::{Grant, InodeId, SessionId, SignedGrant};
-use ebb_metaplane_protocol::lease::Lease;
+use crate::service::MetadataShardService;
+use ebb_dataplane_protocol::{FileAccessGrant, InodeId, SessionId, SignedGrant};
+use ebb_metaplane_protocol::lease::CacheLease;
 use ebb_metaplane_protocol::query::{
-    DirEntry, Fetched, KnownPart, LeasedFile, LeasedPage, PAGE_ENTRIES_MAX, PREFETCH_FILES_MAX,
-    Prefetch,
+    AttrCompleteness, DIR_PAGE_ENTRIES_MAX, DirEntry, FileWithOpenLease, LeasedDirPage,
+    OpenWithLeaseReply, PREFETCH_FILES_MAX, PrefetchRequest,
 };
-use ebb_metaplane_protocol::rights::Rights;
+use ebb_metaplane_protocol::rights::TokenRights;
 use ebb_metaplane_protocol::{Attr, Command, FileKind, FsError, FsResult, QueryReply};
-use ebb_namespace::{LookupState, Origin, Reader};
+use ebb_namespace::{LocalLookupResult, S3ListingState, StateReader};
 use std::sync::Arc;
 
 /// No further file is prefetched into a reply once the reply has this many bytes of inline data.
@@ -26,16 +26,18 @@ const PREFETCH_INLINE_BYTES_MAX: u32 = 512 << 10;
 /// The session that asks for files, and the rights of its token (`None` if no rights need
 /// checking).
 #[derive(Clone, Copy)]
-struct Requester<'a>(SessionId, Option<&'a Rights>);
+struct SessionWithRights<'a>(SessionId, Option<&'a TokenRights>);
 
 /// A directory, and a name in it.
-type Place<'a> = (InodeId, &'a [u8]);
+type ParentAndName<'a> = (InodeId, &'a [u8]);
 
 /// Returns the regular file at a name, if looking the name up would wait neither for S3 nor for
 /// another session.
-fn file_at(r: Reader<'_>, session: SessionId, dir: InodeId, name: &[u8]) -> Option<InodeId> {
-    match r.lookup_for(session, dir, name).ok()? {
-        (LookupState::Found { attr, needs_attrs: false }, None) if attr.kind == FileKind::File => {
+fn file_at(r: StateReader<'_>, session: SessionId, dir: InodeId, name: &[u8]) -> Option<InodeId> {
+    match r.lookup_with_delegation_holder(session, dir, name).ok()? {
+        (LocalLookupResult::Found { attr, needs_attrs: false }, None)
+            if attr.kind == FileKind::File =>
+        {
             Some(attr.inode)
         }
         _ => None,
@@ -44,29 +46,35 @@ fn file_at(r: Reader<'_>, session: SessionId, dir: InodeId, name: &[u8]) -> Opti
 
 /// Returns the entry at a name and up to `ahead` following entries. Leaves out entries whose lookup
 /// would wait for a HEAD or for another session.
-fn entries_from(
-    r: Reader<'_>,
+fn dir_entries_starting_at_name(
+    r: StateReader<'_>,
     session: SessionId,
     dir: InodeId,
     name: &[u8],
     ahead: u32,
 ) -> Vec<DirEntry> {
-    let Ok((LookupState::Found { attr, needs_attrs: false }, None)) =
-        r.lookup_for(session, dir, name)
+    let Ok((LocalLookupResult::Found { attr, needs_attrs: false }, None)) =
+        r.lookup_with_delegation_holder(session, dir, name)
     else {
         return Vec::new();
     };
-    let mut entries = vec![DirEntry { name: name.to_vec(), attr, known: KnownPart::Attrs }];
+    let mut entries =
+        vec![DirEntry { name: name.to_vec(), attr, attr_completeness: AttrCompleteness::Attrs }];
     entries.extend(
-        r.page(dir, name, ahead.min(PREFETCH_FILES_MAX)).into_iter().flat_map(|p| p.entries),
+        r.read_dir_page(dir, name, ahead.min(PREFETCH_FILES_MAX))
+            .into_iter()
+            .flat_map(|p| p.entries),
     );
-    entries.retain(|e| e.known == KnownPart::Attrs && !is_delegated(r, session, &e.attr));
+    entries.retain(|e| {
+        e.attr_completeness == AttrCompleteness::Attrs
+            && !is_dir_delegated_to_other_session(r, session, &e.attr)
+    });
     entries
 }
 
 /// A file or a directory listing that can be sent to a client before the client asks for it.
-enum PrefetchedItem {
-    File(Box<(Attr, Grant)>),
+enum PrefetchedFileOrListing {
+    File(Box<(Attr, FileAccessGrant)>),
     Listing(Vec<DirEntry>),
 }
 
@@ -74,7 +82,7 @@ enum PrefetchedItem {
 enum OpenOutcome {
     /// The file is opened: the lease, the files with their grants, and the prefetched listings. The
     /// first file is the one that the client opens; the others are prefetched.
-    Leased(Lease, Vec<(Attr, Grant)>, Vec<(InodeId, Vec<DirEntry>)>),
+    Leased(CacheLease, Vec<(Attr, FileAccessGrant)>, Vec<(InodeId, Vec<DirEntry>)>),
     /// The state machine must first record that the session may have open leases.
     NeedsRegistration,
     /// The file can't be opened under a lease. The client must send a normal open, which records a
@@ -82,46 +90,51 @@ enum OpenOutcome {
     NeedsHandle,
 }
 
-impl Service {
+impl MetadataShardService {
     /// Answers [`ebb_metaplane_protocol::Query::Fetch`]. The caller has checked the right to read
     /// `inode`. With a `place`, the client gets an open lease only if the file has that name, and
     /// the lease covers the name, too.
-    pub(super) async fn fetch(
+    pub(super) async fn open_file_with_open_lease(
         self: &Arc<Self>,
         session: SessionId,
         inode: InodeId,
-        place: Option<Place<'_>>,
-        ahead: &Prefetch,
-        rights: Option<&Rights>,
+        place: Option<ParentAndName<'_>>,
+        ahead: &PrefetchRequest,
+        rights: Option<&TokenRights>,
     ) -> FsResult<QueryReply> {
-        if self.objects.has_lower_age_limit(inode) == Some(true) {
+        if self.bucket_manager.has_short_revalidation_interval(inode) == Some(true) {
             // The file's directory demands frequent checks for outside changes, so no open lease is
             // given. With a lease the client could reopen the file without a request, and so
             // without a comparison with the bucket.
             return Ok(QueryReply::Fetched(None));
         }
-        Box::pin(self.refresh_for_open(inode)).await?;
-        let requester = Requester(session, rights);
-        let chosen = self.choose_prefetch(requester, ahead);
+        Box::pin(self.revalidate_file_for_open(inode)).await?;
+        let requester = SessionWithRights(session, rights);
+        let chosen = self.choose_inodes_to_prefetch(requester, ahead);
         for _ in 0..2 {
-            let read = self
-                .voter
-                .read(|_, r| self.open_and_lease_prefetched(r, requester, inode, place, &chosen));
+            let read = self.voter.read(|_, r| {
+                self.grant_open_and_prefetch_leases(r, requester, inode, place, &chosen)
+            });
             match read.await.map_err(fs_error)?? {
-                OpenOutcome::Leased(lease, files, listings) => {
-                    listings
-                        .iter()
-                        .for_each(|(dir, entries)| self.objects.include_in_scans(*dir, entries));
-                    let mut files = files.into_iter().map(|(attr, grant)| LeasedFile {
-                        attr,
-                        grant: SignedGrant::sign(&grant, &self.key),
+                OpenOutcome::Leased(cache_lease, files, prefetched_dirs) => {
+                    prefetched_dirs.iter().for_each(|(dir, entries)| {
+                        self.bucket_manager.include_entries_in_bucket_scans(*dir, entries)
                     });
-                    let Some(file) = files.next() else { break };
-                    let fetched = Fetched { lease, file, prefetch: files.collect(), listings };
+                    let mut files = files.into_iter().map(|(attr, grant)| FileWithOpenLease {
+                        attr,
+                        grant: SignedGrant::sign(&grant, &self.cluster_key),
+                    });
+                    let Some(opened_file) = files.next() else { break };
+                    let fetched = OpenWithLeaseReply {
+                        cache_lease,
+                        opened_file,
+                        prefetched_files: files.collect(),
+                        prefetched_dirs,
+                    };
                     return Ok(QueryReply::Fetched(Some(Box::new(fetched))));
                 }
                 OpenOutcome::NeedsRegistration => {
-                    drop(self.submit(Command::AllowOpenLeases(session)).await?)
+                    drop(self.submit_command(Command::AllowOpenLeases(session)).await?)
                 }
                 OpenOutcome::NeedsHandle => break,
             }
@@ -132,16 +145,23 @@ impl Service {
     /// Answers [`ebb_metaplane_protocol::Query::FetchName`], if the file can be opened under a
     /// lease. A file is in the volume of its directory, so the right to read the directory is
     /// enough.
-    pub(super) async fn fetch_name(
+    pub(super) async fn open_name_with_open_lease(
         self: &Arc<Self>,
         session: SessionId,
         dir: InodeId,
         name: &[u8],
     ) -> FsResult<Option<QueryReply>> {
-        let found = self.voter.peek(|_, r| file_at(r, session, dir, name)).map_err(fs_error)?;
+        let found =
+            self.voter.read_local_state(|_, r| file_at(r, session, dir, name)).map_err(fs_error)?;
         let Some(inode) = found else { return Ok(None) };
-        match Box::pin(self.fetch(session, inode, Some((dir, name)), &Prefetch::default(), None))
-            .await
+        match Box::pin(self.open_file_with_open_lease(
+            session,
+            inode,
+            Some((dir, name)),
+            &PrefetchRequest::default(),
+            None,
+        ))
+        .await
         {
             Ok(reply @ QueryReply::Fetched(Some(_))) => Ok(Some(reply)),
             Err(e @ FsError::S3Unavailable(_)) => Err(e),
@@ -160,16 +180,19 @@ impl Service {
         dir: InodeId,
         name: &[u8],
         ahead: u32,
-    ) -> FsResult<Option<LeasedPage>> {
+    ) -> FsResult<Option<LeasedDirPage>> {
         let leases = self.voter.leases();
-        if dir == InodeId::ROOT || !leases.has_few_leases(session) {
+        if dir == InodeId::ROOT || !leases.has_room_for_prefetch_leases(session) {
             return Ok(None);
         }
         let is_ready = |attr: &&Attr| {
-            leases.is_settled(attr.inode)
-                && (attr.kind == FileKind::Directory || self.objects.is_fresh(attr.inode, false))
+            leases.has_no_pending_invalidation(attr.inode)
+                && (attr.kind == FileKind::Directory
+                    || self.bucket_manager.is_metadata_fresh_for_prefetch(attr.inode, false))
         };
-        let seen = self.voter.peek(|_, r| entries_from(r, session, dir, name, ahead));
+        let seen = self
+            .voter
+            .read_local_state(|_, r| dir_entries_starting_at_name(r, session, dir, name, ahead));
         let seen = seen.map_err(fs_error)?;
         let ready = seen.iter().map(|entry| &entry.attr).take_while(is_ready);
         let chosen: Vec<InodeId> = ready.map(|attr| attr.inode).collect();
@@ -177,47 +200,57 @@ impl Service {
             return Ok(None);
         }
         let read = self.voter.read(|_, r| {
-            let mut entries = entries_from(r, session, dir, name, chosen.len() as u32 - 1);
+            let mut entries =
+                dir_entries_starting_at_name(r, session, dir, name, chosen.len() as u32 - 1);
             entries.retain(|entry| chosen.contains(&entry.attr.inode));
             entries.first().filter(|own| own.name == name)?;
             let shown = entries.iter().map(|entry| entry.attr.inode).chain([dir]);
-            let lease = self.lease_page(session, shown)?;
-            Some(LeasedPage { entries, end: false, lease, is_checked_against_s3: false })
+            let cache_lease = self.grant_readdir_page_lease(session, shown)?;
+            Some(LeasedDirPage { entries, is_last_page: false, cache_lease, is_revalidated: false })
         });
         read.await.map_err(fs_error)
     }
 
     /// Chooses the files and directories to prefetch to a client, depth first. Stops at the first
     /// inode that can't be sent without waiting.
-    fn choose_prefetch(&self, requester: Requester<'_>, ahead: &Prefetch) -> Vec<InodeId> {
+    fn choose_inodes_to_prefetch(
+        &self,
+        requester: SessionWithRights<'_>,
+        ahead: &PrefetchRequest,
+    ) -> Vec<InodeId> {
         let leases = self.voter.leases();
-        if ahead.next.is_empty() || !leases.has_few_leases(requester.0) {
+        if ahead.candidate_inodes.is_empty() || !leases.has_room_for_prefetch_leases(requester.0) {
             return Vec::new();
         }
-        let most = ahead.files.min(PREFETCH_FILES_MAX);
-        let (mut files, mut dirs, mut entries_left) = (0, 0, PAGE_ENTRIES_MAX);
-        let mut next: Vec<_> =
-            ahead.next.iter().take(PREFETCH_FILES_MAX as usize).rev().copied().collect();
+        let most = ahead.files_max.min(PREFETCH_FILES_MAX);
+        let (mut files, mut dirs, mut entries_left) = (0, 0, DIR_PAGE_ENTRIES_MAX);
+        let mut next: Vec<_> = ahead
+            .candidate_inodes
+            .iter()
+            .take(PREFETCH_FILES_MAX as usize)
+            .rev()
+            .copied()
+            .collect();
         let (mut chosen, mut inline_bytes) = (Vec::new(), 0);
         while let Some(inode) = next
             .pop()
             .filter(|_| files.max(dirs) < most && inline_bytes < PREFETCH_INLINE_BYTES_MAX)
         {
-            let found = self
-                .voter
-                .peek(|_, r| self.read_for_prefetch(r, requester, inode, &mut entries_left));
+            let found = self.voter.read_local_state(|_, r| {
+                self.read_for_prefetch(r, requester, inode, &mut entries_left)
+            });
             let Ok(Some(found)) = found else { break };
             let entries = match &found {
-                PrefetchedItem::File(file) => {
-                    inline_bytes += file.1.layout.inline_bytes;
+                PrefetchedFileOrListing::File(file) => {
+                    inline_bytes += file.1.layout.inline_data_bytes;
                     None
                 }
-                PrefetchedItem::Listing(entries) => Some(entries),
+                PrefetchedFileOrListing::Listing(entries) => Some(entries),
             };
             let below = entries.into_iter().flatten().map(|entry| &entry.attr);
             let mut shown = below.clone().map(|attr| attr.inode).chain([inode]);
-            if !shown.all(|inode| leases.is_settled(inode))
-                || !self.objects.is_fresh(inode, entries.is_some())
+            if !shown.all(|inode| leases.has_no_pending_invalidation(inode))
+                || !self.bucket_manager.is_metadata_fresh_for_prefetch(inode, entries.is_some())
             {
                 break;
             }
@@ -234,48 +267,55 @@ impl Service {
     /// the inode, or if S3 must be asked first.
     fn read_for_prefetch(
         &self,
-        r: Reader<'_>,
-        requester: Requester<'_>,
+        r: StateReader<'_>,
+        requester: SessionWithRights<'_>,
         inode: InodeId,
         entries_left: &mut u32,
-    ) -> Option<PrefetchedItem> {
-        let Requester(session, rights) = requester;
+    ) -> Option<PrefetchedFileOrListing> {
+        let SessionWithRights(session, rights) = requester;
         if let Some(rights) = rights {
             rights.right_in(r.volume_of_inode(inode).ok()?)?;
         }
-        let (attr, lacks_attrs) = self.attr_for_client(r, inode).ok()?;
+        let (attr, lacks_attrs) = self.getattr_from_state_machine(r, inode).ok()?;
         if attr.kind != FileKind::Directory {
             let file =
-                r.open_under_lease(session, inode).ok().flatten().filter(|_| !lacks_attrs)?;
-            return Some(PrefetchedItem::File(Box::new(file)));
+                r.prepare_leased_open(session, inode).ok().flatten().filter(|_| !lacks_attrs)?;
+            return Some(PrefetchedFileOrListing::File(Box::new(file)));
         }
         // The root directory is never prefetched, because other metadata shards may have some of
         // its names. Nor is a directory that is delegated to another session, or not completely
         // listed.
         if inode == InodeId::ROOT
-            || r.delegated_to_another(inode, session).ok()?.is_some()
-            || r.prefix_and_listing_state(inode).ok()?.1 != Origin::Complete
+            || r.other_holder_of_dir_delegation(inode, session).ok()?.is_some()
+            || r.s3_prefix_and_listing_state(inode).ok()?.1 != S3ListingState::Complete
         {
             return None;
         }
-        let mut page = r.page(inode, b"", *entries_left).ok().filter(|page| page.end)?;
+        let mut page =
+            r.read_dir_page(inode, b"", *entries_left).ok().filter(|page| page.is_last_page)?;
         *entries_left = entries_left.checked_sub(page.entries.len() as u32)?;
-        if self.objects.is_listing_enough(r, inode) {
-            page.entries.iter_mut().for_each(|entry| entry.known = KnownPart::Attrs);
+        if self.bucket_manager.is_s3_listing_enough_for_stat(r, inode) {
+            page.entries
+                .iter_mut()
+                .for_each(|entry| entry.attr_completeness = AttrCompleteness::Attrs);
         }
-        let is_known = page.entries.iter().all(|entry| entry.known == KnownPart::Attrs)
-            && page.entries.iter().all(|entry| !is_delegated(r, session, &entry.attr));
-        is_known.then_some(PrefetchedItem::Listing(page.entries))
+        let is_known =
+            page.entries.iter().all(|entry| entry.attr_completeness == AttrCompleteness::Attrs)
+                && page
+                    .entries
+                    .iter()
+                    .all(|entry| !is_dir_delegated_to_other_session(r, session, &entry.attr));
+        is_known.then_some(PrefetchedFileOrListing::Listing(page.entries))
     }
 
     /// Grants an open lease on `inode`, and leases on the prefetched files and directories in
     /// `chosen`. Must run within the read of the state that `r` belongs to.
-    fn open_and_lease_prefetched(
+    fn grant_open_and_prefetch_leases(
         &self,
-        r: Reader<'_>,
-        requester: Requester<'_>,
+        r: StateReader<'_>,
+        requester: SessionWithRights<'_>,
         inode: InodeId,
-        place: Option<Place<'_>>,
+        place: Option<ParentAndName<'_>>,
         chosen: &[InodeId],
     ) -> FsResult<OpenOutcome> {
         let (session, leases) = (requester.0, self.voter.leases());
@@ -292,14 +332,15 @@ impl Service {
         if place.is_some_and(|(dir, name)| file_at(r, session, dir, name) != Some(inode)) {
             return Ok(OpenOutcome::NeedsHandle);
         }
-        let Some(own) = r.open_under_lease(session, inode)? else {
+        let Some(own) = r.prepare_leased_open(session, inode)? else {
             return Ok(OpenOutcome::NeedsHandle);
         };
-        let (mut files, mut listings, mut entries_left) = (vec![own], Vec::new(), PAGE_ENTRIES_MAX);
+        let (mut files, mut listings, mut entries_left) =
+            (vec![own], Vec::new(), DIR_PAGE_ENTRIES_MAX);
         for &inode in chosen {
             match self.read_for_prefetch(r, requester, inode, &mut entries_left) {
-                Some(PrefetchedItem::File(file)) => files.push(*file),
-                Some(PrefetchedItem::Listing(entries)) => listings.push((inode, entries)),
+                Some(PrefetchedFileOrListing::File(file)) => files.push(*file),
+                Some(PrefetchedFileOrListing::Listing(entries)) => listings.push((inode, entries)),
                 None => break,
             }
         }
@@ -308,7 +349,9 @@ impl Service {
         for (dir, entries) in &listings {
             shown.extend(entries.iter().map(|entry| entry.attr.inode).chain([*dir]));
         }
-        let Some((lease, leased_count)) = leases.grant_open(session, &shown, files.len()) else {
+        let Some((lease, leased_count)) =
+            leases.grant_cache_and_open_leases(session, &shown, files.len())
+        else {
             return Ok(OpenOutcome::NeedsHandle);
         };
         files.truncate(leased_count);

@@ -3,8 +3,8 @@
 
 use crate::base::fs_error;
 use crate::nodes::cores;
-use crate::service::Service;
-use ebb_dataplane_protocol::control::{Control, ControlReply};
+use crate::service::MetadataShardService;
+use ebb_dataplane_protocol::control::{ControlReply, ControlRequest};
 use ebb_dataplane_protocol::{ChunkIndex, ClusterMap, CoreRef, InodeId};
 use ebb_metaplane_protocol::{Attr, FileKind, FsResult, QueryReply};
 use futures::future::join_all;
@@ -15,15 +15,16 @@ use std::time::Duration;
 const CACHED_BYTES_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The timeout of a call that asks a core for a file's cached bytes. It is long, because a timeout
 /// closes the connection, which flushes use, too.
-const CORE_CALL_TIMEOUT: Duration = Duration::from_secs(60);
+const CACHED_BYTES_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
-impl Service {
+impl MetadataShardService {
     pub(super) async fn query_cached_bytes(&self, inode: InodeId) -> FsResult<QueryReply> {
-        let (attr, _) = self.voter.read(|_, r| r.attr(inode)).await.map_err(fs_error)??;
+        let (attr, _) =
+            self.voter.read(|_, r| r.attr_and_needs_s3_head(inode)).await.map_err(fs_error)??;
         if attr.kind != FileKind::File {
             return Ok(QueryReply::BytesOnNodes(attr, Some(0)));
         }
-        let map = self.map()?;
+        let map = self.cluster_map()?;
         let cores = cores::primaries_of_file(&map, inode, attr.size);
         let asked =
             join_all(cores.into_iter().map(|core| self.cached_bytes_on_core(&map, core, &attr)));
@@ -42,8 +43,13 @@ impl Service {
     ) -> Option<u64> {
         let (mut bytes, mut next) = (0, Some(ChunkIndex(0)));
         while let Some(from) = next {
-            let request = Control::FileUsage(attr.inode, attr.content, from);
-            let reply = self.nodes.cores.call(map, core, &request, CORE_CALL_TIMEOUT).await.ok()?;
+            let request = ControlRequest::FileUsage(attr.inode, attr.content_id, from);
+            let reply = self
+                .nodes
+                .core_connections
+                .call(map, core, &request, CACHED_BYTES_CALL_TIMEOUT)
+                .await
+                .ok()?;
             let ControlReply::FileUsage(part, after) = reply else { return None };
             (bytes, next) = (bytes + part.bytes, after);
         }

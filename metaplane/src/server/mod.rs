@@ -35,19 +35,19 @@ mod token_check;
 mod user_table;
 mod write_through;
 
-use self::token_check::Caller;
-use crate::base::{count, fs_error, unexpected};
-use crate::bucket::fair_queue::Client;
-use crate::service::users::UserPermits;
-use crate::service::{Call, Service};
+use self::token_check::AuthenticatedCaller;
+use crate::base::{fs_error, increment_counter, unexpected_reply_error};
+use crate::bucket::fair_queue::S3Requester;
+use crate::service::users::UserConcurrencyLimits;
+use crate::service::{MetadataShardService, MutationRequestId};
 use bytes::Bytes;
 use ebb_dataplane_protocol::UserId;
-use ebb_dataplane_protocol::auth::Role;
+use ebb_dataplane_protocol::auth::CallerRole;
 use ebb_dataplane_protocol::token::Claims;
-use ebb_dataplane_protocol::{InlineData, Opcode, RequestId, SessionId, Status, codec};
-use ebb_metaplane_protocol::batch::{CHANGES_PER_BATCH_MAX, TOKEN_BATCH_BYTES_MAX};
+use ebb_dataplane_protocol::{InlineData, Opcode, ReplyStatus, RequestId, SessionId, codec};
+use ebb_metaplane_protocol::batch::{CHANGES_PER_BATCH_MAX, TOKEN_USER_BATCH_BYTES_MAX};
 use ebb_metaplane_protocol::lease::{
-    CACHE_LEASE_DURATION, DROPPED_INODES_MAX, RETURNED_LEASES_MAX,
+    CACHE_LEASE_DURATION, DROPPED_INODES_PER_MUTATION_MAX, RETURNED_LEASES_PER_WATCH_MAX,
 };
 use ebb_metaplane_protocol::{
     AdminCall, Command, CommandReply, FsError, FsResult, Op, Query, QueryReply, Request, Response,
@@ -55,7 +55,7 @@ use ebb_metaplane_protocol::{
 };
 use ebb_namespace::limits::SESSION_TTL_MS;
 use ebb_rpc::Frame;
-use ebb_rpc::server::{Handler, Peer};
+use ebb_rpc::server::{Peer, RpcRequestHandler};
 use ebb_voter::leases::{CommandId, RecallExemption};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -73,52 +73,65 @@ const LOGGED_REQUEST_BYTES_MAX: usize = 16 << 10;
 
 /// The number of its user's permits that a request takes if it is large, or reads or changes many
 /// records. A normal request takes one.
-const COSTLY_REQUEST_PERMITS: u32 = 32;
+const PERMITS_PER_COSTLY_REQUEST: u32 = 32;
 
 /// Handles the frames that arrive on the metadata server's RPC port, for all metadata shards.
 pub(crate) struct RpcHandler {
     /// One service for each metadata shard, by the shard's number.
-    shards: Vec<Arc<Service>>,
+    services_by_shard: Vec<Arc<MetadataShardService>>,
     /// Set when the server has finished starting. Until then, only pings and Raft messages are
     /// served.
     is_ready: Arc<AtomicBool>,
 }
 
 impl RpcHandler {
-    pub(crate) fn new(shards: Vec<Arc<Service>>, ready: Arc<AtomicBool>) -> Self {
-        Self { shards, is_ready: ready }
+    pub(crate) fn new(
+        services_by_shard: Vec<Arc<MetadataShardService>>,
+        ready: Arc<AtomicBool>,
+    ) -> Self {
+        Self { services_by_shard, is_ready: ready }
     }
 }
 
-impl Handler for RpcHandler {
-    fn is_valid(&self, claims: &Claims) -> bool {
+impl RpcRequestHandler for RpcHandler {
+    fn is_token_valid(&self, claims: &Claims) -> bool {
         // A token is valid if any metadata shard accepts it. Only shards in which this server votes
         // have a current user table, and that may be just one.
-        self.shards
-            .iter()
-            .any(|shard| shard.authenticate_token(claims, claims.principal(), None).is_ok())
+        self.services_by_shard.iter().any(|shard| {
+            shard.authenticate_token(claims, claims.token_identity_hash(), None).is_ok()
+        })
     }
 
     async fn handle(&self, peer: Peer, frame: Frame) -> Frame {
-        let shard = usize::try_from(peer.hello.lane).ok().and_then(|lane| self.shards.get(lane));
+        let shard = usize::try_from(peer.hello.connection_index)
+            .ok()
+            .and_then(|lane| self.services_by_shard.get(lane));
         let Some(service) = shard else {
-            return Frame::refusal(&frame.header, Status::BadRequest, "no such metadata shard");
+            return Frame::refusal(
+                &frame.header,
+                ReplyStatus::BadRequest,
+                "no such metadata shard",
+            );
         };
         match frame.header.opcode {
             // Lists all voters' addresses: the client's own list may be outdated.
             Opcode::Ping => {
-                let (membership, addresses) = service.voter_addresses();
-                let header = frame.header.reply(Status::Ok).with_membership_index(membership);
+                let (membership, addresses) = service.membership_index_and_voter_addresses();
+                let header =
+                    frame.header.reply(ReplyStatus::Ok).with_membership_log_index(membership);
                 Frame::new(header, Bytes::from(addresses.join(",")), Bytes::new())
             }
-            Opcode::Raft if peer.hello.role == Role::Meta => {
+            Opcode::Raft if peer.hello.caller_role == CallerRole::Meta => {
                 service.voter.answer_raft_message(&frame).await
             }
             Opcode::Meta if !self.is_ready.load(Ordering::Acquire) => {
-                Frame::refusal(&frame.header, Status::NotLeader, "")
+                Frame::refusal(&frame.header, ReplyStatus::NotLeader, "")
             }
             Opcode::Meta => {
-                match service.voter.wait_for_serving_term(new_leader_timeout(peer.hello.role)).await
+                match service
+                    .voter
+                    .wait_until_serving(leader_ready_wait_timeout(peer.hello.caller_role))
+                    .await
                 {
                     Ok(term) => self.handle_metadata_request(service, &peer, &frame, term).await,
                     Err(hint) => {
@@ -126,17 +139,17 @@ impl Handler for RpcHandler {
                             // A server that has no voter in this metadata shard looks up the
                             // leader's address, but only for clients. Doing so for other servers
                             // could make servers ask each other in a circle.
-                            None if peer.hello.role != Role::Meta => {
-                                service.leader_if_not_a_voter().await
+                            None if peer.hello.caller_role != CallerRole::Meta => {
+                                service.leader_address_via_other_servers().await
                             }
                             hint => hint,
                         };
                         let hint = hint.unwrap_or_default();
-                        Frame::refusal(&frame.header, Status::NotLeader, &hint)
+                        Frame::refusal(&frame.header, ReplyStatus::NotLeader, &hint)
                     }
                 }
             }
-            _ => Frame::refusal(&frame.header, Status::Forbidden, "not served on this port"),
+            _ => Frame::refusal(&frame.header, ReplyStatus::Forbidden, "not served on this port"),
         }
     }
 }
@@ -144,27 +157,29 @@ impl Handler for RpcHandler {
 impl RpcHandler {
     async fn handle_metadata_request(
         &self,
-        service: &Arc<Service>,
+        service: &Arc<MetadataShardService>,
         peer: &Peer,
         frame: &Frame,
         term: u64,
     ) -> Frame {
         let request: Request = match codec::decode(&frame.body) {
             Ok(request) => request,
-            Err(e) => return Frame::refusal(&frame.header, Status::BadRequest, &e.to_string()),
+            Err(e) => {
+                return Frame::refusal(&frame.header, ReplyStatus::BadRequest, &e.to_string());
+            }
         };
         let check = || {
-            peer.token
+            peer.token_claims_and_hash
                 .as_deref()
                 .map(|(claims, id)| service.authenticate_token(claims, *id, Some(&request)))
         };
         let mut caller = check();
-        let watches = matches!(request, Request::Session(SessionCall::Watch(..)));
+        let is_watch_call = matches!(request, Request::Session(SessionCall::Watch(..)));
         let user = caller.as_ref().and_then(|caller| Some(caller.as_ref().ok()?.rights.user));
-        let permits = user.map(|user| service.users.permits_of(user));
+        let permits = user.map(|user| service.user_limiter.concurrency_limits_of(user));
         let mut permit = None;
         if let Some((all, weight)) =
-            permits.as_ref().and_then(|permits| permits_needed_by(permits, &request))
+            permits.as_ref().and_then(|permits| permits_required_by_request(permits, &request))
         {
             permit = Arc::clone(all).try_acquire_many_owned(weight).ok();
             if permit.is_none() {
@@ -176,7 +191,7 @@ impl RpcHandler {
         }
         if let Some(Err(FsError::Denied(why))) = &caller {
             audit::report_invalid_token(peer, why);
-            return Frame::refusal(&frame.header, Status::Forbidden, why);
+            return Frame::refusal(&frame.header, ReplyStatus::Forbidden, why);
         }
         let valid = caller.as_ref().and_then(|caller| caller.as_ref().ok());
         let is_operator = caller.is_none() || valid.is_some_and(|c| c.rights.is_operator());
@@ -184,64 +199,71 @@ impl RpcHandler {
         // A query releases its user's permit when it begins to wait for S3. A change keeps the
         // permit, because it still has to go through the Raft log.
         let query_permit = permit.take_if(|_| matches!(request, Request::Query { .. }));
-        let client = Client::new(user.unwrap_or(UserId::OPERATOR), peer.connection, query_permit);
-        let _busy = (!watches).then(|| service.voter.track_request());
+        let client =
+            S3Requester::new(user.unwrap_or(UserId::OPERATOR), peer.connection_id, query_permit);
+        let _busy = (!is_watch_call).then(|| service.voter.track_request());
         let mut refusal = None;
         let response = client
-            .serve(async {
+            .run_as_requester(async {
                 match caller {
-                    None => service.respond(peer, None, request).await,
+                    None => service.dispatch_authorized_request(peer, None, request).await,
                     Some(Ok(_)) if let Some(e) = oversized_request_error(&request, frame) => {
                         token_check::error_response(&request, e)
                     }
                     // A shortcut for checked queries, which avoids the large future of the next
                     // arm.
-                    Some(Ok(caller)) if caller.is_query_checked => match request {
-                        Request::Query { session, query } => {
-                            Response::Query(service.query_as_caller(&caller, session, query).await)
-                        }
+                    Some(Ok(caller)) if caller.is_query_already_authorized => match request {
+                        Request::Query { session, query } => Response::Query(
+                            service.authorize_and_answer_query(&caller, session, query).await,
+                        ),
                         other => token_check::error_response(&other, FsError::Stale),
                     },
                     Some(Ok(caller)) => {
-                        Box::pin(service.respond_to_token(peer, &caller, request, &mut refusal))
-                            .await
+                        Box::pin(service.authorize_and_dispatch_request(
+                            peer,
+                            &caller,
+                            request,
+                            &mut refusal,
+                        ))
+                        .await
                     }
                     Some(Err(e)) => token_check::error_response(&request, e),
                 }
             })
             .await;
         if let Some(event) = event {
-            service.audit_batch_and_prefetch(peer, &event, &response);
-            service.audit(peer, event, refusal.as_ref().or(response.error()));
+            service.write_per_file_audit_lines(peer, &event, &response);
+            service.write_audit_event(peer, event, refusal.as_ref().or(response.error()));
         }
         // This server may have lost the leadership and won it again meanwhile. Then it doesn't know
         // the leases of the leader in between, and hasn't waited for their end. So it must not
         // reply.
         let reveals_state =
             matches!(response, Response::Query(_) | Response::Op(_) | Response::Leased(..));
-        let has_term_changed = reveals_state && service.voter.serving_term() != Ok(term);
+        let has_term_changed =
+            reveals_state && service.voter.serving_term_or_leader_hint() != Ok(term);
         if let Some(hint) = not_leader_hint(&response).or_else(|| has_term_changed.then_some("")) {
             // A change gets `Superseded`, because its command may still be applied. A read gets
             // `NotLeader`, because it can simply be repeated.
             let status = match &response {
-                Response::Op(_) | Response::Leased(..) => Status::Superseded,
-                _ => Status::NotLeader,
+                Response::Op(_) | Response::Leased(..) => ReplyStatus::Superseded,
+                _ => ReplyStatus::NotLeader,
             };
             return Frame::refusal(&frame.header, status, hint);
         }
         let body = Bytes::from(codec::encode(&response));
         let header = frame
             .header
-            .reply(Status::Ok)
-            .with_membership_index(service.voter.membership_log_index());
+            .reply(ReplyStatus::Ok)
+            .with_membership_log_index(service.voter.membership_log_index());
         Frame::new(header, body, Bytes::new())
     }
 }
 
 /// How long a request waits at a new leader that doesn't serve yet, because earlier leases haven't
 /// ended (R55).
-fn new_leader_timeout(role: Role) -> Duration {
-    if role == Role::Client {
+fn leader_ready_wait_timeout(role: CallerRole) -> Duration {
+    if role == CallerRole::Client {
         CACHE_LEASE_DURATION + CACHE_LEASE_DURATION / 10
     } else {
         Duration::ZERO
@@ -251,13 +273,13 @@ fn new_leader_timeout(role: Role) -> Duration {
 /// Returns which of its user's semaphores a request takes permits from, and how many permits.
 /// Requests that read a whole table or ask S3 take more. Returns `None` if the request takes no
 /// permit.
-fn permits_needed_by<'t>(
-    permits: &'t UserPermits,
+fn permits_required_by_request<'t>(
+    permits: &'t UserConcurrencyLimits,
     request: &Request,
 ) -> Option<(&'t Arc<Semaphore>, u32)> {
     let weight = match request {
         Request::Mutate { op: Op::Lock { wait: true, .. }, .. } => {
-            return Some((&permits.lock_waits, 1));
+            return Some((&permits.lock_wait_permits, 1));
         }
         Request::Query { query: Query::Jobs | Query::CompareWithS3(_), .. }
         | Request::Mutate { op: Op::BeginJob { .. }, .. }
@@ -269,23 +291,28 @@ fn permits_needed_by<'t>(
         | Request::Mutate {
             op: Op::Release { .. } | Op::Lock { .. } | Op::ReleaseLocks { .. },
             ..
-        } => COSTLY_REQUEST_PERMITS,
+        } => PERMITS_PER_COSTLY_REQUEST,
         Request::Mutate { op: Op::Batch(batch), .. } => {
             // The check of an inode in a return costs about half as much as a change.
-            let changes = batch.changes.len() + batch.in_kernel(TOKEN_BATCH_BYTES_MAX).len() / 2;
-            COSTLY_REQUEST_PERMITS + changes.min(CHANGES_PER_BATCH_MAX) as u32 / 2
+            let changes = batch.changes.len()
+                + batch.kernel_cached_inodes(TOKEN_USER_BATCH_BYTES_MAX).len() / 2;
+            PERMITS_PER_COSTLY_REQUEST + changes.min(CHANGES_PER_BATCH_MAX) as u32 / 2
         }
         Request::Mutate { op, .. } if let Some(data) = op.inline_data() => {
             1 + (data.0.len() >> 12) as u32
         }
-        Request::Query { query: Query::Fetch(_, ahead), .. } if !ahead.next.is_empty() => {
-            COSTLY_REQUEST_PERMITS
+        Request::Query { query: Query::Fetch(_, ahead), .. }
+            if !ahead.candidate_inodes.is_empty() =>
+        {
+            PERMITS_PER_COSTLY_REQUEST
         }
-        Request::Session(SessionCall::Watch(_, watch)) if watch.call_number > 0 => return None,
+        Request::Session(SessionCall::Watch(_, watch)) if watch.watch_call_number > 0 => {
+            return None;
+        }
         Request::Admin(_) | Request::Shard(_) => return None,
         _ => 1,
     };
-    Some((&permits.active_requests, weight))
+    Some((&permits.request_permits, weight))
 }
 
 /// Returns an error if a token's request is too large for the Raft log.
@@ -321,65 +348,69 @@ fn not_leader_hint(response: &Response) -> Option<&str> {
 /// message can be found in the log.
 fn log_result(request: RequestId, error: Option<&FsError>) {
     match error {
-        None => tracing::debug!(target: RequestId::LOG, %request, "done"),
+        None => tracing::debug!(target: RequestId::LOG_TARGET, %request, "done"),
         Some(error @ (FsError::Io(_) | FsError::S3Unavailable(_) | FsError::S3Refused(_))) => {
-            tracing::warn!(target: RequestId::LOG, %request, %error, "failed")
+            tracing::warn!(target: RequestId::LOG_TARGET, %request, %error, "failed")
         }
-        Some(error) => tracing::debug!(target: RequestId::LOG, %request, %error, "refused"),
+        Some(error) => tracing::debug!(target: RequestId::LOG_TARGET, %request, %error, "refused"),
     }
 }
 
-impl Service {
-    async fn counted_query(
+impl MetadataShardService {
+    async fn answer_query_with_metrics(
         self: &Arc<Self>,
         session: SessionId,
         query: Query,
     ) -> FsResult<QueryReply> {
-        count(&self.counts.queries);
-        let reply = self.query(session, query).await;
+        increment_counter(&self.event_counters.queries_received);
+        let reply = self.answer_query(session, query).await;
         log_result(RequestId::of_read(session), reply.as_ref().err());
         reply
     }
 
     /// Answers a request that has the cluster key (`caller` is `None`), or whose rights are already
     /// checked.
-    async fn respond(
+    async fn dispatch_authorized_request(
         self: &Arc<Self>,
         peer: &Peer,
-        caller: Option<&Caller>,
+        caller: Option<&AuthenticatedCaller>,
         request: Request,
     ) -> Response {
         match request {
             Request::Query { session, query } => {
-                Response::Query(self.counted_query(session, query).await)
+                Response::Query(self.answer_query_with_metrics(session, query).await)
             }
             Request::Mutate {
                 session,
-                sequence,
-                answered_below,
+                sequence: request_sequence,
+                lowest_unanswered_sequence,
                 op,
                 dropped_from_cache,
                 recall_exempt,
             } => {
-                count(&self.counts.mutations);
-                if dropped_from_cache.len().max(recall_exempt.len()) > DROPPED_INODES_MAX {
-                    let why =
-                        format!("more than {DROPPED_INODES_MAX} forgotten inodes in one request");
+                increment_counter(&self.event_counters.mutations_received);
+                if dropped_from_cache.len().max(recall_exempt.len())
+                    > DROPPED_INODES_PER_MUTATION_MAX
+                {
+                    let why = format!(
+                        "more than {DROPPED_INODES_PER_MUTATION_MAX} forgotten inodes in one request"
+                    );
                     return Response::Op(Err(FsError::Invalid(why)));
                 }
-                self.voter.leases().dropped(session, &dropped_from_cache);
+                self.voter.leases().release_dropped_leases(session, &dropped_from_cache);
                 let recall_exempt = if matches!(op, Op::Batch(_)) {
-                    vec![RecallExemption::ALL]
+                    vec![RecallExemption::ALL_INODES]
                 } else {
                     recall_exempt
                 };
-                let command = CommandId::Request(session, sequence);
+                let command = CommandId::Request(session, request_sequence);
                 let _exemption =
-                    self.voter.leases().exempt_from_recall(command, session, recall_exempt);
-                let call = Call { session, sequence, answered_below };
-                let id = RequestId(session, sequence);
+                    self.voter.leases().exempt_dirs_from_recall(command, session, recall_exempt);
+                let call =
+                    MutationRequestId { session, request_sequence, lowest_unanswered_sequence };
+                let id = RequestId(session, request_sequence);
                 let span = tracing::info_span!("mutate", request = %id);
-                let reply = self.mutate(call, op).instrument(span).await;
+                let reply = self.execute_mutation(call, op).instrument(span).await;
                 log_result(id, reply.as_ref().err());
                 match reply {
                     Ok((reply, Some(changed))) => Response::Leased(reply, Box::new(changed)),
@@ -390,15 +421,15 @@ impl Service {
             Request::Session(call) => {
                 Response::Session(Box::pin(self.answer_session_call(caller, call)).await)
             }
-            Request::Node(call) => Response::Node(match peer.hello.role {
-                Role::Data => Box::pin(self.answer_data_node(call)).await,
+            Request::Node(call) => Response::Node(match peer.hello.caller_role {
+                CallerRole::Data => Box::pin(self.answer_data_node(call)).await,
                 _ => Err(FsError::NotPermitted("only data nodes may send this".into())),
             }),
-            Request::Admin(call) => {
-                Response::Admin(Box::pin(self.admin(peer.hello.role, call)).await)
-            }
-            Request::Shard(call) => Response::Shard(match peer.hello.role {
-                Role::Meta => Box::pin(self.answer_shard(call)).await,
+            Request::Admin(call) => Response::Admin(
+                Box::pin(self.handle_admin_call(peer.hello.caller_role, call)).await,
+            ),
+            Request::Shard(call) => Response::Shard(match peer.hello.caller_role {
+                CallerRole::Meta => Box::pin(self.handle_call_from_other_shard(call)).await,
                 _ => Err(FsError::NotPermitted("only for metadata servers".into())),
             }),
         }
@@ -406,29 +437,37 @@ impl Service {
 
     async fn answer_session_call(
         &self,
-        caller: Option<&Caller>,
+        caller: Option<&AuthenticatedCaller>,
         call: SessionCall,
     ) -> FsResult<SessionReply> {
         match call {
-            SessionCall::Open { .. } if !self.shard.is_first() => Err(self.shard.elsewhere(0)),
+            SessionCall::Open { .. } if !self.shard.is_first_shard() => {
+                Err(self.shard.redirect_error(0))
+            }
             SessionCall::Open { client, label } => {
-                let holder = caller.map(|caller| caller.holder);
+                let holder = caller.map(|caller| caller.token_info);
                 let user = holder.map_or(UserId::OPERATOR, |holder| holder.user);
-                let permits = holder.map(|_| self.users.permits_of(user));
+                let permits = holder.map(|_| self.user_limiter.concurrency_limits_of(user));
                 let _alone = match &permits {
                     Some(permits) => Some(permits.session_open_lock.lock().await),
                     None => None,
                 };
                 holder.map_or(Ok(()), |_| self.check_session_limit(user))?;
-                let reply = self.submit(Command::OpenSession { client, label, holder }).await?;
-                let CommandReply::Session(opened) = reply else { return Err(unexpected(&reply)) };
+                let reply =
+                    self.submit_command(Command::OpenSession { client, label, holder }).await?;
+                let CommandReply::Session(opened) = reply else {
+                    return Err(unexpected_reply_error(&reply));
+                };
                 let session = opened?;
-                self.sessions.renew(session);
+                self.session_renewals.renew(session);
                 Ok(SessionReply::Opened {
                     session,
                     ttl_ms: SESSION_TTL_MS,
-                    shards: self.shard.count,
-                    pass: (user, self.key.pass(session, user)),
+                    shards: self.shard.shard_count,
+                    data_node_credential: (
+                        user,
+                        self.cluster_key.derive_data_node_credential(session, user),
+                    ),
                 })
             }
             SessionCall::Close(session) => {
@@ -436,17 +475,19 @@ impl Service {
                 Ok(SessionReply::Done)
             }
             SessionCall::Watch(_, watch)
-                if watch.returned_open_leases.len() > RETURNED_LEASES_MAX =>
+                if watch.returned_open_leases.len() > RETURNED_LEASES_PER_WATCH_MAX =>
             {
-                let why = format!("more than {RETURNED_LEASES_MAX} files given back in one call");
+                let why = format!(
+                    "more than {RETURNED_LEASES_PER_WATCH_MAX} files given back in one call"
+                );
                 Err(FsError::Invalid(why))
             }
             SessionCall::Watch(session, watch) => {
-                if self.shard.is_first() {
+                if self.shard.is_first_shard() {
                     // The session is renewed before the read, which a slow leader may not finish in
                     // time (R101). The session must outlast the lease under which its client uses
                     // delegations.
-                    self.sessions.renew(session);
+                    self.session_renewals.renew(session);
                 }
                 // This linearizable read proves that a majority confirmed this leader after the
                 // client sent its call. So any next leader will wait until the lease from this call
@@ -454,21 +495,21 @@ impl Service {
                 let lives = self.voter.read(|_, r| r.session_exists(session));
                 let lives = lives.await.map_err(fs_error)??;
                 // The session may exist in the first metadata shard and be unknown in this one.
-                if !lives && !self.import_session(session).await? {
+                if !lives && !self.copy_session_from_first_shard(session).await? {
                     return Err(FsError::SessionExpired);
                 }
-                if watch.call_number == 0 {
+                if watch.watch_call_number == 0 {
                     return Ok(SessionReply::Watch(Default::default()));
                 }
                 let leases = self.voter.leases();
                 let answer = leases.watch(session, &watch);
-                if answer.epoch != watch.epoch {
+                if answer.cache_epoch != watch.cache_epoch {
                     // The client has another lease epoch than this leader, and can't use its cache
                     // until it learns the new epoch. So the reply is sent at once, without a long
                     // poll.
                     return Ok(SessionReply::Watch(answer));
                 }
-                Ok(SessionReply::Watch(leases.finish_watch(session, answer).await))
+                Ok(SessionReply::Watch(leases.finish_watch_call(session, answer).await))
             }
         }
     }

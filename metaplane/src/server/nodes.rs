@@ -4,31 +4,32 @@
 
 use crate::base::fs_error;
 use crate::nodes::liveness::LastHeartbeat;
-use crate::nodes::tally::ReportingProcess;
-use crate::service::Service;
-use ebb_dataplane_protocol::replica::MembershipRequests;
+use crate::nodes::tally::CounterSourceProcess;
+use crate::service::MetadataShardService;
+use ebb_dataplane_protocol::replica::PgMembershipRequests;
 use ebb_metaplane_protocol::admin::RequestTotals;
 use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, NodeCall, NodeReply};
 use ebb_rpc::awake::Instant;
 use ebb_voter::raft::clock;
 
-impl Service {
+impl MetadataShardService {
     pub(super) async fn answer_data_node(&self, call: NodeCall) -> FsResult<NodeReply> {
         match call {
             NodeCall::Register { boot, .. } => {
-                let reply = self.submit(Command::RegisterNode(call)).await?;
+                let reply = self.submit_command(Command::RegisterNode(call)).await?;
                 let CommandReply::Node(node) = reply else {
-                    return Err(crate::base::unexpected(&reply));
+                    return Err(crate::base::unexpected_reply_error(&reply));
                 };
                 let node = node?;
-                self.nodes.liveness.record_registration(node, boot);
-                self.nodes
-                    .cluster_counters
-                    .report(ReportingProcess::Node(boot), RequestTotals::default());
-                self.wakes.pg_releases.notify_one();
-                let map = self.voter.read(|_, r| r.map()).await.map_err(fs_error)??;
+                self.nodes.liveness.record_node_registration(node, boot);
+                self.nodes.cluster_counters.record_process_totals(
+                    CounterSourceProcess::Node(boot),
+                    RequestTotals::default(),
+                );
+                self.loop_wakeups.former_pg_member_cleanup_due.notify_one();
+                let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
                 tracing::info!(%node, "a data node registered");
-                let bucket_config = self.objects.config_for_nodes()?;
+                let bucket_config = self.bucket_manager.bucket_config_json_for_nodes()?;
                 Ok(NodeReply::Registered { node, map, bucket_config })
             }
             NodeCall::Heartbeat {
@@ -36,12 +37,12 @@ impl Service {
                 boot,
                 map_version,
                 stats,
-                dirty_groups,
+                dirty_groups: dirty_pgs,
                 membership_requests: requests,
-                s3_error,
+                s3_error: last_s3_error_and_age_ms,
                 s3_requests,
-                s3_failing,
-                upload_steps,
+                s3_failing: is_s3_failing,
+                upload_progress_count,
                 wall_clock,
                 sessions,
             } => {
@@ -55,41 +56,47 @@ impl Service {
                 let (map, known, sessions) = self
                     .voter
                     .read(|_, r| {
-                        Ok::<_, FsError>((r.map()?, r.node_boot(node)?, r.live_sessions(sessions)?))
+                        Ok::<_, FsError>((
+                            r.cluster_map()?,
+                            r.node_boot_id(node)?,
+                            r.live_sessions_if_changed(sessions)?,
+                        ))
                     })
                     .await
                     .map_err(fs_error)??;
                 let stop = known != Some(boot);
                 if !stop {
-                    self.nodes.cluster_counters.report(
-                        ReportingProcess::Node(boot),
-                        RequestTotals::of(&stats, s3_requests),
+                    self.nodes.cluster_counters.record_process_totals(
+                        CounterSourceProcess::Node(boot),
+                        RequestTotals::from_core_stats(&stats, s3_requests),
                     );
-                    let asks = requests != MembershipRequests::default();
+                    let asks = requests != PgMembershipRequests::default();
                     let at = Instant::now();
                     let heard = LastHeartbeat {
                         recorded_at: at,
                         latest_arrival_at: at,
-                        is_in_memory: map.is_memory_node(node),
+                        is_memory_node: map.is_memory_node(node),
                         boot_id: boot,
                         map_version,
                         stats,
-                        dirty_groups,
+                        dirty_pgs,
                         membership_requests: requests,
-                        s3_error,
-                        s3_failing,
-                        upload_steps,
+                        last_s3_error_and_age_ms,
+                        is_s3_failing,
+                        upload_progress_count,
                         clock_ahead_ms,
                     };
                     let before = self.nodes.liveness.record_heartbeat(node, heard);
-                    if before.is_some_and(|before| before.upload_steps < upload_steps) {
-                        crate::base::count(&self.counts.upload_steps);
+                    if before
+                        .is_some_and(|before| before.upload_progress_count < upload_progress_count)
+                    {
+                        crate::base::increment_counter(&self.event_counters.upload_progress_count);
                     }
                     if asks {
-                        self.wakes.pg_membership.notify_one();
+                        self.loop_wakeups.pg_membership_change_requested.notify_one();
                     }
-                    if self.nodes.liveness.is_under_pressure() {
-                        self.wakes.flush_due.notify_one();
+                    if self.nodes.liveness.has_space_pressure() {
+                        self.loop_wakeups.flush_due.notify_one();
                     }
                 }
                 let map = (map.version > map_version).then_some(map);

@@ -1,13 +1,13 @@
 //! The cluster's state, for `ebb status` and the controller.
 
 use crate::base::fs_error;
-use crate::nodes::tally::ReportingProcess;
-use crate::service::Service;
+use crate::nodes::tally::CounterSourceProcess;
+use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::stats::SLOW_SYNC_MS;
 use ebb_metaplane_protocol::admin::{
     NodeStatus, PgStateCounts, RequestTotals, UnreachableNode, VoterRole,
 };
-use ebb_metaplane_protocol::shards::ShardCounts;
+use ebb_metaplane_protocol::shards::ShardStats;
 use ebb_metaplane_protocol::{ClusterStatus, FsResult};
 use ebb_voter::raft::clock::{now, wall_clock};
 use std::sync::PoisonError;
@@ -15,10 +15,10 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 /// How long a new leader may take to get ownership of the bucket before the status warns.
-const OWNERSHIP_WARNING_DELAY: Duration = Duration::from_secs(3);
+const BUCKET_OWNERSHIP_WARNING_DELAY: Duration = Duration::from_secs(3);
 
 /// The status warns when dirty data fills this many thousandths of a core's capacity.
-const FULL_WARNING_PRESSURE_PERMILLE: u16 = 950;
+const SPACE_PRESSURE_WARNING_PERMILLE: u16 = 950;
 
 /// The status warns when a clock differs from the leader's by more than this many ms. The limit
 /// allows for a heartbeat that takes a second or two.
@@ -26,10 +26,10 @@ const CLOCK_SKEW_WARNING_MS: i64 = 5_000;
 
 /// A failed S3 request causes a warning for this time, unless a later request succeeds. A failed
 /// flush is retried sooner, so the warning has no gaps.
-const S3_FAILURE_WARNING_DURATION_MS: u64 = 35_000;
+const S3_FAILURE_WARNING_TTL_MS: u64 = 35_000;
 
 /// The warning for a disk whose syncs take long.
-fn slow_disk_warning(whose: &str, sync_ms: u64, effect: &str) -> Option<String> {
+fn format_slow_disk_warning(whose: &str, sync_ms: u64, effect: &str) -> Option<String> {
     (sync_ms >= SLOW_SYNC_MS).then(|| {
         format!(
             "the disk of {whose} is slow: a sync takes {sync_ms} ms, and {effect} waits for \
@@ -39,7 +39,7 @@ fn slow_disk_warning(whose: &str, sync_ms: u64, effect: &str) -> Option<String> 
 }
 
 /// The warning for a clock that differs from the leader's.
-fn clock_skew_warning(whose: &str, ahead_ms: i64) -> Option<String> {
+fn format_clock_skew_warning(whose: &str, ahead_ms: i64) -> Option<String> {
     let seconds = ahead_ms.abs() / 1000;
     let way = if ahead_ms < 0 { "behind" } else { "ahead of" };
     (ahead_ms.abs() > CLOCK_SKEW_WARNING_MS).then(|| {
@@ -52,7 +52,7 @@ fn clock_skew_warning(whose: &str, ahead_ms: i64) -> Option<String> {
 
 /// The warning for a cluster that replicates file data but has only one voter, whose loss would
 /// lose the data anyway.
-fn single_voter_warning(copies: u8, voters: usize) -> Option<String> {
+fn format_single_voter_warning(copies: u8, voters: usize) -> Option<String> {
     (copies > 1 && voters == 1).then(|| {
         format!(
             "there is only one metadata server, but data has {copies} copies: if that server's \
@@ -62,7 +62,7 @@ fn single_voter_warning(copies: u8, voters: usize) -> Option<String> {
 }
 
 /// Returns the status warning for a data node whose lease has ended.
-fn expired_node_warning(c: &UnreachableNode, groups: usize) -> String {
+fn format_expired_node_warning(c: &UnreachableNode, groups: usize) -> String {
     let since = c.since_ms / 1000;
     let node = c.node;
     match c.waiting.len() {
@@ -78,7 +78,7 @@ fn expired_node_warning(c: &UnreachableNode, groups: usize) -> String {
     }
 }
 
-impl Service {
+impl MetadataShardService {
     /// Identifies this server's process: returns its voter id and its process id.
     pub(crate) fn voter_and_process_id(&self) -> (u64, u32) {
         (self.config.node_id, std::process::id())
@@ -86,36 +86,50 @@ impl Service {
 
     /// Returns the request counters summed over the whole cluster. `others` has the counts of the
     /// other metadata shards.
-    fn cluster_totals(&self, others: &[ShardCounts]) -> RequestTotals {
-        for shard in others.iter().filter(|shard| shard.leader != self.voter_and_process_id()) {
-            let source = ReportingProcess::Server(shard.leader.0, shard.leader.1);
-            self.nodes.cluster_counters.report(source, RequestTotals::of(&[], shard.s3_requests));
+    fn cluster_totals(&self, others: &[ShardStats]) -> RequestTotals {
+        for shard in
+            others.iter().filter(|shard| shard.leader_id_and_pid != self.voter_and_process_id())
+        {
+            let source =
+                CounterSourceProcess::Server(shard.leader_id_and_pid.0, shard.leader_id_and_pid.1);
+            self.nodes.cluster_counters.record_process_totals(
+                source,
+                RequestTotals::from_core_stats(&[], shard.s3_requests),
+            );
         }
-        self.nodes.cluster_counters.sum(RequestTotals::of(&[], self.objects.bucket.requests()))
+        self.nodes.cluster_counters.update_cluster_totals(RequestTotals::from_core_stats(
+            &[],
+            self.bucket_manager.bucket.request_counts(),
+        ))
     }
 
     /// The warning with the latest error, if the last S3 request of some server has failed.
     fn s3_warning(&self, nodes: &[NodeStatus]) -> Option<String> {
-        let health = &self.objects.s3_health;
-        let is_failing = self.objects.bucket.is_failing() || !health.is_breaker_closed();
-        let own = health.last_error().filter(|_| is_failing).map(|error| (error, None));
+        let health = &self.bucket_manager.s3_health;
+        let is_failing = self.bucket_manager.bucket.is_failing() || !health.is_breaker_closed();
+        let own = health.last_error_with_age_ms().filter(|_| is_failing).map(|error| (error, None));
         let failing = nodes.iter().filter(|n| self.nodes.liveness.is_s3_failing(n.node));
         let errors = failing.filter_map(|n| Some((n.s3_error.clone()?, Some(n.node)))).chain(own);
         let ((error, age_ms), node) = errors.min_by_key(|((_, age_ms), _)| *age_ms)?;
         let who = node.map_or("the metadata server".into(), |node| format!("node {node}"));
-        (age_ms < S3_FAILURE_WARNING_DURATION_MS).then(|| format!("S3 fails for {who}: {error}"))
+        (age_ms < S3_FAILURE_WARNING_TTL_MS).then(|| format!("S3 fails for {who}: {error}"))
     }
 
     pub(crate) async fn status(&self) -> FsResult<ClusterStatus> {
         let (map, mut counts, sessions, (replicas, min_in_sync)) = self
             .voter
             .read(|_, r| -> FsResult<_> {
-                Ok((r.map()?, r.counts()?, r.sessions()?, r.replication()?))
+                Ok((
+                    r.cluster_map()?,
+                    r.namespace_status()?,
+                    r.session_ids_and_labels()?,
+                    r.replica_and_min_in_sync_counts()?,
+                ))
             })
             .await
             .map_err(fs_error)??;
         let mut warnings = Vec::new();
-        let others = self.add_counts_of_other_shards(&mut counts).await;
+        let others = self.add_stats_of_other_shards(&mut counts).await;
         let are_shards_silent = others.is_err();
         let others = others.unwrap_or_else(|e| {
             warnings.push(format!(
@@ -123,50 +137,53 @@ impl Service {
             ));
             Vec::new()
         });
-        let is_wanted_elsewhere = others.iter().any(|shard| shard.wake_wanted);
-        let oldest = counts.dirty_oldest.map_or(0, |t| now().0.saturating_sub(t.0).max(0) as u64);
+        let is_wanted_elsewhere = others.iter().any(|shard| shard.needs_data_nodes);
+        let oldest =
+            counts.oldest_dirtied_at.map_or(0, |t| now().0.saturating_sub(t.0).max(0) as u64);
         let cut_off = self.nodes.nodes_with_expired_lease(&map).await?;
         // Lists the placement groups that the status shows as moving. A group with several copies
         // is left out, because it serves normally while its members change.
         let moves =
             self.plan_pg_members(&map, &counts, &cut_off).0.into_iter().filter(|(pg, to)| {
-                let is_unheld = map.group(*pg).is_some_and(|group| group.members.is_empty());
-                is_unheld || to.is_empty() || map.replicas(*pg, self.config.replicas) <= 1
+                let is_unheld = map.pg(*pg).is_some_and(|group| group.members.is_empty());
+                is_unheld
+                    || to.is_empty()
+                    || map.replica_count_or_default(*pg, self.config.replicas) <= 1
             });
         let mut moves = Vec::from_iter(moves.map(|(pg, _)| pg));
-        moves.extend(map.groups().filter(|(_, g)| g.moving).map(|(pg, _)| pg));
+        moves.extend(map.pgs_in_use().filter(|(_, g)| g.moving).map(|(pg, _)| pg));
         moves.sort_unstable();
         moves.dedup();
-        warnings.extend(self.objects.s3_feature_warnings());
-        let mut unstored = self.flusher.overdue_report();
-        others.iter().for_each(|other| unstored.add(other.unstored.clone()));
-        warnings.extend_from_slice(&unstored.overdue);
-        warnings.extend(unstored.conflicts.iter().map(|conflict| conflict.text.clone()));
+        warnings.extend(self.bucket_manager.s3_capability_warnings());
+        let mut unstored = self.flusher.report_overdue_s3_changes();
+        others.iter().for_each(|other| unstored.merge(other.write_back_problems.clone()));
+        warnings.extend_from_slice(&unstored.overdue_flush_warnings);
+        warnings.extend(unstored.key_conflicts.iter().map(|conflict| conflict.description.clone()));
         // Warns if the cluster doesn't own the bucket. A new leader first gets some time to take
         // ownership.
-        if self.objects.ownership.is_lost() {
+        if self.bucket_manager.ownership.is_lost() {
             warnings.push(crate::bucket::owner::BUCKET_LOST_MESSAGE.into());
-        } else if !self.objects.owns_bucket()
+        } else if !self.bucket_manager.is_bucket_owner()
             && !self.config.bucket.read_only
-            && (self.objects.has_read_owner().await
-                || self.nodes.liveness.leadership_age() > OWNERSHIP_WARNING_DELAY)
+            && (self.bucket_manager.has_owner_object_for_current_term().await
+                || self.nodes.liveness.leadership_age() > BUCKET_OWNERSHIP_WARNING_DELAY)
         {
             warnings.push("the cluster doesn't own the bucket now: nothing is stored".into());
         }
-        warnings.extend(self.disk_space_warning());
+        warnings.extend(self.low_disk_space_warning());
         warnings.extend(self.inline_data_warning()?);
         warnings.extend(others.iter().flat_map(|other| other.warnings.clone()));
         for c in &cut_off {
-            warnings.push(expired_node_warning(c, map.groups_of(c.node).count()));
+            warnings.push(format_expired_node_warning(c, map.pgs_of_node(c.node).count()));
         }
-        if counts.lost_files > 0 {
+        if counts.lost_file_count > 0 {
             warnings.push(format!(
                 "{} files lost their data: opening them fails until they are \
                  removed or overwritten",
-                counts.lost_files
+                counts.lost_file_count
             ));
         }
-        let nodes = self.voter.peek(|_, r| {
+        let nodes = self.voter.read_local_state(|_, r| {
             let ids = map.nodes.iter().map(|n| n.id);
             ids.map(|id| self.nodes.liveness.status(id, r.node_name(id))).collect()
         });
@@ -184,15 +201,24 @@ impl Service {
         let s3_warning = self.s3_warning(&nodes);
         let s3_failing = s3_warning.is_some();
         warnings.extend(s3_warning);
-        let of_others = others.iter().map(|shard| shard.recent_sync_ms);
-        let meta_sync_ms = of_others.fold(self.voter.log.recent_sync_ms(), u64::max);
+        let of_others = others.iter().map(|shard| shard.recent_sync_latency_ms);
+        let meta_sync_ms = of_others.fold(self.voter.log.recent_sync_latency_ms(), u64::max);
         let whose = "the leading metadata server";
-        warnings.extend(slow_disk_warning(whose, meta_sync_ms, "each create, rename and close"));
+        warnings.extend(format_slow_disk_warning(
+            whose,
+            meta_sync_ms,
+            "each create, rename and close",
+        ));
         for n in &nodes {
             let sync_ms = n.cores.iter().map(|c| c.recent_sync_ms).max().unwrap_or(0);
-            warnings.extend(slow_disk_warning(&format!("node {}", n.node), sync_ms, "each write"));
-            warnings.extend(clock_skew_warning(&format!("node {}", n.node), n.clock_ahead_ms));
-            if n.cores.iter().any(|c| c.pressure_permille >= FULL_WARNING_PRESSURE_PERMILLE) {
+            warnings.extend(format_slow_disk_warning(
+                &format!("node {}", n.node),
+                sync_ms,
+                "each write",
+            ));
+            warnings
+                .extend(format_clock_skew_warning(&format!("node {}", n.node), n.clock_ahead_ms));
+            if n.cores.iter().any(|c| c.pressure_permille >= SPACE_PRESSURE_WARNING_PERMILLE) {
                 warnings.push(format!(
                     "node {} is full of data that S3 doesn't have: writers wait, and get ENOSPC if \
                      S3 takes nothing",
@@ -216,35 +242,36 @@ impl Service {
         }
         let port = &self.rpc_counters;
         for (name, value) in [
-            ("connections", &port.accepted),
+            ("connections", &port.accepted_connections),
             ("refused_handshakes", &port.refused_handshakes),
             ("refused_frames", &port.refused_frames),
-            ("connections_over_limit", &port.over_limit),
+            ("connections_over_limit", &port.connections_over_limit),
             ("requests", &port.requests),
         ] {
             counters.push((name.to_owned(), value.load(Ordering::Relaxed)));
         }
         counters.push(("log_entries".into(), self.voter.last_log_index()));
-        counters.push(("notices_pending".into(), counts.primary_notices));
+        counters.push(("notices_pending".into(), counts.queued_primary_notification_count));
         // Unlinked files that a session may have open. At most one page of them is counted.
         counters.push(("lingering_files".into(), self.count_unlinked_leased_files()?));
-        counters.push(("moves_pending".into(), counts.dir_renames));
-        counters.push(("dirty_bytes".into(), self.nodes.liveness.dirty_bytes()));
+        counters.push(("moves_pending".into(), counts.pending_dir_rename_count));
+        counters.push(("dirty_bytes".into(), self.nodes.liveness.total_dirty_bytes_on_nodes()));
         counters.push(("meta_disk_full".into(), self.disk_space.is_nearly_full().into()));
-        counters.push(("bucket_lost".into(), self.objects.ownership.is_lost().into()));
+        counters.push(("bucket_lost".into(), self.bucket_manager.ownership.is_lost().into()));
         counters.push(("shards_silent".into(), are_shards_silent.into()));
         let wake_wanted = self.nodes.should_start_nodes(&map) || is_wanted_elsewhere;
         let bucket = &self.config.bucket;
-        let groups = PgStateCounts::of(&map, replicas);
-        if groups.degraded > 0 && self.nodes.liveness.dirty_bytes() > 0 {
+        let groups = PgStateCounts::from_cluster_map(&map, replicas);
+        if groups.degraded > 0 && self.nodes.liveness.total_dirty_bytes_on_nodes() > 0 {
             warnings.push(format!(
                 "{} groups have too few complete copies of data that S3 doesn't have yet",
                 groups.degraded
             ));
         }
-        let copies = map.groups().map(|(pg, _)| map.replicas(pg, replicas)).max();
+        let copies =
+            map.pgs_in_use().map(|(pg, _)| map.replica_count_or_default(pg, replicas)).max();
         let voters = self.voter.voters().into_iter().filter(|v| v.role != VoterRole::Learner);
-        warnings.extend(single_voter_warning(copies.unwrap_or(replicas), voters.count()));
+        warnings.extend(format_single_voter_warning(copies.unwrap_or(replicas), voters.count()));
         let controller_warnings =
             self.controller_warnings.lock().unwrap_or_else(PoisonError::into_inner).clone();
         warnings.extend_from_slice(&controller_warnings);
@@ -252,34 +279,35 @@ impl Service {
             replicas,
             min_in_sync,
             groups,
-            desired_nodes: counts.desired_nodes,
-            wake_nodes: counts.wake_nodes,
+            desired_nodes: counts.desired_node_count,
+            wake_nodes: counts.last_nonzero_desired_node_count,
             wake_wanted,
-            sizing: counts.sizing.map(|sizing| {
-                let why = self.resize_reason.lock().unwrap_or_else(PoisonError::into_inner);
+            sizing: counts.autoscale_limits.map(|sizing| {
+                let why =
+                    self.node_count_change_reason.lock().unwrap_or_else(PoisonError::into_inner);
                 (sizing, why.clone())
             }),
             moves,
             nodes,
             cut_off,
-            lost_files: counts.lost_files,
-            dirty_inodes: counts.dirty_inodes,
+            lost_files: counts.lost_file_count,
+            dirty_inodes: counts.dirty_inode_count,
             dirty_oldest_ms: oldest / 1_000_000,
-            pending_keys: counts.pending_keys,
-            inodes: counts.inodes,
+            pending_keys: counts.pending_s3_key_op_count,
+            inodes: counts.inode_count,
             sessions: sessions.into_iter().map(|s| format!("{} {}", s.0, s.1)).collect(),
             bucket: format!("s3://{}/{}", bucket.bucket, bucket.key_prefix()),
             warnings,
             controller_warnings,
             unstored,
-            s3_error: self.objects.s3_health.last_error(),
+            s3_error: self.bucket_manager.s3_health.last_error_with_age_ms(),
             s3_failing,
             meta_sync_ms,
             totals: cluster_totals,
-            jobs: counts.jobs,
-            shutting_down: counts.shutting_down,
+            jobs: counts.job_totals,
+            shutting_down: counts.is_shutting_down,
             read_only: bucket.read_only,
-            is_down: counts.is_down,
+            is_down: counts.is_shutdown_confirmed,
             counters,
             map,
         })

@@ -5,18 +5,20 @@
 //! inode that doesn't exist is refused, too: it may be made before the command is applied.
 
 use crate::base::fs_error;
-use crate::service::{Call, Service};
+use crate::service::{MetadataShardService, MutationRequestId};
 use ebb_dataplane_protocol::token::{Caveat, Claims};
 use ebb_dataplane_protocol::{InodeId, SessionId, VolumeId};
 use ebb_metaplane_protocol::admin::FlushReport;
-use ebb_metaplane_protocol::batch::{CHANGES_PER_BATCH_MAX, WANTED_DIRS_MAX};
-use ebb_metaplane_protocol::op::Name;
-use ebb_metaplane_protocol::rights::{Holder, JOBS_PATH, RequiredRight, Rights, read_only};
-use ebb_metaplane_protocol::user_table::{Change, Right, UserTable, is_within};
+use ebb_metaplane_protocol::batch::{CHANGES_PER_BATCH_MAX, DELEGATION_REQUEST_DIRS_MAX};
+use ebb_metaplane_protocol::op::EntryName;
+use ebb_metaplane_protocol::rights::{
+    JOBS_PATH, RequiredRight, SessionTokenInfo, TokenRights, read_only_token_error,
+};
+use ebb_metaplane_protocol::user_table::{AccessRight, UserTable, UserTableChange, is_path_within};
 use ebb_metaplane_protocol::{
     AdminCall, AdminReply, FsError, FsResult, Op, Query, QueryReply, Request, Response, SessionCall,
 };
-use ebb_namespace::Reader;
+use ebb_namespace::StateReader;
 use ebb_rpc::server::Peer;
 use ebb_voter::raft::clock;
 use std::sync::Arc;
@@ -33,28 +35,33 @@ const USER_TABLE_AGE_MAX: Duration = Duration::from_secs(3);
 const NO_SESSION: SessionId = SessionId(0);
 
 /// The sender of a request, whose token is valid now.
-pub(crate) struct Caller {
-    pub(crate) holder: Holder,
-    pub(crate) rights: Arc<Rights>,
+pub(crate) struct AuthenticatedCaller {
+    pub(crate) token_info: SessionTokenInfo,
+    pub(crate) rights: Arc<TokenRights>,
     user_table: Arc<UserTable>,
     /// Whether the token has a caveat that limits it to some volumes.
     is_restricted_to_volumes: bool,
     /// Whether the request is a query that has already passed the checks of its session and its
     /// access rights.
-    pub(super) is_query_checked: bool,
+    pub(super) is_query_already_authorized: bool,
 }
 
-impl Caller {
+impl AuthenticatedCaller {
     /// Whether this caller may use a session that the token `opener` opened. Both must have the
     /// same identity, and the opener must not have lost a right. A token that expires before the
     /// opener's is refused: it may be a restricted copy made for another person.
-    fn may_use_session_of(&self, opener: &Holder) -> bool {
-        let is_same_token =
-            opener.principal == self.holder.principal && opener.until <= self.holder.until;
-        is_same_token && !self.user_table.has_lost_right_since(opener)
+    fn can_use_session_opened_by(&self, opener: &SessionTokenInfo) -> bool {
+        let is_same_token = opener.token_identity_hash == self.token_info.token_identity_hash
+            && opener.expires_at_unix_s <= self.token_info.expires_at_unix_s;
+        is_same_token && !self.user_table.has_user_lost_rights_since(opener)
     }
 
-    fn check(&self, r: Reader<'_>, session: SessionId, need: RequiredRight) -> FsResult<()> {
+    fn check_right(
+        &self,
+        r: StateReader<'_>,
+        session: SessionId,
+        need: RequiredRight,
+    ) -> FsResult<()> {
         let rights = &self.rights;
         match need {
             _ if rights.is_operator() => Ok(()),
@@ -63,11 +70,11 @@ impl Caller {
                 rights.check(r.volume_of_handle(session, handle)?, right)
             }
             RequiredRight::Job(job) => match rights.right_in(r.volume_of_job(job)?) {
-                Some(Right::Write) => Ok(()),
-                Some(Right::Read) => Err(read_only()),
+                Some(AccessRight::Write) => Ok(()),
+                Some(AccessRight::Read) => Err(read_only_token_error()),
                 None => Err(FsError::NoJob(job)),
             },
-            RequiredRight::NewJob if rights.jobs == Some(Right::Write) => Ok(()),
+            RequiredRight::NewJob if rights.own_jobs_right == Some(AccessRight::Write) => Ok(()),
             RequiredRight::NewJob => Err(FsError::Denied(format!(
                 "a job needs a token that may write, for all volumes or for /{JOBS_PATH}"
             ))),
@@ -103,17 +110,17 @@ pub(super) fn error_response(request: &Request, error: FsError) -> Response {
     }
 }
 
-impl Service {
+impl MetadataShardService {
     /// Returns the present user table, from the cache if the table's version hasn't changed.
     pub(crate) fn user_table(&self) -> FsResult<Arc<UserTable>> {
-        self.voter.peek(|_, r| self.user_table_in(r)).map_err(fs_error)?
+        self.voter.read_local_state(|_, r| self.load_user_table_cached(r)).map_err(fs_error)?
     }
 
-    fn user_table_in(&self, r: Reader<'_>) -> FsResult<Arc<UserTable>> {
-        let mut known = self.access.rights_cache();
+    fn load_user_table_cached(&self, r: StateReader<'_>) -> FsResult<Arc<UserTable>> {
+        let mut known = self.rights_cache.rights_cache();
         if known.user_table.version != r.user_table_version()? {
             known.user_table = Arc::new(r.user_table()?);
-            known.rights.clear();
+            known.rights_by_token_identity_hash.clear();
         }
         Ok(Arc::clone(&known.user_table))
     }
@@ -126,64 +133,72 @@ impl Service {
         claims: &Claims,
         principal: u128,
         request: Option<&Request>,
-    ) -> FsResult<Caller> {
-        let read = self.voter.peek(|_, r| {
-            let mut caller = self.authenticate_token_in(r, claims, principal)?;
+    ) -> FsResult<AuthenticatedCaller> {
+        let read = self.voter.read_local_state(|_, r| {
+            let mut caller = self.authenticate_token_against_state(r, claims, principal)?;
             if let Some(Request::Query { session, query }) = request {
-                let is_own = |opener: Holder| {
-                    caller.may_use_session_of(&opener)
-                        && opener.user_table_version <= caller.holder.user_table_version
+                let is_own = |opener: SessionTokenInfo| {
+                    caller.can_use_session_opened_by(&opener)
+                        && opener.user_table_version <= caller.token_info.user_table_version
                 };
-                caller.is_query_checked = r.holder_of(*session)?.is_some_and(is_own)
-                    && query
-                        .required_rights()
-                        .into_iter()
-                        .all(|need| caller.check(r, *session, need).is_ok());
+                caller.is_query_already_authorized =
+                    r.session_token_info(*session)?.is_some_and(is_own)
+                        && query
+                            .required_rights()
+                            .into_iter()
+                            .all(|need| caller.check_right(r, *session, need).is_ok());
             }
             Ok(caller)
         });
         read.map_err(fs_error)?
     }
 
-    fn authenticate_token_in(
+    fn authenticate_token_against_state(
         &self,
-        r: Reader<'_>,
+        r: StateReader<'_>,
         claims: &Claims,
-        principal: u128,
-    ) -> FsResult<Caller> {
-        let until = claims.until();
-        if until <= (clock::wall_clock().0 / 1_000_000_000).unsigned_abs() {
+        token_identity_hash: u128,
+    ) -> FsResult<AuthenticatedCaller> {
+        let expires_at_unix_s = claims.expires_at_unix_s();
+        if expires_at_unix_s <= (clock::wall_clock().0 / 1_000_000_000).unsigned_abs() {
             return Err(FsError::Denied("the token has ended: get a new one".into()));
         }
-        let table = self.user_table_in(r)?;
-        let mut known = self.access.rights_cache();
-        if !self.shard.is_first()
+        let table = self.load_user_table_cached(r)?;
+        let mut known = self.rights_cache.rights_cache();
+        if !self.shard.is_first_shard()
             && known.user_table_fetched_at.is_none_or(|at| at.elapsed() > USER_TABLE_AGE_MAX)
         {
-            return Err(crate::base::again("this metadata shard may have an old user table"));
+            return Err(crate::base::retry_later_error(
+                "this metadata shard may have an old user table",
+            ));
         }
-        let rights =
-            match known.rights.get(&principal).filter(|r| r.user_table_version == table.version) {
-                Some(rights) => Arc::clone(rights),
-                None => {
-                    let rights = Arc::new(table.rights(claims)?);
-                    if known.rights.len() >= CACHED_TOKEN_RIGHTS_MAX {
-                        known.rights.clear();
-                    }
-                    known.rights.insert(principal, Arc::clone(&rights));
-                    rights
+        let rights = match known
+            .rights_by_token_identity_hash
+            .get(&token_identity_hash)
+            .filter(|r| r.user_table_version == table.version)
+        {
+            Some(rights) => Arc::clone(rights),
+            None => {
+                let rights = Arc::new(table.rights(claims)?);
+                if known.rights_by_token_identity_hash.len() >= CACHED_TOKEN_RIGHTS_MAX {
+                    known.rights_by_token_identity_hash.clear();
                 }
-            };
-        Ok(Caller {
-            is_query_checked: false,
+                known
+                    .rights_by_token_identity_hash
+                    .insert(token_identity_hash, Arc::clone(&rights));
+                rights
+            }
+        };
+        Ok(AuthenticatedCaller {
+            is_query_already_authorized: false,
             is_restricted_to_volumes: claims
                 .caveats
                 .iter()
                 .any(|c| matches!(c, Caveat::Volumes(_))),
-            holder: Holder {
+            token_info: SessionTokenInfo {
                 user: rights.user,
-                principal,
-                until,
+                token_identity_hash,
+                expires_at_unix_s,
                 user_table_version: table.version,
             },
             rights,
@@ -192,34 +207,42 @@ impl Service {
     }
 
     /// Whether a session exists, and is the caller's.
-    async fn is_callers_session(&self, caller: &Caller, session: SessionId) -> FsResult<bool> {
-        let opener = || self.voter.peek(|_, r| r.holder_of(session)).map_err(fs_error)?;
+    async fn is_callers_session(
+        &self,
+        caller: &AuthenticatedCaller,
+        session: SessionId,
+    ) -> FsResult<bool> {
+        let opener = || {
+            self.voter.read_local_state(|_, r| r.session_token_info(session)).map_err(fs_error)?
+        };
         let opener = match opener()? {
-            None if session != NO_SESSION && Box::pin(self.import_session(session)).await? => {
+            None if session != NO_SESSION
+                && Box::pin(self.copy_session_from_first_shard(session)).await? =>
+            {
                 opener()?
             }
             known => known,
         };
-        match opener.filter(|opener| caller.may_use_session_of(opener)) {
+        match opener.filter(|opener| caller.can_use_session_opened_by(opener)) {
             // This metadata shard's user table is older than the one under which the session was
             // opened. The old table may allow more than the newer one, and no later change would
             // end this session. So the client must retry (R118).
-            Some(opener) if opener.user_table_version > caller.holder.user_table_version => {
-                Err(ebb_namespace::again("this metadata shard has an old user table"))
+            Some(opener) if opener.user_table_version > caller.token_info.user_table_version => {
+                Err(ebb_namespace::retry_later_error("this metadata shard has an old user table"))
             }
             opener => Ok(opener.is_some()),
         }
     }
 
-    fn check_all_rights(
+    fn check_caller_has_rights(
         &self,
-        caller: &Caller,
+        caller: &AuthenticatedCaller,
         session: SessionId,
         needs: impl IntoIterator<Item = RequiredRight>,
     ) -> FsResult<()> {
-        let read = self.voter.peek(|_, r| {
+        let read = self.voter.read_local_state(|_, r| {
             needs.into_iter().enumerate().try_for_each(|(i, need)| {
-                match caller.check(r, session, need) {
+                match caller.check_right(r, session, need) {
                     // The request's first inode is in this metadata shard, and a volume lies within
                     // one shard. So this further inode, which is in another shard, is in another
                     // volume.
@@ -233,32 +256,38 @@ impl Service {
 
     /// Checks that the caller's token allows an operation, and that the user is within the limits
     /// for handles, locks and dirty data (R122, R123).
-    fn check_op(&self, caller: &Caller, session: SessionId, op: &Op) -> FsResult<()> {
+    fn check_op_rights_and_limits(
+        &self,
+        caller: &AuthenticatedCaller,
+        session: SessionId,
+        op: &Op,
+    ) -> FsResult<()> {
         let needs = op.required_rights();
-        self.check_all_rights(caller, session, needs.iter().copied())?;
-        self.users.check_handle_and_lock_limits(caller.rights.user, op)?;
-        if !op.grants_write() || !self.users.is_any_over_quota() {
+        self.check_caller_has_rights(caller, session, needs.iter().copied())?;
+        self.user_limiter.check_handle_and_lock_limits(caller.rights.user, op)?;
+        if !op.may_return_write_grant() || !self.user_limiter.is_any_over_quota() {
             return Ok(());
         }
-        let volume = self.voter.peek(|_, r| match needs.first() {
+        let volume = self.voter.read_local_state(|_, r| match needs.first() {
             Some(RequiredRight::Inode(inode, _)) => r.volume_of_inode(*inode),
             Some(RequiredRight::Handle(handle, _)) => r.volume_of_handle(session, *handle),
             _ => Ok(VolumeId::NONE),
         });
-        self.users.check_dirty_data_quota(volume.map_err(fs_error)??)
+        self.user_limiter.check_dirty_data_quota(volume.map_err(fs_error)??)
     }
 
     /// Checks and answers a request that was sent with a token. If the operation isn't allowed,
     /// sets `refusal` for the audit trail, even if the client gets the remembered reply of an
     /// earlier attempt.
-    pub(super) async fn respond_to_token(
+    pub(super) async fn authorize_and_dispatch_request(
         self: &Arc<Self>,
         peer: &Peer,
-        caller: &Caller,
+        caller: &AuthenticatedCaller,
         mut request: Request,
         refusal: &mut Option<FsError>,
     ) -> Response {
-        if let Some(session) = session_of(&request).filter(|_| !caller.is_query_checked) {
+        if let Some(session) = session_of(&request).filter(|_| !caller.is_query_already_authorized)
+        {
             match (self.is_callers_session(caller, session).await, &mut request) {
                 (Ok(true), _) => {}
                 // The session isn't the caller's, or has ended. A query is still answered, without
@@ -269,13 +298,13 @@ impl Service {
             }
         }
         if let Request::Mutate { session, op: Op::Batch(batch), .. } = &mut request {
-            let needs = |dir: &InodeId| [RequiredRight::Inode(*dir, Right::Write)];
-            batch.wanted_delegations.dirs.truncate(WANTED_DIRS_MAX);
+            let needs = |dir: &InodeId| [RequiredRight::Inode(*dir, AccessRight::Write)];
+            batch.delegation_request.dirs.truncate(DELEGATION_REQUEST_DIRS_MAX);
             batch
-                .wanted_delegations
+                .delegation_request
                 .dirs
-                .retain(|dir| self.check_all_rights(caller, *session, needs(dir)).is_ok());
-            if batch.is_from_earlier_session(*session) {
+                .retain(|dir| self.check_caller_has_rights(caller, *session, needs(dir)).is_ok());
+            if batch.is_from_ended_session(*session) {
                 // The batch was queued in an earlier session, and the user may have lost a right
                 // since (R118). A change in a directory that the user may no longer write gets the
                 // root directory as its target, which makes the state machine drop that change.
@@ -285,9 +314,11 @@ impl Service {
                     .take(CHANGES_PER_BATCH_MAX)
                     .map(|change| &mut change.dir)
                 {
-                    let is_new = self.voter.peek(|_, r| r.attr(*dir) == Err(FsError::Stale));
+                    let is_new = self.voter.read_local_state(|_, r| {
+                        r.attr_and_needs_s3_head(*dir) == Err(FsError::Stale)
+                    });
                     if !is_new.unwrap_or(false)
-                        && self.check_all_rights(caller, *session, needs(dir)).is_err()
+                        && self.check_caller_has_rights(caller, *session, needs(dir)).is_err()
                     {
                         *dir = InodeId::ROOT;
                     }
@@ -296,75 +327,84 @@ impl Service {
         }
         match request {
             Request::Query { session, query } => {
-                Response::Query(self.query_as_caller(caller, session, query).await)
+                Response::Query(self.authorize_and_answer_query(caller, session, query).await)
             }
-            Request::Mutate { session, sequence, answered_below, ref op, .. } => {
+            Request::Mutate {
+                session,
+                sequence: request_sequence,
+                lowest_unanswered_sequence,
+                ref op,
+                ..
+            } => {
                 // The limit of remembered replies is checked before the rights, because a refusal
                 // of the operation would add a remembered reply, too.
-                let distance = sequence.0.saturating_sub(answered_below.0);
-                if let Err(again) = self.users.check_reply_limit(caller.rights.user, distance) {
+                let distance = request_sequence.0.saturating_sub(lowest_unanswered_sequence.0);
+                if let Err(again) =
+                    self.user_limiter.check_cached_reply_limit(caller.rights.user, distance)
+                {
                     return Response::Op(Err(again));
                 }
-                let Err(e) = self.check_op(caller, session, op) else {
-                    return self.respond(peer, Some(caller), request).await;
+                let Err(e) = self.check_op_rights_and_limits(caller, session, op) else {
+                    return self.dispatch_authorized_request(peer, Some(caller), request).await;
                 };
                 *refusal = Some(e.clone());
-                let call = Call { session, sequence, answered_below };
-                Response::Op(Box::pin(self.deny_unauthorized(call, e)).await)
+                let call =
+                    MutationRequestId { session, request_sequence, lowest_unanswered_sequence };
+                Response::Op(Box::pin(self.reject_unauthorized_mutation(call, e)).await)
             }
-            Request::Admin(call) => {
-                Response::Admin(Box::pin(self.admin_as_caller(peer, caller, call)).await)
-            }
-            // `respond` refuses `Node` and `Shard` requests from every client.
+            Request::Admin(call) => Response::Admin(
+                Box::pin(self.authorize_and_run_admin_call(peer, caller, call)).await,
+            ),
+            // `dispatch_authorized_request` refuses `Node` and `Shard` requests from every client.
             Request::Session(_) | Request::Node(_) | Request::Shard(_) => {
-                self.respond(peer, Some(caller), request).await
+                self.dispatch_authorized_request(peer, Some(caller), request).await
             }
         }
     }
 
-    pub(super) async fn query_as_caller(
+    pub(super) async fn authorize_and_answer_query(
         self: &Arc<Self>,
-        caller: &Caller,
+        caller: &AuthenticatedCaller,
         session: SessionId,
         query: Query,
     ) -> FsResult<QueryReply> {
-        if !caller.is_query_checked {
-            self.check_all_rights(caller, session, query.required_rights())?;
+        if !caller.is_query_already_authorized {
+            self.check_caller_has_rights(caller, session, query.required_rights())?;
         }
         let rights = &caller.rights;
         let may_read = |volume: VolumeId| rights.right_in(volume).is_some();
         match query {
-            Query::Rights(None) => Ok(QueryReply::Rights(Rights::clone(rights))),
-            Query::Resolve { path } if rights.right_everywhere.is_none() => {
+            Query::Rights(None) => Ok(QueryReply::Rights(TokenRights::clone(rights))),
+            Query::Resolve { path } if rights.cluster_wide_right.is_none() => {
                 let top = self.volume_root_depth(rights, &path)?;
-                let mut attr = self.resolve(NO_SESSION, InodeId::ROOT, &path[..top]).await?;
+                let mut attr = self.resolve_path(NO_SESSION, InodeId::ROOT, &path[..top]).await?;
                 if path.len() > top {
-                    attr = self.resolve(session, attr.inode, &path[top..]).await?;
+                    attr = self.resolve_path(session, attr.inode, &path[top..]).await?;
                 }
-                self.check_all_rights(
+                self.check_caller_has_rights(
                     caller,
                     session,
-                    [RequiredRight::Inode(attr.inode, Right::Read)],
+                    [RequiredRight::Inode(attr.inode, AccessRight::Read)],
                 )
                 .map_err(|e| if e == FsError::Stale { FsError::NotFound } else { e })?;
                 Ok(QueryReply::Attr(attr))
             }
             Query::Fetch(inode, ahead) => {
-                crate::base::count(&self.counts.queries);
-                self.fetch(session, inode, None, &ahead, Some(rights)).await
+                crate::base::increment_counter(&self.event_counters.queries_received);
+                self.open_file_with_open_lease(session, inode, None, &ahead, Some(rights)).await
             }
-            Query::Parent(_) => match self.counted_query(session, query).await? {
+            Query::Parent(_) => match self.answer_query_with_metrics(session, query).await? {
                 QueryReply::Attr(parent) => {
-                    self.check_all_rights(
+                    self.check_caller_has_rights(
                         caller,
                         session,
-                        [RequiredRight::Inode(parent.inode, Right::Read)],
+                        [RequiredRight::Inode(parent.inode, AccessRight::Read)],
                     )?;
                     Ok(QueryReply::Attr(parent))
                 }
                 other => Ok(other),
             },
-            query => match self.counted_query(session, query).await? {
+            query => match self.answer_query_with_metrics(session, query).await? {
                 QueryReply::Jobs(mut jobs) => {
                     jobs.retain(|job| may_read(job.volume));
                     Ok(QueryReply::Jobs(jobs))
@@ -376,7 +416,7 @@ impl Service {
 
     /// Returns how many leading components of `path` name the top directory of a volume or job that
     /// the token may access. Fails with `NotFound` if the path is in no such volume or job.
-    fn volume_root_depth(&self, rights: &Rights, path: &[Name]) -> FsResult<usize> {
+    fn volume_root_depth(&self, rights: &TokenRights, path: &[EntryName]) -> FsResult<usize> {
         // The path's text stops before the first component that isn't UTF-8 or contains a '/'. So
         // one component can't pose as several.
         let names = path.iter().map_while(|name| str::from_utf8(name).ok());
@@ -387,62 +427,67 @@ impl Service {
         let job = text.strip_prefix(JOBS_PATH).and_then(|rest| rest.strip_prefix('/'));
         let number = job.and_then(|rest| rest.split('/').next()?.rsplit_once('-')?.1.parse().ok());
         let number = number.ok_or(FsError::NotFound)?;
-        match self.voter.peek(|_, r| r.volume_of_job(number)).map_err(fs_error)? {
+        match self.voter.read_local_state(|_, r| r.volume_of_job(number)).map_err(fs_error)? {
             Ok(volume) if rights.right_in(volume).is_some() => Ok(3),
             Ok(_) | Err(FsError::NoJob(_)) => Err(FsError::NotFound),
             Err(e) => Err(e),
         }
     }
 
-    async fn admin_as_caller(
+    async fn authorize_and_run_admin_call(
         self: &Arc<Self>,
         peer: &Peer,
-        caller: &Caller,
+        caller: &AuthenticatedCaller,
         call: AdminCall,
     ) -> FsResult<AdminReply> {
         let rights = &caller.rights;
         match &call {
-            _ if rights.is_operator() => return self.admin(peer.hello.role, call).await,
+            _ if rights.is_operator() => {
+                return self.handle_admin_call(peer.hello.caller_role, call).await;
+            }
             // A volume's owner may make some changes to the user table, but not with a token that
             // is restricted to some volumes. Such a token is meant to be passed on, and a right
             // that it granted would outlive the token.
             AdminCall::Change(change)
                 if !caller.is_restricted_to_volumes
-                    && caller.user_table.may_owner_make_change(rights, change) => {}
-            AdminCall::Change(Change::Share { .. }) => {
+                    && caller.user_table.is_allowed_for_volume_owner(rights, change) => {}
+            AdminCall::Change(UserTableChange::Share { .. }) => {
                 let why = "only operators take a right away. The owner gives one, with a token that has no --volume and no --read-only";
                 return Err(FsError::Denied(why.into()));
             }
             AdminCall::Volumes => {
                 return self.volume_statuses(Some(rights)).await.map(AdminReply::Volumes);
             }
-            _ => self.check_all_rights(caller, NO_SESSION, call.required_rights())?,
+            _ => self.check_caller_has_rights(caller, NO_SESSION, call.required_rights())?,
         }
         if let AdminCall::Store { .. } = call {
             // `Store` takes no permit for long admin calls, because each close in a write-through
             // directory sends it.
-            return self.admin(peer.hello.role, call).await;
+            return self.handle_admin_call(peer.hello.caller_role, call).await;
         }
-        let permit = self.users.permits_of(rights.user).long_call_permit()?;
+        let permit =
+            self.user_limiter.concurrency_limits_of(rights.user).try_acquire_admin_call_permit()?;
         let (service, rights) = (Arc::clone(self), Arc::clone(rights));
         match call {
             // A user's flush covers only the user's volume. An operator's flush would also wait for
             // the deletes of other users, and reveal their keys if those deletes fail.
             AdminCall::Flush { inode, wait: true } => {
-                self.flush_in_volume(inode, &rights).await.map(AdminReply::Flushed)
+                self.flush_subtree_for_token_user(inode, &rights).await.map(AdminReply::Flushed)
             }
             AdminCall::Flush { inode, wait: false } => {
-                tokio::spawn(
-                    async move { (service.flush_in_volume(inode, &rights).await, permit).0 },
-                );
+                tokio::spawn(async move {
+                    (service.flush_subtree_for_token_user(inode, &rights).await, permit).0
+                });
                 Ok(AdminReply::Flushed(FlushReport::default()))
             }
             AdminCall::Warm { inode } => {
-                tokio::spawn(async move { (service.warm(inode).await, permit).0 });
+                tokio::spawn(
+                    async move { (service.warm_cache_for_subtree(inode).await, permit).0 },
+                );
                 Ok(AdminReply::Done)
             }
-            AdminCall::Usage { since, user } if rights.right_everywhere.is_none() => {
-                let own = self.user_table()?.user_of(rights.user).map(|own| own.name.clone());
+            AdminCall::Usage { since, user } if rights.cluster_wide_right.is_none() => {
+                let own = self.user_table()?.user_by_id(rights.user).map(|own| own.name.clone());
                 if user.is_some() && user != own {
                     return Err(FsError::Denied("a user sees only their own bill".into()));
                 }
@@ -451,12 +496,12 @@ impl Service {
                 // volumes.
                 lines.retain(|line| match line.path.trim_start_matches('/') {
                     _ if !caller.is_restricted_to_volumes => true,
-                    path if is_within(path, JOBS_PATH) => rights.jobs.is_some(),
+                    path if is_path_within(path, JOBS_PATH) => rights.own_jobs_right.is_some(),
                     path => rights.volume_at(path).is_some(),
                 });
                 Ok(AdminReply::Usage(lines))
             }
-            call => self.admin(peer.hello.role, call).await,
+            call => self.handle_admin_call(peer.hello.caller_role, call).await,
         }
     }
 }

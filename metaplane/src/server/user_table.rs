@@ -2,12 +2,14 @@
 //! (R114, R118, R119).
 
 use crate::base::{StopSignal, fs_error};
-use crate::service::Service;
+use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::token::Token;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId};
-use ebb_metaplane_protocol::rights::Rights;
-use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, shard_of_key, unexpected};
-use ebb_metaplane_protocol::user_table::{Change, Volume, VolumeStatus};
+use ebb_metaplane_protocol::rights::TokenRights;
+use ebb_metaplane_protocol::shards::{
+    ShardCall, ShardReply, shard_of_s3_key, unexpected_shard_reply_error,
+};
+use ebb_metaplane_protocol::user_table::{UserTableChange, Volume, VolumeStatus};
 use ebb_metaplane_protocol::{Command, FileKind, FsError, FsResult};
 use ebb_voter::raft::clock;
 use std::collections::HashMap;
@@ -16,29 +18,39 @@ use std::time::Duration;
 
 /// Number of hard links that one read of the state scans, in the search for links across a new
 /// volume's border.
-const HARD_LINKS_PER_STATE_READ: usize = 1_000;
+const HARD_LINKS_PER_SCAN_STEP: usize = 1_000;
 /// How often the leader checks for volumes that aren't completely listed from S3, for sessions that
 /// lost a right, and for a user table that the bucket lacks.
 const USER_TABLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-impl Service {
+impl MetadataShardService {
     /// Changes the user table. Returns when the change is in force, and in the bucket.
-    pub(super) async fn change_user_table(self: &Arc<Self>, change: &Change) -> FsResult<()> {
-        if self.config.bucket.read_only || !self.shard.is_first() {
+    pub(super) async fn change_user_table(
+        self: &Arc<Self>,
+        change: &UserTableChange,
+    ) -> FsResult<()> {
+        if self.config.bucket.read_only || !self.shard.is_first_shard() {
             let why = "this cluster takes its users from the bucket, and doesn't write there";
             return Err(FsError::NotPermitted(why.into()));
         }
-        if let Change::CreateVolume { path, .. } = change {
-            match shard_of_key(path, self.shard.count) {
+        if let UserTableChange::CreateVolume { path, .. } = change {
+            match shard_of_s3_key(path, self.shard.shard_count) {
                 0 => self.check_volume_root(path).await?,
                 shard => drop(
-                    self.ask_shard(shard, ShardCall::CheckNoHardLinksCross(path.clone())).await?,
+                    self.call_shard_leader(shard, ShardCall::CheckNoHardLinksCross(path.clone()))
+                        .await?,
                 ),
             }
         }
         {
             let _alone = self.user_table_change_lock.lock().await;
-            if self.voter.read(|_, r| r.counts()).await.map_err(fs_error)??.shutting_down {
+            if self
+                .voter
+                .read(|_, r| r.namespace_status())
+                .await
+                .map_err(fs_error)??
+                .is_shutting_down
+            {
                 return Err(FsError::ShuttingDown);
             }
             let before = self.user_table()?;
@@ -46,14 +58,15 @@ impl Service {
                 before.with_change(change, (clock::wall_clock().0 / 1_000_000).unsigned_abs())?;
             if table.version != before.version {
                 let (table, after) = (Box::new(table), Some(before.version));
-                self.submit_internal(Command::SetUserTable { user_table: table, after }).await?;
-                self.wakes.user_table.notify_one();
+                self.submit_server_command(Command::SetUserTable { user_table: table, after })
+                    .await?;
+                self.loop_wakeups.user_table_changed.notify_one();
             }
         }
         // Wakes the loop that ends the sessions which lost a right. Those sessions are already
         // refused everywhere, but ending them frees their locks and delegations.
-        self.wakes.rights_lost.notify_one();
-        self.objects.store_user_table(false).await.map_err(|e| {
+        self.loop_wakeups.user_access_revoked.notify_one();
+        self.bucket_manager.upload_user_table(false).await.map_err(|e| {
             FsError::S3Unavailable(format!(
                 "the change holds, but the bucket doesn't have it yet; the cluster keeps trying: {e}"
             ))
@@ -72,7 +85,9 @@ impl Service {
         loop {
             let found = self
                 .voter
-                .step(|_, r| r.find_link_across_path(path, &mut from, HARD_LINKS_PER_STATE_READ))
+                .read_local_scan_step(|_, r| {
+                    r.find_hard_link_crossing_subtree(path, &mut from, HARD_LINKS_PER_SCAN_STEP)
+                })
                 .await;
             if let Some(link) = found.map_err(fs_error)?? {
                 return Err(FsError::Invalid(format!(
@@ -87,7 +102,7 @@ impl Service {
 
     async fn attr_at_path(self: &Arc<Self>, path: &str) -> FsResult<ebb_metaplane_protocol::Attr> {
         let names: Vec<_> = path.split('/').map(|name| name.as_bytes().to_vec()).collect();
-        self.resolve(SessionId(0), InodeId::ROOT, &names).await
+        self.resolve_path(SessionId(0), InodeId::ROOT, &names).await
     }
 
     /// Ends the sessions that were opened before their user lost a right (R118).
@@ -96,8 +111,11 @@ impl Service {
         if table.version == 0 {
             return Ok(());
         }
-        let mut all = self.voter.peek(|_, r| r.token_sessions()).map_err(fs_error)??;
-        all.retain(|(_, holder, _)| table.has_lost_right_since(holder));
+        let mut all = self
+            .voter
+            .read_local_state(|_, r| r.token_authenticated_sessions())
+            .map_err(fs_error)??;
+        all.retain(|(_, holder, _)| table.has_user_lost_rights_since(holder));
         self.end_sessions(all.into_iter().map(|(session, ..)| session).collect()).await
     }
 
@@ -105,33 +123,36 @@ impl Service {
     /// text.
     pub(super) async fn issue_token(&self, name: &str) -> FsResult<String> {
         let table = self.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
-        let user = table.user(name)?;
+        let user = table.user_by_name(name)?;
         if user.is_revoked {
             let why = format!("{name} was revoked: `ebb user add {name}` allows new tokens");
             return Err(FsError::Invalid(why));
         }
-        let server = ebb_rpc::tls::public_key(&self.key);
-        Ok(Token::new(&self.key, server, name, user.epoch).text())
+        let server = ebb_rpc::tls::public_key(&self.cluster_key);
+        Ok(Token::new(&self.cluster_key, server, name, user.epoch).to_text())
     }
 
     /// Returns the status of the volumes that a token with these rights may use. With `rights` =
     /// `None`, returns all volumes.
     pub(super) async fn volume_statuses(
         &self,
-        rights: Option<&Rights>,
+        rights: Option<&TokenRights>,
     ) -> FsResult<Vec<VolumeStatus>> {
-        let mut uses = self.voter.read(|_, r| r.volume_uses()).await.map_err(fs_error)??;
-        for reply in self.ask_other_shards(&ShardCall::VolumeUsage).await? {
-            let ShardReply::VolumeUsage(theirs) = reply else { return unexpected(&reply) };
+        let mut uses =
+            self.voter.read(|_, r| r.usage_of_all_volumes()).await.map_err(fs_error)??;
+        for reply in self.call_other_shard_leaders(&ShardCall::VolumeUsage).await? {
+            let ShardReply::VolumeUsage(theirs) = reply else {
+                return unexpected_shard_reply_error(&reply);
+            };
             uses.extend(theirs);
         }
         let uses: HashMap<_, _> = uses.into_iter().map(|used| (used.id, used)).collect();
         let table = self.user_table()?;
-        let name = |id: UserId| table.user_of(id).map(|user| user.name.clone());
+        let name = |id: UserId| table.user_by_id(id).map(|user| user.name.clone());
         let status = |volume: &Volume| {
             let is_shown = |id| {
                 rights.is_none_or(|r| {
-                    r.right_everywhere.is_some() || [volume.owner, id].contains(&r.user)
+                    r.cluster_wide_right.is_some() || [volume.owner, id].contains(&r.user)
                 })
             };
             let shares = volume.shares.iter().filter(|(id, _)| is_shown(*id));
@@ -141,9 +162,9 @@ impl Service {
                 owner: name(volume.owner),
                 shares: shares.filter_map(|(id, right)| Some((name(*id)?, *right))).collect(),
                 limits: volume.limits,
-                bytes: used.map_or(0, |used| used.bytes),
-                names: used.map_or(0, |used| used.names),
-                counted: used.is_none_or(|used| used.counted),
+                bytes: used.map_or(0, |used| used.used_bytes),
+                names: used.map_or(0, |used| used.dir_entry_count),
+                counted: used.is_none_or(|used| used.is_usage_count_complete),
             }
         };
         let is_shown = |v: &&Volume| rights.is_none_or(|rights| rights.right_in(v.id).is_some());
@@ -154,41 +175,53 @@ impl Service {
 
     /// Executes `ebb cache clear` for one subtree: flushes it, compares it with the bucket, and
     /// evicts its cached data. No file is deleted.
-    pub(super) async fn clear_cache(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
-        self.voter.read(|_, r| r.attr(root)).await.map_err(fs_error)??;
+    pub(super) async fn flush_relist_and_evict_subtree(
+        self: &Arc<Self>,
+        root: InodeId,
+    ) -> FsResult<()> {
+        self.voter.read(|_, r| r.attr_and_needs_s3_head(root)).await.map_err(fs_error)??;
         self.flush_subtree_once(root).await?;
-        self.objects.relist_subtree(root).await?;
-        self.evict(root).await
+        self.bucket_manager.relist_subtree(root).await?;
+        self.evict_subtree_from_cache(root).await
     }
 
     /// The id of the user with this name, if a name is given.
     pub(super) fn user_named(&self, name: Option<&String>) -> FsResult<Option<UserId>> {
-        name.map(|name| Ok(self.user_table()?.user(name)?.id)).transpose()
+        name.map(|name| Ok(self.user_table()?.user_by_name(name)?.id)).transpose()
     }
 
     /// The leader's loop that lists each volume completely from S3, because a quota counts only the
     /// inodes that the state machine knows.
-    pub(crate) async fn run_volume_listing(self: &Arc<Self>, stop: StopSignal) {
+    pub(crate) async fn run_volume_import_loop(self: &Arc<Self>, stop: StopSignal) {
         loop {
-            if let Some(Err(e)) = stop.0.run_until_cancelled(self.list_volumes()).await {
+            if let Some(Err(e)) = stop.0.run_until_cancelled(self.import_unlisted_volumes()).await {
                 tracing::debug!(error = %e, "listing a volume failed; retrying");
             }
-            if stop.wait(&self.wakes.user_table, USER_TABLE_POLL_INTERVAL).await {
+            if stop
+                .wait_and_check_stop(
+                    &self.loop_wakeups.user_table_changed,
+                    USER_TABLE_POLL_INTERVAL,
+                )
+                .await
+            {
                 return;
             }
         }
     }
 
-    async fn list_volumes(self: &Arc<Self>) -> FsResult<()> {
+    async fn import_unlisted_volumes(self: &Arc<Self>) -> FsResult<()> {
         let table = self.user_table()?;
-        let uses = self.voter.peek(|_, r| r.volume_uses()).map_err(fs_error)??;
-        let uses: HashMap<_, _> = uses.into_iter().map(|used| (used.id, used.counted)).collect();
+        let uses =
+            self.voter.read_local_state(|_, r| r.usage_of_all_volumes()).map_err(fs_error)??;
+        let uses: HashMap<_, _> =
+            uses.into_iter().map(|used| (used.id, used.is_usage_count_complete)).collect();
         let mut result = Ok(());
         for Volume { id, path, .. } in &table.volumes {
-            if shard_of_key(path, self.shard.count) == self.shard.own && uses.get(id) != Some(&true)
+            if shard_of_s3_key(path, self.shard.shard_count) == self.shard.index
+                && uses.get(id) != Some(&true)
             {
                 result = result.and(match self.attr_at_path(path).await {
-                    Ok(dir) => self.objects.list_subtree(dir.inode).await,
+                    Ok(dir) => self.bucket_manager.list_subtree(dir.inode).await,
                     Err(e) => Err(e),
                 });
             }
@@ -198,7 +231,10 @@ impl Service {
 
     /// The leader's loop that ends the sessions of users who have lost a right.
     pub(crate) async fn run_revoked_session_cleanup(&self, stop: StopSignal) {
-        while !stop.wait(&self.wakes.rights_lost, USER_TABLE_POLL_INTERVAL).await {
+        while !stop
+            .wait_and_check_stop(&self.loop_wakeups.user_access_revoked, USER_TABLE_POLL_INTERVAL)
+            .await
+        {
             if let Err(e) = self.end_sessions_that_lost_rights().await {
                 tracing::debug!(error = %e, "ending sessions failed; retrying");
             }
@@ -207,9 +243,9 @@ impl Service {
 
     /// The leader's loop that writes the user table to the bucket, if that failed at the time of a
     /// change.
-    pub(crate) async fn run_user_table_store(&self, stop: StopSignal) {
-        while !stop.sleep(USER_TABLE_POLL_INTERVAL).await {
-            if let Err(e) = self.objects.store_user_table(false).await {
+    pub(crate) async fn run_user_table_upload_loop(&self, stop: StopSignal) {
+        while !stop.sleep_and_check_stop(USER_TABLE_POLL_INTERVAL).await {
+            if let Err(e) = self.bucket_manager.upload_user_table(false).await {
                 tracing::debug!(error = %e, "storing the user table failed; retrying");
             }
         }

@@ -4,20 +4,20 @@
 //! upload itself, because only it knows which commit belongs to an fsync or a close. Neither waits
 //! for the upload of another file.
 
-use super::admin::BLOCKED_WAIT_MAX;
+use super::admin::BLOCKED_FLUSH_WAIT_MAX;
 use crate::base::fs_error;
-use crate::flush::failures::{Failure, FailureCause};
-use crate::flush::overdue::has_conflict_name;
-use crate::service::Service;
+use crate::flush::failures::{FailureCause, S3WriteFailure};
+use crate::flush::overdue::path_has_conflict_suffix;
+use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::admin::FlushReport;
-use ebb_metaplane_protocol::rights::Rights;
+use ebb_metaplane_protocol::rights::TokenRights;
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::xattr::DURABILITY_XATTR;
 use ebb_metaplane_protocol::{
     FileKind, FsError, FsResult, Op, Query, QueryReply, Request, Response,
 };
-use ebb_namespace::{LookupState, Reader, again, why};
+use ebb_namespace::{LocalLookupResult, StateReader, retry_later_error, why};
 use ebb_rpc::awake::Instant;
 use std::sync::Arc;
 use std::time::Duration;
@@ -31,57 +31,61 @@ const SHARD_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
 const DELETE_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 fn flush_failure_text(report: FlushReport) -> String {
-    let first = report.failed.into_iter().next();
+    let first = report.failed_paths_and_reasons.into_iter().next();
     first.map_or("S3 takes nothing".into(), |(path, why)| format!("{path} is not in S3: {why}"))
 }
 
 /// The S3 keys that a name may have: a file's key, or a directory's marker and all keys below it.
-struct KeysOfName(String);
+struct S3PathPrefix(String);
 
-impl KeysOfName {
-    fn contains(&self, key: &str) -> bool {
+impl S3PathPrefix {
+    fn contains_key(&self, key: &str) -> bool {
         key.strip_prefix(&self.0).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
     /// Returns the inode that no longer has this name, but whose S3 object still occupies the
     /// name's key.
-    fn inode_still_at_key(&self, r: Reader<'_>) -> FsResult<Option<InodeId>> {
-        match r.owner_of(&self.0)? {
-            Some(inode) if r.key_of(inode)?.as_ref() != Some(&self.0) => Ok(Some(inode)),
+    fn stale_owner_of_key(&self, r: StateReader<'_>) -> FsResult<Option<InodeId>> {
+        match r.inode_backed_by_s3_key(&self.0)? {
+            Some(inode) if r.s3_key_of_inode_id(inode)?.as_ref() != Some(&self.0) => {
+                Ok(Some(inode))
+            }
             _ => Ok(None),
         }
     }
 
     /// Returns the first of this name's S3 keys whose object must still be deleted.
-    fn first_undeleted_key(&self, r: Reader<'_>) -> FsResult<Option<String>> {
+    fn first_key_pending_delete(&self, r: StateReader<'_>) -> FsResult<Option<String>> {
         if r.is_delete_due(&self.0)? {
             return Ok(Some(self.0.clone()));
         }
         // Reads the first pending delete at or after `name/`. The start key ends in '.' and the
         // highest character, and '.' sorts right before '/'.
-        let next = r.deletes_due(Some(&format!("{}.{}", self.0, char::MAX)), 1)?;
-        Ok(next.into_iter().find(|key| self.contains(key)))
+        let next = r.s3_keys_awaiting_delete(Some(&format!("{}.{}", self.0, char::MAX)), 1)?;
+        Ok(next.into_iter().find(|key| self.contains_key(key)))
     }
 }
 
-impl Service {
+impl MetadataShardService {
     /// Whether an inode is write-through. A `name.conflict-…` file is not, so that a user can
     /// edit it.
     pub(super) fn is_write_through(&self, inode: InodeId) -> bool {
-        matches!(self.voter.peek(|_, r| r.is_write_through(inode)), Ok(Ok(true)))
-            && !has_conflict_name(inode, &self.path_text(inode))
+        matches!(self.voter.read_local_state(|_, r| r.is_write_through(inode)), Ok(Ok(true)))
+            && !path_has_conflict_suffix(inode, &self.path_text(inode))
     }
 
     /// Flushes a write-through file, and returns when the bucket has the file's committed content
     /// under the file's name. Does nothing for other files.
-    pub(super) async fn flush_file_now(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
-        let read = self.voter.read(|_, r| r.attr(inode).and_then(|_| r.is_write_through(inode)));
+    pub(super) async fn flush_write_through_file(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
+        let read = self
+            .voter
+            .read(|_, r| r.attr_and_needs_s3_head(inode).and_then(|_| r.is_write_through(inode)));
         if !read.await.map_err(fs_error)?? {
             return Ok(());
         }
         self.flush_subtree_or_fail(inode).await?;
         let path = self.path_text(inode);
-        match has_conflict_name(inode, &path) {
+        match path_has_conflict_suffix(inode, &path) {
             true => Err(FsError::Io(format!(
                 "another program changed the object at the same time; this file is now {path}"
             ))),
@@ -95,16 +99,16 @@ impl Service {
         let mut progressed = Instant::now();
         loop {
             let mut report = FlushReport::default();
-            self.flush_tree(term, root, &mut report).await?;
-            if report.remaining == 0 {
-                return self.check_conflicts(root, asked);
+            self.flush_subtree(term, root, &mut report).await?;
+            if report.dirty_inode_count == 0 {
+                return self.check_no_s3_write_conflicts_since(root, asked);
             }
-            if report.is_refused {
+            if report.is_refused_by_s3 {
                 return Err(FsError::S3Refused(flush_failure_text(report)));
             }
-            if report.bytes > 0 {
+            if report.uploaded_bytes > 0 {
                 progressed = Instant::now();
-            } else if progressed.elapsed() >= BLOCKED_WAIT_MAX {
+            } else if progressed.elapsed() >= BLOCKED_FLUSH_WAIT_MAX {
                 return Err(FsError::Io(flush_failure_text(report)));
             }
         }
@@ -112,9 +116,14 @@ impl Service {
 
     /// Fails if a flush has found a conflict with another writer of the bucket since `since`, at
     /// any name of the inode `root` or in its subtree.
-    fn check_conflicts(&self, root: InodeId, since: std::time::Instant) -> FsResult<()> {
-        for (inode, text) in self.flusher.conflicts_since(since) {
-            let file = self.voter.peek(|_, r| r.file_of(inode)).map_err(fs_error)?;
+    fn check_no_s3_write_conflicts_since(
+        &self,
+        root: InodeId,
+        since: std::time::Instant,
+    ) -> FsResult<()> {
+        for (inode, text) in self.flusher.s3_conflict_messages_since(since) {
+            let file =
+                self.voter.read_local_state(|_, r| r.resolve_hard_link(inode)).map_err(fs_error)?;
             if file == Ok(root) || self.path_text(inode).starts_with(&(self.path_text(root) + "/"))
             {
                 return Err(FsError::Io(text));
@@ -124,18 +133,20 @@ impl Service {
     }
 
     /// Whether an operation removes a name from a write-through directory.
-    pub(super) async fn removes_write_through_name(
+    pub(super) async fn is_removal_from_write_through_dir(
         &self,
         session: SessionId,
         op: &Op,
     ) -> FsResult<bool> {
-        let Some(NameInDir { dir, .. }) = op.touches().removed_name else { return Ok(false) };
+        let Some(NameInDir { dir, .. }) = op.effects().removed_name else { return Ok(false) };
         let Some(mut shard) = self.rename_source_shard(op)? else {
             return Ok(self.is_write_through(dir));
         };
         let request = Request::Query { session, query: Query::IsWriteThrough(dir) };
-        for _ in 0..self.shard.count {
-            match Box::pin(self.request_shard(shard, &request, SHARD_QUERY_TIMEOUT)).await? {
+        for _ in 0..self.shard.shard_count {
+            match Box::pin(self.send_request_to_shard_leader(shard, &request, SHARD_QUERY_TIMEOUT))
+                .await?
+            {
                 Response::Query(Ok(reply)) => return Ok(reply == QueryReply::IsWriteThrough(true)),
                 Response::Query(Err(FsError::Elsewhere { shard: next, .. })) => shard = next,
                 // The source directory is gone. No error is needed here, because the rename itself
@@ -144,13 +155,13 @@ impl Service {
                 _ => break,
             }
         }
-        Err(again(why::MOVING))
+        Err(retry_later_error(why::RETRY_REASON_MOVING_SHARDS))
     }
 
     /// Called after an operation. Returns when the bucket shows the names that the operation
     /// changed in write-through directories. `left_write_through` is the result of
-    /// [`Self::removes_write_through_name`].
-    pub(super) async fn flush_changed_names(
+    /// [`Self::is_removal_from_write_through_dir`].
+    pub(super) async fn wait_for_write_through_dir_changes(
         self: &Arc<Self>,
         op: &Op,
         left_write_through: bool,
@@ -162,29 +173,30 @@ impl Service {
         }
         // Creating a file doesn't wait for S3: the new file is uploaded when it is closed.
         let adds =
-            op.touches().added_name.filter(|_| !matches!(op, Op::Create { .. } | Op::Publish(_)));
+            op.effects().added_name.filter(|_| !matches!(op, Op::Create { .. } | Op::Publish(_)));
         if !left_write_through && !adds.is_some_and(|place| self.is_write_through(place.dir)) {
             return Ok(());
         }
         let (service, op) = (Arc::clone(self), op.clone());
-        let storing = tokio::spawn(async move { service.flush_entries_of_op(&op).await });
+        let storing = tokio::spawn(async move { service.flush_dir_changes_of_op(&op).await });
         match tokio::time::timeout(WRITE_THROUGH_WAIT_MAX, storing).await {
             Ok(stored) => stored.map_err(|e| FsError::Io(e.to_string()))?,
             // The operation is already committed. The client's retry gets the remembered reply, and
             // waits here again.
-            Err(_) => Err(again("the change is not in the bucket yet")),
+            Err(_) => Err(retry_later_error("the change is not in the bucket yet")),
         }
     }
 
-    async fn flush_entries_of_op(self: &Arc<Self>, op: &Op) -> FsResult<()> {
-        let touches = op.touches();
+    async fn flush_dir_changes_of_op(self: &Arc<Self>, op: &Op) -> FsResult<()> {
+        let touches = op.effects();
         for place in touches
             .added_name
             .into_iter()
             .chain(touches.removed_name.filter(|_| touches.exchanges_names))
         {
-            let found = self.voter.peek(|_, r| r.lookup_state(place.dir, place.name));
-            if let LookupState::Found { attr, .. } = found.map_err(fs_error)?? {
+            let found =
+                self.voter.read_local_state(|_, r| r.lookup_without_s3(place.dir, place.name));
+            if let LocalLookupResult::Found { attr, .. } = found.map_err(fs_error)?? {
                 if touches.is_rename() && attr.kind == FileKind::Directory {
                     self.wait_for_queued_changes(attr.inode).await?;
                 }
@@ -194,8 +206,9 @@ impl Service {
         match touches.removed_name {
             Some(_) if self.rename_source_shard(op)?.is_some() => {
                 let mut report = FlushReport::default();
-                self.finish_deletes_elsewhere(self.voter.leading_term(), &mut report).await?;
-                if report.remaining > 0 {
+                self.wait_for_deletes_in_other_shards(self.voter.leading_term(), &mut report)
+                    .await?;
+                if report.dirty_inode_count > 0 {
                     return Err(FsError::Io(flush_failure_text(report)));
                 }
             }
@@ -210,34 +223,42 @@ impl Service {
 
     /// Returns when the objects of a removed name are deleted.
     async fn delete_objects_of_name(self: &Arc<Self>, place: NameInDir<'_>) -> FsResult<()> {
-        let prefix = match self.voter.peek(|_, r| r.prefix_of(place.dir)).map_err(fs_error)? {
+        let prefix = match self
+            .voter
+            .read_local_state(|_, r| r.s3_prefix_of_dir(place.dir))
+            .map_err(fs_error)?
+        {
             Ok(prefix) => prefix,
             // The directory has been removed meanwhile. Nothing is left to wait for here, because
             // that rmdir waits until all keys below the directory are deleted.
             Err(FsError::Stale | FsError::NotFound) => return Ok(()),
             Err(e) => return Err(e),
         };
-        self.delete_objects_and_wait(KeysOfName(prefix + &String::from_utf8_lossy(place.name)))
-            .await
+        self.delete_stale_objects_under_path(S3PathPrefix(
+            prefix + &String::from_utf8_lossy(place.name),
+        ))
+        .await
     }
 
     /// Executes `ebb flush` for a token's user. Waits for the pending deletes only in the inode's
     /// own volume, and reveals no S3 keys of other volumes.
-    pub(super) async fn flush_in_volume(
+    pub(super) async fn flush_subtree_for_token_user(
         self: &Arc<Self>,
         inode: InodeId,
-        rights: &Rights,
+        rights: &TokenRights,
     ) -> FsResult<FlushReport> {
         let (term, mut report) = (self.voter.leading_term(), FlushReport::default());
         self.wait_for_queued_changes(inode).await?;
-        self.flush_tree(term, inode, &mut report).await?;
+        self.flush_subtree(term, inode, &mut report).await?;
         if let Some(volume) = rights.volume_at(self.path_text(inode).trim_start_matches('/'))
-            && report.remaining == 0
+            && report.dirty_inode_count == 0
         {
-            let keys = KeysOfName(volume.path.clone());
-            self.free_keys_of_unlinked_files(term, BLOCKED_WAIT_MAX, |key| keys.contains(key))
-                .await?;
-            self.delete_objects_and_wait(keys).await?;
+            let keys = S3PathPrefix(volume.path.clone());
+            self.move_unlinked_files_to_temp_keys(term, BLOCKED_FLUSH_WAIT_MAX, |key| {
+                keys.contains_key(key)
+            })
+            .await?;
+            self.delete_stale_objects_under_path(keys).await?;
         }
         Ok(report)
     }
@@ -246,25 +267,26 @@ impl Service {
     pub(super) async fn flush_subtree_once(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
         let mut report = FlushReport::default();
         self.wait_for_queued_changes(root).await?;
-        self.flush_tree(self.voter.leading_term(), root, &mut report).await?;
-        if report.remaining == 0 {
+        self.flush_subtree(self.voter.leading_term(), root, &mut report).await?;
+        if report.dirty_inode_count == 0 {
             Ok(())
         } else {
             Err(FsError::S3Unavailable(flush_failure_text(report)))
         }
     }
 
-    async fn delete_objects_and_wait(self: &Arc<Self>, keys: KeysOfName) -> FsResult<()> {
+    async fn delete_stale_objects_under_path(self: &Arc<Self>, keys: S3PathPrefix) -> FsResult<()> {
         let (term, asked) = (self.voter.leading_term(), std::time::Instant::now());
-        let failures = &self.flusher.flushes.key_failures;
-        failures.retry_now(|key| keys.contains(key));
+        let failures = &self.flusher.flush_tracker.failures_by_s3_key;
+        failures.end_backoff_where(|key| keys.contains_key(key));
         let (mut waited_for, mut progressed) = (String::new(), Instant::now());
         loop {
             self.check_still_leader(term)?;
-            let read = self.voter.peek(|_, r| -> FsResult<_> {
-                let owner = keys.inode_still_at_key(r)?;
-                let has_name = owner.map(|inode| r.key_of(inode)).transpose()?.flatten().is_some();
-                Ok((owner, has_name, keys.first_undeleted_key(r)?))
+            let read = self.voter.read_local_state(|_, r| -> FsResult<_> {
+                let owner = keys.stale_owner_of_key(r)?;
+                let has_name =
+                    owner.map(|inode| r.s3_key_of_inode_id(inode)).transpose()?.flatten().is_some();
+                Ok((owner, has_name, keys.first_key_pending_delete(r)?))
             });
             let key = match read.map_err(fs_error)?? {
                 // The file whose object occupies the key has been renamed, or has another hard
@@ -273,20 +295,26 @@ impl Service {
                     self.flush_subtree_or_fail(inode).await.map(|()| keys.0.clone())?
                 }
                 (Some(_), false, _) => {
-                    self.free_keys_of_unlinked_files(term, WRITE_THROUGH_WAIT_MAX, |key| {
-                        keys.contains(key)
+                    self.move_unlinked_files_to_temp_keys(term, WRITE_THROUGH_WAIT_MAX, |key| {
+                        keys.contains_key(key)
                     })
                     .await?;
                     keys.0.clone()
                 }
                 (None, _, Some(key)) => {
-                    self.flusher.delete_now(&key, |key| keys.contains(key)).await?;
+                    self.flusher
+                        .send_due_s3_deletes_where(&key, |key| keys.contains_key(key))
+                        .await?;
                     key
                 }
                 (None, _, None) => return Ok(()),
             };
             let failure = failures.get(&key);
-            let reason = || failure.as_ref().map_or("S3 doesn't answer".into(), Failure::text);
+            let reason = || {
+                failure
+                    .as_ref()
+                    .map_or("S3 doesn't answer".into(), S3WriteFailure::message_with_advice)
+            };
             if failure
                 .as_ref()
                 .is_some_and(|f| f.cause != FailureCause::Transient && f.last_failed_at >= asked)
@@ -295,7 +323,7 @@ impl Service {
             }
             if key != waited_for {
                 (waited_for, progressed) = (key, Instant::now());
-            } else if progressed.elapsed() >= BLOCKED_WAIT_MAX {
+            } else if progressed.elapsed() >= BLOCKED_FLUSH_WAIT_MAX {
                 return Err(FsError::Io(format!("'{key}' is still in S3: {}", reason())));
             } else {
                 tokio::time::sleep(DELETE_POLL_INTERVAL).await;

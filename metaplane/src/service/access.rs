@@ -1,7 +1,7 @@
 //! The leader's cache of the user table and of the tokens' rights. `server/token_check.rs` fills
 //! it, and checks requests against it.
 
-use ebb_metaplane_protocol::rights::Rights;
+use ebb_metaplane_protocol::rights::TokenRights;
 use ebb_metaplane_protocol::user_table::UserTable;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -11,8 +11,8 @@ use std::time::Instant;
 #[derive(Default)]
 pub(crate) struct RightsCache {
     pub(crate) user_table: Arc<UserTable>,
-    /// The cached rights, by `Claims::principal`.
-    pub(crate) rights: HashMap<u128, Arc<Rights>>,
+    /// The cached rights, by `Claims::token_identity_hash`.
+    pub(crate) rights_by_token_identity_hash: HashMap<u128, Arc<TokenRights>>,
     /// When this shard sent the last request for the user table that the first shard answered. That
     /// begins a lease which this process holds, so the time is by the machine's clock.
     pub(crate) user_table_fetched_at: Option<Instant>,
@@ -20,9 +20,9 @@ pub(crate) struct RightsCache {
 
 /// The leader's cache of the user table.
 #[derive(Default)]
-pub(crate) struct AccessCache(Mutex<RightsCache>);
+pub(crate) struct SharedRightsCache(Mutex<RightsCache>);
 
-impl AccessCache {
+impl SharedRightsCache {
     pub(crate) fn rights_cache(&self) -> MutexGuard<'_, RightsCache> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

@@ -2,9 +2,9 @@
 //! begins it and answers its caller.
 
 use ebb_metaplane_protocol::check::{CheckProgress, FINDINGS_PER_CALL_MAX, Finding};
-use ebb_namespace::{Check, Reader};
+use ebb_namespace::{NamespaceChecker, StateReader};
 use ebb_rpc::awake::Instant;
-use ebb_voter::raft::kv::FrozenState;
+use ebb_voter::raft::kv::PointInTimeStateView;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -19,13 +19,13 @@ const FSCK_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct CurrentFsck(Mutex<Option<Arc<FsckRun>>>);
 
 impl CurrentFsck {
-    pub(crate) fn current(&self) -> MutexGuard<'_, Option<Arc<FsckRun>>> {
+    pub(crate) fn lock_latest_run(&self) -> MutexGuard<'_, Option<Arc<FsckRun>>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 pub(crate) struct FsckRun {
-    pub(crate) number: u64,
+    pub(crate) run_id: u64,
     pub(crate) state: Mutex<FsckState>,
     pub(crate) finished: Notify,
 }
@@ -43,16 +43,16 @@ impl FsckRun {
 
     pub(crate) fn is_over(&self) -> bool {
         let state = self.state();
-        state.progress.done || state.last_polled_at.elapsed() > FSCK_IDLE_TIMEOUT
+        state.progress.is_done || state.last_polled_at.elapsed() > FSCK_IDLE_TIMEOUT
     }
 
     /// Checks the whole snapshot. Blocks on disk.
-    pub(crate) fn check_snapshot(&self, frozen_state: &FrozenState) {
-        let view = frozen_state.view();
-        let (mut check, mut found) = (Check::new(), Vec::new());
+    pub(crate) fn check_snapshot(&self, frozen_state: &PointInTimeStateView) {
+        let view = frozen_state.reader();
+        let (mut check, mut found) = (NamespaceChecker::new(), Vec::new());
         loop {
-            let step = check.step(Reader(&view), &mut |f: Finding| found.push(f));
-            let step = match (step, view.check()) {
+            let step = check.check_next_page(StateReader(&view), &mut |f: Finding| found.push(f));
+            let step = match (step, view.take_storage_error()) {
                 (Ok(more), Ok(())) => Ok(more),
                 (Err(e), _) => Err(e.to_string()),
                 (_, Err(e)) => Err(e.to_string()),
@@ -61,9 +61,9 @@ impl FsckRun {
             let capacity = UNFETCHED_FINDINGS_MAX
                 .saturating_sub(state.progress.findings.len())
                 .min(found.len());
-            state.progress.omitted_findings += (found.len() - capacity) as u64;
+            state.progress.omitted_finding_count += (found.len() - capacity) as u64;
             state.progress.findings.extend(found.drain(..).take(capacity));
-            state.progress.checked = check.checked();
+            state.progress.scan_counts = check.checked_counts();
             let over = match step {
                 Ok(more) => !more,
                 Err(why) => {
@@ -71,7 +71,7 @@ impl FsckRun {
                     true
                 }
             };
-            state.progress.done |= over;
+            state.progress.is_done |= over;
             drop(state);
             if over || self.is_over() {
                 self.finished.notify_waiters();

@@ -2,7 +2,7 @@
 
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_rpc::awake::Instant;
-use ebb_voter::raft::kv::FrozenState;
+use ebb_voter::raft::kv::PointInTimeStateView;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -11,21 +11,21 @@ const DUMP_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The snapshot that is being dumped.
 #[derive(Default)]
-pub(crate) struct CurrentDump(Arc<Mutex<DumpSlot>>);
+pub(crate) struct RunningMetadataDump(Arc<Mutex<MetadataDumpState>>);
 
 #[derive(Default)]
-struct DumpSlot {
+struct MetadataDumpState {
     dump_number: u64,
-    snapshot_and_last_use: Option<(Arc<FrozenState>, Instant)>,
+    snapshot_with_last_used_at: Option<(Arc<PointInTimeStateView>, Instant)>,
 }
 
-impl CurrentDump {
+impl RunningMetadataDump {
     /// Keeps a snapshot, and returns the number of its dump. Fails while another dump is running.
-    pub(crate) fn begin(&self, frozen_state: FrozenState) -> FsResult<u64> {
+    pub(crate) fn begin(&self, frozen_state: PointInTimeStateView) -> FsResult<u64> {
         let dump_number = {
-            let mut slot = lock_slot(&self.0);
+            let mut slot = lock_dump_state(&self.0);
             if slot
-                .snapshot_and_last_use
+                .snapshot_with_last_used_at
                 .as_ref()
                 .is_some_and(|(_, asked)| asked.elapsed() < DUMP_IDLE_TIMEOUT)
             {
@@ -33,18 +33,18 @@ impl CurrentDump {
                 return Err(FsError::Again { retry_after_ms: 1_000, why });
             }
             slot.dump_number += 1;
-            slot.snapshot_and_last_use = Some((Arc::new(frozen_state), Instant::now()));
+            slot.snapshot_with_last_used_at = Some((Arc::new(frozen_state), Instant::now()));
             slot.dump_number
         };
-        tokio::spawn(drop_when_idle(Arc::downgrade(&self.0), dump_number));
+        tokio::spawn(drop_dump_snapshot_when_idle(Arc::downgrade(&self.0), dump_number));
         Ok(dump_number)
     }
 
     /// Returns the snapshot of a dump, and restarts its timeout. `None`: the dump has ended.
-    pub(crate) fn snapshot(&self, dump_number: u64) -> Option<Arc<FrozenState>> {
-        let mut slot = lock_slot(&self.0);
+    pub(crate) fn snapshot(&self, dump_number: u64) -> Option<Arc<PointInTimeStateView>> {
+        let mut slot = lock_dump_state(&self.0);
         let current = slot.dump_number == dump_number;
-        slot.snapshot_and_last_use.as_mut().filter(|_| current).map(|(frozen_state, asked)| {
+        slot.snapshot_with_last_used_at.as_mut().filter(|_| current).map(|(frozen_state, asked)| {
             *asked = Instant::now();
             Arc::clone(frozen_state)
         })
@@ -52,27 +52,30 @@ impl CurrentDump {
 
     /// Drops the snapshot of a dump.
     pub(crate) fn end(&self, dump_number: u64) {
-        let mut slot = lock_slot(&self.0);
+        let mut slot = lock_dump_state(&self.0);
         if slot.dump_number == dump_number {
-            slot.snapshot_and_last_use = None;
+            slot.snapshot_with_last_used_at = None;
         }
     }
 }
 
-fn lock_slot(slot: &Mutex<DumpSlot>) -> MutexGuard<'_, DumpSlot> {
+fn lock_dump_state(slot: &Mutex<MetadataDumpState>) -> MutexGuard<'_, MetadataDumpState> {
     slot.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Drops a snapshot that no client asks for. While a snapshot is held, the state's file only grows.
-async fn drop_when_idle(slot: std::sync::Weak<Mutex<DumpSlot>>, dump_number: u64) {
+async fn drop_dump_snapshot_when_idle(
+    slot: std::sync::Weak<Mutex<MetadataDumpState>>,
+    dump_number: u64,
+) {
     loop {
         tokio::time::sleep(DUMP_IDLE_TIMEOUT / 3).await;
         let Some(slot) = slot.upgrade() else { return };
-        let mut slot = lock_slot(&slot);
-        let asked = slot.snapshot_and_last_use.as_ref().map(|(_, asked)| asked.elapsed());
+        let mut slot = lock_dump_state(&slot);
+        let asked = slot.snapshot_with_last_used_at.as_ref().map(|(_, asked)| asked.elapsed());
         match asked {
             Some(age) if slot.dump_number == dump_number && age < DUMP_IDLE_TIMEOUT => {}
-            Some(_) if slot.dump_number == dump_number => slot.snapshot_and_last_use = None,
+            Some(_) if slot.dump_number == dump_number => slot.snapshot_with_last_used_at = None,
             _ => return,
         }
     }

@@ -3,9 +3,9 @@
 //! leader keeps this in memory only, not in the log: waiting clients repeat their request every
 //! second.
 
-use ebb_dataplane_protocol::share::has_capacity;
+use ebb_dataplane_protocol::share::fair_share_allows_entry;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId};
-use ebb_metaplane_protocol::lock::Lock;
+use ebb_metaplane_protocol::lock::RangeLockRequest;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -15,11 +15,11 @@ use std::time::{Duration, Instant};
 /// that close.
 const UNLOCK_AFTER_CLOSE_WAIT_MAX: Duration = Duration::from_millis(500);
 /// Maximum number of recent closes of locked files that are remembered.
-const RECENT_CLOSES_MAX: usize = 10_000;
+const RECENT_FILE_CLOSES_MAX: usize = 10_000;
 
 /// Maximum number of waiting lock requests that one search for a deadlock follows. Linux follows
 /// 10.
-const DEADLOCK_SEARCH_WAITS_MAX: usize = 16;
+const DEADLOCK_SEARCH_WAITERS_MAX: usize = 16;
 /// Maximum number of owners of conflicting locks that the search for a deadlock follows for one
 /// request.
 const DEADLOCK_SEARCH_OWNERS_MAX: usize = 64;
@@ -30,29 +30,29 @@ pub(crate) type GlobalLockOwner = (SessionId, u64);
 
 /// The record that a client has recently closed a descriptor of a file on which it has locks.
 #[derive(Debug)]
-struct RecentClose {
+struct RecentFileClose {
     user: UserId,
     /// Until this time, the session's locks on the file may be about to end.
     expires_at: Instant,
 }
 
 #[derive(Debug, Default)]
-struct WaitTable {
-    last_wait_number: u64,
+struct LockWaitTable {
+    last_waiter_id: u64,
     /// The file and the lock that each request waits for, by the request's lock owner and a unique
     /// number.
-    waits: BTreeMap<(GlobalLockOwner, u64), (InodeId, Lock)>,
-    recent_closes: BTreeMap<(InodeId, SessionId), RecentClose>,
-    /// The number of entries that each user has in `recent_closes`, so that one user can't fill
+    requests_by_owner_and_waiter_id: BTreeMap<(GlobalLockOwner, u64), (InodeId, RangeLockRequest)>,
+    recent_file_closes: BTreeMap<(InodeId, SessionId), RecentFileClose>,
+    /// The number of entries that each user has in `recent_file_closes`, so that one user can't fill
     /// that table (R122).
-    close_count_by_user: BTreeMap<UserId, usize>,
+    file_close_count_by_user: BTreeMap<UserId, usize>,
     /// When expired entries were last removed from the table of recent closes.
-    closes_expired_at: Option<Instant>,
+    file_closes_pruned_at: Option<Instant>,
 }
 
 /// The table of all requests that wait for a file lock on this leader. It detects deadlocks.
 #[derive(Debug, Default)]
-pub(crate) struct LockWaits(Mutex<WaitTable>);
+pub(crate) struct LockWaits(Mutex<LockWaitTable>);
 
 /// A guard for one request that waits for a file lock. Dropping the guard removes the request from
 /// the table.
@@ -60,22 +60,22 @@ pub(crate) struct LockWaitGuard<'w>(&'w LockWaits, (GlobalLockOwner, u64));
 
 impl Drop for LockWaitGuard<'_> {
     fn drop(&mut self) {
-        self.0.table().waits.remove(&self.1);
+        self.0.table().requests_by_owner_and_waiter_id.remove(&self.1);
     }
 }
 
 impl LockWaits {
-    fn table(&self) -> MutexGuard<'_, WaitTable> {
+    fn table(&self) -> MutexGuard<'_, LockWaitTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Records that a session closed a descriptor of a file on which it has locks.
-    pub(crate) fn record_close(&self, user: UserId, session: SessionId, inode: InodeId) {
+    pub(crate) fn record_file_close(&self, user: UserId, session: SessionId, inode: InodeId) {
         let now = Instant::now();
-        let WaitTable {
-            recent_closes: closing,
-            close_count_by_user: closing_by_user,
-            closes_expired_at: swept,
+        let LockWaitTable {
+            recent_file_closes: closing,
+            file_close_count_by_user: closing_by_user,
+            file_closes_pruned_at: swept,
             ..
         } = &mut *self.table();
         if swept.is_none_or(|at| at + UNLOCK_AFTER_CLOSE_WAIT_MAX / 10 < now) {
@@ -85,21 +85,22 @@ impl LockWaits {
             *swept = Some(now);
         }
         let own = closing_by_user.entry(user).or_default();
-        if closing.len() < RECENT_CLOSES_MAX && has_capacity(RECENT_CLOSES_MAX, closing.len(), *own)
+        if closing.len() < RECENT_FILE_CLOSES_MAX
+            && fair_share_allows_entry(RECENT_FILE_CLOSES_MAX, closing.len(), *own)
         {
-            let close = RecentClose { user, expires_at: now + UNLOCK_AFTER_CLOSE_WAIT_MAX };
+            let close = RecentFileClose { user, expires_at: now + UNLOCK_AFTER_CLOSE_WAIT_MAX };
             *own += usize::from(closing.insert((inode, session), close).is_none());
         }
     }
 
     /// Returns until when it is worth waiting for the locks of `lockers` on a file, because all
     /// those owners have just closed the file. Returns `None` if one of the owners hasn't.
-    pub(crate) fn unlock_expected_until(
+    pub(crate) fn expected_unlock_deadline(
         &self,
         inode: InodeId,
         lockers: &[GlobalLockOwner],
     ) -> Option<Instant> {
-        let closing = &self.table().recent_closes;
+        let closing = &self.table().recent_file_closes;
         lockers
             .iter()
             .map(|(session, _)| Some(closing.get(&(inode, *session))?.expires_at))
@@ -113,15 +114,19 @@ impl LockWaits {
         &self,
         session: SessionId,
         inode: InodeId,
-        lock: Lock,
-        mut in_the_way: impl FnMut(SessionId, InodeId, &Lock) -> FsResult<Vec<GlobalLockOwner>>,
+        lock: RangeLockRequest,
+        mut in_the_way: impl FnMut(
+            SessionId,
+            InodeId,
+            &RangeLockRequest,
+        ) -> FsResult<Vec<GlobalLockOwner>>,
     ) -> FsResult<LockWaitGuard<'_>> {
         // The table stays locked during the whole search. So if two requests complete a cycle at
         // once, exactly one is refused.
         let mut table = self.table();
         let mut next = in_the_way(session, inode, &lock)?;
         next.truncate(DEADLOCK_SEARCH_OWNERS_MAX);
-        let (mut seen, mut left) = (BTreeSet::new(), DEADLOCK_SEARCH_WAITS_MAX);
+        let (mut seen, mut left) = (BTreeSet::new(), DEADLOCK_SEARCH_WAITERS_MAX);
         while let Some(who) = next.pop() {
             if who == (session, lock.owner) {
                 return Err(FsError::Deadlock);
@@ -129,16 +134,18 @@ impl LockWaits {
             if !seen.insert(who) {
                 continue;
             }
-            for (_, (inode, lock)) in table.waits.range((who, 0)..=(who, u64::MAX)).take(left) {
+            for (_, (inode, lock)) in
+                table.requests_by_owner_and_waiter_id.range((who, 0)..=(who, u64::MAX)).take(left)
+            {
                 left -= 1;
                 next.extend(
                     in_the_way(who.0, *inode, lock)?.into_iter().take(DEADLOCK_SEARCH_OWNERS_MAX),
                 );
             }
         }
-        table.last_wait_number += 1;
-        let wait = ((session, lock.owner), table.last_wait_number);
-        table.waits.insert(wait, (inode, lock));
+        table.last_waiter_id += 1;
+        let wait = ((session, lock.owner), table.last_waiter_id);
+        table.requests_by_owner_and_waiter_id.insert(wait, (inode, lock));
         Ok(LockWaitGuard(self, wait))
     }
 }
@@ -152,9 +159,15 @@ mod tests {
         waits: &LockWaits,
         owner: u64,
         file: u64,
-        in_the_way: impl FnMut(SessionId, InodeId, &Lock) -> FsResult<Vec<GlobalLockOwner>>,
+        in_the_way: impl FnMut(SessionId, InodeId, &RangeLockRequest) -> FsResult<Vec<GlobalLockOwner>>,
     ) -> FsResult<LockWaitGuard<'_>> {
-        let lock = Lock { owner, start: 0, end: u64::MAX, mode: LockMode::Exclusive, pid: 1 };
+        let lock = RangeLockRequest {
+            owner,
+            first_byte: 0,
+            last_byte: u64::MAX,
+            mode: LockMode::Exclusive,
+            pid: 1,
+        };
         waits.begin_wait(SessionId(1), InodeId(file), lock, in_the_way)
     }
 
@@ -162,31 +175,31 @@ mod tests {
     fn only_locks_that_may_end_soon_are_worth_a_wait() {
         let (waits, file) = (LockWaits::default(), InodeId(7));
         let locker = |session| (SessionId(session), 1);
-        assert_eq!(waits.unlock_expected_until(file, &[locker(1)]), None);
-        waits.record_close(UserId(1), SessionId(1), file);
-        let until = waits.unlock_expected_until(file, &[locker(1)]).expect("it may end");
+        assert_eq!(waits.expected_unlock_deadline(file, &[locker(1)]), None);
+        waits.record_file_close(UserId(1), SessionId(1), file);
+        let until = waits.expected_unlock_deadline(file, &[locker(1)]).expect("it may end");
         assert!(until > Instant::now());
-        assert_eq!(waits.unlock_expected_until(file, &[locker(1), locker(2)]), None, "2 stays");
-        assert_eq!(waits.unlock_expected_until(InodeId(8), &[locker(1)]), None, "another file");
-        waits.record_close(UserId(1), SessionId(2), file);
-        assert_eq!(waits.unlock_expected_until(file, &[locker(1), locker(2)]), Some(until));
+        assert_eq!(waits.expected_unlock_deadline(file, &[locker(1), locker(2)]), None, "2 stays");
+        assert_eq!(waits.expected_unlock_deadline(InodeId(8), &[locker(1)]), None, "another file");
+        waits.record_file_close(UserId(1), SessionId(2), file);
+        assert_eq!(waits.expected_unlock_deadline(file, &[locker(1), locker(2)]), Some(until));
     }
 
     #[test]
     fn one_user_gets_three_quarters_of_the_remembered_closes() {
         let waits = LockWaits::default();
-        (0..2 * RECENT_CLOSES_MAX as u64)
-            .for_each(|n| waits.record_close(UserId(1), SessionId(1), InodeId(n)));
-        assert!(waits.table().recent_closes.len() <= RECENT_CLOSES_MAX / 4 * 3);
-        waits.record_close(UserId(2), SessionId(2), InodeId(1));
-        assert!(waits.unlock_expected_until(InodeId(1), &[(SessionId(2), 1)]).is_some());
+        (0..2 * RECENT_FILE_CLOSES_MAX as u64)
+            .for_each(|n| waits.record_file_close(UserId(1), SessionId(1), InodeId(n)));
+        assert!(waits.table().recent_file_closes.len() <= RECENT_FILE_CLOSES_MAX / 4 * 3);
+        waits.record_file_close(UserId(2), SessionId(2), InodeId(1));
+        assert!(waits.expected_unlock_deadline(InodeId(1), &[(SessionId(2), 1)]).is_some());
     }
 
     #[test]
     fn only_the_wait_that_closes_a_circle_is_refused() {
         let waits = LockWaits::default();
         // Owner n has file n; owners 2 and 3 share file 9.
-        let held = |_: SessionId, file: InodeId, lock: &Lock| {
+        let held = |_: SessionId, file: InodeId, lock: &RangeLockRequest| {
             let all = if file.0 == 9 { vec![2, 3] } else { vec![file.0] };
             let others = all.into_iter().filter(|o| *o != lock.owner);
             Ok(others.map(|o| (SessionId(1), o)).collect())
@@ -204,7 +217,7 @@ mod tests {
     fn the_search_for_a_deadlock_is_bounded() {
         let (waits, reads) = (LockWaits::default(), std::cell::Cell::new(0));
         // 1,000 owners share file 1, and wait for file 2.
-        let held = |_: SessionId, file: InodeId, _: &Lock| {
+        let held = |_: SessionId, file: InodeId, _: &RangeLockRequest| {
             reads.set(reads.get() + 1);
             let owners = if file.0 == 1 { 0..1_000 } else { 1_000..2_000 };
             Ok(owners.map(|owner| (SessionId(1), owner)).collect())
@@ -212,6 +225,6 @@ mod tests {
         let _all: Vec<_> = (0..1_000).map(|owner| wait_for(&waits, owner, 2, held)).collect();
         reads.set(0);
         wait_for(&waits, 5_000, 1, held).expect("no deadlock");
-        assert_eq!(reads.get(), 1 + DEADLOCK_SEARCH_WAITS_MAX);
+        assert_eq!(reads.get(), 1 + DEADLOCK_SEARCH_WAITERS_MAX);
     }
 }

@@ -7,7 +7,7 @@
 //!            Base             the voter, counters, other shards
 //! ```
 //!
-//! The methods of [`Service`] are in `server/`, `leader/` and `shards/`. This folder has the types
+//! The methods of [`MetadataShardService`] are in `server/`, `leader/` and `shards/`. This folder has the types
 //! of its fields: tables that are only in memory, and that know nothing of those three folders.
 //!
 //! A user's request finds its token's rights in `access.rs`, and takes a permit from `users.rs`.
@@ -26,67 +26,67 @@ pub(crate) mod shutdown;
 mod transactions;
 pub(crate) mod users;
 
-use crate::base::Base;
-use crate::bucket::Objects;
+use crate::base::ShardContext;
+use crate::bucket::BucketManager;
 use crate::flush::Flusher;
-use crate::nodes::Nodes;
+use crate::nodes::DataNodeManager;
 use ebb_dataplane_protocol::{Sequence, SessionId};
 use std::sync::{Arc, Mutex};
 
 /// One metadata shard in this process: its parts for S3, the data nodes and flushes, and the state
 /// of requests in progress.
-pub(crate) struct Service {
-    pub(crate) base: Arc<Base>,
-    pub(crate) objects: Arc<Objects>,
-    pub(crate) nodes: Arc<Nodes>,
+pub(crate) struct MetadataShardService {
+    pub(crate) shard_context: Arc<ShardContext>,
+    pub(crate) bucket_manager: Arc<BucketManager>,
+    pub(crate) nodes: Arc<DataNodeManager>,
     pub(crate) flusher: Arc<Flusher>,
     /// One permit for each command of a client on its way through the log.
     pub(crate) command_permits: tokio::sync::Semaphore,
     /// The requests that wait for a lock.
     pub(crate) lock_waits: lock_waits::LockWaits,
-    pub(crate) sessions: sessions::SessionRenewals,
+    pub(crate) session_renewals: sessions::SessionRenewals,
     /// How much of this process's stall time was already added to the holds of jobs.
     pub(crate) stall_time_added_to_job_holds: tokio::sync::Mutex<std::time::Duration>,
     pub(crate) shutdown_lease: shutdown::ShutdownLease,
     /// Why the controller chose the present number of nodes.
-    pub(crate) resize_reason: Mutex<String>,
+    pub(crate) node_count_change_reason: Mutex<String>,
     /// The cluster's status samples and sizing decisions of the last hour, for the web page and
     /// `ebb top`.
-    pub(crate) history: Mutex<ebb_metaplane_protocol::history::History>,
+    pub(crate) load_history: Mutex<ebb_metaplane_protocol::history::ClusterLoadHistory>,
     /// The controller's warnings for operators.
     pub(crate) controller_warnings: Mutex<Vec<String>>,
-    pub(crate) access: access::AccessCache,
-    pub(crate) users: users::UserResources,
+    pub(crate) rights_cache: access::SharedRightsCache,
+    pub(crate) user_limiter: users::PerUserLimiter,
     /// Locked during a change of the user table.
     pub(crate) user_table_change_lock: tokio::sync::Mutex<()>,
-    pub(crate) rpc_counters: Arc<ebb_rpc::server::Counters>,
-    pub(crate) withheld: delegations::DelegationBackoff,
+    pub(crate) rpc_counters: Arc<ebb_rpc::server::RpcServerCounters>,
+    pub(crate) delegation_backoff: delegations::DelegationBackoff,
     pub(crate) current_fsck: check::CurrentFsck,
-    pub(crate) transactions: transactions::RunningTransactions,
-    pub(crate) current_dump: dump::CurrentDump,
+    pub(crate) running_cross_shard_renames: transactions::RunningCrossShardRenames,
+    pub(crate) current_dump: dump::RunningMetadataDump,
 }
 
-impl Service {
+impl MetadataShardService {
     /// Name and value of each counter of this metadata shard.
     pub(crate) fn counters(&self) -> Vec<(String, u64)> {
-        let mut all = self.counts.names_and_values();
-        all.push(("kernel_waits".to_owned(), self.voter.leases().kernel_waits()));
+        let mut all = self.event_counters.names_and_values();
+        all.push(("kernel_waits".to_owned(), self.voter.leases().kernel_cache_expiry_wait_count()));
         all
     }
 }
 
-impl std::ops::Deref for Service {
-    type Target = Base;
+impl std::ops::Deref for MetadataShardService {
+    type Target = ShardContext;
 
-    fn deref(&self) -> &Base {
-        &self.base
+    fn deref(&self) -> &ShardContext {
+        &self.shard_context
     }
 }
 
 /// Identifies a client's request, which is done only once (PROTOCOL I7).
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Call {
+pub(crate) struct MutationRequestId {
     pub(crate) session: SessionId,
-    pub(crate) sequence: Sequence,
-    pub(crate) answered_below: Sequence,
+    pub(crate) request_sequence: Sequence,
+    pub(crate) lowest_unanswered_sequence: Sequence,
 }

@@ -12,14 +12,14 @@ const SESSION_TTL: Duration = Duration::from_millis(SESSION_TTL_MS);
 /// The last renewal of each session.
 #[derive(Debug, Default)]
 pub(crate) struct SessionRenewals {
-    renewals: Mutex<HashMap<SessionId, Instant>>,
+    last_renewed_at_by_session: Mutex<HashMap<SessionId, Instant>>,
     /// Lets only one session with many handles end at a time.
-    pub(crate) large_end: tokio::sync::Mutex<()>,
+    pub(crate) large_session_teardown_lock: tokio::sync::Mutex<()>,
 }
 
 impl SessionRenewals {
     fn lock_renewals(&self) -> MutexGuard<'_, HashMap<SessionId, Instant>> {
-        self.renewals.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last_renewed_at_by_session.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Forgets all renewals.

@@ -26,7 +26,7 @@ impl Drop for ShutdownCallGuard<'_> {
 
 impl ShutdownLease {
     /// Waits until no other step runs, and begins one.
-    pub(crate) async fn begin_call(&self) -> ShutdownCallGuard<'_> {
+    pub(crate) async fn begin_shutdown_call(&self) -> ShutdownCallGuard<'_> {
         ShutdownCallGuard(self.0.lock().await)
     }
 }
@@ -34,7 +34,7 @@ impl ShutdownLease {
 /// The progress of a shutdown's last phase, in which only unlinked files are left.
 #[derive(Default)]
 pub(crate) struct ShutdownProgress {
-    pub(crate) last_phase_started_at: Option<Instant>,
+    pub(crate) final_phase_started_at: Option<Instant>,
     /// When it last checked which sessions have unlinked files open.
-    pub(crate) unlinked_readers_checked_at: Option<Instant>,
+    pub(crate) open_unlinked_files_checked_at: Option<Instant>,
 }

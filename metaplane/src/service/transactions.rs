@@ -5,24 +5,24 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 /// The transactions that requests of this server are executing.
 #[derive(Debug, Default)]
-pub(crate) struct RunningTransactions(Mutex<BTreeSet<u128>>);
+pub(crate) struct RunningCrossShardRenames(Mutex<BTreeSet<u128>>);
 
 /// A transaction is running until this is dropped.
-pub(crate) struct RunningGuard<'r>(&'r RunningTransactions, u128);
+pub(crate) struct RunningCrossShardRenameGuard<'r>(&'r RunningCrossShardRenames, u128);
 
-impl RunningTransactions {
-    pub(crate) fn all(&self) -> MutexGuard<'_, BTreeSet<u128>> {
+impl RunningCrossShardRenames {
+    pub(crate) fn lock_transaction_ids(&self) -> MutexGuard<'_, BTreeSet<u128>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn begin(&self, tx: u128) -> RunningGuard<'_> {
-        self.all().insert(tx);
-        RunningGuard(self, tx)
+    pub(crate) fn begin(&self, tx: u128) -> RunningCrossShardRenameGuard<'_> {
+        self.lock_transaction_ids().insert(tx);
+        RunningCrossShardRenameGuard(self, tx)
     }
 }
 
-impl Drop for RunningGuard<'_> {
+impl Drop for RunningCrossShardRenameGuard<'_> {
     fn drop(&mut self) {
-        self.0.all().remove(&self.1);
+        self.0.lock_transaction_ids().remove(&self.1);
     }
 }

@@ -4,7 +4,7 @@
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
 use ebb_metaplane_protocol::lock::{APPEND_LOCK_OWNER, LockMode};
 use ebb_metaplane_protocol::{FsError, FsResult, Op};
-use ebb_namespace::{SessionRecords, quota_account};
+use ebb_namespace::{SessionRecordCounts, volume_with_quota_limits};
 use ebb_rpc::awake::Instant;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,68 +16,75 @@ const REQUEST_PERMITS_PER_USER: usize = 1_024;
 /// Most requests of one user that wait for a lock. Each holds its permit for up to a second.
 const LOCK_WAITS_PER_USER_MAX: usize = 256;
 /// Most long admin calls (flushes, evictions, bills) of one user at a time.
-const LONG_CALLS_PER_USER_MAX: usize = 8;
+const RUNNING_ADMIN_CALLS_PER_USER_MAX: usize = 8;
 /// Most open handles of all sessions of a user, in one metadata shard.
 const HANDLES_PER_USER_MAX: u64 = 262_144;
 /// Most locked ranges of a user's sessions. Above this, they can only unlock whole files.
 const LOCKS_PER_USER_MAX: u64 = 65_536;
 /// Most remembered replies of a user's sessions.
-const REPLIES_PER_USER_MAX: u64 = 65_536;
-/// While a user is above [`REPLIES_PER_USER_MAX`], each session may still have this many changes
+const CACHED_REPLIES_PER_USER_MAX: u64 = 65_536;
+/// While a user is above [`CACHED_REPLIES_PER_USER_MAX`], each session may still have this many changes
 /// whose replies it hasn't confirmed.
-const REPLIES_PER_SESSION_MIN: u64 = 16;
+const CACHED_REPLIES_RESERVED_PER_SESSION: u64 = 16;
 
 /// The semaphores that limit one user's concurrent requests.
-pub(crate) struct UserPermits {
-    pub(crate) active_requests: Arc<Semaphore>,
-    pub(crate) lock_waits: Arc<Semaphore>,
-    long_calls: Arc<Semaphore>,
+pub(crate) struct UserConcurrencyLimits {
+    pub(crate) request_permits: Arc<Semaphore>,
+    pub(crate) lock_wait_permits: Arc<Semaphore>,
+    admin_call_permits: Arc<Semaphore>,
     /// Locked while a session is opened, so that the count of the user's sessions stays right.
     pub(crate) session_open_lock: tokio::sync::Mutex<()>,
 }
 
-impl UserPermits {
+impl UserConcurrencyLimits {
     /// Takes the permit for one long admin call. Fails if the user runs too many.
-    pub(crate) fn long_call_permit(&self) -> FsResult<tokio::sync::OwnedSemaphorePermit> {
-        let why = format!("{LONG_CALLS_PER_USER_MAX} such commands of this user run already");
-        Arc::clone(&self.long_calls).try_acquire_owned().map_err(|_| crate::base::again(&why))
+    pub(crate) fn try_acquire_admin_call_permit(
+        &self,
+    ) -> FsResult<tokio::sync::OwnedSemaphorePermit> {
+        let why =
+            format!("{RUNNING_ADMIN_CALLS_PER_USER_MAX} such commands of this user run already");
+        Arc::clone(&self.admin_call_permits)
+            .try_acquire_owned()
+            .map_err(|_| crate::base::retry_later_error(&why))
     }
 }
 
 #[derive(Default)]
-pub(crate) struct UsersState {
+pub(crate) struct UserLimiterState {
     /// At most one entry for each user of the user table.
-    permits: HashMap<UserId, Arc<UserPermits>>,
+    concurrency_limits_by_user: HashMap<UserId, Arc<UserConcurrencyLimits>>,
     /// For each user, the handles, locks and replies of all its sessions.
-    pub(crate) record_counts_by_user: HashMap<UserId, SessionRecords>,
+    pub(crate) session_record_counts_by_user: HashMap<UserId, SessionRecordCounts>,
     /// The volumes, and the users' job accounts, that have more dirty data than their quota.
     /// `true`: far more.
-    pub(crate) volumes_over_quota: HashMap<VolumeId, bool>,
+    pub(crate) volumes_over_dirty_quota: HashMap<VolumeId, bool>,
     /// The recalled delegations of tokens. Each has its stamp, and the time of its first recall.
     pub(crate) recalled_delegations: HashMap<(SessionId, InodeId), (u64, Instant)>,
 }
 
 /// What each user holds of the leader's resources.
 #[derive(Default)]
-pub(crate) struct UserResources(Mutex<UsersState>);
+pub(crate) struct PerUserLimiter(Mutex<UserLimiterState>);
 
-impl UserResources {
-    pub(crate) fn state(&self) -> MutexGuard<'_, UsersState> {
+impl PerUserLimiter {
+    pub(crate) fn state(&self) -> MutexGuard<'_, UserLimiterState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn permits_of(&self, user: UserId) -> Arc<UserPermits> {
-        let new = || UserPermits {
-            active_requests: Arc::new(Semaphore::new(REQUEST_PERMITS_PER_USER)),
-            lock_waits: Arc::new(Semaphore::new(LOCK_WAITS_PER_USER_MAX)),
-            long_calls: Arc::new(Semaphore::new(LONG_CALLS_PER_USER_MAX)),
+    pub(crate) fn concurrency_limits_of(&self, user: UserId) -> Arc<UserConcurrencyLimits> {
+        let new = || UserConcurrencyLimits {
+            request_permits: Arc::new(Semaphore::new(REQUEST_PERMITS_PER_USER)),
+            lock_wait_permits: Arc::new(Semaphore::new(LOCK_WAITS_PER_USER_MAX)),
+            admin_call_permits: Arc::new(Semaphore::new(RUNNING_ADMIN_CALLS_PER_USER_MAX)),
             session_open_lock: tokio::sync::Mutex::default(),
         };
-        Arc::clone(self.state().permits.entry(user).or_insert_with(|| Arc::new(new())))
+        Arc::clone(
+            self.state().concurrency_limits_by_user.entry(user).or_insert_with(|| Arc::new(new())),
+        )
     }
 
-    fn record_counts(&self, user: UserId) -> SessionRecords {
-        self.state().record_counts_by_user.get(&user).copied().unwrap_or_default()
+    fn session_record_counts(&self, user: UserId) -> SessionRecordCounts {
+        self.state().session_record_counts_by_user.get(&user).copied().unwrap_or_default()
     }
 
     /// Refuses an operation that may add a handle or a lock, if its user has reached that limit.
@@ -85,14 +92,15 @@ impl UserResources {
         match op {
             // An unlock may add a record, too: in the middle of a range, it splits the range.
             Op::Lock { lock, .. }
-                if (lock.mode, lock.start, lock.end) != (LockMode::Unlock, 0, u64::MAX)
+                if (lock.mode, lock.first_byte, lock.last_byte)
+                    != (LockMode::Unlock, 0, u64::MAX)
                     && lock.owner != APPEND_LOCK_OWNER
-                    && self.record_counts(user).locks >= LOCKS_PER_USER_MAX =>
+                    && self.session_record_counts(user).lock_count >= LOCKS_PER_USER_MAX =>
             {
                 Err(FsError::NoLocks)
             }
             _ if op.may_open_handle()
-                && self.record_counts(user).handles >= HANDLES_PER_USER_MAX =>
+                && self.session_record_counts(user).handle_count >= HANDLES_PER_USER_MAX =>
             {
                 Err(FsError::NotPermitted("this user has too many open files".into()))
             }
@@ -101,25 +109,32 @@ impl UserResources {
     }
 
     /// Returns `Again` for a change if its user has too many remembered replies, and its sequence
-    /// is at least [`REPLIES_PER_SESSION_MIN`] after the session's oldest unanswered change
+    /// is at least [`CACHED_REPLIES_RESERVED_PER_SESSION`] after the session's oldest unanswered change
     /// (`distance`). So the oldest change is never refused.
-    pub(crate) fn check_reply_limit(&self, user: UserId, distance: u64) -> FsResult<()> {
-        match distance >= REPLIES_PER_SESSION_MIN
-            && self.record_counts(user).replies >= REPLIES_PER_USER_MAX
+    pub(crate) fn check_cached_reply_limit(
+        &self,
+        user: UserId,
+        sequences_past_lowest_unanswered: u64,
+    ) -> FsResult<()> {
+        match sequences_past_lowest_unanswered >= CACHED_REPLIES_RESERVED_PER_SESSION
+            && self.session_record_counts(user).cached_reply_count >= CACHED_REPLIES_PER_USER_MAX
         {
-            true => Err(ebb_namespace::again(ebb_namespace::why::REPLIES)),
+            true => Err(ebb_namespace::retry_later_error(
+                ebb_namespace::why::RETRY_REASON_TOO_MANY_REPLIES,
+            )),
             false => Ok(()),
         }
     }
 
     pub(crate) fn is_any_over_quota(&self) -> bool {
-        !self.state().volumes_over_quota.is_empty()
+        !self.state().volumes_over_dirty_quota.is_empty()
     }
 
     /// Refuses a write grant in a volume whose dirty data exceeds its quota. Clients that write
     /// without a commit don't change the files' sizes, so the usual quota check misses them.
     pub(crate) fn check_dirty_data_quota(&self, volume: VolumeId) -> FsResult<()> {
-        match self.state().volumes_over_quota.contains_key(&quota_account(volume)) {
+        match self.state().volumes_over_dirty_quota.contains_key(&volume_with_quota_limits(volume))
+        {
             true => Err(FsError::QuotaExceeded),
             false => Ok(()),
         }

@@ -7,7 +7,7 @@
 //! 1. The target's leader gets the client's request. If it doesn't know the session, `admit` asks
 //!    the first shard.
 //! 2. `transfer.rs` sends `Prepare` through [`crate::peers`]. In the source's leader,
-//!    `answer_shard` receives it, and `transfer.rs` locks the name and returns its records.
+//!    `handle_call_from_other_shard` receives it, and `transfer.rs` locks the name and returns its records.
 //! 3. The target commits the records, replies to the client, and sends `Finish` to the source.
 //!
 //! `follow.rs` copies the cluster map and the user table from the first shard. `root.rs` merges the
@@ -21,11 +21,11 @@ mod seating;
 mod transfer;
 
 use crate::base::fs_error;
-use crate::service::Service;
+use crate::service::MetadataShardService;
 use crate::service::shutdown::ShutdownProgress;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::command::ShardCommand;
-use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
+use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
 use ebb_metaplane_protocol::{Command, FsError, FsResult};
 use ebb_rpc::awake::Instant;
 use std::sync::Arc;
@@ -36,26 +36,29 @@ use std::time::Duration;
 /// which those messages cause can finish.
 const S3_DELETE_WAIT_MAX: Duration = Duration::from_secs(2);
 
-impl Service {
+impl MetadataShardService {
     /// Executes a request of another shard's leader.
-    pub(crate) async fn answer_shard(self: &Arc<Self>, call: ShardCall) -> FsResult<ShardReply> {
+    pub(crate) async fn handle_call_from_other_shard(
+        self: &Arc<Self>,
+        call: ShardCall,
+    ) -> FsResult<ShardReply> {
         let done = |_| ShardReply::Done;
         Ok(match call {
             ShardCall::Follow(map, table_version) => ShardReply::FirstShardState(Box::new(
-                self.answer_follow_request(map, table_version).await?,
+                self.answer_cluster_state_poll(map, table_version).await?,
             )),
             ShardCall::Hours => ShardReply::Hours(self.shard_billing_lines().await?),
             ShardCall::StoreHours => {
-                self.store_billing_hours(None).await.map(|()| ShardReply::Done)?
+                self.upload_billing_lines(None).await.map(|()| ShardReply::Done)?
             }
             ShardCall::VolumeUsage => ShardReply::VolumeUsage(
-                self.voter.read(|_, r| r.volume_uses()).await.map_err(fs_error)??,
+                self.voter.read(|_, r| r.usage_of_all_volumes()).await.map_err(fs_error)??,
             ),
             ShardCall::CheckNoHardLinksCross(path) => {
                 self.check_volume_root(&path).await.map(|()| ShardReply::Done)?
             }
             ShardCall::Session(session) => {
-                let client = self.voter.read(|_, r| r.client_of(session)).await;
+                let client = self.voter.read(|_, r| r.session_client_info(session)).await;
                 ShardReply::Session(client.map_err(fs_error)??)
             }
             ShardCall::Ended(sessions) => {
@@ -70,13 +73,13 @@ impl Service {
             }
             ShardCall::OpenPool(pool) => {
                 let open = Command::Shard(ShardCommand::OpenPool(pool));
-                self.submit_internal(open).await.map(done)?
+                self.submit_server_command(open).await.map(done)?
             }
             ShardCall::RegisterShard(shard, group) => {
-                let found = Command::Shard(ShardCommand::RegisterShard(shard, group));
-                self.submit_internal(found).await.map(done)?
+                let register = Command::Shard(ShardCommand::RegisterShard(shard, group));
+                self.submit_server_command(register).await.map(done)?
             }
-            ShardCall::Voters => ShardReply::Voters(self.shard_voters().await?),
+            ShardCall::Voters => ShardReply::Voters(self.voters_of_this_shard().await?),
             ShardCall::AddVoter(id, address) => {
                 self.voter.add_voter(id, address).await?;
                 ShardReply::Done
@@ -86,21 +89,22 @@ impl Service {
                 ShardReply::Done
             }
             ShardCall::TransferLeadership(id) => {
-                self.voter.hand_over_to(id).await;
+                self.voter.transfer_leadership_to(id).await;
                 ShardReply::Done
             }
             ShardCall::Sequence => {
                 // The read is linearizable, so every grant that a client has received comes from a
                 // command at or before this sequence number.
-                let sequence = self.voter.read(|_, r| r.sequence()).await;
+                let sequence = self.voter.read(|_, r| r.command_sequence()).await;
                 ShardReply::Number(sequence.map_err(fs_error)??)
             }
             ShardCall::GroupsAwaitingLostMember(groups) => {
                 let read = self.voter.read(|_, r| -> FsResult<Vec<_>> {
                     let mut held = Vec::new();
-                    for (pg, applied_count_at_lease_end) in groups {
+                    for (pg, sequence_at_expiry) in groups {
                         held.extend(
-                            (!r.may_replace_member(pg, applied_count_at_lease_end)?).then_some(pg),
+                            (!r.can_replace_member_without_loss(pg, sequence_at_expiry)?)
+                                .then_some(pg),
                         );
                     }
                     Ok(held)
@@ -108,70 +112,90 @@ impl Service {
                 ShardReply::Groups(read.await.map_err(fs_error)??)
             }
             ShardCall::Flush(inodes) => {
-                ShardReply::Number(self.flusher.flush_in_this_shard(inodes).await?)
+                ShardReply::Number(self.flusher.flush_here_and_count_failures(inodes).await?)
             }
             ShardCall::Spill(inodes) => {
-                ShardReply::Number(self.flusher.spill_in_this_shard(inodes).await?)
+                ShardReply::Number(self.flusher.spill_here_and_count_failures(inodes).await?)
             }
-            ShardCall::GiveUpJobFiles(node, applied_count_at_lease_end, map) => {
+            ShardCall::GiveUpJobFiles(node, sequence_at_expiry, map) => {
                 self.wait_for_map(map).await?;
-                self.nodes.give_up_job_files(node, applied_count_at_lease_end).await?;
+                self.nodes.abandon_job_files_in_this_shard(node, sequence_at_expiry).await?;
                 ShardReply::Done
             }
             ShardCall::UnblockKey(inode, via) => {
-                ShardReply::Number(self.flusher.free_s3_key(inode, via).await)
+                ShardReply::Number(self.flusher.vacate_s3_key_and_count_failures(inode, via).await)
             }
-            ShardCall::Dirty(voter_addresses) => {
+            ShardCall::Dirty(pg_inode_pairs) => {
                 let read = self.voter.read(|_, r| -> FsResult<Vec<_>> {
-                    let one = |(pg, inode)| Ok((r.may_hold(pg, inode)?, r.attr(inode).is_ok()));
-                    voter_addresses.into_iter().map(one).collect()
+                    let one = |(pg, inode)| {
+                        Ok((
+                            r.may_pg_have_dirty_data(pg, inode)?,
+                            r.attr_and_needs_s3_head(inode).is_ok(),
+                        ))
+                    };
+                    pg_inode_pairs.into_iter().map(one).collect()
                 });
                 ShardReply::Dirty(read.await.map_err(fs_error)??)
             }
-            ShardCall::Abandon { node, applied_count_at_lease_end, map, yes } => {
+            ShardCall::Abandon {
+                node,
+                command_sequence_at_lease_end: sequence_at_expiry,
+                map,
+                yes,
+            } => {
                 self.wait_for_map(map).await?;
                 ShardReply::Abandoned(
-                    self.nodes.give_up_data_on_node(node, applied_count_at_lease_end, yes).await?,
+                    self.nodes
+                        .preview_or_abandon_data_on_node(node, sequence_at_expiry, yes)
+                        .await?,
                 )
             }
-            ShardCall::Counts => ShardReply::Counts(self.shard_counts().await?),
+            ShardCall::Counts => ShardReply::Counts(self.collect_shard_stats().await?),
             ShardCall::ShutDown(down) => {
                 if !down {
-                    self.flusher.flushes.is_flushing_everything.store(false, Ordering::Release);
+                    self.flusher
+                        .flush_tracker
+                        .is_flushing_everything
+                        .store(false, Ordering::Release);
                 }
-                self.submit_internal(Command::SetShutdown(down)).await.map(done)?
+                self.submit_server_command(Command::SetShutdown(down)).await.map(done)?
             }
             ShardCall::Drain => {
-                self.flusher.flushes.is_flushing_everything.store(true, Ordering::Release);
+                self.flusher.flush_tracker.is_flushing_everything.store(true, Ordering::Release);
                 ShardReply::Number(
                     self.count_shutdown_work(&mut ShutdownProgress::default()).await?,
                 )
             }
             ShardCall::Prepare(p, by) => {
-                let _own = self.on_behalf_of(by, p.tx);
-                let tx = p.tx;
-                let payload = self.prepare_rename(p).await?;
-                let mut in_grace = self.voter.leases().in_grace(by.session);
+                let _own = self.exempt_renamer_from_recall_wait(by, p.transaction_id);
+                let tx = p.transaction_id;
+                let payload = self.prepare_rename_and_export_records(p).await?;
+                let mut in_grace = self.voter.leases().inodes_in_kernel_cache_grace(by.session);
                 if !in_grace.is_empty() {
-                    let moved = self.voter.peek(|_, r| r.moved_by(tx)).map_err(fs_error)??;
+                    let moved = self
+                        .voter
+                        .read_local_state(|_, r| r.inodes_moved_by_transaction(tx))
+                        .map_err(fs_error)??;
                     in_grace.retain(|inode| moved.contains(inode));
                 }
                 ShardReply::Payload(payload, in_grace)
             }
             ShardCall::Finish(tx, committed, by) => {
-                let _own = by.and_then(|by| self.on_behalf_of(by, tx));
+                let _own = by.and_then(|by| self.exempt_renamer_from_recall_wait(by, tx));
                 let finish = Command::Shard(ShardCommand::Finish(tx, committed));
-                self.submit_internal(finish).await.map(done)?
+                self.submit_server_command(finish).await.map(done)?
             }
-            ShardCall::Decide(tx) => ShardReply::Decided(self.decide_rename(tx).await?),
+            ShardCall::Decide(tx) => {
+                ShardReply::Decided(self.abort_rename_unless_committed(tx).await?)
+            }
             ShardCall::Messages(from, messages) => {
-                let released = messages.iter().filter_map(|m| m.fact.released_key());
+                let released = messages.iter().filter_map(|m| m.event.unneeded_s3_key());
                 let released = released.map(str::to_owned).collect();
                 let take = Command::Shard(ShardCommand::TakeMessages(from, messages));
-                self.submit_internal(take).await?;
+                self.submit_server_command(take).await?;
                 // The reply waits until the released objects are deleted from S3. So the sender can
                 // assume that the bucket has changed, too, unless S3 is slow.
-                self.wait_for_deletes(released, Instant::now() + S3_DELETE_WAIT_MAX).await?;
+                self.wait_for_object_deletes(released, Instant::now() + S3_DELETE_WAIT_MAX).await?;
                 ShardReply::Done
             }
             ShardCall::RecallOpenLeases(mut files) => {
@@ -182,7 +206,7 @@ impl Service {
                 ShardReply::Inodes(files)
             }
             ShardCall::Root(session) => {
-                let (attr, lease) = self.attr_in_this_shard(session, InodeId::ROOT).await?;
+                let (attr, lease) = self.getattr_in_this_shard(session, InodeId::ROOT).await?;
                 ShardReply::Root(attr, lease)
             }
             ShardCall::Names { after, limit, with_attrs } => {
@@ -195,27 +219,27 @@ impl Service {
 
     /// Copies a session from the first metadata shard, where sessions are opened, into this shard.
     /// Returns `false` if the session has ended.
-    pub(crate) async fn import_session(
+    pub(crate) async fn copy_session_from_first_shard(
         &self,
         session: ebb_dataplane_protocol::SessionId,
     ) -> FsResult<bool> {
-        if self.shard.is_first() {
+        if self.shard.is_first_shard() {
             return Ok(false);
         }
-        match self.ask_shard(0, ShardCall::Session(session)).await? {
+        match self.call_shard_leader(0, ShardCall::Session(session)).await? {
             ShardReply::Session(None) => Ok(false),
             ShardReply::Session(Some((client, label, holder))) => {
                 let admit = ShardCommand::AdmitSession { session, client, label, holder };
-                self.submit_internal(Command::Shard(admit)).await?;
+                self.submit_server_command(Command::Shard(admit)).await?;
                 Ok(true)
             }
-            other => unexpected(&other),
+            other => unexpected_shard_reply_error(&other),
         }
     }
 
     /// Asks the first metadata shard to create the placement groups of a pool.
     pub(crate) async fn create_pool_pgs(&self, pool: &str) -> FsResult<()> {
         let pool = pool.parse().map_err(|_| FsError::Invalid(format!("no pool: '{pool}'")))?;
-        self.ask_shard(0, ShardCall::OpenPool(pool)).await.map(drop)
+        self.call_shard_leader(0, ShardCall::OpenPool(pool)).await.map(drop)
     }
 }

@@ -1,23 +1,23 @@
 //! Presents the root directory as one directory, although its entries are spread over the metadata
 //! shards by the hash of their names.
 
-use crate::service::Service;
+use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::lease::Lease;
-use ebb_metaplane_protocol::query::{DirEntry, PAGE_ENTRIES_MAX};
-use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
+use ebb_metaplane_protocol::lease::CacheLease;
+use ebb_metaplane_protocol::query::{DIR_PAGE_ENTRIES_MAX, DirEntry};
+use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
 use ebb_metaplane_protocol::{Attr, FsResult, Query, QueryReply};
 use futures::future::join_all;
 use std::sync::Arc;
 
 /// A page of directory entries, and whether it is the directory's last page.
-type EntryPage = (Vec<DirEntry>, bool);
+type DirEntriesAndEof = (Vec<DirEntry>, bool);
 
 /// Merges the metadata shards' pages of the root directory into one sorted page. The result ends at
 /// the lowest last name of any incomplete page, because that shard may have more names right after
 /// it.
-fn merge_pages(pages: Vec<EntryPage>, limit: usize) -> EntryPage {
-    let bound = |(entries, end): &EntryPage| match entries.last() {
+fn merge_pages(pages: Vec<DirEntriesAndEof>, limit: usize) -> DirEntriesAndEof {
+    let bound = |(entries, end): &DirEntriesAndEof| match entries.last() {
         Some(last) if !end => Some(last.name.clone()),
         _ => None,
     };
@@ -33,24 +33,24 @@ fn merge_pages(pages: Vec<EntryPage>, limit: usize) -> EntryPage {
     (all, end)
 }
 
-impl Service {
+impl MetadataShardService {
     /// Returns the root directory's attributes, merged from all metadata shards. Owner and
     /// permissions are those of the first shard. Also returns one lease from each shard, or no
     /// leases if any shard gave none.
     pub(crate) async fn root_dir_attrs(
         self: &Arc<Self>,
         session: SessionId,
-    ) -> FsResult<(Attr, Vec<Lease>)> {
-        let asked = self.shard.others().map(|shard| async move {
-            match self.ask_shard(shard, ShardCall::Root(session)).await? {
+    ) -> FsResult<(Attr, Vec<CacheLease>)> {
+        let asked = self.shard.other_shard_indexes().map(|shard| async move {
+            match self.call_shard_leader(shard, ShardCall::Root(session)).await? {
                 ShardReply::Root(attr, lease) => Ok((shard, attr, lease)),
-                other => unexpected(&other),
+                other => unexpected_shard_reply_error(&other),
             }
         });
-        let own = self.attr_in_this_shard(session, InodeId::ROOT);
+        let own = self.getattr_in_this_shard(session, InodeId::ROOT);
         let (own, others) = futures::join!(own, join_all(asked));
         let (mut root, lease) = own?;
-        let mut all = vec![(self.shard.own, root.clone(), lease)];
+        let mut all = vec![(self.shard.index, root.clone(), lease)];
         for other in others {
             all.push(other?);
         }
@@ -75,7 +75,7 @@ impl Service {
         after: &[u8],
         limit: u32,
         with_attrs: bool,
-    ) -> FsResult<EntryPage> {
+    ) -> FsResult<DirEntriesAndEof> {
         match self
             .readdir_in_this_shard(SessionId(0), InodeId::ROOT, after, limit, with_attrs)
             .await?
@@ -92,12 +92,12 @@ impl Service {
         limit: u32,
         with_attrs: bool,
     ) -> FsResult<QueryReply> {
-        let limit = limit.clamp(1, PAGE_ENTRIES_MAX);
-        let asked = self.shard.others().map(|shard| async move {
+        let limit = limit.clamp(1, DIR_PAGE_ENTRIES_MAX);
+        let asked = self.shard.other_shard_indexes().map(|shard| async move {
             let call = ShardCall::Names { after: after.to_vec(), limit, with_attrs };
-            match self.ask_shard(shard, call).await? {
+            match self.call_shard_leader(shard, call).await? {
                 ShardReply::Names { entries, end } => Ok((entries, end)),
-                other => unexpected(&other),
+                other => unexpected_shard_reply_error(&other),
             }
         });
         let own = self.read_root_dir_in_this_shard(after, limit, with_attrs);
@@ -117,7 +117,7 @@ impl Service {
         session: SessionId,
         query: &Query,
     ) -> Option<FsResult<QueryReply>> {
-        if !self.shard.has_others() {
+        if !self.shard.has_other_shards() {
             return None;
         }
         match query {
@@ -143,9 +143,9 @@ impl Service {
 mod tests {
     use super::*;
     use ebb_dataplane_protocol::{ContentId, Generation, Lineage};
-    use ebb_metaplane_protocol::{FileKind, Time};
+    use ebb_metaplane_protocol::{FileKind, UnixNanos};
 
-    fn page(names: &[&str], end: bool) -> EntryPage {
+    fn page(names: &[&str], end: bool) -> DirEntriesAndEof {
         let attr = Attr {
             inode: InodeId(2),
             kind: FileKind::File,
@@ -154,27 +154,31 @@ mod tests {
             gid: 0,
             nlink: 1,
             size: 0,
-            atime: Time(0),
-            mtime: Time(0),
-            ctime: Time(0),
+            atime: UnixNanos(0),
+            mtime: UnixNanos(0),
+            ctime: UnixNanos(0),
             etag: Default::default(),
-            is_implied_dir: false,
-            generation: Generation(0),
-            content: ContentId(0),
-            lineage: Lineage(0),
-            dirty: false,
-            xattrs: false,
-            in_job: false,
+            is_dir_without_s3_marker: false,
+            write_generation: Generation(0),
+            content_id: ContentId(0),
+            object_lineage: Lineage(0),
+            is_dirty: false,
+            has_xattrs: false,
+            is_in_job_dir: false,
             volume: Default::default(),
         };
-        let known = ebb_metaplane_protocol::query::KnownPart::Attrs;
-        let entry = |n: &&str| DirEntry { name: n.as_bytes().to_vec(), attr: attr.clone(), known };
+        let attr_completeness = ebb_metaplane_protocol::query::AttrCompleteness::Attrs;
+        let entry = |n: &&str| DirEntry {
+            name: n.as_bytes().to_vec(),
+            attr: attr.clone(),
+            attr_completeness,
+        };
         (names.iter().map(entry).collect(), end)
     }
 
     #[test]
     fn a_page_reaches_as_far_as_every_shard_has_told() {
-        let names = |(entries, end): EntryPage| {
+        let names = |(entries, end): DirEntriesAndEof| {
             let names = entries.into_iter().map(|e| String::from_utf8(e.name).expect("text"));
             (names.collect::<Vec<_>>().join(""), end)
         };

@@ -3,12 +3,12 @@
 //! All shards serve meanwhile: a new voter catches up before an old one leaves.
 
 use crate::base::{StopSignal, fs_error};
-use crate::seats::{self, VoterChange, VotersByShard};
-use crate::service::Service;
+use crate::seats::{self, ShardVoterChange, VotersByShard};
+use crate::service::MetadataShardService;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
-use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected};
+use ebb_metaplane_protocol::shards::{ShardCall, ShardReply, unexpected_shard_reply_error};
 use ebb_metaplane_protocol::{AdminCall, FsError, FsResult};
-use ebb_voter::membership::may_lead;
+use ebb_voter::membership::can_take_over_leadership;
 use futures::future::join_all;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -19,22 +19,22 @@ const LEADER_BALANCE_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum number of metadata servers in a cluster.
 const METADATA_SERVERS_MAX: usize = 64;
 
-impl Service {
+impl MetadataShardService {
     /// Returns the status of this metadata shard's voters, after confirming that this server leads.
-    pub(crate) async fn shard_voters(&self) -> FsResult<Vec<VoterStatus>> {
+    pub(crate) async fn voters_of_this_shard(&self) -> FsResult<Vec<VoterStatus>> {
         self.voter.read(|_, _| ()).await.map_err(fs_error)?;
         Ok(self.voter.voters())
     }
 
     /// Returns the status of the voters of every metadata shard, indexed by the shard's number.
-    async fn all_voters(&self) -> FsResult<Vec<Vec<VoterStatus>>> {
-        let others = self.shard.others().map(|shard| async move {
-            match self.ask_shard(shard, ShardCall::Voters).await? {
+    async fn voters_by_shard(&self) -> FsResult<Vec<Vec<VoterStatus>>> {
+        let others = self.shard.other_shard_indexes().map(|shard| async move {
+            match self.call_shard_leader(shard, ShardCall::Voters).await? {
                 ShardReply::Voters(voters) => Ok(voters),
-                other => unexpected(&other),
+                other => unexpected_shard_reply_error(&other),
             }
         });
-        let (own, others) = futures::join!(self.shard_voters(), join_all(others));
+        let (own, others) = futures::join!(self.voters_of_this_shard(), join_all(others));
         [own].into_iter().chain(others).collect()
     }
 
@@ -42,7 +42,7 @@ impl Service {
     /// server votes in its share of the shards. A repeated call continues the work.
     pub(super) async fn rebalance_voters(&self, call: &AdminCall) -> FsResult<()> {
         loop {
-            let all = self.all_voters().await?;
+            let all = self.voters_by_shard().await?;
             let known = all.iter().flatten().map(|v| (v.id, v.address.clone()));
             let mut addresses: BTreeMap<u64, String> = known.collect();
             let votes = |v: &&VoterStatus| v.role != VoterRole::Learner;
@@ -81,34 +81,34 @@ impl Service {
                     AdminCall::AddVoter { id, .. } if !seats.iter().any(|s| s.contains(id)) => {
                         Err(FsError::Invalid(format!(
                             "voter {id} isn't needed: {} shards have {} voters each",
-                            self.shard.count, self.config.voters
+                            self.shard.shard_count, self.config.voters
                         )))
                     }
                     _ => Ok(()),
                 };
             };
             tracing::info!(?step, "changing the voters of a metadata shard");
-            self.change_voters(step, &addresses).await?;
+            self.apply_shard_voter_change(step, &addresses).await?;
         }
     }
 
-    async fn change_voters(
+    async fn apply_shard_voter_change(
         &self,
-        step: VoterChange,
+        step: ShardVoterChange,
         addresses: &BTreeMap<u64, String>,
     ) -> FsResult<()> {
         let (shard, call) = match step {
-            VoterChange::Add { shard, id } => {
+            ShardVoterChange::Add { shard, id } => {
                 (shard, ShardCall::AddVoter(id, addresses.get(&id).cloned().unwrap_or_default()))
             }
-            VoterChange::Remove { shard, id } => (shard, ShardCall::RemoveVoter(id)),
+            ShardVoterChange::Remove { shard, id } => (shard, ShardCall::RemoveVoter(id)),
         };
         match (shard, call) {
             (0, ShardCall::AddVoter(id, address)) => self.voter.add_voter(id, address).await,
             (0, ShardCall::RemoveVoter(id)) => self.voter.remove_voter(id).await,
             (_, call) => {
                 let shard = u8::try_from(shard).map_err(|e| FsError::Invalid(e.to_string()))?;
-                self.ask_shard(shard, call).await.map(drop)
+                self.call_shard_leader(shard, call).await.map(drop)
             }
         }
     }
@@ -116,7 +116,9 @@ impl Service {
     /// The leader's loop that transfers leaderships, so that no server leads many shards while
     /// another leads few.
     pub(crate) async fn run_leader_balancing(self: &std::sync::Arc<Self>, stop: StopSignal) {
-        while self.shard.has_others() && !stop.sleep(LEADER_BALANCE_INTERVAL).await {
+        while self.shard.has_other_shards()
+            && !stop.sleep_and_check_stop(LEADER_BALANCE_INTERVAL).await
+        {
             if let Err(e) = self.balance_leaders().await {
                 tracing::debug!(error = %e, "balancing the leaderships failed");
             }
@@ -124,24 +126,27 @@ impl Service {
     }
 
     async fn balance_leaders(&self) -> FsResult<()> {
-        let all = self.all_voters().await?;
+        let all = self.voters_by_shard().await?;
         let leader =
             |of: &Vec<VoterStatus>| of.iter().find(|v| v.role == VoterRole::Leader).map(|v| v.id);
         let Some(leaders) = all.iter().map(leader).collect::<Option<Vec<u64>>>() else {
             return Ok(());
         };
-        let able =
-            |of: &Vec<VoterStatus>| of.iter().filter(|v| may_lead(v)).map(|v| v.id).collect();
+        let able = |of: &Vec<VoterStatus>| {
+            of.iter().filter(|v| can_take_over_leadership(v)).map(|v| v.id).collect()
+        };
         let able: VotersByShard = all.iter().map(able).collect();
         match seats::next_leadership_transfer(&leaders, &able) {
             None => Ok(()),
             Some((0, next_leader)) => {
-                self.voter.hand_over_to(next_leader).await;
+                self.voter.transfer_leadership_to(next_leader).await;
                 Ok(())
             }
             Some((shard, next_leader)) => {
                 let shard = u8::try_from(shard).map_err(|e| FsError::Invalid(e.to_string()))?;
-                self.ask_shard(shard, ShardCall::TransferLeadership(next_leader)).await.map(drop)
+                self.call_shard_leader(shard, ShardCall::TransferLeadership(next_leader))
+                    .await
+                    .map(drop)
             }
         }
     }
@@ -149,10 +154,10 @@ impl Service {
     /// Returns the Raft log index of this metadata shard's membership, and the addresses of the
     /// shard's voters. If this server never had a voter of the shard, returns all servers that it
     /// knows: one of those will know the leader.
-    pub(crate) fn voter_addresses(&self) -> (u64, Vec<String>) {
-        let (membership, voters) = self.voter.addresses();
+    pub(crate) fn membership_index_and_voter_addresses(&self) -> (u64, Vec<String>) {
+        let (membership, voters) = self.voter.membership_index_and_voter_addresses();
         if voters.is_empty() {
-            (0, self.peers.addresses(self.shard.own))
+            (0, self.shard_leader_clients.known_voter_addresses(self.shard.index))
         } else {
             (membership, voters)
         }
@@ -160,10 +165,10 @@ impl Service {
 
     /// Finds the address of this metadata shard's leader by asking other servers. Returns `None` if
     /// this server has a voter of the shard, which would know the leader itself.
-    pub(crate) async fn leader_if_not_a_voter(&self) -> Option<String> {
-        if !self.voter.addresses().1.is_empty() {
+    pub(crate) async fn leader_address_via_other_servers(&self) -> Option<String> {
+        if !self.voter.membership_index_and_voter_addresses().1.is_empty() {
             return None;
         }
-        self.peers.leader(self.shard.own).await
+        self.shard_leader_clients.find_leader_address(self.shard.index).await
     }
 }

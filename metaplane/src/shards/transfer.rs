@@ -5,17 +5,19 @@
 //! All lasting state is in the two state machines. So a new leader of either shard can continue
 //! from any step.
 
-use crate::base::{StopSignal, again, fs_error};
-use crate::service::{Call, Service};
+use crate::base::{StopSignal, fs_error, retry_later_error};
+use crate::service::{MetadataShardService, MutationRequestId};
 use ebb_dataplane_protocol::{InodeId, SessionId};
-use ebb_metaplane_protocol::command::{OpOutcome, Prepare, ShardCommand};
+use ebb_metaplane_protocol::command::{OpOutcome, PrepareCrossShardRename, ShardCommand};
 use ebb_metaplane_protocol::op::RENAME_EXCHANGE;
-use ebb_metaplane_protocol::shards::{OutboxMessage, Renamer, ShardCall, ShardReply, unexpected};
-use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, Op, Time};
-use ebb_namespace::{Prepared, why};
-use ebb_voter::leases::{CommandId, ExemptionGuard, RecallExemption};
+use ebb_metaplane_protocol::shards::{
+    RenamingClient, ShardCall, ShardMessage, ShardReply, unexpected_shard_reply_error,
+};
+use ebb_metaplane_protocol::{Command, CommandReply, FsError, FsResult, Op, UnixNanos};
+use ebb_namespace::{OutgoingCrossShardRename, why};
+use ebb_voter::leases::{CommandId, RecallExemption, RecallExemptionGuard};
 use ebb_voter::raft::clock::now;
-use ebb_voter::random;
+use ebb_voter::random_u128;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,30 +26,30 @@ use std::time::{Duration, Instant};
 /// for their flushes to end. After that, the client has to retry.
 const RENAME_PREPARE_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Maximum pause between two attempts to prepare a rename between metadata shards.
-const RENAME_RETRY_PAUSE_MAX: Duration = Duration::from_millis(50);
+const RENAME_RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
 /// How long after preparing a rename the source shard asks the target shard for the outcome, if it
 /// hasn't been told. In nanoseconds of the Raft log's clock.
-const ASK_FOR_OUTCOME_AFTER_NS: i64 = 2_000_000_000;
+const RENAME_OUTCOME_QUERY_DELAY_NS: i64 = 2_000_000_000;
 /// Maximum number of unfinished renames, and of messages to other metadata shards, that one round
 /// of the loop handles.
-const ITEMS_PER_ROUND_MAX: usize = 1_000;
+const ITEMS_PER_LOOP_ITERATION_MAX: usize = 1_000;
 
 /// Sleeps, and doubles the pause for the next time.
 async fn back_off(pause: &mut Duration) {
     tokio::time::sleep(*pause).await;
-    *pause = (*pause * 2).min(RENAME_RETRY_PAUSE_MAX);
+    *pause = (*pause * 2).min(RENAME_RETRY_DELAY_MAX);
 }
 
-impl Service {
+impl MetadataShardService {
     /// If `op` is a rename whose source name is in another metadata shard, returns that shard's
     /// number.
     pub(crate) fn rename_source_shard(&self, op: &Op) -> FsResult<Option<u8>> {
-        let touches = op.touches();
-        let is_rename = self.shard.has_others() && touches.is_rename();
+        let touches = op.effects();
+        let is_rename = self.shard.has_other_shards() && touches.is_rename();
         let Some(from) = touches.removed_name.filter(|_| is_rename) else { return Ok(None) };
         match self
             .voter
-            .peek(|_, r| r.check_responsible_for_name(from.dir, from.name))
+            .read_local_state(|_, r| r.check_name_and_dir_in_this_shard(from.dir, from.name))
             .map_err(fs_error)?
         {
             Err(FsError::Elsewhere { shard, .. }) => Ok(Some(shard)),
@@ -59,10 +61,10 @@ impl Service {
 
     /// Makes one attempt to rename a file or directory from the metadata shard `source` into this
     /// shard. The inner result is the decision that this shard's Raft log records (R70).
-    pub(crate) async fn rename_from(
+    pub(crate) async fn rename_from_other_shard(
         self: &Arc<Self>,
         mut source: u8,
-        call: Call,
+        call: MutationRequestId,
         op: &Op,
     ) -> FsResult<FsResult<OpOutcome>> {
         let Op::Rename { parent, name, new_parent, new_name, flags } = op else {
@@ -71,70 +73,85 @@ impl Service {
         if flags & RENAME_EXCHANGE != 0 {
             return Err(FsError::CrossDevice);
         }
-        let Call { session, sequence, answered_below } = call;
+        let MutationRequestId { session, request_sequence, lowest_unanswered_sequence } = call;
         // An earlier attempt may have been decided, even under the last leader.
         let read = self.voter.read(|_, s| -> FsResult<_> {
-            Ok((s.remembered_reply(session, sequence)?, s.sequence()?))
+            Ok((s.cached_reply(session, request_sequence)?, s.command_sequence()?))
         });
-        let (known, begun) = read.await.map_err(fs_error)??;
+        let (known, start_sequence) = read.await.map_err(fs_error)??;
         if let Some(decided) = known {
             return Ok(decided);
         }
-        let (tx, to) = (random(), self.shard.own);
-        let _running = self.transactions.begin(tx);
+        let (tx, destination_shard) = (random_u128(), self.shard.index);
+        let _running = self.running_cross_shard_renames.begin(tx);
         let leases = self.voter.leases();
         let (payload, in_grace, renamer) = loop {
-            self.pause_before_step().await;
-            let epoch = leases.epoch_of_request(CommandId::Request(session, sequence), source);
-            let renamer = Renamer { session, epoch };
-            let prepare = Prepare { tx, to, parent: *parent, name: name.clone() };
-            match self.ask_shard(source, ShardCall::Prepare(prepare, renamer)).await {
+            self.inject_rename_step_delay().await;
+            let cache_epoch = leases.client_cache_epoch_of_request(
+                CommandId::Request(session, request_sequence),
+                source,
+            );
+            let renamer = RenamingClient { session, cache_epoch };
+            let prepare = PrepareCrossShardRename {
+                transaction_id: tx,
+                destination_shard,
+                source_dir: *parent,
+                source_name: name.clone(),
+            };
+            match self.call_shard_leader(source, ShardCall::Prepare(prepare, renamer)).await {
                 Ok(ShardReply::Payload(payload, in_grace)) => break (payload, in_grace, renamer),
-                Ok(other) => return unexpected(&other),
+                Ok(other) => return unexpected_shard_reply_error(&other),
                 // The name has moved to a third shard, which is asked next. If it moved to this
                 // shard, the rename isn't between shards any more.
-                Err(FsError::Elsewhere { shard, .. }) if shard != source && shard != to => {
+                Err(FsError::Elsewhere { shard, .. })
+                    if shard != source && shard != destination_shard =>
+                {
                     source = shard;
                 }
                 Err(e) => return Err(e),
             }
         };
         // The client's kernel may still use what moves, and this shard knows no lease on it (R69).
-        leases.begin_grace(session, &in_grace);
-        self.pause_before_step().await;
+        leases.begin_kernel_cache_grace(session, &in_grace);
+        self.inject_rename_step_delay().await;
         let place = (*new_parent, new_name.clone());
-        let tx_begun = (tx, begun);
+        let tx_begun = (tx, start_sequence);
         let commit = ShardCommand::Commit {
             tx: tx_begun,
             payload,
             session,
-            sequence,
-            answered_below,
+            sequence: request_sequence,
+            lowest_unanswered_sequence,
             place,
             flags: *flags,
         };
         // If the commit returns an error, its outcome is unknown here. The source shard isn't told
         // anything, and will ask for the outcome later.
-        let (decided, committed) = match self.submit(Command::Shard(commit)).await? {
+        let (decided, committed) = match self.submit_command(Command::Shard(commit)).await? {
             CommandReply::Committed(decided, committed) => (decided, committed),
-            other => return Err(crate::base::unexpected(&other)),
+            other => return Err(crate::base::unexpected_reply_error(&other)),
         };
         let service = Arc::clone(self);
         // After a commit the source shard is told in the background. That is safe: the source keeps
         // the old name locked until it learns the outcome, so clients can't see the old state.
-        let finish = async move { service.finish(source, tx, committed, Some(renamer)).await };
+        let finish = async move {
+            service.send_rename_outcome_to_source(source, tx, committed, Some(renamer)).await
+        };
         if committed {
             tokio::spawn(finish);
         } else {
             finish.await;
         }
-        if matches!(&decided, Err(FsError::Again { why, .. }) if why == why::LISTING)
-            && let Some(dir) = self.ensure_name_known(*new_parent, new_name).await?
+        if matches!(&decided, Err(FsError::Again { why, .. }) if why == why::RETRY_REASON_NEEDS_S3_LISTING)
+            && let Some(dir) = self.load_name_from_s3_if_unknown(*new_parent, new_name).await?
         {
             // The rename needs to know only whether the directory that it replaces is empty, so one
             // page of the listing is enough.
-            self.objects.list_page(dir).await?;
-            return Err(FsError::Again { retry_after_ms: 1, why: why::MOVING.to_owned() });
+            self.bucket_manager.try_finish_listing_with_next_page(dir).await?;
+            return Err(FsError::Again {
+                retry_after_ms: 1,
+                why: why::RETRY_REASON_MOVING_SHARDS.to_owned(),
+            });
         }
         Ok(decided)
     }
@@ -142,17 +159,17 @@ impl Service {
     /// Answers the source shard's question whether a rename was committed. After the answer
     /// `false`, the rename can never commit. A rename that is still running gets `Again`: its
     /// records may need longer to arrive than the source waits (R65).
-    pub(super) async fn decide_rename(&self, tx: u128) -> FsResult<bool> {
-        if self.transactions.all().contains(&tx) {
-            return Err(again(why::MOVING));
+    pub(super) async fn abort_rename_unless_committed(&self, tx: u128) -> FsResult<bool> {
+        if self.running_cross_shard_renames.lock_transaction_ids().contains(&tx) {
+            return Err(retry_later_error(why::RETRY_REASON_MOVING_SHARDS));
         }
-        match self.submit(Command::Shard(ShardCommand::Decide(tx))).await? {
+        match self.submit_command(Command::Shard(ShardCommand::Decide(tx))).await? {
             CommandReply::Decided(committed) => Ok(committed),
-            other => Err(crate::base::unexpected(&other)),
+            other => Err(crate::base::unexpected_reply_error(&other)),
         }
     }
 
-    async fn pause_before_step(&self) {
+    async fn inject_rename_step_delay(&self) {
         let rest = self.config.timings.rename_rest_ms;
         if rest > 0 {
             tokio::time::sleep(Duration::from_millis(rest)).await;
@@ -160,13 +177,19 @@ impl Service {
     }
 
     /// Tells the source shard, which prepared the rename `tx`, whether the rename was committed.
-    async fn finish(&self, source: u8, tx: u128, committed: bool, by: Option<Renamer>) {
+    async fn send_rename_outcome_to_source(
+        &self,
+        source: u8,
+        tx: u128,
+        committed: bool,
+        by: Option<RenamingClient>,
+    ) {
         let told = async {
-            self.pause_before_step().await;
-            self.ask_shard(source, ShardCall::Finish(tx, committed, by)).await?;
+            self.inject_rename_step_delay().await;
+            self.call_shard_leader(source, ShardCall::Finish(tx, committed, by)).await?;
             if committed {
-                self.pause_before_step().await;
-                self.submit_internal(Command::Shard(ShardCommand::Forget(vec![tx]))).await?;
+                self.inject_rename_step_delay().await;
+                self.submit_server_command(Command::Shard(ShardCommand::Forget(vec![tx]))).await?;
             }
             Ok::<_, FsError>(())
         };
@@ -177,42 +200,59 @@ impl Service {
 
     /// While the returned guard exists, the commands of a transaction count as the client's own, so
     /// they don't wait for its kernel (R171). They still recall its leases.
-    pub(super) fn on_behalf_of(&self, by: Renamer, tx: u128) -> Option<ExemptionGuard<'_>> {
-        let dirs = Vec::from_iter(RecallExemption::sent_in(by.epoch));
-        self.voter.leases().exempt_from_recall(CommandId::Transaction(tx), by.session, dirs)
+    pub(super) fn exempt_renamer_from_recall_wait(
+        &self,
+        by: RenamingClient,
+        tx: u128,
+    ) -> Option<RecallExemptionGuard<'_>> {
+        let dirs = Vec::from_iter(RecallExemption::entry_exempting_no_inode(by.cache_epoch));
+        self.voter.leases().exempt_dirs_from_recall(CommandId::Transaction(tx), by.session, dirs)
     }
 
     /// Prepares, in the source shard, a rename to another metadata shard. Returns the encoded
     /// metadata of the files to move, once nothing can change those files any more.
-    pub(super) async fn prepare_rename(self: &Arc<Self>, p: Prepare) -> FsResult<Vec<u8>> {
+    pub(super) async fn prepare_rename_and_export_records(
+        self: &Arc<Self>,
+        p: PrepareCrossShardRename,
+    ) -> FsResult<Vec<u8>> {
         let (begun, mut pause) = (Instant::now(), Duration::from_millis(1));
-        let inode = self.ensure_name_known(p.parent, &p.name).await?;
-        let directories =
-            || self.voter.peek(|_, r| r.directories_at(p.parent, &p.name)).map_err(fs_error)?;
+        let inode = self.load_name_from_s3_if_unknown(p.source_dir, &p.source_name).await?;
+        let directories = || {
+            self.voter
+                .read_local_state(|_, r| r.directories_in_subtree(p.source_dir, &p.source_name))
+                .map_err(fs_error)?
+        };
         loop {
-            let prepared = self.submit(Command::Shard(ShardCommand::Prepare(p.clone()))).await?;
+            let prepared =
+                self.submit_command(Command::Shard(ShardCommand::Prepare(p.clone()))).await?;
             let CommandReply::Op(outcome) = prepared else {
-                return Err(crate::base::unexpected(&prepared));
+                return Err(crate::base::unexpected_reply_error(&prepared));
             };
             let why = match outcome {
                 Ok(_) => break,
                 Err(FsError::Again { why, .. }) if begun.elapsed() < RENAME_PREPARE_WAIT_MAX => why,
                 Err(e) => return Err(e),
             };
-            if why == why::DELEGATED_REASON {
-                self.withheld.pause();
-                for dir in directories()?.into_iter().chain([p.parent]) {
-                    self.recall(dir, SessionId(0), SessionId(0))?;
+            if why == why::RETRY_REASON_DIR_DELEGATED {
+                self.delegation_backoff.back_off_all_dirs();
+                for dir in directories()?.into_iter().chain([p.source_dir]) {
+                    self.recall_dir_delegation(dir, SessionId(0), SessionId(0))?;
                 }
             }
             match inode {
-                Some(inode) if why == why::LISTING => self.objects.list_subtree(inode).await?,
-                Some(inode) if why == why::ATTRIBUTES => self.hydrate_below(inode).await?,
-                Some(inode) if why == why::INLINE_DATA => {
-                    let files =
-                        self.voter.peek(|_, r| r.inline_files_below(inode)).map_err(fs_error)??;
-                    for some in files.chunks(crate::flush::flusher::BATCH_INODES_MAX) {
-                        self.flusher.flush_with_blockers(some.to_vec()).await;
+                Some(inode) if why == why::RETRY_REASON_NEEDS_S3_LISTING => {
+                    self.bucket_manager.list_subtree(inode).await?
+                }
+                Some(inode) if why == why::RETRY_REASON_NEEDS_S3_ATTRS => {
+                    self.load_subtree_attrs_from_s3(inode).await?
+                }
+                Some(inode) if why == why::RETRY_REASON_EXCESS_INLINE_DATA => {
+                    let files = self
+                        .voter
+                        .read_local_state(|_, r| r.subtree_files_with_inline_data(inode))
+                        .map_err(fs_error)??;
+                    for some in files.chunks(crate::flush::flusher::FLUSH_BATCH_INODES_MAX) {
+                        self.flusher.flush_inodes_and_blockers(some.to_vec()).await;
                     }
                     back_off(&mut pause).await;
                 }
@@ -220,15 +260,23 @@ impl Service {
             }
         }
         loop {
-            self.wakes.notices_pending.notify_one();
-            let payload = self.voter.read(|_, r| r.payload(p.tx)).await.map_err(fs_error)?;
+            self.loop_wakeups.notifications_to_nodes_pending.notify_one();
+            let payload = self
+                .voter
+                .read(|_, r| r.encode_cross_shard_rename(p.transaction_id))
+                .await
+                .map_err(fs_error)?;
             match payload {
                 Ok(payload) => return Ok(payload),
                 Err(FsError::Again { .. }) if begun.elapsed() < RENAME_PREPARE_WAIT_MAX => {
                     back_off(&mut pause).await
                 }
                 Err(e) => {
-                    self.submit_internal(Command::Shard(ShardCommand::Finish(p.tx, false))).await?;
+                    self.submit_server_command(Command::Shard(ShardCommand::Finish(
+                        p.transaction_id,
+                        false,
+                    )))
+                    .await?;
                     return Err(e);
                 }
             }
@@ -237,71 +285,87 @@ impl Service {
 
     /// Returns those of these unlinked files on which no other shard has given an open lease (R95).
     /// The other shards recall the leases of the rest.
-    pub(crate) async fn without_open_leases_elsewhere(
+    pub(crate) async fn keep_files_without_remote_lease(
         &self,
         mut files: Vec<InodeId>,
     ) -> FsResult<Vec<InodeId>> {
         let mut by_shard: BTreeMap<u8, Vec<InodeId>> = BTreeMap::new();
         for file in &files {
-            for shard in self.voter.peek(|_, r| r.earlier_shards(*file)).map_err(fs_error)?? {
+            for shard in self
+                .voter
+                .read_local_state(|_, r| r.previous_shards_of_inode(*file))
+                .map_err(fs_error)??
+            {
                 by_shard.entry(shard).or_default().push(*file);
             }
         }
         for (shard, asked) in by_shard {
-            let leased =
-                match self.ask_shard(shard, ShardCall::RecallOpenLeases(asked.clone())).await {
-                    Ok(ShardReply::Inodes(leased)) => leased,
-                    // Without an answer, each of these files may be open under a lease.
-                    _ => asked,
-                };
+            let leased = match self
+                .call_shard_leader(shard, ShardCall::RecallOpenLeases(asked.clone()))
+                .await
+            {
+                Ok(ShardReply::Inodes(leased)) => leased,
+                // Without an answer, each of these files may be open under a lease.
+                _ => asked,
+            };
             files.retain(|file| !leased.contains(file));
         }
         Ok(files)
     }
 
     /// Loads the attributes of an inode and of everything below it.
-    async fn hydrate_below(&self, inode: InodeId) -> FsResult<()> {
-        let due = self.voter.peek(|_, r| r.inodes_lacking_attrs(inode)).map_err(fs_error)??;
-        self.objects.fetch_missing_attrs(due).await
+    async fn load_subtree_attrs_from_s3(&self, inode: InodeId) -> FsResult<()> {
+        let due = self
+            .voter
+            .read_local_state(|_, r| r.subtree_inodes_needing_s3_attrs(inode))
+            .map_err(fs_error)??;
+        self.bucket_manager.fetch_missing_attrs(due).await
     }
 
     /// The leader's loop that finishes interrupted renames between metadata shards, and sends
     /// queued messages to other shards.
-    pub(crate) async fn run_transfers(self: &Arc<Self>, stop: StopSignal) {
-        let tick = self.config.timings.tick();
+    pub(crate) async fn run_cross_shard_work_loop(self: &Arc<Self>, stop: StopSignal) {
+        let tick = self.config.timings.idle_loop_interval();
         let mut checked = Instant::now();
-        while self.shard.has_others() && !stop.wait(&self.wakes.shard_messages, tick).await {
-            if !matches!(self.voter.peek(|_, r| r.has_transfers()), Ok(true)) {
+        while self.shard.has_other_shards()
+            && !stop.wait_and_check_stop(&self.loop_wakeups.shard_message_send_due, tick).await
+        {
+            if !matches!(
+                self.voter.read_local_state(|_, r| r.has_pending_cross_shard_work()),
+                Ok(true)
+            ) {
                 continue;
             }
             // Unfinished renames are checked only once per tick, because the request that began a
             // rename normally finishes it.
             if checked.elapsed() >= tick {
                 checked = Instant::now();
-                if let Err(e) = self.resolve_renames().await {
+                if let Err(e) = self.finish_interrupted_renames().await {
                     tracing::debug!(error = %e, "ending renames of metadata shards failed; retrying");
                 }
             }
-            if let Err(e) = self.send_messages().await {
+            if let Err(e) = self.send_shard_messages().await {
                 tracing::debug!(error = %e, "sending to other metadata shards failed; retrying");
             }
         }
     }
 
-    async fn resolve_renames(&self) -> FsResult<()> {
-        let old = Time(now().0.saturating_sub(ASK_FOR_OUTCOME_AFTER_NS));
+    async fn finish_interrupted_renames(&self) -> FsResult<()> {
+        let old = UnixNanos(now().0.saturating_sub(RENAME_OUTCOME_QUERY_DELAY_NS));
         let undecided = self
             .voter
-            .peek(|_, r| r.undecided_transactions(old, ITEMS_PER_ROUND_MAX))
+            .read_local_state(|_, r| {
+                r.undecided_cross_shard_renames(old, ITEMS_PER_LOOP_ITERATION_MAX)
+            })
             .map_err(fs_error)??;
-        for (tx, Prepared { to, .. }) in undecided {
-            match self.ask_shard(to, ShardCall::Decide(tx)).await {
+        for (tx, OutgoingCrossShardRename { destination_shard, .. }) in undecided {
+            match self.call_shard_leader(destination_shard, ShardCall::Decide(tx)).await {
                 Ok(ShardReply::Decided(committed)) => {
                     let finish = ShardCommand::Finish(tx, committed);
-                    self.submit_internal(Command::Shard(finish)).await?;
+                    self.submit_server_command(Command::Shard(finish)).await?;
                 }
-                Ok(other) => return unexpected(&other),
-                Err(FsError::Again { why, .. }) if why == why::MOVING => {}
+                Ok(other) => return unexpected_shard_reply_error(&other),
+                Err(FsError::Again { why, .. }) if why == why::RETRY_REASON_MOVING_SHARDS => {}
                 Err(e) => return Err(e),
             }
         }
@@ -309,26 +373,28 @@ impl Service {
         // those reports are already on their way, but a repeated report has no effect.
         for (tx, source) in self
             .voter
-            .peek(|_, r| r.committed_transactions(ITEMS_PER_ROUND_MAX))
+            .read_local_state(|_, r| r.committed_cross_shard_renames(ITEMS_PER_LOOP_ITERATION_MAX))
             .map_err(fs_error)??
         {
-            self.finish(source, tx, true, None).await;
+            self.send_rename_outcome_to_source(source, tx, true, None).await;
         }
         Ok(())
     }
 
-    async fn send_messages(&self) -> FsResult<()> {
-        let mut by_shard: BTreeMap<u8, Vec<OutboxMessage>> = BTreeMap::new();
-        for message in
-            self.voter.peek(|_, r| r.messages(ITEMS_PER_ROUND_MAX)).map_err(fs_error)??
+    async fn send_shard_messages(&self) -> FsResult<()> {
+        let mut by_shard: BTreeMap<u8, Vec<ShardMessage>> = BTreeMap::new();
+        for message in self
+            .voter
+            .read_local_state(|_, r| r.outgoing_shard_messages(ITEMS_PER_LOOP_ITERATION_MAX))
+            .map_err(fs_error)??
         {
-            by_shard.entry(message.to).or_default().push(message);
+            by_shard.entry(message.destination_shard).or_default().push(message);
         }
         for (to, messages) in by_shard {
-            let numbers = messages.iter().map(|l| l.number).collect();
-            self.ask_shard(to, ShardCall::Messages(self.shard.own, messages)).await?;
+            let numbers = messages.iter().map(|l| l.message_sequence).collect();
+            self.call_shard_leader(to, ShardCall::Messages(self.shard.index, messages)).await?;
             let taken = ShardCommand::MessagesTaken(numbers);
-            self.submit_internal(Command::Shard(taken)).await?;
+            self.submit_server_command(Command::Shard(taken)).await?;
         }
         Ok(())
     }

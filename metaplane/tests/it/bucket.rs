@@ -5,7 +5,7 @@ use crate::common::*;
 use ebb_bucket::Operation;
 use ebb_dataplane_protocol::InodeId;
 use ebb_local_s3::EmbeddedServer;
-use ebb_local_s3::fault::{Fault, FaultKind};
+use ebb_local_s3::fault::{FaultKind, FaultRule};
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::*;
 use std::time::{Duration, Instant};
@@ -29,7 +29,7 @@ async fn a_bucket_of_many_keys_appears_whole_and_lazily() {
         puts.spawn(async move {
             let none = ebb_bucket::Metadata::new();
             bucket
-                .put(&key, b"x".to_vec(), &none, &ebb_bucket::Condition::None)
+                .put(&key, b"x".to_vec(), &none, &ebb_bucket::WritePrecondition::None)
                 .await
                 .expect("a put")
         });
@@ -126,7 +126,7 @@ async fn ask_at_each_open(c: &Client) {
     c.op(op).await.expect("set");
 }
 
-async fn open(c: &Client, inode: InodeId) -> FsResult<Opened> {
+async fn open(c: &Client, inode: InodeId) -> FsResult<OpenFileReply> {
     let open = OpenMode { write: false, truncate: false };
     match c.op(Op::Open { inode, open }).await? {
         OpReply::Opened(o) => Ok(*o),
@@ -146,7 +146,7 @@ async fn a_change_from_outside_is_seen_at_the_next_open() {
     world.put("f", b"another").await;
     let second = open(&c, f).await.expect("opened");
     assert_eq!((second.attr.size, second.attr.inode), (7, f));
-    assert!(second.lineage > first.lineage, "older handles become stale");
+    assert!(second.object_lineage > first.object_lineage, "older handles become stale");
     let old = Op::Regrant { handle: first.handle, write: false, write_end: 0 };
     assert_eq!(c.op(old).await, Err(FsError::Stale));
     world.bucket.delete("f", None).await.expect("deleted");
@@ -176,7 +176,10 @@ async fn objects_made_and_removed_outside_show_in_a_listed_directory() {
     // Lists the directory. Dirty files stay, and a file that was removed here doesn't return.
     world.bucket.delete("d/old", None).await.expect("deleted");
     let dirty = c.touch(d, "dirty").await;
-    world.s3.faults().add(Fault::every(Operation::Delete, FaultKind::Delay { ms: 4_000 }));
+    world
+        .s3
+        .faults()
+        .try_add(FaultRule::for_every_request(Operation::Delete, FaultKind::Delay { ms: 4_000 }));
     c.unlink(d, "stays").await.expect("removed");
     let left = ["dirty", "new", "sub"];
     seen(async || c.names(d, 10).await == left).await;
@@ -203,7 +206,7 @@ async fn objects_made_and_removed_outside_show_in_a_listed_directory() {
         other => panic!("not a page: {other:?}"),
     })
     .await;
-    assert!(c.batch(2, Vec::new()).await.is_recalled, "other programs add names here");
+    assert!(c.batch(2, Vec::new()).await.are_delegations_recalled, "other programs add names here");
     meta.stop().await;
 }
 

@@ -5,7 +5,7 @@ use crate::common::*;
 use crate::data::{MIB, OWNER, ROOT, bytes, check, cluster, fs, until, write_at};
 use ebb_bucket::Operation;
 use ebb_client::SetAttr;
-use ebb_local_s3::fault::{Fault, FaultKind};
+use ebb_local_s3::fault::{FaultKind, FaultRule};
 use ebb_metaplane_protocol::*;
 use rand::SeedableRng;
 use rand::rngs::StdRng;
@@ -26,10 +26,13 @@ async fn a_lost_reply_holds_back_nothing_that_is_written_later() {
     let mut content = bytes(&mut rng, 100_000);
     let attr = fs.write_file(b"db", &content, 0o600, OWNER).await.expect("written");
     c.settle().await;
-    world.s3.faults().add(Fault::next(Operation::Put, 1, FaultKind::LostRequest).on_key("db"));
+    world.s3.faults().try_add(
+        FaultRule::for_next_requests(Operation::Put, 1, FaultKind::LostRequest)
+            .with_key_containing("db"),
+    );
     let begun = Instant::now();
     let stored = async || {
-        until("it is in S3", || async { c.flush().await.remaining == 0 }).await;
+        until("it is in S3", || async { c.flush().await.dirty_inode_count == 0 }).await;
     };
     for round in 0..6 {
         let (at, piece) = (round * 10_000, bytes(&mut rng, 5_000));
@@ -67,8 +70,8 @@ async fn parts_of_several_stripes_make_the_same_object_with_the_same_checksums()
     check(&world, "f", &content).await;
     assert!(world.head("f").await.expect("there").etag.as_str().ends_with("-2"));
     c.admin(AdminCall::Evict { inode: ROOT }).await.expect("evicted");
-    let flip = Fault::next(Operation::Get, 3, FaultKind::Flip { byte: 9 });
-    world.s3.faults().add(flip.on_key("f"));
+    let flip = FaultRule::for_next_requests(Operation::Get, 3, FaultKind::Flip { byte: 9 });
+    world.s3.faults().try_add(flip.with_key_containing("f"));
     assert!(fs.read_file(b"f").await.expect("read") == content.as_slice());
     let staged = ebb_bucket::ListRequest { prefix: ".ebb/stage/".into(), ..Default::default() };
     assert_eq!(world.bucket.list(&staged).await.expect("listed").objects, []);
@@ -98,9 +101,9 @@ async fn bytes_that_s3_sends_wrong_reach_no_reader() {
     c.admin(AdminCall::Evict { inode: ROOT }).await.expect("evicted");
     for (path, content) in &mut files {
         for byte in [3, 1] {
-            let flip =
-                Fault::next(Operation::Get, 1, FaultKind::Flip { byte }).on_key(path.as_str());
-            world.s3.faults().add(flip);
+            let flip = FaultRule::for_next_requests(Operation::Get, 1, FaultKind::Flip { byte })
+                .with_key_containing(path.as_str());
+            world.s3.faults().try_add(flip);
         }
         let found = fs.read_file(path.as_bytes()).await.expect("read");
         assert!(found == content.as_slice(), "{path}");
@@ -109,9 +112,9 @@ async fn bytes_that_s3_sends_wrong_reach_no_reader() {
     // Wrong bytes also don't get into the unchanged part of a file that is modified.
     c.admin(AdminCall::Evict { inode: ROOT }).await.expect("evicted");
     for (path, content) in &mut files[2..] {
-        let flip =
-            Fault::next(Operation::Get, 1, FaultKind::Flip { byte: 7 }).on_key(path.as_str());
-        world.s3.faults().add(flip);
+        let flip = FaultRule::for_next_requests(Operation::Get, 1, FaultKind::Flip { byte: 7 })
+            .with_key_containing(path.as_str());
+        world.s3.faults().try_add(flip);
         let inode = fs.resolve(path.as_bytes()).await.expect("there").inode;
         write_at(&fs, inode, 100_001, b"x").await;
         content[100_001] = b'x';

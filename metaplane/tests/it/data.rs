@@ -3,10 +3,10 @@
 
 use crate::common::*;
 use ebb_bucket::Operation;
-use ebb_client::{Cluster, Config, FileSystem, OpenFlags, Owner, SetAttr};
+use ebb_client::{Cluster, Config, FileOwner, FileSystem, OpenFlags, SetAttr};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::{ChunkIndex, CoreId, CoreRef, InodeId, NodeState, PgId};
-use ebb_local_s3::fault::{Fault, FaultKind};
+use ebb_local_s3::fault::{FaultKind, FaultRule};
 use ebb_metaplane_protocol::*;
 use rand::rngs::StdRng;
 use rand::{Rng, RngCore, SeedableRng};
@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 pub(crate) const ROOT: InodeId = InodeId::ROOT;
-pub(crate) const OWNER: Owner = Owner { uid: 5, gid: 6 };
+pub(crate) const OWNER: FileOwner = FileOwner { uid: 5, gid: 6 };
 pub(crate) const MIB: usize = 1 << 20;
 
 /// Data nodes in this process.
@@ -44,9 +44,9 @@ impl Nodes {
                 cluster: "7".to_owned(),
                 key_file: world.dir.path().join("key"),
                 meta: vec![address.to_owned()],
-                dram_bytes: ebb_dataplane::config::DRAM_BYTES_DEFAULT,
+                dram_bytes: ebb_dataplane::config::DRAM_CACHE_BYTES_DEFAULT,
                 scrub_bytes_per_s: ebb_dataplane::config::SCRUB_BYTES_PER_S,
-                scrub_rest_s: ebb_dataplane::config::SCRUB_REST_S,
+                scrub_rest_s: ebb_dataplane::config::SCRUB_REST_BETWEEN_PASSES_S,
                 metrics: None,
                 encrypt: true,
                 name: None,
@@ -181,7 +181,7 @@ async fn headers_and_metadata_of_other_tools_survive_each_change() {
         let content = vec![b'x'; size];
         world
             .bucket
-            .put(key, content, &metadata, &ebb_bucket::Condition::None)
+            .put(key, content, &metadata, &ebb_bucket::WritePrecondition::None)
             .await
             .expect("a put");
     };
@@ -221,7 +221,11 @@ async fn headers_and_metadata_of_other_tools_survive_each_change() {
     c.mkdir(ROOT, "own").await.expect("made");
     put("own/", 20, &of_bytes).await;
     let report = c.flush().await;
-    assert_eq!((report.remaining, &report.failed[..]), (0, &[][..]), "{report:?}");
+    assert_eq!(
+        (report.dirty_inode_count, &report.failed_paths_and_reasons[..]),
+        (0, &[][..]),
+        "{report:?}"
+    );
 
     let has = async |key: &str, more: &ebb_bucket::Metadata| {
         let found = carried(&world, key).await;
@@ -269,7 +273,11 @@ async fn files_of_every_size_reach_the_bucket_whole_and_changes_of_them_too() {
         files.push((path, attr.inode, content));
     }
     let report = c.settle().await;
-    assert_eq!((report.remaining, &report.failed[..]), (0, &[][..]), "{report:?}");
+    assert_eq!(
+        (report.dirty_inode_count, &report.failed_paths_and_reasons[..]),
+        (0, &[][..]),
+        "{report:?}"
+    );
     for (path, _, content) in &files {
         check(&world, path, content).await;
     }
@@ -380,7 +388,7 @@ async fn flushes_during_writes_and_lost_replies_lose_nothing() {
             (Operation::Put, FaultKind::LostRequest),
             (Operation::Head, FaultKind::SlowDown),
         ] {
-            world.s3.faults().add(Fault::next(op, 2, kind));
+            world.s3.faults().try_add(FaultRule::for_next_requests(op, 2, kind));
             c.flush().await;
             tokio::time::sleep(Duration::from_millis(300)).await;
         }
@@ -457,8 +465,11 @@ async fn a_group_that_was_to_leave_all_nodes_and_stays_takes_writes_again() {
     place(&c, |_, nodes| on(nodes, 0)).await;
     let fs = fs(&meta.address).await;
     let attr = fs.write_file(b"f", &[1; MIB], 0o600, OWNER).await.expect("written");
-    let down = Fault { count: None, ..Fault::next(Operation::Put, 1, FaultKind::SlowDown) };
-    world.s3.faults().add(down);
+    let down = FaultRule {
+        remaining_injections: None,
+        ..FaultRule::for_next_requests(Operation::Put, 1, FaultKind::SlowDown)
+    };
+    world.s3.faults().try_add(down);
     let map = c.status().await.map;
     let (pg, _) = map.pg_of(attr.inode, ChunkIndex(0)).expect("placed");
     c.admin(AdminCall::MovePg { pg, to: Vec::new() }).await.expect("begun");
@@ -508,7 +519,11 @@ async fn a_leader_killed_in_the_middle_of_flushes_and_moves_loses_nothing() {
             if round % 2 == 1 {
                 // Some replies are still in flight when the leader is killed.
                 let slow = FaultKind::DelayReply { ms: 300 };
-                world_ref.s3.faults().add(Fault::next(Operation::Put, 3, slow));
+                world_ref.s3.faults().try_add(FaultRule::for_next_requests(
+                    Operation::Put,
+                    3,
+                    slow,
+                ));
             }
             let map = c.status().await.map;
             for pg in (0..map.pgs.len() as u16).step_by(5) {
@@ -559,8 +574,14 @@ async fn a_late_put_in_place_of_its_own_files_base_loses_nothing() {
     change(MIB, 5_000).await;
     let was = world.head("f").await.expect("there").etag;
     let faults = world.s3.faults();
-    faults.add(Fault::next(Operation::Put, 1, FaultKind::Late { ms: 1_000 }).on_key("f"));
-    faults.add(Fault::every(Operation::Put, FaultKind::InternalError).on_key("f"));
+    faults.try_add(
+        FaultRule::for_next_requests(Operation::Put, 1, FaultKind::Late { ms: 1_000 })
+            .with_key_containing("f"),
+    );
+    faults.try_add(
+        FaultRule::for_every_request(Operation::Put, FaultKind::InternalError)
+            .with_key_containing("f"),
+    );
     c.flush().await;
     change(2 * MIB, 7_000).await;
     until("the late request is applied", || async {
@@ -588,14 +609,17 @@ async fn a_flush_waits_for_a_key_that_is_busy() {
     let (nodes, c) = cluster(&world, &meta, 1).await;
     let fs = fs(&meta.address).await;
     let faults = world.s3.faults();
-    faults.add(Fault::next(Operation::Put, 1, FaultKind::Delay { ms: 3_000 }).on_key("f"));
+    faults.try_add(
+        FaultRule::for_next_requests(Operation::Put, 1, FaultKind::Delay { ms: 3_000 })
+            .with_key_containing("f"),
+    );
     fs.write_file(b"f", b"old", 0o600, OWNER).await.expect("written");
     c.admin(AdminCall::Flush { inode: ROOT, wait: false }).await.expect("begun");
     until("the upload is in flight", || async { faults.injected_count() > 0 }).await;
     fs.write_file(b"g", b"new", 0o600, OWNER).await.expect("written");
     fs.rename(ROOT, b"g", ROOT, b"f", 0).await.expect("renamed over");
     let report = c.flush().await;
-    assert_eq!((report.remaining, &report.failed[..]), (0, &[][..]));
+    assert_eq!((report.dirty_inode_count, &report.failed_paths_and_reasons[..]), (0, &[][..]));
     check(&world, "f", b"new").await;
     c.settle().await;
     assert_eq!(world.keys().await, ["f"]);
@@ -650,7 +674,7 @@ async fn dirty_ranges_of_a_file_without_its_base_are_stored_and_no_byte_is_made_
             let found = fs.read_file(key.as_bytes()).await.expect("read");
             assert!(found == piece.as_slice(), "{key} as a reader sees it");
             let attr = c.lookup(dir.inode, range).await.expect("there");
-            assert_eq!((attr.mode, attr.uid, attr.dirty), (0o640, OWNER.uid, false));
+            assert_eq!((attr.mode, attr.uid, attr.is_dirty), (0o640, OWNER.uid, false));
         }
         let late = async {
             fs.write(open, 0, b"into no file").await?;
@@ -682,7 +706,10 @@ async fn an_unlink_and_a_new_file_during_an_upload_end_as_the_new_file() {
         let old = bytes(&mut rng, size);
         fs.write_file(name.as_bytes(), &old, 0o600, OWNER).await.expect("written");
         let op = if size > 16 * MIB { Operation::CompleteMultipart } else { Operation::Put };
-        world.s3.faults().add(Fault::next(op, 1, FaultKind::Delay { ms: 500 }).on_key(&name));
+        world.s3.faults().try_add(
+            FaultRule::for_next_requests(op, 1, FaultKind::Delay { ms: 500 })
+                .with_key_containing(&name),
+        );
         let admin = Client::open(client(&meta.address), 2).await;
         let flush = tokio::spawn(async move { admin.flush().await });
         tokio::time::sleep(Duration::from_millis(200)).await;
@@ -713,7 +740,11 @@ async fn the_status_says_why_files_are_not_in_s3() {
     let names = |error: Option<String>, key: &str| {
         error.is_some_and(|e| e.contains(key) && e.contains("Denied"))
     };
-    let deny = |op| world.s3.faults().add(Fault::every(op, FaultKind::Denied).on_key("refused"));
+    let deny = |op| {
+        world.s3.faults().try_add(
+            FaultRule::for_every_request(op, FaultKind::Denied).with_key_containing("refused"),
+        )
+    };
     deny(Operation::Put);
     fs.write_file(b"refused-put", b"dirty for ever", 0o600, OWNER).await.expect("written");
     until("the status names the PUT", || async { names(error().await, "refused-put") }).await;

@@ -4,7 +4,7 @@
 use crate::common::*;
 use ebb_bucket::Operation;
 use ebb_dataplane_protocol::InodeId;
-use ebb_local_s3::fault::{Fault, FaultKind};
+use ebb_local_s3::fault::{FaultKind, FaultRule};
 use ebb_metaplane_protocol::*;
 use std::time::{Duration, Instant};
 
@@ -24,16 +24,18 @@ async fn a_lost_reply_of_put_copy_and_delete_is_resolved_by_a_lookup() {
         let faults = world.s3.faults();
         let rest = &keys[round..];
         c.touch(ROOT, "f").await;
-        faults.add(Fault::next(Operation::Put, 1, kind.clone()).on_key("f"));
+        faults.try_add(
+            FaultRule::for_next_requests(Operation::Put, 1, kind.clone()).with_key_containing("f"),
+        );
         c.settle().await;
         assert_eq!(world.keys().await, [rest, &["f"]].concat(), "{kind:?}");
 
-        faults.add(Fault::next(Operation::Copy, 1, kind.clone()));
+        faults.try_add(FaultRule::for_next_requests(Operation::Copy, 1, kind.clone()));
         c.rename(ROOT, keys[round], ROOT, "g", 0).await.expect("renamed");
         c.settle().await;
         assert_eq!(world.keys().await, [&rest[1..], &["f", "g"]].concat(), "{kind:?}");
 
-        faults.add(Fault::next(Operation::Delete, 1, kind.clone()));
+        faults.try_add(FaultRule::for_next_requests(Operation::Delete, 1, kind.clone()));
         c.unlink(ROOT, "g").await.expect("removed");
         c.settle().await;
         c.unlink(ROOT, "f").await.expect("removed");
@@ -55,13 +57,13 @@ async fn a_name_made_anew_is_not_hit_by_the_delete_of_its_predecessor() {
         c.flush().await;
         if round % 2 == 0 {
             let slow = FaultKind::Delay { ms: 100 };
-            world.s3.faults().add(Fault::next(Operation::Delete, 1, slow));
+            world.s3.faults().try_add(FaultRule::for_next_requests(Operation::Delete, 1, slow));
         }
         c.unlink(ROOT, "f").await.expect("removed");
         let again = c.touch(ROOT, "f").await;
         c.settle().await;
         let info = world.head("f").await.expect("there");
-        let tag = ebb_bucket::EbbTag::from_metadata(&info.metadata).expect("ours");
+        let tag = ebb_bucket::ObjectOriginTag::from_metadata(&info.metadata).expect("ours");
         assert_eq!(tag.inode, again.0);
         c.unlink(ROOT, "f").await.expect("removed");
         c.settle().await;
@@ -81,7 +83,7 @@ async fn start_with_short_resolve(world: &World, valid_ms: u64) -> Meta {
 
 async fn tag_at(world: &World, key: &str) -> Option<u64> {
     let info = world.head(key).await?;
-    ebb_bucket::EbbTag::from_metadata(&info.metadata).map(|tag| tag.inode)
+    ebb_bucket::ObjectOriginTag::from_metadata(&info.metadata).map(|tag| tag.inode)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -93,7 +95,10 @@ async fn a_delete_that_arrives_late_does_not_hit_an_equal_file_made_anew() {
     c.settle().await;
     let late = Duration::from_millis(2_000);
     let kind = FaultKind::Late { ms: late.as_millis() as u64 };
-    world.s3.faults().add(Fault::next(Operation::Delete, 1, kind).on_key("f"));
+    world
+        .s3
+        .faults()
+        .try_add(FaultRule::for_next_requests(Operation::Delete, 1, kind).with_key_containing("f"));
     let sent = Instant::now();
     c.unlink(ROOT, "f").await.expect("removed");
     while world.head("f").await.is_some() {
@@ -107,7 +112,7 @@ async fn a_delete_that_arrives_late_does_not_hit_an_equal_file_made_anew() {
     c.admin(AdminCall::Flush { inode: ROOT, wait: false }).await.expect("begun");
     while sent.elapsed() < late + Duration::from_millis(500) {
         tokio::time::sleep(Duration::from_millis(20)).await;
-        let dirty = c.lookup(ROOT, "f").await.expect("named").dirty;
+        let dirty = c.lookup(ROOT, "f").await.expect("named").is_dirty;
         was_clean |= !dirty;
         let there = tag_at(&world, "f").await == Some(again.0);
         assert!(dirty || there, "{:?}: clean, and not in the bucket", sent.elapsed());
@@ -126,17 +131,22 @@ async fn a_put_that_arrives_late_does_not_bring_a_removed_file_back() {
     let c = meta.session().await;
     let late = Duration::from_millis(2_000);
     let kind = FaultKind::Late { ms: late.as_millis() as u64 };
-    world.s3.faults().add(Fault::next(Operation::Put, 1, kind.clone()).on_key("f"));
+    world.s3.faults().try_add(
+        FaultRule::for_next_requests(Operation::Put, 1, kind.clone()).with_key_containing("f"),
+    );
     let sent = Instant::now();
     c.touch(ROOT, "f").await;
     // The request is lost, looked up, and repeated.
-    while c.lookup(ROOT, "f").await.expect("named").dirty {
+    while c.lookup(ROOT, "f").await.expect("named").is_dirty {
         c.flush().await;
     }
     assert!(sent.elapsed() < late, "the put was not repeated in time");
     c.unlink(ROOT, "f").await.expect("removed");
     // This file is removed while its first store is still in flight.
-    world.s3.faults().add(Fault::next(Operation::Put, 1, kind).on_key("g"));
+    world
+        .s3
+        .faults()
+        .try_add(FaultRule::for_next_requests(Operation::Put, 1, kind).with_key_containing("g"));
     c.touch(ROOT, "g").await;
     let flush = Client::open(client(&meta.address), 2).await;
     let flush = tokio::spawn(async move { flush.flush().await });
@@ -166,7 +176,10 @@ async fn other_content_does_not_wait_for_a_lost_request() {
     let c = meta.session().await;
     c.touch(ROOT, "f").await;
     c.settle().await;
-    world.s3.faults().add(Fault::next(Operation::Delete, 1, FaultKind::LostRequest).on_key("f"));
+    world.s3.faults().try_add(
+        FaultRule::for_next_requests(Operation::Delete, 1, FaultKind::LostRequest)
+            .with_key_containing("f"),
+    );
     c.unlink(ROOT, "f").await.expect("removed");
     let begun = Instant::now();
     while world.head("f").await.is_some() {
@@ -176,7 +189,11 @@ async fn other_content_does_not_wait_for_a_lost_request() {
     c.symlink(ROOT, "f", "somewhere else").await.expect("made");
     c.touch(ROOT, "other").await;
     let report = c.flush().await;
-    assert_eq!((report.remaining, &report.failed[..]), (0, &[][..]), "{report:?}");
+    assert_eq!(
+        (report.dirty_inode_count, &report.failed_paths_and_reasons[..]),
+        (0, &[][..]),
+        "{report:?}"
+    );
     assert_eq!(world.keys().await, ["f", "other"]);
     // The status counts the key that does wait.
     assert_eq!(c.status().await.pending_keys, 1);
@@ -255,9 +272,9 @@ async fn garbage_and_wrong_keys_are_refused_and_counted() {
     let mut answer = Vec::new();
     // The connection closes, and nothing else happens.
     let _ = garbage.read_to_end(&mut answer).await;
-    let wrong = ebb_rpc::Identity::new(
+    let wrong = ebb_rpc::CallerIdentity::new(
         ebb_dataplane_protocol::auth::ClusterKey::new([1; 32]),
-        ebb_dataplane_protocol::auth::Role::Client,
+        ebb_dataplane_protocol::auth::CallerRole::Client,
     );
     let refused = ebb_rpc::MetaClient::new(vec![meta.address.clone()], wrong)
         .call(

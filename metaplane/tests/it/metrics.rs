@@ -2,11 +2,11 @@
 
 use crate::common::{KEY, TIMEOUT, World};
 use ebb_dataplane_protocol::MapVersion;
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::control::CoreStats;
-use ebb_metaplane_protocol::attr::Time;
+use ebb_metaplane_protocol::attr::UnixNanos;
 use ebb_metaplane_protocol::{NodeCall, NodeReply, Request, Response};
-use ebb_rpc::{Identity, MetaClient};
+use ebb_rpc::{CallerIdentity, MetaClient};
 use nix::time::{ClockId, clock_gettime};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -37,7 +37,7 @@ async fn one_scrape_of_the_leader_has_the_stats_of_100_nodes() {
     let meta = world.start_with(config).await;
     let ready: serde_json::Value =
         serde_json::from_slice(&std::fs::read(ready).expect("read")).expect("JSON");
-    let identity = Identity::new(ClusterKey::new(KEY), Role::Data);
+    let identity = CallerIdentity::new(ClusterKey::new(KEY), CallerRole::Data);
     let client = MetaClient::new(vec![meta.address.clone()], identity);
     let call = async |call| match client.call(&Request::Node(call), TIMEOUT).await {
         Ok(Response::Node(Ok(reply))) => reply,
@@ -66,8 +66,8 @@ async fn one_scrape_of_the_leader_has_the_stats_of_100_nodes() {
             s3_error: None,
             s3_requests: Default::default(),
             s3_failing: false,
-            upload_steps: 0,
-            wall_clock: Time(0),
+            upload_progress_count: 0,
+            wall_clock: UnixNanos(0),
             sessions: None,
         };
         call(beat).await;

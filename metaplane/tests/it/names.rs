@@ -2,7 +2,7 @@
 //! back.
 
 use crate::common::*;
-use ebb_bucket::EbbTag;
+use ebb_bucket::ObjectOriginTag;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{SetAttr, TimeChange};
 use ebb_metaplane_protocol::op::RENAME_EXCHANGE;
@@ -21,11 +21,15 @@ async fn new_names_are_in_the_bucket_after_a_flush_and_known_after_a_restart() {
     c.mkdir(d.inode, "sub").await.expect("made");
     assert_eq!(c.mkdir(ROOT, "d").await, Err(FsError::Exists));
     let report = c.settle().await;
-    assert_eq!((report.remaining, report.failed.len()), (0, 0), "{report:?}");
+    assert_eq!(
+        (report.dirty_inode_count, report.failed_paths_and_reasons.len()),
+        (0, 0),
+        "{report:?}"
+    );
     assert_eq!(world.keys().await, ["d/", "d/empty", "d/link", "d/sub/"]);
     let link = world.head("d/link").await.expect("stored");
     assert_eq!(link.metadata["file-permissions"], "0120777");
-    assert!(EbbTag::from_metadata(&link.metadata).is_some_and(|t| t.cluster == 7));
+    assert!(ObjectOriginTag::from_metadata(&link.metadata).is_some_and(|t| t.cluster == 7));
     let content = world.bucket.get_bytes("d/link", None, 0..link.size).await.expect("read");
     assert_eq!(content.as_ref(), b"../somewhere else");
     let marker = world.head("d/").await.expect("stored");
@@ -65,15 +69,20 @@ async fn deletes_and_renames_reach_the_bucket() {
     c.rename(ROOT, "d", ROOT, "moved", 0).await.expect("renamed");
     // A flush ends when the old keys are deleted.
     let report = c.flush().await;
-    assert_eq!((report.remaining, report.failed.len()), (0, 0), "{report:?}");
+    assert_eq!(
+        (report.dirty_inode_count, report.failed_paths_and_reasons.len()),
+        (0, 0),
+        "{report:?}"
+    );
     let mut expected = vec!["b".to_owned(), "moved/".to_owned()];
     expected.extend((0..20).map(|i| format!("moved/f{i:02}")));
     expected.push("over".to_owned());
     assert_eq!(world.keys().await, expected);
 
     // Exchanges two names: neither object can move first, so one uses a temporary key.
-    let tag =
-        |info: ebb_bucket::ObjectInfo| EbbTag::from_metadata(&info.metadata).expect("ours").inode;
+    let tag = |info: ebb_bucket::ObjectInfo| {
+        ObjectOriginTag::from_metadata(&info.metadata).expect("ours").inode
+    };
     let before =
         (tag(world.head("b").await.expect("b")), tag(world.head("over").await.expect("over")));
     c.rename(ROOT, "b", ROOT, "over", RENAME_EXCHANGE).await.expect("swapped");
@@ -97,7 +106,7 @@ async fn attributes_travel_with_the_object_without_its_content() {
     let set = SetAttr {
         mode: Some(0o4711),
         uid: Some(77),
-        mtime: Some(TimeChange::At(Time(1_234_567_890_123_456_789))),
+        mtime: Some(TimeChange::At(UnixNanos(1_234_567_890_123_456_789))),
         ..SetAttr::default()
     };
     c.op(Op::SetAttr { inode: attr.inode, set }).await.expect("set");

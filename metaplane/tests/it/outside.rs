@@ -4,7 +4,7 @@
 use crate::common::*;
 use ebb_bucket::Operation;
 use ebb_dataplane_protocol::InodeId;
-use ebb_local_s3::fault::{Fault, FaultKind};
+use ebb_local_s3::fault::{FaultKind, FaultRule};
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::*;
 use std::time::{Duration, Instant};
@@ -89,7 +89,10 @@ async fn opens_in_many_directories_queue_few_listings_at_a_slow_s3() {
     for i in 0..30 {
         files.push(c.resolve(&format!("/d{i}/f")).await.expect("there").inode);
     }
-    world.s3.faults().add(Fault::every(Operation::List, FaultKind::Delay { ms: 60_000 }));
+    world
+        .s3
+        .faults()
+        .try_add(FaultRule::for_every_request(Operation::List, FaultKind::Delay { ms: 60_000 }));
     let before = (count(&c, "s3_heads").await, count(&c, "s3_lists").await);
     seen("a HEAD of each file", async || {
         for file in &files {
@@ -126,13 +129,13 @@ async fn the_same_bytes_written_again_with_another_mode_or_time_are_seen() {
     .await;
     let mode = [("file-permissions".to_owned(), "0100755".to_owned())].into();
     seen("another mode", async || {
-        let put = world.bucket.put("d/f", b"same", &mode, &ebb_bucket::Condition::None);
+        let put = world.bucket.put("d/f", b"same", &mode, &ebb_bucket::WritePrecondition::None);
         put.await.expect("a put");
         get(first.inode).await.mode == 0o755
     })
     .await;
     let last = get(first.inode).await;
-    assert_eq!((last.size, last.content), (4, first.content), "the bytes are the same");
+    assert_eq!((last.size, last.content_id), (4, first.content_id), "the bytes are the same");
     assert_eq!(get(own).await, own_before, "the cluster's own objects count as unchanged");
     meta.stop().await;
 }
@@ -176,7 +179,10 @@ async fn clients_hardly_wait_for_an_s3_server_that_is_silent() {
     assert_eq!(c.names(d, 10).await, ["f"]);
     let f = c.lookup(d, "f").await.expect("there").inode;
     for operation in [Operation::Head, Operation::List, Operation::Get] {
-        world.s3.faults().add(Fault::every(operation, FaultKind::Delay { ms: 60_000 }));
+        world
+            .s3
+            .faults()
+            .try_add(FaultRule::for_every_request(operation, FaultKind::Delay { ms: 60_000 }));
     }
     let begun = Instant::now();
     for i in 0..8 {

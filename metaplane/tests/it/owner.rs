@@ -17,7 +17,7 @@ async fn a_bucket_alone_is_enough_to_wake() {
     c.symlink(d, "l", "f").await.expect("made");
     let old = c.resolve("/d/f").await.expect("there");
     let report = c.shutdown().await;
-    assert_eq!(report.flushed, 3);
+    assert_eq!(report.flushed_inode_count, 3);
     assert_eq!(c.mkdir(ROOT, "late").await, Err(FsError::ShuttingDown));
     meta.stop().await;
 
@@ -40,7 +40,7 @@ async fn a_shutdown_can_be_taken_back() {
     let c = meta.session().await;
     c.touch(ROOT, "f").await;
     c.shutdown().await;
-    assert_eq!(c.shutdown().await.remaining, 0, "a repeated shutdown reports the same");
+    assert_eq!(c.shutdown().await.dirty_inode_count, 0, "a repeated shutdown reports the same");
     c.admin(AdminCall::Resume).await.expect("resumed");
     c.touch(ROOT, "g").await;
     c.settle().await;

@@ -6,7 +6,7 @@ use crate::common::*;
 use crate::voters::{client_of_all, configs, leader};
 use ebb_bucket::Operation;
 use ebb_dataplane_protocol::InodeId;
-use ebb_local_s3::fault::{Fault, FaultKind};
+use ebb_local_s3::fault::{FaultKind, FaultRule};
 use ebb_metaplane_protocol::*;
 use std::time::Duration;
 
@@ -105,7 +105,10 @@ async fn a_rename_is_atomic_under_a_kill_at_any_step() {
                 };
                 let struck = world.s3.faults().injected_count();
                 let key = if op == Operation::Put { "b/" } else { "a/" };
-                world.s3.faults().add(Fault::next(op, 1, kind).on_key(format!("{key}{name}")));
+                world.s3.faults().try_add(
+                    FaultRule::for_next_requests(op, 1, kind)
+                        .with_key_containing(format!("{key}{name}")),
+                );
                 c.admin(AdminCall::Flush { inode: ROOT, wait: false }).await.expect("begun");
                 let held = async {
                     while world.s3.faults().injected_count() == struck {

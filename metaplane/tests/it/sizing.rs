@@ -1,7 +1,7 @@
 //! Tests whether a person or the controller sets the number of data nodes.
 
 use crate::common::*;
-use ebb_metaplane_protocol::admin::SizingLimits;
+use ebb_metaplane_protocol::admin::AutoscaleLimits;
 use ebb_metaplane_protocol::*;
 
 /// `ebb scale N` ends automatic sizing, whatever the controller asks for at the same moment.
@@ -11,7 +11,7 @@ async fn a_person_wins_against_the_controller() {
     let meta = world.start(7, "meta").await;
     let (person, controller) = (meta.session().await, meta.session().await);
     for round in 1..30 {
-        let sizing = SizingLimits { max: 9, ..SizingLimits::default() };
+        let sizing = AutoscaleLimits { max: 9, ..AutoscaleLimits::default() };
         person.admin(AdminCall::EnableAutoSizing(sizing)).await.expect("automatic");
         let resize = |nodes| AdminCall::Resize { nodes, reason: "it is busy".into() };
         controller.admin(resize(100 + round)).await.expect("the controller may");

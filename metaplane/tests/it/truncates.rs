@@ -2,14 +2,14 @@
 //! applied it. Otherwise it returns at once.
 
 use crate::common::*;
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
-use ebb_dataplane_protocol::control::{Control, ControlReply, SealedItem};
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
+use ebb_dataplane_protocol::control::{ControlReply, ControlRequest, InodeSealReply};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::*;
-use ebb_rpc::server::{Counters, Handler, Peer, serve};
-use ebb_rpc::{Frame, Identity, MetaClient};
+use ebb_rpc::server::{Peer, RpcRequestHandler, RpcServerCounters, serve};
+use ebb_rpc::{CallerIdentity, Frame, MetaClient};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
@@ -26,19 +26,19 @@ struct FakeCore {
     truncates_seen: watch::Sender<u64>,
 }
 
-impl Handler for FakeCore {
+impl RpcRequestHandler for FakeCore {
     async fn handle(&self, _peer: Peer, frame: Frame) -> Frame {
-        let reply = match codec::decode::<Control>(&frame.body).expect("a control request") {
-            Control::Seal(_, items) => {
-                let empty = |i: control::SealItem| SealedItem {
+        let reply = match codec::decode::<ControlRequest>(&frame.body).expect("a control request") {
+            ControlRequest::Seal(_, items) => {
+                let empty = |i: control::InodeSealRequest| InodeSealReply {
                     inode: i.inode,
-                    generation: i.generation,
-                    extents: Vec::new(),
+                    sealed_generation: i.generation_to_seal,
+                    dirty_ranges: Vec::new(),
                     written_end_offset: 0,
                 };
                 ControlReply::Sealed(items.into_iter().map(empty).collect())
             }
-            Control::ApplyLayouts(_) => {
+            ControlRequest::ApplyLayouts(_) => {
                 self.truncates_seen.send_modify(|n| *n += 1);
                 self.gate.clone().wait_for(|open| *open).await.expect("the test lives");
                 ControlReply::Done
@@ -46,7 +46,7 @@ impl Handler for FakeCore {
             _ => ControlReply::Done,
         };
         let body = codec::encode(&reply);
-        Frame::new(frame.header.reply(Status::Ok), body.into(), bytes::Bytes::new())
+        Frame::new(frame.header.reply(ReplyStatus::Ok), body.into(), bytes::Bytes::new())
     }
 }
 
@@ -59,10 +59,10 @@ async fn core(meta: &Meta) -> (watch::Sender<bool>, watch::Receiver<u64>, Cancel
     let stop = CancellationToken::new();
     let (handler, stopped) = (Arc::new(FakeCore { gate, truncates_seen }), stop.clone());
     tokio::spawn(async move {
-        let counters = Arc::new(Counters::default());
+        let counters = Arc::new(RpcServerCounters::default());
         serve(listener, ClusterKey::new(KEY), CLUSTER, 1 << 20, handler, counters, stopped).await;
     });
-    let identity = Identity::new(ClusterKey::new(KEY), Role::Data);
+    let identity = CallerIdentity::new(ClusterKey::new(KEY), CallerRole::Data);
     let node = MetaClient::new(vec![meta.address.clone()], identity);
     let call = async |call| match node.call(&Request::Node(call), TIMEOUT).await {
         Ok(Response::Node(Ok(reply))) => reply,
@@ -98,8 +98,8 @@ async fn core(meta: &Meta) -> (watch::Sender<bool>, watch::Receiver<u64>, Cancel
             s3_error: None,
             s3_requests: Default::default(),
             s3_failing: false,
-            upload_steps: 0,
-            wall_clock: Time(0),
+            upload_progress_count: 0,
+            wall_clock: UnixNanos(0),
         };
         let NodeReply::Lease { map: Some(map), .. } = call(beat).await else { panic!("no lease") };
         if map.pgs.iter().all(|g| g.members == to) {

@@ -2,12 +2,12 @@
 //! was away catches up, from the log or from a snapshot.
 
 use crate::common::*;
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
-use ebb_dataplane_protocol::{InodeId, Status};
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
+use ebb_dataplane_protocol::{InodeId, ReplyStatus};
 use ebb_metaplane::{MetaConfig, MetaError};
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use ebb_metaplane_protocol::*;
-use ebb_rpc::{Connection, Identity, RpcError};
+use ebb_rpc::{CallerIdentity, Connection, RpcError};
 use ebb_voter::VoterError;
 use std::collections::BTreeMap;
 use std::net::TcpListener;
@@ -75,9 +75,9 @@ async fn admin(c: &Client, call: AdminCall) -> FsResult<AdminReply> {
 
 /// The reply of one server, without a redirect to another.
 async fn ask(address: &str, request: &Request) -> Result<Response, RpcError> {
-    let identity = Identity::new(ClusterKey::new(KEY), Role::Client);
+    let identity = CallerIdentity::new(ClusterKey::new(KEY), CallerRole::Client);
     let connection = Connection::connect(address, &identity, TIMEOUT).await?;
-    connection.meta(request, TIMEOUT).await
+    connection.call_metadata_server(request, TIMEOUT).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -99,7 +99,10 @@ async fn a_follower_serves_no_client_and_names_the_leader() {
                 Ok(_) => assert_eq!(i, leads),
                 Err(RpcError::Status { status, message, .. }) => {
                     assert_ne!(i, leads);
-                    assert_eq!((status, &message), (Status::NotLeader, &configs[leads].listen));
+                    assert_eq!(
+                        (status, &message),
+                        (ReplyStatus::NotLeader, &configs[leads].listen)
+                    );
                 }
                 Err(e) => panic!("{e}"),
             }
@@ -125,7 +128,7 @@ async fn a_follower_serves_no_client_and_names_the_leader() {
 async fn leader_named_by(voter: &MetaConfig) -> Option<String> {
     match ask(&voter.listen, &Request::Admin(AdminCall::Voters)).await {
         Ok(_) => Some(voter.listen.clone()),
-        Err(RpcError::Status { status: Status::NotLeader, message, .. }) => {
+        Err(RpcError::Status { status: ReplyStatus::NotLeader, message, .. }) => {
             Some(message).filter(|leader| !leader.is_empty())
         }
         Err(e) => panic!("{e}"),
@@ -180,14 +183,19 @@ async fn a_new_leader_changes_nothing_while_a_lease_of_the_old_one_lasts() {
     let mut running = start_all(&world, &configs).await;
     let c = client_of_all(&configs).await;
     let old = running[leader(&c).await].take().expect("runs");
-    let watch =
-        SessionCall::Watch(c.session, lease::Watch { call_number: 1, ..Default::default() });
+    let watch = SessionCall::Watch(
+        c.session,
+        lease::WatchRequest { watch_call_number: 1, ..Default::default() },
+    );
     let sent = Instant::now();
     let reply = c.meta.call(&Request::Session(watch), TIMEOUT).await.expect("a reply");
     let Response::Session(Ok(SessionReply::Watch(watch_reply))) = reply else {
         panic!("{reply:?}")
     };
-    assert_eq!(Duration::from_millis(watch_reply.lease_ms.into()), lease::CACHE_LEASE_DURATION);
+    assert_eq!(
+        Duration::from_millis(watch_reply.cache_lease_ms.into()),
+        lease::CACHE_LEASE_DURATION
+    );
     old.stop().await;
     c.mkdir(ROOT, "d").await.expect("made");
     assert!(sent.elapsed() >= lease::CACHE_LEASE_DURATION, "changed after {:?}", sent.elapsed());
@@ -223,13 +231,16 @@ async fn a_process_that_leads_again_serves_and_flushes() {
         made += 1;
         assert_ne!(leader(&c).await, leads);
         let report = c.flush().await;
-        assert!(report.failed.is_empty() && report.remaining == 0, "{report:?}");
+        assert!(
+            report.failed_paths_and_reasons.is_empty() && report.dirty_inode_count == 0,
+            "{report:?}"
+        );
         running[leads].resume();
         // The old leader may still believe that it leads, but it refuses requests.
         let asked = Request::Query { session: c.session, query: Query::GetAttr(ROOT) };
         let answer = ask(&configs[leads].listen, &asked).await;
         assert!(
-            matches!(answer, Err(RpcError::Status { status: Status::NotLeader, .. })),
+            matches!(answer, Err(RpcError::Status { status: ReplyStatus::NotLeader, .. })),
             "{answer:?}"
         );
     }
@@ -256,7 +267,8 @@ async fn a_leader_without_a_majority_says_so_and_goes_on_when_it_has_one() {
     let begun = Instant::now();
     // One request is in flight when the leader notices that it has no majority, the other comes
     // later. Neither waits. The first may still be executed, the second wasn't even proposed.
-    for (name, said) in [("under way", Status::Superseded), ("later", Status::NotLeader)] {
+    for (name, said) in [("under way", ReplyStatus::Superseded), ("later", ReplyStatus::NotLeader)]
+    {
         let asked = c.request(make(name));
         let answer = ask(&configs[leads].listen, &asked).await;
         assert!(

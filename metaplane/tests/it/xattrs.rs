@@ -1,8 +1,8 @@
 //! Extended attributes are stored in S3 and read back.
 
 use crate::common::*;
-use ebb_bucket::Condition;
-use ebb_bucket::attributes::XATTRS_ENTRY;
+use ebb_bucket::WritePrecondition;
+use ebb_bucket::attributes::XATTRS_METADATA_KEY;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::xattr::{XATTRS_TEXT_BYTES_MAX, XattrMode, Xattrs};
 use ebb_metaplane_protocol::*;
@@ -21,7 +21,7 @@ async fn get(c: &Client, path: &str) -> Xattrs {
     let attr = c.resolve(path).await.expect("there");
     match c.query(Query::Xattrs(attr.inode)).await.expect("an answer") {
         QueryReply::Xattrs(xattrs) => {
-            assert_eq!(attr.xattrs, !xattrs.is_empty(), "{path}");
+            assert_eq!(attr.has_xattrs, !xattrs.is_empty(), "{path}");
             xattrs
         }
         other => panic!("not extended attributes: {other:?}"),
@@ -54,13 +54,16 @@ async fn extended_attributes_are_in_the_bucket_and_a_new_cluster_has_them() {
     assert_eq!(set(&c, theirs, "user.more", b"").await, Err(FsError::NoSpace));
     c.settle().await;
     let of = |key| world.head(key);
-    let text = of("d/f").await.expect("stored").metadata[XATTRS_ENTRY].clone();
+    let text = of("d/f").await.expect("stored").metadata[XATTRS_METADATA_KEY].clone();
     assert!(text.starts_with("user.binary:") && text.ends_with(",user.text=plain%2C%20nearly"));
     assert_eq!(
-        of("d/").await.expect("stored").metadata[XATTRS_ENTRY],
+        of("d/").await.expect("stored").metadata[XATTRS_METADATA_KEY],
         "trusted.of%20a%20directory="
     );
-    assert_eq!(of("d/l").await.expect("stored").metadata[XATTRS_ENTRY], "trusted.of-a-link=1");
+    assert_eq!(
+        of("d/l").await.expect("stored").metadata[XATTRS_METADATA_KEY],
+        "trusted.of-a-link=1"
+    );
     let content = world.bucket.get_bytes("theirs", None, 0..12).await.expect("read");
     assert_eq!(content.as_ref(), b"twelve bytes", "the body is as it was");
 
@@ -89,7 +92,7 @@ async fn extended_attributes_are_in_the_bucket_and_a_new_cluster_has_them() {
         c.op(op).await.expect("removed");
     }
     c.settle().await;
-    assert_eq!(world.head("d/f").await.expect("stored").metadata.get(XATTRS_ENTRY), None);
+    assert_eq!(world.head("d/f").await.expect("stored").metadata.get(XATTRS_METADATA_KEY), None);
     assert_eq!(get(&c, "d/f").await, []);
     meta.stop().await;
 }
@@ -103,8 +106,8 @@ async fn malformed_metadata_of_other_tools_fails_no_call() {
         ("twice", "user.a=1,user.a=2"),
         ("acl", "system.posix_acl_access:AAEC"),
     ] {
-        let metadata = [(XATTRS_ENTRY.to_owned(), text.to_owned())].into();
-        let none = Condition::None;
+        let metadata = [(XATTRS_METADATA_KEY.to_owned(), text.to_owned())].into();
+        let none = WritePrecondition::None;
         world.bucket.put(key, b"body".to_vec(), &metadata, &none).await.expect("a put");
     }
     let meta = world.start(7, "meta").await;

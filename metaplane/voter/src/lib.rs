@@ -21,7 +21,7 @@ pub mod raft;
 mod sim;
 mod voter;
 
-pub use voter::{RequestGuard, Voter};
+pub use voter::{InProgressRequestGuard, Voter};
 
 use std::collections::BTreeMap;
 use std::io;
@@ -36,15 +36,15 @@ pub struct VoterConfig {
     pub node_id: u64,
     /// The initial voters of the Raft group, as a map from id to host:port. Empty means only this
     /// voter.
-    pub members: BTreeMap<String, String>,
+    pub initial_voter_addresses_by_id: BTreeMap<String, String>,
     /// If set, the Raft group exists already, and this voter joins it instead of creating one.
-    pub join: bool,
+    pub joins_existing_raft_group: bool,
     /// The cluster's id, which appears in Raft's log messages.
-    pub cluster: String,
+    pub cluster_id: String,
     /// Bytes of the state store's cache.
-    pub cache_bytes: usize,
+    pub state_db_cache_bytes: usize,
     /// Minimum number of bytes appended to the Raft log between two snapshots.
-    pub snapshot_log_bytes: u64,
+    pub log_bytes_between_snapshots_min: u64,
 }
 
 /// Why a voter didn't start, or stopped.
@@ -98,7 +98,7 @@ impl VoterError {
 }
 
 /// 128 random bits from the kernel.
-pub fn random() -> u128 {
+pub fn random_u128() -> u128 {
     let mut bytes = [0u8; 16];
     // Only a kernel in early boot has no randomness. A nonce must never repeat, so this waits.
     while getrandom::fill(&mut bytes).is_err() {

@@ -8,7 +8,7 @@
 use crate::VoterConfig;
 use crate::VoterError;
 use crate::raft::VoterNode;
-use crate::raft::wire::Greeting;
+use crate::raft::wire::IdentityHandshakeReply;
 use crate::voter::Voter;
 use async_recursion::async_recursion as boxed;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
@@ -29,13 +29,13 @@ const VOTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// group.
 const BOOTSTRAP_WARNING_INTERVAL: Duration = Duration::from_secs(10);
 /// The leadership is transferred only to a voter that has replied within this time.
-const LAST_REPLY_AGE_MAX: Duration = Duration::from_millis(500);
+const LEADER_CANDIDATE_REPLY_AGE_MAX: Duration = Duration::from_millis(500);
 /// Maximum number of log entries that a voter may lack and still count as caught up. Such voters
 /// are preferred for a leadership transfer.
-const LAG_ENTRIES_MAX: u64 = 100;
+const CAUGHT_UP_VOTER_LAG_ENTRIES_MAX: u64 = 100;
 /// Maximum number of bytes of committed log entries that a voter may lack and still count as caught
 /// up.
-const LAG_BYTES_MAX: u64 = 2 << 20;
+const CAUGHT_UP_VOTER_LAG_BYTES_MAX: u64 = 2 << 20;
 /// The timeout for another voter to take over the leadership.
 const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// A leader that no majority confirmed for this long stops serving clients. Longer than an election
@@ -53,16 +53,17 @@ const VOTERS_MAX: usize = 7;
 
 /// Whether the voter replied recently.
 fn has_replied_recently(v: &VoterStatus) -> bool {
-    v.heard_ms.is_some_and(|ms| u128::from(ms) < LAST_REPLY_AGE_MAX.as_millis())
+    v.heard_ms.is_some_and(|ms| u128::from(ms) < LEADER_CANDIDATE_REPLY_AGE_MAX.as_millis())
 }
 
 /// Whether a voter lacks at most a few entries and bytes of the leader's Raft log.
 fn has_caught_up(v: &VoterStatus) -> bool {
-    v.lag.is_some_and(|lag| lag < LAG_ENTRIES_MAX) && v.lag_bytes < LAG_BYTES_MAX
+    v.lag.is_some_and(|lag| lag < CAUGHT_UP_VOTER_LAG_ENTRIES_MAX)
+        && v.lag_bytes < CAUGHT_UP_VOTER_LAG_BYTES_MAX
 }
 
 /// Whether a voter could take the leadership over now.
-pub fn may_lead(v: &VoterStatus) -> bool {
+pub fn can_take_over_leadership(v: &VoterStatus) -> bool {
     v.role != VoterRole::Learner && has_replied_recently(v) && has_caught_up(v)
 }
 
@@ -76,7 +77,7 @@ fn next_leader(mut voters: Vec<VoterStatus>) -> Option<u64> {
     voters.rotate_left(own);
     let others = voters.iter().filter(|v| v.role == VoterRole::Follower && has_replied_recently(v));
     let longest = || others.clone().min_by_key(|v| v.lag.unwrap_or(u64::MAX));
-    others.clone().find(|v| may_lead(v)).or_else(longest).map(|v| v.id)
+    others.clone().find(|v| can_take_over_leadership(v)).or_else(longest).map(|v| v.id)
 }
 
 fn raft_error(e: impl std::fmt::Display) -> VoterError {
@@ -99,25 +100,28 @@ impl Voter {
             return Ok(false);
         }
         let mut founders = BTreeMap::new();
-        for (id, addr) in &config.members {
+        for (id, addr) in &config.initial_voter_addresses_by_id {
             let id: u64 = id.parse().map_err(|_| VoterError::Config(format!("members: '{id}'")))?;
             founders.insert(id, VoterNode { addr: addr.clone(), store: String::new() });
         }
         let (id, addr) = (self.identity.id, self.address.clone());
         let own = founders.entry(id).or_insert(VoterNode { addr, store: String::new() });
         own.store = self.identity.store.clone();
-        let founds = !config.join && founders.keys().next() == Some(&self.identity.id);
+        let is_bootstrapper =
+            !config.joins_existing_raft_group && founders.keys().next() == Some(&self.identity.id);
         let mut warned = Instant::now();
         loop {
             let others: Vec<u64> =
                 founders.keys().copied().filter(|i| *i != self.identity.id).collect();
-            let greetings =
-                join_all(others.iter().map(|id| self.network.greet(&founders[id].addr))).await;
+            let greetings = join_all(
+                others.iter().map(|id| self.network.fetch_peer_identity(&founders[id].addr)),
+            )
+            .await;
             let mut missing = Vec::new();
             for (id, greeting) in others.iter().zip(greetings) {
                 match greeting {
                     Ok(there) => {
-                        self.check_greeting(config, *id, &there, founds)?;
+                        self.check_peer_handshake_identity(config, *id, &there, is_bootstrapper)?;
                         if let Some(node) = founders.get_mut(id) {
                             node.store = there.store;
                         }
@@ -125,14 +129,14 @@ impl Voter {
                     Err(why) => missing.push(format!("{id}: {why}")),
                 }
             }
-            if config.join || self.is_initialized().await? {
-                return Ok(!config.join);
+            if config.joins_existing_raft_group || self.is_initialized().await? {
+                return Ok(!config.joins_existing_raft_group);
             }
-            if founds && missing.is_empty() {
+            if is_bootstrapper && missing.is_empty() {
                 return match self.raft.initialize(founders).await {
                     Ok(()) => {
                         self.log.flush().await.map_err(raft_error)?;
-                        self.record_participation().await?;
+                        self.mark_joined_in_identity_file().await?;
                         Ok(true)
                     }
                     Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(true),
@@ -152,17 +156,17 @@ impl Voter {
 
     /// Checks the greeting from another initial voter: that voter must have the expected id, and
     /// must not know this voter with another data directory.
-    fn check_greeting(
+    fn check_peer_handshake_identity(
         &self,
         config: &VoterConfig,
         id: u64,
-        there: &Greeting,
-        founds: bool,
+        there: &IdentityHandshakeReply,
+        is_bootstrapper: bool,
     ) -> Result<(), VoterError> {
         let another = there.yours.as_ref().is_some_and(|store| *store != self.identity.store);
         // Only the voter with the lowest id creates the Raft group. So if that is this voter, and
         // another voter is already initialized, this voter has lost its data directory.
-        if another || founds && there.initialized {
+        if another || is_bootstrapper && there.initialized {
             return Err(VoterError::LostDirectory {
                 id: self.identity.id,
                 dir: config.dir.clone(),
@@ -178,7 +182,7 @@ impl Voter {
     }
 
     /// Returns the Raft log index of the current membership, and the addresses of its voters.
-    pub fn addresses(&self) -> (u64, Vec<String>) {
+    pub fn membership_index_and_voter_addresses(&self) -> (u64, Vec<String>) {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         let index = metrics.membership_config.log_id().as_ref().map_or(0, |at| at.index);
@@ -220,14 +224,14 @@ impl Voter {
     }
 
     /// Hands the leadership to another voter, if this voter leads.
-    pub async fn hand_over(&self) {
+    pub async fn transfer_leadership(&self) {
         if let Some(next_leader) = next_leader(self.voters()) {
-            self.hand_over_to(next_leader).await;
+            self.transfer_leadership_to(next_leader).await;
         }
     }
 
     #[boxed]
-    pub async fn hand_over_to(&self, next_leader: u64) {
+    pub async fn transfer_leadership_to(&self, next_leader: u64) {
         if self.raft.trigger().transfer_leader(next_leader).await.is_err() {
             return;
         }
@@ -305,7 +309,7 @@ impl Voter {
     #[boxed]
     pub async fn update_own_address(&self) -> Result<(), String> {
         let own = VoterNode { addr: self.address.clone(), store: self.identity.store.clone() };
-        if self.node_of(self.identity.id).is_none_or(|known| known == own) {
+        if self.membership_entry_of(self.identity.id).is_none_or(|known| known == own) {
             return Ok(());
         }
         let change = ChangeMembers::SetNodes(BTreeMap::from([(self.identity.id, own)]));
@@ -317,7 +321,7 @@ impl Voter {
     #[boxed]
     pub async fn add_voter(&self, id: u64, address: String) -> FsResult<()> {
         let busy = |why: String| FsError::Again { retry_after_ms: 200, why };
-        let there = self.network.greet(&address).await.map_err(busy)?;
+        let there = self.network.fetch_peer_identity(&address).await.map_err(busy)?;
         if there.id != id {
             return Err(FsError::Invalid(format!(
                 "the server at {address} is voter {}, not {id}",
@@ -327,7 +331,7 @@ impl Voter {
         self.confirm_leadership().await?;
         self.end_joint_membership().await?;
         let node = VoterNode { addr: address, store: there.store };
-        match self.node_of(id) {
+        match self.membership_entry_of(id) {
             Some(known) if known != node => {
                 return Err(FsError::Invalid(format!(
                     "there is a voter {id} already, at {} with another directory: take another number",
@@ -336,7 +340,7 @@ impl Voter {
             }
             Some(_) => {}
             None => {
-                if self.addresses().1.len() >= VOTERS_MAX {
+                if self.membership_index_and_voter_addresses().1.len() >= VOTERS_MAX {
                     return Err(FsError::Invalid(format!("there are {VOTERS_MAX} voters already")));
                 }
                 self.change_membership(ChangeMembers::AddNodes(BTreeMap::from([(id, node)])), true)
@@ -395,7 +399,7 @@ impl Voter {
         };
         let ids = BTreeSet::from([id]);
         if voter.role == VoterRole::Leader {
-            self.hand_over().await;
+            self.transfer_leadership().await;
             return Err(FsError::NotLeader(None));
         }
         if self.is_voter(id) {
@@ -478,9 +482,9 @@ mod tests {
     #[test]
     fn leadership_never_goes_to_a_silent_voter_and_last_to_a_lagging_one() {
         let mut all = voters(0, 3);
-        (all[1].lag, all[1].lag_bytes) = (Some(3), LAG_BYTES_MAX);
+        (all[1].lag, all[1].lag_bytes) = (Some(3), CAUGHT_UP_VOTER_LAG_BYTES_MAX);
         assert_eq!(next_leader(all.clone()), Some(2), "a few large entries");
-        (all[1].lag, all[1].lag_bytes) = (Some(LAG_ENTRIES_MAX), 0);
+        (all[1].lag, all[1].lag_bytes) = (Some(CAUGHT_UP_VOTER_LAG_ENTRIES_MAX), 0);
         assert_eq!(next_leader(all.clone()), Some(2));
         all[2].heard_ms = None;
         assert_eq!(next_leader(all.clone()), Some(1));

@@ -12,35 +12,35 @@ pub const STATUS_TIMEOUT: Duration = Duration::from_secs(6);
 /// Default time for which an administrative call waits for a metadata leader that can answer.
 const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Pause before a call is repeated.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Sends an administrative call to the metadata leader. Retries while the reply is `Again` (try
 /// again later), for at most `ADMIN_CALL_TIMEOUT`.
-pub async fn admin(meta: &MetaClient, call: AdminCall) -> Result<AdminReply, CliError> {
-    admin_call_with_timeout(meta, call, ADMIN_CALL_TIMEOUT).await
+pub async fn send_admin_call(meta: &MetaClient, call: AdminCall) -> Result<AdminReply, CliError> {
+    send_admin_call_with_timeout(meta, call, ADMIN_CALL_TIMEOUT).await
 }
 
 /// Sends an administrative call to the metadata leader. Retries while the reply is `Again` (try
 /// again later), for at most `timeout`.
-pub async fn admin_call_with_timeout(
+pub async fn send_admin_call_with_timeout(
     meta: &MetaClient,
     call: AdminCall,
     timeout: Duration,
 ) -> Result<AdminReply, CliError> {
     let (request, deadline) = (Request::Admin(call), Instant::now() + timeout);
     loop {
-        match meta.call(&request, deadline.left().max(RETRY_PAUSE)).await? {
+        match meta.call(&request, deadline.time_remaining().max(RETRY_DELAY)).await? {
             Response::Admin(Err(FsError::Again { .. })) if Instant::now() < deadline => {
-                tokio::time::sleep(RETRY_PAUSE).await;
+                tokio::time::sleep(RETRY_DELAY).await;
             }
             Response::Admin(Err(FsError::Invalid(why))) => return Err(CliError::new(why)),
             Response::Admin(reply) => return Ok(reply?),
-            other => return Err(unexpected(&other)),
+            other => return Err(unexpected_reply_error(&other)),
         }
     }
 }
 
 /// Returns the error for a server's reply whose type doesn't match the request.
-pub fn unexpected(reply: &impl std::fmt::Debug) -> CliError {
+pub fn unexpected_reply_error(reply: &impl std::fmt::Debug) -> CliError {
     CliError::new(format!("unexpected reply {reply:?}"))
 }

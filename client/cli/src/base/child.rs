@@ -7,9 +7,9 @@ use std::os::unix::process::ExitStatusExt;
 use tokio::signal::unix::{self, SignalKind};
 
 /// Signals that this process catches, so that they don't end or stop it before its child.
-pub struct Signals(Vec<(Signal, unix::Signal)>);
+pub struct CaughtSignals(Vec<(Signal, unix::Signal)>);
 
-impl Signals {
+impl CaughtSignals {
     /// Installs handlers for `signals`, which from now on no longer end or stop this process.
     pub fn catch(signals: &[Signal]) -> Result<Self, CliError> {
         let catch = |signal: &Signal| match unix::signal(SignalKind::from_raw(*signal as i32)) {

@@ -12,23 +12,27 @@
 
 use ebb_client::ClientError;
 use ebb_controller::ControllerError;
-use ebb_dataplane_protocol::Status;
+use ebb_dataplane_protocol::ReplyStatus;
 use ebb_metaplane_protocol::FsError;
 use ebb_rpc::RpcError;
 use std::io::Write;
 use std::process::ExitCode;
 
 /// The exit code of a command that its token doesn't allow.
-pub const DENIED: u8 = 6;
+pub const EXIT_CODE_DENIED: u8 = 6;
 
 /// Prints the error, if there is one, and returns the program's exit code.
-pub fn code_of(result: Result<(), CliError>) -> ExitCode {
+pub fn report_result(result: Result<(), CliError>) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if error.code == 0 => ExitCode::SUCCESS,
         Err(error) => {
             // Not `eprintln`, which panics if standard error can't be written.
-            let _ = writeln!(std::io::stderr(), "ebb: {}", super::output::harmless(&error.message));
+            let _ = writeln!(
+                std::io::stderr(),
+                "ebb: {}",
+                super::output::replace_control_chars(&error.message)
+            );
             ExitCode::from(error.code())
         }
     }
@@ -99,7 +103,7 @@ impl From<RpcError> for CliError {
                 ))
             }
             RpcError::WireVersion { .. } => Self::no_cluster(e.to_string()),
-            RpcError::Status { status: Status::Forbidden, message, .. } => {
+            RpcError::Status { status: ReplyStatus::Forbidden, message, .. } => {
                 FsError::Denied(message).into()
             }
             e => Self::new(e.to_string()),
@@ -124,7 +128,7 @@ impl From<FsError> for CliError {
     fn from(e: FsError) -> Self {
         match e {
             FsError::S3Unavailable(_) | FsError::S3Refused(_) => Self::s3(e.to_string()),
-            FsError::Denied(_) => Self::with_code(e.to_string(), DENIED),
+            FsError::Denied(_) => Self::with_code(e.to_string(), EXIT_CODE_DENIED),
             e => Self::new(e.to_string()),
         }
     }

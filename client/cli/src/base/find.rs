@@ -2,17 +2,17 @@
 //! or the local one in `--dir`/`EBB_DIR` (default `~/.ebb`).
 
 use super::exit::CliError;
-use super::target::Target;
-use ebb_controller::{ControllerError, Layout, process};
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use super::target::GlobalOptions;
+use ebb_controller::{ClusterDir, ControllerError, process};
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::token::Token;
-use ebb_gateway::S3Key;
-use ebb_rpc::{Credential, Identity, MetaClient};
+use ebb_gateway::S3Credentials;
+use ebb_rpc::{CallerIdentity, Credential, MetaClient};
 use std::net::SocketAddr;
 use std::path::Path;
 
 /// Returns the file layout of the local cluster's directory: `--dir`, or else `~/.ebb`.
-pub fn layout(target: &Target) -> Result<Layout, CliError> {
+pub fn local_cluster_dir(target: &GlobalOptions) -> Result<ClusterDir, CliError> {
     let dir = match &target.dir {
         Some(dir) => dir.clone(),
         // During boot HOME isn't set; then `home_dir` asks the user database.
@@ -22,25 +22,27 @@ pub fn layout(target: &Target) -> Result<Layout, CliError> {
     };
     let dir = std::path::absolute(&dir)
         .map_err(|e| CliError::usage(format!("{}: {e}", dir.display())))?;
-    Ok(Layout::new(dir))
+    Ok(ClusterDir::new(dir))
 }
 
 /// Reads the user's access token from `--token-file`, or else from the variable `EBB_TOKEN`.
-pub fn token(target: &Target) -> Result<Option<Credential>, CliError> {
+pub fn read_user_token(target: &GlobalOptions) -> Result<Option<Credential>, CliError> {
     if let Some(file) = &target.token_file {
-        return Credential::of_token_file(file).map(Some).map_err(CliError::no_cluster);
+        return Credential::from_token_file(file).map(Some).map_err(CliError::no_cluster);
     }
     let Some(text) = std::env::var_os("EBB_TOKEN").filter(|text| !text.is_empty()) else {
         return Ok(None);
     };
-    let token = Token::of_text(&text.to_string_lossy());
+    let token = Token::parse(&text.to_string_lossy());
     token.map(|t| Some(t.into())).map_err(|e| CliError::no_cluster(format!("EBB_TOKEN: {e}")))
 }
 
 /// The addresses of the metadata servers, and the credential: the token if there is one, else the
 /// cluster key.
-pub fn cluster(target: &Target) -> Result<(Vec<String>, Credential), CliError> {
-    let layout = layout(target)?;
+pub fn meta_addresses_and_credential(
+    target: &GlobalOptions,
+) -> Result<(Vec<String>, Credential), CliError> {
+    let layout = local_cluster_dir(target)?;
     let addresses = match &target.cluster {
         Some(list) => {
             list.split(',').map(|a| a.trim().to_owned()).filter(|a| !a.is_empty()).collect()
@@ -50,7 +52,7 @@ pub fn cluster(target: &Target) -> Result<(Vec<String>, Credential), CliError> {
     if addresses.is_empty() {
         return Err(CliError::usage("--cluster has no address: use HOST:PORT"));
     }
-    if let Some(token) = token(target)? {
+    if let Some(token) = read_user_token(target)? {
         return Ok((addresses, token));
     }
     let key = match &target.key_file {
@@ -70,20 +72,23 @@ pub fn cluster(target: &Target) -> Result<(Vec<String>, Credential), CliError> {
 }
 
 /// Returns the metadata servers' addresses and the cluster key of the local cluster in `dir`.
-pub fn cluster_in(dir: &Path) -> Result<(Vec<String>, Credential), CliError> {
+pub fn local_meta_addresses_and_key(dir: &Path) -> Result<(Vec<String>, Credential), CliError> {
     let dir =
         std::path::absolute(dir).map_err(|e| CliError::usage(format!("{}: {e}", dir.display())))?;
-    let layout = Layout::new(dir);
+    let layout = ClusterDir::new(dir);
     let addresses = local_meta_addresses(&layout)?;
     let key = layout.load_key().map_err(|e| CliError::no_cluster(e.to_string()))?;
     Ok((addresses, key.into()))
 }
 
 /// Addresses of the metadata servers of a running cluster on this machine.
-fn local_meta_addresses(layout: &Layout) -> Result<Vec<String>, CliError> {
+fn local_meta_addresses(layout: &ClusterDir) -> Result<Vec<String>, CliError> {
     let dir = layout.dir().display();
-    let exists = layout.config().try_exists();
-    if !exists.map_err(ControllerError::file("look for", layout.config())).map_err(file_error)? {
+    let exists = layout.config_path().try_exists();
+    if !exists
+        .map_err(ControllerError::wrap_io_error("look for", layout.config_path()))
+        .map_err(file_error)?
+    {
         return Err(CliError::no_cluster(format!(
             "there is no cluster in {dir}: start one with `ebb up`, or choose one with --dir or --cluster"
         )));
@@ -120,14 +125,14 @@ fn permission_error(e: &ControllerError) -> Option<CliError> {
 }
 
 /// Returns a client of the metadata servers, for administrative calls.
-pub fn meta(target: &Target) -> Result<MetaClient, CliError> {
-    let (addresses, key) = cluster(target)?;
-    Ok(MetaClient::new(addresses, Identity::new(key, Role::Controller)))
+pub fn admin_meta_client(target: &GlobalOptions) -> Result<MetaClient, CliError> {
+    let (addresses, key) = meta_addresses_and_credential(target)?;
+    Ok(MetaClient::new(addresses, CallerIdentity::new(key, CallerRole::Controller)))
 }
 
 /// The address of the gateway of a local cluster, for a client on this machine.
-pub fn gateway(layout: &Layout) -> Result<SocketAddr, CliError> {
-    let config = layout.load()?;
+pub fn local_gateway_address(layout: &ClusterDir) -> Result<SocketAddr, CliError> {
+    let config = layout.load_config()?;
     let Some(mut address) = config.tuning.gateway_address(config.gateway_port) else {
         return Err(CliError::usage(
             "this cluster's settings say gateway = \"\": `ebb env --bucket` is for the bucket itself",
@@ -144,14 +149,20 @@ pub fn gateway(layout: &Layout) -> Result<SocketAddr, CliError> {
 
 /// Returns the S3 credentials for the gateway. They are derived from the user's token if there is
 /// one, and else from the cluster key.
-pub fn s3_key(target: &Target, layout: &Layout) -> Result<S3Key, CliError> {
-    let credential = match token(target)? {
+pub fn gateway_s3_credentials(
+    target: &GlobalOptions,
+    layout: &ClusterDir,
+) -> Result<S3Credentials, CliError> {
+    let credential = match read_user_token(target)? {
         Some(token) => token,
-        None if target.cluster.is_some() => cluster(target)?.1,
+        None if target.cluster.is_some() => meta_addresses_and_credential(target)?.1,
         None => layout.load_key()?.into(),
     };
     match &credential {
-        Credential::Key(key) => Ok(S3Key::of_operator(key)),
-        other => other.token().map(S3Key::of_token).ok_or_else(|| CliError::usage("give a token")),
+        Credential::Key(key) => Ok(S3Credentials::for_operator(key)),
+        other => other
+            .token()
+            .map(S3Credentials::from_token)
+            .ok_or_else(|| CliError::usage("give a token")),
     }
 }

@@ -18,10 +18,10 @@ const LOG_FILE_BYTES_MAX: u64 = 16 << 20;
 /// Number of rotated log files (NAME.1, NAME.2, …) that are kept.
 const ROTATED_FILES_MAX: u32 = 3;
 /// Number of times that the log file's size is checked while the file grows from empty to full.
-const SIZE_CHECKS_PER_FILE: u64 = 64;
+const ROTATION_CHECKS_PER_LOG_FILE: u64 = 64;
 
 /// Parses `EBB_LOG`: whether lines are JSON objects (the word `json`), and the filters.
-pub fn parse_setting(setting: &str) -> (bool, String) {
+pub fn parse_json_flag_and_filters(setting: &str) -> (bool, String) {
     let words = || setting.split(',').map(str::trim);
     let filters: Vec<&str> = words().filter(|word| *word != "json").collect();
     (words().any(|word| word == "json"), filters.join(","))
@@ -42,7 +42,7 @@ pub fn rotate(path: &Path) -> io::Result<()> {
 
 /// A log writer that writes to standard error, and rotates the file behind it when that is full.
 #[derive(Debug)]
-pub struct Log {
+pub struct LogWriter {
     /// The path of the log file. `None` if no file is to be rotated, as when standard error is a
     /// terminal or the systemd journal.
     path: Option<PathBuf>,
@@ -50,19 +50,19 @@ pub struct Log {
     /// Bytes written since the last check of the file's size.
     bytes_since_size_check: u64,
     /// Number of lines that were dropped since the last successful write.
-    dropped_lines: u64,
+    dropped_line_count: u64,
 }
 
-impl Log {
+impl LogWriter {
     /// Creates the log writer of a server or a mount, which rotates its file.
-    pub fn of_server() -> Self {
+    pub fn with_rotation() -> Self {
         Self::with_size_limit(LOG_FILE_BYTES_MAX)
     }
 
     /// Creates the log writer of a short-lived command. It never rotates a file, because the user
     /// chose where standard error goes.
-    pub fn of_command() -> Self {
-        Self { path: None, ..Self::of_server() }
+    pub fn without_rotation() -> Self {
+        Self { path: None, ..Self::with_rotation() }
     }
 
     /// The log's file, if standard error is a file.
@@ -74,7 +74,7 @@ impl Log {
         let path = std::fs::read_link("/proc/self/fd/2").ok().filter(|p| p.is_file());
         // Starting `bytes_since_size_check` at the limit makes the first write check the file's
         // size: an earlier process may have left a long file.
-        Self { path, bytes_max, bytes_since_size_check: bytes_max, dropped_lines: 0 }
+        Self { path, bytes_max, bytes_since_size_check: bytes_max, dropped_line_count: 0 }
     }
 
     /// Reopens standard error on a new log file if the current file is full, or if another process
@@ -100,31 +100,31 @@ impl Log {
     }
 
     fn try_write(&mut self, line: &[u8]) -> io::Result<()> {
-        if self.dropped_lines > 0 {
+        if self.dropped_line_count > 0 {
             // The last line may be incomplete, so the note begins with a line break.
             let note = format!(
                 "\n{} lines are missing here, because they could not be written\n",
-                self.dropped_lines
+                self.dropped_line_count
             );
             io::stderr().write_all(note.as_bytes())?;
-            self.dropped_lines = 0;
+            self.dropped_line_count = 0;
         }
         io::stderr().write_all(line)
     }
 }
 
-impl Write for Log {
+impl Write for LogWriter {
     /// Writes `line`, which must be a whole line. Never fails: a line that can't be written is
-    /// dropped, and counted in `dropped_lines`.
+    /// dropped, and counted in `dropped_line_count`.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         self.bytes_since_size_check += line.len() as u64;
-        if self.bytes_since_size_check >= self.bytes_max / SIZE_CHECKS_PER_FILE {
+        if self.bytes_since_size_check >= self.bytes_max / ROTATION_CHECKS_PER_LOG_FILE {
             self.bytes_since_size_check = 0;
             // Without the right to write in the directory, the log continues in the same file.
             let _ = self.rotate_if_full();
         }
         if self.try_write(line).is_err() {
-            self.dropped_lines += 1;
+            self.dropped_line_count += 1;
         }
         Ok(line.len())
     }
@@ -158,18 +158,18 @@ mod tests {
 
     #[test]
     fn json_is_a_word_beside_the_filters() {
-        assert_eq!(parse_setting("json"), (true, String::new()));
+        assert_eq!(parse_json_flag_and_filters("json"), (true, String::new()));
         assert_eq!(
-            parse_setting("ebb_client=debug, json,info"),
+            parse_json_flag_and_filters("ebb_client=debug, json,info"),
             (true, "ebb_client=debug,info".into())
         );
-        assert_eq!(parse_setting("debug"), (false, "debug".into()));
+        assert_eq!(parse_json_flag_and_filters("debug"), (false, "debug".into()));
     }
 
     #[test]
     fn a_log_that_cannot_be_written_blocks_no_thread() {
         if is_child() {
-            tracing_subscriber::fmt().with_writer(Mutex::new(Log::of_server())).init();
+            tracing_subscriber::fmt().with_writer(Mutex::new(LogWriter::with_rotation())).init();
             (0..3).for_each(|_| tracing::error!("nobody will read this"));
             println!("it went on");
             return;
@@ -183,7 +183,7 @@ mod tests {
     fn a_log_is_bounded_while_its_process_runs() {
         const LINE: &str = "fifteen letters\n";
         if is_child() {
-            let mut log = Log::with_size_limit(4096);
+            let mut log = LogWriter::with_size_limit(4096);
             (0..10_000).for_each(|_| log.write_all(LINE.as_bytes()).expect("taken"));
             return;
         }

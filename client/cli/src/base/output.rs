@@ -5,30 +5,30 @@ use indicatif::{ProgressBar, ProgressStyle};
 use serde::Serialize;
 
 /// Prints one JSON document.
-pub fn json(value: &impl Serialize) -> Result<(), CliError> {
+pub fn print_json(value: &impl Serialize) -> Result<(), CliError> {
     let text = serde_json::to_string_pretty(value)
         .map_err(|e| CliError::new(format!("cannot print as JSON: {e}")))?;
-    line(&text)
+    print_line(&text)
 }
 
 /// Prints a line to standard output. On a terminal, control characters are replaced by `?`.
-pub fn line(text: &str) -> Result<(), CliError> {
+pub fn print_line(text: &str) -> Result<(), CliError> {
     use std::io::{IsTerminal, Write};
     let mut out = std::io::stdout().lock();
     let printed = match out.is_terminal() {
-        true => writeln!(out, "{}", harmless(text)),
+        true => writeln!(out, "{}", replace_control_chars(text)),
         false => writeln!(out, "{text}"),
     };
     printed.map_err(|e| CliError::from_stdout_error(&e))
 }
 
 /// Replaces control characters by `?`, because an object's key may contain commands for a terminal.
-pub fn harmless(text: &str) -> String {
+pub fn replace_control_chars(text: &str) -> String {
     text.replace(|c: char| c.is_control() && c != '\n' && c != '\t', "?")
 }
 
 /// Formats a number of bytes for people, such as "1.5 GiB".
-pub fn bytes(n: u64) -> String {
+pub fn format_bytes(n: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];
     if n < 1024 {
         return format!("{n} B");
@@ -43,7 +43,7 @@ pub fn bytes(n: u64) -> String {
 }
 
 /// Formats a duration in milliseconds for people, such as "350 ms", "12 s" or "3 min".
-pub fn age(ms: u64) -> String {
+pub fn format_duration_ms(ms: u64) -> String {
     match ms {
         0..1000 => format!("{ms} ms"),
         1000..120_000 => format!("{} s", ms / 1000),
@@ -55,7 +55,7 @@ pub fn age(ms: u64) -> String {
 
 /// Creates a progress bar that counts bytes. The bar is hidden if `quiet` is set, or if standard
 /// error is not a terminal.
-pub fn bar(total: u64, quiet: bool) -> ProgressBar {
+pub fn byte_progress_bar(total: u64, quiet: bool) -> ProgressBar {
     if quiet {
         return ProgressBar::hidden();
     }
@@ -67,7 +67,7 @@ pub fn bar(total: u64, quiet: bool) -> ProgressBar {
 
 /// Creates a progress bar that counts items. The bar is hidden if `quiet` is set, or if standard
 /// error is not a terminal.
-pub fn counter(message: &str, quiet: bool) -> ProgressBar {
+pub fn item_progress_bar(message: &str, quiet: bool) -> ProgressBar {
     if quiet {
         return ProgressBar::hidden();
     }
@@ -93,8 +93,8 @@ mod tests {
 
     #[test]
     fn sizes_read_well() {
-        assert_eq!(bytes(1023), "1023 B");
-        assert_eq!(bytes(1536), "1.5 KiB");
-        assert_eq!(bytes(5 << 30), "5.0 GiB");
+        assert_eq!(format_bytes(1023), "1023 B");
+        assert_eq!(format_bytes(1536), "1.5 KiB");
+        assert_eq!(format_bytes(5 << 30), "5.0 GiB");
     }
 }

@@ -32,7 +32,7 @@ pub async fn close_sessions_on_signal(
         let Some(number) = caught.next().await else { return };
         let _exiting = task_exit_lock.lock().await;
         tokio::select! {
-            () = ebb_client::Cluster::close_all() => {}
+            () = ebb_client::Cluster::close_all_sessions_in_process() => {}
             _ = caught.next() => {}
         }
         let _ = signal_hook::low_level::emulate_default_handler(number);
@@ -53,7 +53,7 @@ fn is_signal_ignored(number: i32) -> bool {
 }
 
 /// Returns a future that completes when the process receives SIGTERM or SIGINT.
-pub fn stop() -> Result<impl Future<Output = ()> + Send + 'static, CliError> {
+pub fn wait_for_stop_signal() -> Result<impl Future<Output = ()> + Send + 'static, CliError> {
     let failed = |e: std::io::Error| CliError::new(format!("cannot wait for signals: {e}"));
     let mut terminate = signal(SignalKind::terminate()).map_err(failed)?;
     let mut interrupt = signal(SignalKind::interrupt()).map_err(failed)?;

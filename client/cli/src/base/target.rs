@@ -18,7 +18,7 @@ pub fn version() -> &'static str {
 /// Which cluster a command means, and the format of its output.
 #[derive(Args, Clone, Debug)]
 #[command(next_display_order = 100)]
-pub struct Target {
+pub struct GlobalOptions {
     /// Directory of the local cluster
     #[arg(long, global = true, env = "EBB_DIR", value_name = "DIR", value_parser = maybe_empty_path_parser())]
     pub dir: Option<PathBuf>,
@@ -42,9 +42,9 @@ pub fn maybe_empty_path_parser() -> impl TypedValueParser<Value = PathBuf> {
     OsStringValueParser::new().map(PathBuf::from)
 }
 
-impl Target {
+impl GlobalOptions {
     /// Returns the options with each empty value (`EBB_DIR=`) treated as unset.
-    pub fn completed(mut self) -> Self {
+    pub fn clear_empty_values(mut self) -> Self {
         self.dir = self.dir.filter(|dir| !dir.as_os_str().is_empty());
         self.key_file = self.key_file.filter(|file| !file.as_os_str().is_empty());
         self.token_file = self.token_file.filter(|file| !file.as_os_str().is_empty());

@@ -3,7 +3,7 @@
 
 use clap::Args;
 use ebb_cli::exit::CliError;
-use ebb_controller::layout::{ClusterConfig, Layout};
+use ebb_controller::layout::{ClusterConfig, ClusterDir};
 use ebb_controller::process;
 use ebb_controller::voters::process_name;
 
@@ -52,7 +52,7 @@ fn parse_mode(text: &str) -> Result<u32, String> {
 
 impl BucketOptions {
     /// Applies the options to a new cluster.
-    pub(crate) fn apply_to_new(&self, config: &mut ClusterConfig) -> Result<(), CliError> {
+    pub(crate) fn apply_to_new_cluster(&self, config: &mut ClusterConfig) -> Result<(), CliError> {
         if self.read_only && config.embedded_s3 {
             return Err(CliError::usage("--read-only needs a bucket to read: give --bucket"));
         }
@@ -63,10 +63,10 @@ impl BucketOptions {
     }
 
     /// Applies the options to an existing cluster. Refuses changes that would have no effect.
-    pub(crate) fn apply_to_existing(
+    pub(crate) fn apply_to_existing_cluster(
         &self,
         config: &mut ClusterConfig,
-        layout: &Layout,
+        layout: &ClusterDir,
     ) -> Result<(), CliError> {
         let before = config.clone();
         self.apply(config)?;

@@ -1,13 +1,15 @@
 //! `ebb down`: flushes all data to S3, and stops a cluster.
 
-use super::local::local_layout;
+use super::local::cluster_dir_if_local;
 use crate::jobs::commands as jobs;
 use clap::Args;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_client::JobInfo;
-use ebb_controller::run::{DOWN_FILE, admin, admin_call_with_timeout, status};
+use ebb_controller::run::{
+    SHUTDOWN_REQUEST_FILE, admin_call_with_timeout, fetch_cluster_status, send_admin_call,
+};
 use ebb_controller::voters::process_name;
 use ebb_controller::{process, program};
 use ebb_metaplane_protocol::admin::FlushReport;
@@ -22,7 +24,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::signal::unix::{SignalKind, signal};
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const SHUTDOWN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout of one shutdown call to the metadata leader. The leader flushes for about a second, and
 /// then replies with its progress.
 const SHUTDOWN_CALL_TIMEOUT: Duration = Duration::from_secs(30);
@@ -52,29 +54,32 @@ pub(crate) struct DownArgs {
 /// Runs the command `ebb down`. If the cluster was started by another `ebb` executable, this
 /// process execs that executable, because the two may speak different versions of the wire
 /// protocol.
-pub(crate) async fn down_command(cli: &Target, args: &DownArgs) -> Result<(), CliError> {
-    let local = local_layout(cli);
-    let Some(program) = local.as_ref().and_then(program::program_of_cluster) else {
-        return down(cli, args).await;
+pub(crate) async fn down_command(cli: &GlobalOptions, args: &DownArgs) -> Result<(), CliError> {
+    let local = cluster_dir_if_local(cli);
+    let Some(program) = local.as_ref().and_then(program::cluster_executable_if_different) else {
+        return shut_down_cluster(cli, args).await;
     };
-    let error = program::command(&program).args(std::env::args_os().skip(1)).exec();
+    let error = program::command_with_own_argv0(&program).args(std::env::args_os().skip(1)).exec();
     Err(CliError::new(format!("cannot run the cluster's program, {}: {error}", program.display())))
 }
 
 /// Stops the cluster. Unless `--keep` or `--abandon` is given, first flushes all dirty data to S3.
-pub(crate) async fn down(cli: &Target, args: &DownArgs) -> Result<(), CliError> {
+pub(crate) async fn shut_down_cluster(
+    cli: &GlobalOptions,
+    args: &DownArgs,
+) -> Result<(), CliError> {
     if cli.cluster.is_some() {
         return shut_down_remote_cluster(cli, args).await;
     }
-    let layout = find::layout(cli)?;
-    if !layout.exists() {
+    let layout = find::local_cluster_dir(cli)?;
+    if !layout.has_cluster_config() {
         return Err(CliError::no_cluster(format!(
             "there is no cluster in {}",
             layout.dir().display()
         )));
     }
     let Some(pid) = process::running_pid(&layout, "controller") else {
-        let voters = layout.load()?.voters();
+        let voters = layout.load_config()?.voters();
         let servers = voters.iter().map(|v| process_name(v.id)).chain(["s3".to_owned()]);
         if servers.into_iter().any(|n| process::running_pid(&layout, &n).is_some()) {
             return Err(CliError::new(
@@ -86,16 +91,17 @@ pub(crate) async fn down(cli: &Target, args: &DownArgs) -> Result<(), CliError> 
             layout.dir().display()
         )));
     };
-    let mounts = crate::mount::commands::local_mounts(cli).await;
+    let mounts = crate::mount::commands::local_mount_points(cli).await;
     if args.keep {
         kill(pid, Signal::SIGTERM)
             .map_err(|e| CliError::new(format!("cannot signal the controller: {e}")))?;
     } else {
-        block_writes_and_flush(cli, args, Some(&layout.run(DOWN_FILE))).await?;
+        block_writes_and_flush(cli, args, Some(&layout.run_file_path(SHUTDOWN_REQUEST_FILE)))
+            .await?;
     }
     let spinner = output::spinner("stopping the servers", cli.json);
     let deadline = Instant::now() + CONTROLLER_STOP_TIMEOUT;
-    let log = layout.log("controller");
+    let log = layout.log_path("controller");
     while process::running_pid(&layout, "controller") == Some(pid) {
         if Instant::now() > deadline {
             let log = log.display();
@@ -103,13 +109,13 @@ pub(crate) async fn down(cli: &Target, args: &DownArgs) -> Result<(), CliError> 
                 "the controller (pid {pid}) does not stop: see {log}"
             )));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(SHUTDOWN_POLL_INTERVAL).await;
     }
     spinner.finish_and_clear();
     // Checks that the controller has cleaned up. If an `ebb up` has already started the next
     // controller, there is nothing to check.
     if !args.keep && process::running_pid(&layout, "controller").is_none() {
-        let machines = ebb_controller::exec::load(&layout)?.names();
+        let machines = ebb_controller::exec::load_machines_file(&layout)?.names();
         let problem = match (layout.has_metadata(), machines.is_empty()) {
             (true, _) => {
                 Some("the controller has ended before it cleared its directory".to_owned())
@@ -128,11 +134,11 @@ pub(crate) async fn down(cli: &Target, args: &DownArgs) -> Result<(), CliError> 
         eprintln!("ebb: {mount} is still mounted, and its calls wait: run `ebb umount {mount}`");
     }
     if cli.json {
-        return output::json(&serde_json::json!({ "down": true, "kept": args.keep }));
+        return output::print_json(&serde_json::json!({ "down": true, "kept": args.keep }));
     }
-    output::line(if args.keep {
+    output::print_line(if args.keep {
         "the cluster is down; dirty data stays in its directory for the next `ebb up`"
-    } else if layout.load()?.read_only {
+    } else if layout.load_config()?.read_only {
         "the cluster is down"
     } else if args.abandon {
         "the cluster is down; data that the bucket didn't have was dropped"
@@ -143,7 +149,7 @@ pub(crate) async fn down(cli: &Target, args: &DownArgs) -> Result<(), CliError> 
 
 /// Flushes and shuts down a cluster that is named by `--cluster`. No local controller manages its
 /// servers, so the operator must stop them afterwards.
-async fn shut_down_remote_cluster(cli: &Target, args: &DownArgs) -> Result<(), CliError> {
+async fn shut_down_remote_cluster(cli: &GlobalOptions, args: &DownArgs) -> Result<(), CliError> {
     if args.keep {
         return Err(CliError::usage(
             "--keep needs no command for this cluster: just stop the servers on their machines",
@@ -151,36 +157,36 @@ async fn shut_down_remote_cluster(cli: &Target, args: &DownArgs) -> Result<(), C
     }
     block_writes_and_flush(cli, args, None).await?;
     if cli.json {
-        return output::json(&serde_json::json!({ "down": false, "flushed": true }));
+        return output::print_json(&serde_json::json!({ "down": false, "flushed": true }));
     }
     let state =
         if args.abandon { "dirty data was given up" } else { "everything is in the bucket" };
-    output::line(&format!("{state}; now stop the servers on their machines"))
+    output::print_line(&format!("{state}; now stop the servers on their machines"))
 }
 
 /// Blocks all writes to the cluster, and flushes dirty data to S3. If the flush fails or is
 /// interrupted, writes are allowed again. If the flush succeeds, creates `down_file`, which tells a
 /// local controller to stop the servers, and then makes the shutdown final (R102).
 async fn block_writes_and_flush(
-    cli: &Target,
+    cli: &GlobalOptions,
     args: &DownArgs,
     down_file: Option<&Path>,
 ) -> Result<(), CliError> {
-    end_or_refuse_jobs(cli, args).await?;
-    let meta = find::meta(cli)?;
+    ensure_no_running_jobs(cli, args).await?;
+    let meta = find::admin_meta_client(cli)?;
     if !args.abandon {
         crate::files::flush::retry_changes_refused_by_s3(&meta).await?;
     }
     // Catch SIGHUP, so that closing the terminal doesn't end the shutdown halfway.
     let _hangup = signal(SignalKind::hangup());
-    let first_signal = ebb_cli::signals::stop()?;
+    let first_signal = ebb_cli::signals::wait_for_stop_signal()?;
     let interrupted = Arc::new(AtomicBool::new(false));
     let flag = Arc::clone(&interrupted);
     tokio::spawn(async move {
         first_signal.await;
         flag.store(true, Ordering::Relaxed);
         eprintln!("ebb: finishing the current step; Ctrl-C again exits at once");
-        if let Ok(second_signal) = ebb_cli::signals::stop() {
+        if let Ok(second_signal) = ebb_cli::signals::wait_for_stop_signal() {
             second_signal.await;
         }
         std::process::exit(130);
@@ -193,7 +199,7 @@ async fn block_writes_and_flush(
         std::fs::write(file, "").map_err(|e| CliError::new(format!("{}: {e}", file.display())))
     };
     if let Err(error) = flushed.and_then(|()| down_file.map_or(Ok(()), create)) {
-        if let Err(e) = admin(&meta, AdminCall::Resume).await {
+        if let Err(e) = send_admin_call(&meta, AdminCall::Resume).await {
             eprintln!("ebb: writers go on when the metadata servers can undo the shutdown: {e}");
         }
         return Err(error);
@@ -208,7 +214,7 @@ async fn block_writes_and_flush(
 /// Returns the last S3 errors of the metadata leader and the data nodes, one on each line, to be
 /// included in an error message.
 async fn describe_s3_errors(meta: &MetaClient) -> String {
-    let Ok(status) = status(meta).await else { return String::new() };
+    let Ok(status) = fetch_cluster_status(meta).await else { return String::new() };
     let nodes = status.nodes.into_iter().filter_map(|n| n.s3_error);
     let mut errors: Vec<String> =
         status.s3_error.into_iter().chain(nodes).map(|(error, _)| error).collect();
@@ -244,7 +250,7 @@ async fn flush_until_clean(
             Err(e) if last_progress.elapsed() < timeout => {
                 tracing::debug!(error = %e, "the shutdown call failed, trying again");
                 first_error.get_or_insert(e);
-                FlushReport { remaining: fewest_remaining, ..FlushReport::default() }
+                FlushReport { dirty_inode_count: fewest_remaining, ..FlushReport::default() }
             }
             Err(e) => {
                 return Err(CliError::data_at_risk(format!(
@@ -262,41 +268,49 @@ async fn flush_until_clean(
         if interrupted.load(Ordering::Relaxed) {
             return Err(CliError::data_at_risk("interrupted; the cluster still runs"));
         }
-        if report.remaining == 0 {
+        if report.dirty_inode_count == 0 {
             return Ok(());
         }
-        progress(format!("flushing to S3: {} left", report.remaining));
-        if report.remaining < fewest_remaining || report.flushed > 0 || report.is_uploading {
-            fewest_remaining = report.remaining;
+        progress(format!("flushing to S3: {} left", report.dirty_inode_count));
+        if report.dirty_inode_count < fewest_remaining
+            || report.flushed_inode_count > 0
+            || report.is_uploading
+        {
+            fewest_remaining = report.dirty_inode_count;
             last_progress = Instant::now();
         }
         if last_progress.elapsed() >= timeout {
-            let failed: Vec<String> =
-                report.failed.iter().map(|(p, why)| format!("  {p}: {why}")).collect();
+            let failed: Vec<String> = report
+                .failed_paths_and_reasons
+                .iter()
+                .map(|(p, why)| format!("  {p}: {why}"))
+                .collect();
             return Err(CliError::data_at_risk(format!(
                 "{} files are not in S3, and none was written for {} s; the cluster still runs.\n{}{}\n\
                  `ebb down --keep` stops it and keeps these files for the next `ebb up`; \
                  `ebb down --abandon` drops them.",
-                report.remaining,
+                report.dirty_inode_count,
                 args.timeout,
                 describe_s3_errors(meta).await,
                 failed.join("\n")
             )));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(SHUTDOWN_POLL_INTERVAL).await;
     }
 }
 
 /// Fails if the cluster has running jobs, whose files a shutdown would lose. With `--end-jobs`,
 /// ends these jobs instead.
-async fn end_or_refuse_jobs(cli: &Target, args: &DownArgs) -> Result<(), CliError> {
+async fn ensure_no_running_jobs(cli: &GlobalOptions, args: &DownArgs) -> Result<(), CliError> {
     // If the cluster doesn't reply now, go on: the shutdown call waits longer, and checks for jobs
     // again.
-    let has_no_jobs = status(&find::meta(cli)?).await.map_or(true, |s| s.jobs.jobs == 0);
+    let has_no_jobs = fetch_cluster_status(&find::admin_meta_client(cli)?)
+        .await
+        .map_or(true, |s| s.jobs.jobs == 0);
     if has_no_jobs || args.abandon {
         return Ok(());
     }
-    let jobs = jobs::all_jobs(cli).await?;
+    let jobs = jobs::fetch_all_jobs(cli).await?;
     let live: Vec<&JobInfo> = jobs.iter().filter(|job| !job.has_ended).collect();
     if live.is_empty() {
         return Ok(());
@@ -306,7 +320,7 @@ async fn end_or_refuse_jobs(cli: &Target, args: &DownArgs) -> Result<(), CliErro
     }
     let lines: Vec<String> = live
         .iter()
-        .map(|job| format!("  {} {}", job.name(), jobs::describe_job_lifetime(job)))
+        .map(|job| format!("  {} {}", job.name(), jobs::describe_job_hold(job)))
         .collect();
     Err(CliError::data_at_risk(format!(
         "there are jobs, and S3 doesn't get their files:\n{}\n`ebb down --end-jobs` ends them and \

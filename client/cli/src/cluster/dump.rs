@@ -1,14 +1,15 @@
 //! `ebb meta dump` and `ebb meta load`: a cluster's namespace as a file, and back into a new
 //! cluster.
 
-use super::meta::{admin_call_to_shard, fetch_shard_and_rename_counts};
+use super::meta::{fetch_shard_and_rename_counts, send_admin_call_to_shard};
 use clap::Args;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_dataplane_protocol::crc32c_append;
 use ebb_metaplane_protocol::dump::{
-    DUMP_VERSION, DumpPage, End, Head, LoadStep, RECORD_BYTES_MAX, RECORDS_PER_PAGE_MAX, Record,
+    DUMP_VERSION, DumpHeader, DumpLoadStep, DumpPage, DumpRecord, DumpTrailer, RECORD_BYTES_MAX,
+    RECORDS_PER_PAGE_MAX,
 };
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
@@ -108,8 +109,11 @@ impl DumpDestination {
 }
 
 /// Runs the command `ebb meta dump`.
-pub(crate) async fn dump(cli: &Target, to: &MetaDumpArgs) -> Result<(), CliError> {
-    let meta = find::meta(cli)?;
+pub(crate) async fn meta_dump_command(
+    cli: &GlobalOptions,
+    to: &MetaDumpArgs,
+) -> Result<(), CliError> {
+    let meta = find::admin_meta_client(cli)?;
     let (target, out) = DumpDestination::open(to)?;
     let end = match write_dump(cli, &meta, out, &to.file).await {
         Ok(end) => end,
@@ -122,11 +126,11 @@ pub(crate) async fn dump(cli: &Target, to: &MetaDumpArgs) -> Result<(), CliError
     target.sync_and_rename()?;
     match (to_stdout, cli.json) {
         (true, _) => Ok(()),
-        (_, true) => output::json(&json!({ "records": end.end, "unstored": end.unstored })),
+        (_, true) => output::print_json(&json!({ "records": end.end, "unstored": end.unstored })),
         (_, false) => {
-            output::line(&format!("{} names to {}", end.end, to.file.display()))?;
+            output::print_line(&format!("{} names to {}", end.end, to.file.display()))?;
             if end.unstored > 0 {
-                output::line(&format!(
+                output::print_line(&format!(
                     "{} files have data that is not in S3, and so not in the dump: run `ebb flush / --wait` first, and dump again",
                     end.unstored
                 ))?;
@@ -137,24 +141,24 @@ pub(crate) async fn dump(cli: &Target, to: &MetaDumpArgs) -> Result<(), CliError
 }
 
 async fn write_dump(
-    cli: &Target,
+    cli: &GlobalOptions,
     meta: &MetaClient,
     out: Box<dyn Write>,
     path: &Path,
-) -> Result<End, CliError> {
-    let bar = output::counter("dumping", cli.json);
+) -> Result<DumpTrailer, CliError> {
+    let bar = output::item_progress_bar("dumping", cli.json);
     let failed = |e| file_error("write", path, e);
     let mut lines =
         JsonLineWriter { out: BufWriter::with_capacity(1 << 20, out), running_crc32c: 0 };
-    let mut end = End { end: 0, unstored: 0, crc32c: 0 };
+    let mut end = DumpTrailer { end: 0, unstored: 0, crc32c: 0 };
     let first = start_dump_on_all_shards(meta).await?;
     // Each metadata shard counts its own copy of the root directory, but the dump has only one.
-    let inodes = first.iter().map(|page| page.inodes).sum::<u64>() + 1 - first.len() as u64;
+    let inodes = first.iter().map(|page| page.inode_count).sum::<u64>() + 1 - first.len() as u64;
     bar.set_length(inodes);
     for (shard, mut page) in (0..).zip(first) {
         if shard == 0 {
-            let (cluster, taken_ns) = (page.cluster.clone(), page.started_at.0);
-            let head = Head { ebb_dump: DUMP_VERSION, cluster, taken_ns, records: inodes };
+            let (cluster, taken_ns) = (page.cluster_id.clone(), page.started_at.0);
+            let head = DumpHeader { ebb_dump: DUMP_VERSION, cluster, taken_ns, records: inodes };
             lines.write_json_line(&head).map_err(failed)?;
         }
         loop {
@@ -164,8 +168,8 @@ async fn write_dump(
                 end.unstored += u64::from(record.unstored);
             }
             bar.set_position(end.end);
-            let Some(next) = page.next else { break };
-            page = fetch_dump_page(meta, shard, Some((page.dump, next))).await?;
+            let Some(next) = page.next_cursor else { break };
+            page = fetch_dump_page(meta, shard, Some((page.dump_id, next))).await?;
         }
     }
     end.crc32c = lines.running_crc32c;
@@ -180,7 +184,7 @@ async fn fetch_dump_page(
     shard: u8,
     from: Option<(u64, Vec<u8>)>,
 ) -> Result<DumpPage, CliError> {
-    match admin_call_to_shard(meta, shard, AdminCall::Dump(from), LEADER_CALL_TIMEOUT).await? {
+    match send_admin_call_to_shard(meta, shard, AdminCall::Dump(from), LEADER_CALL_TIMEOUT).await? {
         AdminReply::Dump(page) => Ok(page),
         other => Err(CliError::new(format!("unexpected reply {other:?}"))),
     }
@@ -202,7 +206,7 @@ async fn start_dump_on_all_shards(meta: &MetaClient) -> Result<Vec<DumpPage>, Cl
 
 /// Reads the records of a dump file one by one, and verifies the file's checksum.
 struct DumpReader {
-    from: BufReader<File>,
+    file: BufReader<File>,
     path: PathBuf,
     line: Vec<u8>,
     line_number: u64,
@@ -210,18 +214,18 @@ struct DumpReader {
 }
 
 impl DumpReader {
-    fn open(path: &Path) -> Result<(Self, Head), CliError> {
+    fn open(path: &Path) -> Result<(Self, DumpHeader), CliError> {
         let file = File::open(path).map_err(|e| file_error("read", path, e))?;
         let from = BufReader::with_capacity(1 << 20, file);
         let mut dump = Self {
-            from,
+            file: from,
             path: path.to_owned(),
             line: Vec::new(),
             line_number: 0,
             running_crc32c: 0,
         };
         dump.read_line()?;
-        let head: Head = serde_json::from_slice(&dump.line)
+        let head: DumpHeader = serde_json::from_slice(&dump.line)
             .map_err(|_| dump.damaged_dump_error("this is not a file from `ebb meta dump`"))?;
         if head.ebb_dump != DUMP_VERSION {
             return Err(dump.damaged_dump_error(&format!(
@@ -229,7 +233,7 @@ impl DumpReader {
                 head.ebb_dump
             )));
         }
-        dump.add_to_checksum();
+        dump.add_line_to_checksum();
         Ok((dump, head))
     }
 
@@ -237,7 +241,7 @@ impl DumpReader {
         CliError::new(format!("{}, line {}: {why}", self.path.display(), self.line_number))
     }
 
-    fn add_to_checksum(&mut self) {
+    fn add_line_to_checksum(&mut self) {
         self.running_crc32c = crc32c_append(self.running_crc32c, &self.line);
     }
 
@@ -246,7 +250,7 @@ impl DumpReader {
         self.line.clear();
         self.line_number += 1;
         let limit = RECORD_BYTES_MAX as u64;
-        let mut limited = self.from.by_ref().take(limit);
+        let mut limited = self.file.by_ref().take(limit);
         let read = limited.read_until(b'\n', &mut self.line);
         read.map_err(|e| file_error("read", &self.path, e))?;
         match self.line.last() {
@@ -257,9 +261,9 @@ impl DumpReader {
     }
 
     /// The next record, or `None` at the end of a complete dump with the right checksum.
-    fn read_record(&mut self) -> Result<Option<Record>, CliError> {
+    fn read_record(&mut self) -> Result<Option<DumpRecord>, CliError> {
         self.read_line()?;
-        if let Ok(end) = serde_json::from_slice::<End>(&self.line) {
+        if let Ok(end) = serde_json::from_slice::<DumpTrailer>(&self.line) {
             if end.crc32c != self.running_crc32c || end.end != self.line_number - 2 {
                 return Err(self.damaged_dump_error("the lines before do not match their checksum"));
             }
@@ -267,7 +271,7 @@ impl DumpReader {
         }
         let record = serde_json::from_slice(&self.line)
             .map_err(|e| self.damaged_dump_error(&e.to_string()))?;
-        self.add_to_checksum();
+        self.add_line_to_checksum();
         Ok(Some(record))
     }
 }
@@ -276,9 +280,9 @@ impl DumpReader {
 /// and the files that a load loses because they have no S3 object.
 #[derive(Default)]
 struct RecordCounts {
-    records: u64,
-    reverted: u64,
-    lost: u64,
+    record_count: u64,
+    reverted_to_s3_file_count: u64,
+    lost_file_count: u64,
 }
 
 /// Reads a dump to its end before anything is loaded, so that a damaged dump changes nothing.
@@ -286,10 +290,10 @@ fn verify_dump_file(path: &Path) -> Result<RecordCounts, CliError> {
     let (mut dump, _) = DumpReader::open(path)?;
     let mut counts = RecordCounts::default();
     while let Some(r) = dump.read_record()? {
-        counts.records += 1;
+        counts.record_count += 1;
         match (r.unstored, r.object.is_some()) {
-            (true, true) => counts.reverted += 1,
-            (true, false) => counts.lost += 1,
+            (true, true) => counts.reverted_to_s3_file_count += 1,
+            (true, false) => counts.lost_file_count += 1,
             _ => {}
         }
     }
@@ -297,33 +301,36 @@ fn verify_dump_file(path: &Path) -> Result<RecordCounts, CliError> {
 }
 
 /// Runs the command `ebb meta load`.
-pub(crate) async fn load(cli: &Target, from: &MetaLoadArgs) -> Result<(), CliError> {
+pub(crate) async fn meta_load_command(
+    cli: &GlobalOptions,
+    from: &MetaLoadArgs,
+) -> Result<(), CliError> {
     let spinner = output::spinner(&format!("reading {}", from.file.display()), cli.json);
     let path = from.file.clone();
     let verified = tokio::task::spawn_blocking(move || verify_dump_file(&path)).await;
     spinner.finish_and_clear();
     let counts = verified.map_err(|e| CliError::new(e.to_string()))??;
-    if counts.reverted + counts.lost > 0 && !from.give_up_unstored {
+    if counts.reverted_to_s3_file_count + counts.lost_file_count > 0 && !from.give_up_unstored {
         return Err(CliError::new(format!(
             "the newest data of {} files was only on data nodes: {} of them go back to their last object in the bucket, \
              and {} have none and are lost. --give-up-unstored loads the dump in spite of this",
-            counts.reverted + counts.lost,
-            counts.reverted,
-            counts.lost
+            counts.reverted_to_s3_file_count + counts.lost_file_count,
+            counts.reverted_to_s3_file_count,
+            counts.lost_file_count
         )));
     }
-    let meta = find::meta(cli)?;
+    let meta = find::admin_meta_client(cli)?;
     // Every record is sent to all metadata shards; each shard keeps only the records that it owns.
     let count = fetch_shard_and_rename_counts(&meta).await?.0;
-    let step = async |step: LoadStep, records: Vec<Record>| {
+    let step = async |step: DumpLoadStep, records: Vec<DumpRecord>| {
         let load = AdminCall::Load(step, records);
         let all = (0..count)
-            .map(|shard| admin_call_to_shard(&meta, shard, load.clone(), LEADER_CALL_TIMEOUT));
+            .map(|shard| send_admin_call_to_shard(&meta, shard, load.clone(), LEADER_CALL_TIMEOUT));
         futures::future::try_join_all(all).await
     };
-    step(LoadStep::Begin, Vec::new()).await?;
-    let bar = output::counter("loading", cli.json);
-    bar.set_length(counts.records);
+    step(DumpLoadStep::Begin, Vec::new()).await?;
+    let bar = output::item_progress_bar("loading", cli.json);
+    bar.set_length(counts.record_count);
     let (mut dump, _) = DumpReader::open(&from.file)?;
     let mut page = Vec::new();
     loop {
@@ -332,21 +339,27 @@ pub(crate) async fn load(cli: &Target, from: &MetaLoadArgs) -> Result<(), CliErr
         page.extend(record);
         if page.len() == RECORDS_PER_PAGE_MAX || (is_last && !page.is_empty()) {
             bar.inc(page.len() as u64);
-            step(LoadStep::Records, std::mem::take(&mut page)).await?;
+            step(DumpLoadStep::Records, std::mem::take(&mut page)).await?;
         }
         if is_last {
             break;
         }
     }
-    step(LoadStep::End, Vec::new()).await?;
+    step(DumpLoadStep::End, Vec::new()).await?;
     bar.finish_and_clear();
-    let RecordCounts { records, reverted, lost } = counts;
+    let RecordCounts {
+        record_count: records,
+        reverted_to_s3_file_count: reverted,
+        lost_file_count: lost,
+    } = counts;
     if cli.json {
-        return output::json(&json!({ "records": records, "reverted": reverted, "lost": lost }));
+        return output::print_json(
+            &json!({ "records": records, "reverted": reverted, "lost": lost }),
+        );
     }
-    output::line(&format!("{records} names from {}", from.file.display()))?;
+    output::print_line(&format!("{records} names from {}", from.file.display()))?;
     if reverted + lost > 0 {
-        output::line(&format!(
+        output::print_line(&format!(
             "{reverted} files went back to their last object in S3, {lost} are lost"
         ))?;
     }

@@ -1,12 +1,13 @@
 //! Starts the servers of a local cluster: writes their configuration files and command lines.
 
 use ebb_controller::layout::{
-    ClusterConfig, ForeignObjects, Layout, NewObjects, medium_of, write_atomically,
+    ClusterConfig, ClusterDir, ForeignObjectDefaultAttrs, S3UploadSettings, medium_of_node_name,
+    write_atomically,
 };
-use ebb_controller::local::Record;
+use ebb_controller::local::NodeRegistration;
 use ebb_controller::process::CommandSpec;
-use ebb_controller::{ControllerError, Launch, Role};
-use ebb_dataplane_protocol::Medium;
+use ebb_controller::{ControllerError, ServerLauncher, ServerRole};
+use ebb_dataplane_protocol::StorageMedium;
 use ebb_gateway::GatewayConfig;
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
@@ -38,8 +39,8 @@ pub(crate) struct LocalServerLauncher;
 pub(crate) fn bucket_config(config: &ClusterConfig) -> Result<ebb_bucket::BucketConfig, String> {
     let defaults = ebb_bucket::BucketConfig::from_url(&config.bucket)
         .ok_or_else(|| format!("{:?} is not s3://BUCKET[/PREFIX]", config.bucket))?;
-    let NewObjects { sse, sse_kms_key_id, storage_class } = config.new_objects.clone();
-    let ForeignObjects { uid, gid, file_mode, dir_mode } = config.foreign_objects;
+    let S3UploadSettings { sse, sse_kms_key_id, storage_class } = config.new_objects.clone();
+    let ForeignObjectDefaultAttrs { uid, gid, file_mode, dir_mode } = config.foreign_objects;
     let bucket = ebb_bucket::BucketConfig {
         read_only: config.read_only,
         sse,
@@ -61,27 +62,31 @@ pub(crate) fn bucket_config(config: &ClusterConfig) -> Result<ebb_bucket::Bucket
     })
 }
 
-impl Launch for LocalServerLauncher {
-    fn command(
+impl ServerLauncher for LocalServerLauncher {
+    fn prepare_start_command(
         &self,
-        role: &Role,
-        layout: &Layout,
+        role: &ServerRole,
+        layout: &ClusterDir,
         config: &ClusterConfig,
     ) -> Result<CommandSpec, ControllerError> {
-        let file = layout.run(&format!("{}.toml", role.name()));
+        let file = layout.run_file_path(&format!("{}.toml", role.process_name()));
         let bad = |reason: String| ControllerError::BadConfig { path: file.clone(), reason };
-        let ready = layout.run(&format!("{}.ready", role.name()));
+        let ready = layout.run_file_path(&format!("{}.ready", role.process_name()));
         let (subcommand, text) = match role {
-            Role::S3 => ("s3", s3_config_toml(layout, config, ready).map_err(bad)?),
-            Role::Meta(id) => ("meta", meta_config_toml(*id, layout, config, ready).map_err(bad)?),
-            Role::Data(name) => {
+            ServerRole::S3 => ("s3", s3_config_toml(layout, config, ready).map_err(bad)?),
+            ServerRole::Meta(id) => {
+                ("meta", meta_config_toml(*id, layout, config, ready).map_err(bad)?)
+            }
+            ServerRole::Data(name) => {
                 ("data", data_node_config_toml(name, layout, config, ready).map_err(bad)?)
             }
-            Role::Gateway => ("gateway", gateway_config_toml(layout, config, ready).map_err(bad)?),
+            ServerRole::Gateway => {
+                ("gateway", gateway_config_toml(layout, config, ready).map_err(bad)?)
+            }
         };
         write_atomically(&file, text.as_bytes())?;
         Ok(CommandSpec {
-            program: ebb_controller::program::OWN.into(),
+            program: ebb_controller::program::OWN_EXECUTABLE_PATH.into(),
             args: vec!["serve".into(), subcommand.into(), "--config".into(), file.into()],
             env: vec![],
         })
@@ -95,14 +100,14 @@ fn server_metrics_address(config: &ClusterConfig) -> Option<SocketAddr> {
 }
 
 fn s3_config_toml(
-    layout: &Layout,
+    layout: &ClusterDir,
     config: &ClusterConfig,
     ready: PathBuf,
 ) -> Result<String, String> {
     let listen = format!("{}:{}", config.host, config.s3_port);
     let name = ebb_bucket::BucketConfig::from_url(&config.bucket).map(|b| b.bucket);
     let server = ebb_local_s3::ServerConfig {
-        dir: layout.s3(),
+        dir: layout.embedded_s3_dir(),
         listen: listen.parse().map_err(|e| format!("--address {}: {e}", config.host))?,
         access_key: config.embedded_access_key.clone(),
         secret_key: config.embedded_secret_key.clone(),
@@ -117,15 +122,19 @@ fn s3_config_toml(
 }
 
 fn gateway_config_toml(
-    layout: &Layout,
+    layout: &ClusterDir,
     config: &ClusterConfig,
     ready: PathBuf,
 ) -> Result<String, String> {
     let listen = config.tuning.gateway_address(config.gateway_port);
     let listen = listen.ok_or_else(|| format!("gateway = {:?}", config.tuning.gateway))?;
-    let defaults =
-        GatewayConfig::new(listen, config.meta_addresses(), layout.key(), config.bucket.clone());
-    let page = config.tuning.page_address(config.page_port);
+    let defaults = GatewayConfig::new(
+        listen,
+        config.meta_addresses(),
+        layout.cluster_key_path(),
+        config.bucket.clone(),
+    );
+    let page = config.tuning.web_page_address(config.page_port);
     let (page_hosts, ready_file) = (config.tuning.page_hosts.clone(), Some(ready));
     toml::to_string(&GatewayConfig {
         page,
@@ -140,11 +149,11 @@ fn gateway_config_toml(
 /// Milliseconds after a lost reply during which the embedded S3 server is assumed to still carry
 /// out the request. The assumption fails if that server is paused for longer (SIGSTOP, a stalled
 /// disk).
-const EMBEDDED_REQUEST_VALID_MS: u64 = 15_000;
+const EMBEDDED_S3_REQUEST_DELAY_MS_MAX: u64 = 15_000;
 
 fn meta_config_toml(
     id: u64,
-    layout: &Layout,
+    layout: &ClusterDir,
     config: &ClusterConfig,
     ready: PathBuf,
 ) -> Result<String, String> {
@@ -152,10 +161,10 @@ fn meta_config_toml(
     let voter =
         voters.iter().find(|v| v.id == id).ok_or_else(|| format!("there is no voter {id}"))?;
     let mut meta = ebb_metaplane::MetaConfig::new(
-        layout.meta(id),
+        layout.voter_dir(id),
         format!("{}:{}", config.host, voter.port),
         config.cluster.0,
-        layout.key(),
+        layout.cluster_key_path(),
         bucket_config(config)?,
     );
     meta.node_id = id;
@@ -180,27 +189,31 @@ fn meta_config_toml(
     if config.embedded_s3 {
         // No proxy or network delays requests to the embedded S3 server, so that server carries out
         // a request soon after its connection broke, or never. A short limit is therefore enough.
-        meta.timings.request_valid_ms = EMBEDDED_REQUEST_VALID_MS;
+        meta.timings.request_valid_ms = EMBEDDED_S3_REQUEST_DELAY_MS_MAX;
     }
     toml::to_string(&meta).map_err(|e| e.to_string())
 }
 
 fn data_node_config_toml(
     name: &str,
-    layout: &Layout,
+    layout: &ClusterDir,
     config: &ClusterConfig,
     ready: PathBuf,
 ) -> Result<String, String> {
-    let memory = medium_of(name) == Some(Medium::Memory);
+    let memory = medium_of_node_name(name) == Some(StorageMedium::Memory);
     let node = ebb_dataplane::NodeConfig {
-        dir: layout.node(name),
+        dir: layout.data_node_dir(name),
         devices: Vec::new(),
         memory,
         listen: config.host.clone(),
         advertise: None,
         // The node keeps its earlier ports, so that clients find it again.
-        ports: Record::load(layout, name).map(|r| r.ports).unwrap_or_default(),
-        cores: if memory { config.tuning.memory_cores() } else { config.tuning.cores_per_node },
+        ports: NodeRegistration::load(layout, name).map(|r| r.ports).unwrap_or_default(),
+        cores: if memory {
+            config.tuning.memory_node_core_count()
+        } else {
+            config.tuning.cores_per_node
+        },
         cpus: vec![],
         capacity_bytes: if memory {
             config.tuning.memory_bytes
@@ -211,10 +224,10 @@ fn data_node_config_toml(
         index_bytes: config.tuning.index_bytes,
         dram_bytes: config.tuning.dram_bytes,
         cluster: config.cluster.0.to_string(),
-        key_file: layout.key(),
+        key_file: layout.cluster_key_path(),
         meta: config.meta_addresses(),
         scrub_bytes_per_s: ebb_dataplane::config::SCRUB_BYTES_PER_S,
-        scrub_rest_s: ebb_dataplane::config::SCRUB_REST_S,
+        scrub_rest_s: ebb_dataplane::config::SCRUB_REST_BETWEEN_PASSES_S,
         encrypt: true,
         name: Some(name.to_owned()),
         // A stopping data node needs no time to pass its placement groups to other nodes: the

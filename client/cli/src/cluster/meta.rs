@@ -9,10 +9,10 @@ use super::dump;
 use super::ports::find_free_ports;
 use clap::{Args, Subcommand};
 use ebb_cli::exit::CliError;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
-use ebb_controller::Layout;
-use ebb_controller::voters::{Voters, process_name};
+use ebb_controller::ClusterDir;
+use ebb_controller::voters::{LocalVoters, process_name};
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
 use ebb_rpc::MetaClient;
@@ -22,10 +22,10 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::time::Duration;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const VOTER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout of one call to the metadata leader. A call that adds a voter also waits while the voter
 /// catches up with the Raft log.
-pub(crate) const CALL_TIMEOUT: Duration = Duration::from_secs(60);
+pub(crate) const META_LEADER_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for the start of a new server.
 const SERVER_START_TIMEOUT: Duration = Duration::from_secs(30);
 /// Total timeout for a new Raft voter to catch up with the leader. It must suffice for the largest
@@ -83,25 +83,25 @@ pub(crate) struct VoterIdArg {
 }
 
 /// Runs the command `ebb meta`.
-pub(crate) async fn meta(cli: &Target, args: &MetaArgs) -> Result<(), CliError> {
+pub(crate) async fn meta_command(cli: &GlobalOptions, args: &MetaArgs) -> Result<(), CliError> {
     match &args.subcommand {
         MetaCommand::List => print_voters(cli).await,
-        MetaCommand::Dump(to) => dump::dump(cli, to).await,
-        MetaCommand::Load(from) => dump::load(cli, from).await,
+        MetaCommand::Dump(to) => dump::meta_dump_command(cli, to).await,
+        MetaCommand::Load(from) => dump::meta_load_command(cli, from).await,
         MetaCommand::Add(MetaAddArgs { address: Some(address), id: Some(id) }) => {
-            add_voter(&find::meta(cli)?, *id, address).await?;
-            print_voter_change(cli, "added", *id)
+            add_voter(&find::admin_meta_client(cli)?, *id, address).await?;
+            print_voter_added_or_removed(cli, "added", *id)
         }
         MetaCommand::Add(_) => {
             let id = start_and_add_local_voter(cli).await?;
-            print_voter_change(cli, "added", id)
+            print_voter_added_or_removed(cli, "added", id)
         }
         MetaCommand::Remove(VoterIdArg { voter }) => {
             remove_voter(cli, *voter).await?;
-            print_voter_change(cli, "removed", *voter)
+            print_voter_added_or_removed(cli, "removed", *voter)
         }
         MetaCommand::Replace(VoterIdArg { voter }) => {
-            let known = fetch_voters_of_all_shards(&find::meta(cli)?).await?;
+            let known = fetch_voters_of_all_shards(&find::admin_meta_client(cli)?).await?;
             if !known.iter().any(|s| s.voter.id == *voter) {
                 return Err(CliError::usage(format!(
                     "there is no voter {voter}: see `ebb meta list`"
@@ -109,23 +109,23 @@ pub(crate) async fn meta(cli: &Target, args: &MetaArgs) -> Result<(), CliError> 
             }
             let id = start_and_add_local_voter(cli).await?;
             remove_voter(cli, *voter).await?;
-            print_voter_change(cli, "added", id)
+            print_voter_added_or_removed(cli, "added", id)
         }
     }
 }
 
-fn print_voter_change(cli: &Target, what: &str, id: u64) -> Result<(), CliError> {
+fn print_voter_added_or_removed(cli: &GlobalOptions, what: &str, id: u64) -> Result<(), CliError> {
     if cli.json {
-        return output::json(&serde_json::json!({ "voter": id, "done": what }));
+        return output::print_json(&serde_json::json!({ "voter": id, "done": what }));
     }
-    output::line(&format!("{what}: voter {id}"))
+    output::print_line(&format!("{what}: voter {id}"))
 }
 
 /// Returns the number of metadata shards, and the number of renames between them so far.
 pub(crate) async fn fetch_shard_and_rename_counts(
     meta: &MetaClient,
 ) -> Result<(u8, u64), CliError> {
-    match admin_call_to_first_shard(meta, AdminCall::Shards, CALL_TIMEOUT).await? {
+    match send_admin_call_to_first_shard(meta, AdminCall::Shards, META_LEADER_CALL_TIMEOUT).await? {
         AdminReply::Shards { count, renames } => Ok((count, renames)),
         other => Err(CliError::new(format!("unexpected reply {other:?}"))),
     }
@@ -133,14 +133,14 @@ pub(crate) async fn fetch_shard_and_rename_counts(
 
 /// The summary that `ebb status` shows for a cluster with more than one metadata shard.
 #[derive(Debug, Serialize)]
-pub(crate) struct Shards {
+pub(crate) struct ShardSummary {
     /// The id of each metadata shard's Raft leader, indexed by shard. `None`: no leader is known.
     leaders: Vec<Option<u64>>,
     /// Renames between metadata shards so far.
     renames: u64,
 }
 
-impl fmt::Display for Shards {
+impl fmt::Display for ShardSummary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let leaders = self.leaders.iter().map(|l| l.map_or("none".into(), |id| id.to_string()));
         let leaders = leaders.collect::<Vec<_>>().join(", ");
@@ -154,7 +154,7 @@ impl fmt::Display for Shards {
 pub(crate) async fn fetch_shard_leaders_if_sharded(
     meta: &MetaClient,
     timeout: Duration,
-) -> Result<Option<Shards>, CliError> {
+) -> Result<Option<ShardSummary>, CliError> {
     let (count, renames) = fetch_shard_and_rename_counts(meta).await?;
     if count == 1 {
         return Ok(None);
@@ -165,22 +165,22 @@ pub(crate) async fn fetch_shard_leaders_if_sharded(
         let voters = reply.ok().and_then(Result::ok).unwrap_or_default();
         leaders.push(voters.iter().find(|v| v.role == VoterRole::Leader).map(|v| v.id));
     }
-    Ok(Some(Shards { leaders, renames }))
+    Ok(Some(ShardSummary { leaders, renames }))
 }
 
 /// Sends an administrative call to the leader of metadata shard 0. Retries while the reply is
 /// `Again` (try again later), for at most `timeout`.
-pub(crate) async fn admin_call_to_first_shard(
+pub(crate) async fn send_admin_call_to_first_shard(
     meta: &MetaClient,
     call: AdminCall,
     timeout: Duration,
 ) -> Result<AdminReply, CliError> {
-    admin_call_to_shard(meta, 0, call, timeout).await
+    send_admin_call_to_shard(meta, 0, call, timeout).await
 }
 
 /// Sends an administrative call to the leader of one metadata shard. Retries while the reply is
 /// `Again` (try again later), for at most `timeout`.
-pub(crate) async fn admin_call_to_shard(
+pub(crate) async fn send_admin_call_to_shard(
     meta: &MetaClient,
     shard: u8,
     call: AdminCall,
@@ -189,9 +189,9 @@ pub(crate) async fn admin_call_to_shard(
     let end = Instant::now() + timeout;
     let meta = meta.shard(shard);
     loop {
-        match meta.call(&Request::Admin(call.clone()), CALL_TIMEOUT).await? {
+        match meta.call(&Request::Admin(call.clone()), META_LEADER_CALL_TIMEOUT).await? {
             Response::Admin(Err(FsError::Again { .. })) if Instant::now() < end => {
-                tokio::time::sleep(POLL_INTERVAL).await;
+                tokio::time::sleep(VOTER_POLL_INTERVAL).await;
             }
             Response::Admin(Err(FsError::Invalid(why))) => return Err(CliError::new(why)),
             Response::Admin(reply) => return Ok(reply?),
@@ -201,12 +201,15 @@ pub(crate) async fn admin_call_to_shard(
 }
 
 /// Returns the Raft voters of metadata shard 0, as that shard's leader reports them.
-pub(crate) async fn voters(meta: &MetaClient) -> Result<Vec<VoterStatus>, CliError> {
+pub(crate) async fn fetch_voters_of_first_shard(
+    meta: &MetaClient,
+) -> Result<Vec<VoterStatus>, CliError> {
     fetch_voters_of_shard(meta, 0).await
 }
 
 async fn fetch_voters_of_shard(meta: &MetaClient, shard: u8) -> Result<Vec<VoterStatus>, CliError> {
-    match admin_call_to_shard(meta, shard, AdminCall::Voters, CALL_TIMEOUT).await? {
+    match send_admin_call_to_shard(meta, shard, AdminCall::Voters, META_LEADER_CALL_TIMEOUT).await?
+    {
         AdminReply::Voters(voters) => Ok(voters),
         other => Err(CliError::new(format!("unexpected reply {other:?}"))),
     }
@@ -245,7 +248,7 @@ struct MetaServerSummary {
     voting_shards: Vec<u8>,
     /// Milliseconds since a Raft leader last heard from this server: the maximum over the server's
     /// metadata shards. `None`: the leader of one of these shards has never heard from the server.
-    heard_ms: Option<u64>,
+    since_last_contact_ms: Option<u64>,
 }
 
 impl fmt::Display for MetaServerSummary {
@@ -260,9 +263,9 @@ impl fmt::Display for MetaServerSummary {
             "voter {:<3} {}, votes in shards {voting_shards}; leads {led_shards}",
             self.id, self.address
         )?;
-        match self.heard_ms {
+        match self.since_last_contact_ms {
             Some(ms) if ms < 1_000 => Ok(()),
-            Some(ms) => write!(f, "; NO CONTACT for {}", output::age(ms)),
+            Some(ms) => write!(f, "; NO CONTACT for {}", output::format_duration_ms(ms)),
             None => write!(f, "; NO CONTACT"),
         }
     }
@@ -278,10 +281,11 @@ fn group_voters_by_server(shard_voters: &[ShardVoter]) -> BTreeMap<u64, MetaServ
             address,
             led_shards: vec![],
             voting_shards: vec![],
-            heard_ms: Some(0),
+            since_last_contact_ms: Some(0),
         };
         let server = servers.entry(id).or_insert_with(new);
-        server.heard_ms = server.heard_ms.zip(voter.heard_ms).map(|(a, b)| a.max(b));
+        server.since_last_contact_ms =
+            server.since_last_contact_ms.zip(voter.heard_ms).map(|(a, b)| a.max(b));
         if voter.role == VoterRole::Leader {
             server.led_shards.push(*shard);
         }
@@ -303,67 +307,67 @@ pub(crate) fn describe_voter(v: &VoterStatus) -> String {
         (VoterRole::Leader, ..) => String::new(),
         (_, Some(0), Some(ms)) if ms < 1_000 => ", up to date".into(),
         (_, Some(lag), Some(ms)) if ms < 1_000 => format!(", {lag} entries behind"),
-        (_, _, Some(ms)) => format!(", NO CONTACT for {}", output::age(ms)),
+        (_, _, Some(ms)) => format!(", NO CONTACT for {}", output::format_duration_ms(ms)),
         (_, _, None) => ", NO CONTACT".into(),
     };
     format!("voter {:<3} {role:<8} {}{state}", v.id, v.address)
 }
 
-async fn print_voters(cli: &Target) -> Result<(), CliError> {
-    let meta = find::meta(cli)?;
+async fn print_voters(cli: &GlobalOptions) -> Result<(), CliError> {
+    let meta = find::admin_meta_client(cli)?;
     let shard_voters = fetch_voters_of_all_shards(&meta).await?;
     if cli.json {
-        return output::json(&shard_voters);
+        return output::print_json(&shard_voters);
     }
     if shard_voters.iter().any(|s| s.shard > 0) {
         return group_voters_by_server(&shard_voters)
             .values()
-            .try_for_each(|s| output::line(&s.to_string()));
+            .try_for_each(|s| output::print_line(&s.to_string()));
     }
-    shard_voters.iter().try_for_each(|s| output::line(&describe_voter(&s.voter)))
+    shard_voters.iter().try_for_each(|s| output::print_line(&describe_voter(&s.voter)))
 }
 
 async fn add_voter(meta: &MetaClient, id: u64, address: &str) -> Result<(), CliError> {
     let add = AdminCall::AddVoter { id, address: address.to_owned() };
-    admin_call_to_first_shard(meta, add, VOTER_CATCH_UP_TIMEOUT).await.map(drop)
+    send_admin_call_to_first_shard(meta, add, VOTER_CATCH_UP_TIMEOUT).await.map(drop)
 }
 
 /// Reads the voters file, which lists a local cluster's metadata servers. If the file is missing,
 /// the cluster has a single metadata server.
-fn load_voters_file(layout: &Layout) -> Result<Voters, CliError> {
-    if let Some(voters) = Voters::load(layout)? {
+fn load_voters_file(layout: &ClusterDir) -> Result<LocalVoters, CliError> {
+    if let Some(voters) = LocalVoters::load(layout)? {
         return Ok(voters);
     }
-    match layout.load()?.meta_port {
+    match layout.load_config()?.meta_port {
         0 => Err(CliError::no_cluster(
             "the metadata server has not started yet: start it with `ebb up`",
         )),
-        port => Ok(Voters::bootstrap(&[port])),
+        port => Ok(LocalVoters::bootstrap(&[port])),
     }
 }
 
 /// Has the local controller start a new metadata server, and adds that server as a Raft voter.
 /// Returns the server's id.
-async fn start_and_add_local_voter(cli: &Target) -> Result<u64, CliError> {
+async fn start_and_add_local_voter(cli: &GlobalOptions) -> Result<u64, CliError> {
     if cli.cluster.is_some() {
         return Err(CliError::usage(
             "only the cluster in --dir can start a server here: run `ebb serve meta` with `join = true` on \
              the server's machine, then `ebb meta add --id N --address HOST:PORT`",
         ));
     }
-    let layout = find::layout(cli)?;
-    let meta = find::meta(cli)?;
+    let layout = find::local_cluster_dir(cli)?;
+    let meta = find::admin_meta_client(cli)?;
     let highest_id =
         fetch_voters_of_all_shards(&meta).await?.iter().map(|s| s.voter.id).max().unwrap_or(0);
-    let host = layout.load()?.host;
+    let host = layout.load_config()?.host;
     let port = find_free_ports(&host, 1)?[0];
     let mut all = load_voters_file(&layout)?;
     all.mark_bootstrapped();
-    let new = all.add(port, highest_id);
+    let new = all.add_with_id_above(port, highest_id);
     all.save(&layout)?;
     let spinner = output::spinner("starting a metadata server", cli.json);
     let added = async {
-        wait_until_ready(&layout, new.id).await?;
+        wait_until_meta_server_ready(&layout, new.id).await?;
         spinner.set_message("the new server catches up");
         add_voter(&meta, new.id, &format!("{host}:{port}")).await
     };
@@ -383,38 +387,41 @@ async fn start_and_add_local_voter(cli: &Target) -> Result<u64, CliError> {
     Ok(new.id)
 }
 
-async fn wait_until_ready(layout: &Layout, id: u64) -> Result<(), CliError> {
+async fn wait_until_meta_server_ready(layout: &ClusterDir, id: u64) -> Result<(), CliError> {
     let name = process_name(id);
     let end = Instant::now() + SERVER_START_TIMEOUT;
-    while !layout.run(&format!("{name}.ready")).exists() {
-        if let Ok(message) = std::fs::read_to_string(layout.run(&format!("{name}.failed"))) {
+    while !layout.run_file_path(&format!("{name}.ready")).exists() {
+        if let Ok(message) =
+            std::fs::read_to_string(layout.run_file_path(&format!("{name}.failed")))
+        {
             let message = message.split_once('\n').map_or(message.as_str(), |w| w.1).to_owned();
             return Err(CliError::new(format!("{name} does not start: {message}")));
         }
         if Instant::now() > end {
             return Err(CliError::new(format!(
                 "{name} does not start (log: {}); is the controller running?",
-                layout.log(&name).display()
+                layout.log_path(&name).display()
             )));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(VOTER_POLL_INTERVAL).await;
     }
     Ok(())
 }
 
 /// Removes a metadata server from the local cluster's voters file, so that the controller stops the
 /// server's process.
-fn remove_from_voters_file(layout: &Layout, id: u64) -> Result<(), CliError> {
-    let Some(mut all) = Voters::load(layout)? else { return Ok(()) };
+fn remove_from_voters_file(layout: &ClusterDir, id: u64) -> Result<(), CliError> {
+    let Some(mut all) = LocalVoters::load(layout)? else { return Ok(()) };
     all.voters.retain(|v| v.id != id);
     Ok(all.save(layout)?)
 }
 
-async fn remove_voter(cli: &Target, id: u64) -> Result<(), CliError> {
-    let meta = find::meta(cli)?;
-    admin_call_to_first_shard(&meta, AdminCall::RemoveVoter { id }, CALL_TIMEOUT).await?;
+async fn remove_voter(cli: &GlobalOptions, id: u64) -> Result<(), CliError> {
+    let meta = find::admin_meta_client(cli)?;
+    send_admin_call_to_first_shard(&meta, AdminCall::RemoveVoter { id }, META_LEADER_CALL_TIMEOUT)
+        .await?;
     if cli.cluster.is_none() {
-        let layout = find::layout(cli)?;
+        let layout = find::local_cluster_dir(cli)?;
         let mut all = load_voters_file(&layout)?;
         all.mark_bootstrapped();
         all.save(&layout)?;

@@ -3,11 +3,11 @@
 use clap::{Args, Subcommand};
 use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
-use ebb_controller::run::status_within;
+use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_dataplane_protocol::{NodeId, NodeState};
-use ebb_metaplane_protocol::admin::AbandonReport;
+use ebb_metaplane_protocol::admin::NodeAbandonReport;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, FsError, Request, Response};
 use serde::Serialize;
 use std::time::Duration;
@@ -71,7 +71,7 @@ struct NodeRow {
 }
 
 /// Runs the command `ebb node`.
-pub(crate) async fn node(cli: &Target, args: &NodeArgs) -> Result<(), CliError> {
+pub(crate) async fn node_command(cli: &GlobalOptions, args: &NodeArgs) -> Result<(), CliError> {
     match &args.subcommand {
         NodeCommand::List => print_nodes(cli).await,
         NodeCommand::Drain { node, wait } => drain_node(cli, node, *wait).await,
@@ -90,10 +90,10 @@ fn node_rows(s: &ClusterStatus) -> Vec<NodeRow> {
             let ports = n.ports.iter().map(u16::to_string).collect::<Vec<_>>().join(",");
             NodeRow {
                 node: n.id.0,
-                name: s.name_of(n.id).to_owned(),
+                name: s.node_name(n.id).to_owned(),
                 state: n.state,
                 address: format!("{}:{ports}", n.host),
-                groups: s.map.groups_of(n.id).count(),
+                groups: s.map.pgs_of_node(n.id).count(),
                 dirty_bytes: report.map_or(0, |r| r.cores.iter().map(|c| c.dirty_bytes).sum()),
                 heartbeat_age_ms: report.and_then(|r| r.heartbeat_age_ms),
                 cut_off_ms: outage.map(|c| c.since_ms),
@@ -105,36 +105,43 @@ fn node_rows(s: &ClusterStatus) -> Vec<NodeRow> {
     nodes
 }
 
-async fn print_nodes(cli: &Target) -> Result<(), CliError> {
-    let nodes = node_rows(&status_within(&find::meta(cli)?, STATUS_TIMEOUT).await?);
+async fn print_nodes(cli: &GlobalOptions) -> Result<(), CliError> {
+    let nodes = node_rows(
+        &fetch_cluster_status_with_timeout(&find::admin_meta_client(cli)?, STATUS_TIMEOUT).await?,
+    );
     if cli.json {
-        return output::json(&nodes);
+        return output::print_json(&nodes);
     }
     for n in &nodes {
         let cut_off = match n.cut_off_ms {
             None => String::new(),
             Some(ms) => {
-                format!(", CUT OFF for {}, {} groups wait", output::age(ms), n.waiting_groups)
+                format!(
+                    ", CUT OFF for {}, {} groups wait",
+                    output::format_duration_ms(ms),
+                    n.waiting_groups
+                )
             }
         };
         let name =
             if n.address.starts_with(&n.name) { String::new() } else { format!("{} at ", n.name) };
-        output::line(&format!(
+        output::print_line(&format!(
             "node {:<3} {:<9} {name}{} {} groups, {} dirty, heartbeat {}{cut_off}",
             n.node,
             format!("{:?}", n.state).to_lowercase(),
             n.address,
             n.groups,
-            output::bytes(n.dirty_bytes),
-            n.heartbeat_age_ms.map_or("never".into(), |ms| format!("{} ago", output::age(ms))),
+            output::format_bytes(n.dirty_bytes),
+            n.heartbeat_age_ms
+                .map_or("never".into(), |ms| format!("{} ago", output::format_duration_ms(ms))),
         ))?;
     }
     Ok(())
 }
 
-async fn drain_node(cli: &Target, name: &str, wait: bool) -> Result<(), CliError> {
-    let meta = find::meta(cli)?;
-    let mut status = status_within(&meta, STATUS_TIMEOUT).await?;
+async fn drain_node(cli: &GlobalOptions, name: &str, wait: bool) -> Result<(), CliError> {
+    let meta = find::admin_meta_client(cli)?;
+    let mut status = fetch_cluster_status_with_timeout(&meta, STATUS_TIMEOUT).await?;
     let by_number = || Some(status.map.node(NodeId(name.parse().ok()?))?.id);
     let Some(node) = status.nodes_named(name).pop().or_else(by_number) else {
         return Err(CliError::usage(format!("there is no node {name}: see `ebb node list`")));
@@ -152,63 +159,64 @@ async fn drain_node(cli: &Target, name: &str, wait: bool) -> Result<(), CliError
         }
         if row.state != NodeState::Leaving {
             let call = AdminCall::SetNodeState { node, state: NodeState::Leaving };
-            ebb_cli::admin::admin(&meta, call).await?;
+            ebb_cli::admin::send_admin_call(&meta, call).await?;
         }
         if !wait {
             break;
         }
-        let (groups, dirty) = (row.groups, output::bytes(row.dirty_bytes));
+        let (groups, dirty) = (row.groups, output::format_bytes(row.dirty_bytes));
         let s3 = if status.s3_failing { "; S3 fails, see `ebb status`" } else { "" };
         spinner.set_message(format!("node {name} still has {groups} groups, {dirty} dirty{s3}"));
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
-        status = status_within(&meta, NODE_CALL_TIMEOUT).await?;
+        status = fetch_cluster_status_with_timeout(&meta, NODE_CALL_TIMEOUT).await?;
     }
     spinner.finish_and_clear();
     match cli.json {
-        true => output::json(&serde_json::json!({ "node": node.0, "has_left": wait })),
-        false if wait => output::line(&format!("node {name} has left")),
-        false => output::line(&format!("node {name} is leaving")),
+        true => output::print_json(&serde_json::json!({ "node": node.0, "has_left": wait })),
+        false if wait => output::print_line(&format!("node {name} has left")),
+        false => output::print_line(&format!("node {name} is leaving")),
     }
 }
 
-async fn abandon_node(cli: &Target, args: &NodeAbandonArgs) -> Result<(), CliError> {
+async fn abandon_node(cli: &GlobalOptions, args: &NodeAbandonArgs) -> Result<(), CliError> {
     let call = AdminCall::Abandon { node: NodeId(args.node), yes: args.yes };
-    let report = match find::meta(cli)?.call(&Request::Admin(call), NODE_CALL_TIMEOUT).await {
-        Ok(Response::Admin(Ok(AdminReply::Abandoned(report)))) => report,
-        Ok(Response::Admin(Err(FsError::Invalid(why)))) => return Err(CliError::new(why)),
-        Ok(Response::Admin(Err(e))) => return Err(CliError::new(e.to_string())),
-        Ok(other) => return Err(CliError::new(format!("unexpected reply {other:?}"))),
-        Err(e) => return Err(CliError::new(e.to_string())),
-    };
+    let report =
+        match find::admin_meta_client(cli)?.call(&Request::Admin(call), NODE_CALL_TIMEOUT).await {
+            Ok(Response::Admin(Ok(AdminReply::Abandoned(report)))) => report,
+            Ok(Response::Admin(Err(FsError::Invalid(why)))) => return Err(CliError::new(why)),
+            Ok(Response::Admin(Err(e))) => return Err(CliError::new(e.to_string())),
+            Ok(other) => return Err(CliError::new(format!("unexpected reply {other:?}"))),
+            Err(e) => return Err(CliError::new(e.to_string())),
+        };
     if cli.json {
-        return output::json(&report);
+        return output::print_json(&report);
     }
     print_abandon_report(args.node, &report)
 }
 
-fn print_abandon_report(node: u32, r: &AbandonReport) -> Result<(), CliError> {
+fn print_abandon_report(node: u32, r: &NodeAbandonReport) -> Result<(), CliError> {
     for f in &r.files {
         let what = match f.stored_bytes {
             Some(stored) => format!(
                 "goes back from {} to {} in S3",
-                output::bytes(f.bytes),
-                output::bytes(stored)
+                output::format_bytes(f.bytes),
+                output::format_bytes(stored)
             ),
-            None => format!("LOST, {}", output::bytes(f.bytes)),
+            None => format!("LOST, {}", output::format_bytes(f.bytes)),
         };
-        output::line(&format!("{}: {what}", f.path))?;
+        output::print_line(&format!("{}: {what}", f.path))?;
     }
     let listed_files = r.files.len() as u64;
     if listed_files < r.reverted + r.lost {
-        output::line(&format!("… and {} more", r.reverted + r.lost - listed_files))?;
+        output::print_line(&format!("… and {} more", r.reverted + r.lost - listed_files))?;
     }
     let files =
         format!("{} files go back to their last object in S3, {} are lost", r.reverted, r.lost);
     match r.done {
-        true => output::line(&format!(
+        true => output::print_line(&format!(
             "node {node} was given up: {files}. Delete its directory before you start it again"
         )),
-        false => output::line(&format!(
+        false => output::print_line(&format!(
             "node {node} has {} groups. If you give it up, {files}. \
              Nothing has changed yet: `ebb node abandon {node} --yes` gives it up",
             r.groups

@@ -1,25 +1,25 @@
 //! `ebb scale`: sets the number of data nodes.
 
-use super::local::{check_capacity_if_local, local_layout};
+use super::local::{check_machine_capacity_if_local, cluster_dir_if_local};
 use crate::files::flush::flush_subtrees;
 use clap::Args;
 use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
-use ebb_controller::run::{admin_call_with_timeout, status_within};
+use ebb_controller::run::{admin_call_with_timeout, fetch_cluster_status_with_timeout};
 use ebb_dataplane_protocol::{InodeId, NodeInfo, NodeState};
-use ebb_metaplane_protocol::admin::SizingLimits;
+use ebb_metaplane_protocol::admin::AutoscaleLimits;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::time::Duration;
 
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Time within which the controller sends an automatic sizing decision after reading the cluster's
 /// status. So a decision from before `ebb scale` can overwrite the node count that the command has
 /// set only for this long.
-const STALE_SIZING_DECISION_DELAY_MAX: Duration = Duration::from_secs(1);
+const STALE_AUTOSCALE_DECISION_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// The command-line arguments of `ebb scale`.
 #[derive(Args, Debug)]
@@ -72,9 +72,9 @@ pub(crate) fn admin_call_for_node_count(status: &ClusterStatus, nodes: u32) -> A
 }
 
 /// Runs the command `ebb scale`.
-pub(crate) async fn scale(cli: &Target, args: &ScaleArgs) -> Result<(), CliError> {
-    let meta = find::meta(cli)?;
-    let local = local_layout(cli);
+pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Result<(), CliError> {
+    let meta = find::admin_meta_client(cli)?;
+    let local = cluster_dir_if_local(cli);
     let nodes = match args.nodes {
         RequestedNodeCount::Number(_) if args.min > 0 || args.max > 0 || args.dry_run => {
             return Err(CliError::usage("--min, --max and --dry-run are for `ebb scale auto`"));
@@ -84,23 +84,23 @@ pub(crate) async fn scale(cli: &Target, args: &ScaleArgs) -> Result<(), CliError
             return Err(CliError::usage("--wait is for a number of nodes: auto never ends"));
         }
         RequestedNodeCount::Auto => {
-            check_capacity_if_local(local.as_ref(), args.min)?;
-            let sizing = SizingLimits { min: args.min, max: args.max, dry_run: args.dry_run };
+            check_machine_capacity_if_local(local.as_ref(), args.min)?;
+            let sizing = AutoscaleLimits { min: args.min, max: args.max, dry_run: args.dry_run };
             admin_call_with_timeout(&meta, AdminCall::EnableAutoSizing(sizing), STATUS_TIMEOUT)
                 .await?;
             return match cli.json {
                 true => Ok(()),
-                false => output::line("the load decides from now on: see `ebb status`"),
+                false => output::print_line("the load decides from now on: see `ebb status`"),
             };
         }
     };
-    check_capacity_if_local(local.as_ref(), nodes)?;
-    let before = status_within(&meta, STATUS_TIMEOUT).await?;
+    check_machine_capacity_if_local(local.as_ref(), nodes)?;
+    let before = fetch_cluster_status_with_timeout(&meta, STATUS_TIMEOUT).await?;
     let sizing = before.sizing.as_ref().map(|(sizing, _)| *sizing);
     let call = admin_call_for_node_count(&before, nodes);
-    let sizing_stays_on = matches!(call, AdminCall::Resize { .. });
+    let autoscale_stays_on = matches!(call, AdminCall::Resize { .. });
     admin_call_with_timeout(&meta, call.clone(), STATUS_TIMEOUT).await?;
-    match (sizing, sizing_stays_on) {
+    match (sizing, autoscale_stays_on) {
         (None, _) => {}
         (_, true) => {
             eprintln!("ebb: automatic sizing stays on: the next read or write starts a node")
@@ -109,25 +109,25 @@ pub(crate) async fn scale(cli: &Target, args: &ScaleArgs) -> Result<(), CliError
     }
     if !args.wait {
         if !cli.json {
-            output::line(&format!("scaling to {nodes}: see `ebb status`"))?;
+            output::print_line(&format!("scaling to {nodes}: see `ebb status`"))?;
         }
         return Ok(());
     }
     let started = Instant::now();
     let spinner = output::spinner("scaling", cli.json);
     loop {
-        let s = match status_within(&meta, STATUS_TIMEOUT).await {
+        let s = match fetch_cluster_status_with_timeout(&meta, STATUS_TIMEOUT).await {
             Ok(s) => s,
             Err(e) if started.elapsed() < Duration::from_secs(args.deadline) => {
                 tracing::debug!(error = %e, "asking again");
-                tokio::time::sleep(POLL_INTERVAL).await;
+                tokio::time::sleep(STATUS_POLL_INTERVAL).await;
                 continue;
             }
             Err(e) => return Err(e.into()),
         };
-        if sizing_stays_on
+        if autoscale_stays_on
             && s.desired_nodes > 0
-            && started.elapsed() < STALE_SIZING_DECISION_DELAY_MAX
+            && started.elapsed() < STALE_AUTOSCALE_DECISION_AGE_MAX
         {
             // An automatic sizing decision from before this command has overwritten the node count,
             // so set the count again.
@@ -137,8 +137,8 @@ pub(crate) async fn scale(cli: &Target, args: &ScaleArgs) -> Result<(), CliError
                        programs, and repeat the command";
             return Err(CliError::new(why));
         }
-        let placed = s.map.groups().filter(|(_, g)| !g.members.is_empty()).count();
-        let groups = if nodes == 0 { 0 } else { s.map.groups().count() };
+        let placed = s.map.pgs_in_use().filter(|(_, g)| !g.members.is_empty()).count();
+        let groups = if nodes == 0 { 0 } else { s.map.pgs_in_use().count() };
         // Spare nodes, which have joined but are not active, don't count.
         let none_drains = s.map.nodes.iter().all(|n| !n.state.is_draining());
         let serves = |n: &&NodeInfo| n.state == NodeState::Active && !s.map.is_memory_node(n.id);
@@ -152,13 +152,16 @@ pub(crate) async fn scale(cli: &Target, args: &ScaleArgs) -> Result<(), CliError
             spinner.finish_and_clear();
             let ms = started.elapsed().as_millis() as u64;
             if cli.json {
-                return output::json(&serde_json::json!({ "nodes": nodes, "ms": ms }));
+                return output::print_json(&serde_json::json!({ "nodes": nodes, "ms": ms }));
             }
-            return output::line(&format!("{nodes} data nodes, after {}", output::age(ms)));
+            return output::print_line(&format!(
+                "{nodes} data nodes, after {}",
+                output::format_duration_ms(ms)
+            ));
         }
         spinner.set_message(format!(
             "{active} nodes, {placed} of {} groups held, {} moving, {} files not in S3",
-            s.map.groups().count(),
+            s.map.pgs_in_use().count(),
             s.moves.len(),
             s.dirty_inodes
         ));
@@ -179,7 +182,7 @@ pub(crate) async fn scale(cli: &Target, args: &ScaleArgs) -> Result<(), CliError
                 args.deadline, s.dirty_inodes, before.desired_nodes
             )));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(STATUS_POLL_INTERVAL).await;
     }
 }
 
@@ -188,5 +191,5 @@ pub(crate) async fn scale(cli: &Target, args: &ScaleArgs) -> Result<(), CliError
 /// metadata servers, and draining the nodes doesn't flush it (R142).
 async fn try_flush_all_within(meta: &MetaClient, limit: Duration) -> bool {
     let flush = tokio::time::timeout(limit, flush_subtrees(meta, &[InodeId::ROOT], true));
-    matches!(flush.await, Ok(Ok(report)) if report.remaining == 0)
+    matches!(flush.await, Ok(Ok(report)) if report.dirty_inode_count == 0)
 }

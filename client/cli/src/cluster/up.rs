@@ -1,24 +1,24 @@
 //! `ebb up`: starts a whole cluster on this machine.
 
-use super::down::{DownArgs, down};
-use super::local::check_capacity;
+use super::down::{DownArgs, shut_down_cluster};
+use super::local::check_machine_capacity;
 use super::ports::find_free_ports;
 use clap::Args;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::{Target, maybe_empty_path_parser, parse_bytes};
+use ebb_cli::target::{GlobalOptions, maybe_empty_path_parser, parse_bytes};
 use ebb_cli::{find, output};
-use ebb_controller::layout::{ClusterConfig, ClusterIdHex, Layout, medium_of};
-use ebb_controller::run::{admin, status};
-use ebb_controller::tuning::Tuning;
-use ebb_controller::voters::{Voters, process_name};
+use ebb_controller::layout::{ClusterConfig, ClusterDir, ClusterIdHex, medium_of_node_name};
+use ebb_controller::run::{fetch_cluster_status, send_admin_call};
+use ebb_controller::tuning::ClusterTuning;
+use ebb_controller::voters::{LocalVoters, process_name};
 use ebb_controller::{ControllerError, process, program};
-use ebb_dataplane_protocol::auth::Role;
-use ebb_dataplane_protocol::{ClusterId, Medium};
+use ebb_dataplane_protocol::auth::CallerRole;
+use ebb_dataplane_protocol::{ClusterId, StorageMedium};
 use ebb_gateway::is_gateway_key;
-use ebb_metaplane_protocol::admin::UNCONFIRMED_SHUTDOWN_TIMEOUT;
+use ebb_metaplane_protocol::admin::SHUTDOWN_CONFIRM_CALL_TIMEOUT;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use ebb_rpc::awake::Instant;
-use ebb_rpc::{Identity, MetaClient, RpcError};
+use ebb_rpc::{CallerIdentity, MetaClient, RpcError};
 use nix::sys::signal::{Signal, kill};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ use std::time::Duration;
 
 /// Timeout for the start of a cluster. Formatting the devices takes most of it.
 const CLUSTER_START_TIMEOUT: Duration = Duration::from_secs(180);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const CLUSTER_START_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Minimum size in bytes of a data node's device: enough for the node's journal and checkpoints,
 /// and for some data.
 const NODE_CAPACITY_BYTES_MIN: u64 = 256 << 20;
@@ -84,10 +84,13 @@ pub(crate) struct UpArgs {
 }
 
 /// Runs the command `ebb up`: starts the local cluster, or attaches to it if it is already running.
-pub(crate) async fn up(cli: &Target, args: &UpArgs) -> Result<(), CliError> {
+pub(crate) async fn up_command(cli: &GlobalOptions, args: &UpArgs) -> Result<(), CliError> {
     // Refuse the options that name another cluster or credential. With them, `--mount` would mount
     // that other cluster, and Ctrl-C would shut it down.
-    if cli.cluster.is_some() || cli.key_file.is_some() || ebb_cli::find::token(cli)?.is_some() {
+    if cli.cluster.is_some()
+        || cli.key_file.is_some()
+        || ebb_cli::find::read_user_token(cli)?.is_some()
+    {
         return Err(CliError::usage(
             "`ebb up` starts the cluster in --dir, with a key of its own: leave out --cluster, --key-file and --token-file, and unset EBB_CLUSTER, EBB_KEY_FILE, EBB_TOKEN and EBB_TOKEN_FILE",
         ));
@@ -100,17 +103,17 @@ pub(crate) async fn up(cli: &Target, args: &UpArgs) -> Result<(), CliError> {
     if args.size.is_some_and(|size| size < NODE_CAPACITY_BYTES_MIN) {
         return Err(CliError::usage(format!(
             "--size must be at least {}",
-            output::bytes(NODE_CAPACITY_BYTES_MIN)
+            output::format_bytes(NODE_CAPACITY_BYTES_MIN)
         )));
     }
     if let Some(dir) = &args.mount {
         crate::mount::commands::prepare_mount_point(dir)?;
     }
-    let layout = find::layout(cli)?;
+    let layout = find::local_cluster_dir(cli)?;
     refuse_gateway_credentials(args, &layout)?;
     let (config, is_new) = load_or_create_config(args, &layout)?;
     let spinner = output::spinner("starting", cli.json);
-    let mut started = start_controller(&layout)?;
+    let mut started = start_controller_if_not_running(&layout)?;
     let progress = |what: &str| spinner.set_message(what.to_owned());
     let status =
         wait_until_serving(&layout, &mut started, config.tuning.nodes_elsewhere, progress).await;
@@ -129,13 +132,13 @@ pub(crate) async fn up(cli: &Target, args: &UpArgs) -> Result<(), CliError> {
             "the cluster is shutting down, because an `ebb down` runs: wait for its end, or finish it with `ebb down`. Then run `ebb up`",
         ));
     }
-    debug_assert_eq!(config.cluster, layout.load()?.cluster);
+    debug_assert_eq!(config.cluster, layout.load_config()?.cluster);
     if let Some(nodes) = args.nodes
         && (nodes != status.desired_nodes || status.sizing.is_some())
     {
-        let identity = Identity::new(layout.load_key()?, Role::Controller);
+        let identity = CallerIdentity::new(layout.load_key()?, CallerRole::Controller);
         let meta = MetaClient::new(layout.load_endpoints()?.meta, identity);
-        admin(&meta, AdminCall::SetDesiredNodes { nodes }).await?;
+        send_admin_call(&meta, AdminCall::SetDesiredNodes { nodes }).await?;
     }
     if let Some(dir) = &args.mount {
         crate::mount::commands::mount_detached(cli, dir).await?;
@@ -145,7 +148,7 @@ pub(crate) async fn up(cli: &Target, args: &UpArgs) -> Result<(), CliError> {
         return Ok(());
     }
     if !cli.json {
-        output::line(
+        output::print_line(
             "running in the foreground: Ctrl-C flushes everything to S3 and stops the cluster; with --detach it keeps running",
         )?;
     }
@@ -155,20 +158,21 @@ pub(crate) async fn up(cli: &Target, args: &UpArgs) -> Result<(), CliError> {
     if let Some(dir) = &args.mount {
         crate::mount::commands::unmount(dir, false)?;
     }
-    down(cli, &DownArgs { keep: false, abandon: false, end_jobs: false, timeout: 60 }).await
+    shut_down_cluster(cli, &DownArgs { keep: false, abandon: false, end_jobs: false, timeout: 60 })
+        .await
 }
 
 /// Loads the cluster's configuration and applies `args` to it, or creates the configuration if the
 /// directory has no cluster. Returns the configuration, and whether it was newly created.
 fn load_or_create_config(
     args: &UpArgs,
-    layout: &Layout,
+    layout: &ClusterDir,
 ) -> Result<(ClusterConfig, bool), CliError> {
-    let tuning = args.config.as_deref().map(Tuning::read).transpose()?;
-    if !layout.exists() {
+    let tuning = args.config.as_deref().map(ClusterTuning::read).transpose()?;
+    if !layout.has_cluster_config() {
         return Ok((create_cluster_dir(args, tuning.unwrap_or_default(), layout)?, true));
     }
-    let before = layout.load()?;
+    let before = layout.load_config()?;
     let dir = layout.dir().display();
     let immutable = |what: &str, is: String| {
         Err(CliError::usage(format!(
@@ -181,7 +185,7 @@ fn load_or_create_config(
         return immutable("the bucket", format!("{}{endpoint}", before.bucket));
     }
     if args.size.is_some_and(|size| size != before.node_capacity_bytes) {
-        return immutable("the size", output::bytes(before.node_capacity_bytes));
+        return immutable("the size", output::format_bytes(before.node_capacity_bytes));
     }
     if args.address.is_some() && parse_address_option(args)?.0 != before.host {
         return immutable("the address", before.host);
@@ -200,10 +204,10 @@ fn load_or_create_config(
         automatic: before.automatic && args.nodes.is_none(),
         ..before.clone()
     };
-    args.bucket_options.apply_to_existing(&mut config, layout)?;
+    args.bucket_options.apply_to_existing_cluster(&mut config, layout)?;
     check_settings(args, &config, voters)?;
     if let Some(nodes) = args.nodes {
-        check_capacity(layout, &config, nodes)?;
+        check_machine_capacity(layout, &config, nodes)?;
     }
     if config.tuning.cores_per_node != before.tuning.cores_per_node {
         return immutable("cores_per_node", before.tuning.cores_per_node.to_string());
@@ -221,14 +225,14 @@ fn load_or_create_config(
         super::ports::choose_metrics_port(&mut config, &ports)?;
     }
     if config != before {
-        layout.save(&config)?;
+        layout.save_config(&config)?;
     }
     Ok((config, false))
 }
 
 /// Checks that the settings fit together, for new and existing clusters.
 fn check_settings(args: &UpArgs, config: &ClusterConfig, servers: usize) -> Result<(), CliError> {
-    let Tuning { min_in_sync, meta_shards, meta_voters, .. } = config.tuning;
+    let ClusterTuning { min_in_sync, meta_shards, meta_voters, .. } = config.tuning;
     let voters_per_shard = usize::from(meta_voters);
     let why = if min_in_sync > config.replicas {
         format!(
@@ -258,8 +262,8 @@ fn check_settings(args: &UpArgs, config: &ClusterConfig, servers: usize) -> Resu
 /// Makes the directory of a new cluster.
 fn create_cluster_dir(
     args: &UpArgs,
-    tuning: Tuning,
-    layout: &Layout,
+    tuning: ClusterTuning,
+    layout: &ClusterDir,
 ) -> Result<ClusterConfig, CliError> {
     let voters = usize::from(args.meta.unwrap_or(1));
     let replicas = args.replicas.unwrap_or(1);
@@ -317,7 +321,7 @@ fn create_cluster_dir(
         tuning,
         voters: vec![],
     };
-    args.bucket_options.apply_to_new(&mut config)?;
+    args.bucket_options.apply_to_new_cluster(&mut config)?;
     check_settings(args, &config, voters)?;
     if config.nodes < u32::from(config.tuning.min_in_sync) {
         return Err(CliError::usage(format!(
@@ -325,15 +329,15 @@ fn create_cluster_dir(
             config.tuning.min_in_sync, config.nodes
         )));
     }
-    check_capacity(layout, &config, config.nodes)?;
+    check_machine_capacity(layout, &config, config.nodes)?;
     super::ports::choose_metrics_port(&mut config, &ports)?;
-    layout.create(&config)?;
+    layout.create_with_config(&config)?;
     if voters > 1 {
-        Voters::bootstrap(&ports).save(layout)?;
+        LocalVoters::bootstrap(&ports).save(layout)?;
     } else {
         // Remove a stale voters file (the list of metadata servers), which an earlier cluster in
         // this directory may have left.
-        let _ = std::fs::remove_file(layout.voters());
+        let _ = std::fs::remove_file(layout.voters_file_path());
     }
     Ok(config)
 }
@@ -355,36 +359,38 @@ fn parse_address_option(args: &UpArgs) -> Result<(String, u16), CliError> {
 /// Stops the servers that a failed `ebb up` left running. If that `ebb up` created the cluster
 /// (`is_new`), also removes the configuration file, so that the next attempt may name another
 /// bucket. Older data in the directory stays.
-async fn undo_failed_start(layout: &Layout, is_new: bool) {
+async fn undo_failed_start(layout: &ClusterDir, is_new: bool) {
     if let Some(pid) = process::running_pid(layout, "controller") {
         let _ = kill(pid, Signal::SIGTERM);
         let deadline = Instant::now() + Duration::from_secs(30);
         while process::running_pid(layout, "controller").is_some() && Instant::now() < deadline {
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(CLUSTER_START_POLL_INTERVAL).await;
         }
     }
     if is_new {
-        let _ = std::fs::remove_file(layout.config());
+        let _ = std::fs::remove_file(layout.config_path());
     }
 }
 
 /// Starts the controller process unless it is already running. Returns whether a process was
 /// started.
-fn start_controller(layout: &Layout) -> Result<bool, CliError> {
+fn start_controller_if_not_running(layout: &ClusterDir) -> Result<bool, CliError> {
     if process::running_pid(layout, "controller").is_some() {
         return Ok(false);
     }
     // If servers have outlived their controller, start the new controller from the executable that
     // those servers run, so that all have the same version.
-    let program = program::program_of_cluster(layout).unwrap_or_else(|| program::OWN.into());
-    let open =
-        || std::fs::OpenOptions::new().create(true).append(true).open(layout.log("controller"));
+    let program = program::cluster_executable_if_different(layout)
+        .unwrap_or_else(|| program::OWN_EXECUTABLE_PATH.into());
+    let open = || {
+        std::fs::OpenOptions::new().create(true).append(true).open(layout.log_path("controller"))
+    };
     let (out, err) = open()
         .and_then(|f| Ok((f.try_clone()?, f)))
-        .map_err(|e| CliError::new(format!("{}: {e}", layout.log("controller").display())))?;
-    let _ = std::fs::remove_file(layout.endpoints());
-    remove_failure_files(layout);
-    program::command(program)
+        .map_err(|e| CliError::new(format!("{}: {e}", layout.log_path("controller").display())))?;
+    let _ = std::fs::remove_file(layout.endpoints_file_path());
+    remove_start_error_files(layout);
+    program::command_with_own_argv0(program)
         .args(["serve", "controller"])
         .arg(layout.dir())
         .stdin(Stdio::null())
@@ -400,38 +406,43 @@ fn start_controller(layout: &Layout) -> Result<bool, CliError> {
 /// started on other machines, a reply from the metadata leader is enough. `started` tracks whether
 /// this command started the controller.
 async fn wait_until_serving(
-    layout: &Layout,
+    layout: &ClusterDir,
     started: &mut bool,
     nodes_elsewhere: bool,
     progress: impl Fn(&str),
 ) -> Result<ClusterStatus, CliError> {
     let key = layout.load_key()?;
-    let voters: Vec<String> = layout.load()?.voters().iter().map(|v| process_name(v.id)).collect();
-    let has_gateway = !layout.load()?.tuning.gateway.is_empty();
+    let voters: Vec<String> =
+        layout.load_config()?.voters().iter().map(|v| process_name(v.id)).collect();
+    let has_gateway = !layout.load_config()?.tuning.gateway.is_empty();
     let started_at = Instant::now();
     let mut last_state = String::from("the controller did not start");
     let mut controller_seen = Instant::now();
     loop {
         if let Ok(endpoints) = layout.load_endpoints() {
-            let meta =
-                MetaClient::new(endpoints.meta, Identity::new(key.clone(), Role::Controller));
-            match status(&meta).await {
+            let meta = MetaClient::new(
+                endpoints.meta,
+                CallerIdentity::new(key.clone(), CallerRole::Controller),
+            );
+            match fetch_cluster_status(&meta).await {
                 Ok(s) => {
-                    let placed = s.map.groups().filter(|(_, g)| !g.members.is_empty()).count();
+                    let placed = s.map.pgs_in_use().filter(|(_, g)| !g.members.is_empty()).count();
                     let desired = s.desired_nodes;
-                    let groups = s.map.groups().count();
+                    let groups = s.map.pgs_in_use().count();
                     let all_placed = groups > 0 && placed == groups;
                     let is_scaled_to_zero = desired == 0 && s.wake_nodes > 0;
                     // If an `ebb down` was killed halfway, the shutdown that it began expires, and
                     // the cluster serves again. Wait for that expiry.
                     let may_resume =
-                        s.shutting_down && started_at.elapsed() < 2 * UNCONFIRMED_SHUTDOWN_TIMEOUT;
+                        s.shutting_down && started_at.elapsed() < 2 * SHUTDOWN_CONFIRM_CALL_TIMEOUT;
                     let must_wait = may_resume
-                        || (*started && has_gateway && !layout.run("gateway.ready").exists());
+                        || (*started
+                            && has_gateway
+                            && !layout.run_file_path("gateway.ready").exists());
                     if ((desired > 0 && (all_placed || nodes_elsewhere)) || is_scaled_to_zero)
                         && !must_wait
                     {
-                        return Ok(s.with_only_medium(Medium::Device));
+                        return Ok(s.with_only_medium(StorageMedium::Device));
                     }
                     last_state = format!("{placed} of {groups} placement groups have a node");
                     s.controller_warnings.iter().for_each(|why| last_state += &format!("; {why}"));
@@ -455,12 +466,12 @@ async fn wait_until_serving(
         } else if !*started {
             // The controller that was running when this command began has exited, so start a new
             // one.
-            *started = start_controller(layout)?;
+            *started = start_controller_if_not_running(layout)?;
         } else if controller_seen.elapsed() > Duration::from_secs(5) {
             let message = process::last_log_line(layout, "controller");
             return Err(CliError::new(format!("the controller does not start: {message}")));
         }
-        if let Some((name, message)) = find_failed_server(layout, &voters) {
+        if let Some((name, message)) = failed_server_name_and_error(layout, &voters) {
             return Err(server_start_error(layout, &name, &message));
         }
         if started_at.elapsed() > CLUSTER_START_TIMEOUT {
@@ -469,12 +480,12 @@ async fn wait_until_serving(
                 layout.dir().join("log").display()
             )));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(CLUSTER_START_POLL_INTERVAL).await;
     }
 }
 
 /// Removes the `.failed` files, in which servers reported why an earlier start failed.
-fn remove_failure_files(layout: &Layout) {
+fn remove_start_error_files(layout: &ClusterDir) {
     for entry in std::fs::read_dir(layout.dir().join("run")).into_iter().flatten().flatten() {
         if entry.path().extension().is_some_and(|e| e == "failed") {
             let _ = std::fs::remove_file(entry.path());
@@ -485,13 +496,16 @@ fn remove_failure_files(layout: &Layout) {
 /// Returns the name and the error of a server that failed to start, from the `.failed` file that
 /// the server wrote. A metadata server's failure is ignored while the other metadata servers are a
 /// majority, unless the cause concerns all of them (S3, the bucket).
-fn find_failed_server(layout: &Layout, voters: &[String]) -> Option<(String, String)> {
+fn failed_server_name_and_error(
+    layout: &ClusterDir,
+    voters: &[String],
+) -> Option<(String, String)> {
     let dir = std::fs::read_dir(layout.dir().join("run")).ok()?;
     let mut failed_voters = Vec::new();
     for entry in dir.flatten() {
         let name = entry.file_name().into_string().ok()?;
         let Some(server) = name.strip_suffix(".failed") else { continue };
-        if medium_of(server) == Some(Medium::Memory) {
+        if medium_of_node_name(server) == Some(StorageMedium::Memory) {
             // The cluster works without a memory node: jobs then use the nodes with devices.
             continue;
         }
@@ -511,32 +525,36 @@ fn find_failed_server(layout: &Layout, voters: &[String]) -> Option<(String, Str
 
 /// Builds the error for a server that does not start. `message` is the content of the server's
 /// `.failed` file, whose first line is the server's exit code.
-fn server_start_error(layout: &Layout, name: &str, message: &str) -> CliError {
+fn server_start_error(layout: &ClusterDir, name: &str, message: &str) -> CliError {
     let (code, message) = message.split_once('\n').unwrap_or(("1", message));
     CliError::with_code(
-        format!("{name} does not start: {} (log: {})", message.trim(), layout.log(name).display()),
+        format!(
+            "{name} does not start: {} (log: {})",
+            message.trim(),
+            layout.log_path(name).display()
+        ),
         code.parse().unwrap_or(1),
     )
 }
 
 fn print_summary(
-    cli: &Target,
-    layout: &Layout,
+    cli: &GlobalOptions,
+    layout: &ClusterDir,
     config: &ClusterConfig,
     status: &ClusterStatus,
     started: bool,
     args: &UpArgs,
 ) -> Result<(), CliError> {
-    let page = crate::users::page_link::operator_link(layout);
+    let page = crate::users::page_link::operator_web_page_link(layout);
     if cli.json {
-        return output::json(&serde_json::json!({
+        return output::print_json(&serde_json::json!({
             "dir": layout.dir(), "started": started, "meta": layout.load_endpoints()?.meta,
             "bucket": status.bucket, "nodes": status.map.nodes.len(),
             "metrics": crate::cluster::ports::metrics_url(config), "page": page,
         }));
     }
     let verb = if started { "up" } else { "was already up" };
-    output::line(&format!(
+    output::print_line(&format!(
         "{verb}: {} data node{} on {}{}, metadata at {}",
         status.map.nodes.len(),
         if status.map.nodes.len() == 1 { "" } else { "s" },
@@ -544,22 +562,22 @@ fn print_summary(
         if status.read_only { " (read-only)" } else { "" },
         layout.load_endpoints()?.meta.join(","),
     ))?;
-    page.map_or(Ok(()), |link| output::line(&format!("watch it: {link}")))?;
+    page.map_or(Ok(()), |link| output::print_line(&format!("watch it: {link}")))?;
     if let Some(url) = crate::cluster::ports::metrics_url(config) {
-        output::line(&format!("metrics: {url}"))?;
+        output::print_line(&format!("metrics: {url}"))?;
     }
-    if program::program_of_cluster(layout).is_some() {
-        output::line("it runs the program that started it, until `ebb down` and `ebb up`")?;
+    if program::cluster_executable_if_different(layout).is_some() {
+        output::print_line("it runs the program that started it, until `ebb down` and `ebb up`")?;
     }
     for warning in &status.warnings {
-        output::line(&format!("warning: {warning}"))?;
+        output::print_line(&format!("warning: {warning}"))?;
     }
     if config.tuning.nodes_elsewhere {
         let starter = match config.tuning.exec.as_os_str().is_empty() {
             true => "start data nodes elsewhere".to_owned(),
             false => format!("{} starts data nodes", config.tuning.exec.display()),
         };
-        output::line(&format!(
+        output::print_line(&format!(
             "{starter} with `ebb serve data --config FILE`; FILE needs dir, listen, key_file, cluster = \"{}\", meta = {:?}",
             config.cluster.0,
             layout.load_endpoints()?.meta,
@@ -571,7 +589,7 @@ fn print_summary(
         } else {
             String::new()
         };
-        output::line(&format!(
+        output::print_line(&format!(
             "next: `ebb{dir} mount DIR`, `ebb{dir} cp -r SRC ebb:/`, `ebb{dir} status`"
         ))?;
     }
@@ -580,9 +598,10 @@ fn print_summary(
 
 /// Refuses to start servers in a shell whose AWS variables come from `ebb env`. Those credentials
 /// are for the gateway, but the servers would use them for the S3 bucket.
-fn refuse_gateway_credentials(args: &UpArgs, layout: &Layout) -> Result<(), CliError> {
-    let is_elsewhere = args.bucket.is_some() || layout.load().is_ok_and(|c| !c.embedded_s3);
-    if is_elsewhere
+fn refuse_gateway_credentials(args: &UpArgs, layout: &ClusterDir) -> Result<(), CliError> {
+    let has_remote_bucket =
+        args.bucket.is_some() || layout.load_config().is_ok_and(|c| !c.embedded_s3);
+    if has_remote_bucket
         && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(|key| is_gateway_key(&key))
         && process::running_pid(layout, "controller").is_none()
     {

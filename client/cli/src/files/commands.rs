@@ -1,12 +1,12 @@
-//! `ebb cp`, `ls`, `cat`, `stat`, `mkdir`, `mv` and `rm`.
+//! `ebb cp`, `ls_command`, `cat_command`, `stat_command`, `mkdir`, `mv_command` and `rm_command`.
 
 use super::copy::{Copier, CopyLocation};
 use super::session::{cluster_path, error_with_path, with_session};
 use clap::Args;
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
-use ebb_cli::target::Target;
-use ebb_client::{Advice, Attr, ClientError, FileKind, FileSystem, Owner, Time};
+use ebb_cli::target::GlobalOptions;
+use ebb_client::{Advice, Attr, ClientError, FileKind, FileOwner, FileSystem, UnixNanos};
 use std::io::Write;
 
 /// The command-line arguments of `ebb cp`.
@@ -76,12 +76,12 @@ pub(crate) struct RmArgs {
     pub paths: Vec<String>,
 }
 
-fn effective_uid_and_gid() -> Owner {
-    Owner { uid: nix::unistd::geteuid().as_raw(), gid: nix::unistd::getegid().as_raw() }
+fn effective_uid_and_gid() -> FileOwner {
+    FileOwner { uid: nix::unistd::geteuid().as_raw(), gid: nix::unistd::getegid().as_raw() }
 }
 
 /// Runs the command `ebb cp`.
-pub(crate) async fn cp(cli: &Target, args: &CpArgs) -> Result<(), CliError> {
+pub(crate) async fn cp_command(cli: &GlobalOptions, args: &CpArgs) -> Result<(), CliError> {
     let Some((target, sources)) = args.paths.split_last() else {
         return Err(CliError::usage("ebb cp SOURCE… TARGET"));
     };
@@ -106,34 +106,34 @@ pub(crate) async fn cp(cli: &Target, args: &CpArgs) -> Result<(), CliError> {
         }
         for source in sources {
             let source = CopyLocation::parse(source);
-            let destination = match (into_directory, source.name()) {
+            let destination = match (into_directory, source.file_name()) {
                 (true, Some(name)) => target.join(&name),
                 _ => target.clone(),
             };
-            let bar = output::bar(0, cli.json);
+            let bar = output::byte_progress_bar(0, cli.json);
             bar.set_message(source.to_string());
             let copied = Copier::new(fs.clone(), bar.clone(), usize::from(args.jobs))
                 .copy(&source, &destination, args.recursive)
                 .await;
             bar.finish_and_clear();
             let copied = copied?;
-            files += copied.files;
-            directories += copied.directories;
-            bytes += copied.bytes;
+            files += copied.file_count;
+            directories += copied.directory_count;
+            bytes += copied.total_bytes;
         }
         Ok(())
     })
     .await?;
     let ms = started.elapsed().as_millis() as u64;
     if cli.json {
-        return output::json(&serde_json::json!({
+        return output::print_json(&serde_json::json!({
             "files": files, "directories": directories, "bytes": bytes, "ms": ms,
         }));
     }
-    output::line(&format!(
+    output::print_line(&format!(
         "{files} files, {directories} directories, {} in {}",
-        output::bytes(bytes),
-        output::age(ms)
+        output::format_bytes(bytes),
+        output::format_duration_ms(ms)
     ))
 }
 
@@ -141,16 +141,16 @@ async fn is_directory(fs: &FileSystem, place: &CopyLocation) -> bool {
     match place {
         CopyLocation::Local(path) => path.is_dir(),
         CopyLocation::Ebb(path) => {
-            fs.resolve_following(path).await.is_ok_and(|a| a.kind == FileKind::Directory)
+            fs.resolve_following_symlinks(path).await.is_ok_and(|a| a.kind == FileKind::Directory)
         }
     }
 }
 
 /// Runs the command `ebb ls`.
-pub(crate) async fn ls(cli: &Target, args: &LsArgs) -> Result<(), CliError> {
+pub(crate) async fn ls_command(cli: &GlobalOptions, args: &LsArgs) -> Result<(), CliError> {
     with_session(cli, async |fs| {
         let attr = fs
-            .resolve_following(cluster_path(&args.path))
+            .resolve_following_symlinks(cluster_path(&args.path))
             .await
             .map_err(error_with_path(&args.path))?;
         if attr.kind == FileKind::Directory && !args.long && !cli.json {
@@ -158,7 +158,8 @@ pub(crate) async fn ls(cli: &Target, args: &LsArgs) -> Result<(), CliError> {
             loop {
                 let page = fs.read_names(attr.inode, &after, u32::MAX).await;
                 let (mut page, end) = page.map_err(error_with_path(&args.path))?;
-                page.iter().try_for_each(|e| output::line(&String::from_utf8_lossy(&e.name)))?;
+                page.iter()
+                    .try_for_each(|e| output::print_line(&String::from_utf8_lossy(&e.name)))?;
                 let Some(last) = page.pop().filter(|_| !end) else { return Ok(()) };
                 after = last.name;
             }
@@ -175,14 +176,14 @@ pub(crate) async fn ls(cli: &Target, args: &LsArgs) -> Result<(), CliError> {
         };
         if cli.json {
             let rows: Vec<_> = entries.iter().map(|(n, a)| file_json(n, a)).collect();
-            return output::json(&rows);
+            return output::print_json(&rows);
         }
         for (name, attr) in &entries {
             let name = String::from_utf8_lossy(name);
             if args.long {
-                output::line(&long_listing_line(&name, attr))?;
+                output::print_line(&long_listing_line(&name, attr))?;
             } else {
-                output::line(&name)?;
+                output::print_line(&name)?;
             }
         }
         Ok(())
@@ -191,7 +192,7 @@ pub(crate) async fn ls(cli: &Target, args: &LsArgs) -> Result<(), CliError> {
 }
 
 /// Runs the command `ebb cat`.
-pub(crate) async fn cat(cli: &Target, args: &PathArgs) -> Result<(), CliError> {
+pub(crate) async fn cat_command(cli: &GlobalOptions, args: &PathArgs) -> Result<(), CliError> {
     with_session(cli, async |fs| {
         for path in &args.paths {
             let file = fs.open_path(cluster_path(path)).await.map_err(error_with_path(path))?;
@@ -219,7 +220,7 @@ pub(crate) async fn cat(cli: &Target, args: &PathArgs) -> Result<(), CliError> {
 }
 
 /// Runs the command `ebb stat`.
-pub(crate) async fn stat(cli: &Target, args: &PathArgs) -> Result<(), CliError> {
+pub(crate) async fn stat_command(cli: &GlobalOptions, args: &PathArgs) -> Result<(), CliError> {
     with_session(cli, async |fs| {
         let mut rows = Vec::new();
         for path in &args.paths {
@@ -232,18 +233,18 @@ pub(crate) async fn stat(cli: &Target, args: &PathArgs) -> Result<(), CliError> 
                 rows.push(row);
                 continue;
             }
-            output::line(&long_listing_line(path, &attr))?;
-            output::line(&format!(
+            output::print_line(&long_listing_line(path, &attr))?;
+            output::print_line(&format!(
                 "  inode {}, id {:#x}, generation {}, content {}, {}{}",
-                attr.inode.number(),
+                attr.inode.to_st_ino(),
                 attr.inode.0,
-                attr.generation,
-                attr.content,
-                if attr.dirty { "not in S3" } else { "in S3" },
+                attr.write_generation,
+                attr.content_id,
+                if attr.is_dirty { "not in S3" } else { "in S3" },
                 if is_write_through { ", write-through" } else { "" }
             ))?;
         }
-        if cli.json { output::json(&rows) } else { Ok(()) }
+        if cli.json { output::print_json(&rows) } else { Ok(()) }
     })
     .await
 }
@@ -264,10 +265,10 @@ fn file_kind_letter_and_name(kind: FileKind) -> (char, &'static str) {
 /// Formats a file's name and attributes as a row of `ebb ls --json`.
 pub(crate) fn file_json(name: &[u8], a: &Attr) -> serde_json::Value {
     serde_json::json!({
-        "name": String::from_utf8_lossy(name), "inode": a.inode.number(), "id": a.inode.0,
+        "name": String::from_utf8_lossy(name), "inode": a.inode.to_st_ino(), "id": a.inode.0,
         "kind": file_kind_letter_and_name(a.kind).1,
         "mode": format!("{:04o}", a.mode), "uid": a.uid, "gid": a.gid, "size": a.size, "links": a.nlink,
-        "mtime_ns": a.mtime.0, "generation": a.generation.0, "dirty": a.dirty,
+        "mtime_ns": a.mtime.0, "generation": a.write_generation.0, "dirty": a.is_dirty,
     })
 }
 
@@ -285,11 +286,11 @@ fn long_listing_line(name: &str, a: &Attr) -> String {
         a.gid,
         a.size,
         format_date(a.mtime),
-        if a.dirty { " *" } else { "" }
+        if a.is_dirty { " *" } else { "" }
     )
 }
 
-fn format_date(t: Time) -> String {
+fn format_date(t: UnixNanos) -> String {
     let format = time::macros::format_description!("[year]-[month]-[day] [hour]:[minute]:[second]");
     time::OffsetDateTime::from_unix_timestamp_nanos(i128::from(t.0))
         .ok()
@@ -298,7 +299,7 @@ fn format_date(t: Time) -> String {
 }
 
 /// Runs the command `ebb mkdir`.
-pub(crate) async fn mkdir(cli: &Target, args: &MkdirArgs) -> Result<(), CliError> {
+pub(crate) async fn mkdir_command(cli: &GlobalOptions, args: &MkdirArgs) -> Result<(), CliError> {
     with_session(cli, async |fs| {
         for path in &args.paths {
             if !args.parents {
@@ -340,22 +341,23 @@ pub(crate) async fn mkdir(cli: &Target, args: &MkdirArgs) -> Result<(), CliError
 }
 
 /// Runs the command `ebb mv`.
-pub(crate) async fn mv(cli: &Target, args: &MvArgs) -> Result<(), CliError> {
+pub(crate) async fn mv_command(cli: &GlobalOptions, args: &MvArgs) -> Result<(), CliError> {
     with_session(cli, async |fs| {
         let (parent, name) = fs
             .resolve_parent(cluster_path(&args.source))
             .await
             .map_err(error_with_path(&args.source))?;
-        let (new_parent, new_name) = match fs.resolve_following(cluster_path(&args.target)).await {
-            Ok(attr) if attr.kind == FileKind::Directory => (attr.inode, name.clone()),
-            _ => {
-                let (dir, name) = fs
-                    .resolve_parent(cluster_path(&args.target))
-                    .await
-                    .map_err(error_with_path(&args.target))?;
-                (dir.inode, name)
-            }
-        };
+        let (new_parent, new_name) =
+            match fs.resolve_following_symlinks(cluster_path(&args.target)).await {
+                Ok(attr) if attr.kind == FileKind::Directory => (attr.inode, name.clone()),
+                _ => {
+                    let (dir, name) = fs
+                        .resolve_parent(cluster_path(&args.target))
+                        .await
+                        .map_err(error_with_path(&args.target))?;
+                    (dir.inode, name)
+                }
+            };
         fs.rename(parent.inode, &name, new_parent, &new_name, 0)
             .await
             .map_err(error_with_path(&args.source))
@@ -364,7 +366,7 @@ pub(crate) async fn mv(cli: &Target, args: &MvArgs) -> Result<(), CliError> {
 }
 
 /// Runs the command `ebb rm`.
-pub(crate) async fn rm(cli: &Target, args: &RmArgs) -> Result<(), CliError> {
+pub(crate) async fn rm_command(cli: &GlobalOptions, args: &RmArgs) -> Result<(), CliError> {
     with_session(cli, async |fs| {
         for path in &args.paths {
             match remove_path(fs, path, args.recursive).await {

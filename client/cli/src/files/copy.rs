@@ -2,12 +2,12 @@
 //! keeps modes, times and symbolic links; for root it also keeps owners. [`super::local_tree`] says
 //! what a copy to this machine leaves out.
 
-use super::local_tree::{LocalTree, is_char_device_or_pipe};
+use super::local_tree::{LocalCopyTarget, is_char_device_or_pipe};
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
 use ebb_client::{
-    Advice, Attr, Copied, FileKind, FileSystem, InodeId, OpenFlags, OpenedFile, Owner, Replace,
-    SetAttr, Time, TimeChange,
+    Advice, Attr, CopyStats, FileKind, FileOwner, FileSystem, InodeId, OpenFlags, OpenResult,
+    ReplaceCondition, SetAttr, TimeChange, UnixNanos,
 };
 use ebb_metaplane_protocol::FsError;
 use indicatif::ProgressBar;
@@ -48,7 +48,7 @@ impl CopyLocation {
     }
 
     /// Returns the last component of the path, which `cp a/b dir/` uses as the name of the copy.
-    pub(crate) fn name(&self) -> Option<Vec<u8>> {
+    pub(crate) fn file_name(&self) -> Option<Vec<u8>> {
         match self {
             Self::Local(p) => {
                 let p = p.canonicalize().unwrap_or_else(|_| p.clone());
@@ -87,25 +87,25 @@ impl std::fmt::Display for CopyLocation {
 /// Copies files, with a progress bar and a limit on the files in flight.
 pub(crate) struct Copier {
     fs: FileSystem,
-    bar: ProgressBar,
-    concurrency: Arc<Semaphore>,
+    progress_bar: ProgressBar,
+    copy_permits: Arc<Semaphore>,
     copy_tasks: JoinSet<Result<u64, CliError>>,
-    copied: Copied,
-    keep_owner: bool,
+    copied_totals: CopyStats,
+    preserves_owner: bool,
     /// The inode numbers of the directories that this copy writes into.
     target_dir_inodes: HashSet<u64>,
 }
 
 impl Copier {
     /// Creates a copier that copies at most `concurrency` files at a time.
-    pub(crate) fn new(fs: FileSystem, bar: ProgressBar, concurrency: usize) -> Self {
+    pub(crate) fn new(fs: FileSystem, progress_bar: ProgressBar, concurrency: usize) -> Self {
         Self {
             fs,
-            bar,
-            concurrency: Arc::new(Semaphore::new(concurrency)),
+            progress_bar,
+            copy_permits: Arc::new(Semaphore::new(concurrency)),
             copy_tasks: JoinSet::new(),
-            copied: Copied::default(),
-            keep_owner: nix::unistd::geteuid().is_root(),
+            copied_totals: CopyStats::default(),
+            preserves_owner: nix::unistd::geteuid().is_root(),
             target_dir_inodes: HashSet::new(),
         }
     }
@@ -117,7 +117,7 @@ impl Copier {
         source: &CopyLocation,
         target: &CopyLocation,
         recursive: bool,
-    ) -> Result<Copied, CliError> {
+    ) -> Result<CopyStats, CliError> {
         let result = match (source, target) {
             (CopyLocation::Local(s), CopyLocation::Ebb(t)) => {
                 self.copy_into_cluster(s, t, recursive).await
@@ -131,7 +131,7 @@ impl Copier {
             (CopyLocation::Ebb(s), CopyLocation::Ebb(t)) => {
                 let failed = |e| CliError::from(e).context(format!("{source} to {target}"));
                 if !recursive
-                    && self.fs.resolve_following(s).await.map_err(failed)?.kind
+                    && self.fs.resolve_following_symlinks(s).await.map_err(failed)?.kind
                         == FileKind::Directory
                 {
                     return Err(CliError::usage(format!(
@@ -145,16 +145,16 @@ impl Copier {
         let rest = self.wait_for_copies(0).await;
         result?;
         rest?;
-        Ok(self.copied)
+        Ok(self.copied_totals)
     }
 
-    async fn spawn<F>(&mut self, work: F) -> Result<(), CliError>
+    async fn spawn_file_copy<F>(&mut self, work: F) -> Result<(), CliError>
     where
         F: Future<Output = Result<u64, CliError>> + Send + 'static,
     {
         self.wait_for_copies(QUEUED_COPIES_MAX).await?;
-        let concurrency = Arc::clone(&self.concurrency);
-        let bar = self.bar.clone();
+        let concurrency = Arc::clone(&self.copy_permits);
+        let bar = self.progress_bar.clone();
         self.copy_tasks.spawn(async move {
             let _permit =
                 concurrency.acquire_owned().await.map_err(|e| CliError::new(e.to_string()))?;
@@ -170,8 +170,8 @@ impl Copier {
         while self.copy_tasks.len() > in_flight_max {
             match self.copy_tasks.join_next().await {
                 Some(Ok(Ok(bytes))) => {
-                    self.copied.files += 1;
-                    self.copied.bytes += bytes;
+                    self.copied_totals.file_count += 1;
+                    self.copied_totals.total_bytes += bytes;
                 }
                 Some(Ok(Err(e))) => return Err(e),
                 Some(Err(e)) => return Err(CliError::new(format!("a copy task failed: {e}"))),
@@ -198,7 +198,7 @@ impl Copier {
             )));
         }
         let total = local_tree_size_bytes(source).map_err(failed)?;
-        self.bar.set_length(total);
+        self.progress_bar.set_length(total);
         let (parent, name) =
             self.fs.resolve_parent(target).await.map_err(|e| {
                 CliError::new(format!("ebb:{}: {e}", String::from_utf8_lossy(target)))
@@ -214,24 +214,24 @@ impl Copier {
         name: Vec<u8>,
     ) -> Pin<Box<dyn Future<Output = Result<(), CliError>> + Send + '_>> {
         Box::pin(async move {
-            let keep_owner = self.keep_owner;
-            let (fs, bar) = (self.fs.clone(), self.bar.clone());
+            let keep_owner = self.preserves_owner;
+            let (fs, bar) = (self.fs.clone(), self.progress_bar.clone());
             if meta.is_file() {
                 return self
-                    .spawn(async move {
+                    .spawn_file_copy(async move {
                         copy_file_into_cluster(&fs, &bar, &source, &meta, parent, &name, keep_owner)
                             .await
                     })
                     .await;
             }
             let failed = |e: String| CliError::new(format!("{}: {e}", source.display()));
-            let owner = Owner { uid: meta.uid(), gid: meta.gid() };
+            let owner = FileOwner { uid: meta.uid(), gid: meta.gid() };
             if meta.is_symlink() {
                 let link = std::fs::read_link(&source).map_err(|e| failed(e.to_string()))?;
                 replace_with_symlink(&fs, parent, &name, link.into_os_string().into_vec(), owner)
                     .await
                     .map_err(|e| failed(e.to_string()))?;
-                self.copied.files += 1;
+                self.copied_totals.file_count += 1;
                 return Ok(());
             }
             if let Some((kind, device)) = special_file_kind_and_device(&meta) {
@@ -239,10 +239,10 @@ impl Copier {
                 let made = made.map_err(|e| failed(e.to_string()))?;
                 let set = attributes_to_copy(&meta, keep_owner);
                 fs.setattr(made.inode, set).await.map_err(|e| failed(e.to_string()))?;
-                self.copied.files += 1;
+                self.copied_totals.file_count += 1;
                 return Ok(());
             }
-            if self.is_target_dir_via_mount(&source, &meta) {
+            if self.would_copy_dir_into_itself(&source, &meta) {
                 return Err(failed("a directory can't be copied into itself".into()));
             }
             let dir = match fs.mkdir(parent, &name, meta.mode() & 0o7777, owner).await {
@@ -256,8 +256,8 @@ impl Copier {
                 }
                 Err(e) => return Err(failed(e.to_string())),
             };
-            self.target_dir_inodes.insert(dir.number());
-            self.copied.directories += 1;
+            self.target_dir_inodes.insert(dir.to_st_ino());
+            self.copied_totals.directory_count += 1;
             let entries = std::fs::read_dir(&source).map_err(|e| failed(e.to_string()))?;
             for entry in entries {
                 let entry = entry.map_err(|e| failed(e.to_string()))?;
@@ -276,7 +276,7 @@ impl Copier {
 
     /// Returns whether a local source directory is in fact one of this copy's target directories,
     /// seen through a mount. Copying such a directory would never end.
-    fn is_target_dir_via_mount(&self, path: &Path, meta: &std::fs::Metadata) -> bool {
+    fn would_copy_dir_into_itself(&self, path: &Path, meta: &std::fs::Metadata) -> bool {
         use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
         self.target_dir_inodes.contains(&meta.ino())
             && statfs(path).is_ok_and(|of| of.filesystem_type() == FUSE_SUPER_MAGIC)
@@ -301,12 +301,14 @@ impl Copier {
         if root.kind == FileKind::File && is_char_device_or_pipe(target) {
             let sink = std::fs::OpenOptions::new().write(true).open(target);
             let sink = sink.map_err(|e| CliError::new(format!("{}: {e}", target.display())))?;
-            self.copied.bytes +=
-                copy_file_out_of_cluster(&self.fs, &self.bar, &root, target, sink).await?.0;
-            self.copied.files += 1;
+            self.copied_totals.total_bytes +=
+                copy_file_out_of_cluster(&self.fs, &self.progress_bar, &root, target, sink)
+                    .await?
+                    .0;
+            self.copied_totals.file_count += 1;
             return Ok(());
         }
-        let tree = LocalTree::at(target, self.keep_owner);
+        let tree = LocalCopyTarget::open(target, self.preserves_owner);
         let tree = Arc::new(tree.map_err(|e| CliError::new(format!("{}: {e}", target.display())))?);
         let mut entries = Vec::new();
         self.fs
@@ -316,7 +318,7 @@ impl Copier {
             })
             .await
             .map_err(|e| failed(e.to_string()))?;
-        self.bar.set_length(
+        self.progress_bar.set_length(
             entries.iter().filter(|e| e.attr.kind == FileKind::File).map(|e| e.attr.size).sum(),
         );
         let mut directories = Vec::new();
@@ -330,27 +332,29 @@ impl Copier {
             match entry.attr.kind {
                 FileKind::Directory => {
                     tree.create_directory(&entry.path).map_err(with_path)?;
-                    self.copied.directories += 1;
+                    self.copied_totals.directory_count += 1;
                     directories.push((path, entry));
                 }
                 FileKind::Symlink => {
                     let link = self.fs.readlink(entry.attr.inode).await;
                     let link = link.map_err(|e| failed(e.to_string()))?;
-                    tree.symlink(&entry.path, &link, &entry.attr).map_err(with_path)?;
-                    self.copied.files += 1;
+                    tree.create_symlink(&entry.path, &link, &entry.attr).map_err(with_path)?;
+                    self.copied_totals.file_count += 1;
                 }
                 FileKind::Fifo | FileKind::Socket => {
                     tree.create_pipe_or_socket(&entry.path, &entry.attr).map_err(with_path)?;
-                    self.copied.files += 1;
+                    self.copied_totals.file_count += 1;
                 }
                 FileKind::CharDevice | FileKind::BlockDevice => {
                     let why = "devices are left out; `cp -a` from a mount copies them";
-                    let text = output::harmless(&format!("ebb: {}: {why}", path.display()));
-                    let _ = self.bar.suspend(|| writeln!(std::io::stderr(), "{text}"));
+                    let text =
+                        output::replace_control_chars(&format!("ebb: {}: {why}", path.display()));
+                    let _ = self.progress_bar.suspend(|| writeln!(std::io::stderr(), "{text}"));
                 }
                 FileKind::File | FileKind::HardLink => {
-                    let (fs, bar, tree) = (self.fs.clone(), self.bar.clone(), Arc::clone(&tree));
-                    self.spawn(async move {
+                    let (fs, bar, tree) =
+                        (self.fs.clone(), self.progress_bar.clone(), Arc::clone(&tree));
+                    self.spawn_file_copy(async move {
                         let with_path = |e| CliError::new(format!("{}: {e}", path.display()));
                         let (temporary, file) =
                             tree.create_temporary(&entry.path).map_err(with_path)?;
@@ -366,7 +370,7 @@ impl Copier {
         }
         self.wait_for_copies(0).await?;
         for (path, entry) in directories.iter().rev() {
-            tree.finish_directory(&entry.path, &entry.attr)
+            tree.set_directory_attributes(&entry.path, &entry.attr)
                 .map_err(|e| CliError::new(format!("{}: {e}", path.display())))?;
         }
         Ok(())
@@ -388,7 +392,7 @@ fn local_tree_size_bytes(path: &Path) -> std::io::Result<u64> {
 
 fn attributes_to_copy(meta: &std::fs::Metadata, keep_owner: bool) -> SetAttr {
     let time = |s: i64, ns: i64| {
-        Some(TimeChange::At(Time(s.saturating_mul(1_000_000_000).saturating_add(ns))))
+        Some(TimeChange::At(UnixNanos(s.saturating_mul(1_000_000_000).saturating_add(ns))))
     };
     SetAttr {
         mode: Some(meta.mode() & 0o7777),
@@ -404,7 +408,7 @@ fn attributes_to_copy(meta: &std::fs::Metadata, keep_owner: bool) -> SetAttr {
 /// numbers can be compared, because a mount shows the cluster's inode numbers.
 fn is_same_file(local: &std::fs::Metadata, file: &Attr) -> bool {
     let ctime = local.ctime().saturating_mul(1_000_000_000).saturating_add(local.ctime_nsec());
-    local.ino() == file.inode.number() && (local.len() == file.size || ctime == file.ctime.0)
+    local.ino() == file.inode.to_st_ino() && (local.len() == file.size || ctime == file.ctime.0)
 }
 
 /// Opens the file in the cluster that a copy writes to. If `name` already exists, the old file must
@@ -415,8 +419,8 @@ async fn open_target(
     parent: InodeId,
     name: &[u8],
     source: &std::fs::Metadata,
-    owner: Owner,
-) -> ebb_client::Result<(OpenedFile, bool)> {
+    owner: FileOwner,
+) -> ebb_client::Result<(OpenResult, bool)> {
     let flags = OpenFlags { write: true, truncate: true, exclusive: true };
     match fs.create(parent, name, source.mode() & 0o7777, owner, flags).await {
         Err(e) if e.errno() == nix::libc::EEXIST => {}
@@ -426,7 +430,7 @@ async fn open_target(
         return Err(FsError::Invalid("the target is the same file".into()).into());
     }
     let dir = fs.getattr(parent).await?;
-    Ok((fs.begin_file(&dir, name).await?, true))
+    Ok((fs.create_tmpfile_to_publish(&dir, name).await?, true))
 }
 
 async fn copy_file_into_cluster(
@@ -441,7 +445,7 @@ async fn copy_file_into_cluster(
     use tokio::io::AsyncReadExt;
     let with_path = |e: &dyn std::fmt::Display| CliError::new(format!("{}: {e}", source.display()));
     let mut local = tokio::fs::File::open(source).await.map_err(|e| with_path(&e))?;
-    let owner = Owner { uid: meta.uid(), gid: meta.gid() };
+    let owner = FileOwner { uid: meta.uid(), gid: meta.gid() };
     let mode = meta.mode() & 0o7777;
     let (file, replaces) =
         open_target(fs, parent, name, meta, owner).await.map_err(|e| with_path(&e))?;
@@ -459,8 +463,8 @@ async fn copy_file_into_cluster(
         }
         let mut inode = file.attr.inode;
         if replaces {
-            let new = ebb_client::NewFile { mode, owner, replace: Replace::Any };
-            let named = fs.name_file(file.handle, parent, name, new);
+            let new = ebb_client::NewFile { mode, owner, replace_condition: ReplaceCondition::Any };
+            let named = fs.publish_file(file.handle, parent, name, new);
             inode = named.await.map_err(|e| with_path(&e))?.inode;
         }
         // Set the attributes after writing the data, because writes would change the times. The
@@ -481,7 +485,7 @@ async fn replace_with_symlink(
     parent: InodeId,
     name: &[u8],
     target: Vec<u8>,
-    owner: Owner,
+    owner: FileOwner,
 ) -> ebb_client::Result<Attr> {
     match fs.symlink(parent, name, &target, owner).await {
         Err(e) if e.errno() == nix::libc::EEXIST => {
@@ -515,7 +519,7 @@ async fn replace_with_special_file(
     device: u32,
     meta: &std::fs::Metadata,
 ) -> ebb_client::Result<Attr> {
-    let owner = Owner { uid: meta.uid(), gid: meta.gid() };
+    let owner = FileOwner { uid: meta.uid(), gid: meta.gid() };
     match fs.mknod(parent, name, kind, device, meta.mode(), owner).await {
         Err(e) if e.errno() == nix::libc::EEXIST => {
             fs.unlink(parent, name).await?;

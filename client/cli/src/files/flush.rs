@@ -1,14 +1,14 @@
-//! `ebb flush`, `revert`, `evict` and `warm`: move a subtree's data between the cache and S3.
+//! `ebb flush`, `revert_command`, `evict_cache_command` and `warm_cache_command`: move a subtree's data between the cache and S3.
 
 use super::session::resolve_subtree_roots;
 use clap::Args;
 use ebb_cli::admin::STATUS_TIMEOUT;
-use ebb_cli::exit::{CliError, DENIED};
-use ebb_cli::target::Target;
+use ebb_cli::exit::{CliError, EXIT_CODE_DENIED};
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
-use ebb_controller::run::status_within;
+use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::admin::{Conflict, FlushReport};
+use ebb_metaplane_protocol::admin::{FlushReport, S3KeyConflict};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
@@ -16,7 +16,7 @@ use std::time::Duration;
 
 /// Timeout of a call that works on a whole directory tree. It is long, because the metadata leader
 /// replies only when the work is done.
-const SUBTREE_CALL_TIMEOUT: Duration = Duration::from_secs(3600);
+const RECURSIVE_ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Timeout of the flush call itself. It is very long, because a flush that stalls is detected
 /// separately, by `--timeout`.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
@@ -45,9 +45,9 @@ pub(crate) struct SinglePathArg {
 }
 
 /// Runs the command `ebb flush`.
-pub(crate) async fn flush(cli: &Target, args: &FlushArgs) -> Result<(), CliError> {
+pub(crate) async fn flush_command(cli: &GlobalOptions, args: &FlushArgs) -> Result<(), CliError> {
     let subtrees = resolve_subtree_roots(cli, &args.path).await?;
-    let meta = find::meta(cli)?;
+    let meta = find::admin_meta_client(cli)?;
     let spinner = output::spinner("flushing to S3", cli.json || !args.wait);
     let timeout = Duration::from_secs(args.timeout);
     let old_conflicts = fetch_bucket_conflicts(&meta).await;
@@ -75,8 +75,8 @@ pub(crate) async fn flush_subtrees(
         match flush_report_from_reply(meta.call(&call, FLUSH_TIMEOUT).await?) {
             // Skip a volume that the user's token may only read, so that the user's other volumes
             // are still flushed.
-            Err(e) if e.code() == DENIED && subtrees.len() > 1 => {}
-            report => sum.add(report?),
+            Err(e) if e.code() == EXIT_CODE_DENIED && subtrees.len() > 1 => {}
+            report => sum.merge(report?),
         }
     }
     Ok(sum)
@@ -84,8 +84,10 @@ pub(crate) async fn flush_subtrees(
 
 /// Returns the recent conflicts between this cluster and other writers of the S3 bucket, from the
 /// cluster's status.
-async fn fetch_bucket_conflicts(meta: &MetaClient) -> Vec<Conflict> {
-    status_within(meta, STATUS_TIMEOUT).await.map_or(Vec::new(), |s| s.unstored.conflicts)
+async fn fetch_bucket_conflicts(meta: &MetaClient) -> Vec<S3KeyConflict> {
+    fetch_cluster_status_with_timeout(meta, STATUS_TIMEOUT)
+        .await
+        .map_or(Vec::new(), |s| s.unstored.key_conflicts)
 }
 
 fn flush_report_from_reply(reply: Response) -> Result<FlushReport, CliError> {
@@ -108,12 +110,15 @@ async fn show_progress_until_stalled(
     let (mut last_counters, mut last_progress) = (Vec::new(), Instant::now());
     loop {
         tokio::time::sleep(PROGRESS_POLL_INTERVAL).await;
-        let mut status = match status_within(meta, STATUS_TIMEOUT).await.map_err(CliError::from) {
+        let mut status = match fetch_cluster_status_with_timeout(meta, STATUS_TIMEOUT)
+            .await
+            .map_err(CliError::from)
+        {
             Ok(status) => status,
             // A user's token may not read the cluster's status, so progress can't be watched here:
             // wait without a timeout. The metadata leader itself fails the flush if S3 accepts no
             // writes.
-            Err(e) if e.code() == DENIED => std::future::pending().await,
+            Err(e) if e.code() == EXIT_CODE_DENIED => std::future::pending().await,
             Err(e) if last_progress.elapsed() >= timeout => return e,
             Err(_) => continue,
         };
@@ -123,7 +128,7 @@ async fn show_progress_until_stalled(
         }
         let remaining =
             format!("{} files and {} keys left", status.dirty_inodes, status.pending_keys);
-        let overdue = status.unstored.overdue.first();
+        let overdue = status.unstored.overdue_flush_warnings.first();
         show(format!(
             "flushing to S3: {remaining}{}",
             overdue.map_or(String::new(), |w| format!("; {w}"))
@@ -132,7 +137,11 @@ async fn show_progress_until_stalled(
             let errors =
                 status.nodes.into_iter().map(|node| node.s3_error).chain([status.s3_error]);
             let recent = errors.flatten().filter(|(_, ms)| Duration::from_millis(*ms) < timeout);
-            let reasons = status.unstored.overdue.into_iter().chain(recent.map(|(text, _)| text));
+            let reasons = status
+                .unstored
+                .overdue_flush_warnings
+                .into_iter()
+                .chain(recent.map(|(text, _)| text));
             return CliError::s3(format!(
                 "S3 has taken nothing for {} s; {remaining}. The cluster keeps trying.{}",
                 timeout.as_secs(),
@@ -143,41 +152,42 @@ async fn show_progress_until_stalled(
 }
 
 fn print_flush_report(
-    cli: &Target,
+    cli: &GlobalOptions,
     args: &FlushArgs,
     report: &FlushReport,
-    conflicts: &[Conflict],
+    conflicts: &[S3KeyConflict],
 ) -> Result<(), CliError> {
-    let is_lost = conflicts.iter().any(|conflict| conflict.is_lost);
-    let conflicts: Vec<&str> = conflicts.iter().map(|conflict| conflict.text.as_str()).collect();
+    let is_lost = conflicts.iter().any(|conflict| conflict.is_data_lost);
+    let conflicts: Vec<&str> =
+        conflicts.iter().map(|conflict| conflict.description.as_str()).collect();
     if cli.json {
-        output::json(&serde_json::json!({
-            "flushed": report.flushed, "bytes": report.bytes,
-            "remaining": report.remaining, "failed": report.failed, "conflicts": conflicts,
+        output::print_json(&serde_json::json!({
+            "flushed": report.flushed_inode_count, "bytes": report.uploaded_bytes,
+            "remaining": report.dirty_inode_count, "failed": report.failed_paths_and_reasons, "conflicts": conflicts,
         }))?;
     } else {
-        conflicts.iter().try_for_each(|conflict| output::line(conflict))?;
-        output::line(&format!(
+        conflicts.iter().try_for_each(|conflict| output::print_line(conflict))?;
+        output::print_line(&format!(
             "{} files, {} to S3{}",
-            report.flushed,
-            output::bytes(report.bytes),
-            if report.remaining > 0 {
-                format!(", {} still dirty", report.remaining)
+            report.flushed_inode_count,
+            output::format_bytes(report.uploaded_bytes),
+            if report.dirty_inode_count > 0 {
+                format!(", {} still dirty", report.dirty_inode_count)
             } else {
                 String::new()
             }
         ))?;
-        for (path, why) in &report.failed {
-            output::line(&format!("  {path}: {why}"))?;
+        for (path, why) in &report.failed_paths_and_reasons {
+            output::print_line(&format!("  {path}: {why}"))?;
         }
     }
     if is_lost {
         return Err(CliError::s3("a renamed file has lost its object"));
     }
-    if args.wait && !report.failed.is_empty() {
+    if args.wait && !report.failed_paths_and_reasons.is_empty() {
         return Err(CliError::s3(format!(
             "{} changes are not in S3; the cluster keeps them",
-            report.remaining
+            report.dirty_inode_count
         )));
     }
     Ok(())
@@ -186,83 +196,91 @@ fn print_flush_report(
 /// Retries the changes that S3 has refused, and fails if S3 still refuses them. `ebb down` calls
 /// this function before blocking writes to the cluster.
 pub(crate) async fn retry_changes_refused_by_s3(meta: &MetaClient) -> Result<(), CliError> {
-    let status = status_within(meta, STATUS_TIMEOUT).await;
-    if !status.is_ok_and(|s| s.unstored.is_refused) {
+    let status = fetch_cluster_status_with_timeout(meta, STATUS_TIMEOUT).await;
+    if !status.is_ok_and(|s| s.unstored.is_refused_by_s3) {
         return Ok(());
     }
     let call = Request::Admin(AdminCall::Flush { inode: InodeId::ROOT, wait: true });
-    let report = flush_report_from_reply(meta.call(&call, SUBTREE_CALL_TIMEOUT).await?)?;
-    if report.remaining == 0 {
+    let report = flush_report_from_reply(meta.call(&call, RECURSIVE_ADMIN_CALL_TIMEOUT).await?)?;
+    if report.dirty_inode_count == 0 {
         return Ok(());
     }
-    let failed = report.failed.iter().map(|(path, why)| format!("  {path}: {why}\n"));
+    let failed =
+        report.failed_paths_and_reasons.iter().map(|(path, why)| format!("  {path}: {why}\n"));
     Err(CliError::data_at_risk(format!(
         "{} changes are not in S3; the cluster still runs.\n{}`ebb down --keep` stops it and keeps \
          them for the next `ebb up`; `ebb down --abandon` drops them.",
-        report.remaining,
+        report.dirty_inode_count,
         failed.collect::<String>()
     )))
 }
 
 /// Runs the command `ebb revert`.
-pub(crate) async fn revert(cli: &Target) -> Result<(), CliError> {
+pub(crate) async fn revert_command(cli: &GlobalOptions) -> Result<(), CliError> {
     let call = Request::Admin(AdminCall::Revert);
-    let report =
-        flush_report_from_reply(find::meta(cli)?.call(&call, SUBTREE_CALL_TIMEOUT).await?)?;
+    let report = flush_report_from_reply(
+        find::admin_meta_client(cli)?.call(&call, RECURSIVE_ADMIN_CALL_TIMEOUT).await?,
+    )?;
     if cli.json {
-        output::json(&serde_json::json!({
-            "reverted": report.flushed, "remaining": report.remaining, "failed": report.failed,
+        output::print_json(&serde_json::json!({
+            "reverted": report.flushed_inode_count, "remaining": report.dirty_inode_count, "failed": report.failed_paths_and_reasons,
         }))?;
     } else {
-        output::line(&match report.flushed {
+        output::print_line(&match report.flushed_inode_count {
             0 => "no change was taken back".to_owned(),
             n => format!(
                 "{n} changes taken back: in a few seconds these files have their old names and \
                  attributes. Files that S3 has moved keep their new names"
             ),
         })?;
-        for (path, why) in &report.failed {
-            output::line(&format!("  {path}: {why}"))?;
+        for (path, why) in &report.failed_paths_and_reasons {
+            output::print_line(&format!("  {path}: {why}"))?;
         }
     }
-    match report.remaining {
+    match report.dirty_inode_count {
         0 => Ok(()),
         n => Err(CliError::s3(format!("S3 refuses {n} files that can't be taken back"))),
     }
 }
 
 /// Runs the command `ebb evict`.
-pub(crate) async fn evict(cli: &Target, args: &SinglePathArg) -> Result<(), CliError> {
-    admin_call_for_path(cli, &args.path, |inode| AdminCall::Evict { inode }).await
+pub(crate) async fn evict_cache_command(
+    cli: &GlobalOptions,
+    args: &SinglePathArg,
+) -> Result<(), CliError> {
+    send_admin_call_for_path(cli, &args.path, |inode| AdminCall::Evict { inode }).await
 }
 
 /// Runs the command `ebb warm`.
-pub(crate) async fn warm(cli: &Target, args: &SinglePathArg) -> Result<(), CliError> {
-    admin_call_for_path(cli, &args.path, |inode| AdminCall::Warm { inode }).await?;
+pub(crate) async fn warm_cache_command(
+    cli: &GlobalOptions,
+    args: &SinglePathArg,
+) -> Result<(), CliError> {
+    send_admin_call_for_path(cli, &args.path, |inode| AdminCall::Warm { inode }).await?;
     if !cli.json {
         eprintln!("ebb: the nodes fetch it now; `ebb status` shows how far, and what S3 refuses");
     }
     Ok(())
 }
 
-async fn admin_call_for_path(
-    cli: &Target,
+async fn send_admin_call_for_path(
+    cli: &GlobalOptions,
     path: &str,
     call: fn(InodeId) -> AdminCall,
 ) -> Result<(), CliError> {
     let subtrees = resolve_subtree_roots(cli, path).await?;
-    admin_call_for_subtrees(&find::meta(cli)?, &subtrees, call).await
+    send_admin_call_per_subtree(&find::admin_meta_client(cli)?, &subtrees, call).await
 }
 
 /// Sends the administrative call `call` once for each inode in `subtrees`. If there are several
 /// subtrees, skips those that the user's token may only read.
-pub(crate) async fn admin_call_for_subtrees(
+pub(crate) async fn send_admin_call_per_subtree(
     meta: &MetaClient,
     subtrees: &[InodeId],
     call: fn(InodeId) -> AdminCall,
 ) -> Result<(), CliError> {
     for &inode in subtrees {
-        match meta.call(&Request::Admin(call(inode)), SUBTREE_CALL_TIMEOUT).await? {
+        match meta.call(&Request::Admin(call(inode)), RECURSIVE_ADMIN_CALL_TIMEOUT).await? {
             Response::Admin(Ok(_)) => {}
             Response::Admin(Err(FsError::Denied(_))) if subtrees.len() > 1 => {}
             Response::Admin(Err(e)) => return Err(e.into()),

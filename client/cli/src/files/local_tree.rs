@@ -6,7 +6,7 @@
 //! Each operation resolves its path from the target's parent directory, one component at a time. So
 //! a symbolic link that appears during the copy isn't followed either.
 
-use ebb_client::{Attr, FileKind, Time};
+use ebb_client::{Attr, FileKind, UnixNanos};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, openat, renameat};
 use nix::sys::stat::{self, FchmodatFlags, Mode, SFlag, UtimensatFlags};
@@ -29,10 +29,10 @@ const COPIED_MODE_BITS: u32 = 0o1777;
 
 /// The local target of a copy. The methods take paths relative to the target; the empty path is the
 /// target itself.
-pub(crate) struct LocalTree {
-    parent: OwnedFd,
-    name: Vec<u8>,
-    keep_owner: bool,
+pub(crate) struct LocalCopyTarget {
+    parent_dir: OwnedFd,
+    name_in_parent: Vec<u8>,
+    preserves_owner: bool,
 }
 
 /// A directory entry: an open directory, and a name in it. The name need not exist yet.
@@ -44,7 +44,7 @@ struct DirectoryEntry<'a> {
 /// A file under a temporary name, while it is being copied. Dropping it removes the file.
 pub(crate) struct TemporaryFile {
     dir: OwnedFd,
-    name: Vec<u8>,
+    final_name: Vec<u8>,
     temporary_name: Option<String>,
 }
 
@@ -52,7 +52,7 @@ impl TemporaryFile {
     /// Gives the file its final name, and replaces any file of that name.
     pub(crate) fn rename_into_place(mut self) -> io::Result<()> {
         if let Some(temporary_name) = &self.temporary_name {
-            renameat(&self.dir, &**temporary_name, &self.dir, &*self.name)?;
+            renameat(&self.dir, &**temporary_name, &self.dir, &*self.final_name)?;
         }
         self.temporary_name = None;
         Ok(())
@@ -73,23 +73,24 @@ pub(crate) fn is_char_device_or_pipe(path: &Path) -> bool {
     path.symlink_metadata().is_ok_and(|m| m.file_type().is_char_device() || m.file_type().is_fifo())
 }
 
-impl LocalTree {
-    pub(crate) fn at(target: &Path, keep_owner: bool) -> io::Result<Self> {
+impl LocalCopyTarget {
+    pub(crate) fn open(target: &Path, preserves_owner: bool) -> io::Result<Self> {
         let text = target.as_os_str().as_bytes();
         let (parent, name): (&[u8], &[u8]) = match text.iter().rposition(|b| *b == b'/') {
             Some(_) if text.ends_with(b"/") && target.exists() => (text, b"."),
             Some(_) if text.ends_with(b"/") => {
-                return Self::at(target.components().as_path(), keep_owner);
+                return Self::open(target.components().as_path(), preserves_owner);
             }
             Some(slash) => text.split_at(slash + 1),
             None => (b".", text),
         };
         let parent = openat(AT_FDCWD, parent, DIRECTORY_HANDLE_FLAGS, Mode::empty())?;
-        Ok(Self { parent, name: name.to_vec(), keep_owner })
+        Ok(Self { parent_dir: parent, name_in_parent: name.to_vec(), preserves_owner })
     }
 
     fn resolve_entry<'a>(&'a self, path: &'a [u8]) -> io::Result<DirectoryEntry<'a>> {
-        let mut at = DirectoryEntry { dir: self.parent.try_clone()?, name: &self.name };
+        let mut at =
+            DirectoryEntry { dir: self.parent_dir.try_clone()?, name: &self.name_in_parent };
         for name in path.split(|b| *b == b'/').filter(|name| !name.is_empty()) {
             let dir = openat(
                 &at.dir,
@@ -103,7 +104,7 @@ impl LocalTree {
     }
 
     /// Creates a directory at `path`, unless a directory exists there. Only the owner may access a
-    /// new directory until [`Self::finish_directory`] sets the final mode.
+    /// new directory until [`Self::set_directory_attributes`] sets the final mode.
     pub(crate) fn create_directory(&self, path: &[u8]) -> io::Result<()> {
         let entry = self.resolve_entry(path)?;
         match entry.kind()? {
@@ -114,7 +115,7 @@ impl LocalTree {
         Ok(stat::mkdirat(&entry.dir, entry.name, Mode::S_IRWXU)?)
     }
 
-    pub(crate) fn finish_directory(&self, path: &[u8], attr: &Attr) -> io::Result<()> {
+    pub(crate) fn set_directory_attributes(&self, path: &[u8], attr: &Attr) -> io::Result<()> {
         let DirectoryEntry { dir, name } = self.resolve_entry(path)?;
         let flags = OFlag::O_RDONLY | OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
         self.set_owner_mode_and_times(&openat(dir, name, flags, Mode::empty())?.into(), attr)
@@ -125,7 +126,7 @@ impl LocalTree {
     pub(crate) fn create_temporary(&self, path: &[u8]) -> io::Result<(TemporaryFile, File)> {
         static NEXT_NUMBER: AtomicU64 = AtomicU64::new(0);
         let entry = self.resolve_entry(path)?;
-        entry.check_replaceable()?;
+        entry.has_replaceable_file()?;
         let number = NEXT_NUMBER.fetch_add(1, Ordering::Relaxed);
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_nanos();
         let temporary_name = format!(".ebb-copy-{now:x}-{}-{number}", std::process::id());
@@ -133,7 +134,7 @@ impl LocalTree {
         let file = openat(&entry.dir, &*temporary_name, flags, Mode::S_IRUSR | Mode::S_IWUSR)?;
         let pending = TemporaryFile {
             dir: entry.dir,
-            name: entry.name.to_vec(),
+            final_name: entry.name.to_vec(),
             temporary_name: Some(temporary_name),
         };
         Ok((pending, file.into()))
@@ -141,18 +142,18 @@ impl LocalTree {
 
     /// Sets owner, mode and times of an open file or directory.
     pub(crate) fn set_owner_mode_and_times(&self, file: &File, attr: &Attr) -> io::Result<()> {
-        if self.keep_owner {
+        if self.preserves_owner {
             std::os::unix::fs::fchown(file, Some(attr.uid), Some(attr.gid))?;
         }
         stat::fchmod(file, mode_without_set_id(attr))?;
         Ok(stat::futimens(file, &to_timespec(attr.atime), &to_timespec(attr.mtime))?)
     }
 
-    pub(crate) fn symlink(&self, path: &[u8], link: &[u8], attr: &Attr) -> io::Result<()> {
+    pub(crate) fn create_symlink(&self, path: &[u8], link: &[u8], attr: &Attr) -> io::Result<()> {
         let entry = self.resolve_entry(path)?;
         entry.remove_existing()?;
         unistd::symlinkat(link, &entry.dir, entry.name)?;
-        entry.set_owner_and_times(attr, self.keep_owner)
+        entry.set_owner_and_times(attr, self.preserves_owner)
     }
 
     /// Makes a named pipe or a socket.
@@ -167,7 +168,7 @@ impl LocalTree {
             mode_without_set_id(attr),
             FchmodatFlags::NoFollowSymlink,
         )?;
-        entry.set_owner_and_times(attr, self.keep_owner)
+        entry.set_owner_and_times(attr, self.preserves_owner)
     }
 }
 
@@ -182,7 +183,7 @@ impl DirectoryEntry<'_> {
 
     /// Returns whether a file with this name exists. Fails if that file is a directory or a device,
     /// which a copy never replaces.
-    fn check_replaceable(&self) -> io::Result<bool> {
+    fn has_replaceable_file(&self) -> io::Result<bool> {
         match self.kind()? {
             Some(SFlag::S_IFDIR) => Err(Errno::EISDIR.into()),
             Some(SFlag::S_IFCHR | SFlag::S_IFBLK) => {
@@ -194,7 +195,7 @@ impl DirectoryEntry<'_> {
 
     /// Removes the file that has this name, if there is one.
     fn remove_existing(&self) -> io::Result<()> {
-        if self.check_replaceable()? {
+        if self.has_replaceable_file()? {
             unistd::unlinkat(&self.dir, self.name, UnlinkatFlags::NoRemoveDir)?;
         }
         Ok(())
@@ -215,6 +216,6 @@ fn mode_without_set_id(attr: &Attr) -> Mode {
     Mode::from_bits_truncate(attr.mode & COPIED_MODE_BITS)
 }
 
-fn to_timespec(t: Time) -> TimeSpec {
+fn to_timespec(t: UnixNanos) -> TimeSpec {
     TimeSpec::new(t.0.div_euclid(1_000_000_000), t.0.rem_euclid(1_000_000_000))
 }

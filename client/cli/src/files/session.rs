@@ -3,16 +3,16 @@
 
 use ebb_cli::exit::CliError;
 use ebb_cli::find;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use ebb_client::{ClientError, Cluster, Config, FileSystem, InodeId};
 use std::path::{Path, PathBuf};
 
 /// Connects to the cluster with a session for this command.
-async fn connect(cli: &Target, label_prefix: &str) -> Result<FileSystem, CliError> {
-    let (addresses, key) = find::cluster(cli)?;
+async fn connect(cli: &GlobalOptions, label_prefix: &str) -> Result<FileSystem, CliError> {
+    let (addresses, key) = find::meta_addresses_and_credential(cli)?;
     let label = format!("{label_prefix}, pid {}", std::process::id());
-    let timeout = std::time::Duration::from_secs(30);
-    let config = Config { timeout, queues_changes: true, ..Config::default() };
+    let call_timeout = std::time::Duration::from_secs(30);
+    let config = Config { call_timeout, queues_metadata_changes: true, ..Config::default() };
     let cluster = Cluster::connect(addresses, key, &label, config).await?;
     Ok(FileSystem::new(&cluster))
 }
@@ -20,7 +20,7 @@ async fn connect(cli: &Target, label_prefix: &str) -> Result<FileSystem, CliErro
 /// Opens a session with the cluster, runs `work` in it, and closes the session, also after an
 /// error.
 pub(crate) async fn with_session<T>(
-    cli: &Target,
+    cli: &GlobalOptions,
     work: impl AsyncFnOnce(&FileSystem) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
     with_labelled_session(cli, "ebb command", work).await
@@ -29,7 +29,7 @@ pub(crate) async fn with_session<T>(
 /// Opens a session with the cluster, runs `work` in it, and closes the session, also after an
 /// error. `ebb status --verbose` lists the session under `label_prefix` and the pid.
 pub(crate) async fn with_labelled_session<T>(
-    cli: &Target,
+    cli: &GlobalOptions,
     label_prefix: &str,
     work: impl AsyncFnOnce(&FileSystem) -> Result<T, CliError>,
 ) -> Result<T, CliError> {
@@ -62,7 +62,7 @@ pub(crate) fn error_with_path(path: &str) -> impl Fn(ClientError) -> CliError + 
 /// inode. But a token sees only its volumes, and a directory above them is synthetic (it has no
 /// real inode); for such a directory this returns the volumes below it.
 pub(crate) async fn resolve_subtree_roots(
-    cli: &Target,
+    cli: &GlobalOptions,
     path: &str,
 ) -> Result<Vec<InodeId>, CliError> {
     with_session(cli, async |fs| {

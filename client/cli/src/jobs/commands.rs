@@ -4,7 +4,7 @@ use super::run::JobRunArgs;
 use crate::files::session::{cluster_path, error_with_path, with_session};
 use clap::{Args, Subcommand};
 use ebb_cli::exit::CliError;
-use ebb_cli::target::{Target, parse_bytes};
+use ebb_cli::target::{GlobalOptions, parse_bytes};
 use ebb_cli::{find, output};
 use ebb_client::{FileKind, InodeId, JobHints, JobInfo};
 use ebb_dataplane_protocol::SessionId;
@@ -123,11 +123,11 @@ impl From<&JobHintArgs> for JobHints {
 }
 
 /// Runs the command `ebb job`.
-pub(crate) async fn job(cli: &Target, args: &JobArgs) -> Result<(), CliError> {
+pub(crate) async fn job_command(cli: &GlobalOptions, args: &JobArgs) -> Result<(), CliError> {
     match &args.subcommand {
-        JobCommand::Run(args) => crate::jobs::run::run(cli, args).await,
+        JobCommand::Run(args) => crate::jobs::run::job_run_command(cli, args).await,
         JobCommand::Begin(args) => begin_job(cli, args).await,
-        JobCommand::Hold(args) => extend_job_lifetime(cli, args).await,
+        JobCommand::Hold(args) => renew_job_hold(cli, args).await,
         JobCommand::End(args) => end_jobs(cli, &args.jobs).await,
         JobCommand::List => print_jobs(cli).await,
         JobCommand::Show(args) => print_job_details(cli, &args.job).await,
@@ -135,31 +135,31 @@ pub(crate) async fn job(cli: &Target, args: &JobArgs) -> Result<(), CliError> {
     }
 }
 
-async fn begin_job(cli: &Target, args: &JobBeginArgs) -> Result<(), CliError> {
+async fn begin_job(cli: &GlobalOptions, args: &JobBeginArgs) -> Result<(), CliError> {
     let hold = Duration::from_secs(args.hold);
     let job = with_session(cli, async |fs| {
         Ok(fs.cluster().begin_job(&args.label, (&args.hints).into(), hold).await?)
     })
     .await?;
-    if cli.json { output::json(&job_json(&job)) } else { output::line(&job.path()) }
+    if cli.json { output::print_json(&job_json(&job)) } else { output::print_line(&job.path()) }
 }
 
-async fn extend_job_lifetime(cli: &Target, args: &JobHoldArgs) -> Result<(), CliError> {
+async fn renew_job_hold(cli: &GlobalOptions, args: &JobHoldArgs) -> Result<(), CliError> {
     let hold = Duration::from_secs(args.hold);
     let job = with_session(cli, async |fs| {
         let jobs = fs.cluster().jobs().await?;
-        Ok(fs.cluster().hold_job(find_job(&jobs, &args.job)?.number, hold).await?)
+        Ok(fs.cluster().hold_job(find_job(&jobs, &args.job)?.id, hold).await?)
     })
     .await?;
-    if cli.json { output::json(&job_json(&job)) } else { Ok(()) }
+    if cli.json { output::print_json(&job_json(&job)) } else { Ok(()) }
 }
 
-pub(crate) async fn end_jobs(cli: &Target, names: &[String]) -> Result<(), CliError> {
+pub(crate) async fn end_jobs(cli: &GlobalOptions, names: &[String]) -> Result<(), CliError> {
     with_session(cli, async |fs| {
         let jobs = fs.cluster().jobs().await?;
         let wanted: Result<Vec<_>, _> = names.iter().map(|name| find_job(&jobs, name)).collect();
         for job in wanted? {
-            end_job_and_print_usage(cli, fs, job.number).await?;
+            end_job_and_print_usage(cli, fs, job.id).await?;
         }
         Ok(())
     })
@@ -169,13 +169,13 @@ pub(crate) async fn end_jobs(cli: &Target, names: &[String]) -> Result<(), CliEr
 /// Ends a job, and prints how much storage the job has used. The report goes to standard error,
 /// because standard output belongs to the command that ran in the job.
 pub(crate) async fn end_job_and_print_usage(
-    cli: &Target,
+    cli: &GlobalOptions,
     fs: &ebb_client::FileSystem,
     number: u64,
 ) -> Result<(), ebb_client::ClientError> {
     let jobs = fs.cluster().jobs().await.unwrap_or_default();
     fs.cluster().end_job(number).await?;
-    if let Some(job) = jobs.iter().find(|job| job.number == number && job.peak_bytes > 0) {
+    if let Some(job) = jobs.iter().find(|job| job.id == number && job.peak_total_file_bytes > 0) {
         let text = match cli.json {
             true => job_json(job).to_string(),
             false => format!("ebb: {}", crate::users::usage::job_usage_text(job)),
@@ -185,18 +185,18 @@ pub(crate) async fn end_job_and_print_usage(
     Ok(())
 }
 
-async fn print_jobs(cli: &Target) -> Result<(), CliError> {
-    let jobs = all_jobs(cli).await?;
+async fn print_jobs(cli: &GlobalOptions) -> Result<(), CliError> {
+    let jobs = fetch_all_jobs(cli).await?;
     if cli.json {
-        return output::json(&jobs.iter().map(job_json).collect::<Vec<_>>());
+        return output::print_json(&jobs.iter().map(job_json).collect::<Vec<_>>());
     }
     for job in &jobs {
-        output::line(&format!("{:<24} {}", job.name(), describe_job_lifetime(job)))?;
+        output::print_line(&format!("{:<24} {}", job.name(), describe_job_hold(job)))?;
     }
     Ok(())
 }
 
-async fn print_job_details(cli: &Target, name: &str) -> Result<(), CliError> {
+async fn print_job_details(cli: &GlobalOptions, name: &str) -> Result<(), CliError> {
     with_session(cli, async |fs| {
         let jobs = fs.cluster().jobs().await?;
         let job = find_job(&jobs, name)?;
@@ -216,11 +216,11 @@ async fn print_job_details(cli: &Target, name: &str) -> Result<(), CliError> {
             all["files"] = files.into();
             all["bytes"] = bytes.into();
             all["nodes_bytes"] = capacity.into();
-            return output::json(&all);
+            return output::print_json(&all);
         }
-        output::line(&path)?;
-        output::line(&format!("  {}", describe_job_lifetime(job)))?;
-        output::line(&format!("  {files} files, {}", output::bytes(bytes)))?;
+        output::print_line(&path)?;
+        output::print_line(&format!("  {}", describe_job_hold(job)))?;
+        output::print_line(&format!("  {files} files, {}", output::format_bytes(bytes)))?;
         let hints = &job.hints;
         let text = [
             (hints.latency_sensitive, "latency-sensitive".to_owned()),
@@ -229,37 +229,40 @@ async fn print_job_details(cli: &Target, name: &str) -> Result<(), CliError> {
                 hints.capacity_bytes > 0,
                 format!(
                     "{} (the data nodes have {})",
-                    output::bytes(hints.capacity_bytes),
-                    output::bytes(capacity)
+                    output::format_bytes(hints.capacity_bytes),
+                    output::format_bytes(capacity)
                 ),
             ),
-            (hints.peak_bytes_per_s > 0, format!("{}/s", output::bytes(hints.peak_bytes_per_s))),
+            (
+                hints.peak_bytes_per_s > 0,
+                format!("{}/s", output::format_bytes(hints.peak_bytes_per_s)),
+            ),
         ];
         let text: Vec<String> = text.into_iter().filter(|h| h.0).map(|h| h.1).collect();
         if text.is_empty() {
             Ok(())
         } else {
-            output::line(&format!("  hints: {}", text.join(", ")))
+            output::print_line(&format!("  hints: {}", text.join(", ")))
         }
     })
     .await
 }
 
-async fn copy_out_of_job(cli: &Target, args: &JobKeepArgs) -> Result<(), CliError> {
+async fn copy_out_of_job(cli: &GlobalOptions, args: &JobKeepArgs) -> Result<(), CliError> {
     let bytes = with_session(cli, async |fs| {
-        let target = crate::jobs::paths::resolve_job_keep_target(fs, &args.target).await;
+        let target = crate::jobs::paths::resolve_job_keep_destination(fs, &args.target).await;
         let (from, mut to) =
             (cluster_path(without_mount_point(&args.source)), cluster_path(&target).to_vec());
-        if fs.resolve_following(&to).await.is_ok_and(|a| a.kind == FileKind::Directory) {
+        if fs.resolve_following_symlinks(&to).await.is_ok_and(|a| a.kind == FileKind::Directory) {
             let names = ebb_client::path::components(from)?;
             to = [&to[..], names.last().map_or(b"", Vec::as_slice)].join(&b'/');
         }
-        Ok(fs.copy(from, &to).await.map_err(error_with_path(&args.source))?.bytes)
+        Ok(fs.copy(from, &to).await.map_err(error_with_path(&args.source))?.total_bytes)
     })
     .await?;
     match cli.json {
-        true => output::json(&serde_json::json!({ "bytes": bytes })),
-        false => output::line(&format!("{} kept", output::bytes(bytes))),
+        true => output::print_json(&serde_json::json!({ "bytes": bytes })),
+        false => output::print_line(&format!("{} kept", output::format_bytes(bytes))),
     }
 }
 
@@ -274,7 +277,7 @@ fn find_job<'a>(jobs: &'a [JobInfo], wanted: &str) -> Result<&'a JobInfo, CliErr
     let wanted = without_mount_point(wanted);
     let wanted = wanted.strip_prefix("/.ebb/jobs/").unwrap_or(wanted).trim_end_matches('/');
     let live: Vec<&JobInfo> = jobs.iter().filter(|job| !job.has_ended).collect();
-    let matches = |job: &&&JobInfo| job.name() == wanted || job.number.to_string() == wanted;
+    let matches = |job: &&&JobInfo| job.name() == wanted || job.id.to_string() == wanted;
     if let Some(job) = live.iter().find(matches) {
         return Ok(job);
     }
@@ -301,18 +304,18 @@ fn ms_between(from_ns: i64, to_ns: i64) -> u64 {
 }
 
 /// Returns a line that says when a job began, and which session or time limit keeps the job alive.
-pub(crate) fn describe_job_lifetime(job: &JobInfo) -> String {
-    let begun = output::age(ms_between(job.begun.0, now_ns()));
+pub(crate) fn describe_job_hold(job: &JobInfo) -> String {
+    let begun = output::format_duration_ms(ms_between(job.started_at.0, now_ns()));
     if job.has_ended {
         return format!("began {begun} ago; its files are being removed");
     }
-    let remaining_ms = ms_between(now_ns(), job.until.0);
+    let remaining_ms = ms_between(now_ns(), job.hold_expires_at.0);
     let until = if remaining_ms > 0 {
-        format!("for {} more", output::age(remaining_ms))
+        format!("for {} more", output::format_duration_ms(remaining_ms))
     } else {
         String::new()
     };
-    let held = match &job.holder {
+    let held = match &job.holding_session_label {
         Some(holder) if remaining_ms > 0 => format!("by \"{holder}\", and {until}"),
         Some(holder) => format!("by \"{holder}\""),
         None => until,
@@ -322,17 +325,17 @@ pub(crate) fn describe_job_lifetime(job: &JobInfo) -> String {
 
 pub(crate) fn job_json(job: &JobInfo) -> serde_json::Value {
     serde_json::json!({
-        "byte_seconds": crate::users::usage::byte_seconds_json(job.used), "peak_bytes": job.peak_bytes,
-        "number": job.number, "name": job.name(), "label": job.label, "path": job.path(),
-        "inode": InodeId::number(job.dir), "holder": job.holder, "until_ns": job.until.0,
-        "begun_ns": job.begun.0, "hints": job.hints, "has_ended": job.has_ended,
+        "byte_seconds": crate::users::usage::byte_seconds_json(job.billed_usage), "peak_bytes": job.peak_total_file_bytes,
+        "number": job.id, "name": job.name(), "label": job.label, "path": job.path(),
+        "inode": InodeId::to_st_ino(job.dir), "holder": job.holding_session_label, "until_ns": job.hold_expires_at.0,
+        "begun_ns": job.started_at.0, "hints": job.hints, "has_ended": job.has_ended,
     })
 }
 
 /// Lists all jobs. The query needs no session, so it works during a shutdown.
-pub(crate) async fn all_jobs(cli: &Target) -> Result<Vec<JobInfo>, CliError> {
+pub(crate) async fn fetch_all_jobs(cli: &GlobalOptions) -> Result<Vec<JobInfo>, CliError> {
     let query = Request::Query { session: SessionId(0), query: Query::Jobs };
-    match find::meta(cli)?.call(&query, LIST_JOBS_TIMEOUT).await? {
+    match find::admin_meta_client(cli)?.call(&query, LIST_JOBS_TIMEOUT).await? {
         Response::Query(reply) => match reply? {
             QueryReply::Jobs(jobs) => Ok(jobs),
             other => Err(CliError::new(format!("unexpected reply {other:?}"))),

@@ -9,7 +9,7 @@
 
 use crate::files::session::{path_relative_to_mount, with_session};
 use ebb_cli::exit::CliError;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use ebb_client::FileSystem;
 use nix::unistd::{AccessFlags, access};
 use std::os::unix::fs::MetadataExt;
@@ -76,7 +76,7 @@ async fn to_cluster_path(fs: &FileSystem, path: &str, dir: &str) -> Option<Strin
 
 /// Resolves the target argument of `ebb job keep`. The target is taken as a path in the cluster. If
 /// the cluster has no such directory, the target may also be a local path below a mount.
-pub(crate) async fn resolve_job_keep_target(fs: &FileSystem, path: &str) -> String {
+pub(crate) async fn resolve_job_keep_destination(fs: &FileSystem, path: &str) -> String {
     let exists_in_cluster = match fs.resolve_parent(path.as_bytes()).await {
         // The parent is the root directory, which always exists, so check the name itself: `/mnt`
         // may be a local mount point and not a directory in the cluster.
@@ -108,7 +108,7 @@ pub(crate) fn refuse_ambiguous_relative_path(path: &str) -> Result<(), CliError>
 /// Rewrites each argument that is the local path of a job's file (below a mount) to the form
 /// `ebb:/path`.
 pub(crate) async fn translate_local_job_paths(
-    cli: &Target,
+    cli: &GlobalOptions,
     paths: Vec<&mut String>,
 ) -> Result<(), CliError> {
     if paths

@@ -2,14 +2,14 @@
 //!
 //! The job lives as long as this process's session with the cluster. A suspended process doesn't
 //! renew its session. So before Ctrl-Z suspends this process, the process asks the metadata leader
-//! to keep the job for [`SUSPENDED_JOB_LIFETIME`].
+//! to keep the job for [`SUSPENDED_JOB_HOLD_DURATION`].
 
 use super::commands::JobHintArgs;
 use crate::files::session::with_labelled_session;
 use clap::Args;
-use ebb_cli::child::{Signals, exit_code};
+use ebb_cli::child::{CaughtSignals, exit_code};
 use ebb_cli::exit::CliError;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use ebb_client::{ClientError, FileSystem, JobInfo};
 use ebb_metaplane_protocol::FsError;
 use futures::FutureExt;
@@ -22,9 +22,9 @@ use tokio::process::Command;
 
 /// How long a job is kept alive after `ebb job run` was suspended (Ctrl-Z). The time is limited,
 /// because a process that is killed while suspended can't end its job.
-const SUSPENDED_JOB_LIFETIME: Duration = Duration::from_secs(24 * 3_600);
+const SUSPENDED_JOB_HOLD_DURATION: Duration = Duration::from_secs(24 * 3_600);
 /// Timeout of the call that extends the job's lifetime before Ctrl-Z suspends this process.
-const EXTEND_JOB_CALL_TIMEOUT: Duration = Duration::from_secs(5);
+const JOB_HOLD_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The command-line arguments of `ebb job run`.
 #[derive(Args, Debug)]
@@ -40,18 +40,21 @@ pub(crate) struct JobRunArgs {
 }
 
 /// Runs a command in a job, and exits with the command's exit code.
-pub(crate) async fn run(cli: &Target, args: &JobRunArgs) -> Result<(), CliError> {
+pub(crate) async fn job_run_command(
+    cli: &GlobalOptions,
+    args: &JobRunArgs,
+) -> Result<(), CliError> {
     use Signal::{SIGHUP, SIGINT, SIGTERM, SIGTSTP, SIGTTIN, SIGTTOU};
     let session_label = format!("ebb job run {}", args.command[0].to_string_lossy());
     let (code, ended) = with_labelled_session(cli, &session_label, async |fs| {
         let cluster = fs.cluster();
         // Catch signals before the job begins, so that no signal ends this process and leaves the
         // job behind.
-        let end_signals = Signals::catch(&[SIGTERM, SIGHUP, SIGINT])?;
-        let stop_signals = Signals::catch(&[SIGTSTP, SIGTTIN, SIGTTOU])?;
+        let end_signals = CaughtSignals::catch(&[SIGTERM, SIGHUP, SIGINT])?;
+        let stop_signals = CaughtSignals::catch(&[SIGTSTP, SIGTTIN, SIGTTOU])?;
         let job = cluster.begin_job(&args.label, (&args.hints).into(), Duration::ZERO).await?;
         let code = run_child_in_job(cli, fs, &args.command, &job, end_signals, stop_signals).await;
-        let ended = crate::jobs::commands::end_job_and_print_usage(cli, fs, job.number).await;
+        let ended = crate::jobs::commands::end_job_and_print_usage(cli, fs, job.id).await;
         Ok((code?, ended))
     })
     .await?;
@@ -73,12 +76,12 @@ pub(crate) async fn run(cli: &Target, args: &JobRunArgs) -> Result<(), CliError>
 /// Runs the command with the job's directory in its environment. Returns its exit code, as a shell
 /// reports it.
 async fn run_child_in_job(
-    cli: &Target,
+    cli: &GlobalOptions,
     fs: &FileSystem,
     command: &[OsString],
     job: &JobInfo,
-    mut end_signals: Signals,
-    mut stop_signals: Signals,
+    mut end_signals: CaughtSignals,
+    mut stop_signals: CaughtSignals,
 ) -> Result<u8, CliError> {
     let program = command[0].to_string_lossy();
     let failed = |e: std::io::Error| CliError::with_code(format!("cannot run {program}: {e}"), 127);
@@ -105,7 +108,7 @@ async fn run_child_in_job(
             ended = child.wait() => return ended.map(exit_code).map_err(failed),
             signal = end_signals.next() => signal,
             signal = stop_signals.next() => {
-                extend_job_and_suspend_process(fs, job, &mut stop_signals, signal == Signal::SIGTSTP).await?;
+                suspend_self_keeping_job_alive(fs, job, &mut stop_signals, signal == Signal::SIGTSTP).await?;
                 continue;
             }
         };
@@ -120,22 +123,22 @@ async fn run_child_in_job(
 
 /// Asks the metadata leader to keep the job alive, and then suspends this process with SIGSTOP.
 /// Returns when the process is continued. Tells the user only if `is_in_foreground` is set.
-async fn extend_job_and_suspend_process(
+async fn suspend_self_keeping_job_alive(
     fs: &FileSystem,
     job: &JobInfo,
-    stop_signals: &mut Signals,
+    stop_signals: &mut CaughtSignals,
     is_in_foreground: bool,
 ) -> Result<(), CliError> {
     let (cluster, name) = (fs.cluster(), job.name());
     let notify = |text: String| drop(writeln!(std::io::stderr(), "ebb: {text}"));
-    let mut continued = Signals::catch(&[Signal::SIGCONT])?;
+    let mut continued = CaughtSignals::catch(&[Signal::SIGCONT])?;
     let held = tokio::time::timeout(
-        EXTEND_JOB_CALL_TIMEOUT,
-        cluster.hold_job(job.number, SUSPENDED_JOB_LIFETIME),
+        JOB_HOLD_CALL_TIMEOUT,
+        cluster.hold_job(job.id, SUSPENDED_JOB_HOLD_DURATION),
     )
     .await;
     if is_in_foreground {
-        let hours = SUSPENDED_JOB_LIFETIME.as_secs() / 3_600;
+        let hours = SUSPENDED_JOB_HOLD_DURATION.as_secs() / 3_600;
         notify(match held {
             Ok(Ok(_)) => format!("job {name} waits {hours} hours for its command to continue"),
             Ok(Err(e)) => format!("cannot hold job {name}: {e}"),
@@ -152,7 +155,7 @@ async fn extend_job_and_suspend_process(
     }
     // The session may have expired while the process was suspended. In that case this call ties the
     // job to a new session.
-    if let Err(e) = cluster.hold_job(job.number, Duration::ZERO).await {
+    if let Err(e) = cluster.hold_job(job.id, Duration::ZERO).await {
         notify(format!("cannot hold job {name} again: {e}"));
     }
     Ok(())

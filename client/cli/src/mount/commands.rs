@@ -4,7 +4,7 @@ use super::options::MountOptions;
 use clap::Args;
 use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_fuse::{MountError, MountStats};
 use ebb_rpc::awake::Instant;
@@ -18,8 +18,8 @@ use std::time::Duration;
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long `ebb umount` waits for the mount to send its queued metadata changes. The time outlasts
 /// a leader election.
-const QUEUED_CHANGES_TIMEOUT: Duration = Duration::from_secs(10);
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+const UMOUNT_QUEUE_DRAIN_TIMEOUT: Duration = Duration::from_secs(10);
+const MOUNT_STATE_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The command-line arguments of `ebb mount`.
 #[derive(Args, Debug)]
@@ -58,57 +58,58 @@ pub(crate) struct UmountArgs {
 
 /// Checks that `dir` can be a mount point, and unmounts a stale mount there whose process has died.
 pub(crate) fn prepare_mount_point(dir: &Path) -> Result<PathBuf, CliError> {
-    ebb_fuse::prepare(dir).map_err(|e| match e {
+    ebb_fuse::prepare_mount_point(dir).map_err(|e| match e {
         MountError::Missing(_) | MountError::NotDirectory(_) => CliError::usage(e.to_string()),
         e => CliError::new(e.to_string()),
     })
 }
 
 /// Runs the command `ebb mount`.
-pub(crate) async fn mount(cli: &Target, args: &MountArgs) -> Result<(), CliError> {
-    // Only DIR is left here: `Cli::completed` has moved a SOURCE argument to `--cluster` or
+pub(crate) async fn mount_command(cli: &GlobalOptions, args: &MountArgs) -> Result<(), CliError> {
+    // Only DIR is left here: `Cli::normalize_global_options` has moved a SOURCE argument to `--cluster` or
     // `--dir`.
     let [dir] = args.target.as_slice() else {
         return Err(CliError::usage("ebb mount [SOURCE] DIR"));
     };
     let (options, dir) = (MountOptions::parse(&args.options)?, Path::new(dir));
     if args.foreground {
-        return crate::mount::server::serve(cli, dir, args.source.as_deref(), options).await;
+        return crate::mount::server::run_fuse_server(cli, dir, args.source.as_deref(), options)
+            .await;
     }
     if args.upgrade {
         let failed = |e| CliError::new(format!("cannot upgrade {}: {e}", dir.display()));
-        ebb_fuse::upgrade(dir).map_err(failed)?;
+        ebb_fuse::upgrade_mount_server(dir).map_err(failed)?;
         let done = format!("{} is served by this program now", dir.display());
-        return if cli.json { Ok(()) } else { output::line(&done) };
+        return if cli.json { Ok(()) } else { output::print_line(&done) };
     }
     let dir = prepare_mount_point(dir)?;
     // Check the cluster's address and key now, so that the user sees the error. The background
     // process would only write the error to its log.
-    find::meta(cli)?;
-    spawn_mount(cli, &dir, args.source.as_deref(), &args.options).await?;
+    find::admin_meta_client(cli)?;
+    spawn_mount_process(cli, &dir, args.source.as_deref(), &args.options).await?;
     if !cli.json {
-        output::line(&format!("mounted on {}", dir.display()))?;
+        output::print_line(&format!("mounted on {}", dir.display()))?;
     }
     Ok(())
 }
 
 /// Mounts in a separate process, for `ebb up --mount`.
-pub(crate) async fn mount_detached(cli: &Target, dir: &Path) -> Result<(), CliError> {
-    spawn_mount(cli, &prepare_mount_point(dir)?, None, &[]).await
+pub(crate) async fn mount_detached(cli: &GlobalOptions, dir: &Path) -> Result<(), CliError> {
+    spawn_mount_process(cli, &prepare_mount_point(dir)?, None, &[]).await
 }
 
 /// Starts `ebb mount --foreground` as a new process, and waits until the mount appears.
-async fn spawn_mount(
-    cli: &Target,
+async fn spawn_mount_process(
+    cli: &GlobalOptions,
     dir: &Path,
     source: Option<&str>,
     options: &[String],
 ) -> Result<(), CliError> {
     let program = std::env::current_exe()
         .map_err(|e| CliError::new(format!("cannot find the path of this program: {e}")))?;
-    let layout = find::layout(cli)?;
-    let log_path = if layout.exists() {
-        layout.log("mount")
+    let layout = find::local_cluster_dir(cli)?;
+    let log_path = if layout.has_cluster_config() {
+        layout.log_path("mount")
     } else {
         std::env::temp_dir().join(format!("ebb-mount-{}.log", std::process::id()))
     };
@@ -172,24 +173,27 @@ async fn spawn_mount(
                 log_path.display()
             )));
         }
-        tokio::time::sleep(POLL_INTERVAL).await;
+        tokio::time::sleep(MOUNT_STATE_POLL_INTERVAL).await;
     }
     Ok(())
 }
 
 /// The mount points of this cluster on this machine, found by the labels of the cluster's sessions.
-pub(crate) async fn local_mounts(cli: &Target) -> Vec<String> {
+pub(crate) async fn local_mount_points(cli: &GlobalOptions) -> Vec<String> {
     let mut mounts: Vec<String> =
         ebb_fuse::mounts().iter().map(|m| m.display().to_string()).collect();
-    let Some(meta) = find::meta(cli).ok().filter(|_| !mounts.is_empty()) else { return Vec::new() };
-    let status = ebb_controller::run::status_within(&meta, STATUS_TIMEOUT).await;
+    let Some(meta) = find::admin_meta_client(cli).ok().filter(|_| !mounts.is_empty()) else {
+        return Vec::new();
+    };
+    let status =
+        ebb_controller::run::fetch_cluster_status_with_timeout(&meta, STATUS_TIMEOUT).await;
     let sessions = status.map_or(Vec::new(), |status| status.sessions);
     mounts.retain(|mount| sessions.iter().any(|s| s.contains(&format!("mount on {mount}, pid"))));
     mounts
 }
 
 /// Runs the command `ebb umount`.
-pub(crate) async fn umount(args: &UmountArgs) -> Result<(), CliError> {
+pub(crate) async fn umount_command(args: &UmountArgs) -> Result<(), CliError> {
     if !ebb_fuse::is_mounted(&args.target) {
         return Err(CliError::usage(format!("nothing is mounted on {}", args.target.display())));
     }
@@ -206,14 +210,14 @@ pub(crate) async fn umount(args: &UmountArgs) -> Result<(), CliError> {
                 has_lost_changes = client.has_lost_changes;
                 break;
             }
-            if began.elapsed() > QUEUED_CHANGES_TIMEOUT {
+            if began.elapsed() > UMOUNT_QUEUE_DRAIN_TIMEOUT {
                 return Err(CliError::data_at_risk(format!(
                     "{0} stays mounted: the cluster has not confirmed its last changes; see \
                      `ebb status`. After `ebb umount --lazy {0}` they are sent for one more hour",
                     args.target.display()
                 )));
             }
-            tokio::time::sleep(POLL_INTERVAL).await;
+            tokio::time::sleep(MOUNT_STATE_POLL_INTERVAL).await;
         }
     }
     unmount(&args.target, args.lazy)?;

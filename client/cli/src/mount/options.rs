@@ -13,7 +13,7 @@ pub(crate) struct MountOptions {
     /// flock and fcntl locks hold on this machine only.
     pub local_locks: bool,
     /// The address for `/metrics`, `/livez` and `/readyz`.
-    pub metrics: Option<SocketAddr>,
+    pub metrics_address: Option<SocketAddr>,
 }
 
 /// A mount option's name, and the function that applies the option.
@@ -25,7 +25,7 @@ const KNOWN_OPTIONS: [KnownOption; 15] = [
     ("rw", |o| o.read_only = false),
     ("allow_other", |o| o.allow_other = true),
     ("local_locks", |o| o.local_locks = true),
-    // `Cli::completed` has already turned `token_file` and `key_file` into global options. They are
+    // `Cli::normalize_global_options` has already turned `token_file` and `key_file` into global options. They are
     // listed only so that the error for an unknown option names them.
     ("token_file=FILE", |_| {}),
     ("key_file=FILE", |_| {}),
@@ -51,7 +51,7 @@ impl MountOptions {
             if let Some(address) = option.strip_prefix("metrics=") {
                 let address = address.parse().ok().filter(|a: &SocketAddr| a.port() != 0);
                 let wrong = || format!("{option}: give IP:PORT, such as metrics=127.0.0.1:9567");
-                all.metrics = Some(address.ok_or_else(|| CliError::usage(wrong()))?);
+                all.metrics_address = Some(address.ok_or_else(|| CliError::usage(wrong()))?);
                 continue;
             }
             let Some((_, set)) = KNOWN_OPTIONS.iter().find(|(name, _)| name == option) else {

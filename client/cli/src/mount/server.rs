@@ -4,13 +4,13 @@
 use super::metrics::MountMetrics;
 use super::options::MountOptions;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, log};
 use ebb_client::{Cluster, Config, Credential, FileSystem};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::token::Token;
-use ebb_fuse::{MountConfig, MountError, Role, SupervisorLink};
-use ebb_http::metrics::Monitor;
+use ebb_fuse::{MountConfig, MountError, MountProcessRole, SupervisorLink};
+use ebb_http::metrics::MetricsServer;
 use serde::{Deserialize, Serialize};
 use std::ffi::OsString;
 use std::path::Path;
@@ -48,12 +48,12 @@ impl SavedMountSettings {
 
 /// The cluster's addresses and credential: from the saved settings, or else from the arguments.
 fn addresses_and_credential(
-    cli: &Target,
+    cli: &GlobalOptions,
     saved: Option<&SavedMountSettings>,
 ) -> Result<(Vec<String>, Credential), CliError> {
-    let Some(saved) = saved else { return find::cluster(cli) };
+    let Some(saved) = saved else { return find::meta_addresses_and_credential(cli) };
     let key = saved.key.as_deref().and_then(|key| ClusterKey::from_hex(key).ok());
-    let token = saved.token.as_deref().and_then(|token| Token::of_text(token).ok());
+    let token = saved.token.as_deref().and_then(|token| Token::parse(token).ok());
     let credential = match (key, token) {
         (Some(key), _) => key.into(),
         (None, Some(token)) => {
@@ -62,9 +62,8 @@ fn addresses_and_credential(
         }
         // An older version of `ebb` saved these settings without the token, so read the token
         // again.
-        (None, None) => {
-            find::token(cli)?.ok_or_else(|| CliError::no_cluster("the mount's token is gone"))?
-        }
+        (None, None) => find::read_user_token(cli)?
+            .ok_or_else(|| CliError::no_cluster("the mount's token is gone"))?,
     };
     Ok((saved.addresses.clone(), credential))
 }
@@ -76,16 +75,17 @@ pub(crate) fn exec_supervisor(fds: &[i32]) -> CliError {
     }
     CliError::new(format!(
         "cannot start the mount's supervisor: {}",
-        ebb_fuse::become_supervisor(fds)
+        ebb_fuse::exec_as_mount_supervisor(fds)
     ))
 }
 
 /// Runs the mount's supervisor process, which logs only warnings and errors, whatever `EBB_LOG`
 /// says.
 pub(crate) fn supervise_mount() -> ExitCode {
-    let (is_json, _) = log::parse_setting(&std::env::var("EBB_LOG").unwrap_or_default());
+    let (is_json, _) =
+        log::parse_json_flag_and_filters(&std::env::var("EBB_LOG").unwrap_or_default());
     let lines = tracing_subscriber::fmt().with_max_level(tracing::Level::WARN).with_ansi(false);
-    let lines = lines.with_writer(Mutex::new(log::Log::of_server()));
+    let lines = lines.with_writer(Mutex::new(log::LogWriter::with_rotation()));
     if is_json {
         lines.json().flatten_event(true).init()
     } else {
@@ -94,27 +94,29 @@ pub(crate) fn supervise_mount() -> ExitCode {
     match ebb_fuse::supervise() {
         // Only pass on the FUSE server's exit code: that server has already printed its error.
         Ok(code) => code.into(),
-        Err(e) => ebb_cli::exit::code_of(Err(CliError::new(e.to_string()))),
+        Err(e) => ebb_cli::exit::report_result(Err(CliError::new(e.to_string()))),
     }
 }
 
 /// Runs the mount's FUSE server, until the file system is unmounted or a stop signal arrives.
-pub(crate) async fn serve(
-    cli: &Target,
+pub(crate) async fn run_fuse_server(
+    cli: &GlobalOptions,
     dir: &Path,
     source: Option<&str>,
     options: MountOptions,
 ) -> Result<(), CliError> {
     let failed = |e: std::io::Error| CliError::new(e.to_string());
     let (stop, supervisor) = (ebb_fuse::stop_signal(), SupervisorLink::new().map_err(failed)?);
-    if Role::own() == Role::Upgrade {
-        let saved = SavedMountSettings::parse(supervisor.memo().map_err(failed)?.as_deref());
+    if MountProcessRole::of_current_process() == MountProcessRole::Upgrade {
+        let saved = SavedMountSettings::parse(
+            supervisor.receive_saved_mount_settings().map_err(failed)?.as_deref(),
+        );
         check_cluster_is_reachable(cli, saved.as_ref())
             .await
-            .inspect_err(|e| supervisor.refuse(e.to_string()))?;
+            .inspect_err(|e| supervisor.refuse_upgrade(e.to_string()))?;
     }
-    let handover = supervisor.take().map_err(failed)?;
-    let saved = SavedMountSettings::parse(handover.memo.as_deref());
+    let handover = supervisor.request_handover().map_err(failed)?;
+    let saved = SavedMountSettings::parse(handover.saved_mount_settings.as_deref());
     let dir = match &saved {
         Some(saved) => saved.mount_point.clone().into(),
         None if handover.is_mounted() => {
@@ -123,14 +125,14 @@ pub(crate) async fn serve(
         None => crate::mount::commands::prepare_mount_point(dir)?,
     };
     let (addresses, credential) = addresses_and_credential(cli, saved.as_ref())?;
-    let MountOptions { read_only, allow_other, local_locks, metrics } = options;
+    let MountOptions { read_only, allow_other, local_locks, metrics_address } = options;
     let mut config = MountConfig::new(&dir);
     // Put SOURCE into the mount table exactly as the user wrote it, because mount(8) compares that
     // text to recognise a file system that is already mounted.
     config.source = source.map_or_else(|| addresses.join(","), str::to_owned);
     (config.read_only, config.local_locks) = (read_only, local_locks);
     config.allow_other |= allow_other;
-    let monitor = match Monitor::open("mount", metrics).await {
+    let monitor = match MetricsServer::start("mount", metrics_address).await {
         // The previous FUSE server may keep the metrics port until its last thread has ended. That
         // is no error: `serve_metrics` opens the port later.
         Err(_) if saved.is_some() => None,
@@ -140,7 +142,7 @@ pub(crate) async fn serve(
         Credential::Key(key) => Some(key.to_hex()),
         _ => None,
     };
-    let token = credential.token().map(Token::text);
+    let token = credential.token().map(Token::to_text);
     let saved = SavedMountSettings {
         mount_point: dir.clone().into(),
         addresses: addresses.clone(),
@@ -151,18 +153,21 @@ pub(crate) async fn serve(
     let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
     let label =
         format!("mount on {}, pid {} of {}", dir.display(), std::process::id(), host.trim());
-    let meter = Arc::clone(&config.meter);
+    let meter = Arc::clone(&config.request_meter);
     let connect = async move |takeover| {
         let config = Config {
-            queues_changes: true,
-            keeps_small_files: false,
-            read_window_bytes: READAHEAD_BYTES_PER_FILE,
+            queues_metadata_changes: true,
+            caches_closed_small_files: false,
+            readahead_window_bytes: READAHEAD_BYTES_PER_FILE,
             ..Config::default()
         };
-        let fs = FileSystem::take_over(addresses, credential, &label, config, takeover).await?;
+        let fs = FileSystem::connect_and_take_over_session(
+            addresses, credential, &label, config, takeover,
+        )
+        .await?;
         tokio::spawn(serve_metrics(
             monitor,
-            metrics,
+            metrics_address,
             MountMetrics { fs: fs.clone(), meter, mount_point: dir },
         ));
         Ok(fs)
@@ -175,24 +180,27 @@ pub(crate) async fn serve(
 
 /// Checks before an upgrade that this program can connect to the cluster.
 async fn check_cluster_is_reachable(
-    cli: &Target,
+    cli: &GlobalOptions,
     saved: Option<&SavedMountSettings>,
 ) -> Result<(), CliError> {
     let (addresses, credential) = addresses_and_credential(cli, saved)?;
-    let config = Config { timeout: UPGRADE_CONNECT_TIMEOUT, ..Config::default() };
+    let config = Config { call_timeout: UPGRADE_CONNECT_TIMEOUT, ..Config::default() };
     Ok(Cluster::connect(addresses, credential, "upgrade of a mount", config).await?.close().await?)
 }
 
 /// Serves the metrics, as soon as their port is free.
 async fn serve_metrics(
-    mut monitor: Option<Monitor>,
+    mut monitor: Option<MetricsServer>,
     address: Option<std::net::SocketAddr>,
     metrics: MountMetrics,
 ) {
     while monitor.is_none() {
         tokio::time::sleep(Duration::from_millis(200)).await;
-        monitor = Monitor::open("mount", address).await.ok();
+        monitor = MetricsServer::start("mount", address).await.ok();
     }
-    monitor.iter().zip([metrics]).for_each(|(monitor, metrics)| monitor.watch(metrics));
+    monitor
+        .iter()
+        .zip([metrics])
+        .for_each(|(monitor, metrics)| monitor.set_metrics_source(metrics));
     std::future::pending().await
 }

@@ -1,10 +1,10 @@
 //! `ebb stats`: the calls, requests and memory of a mount, live or for one command.
 
-use ebb_cli::child::{Signals, exit_code};
+use ebb_cli::child::{CaughtSignals, exit_code};
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
-use ebb_cli::target::Target;
-use ebb_fuse::{BOUNDS_US, MountStats};
+use ebb_cli::target::GlobalOptions;
+use ebb_fuse::{LATENCY_BUCKET_BOUNDS_US, MountStats};
 use nix::sys::signal::{Signal, kill};
 use std::ffi::OsString;
 use std::fmt::Write as _;
@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 /// A mount's stats are taken as final when they have not changed for this long after the measured
 /// command ended, or after [`FINAL_STATS_WAIT_MAX`]. The wait is needed because the kernel closes a
 /// program's files after the program's exit.
-const STATS_QUIET_PERIOD: Duration = Duration::from_millis(20);
+const FINAL_STATS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const FINAL_STATS_WAIT_MAX: Duration = Duration::from_millis(200);
 
 /// The command-line arguments of `ebb stats`.
@@ -36,8 +36,8 @@ pub(crate) struct StatsArgs {
 }
 
 /// Runs the command `ebb stats`.
-pub(crate) async fn stats(cli: &Target, args: &StatsArgs) -> Result<(), CliError> {
-    let mount = mount_point(&args.mount)?;
+pub(crate) async fn stats_command(cli: &GlobalOptions, args: &StatsArgs) -> Result<(), CliError> {
+    let mount = find_containing_mount_point(&args.mount)?;
     let first = read_mount_stats(&mount)?;
     if !args.command.is_empty() {
         return measure_command(cli, &mount, &first, &args.command).await;
@@ -48,13 +48,15 @@ pub(crate) async fn stats(cli: &Target, args: &StatsArgs) -> Result<(), CliError
             print_stats_periodically(cli, &mount, first, Duration::from_secs(seconds), is_screen)
                 .await
         }
-        None if cli.json => output::json(&first),
-        None => output::line(&format_stats_table(&mount, "since it was mounted", &first, None)),
+        None if cli.json => output::print_json(&first),
+        None => {
+            output::print_line(&format_stats_table(&mount, "since it was mounted", &first, None))
+        }
     }
 }
 
 /// The mount point of the Ebbtide mount that contains `path`.
-fn mount_point(path: &Path) -> Result<PathBuf, CliError> {
+fn find_containing_mount_point(path: &Path) -> Result<PathBuf, CliError> {
     let mounts = ebb_fuse::mounts();
     // First compare `path` with the mount table, without a stat: a stat would be counted in the
     // mount's stats, and would hang if the cluster doesn't answer.
@@ -101,7 +103,7 @@ fn read_stats_of_same_process(mount: &Path, earlier: &MountStats) -> Result<Moun
 
 /// Prints the mount's stats once per `period`, until a signal ends the process.
 async fn print_stats_periodically(
-    cli: &Target,
+    cli: &GlobalOptions,
     mount: &Path,
     mut last: MountStats,
     period: Duration,
@@ -118,17 +120,17 @@ async fn print_stats_periodically(
                 &last,
                 Some(&last_period),
             );
-            let text = output::harmless(&text).replace('\n', "\x1b[K\n");
+            let text = output::replace_control_chars(&text).replace('\n', "\x1b[K\n");
             writeln!(std::io::stdout(), "\x1b[H{text}\x1b[J")
                 .map_err(|e| CliError::from_stdout_error(&e))?;
         }
         tokio::time::sleep(period).await;
         let now = read_stats_of_same_process(mount, &last)?;
-        (last_period, last) = (now.since(&last), now);
+        (last_period, last) = (now.delta_since(&last), now);
         if cli.json {
-            output::line(&serde_json::json!(last_period).to_string())?;
+            output::print_line(&serde_json::json!(last_period).to_string())?;
         } else if !is_screen {
-            output::line(
+            output::print_line(
                 &(format_stats_table(mount, "in this period", &last_period, None) + "\n"),
             )?;
         }
@@ -137,14 +139,14 @@ async fn print_stats_periodically(
 
 /// Runs a command, prints the stats of its run, and exits with the command's exit code.
 async fn measure_command(
-    cli: &Target,
+    cli: &GlobalOptions,
     mount: &Path,
     before: &MountStats,
     command: &[OsString],
 ) -> Result<(), CliError> {
     let name = command[0].to_string_lossy();
     let failed = |e: std::io::Error| CliError::with_code(format!("cannot run {name}: {e}"), 127);
-    let mut signals = Signals::catch(&[Signal::SIGTERM, Signal::SIGHUP, Signal::SIGINT])?;
+    let mut signals = CaughtSignals::catch(&[Signal::SIGTERM, Signal::SIGHUP, Signal::SIGINT])?;
     let mut child = tokio::process::Command::new(&command[0]);
     if cli.json {
         // Send the command's output to standard error, so that standard output has only the JSON
@@ -164,12 +166,12 @@ async fn measure_command(
             let _ = kill(nix::unistd::Pid::from_raw(pid), signal);
         }
     };
-    let during = wait_for_final_stats(mount, before).await?.since(before);
+    let during = wait_for_final_stats(mount, before).await?.delta_since(before);
     if cli.json {
-        output::json(&during)?;
+        output::print_json(&during)?;
     } else {
         let text = format_stats_table(mount, &format!("while {name} ran"), &during, None);
-        let _ = writeln!(std::io::stderr(), "\n{}", output::harmless(&text));
+        let _ = writeln!(std::io::stderr(), "\n{}", output::replace_control_chars(&text));
     }
     match exit_code(ended) {
         0 => Ok(()),
@@ -182,7 +184,7 @@ async fn measure_command(
 async fn wait_for_final_stats(mount: &Path, before: &MountStats) -> Result<MountStats, CliError> {
     let (mut last, begun) = (read_stats_of_same_process(mount, before)?, Instant::now());
     loop {
-        tokio::time::sleep(STATS_QUIET_PERIOD).await;
+        tokio::time::sleep(FINAL_STATS_POLL_INTERVAL).await;
         let now = MountStats {
             elapsed_ms: last.elapsed_ms,
             ..read_stats_of_same_process(mount, before)?
@@ -195,7 +197,7 @@ async fn wait_for_final_stats(mount: &Path, before: &MountStats) -> Result<Mount
 }
 
 /// Formats a duration in microseconds for people, such as "35 µs", "1.2 ms" or "4.0 s".
-fn format_duration(us: u64) -> String {
+fn format_duration_us(us: u64) -> String {
     match us {
         0..1_000 => format!("{us} µs"),
         1_000..1_000_000 => format!("{:.1} ms", us as f64 / 1e3),
@@ -204,12 +206,14 @@ fn format_duration(us: u64) -> String {
 }
 
 fn format_mean_duration(total_us: u64, count: u64) -> String {
-    total_us.checked_div(count).map_or("-".into(), format_duration)
+    total_us.checked_div(count).map_or("-".into(), format_duration_us)
 }
 
 /// Formats a cache hit rate, such as "98 % of 1200 reads".
-fn format_hit_rate(hits: u64, all: u64, of: &str) -> String {
-    (hits * 100).checked_div(all).map_or(format!("no {of}"), |n| format!("{n} % of {all} {of}"))
+fn format_cache_hit_rate(hits: u64, total: u64, unit_name: &str) -> String {
+    (hits * 100)
+        .checked_div(total)
+        .map_or(format!("no {unit_name}"), |n| format!("{n} % of {total} {unit_name}"))
 }
 
 /// Formats a mount's stats as a text table. The rates per second come from `last_period` if it is
@@ -224,7 +228,7 @@ fn format_stats_table(
     let rate = |count: u64| (count * 1_000 / rate_source.elapsed_ms.max(1)).to_string();
     let rate_head = if last_period.is_some() { "now/s" } else { "per s" };
     let mut text =
-        format!("{}: {} {when}\n", mount.display(), format_duration(stats.elapsed_ms * 1_000));
+        format!("{}: {} {when}\n", mount.display(), format_duration_us(stats.elapsed_ms * 1_000));
     let mut row = |name: &str, cells: [&str; 5]| {
         let [count, rate, total, mean, last] = cells;
         let _ = write!(text, "\n{name:<16}{count:>10}{rate:>9}{total:>11}{mean:>11}{last:>12}");
@@ -234,42 +238,51 @@ fn format_stats_table(
     let mut calls: Vec<_> = stats.calls.iter().collect();
     calls.sort_by_key(|(_, calls)| std::cmp::Reverse(calls.total_us));
     for (name, calls) in calls {
-        let longest = || format!("> {}", format_duration(BOUNDS_US[BOUNDS_US.len() - 1]));
-        let within = match calls.ended() {
+        let longest = || {
+            format!(
+                "> {}",
+                format_duration_us(LATENCY_BUCKET_BOUNDS_US[LATENCY_BUCKET_BOUNDS_US.len() - 1])
+            )
+        };
+        let within = match calls.completed_count() {
             0 => "-".into(),
-            _ => calls.within_us(99).map_or_else(longest, format_duration),
+            _ => calls.latency_percentile_us(99).map_or_else(longest, format_duration_us),
         };
         let rate = rate(rate_source.calls.get(name).map_or(0, |calls| calls.count));
-        let (total, mean) =
-            (format_duration(calls.total_us), format_mean_duration(calls.total_us, calls.ended()));
+        let (total, mean) = (
+            format_duration_us(calls.total_us),
+            format_mean_duration(calls.total_us, calls.completed_count()),
+        );
         row(name, [&calls.count.to_string(), &rate, &total, &mean, &within]);
     }
     row("", [""; 5]);
     row("request", ["count", rate_head, "time", "mean", "data"]);
     let c = &stats.client;
-    for ((to, kind, sent), (.., recent)) in
-        c.requests().into_iter().zip(rate_source.client.requests())
+    for ((to, kind, sent), (.., recent)) in c
+        .request_stats_by_target_and_kind()
+        .into_iter()
+        .zip(rate_source.client.request_stats_by_target_and_kind())
     {
         let name = format!("{} {kind}", if to == "s3" { "S3" } else { to });
-        let data = if sent.bytes == 0 { String::new() } else { output::bytes(sent.bytes) };
+        let data = if sent.bytes == 0 { String::new() } else { output::format_bytes(sent.bytes) };
         let (total, mean) =
-            (format_duration(sent.total_us), format_mean_duration(sent.total_us, sent.count));
+            (format_duration_us(sent.total_us), format_mean_duration(sent.total_us, sent.count));
         row(&name, [&sent.count.to_string(), &rate(recent.count), &total, &mean, &data]);
     }
     let _ = write!(
         text,
         "\n\ncache hits      {} at the nodes; {} in the mount\n\
          memory          {} (at most {}): {} to be written, {} read ahead",
-        format_hit_rate(
+        format_cache_hit_rate(
             c.node_reads.count.saturating_sub(c.s3_reads.count),
             c.node_reads.count,
             "reads"
         ),
-        format_hit_rate(c.metadata_hits, c.metadata_hits + c.metadata_misses, "look-ups"),
-        output::bytes(stats.resident_bytes),
-        output::bytes(stats.resident_bytes_max),
-        output::bytes(c.write_buffer_bytes),
-        output::bytes(c.read_buffer_bytes),
+        format_cache_hit_rate(c.metadata_hits, c.metadata_hits + c.metadata_misses, "look-ups"),
+        output::format_bytes(stats.resident_bytes),
+        output::format_bytes(stats.resident_bytes_max),
+        output::format_bytes(c.write_buffer_bytes),
+        output::format_bytes(c.read_buffer_bytes),
     );
     text
 }

@@ -1,15 +1,15 @@
 //! Handles the web page's requests below `/api/`. Their arguments are in the URL's query; no
 //! request has a body.
 
-use super::callers::Caller;
+use super::callers::AuthenticatedWebCaller;
 use super::{HttpFailure, StatusCode};
 use crate::observe::status::json::StatusJson;
-use crate::observe::watch::{Action, ENTRIES_PER_PAGE_MAX, File};
+use crate::observe::watch::{CacheOperation, ENTRIES_PER_PAGE_MAX, FileBrowserEntry};
 use crate::users::usage;
 use ebb_cli::clock::now_s;
-use ebb_controller::Layout;
+use ebb_controller::ClusterDir;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::admin::SizingLimits;
+use ebb_metaplane_protocol::admin::AutoscaleLimits;
 use hyper::Method;
 use serde::Serialize;
 
@@ -28,8 +28,8 @@ fn to_json_body(value: &impl Serialize) -> Result<String, HttpFailure> {
 
 /// Handles the request `/api/NAME?QUERY`, and returns the body of the reply as JSON.
 pub(super) async fn handle_api_request(
-    caller: &Caller,
-    layout: Option<&Layout>,
+    caller: &AuthenticatedWebCaller,
+    layout: Option<&ClusterDir>,
     method: &Method,
     name: &str,
     query: &str,
@@ -44,7 +44,7 @@ pub(super) async fn handle_api_request(
     if *method != wanted {
         return Err(HttpFailure(StatusCode::METHOD_NOT_ALLOWED, format!("use {wanted}")));
     }
-    if is_action && !caller.may_run_actions {
+    if is_action && !caller.can_run_actions {
         return Err(HttpFailure(StatusCode::FORBIDDEN, "this link may only read".into()));
     }
     let watcher = &caller.watcher;
@@ -52,7 +52,7 @@ pub(super) async fn handle_api_request(
         "top" => {
             let after = argument("after_ms").map_or(Ok(0), |ms| ms.parse::<u64>());
             let after = after.map_err(|_| bad_request("after_ms is a time in ms since 1970"))?;
-            let mut overview = watcher.overview().await?;
+            let mut overview = watcher.fetch_overview().await?;
             if let Some(cluster) = &mut overview.cluster {
                 cluster.safety.add_local_cluster_warnings(layout);
                 cluster.points.retain(|point| point.at_ms > after);
@@ -60,16 +60,21 @@ pub(super) async fn handle_api_request(
             }
             return to_json_body(&overview);
         }
-        "status" => return to_json_body(&StatusJson::fetch(&watcher.meta).await?),
+        "status" => return to_json_body(&StatusJson::fetch(&watcher.meta_client).await?),
         "usage" => {
-            let lines =
-                usage::fetch_bill(&watcher.meta, now_s().saturating_sub(BILL_PERIOD_S), None)
-                    .await?;
+            let lines = usage::fetch_bill(
+                &watcher.meta_client,
+                now_s().saturating_sub(BILL_PERIOD_S),
+                None,
+            )
+            .await?;
             return to_json_body(&lines.iter().map(usage::bill_line_json).collect::<Vec<_>>());
         }
         "ls" => {
-            let files = watcher.list(&path()?, &argument("after").unwrap_or_default()).await?;
-            return to_json_body(&files.iter().map(File::json).collect::<Vec<_>>());
+            let files = watcher
+                .list_directory_page(&path()?, &argument("after").unwrap_or_default())
+                .await?;
+            return to_json_body(&files.iter().map(FileBrowserEntry::to_json).collect::<Vec<_>>());
         }
         "files" => {
             let ids = argument("ids").unwrap_or_default();
@@ -79,26 +84,30 @@ pub(super) async fn handle_api_request(
             let ids = ids.ok_or_else(|| {
                 bad_request(format!("give ids=1,2,3: at most {ENTRIES_PER_PAGE_MAX}"))
             })?;
-            let files = watcher.files(ids).await?;
+            let files = watcher.fetch_file_states(ids).await?;
             return to_json_body(
-                &files.iter().map(|f| f.as_ref().map(File::json)).collect::<Vec<_>>(),
+                &files
+                    .iter()
+                    .map(|f| f.as_ref().map(FileBrowserEntry::to_json))
+                    .collect::<Vec<_>>(),
             );
         }
-        "flush" => watcher.run_subtree_action(Action::Flush, &path()?).await?,
-        "warm" => watcher.run_subtree_action(Action::Warm, &path()?).await?,
-        "evict" => watcher.run_subtree_action(Action::Evict, &path()?).await?,
+        "flush" => watcher.flush_warm_or_evict(CacheOperation::Flush, &path()?).await?,
+        "warm" => watcher.flush_warm_or_evict(CacheOperation::Warm, &path()?).await?,
+        "evict" => watcher.flush_warm_or_evict(CacheOperation::Evict, &path()?).await?,
         "scale" => {
             let nodes = match argument("nodes").unwrap_or_default().as_str() {
                 "auto" => None,
                 text => {
-                    let nodes = text.parse().ok().filter(|nodes| *nodes <= SizingLimits::NODES_MAX);
+                    let nodes =
+                        text.parse().ok().filter(|nodes| *nodes <= AutoscaleLimits::NODES_MAX);
                     Some(
                         nodes
                             .ok_or_else(|| bad_request("give a whole number of nodes, or auto"))?,
                     )
                 }
             };
-            watcher.scale(nodes, layout).await?
+            watcher.scale_data_nodes(nodes, layout).await?
         }
         _ => return Err(HttpFailure(StatusCode::NOT_FOUND, "there is no such request".into())),
     };

@@ -6,21 +6,21 @@
 
 use super::{HttpFailure, StatusCode};
 use crate::observe::watch::ClusterWatcher;
-use crate::users::page_link::is_page_token;
+use crate::users::page_link::is_operator_web_page_token;
 use ebb_cli::clock::now_s;
-use ebb_cli::exit::DENIED;
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_cli::exit::EXIT_CODE_DENIED;
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::token::{Caveat, Claims, Token};
-use ebb_rpc::{Identity, MetaClient};
+use ebb_rpc::{CallerIdentity, MetaClient};
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Maximum number of concurrent web requests of one user.
-const REQUESTS_PER_USER_MAX: usize = 32;
+const REQUESTS_IN_FLIGHT_PER_USER_MAX: usize = 32;
 /// Maximum number of one user's tokens for which a connection to the metadata leader is kept open.
-const CONNECTED_TOKENS_PER_USER_MAX: usize = 4;
+const META_CLIENTS_PER_USER_MAX: usize = 4;
 /// A user's connections are closed after this time without a request.
 const USER_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -28,7 +28,7 @@ const USER_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 struct UserConnections {
     request_permits: Arc<Semaphore>,
     /// A client for each token. The most recently used one is last.
-    clients: Vec<(Claims, MetaClient)>,
+    meta_clients_by_token: Vec<(Claims, MetaClient)>,
     last_used_at: Instant,
 }
 
@@ -39,14 +39,14 @@ pub(super) struct CallerAuthenticator {
     operator_client: MetaClient,
     /// Each user's connections, keyed by the user's name and token epoch (which a revocation
     /// changes). So a revoked token can't use up the limits of the user's new tokens.
-    users: Mutex<HashMap<(String, u64), UserConnections>>,
+    connections_by_user_and_epoch: Mutex<HashMap<(String, u64), UserConnections>>,
 }
 
-pub(super) struct Caller {
+pub(super) struct AuthenticatedWebCaller {
     pub(super) watcher: ClusterWatcher,
     /// Whether the caller may flush, warm, evict and scale. False only for an operator's link that
     /// was made read-only; for all other tokens the metadata leader checks the rights.
-    pub(super) may_run_actions: bool,
+    pub(super) can_run_actions: bool,
 }
 
 fn unauthorized(why: impl Into<String>) -> HttpFailure {
@@ -55,8 +55,9 @@ fn unauthorized(why: impl Into<String>) -> HttpFailure {
 
 impl CallerAuthenticator {
     pub(super) fn new(key: ClusterKey, meta: Vec<String>) -> Self {
-        let operator_client = MetaClient::new(meta, Identity::new(key.clone(), Role::Controller));
-        Self { key, operator_client, users: Mutex::default() }
+        let operator_client =
+            MetaClient::new(meta, CallerIdentity::new(key.clone(), CallerRole::Controller));
+        Self { key, operator_client, connections_by_user_and_epoch: Mutex::default() }
     }
 
     /// Returns the token in an `Authorization` header. Fails unless this cluster issued the token
@@ -65,14 +66,14 @@ impl CallerAuthenticator {
         let text = header.and_then(|header| header.strip_prefix("Bearer "));
         let text = text
             .ok_or_else(|| unauthorized("this needs a token: `ebb page` prints a link with one"))?;
-        let token = Token::of_text(text).map_err(|e| unauthorized(e.to_string()))?;
+        let token = Token::parse(text).map_err(|e| unauthorized(e.to_string()))?;
         // Compare the expected secret with the token's secret through their MACs, so that the
         // comparison takes constant time.
         let mac = self.key.sign(&[b"ebb-page", &token.claims().secret(&self.key)]);
         if !self.key.verify(&[b"ebb-page", &token.secret()], &mac) {
             return Err(unauthorized("the token is not one of this cluster"));
         }
-        if token.claims().until() <= now_s() {
+        if token.claims().expires_at_unix_s() <= now_s() {
             return Err(unauthorized("the token has ended: `ebb page` prints a new link"));
         }
         Ok(token)
@@ -85,26 +86,30 @@ impl CallerAuthenticator {
         token: &Token,
     ) -> Result<(OwnedSemaphorePermit, MetaClient), HttpFailure> {
         let claims = token.claims();
-        let mut users = self.users.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut users =
+            self.connections_by_user_and_epoch.lock().unwrap_or_else(PoisonError::into_inner);
         users.retain(|_, user| {
             user.last_used_at.elapsed() < USER_IDLE_TIMEOUT
                 || Arc::strong_count(&user.request_permits) > 1
         });
         let user =
-            users.entry((claims.user.clone(), claims.epoch)).or_insert_with(|| UserConnections {
-                request_permits: Arc::new(Semaphore::new(REQUESTS_PER_USER_MAX)),
-                clients: Vec::new(),
-                last_used_at: Instant::now(),
+            users.entry((claims.user.clone(), claims.revocation_epoch)).or_insert_with(|| {
+                UserConnections {
+                    request_permits: Arc::new(Semaphore::new(REQUESTS_IN_FLIGHT_PER_USER_MAX)),
+                    meta_clients_by_token: Vec::new(),
+                    last_used_at: Instant::now(),
+                }
             });
         user.last_used_at = Instant::now();
         let permit = Arc::clone(&user.request_permits).try_acquire_owned().map_err(|_| {
             HttpFailure(StatusCode::TOO_MANY_REQUESTS, "too many of your requests wait".into())
         })?;
-        if is_page_token(claims) {
+        if is_operator_web_page_token(claims) {
             return Ok((permit, self.operator_client.clone()));
         }
-        let client = match user.clients.iter().position(|(known, _)| known == claims) {
-            Some(at) => user.clients.remove(at).1,
+        let client = match user.meta_clients_by_token.iter().position(|(known, _)| known == claims)
+        {
+            Some(at) => user.meta_clients_by_token.remove(at).1,
             None => {
                 // The server's public key is taken from the cluster key, because the holder of a
                 // token can put any key into the token's text.
@@ -112,30 +117,34 @@ impl CallerAuthenticator {
                 let token = Token::of_parts(claims.clone(), token.secret(), server);
                 MetaClient::new(
                     self.operator_client.known_addresses(),
-                    Identity::new(token, Role::Client),
+                    CallerIdentity::new(token, CallerRole::Client),
                 )
             }
         };
-        user.clients.push((claims.clone(), client.clone()));
-        user.clients.drain(..user.clients.len().saturating_sub(CONNECTED_TOKENS_PER_USER_MAX));
+        user.meta_clients_by_token.push((claims.clone(), client.clone()));
+        user.meta_clients_by_token
+            .drain(..user.meta_clients_by_token.len().saturating_sub(META_CLIENTS_PER_USER_MAX));
         Ok((permit, client))
     }
 
     /// Admits a request, and fetches the rights of its token, which [`Self::verify_token`] must
     /// have verified.
-    pub(super) async fn caller(&self, token: Token) -> Result<Caller, HttpFailure> {
+    pub(super) async fn admit_caller(
+        &self,
+        token: Token,
+    ) -> Result<AuthenticatedWebCaller, HttpFailure> {
         let claims = token.claims();
-        let user = Some(claims.user.as_str()).filter(|_| !is_page_token(claims));
+        let user = Some(claims.user.as_str()).filter(|_| !is_operator_web_page_token(claims));
         if user.is_none() && claims.caveats.iter().any(|c| matches!(c, Caveat::Volumes(_))) {
             return Err(unauthorized("an operator's link can't be narrowed to volumes"));
         }
         let (permit, meta) = self.admit_request(&token)?;
         let mut watcher = ClusterWatcher::new(meta, user).await.map_err(|e| match e.code() {
-            DENIED => unauthorized(e.to_string()),
+            EXIT_CODE_DENIED => unauthorized(e.to_string()),
             _ => e.into(),
         })?;
-        let may_run_actions = user.is_some() || !claims.caveats.contains(&Caveat::ReadOnly);
-        watcher.permit = Some(Arc::new(permit));
-        Ok(Caller { watcher, may_run_actions })
+        let can_run_actions = user.is_some() || !claims.caveats.contains(&Caveat::ReadOnly);
+        watcher.request_limit_permit = Some(Arc::new(permit));
+        Ok(AuthenticatedWebCaller { watcher, can_run_actions })
     }
 }

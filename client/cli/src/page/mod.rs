@@ -14,8 +14,8 @@ mod api;
 mod callers;
 
 use callers::CallerAuthenticator;
-use ebb_cli::exit::{CliError, DENIED};
-use ebb_controller::Layout;
+use ebb_cli::exit::{CliError, EXIT_CODE_DENIED};
+use ebb_controller::ClusterDir;
 use ebb_gateway::{GatewayConfig, Server, StartError};
 use ebb_http::access::OnAuthenticated;
 use ebb_http::port::RequestHandler;
@@ -67,7 +67,7 @@ impl From<CliError> for HttpFailure {
             2 => StatusCode::BAD_REQUEST,
             3 => StatusCode::SERVICE_UNAVAILABLE,
             4 => StatusCode::BAD_GATEWAY,
-            DENIED => StatusCode::FORBIDDEN,
+            EXIT_CODE_DENIED => StatusCode::FORBIDDEN,
             _ => StatusCode::UNPROCESSABLE_ENTITY,
         };
         Self(status, e.to_string())
@@ -110,10 +110,10 @@ fn refuse_cross_site_request(
 }
 
 struct WebPageServer {
-    callers: CallerAuthenticator,
+    authenticator: CallerAuthenticator,
     allowed_hosts: Vec<String>,
     /// The directory of `ebb up`, if its controller has started this gateway.
-    layout: Option<Layout>,
+    local_cluster_dir: Option<ClusterDir>,
 }
 
 impl WebPageServer {
@@ -129,16 +129,21 @@ impl WebPageServer {
             return file.map(|(_, kind, text)| (*kind, (*text).to_owned())).ok_or_else(missing);
         };
         let token = request.headers.get(header::AUTHORIZATION).and_then(|v| v.to_str().ok());
-        let token = self.callers.verify_token(token)?;
+        let token = self.authenticator.verify_token(token)?;
         // Mark the connection as authenticated before the first await. Otherwise the listener,
         // which closes unauthenticated connections when it is flooded, could close this connection.
         if let Some(OnAuthenticated(proved)) = request.extensions.get() {
             proved();
         }
-        let caller = self.callers.caller(token).await?;
+        let caller = self.authenticator.admit_caller(token).await?;
         let query = request.uri.query().unwrap_or_default();
-        let answer =
-            api::handle_api_request(&caller, self.layout.as_ref(), &request.method, name, query);
+        let answer = api::handle_api_request(
+            &caller,
+            self.local_cluster_dir.as_ref(),
+            &request.method,
+            name,
+            query,
+        );
         Ok(("application/json", answer.await?))
     }
 
@@ -165,18 +170,21 @@ impl WebPageServer {
 
 /// Starts serving the web page in a gateway's process, if `config` has an address for the page.
 /// Returns the address that was bound.
-pub(crate) fn start(
+pub(crate) fn start_web_page_server(
     server: &mut Server,
     config: GatewayConfig,
 ) -> Result<Option<SocketAddr>, StartError> {
     let Some(address) = config.page else { return Ok(None) };
     let address =
         server.serve_on_extra_port(address, CONNECTIONS_MAX, |key| -> RequestHandler {
-            let callers = CallerAuthenticator::new(key.clone(), config.meta);
+            let authenticator = CallerAuthenticator::new(key.clone(), config.meta);
             let dir = config.ready_file.as_ref().and_then(|file| file.ancestors().nth(2));
-            let layout = dir.map(Layout::new).filter(Layout::exists);
-            let page =
-                Arc::new(WebPageServer { callers, allowed_hosts: config.page_hosts, layout });
+            let local_cluster_dir = dir.map(ClusterDir::new).filter(ClusterDir::has_cluster_config);
+            let page = Arc::new(WebPageServer {
+                authenticator,
+                allowed_hosts: config.page_hosts,
+                local_cluster_dir,
+            });
             Box::new(move |request| {
                 let page = Arc::clone(&page);
                 // Run the request as a separate task, so that it keeps counting against the user's

@@ -4,7 +4,7 @@
 //! them away. No request waits for its line to be written: if the queue is full, the line is
 //! dropped and counted, and the file's next line reports the count.
 
-use ebb_rpc::{AUDIT, AUDIT_ADMIN};
+use ebb_rpc::{ADMIN_AUDIT_LOG_TARGET, AUDIT_LOG_TARGET};
 use std::fs::{File, OpenOptions};
 use std::io::Write;
 use std::path::{Path, PathBuf};
@@ -23,11 +23,11 @@ const FIELD_VALUE_BYTES_MAX: usize = 2_048;
 /// Maximum size of an audit file in bytes. At this size the file is rotated.
 const FILE_BYTES_MAX: u64 = 64 << 20;
 /// Pause after each write to an audit file, so that lines accumulate and are written in batches.
-const BATCH_PAUSE: Duration = Duration::from_millis(20);
+const PAUSE_BETWEEN_AUDIT_WRITES: Duration = Duration::from_millis(20);
 
 /// Whether events of this target belong to the audit trail.
 pub(crate) fn is_audit_target(target: &str) -> bool {
-    target == AUDIT || target == AUDIT_ADMIN
+    target == AUDIT_LOG_TARGET || target == ADMIN_AUDIT_LOG_TARGET
 }
 
 /// An event's fields, as JSON.
@@ -53,21 +53,21 @@ type AuditLine = (OffsetDateTime, JsonEventFields);
 struct AuditFile {
     /// The path of the audit file. `None`: the lines go to standard error.
     path: Option<PathBuf>,
-    lines: OnceLock<SyncSender<AuditLine>>,
-    dropped_lines: Arc<AtomicU64>,
+    line_sender: OnceLock<SyncSender<AuditLine>>,
+    dropped_line_count: Arc<AtomicU64>,
 }
 
 impl AuditFile {
-    fn add(&self, line: AuditLine) {
-        let lines = self.lines.get_or_init(|| {
+    fn queue_line(&self, line: AuditLine) {
+        let lines = self.line_sender.get_or_init(|| {
             let (lines, waiting) = sync_channel(QUEUED_LINES_MAX);
-            let (path, dropped_lines) = (self.path.clone(), Arc::clone(&self.dropped_lines));
+            let (path, dropped_lines) = (self.path.clone(), Arc::clone(&self.dropped_line_count));
             let _ = std::thread::Builder::new()
                 .spawn(move || run_writer_thread(path.as_deref(), &waiting, &dropped_lines));
             lines
         });
         if lines.try_send(line).is_err() {
-            self.dropped_lines.fetch_add(1, Ordering::Relaxed);
+            self.dropped_line_count.fetch_add(1, Ordering::Relaxed);
         }
     }
 }
@@ -101,7 +101,7 @@ fn run_writer_thread(
             // The target `ebb` sends this warning to the log, not to the audit trail.
             tracing::warn!(target: "ebb", %error, ?path, "the audit trail loses lines until its file can be written");
         }
-        std::thread::sleep(BATCH_PAUSE);
+        std::thread::sleep(PAUSE_BETWEEN_AUDIT_WRITES);
     }
 }
 
@@ -118,23 +118,26 @@ fn append_to_audit_file(path: &Path, text: &[u8]) -> std::io::Result<()> {
 
 /// The layer of `tracing` that takes the events of the audit trail.
 pub(crate) struct AuditLayer {
-    all: AuditFile,
-    admin: AuditFile,
+    non_admin_events_file: AuditFile,
+    admin_events_file: AuditFile,
 }
 
 impl AuditLayer {
     /// Creates the audit layer. It writes NAME.audit.jsonl and NAME.admin.jsonl, in `EBB_AUDIT_DIR`
     /// or else beside the log file NAME.log. If there is neither, the lines go to standard error.
-    pub(crate) fn beside_log_file(log: Option<&Path>, server: &str) -> Self {
+    pub(crate) fn new(log: Option<&Path>, server: &str) -> Self {
         let dir = std::env::var_os("EBB_AUDIT_DIR").filter(|dir| !dir.is_empty());
         let name = log.and_then(Path::file_name).unwrap_or(server.as_ref());
         let base = dir.map(|dir| Path::new(&dir).join(name)).or(log.map(Path::to_owned));
         let trail = |ending| AuditFile {
             path: base.as_ref().map(|base| base.with_extension(ending)),
-            lines: OnceLock::new(),
-            dropped_lines: Arc::default(),
+            line_sender: OnceLock::new(),
+            dropped_line_count: Arc::default(),
         };
-        Self { all: trail("audit.jsonl"), admin: trail("admin.jsonl") }
+        Self {
+            non_admin_events_file: trail("audit.jsonl"),
+            admin_events_file: trail("admin.jsonl"),
+        }
     }
 }
 
@@ -142,7 +145,11 @@ impl<S: tracing::Subscriber> tracing_subscriber::Layer<S> for AuditLayer {
     fn on_event(&self, event: &tracing::Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {
         let mut fields = JsonEventFields(Vec::with_capacity(192));
         event.record(&mut fields);
-        let trail = if event.metadata().target() == AUDIT_ADMIN { &self.admin } else { &self.all };
-        trail.add((OffsetDateTime::now_utc(), fields));
+        let trail = if event.metadata().target() == ADMIN_AUDIT_LOG_TARGET {
+            &self.admin_events_file
+        } else {
+            &self.non_admin_events_file
+        };
+        trail.queue_line((OffsetDateTime::now_utc(), fields));
     }
 }

@@ -1,52 +1,59 @@
 //! The metrics and the readiness of the controller and of the embedded S3 server. The crates of
 //! these two servers have no port for metrics, so this program adds it.
 
-use ebb_controller::Layout;
-use ebb_dataplane_protocol::auth::Role;
-use ebb_http::metrics::{BoxFuture, ClusterStats, MetricSet, MetricsSource, Monitor, NO_LEADER};
+use ebb_controller::ClusterDir;
+use ebb_dataplane_protocol::auth::CallerRole;
+use ebb_http::metrics::{
+    BoxFuture, ClusterStats, MetricSet, MetricsServer, MetricsSource, NO_LEADER,
+};
 use ebb_http::port::ReplyCounters;
-use ebb_rpc::{Identity, LeaderClient};
+use ebb_rpc::{CallerIdentity, LeaderClient};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 /// Pause before the controller tries again to bind a metrics port that is in use.
-const BIND_RETRY_PAUSE: Duration = Duration::from_secs(1);
+const BIND_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Serves the controller's metrics, and retries while the metrics port is in use. A busy port must
 /// not stop the controller, because nothing else restarts the servers.
-pub(crate) async fn serve_controller_metrics(layout: Layout) {
-    let Some(address) = layout.load().ok().and_then(|config| config.metrics_address()) else {
+pub(crate) async fn serve_controller_metrics(layout: ClusterDir) {
+    let Some(address) = layout.load_config().ok().and_then(|config| config.metrics_address())
+    else {
         return;
     };
     let mut is_first = true;
     let monitor = loop {
-        match Monitor::open("controller", Some(address)).await {
+        match MetricsServer::start("controller", Some(address)).await {
             Ok(monitor) => break monitor,
             Err(error) if std::mem::take(&mut is_first) => tracing::warn!(%error, "trying again"),
             Err(_) => {}
         }
-        tokio::time::sleep(BIND_RETRY_PAUSE).await;
+        tokio::time::sleep(BIND_RETRY_DELAY).await;
     };
-    monitor.watch(ControllerMetrics { layout, leader: Mutex::default() });
+    monitor.set_metrics_source(ControllerMetrics {
+        cluster_dir: layout,
+        meta_leader_client: Mutex::default(),
+    });
     std::future::pending().await
 }
 
 /// The controller serves the metrics of the whole cluster, at an address that stays when the leader
 /// changes.
 struct ControllerMetrics {
-    layout: Layout,
-    leader: Mutex<Option<LeaderClient>>,
+    cluster_dir: ClusterDir,
+    meta_leader_client: Mutex<Option<LeaderClient>>,
 }
 
 impl ControllerMetrics {
     /// Returns a client of the metadata servers, at the addresses that the controller has last
     /// written to the cluster's directory.
-    fn leader(&self) -> Option<LeaderClient> {
-        let addresses = self.layout.load_endpoints().ok()?.meta;
-        let mut leader = self.leader.lock().unwrap_or_else(PoisonError::into_inner);
+    fn meta_leader_client(&self) -> Option<LeaderClient> {
+        let addresses = self.cluster_dir.load_endpoints().ok()?.meta;
+        let mut leader = self.meta_leader_client.lock().unwrap_or_else(PoisonError::into_inner);
         if leader.as_ref().is_none_or(|known| known.addresses() != addresses) {
-            let identity = Identity::new(self.layout.load_key().ok()?, Role::Controller);
+            let identity =
+                CallerIdentity::new(self.cluster_dir.load_key().ok()?, CallerRole::Controller);
             *leader = Some(LeaderClient::new(addresses, identity));
         }
         leader.clone()
@@ -55,7 +62,8 @@ impl ControllerMetrics {
     /// Returns the name and the metrics address of each local server, from the `.ready` file that a
     /// server writes once it serves.
     fn server_metrics_addresses(&self) -> Vec<(String, SocketAddr)> {
-        let files = std::fs::read_dir(self.layout.run("")).into_iter().flatten().flatten();
+        let files =
+            std::fs::read_dir(self.cluster_dir.run_file_path("")).into_iter().flatten().flatten();
         let server = |file: std::fs::DirEntry| {
             let name = file.file_name().to_str()?.strip_suffix(".ready")?.to_owned();
             let ready: serde_json::Value =
@@ -71,18 +79,20 @@ impl ControllerMetrics {
 impl MetricsSource for ControllerMetrics {
     fn write(&self, _: &mut MetricSet) {}
 
-    fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
+    fn check_ready(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async {
-            ebb_http::metrics::voters(&self.leader().ok_or(NO_LEADER)?).await.map(drop)
+            ebb_http::metrics::fetch_voter_statuses(&self.meta_leader_client().ok_or(NO_LEADER)?)
+                .await
+                .map(drop)
         })
     }
 
-    fn cluster(&self) -> BoxFuture<'_, Option<ClusterStats>> {
+    fn cluster_stats(&self) -> BoxFuture<'_, Option<ClusterStats>> {
         Box::pin(async {
-            let leader = self.leader()?;
+            let leader = self.meta_leader_client()?;
             let replies = tokio::try_join!(
-                ebb_http::metrics::status(&leader),
-                ebb_http::metrics::voters(&leader)
+                ebb_http::metrics::fetch_cluster_status(&leader),
+                ebb_http::metrics::fetch_voter_statuses(&leader)
             );
             replies.ok().map(|(status, voters)| ClusterStats { status, voters })
         })
@@ -91,8 +101,9 @@ impl MetricsSource for ControllerMetrics {
     /// Returns the scrape targets for Prometheus's service discovery, as JSON. Only the
     /// controller's target includes the cluster-wide metrics, so each series exists once. The label
     /// `instance` is the process's name, because a server's port changes with each start.
-    fn targets(&self, host: Option<&str>) -> Option<String> {
-        let controller = ("controller".to_owned(), self.layout.load().ok()?.metrics_address()?);
+    fn prometheus_scrape_targets(&self, host: Option<&str>) -> Option<String> {
+        let controller =
+            ("controller".to_owned(), self.cluster_dir.load_config().ok()?.metrics_address()?);
         let target = |(name, address): (String, SocketAddr)| {
             let address = match host.filter(|_| address.ip().is_unspecified()) {
                 Some(host) => format!("{host}:{}", address.port()),
@@ -115,7 +126,7 @@ impl MetricsSource for S3Metrics {
         ebb_http::metrics::replies(sheet, &self.0);
     }
 
-    fn ready(&self) -> BoxFuture<'_, Result<(), String>> {
+    fn check_ready(&self) -> BoxFuture<'_, Result<(), String>> {
         Box::pin(async { Ok(()) })
     }
 }

@@ -1,10 +1,10 @@
 //! `ebb serve …`: runs one server of a cluster. `ebb up` starts these; in production systemd does.
 //!
 //! The path of `ebb serve data --config FILE`: `main` has already connected the audit trail
-//! (`audit.rs`) to the log. [`serve`] makes a panic end the process (`panics.rs`), reads the file,
+//! (`audit.rs`) to the log. [`serve_command`] makes a panic end the process (`panics.rs`), reads the file,
 //! and fills in its `${VARIABLES}`. `permissions.rs` takes the rights of other users from the
 //! server's directory and key file. Then the server's own crate runs until SIGTERM or SIGINT. If
-//! the server fails, [`write_failure_file_on_error`] writes the error to a file in which `ebb up`
+//! the server fails, [`write_start_error_file_if_failed`] writes the error to a file in which `ebb up`
 //! finds it.
 //!
 //! `metrics.rs` has the metrics of the controller and of the embedded S3 server.
@@ -17,12 +17,12 @@ pub(crate) mod permissions;
 use crate::cluster::launch::{LocalServerLauncher, S3Config};
 use clap::{Args, Subcommand};
 use ebb_cli::exit::CliError;
-use ebb_cli::signals::stop;
-use ebb_controller::Layout;
+use ebb_cli::signals::wait_for_stop_signal;
+use ebb_controller::ClusterDir;
 use ebb_controller::layout::write_atomically;
 use ebb_dataplane::{HeartbeatError, NodeError};
-use ebb_http::metrics::{Monitor, memory_limit};
-use panics::AfterPanic;
+use ebb_http::metrics::{MetricsServer, memory_limit};
+use panics::PanicPolicy;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
@@ -61,67 +61,72 @@ pub(crate) struct ConfigFile {
 }
 
 /// Runs a server until SIGTERM or SIGINT.
-pub(crate) async fn serve(args: &ServeArgs) -> Result<(), CliError> {
+pub(crate) async fn serve_command(args: &ServeArgs) -> Result<(), CliError> {
     panics::set_hook(match args.subcommand {
-        ServerKind::Controller { .. } => AfterPanic::Restart,
-        ServerKind::Gateway(_) => AfterPanic::AbortUnlessInS3s,
-        _ => AfterPanic::Abort,
+        ServerKind::Controller { .. } => PanicPolicy::Restart,
+        ServerKind::Gateway(_) => PanicPolicy::AbortUnlessInS3s,
+        _ => PanicPolicy::Abort,
     });
     // Set the name that `ps` shows. The kernel names a process after its executable, which would be
     // "exe" if the server was started as /proc/self/exe.
     let _ = nix::sys::prctl::set_name(c"ebb");
     raise_open_files_limit();
     let seed = getrandom::u64().map_err(|e| CliError::new(format!("no random bytes: {e}")))?;
-    ebb_dataplane_protocol::hash::set_seed(seed);
+    ebb_dataplane_protocol::hash::set_process_hash_seed(seed);
     match &args.subcommand {
         ServerKind::S3(file) => {
             let config: S3Config = read_config(file)?;
             permissions::make_dir_private(&config.server.dir)?;
-            write_failure_file_on_error(
+            write_start_error_file_if_failed(
                 config.ready_file.clone(),
                 run_embedded_s3_server(config).await,
             )
         }
         ServerKind::Meta(file) => {
-            ebb_rpc::awake::tick_from_runtime();
+            ebb_rpc::awake::spawn_clock_tick_task();
             let mut config: ebb_metaplane::MetaConfig = read_config(file)?;
             config.planner = Some(ebb_controller::plan::plan_for_remote_nodes);
             permissions::hide_secret_file_from_others(&config.key_file)?;
             permissions::make_server_dir_private(&config.dir)?;
             let ready = config.ready_file.clone();
-            if let Some(Err(e)) = memory_limit().map(|limit| config.fit(limit)) {
-                return write_failure_file_on_error(ready, Err(meta_error(e)));
+            if let Some(Err(e)) =
+                memory_limit().map(|limit| config.shrink_caches_to_memory_limit(limit))
+            {
+                return write_start_error_file_if_failed(ready, Err(meta_error(e)));
             }
-            let result = ebb_metaplane::run(config, stop()?).await;
-            write_failure_file_on_error(ready, result.map_err(meta_error))
+            let result = ebb_metaplane::run_metadata_server(config, wait_for_stop_signal()?).await;
+            write_start_error_file_if_failed(ready, result.map_err(meta_error))
         }
         ServerKind::Data(file) => {
             let mut config: ebb_dataplane::NodeConfig = read_config(file)?;
             permissions::hide_secret_file_from_others(&config.key_file)?;
             permissions::make_server_dir_private(&config.dir)?;
             let ready = config.ready_file.clone();
-            if let Some(Err(e)) = memory_limit().map(|limit| config.fit(limit)) {
-                return write_failure_file_on_error(ready, Err(CliError::new(e.to_string())));
+            if let Some(Err(e)) = memory_limit().map(|limit| config.shrink_to_memory_limit(limit)) {
+                return write_start_error_file_if_failed(ready, Err(CliError::new(e.to_string())));
             }
-            let result = ebb_dataplane::run(config, stop_signal_then_exit_on_second()?).await;
+            let result = ebb_dataplane::run(config, wait_for_graceful_stop_signal()?).await;
             if let Err(NodeError::Heartbeat(why @ HeartbeatError::Superseded)) = result {
                 // Exit with success: this is the normal end of a data node that another process has
                 // replaced, and an error would cause a restart.
                 tracing::info!(%why, "another process has replaced this node, which ends now");
                 return Ok(());
             }
-            write_failure_file_on_error(ready, result.map_err(|e| CliError::new(e.to_string())))
+            write_start_error_file_if_failed(
+                ready,
+                result.map_err(|e| CliError::new(e.to_string())),
+            )
         }
         ServerKind::Gateway(file) => {
             let config: ebb_gateway::GatewayConfig = read_config(file)?;
             permissions::hide_secret_file_from_others(&config.key_file)?;
-            write_failure_file_on_error(config.ready_file.clone(), run_gateway(config).await)
+            write_start_error_file_if_failed(config.ready_file.clone(), run_gateway(config).await)
         }
         ServerKind::Controller { directory } => {
             permissions::make_dir_private(directory)?;
-            let layout = Layout::new(directory);
+            let layout = ClusterDir::new(directory);
             tokio::spawn(metrics::serve_controller_metrics(layout.clone()));
-            Ok(ebb_controller::run(layout, LocalServerLauncher, stop()?).await?)
+            Ok(ebb_controller::run(layout, LocalServerLauncher, wait_for_stop_signal()?).await?)
         }
     }
 }
@@ -142,7 +147,7 @@ fn meta_error(e: ebb_metaplane::MetaError) -> CliError {
 
 /// If `result` is an error, writes it to a `.failed` file beside the server's ready file (`ready`),
 /// where `ebb up` looks for it. Returns `result` unchanged.
-fn write_failure_file_on_error(
+fn write_start_error_file_if_failed(
     ready: Option<PathBuf>,
     result: Result<(), CliError>,
 ) -> Result<(), CliError> {
@@ -202,12 +207,11 @@ fn substitute_variables(
 
 /// Returns a future that completes at the first SIGTERM or SIGINT. A second signal ends the process
 /// at once, which loses no acknowledged write.
-fn stop_signal_then_exit_on_second() -> Result<impl Future<Output = ()> + Send + 'static, CliError>
-{
-    let first = stop()?;
+fn wait_for_graceful_stop_signal() -> Result<impl Future<Output = ()> + Send + 'static, CliError> {
+    let first = wait_for_stop_signal()?;
     Ok(async {
         first.await;
-        let Ok(second) = stop() else { return };
+        let Ok(second) = wait_for_stop_signal() else { return };
         tokio::spawn(async {
             second.await;
             std::process::exit(0);
@@ -217,11 +221,11 @@ fn stop_signal_then_exit_on_second() -> Result<impl Future<Output = ()> + Send +
 
 async fn run_embedded_s3_server(config: S3Config) -> Result<(), CliError> {
     let failed = |e: ebb_local_s3::ServerError| CliError::s3(e.to_string());
-    let stopped = stop()?;
-    let monitor = Monitor::open("s3", config.metrics).await;
+    let stopped = wait_for_stop_signal()?;
+    let monitor = MetricsServer::start("s3", config.metrics).await;
     let monitor = monitor.map_err(|e| CliError::new(e.to_string()))?;
     let server = ebb_local_s3::EmbeddedServer::start(config.server).await.map_err(failed)?;
-    monitor.watch(metrics::S3Metrics(server.replies()));
+    monitor.set_metrics_source(metrics::S3Metrics(server.reply_counters()));
     if let Some(path) = &config.ready_file {
         write_ready_file(path, server.local_addr(), monitor.address(), None)?;
     }
@@ -232,10 +236,10 @@ async fn run_embedded_s3_server(config: S3Config) -> Result<(), CliError> {
 }
 
 async fn run_gateway(config: ebb_gateway::GatewayConfig) -> Result<(), CliError> {
-    let (stopped, ready) = (stop()?, config.ready_file.clone());
+    let (stopped, ready) = (wait_for_stop_signal()?, config.ready_file.clone());
     let failed = |e: ebb_gateway::StartError| CliError::new(e.to_string());
     let mut server = ebb_gateway::Server::start(config.clone()).await.map_err(failed)?;
-    let page = crate::page::start(&mut server, config).map_err(failed)?;
+    let page = crate::page::start_web_page_server(&mut server, config).map_err(failed)?;
     if let Some(path) = &ready {
         write_ready_file(path, server.address(), server.metrics_address(), page)?;
     }

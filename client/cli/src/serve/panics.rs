@@ -8,11 +8,11 @@ use std::os::unix::process::CommandExt;
 use std::time::Duration;
 
 /// Pause before the controller restarts, so that a panic at each start doesn't use up a CPU.
-const RESTART_PAUSE: Duration = Duration::from_secs(1);
+const RESTART_AFTER_PANIC_DELAY: Duration = Duration::from_secs(1);
 
 /// What happens after a panic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum AfterPanic {
+pub(crate) enum PanicPolicy {
     /// The process ends; the controller or systemd starts a new one.
     Abort,
     /// The process executes its program again, and keeps its pid.
@@ -24,18 +24,18 @@ pub(crate) enum AfterPanic {
 }
 
 /// Sets the hook for panics in any thread.
-pub(crate) fn set_hook(after: AfterPanic) {
+pub(crate) fn set_hook(after: PanicPolicy) {
     let print_panic = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         print_panic(panic);
-        if after == AfterPanic::AbortUnlessInS3s
+        if after == PanicPolicy::AbortUnlessInS3s
             && panic.location().is_some_and(|at| at.file().contains("/s3s"))
         {
             return;
         }
-        if after == AfterPanic::Restart {
-            std::thread::sleep(RESTART_PAUSE);
-            let mut command = program::command(program::OWN);
+        if after == PanicPolicy::Restart {
+            std::thread::sleep(RESTART_AFTER_PANIC_DELAY);
+            let mut command = program::command_with_own_argv0(program::OWN_EXECUTABLE_PATH);
             let error = command.args(std::env::args_os().skip(1)).exec();
             let _ = writeln!(std::io::stderr(), "cannot restart: {error}");
         }
@@ -69,7 +69,7 @@ mod tests {
     #[test]
     fn a_panic_in_a_task_ends_its_server() {
         if std::env::var_os(MARK).is_some() {
-            set_hook(AfterPanic::Abort);
+            set_hook(PanicPolicy::Abort);
             return panic_in_a_task();
         }
         let ended = run_in_child("a_panic_in_a_task_ends_its_server", PathBuf::new());
@@ -85,7 +85,7 @@ mod tests {
             }
             std::fs::write(&mark, "").expect("written");
             println!("first, as {}", std::process::id());
-            set_hook(AfterPanic::Restart);
+            set_hook(PanicPolicy::Restart);
             return panic_in_a_task();
         }
         let dir = tempfile::tempdir().expect("a directory");

@@ -3,11 +3,11 @@
 
 use clap::Args;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
-use ebb_controller::Layout;
+use ebb_controller::ClusterDir;
 use ebb_controller::layout::write_atomically;
-use ebb_gateway::S3Key;
+use ebb_gateway::S3Credentials;
 use std::path::PathBuf;
 
 /// The command-line arguments of `ebb env`.
@@ -35,9 +35,9 @@ pub(crate) struct LoginArgs {
 type EnvVariables = Vec<(&'static str, String)>;
 
 /// Runs the command `ebb env`.
-pub(crate) fn env(cli: &Target, args: &EnvArgs) -> Result<(), CliError> {
+pub(crate) fn env_command(cli: &GlobalOptions, args: &EnvArgs) -> Result<(), CliError> {
     let url = args.gateway.as_deref();
-    let layout = find::layout(cli)?;
+    let layout = find::local_cluster_dir(cli)?;
     let vars = if args.bucket {
         bucket_variables(&layout)?
     } else {
@@ -46,10 +46,10 @@ pub(crate) fn env(cli: &Target, args: &EnvArgs) -> Result<(), CliError> {
     if cli.json {
         let map: serde_json::Map<String, serde_json::Value> =
             vars.into_iter().map(|(k, v)| (k.to_owned(), v.into())).collect();
-        return output::json(&map);
+        return output::print_json(&map);
     }
     for (name, value) in vars {
-        output::line(&format!("export {name}={value}"))?;
+        output::print_line(&format!("export {name}={value}"))?;
     }
     Ok(())
 }
@@ -59,31 +59,38 @@ fn endpoint_variables(url: String) -> EnvVariables {
     vec![("AWS_ENDPOINT_URL", url.clone()), ("S3_ENDPOINT_URL", url)]
 }
 
-fn credential_variables(key: S3Key) -> EnvVariables {
+fn credential_variables(key: S3Credentials) -> EnvVariables {
     let region = ("AWS_REGION", "us-east-1".into());
-    vec![("AWS_ACCESS_KEY_ID", key.access), ("AWS_SECRET_ACCESS_KEY", key.secret), region]
+    vec![
+        ("AWS_ACCESS_KEY_ID", key.access_key_id),
+        ("AWS_SECRET_ACCESS_KEY", key.secret_access_key),
+        region,
+    ]
 }
 
-fn bucket_variables(layout: &Layout) -> Result<EnvVariables, CliError> {
-    let config = layout.load()?;
+fn bucket_variables(layout: &ClusterDir) -> Result<EnvVariables, CliError> {
+    let config = layout.load_config()?;
     if !config.embedded_s3 {
         return Ok(config.endpoint.map(endpoint_variables).unwrap_or_default());
     }
     let url = layout.load_endpoints().ok().and_then(|e| e.s3);
     let url =
         url.ok_or_else(|| CliError::no_cluster("the embedded S3 server is not running: `ebb up`"))?;
-    let key = S3Key { access: config.embedded_access_key, secret: config.embedded_secret_key };
+    let key = S3Credentials {
+        access_key_id: config.embedded_access_key,
+        secret_access_key: config.embedded_secret_key,
+    };
     Ok([endpoint_variables(url), credential_variables(key)].concat())
 }
 
 fn gateway_variables(
-    cli: &Target,
-    layout: &Layout,
+    cli: &GlobalOptions,
+    layout: &ClusterDir,
     url: Option<&str>,
 ) -> Result<EnvVariables, CliError> {
     let url = match url {
         Some(url) => url.trim_end_matches('/').to_owned(),
-        None if cli.cluster.is_none() => format!("http://{}", find::gateway(layout)?),
+        None if cli.cluster.is_none() => format!("http://{}", find::local_gateway_address(layout)?),
         None => {
             return Err(CliError::usage("give the gateway's URL with --gateway or EBB_GATEWAY"));
         }
@@ -114,12 +121,16 @@ fn gateway_variables(
         ("RCLONE_CONFIG_EBB_ENDPOINT", &url),
     ];
     let tool_variables = tool_variables.map(|(name, value)| (name, value.to_owned())).to_vec();
-    Ok([endpoint_variables(url), credential_variables(find::s3_key(cli, layout)?), tool_variables]
-        .concat())
+    Ok([
+        endpoint_variables(url),
+        credential_variables(find::gateway_s3_credentials(cli, layout)?),
+        tool_variables,
+    ]
+    .concat())
 }
 
 /// Runs the command `ebb login`.
-pub(crate) async fn login(cli: &Target, args: &LoginArgs) -> Result<(), CliError> {
+pub(crate) async fn login_command(cli: &GlobalOptions, args: &LoginArgs) -> Result<(), CliError> {
     let LoginArgs { gateway: url, jwt_file } = args;
     let file = cli.token_file.as_ref().and_then(|file| std::path::absolute(file).ok());
     let file = file.ok_or_else(|| {
@@ -129,10 +140,10 @@ pub(crate) async fn login(cli: &Target, args: &LoginArgs) -> Result<(), CliError
     let jwt = jwt.map_err(|e| CliError::usage(format!("{}: {e}", jwt_file.display())))?;
     let token = ebb_gateway::log_in(url, &jwt).await;
     let token = token.map_err(|why| CliError::new(format!("{url}: {why}")))?;
-    write_atomically(&file, format!("{}\n", token.text()).as_bytes())?;
-    let (user, until) = (&token.claims().user, token.claims().until());
+    write_atomically(&file, format!("{}\n", token.to_text()).as_bytes())?;
+    let (user, until) = (&token.claims().user, token.claims().expires_at_unix_s());
     if cli.json {
-        return output::json(&serde_json::json!({ "user": user, "until": until }));
+        return output::print_json(&serde_json::json!({ "user": user, "until": until }));
     }
-    output::line(&format!("the token of {user} is in {}", file.display()))
+    output::print_line(&format!("the token of {user} is in {}", file.display()))
 }

@@ -7,9 +7,9 @@
 
 use ebb_cli::clock::now_s;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::{Target, parse_seconds};
+use ebb_cli::target::{GlobalOptions, parse_seconds};
 use ebb_cli::{find, output};
-use ebb_controller::{Layout, process};
+use ebb_controller::{ClusterDir, process};
 use ebb_dataplane_protocol::auth::ClusterKey;
 use ebb_dataplane_protocol::token::{Caveat, Claims, Token};
 use ebb_rpc::Credential;
@@ -20,7 +20,7 @@ const LINK_VALIDITY_S: u64 = 7 * 86_400;
 
 /// Arguments of `ebb page`.
 #[derive(clap::Args, Debug)]
-pub(crate) struct PageLinkArgs {
+pub(crate) struct WebPageLinkArgs {
     /// The page's address; default: that of the cluster in --dir
     #[arg(long, env = "EBB_PAGE", value_name = "URL")]
     url: Option<String>,
@@ -29,23 +29,23 @@ pub(crate) struct PageLinkArgs {
     seconds: u64,
 }
 
-pub(crate) fn is_page_token(claims: &Claims) -> bool {
-    claims.epoch == 0
+pub(crate) fn is_operator_web_page_token(claims: &Claims) -> bool {
+    claims.revocation_epoch == 0
 }
 
-fn page_token(key: &ClusterKey) -> Token {
+fn operator_web_page_token(key: &ClusterKey) -> Token {
     Token::new(key, ebb_rpc::tls::public_key(key), "operator", 0)
 }
 
 fn link_with_expiring_token(url: &str, token: Token, seconds: u64) -> Result<String, CliError> {
     let token = token.with_caveat(Caveat::Until(now_s().saturating_add(seconds)));
     let token = token.map_err(|e| CliError::usage(e.to_string()))?;
-    Ok(format!("{}/#token={}", url.trim_end_matches('/'), token.text()))
+    Ok(format!("{}/#token={}", url.trim_end_matches('/'), token.to_text()))
 }
 
 /// The address of the page of a local cluster, for a browser on this machine.
-fn local_url(layout: &Layout) -> Result<String, CliError> {
-    if layout.load()?.tuning.page_address(0).is_none() {
+fn local_web_page_url(layout: &ClusterDir) -> Result<String, CliError> {
+    if layout.load_config()?.tuning.web_page_address(0).is_none() {
         return Err(CliError::usage(
             "this cluster has no page, because its settings say page = \"\" or gateway = \"\": \
              `ebb top` shows the same",
@@ -53,7 +53,7 @@ fn local_url(layout: &Layout) -> Result<String, CliError> {
     }
     // Read the port from the gateway's ready file, not from the configuration: the gateway may have
     // just chosen the port, and the controller stores it only a moment later.
-    let ready = std::fs::read(layout.run("gateway.ready")).unwrap_or_default();
+    let ready = std::fs::read(layout.run_file_path("gateway.ready")).unwrap_or_default();
     let ready: serde_json::Value = serde_json::from_slice(&ready).unwrap_or_default();
     let address = ready["page"].as_str().and_then(|text| text.parse::<SocketAddr>().ok());
     let mut address = address
@@ -67,24 +67,27 @@ fn local_url(layout: &Layout) -> Result<String, CliError> {
 
 /// Returns the operator's link to the web page, which `ebb up` prints. `None`: the cluster has no
 /// web page.
-pub(crate) fn operator_link(layout: &Layout) -> Option<String> {
+pub(crate) fn operator_web_page_link(layout: &ClusterDir) -> Option<String> {
     link_with_expiring_token(
-        &local_url(layout).ok()?,
-        page_token(&layout.load_key().ok()?),
+        &local_web_page_url(layout).ok()?,
+        operator_web_page_token(&layout.load_key().ok()?),
         LINK_VALIDITY_S,
     )
     .ok()
 }
 
 /// Runs the command `ebb page`.
-pub(crate) fn print(cli: &Target, args: &PageLinkArgs) -> Result<(), CliError> {
-    let credential = match find::token(cli)? {
+pub(crate) fn print_web_page_link(
+    cli: &GlobalOptions,
+    args: &WebPageLinkArgs,
+) -> Result<(), CliError> {
+    let credential = match find::read_user_token(cli)? {
         Some(token) => token,
-        None => find::cluster(cli)?.1,
+        None => find::meta_addresses_and_credential(cli)?.1,
     };
     let url = match args.url.as_deref().filter(|url| !url.is_empty()) {
         Some(url) if url.starts_with("http://") || url.starts_with("https://") => url.to_owned(),
-        None if cli.cluster.is_none() => local_url(&find::layout(cli)?)?,
+        None if cli.cluster.is_none() => local_web_page_url(&find::local_cluster_dir(cli)?)?,
         _ => {
             return Err(CliError::usage(
                 "give the page's address with --url or EBB_PAGE: http://HOST:PORT or https://HOST",
@@ -92,9 +95,13 @@ pub(crate) fn print(cli: &Target, args: &PageLinkArgs) -> Result<(), CliError> {
         }
     };
     let token = match &credential {
-        Credential::Key(key) => page_token(key),
+        Credential::Key(key) => operator_web_page_token(key),
         other => other.token().cloned().ok_or_else(|| CliError::usage("give a token"))?,
     };
     let link = link_with_expiring_token(&url, token, args.seconds)?;
-    if cli.json { output::json(&serde_json::json!({ "page": link })) } else { output::line(&link) }
+    if cli.json {
+        output::print_json(&serde_json::json!({ "page": link }))
+    } else {
+        output::print_line(&link)
+    }
 }

@@ -3,10 +3,10 @@
 use super::limit::none_if_unlimited;
 use super::volume::{fetch_volumes, parse_volume_path};
 use clap::{Args, Subcommand};
-use ebb_cli::admin::{admin, unexpected};
+use ebb_cli::admin::{send_admin_call, unexpected_reply_error};
 use ebb_cli::clock::now_s;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::{Target, parse_seconds};
+use ebb_cli::target::{GlobalOptions, parse_seconds};
 use ebb_cli::{find, output};
 use ebb_dataplane_protocol::token::{Caveat, Token};
 use ebb_metaplane_protocol::rights::JOBS_PATH;
@@ -46,7 +46,10 @@ pub(crate) struct TokenRestrictionArgs {
 }
 
 /// Runs the command `ebb token`.
-pub(crate) async fn token(cli: &Target, subcommand: &TokenCommand) -> Result<(), CliError> {
+pub(crate) async fn token_command(
+    cli: &GlobalOptions,
+    subcommand: &TokenCommand,
+) -> Result<(), CliError> {
     let token = match subcommand {
         TokenCommand::Create { user, caveats } => restrict_token(
             fetch_token_for_user(cli, user.as_deref(), &caveats.volume).await?,
@@ -56,8 +59,8 @@ pub(crate) async fn token(cli: &Target, subcommand: &TokenCommand) -> Result<(),
         TokenCommand::Show => return print_token_claims(cli, &read_callers_token(cli)?),
     };
     match cli.json {
-        true => output::json(&serde_json::json!({ "token": token.text() })),
-        false => output::line(&token.text()),
+        true => output::print_json(&serde_json::json!({ "token": token.to_text() })),
+        false => output::print_line(&token.to_text()),
     }
 }
 
@@ -69,19 +72,19 @@ fn restrict_token(token: Token, caveats: &TokenRestrictionArgs) -> Result<Token,
     all.try_fold(token, Token::with_caveat).map_err(|e| CliError::usage(e.to_string()))
 }
 
-fn read_callers_token(cli: &Target) -> Result<Token, CliError> {
-    let token = find::token(cli)?.and_then(|credential| credential.token().cloned());
+fn read_callers_token(cli: &GlobalOptions) -> Result<Token, CliError> {
+    let token = find::read_user_token(cli)?.and_then(|credential| credential.token().cloned());
     token.ok_or_else(|| CliError::usage("no token: set EBB_TOKEN, or use --token-file"))
 }
 
 /// Returns the token of `user` to which the command then adds its restrictions (caveats). Fails if
 /// that user may not use one of the volumes at `paths`.
 async fn fetch_token_for_user(
-    cli: &Target,
+    cli: &GlobalOptions,
     user: Option<&str>,
     paths: &[String],
 ) -> Result<Token, CliError> {
-    let meta = find::meta(cli)?;
+    let meta = find::admin_meta_client(cli)?;
     let all = fetch_volumes(&meta).await?;
     let mut requested = Vec::new();
     for path in paths.iter().filter(|path| *path != JOBS_PATH) {
@@ -89,19 +92,21 @@ async fn fetch_token_for_user(
             CliError::new(format!("/{path} is no volume of yours: `ebb volume list` shows them"))
         })?);
     }
-    let own = find::token(cli)?.and_then(|credential| credential.token().cloned());
+    let own = find::read_user_token(cli)?.and_then(|credential| credential.token().cloned());
     if let Some(own) = own.filter(|own| user.is_none_or(|user| user == own.claims().user)) {
         return Ok(own);
     }
     let user = user.or(requested.first().and_then(|volume| volume.owner.as_deref()));
     let user = user.ok_or_else(|| CliError::usage("a token is for a user: give --user"))?;
-    let token = match admin(&meta, AdminCall::Token(user.to_owned())).await? {
-        AdminReply::Token(text) => Token::of_text(&text).map_err(|e| unexpected(&e))?,
+    let token = match send_admin_call(&meta, AdminCall::Token(user.to_owned())).await? {
+        AdminReply::Token(text) => Token::parse(&text).map_err(|e| unexpected_reply_error(&e))?,
         _ => return Err(CliError::new("no token in the reply")),
     };
     let addresses = meta.addresses().to_vec();
-    let identity =
-        ebb_rpc::Identity::new(token.clone(), ebb_dataplane_protocol::auth::Role::Client);
+    let identity = ebb_rpc::CallerIdentity::new(
+        token.clone(),
+        ebb_dataplane_protocol::auth::CallerRole::Client,
+    );
     let allowed = fetch_volumes(&MetaClient::new(addresses, identity)).await?;
     match requested.iter().find(|volume| allowed.iter().all(|v| v.path != volume.path)) {
         Some(VolumeStatus { path, .. }) => Err(CliError::new(format!(
@@ -111,7 +116,7 @@ async fn fetch_token_for_user(
     }
 }
 
-fn print_token_claims(cli: &Target, token: &Token) -> Result<(), CliError> {
+fn print_token_claims(cli: &GlobalOptions, token: &Token) -> Result<(), CliError> {
     let claims = token.claims();
     let mut volumes: Option<Vec<String>> = None;
     for caveat in &claims.caveats {
@@ -121,18 +126,20 @@ fn print_token_claims(cli: &Target, token: &Token) -> Result<(), CliError> {
         }
     }
     let (is_read_only, until) =
-        (claims.caveats.contains(&Caveat::ReadOnly), none_if_unlimited(claims.until()));
+        (claims.caveats.contains(&Caveat::ReadOnly), none_if_unlimited(claims.expires_at_unix_s()));
     if cli.json {
-        return output::json(&serde_json::json!({
+        return output::print_json(&serde_json::json!({
             "user": claims.user, "volumes": volumes, "read_only": is_read_only, "until": until,
         }));
     }
     let end = match until.map(|until| until.saturating_sub(now_s())) {
         None => "until the user is revoked".to_owned(),
         Some(0) => "has ended".to_owned(),
-        Some(remaining_s) => format!("for {} more", output::age(remaining_s.saturating_mul(1_000))),
+        Some(remaining_s) => {
+            format!("for {} more", output::format_duration_ms(remaining_s.saturating_mul(1_000)))
+        }
     };
-    output::line(&format!(
+    output::print_line(&format!(
         "{}: {} {}; {end}",
         claims.user,
         if is_read_only { "reads" } else { "reads and writes" },

@@ -3,13 +3,13 @@
 use super::volume::fetch_volumes;
 use crate::files::session::resolve_subtree_roots;
 use clap::{Args, Subcommand};
-use ebb_cli::admin::{admin, admin_call_with_timeout, unexpected};
+use ebb_cli::admin::{send_admin_call, send_admin_call_with_timeout, unexpected_reply_error};
 use ebb_cli::clock::now_s;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::{Target, parse_seconds};
+use ebb_cli::target::{GlobalOptions, parse_seconds};
 use ebb_cli::{find, output};
-use ebb_client::{JobInfo, Time};
-use ebb_metaplane_protocol::bill::{BillLine, UsageByteMs};
+use ebb_client::{JobInfo, UnixNanos};
+use ebb_metaplane_protocol::bill::{BillLine, ByteMillisUsage};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use std::time::Duration;
 
@@ -18,7 +18,7 @@ const CLEAR_CACHE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// The command-line arguments of `ebb usage`.
 #[derive(Args, Debug)]
-pub(crate) struct Usage {
+pub(crate) struct UsageBillArgs {
     /// Only the bill of this user; with a token, always that of the token's user
     #[arg(long, value_name = "USER")]
     pub user: Option<String>,
@@ -72,21 +72,21 @@ pub(crate) enum CacheCommand {
 }
 
 /// Converts a usage to byte-seconds, in the order: stored, cached on devices, cached in memory.
-fn byte_seconds(used: UsageByteMs) -> [f64; 3] {
+fn usage_as_byte_seconds(used: ByteMillisUsage) -> [f64; 3] {
     [used.stored, used.device, used.memory].map(|byte_ms| (byte_ms / 1_000) as f64)
 }
 
 /// Formats a number of byte-seconds for people, such as "1.5 GiB·h" or "12 MiB·s".
 fn format_byte_seconds(byte_seconds: f64) -> String {
     match byte_seconds < 3_600.0 * f64::from(1 << 30) {
-        true => format!("{}·s", output::bytes(byte_seconds as u64)),
-        false => format!("{}·h", output::bytes((byte_seconds / 3_600.0) as u64)),
+        true => format!("{}·s", output::format_bytes(byte_seconds as u64)),
+        false => format!("{}·h", output::format_bytes((byte_seconds / 3_600.0) as u64)),
     }
 }
 
 /// The usage in byte-seconds, for `--json`.
-pub(crate) fn byte_seconds_json(used: UsageByteMs) -> serde_json::Value {
-    let [stored, device, memory] = byte_seconds(used);
+pub(crate) fn byte_seconds_json(used: ByteMillisUsage) -> serde_json::Value {
+    let [stored, device, memory] = usage_as_byte_seconds(used);
     serde_json::json!({ "stored": stored, "cached_device": device, "cached_memory": memory })
 }
 
@@ -97,8 +97,9 @@ pub(crate) fn bill_line_json(line: &BillLine) -> serde_json::Value {
 
 /// A sentence about the storage and the cache that a job has used so far.
 pub(crate) fn job_usage_text(job: &JobInfo) -> String {
-    let [stored, device, memory] = byte_seconds(job.used);
-    let (peak, cached) = (output::bytes(job.peak_bytes), format_byte_seconds(device + memory));
+    let [stored, device, memory] = usage_as_byte_seconds(job.billed_usage);
+    let (peak, cached) =
+        (output::format_bytes(job.peak_total_file_bytes), format_byte_seconds(device + memory));
     format!(
         "{} used {} stored and {cached} cached, with {peak} at most",
         job.name(),
@@ -121,53 +122,66 @@ pub(crate) async fn fetch_bill(
     since: u64,
     user: Option<String>,
 ) -> Result<Vec<BillLine>, CliError> {
-    let since = Time(i64::try_from(since).unwrap_or(i64::MAX).saturating_mul(1_000_000_000));
-    match admin(meta, AdminCall::Usage { since, user }).await? {
+    let since = UnixNanos(i64::try_from(since).unwrap_or(i64::MAX).saturating_mul(1_000_000_000));
+    match send_admin_call(meta, AdminCall::Usage { since, user }).await? {
         AdminReply::Usage(lines) => Ok(lines),
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_reply_error(&other)),
     }
 }
 
 /// Runs the command `ebb usage`.
-pub(crate) async fn usage(cli: &Target, args: &Usage) -> Result<(), CliError> {
-    let lines =
-        fetch_bill(&find::meta(cli)?, args.since.to_unix_seconds(now_s()), args.user.clone())
-            .await?;
+pub(crate) async fn usage_command(
+    cli: &GlobalOptions,
+    args: &UsageBillArgs,
+) -> Result<(), CliError> {
+    let lines = fetch_bill(
+        &find::admin_meta_client(cli)?,
+        args.since.to_unix_seconds(now_s()),
+        args.user.clone(),
+    )
+    .await?;
     if cli.json {
-        return output::json(&lines.iter().map(bill_line_json).collect::<Vec<_>>());
+        return output::print_json(&lines.iter().map(bill_line_json).collect::<Vec<_>>());
     }
     if args.csv {
-        output::line("user,path,stored_byte_s,cached_device_byte_s,cached_memory_byte_s")?;
+        output::print_line("user,path,stored_byte_s,cached_device_byte_s,cached_memory_byte_s")?;
         return lines.iter().try_for_each(|BillLine { user, path, used, .. }| {
-            let [stored, device, memory] = byte_seconds(*used);
-            output::line(&format!("{user},{},{stored},{device},{memory}", csv_field(path)))
+            let [stored, device, memory] = usage_as_byte_seconds(*used);
+            output::print_line(&format!("{user},{},{stored},{device},{memory}", csv_field(path)))
         });
     }
     let width = lines.iter().map(|line| line.path.chars().count() + 2).fold(16, usize::max);
     let row = |name: &str, amounts: [String; 3]| {
         let [stored, device, memory] = amounts;
-        output::line(&format!("{name:<width$} {stored:>14} {device:>14} {memory:>14}"))
+        output::print_line(&format!("{name:<width$} {stored:>14} {device:>14} {memory:>14}"))
     };
     row("", ["stored", "on devices", "in memory"].map(String::from))?;
     for of_user in lines.chunk_by(|a, b| a.user == b.user) {
         let user = of_user.first().map(|line| line.user.as_str()).filter(|user| !user.is_empty());
-        let sum = of_user.iter().fold(UsageByteMs::default(), |sum, line| sum.plus(line.used));
-        row(user.unwrap_or("(operators)"), byte_seconds(sum).map(format_byte_seconds))?;
+        let sum = of_user.iter().fold(ByteMillisUsage::default(), |sum, line| sum.plus(line.used));
+        row(user.unwrap_or("(operators)"), usage_as_byte_seconds(sum).map(format_byte_seconds))?;
         for line in of_user {
-            row(&format!("  {}", line.path), byte_seconds(line.used).map(format_byte_seconds))?;
+            row(
+                &format!("  {}", line.path),
+                usage_as_byte_seconds(line.used).map(format_byte_seconds),
+            )?;
         }
     }
     Ok(())
 }
 
 /// Runs the command `ebb cache`.
-pub(crate) async fn cache(cli: &Target, args: &CacheCommand) -> Result<(), CliError> {
+pub(crate) async fn clear_cache_command(
+    cli: &GlobalOptions,
+    args: &CacheCommand,
+) -> Result<(), CliError> {
     let CacheCommand::Clear { user } = args;
-    let token_user = find::token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
+    let token_user =
+        find::read_user_token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
     let user = user.clone().or(token_user).ok_or_else(|| {
         CliError::usage("give --user; `ebb evict PATH` drops the cache of any directory")
     })?;
-    let meta = find::meta(cli)?;
+    let meta = find::admin_meta_client(cli)?;
     let mut paths = Vec::new();
     let spinner = output::spinner("clearing the cache", cli.json);
     for volume in
@@ -176,9 +190,12 @@ pub(crate) async fn cache(cli: &Target, args: &CacheCommand) -> Result<(), CliEr
         let path = format!("/{}", volume.path);
         spinner.set_message(format!("clearing the cache of {path}"));
         for inode in resolve_subtree_roots(cli, &path).await? {
-            let cleared =
-                admin_call_with_timeout(&meta, AdminCall::Clear { inode }, CLEAR_CACHE_TIMEOUT)
-                    .await;
+            let cleared = send_admin_call_with_timeout(
+                &meta,
+                AdminCall::Clear { inode },
+                CLEAR_CACHE_TIMEOUT,
+            )
+            .await;
             cleared.map_err(|e| e.context(&path))?;
         }
         paths.push(path);
@@ -186,7 +203,7 @@ pub(crate) async fn cache(cli: &Target, args: &CacheCommand) -> Result<(), CliEr
     spinner.finish_and_clear();
     match paths.as_slice() {
         [] => Err(CliError::new(format!("{user} owns none of the volumes of `ebb volume list`"))),
-        _ if cli.json => output::json(&serde_json::json!({ "cleared": paths })),
-        _ => output::line(&format!("cleared the cache of {}", paths.join(", "))),
+        _ if cli.json => output::print_json(&serde_json::json!({ "cleared": paths })),
+        _ => output::print_line(&format!("cleared the cache of {}", paths.join(", "))),
     }
 }

@@ -3,11 +3,11 @@
 use super::limit::{none_if_unlimited, parse_byte_limit, parse_count_limit};
 use super::volume::fetch_volumes;
 use clap::Subcommand;
-use ebb_cli::admin::{admin, unexpected};
+use ebb_cli::admin::{send_admin_call, unexpected_reply_error};
 use ebb_cli::exit::CliError;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
-use ebb_metaplane_protocol::user_table::{Change, Limits, Login, User};
+use ebb_metaplane_protocol::user_table::{OidcIdentity, QuotaLimits, User, UserTableChange};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
 
@@ -23,7 +23,7 @@ pub(crate) enum UserCommand {
         admin: Option<bool>,
         /// An identity of an OpenID Connect provider that gets tokens of this user
         #[arg(long, value_name = "ISSUER=SUBJECT", value_parser = parse_login)]
-        login: Vec<Login>,
+        login: Vec<OidcIdentity>,
         /// Space for all jobs of this user together, or "none"; it also sets --job-names
         #[arg(long, value_name = "BYTES", value_parser = parse_byte_limit)]
         job_quota: Option<u64>,
@@ -41,10 +41,10 @@ pub(crate) enum UserCommand {
     },
 }
 
-fn parse_login(text: &str) -> Result<Login, String> {
+fn parse_login(text: &str) -> Result<OidcIdentity, String> {
     match text.split_once('=') {
         Some((issuer, subject)) if !issuer.is_empty() && !subject.is_empty() => {
-            Ok(Login { issuer: issuer.into(), subject: subject.into() })
+            Ok(OidcIdentity { issuer: issuer.into(), subject: subject.into() })
         }
         _ => Err("the provider's URL, '=', and the claim `sub` of the identity".into()),
     }
@@ -53,27 +53,30 @@ fn parse_login(text: &str) -> Result<Login, String> {
 /// Returns the default limit on the number of files and directories in a user's jobs, derived from
 /// the user's byte quota. The byte quota alone doesn't limit empty files, each of which takes space
 /// on the metadata servers' disks.
-fn default_job_file_count_limit(bytes: u64) -> u64 {
+fn job_file_limit_from_byte_quota(bytes: u64) -> u64 {
     none_if_unlimited(bytes).map_or(u64::MAX, |bytes| (bytes / (64 << 10)).clamp(10_000, 1_000_000))
 }
 
 /// Runs the command `ebb user`.
-pub(crate) async fn user(cli: &Target, subcommand: &UserCommand) -> Result<(), CliError> {
-    let meta = find::meta(cli)?;
+pub(crate) async fn user_command(
+    cli: &GlobalOptions,
+    subcommand: &UserCommand,
+) -> Result<(), CliError> {
+    let meta = find::admin_meta_client(cli)?;
     let change = match subcommand {
-        UserCommand::Add { name, admin, login, job_quota, job_names } => Change::AddUser {
+        UserCommand::Add { name, admin, login, job_quota, job_names } => UserTableChange::AddUser {
             name: name.clone(),
             is_admin: *admin,
             logins: login.clone(),
-            job_limits: job_quota.map(|bytes| Limits {
+            job_limits: job_quota.map(|bytes| QuotaLimits {
                 bytes,
-                names: job_names.unwrap_or(default_job_file_count_limit(bytes)),
+                names: job_names.unwrap_or(job_file_limit_from_byte_quota(bytes)),
             }),
         },
-        UserCommand::Revoke { name } => Change::Revoke(name.clone()),
-        UserCommand::List => return list_users(cli, &meta).await,
+        UserCommand::Revoke { name } => UserTableChange::Revoke(name.clone()),
+        UserCommand::List => return print_users(cli, &meta).await,
     };
-    admin(&meta, AdminCall::Change(change)).await?;
+    send_admin_call(&meta, AdminCall::Change(change)).await?;
     let UserCommand::Revoke { name } = subcommand else { return Ok(()) };
     // After a revocation, print with whom the user's volumes stay shared, because the holder of a
     // leaked token may have shared them.
@@ -86,13 +89,13 @@ pub(crate) async fn user(cli: &Target, subcommand: &UserCommand) -> Result<(), C
     Ok(())
 }
 
-async fn list_users(cli: &Target, meta: &MetaClient) -> Result<(), CliError> {
-    let users = match admin(meta, AdminCall::Users).await? {
+async fn print_users(cli: &GlobalOptions, meta: &MetaClient) -> Result<(), CliError> {
+    let users = match send_admin_call(meta, AdminCall::Users).await? {
         AdminReply::Users(users) => users,
-        other => return Err(unexpected(&other)),
+        other => return Err(unexpected_reply_error(&other)),
     };
     if cli.json {
-        return output::json(&users.iter().map(user_json).collect::<Vec<_>>());
+        return output::print_json(&users.iter().map(user_json).collect::<Vec<_>>());
     }
     for user in users {
         let mut notes = Vec::new();
@@ -100,12 +103,12 @@ async fn list_users(cli: &Target, meta: &MetaClient) -> Result<(), CliError> {
         notes.extend(user.is_revoked.then(|| "revoked".to_owned()));
         notes.extend(
             none_if_unlimited(user.job_limits.bytes)
-                .map(|n| format!("{} for jobs", output::bytes(n))),
+                .map(|n| format!("{} for jobs", output::format_bytes(n))),
         );
         notes
             .extend(none_if_unlimited(user.job_limits.names).map(|n| format!("{n} names in jobs")));
         notes.extend(user.logins.iter().map(|l| format!("login {}={}", l.issuer, l.subject)));
-        output::line(format!("{:<16} {}", user.name, notes.join(", ")).trim_end())?;
+        output::print_line(format!("{:<16} {}", user.name, notes.join(", ")).trim_end())?;
     }
     Ok(())
 }

@@ -3,13 +3,13 @@
 use super::limit::{none_if_unlimited, parse_byte_limit, parse_count_limit};
 use crate::files::session::{error_with_path, with_session};
 use clap::{Args, Subcommand};
-use ebb_cli::admin::{admin, unexpected};
+use ebb_cli::admin::{send_admin_call, unexpected_reply_error};
 use ebb_cli::exit::CliError;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
-use ebb_client::{ClientError, Owner};
+use ebb_client::{ClientError, FileOwner};
 use ebb_dataplane_protocol::token::is_volume_path;
-use ebb_metaplane_protocol::user_table::{Change, Limits, Right, VolumeStatus};
+use ebb_metaplane_protocol::user_table::{AccessRight, QuotaLimits, UserTableChange, VolumeStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError};
 use ebb_rpc::MetaClient;
 use std::time::Duration;
@@ -29,7 +29,7 @@ pub(crate) enum VolumeCommand {
         #[arg(long, value_name = "USER")]
         owner: Option<String>,
         #[command(flatten)]
-        quota: Quota,
+        quota: QuotaArgs,
     },
     /// List the volumes that you may use, and how full they are
     List,
@@ -54,7 +54,7 @@ pub(crate) enum VolumeCommand {
         #[arg(value_parser = parse_volume_path)]
         path: String,
         #[command(flatten)]
-        quota: Quota,
+        quota: QuotaArgs,
     },
     /// Make a volume an ordinary directory again; the files stay
     Remove {
@@ -67,7 +67,7 @@ pub(crate) enum VolumeCommand {
 /// Limits of a volume.
 #[derive(Args, Debug)]
 #[group(skip)]
-pub(crate) struct Quota {
+pub(crate) struct QuotaArgs {
     /// Most bytes of files, or "none"
     #[arg(long, value_name = "BYTES", value_parser = parse_byte_limit)]
     pub bytes: Option<u64>,
@@ -85,27 +85,31 @@ pub(crate) fn parse_volume_path(text: &str) -> Result<String, String> {
 }
 
 /// Runs the command `ebb volume`.
-pub(crate) async fn volume(cli: &Target, subcommand: &VolumeCommand) -> Result<(), CliError> {
-    let meta = find::meta(cli)?;
+pub(crate) async fn volume_command(
+    cli: &GlobalOptions,
+    subcommand: &VolumeCommand,
+) -> Result<(), CliError> {
+    let meta = find::admin_meta_client(cli)?;
     let change = match subcommand {
         VolumeCommand::Create { path, owner, quota } => {
             let [bytes, names] = [quota.bytes, quota.names].map(|limit| limit.unwrap_or(u64::MAX));
-            let (limits, owner) = (Limits { bytes, names }, owner.clone());
-            Change::CreateVolume { path: path.clone(), owner, limits }
+            let (limits, owner) = (QuotaLimits { bytes, names }, owner.clone());
+            UserTableChange::CreateVolume { path: path.clone(), owner, limits }
         }
         VolumeCommand::Share { path, user, write, remove } => {
-            let right = (!remove).then_some(if *write { Right::Write } else { Right::Read });
-            Change::Share { path: path.clone(), user: user.clone(), right }
+            let right =
+                (!remove).then_some(if *write { AccessRight::Write } else { AccessRight::Read });
+            UserTableChange::Share { path: path.clone(), user: user.clone(), right }
         }
         VolumeCommand::Quota { path, quota } => {
-            Change::Limit { path: path.clone(), bytes: quota.bytes, names: quota.names }
+            UserTableChange::Limit { path: path.clone(), bytes: quota.bytes, names: quota.names }
         }
-        VolumeCommand::Remove { path } => Change::RemoveVolume(path.clone()),
-        VolumeCommand::List => return list_volumes(cli, &fetch_volumes(&meta).await?),
+        VolumeCommand::Remove { path } => UserTableChange::RemoveVolume(path.clone()),
+        VolumeCommand::List => return print_volumes(cli, &fetch_volumes(&meta).await?),
     };
-    admin(&meta, AdminCall::Change(change)).await?;
+    send_admin_call(&meta, AdminCall::Change(change)).await?;
     let VolumeCommand::Create { path, .. } = subcommand else { return Ok(()) };
-    make_directory(cli, path).await?;
+    create_volume_directory(cli, path).await?;
     let spinner = output::spinner("counting the volume's files", cli.json);
     while let Some(volume) =
         fetch_volumes(&meta).await?.iter().find(|v| v.path == *path && !v.counted)
@@ -119,15 +123,15 @@ pub(crate) async fn volume(cli: &Target, subcommand: &VolumeCommand) -> Result<(
 
 /// The volumes that the caller may use.
 pub(crate) async fn fetch_volumes(meta: &MetaClient) -> Result<Vec<VolumeStatus>, CliError> {
-    match admin(meta, AdminCall::Volumes).await? {
+    match send_admin_call(meta, AdminCall::Volumes).await? {
         AdminReply::Volumes(all) => Ok(all),
-        other => Err(unexpected(&other)),
+        other => Err(unexpected_reply_error(&other)),
     }
 }
 
 /// Creates a volume's directory and its parents. The operator's command does this, because the
 /// token of the volume's user has no right to create them.
-async fn make_directory(cli: &Target, path: &str) -> Result<(), CliError> {
+async fn create_volume_directory(cli: &GlobalOptions, path: &str) -> Result<(), CliError> {
     with_session(cli, async |fs| {
         let mut dir = ebb_client::InodeId::ROOT;
         let depth = path.split('/').count();
@@ -135,7 +139,7 @@ async fn make_directory(cli: &Target, path: &str) -> Result<(), CliError> {
             // The mode lets every uid write in the volume, because the token decides who has
             // access.
             let mode = if at + 1 == depth { 0o777 } else { 0o755 };
-            dir = match fs.mkdir(dir, name, mode, Owner::default()).await {
+            dir = match fs.mkdir(dir, name, mode, FileOwner::default()).await {
                 Err(ClientError::Fs(FsError::Exists)) => fs.lookup(dir, name).await,
                 made => made,
             }
@@ -157,9 +161,9 @@ pub(crate) fn volume_json(v: &VolumeStatus) -> serde_json::Value {
     })
 }
 
-fn list_volumes(cli: &Target, all: &[VolumeStatus]) -> Result<(), CliError> {
+fn print_volumes(cli: &GlobalOptions, all: &[VolumeStatus]) -> Result<(), CliError> {
     if cli.json {
-        return output::json(&all.iter().map(volume_json).collect::<Vec<_>>());
+        return output::print_json(&all.iter().map(volume_json).collect::<Vec<_>>());
     }
     let width = all.iter().map(|v| v.path.chars().count()).max().unwrap_or(0);
     for v in all {
@@ -167,15 +171,15 @@ fn list_volumes(cli: &Target, all: &[VolumeStatus]) -> Result<(), CliError> {
             none_if_unlimited(limit).map_or(String::new(), |limit| format!(" of {}", text(limit)))
         };
         let shares = v.shares.iter().map(|(user, right)| match right {
-            Right::Read => format!("; {user} reads"),
-            Right::Write => format!("; {user} writes"),
+            AccessRight::Read => format!("; {user} reads"),
+            AccessRight::Write => format!("; {user} writes"),
         });
-        output::line(&format!(
+        output::print_line(&format!(
             "/{:<width$}  {:<12} {}{}, {}{} names{}{}",
             v.path,
             v.owner.as_deref().unwrap_or("-"),
-            output::bytes(v.bytes),
-            of(v.limits.bytes, output::bytes),
+            output::format_bytes(v.bytes),
+            of(v.limits.bytes, output::format_bytes),
             v.names,
             of(v.limits.names, |n| n.to_string()),
             if v.counted { "" } else { " (still counting)" },

@@ -1,7 +1,7 @@
 //! A connection to the kernel: an open /dev/fuse.
 
 use super::IO_BYTES_MAX;
-use super::reply::Body;
+use super::reply::ReplyBody;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::fs::File;
 use std::io::{self, IoSlice, Read, Write};
@@ -23,12 +23,12 @@ impl Device {
     /// Allocates a buffer that is large enough for any kernel request. It is filled with ones, so
     /// that all its pages are resident. If the process were killed while the kernel faults in a
     /// page of the buffer, that request would fail instead of being resent.
-    pub(crate) fn buffer() -> Vec<u8> {
+    pub(crate) fn alloc_request_buffer() -> Vec<u8> {
         vec![1; IO_BYTES_MAX as usize + 4096]
     }
 
     /// Sets whether [`Self::read`] waits for a request, or fails with `WouldBlock`.
-    pub(crate) fn set_waiting(&self, waits: bool) -> io::Result<()> {
+    pub(crate) fn set_blocking(&self, waits: bool) -> io::Result<()> {
         let flags = if waits { OFlag::empty() } else { OFlag::O_NONBLOCK };
         Ok(fcntl(&self.0, FcntlArg::F_SETFL(flags)).map(drop)?)
     }
@@ -60,7 +60,7 @@ impl Device {
     }
 
     /// Answers a request. `false`: it has had a reply already, or the mount has ended.
-    pub(crate) fn reply(&self, unique: u64, result: Result<&[u8], i32>) -> bool {
+    pub(crate) fn try_reply(&self, unique: u64, result: Result<&[u8], i32>) -> bool {
         let written = match result {
             Ok(body) => self.write(unique, 0, body, &[]),
             Err(errno) => self.write(unique, -errno, &[], &[]),
@@ -75,23 +75,27 @@ impl Device {
 
     /// Makes the kernel resend all requests that were read and have no reply. `false`: the kernel
     /// is older than Linux 6.9.
-    pub(crate) fn resend(&self) -> bool {
+    pub(crate) fn try_resend_unanswered_requests(&self) -> bool {
         self.write(0, NOTIFY_RESEND, &[], &[]).is_ok()
     }
 
     /// Writes bytes of a file into the kernel's page cache (FUSE_NOTIFY_STORE). The kernel waits
     /// for running reads and writes of these pages, and grows the file's size to cover the bytes.
     /// `false`: the kernel doesn't know this node id.
-    pub(crate) fn store(&self, node: u64, offset: u64, data: &[u8]) -> bool {
-        let body = Body::default().u64(node).u64(offset).u32(data.len() as u32).u32(0);
+    pub(crate) fn try_store_in_page_cache(&self, node: u64, offset: u64, data: &[u8]) -> bool {
+        let body = ReplyBody::default()
+            .put_u64(node)
+            .put_u64(offset)
+            .put_u32(data.len() as u32)
+            .put_u32(0);
         self.write(0, NOTIFY_STORE, &body, data).is_ok()
     }
 
     /// Makes the kernel drop the cached attributes of a node id. With `pages`, the kernel also
     /// drops the cached pages, and this call then waits for the file's running reads and writes.
-    pub(crate) fn invalidate(&self, node: u64, pages: bool) {
-        let from: i64 = if pages { 0 } else { -1 };
-        let body = Body::default().u64(node).u64(from as u64).u64(0);
+    pub(crate) fn invalidate_inode_cache(&self, node: u64, drops_pages: bool) {
+        let from: i64 = if drops_pages { 0 } else { -1 };
+        let body = ReplyBody::default().put_u64(node).put_u64(from as u64).put_u64(0);
         if let Err(e) = self.write(0, NOTIFY_INVAL_INODE, &body, &[]) {
             tracing::debug!(node, error = %e, "the kernel has no such node");
         }

@@ -3,7 +3,7 @@
 //!
 //! `device.rs` reads the bytes of one request from /dev/fuse. `request.rs` parses them into a
 //! [`Request`] with its [`Operation`]. When the mount has the result, `reply.rs` encodes it as a
-//! [`Body`], and `device.rs` writes that under the request's number. `device.rs` also sends the
+//! [`ReplyBody`], and `device.rs` writes that under the request's number. `device.rs` also sends the
 //! notifications that drop or fill the kernel's caches.
 
 mod device;
@@ -11,8 +11,8 @@ mod reply;
 mod request;
 
 pub(crate) use device::Device;
-pub(crate) use reply::{Body, Entry, Listing, open};
-pub(crate) use request::{Io, Operation, RESENT_BIT, Request};
+pub(crate) use reply::{FuseEntryOut, ReaddirReply, ReplyBody, open};
+pub(crate) use request::{Operation, RESENT_BIT, ReadWriteArgs, Request};
 
 /// Maximum number of bytes in one read or write request from the kernel.
 pub(crate) const IO_BYTES_MAX: u32 = 1 << 20;

@@ -1,8 +1,8 @@
 //! Writes the bodies of replies.
 
 use super::IO_BYTES_MAX;
-use super::request::{DIRECT_IO_HANDLE_BIT, Init, OFFSET_MAX};
-use ebb_client::{Attr, FileKind, Locked, StatFs};
+use super::request::{DIRECT_IO_HANDLE_BIT, FuseInitRequest, OFFSET_MAX};
+use ebb_client::{Attr, ConflictingLock, FileKind, StatFs};
 use std::time::Duration;
 
 /// Flags of the reply to an open.
@@ -29,8 +29,8 @@ const BLOCK_BYTES: u32 = 4096;
 const REPORTED_FREE_BYTES: u64 = 1 << 50;
 const REPORTED_FREE_INODES: u64 = 1 << 36;
 /// Size of `fuse_entry_out`, and of `fuse_dirent` without its name.
-const ENTRY_BYTES: usize = 128;
-const DIRENT_BYTES: usize = 24;
+const FUSE_ENTRY_OUT_BYTES: usize = 128;
+const FUSE_DIRENT_HEADER_BYTES: usize = 24;
 
 /// The FUSE features that every mount asks for in its reply to INIT, as bit positions.
 const WANTED_FEATURE_BITS: [u32; 13] = [
@@ -51,13 +51,13 @@ const WANTED_FEATURE_BITS: [u32; 13] = [
 /// The feature bits FUSE_POSIX_LOCKS and FUSE_FLOCK_LOCKS, which make the kernel pass file locks to
 /// the mount.
 const LOCK_FEATURE_BITS: u64 = 1 << 1 | 1 << 10;
-const HAS_RESEND: u64 = 1 << 39;
+const FUSE_HAS_RESEND: u64 = 1 << 39;
 
 /// The body of a reply.
 #[derive(Debug, Default)]
-pub(crate) struct Body(Vec<u8>);
+pub(crate) struct ReplyBody(Vec<u8>);
 
-impl std::ops::Deref for Body {
+impl std::ops::Deref for ReplyBody {
     type Target = [u8];
 
     fn deref(&self) -> &[u8] {
@@ -67,40 +67,40 @@ impl std::ops::Deref for Body {
 
 /// A directory entry in a reply (`fuse_entry_out`): the FUSE node id, the attributes, and how long
 /// the kernel may cache them.
-pub(crate) struct Entry<'a> {
-    pub(crate) node: u64,
+pub(crate) struct FuseEntryOut<'a> {
+    pub(crate) fuse_node_id: u64,
     pub(crate) attr: &'a Attr,
     /// How long the kernel may cache the name. `attr_ttl` is the same for the attributes.
     pub(crate) name_ttl: Duration,
     pub(crate) attr_ttl: Duration,
 }
 
-impl Init {
+impl FuseInitRequest {
     /// The reply to INIT, with the features that both sides support. `None`: the kernel is too old.
-    pub(crate) fn reply(&self, with_locks: bool) -> Option<Body> {
+    pub(crate) fn negotiate_init_reply(&self, with_locks: bool) -> Option<ReplyBody> {
         let wanted = WANTED_FEATURE_BITS
             .iter()
             .fold(if with_locks { LOCK_FEATURE_BITS } else { 0 }, |all, bit| all | 1 << bit);
         let features = wanted & self.features;
         let pages = (IO_BYTES_MAX as usize / rustix::param::page_size()) as u16;
-        let body = Body::default()
-            .u32(7)
-            .u32(PROTOCOL_MINOR)
-            .u32(self.read_ahead_bytes)
-            .u32(features as u32);
+        let body = ReplyBody::default()
+            .put_u32(7)
+            .put_u32(PROTOCOL_MINOR)
+            .put_u32(self.readahead_bytes)
+            .put_u32(features as u32);
         let body = body
-            .u16(BACKGROUND_REQUESTS_MAX)
-            .u16(BACKGROUND_REQUESTS_MAX * 3 / 4)
-            .u32(IO_BYTES_MAX)
-            .u32(1);
-        let body = body.u16(pages).u16(0).u32((features >> 32) as u32).bytes(&[0; 28]);
+            .put_u16(BACKGROUND_REQUESTS_MAX)
+            .put_u16(BACKGROUND_REQUESTS_MAX * 3 / 4)
+            .put_u32(IO_BYTES_MAX)
+            .put_u32(1);
+        let body = body.put_u16(pages).put_u16(0).put_u32((features >> 32) as u32).bytes(&[0; 28]);
         (self.version >= (7, PROTOCOL_MINOR_MIN)).then_some(body)
     }
 
     /// Whether the kernel can resend unanswered requests to a new server process (Linux 6.9 and
     /// later).
-    pub(crate) fn can_resend(&self) -> bool {
-        self.features & HAS_RESEND != 0
+    pub(crate) fn can_resend_unanswered_requests(&self) -> bool {
+        self.features & FUSE_HAS_RESEND != 0
     }
 }
 
@@ -116,93 +116,110 @@ fn type_bits(kind: FileKind) -> u32 {
     }
 }
 
-impl Body {
-    fn bytes(mut self, bytes: &[u8]) -> Self {
-        self.0.reserve(ENTRY_BYTES.saturating_sub(self.0.len()));
-        self.0.extend_from_slice(bytes);
+impl ReplyBody {
+    fn bytes(mut self, put_bytes: &[u8]) -> Self {
+        self.0.reserve(FUSE_ENTRY_OUT_BYTES.saturating_sub(self.0.len()));
+        self.0.extend_from_slice(put_bytes);
         self
     }
 
-    fn u16(self, n: u16) -> Self {
+    fn put_u16(self, n: u16) -> Self {
         self.bytes(&n.to_ne_bytes())
     }
 
-    pub(crate) fn u32(self, n: u32) -> Self {
+    pub(crate) fn put_u32(self, n: u32) -> Self {
         self.bytes(&n.to_ne_bytes())
     }
 
-    pub(crate) fn u64(self, n: u64) -> Self {
+    pub(crate) fn put_u64(self, n: u64) -> Self {
         self.bytes(&n.to_ne_bytes())
     }
 
     /// Appends the attributes as a `struct fuse_attr`.
-    fn attr(self, a: &Attr) -> Self {
+    fn put_attr(self, a: &Attr) -> Self {
         let (size, device) = match a.kind {
             FileKind::CharDevice | FileKind::BlockDevice => (0, a.size as u32),
             _ => (a.size, 0),
         };
         let times = [a.atime.0, a.mtime.0, a.ctime.0];
-        let body = self.u64(a.inode.number()).u64(size).u64(size.div_ceil(SECTOR_BYTES));
-        let body = times.iter().fold(body, |body, t| body.u64(t.div_euclid(1_000_000_000) as u64));
-        let body = times.iter().fold(body, |body, t| body.u32(t.rem_euclid(1_000_000_000) as u32));
-        let body = body.u32(type_bits(a.kind) | a.mode & 0o7777).u32(a.nlink).u32(a.uid).u32(a.gid);
-        body.u32(device).u32(BLOCK_BYTES).u32(0)
+        let body =
+            self.put_u64(a.inode.to_st_ino()).put_u64(size).put_u64(size.div_ceil(SECTOR_BYTES));
+        let body =
+            times.iter().fold(body, |body, t| body.put_u64(t.div_euclid(1_000_000_000) as u64));
+        let body =
+            times.iter().fold(body, |body, t| body.put_u32(t.rem_euclid(1_000_000_000) as u32));
+        let body = body
+            .put_u32(type_bits(a.kind) | a.mode & 0o7777)
+            .put_u32(a.nlink)
+            .put_u32(a.uid)
+            .put_u32(a.gid);
+        body.put_u32(device).put_u32(BLOCK_BYTES).put_u32(0)
     }
 
     /// Builds the reply to GETATTR or SETATTR (`fuse_attr_out`), which the kernel may cache for
     /// `ttl`.
-    pub(crate) fn attributes(a: &Attr, ttl: Duration) -> Self {
-        Self::default().u64(ttl.as_secs()).u32(ttl.subsec_nanos()).u32(0).attr(a)
+    pub(crate) fn from_attr(a: &Attr, ttl: Duration) -> Self {
+        Self::default().put_u64(ttl.as_secs()).put_u32(ttl.subsec_nanos()).put_u32(0).put_attr(a)
     }
 
     /// Appends a `fuse_entry_out`. Its generation field is 0, because inode numbers are never
     /// reused.
-    pub(crate) fn entry(self, e: &Entry<'_>) -> Self {
-        let body = self.u64(e.node).u64(0).u64(e.name_ttl.as_secs()).u64(e.attr_ttl.as_secs());
-        body.u32(e.name_ttl.subsec_nanos()).u32(e.attr_ttl.subsec_nanos()).attr(e.attr)
+    pub(crate) fn put_entry_out(self, e: &FuseEntryOut<'_>) -> Self {
+        let body = self
+            .put_u64(e.fuse_node_id)
+            .put_u64(0)
+            .put_u64(e.name_ttl.as_secs())
+            .put_u64(e.attr_ttl.as_secs());
+        body.put_u32(e.name_ttl.subsec_nanos()).put_u32(e.attr_ttl.subsec_nanos()).put_attr(e.attr)
     }
 
     /// Adds a `fuse_open_out`.
-    pub(crate) fn opened(self, handle: u64, flags: u32) -> Self {
+    pub(crate) fn put_open_out(self, handle: u64, flags: u32) -> Self {
         let direct = if flags & open::DIRECT_IO != 0 { DIRECT_IO_HANDLE_BIT } else { 0 };
-        self.u64(handle | direct).u32(flags).u32(0)
+        self.put_u64(handle | direct).put_u32(flags).put_u32(0)
     }
 
     /// Builds a reply that has only a byte count: `fuse_write_out` or `fuse_getxattr_out`.
-    pub(crate) fn size(bytes: u32) -> Self {
-        Self::default().u32(bytes).u32(0)
+    pub(crate) fn from_byte_count(bytes: u32) -> Self {
+        Self::default().put_u32(bytes).put_u32(0)
     }
 
     /// Builds the reply to GETLK (`fuse_lk_out`): the conflicting lock, or F_UNLCK if there is
     /// none.
-    pub(crate) fn locked(lock: Option<Locked>) -> Self {
-        let kind = |l: &Locked| if l.exclusive { libc::F_WRLCK } else { libc::F_RDLCK };
-        let (start, end, kind, pid) =
-            lock.map_or((0, 0, libc::F_UNLCK, 0), |l| (l.start, l.end, kind(&l), l.pid));
-        Self::default().u64(start).u64(end.min(OFFSET_MAX)).u32(kind as u32).u32(pid)
+    pub(crate) fn from_conflicting_lock(lock: Option<ConflictingLock>) -> Self {
+        let kind = |l: &ConflictingLock| if l.is_exclusive { libc::F_WRLCK } else { libc::F_RDLCK };
+        let (start, end, kind, pid) = lock.map_or((0, 0, libc::F_UNLCK, 0), |l| {
+            (l.first_byte, l.last_byte, kind(&l), l.holder_pid)
+        });
+        Self::default()
+            .put_u64(start)
+            .put_u64(end.min(OFFSET_MAX))
+            .put_u32(kind as u32)
+            .put_u32(pid)
     }
 
     /// Builds the reply to STATFS (`fuse_statfs_out`).
-    pub(crate) fn statfs(s: &StatFs) -> Self {
+    pub(crate) fn from_statfs(s: &StatFs) -> Self {
         let block = u64::from(BLOCK_BYTES);
         let (used, free) = (s.used_bytes.div_ceil(block), REPORTED_FREE_BYTES / block);
         let name_bytes = ebb_dataplane_protocol::NAME_BYTES_MAX as u32;
-        let body = Self::default().u64(used + free).u64(free).u64(free);
-        let body = body.u64(s.inodes + REPORTED_FREE_INODES).u64(REPORTED_FREE_INODES);
-        body.u32(BLOCK_BYTES).u32(name_bytes).u32(BLOCK_BYTES).bytes(&[0; 28])
+        let body = Self::default().put_u64(used + free).put_u64(free).put_u64(free);
+        let body =
+            body.put_u64(s.used_inode_count + REPORTED_FREE_INODES).put_u64(REPORTED_FREE_INODES);
+        body.put_u32(BLOCK_BYTES).put_u32(name_bytes).put_u32(BLOCK_BYTES).bytes(&[0; 28])
     }
 }
 
 /// The reply to READDIR or READDIRPLUS.
-pub(crate) struct Listing {
-    pub(crate) body: Body,
-    capacity: usize,
-    is_plus: bool,
+pub(crate) struct ReaddirReply {
+    pub(crate) body: ReplyBody,
+    capacity_bytes: usize,
+    is_readdirplus: bool,
 }
 
-impl Listing {
-    pub(crate) fn new(capacity: u32, is_plus: bool) -> Self {
-        Self { body: Body::default(), capacity: capacity as usize, is_plus }
+impl ReaddirReply {
+    pub(crate) fn new(capacity: u32, is_readdirplus: bool) -> Self {
+        Self { body: ReplyBody::default(), capacity_bytes: capacity as usize, is_readdirplus }
     }
 
     /// Appends a directory entry; `offset` is the position of the next entry. Returns `false` if
@@ -214,22 +231,28 @@ impl Listing {
         offset: u64,
         number: u64,
         kind: Option<FileKind>,
-        entry: impl FnOnce() -> Option<Entry<'a>>,
+        entry: impl FnOnce() -> Option<FuseEntryOut<'a>>,
     ) -> bool {
-        let before = if self.is_plus { ENTRY_BYTES } else { 0 };
-        let end = self.body.len() + (before + DIRENT_BYTES + name.len()).next_multiple_of(8);
-        if end > self.capacity {
+        let before = if self.is_readdirplus { FUSE_ENTRY_OUT_BYTES } else { 0 };
+        let end =
+            self.body.len() + (before + FUSE_DIRENT_HEADER_BYTES + name.len()).next_multiple_of(8);
+        if end > self.capacity_bytes {
             return false;
         }
         let body = std::mem::take(&mut self.body);
-        let body = match self.is_plus.then(entry).flatten() {
-            Some(entry) => body.entry(&entry),
+        let body = match self.is_readdirplus.then(entry).flatten() {
+            Some(entry) => body.put_entry_out(&entry),
             // An all-zero `fuse_entry_out` (node id 0) tells the kernel that this entry has only a
             // name, and no attributes.
-            None => body.bytes(&[0; ENTRY_BYTES][..before]),
+            None => body.bytes(&[0; FUSE_ENTRY_OUT_BYTES][..before]),
         };
         let d_type = kind.map_or(libc::DT_UNKNOWN.into(), |kind| type_bits(kind) >> 12);
-        self.body = body.u64(number).u64(offset).u32(name.len() as u32).u32(d_type).bytes(name);
+        self.body = body
+            .put_u64(number)
+            .put_u64(offset)
+            .put_u32(name.len() as u32)
+            .put_u32(d_type)
+            .bytes(name);
         self.body.0.resize(end, 0);
         true
     }

@@ -1,6 +1,8 @@
 //! Reads the kernel's requests.
 
-use ebb_client::{FileHandle, Lock, LockMode, Owner, SetAttr, Time, TimeChange};
+use ebb_client::{
+    FileHandle, FileOwner, LockMode, RangeLockRequest, SetAttr, TimeChange, UnixNanos,
+};
 
 /// The bit that the kernel sets in a request's unique id when it resends the request to a new
 /// server process.
@@ -19,54 +21,54 @@ pub(crate) struct Request<'a> {
     pub(crate) unique: u64,
     /// The FUSE node id of the inode that the request is about. For a request with a name, the node
     /// id of the directory.
-    pub(crate) node: u64,
+    pub(crate) fuse_node_id: u64,
     /// The caller's user and group.
-    pub(crate) owner: Owner,
+    pub(crate) owner: FileOwner,
     /// The id of the calling thread; 0 if the thread is in another PID namespace.
-    pub(crate) thread: u32,
+    pub(crate) caller_thread_id: u32,
     pub(crate) operation: Operation<'a>,
 }
 
 /// The version and features that the kernel announces in its first request.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Init {
+pub(crate) struct FuseInitRequest {
     pub(crate) version: (u32, u32),
-    pub(crate) read_ahead_bytes: u32,
+    pub(crate) readahead_bytes: u32,
     pub(crate) features: u64,
 }
 
 /// The arguments of a read or a write.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Io {
-    pub(crate) file: FileHandle,
+pub(crate) struct ReadWriteArgs {
+    pub(crate) file_handle: FileHandle,
     pub(crate) offset: u64,
-    pub(crate) size: u32,
+    pub(crate) size_bytes: u32,
     /// Whether the write is the kernel's writeback of dirty pages of a memory mapping.
-    pub(crate) is_writeback: bool,
+    pub(crate) is_mmap_writeback: bool,
     /// Whether the write must clear the file's set-user-ID and set-group-ID bits.
     pub(crate) clears_setid_bits: bool,
     /// The open(2) flags of the file, including O_SYNC or O_DSYNC if `pwritev2` has asked for a
     /// sync.
-    pub(crate) flags: i32,
+    pub(crate) open_flags: i32,
     /// The file was opened with [`super::open::DIRECT_IO`].
-    bypasses_cache: bool,
+    bypasses_page_cache: bool,
 }
 
-impl Io {
+impl ReadWriteArgs {
     /// Whether a write must be durable before its reply. After a write through its page cache, the
     /// kernel sends an FSYNC for O_SYNC and O_DSYNC. It sends none for a file that bypasses the
     /// cache, or after an asynchronous write with O_DIRECT.
-    pub(crate) fn needs_sync(&self) -> bool {
+    pub(crate) fn needs_sync_before_reply(&self) -> bool {
         // O_SYNC includes the bit of O_DSYNC.
-        let is_synchronous = self.flags & libc::O_DSYNC != 0 && !self.is_writeback;
-        is_synchronous && (self.bypasses_cache || self.flags & libc::O_DIRECT != 0)
+        let is_synchronous = self.open_flags & libc::O_DSYNC != 0 && !self.is_mmap_writeback;
+        is_synchronous && (self.bypasses_page_cache || self.open_flags & libc::O_DIRECT != 0)
     }
 }
 
 /// The requests that a mount answers.
 #[derive(Debug)]
 pub(crate) enum Operation<'a> {
-    Init(Init),
+    Init(FuseInitRequest),
     Destroy,
     /// The caller of the request with this unique id has received a signal.
     Interrupt(u64),
@@ -119,8 +121,8 @@ pub(crate) enum Operation<'a> {
         clears_setid_bits: bool,
         name: Option<&'a [u8]>,
     },
-    Read(Io),
-    Write(Io, &'a [u8]),
+    Read(ReadWriteArgs),
+    Write(ReadWriteArgs, &'a [u8]),
     /// The close of a descriptor, with the owner of its locks.
     Flush(FileHandle, u64),
     Fsync(FileHandle),
@@ -131,10 +133,10 @@ pub(crate) enum Operation<'a> {
         length: u64,
         mode: u32,
     },
-    Getlk(FileHandle, Lock),
+    Getlk(FileHandle, RangeLockRequest),
     Setlk {
         file: FileHandle,
-        lock: Lock,
+        lock: RangeLockRequest,
         waits: bool,
     },
     Opendir,
@@ -169,72 +171,73 @@ pub(crate) enum Operation<'a> {
 struct FieldReader<'a>(&'a [u8]);
 
 impl<'a> FieldReader<'a> {
-    fn bytes(&mut self, len: usize) -> Option<&'a [u8]> {
+    fn read_bytes(&mut self, len: usize) -> Option<&'a [u8]> {
         self.0.split_off(..len)
     }
 
-    fn u32(&mut self) -> Option<u32> {
-        Some(u32::from_ne_bytes(self.bytes(4)?.try_into().ok()?))
+    fn read_u32(&mut self) -> Option<u32> {
+        Some(u32::from_ne_bytes(self.read_bytes(4)?.try_into().ok()?))
     }
 
-    fn u64(&mut self) -> Option<u64> {
-        Some(u64::from_ne_bytes(self.bytes(8)?.try_into().ok()?))
+    fn read_u64(&mut self) -> Option<u64> {
+        Some(u64::from_ne_bytes(self.read_bytes(8)?.try_into().ok()?))
     }
 
     fn skip(&mut self, len: usize) -> Option<&mut Self> {
-        self.bytes(len).map(|_| self)
+        self.read_bytes(len).map(|_| self)
     }
 
-    fn file(&mut self) -> Option<FileHandle> {
-        self.u64().map(|handle| FileHandle(handle & !DIRECT_IO_HANDLE_BIT))
+    fn read_file_handle(&mut self) -> Option<FileHandle> {
+        self.read_u64().map(|handle| FileHandle(handle & !DIRECT_IO_HANDLE_BIT))
     }
 
-    fn name(&mut self) -> Option<&'a [u8]> {
-        let name = self.bytes(self.0.iter().position(|b| *b == 0)?);
+    fn read_name(&mut self) -> Option<&'a [u8]> {
+        let name = self.read_bytes(self.0.iter().position(|b| *b == 0)?);
         self.skip(1).and(name)
     }
 
     /// Parses the arguments of a read or a write (`fuse_read_in` or `fuse_write_in`).
-    fn io(&mut self) -> Option<Io> {
-        let (handle, offset, size, how) = (self.u64()?, self.u64()?, self.u32()?, self.u32()?);
-        let flags = self.skip(8)?.u32()? as i32;
+    fn read_io_args(&mut self) -> Option<ReadWriteArgs> {
+        let (handle, offset, size_bytes, how) =
+            (self.read_u64()?, self.read_u64()?, self.read_u32()?, self.read_u32()?);
+        let open_flags = self.skip(8)?.read_u32()? as i32;
         self.skip(4)?;
-        Some(Io {
-            file: FileHandle(handle & !DIRECT_IO_HANDLE_BIT),
+        Some(ReadWriteArgs {
+            file_handle: FileHandle(handle & !DIRECT_IO_HANDLE_BIT),
             offset,
-            size,
-            is_writeback: how & 1 != 0,
+            size_bytes,
+            is_mmap_writeback: how & 1 != 0,
             clears_setid_bits: how & 4 != 0,
-            flags,
-            bypasses_cache: handle & DIRECT_IO_HANDLE_BIT != 0,
+            open_flags,
+            bypasses_page_cache: handle & DIRECT_IO_HANDLE_BIT != 0,
         })
     }
 
     /// Parses the lock in a `fuse_lk_in`, whose file handle was already read.
-    fn lock(&mut self) -> Option<Lock> {
-        let (owner, start, end) = (self.u64()?, self.u64()?, self.u64()?);
-        let mode = match self.u32()? as i32 {
+    fn read_file_lock(&mut self) -> Option<RangeLockRequest> {
+        let (owner, first_byte, end) = (self.read_u64()?, self.read_u64()?, self.read_u64()?);
+        let mode = match self.read_u32()? as i32 {
             libc::F_RDLCK => LockMode::Shared,
             libc::F_WRLCK => LockMode::Exclusive,
             libc::F_UNLCK => LockMode::Unlock,
             _ => return None,
         };
         let end = if end >= OFFSET_MAX { u64::MAX } else { end };
-        Some(Lock { owner, start, end, mode, pid: self.u32()? })
+        Some(RangeLockRequest { owner, first_byte, last_byte: end, mode, pid: self.read_u32()? })
     }
 
     /// Parses the arguments of SETATTR (`fuse_setattr_in`).
-    fn setattr(&mut self) -> Option<Operation<'a>> {
-        let valid = self.u32()?;
+    fn read_setattr(&mut self) -> Option<Operation<'a>> {
+        let valid = self.read_u32()?;
         let has = |bit: u32| valid >> bit & 1 == 1;
-        let size = self.skip(12)?.u64()?;
-        let (atime, mtime) = (self.skip(8)?.u64()?, self.u64()?);
-        let (atime_ns, mtime_ns) = (self.skip(8)?.u32()?, self.u32()?);
-        let mode = self.skip(4)?.u32()? & 0o7777;
-        let (uid, gid) = (self.skip(4)?.u32()?, self.u32()?);
+        let size = self.skip(12)?.read_u64()?;
+        let (atime, mtime) = (self.skip(8)?.read_u64()?, self.read_u64()?);
+        let (atime_ns, mtime_ns) = (self.skip(8)?.read_u32()?, self.read_u32()?);
+        let mode = self.skip(4)?.read_u32()? & 0o7777;
+        let (uid, gid) = (self.skip(4)?.read_u32()?, self.read_u32()?);
         let time = |is_now, seconds: u64, nanos: u32| {
             let nanos = i128::from(seconds as i64) * 1_000_000_000 + i128::from(nanos);
-            let at = Time(nanos.clamp((-i64::MAX).into(), i64::MAX.into()) as i64);
+            let at = UnixNanos(nanos.clamp((-i64::MAX).into(), i64::MAX.into()) as i64);
             if is_now { TimeChange::Now } else { TimeChange::At(at) }
         };
         let set = SetAttr {
@@ -250,84 +253,106 @@ impl<'a> FieldReader<'a> {
 
     /// Parses the arguments of the request with this opcode. Rust evaluates a struct's fields in
     /// the order written, so that order must match the kernel's layout.
-    fn operation(&mut self, opcode: u32, node: u64) -> Option<Operation<'a>> {
+    fn read_operation(&mut self, opcode: u32, node: u64) -> Option<Operation<'a>> {
         use Operation::*;
         Some(match opcode {
-            1 => Lookup(self.name()?),
-            2 => Forget(vec![(node, self.u64()?)]),
+            1 => Lookup(self.read_name()?),
+            2 => Forget(vec![(node, self.read_u64()?)]),
             3 => {
-                let has_file = self.u32()? & 1 != 0;
-                Getattr(Some(self.skip(4)?.file()?).filter(|_| has_file))
+                let has_file = self.read_u32()? & 1 != 0;
+                Getattr(Some(self.skip(4)?.read_file_handle()?).filter(|_| has_file))
             }
-            4 => self.setattr()?,
+            4 => self.read_setattr()?,
             5 => Readlink,
-            6 => Symlink { name: self.name()?, target: self.name()? },
-            8 => Mknod { mode: self.u32()?, device: self.u32()?, name: self.skip(8)?.name()? },
-            9 => Mkdir { mode: self.u32()?, name: self.skip(4)?.name()? },
-            10 => Unlink(self.name()?),
-            11 => Rmdir(self.name()?),
-            12 => Rename { to: self.u64()?, flags: 0, name: self.name()?, new_name: self.name()? },
-            13 => Link { file: self.u64()?, name: self.name()? },
-            14 => Open { flags: self.u32()? as i32, clears_setid_bits: self.u32()? & 1 != 0 },
-            15 => Read(self.io()?),
+            6 => Symlink { name: self.read_name()?, target: self.read_name()? },
+            8 => Mknod {
+                mode: self.read_u32()?,
+                device: self.read_u32()?,
+                name: self.skip(8)?.read_name()?,
+            },
+            9 => Mkdir { mode: self.read_u32()?, name: self.skip(4)?.read_name()? },
+            10 => Unlink(self.read_name()?),
+            11 => Rmdir(self.read_name()?),
+            12 => Rename {
+                to: self.read_u64()?,
+                flags: 0,
+                name: self.read_name()?,
+                new_name: self.read_name()?,
+            },
+            13 => Link { file: self.read_u64()?, name: self.read_name()? },
+            14 => Open {
+                flags: self.read_u32()? as i32,
+                clears_setid_bits: self.read_u32()? & 1 != 0,
+            },
+            15 => Read(self.read_io_args()?),
             16 => {
-                let io = self.io()?;
-                Write(io, self.bytes(io.size as usize)?)
+                let io = self.read_io_args()?;
+                Write(io, self.read_bytes(io.size_bytes as usize)?)
             }
             17 => Statfs,
-            18 => Release(self.file()?),
-            20 => Fsync(self.file()?),
+            18 => Release(self.read_file_handle()?),
+            20 => Fsync(self.read_file_handle()?),
             21 => {
-                let (size, flags) = (self.u32()? as usize, self.u32()? as i32);
-                Setxattr { flags, name: self.name()?, value: self.bytes(size)? }
+                let (size, flags) = (self.read_u32()? as usize, self.read_u32()? as i32);
+                Setxattr { flags, name: self.read_name()?, value: self.read_bytes(size)? }
             }
-            22 => Getxattr { size: self.u32()?, name: self.skip(4)?.name()? },
-            23 => Listxattr { size: self.u32()? },
-            24 => Removexattr(self.name()?),
-            25 => Flush(self.file()?, self.skip(8)?.u64()?),
+            22 => Getxattr { size: self.read_u32()?, name: self.skip(4)?.read_name()? },
+            23 => Listxattr { size: self.read_u32()? },
+            24 => Removexattr(self.read_name()?),
+            25 => Flush(self.read_file_handle()?, self.skip(8)?.read_u64()?),
             26 => {
-                let (version, read_ahead_bytes) = ((self.u32()?, self.u32()?), self.u32()?);
-                let features = u64::from(self.u32()?) | u64::from(self.u32().unwrap_or(0)) << 32;
-                Init(self::Init { version, read_ahead_bytes, features })
+                let (version, readahead_bytes) =
+                    ((self.read_u32()?, self.read_u32()?), self.read_u32()?);
+                let features =
+                    u64::from(self.read_u32()?) | u64::from(self.read_u32().unwrap_or(0)) << 32;
+                Init(self::FuseInitRequest { version, readahead_bytes, features })
             }
             27 => Opendir,
             28 | 44 => Readdir {
-                stream: self.u64()?,
-                offset: self.u64()?,
-                size: self.u32()?,
+                stream: self.read_u64()?,
+                offset: self.read_u64()?,
+                size: self.read_u32()?,
                 is_plus: opcode == 44,
             },
-            29 => Releasedir(self.u64()?),
+            29 => Releasedir(self.read_u64()?),
             30 => Fsyncdir,
-            31 => Getlk(self.file()?, self.lock()?),
-            32 | 33 => Setlk { file: self.file()?, lock: self.lock()?, waits: opcode == 33 },
-            35 | 51 => Create {
-                flags: self.u32()? as i32,
-                mode: self.u32()?,
-                clears_setid_bits: self.skip(4)?.u32()? & 1 != 0,
-                name: if opcode == 35 { Some(self.name()?) } else { None },
+            31 => Getlk(self.read_file_handle()?, self.read_file_lock()?),
+            32 | 33 => Setlk {
+                file: self.read_file_handle()?,
+                lock: self.read_file_lock()?,
+                waits: opcode == 33,
             },
-            36 => Interrupt(self.u64()?),
+            35 | 51 => Create {
+                flags: self.read_u32()? as i32,
+                mode: self.read_u32()?,
+                clears_setid_bits: self.skip(4)?.read_u32()? & 1 != 0,
+                name: if opcode == 35 { Some(self.read_name()?) } else { None },
+            },
+            36 => Interrupt(self.read_u64()?),
             38 => Destroy,
             // IOCTL: no ioctl is supported. Programs try one on every file (isatty), and ENOTTY is
             // the error that ioctl(2) prescribes.
             39 => Refused(libc::ENOTTY),
             42 => {
-                let count = self.u32()?;
+                let count = self.read_u32()?;
                 self.skip(4)?;
-                Forget((0..count).map(|_| Some((self.u64()?, self.u64()?))).collect::<Option<_>>()?)
+                Forget(
+                    (0..count)
+                        .map(|_| Some((self.read_u64()?, self.read_u64()?)))
+                        .collect::<Option<_>>()?,
+                )
             }
             43 => Fallocate {
-                file: self.file()?,
-                offset: self.u64()?,
-                length: self.u64()?,
-                mode: self.u32()?,
+                file: self.read_file_handle()?,
+                offset: self.read_u64()?,
+                length: self.read_u64()?,
+                mode: self.read_u32()?,
             },
             45 => Rename {
-                to: self.u64()?,
-                flags: self.u32()?,
-                name: self.skip(4)?.name()?,
-                new_name: self.name()?,
+                to: self.read_u64()?,
+                flags: self.read_u32()?,
+                name: self.skip(4)?.read_name()?,
+                new_name: self.read_name()?,
             },
             _ => Refused(libc::ENOSYS),
         })
@@ -339,11 +364,13 @@ impl<'a> Request<'a> {
     /// header.
     pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
         let mut fields = FieldReader(bytes);
-        let (opcode, unique, node) = (fields.skip(4)?.u32()?, fields.u64()?, fields.u64()?);
-        let (owner, thread) = (Owner { uid: fields.u32()?, gid: fields.u32()? }, fields.u32()?);
-        let operation = fields.skip(4)?.operation(opcode, node);
+        let (opcode, unique, fuse_node_id) =
+            (fields.skip(4)?.read_u32()?, fields.read_u64()?, fields.read_u64()?);
+        let (owner, caller_thread_id) =
+            (FileOwner { uid: fields.read_u32()?, gid: fields.read_u32()? }, fields.read_u32()?);
+        let operation = fields.skip(4)?.read_operation(opcode, fuse_node_id);
         let operation = operation.unwrap_or(Operation::Refused(libc::EINVAL));
-        Some(Self { unique, node, owner, thread, operation })
+        Some(Self { unique, fuse_node_id, owner, caller_thread_id, operation })
     }
 
     /// Whether the kernel has resent this request, because the mount's previous server process had
@@ -355,9 +382,9 @@ impl<'a> Request<'a> {
 
 impl Operation<'_> {
     /// The open file that the request needs.
-    pub(crate) fn file(&self) -> Option<FileHandle> {
+    pub(crate) fn file_handle(&self) -> Option<FileHandle> {
         match self {
-            Self::Read(io) | Self::Write(io, _) => Some(io.file),
+            Self::Read(io) | Self::Write(io, _) => Some(io.file_handle),
             Self::Flush(file, _) | Self::Fsync(file) | Self::Getlk(file, _) => Some(*file),
             Self::Fallocate { file, .. } | Self::Setlk { file, .. } => Some(*file),
             _ => None,
@@ -380,12 +407,12 @@ impl Operation<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::kernel::Body;
+    use crate::kernel::ReplyBody;
     use rand::rngs::StdRng;
     use rand::{Rng, SeedableRng};
 
-    fn header(opcode: u32) -> Body {
-        Body::default().u32(0).u32(opcode).u64(2).u64(1).u64(0).u64(0)
+    fn header(opcode: u32) -> ReplyBody {
+        ReplyBody::default().put_u32(0).put_u32(opcode).put_u64(2).put_u64(1).put_u64(0).put_u64(0)
     }
 
     #[test]
@@ -404,9 +431,15 @@ mod tests {
     #[test]
     fn a_lock_to_the_end_has_none() {
         let lock = |end, kind: i32| {
-            let bytes = header(31).u64(1).u64(3).u64(7).u64(end).u32(kind as u32).u32(4);
+            let bytes = header(31)
+                .put_u64(1)
+                .put_u64(3)
+                .put_u64(7)
+                .put_u64(end)
+                .put_u32(kind as u32)
+                .put_u32(4);
             match Request::parse(&bytes).expect("a request").operation {
-                Operation::Getlk(_, lock) => Some((lock.start, lock.end)),
+                Operation::Getlk(_, lock) => Some((lock.first_byte, lock.last_byte)),
                 _ => None,
             }
         };

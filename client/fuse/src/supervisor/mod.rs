@@ -8,19 +8,22 @@
 //!
 //! When a server dies:
 //!
-//! 1. This file sees the server's link ([`Link`]) close, and starts the next server.
-//! 2. That server (`server.rs`) sends [`Message::Take`], and gets the device and the journal.
+//! 1. This file sees the server's link ([`SeqpacketSocket`]) close, and starts the next server.
+//! 2. That server (`server.rs`) sends [`SupervisorMessage::Take`], and gets the device and the journal.
 //! 3. It locks the journal, has the kernel resend the unanswered requests, and takes the session
 //!    over.
-//! 4. When it has answered those requests, it sends [`Message::Serving`].
+//! 4. When it has answered those requests, it sends [`SupervisorMessage::Serving`].
 
 mod server;
 
-pub use server::{Handover, SupervisorLink, UNSEEN_IS_DEAD};
+pub use server::{MountHandover, PREVIOUS_SERVER_KILLED_ENV_VAR, SupervisorLink};
 
-use crate::link::{Link, Message, NOTIFY_SOCKET, Origin, notify, take_descriptor};
-use crate::mountinfo::MountPlace;
-use crate::processes::{find_supervisor, has_died, listen};
+use crate::link::{
+    MountFdOrigin, NOTIFY_SOCKET_ENV_VAR, SeqpacketSocket, SupervisorMessage, notify_systemd,
+    take_inherited_fd,
+};
+use crate::mountinfo::MountIdentity;
+use crate::processes::{bind_supervisor_socket, find_supervisor, has_died};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::stat::{major, makedev, minor};
@@ -42,14 +45,14 @@ const ROLE_ENV_VAR: &str = "EBB_MOUNT_ROLE";
 const HUGE_PAGES_ENV_VAR: &str = "MIMALLOC_ALLOW_THP";
 /// The value of the role variable for a supervisor that the server process has started, because the
 /// first supervisor died.
-const RESTARTED_SUPERVISOR: &str = "supervisor-of-parent";
+const ROLE_OF_RESTARTED_SUPERVISOR: &str = "supervisor-of-parent";
 /// The supervisor gives up when at least this many server processes in a row have died before they
-/// began to serve, and these failures have lasted at least [`FAILED_STARTS_DURATION_MAX`].
+/// began to serve, and these failures have lasted at least [`SERVER_START_RETRY_PERIOD`].
 const FAILED_STARTS_MAX: u32 = 5;
-const FAILED_STARTS_DURATION_MAX: Duration = Duration::from_secs(10);
+const SERVER_START_RETRY_PERIOD: Duration = Duration::from_secs(10);
 /// Interval, in ms, at which the supervisor checks whether the server process has died. A dead
 /// server's socket may stay open, so its closing isn't enough.
-const POLL_INTERVAL_MS: u8 = 100;
+const SERVER_LIVENESS_POLL_MS: u8 = 100;
 /// During an upgrade: how long the new program may take from its start until it asks the supervisor
 /// for the mount.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -60,9 +63,9 @@ const FUSE_DEVICE_NUMBER: u64 = makedev(10, 229);
 
 /// What a process of `ebb mount --foreground` does.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Role {
+pub enum MountProcessRole {
     /// The process that the user has started. It checks its arguments, and then calls
-    /// [`become_supervisor`].
+    /// [`exec_as_mount_supervisor`].
     First,
     /// The supervisor, which restarts a dead server process. It must call [`supervise`] before
     /// anything else, because each page of code that it runs adds to its memory use.
@@ -74,9 +77,9 @@ pub enum Role {
     Upgrade,
 }
 
-impl Role {
+impl MountProcessRole {
     /// The role of this process.
-    pub fn own() -> Self {
+    pub fn of_current_process() -> Self {
         match std::env::var(ROLE_ENV_VAR).as_deref() {
             Ok("server") => Self::Server,
             Ok("upgrade") => Self::Upgrade,
@@ -88,7 +91,7 @@ impl Role {
 
 /// Builds the command that runs `program` in the given `role`, with the same arguments as this
 /// process.
-fn command(program: &str, role: &str) -> Command {
+fn build_command_for_role(program: &str, role: &str) -> Command {
     let (mut command, mut args) = (Command::new(program), std::env::args_os());
     command.arg0(args.next().unwrap_or_default()).args(args).env(ROLE_ENV_VAR, role);
     // The supervisor runs without transparent huge pages, with which its heap would take 6 MiB.
@@ -102,68 +105,68 @@ fn command(program: &str, role: &str) -> Command {
 /// Starts `program` in the given `role`, with a socket to this process as its standard input. The
 /// program is passed as an open file, so that the same version runs even after a package upgrade
 /// has replaced its path.
-fn start(program: &File, role: &str) -> io::Result<(Child, Link)> {
-    let (own, other) = Link::pair()?;
+fn spawn_with_control_socket(program: &File, role: &str) -> io::Result<(Child, SeqpacketSocket)> {
+    let (own, other) = SeqpacketSocket::pair()?;
     let program = format!("/proc/self/fd/{}", program.as_raw_fd());
-    Ok((command(&program, role).stdin(other.0).spawn()?, own))
+    Ok((build_command_for_role(&program, role).stdin(other.0).spawn()?, own))
 }
 
 /// Runs this program again in this process, as the supervisor. Returns only if that fails. `passed`
 /// has up to two descriptors: a mounted /dev/fuse, and a file for the journal.
-pub fn become_supervisor(passed: &[RawFd]) -> io::Error {
+pub fn exec_as_mount_supervisor(passed_fds: &[RawFd]) -> io::Error {
     let role =
-        passed.iter().fold("supervisor".to_owned(), |role, number| format!("{role} {number}"));
-    command("/proc/self/exe", &role).exec()
+        passed_fds.iter().fold("supervisor".to_owned(), |role, number| format!("{role} {number}"));
+    build_command_for_role("/proc/self/exe", &role).exec()
 }
 
 /// Whether the open /dev/fuse `device` is still connected to a mounted file system.
-pub fn is_connected(device: &OwnedFd) -> bool {
+pub fn is_fuse_device_mounted(device: &OwnedFd) -> bool {
     let mut asked = [PollFd::new(device.as_fd(), PollFlags::empty())];
     poll(&mut asked, PollTimeout::ZERO) == Ok(0)
 }
 
-struct Server {
+struct ServerProcess {
     pid: Pid,
     /// The server's process, for collecting its exit status. `None` if the server is this
     /// supervisor's parent, not its child.
     child: Option<Child>,
-    link: Link,
+    control_socket: SeqpacketSocket,
     is_serving: bool,
-    is_ending: bool,
+    has_announced_exit: bool,
 }
 
-impl Server {
-    fn of(pid: Pid, child: Option<Child>, link: Link) -> Self {
-        Self { pid, child, link, is_serving: false, is_ending: false }
+impl ServerProcess {
+    fn new(pid: Pid, child: Option<Child>, control_socket: SeqpacketSocket) -> Self {
+        Self { pid, child, control_socket, is_serving: false, has_announced_exit: false }
     }
 
     fn start(program: &File, role: &str) -> io::Result<Self> {
-        let (child, link) = start(program, role)?;
-        Ok(Self::of(Pid::from_raw(child.id() as i32), Some(child), link))
+        let (child, link) = spawn_with_control_socket(program, role)?;
+        Ok(Self::new(Pid::from_raw(child.id() as i32), Some(child), link))
     }
 }
 
 struct Supervisor {
-    program: File,
-    server: Server,
-    origin: Origin,
+    server_executable: File,
+    server: ServerProcess,
+    fd_origin: MountFdOrigin,
     /// The descriptors that the supervisor holds open: first /dev/fuse, then the journal.
-    fds: Vec<OwnedFd>,
-    /// The journal's format. This field, `memo` and `place` are from the last [`Message::Keep`].
-    format: String,
-    memo: Option<String>,
-    place: Option<MountPlace>,
+    device_and_journal_fds: Vec<OwnedFd>,
+    /// The journal's format. This field, `memo` and `place` are from the last [`SupervisorMessage::Keep`].
+    journal_format: String,
+    saved_mount_settings: Option<String>,
+    mount_identity: Option<MountIdentity>,
     /// The socket on which `ebb mount --upgrade` connects.
-    upgrade_listener: Option<Link>,
+    upgrade_listener: Option<SeqpacketSocket>,
     /// Set during an upgrade: the socket to the `ebb mount --upgrade` that asked for it, and the
     /// old program, which runs again if the new one fails.
-    upgrade_in_progress: Option<(Link, File)>,
+    upgrade_in_progress: Option<(SeqpacketSocket, File)>,
     /// Server processes that have died but can't be reaped yet, because one of their threads still
     /// waits in the kernel.
     unreaped_servers: Vec<Child>,
     /// How many servers in a row have died before they served, and when the first one died.
-    failed_starts: Option<(u32, Instant)>,
-    has_served: bool,
+    failed_start_streak: Option<(u32, Instant)>,
+    has_any_server_become_ready: bool,
     is_stopping: bool,
 }
 
@@ -173,59 +176,63 @@ struct Supervisor {
 /// A passed descriptor is wrong, or no server stays alive.
 pub fn supervise() -> io::Result<u8> {
     let role = std::env::var(ROLE_ENV_VAR).unwrap_or_default();
-    let passed: Vec<RawFd> = role.split(' ').filter_map(|word| word.parse().ok()).collect();
-    let (origin, fds) = descriptors(&passed)?;
+    let passed_fds: Vec<RawFd> = role.split(' ').filter_map(|word| word.parse().ok()).collect();
+    let (fd_origin, device_and_journal_fds) = take_inherited_mount_fds(&passed_fds)?;
     let _ = nix::sys::prctl::set_name(c"ebb-supervisor");
     let (mut signals, signalled) = UnixStream::pair()?;
     for signal in [libc::SIGTERM, libc::SIGINT] {
         signal_hook::low_level::pipe::register(signal, signalled.try_clone()?)?;
     }
-    let program = File::open("/proc/self/exe")?;
+    let server_executable = File::open("/proc/self/exe")?;
     let server = match role.as_str() {
-        RESTARTED_SUPERVISOR => Server::of(getppid(), None, Link::standard_input()?),
-        _ => Server::start(&program, "server")?,
+        ROLE_OF_RESTARTED_SUPERVISOR => {
+            ServerProcess::new(getppid(), None, SeqpacketSocket::from_stdin()?)
+        }
+        _ => ServerProcess::start(&server_executable, "server")?,
     };
     let mut supervisor = Supervisor {
-        program,
+        server_executable,
         server,
-        origin,
-        fds,
-        format: String::new(),
-        memo: None,
-        place: None,
+        fd_origin,
+        device_and_journal_fds,
+        journal_format: String::new(),
+        saved_mount_settings: None,
+        mount_identity: None,
         upgrade_listener: None,
         upgrade_in_progress: None,
         unreaped_servers: Vec::new(),
-        failed_starts: None,
-        has_served: false,
+        failed_start_streak: None,
+        has_any_server_become_ready: false,
         is_stopping: false,
     };
     let ended = supervisor.run(&mut signals);
     if ended.is_err()
-        && (!supervisor.unreaped_servers.is_empty() || matches!(origin, Origin::Caller { .. }))
+        && (!supervisor.unreaped_servers.is_empty()
+            || matches!(fd_origin, MountFdOrigin::Caller { .. }))
     {
         // Aborts the FUSE connection. Another process also has /dev/fuse open, so the supervisor's
         // exit alone would leave calls on the mount hanging.
-        supervisor.place.iter().for_each(crate::mount::abort);
+        supervisor.mount_identity.iter().for_each(crate::mount::abort_fuse_connection);
     }
     // systemd must drop its copy of the device, or calls on the mount would hang.
     SYSTEMD_FD_NAMES
         .iter()
-        .for_each(|name| notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
+        .for_each(|name| notify_systemd(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
     ended
 }
 
 /// Takes over the descriptors of /dev/fuse and the journal: those in `passed`, or else those from
 /// systemd's file descriptor store (sd_listen_fds(3)). Also returns where they came from.
-fn descriptors(passed: &[RawFd]) -> io::Result<(Origin, Vec<OwnedFd>)> {
+fn take_inherited_mount_fds(passed_fds: &[RawFd]) -> io::Result<(MountFdOrigin, Vec<OwnedFd>)> {
     let wrong = |number, why: &str| io::Error::other(format!("--fd {number}: {why}"));
-    if let [device, journal @ ..] = passed {
+    if let [device, journal @ ..] = passed_fds {
         if let Some(closed) =
-            passed.iter().find(|n| std::fs::read_link(format!("/proc/self/fd/{n}")).is_err())
+            passed_fds.iter().find(|n| std::fs::read_link(format!("/proc/self/fd/{n}")).is_err())
         {
             return Err(wrong(closed, "this descriptor is not open"));
         }
-        let fds: Vec<_> = passed.iter().map(|n| take_descriptor(*n)).collect::<io::Result<_>>()?;
+        let fds: Vec<_> =
+            passed_fds.iter().map(|n| take_inherited_fd(*n)).collect::<io::Result<_>>()?;
         let kind = |at: usize| File::from(fds[at].try_clone()?).metadata();
         return match journal.first() {
             _ if !kind(0)?.file_type().is_char_device()
@@ -233,33 +240,33 @@ fn descriptors(passed: &[RawFd]) -> io::Result<(Origin, Vec<OwnedFd>)> {
             {
                 Err(wrong(device, "this is no descriptor of /dev/fuse"))
             }
-            _ if !is_connected(&fds[0]) => {
+            _ if !is_fuse_device_mounted(&fds[0]) => {
                 Err(wrong(device, "this descriptor is not mounted: call mount(2) with it first"))
             }
             Some(journal) if !kind(1)?.is_file() => {
                 Err(wrong(journal, "a journal must be a file, such as one of memfd_create(2)"))
             }
-            journal => Ok((Origin::Caller { has_journal: journal.is_some() }, fds)),
+            journal => Ok((MountFdOrigin::Caller { has_journal: journal.is_some() }, fds)),
         };
     }
     let variable = |name| std::env::var(name).unwrap_or_default();
-    if variable(NOTIFY_SOCKET).is_empty() {
-        return Ok((Origin::Server, Vec::new()));
+    if variable(NOTIFY_SOCKET_ENV_VAR).is_empty() {
+        return Ok((MountFdOrigin::Server, Vec::new()));
     }
     let names = variable("LISTEN_FDNAMES");
     let is_ours = variable("LISTEN_PID") == std::process::id().to_string();
     let number =
         |wanted: &&str| names.split(':').zip(3..).find(|(name, _)| is_ours && name == wanted);
     let stored =
-        SYSTEMD_FD_NAMES.iter().map_while(number).map(|(_, number)| take_descriptor(number));
+        SYSTEMD_FD_NAMES.iter().map_while(number).map(|(_, number)| take_inherited_fd(number));
     let mut fds: Vec<_> = stored.collect::<io::Result<_>>()?;
-    if !fds.first().is_some_and(is_connected) {
+    if !fds.first().is_some_and(is_fuse_device_mounted) {
         SYSTEMD_FD_NAMES
             .iter()
-            .for_each(|name| notify(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
+            .for_each(|name| notify_systemd(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
         fds.clear();
     }
-    Ok((Origin::Systemd, fds))
+    Ok((MountFdOrigin::Systemd, fds))
 }
 
 impl Supervisor {
@@ -267,12 +274,12 @@ impl Supervisor {
         loop {
             let sockets = [
                 Some(signals.as_fd()),
-                Some(self.server.link.0.as_fd()),
+                Some(self.server.control_socket.0.as_fd()),
                 self.upgrade_listener.as_ref().map(|l| l.0.as_fd()),
             ];
             let mut asked: Vec<_> =
                 sockets.into_iter().flatten().map(|s| PollFd::new(s, PollFlags::POLLIN)).collect();
-            let _ = poll(&mut asked, POLL_INTERVAL_MS);
+            let _ = poll(&mut asked, SERVER_LIVENESS_POLL_MS);
             let ready = |at: usize| asked.get(at).and_then(|fd| fd.any()) == Some(true);
             let (is_signalled, has_message, has_caller) = (ready(0), ready(1), ready(2));
             if is_signalled {
@@ -281,17 +288,19 @@ impl Supervisor {
                 let _ = kill(self.server.pid, Signal::SIGTERM);
             }
             self.unreaped_servers.retain_mut(|child| matches!(child.try_wait(), Ok(None)));
-            match has_message.then(|| self.server.link.receive()) {
-                Some(Some((message, descriptors))) => self.take(message, descriptors),
+            match has_message.then(|| self.server.control_socket.receive()) {
+                Some(Some((message, descriptors))) => {
+                    self.handle_server_message(message, descriptors)
+                }
                 None if !has_died(self.server.pid) => {
                     if has_caller && self.upgrade_in_progress.is_none() {
-                        self.accept_upgrade();
+                        self.accept_upgrade_request();
                     } else if has_caller {
-                        std::thread::sleep(Duration::from_millis(POLL_INTERVAL_MS.into()));
+                        std::thread::sleep(Duration::from_millis(SERVER_LIVENESS_POLL_MS.into()));
                     }
                 }
                 _ => {
-                    if let Some(code) = self.replace_server(has_message)? {
+                    if let Some(code) = self.handle_server_exit(has_message)? {
                         return Ok(code);
                     }
                 }
@@ -299,55 +308,69 @@ impl Supervisor {
         }
     }
 
-    fn handover_message(&self) -> Message {
-        Message::Taken { origin: self.origin, memo: self.memo.clone(), place: self.place.clone() }
+    fn handover_message(&self) -> SupervisorMessage {
+        SupervisorMessage::Taken {
+            origin: self.fd_origin,
+            memo: self.saved_mount_settings.clone(),
+            place: self.mount_identity.clone(),
+        }
     }
 
     /// Handles a message from the server process.
-    fn take(&mut self, message: Message, descriptors: Vec<OwnedFd>) {
+    fn handle_server_message(&mut self, message: SupervisorMessage, descriptors: Vec<OwnedFd>) {
         match message {
-            Message::Take { .. } => {
-                let fds: Vec<BorrowedFd<'_>> = self.fds.iter().map(AsFd::as_fd).collect();
+            SupervisorMessage::Take { .. } => {
+                let fds: Vec<BorrowedFd<'_>> =
+                    self.device_and_journal_fds.iter().map(AsFd::as_fd).collect();
                 // A failed send is ignored. If the server has died, the next receive on its socket
                 // shows that.
-                let _ = self.server.link.send(&self.handover_message(), &fds);
+                let _ = self.server.control_socket.send(&self.handover_message(), &fds);
                 if self.is_stopping {
                     let _ = kill(self.server.pid, Signal::SIGTERM);
                 }
             }
-            Message::Keep { format, place, memo } => {
-                if self.origin == Origin::Systemd {
-                    for (name, new) in
-                        SYSTEMD_FD_NAMES.iter().zip(&descriptors).skip(self.fds.len())
+            SupervisorMessage::Keep { format, place, memo } => {
+                if self.fd_origin == MountFdOrigin::Systemd {
+                    for (name, new) in SYSTEMD_FD_NAMES
+                        .iter()
+                        .zip(&descriptors)
+                        .skip(self.device_and_journal_fds.len())
                     {
-                        notify(&format!("FDSTORE=1\nFDNAME={name}"), &[new.as_fd()]);
+                        notify_systemd(&format!("FDSTORE=1\nFDNAME={name}"), &[new.as_fd()]);
                     }
                 }
-                (self.fds, self.format, self.memo) = (descriptors, format, Some(memo));
+                (self.device_and_journal_fds, self.journal_format, self.saved_mount_settings) =
+                    (descriptors, format, Some(memo));
                 if self.upgrade_listener.is_none() {
-                    let listening = listen(&place.device);
+                    let listening = bind_supervisor_socket(&place.device);
                     let warn = |e: &_| tracing::warn!(error = %e, "`ebb mount --upgrade` will not find this mount");
                     self.upgrade_listener = listening.inspect_err(warn).ok();
                 }
-                self.place = Some(place);
+                self.mount_identity = Some(place);
             }
-            Message::Serving => {
-                (self.server.is_serving, self.has_served, self.failed_starts) = (true, true, None);
-                notify("READY=1", &[]);
+            SupervisorMessage::Serving => {
+                (
+                    self.server.is_serving,
+                    self.has_any_server_become_ready,
+                    self.failed_start_streak,
+                ) = (true, true, None);
+                notify_systemd("READY=1", &[]);
                 if let Some((caller, _)) = self.upgrade_in_progress.take() {
-                    let _ = caller.send(&Message::Serving, &[]);
+                    let _ = caller.send(&SupervisorMessage::Serving, &[]);
                 }
             }
-            Message::Ending => self.server.is_ending = true,
-            Message::Taken { .. } | Message::Failed(_) | Message::Upgrade => {}
+            SupervisorMessage::Ending => self.server.has_announced_exit = true,
+            SupervisorMessage::Taken { .. }
+            | SupervisorMessage::Failed(_)
+            | SupervisorMessage::Upgrade => {}
         }
     }
 
     /// Starts a new server process after the last one has ended. If the mount is over, so that no
     /// new server is needed, returns the supervisor's exit code instead.
-    fn replace_server(&mut self, has_closed: bool) -> io::Result<Option<u8>> {
+    fn handle_server_exit(&mut self, is_socket_closed: bool) -> io::Result<Option<u8>> {
         let status = match self.server.child.take() {
-            Some(mut child) if has_closed => Some(child.wait()?),
+            Some(mut child) if is_socket_closed => Some(child.wait()?),
             child => {
                 self.unreaped_servers.extend(child);
                 None
@@ -357,21 +380,24 @@ impl Supervisor {
         let how = status.map_or("ended".to_owned(), |status| status.to_string());
         // If the very first server exits with a code, it could not start, and has printed why. It
         // is not restarted.
-        let has_refused = !self.has_served && code.is_some();
-        if self.server.is_ending || has_refused || !self.fds.first().is_some_and(is_connected) {
-            return Ok(Some(code.unwrap_or((!self.server.is_ending).into())));
+        let has_refused = !self.has_any_server_become_ready && code.is_some();
+        if self.server.has_announced_exit
+            || has_refused
+            || !self.device_and_journal_fds.first().is_some_and(is_fuse_device_mounted)
+        {
+            return Ok(Some(code.unwrap_or((!self.server.has_announced_exit).into())));
         }
         if let Some((caller, program)) = self.upgrade_in_progress.take() {
             let why = format!(
                 "the new program has died ({how}), and the old one serves again: see the mount's log"
             );
-            let _ = caller.send(&Message::Failed(why), &[]);
-            self.program = program;
+            let _ = caller.send(&SupervisorMessage::Failed(why), &[]);
+            self.server_executable = program;
         }
         if !self.server.is_serving {
-            let (count, since) = self.failed_starts.get_or_insert((0, Instant::now()));
+            let (count, since) = self.failed_start_streak.get_or_insert((0, Instant::now()));
             *count += 1;
-            if *count >= FAILED_STARTS_MAX && since.elapsed() >= FAILED_STARTS_DURATION_MAX {
+            if *count >= FAILED_STARTS_MAX && since.elapsed() >= SERVER_START_RETRY_PERIOD {
                 return Err(io::Error::other(format!(
                     "giving up: {count} servers in a row have died before they served (the last one: {how}). \
                      Calls get ENOTCONN, and unsynced writes are lost. Fix the cause, and run `ebb mount` again"
@@ -384,44 +410,49 @@ impl Supervisor {
             how,
             "the mount's server has died: the next server takes over"
         );
-        self.server = Server::start(&self.program, "server")?;
+        self.server = ServerProcess::start(&self.server_executable, "server")?;
         Ok(None)
     }
 
-    fn accept_upgrade(&mut self) {
-        let Some(Ok(caller)) = self.upgrade_listener.as_ref().map(Link::accept) else { return };
-        match self.upgrade(&caller) {
+    fn accept_upgrade_request(&mut self) {
+        let Some(Ok(caller)) = self.upgrade_listener.as_ref().map(SeqpacketSocket::accept) else {
+            return;
+        };
+        match self.upgrade_server_process(&caller) {
             Ok(old) => self.upgrade_in_progress = Some((caller, old)),
-            Err(e) => {
-                drop(caller.send(&Message::Failed(format!("{e}; the old program goes on")), &[]))
-            }
+            Err(e) => drop(
+                caller
+                    .send(&SupervisorMessage::Failed(format!("{e}; the old program goes on")), &[]),
+            ),
         }
     }
 
     /// Starts the program that `ebb mount --upgrade` has sent as the new server, and kills the old
     /// server once the new one is ready. Returns the old program, in case the new one fails.
-    fn upgrade(&mut self, caller: &Link) -> io::Result<File> {
-        if ![0, geteuid().as_raw()].contains(&caller.peer()?) {
+    fn upgrade_server_process(&mut self, caller: &SeqpacketSocket) -> io::Result<File> {
+        if ![0, geteuid().as_raw()].contains(&caller.peer_uid()?) {
             return Err(io::Error::other(
                 "only root and the user who has mounted may upgrade a mount",
             ));
         }
         caller.set_timeout(Some(Duration::from_secs(1)))?;
         let program = match caller.receive() {
-            Some((Message::Upgrade, mut descriptors)) => descriptors.pop().map(File::from),
+            Some((SupervisorMessage::Upgrade, mut descriptors)) => {
+                descriptors.pop().map(File::from)
+            }
             _ => None,
         };
         let program = program.ok_or_else(|| io::Error::other("the request has no program"))?;
-        let mut new = Server::start(&program, "upgrade")?;
-        new.link.set_timeout(Some(UPGRADE_TIMEOUT))?;
-        let _ = new.link.send(&self.handover_message(), &[]);
-        let refusal = match new.link.receive() {
-            Some((Message::Take { format }, _)) if format == self.format => None,
-            Some((Message::Take { format }, _)) => Some(format!(
+        let mut new = ServerProcess::start(&program, "upgrade")?;
+        new.control_socket.set_timeout(Some(UPGRADE_TIMEOUT))?;
+        let _ = new.control_socket.send(&self.handover_message(), &[]);
+        let refusal = match new.control_socket.receive() {
+            Some((SupervisorMessage::Take { format }, _)) if format == self.journal_format => None,
+            Some((SupervisorMessage::Take { format }, _)) => Some(format!(
                 "the new program reads {format}, and the mount has {}: unmount, and mount again",
-                self.format
+                self.journal_format
             )),
-            Some((Message::Failed(why), _)) => Some(why),
+            Some((SupervisorMessage::Failed(why), _)) => Some(why),
             _ => {
                 Some("the new program has not asked for the mount: see the mount's log".to_owned())
             }
@@ -439,8 +470,8 @@ impl Supervisor {
             std::thread::sleep(Duration::from_millis(1));
         }
         self.unreaped_servers.extend(old.child);
-        self.take(Message::Take { format: String::new() }, Vec::new());
-        Ok(std::mem::replace(&mut self.program, program))
+        self.handle_server_message(SupervisorMessage::Take { format: String::new() }, Vec::new());
+        Ok(std::mem::replace(&mut self.server_executable, program))
     }
 }
 
@@ -450,7 +481,7 @@ impl Supervisor {
 /// # Errors
 /// There is no Ebbtide mount at `path`, or this program can't serve that mount. The old server then
 /// keeps running.
-pub fn upgrade(path: &Path) -> io::Result<()> {
+pub fn upgrade_mount_server(path: &Path) -> io::Result<()> {
     // Symbolic links in the path are resolved only if the path isn't a mount point as it stands.
     // Resolving accesses the mount, and would block if the mount hangs.
     let absolute = std::path::absolute(path)?.components().collect::<PathBuf>();
@@ -460,7 +491,9 @@ pub fn upgrade(path: &Path) -> io::Result<()> {
     }
     let program = File::open("/proc/self/exe")?;
     let device = program.metadata()?.dev();
-    if MountPlace::of(&path).device == format!("{}:{}", major(device), minor(device)) {
+    if MountIdentity::from_mount_point(&path).device
+        == format!("{}:{}", major(device), minor(device))
+    {
         // The next server could never start, because its program would be on the mount.
         return Err(io::Error::other(
             "this program is on the mount: copy it to a local disk first",
@@ -472,11 +505,11 @@ pub fn upgrade(path: &Path) -> io::Result<()> {
         )
     })?;
     // A supervisor that refuses this user doesn't read the request, so the send may fail.
-    let _ = supervisor.send(&Message::Upgrade, &[program.as_fd()]);
-    supervisor.set_timeout(Some(ebb_client::Config::default().timeout))?;
+    let _ = supervisor.send(&SupervisorMessage::Upgrade, &[program.as_fd()]);
+    supervisor.set_timeout(Some(ebb_client::Config::default().call_timeout))?;
     match supervisor.receive().or_else(|| supervisor.receive()) {
-        Some((Message::Serving, _)) => Ok(()),
-        Some((Message::Failed(why), _)) => Err(io::Error::other(why)),
+        Some((SupervisorMessage::Serving, _)) => Ok(()),
+        Some((SupervisorMessage::Failed(why), _)) => Err(io::Error::other(why)),
         _ => Err(io::Error::other("its supervisor has not answered: see the mount's log")),
     }
 }

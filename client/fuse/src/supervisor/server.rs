@@ -2,17 +2,18 @@
 //! the supervisor, and serves the mount with them. If the supervisor dies, the server starts a new
 //! supervisor.
 
-use super::{RESTARTED_SUPERVISOR, start};
+use super::{ROLE_OF_RESTARTED_SUPERVISOR, spawn_with_control_socket};
 use crate::kernel_cache::KERNEL_CACHE_AGE_MAX;
-use crate::link::{Link, Message, Origin};
+use crate::link::{MountFdOrigin, SeqpacketSocket, SupervisorMessage};
 use crate::mount::{
-    MountConfig, MountError, attach, finish, prepare, sync, unmount_if_still_mounted,
+    MountConfig, MountError, mount_dev_fuse, prepare_mount_point, serve_until_unmounted, sync,
+    unmount_if_still_mounted,
 };
-use crate::mountinfo::MountPlace;
-use crate::notes::Notes;
+use crate::mountinfo::MountIdentity;
+use crate::notes::MountJournalWriter;
 use crate::processes::has_died;
-use crate::session::{InheritedState, Session, answered};
-use ebb_client::{ClientError, FileSystem, JOURNAL_FORMAT, Journal, Takeover};
+use crate::session::{FuseSession, PreviousServerState, wait_until_answered};
+use ebb_client::{ClientError, FileSystem, JOURNAL_FORMAT_MAGIC, Journal, SessionTakeoverInput};
 use ebb_dataplane_protocol::codec;
 use nix::fcntl::{FcntlArg, fcntl};
 use nix::unistd::Pid;
@@ -30,29 +31,29 @@ const JOURNAL_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// An environment variable with which the caller of `ebb mount --fd` states that it has killed the
 /// previous server process, which ran in another PID namespace. The new server can't check that
 /// itself.
-pub const UNSEEN_IS_DEAD: &str = "EBB_MOUNT_UNSEEN_IS_DEAD";
+pub const PREVIOUS_SERVER_KILLED_ENV_VAR: &str = "EBB_MOUNT_UNSEEN_IS_DEAD";
 /// How long a killed server process in another PID namespace may still take to finish a write to
 /// the journal. The new server waits this long.
-const UNSEEN_SERVER_GRACE_PERIOD: Duration = Duration::from_secs(1);
+const KILLED_SERVER_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The server process's socket to the mount's supervisor.
 #[derive(Debug)]
-pub struct SupervisorLink(Mutex<Arc<Link>>);
+pub struct SupervisorLink(Mutex<Arc<SeqpacketSocket>>);
 
 /// What the supervisor gives to a new server process: the descriptors of /dev/fuse and the journal,
 /// if they exist, and where the file system is mounted.
 #[derive(Debug)]
-pub struct Handover {
-    origin: Origin,
+pub struct MountHandover {
+    fd_origin: MountFdOrigin,
     device: Option<OwnedFd>,
     journal: Option<OwnedFd>,
-    place: Option<MountPlace>,
+    mount_identity: Option<MountIdentity>,
     /// The text that an earlier server process has passed as `memo` to [`SupervisorLink::serve`],
     /// for later servers.
-    pub memo: Option<String>,
+    pub saved_mount_settings: Option<String>,
 }
 
-impl Handover {
+impl MountHandover {
     /// Whether the file system is mounted already. If so, this process must not access the mount
     /// point: that call would wait for this very process to answer it.
     pub fn is_mounted(&self) -> bool {
@@ -69,80 +70,90 @@ impl SupervisorLink {
         // and child processes inherit that setting.
         let _ = nix::sys::prctl::set_thp_disable(false);
         signal_hook::flag::register(libc::SIGXFSZ, Arc::default())?;
-        Ok(Arc::new(Self(Mutex::new(Arc::new(Link::standard_input()?)))))
+        Ok(Arc::new(Self(Mutex::new(Arc::new(SeqpacketSocket::from_stdin()?)))))
     }
 
-    fn link(&self) -> Arc<Link> {
+    fn current_socket(&self) -> Arc<SeqpacketSocket> {
         Arc::clone(&self.0.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    fn handover(&self) -> io::Result<Handover> {
-        let Some((Message::Taken { origin, memo, place }, descriptors)) = self.link().receive()
+    fn receive_handover(&self) -> io::Result<MountHandover> {
+        let Some((
+            SupervisorMessage::Taken {
+                origin: fd_origin,
+                memo: saved_mount_settings,
+                place: mount_identity,
+            },
+            descriptors,
+        )) = self.current_socket().receive()
         else {
             return Err(io::Error::other("the mount's supervisor has died"));
         };
         let mut descriptors = descriptors.into_iter();
-        Ok(Handover {
-            origin,
+        Ok(MountHandover {
+            fd_origin,
             device: descriptors.next(),
             journal: descriptors.next(),
-            place,
-            memo,
+            mount_identity,
+            saved_mount_settings,
         })
     }
 
     /// Returns the `memo` text that the running server has left with the supervisor. Only for a
     /// process in [`super::Role::Upgrade`], and only as its first call.
-    pub fn memo(&self) -> io::Result<Option<String>> {
-        Ok(self.handover()?.memo)
+    pub fn receive_saved_mount_settings(&self) -> io::Result<Option<String>> {
+        Ok(self.receive_handover()?.saved_mount_settings)
     }
 
     /// Tells the supervisor why this program can't serve the mount, which cancels the upgrade. Only
     /// for a process in [`super::Role::Upgrade`].
-    pub fn refuse(&self, why: String) {
-        let _ = self.link().send(&Message::Failed(why), &[]);
+    pub fn refuse_upgrade(&self, why: String) {
+        let _ = self.current_socket().send(&SupervisorMessage::Failed(why), &[]);
     }
 
     /// Asks the supervisor for the mount's descriptors. When this returns, the previous server
     /// process is dead.
-    pub fn take(&self) -> io::Result<Handover> {
-        self.link().send(&Message::Take { format: JOURNAL_FORMAT.to_owned() }, &[])?;
-        self.handover()
+    pub fn request_handover(&self) -> io::Result<MountHandover> {
+        self.current_socket()
+            .send(&SupervisorMessage::Take { format: JOURNAL_FORMAT_MAGIC.to_owned() }, &[])?;
+        self.receive_handover()
     }
 
     /// Passes /dev/fuse and the journal to the supervisor. Also starts a thread that, if the
     /// supervisor dies, starts a new supervisor and passes it the same descriptors.
-    fn hand_over(
+    fn send_fds_and_watch_supervisor(
         self: &Arc<Self>,
-        origin: Origin,
-        keep: Message,
+        origin: MountFdOrigin,
+        keep: SupervisorMessage,
         device: OwnedFd,
         journal: Arc<Journal>,
     ) -> io::Result<()> {
         // A failed send is ignored. If the supervisor has died, the thread below notices that at
         // its next receive.
-        let _ = self.link().send(&keep, &[device.as_fd(), journal.as_fd()]);
+        let _ = self.current_socket().send(&keep, &[device.as_fd(), journal.as_fd()]);
         let own = Arc::clone(self);
         let replace = move || -> io::Result<()> {
             let mut child: Option<std::process::Child> = None;
             loop {
-                while own.link().receive::<Message>().is_some() {}
-                if origin != Origin::Server {
+                while own.current_socket().receive::<SupervisorMessage>().is_some() {}
+                if origin != MountFdOrigin::Server {
                     // The supervisor has died, and systemd or the program that started it holds the
                     // descriptors. That program restarts supervisor and server, so this server
                     // kills itself and leaves the journal intact.
-                    journal.freeze();
+                    journal.set_read_only();
                     let _ = signal_hook::low_level::raise(libc::SIGKILL);
                 }
                 child.take().map(|mut child| child.wait());
                 std::thread::sleep(SUPERVISOR_RESTART_PAUSE);
                 tracing::error!("the mount's supervisor has died: a new one starts");
-                let (supervisor, link) =
-                    start(&File::open("/proc/self/exe")?, RESTARTED_SUPERVISOR)?;
+                let (supervisor, link) = spawn_with_control_socket(
+                    &File::open("/proc/self/exe")?,
+                    ROLE_OF_RESTARTED_SUPERVISOR,
+                )?;
                 // Failed sends are ignored. If the new supervisor is dead already, the next receive
                 // shows that.
                 let _ = link.send(&keep, &[device.as_fd(), journal.as_fd()]);
-                let _ = link.send(&Message::Serving, &[]);
+                let _ = link.send(&SupervisorMessage::Serving, &[]);
                 *own.0.lock().unwrap_or_else(PoisonError::into_inner) = Arc::new(link);
                 child = Some(supervisor);
             }
@@ -157,52 +168,68 @@ impl SupervisorLink {
 
     /// Serves a supervised mount as [`crate::mount`] does, and closes the cluster session at the
     /// end. Mounts the file system first, unless it is mounted already. `connect` must call
-    /// [`FileSystem::take_over`]. The supervisor passes `memo` on to later server processes.
+    /// [`FileSystem::connect_and_take_over_session`]. The supervisor passes `memo` on to later server processes.
     pub async fn serve(
         self: &Arc<Self>,
-        handover: Handover,
+        handover: MountHandover,
         config: MountConfig,
         memo: String,
-        connect: impl AsyncFnOnce(Takeover) -> Result<FileSystem, ClientError>,
+        connect: impl AsyncFnOnce(SessionTakeoverInput) -> Result<FileSystem, ClientError>,
         shutdown: impl Future<Output = ()>,
     ) -> Result<(), MountError> {
-        let Handover { origin, device, journal, place, .. } = handover;
+        let MountHandover { fd_origin, device, journal, mount_identity: place, .. } = handover;
         let path = config.mount_point.clone();
         let failed = |error| MountError::Serve { path: path.clone(), error };
         let file = journal.map_or_else(Journal::new_file, Ok).map_err(failed)?;
-        let is_locked = lock(&file).map_err(failed)?;
+        let is_locked = lock_journal(&file).map_err(failed)?;
         let mut inherited = Journal::open(file).map_err(failed)?;
         let journal = Arc::clone(inherited.journal());
         // After an error the journal is frozen first. Otherwise dropping the inherited records
         // would erase what the next server process needs.
         let frozen = |error| {
-            journal.freeze();
+            journal.set_read_only();
             failed(error)
         };
         if !is_locked {
             let journal = Arc::clone(&journal);
-            std::thread::spawn(move || fcntl(&*journal, FcntlArg::F_SETLKW(&whole_file())));
+            std::thread::spawn(move || {
+                fcntl(&*journal, FcntlArg::F_SETLKW(&whole_file_write_lock()))
+            });
         }
-        let mount_records = inherited.take_notes().map_err(frozen)?.into_iter();
+        let mount_records = inherited.remove_takeover_notes().map_err(frozen)?.into_iter();
         let mount_records =
             mount_records.filter_map(|(bytes, note)| Some((codec::decode(&bytes).ok()?, note)));
-        let (notes, has_session) = (Notes(Some(Arc::clone(&journal))), inherited.has_session());
-        let state = InheritedState { notes, mount_records: mount_records.collect(), has_session };
-        let mut takeover = Takeover {
-            inherited,
-            repeated: Vec::new(),
-            cached_until: Instant::now() + KERNEL_CACHE_AGE_MAX,
+        let (mount_journal, has_journaled_client_session) =
+            (MountJournalWriter(Some(Arc::clone(&journal))), inherited.has_session());
+        let state = PreviousServerState {
+            mount_journal,
+            takeover_notes: mount_records.collect(),
+            has_journaled_client_session,
+        };
+        let mut takeover = SessionTakeoverInput {
+            inherited_journal: inherited,
+            resent_syscalls: Vec::new(),
+            kernel_cache_expires_at: Instant::now() + KERNEL_CACHE_AGE_MAX,
         };
         let begin = |device: OwnedFd| {
-            let place = place.unwrap_or_else(|| MountPlace::of(&path));
-            let keep =
-                Message::Keep { format: JOURNAL_FORMAT.to_owned(), place: place.clone(), memo };
-            self.hand_over(origin, keep, device.try_clone()?, Arc::clone(&journal))?;
-            Session::begin(device, &config, state).map(|session| (session, place))
+            let place = place.unwrap_or_else(|| MountIdentity::from_mount_point(&path));
+            let keep = SupervisorMessage::Keep {
+                format: JOURNAL_FORMAT_MAGIC.to_owned(),
+                place: place.clone(),
+                memo,
+            };
+            self.send_fds_and_watch_supervisor(
+                fd_origin,
+                keep,
+                device.try_clone()?,
+                Arc::clone(&journal),
+            )?;
+            FuseSession::start_request_threads(device, &config, state)
+                .map(|session| (session, place))
         };
-        let is_ours = !matches!(origin, Origin::Caller { .. });
+        let is_ours = !matches!(fd_origin, MountFdOrigin::Caller { .. });
         let ending = |result| {
-            let _ = self.link().send(&Message::Ending, &[]);
+            let _ = self.current_socket().send(&SupervisorMessage::Ending, &[]);
             result
         };
         tokio::pin!(shutdown);
@@ -211,18 +238,23 @@ impl SupervisorLink {
             // so that a failed connect leaves no mount behind.
             None => {
                 let fs = tokio::select! { fs = connect(takeover) => fs?, () = &mut shutdown => return Ok(()) };
-                (begin(attach(&config, &prepare(&path)?)?).map_err(failed)?, fs, Vec::new())
+                (
+                    begin(mount_dev_fuse(&config, &prepare_mount_point(&path)?)?)
+                        .map_err(failed)?,
+                    fs,
+                    Vec::new(),
+                )
             }
             Some(device) => {
                 let (mut session, place) = begin(device).map_err(frozen)?;
-                takeover.repeated = session.repeated();
-                let repeated = takeover.repeated.iter().map(Arc::downgrade).collect();
+                takeover.resent_syscalls = session.resent_syscalls();
+                let repeated = takeover.resent_syscalls.iter().map(Arc::downgrade).collect();
                 let mut connecting = Box::pin(connect(takeover));
                 let fs = tokio::select! {
                     fs = &mut connecting => fs?,
-                    end = session.ended() => return ending(end.map_err(frozen)),
+                    end = session.wait_for_unmount() => return ending(end.map_err(frozen)),
                     () = &mut shutdown => {
-                        journal.freeze();
+                        journal.set_read_only();
                         let unmounted = if is_ours { unmount_if_still_mounted(&place) } else { Ok(()) };
                         let why = "it was stopped before the cluster answered: unsynced writes may be lost";
                         return ending(unmounted.and(Err(failed(io::Error::other(why)))));
@@ -231,22 +263,22 @@ impl SupervisorLink {
                 ((session, place), fs, repeated)
             }
         };
-        session.open(&fs);
-        answered(repeated).await;
-        let _ = self.link().send(&Message::Serving, &[]);
+        session.attach_file_system(&fs);
+        wait_until_answered(repeated).await;
+        let _ = self.current_socket().send(&SupervisorMessage::Serving, &[]);
         let result = if is_ours {
-            finish(session, &fs, &place, shutdown).await
+            serve_until_unmounted(session, &fs, &place, shutdown).await
         } else {
             tokio::select! {
-                end = session.ended() => end.map_err(failed),
+                end = session.wait_for_unmount() => end.map_err(failed),
                 () = shutdown => {
-                    fs.stop_queueing();
+                    fs.stop_queueing_changes();
                     sync(&fs).await;
                     // The program that passed the descriptors may start another server. If that
                     // program keeps the journal, the next server continues this session. Otherwise
                     // the next server opens a new session, so this session is closed.
-                    journal.freeze();
-                    if origin == (Origin::Caller { has_journal: true }) {
+                    journal.set_read_only();
+                    if fd_origin == (MountFdOrigin::Caller { has_journal: true }) {
                         return ending(Ok(()));
                     }
                     return ending(Ok(fs.cluster().close().await?));
@@ -260,22 +292,22 @@ impl SupervisorLink {
 }
 
 /// A write lock on a whole file.
-fn whole_file() -> libc::flock {
+fn whole_file_write_lock() -> libc::flock {
     libc::flock { l_type: libc::F_WRLCK as _, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 }
 }
 
 /// Locks the journal, waiting until no other process can write to it. Returns `false` if the lock
 /// is still held by a process that is known to be dead, so that the journal is safe to use without
 /// the lock.
-fn lock(journal: &OwnedFd) -> io::Result<bool> {
+fn lock_journal(journal: &OwnedFd) -> io::Result<bool> {
     let began = Instant::now();
-    while fcntl(journal, FcntlArg::F_SETLK(&whole_file())).is_err() {
-        let mut other = whole_file();
+    while fcntl(journal, FcntlArg::F_SETLK(&whole_file_write_lock())).is_err() {
+        let mut other = whole_file_write_lock();
         fcntl(journal, FcntlArg::F_GETLK(&mut other))?;
         let is_dead = match other.l_pid {
             0 => {
-                std::env::var_os(UNSEEN_IS_DEAD).is_some()
-                    && began.elapsed() >= UNSEEN_SERVER_GRACE_PERIOD
+                std::env::var_os(PREVIOUS_SERVER_KILLED_ENV_VAR).is_some()
+                    && began.elapsed() >= KILLED_SERVER_GRACE_PERIOD
             }
             pid => has_died(Pid::from_raw(pid)),
         };

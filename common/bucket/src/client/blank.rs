@@ -12,46 +12,47 @@ use aws_smithy_runtime_api::client::interceptors::{
 
 /// The character that is put before a key of only white space, so that the SDK accepts the key. It
 /// is from a private plane of Unicode, so real names hardly ever have it.
-const BLANK_KEY_MARKER: char = '\u{10EBB0}';
-/// [`BLANK_KEY_MARKER`] as it appears in a request's percent-encoded path.
-const BLANK_KEY_MARKER_ENCODED: &str = "%F4%8E%AE%B0";
+const WHITESPACE_KEY_ESCAPE: char = '\u{10EBB0}';
+/// [`WHITESPACE_KEY_ESCAPE`] as it appears in a request's percent-encoded path.
+const PERCENT_ENCODED_KEY_ESCAPE: &str = "%F4%8E%AE%B0";
 
-/// Escapes a key that the SDK would treat as missing, by putting [`BLANK_KEY_MARKER`] before its
+/// Escapes a key that the SDK would treat as missing, by putting [`WHITESPACE_KEY_ESCAPE`] before its
 /// last component.
-pub(super) fn mark(key: String) -> String {
+pub(super) fn escape_whitespace_key(key: String) -> String {
     // A name that already looks escaped gets a second marker character, so that removing one marker
     // restores the name.
     let (before, name) = key.split_at(key.rfind('/').map_or(0, |slash| slash + 1));
-    if key.trim().is_empty() || is_marked(name) {
-        format!("{before}{BLANK_KEY_MARKER}{name}")
+    if key.trim().is_empty() || is_escaped_whitespace_name(name) {
+        format!("{before}{WHITESPACE_KEY_ESCAPE}{name}")
     } else {
         key
     }
 }
 
-/// Whether a key's last component consists of [`BLANK_KEY_MARKER`] characters followed only by
+/// Whether a key's last component consists of [`WHITESPACE_KEY_ESCAPE`] characters followed only by
 /// white space.
-fn is_marked(name: &str) -> bool {
-    name.starts_with(BLANK_KEY_MARKER)
-        && name.trim_start_matches(BLANK_KEY_MARKER).trim().is_empty()
+fn is_escaped_whitespace_name(name: &str) -> bool {
+    name.starts_with(WHITESPACE_KEY_ESCAPE)
+        && name.trim_start_matches(WHITESPACE_KEY_ESCAPE).trim().is_empty()
 }
 
-/// Removes the [`BLANK_KEY_MARKER`] character from a request's URI. `None`: the URI has no such
+/// Removes the [`WHITESPACE_KEY_ESCAPE`] character from a request's URI. `None`: the URI has no such
 /// escape.
-fn remove_marker_from_uri(uri: &str) -> Option<String> {
+fn unescape_whitespace_key_in_uri(uri: &str) -> Option<String> {
     let path = uri.split('?').next()?;
     let at = path.rfind('/')? + 1;
-    let after = uri[at..].strip_prefix(BLANK_KEY_MARKER_ENCODED)?;
-    is_marked(&crate::client::decode(&path[at..], true)).then(|| format!("{}{after}", &uri[..at]))
+    let after = uri[at..].strip_prefix(PERCENT_ENCODED_KEY_ESCAPE)?;
+    is_escaped_whitespace_name(&crate::client::url_decode_listed_key(&path[at..], true))
+        .then(|| format!("{}{after}", &uri[..at]))
 }
 
-/// An SDK interceptor that removes [`BLANK_KEY_MARKER`] from a request's path before the request is
+/// An SDK interceptor that removes [`WHITESPACE_KEY_ESCAPE`] from a request's path before the request is
 /// signed.
 #[derive(Debug)]
-pub(super) struct BlankKeyUnescaper;
+pub(super) struct UnescapeKeyInterceptor;
 
 #[dyn_dispatch_hint]
-impl Intercept for BlankKeyUnescaper {
+impl Intercept for UnescapeKeyInterceptor {
     fn name(&self) -> &'static str {
         "ebb-blank-keys"
     }
@@ -63,7 +64,7 @@ impl Intercept for BlankKeyUnescaper {
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
         let request = context.request_mut();
-        if let Some(uri) = remove_marker_from_uri(request.uri()) {
+        if let Some(uri) = unescape_whitespace_key_in_uri(request.uri()) {
             request.set_uri(uri)?;
         }
         Ok(())
@@ -77,10 +78,13 @@ mod tests {
     #[test]
     fn the_mark_matches_its_form_in_a_path() {
         let encoded: String =
-            BLANK_KEY_MARKER.to_string().bytes().map(|b| format!("%{b:02X}")).collect();
-        assert_eq!(encoded, BLANK_KEY_MARKER_ENCODED);
-        assert_eq!(mark("a ".to_owned()), "a ");
-        assert_eq!(mark(" \u{3000}".to_owned()), format!("{BLANK_KEY_MARKER} \u{3000}"));
+            WHITESPACE_KEY_ESCAPE.to_string().bytes().map(|b| format!("%{b:02X}")).collect();
+        assert_eq!(encoded, PERCENT_ENCODED_KEY_ESCAPE);
+        assert_eq!(escape_whitespace_key("a ".to_owned()), "a ");
+        assert_eq!(
+            escape_whitespace_key(" \u{3000}".to_owned()),
+            format!("{WHITESPACE_KEY_ESCAPE} \u{3000}")
+        );
     }
 
     #[test]
@@ -88,13 +92,13 @@ mod tests {
         let uri = |key: &str| {
             format!(
                 "http://s3/b/{}?x=/",
-                key.replace(BLANK_KEY_MARKER, BLANK_KEY_MARKER_ENCODED).replace(' ', "%20")
+                key.replace(WHITESPACE_KEY_ESCAPE, PERCENT_ENCODED_KEY_ESCAPE).replace(' ', "%20")
             )
         };
         for key in [" ", "a/ ", "M", "M ", "MM ", "a/M", "a/M ", "M/a", "a/Mb", "M /M", "a/M/"] {
-            let key = key.replace('M', &BLANK_KEY_MARKER.to_string());
-            let sent = uri(&mark(key.clone()));
-            assert_eq!(remove_marker_from_uri(&sent).unwrap_or(sent), uri(&key));
+            let key = key.replace('M', &WHITESPACE_KEY_ESCAPE.to_string());
+            let sent = uri(&escape_whitespace_key(key.clone()));
+            assert_eq!(unescape_whitespace_key_in_uri(&sent).unwrap_or(sent), uri(&key));
         }
     }
 }

@@ -18,7 +18,7 @@ use bytes::{Bytes, BytesMut};
 use hyper::body::{Body, Frame, SizeHint};
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::{link::ProgressCounter, sums::SectionChecksums};
+use super::{link::UploadProgressCounter, sums::ChecksumObjectSection};
 use crate::{
     checksums::{CHECKSUM_UNIT_BYTES, ChecksumVerdict, ChecksumVerifier, Checksums},
     error::{ErrorKind, S3Error},
@@ -50,14 +50,18 @@ impl UploadBody {
 
     /// Converts the upload's bytes into a stream for the SDK. Each buffer that the connection takes
     /// increments the progress counter `steps`.
-    pub(super) fn into_stream(self, steps: ProgressCounter) -> ByteStream {
+    pub(super) fn into_byte_stream(self, upload_progress: UploadProgressCounter) -> ByteStream {
         let remaining_bytes = self.len();
         let mut pieces = VecDeque::from(self.pieces);
         pieces.retain(|p| !p.is_empty());
         if pieces.len() <= 1 && remaining_bytes <= BODY_FRAME_BYTES_MAX as u64 {
             return ByteStream::from(pieces.pop_front().unwrap_or_default());
         }
-        ByteStream::new(SdkBody::from_body_1_x(BufferListBody { pieces, remaining_bytes, steps }))
+        ByteStream::new(SdkBody::from_body_1_x(BufferListBody {
+            pieces,
+            remaining_bytes,
+            upload_progress,
+        }))
     }
 }
 
@@ -91,7 +95,7 @@ impl<const N: usize> From<&'static [u8; N]> for UploadBody {
 struct BufferListBody {
     pieces: VecDeque<Bytes>,
     remaining_bytes: u64,
-    steps: ProgressCounter,
+    upload_progress: UploadProgressCounter,
 }
 
 impl Body for BufferListBody {
@@ -107,7 +111,7 @@ impl Body for BufferListBody {
             self.pieces.push_front(frame.split_off(BODY_FRAME_BYTES_MAX));
         }
         self.remaining_bytes -= frame.len() as u64;
-        self.steps.step();
+        self.upload_progress.record_progress();
         Poll::Ready(Some(Ok(Frame::data(frame))))
     }
 
@@ -127,9 +131,9 @@ pub struct GetBody {
     pub(super) stream: ByteStream,
     pub(super) received_bytes: u64,
     pub(super) key: String,
-    pub(super) idle: Duration,
+    pub(super) idle_timeout: Duration,
     pub(super) verifier: ChecksumVerifier,
-    pub(super) mismatch_fingerprint: Option<u32>,
+    pub(super) checksum_mismatch_fingerprint: Option<u32>,
     /// The permit for one S3 request in flight. It is held until the body is read or dropped,
     /// because an open body still occupies a connection.
     pub(super) _permit: OwnedSemaphorePermit,
@@ -159,27 +163,28 @@ impl GetBody {
     }
 
     /// Sets the checksums to compare with, if they are known.
-    pub(super) fn compare_with(&mut self, known: &SectionChecksums) {
+    pub(super) fn set_expected_checksums(&mut self, known: &ChecksumObjectSection) {
         if !known.is_empty() && self.received_bytes == 0 {
             let first = self.range.start.div_ceil(CHECKSUM_UNIT_BYTES);
-            let from_first = (first..).map(|unit| known.crc_of_unit(unit));
-            self.verifier = ChecksumVerifier::units(from_first, true, &self.range, self.info.size);
+            let from_first = (first..).map(|unit| known.crc_at_index(unit));
+            self.verifier =
+                ChecksumVerifier::from_crc_list(from_first, true, &self.range, self.info.size);
         }
     }
 
     /// Returns a fingerprint of the received bytes if they don't match recorded checksums that may
     /// be from an earlier version of the object. Valid only after the last piece was read.
-    pub(super) fn mismatch_fingerprint(&self) -> Option<u32> {
-        self.mismatch_fingerprint
+    pub(super) fn checksum_mismatch_fingerprint(&self) -> Option<u32> {
+        self.checksum_mismatch_fingerprint
     }
 
     /// Returns the next piece of the body. Returns `None` only after the whole range was received.
     pub async fn next(&mut self) -> Result<Option<Bytes>, S3Error> {
         let fail = |kind, key: &str, text: String| S3Error::new(kind, Operation::Get, key, text);
         loop {
-            let piece = match tokio::time::timeout(self.idle, self.stream.next()).await {
+            let piece = match tokio::time::timeout(self.idle_timeout, self.stream.next()).await {
                 Err(_) => {
-                    let text = format!("no data for {:?}", self.idle);
+                    let text = format!("no data for {:?}", self.idle_timeout);
                     return Err(fail(ErrorKind::Timeout, &self.key, text));
                 }
                 Ok(Some(Err(e))) => {
@@ -192,10 +197,11 @@ impl GetBody {
                 }
                 Ok(Some(Ok(piece))) => piece,
                 Ok(None) if self.received_bytes == self.expected_bytes() => {
-                    match std::mem::replace(&mut self.verifier, ChecksumVerifier::Nothing).end() {
+                    match std::mem::replace(&mut self.verifier, ChecksumVerifier::Nothing).finish()
+                    {
                         ChecksumVerdict::Right => {}
-                        ChecksumVerdict::Inconclusive(bytes) => {
-                            self.mismatch_fingerprint = Some(bytes)
+                        ChecksumVerdict::Inconclusive(fingerprint) => {
+                            self.checksum_mismatch_fingerprint = Some(fingerprint)
                         }
                         ChecksumVerdict::Wrong => {
                             let text = format!("{:?} does not match its checksums", self.range);
@@ -219,7 +225,7 @@ impl GetBody {
                 return Err(fail(ErrorKind::Integrity, &self.key, text));
             }
             if !piece.is_empty() {
-                self.verifier.take(&piece);
+                self.verifier.update(&piece);
                 return Ok(Some(piece));
             }
         }

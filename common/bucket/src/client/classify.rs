@@ -17,7 +17,11 @@ use crate::{
 /// Maximum length of an S3 error's text in bytes. A longer text is truncated.
 const ERROR_MESSAGE_BYTES_MAX: usize = 400;
 
-pub(super) fn classify<E>(op: Operation, key: &str, error: SdkError<E, HttpResponse>) -> S3Error
+pub(super) fn classify_sdk_error<E>(
+    op: Operation,
+    key: &str,
+    error: SdkError<E, HttpResponse>,
+) -> S3Error
 where
     E: ProvideErrorMetadata + Error + 'static,
 {
@@ -50,15 +54,16 @@ where
             };
             (kind, "no reply in time".to_owned())
         }
-        SdkError::DispatchFailure(failure) => {
-            (kind_of_connector_error(op, failure.as_connector_error(), &error), causes_text(&error))
-        }
+        SdkError::DispatchFailure(failure) => (
+            kind_of_connector_error(op, failure.as_connector_error(), &error),
+            format_error_causes(&error),
+        ),
         SdkError::ConstructionFailure(_) => {
-            let text = causes_text(&error);
-            let lacks_key = is_about_credentials(&text);
+            let text = format_error_causes(&error);
+            let lacks_key = mentions_credentials(&text);
             (if lacks_key { ErrorKind::Credentials } else { ErrorKind::Invalid }, text)
         }
-        _ => (kind_for_unknown_outcome(op, ErrorKind::Server), causes_text(&error)),
+        _ => (kind_for_unknown_outcome(op, ErrorKind::Server), format_error_causes(&error)),
     };
     // No credentials were found, so no request was sent. The SDK's text is a dump of all its
     // providers, and is replaced by a short message.
@@ -93,7 +98,7 @@ pub(super) fn is_refusal_without_reason(error: &S3Error) -> bool {
 }
 
 /// The texts of an error's causes, without the SDK's dump of its structures.
-fn causes_text(error: &(dyn Error + 'static)) -> String {
+fn format_error_causes(error: &(dyn Error + 'static)) -> String {
     let mut texts: Vec<String> =
         std::iter::successors(error.source(), |e| (*e).source()).map(|e| e.to_string()).collect();
     texts.retain(|text| !["io error", "other", "client error (Connect)"].contains(&text.as_str()));
@@ -160,14 +165,14 @@ fn kind_of_connector_error(
     error: &(dyn Error + 'static),
 ) -> ErrorKind {
     if never_connected(error) {
-        return if is_about_tls(error) { ErrorKind::Tls } else { ErrorKind::Connect };
+        return if is_tls_error(error) { ErrorKind::Tls } else { ErrorKind::Connect };
     }
     // The SDK also reports errors from before a request is sent, such as missing credentials, as a
     // dispatch failure. Only an HTTP error among the causes shows that the request may have been
     // sent.
-    let sent = find::<hyper_util::client::legacy::Error>(error).is_some()
-        || find::<hyper::Error>(error).is_some();
-    if !sent && is_about_credentials(&DisplayErrorContext(error).to_string()) {
+    let sent = find_cause::<hyper_util::client::legacy::Error>(error).is_some()
+        || find_cause::<hyper::Error>(error).is_some();
+    if !sent && mentions_credentials(&DisplayErrorContext(error).to_string()) {
         return ErrorKind::Credentials;
     }
     match connector {
@@ -179,23 +184,23 @@ fn kind_of_connector_error(
 
 /// Whether the connection failed, so that nothing of the request was sent.
 fn never_connected(error: &(dyn Error + 'static)) -> bool {
-    find::<hyper_util::client::legacy::Error>(error).is_some_and(|e| e.is_connect())
+    find_cause::<hyper_util::client::legacy::Error>(error).is_some_and(|e| e.is_connect())
 }
 
 /// Whether a connection failed because of TLS. rustls reports a refused certificate, and bytes that
 /// are not TLS, as an I/O error of kind `InvalidData`. The connector wraps that error in a second
 /// I/O error.
-fn is_about_tls(error: &(dyn Error + 'static)) -> bool {
-    let outer = find::<io::Error>(error);
+fn is_tls_error(error: &(dyn Error + 'static)) -> bool {
+    let outer = find_cause::<io::Error>(error);
     let inner = std::iter::successors(outer, |e| e.get_ref()?.downcast_ref::<io::Error>());
     inner.into_iter().any(|e| e.kind() == io::ErrorKind::InvalidData)
 }
 
-fn is_about_credentials(text: &str) -> bool {
+fn mentions_credentials(text: &str) -> bool {
     text.contains("redentials") || text.contains("identity")
 }
 
-fn find<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a T> {
+fn find_cause<'a, T: Error + 'static>(error: &'a (dyn Error + 'static)) -> Option<&'a T> {
     let mut next = Some(error);
     while let Some(error) = next {
         if let Some(found) = error.downcast_ref::<T>() {
@@ -234,7 +239,7 @@ mod tests {
 
     #[test]
     fn answers_are_sorted_into_try_again_and_never() {
-        use crate::Advice::*;
+        use crate::RetryAdvice::*;
         for (status, code, advice) in [
             (503, "SlowDown", TryAgain),
             (400, "ExpiredToken", TryAgain),
@@ -249,7 +254,7 @@ mod tests {
             (412, "PreconditionFailed", CheckObject),
         ] {
             for op in [Operation::Get, Operation::Put] {
-                assert_eq!(kind_of_reply(op, status, code).advice(), advice, "{op} {code}");
+                assert_eq!(kind_of_reply(op, status, code).retry_advice(), advice, "{op} {code}");
             }
         }
     }

@@ -30,14 +30,14 @@ use aws_smithy_runtime_api::client::{
 use aws_smithy_types::{retry::RetryConfig, timeout::TimeoutConfig};
 use rustls::pki_types::{CertificateDer, pem::PemObject};
 
-use super::{blank::BlankKeyUnescaper, credentials::RenewingProvider, self_signed};
+use super::{blank::UnescapeKeyInterceptor, credentials::RenewingCredentialsProvider, self_signed};
 use crate::config::BucketConfig;
 
 const REGION_DEFAULT: &str = "us-east-1";
 
 /// How this process reaches S3 and the services that give credentials.
 #[derive(Clone, Debug)]
-pub(super) struct Connectors {
+pub(super) struct AwsConnectionSettings {
     pub(super) region: Region,
     pub(super) http: SharedHttpClient,
     /// The URL of the S3 server. `None`: AWS's default endpoint.
@@ -53,12 +53,12 @@ pub(super) fn env_variable(name: &str) -> Option<String> {
 
 /// Reads the current AWS profile files. Files that can't be parsed give an empty result here, and
 /// the SDK reports the error.
-pub(super) async fn profiles() -> ProfileSet {
+pub(super) async fn load_aws_profiles() -> ProfileSet {
     let (files, variables, paths) = Default::default();
     aws_config::profile::load(&files, &variables, &paths, None).await.unwrap_or_default()
 }
 
-pub(super) async fn client(config: &BucketConfig) -> Client {
+pub(super) async fn build_sdk_client(config: &BucketConfig) -> Client {
     let ((tls, bundle), tls_config_error) = match load_trusted_certificates().await {
         Ok(trusted) => (trusted, None),
         Err(why) => (Default::default(), Some(why)),
@@ -84,14 +84,17 @@ pub(super) async fn client(config: &BucketConfig) -> Client {
     let plain = endpoint.as_ref().is_some_and(|url| url.starts_with("http://"));
     let s3_http = match &endpoint {
         _ if plain => Some(http_client(None)),
-        Some(url) if !bundle.is_empty() => {
-            self_signed::client(url, bundle, config.timeouts.connect())
-        }
+        Some(url) if !bundle.is_empty() => self_signed::build_self_signed_tls_client(
+            url,
+            bundle,
+            config.timeouts.connect_timeout(),
+        ),
         _ => None,
     };
     let s3_http = s3_http.unwrap_or_else(|| http.clone());
     // The SDK gets only a connect timeout, because `Bucket::send` limits the time of each request.
-    let timeouts = TimeoutConfig::builder().connect_timeout(config.timeouts.connect()).build();
+    let timeouts =
+        TimeoutConfig::builder().connect_timeout(config.timeouts.connect_timeout()).build();
     let mut sdk = aws_sdk_s3::config::Builder::from(&shared)
         .http_client(s3_http.clone())
         .retry_config(RetryConfig::disabled())
@@ -101,11 +104,11 @@ pub(super) async fn client(config: &BucketConfig) -> Client {
         .response_checksum_validation(ResponseChecksumValidation::WhenRequired)
         .force_path_style(config.path_style.unwrap_or(endpoint.is_some()))
         .identity_cache(IdentityCache::no_cache())
-        .interceptor(RequestGate {
-            read_only: config.read_only,
+        .interceptor(PreSendCheckInterceptor {
+            is_read_only: config.read_only,
             tls_config_error: tls_config_error.filter(|_| !plain),
         })
-        .interceptor(BlankKeyUnescaper);
+        .interceptor(UnescapeKeyInterceptor);
     if let Some(endpoint) = &config.endpoint {
         // The endpoint in the configuration also takes precedence over AWS_ENDPOINT_URL_S3.
         sdk = sdk.endpoint_url(endpoint.clone());
@@ -119,8 +122,8 @@ pub(super) async fn client(config: &BucketConfig) -> Client {
             "ebb-configuration",
         )),
         None => {
-            let renewed = RenewingProvider::new(
-                Connectors { region, http, endpoint, s3_http },
+            let renewed = RenewingCredentialsProvider::new(
+                AwsConnectionSettings { region, http, endpoint, s3_http },
                 config.read_only,
             );
             sdk.credentials_provider(renewed.clone()).interceptor(renewed)
@@ -131,14 +134,14 @@ pub(super) async fn client(config: &BucketConfig) -> Client {
 
 /// An SDK interceptor that refuses S3 requests that must not be sent.
 #[derive(Debug)]
-struct RequestGate {
+struct PreSendCheckInterceptor {
     /// If set, every request that would change the bucket is refused (R105).
-    read_only: bool,
+    is_read_only: bool,
     /// If set, the client's TLS settings are unusable, and all requests are refused with this text.
     tls_config_error: Option<String>,
 }
 
-impl Intercept for RequestGate {
+impl Intercept for PreSendCheckInterceptor {
     fn name(&self) -> &'static str {
         "ebb-gate"
     }
@@ -154,18 +157,19 @@ impl Intercept for RequestGate {
         }
         let operation = bag.load::<Metadata>().map_or("", Metadata::name);
         let reads = ["Get", "Head", "List"].iter().any(|verb| operation.starts_with(verb));
-        if self.read_only && !reads { Err("the cluster is read-only".into()) } else { Ok(()) }
+        if self.is_read_only && !reads { Err("the cluster is read-only".into()) } else { Ok(()) }
     }
 }
 
 /// Loads the certificates of `AWS_CA_BUNDLE` or the profile's `ca_bundle`, or else those of the
 /// machine. Also returns the bundle's certificates as a list.
 async fn load_trusted_certificates() -> Result<(TlsContext, Vec<CertificateDer<'static>>), String> {
-    let (setting, path) = match (env_variable("AWS_CA_BUNDLE"), profiles().await.get("ca_bundle")) {
-        (Some(path), _) => ("AWS_CA_BUNDLE", path),
-        (None, Some(path)) => ("the profile's ca_bundle", path.to_owned()),
-        (None, None) => return Ok(Default::default()),
-    };
+    let (setting, path) =
+        match (env_variable("AWS_CA_BUNDLE"), load_aws_profiles().await.get("ca_bundle")) {
+            (Some(path), _) => ("AWS_CA_BUNDLE", path),
+            (None, Some(path)) => ("the profile's ca_bundle", path.to_owned()),
+            (None, None) => return Ok(Default::default()),
+        };
     let bad = |why: &dyn std::fmt::Display| format!("TLS: {setting} names {path}: {why}");
     let pem = tokio::fs::read(&path).await.map_err(|e| bad(&e))?;
     // Parses and checks the certificates here, because the SDK's connector panics on a certificate

@@ -20,11 +20,11 @@ pub(super) struct RequestStats {
     pub(super) requests: S3Requests,
     /// The last request failed.
     pub(super) is_failing: bool,
-    waited: Duration,
+    total_reply_wait: Duration,
 }
 
 impl RequestCounters {
-    pub(super) fn state(&self) -> RequestStats {
+    pub(super) fn snapshot(&self) -> RequestStats {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -50,7 +50,7 @@ impl RequestCounters {
         state.is_failing =
             error.is_some_and(|e| !matches!(e.kind, NotFound | PreconditionFailed | Conflict));
         state.requests.errors += u64::from(state.is_failing);
-        state.waited += took;
-        state.requests.wait_ms = state.waited.as_millis() as u64;
+        state.total_reply_wait += took;
+        state.requests.wait_ms = state.total_reply_wait.as_millis() as u64;
     }
 }

@@ -1,11 +1,11 @@
 //! The credentials of one process, which may be renewed at any time (docs/run/BUCKETS.md).
 //!
 //! The SDK reads profile files once, and keeps credentials until they expire, whatever S3 says of
-//! them. So its cache is off, and [`RenewingProvider`] asks a new chain of providers:
+//! them. So its cache is off, and [`RenewingCredentialsProvider`] asks a new chain of providers:
 //! * when a profile file has changed;
 //! * when half of the credentials' lifetime is over, or five minutes before their end if that is
 //!   later;
-//! * after S3 refused a request, at most once in [`RELOAD_INTERVAL_MIN`]; if the refusal was
+//! * after S3 refused a request, at most once in [`CREDENTIALS_RELOAD_INTERVAL_MIN`]; if the refusal was
 //!   `AccessDenied`, at most once in [`RELOAD_INTERVAL_AFTER_DENIAL`].
 //!
 //! If the chain fails, the last credentials stay in use until they expire.
@@ -28,18 +28,18 @@ use aws_smithy_runtime_api::client::interceptors::context::{
     AfterDeserializationInterceptorContextRef, BeforeTransmitInterceptorContextMut,
 };
 
-use super::connect::{Connectors, env_variable};
+use super::connect::{AwsConnectionSettings, env_variable};
 use super::web_identity::WebIdentity;
 
 /// Minimum time between two loads of credentials, unless a profile file has changed.
-const RELOAD_INTERVAL_MIN: Duration = Duration::from_secs(1);
+const CREDENTIALS_RELOAD_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Minimum time between two loads of credentials after `AccessDenied`. That error may mean that the
 /// credentials were revoked, but every forbidden object causes it too.
 const RELOAD_INTERVAL_AFTER_DENIAL: Duration = Duration::from_secs(60);
 /// Timeout for loading credentials from the providers.
 const CREDENTIALS_LOAD_TIMEOUT: Duration = Duration::from_secs(20);
 /// Credentials are renewed at most this long before they expire.
-const RENEW_BEFORE_EXPIRY_MAX: Duration = Duration::from_secs(300);
+const RENEWAL_LEAD_TIME_MAX: Duration = Duration::from_secs(300);
 /// A placeholder access key for a process without credentials. Requests with this key are sent
 /// unsigned.
 const ANONYMOUS_ACCESS_KEY: &str = "EBB-ANONYMOUS";
@@ -47,14 +47,14 @@ const ANONYMOUS_ACCESS_KEY: &str = "EBB-ANONYMOUS";
 /// Provides credentials to the SDK, and renews them. The provider is also an SDK interceptor, so
 /// that it sees when S3 refuses the credentials.
 #[derive(Clone, Debug)]
-pub(super) struct RenewingProvider(Arc<ProviderState>);
+pub(super) struct RenewingCredentialsProvider(Arc<ProviderState>);
 
 #[derive(Debug)]
 struct ProviderState {
-    connectors: Connectors,
+    connection_settings: AwsConnectionSettings,
     /// Whether to send requests unsigned if no credentials are found, because the bucket may be
     /// public.
-    may_be_anonymous: bool,
+    allows_unsigned_requests: bool,
     profile_files: Vec<PathBuf>,
     state: Mutex<CredentialsState>,
     /// Held while credentials are loaded, so that only one request loads them.
@@ -69,8 +69,8 @@ struct CredentialsState {
     credentials: Option<Credentials>,
     renew_at: Option<SystemTime>,
     /// The inode, size and ctime of each profile file just before credentials were last loaded.
-    file_versions: ProfileFileVersions,
-    loaded: Option<Instant>,
+    profile_file_versions: ProfileFileVersions,
+    last_loaded_at: Option<Instant>,
     /// Whether S3 has refused a request since credentials were last loaded.
     was_refused_since_load: bool,
     /// Why the last load of credentials failed, if no usable credentials remain.
@@ -81,15 +81,18 @@ impl CredentialsState {
     /// The credentials, unless they have expired or a profile file has changed.
     fn usable_credentials(&self, file_versions: &ProfileFileVersions) -> Option<Credentials> {
         let is_live = |c: &Credentials| c.expiry().is_none_or(|end| SystemTime::now() < end);
-        self.credentials.clone().filter(|c| is_live(c) && self.file_versions == *file_versions)
+        self.credentials
+            .clone()
+            .filter(|c| is_live(c) && self.profile_file_versions == *file_versions)
     }
 
     /// Returns the result of the last load of credentials, if that load has only just ended.
     /// Otherwise all waiting requests would, one after the other, ask a provider that fails or
     /// gives expired credentials.
     fn recent_load_result(&self, file_versions: &ProfileFileVersions) -> Option<provider::Result> {
-        self.loaded.filter(|at| {
-            at.elapsed() < RELOAD_INTERVAL_MIN && self.file_versions == *file_versions
+        self.last_loaded_at.filter(|at| {
+            at.elapsed() < CREDENTIALS_RELOAD_INTERVAL_MIN
+                && self.profile_file_versions == *file_versions
         })?;
         match &self.load_error {
             Some(why) => Some(Err(CredentialsError::provider_error(why.clone()))),
@@ -100,12 +103,15 @@ impl CredentialsState {
     fn is_reload_due(&self) -> bool {
         let is_old = self.renew_at.is_some_and(|at| at <= SystemTime::now());
         (is_old || self.was_refused_since_load)
-            && self.loaded.is_none_or(|at| at.elapsed() >= RELOAD_INTERVAL_MIN)
+            && self.last_loaded_at.is_none_or(|at| at.elapsed() >= CREDENTIALS_RELOAD_INTERVAL_MIN)
     }
 }
 
-impl RenewingProvider {
-    pub(super) fn new(connectors: Connectors, may_be_anonymous: bool) -> Self {
+impl RenewingCredentialsProvider {
+    pub(super) fn new(
+        connection_settings: AwsConnectionSettings,
+        allows_unsigned_requests: bool,
+    ) -> Self {
         let home = std::env::home_dir().unwrap_or_default();
         let file = |(name, default): (&str, &str)| {
             let path = env_variable(name).unwrap_or_else(|| default.to_owned());
@@ -118,8 +124,8 @@ impl RenewingProvider {
         let (profile_files, state, load_lock) =
             (profile_files.map(file).into(), Mutex::default(), Default::default());
         Self(Arc::new(ProviderState {
-            connectors,
-            may_be_anonymous,
+            connection_settings,
+            allows_unsigned_requests,
             profile_files,
             state,
             load_lock,
@@ -130,7 +136,7 @@ impl RenewingProvider {
         self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn file_versions(&self) -> ProfileFileVersions {
+    fn profile_file_versions(&self) -> ProfileFileVersions {
         let version = |m: std::fs::Metadata| (m.ino(), m.size(), m.ctime(), m.ctime_nsec());
         self.0.profile_files.iter().map(|file| file.metadata().ok().map(version)).collect()
     }
@@ -145,7 +151,7 @@ impl RenewingProvider {
     }
 
     async fn current_credentials(&self) -> provider::Result {
-        let _loading = match self.cached_credentials(&self.file_versions()) {
+        let _loading = match self.cached_credentials(&self.profile_file_versions()) {
             (Some(credentials), false) => return Ok(credentials),
             // Only one request waits for new credentials. The other requests continue with the
             // previous credentials.
@@ -155,7 +161,7 @@ impl RenewingProvider {
             },
             (None, _) => self.0.load_lock.lock().await,
         };
-        let file_versions = self.file_versions();
+        let file_versions = self.profile_file_versions();
         if let (Some(credentials), false) = self.cached_credentials(&file_versions) {
             return Ok(credentials);
         }
@@ -166,9 +172,9 @@ impl RenewingProvider {
         let loaded =
             loaded.unwrap_or(Err(CredentialsError::provider_timed_out(CREDENTIALS_LOAD_TIMEOUT)));
         let mut state = self.state();
-        (state.file_versions, state.loaded) = (file_versions, Some(Instant::now()));
+        (state.profile_file_versions, state.last_loaded_at) = (file_versions, Some(Instant::now()));
         (state.was_refused_since_load, state.load_error) = (false, None);
-        let credentials = match (loaded, state.usable_credentials(&state.file_versions)) {
+        let credentials = match (loaded, state.usable_credentials(&state.profile_file_versions)) {
             (Ok(credentials), _) => credentials,
             // Keeps the previous credentials: the load may have failed only because a tool is
             // writing the profile file right now.
@@ -179,7 +185,7 @@ impl RenewingProvider {
                 }
                 return Ok(last);
             }
-            (Err(error), None) if self.0.may_be_anonymous && is_unconfigured(&error) => {
+            (Err(error), None) if self.0.allows_unsigned_requests && is_unconfigured(&error) => {
                 Credentials::new(
                     ANONYMOUS_ACCESS_KEY,
                     ANONYMOUS_ACCESS_KEY,
@@ -195,14 +201,14 @@ impl RenewingProvider {
                 return Err(error);
             }
         };
-        state.renew_at = credentials.expiry().map(|end| renew_at(SystemTime::now(), end));
+        state.renew_at = credentials.expiry().map(|end| renewal_time(SystemTime::now(), end));
         state.credentials = Some(credentials.clone());
         Ok(credentials)
     }
 
     /// Loads credentials from the first provider that has any, in the SDK's order of providers.
     async fn load(&self) -> provider::Result {
-        let connectors = &self.0.connectors;
+        let connectors = &self.0.connection_settings;
         if let Some(identity) = WebIdentity::find().await {
             return identity.credentials(connectors).await;
         }
@@ -213,11 +219,11 @@ impl RenewingProvider {
 }
 
 /// When to renew credentials that were loaded `now` and expire at `end`.
-fn renew_at(now: SystemTime, end: SystemTime) -> SystemTime {
-    end - (end.duration_since(now).unwrap_or_default() / 2).min(RENEW_BEFORE_EXPIRY_MAX)
+fn renewal_time(now: SystemTime, expires_at: SystemTime) -> SystemTime {
+    expires_at - (expires_at.duration_since(now).unwrap_or_default() / 2).min(RENEWAL_LEAD_TIME_MAX)
 }
 
-impl ProvideCredentials for RenewingProvider {
+impl ProvideCredentials for RenewingCredentialsProvider {
     fn provide_credentials<'a>(&'a self) -> future::ProvideCredentials<'a>
     where
         Self: 'a,
@@ -226,7 +232,7 @@ impl ProvideCredentials for RenewingProvider {
     }
 }
 
-impl Intercept for RenewingProvider {
+impl Intercept for RenewingCredentialsProvider {
     fn name(&self) -> &'static str {
         "ebb-credentials"
     }
@@ -265,7 +271,7 @@ impl Intercept for RenewingProvider {
                         .is_none_or(|c| c == "AccessDenied");
             let mut state = self.state();
             let is_young =
-                state.loaded.is_some_and(|at| at.elapsed() < RELOAD_INTERVAL_AFTER_DENIAL);
+                state.last_loaded_at.is_some_and(|at| at.elapsed() < RELOAD_INTERVAL_AFTER_DENIAL);
             state.was_refused_since_load |= !(is_denial && is_young);
         }
         Ok(())
@@ -287,8 +293,8 @@ mod tests {
     #[test]
     fn credentials_are_renewed_well_before_they_expire() {
         let at = |s| SystemTime::UNIX_EPOCH + Duration::from_secs(s);
-        assert_eq!(renew_at(at(1_000), at(4_600)), at(4_300));
-        assert_eq!(renew_at(at(1_000), at(1_060)), at(1_030));
-        assert_eq!(renew_at(at(1_000), at(900)), at(900));
+        assert_eq!(renewal_time(at(1_000), at(4_600)), at(4_300));
+        assert_eq!(renewal_time(at(1_000), at(1_060)), at(1_030));
+        assert_eq!(renewal_time(at(1_000), at(900)), at(900));
     }
 }

@@ -27,32 +27,32 @@ const REPLY_BYTES_MAX: usize = 4 << 20;
 /// An SDK interceptor that renames the root element of an XML reply to the name that the SDK
 /// expects, if the element has one of the known aliases.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct XmlRootRenamer {
-    expected_name: &'static str,
-    aliases: &'static [&'static str],
+pub(super) struct XmlReplyInterceptor {
+    expected_root_name: &'static str,
+    root_name_aliases: &'static [&'static str],
 }
 
-pub(super) const CREATE: XmlRootRenamer = XmlRootRenamer {
-    expected_name: "InitiateMultipartUploadResult",
-    aliases: &["InitiateMultipartUpload", "InitiateMultipartUploadResponse"],
+pub(super) const CREATE_MULTIPART_INTERCEPTOR: XmlReplyInterceptor = XmlReplyInterceptor {
+    expected_root_name: "InitiateMultipartUploadResult",
+    root_name_aliases: &["InitiateMultipartUpload", "InitiateMultipartUploadResponse"],
 };
-pub(super) const COMPLETE: XmlRootRenamer = XmlRootRenamer {
-    expected_name: "CompleteMultipartUploadResult",
-    aliases: &["CompleteMultipartUpload", "CompleteMultipartUploadResponse"],
+pub(super) const COMPLETE_MULTIPART_INTERCEPTOR: XmlReplyInterceptor = XmlReplyInterceptor {
+    expected_root_name: "CompleteMultipartUploadResult",
+    root_name_aliases: &["CompleteMultipartUpload", "CompleteMultipartUploadResponse"],
 };
-pub(super) const LIST_PARTS: XmlRootRenamer = XmlRootRenamer {
-    expected_name: "ListPartsResult",
-    aliases: &["ListParts", "ListPartsResponse"],
+pub(super) const LIST_PARTS_INTERCEPTOR: XmlReplyInterceptor = XmlReplyInterceptor {
+    expected_root_name: "ListPartsResult",
+    root_name_aliases: &["ListParts", "ListPartsResponse"],
 };
-/// `TAGGING` and `ACL` rename nothing, and only limit the reply's length: a server that doesn't
+/// `GET_TAGGING_INTERCEPTOR` and `GET_ACL_INTERCEPTOR` rename nothing, and only limit the reply's length: a server that doesn't
 /// know these requests may return the whole object.
-pub(super) const TAGGING: XmlRootRenamer =
-    XmlRootRenamer { expected_name: "Tagging", aliases: &[] };
-pub(super) const ACL: XmlRootRenamer =
-    XmlRootRenamer { expected_name: "AccessControlPolicy", aliases: &[] };
+pub(super) const GET_TAGGING_INTERCEPTOR: XmlReplyInterceptor =
+    XmlReplyInterceptor { expected_root_name: "Tagging", root_name_aliases: &[] };
+pub(super) const GET_ACL_INTERCEPTOR: XmlReplyInterceptor =
+    XmlReplyInterceptor { expected_root_name: "AccessControlPolicy", root_name_aliases: &[] };
 
 #[dyn_dispatch_hint]
-impl Intercept for XmlRootRenamer {
+impl Intercept for XmlReplyInterceptor {
     fn name(&self) -> &'static str {
         "ebb-root-name"
     }
@@ -65,25 +65,25 @@ impl Intercept for XmlRootRenamer {
     ) -> Result<(), BoxError> {
         let body = context.response_mut().body_mut();
         let inner = std::mem::replace(body, SdkBody::taken());
-        let renamed = RootRenamingBody {
+        let renamed = XmlRootRenamingBody {
             inner,
             buffered_bytes: BytesMut::new(),
-            root: *self,
-            is_finished: false,
+            interceptor: *self,
+            is_fully_read: false,
         };
         *body = SdkBody::from_body_1_x(renamed);
         Ok(())
     }
 }
 
-struct RootRenamingBody {
+struct XmlRootRenamingBody {
     inner: SdkBody,
     buffered_bytes: BytesMut,
-    root: XmlRootRenamer,
-    is_finished: bool,
+    interceptor: XmlReplyInterceptor,
+    is_fully_read: bool,
 }
 
-impl Body for RootRenamingBody {
+impl Body for XmlRootRenamingBody {
     type Data = Bytes;
     type Error = BoxError;
 
@@ -91,7 +91,7 @@ impl Body for RootRenamingBody {
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        while !self.is_finished {
+        while !self.is_fully_read {
             match ready!(Body::poll_frame(Pin::new(&mut self.inner), cx)) {
                 Some(Ok(frame)) => {
                     if let Ok(data) = frame.into_data() {
@@ -103,9 +103,11 @@ impl Body for RootRenamingBody {
                 }
                 Some(Err(e)) => return Poll::Ready(Some(Err(e))),
                 None => {
-                    self.is_finished = true;
+                    self.is_fully_read = true;
                     let reply = self.buffered_bytes.split().freeze();
-                    return Poll::Ready(Some(Ok(Frame::data(self.root.rename(reply)))));
+                    return Poll::Ready(Some(Ok(Frame::data(
+                        self.interceptor.rename_root_element(reply),
+                    ))));
                 }
             }
         }
@@ -113,8 +115,8 @@ impl Body for RootRenamingBody {
     }
 }
 
-impl XmlRootRenamer {
-    fn rename(&self, reply: Bytes) -> Bytes {
+impl XmlReplyInterceptor {
+    fn rename_root_element(&self, reply: Bytes) -> Bytes {
         let Ok(text) = std::str::from_utf8(&reply) else { return reply };
         // The root's name follows the first `<` that does not begin `<?` or `<!`.
         let root = text.match_indices('<').map(|(at, _)| &text[at + 1..]);
@@ -122,11 +124,12 @@ impl XmlRootRenamer {
         let Some(rest) = root.next() else { return reply };
         let end = rest.find(|c: char| c.is_whitespace() || c == '>' || c == '/');
         let name = &rest[..end.unwrap_or(rest.len())];
-        if !self.aliases.contains(&name) {
+        if !self.root_name_aliases.contains(&name) {
             return reply;
         }
-        let opened = text.replacen(&format!("<{name}"), &format!("<{}", self.expected_name), 1);
-        opened.replace(&format!("</{name}>"), &format!("</{}>", self.expected_name)).into()
+        let opened =
+            text.replacen(&format!("<{name}"), &format!("<{}", self.expected_root_name), 1);
+        opened.replace(&format!("</{name}>"), &format!("</{}>", self.expected_root_name)).into()
     }
 }
 
@@ -136,7 +139,9 @@ mod tests {
 
     #[test]
     fn only_the_roots_name_changes() {
-        let renamed = |text: &'static str| COMPLETE.rename(Bytes::from_static(text.as_bytes()));
+        let renamed = |text: &'static str| {
+            COMPLETE_MULTIPART_INTERCEPTOR.rename_root_element(Bytes::from_static(text.as_bytes()))
+        };
         let reply = "<?xml version=\"1.0\"?>\n<CompleteMultipartUploadResponse xmlns=\"x\"><Key>\
                      a</Key></CompleteMultipartUploadResponse>";
         let wanted = "<?xml version=\"1.0\"?>\n<CompleteMultipartUploadResult xmlns=\"x\"><Key>\

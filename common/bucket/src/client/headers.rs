@@ -10,7 +10,7 @@ use aws_sdk_s3::{
 };
 use aws_smithy_runtime_api::client::orchestrator::HttpRequest;
 
-use super::{Bucket, foreign_xml, percent_encode};
+use super::{Bucket, foreign_xml, percent_encode_except};
 use crate::{
     config::ARCHIVE_STORAGE_CLASSES,
     error::{ErrorKind, S3Error},
@@ -19,14 +19,14 @@ use crate::{
 };
 
 const CONTENT_ENCODING: &str = "content-encoding";
-const TAGGING: &str = "x-amz-tagging";
+const TAGGING_HEADER: &str = "x-amz-tagging";
 const STORAGE_CLASS_HEADER: &str = ":x-amz-storage-class";
 const SSE_HEADER: &str = ":x-amz-server-side-encryption";
 const SSE_KMS_KEY_HEADER: &str = ":x-amz-server-side-encryption-aws-kms-key-id";
 
 /// Collects the headers of a HEAD's reply that a replacement of the object should keep, other than
 /// user metadata.
-pub(super) fn of_head(reply: &HeadObjectOutput) -> Metadata {
+pub(super) fn preserved_headers_from_head(reply: &HeadObjectOutput) -> Metadata {
     let class = reply.storage_class().map(|c| c.as_str());
     let encryption = reply.server_side_encryption().map(|e| e.as_str());
     let bucket_key = reply.bucket_key_enabled().filter(|on| *on).map(|_| "true");
@@ -48,7 +48,7 @@ pub(super) fn of_head(reply: &HeadObjectOutput) -> Metadata {
 }
 
 /// Adds the headers in `metadata` to a request before it is signed.
-pub(super) fn send(
+pub(super) fn request_header_setter(
     metadata: &Metadata,
 ) -> impl Fn(&mut HttpRequest) + Send + Sync + 'static + use<> {
     let headers: Vec<(String, String)> = metadata
@@ -72,12 +72,12 @@ pub(super) fn send(
 
 /// Adds the headers in `metadata` to a copy request. Unlike [`send`], omits the tags, because a
 /// copy keeps the tags of its source.
-pub(super) fn send_with_copy(
+pub(super) fn copy_request_header_setter(
     metadata: &Metadata,
 ) -> impl Fn(&mut HttpRequest) + Send + Sync + 'static + use<> {
     let mut metadata = metadata.clone();
     metadata.remove(&format!(":{TAGGING}"));
-    send(&metadata)
+    request_header_setter(&metadata)
 }
 
 impl Bucket {
@@ -86,18 +86,18 @@ impl Bucket {
     /// headers. Storing the file matters more than keeping its tags. But the object's KMS key
     /// limits who may read the object, so that header is dropped only if a configured encryption
     /// replaces it.
-    pub(super) fn without_privileged_headers(
+    pub(super) fn reduced_metadata_for_retry(
         &self,
         error: &S3Error,
         metadata: &Metadata,
     ) -> Option<Metadata> {
         let refused = matches!(error.kind, ErrorKind::Denied | ErrorKind::Invalid);
         let keeps_key = metadata.contains_key(SSE_KMS_KEY_HEADER) && self.config().sse.is_none();
-        let may_go = |name: &str| {
+        let is_droppable = |name: &str| {
             name.starts_with(":x-amz-") && !(keeps_key && name.starts_with(SSE_HEADER))
         };
         let (dropped, kept): (Metadata, Metadata) =
-            metadata.clone().into_iter().partition(|(name, _)| may_go(name));
+            metadata.clone().into_iter().partition(|(name, _)| is_droppable(name));
         (refused && !dropped.is_empty()).then(|| {
             let names: Vec<_> = dropped.keys().map(|name| &name[1..]).collect();
             tracing::warn!(%error, ?names, "S3 refuses these headers; retrying without them");
@@ -107,8 +107,8 @@ impl Bucket {
 
     /// Whether the credentials lack the right to read an object's tags.
     pub(crate) async fn are_tags_denied(&self, key: &str) -> Result<bool, S3Error> {
-        let full = self.full_key(Operation::Get, key)?;
-        let tags = self.read(Operation::Get, key, || self.get_tags(&full)).await;
+        let full = self.escaped_prefixed_key(Operation::Get, key)?;
+        let tags = self.send_read_request(Operation::Get, key, || self.get_tags(&full)).await;
         Ok(tags.is_err_and(|e| e.kind == ErrorKind::Denied))
     }
 
@@ -117,12 +117,12 @@ impl Bucket {
         full_key: &str,
     ) -> Result<GetObjectTaggingOutput, SdkError<GetObjectTaggingError>> {
         let request = self.client().get_object_tagging().bucket(self.name()).key(full_key);
-        request.customize().interceptor(foreign_xml::TAGGING).send().await
+        request.customize().interceptor(foreign_xml::GET_TAGGING_INTERCEPTOR).send().await
     }
 
     /// Returns the metadata with the configured encryption and storage class added. An object that
     /// replaces another keeps the old object's storage class and KMS key. This step follows
-    /// `without_privileged_headers`, so that a refusal never leads to an object without the
+    /// `reduced_metadata_for_retry`, so that a refusal never leads to an object without the
     /// configured encryption.
     pub(super) fn with_configured_encryption_and_class(
         &self,
@@ -154,27 +154,31 @@ impl Bucket {
     #[boxed]
     pub async fn tags_and_grants(&self, key: &str) -> Result<Metadata, S3Error> {
         let op = Operation::Get;
-        let full = self.full_key(op, key)?;
-        let tags = self.read(op, key, || self.get_tags(&full));
-        let grants = self.read(op, key, || {
+        let full = self.escaped_prefixed_key(op, key)?;
+        let tags = self.send_read_request(op, key, || self.get_tags(&full));
+        let grants = self.send_read_request(op, key, || {
             let request = self.client().get_object_acl().bucket(self.name()).key(&full);
-            request.customize().interceptor(foreign_xml::ACL).send()
+            request.customize().interceptor(foreign_xml::GET_ACL_INTERCEPTOR).send()
         });
         let (tags, grants) = tokio::join!(tags, grants);
         if tags.as_ref().is_err_and(|e| e.kind == ErrorKind::Denied) {
             tracing::warn!(key, "s3:GetObjectTagging is denied: the new object may lack its tags");
         }
         let mut headers = Metadata::new();
-        if let Some((reply, _)) = if_supported(tags)? {
+        if let Some((reply, _)) = none_if_unsupported(tags)? {
             let pair = |tag: &aws_sdk_s3::types::Tag| {
-                format!("{}={}", percent_encode(tag.key(), ""), percent_encode(tag.value(), ""))
+                format!(
+                    "{}={}",
+                    percent_encode_except(tag.key(), ""),
+                    percent_encode_except(tag.value(), "")
+                )
             };
             let tags: Vec<String> = reply.tag_set().iter().map(pair).collect();
             if !tags.is_empty() {
                 headers.insert(format!(":{TAGGING}"), tags.join("&"));
             }
         }
-        if let Some((reply, _)) = if_supported(grants)? {
+        if let Some((reply, _)) = none_if_unsupported(grants)? {
             let owner = reply.owner().and_then(|owner| owner.id());
             headers.extend(grant_headers(owner, reply.grants()));
         }
@@ -183,7 +187,7 @@ impl Bucket {
 }
 
 /// Turns "not supported" into `None`. Returns an error only if a retry may succeed.
-fn if_supported<T>(reply: Result<T, S3Error>) -> Result<Option<T>, S3Error> {
+fn none_if_unsupported<T>(reply: Result<T, S3Error>) -> Result<Option<T>, S3Error> {
     match reply {
         Ok(reply) => Ok(Some(reply)),
         // A 5xx counts as "not supported", because some servers answer 500 to requests that they

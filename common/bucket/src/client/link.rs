@@ -19,22 +19,22 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 use crate::error::S3Error;
 
 /// Limits the upload bytes in flight to what the network link to S3 carries in this many seconds.
-const IN_FLIGHT_TRANSFER_SECONDS_MAX: f64 = 40.0;
+const UPLOAD_BACKLOG_SECONDS_MAX: f64 = 40.0;
 /// The upload speed that is assumed before the first measurement, in bytes per second. At this
-/// speed one part may be in flight. The estimate never falls below [`BYTES_PER_S_MIN`].
-const INITIAL_BYTES_PER_S: f64 = 420_000.0;
-const BYTES_PER_S_MIN: f64 = 50_000.0;
+/// speed one part may be in flight. The estimate never falls below [`UPLOAD_BYTES_PER_S_MIN`].
+const UPLOAD_BYTES_PER_S_INITIAL: f64 = 420_000.0;
+const UPLOAD_BYTES_PER_S_MIN: f64 = 50_000.0;
 /// An upload's timeout is extended by this multiple of the time that the bytes in flight should
 /// need at the estimated speed.
-const TIMEOUT_PER_EXPECTED_TIME: f64 = 4.0;
+const UPLOAD_TIMEOUT_SAFETY_FACTOR: f64 = 4.0;
 /// Uploads in flight count as making progress for this multiple of the time that they should need
 /// at the estimated speed.
-const PROGRESS_PER_EXPECTED_TIME: f64 = 1.5;
+const UPLOAD_STALL_TIME_FACTOR: f64 = 1.5;
 /// Uploads of fewer bytes than this start at once, however many bytes are in flight.
 const LIMITED_UPLOAD_BYTES_MIN: u64 = 64 << 10;
 /// Maximum number of small PUTs that may exceed the limit of upload bytes in flight. With more of
 /// them, a part's share of the bandwidth would fall so low that the part times out
-/// ([`TIMEOUT_PER_EXPECTED_TIME`]).
+/// ([`UPLOAD_TIMEOUT_SAFETY_FACTOR`]).
 const SMALL_PUTS_OVER_LIMIT_MAX: usize = 3;
 /// Minimum size in bytes of an upload that updates the speed estimate, unless the upload takes at
 /// least [`SPEED_SAMPLE_DURATION_MIN`]. A smaller, quicker upload would measure the latency
@@ -46,21 +46,21 @@ const SPEED_SAMPLE_DURATION_MIN: Duration = Duration::from_secs(2);
 pub(super) struct UploadLimiter {
     state: Mutex<UploadLimiterState>,
     /// Keeps uploads in order while they wait for the bytes in flight to fall below the limit.
-    queue: tokio::sync::Mutex<()>,
+    admission_order_lock: tokio::sync::Mutex<()>,
     bytes_freed: Notify,
     over_limit_permits: Semaphore,
-    steps: ProgressCounter,
+    upload_progress: UploadProgressCounter,
 }
 
 impl Default for UploadLimiter {
     fn default() -> Self {
-        let (state, queue, bytes_freed, steps) = Default::default();
+        let (state, admission_order_lock, bytes_freed, upload_progress) = Default::default();
         Self {
             state,
-            queue,
+            admission_order_lock,
             bytes_freed,
             over_limit_permits: Semaphore::new(SMALL_PUTS_OVER_LIMIT_MAX),
-            steps,
+            upload_progress,
         }
     }
 }
@@ -77,7 +77,7 @@ impl Default for UploadLimiterState {
     fn default() -> Self {
         Self {
             in_flight_bytes: 0,
-            bytes_per_s: INITIAL_BYTES_PER_S,
+            bytes_per_s: UPLOAD_BYTES_PER_S_INITIAL,
             last_admitted_at: Instant::now(),
         }
     }
@@ -88,17 +88,17 @@ impl UploadLimiterState {
     fn is_sending(&self, now: Instant) -> bool {
         let expected_s = self.in_flight_bytes as f64 / self.bytes_per_s;
         now.saturating_duration_since(self.last_admitted_at).as_secs_f64()
-            < PROGRESS_PER_EXPECTED_TIME * expected_s
+            < UPLOAD_STALL_TIME_FACTOR * expected_s
     }
 }
 
 /// A counter that grows while uploads make progress. Bytes sent after a failed upload don't count,
 /// because S3 may refuse them again.
 #[derive(Clone, Debug, Default)]
-pub(super) struct ProgressCounter(Arc<(AtomicU64, AtomicBool)>);
+pub(super) struct UploadProgressCounter(Arc<(AtomicU64, AtomicBool)>);
 
-impl ProgressCounter {
-    pub(super) fn step(&self) {
+impl UploadProgressCounter {
+    pub(super) fn record_progress(&self) {
         let (steps, failed) = &*self.0;
         steps.fetch_add(u64::from(!failed.load(Ordering::Relaxed)), Ordering::Relaxed);
     }
@@ -106,14 +106,14 @@ impl ProgressCounter {
 
 /// One upload's share of the limit on bytes in flight. Dropping the reservation frees the share.
 pub(super) struct UploadReservation<'a> {
-    link: &'a UploadLimiter,
-    bytes: u64,
+    limiter: &'a UploadLimiter,
+    reserved_bytes: u64,
     /// The bytes in flight when the upload began, including its own.
     in_flight_bytes_at_start: u64,
     started_at: Instant,
     /// The permit of a small PUT that may exceed the limit on bytes in flight. Such a PUT reserves
     /// no bytes.
-    over_limit_permits: Option<SemaphorePermit<'a>>,
+    over_limit_permit: Option<SemaphorePermit<'a>>,
 }
 
 impl UploadLimiter {
@@ -121,28 +121,31 @@ impl UploadLimiter {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(super) fn progress_counter(&self) -> ProgressCounter {
-        self.steps.clone()
+    pub(super) fn progress_counter(&self) -> UploadProgressCounter {
+        self.upload_progress.clone()
     }
 
     /// Returns a counter that grows while uploads make progress. Socket buffers and proxies accept
     /// many megabytes at once, and then the sender sees nothing until the reply. So the counter
     /// also grows during the time that those bytes should need on the network.
-    pub(super) fn steps(&self) -> u64 {
+    pub(super) fn upload_progress_count(&self) -> u64 {
         if self.state().is_sending(Instant::now()) {
-            self.steps.step();
+            self.upload_progress.record_progress();
         }
-        self.steps.0.0.load(Ordering::Relaxed)
+        self.upload_progress.0.0.load(Ordering::Relaxed)
     }
 
     /// Waits until an upload of `bytes` fits within the limit on bytes in flight, and reserves
     /// those bytes.
     pub(super) async fn admit(&self, bytes: u64) -> UploadReservation<'_> {
-        let _first =
-            if bytes < LIMITED_UPLOAD_BYTES_MIN { None } else { Some(self.queue.lock().await) };
+        let _first = if bytes < LIMITED_UPLOAD_BYTES_MIN {
+            None
+        } else {
+            Some(self.admission_order_lock.lock().await)
+        };
         loop {
-            if let Some(share) = self.try_admit(bytes) {
-                return share;
+            if let Some(reservation) = self.try_admit(bytes) {
+                return reservation;
             }
             self.bytes_freed.notified().await;
         }
@@ -153,16 +156,16 @@ impl UploadLimiter {
     pub(super) async fn admit_small_put(&self, bytes: u64) -> UploadReservation<'_> {
         tokio::select! {
             biased;
-            share = self.admit(bytes) => share,
+            reservation = self.admit(bytes) => reservation,
             Ok(permit) = self.over_limit_permits.acquire() => {
                 let in_flight_bytes_at_start = self.state().in_flight_bytes + bytes;
-                let (started_at, over_limit_permits) = (Instant::now(), Some(permit));
+                let (started_at, over_limit_permit) = (Instant::now(), Some(permit));
                 UploadReservation {
-                    link: self,
-                    bytes: 0,
+                    limiter: self,
+                    reserved_bytes: 0,
                     in_flight_bytes_at_start,
                     started_at,
-                    over_limit_permits,
+                    over_limit_permit,
                 }
             }
         }
@@ -175,8 +178,7 @@ impl UploadLimiter {
         // that is larger than the limit would never start.
         let fits = bytes < LIMITED_UPLOAD_BYTES_MIN
             || state.in_flight_bytes < SPEED_SAMPLE_BYTES_MIN
-            || in_flight_bytes_at_start as f64
-                <= state.bytes_per_s * IN_FLIGHT_TRANSFER_SECONDS_MAX;
+            || in_flight_bytes_at_start as f64 <= state.bytes_per_s * UPLOAD_BACKLOG_SECONDS_MAX;
         fits.then(|| {
             let started_at = Instant::now();
             state.in_flight_bytes = in_flight_bytes_at_start;
@@ -184,11 +186,11 @@ impl UploadLimiter {
                 state.last_admitted_at = started_at;
             }
             UploadReservation {
-                link: self,
-                bytes,
+                limiter: self,
+                reserved_bytes: bytes,
                 in_flight_bytes_at_start,
                 started_at,
-                over_limit_permits: None,
+                over_limit_permit: None,
             }
         })
     }
@@ -197,41 +199,41 @@ impl UploadLimiter {
 impl UploadReservation<'_> {
     /// Returns the time to add to this upload's request timeout, for the bytes that share the
     /// network with it.
-    pub(super) fn extra_timeout(&self) -> Duration {
+    pub(super) fn transfer_time_allowance(&self) -> Duration {
         Duration::from_secs_f64(
-            TIMEOUT_PER_EXPECTED_TIME * self.in_flight_bytes_at_start as f64
-                / self.link.state().bytes_per_s,
+            UPLOAD_TIMEOUT_SAFETY_FACTOR * self.in_flight_bytes_at_start as f64
+                / self.limiter.state().bytes_per_s,
         )
     }
 
     /// Records whether the upload succeeded, and updates the estimate of the upload speed.
-    pub(super) fn end(self, error: Option<&S3Error>) {
-        self.link.steps.0.1.store(error.is_some(), Ordering::Relaxed);
-        self.link.steps.step();
-        if self.over_limit_permits.is_none() {
-            self.update_speed_estimate(self.started_at.elapsed(), error.is_none());
+    pub(super) fn record_upload_result(self, error: Option<&S3Error>) {
+        self.limiter.upload_progress.0.1.store(error.is_some(), Ordering::Relaxed);
+        self.limiter.upload_progress.record_progress();
+        if self.over_limit_permit.is_none() {
+            self.update_bandwidth_estimate(self.started_at.elapsed(), error.is_none());
         }
     }
 
-    fn update_speed_estimate(&self, took: Duration, arrived: bool) {
-        let mut state = self.link.state();
+    fn update_bandwidth_estimate(&self, took: Duration, arrived: bool) {
+        let mut state = self.limiter.state();
         let is_slow = took >= SPEED_SAMPLE_DURATION_MIN;
-        let speed = if arrived && (is_slow || self.bytes >= SPEED_SAMPLE_BYTES_MIN) {
+        let speed = if arrived && (is_slow || self.reserved_bytes >= SPEED_SAMPLE_BYTES_MIN) {
             // Counts the bytes that were in flight both at the start and at the end of this upload,
             // because they shared the bandwidth all that time.
             self.in_flight_bytes_at_start.min(state.in_flight_bytes) as f64
                 / took.as_secs_f64().max(0.001)
         } else if is_slow {
-            state.bytes_per_s.min(INITIAL_BYTES_PER_S)
+            state.bytes_per_s.min(UPLOAD_BYTES_PER_S_INITIAL)
         } else {
             return;
         };
         // A tiny upload can't lower the estimate below the initial speed. If it was slow, S3 may
         // just have paused.
-        let least = if self.bytes < LIMITED_UPLOAD_BYTES_MIN {
-            INITIAL_BYTES_PER_S
+        let least = if self.reserved_bytes < LIMITED_UPLOAD_BYTES_MIN {
+            UPLOAD_BYTES_PER_S_INITIAL
         } else {
-            BYTES_PER_S_MIN
+            UPLOAD_BYTES_PER_S_MIN
         };
         state.bytes_per_s = speed.max(least.min(state.bytes_per_s));
     }
@@ -239,8 +241,8 @@ impl UploadReservation<'_> {
 
 impl Drop for UploadReservation<'_> {
     fn drop(&mut self) {
-        self.link.state().in_flight_bytes -= self.bytes;
-        self.link.bytes_freed.notify_one();
+        self.limiter.state().in_flight_bytes -= self.reserved_bytes;
+        self.limiter.bytes_freed.notify_one();
     }
 }
 
@@ -258,10 +260,12 @@ mod tests {
             parts = round.len();
             let took = Duration::from_secs_f64((parts as u64 * PART) as f64 / bytes_per_s as f64);
             assert!(
-                took < Duration::from_secs(60) + round[0].extra_timeout(),
+                took < Duration::from_secs(60) + round[0].transfer_time_allowance(),
                 "{took:?} times out"
             );
-            round.into_iter().for_each(|share| share.update_speed_estimate(took, true));
+            round
+                .into_iter()
+                .for_each(|reservation| reservation.update_bandwidth_estimate(took, true));
         }
         parts
     }
@@ -269,10 +273,14 @@ mod tests {
     #[test]
     fn an_upload_is_progress_only_while_the_link_may_need_the_time() {
         let link = UploadLimiter::default();
-        assert_eq!((link.steps(), link.steps()), (0, 0), "nothing is in flight");
-        let share = link.try_admit(PART).expect("the window is empty");
-        assert!(link.steps() < link.steps());
-        assert!(!link.state().is_sending(share.started_at + Duration::from_secs(61)));
+        assert_eq!(
+            (link.upload_progress_count(), link.upload_progress_count()),
+            (0, 0),
+            "nothing is in flight"
+        );
+        let reservation = link.try_admit(PART).expect("the window is empty");
+        assert!(link.upload_progress_count() < link.upload_progress_count());
+        assert!(!link.state().is_sending(reservation.started_at + Duration::from_secs(61)));
     }
 
     #[test]

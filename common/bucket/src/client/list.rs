@@ -1,7 +1,7 @@
 //! LIST: one page of keys.
 //!
 //! A server may answer with a page that is truncated and has no key. AWS does so after many deletes
-//! in a bucket with versions. Callers never see such a page: a page with a `next` has an entry
+//! in a bucket with versions. Callers never see such a page: a page with a `next_continuation_token` has an entry
 //! after `start_after`. Callers take all keys before a page's last one as listed, so a page that is
 //! out of order is refused.
 
@@ -10,7 +10,7 @@ use aws_sdk_s3::types::EncodingType;
 
 use super::{
     Bucket,
-    read::{decode, system_time},
+    read::{system_time, url_decode_listed_key},
 };
 use crate::{
     error::{ErrorKind, S3Error},
@@ -35,13 +35,15 @@ impl Bucket {
             if !is_in_order(&page) {
                 return Err(fail("the server doesn't list keys in order"));
             }
-            if page.next.is_none() || has_entry_after(&page, request.start_after.as_deref()) {
+            if page.next_continuation_token.is_none()
+                || has_entry_after(&page, request.start_after.as_deref())
+            {
                 return Ok(page);
             }
-            if page.next == request.continuation {
+            if page.next_continuation_token == request.continuation_token {
                 break;
             }
-            request.continuation = page.next;
+            request.continuation_token = page.next_continuation_token;
         }
         Err(fail("the server sends empty pages without end"))
     }
@@ -55,14 +57,14 @@ impl Bucket {
             request.start_after.as_ref().map(|key| format!("{}{key}", self.inner.prefix));
         let max_keys = request.max_keys.map(|n| i32::try_from(n.min(1000)).unwrap_or(1000));
         let (reply, _permit) = self
-            .read(op, &request.prefix, || {
+            .send_read_request(op, &request.prefix, || {
                 self.client()
                     .list_objects_v2()
                     .bucket(self.name())
                     .set_prefix((!prefix.is_empty()).then(|| prefix.clone()))
                     .set_delimiter(request.delimiter.clone())
                     .set_start_after(start_after.clone())
-                    .set_continuation_token(request.continuation.clone())
+                    .set_continuation_token(request.continuation_token.clone())
                     .set_max_keys(max_keys)
                     // Asks for URL-encoded keys, because keys may have characters that XML doesn't
                     // allow.
@@ -80,7 +82,7 @@ impl Bucket {
                 return fail("a listed object lacks key, size or etag");
             };
             page.objects.push(ListedObject {
-                key: self.strip_bucket_prefix(op, decode(key, encoded))?,
+                key: self.strip_bucket_prefix(op, url_decode_listed_key(key, encoded))?,
                 size,
                 etag: Etag::new(etag),
                 last_modified: system_time(object.last_modified()),
@@ -88,12 +90,15 @@ impl Bucket {
         }
         for prefix in reply.common_prefixes() {
             if let Some(prefix) = prefix.prefix() {
-                page.prefixes.push(self.strip_bucket_prefix(op, decode(prefix, encoded))?);
+                page.prefixes
+                    .push(self.strip_bucket_prefix(op, url_decode_listed_key(prefix, encoded))?);
             }
         }
         if reply.is_truncated() == Some(true) {
             match reply.next_continuation_token() {
-                Some(token) if !token.is_empty() => page.next = Some(token.to_owned()),
+                Some(token) if !token.is_empty() => {
+                    page.next_continuation_token = Some(token.to_owned())
+                }
                 _ => return fail("a truncated listing lacks its continuation token"),
             }
         }

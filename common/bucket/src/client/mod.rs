@@ -55,8 +55,8 @@ use ebb_dataplane_protocol::stats::S3Requests;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
 
 pub use body::{GetBody, UploadBody};
-pub use read::decode;
-pub use short_lived::SHORT_LIVED_TTL;
+pub use read::url_decode_listed_key;
+pub use short_lived::SHORT_LIVED_SIGNATURE_TTL;
 pub use sums::CHECKSUMMED_PART_BYTES;
 
 use crate::{
@@ -66,22 +66,22 @@ use crate::{
     types::{Etag, KEY_BYTES_MAX, SMALL_PUT_BYTES_MAX},
 };
 
-/// The first pause between two tries of a read; it doubles up to `RETRY_PAUSE_MAX`.
-const RETRY_PAUSE_MIN: Duration = Duration::from_millis(50);
-const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
+/// The first pause between two tries of a read; it doubles up to `RETRY_DELAY_MAX`.
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 
 /// The S3 client for one bucket and a key prefix in that bucket. Clones are cheap.
 #[derive(Clone)]
 pub struct Bucket {
     inner: Arc<BucketState>,
     /// The earlier time with which this handle signs a PUT, a COPY or a DELETE, so that the request
-    /// expires sooner ([`Bucket::with_expiry`]). `None`: the current time.
-    signed_at: Option<SystemTime>,
+    /// expires sooner ([`Bucket::with_signature_expiry`]). `None`: the current time.
+    backdated_signing_time: Option<SystemTime>,
     /// Whether this handle tests the server's features, so that its failed requests don't count as
-    /// errors ([`Bucket::probing`]).
-    is_probing: bool,
+    /// errors ([`Bucket::for_capability_probe`]).
+    is_capability_probe: bool,
     /// The form of `If-Match` (quoted or bare) that this handle tests, in place of the form in
-    /// [`ServerState`].
+    /// [`SharedS3EndpointState`].
     probed_etag_form: Option<EtagForm>,
 }
 
@@ -89,32 +89,32 @@ struct BucketState {
     client: Client,
     config: BucketConfig,
     prefix: String,
-    permits: Arc<Semaphore>,
+    request_permits: Arc<Semaphore>,
     /// Limits large requests to three quarters of all permits. A large PUT, and each change of a
     /// multipart upload, takes one of these permits before a normal permit.
-    large_permits: Semaphore,
-    sums: sums::ChecksumCache,
-    shared: Arc<ServerState>,
+    large_request_permits: Semaphore,
+    checksum_cache: sums::ChecksumCache,
+    endpoint_state: Arc<SharedS3EndpointState>,
     /// A second handle with its own permits, for reads by callers that already hold a permit of
     /// this handle and could otherwise deadlock.
-    nested: Option<Bucket>,
+    checksum_read_client: Option<Bucket>,
 }
 
 /// What all handles of a bucket have learned about the S3 server: rate limit, speed, clock, request
 /// counts and etag form.
 #[derive(Default)]
-struct ServerState {
-    throttle: throttle::Throttle,
-    link: link::UploadLimiter,
+struct SharedS3EndpointState {
+    slowdown_throttle: throttle::SlowDownThrottle,
+    upload_limiter: link::UploadLimiter,
     clock: short_lived::ServerClock,
-    counts: counts::RequestCounters,
+    request_counters: counts::RequestCounters,
     /// The form of `If-Match` (quoted or bare) that the first probe of the server found to work.
     etag_form: OnceLock<EtagForm>,
 }
 
 /// Maximum number of requests in flight for callers that already hold a request permit
-/// (`BucketState::nested`).
-const NESTED_REQUESTS_MAX: usize = 8;
+/// (`BucketState::checksum_read_client`).
+const CHECKSUM_READS_IN_FLIGHT_MAX: usize = 8;
 
 impl std::fmt::Debug for Bucket {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -125,68 +125,69 @@ impl std::fmt::Debug for Bucket {
 impl Bucket {
     /// Builds the S3 client, with settings from the environment and the AWS profile files where
     /// `config` has none. Sends no request, so a wrong endpoint or key shows only at the first call
-    /// ([`Bucket::check`]).
+    /// ([`Bucket::check_access`]).
     #[boxed]
     pub async fn connect(config: BucketConfig) -> Self {
-        let shared = Arc::new(ServerState::default());
-        let client = shared.clock.attach_to(&connect::client(&config).await);
-        let over = |most: usize, nested| {
+        let shared = Arc::new(SharedS3EndpointState::default());
+        let client = shared.clock.attach_to(&connect::build_sdk_client(&config).await);
+        let over = |most: usize, checksum_read_client| {
             let inner = BucketState {
                 client: client.clone(),
                 config: config.clone(),
                 prefix: config.key_prefix(),
-                permits: Arc::new(Semaphore::new(most)),
-                large_permits: Semaphore::new(most - most / 4),
-                sums: sums::ChecksumCache::default(),
-                shared: Arc::clone(&shared),
-                nested,
+                request_permits: Arc::new(Semaphore::new(most)),
+                large_request_permits: Semaphore::new(most - most / 4),
+                checksum_cache: sums::ChecksumCache::default(),
+                endpoint_state: Arc::clone(&shared),
+                checksum_read_client,
             };
             Self {
                 inner: Arc::new(inner),
-                signed_at: None,
-                is_probing: false,
+                backdated_signing_time: None,
+                is_capability_probe: false,
                 probed_etag_form: None,
             }
         };
-        over(config.concurrency.clamp(1, 4096), Some(over(NESTED_REQUESTS_MAX, None)))
+        over(config.concurrency.clamp(1, 4096), Some(over(CHECKSUM_READS_IN_FLIGHT_MAX, None)))
     }
 
     /// A number that grows while uploads send bytes, unless the last upload has failed.
-    pub fn upload_steps(&self) -> u64 {
-        self.inner.shared.link.steps()
+    pub fn upload_progress_count(&self) -> u64 {
+        self.inner.endpoint_state.upload_limiter.upload_progress_count()
     }
 
     /// Returns a handle for testing the server's features. It sends `If-Match` in the given form,
     /// and its failed requests don't count as errors.
-    pub(crate) fn probing(&self, form: EtagForm) -> Self {
-        Self { is_probing: true, probed_etag_form: Some(form), ..self.clone() }
+    pub(crate) fn for_capability_probe(&self, form: EtagForm) -> Self {
+        Self { is_capability_probe: true, probed_etag_form: Some(form), ..self.clone() }
     }
 
     /// The form of `If-Match` that a probe of this process has found.
-    pub fn etag_form(&self) -> Option<EtagForm> {
-        self.inner.shared.etag_form.get().copied()
+    pub fn if_match_etag_form(&self) -> Option<EtagForm> {
+        self.inner.endpoint_state.etag_form.get().copied()
     }
 
-    pub(crate) fn set_etag_form(&self, form: EtagForm) {
-        let _ = self.inner.shared.etag_form.set(form);
+    pub(crate) fn set_if_match_etag_form(&self, form: EtagForm) {
+        let _ = self.inner.endpoint_state.etag_form.set(form);
     }
 
     /// Formats an etag for `If-Match`, with or without quotes as this server needs it.
-    fn if_match(&self, etag: &Etag) -> String {
-        match self.probed_etag_form.or(self.etag_form()).unwrap_or(self.config().etag_form) {
+    fn if_match_header_value(&self, etag: &Etag) -> String {
+        match self.probed_etag_form.or(self.if_match_etag_form()).unwrap_or(self.config().etag_form)
+        {
             EtagForm::Bare => etag.as_str().to_owned(),
             EtagForm::Quoted | EtagForm::Untested => etag.quoted(),
         }
     }
 
     /// Returns the counters of the S3 requests that were sent so far.
-    pub fn requests(&self) -> S3Requests {
-        self.inner.shared.counts.state().requests
+    pub fn request_counts(&self) -> S3Requests {
+        self.inner.endpoint_state.request_counters.snapshot().requests
     }
 
     /// Whether the last request failed.
     pub fn is_failing(&self) -> bool {
-        self.inner.shared.counts.state().is_failing
+        self.inner.endpoint_state.request_counters.snapshot().is_failing
     }
 
     pub fn config(&self) -> &BucketConfig {
@@ -196,7 +197,7 @@ impl Bucket {
     /// Checks that the bucket exists and the credentials may use it. Lists the prefix, because
     /// HeadBucket needs the right to list the whole bucket.
     #[boxed]
-    pub async fn check(&self) -> Result<(), S3Error> {
+    pub async fn check_access(&self) -> Result<(), S3Error> {
         let (delimiter, max_keys) = (Some("/".to_owned()), Some(1));
         let request = crate::ListRequest { delimiter, max_keys, ..Default::default() };
         self.list_once(&request).await.map(drop)
@@ -205,7 +206,7 @@ impl Bucket {
     /// Creates the bucket, unless it exists.
     #[boxed]
     pub async fn create_if_missing(&self) -> Result<(), S3Error> {
-        match self.check().await {
+        match self.check_access().await {
             Err(e) if e.kind == ErrorKind::NoSuchBucket => {}
             other => return other,
         }
@@ -213,7 +214,7 @@ impl Bucket {
         let create = || self.client().create_bucket().bucket(self.name()).send();
         match self.send(op, "", Duration::ZERO, create).await {
             // Another client created it between the two calls.
-            Err(e) if e.kind == ErrorKind::Conflict => self.check().await,
+            Err(e) if e.kind == ErrorKind::Conflict => self.check_access().await,
             result => result.map(drop),
         }
     }
@@ -228,13 +229,13 @@ impl Bucket {
 
     /// Returns a key with the bucket's prefix added, and escaped for the SDK if it is only white
     /// space.
-    fn full_key(&self, op: Operation, key: &str) -> Result<String, S3Error> {
-        self.server_key(op, key).map(blank::mark)
+    fn escaped_prefixed_key(&self, op: Operation, key: &str) -> Result<String, S3Error> {
+        self.prefixed_key(op, key).map(blank::escape_whitespace_key)
     }
 
     /// Returns a key with the bucket's prefix added. Fails if the result is empty or too long for
     /// S3.
-    fn server_key(&self, op: Operation, key: &str) -> Result<String, S3Error> {
+    fn prefixed_key(&self, op: Operation, key: &str) -> Result<String, S3Error> {
         let full = format!("{}{key}", self.inner.prefix);
         if full.is_empty() || full.len() > KEY_BYTES_MAX {
             let message = format!("a key has 1 to {KEY_BYTES_MAX} bytes, this one {}", full.len());
@@ -260,24 +261,28 @@ impl Bucket {
 
     /// `bucket/key`, percent-encoded, as the source of a copy.
     fn copy_source(&self, op: Operation, key: &str) -> Result<String, S3Error> {
-        let full = self.server_key(op, key)?;
-        Ok(format!("{}/{}", self.name(), percent_encode(&full, "/")))
+        let full = self.prefixed_key(op, key)?;
+        Ok(format!("{}/{}", self.name(), percent_encode_except(&full, "/")))
     }
 
-    async fn permit(&self, op: Operation, key: &str) -> Result<OwnedSemaphorePermit, S3Error> {
-        Arc::clone(&self.inner.permits).acquire_owned().await.map_err(|_| {
+    async fn acquire_request_permit(
+        &self,
+        op: Operation,
+        key: &str,
+    ) -> Result<OwnedSemaphorePermit, S3Error> {
+        Arc::clone(&self.inner.request_permits).acquire_owned().await.map_err(|_| {
             S3Error::new(ErrorKind::Connect, op, key, "the bucket's client is shutting down")
         })
     }
 
     /// Waits until one more large request may begin. The semaphore is never closed.
-    async fn large_permit(&self) -> Option<SemaphorePermit<'_>> {
-        self.inner.large_permits.acquire().await.ok()
+    async fn acquire_large_request_permit(&self) -> Option<SemaphorePermit<'_>> {
+        self.inner.large_request_permits.acquire().await.ok()
     }
 
     /// Sends a read request with retries. Also returns the request's concurrency permit, because a
     /// GET holds the permit until its body is read.
-    async fn read<T, E, F>(
+    async fn send_read_request<T, E, F>(
         &self,
         op: Operation,
         key: &str,
@@ -303,15 +308,16 @@ impl Bucket {
         F: Future<Output = Result<T, SdkError<E, HttpResponse>>>,
         E: ProvideErrorMetadata + std::error::Error + 'static,
     {
-        let link = &self.inner.shared.link;
-        let (_large, share) = match op == Operation::Put && body.len() <= SMALL_PUT_BYTES_MAX {
-            true => (None, link.admit_small_put(body.len()).await),
-            false => (self.large_permit().await, link.admit(body.len()).await),
+        let limiter = &self.inner.endpoint_state.upload_limiter;
+        let (_large, reservation) = match op == Operation::Put && body.len() <= SMALL_PUT_BYTES_MAX
+        {
+            true => (None, limiter.admit_small_put(body.len()).await),
+            false => (self.acquire_large_request_permit().await, limiter.admit(body.len()).await),
         };
-        let with_body = || call(body.clone().into_stream(link.progress_counter()));
-        let result = self.send(op, key, share.extra_timeout(), with_body).await;
+        let with_body = || call(body.clone().into_byte_stream(limiter.progress_counter()));
+        let result = self.send(op, key, reservation.transfer_time_allowance(), with_body).await;
         if !result.as_ref().is_err_and(|e| e.kind == ErrorKind::Late) {
-            share.end(result.as_ref().err());
+            reservation.record_upload_result(result.as_ref().err());
         }
         result.map(|(reply, _)| reply)
     }
@@ -322,63 +328,68 @@ impl Bucket {
         &self,
         op: Operation,
         key: &str,
-        longer: Duration,
+        extra_timeout: Duration,
         mut call: impl FnMut() -> F,
     ) -> Result<(T, OwnedSemaphorePermit), S3Error>
     where
         F: Future<Output = Result<T, SdkError<E, HttpResponse>>>,
         E: ProvideErrorMetadata + std::error::Error + 'static,
     {
-        let (config, throttle) = (&self.inner.config, &self.inner.shared.throttle);
+        let (config, throttle) = (&self.inner.config, &self.inner.endpoint_state.slowdown_throttle);
         use Operation::{AbortMultipart, CompleteMultipart, CreateMultipart, UploadPartCopy};
         // PUT and UploadPart aren't listed here, because `upload` takes their permit for large
         // requests before it reserves bandwidth.
         let _large = match op {
             CreateMultipart | UploadPartCopy | CompleteMultipart | AbortMultipart => {
-                self.large_permit().await
+                self.acquire_large_request_permit().await
             }
             _ => None,
         };
-        let permit = self.permit(op, key).await?;
+        let permit = self.acquire_request_permit(op, key).await?;
         let attempts = if op.is_mutation() { 1 } else { config.read_attempts.clamp(1, 16) };
         let (begun, mut attempt) = (Instant::now(), 1);
         loop {
             let turn = throttle.wait_for_turn().await;
-            if op == Operation::Put && self.is_about_to_expire() {
+            if op == Operation::Put && self.is_signature_about_to_expire() {
                 return Err(S3Error::new(ErrorKind::Late, op, key, "it waited for other requests"));
             }
-            let (counts, sent) = (&self.inner.shared.counts, Instant::now());
+            let (counts, sent) = (&self.inner.endpoint_state.request_counters, Instant::now());
             counts.record_attempt_start(op);
-            let result =
-                match tokio::time::timeout(config.timeouts.request() + longer, call()).await {
-                    Ok(result) => result.map_err(|e| classify::classify(op, key, e)),
-                    Err(_) => Err(classify::no_reply_error(op, key)),
-                };
+            let result = match tokio::time::timeout(
+                config.timeouts.request_timeout() + extra_timeout,
+                call(),
+            )
+            .await
+            {
+                Ok(result) => result.map_err(|e| classify::classify_sdk_error(op, key, e)),
+                Err(_) => Err(classify::no_reply_error(op, key)),
+            };
             counts.record_attempt_end(
                 sent.elapsed(),
-                result.as_ref().err().filter(|_| !self.is_probing),
+                result.as_ref().err().filter(|_| !self.is_capability_probe),
             );
             let throttled = result.as_ref().is_err_and(|e| e.kind == ErrorKind::Throttled);
-            throttle.record_reply(turn, throttled);
+            throttle.adjust_delay_after_reply(turn, throttled);
             let error = match result {
                 Ok(value) => return Ok((value, permit)),
                 Err(error) => error,
             };
-            let waits = throttled && begun.elapsed() < config.timeouts.throttled();
+            let waits = throttled && begun.elapsed() < config.timeouts.slowdown_retry_timeout();
             let repeats = error.is_transient() && attempt < attempts;
             if !waits && !repeats {
-                return Err(self.with_advice(error));
+                return Err(self.add_hint_to_error(error));
             }
             tracing::debug!(%error, attempt, "an S3 request failed, trying again");
-            tokio::time::sleep(retry_pause(attempt)).await;
+            tokio::time::sleep(retry_delay(attempt)).await;
             attempt += 1;
         }
     }
 
     /// Adds advice to an error's message, such as the permission that a refused request needs.
-    fn with_advice(&self, mut error: S3Error) -> S3Error {
+    fn add_hint_to_error(&self, mut error: S3Error) -> S3Error {
         if error.kind == ErrorKind::Denied {
-            let (rights, bucket, prefix) = (error.op.rights(), self.name(), &self.inner.prefix);
+            let (rights, bucket, prefix) =
+                (error.op.required_iam_actions(), self.name(), &self.inner.prefix);
             let key = &error.key;
             error.message += &format!("; this needs the right {rights} for {bucket}/{prefix}{key}");
         } else if error.message.contains("RequestTimeTooSkewed") {
@@ -393,7 +404,7 @@ impl Bucket {
 }
 
 /// Percent-encodes everything except letters, digits, `-_.~` and the characters in `plain`.
-fn percent_encode(text: &str, plain: &str) -> String {
+fn percent_encode_except(text: &str, plain: &str) -> String {
     let mut encoded = String::with_capacity(text.len());
     for byte in text.bytes() {
         let letter = char::from(byte);
@@ -408,8 +419,8 @@ fn percent_encode(text: &str, plain: &str) -> String {
 
 /// Returns the pause before a retry, which doubles with each attempt. Half of the pause is random,
 /// so that many clients don't retry at the same time.
-fn retry_pause(attempt: u32) -> Duration {
-    let full = RETRY_PAUSE_MIN.saturating_mul(1 << attempt.min(10)).min(RETRY_PAUSE_MAX);
+fn retry_delay(attempt: u32) -> Duration {
+    let full = RETRY_DELAY_MIN.saturating_mul(1 << attempt.min(10)).min(RETRY_DELAY_MAX);
     let mut random = [0u8; 1];
     // If no random bytes are available, the pause only lacks its jitter.
     let _ = getrandom::fill(&mut random);

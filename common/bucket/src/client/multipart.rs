@@ -11,14 +11,17 @@ use aws_sdk_s3::types::{CompletedMultipartUpload, CompletedPart, EncodingType};
 use super::{
     Bucket, UploadBody, foreign_xml, headers,
     list::LIST_PAGES_MAX,
-    read::{decode, system_time},
+    read::{system_time, url_decode_listed_key},
     write::{content_length, etag_of_reply, is_kms_encrypted, sdk_metadata},
 };
 use crate::{
     checksums::Checksums,
     error::{ErrorKind, S3Error},
     operation::Operation,
-    types::{Condition, Etag, ListedPart, ListedUpload, Metadata, PART_NUMBER_MAX, Part, UploadId},
+    types::{
+        Etag, ListedPart, ListedUpload, Metadata, PART_NUMBER_MAX, Part, UploadId,
+        WritePrecondition,
+    },
 };
 
 /// The slowest speed at which S3 is expected to copy a part, in bytes per second. Determines the
@@ -34,20 +37,20 @@ impl Bucket {
         key: &str,
         metadata: &Metadata,
     ) -> Result<UploadId, S3Error> {
-        let created = self.create_multipart_once(key, metadata).await;
-        match created.as_ref().err().and_then(|e| self.without_privileged_headers(e, metadata)) {
-            Some(less) => self.create_multipart_once(key, &less).await,
+        let created = self.send_create_multipart_request(key, metadata).await;
+        match created.as_ref().err().and_then(|e| self.reduced_metadata_for_retry(e, metadata)) {
+            Some(less) => self.send_create_multipart_request(key, &less).await,
             None => created,
         }
     }
 
-    async fn create_multipart_once(
+    async fn send_create_multipart_request(
         &self,
         key: &str,
         metadata: &Metadata,
     ) -> Result<UploadId, S3Error> {
         let op = Operation::CreateMultipart;
-        let full = self.full_key(op, key)?;
+        let full = self.escaped_prefixed_key(op, key)?;
         let create = || {
             self.client()
                 .create_multipart_upload()
@@ -55,10 +58,10 @@ impl Bucket {
                 .key(&full)
                 .set_metadata(sdk_metadata(metadata))
                 .customize()
-                .mutate_request(headers::send(
+                .mutate_request(headers::request_header_setter(
                     &self.with_configured_encryption_and_class(key, metadata),
                 ))
-                .interceptor(foreign_xml::CREATE)
+                .interceptor(foreign_xml::CREATE_MULTIPART_INTERCEPTOR)
                 .send()
         };
         let (reply, _) = self.send(op, key, Duration::ZERO, create).await?;
@@ -87,7 +90,7 @@ impl Bucket {
         body: UploadBody,
     ) -> Result<Part, S3Error> {
         let op = Operation::UploadPart;
-        let full = self.full_key(op, key)?;
+        let full = self.escaped_prefixed_key(op, key)?;
         let checksums = self.config().content_md5.then(|| body.checksums());
         let (part, length) = (part_number(op, key, number)?, content_length(op, key, &body)?);
         let send = |stream| {
@@ -122,7 +125,7 @@ impl Bucket {
         range: Option<Range<u64>>,
     ) -> Result<Part, S3Error> {
         let op = Operation::UploadPartCopy;
-        let full = self.full_key(op, key)?;
+        let full = self.escaped_prefixed_key(op, key)?;
         if let Some(range) = range.as_ref().filter(|r| r.start >= r.end) {
             let text = format!("empty range {}..{}", range.start, range.end);
             return Err(S3Error::new(ErrorKind::Invalid, op, key, text));
@@ -138,8 +141,8 @@ impl Bucket {
             .copy_source(self.copy_source(op, source)?)
             .set_copy_source_range(range.map(|r| format!("bytes={}-{}", r.start, r.end - 1)))
             .set_copy_source_if_match(source_etag.map(Etag::quoted));
-        let longer = Duration::from_secs(bytes / PART_COPY_BYTES_PER_S_MIN);
-        let (reply, _) = self.send(op, key, longer, || request.clone().send()).await?;
+        let extra_timeout = Duration::from_secs(bytes / PART_COPY_BYTES_PER_S_MIN);
+        let (reply, _) = self.send(op, key, extra_timeout, || request.clone().send()).await?;
         let etag = etag_of_reply(op, key, reply.copy_part_result().and_then(|r| r.e_tag()))?;
         Ok(Part { number, etag, crcs: Vec::new() })
     }
@@ -150,10 +153,10 @@ impl Bucket {
         key: &str,
         upload: &UploadId,
         parts: &[Part],
-        condition: &Condition,
+        condition: &WritePrecondition,
     ) -> Result<Etag, S3Error> {
         let op = Operation::CompleteMultipart;
-        let full = self.full_key(op, key)?;
+        let full = self.escaped_prefixed_key(op, key)?;
         let mut named = Vec::with_capacity(parts.len());
         for part in parts {
             named.push(
@@ -163,7 +166,7 @@ impl Bucket {
                     .build(),
             );
         }
-        let (if_match, if_none_match) = condition.headers(self);
+        let (if_match, if_none_match) = condition.if_match_and_if_none_match(self);
         let request = self
             .client()
             .complete_multipart_upload()
@@ -173,19 +176,25 @@ impl Bucket {
             .multipart_upload(CompletedMultipartUpload::builder().set_parts(Some(named)).build())
             .set_if_match(if_match)
             .set_if_none_match(if_none_match);
-        let complete = || request.clone().customize().interceptor(foreign_xml::COMPLETE).send();
-        let longer = COMPLETE_TIMEOUT_PER_PART * parts.len() as u32;
-        let (reply, _) = self.send(op, key, longer, complete).await?;
+        let complete = || {
+            request
+                .clone()
+                .customize()
+                .interceptor(foreign_xml::COMPLETE_MULTIPART_INTERCEPTOR)
+                .send()
+        };
+        let extra_timeout = COMPLETE_TIMEOUT_PER_PART * parts.len() as u32;
+        let (reply, _) = self.send(op, key, extra_timeout, complete).await?;
         let expected =
             Etag::of_parts(parts).filter(|_| !is_kms_encrypted(reply.server_side_encryption()));
-        self.confirm_etag(op, key, etag_of_reply(op, key, reply.e_tag())?, expected).await
+        self.confirm_etag_with_head(op, key, etag_of_reply(op, key, reply.e_tag())?, expected).await
     }
 
     /// Aborts a multipart upload. Also succeeds if the upload no longer exists.
     #[boxed]
     pub async fn abort_multipart(&self, key: &str, upload: &UploadId) -> Result<(), S3Error> {
         let op = Operation::AbortMultipart;
-        let full = self.full_key(op, key)?;
+        let full = self.escaped_prefixed_key(op, key)?;
         let request = self
             .client()
             .abort_multipart_upload()
@@ -207,12 +216,12 @@ impl Bucket {
         upload: &UploadId,
     ) -> Result<Vec<ListedPart>, S3Error> {
         let op = Operation::ListParts;
-        let full = self.full_key(op, key)?;
+        let full = self.escaped_prefixed_key(op, key)?;
         let mut parts = Vec::new();
         let mut marker: Option<u32> = None;
         for _ in 0..LIST_PAGES_MAX {
             let (reply, _permit) = self
-                .read(op, key, || {
+                .send_read_request(op, key, || {
                     self.client()
                         .list_parts()
                         .bucket(self.name())
@@ -220,7 +229,7 @@ impl Bucket {
                         .upload_id(upload.as_str())
                         .set_part_number_marker(marker.map(|number| number.to_string()))
                         .customize()
-                        .interceptor(foreign_xml::LIST_PARTS)
+                        .interceptor(foreign_xml::LIST_PARTS_INTERCEPTOR)
                         .send()
                 })
                 .await?;
@@ -253,7 +262,7 @@ impl Bucket {
         let (mut key_marker, mut id_marker): (Option<String>, Option<String>) = (None, None);
         for _ in 0..LIST_PAGES_MAX {
             let (reply, _permit) = self
-                .read(op, prefix, || {
+                .send_read_request(op, prefix, || {
                     self.client()
                         .list_multipart_uploads()
                         .bucket(self.name())
@@ -271,7 +280,7 @@ impl Bucket {
                     return Err(S3Error::new(ErrorKind::Integrity, op, prefix, text));
                 };
                 uploads.push(ListedUpload {
-                    key: self.strip_bucket_prefix(op, decode(key, encoded))?,
+                    key: self.strip_bucket_prefix(op, url_decode_listed_key(key, encoded))?,
                     upload: UploadId::new(id),
                     initiated: upload.initiated().map(|t| system_time(Some(t))),
                 });
@@ -282,10 +291,10 @@ impl Bucket {
             // A truncated page may name no next marker. The listing then continues after the page's
             // last upload.
             if let Some(key) = reply.next_key_marker().filter(|key| !key.is_empty()) {
-                key_marker = Some(decode(key, encoded));
+                key_marker = Some(url_decode_listed_key(key, encoded));
                 id_marker = reply.next_upload_id_marker().map(str::to_owned);
             } else if let Some(last) = reply.uploads().last() {
-                key_marker = last.key().map(|key| decode(key, encoded));
+                key_marker = last.key().map(|key| url_decode_listed_key(key, encoded));
                 id_marker = last.upload_id().map(str::to_owned);
             }
         }

@@ -40,7 +40,7 @@ impl Bucket {
         range: Option<Range<u64>>,
     ) -> Result<GetBody, S3Error> {
         let op = Operation::Get;
-        let full = self.full_key(op, key)?;
+        let full = self.escaped_prefixed_key(op, key)?;
         let fail = |kind, text: String| Err(S3Error::new(kind, op, key, text));
         let header = match &range {
             Some(r) if r.start >= r.end => {
@@ -52,12 +52,12 @@ impl Bucket {
             None => None,
         };
         let (reply, permit) = self
-            .read(op, key, || {
+            .send_read_request(op, key, || {
                 self.client()
                     .get_object()
                     .bucket(self.name())
                     .key(&full)
-                    .set_if_match(etag.map(|etag| self.if_match(etag)))
+                    .set_if_match(etag.map(|etag| self.if_match_header_value(etag)))
                     .set_range(header.clone())
                     // Asks for S3's own checksum only for a whole object, which the SDK then
                     // verifies. S3 has no checksums of ranges.
@@ -106,7 +106,7 @@ impl Bucket {
         let verifier = match Checksums::from_metadata(&info.metadata, size) {
             Some(known) => ChecksumVerifier::new(known, &info.etag, &wanted, size),
             None if wanted == (0..size) && etag_may_be_md5(&reply) => {
-                ChecksumVerifier::whole(&info.etag)
+                ChecksumVerifier::from_md5_etag(&info.etag)
             }
             None => ChecksumVerifier::Nothing,
         };
@@ -116,9 +116,9 @@ impl Bucket {
             stream: reply.body,
             received_bytes: 0,
             key: key.to_owned(),
-            idle: self.config().timeouts.idle(),
+            idle_timeout: self.config().timeouts.body_idle_timeout(),
             verifier,
-            mismatch_fingerprint: None,
+            checksum_mismatch_fingerprint: None,
             _permit: permit,
         })
     }
@@ -133,7 +133,7 @@ impl Bucket {
         self.get(key, etag, Some(range)).await
     }
 
-    /// GET of a range into memory; see [`Bucket::fetch`].
+    /// GET of a range into memory; see [`Bucket::read_verified_range`].
     pub async fn get_bytes(
         &self,
         key: &str,
@@ -141,7 +141,7 @@ impl Bucket {
         range: Range<u64>,
     ) -> Result<Bytes, S3Error> {
         let mut all = Vec::new();
-        self.fetch(key, etag, range, None, |at, piece| {
+        self.read_verified_range(key, etag, range, None, |at, piece| {
             all.truncate(at);
             all.extend_from_slice(piece);
         })
@@ -154,7 +154,7 @@ impl Bucket {
     /// doesn't match its checksums, `take` gets the pieces again from the start. Verifies each unit
     /// ([`CHECKSUM_UNIT_BYTES`]) that begins in the range, and the whole object if `size` is given
     /// and the range covers the object.
-    pub async fn fetch(
+    pub async fn read_verified_range(
         &self,
         key: &str,
         etag: Option<&Etag>,
@@ -174,19 +174,21 @@ impl Bucket {
         let attempts = self.config().read_attempts.clamp(1, 16);
         let (mut attempt, mut mismatch_fingerprint) = (1, None);
         loop {
-            let error =
-                match self.fetch_once(key, etag, size, asked.clone(), length, &mut take).await {
-                    Ok((taken, None)) => return Ok(taken),
-                    // Two replies had the same bytes, so S3 really holds these bytes, and the
-                    // recorded checksums are from an earlier version of the object.
-                    Ok((taken, found)) if found == mismatch_fingerprint => return Ok(taken),
-                    Ok((_, found)) => {
-                        mismatch_fingerprint = found;
-                        let text = "the bytes do not match, and differ in each reply";
-                        S3Error::new(ErrorKind::Corrupt, Operation::Get, key, text)
-                    }
-                    Err(e) => e,
-                };
+            let error = match self
+                .read_verified_range_once(key, etag, size, asked.clone(), length, &mut take)
+                .await
+            {
+                Ok((taken, None)) => return Ok(taken),
+                // Two replies had the same bytes, so S3 really holds these bytes, and the
+                // recorded checksums are from an earlier version of the object.
+                Ok((taken, found)) if found == mismatch_fingerprint => return Ok(taken),
+                Ok((_, found)) => {
+                    mismatch_fingerprint = found;
+                    let text = "the bytes do not match, and differ in each reply";
+                    S3Error::new(ErrorKind::Corrupt, Operation::Get, key, text)
+                }
+                Err(e) => e,
+            };
             let most = match error.kind {
                 ErrorKind::Corrupt => CORRUPT_READ_ATTEMPTS_MAX,
                 ErrorKind::Integrity | ErrorKind::Timeout => attempts,
@@ -197,14 +199,14 @@ impl Bucket {
                 return Err(error);
             }
             tracing::debug!(%error, attempt, "an S3 body is incomplete or damaged, reading it again");
-            tokio::time::sleep(super::retry_pause(attempt)).await;
+            tokio::time::sleep(super::retry_delay(attempt)).await;
             attempt += 1;
         }
     }
 
-    /// Makes one attempt of [`Self::fetch`]. Returns how many bytes `take` got, and the bytes'
-    /// fingerprint if they don't match uncertain checksums ([`GetBody::mismatch_fingerprint`]).
-    async fn fetch_once(
+    /// Makes one attempt of [`Self::read_verified_range`]. Returns how many bytes `take` got, and the bytes'
+    /// fingerprint if they don't match uncertain checksums ([`GetBody::checksum_mismatch_fingerprint`]).
+    async fn read_verified_range_once(
         &self,
         key: &str,
         etag: Option<&Etag>,
@@ -215,18 +217,20 @@ impl Bucket {
     ) -> Result<(u64, Option<u32>), S3Error> {
         // The checksums of a multipart object are in a separate object.
         let of_parts =
-            etag.filter(|e| e.is_of_parts()).zip(size.filter(|n| *n > CHECKSUMMED_PART_BYTES));
+            etag.filter(|e| e.is_multipart()).zip(size.filter(|n| *n > CHECKSUMMED_PART_BYTES));
         let start = range.as_ref().map_or(0, |r| r.start);
         let sums = async {
             match of_parts {
-                Some((etag, size)) => Some(self.sums(key, etag, size, start).await),
+                Some((etag, size)) => {
+                    Some(self.load_checksum_section(key, etag, size, start).await)
+                }
                 None => None,
             }
         };
         let (body, sums) = tokio::join!(self.get(key, etag, range), sums);
         let mut body = body?;
         if let Some(sums) = sums {
-            body.compare_with(&sums);
+            body.set_expected_checksums(&sums);
         }
         let mut taken = 0;
         while let Some(piece) = body.next().await? {
@@ -234,15 +238,15 @@ impl Bucket {
             take(taken as usize, &piece[..wanted as usize]);
             taken += wanted;
         }
-        Ok((taken, body.mismatch_fingerprint()))
+        Ok((taken, body.checksum_mismatch_fingerprint()))
     }
 
     #[boxed]
     pub async fn head(&self, key: &str) -> Result<ObjectInfo, S3Error> {
         let op = Operation::Head;
-        let full = self.full_key(op, key)?;
+        let full = self.escaped_prefixed_key(op, key)?;
         let head = || self.client().head_object().bucket(self.name()).key(&full).send();
-        let (reply, _permit) = match self.read(op, key, head).await {
+        let (reply, _permit) = match self.send_read_request(op, key, head).await {
             Err(e) if e.kind == ErrorKind::Denied && self.is_missing_from_listing(key).await => {
                 return Err(S3Error::new(ErrorKind::NotFound, op, key, "no listing has it"));
             }
@@ -263,7 +267,7 @@ impl Bucket {
             return Err(S3Error::new(ErrorKind::NotFound, op, key, "a folder without a marker"));
         }
         let mut metadata = metadata(reply.metadata());
-        metadata.extend(headers::of_head(&reply));
+        metadata.extend(headers::preserved_headers_from_head(&reply));
         let last_modified = system_time(reply.last_modified());
         Ok(ObjectInfo { etag: Etag::new(etag), size, last_modified, metadata })
     }
@@ -328,7 +332,7 @@ fn parse_content_range(text: &str) -> Option<(Range<u64>, u64)> {
 
 /// Decodes a key from a listing with `encoding-type=url`, if `encoded` is true. A `%` without a
 /// valid escape is kept. If the result isn't UTF-8, the text is returned unchanged.
-pub fn decode(text: &str, encoded: bool) -> String {
+pub fn url_decode_listed_key(text: &str, encoded: bool) -> String {
     if !encoded || !text.contains(['%', '+']) {
         return text.to_owned();
     }
@@ -372,8 +376,8 @@ mod tests {
 
     #[test]
     fn url_encoded_keys_decode() {
-        assert_eq!(decode("a%2Fb%20c+d%2B", true), "a/b c d+");
-        assert_eq!(decode("a%2Fb", false), "a%2Fb");
-        assert_eq!(decode("100%", true), "100%");
+        assert_eq!(url_decode_listed_key("a%2Fb%20c+d%2B", true), "a/b c d+");
+        assert_eq!(url_decode_listed_key("a%2Fb", false), "a%2Fb");
+        assert_eq!(url_decode_listed_key("100%", true), "100%");
     }
 }

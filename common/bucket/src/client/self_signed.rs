@@ -31,9 +31,9 @@ use rustls::{
 
 /// Builds the connector. `None` if requests to the endpoint pass a proxy, which only the SDK's
 /// connector supports.
-pub(super) fn client(
+pub(super) fn build_self_signed_tls_client(
     endpoint: &str,
-    bundle: Vec<CertificateDer<'static>>,
+    trusted_certificates: Vec<CertificateDer<'static>>,
     connect_timeout: Duration,
 ) -> Option<SharedHttpClient> {
     if Matcher::from_env().intercept(&endpoint.parse().ok()?).is_some() {
@@ -41,11 +41,13 @@ pub(super) fn client(
     }
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(bundle.iter().cloned());
+    roots.add_parsable_certificates(trusted_certificates.iter().cloned());
     let standard_verifier =
         WebPkiServerVerifier::builder_with_provider(roots.into(), Arc::clone(&provider));
-    let verifier =
-        Arc::new(SelfSignedVerifier { standard_verifier: standard_verifier.build().ok()?, bundle });
+    let verifier = Arc::new(SelfSignedVerifier {
+        standard_verifier: standard_verifier.build().ok()?,
+        trusted_certificates,
+    });
     let tls = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .ok()?
@@ -82,7 +84,7 @@ impl HttpConnector for Connector {
 #[derive(Debug)]
 struct SelfSignedVerifier {
     standard_verifier: Arc<WebPkiServerVerifier>,
-    bundle: Vec<CertificateDer<'static>>,
+    trusted_certificates: Vec<CertificateDer<'static>>,
 }
 
 impl ServerCertVerifier for SelfSignedVerifier {
@@ -99,7 +101,10 @@ impl ServerCertVerifier for SelfSignedVerifier {
             // doesn't reach this branch: rustls checks the dates first, and reports them with other
             // errors.
             Err(Error::InvalidCertificate(CertificateError::Other(_)))
-                if self.bundle.iter().any(|trusted| trusted[..] == certificate[..]) =>
+                if self
+                    .trusted_certificates
+                    .iter()
+                    .any(|trusted| trusted[..] == certificate[..]) =>
             {
                 verify_server_name(&ParsedCertificate::try_from(certificate)?, name)?;
                 Ok(ServerCertVerified::assertion())

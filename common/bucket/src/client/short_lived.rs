@@ -28,15 +28,15 @@ use aws_smithy_types::{DateTime, date_time::Format};
 use super::Bucket;
 
 /// How long S3 accepts a signature.
-const SIGNATURE_VALIDITY: Duration = Duration::from_secs(15 * 60);
-/// How long S3 accepts the requests of a handle from [`Bucket::short_lived`].
-pub const SHORT_LIVED_TTL: Duration = Duration::from_secs(15);
+const SIGV4_SIGNATURE_VALIDITY: Duration = Duration::from_secs(15 * 60);
+/// How long S3 accepts the requests of a handle from [`Bucket::with_short_lived_signatures`].
+pub const SHORT_LIVED_SIGNATURE_TTL: Duration = Duration::from_secs(15);
 /// Minimum remaining validity of an upload's signature. With less, the upload isn't started,
 /// because it might expire on its way.
-const UPLOAD_VALIDITY_LEFT_MIN: Duration = Duration::from_secs(25);
+const UPLOAD_SIGNATURE_TTL_MIN: Duration = Duration::from_secs(25);
 /// An upload whose signature seems to have expired longer ago than this is sent anyway, because
-/// S3's clock may have been set back ([`Bucket::is_about_to_expire`]).
-const EXPIRED_AGE_TO_SEND_ANYWAY: Duration = Duration::from_secs(60);
+/// S3's clock may have been set back ([`Bucket::is_signature_about_to_expire`]).
+const S3_CLOCK_RESET_THRESHOLD: Duration = Duration::from_secs(60);
 
 /// An estimate of the S3 server's clock: the `Date` of the last reply, and when that reply was
 /// read. The estimate is never ahead of the server's clock, so a short-lived request expires early
@@ -79,18 +79,22 @@ impl Intercept for ServerClock {
 /// A time source that backdates the signature of one request. Only the signer sees the earlier
 /// time, because the cache of credentials needs the true time.
 #[derive(Clone, Debug)]
-struct BackdatedTimeSource {
-    to: SystemTime,
+struct BackdatedSigningClock {
+    backdated_time: SystemTime,
     is_signing: Arc<AtomicBool>,
 }
 
-impl TimeSource for BackdatedTimeSource {
+impl TimeSource for BackdatedSigningClock {
     fn now(&self) -> SystemTime {
-        if self.is_signing.load(Ordering::Relaxed) { self.to } else { SystemTime::now() }
+        if self.is_signing.load(Ordering::Relaxed) {
+            self.backdated_time
+        } else {
+            SystemTime::now()
+        }
     }
 }
 
-impl Intercept for BackdatedTimeSource {
+impl Intercept for BackdatedSigningClock {
     fn name(&self) -> &'static str {
         "ebb-backdated"
     }
@@ -110,47 +114,58 @@ impl Bucket {
     /// The time by the server's clock, in seconds since 1970. `None`: no reply has had a `Date`
     /// yet.
     pub fn server_time_s(&self) -> Option<u64> {
-        Some(self.inner.shared.clock.now()?.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_secs())
+        Some(
+            self.inner
+                .endpoint_state
+                .clock
+                .now()?
+                .duration_since(SystemTime::UNIX_EPOCH)
+                .ok()?
+                .as_secs(),
+        )
     }
 
     /// Returns a handle whose PUT, COPY and DELETE requests expire at this time of S3's clock,
     /// however late they are sent. With `None` they expire after the usual 15 minutes.
-    pub fn with_expiry(&self, expires_s: Option<u64>) -> Self {
-        let since_1970 = |s| Duration::from_secs(s).saturating_sub(SIGNATURE_VALIDITY);
-        let signed_at = expires_s.and_then(|s| SystemTime::UNIX_EPOCH.checked_add(since_1970(s)));
-        Self { signed_at, ..self.clone() }
+    pub fn with_signature_expiry(&self, expires_s: Option<u64>) -> Self {
+        let since_1970 = |s| Duration::from_secs(s).saturating_sub(SIGV4_SIGNATURE_VALIDITY);
+        let backdated_signing_time =
+            expires_s.and_then(|s| SystemTime::UNIX_EPOCH.checked_add(since_1970(s)));
+        Self { backdated_signing_time, ..self.clone() }
     }
 
-    /// Returns a handle whose requests expire [`SHORT_LIVED_TTL`] from now. `None`: the server's
+    /// Returns a handle whose requests expire [`SHORT_LIVED_SIGNATURE_TTL`] from now. `None`: the server's
     /// time is unknown.
-    pub fn short_lived(&self) -> Option<Self> {
-        Some(self.with_expiry(Some(self.server_time_s()? + SHORT_LIVED_TTL.as_secs())))
+    pub fn with_short_lived_signatures(&self) -> Option<Self> {
+        Some(self.with_signature_expiry(Some(
+            self.server_time_s()? + SHORT_LIVED_SIGNATURE_TTL.as_secs(),
+        )))
     }
 
     /// Returns a handle whose requests have just expired, to test that the server refuses expired
     /// requests.
-    pub(crate) fn expired(&self) -> Option<Self> {
-        Some(self.with_expiry(Some(self.server_time_s()?.saturating_sub(2))))
+    pub(crate) fn with_expired_signatures(&self) -> Option<Self> {
+        Some(self.with_signature_expiry(Some(self.server_time_s()?.saturating_sub(2))))
     }
 
     /// Whether an upload has waited so long that it might expire on its way. An upload that seems
     /// to have expired long ago doesn't count as late: S3's clock may have been set back, and only
     /// sending a request shows that.
-    pub(super) fn is_about_to_expire(&self) -> bool {
-        let times = self.signed_at.zip(self.inner.shared.clock.now());
+    pub(super) fn is_signature_about_to_expire(&self) -> bool {
+        let times = self.backdated_signing_time.zip(self.inner.endpoint_state.clock.now());
         times.is_some_and(|(signed_at, now)| {
-            let expires = signed_at + SIGNATURE_VALIDITY;
-            now + UPLOAD_VALIDITY_LEFT_MIN > expires && now < expires + EXPIRED_AGE_TO_SEND_ANYWAY
+            let expires = signed_at + SIGV4_SIGNATURE_VALIDITY;
+            now + UPLOAD_SIGNATURE_TTL_MIN > expires && now < expires + S3_CLOCK_RESET_THRESHOLD
         })
     }
 
     /// Makes a request use this handle's signing time, if it has one.
-    pub(super) fn with_signing_time<T, E, B>(
+    pub(super) fn backdate_signature<T, E, B>(
         &self,
         request: CustomizableOperation<T, E, B>,
     ) -> CustomizableOperation<T, E, B> {
-        let Some(to) = self.signed_at else { return request };
-        let clock = BackdatedTimeSource { to, is_signing: Arc::default() };
+        let Some(backdated_time) = self.backdated_signing_time else { return request };
+        let clock = BackdatedSigningClock { backdated_time, is_signing: Arc::default() };
         let config = Config::builder().time_source(clock.clone());
         request.config_override(config.disable_clock_skew_correction(true)).interceptor(clock)
     }

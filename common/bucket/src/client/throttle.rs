@@ -9,61 +9,61 @@ use std::{
 };
 
 /// The interval between S3 requests after the first SlowDown. It grows up to
-/// `REQUEST_INTERVAL_MAX`, which allows five requests a second.
-const REQUEST_INTERVAL_FIRST: Duration = Duration::from_millis(4);
-const REQUEST_INTERVAL_MAX: Duration = Duration::from_millis(200);
+/// `THROTTLE_DELAY_MAX`, which allows five requests a second.
+const THROTTLE_DELAY_INITIAL: Duration = Duration::from_millis(4);
+const THROTTLE_DELAY_MAX: Duration = Duration::from_millis(200);
 /// Minimum interval between throttled S3 requests. A shorter interval becomes zero, which ends the
 /// throttling.
-const REQUEST_INTERVAL_MIN: Duration = Duration::from_millis(1);
+const THROTTLE_DELAY_MIN: Duration = Duration::from_millis(1);
 /// The factor by which each reply other than SlowDown shortens the interval between S3 requests.
-const INTERVAL_FACTOR_AFTER_SUCCESS: f64 = 0.65;
+const THROTTLE_DELAY_DECAY_FACTOR: f64 = 0.65;
 
 #[derive(Debug, Default)]
-pub(super) struct Throttle {
+pub(super) struct SlowDownThrottle {
     state: Mutex<ThrottleState>,
     /// Keeps requests in order while they wait for their turn under throttling.
-    queue: tokio::sync::Mutex<()>,
+    waiter_order_lock: tokio::sync::Mutex<()>,
 }
 
 #[derive(Debug, Default)]
 struct ThrottleState {
-    request_interval: Duration,
+    delay_between_requests: Duration,
     /// Counts how often SlowDown replies have doubled the interval between requests.
-    turn: ThrottleRound,
+    backoff_epoch: BackoffEpoch,
 }
 
 /// Counts how often the interval between requests has doubled. Only a request that began after the
 /// last doubling can double the interval again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct ThrottleRound(u64);
+pub(super) struct BackoffEpoch(u64);
 
-impl Throttle {
+impl SlowDownThrottle {
     fn state(&self) -> MutexGuard<'_, ThrottleState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Waits until a request may begin.
-    pub(super) async fn wait_for_turn(&self) -> ThrottleRound {
-        if !self.state().request_interval.is_zero() {
-            let _first = self.queue.lock().await;
-            let request_interval = self.state().request_interval;
+    pub(super) async fn wait_for_turn(&self) -> BackoffEpoch {
+        if !self.state().delay_between_requests.is_zero() {
+            let _first = self.waiter_order_lock.lock().await;
+            let request_interval = self.state().delay_between_requests;
             tokio::time::sleep(request_interval).await;
         }
-        self.state().turn
+        self.state().backoff_epoch
     }
 
     /// Adjusts the interval between requests after a reply: doubles it after a SlowDown, and
     /// otherwise shortens it.
-    pub(super) fn record_reply(&self, begun: ThrottleRound, throttled: bool) {
+    pub(super) fn adjust_delay_after_reply(&self, begun: BackoffEpoch, throttled: bool) {
         let mut state = self.state();
         if !throttled {
-            let shorter = state.request_interval.mul_f64(INTERVAL_FACTOR_AFTER_SUCCESS);
-            state.request_interval =
-                if shorter < REQUEST_INTERVAL_MIN { Duration::ZERO } else { shorter };
-        } else if begun == state.turn {
-            state.request_interval =
-                (state.request_interval * 2).clamp(REQUEST_INTERVAL_FIRST, REQUEST_INTERVAL_MAX);
-            state.turn.0 += 1;
+            let shorter = state.delay_between_requests.mul_f64(THROTTLE_DELAY_DECAY_FACTOR);
+            state.delay_between_requests =
+                if shorter < THROTTLE_DELAY_MIN { Duration::ZERO } else { shorter };
+        } else if begun == state.backoff_epoch {
+            state.delay_between_requests = (state.delay_between_requests * 2)
+                .clamp(THROTTLE_DELAY_INITIAL, THROTTLE_DELAY_MAX);
+            state.backoff_epoch.0 += 1;
         }
     }
 }
@@ -74,12 +74,12 @@ mod tests {
 
     #[test]
     fn the_gap_grows_once_for_a_burst_and_ends_with_good_answers() {
-        let throttle = Throttle::default();
-        (0..64).for_each(|_| throttle.record_reply(ThrottleRound(0), true));
-        assert_eq!(throttle.state().request_interval, REQUEST_INTERVAL_FIRST);
-        (1..20).for_each(|turn| throttle.record_reply(ThrottleRound(turn), true));
-        assert_eq!(throttle.state().request_interval, REQUEST_INTERVAL_MAX);
-        (0..13).for_each(|_| throttle.record_reply(ThrottleRound(20), false));
-        assert_eq!(throttle.state().request_interval, Duration::ZERO);
+        let throttle = SlowDownThrottle::default();
+        (0..64).for_each(|_| throttle.adjust_delay_after_reply(BackoffEpoch(0), true));
+        assert_eq!(throttle.state().delay_between_requests, THROTTLE_DELAY_INITIAL);
+        (1..20).for_each(|turn| throttle.adjust_delay_after_reply(BackoffEpoch(turn), true));
+        assert_eq!(throttle.state().delay_between_requests, THROTTLE_DELAY_MAX);
+        (0..13).for_each(|_| throttle.adjust_delay_after_reply(BackoffEpoch(20), false));
+        assert_eq!(throttle.state().delay_between_requests, Duration::ZERO);
     }
 }

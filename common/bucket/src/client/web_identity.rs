@@ -9,15 +9,15 @@ use aws_config::BehaviorVersion;
 use aws_credential_types::provider::{self, error::CredentialsError};
 use aws_sdk_s3::config::Credentials;
 
-use super::connect::{Connectors, env_variable, profiles};
+use super::connect::{AwsConnectionSettings, env_variable, load_aws_profiles};
 
 /// The settings for exchanging a web identity token for credentials, from the environment or the
 /// AWS profile.
 pub(super) struct WebIdentity {
     token_file: String,
     /// The ARN of the role to assume. MinIO needs no role if the token names a policy.
-    role: Option<String>,
-    session: Option<String>,
+    role_arn: Option<String>,
+    role_session_name: Option<String>,
 }
 
 impl WebIdentity {
@@ -27,11 +27,11 @@ impl WebIdentity {
         if env_variable("AWS_ACCESS_KEY_ID").is_some() {
             return None;
         }
-        let profiles = profiles().await;
+        let profiles = load_aws_profiles().await;
         let setting = |name: &str| profiles.get(name).map(str::to_owned);
         if let Some(token_file) = setting("web_identity_token_file") {
             let (role, session) = (setting("role_arn"), setting("role_session_name"));
-            return Some(Self { token_file, role, session });
+            return Some(Self { token_file, role_arn: role, role_session_name: session });
         }
         let others = ["aws_access_key_id", "credential_process", "role_arn"];
         if others.into_iter().any(|name| profiles.get(name).is_some()) {
@@ -39,12 +39,12 @@ impl WebIdentity {
         }
         Some(Self {
             token_file: env_variable("AWS_WEB_IDENTITY_TOKEN_FILE")?,
-            role: env_variable("AWS_ROLE_ARN"),
-            session: env_variable("AWS_ROLE_SESSION_NAME"),
+            role_arn: env_variable("AWS_ROLE_ARN"),
+            role_session_name: env_variable("AWS_ROLE_SESSION_NAME"),
         })
     }
 
-    pub(super) async fn credentials(self, connectors: &Connectors) -> provider::Result {
+    pub(super) async fn credentials(self, connectors: &AwsConnectionSettings) -> provider::Result {
         let token = tokio::fs::read_to_string(&self.token_file).await.map_err(|e| {
             CredentialsError::provider_error(format!("the token file {}: {e}", self.token_file))
         })?;
@@ -57,15 +57,15 @@ impl WebIdentity {
         let mut config = aws_sdk_sts::config::Builder::from(&shared);
         // Other S3 servers than AWS have their token service at the S3 endpoint. But a token for an
         // AWS role is never sent to such a server, which may be another company's.
-        let is_at_s3 = !self.role.as_deref().is_some_and(is_aws_role_arn)
+        let is_at_s3 = !self.role_arn.as_deref().is_some_and(is_aws_role_arn)
             && env_variable("AWS_ENDPOINT_URL_STS").is_none();
         if let Some(endpoint) = connectors.endpoint.as_ref().filter(|_| is_at_s3) {
             config = config.endpoint_url(endpoint).http_client(connectors.s3_http.clone());
         }
         let reply = aws_sdk_sts::Client::from_conf(config.build())
             .assume_role_with_web_identity()
-            .set_role_arn(self.role)
-            .role_session_name(self.session.unwrap_or_else(|| "ebbtide".to_owned()))
+            .set_role_arn(self.role_arn)
+            .role_session_name(self.role_session_name.unwrap_or_else(|| "ebbtide".to_owned()))
             .web_identity_token(token.trim())
             .send()
             .await

@@ -13,16 +13,19 @@ use crate::{
     checksums::Checksums,
     error::{ErrorKind, S3Error},
     operation::Operation,
-    types::{Condition, Etag, Metadata},
+    types::{Etag, Metadata, WritePrecondition},
 };
 
-impl Condition {
+impl WritePrecondition {
     /// Returns the values of the headers If-Match and If-None-Match for this condition.
-    pub(super) fn headers(&self, bucket: &Bucket) -> (Option<String>, Option<String>) {
+    pub(super) fn if_match_and_if_none_match(
+        &self,
+        bucket: &Bucket,
+    ) -> (Option<String>, Option<String>) {
         match self {
-            Condition::None => (None, None),
-            Condition::IfAbsent => (None, Some("*".to_owned())),
-            Condition::IfMatch(etag) => (Some(bucket.if_match(etag)), None),
+            WritePrecondition::None => (None, None),
+            WritePrecondition::IfAbsent => (None, Some("*".to_owned())),
+            WritePrecondition::IfMatch(etag) => (Some(bucket.if_match_header_value(etag)), None),
         }
     }
 }
@@ -39,7 +42,7 @@ pub(super) fn etag_of_reply(op: Operation, key: &str, etag: Option<&str>) -> Res
 impl Bucket {
     /// Returns the verified etag of a new object. If the reply's etag `made` differs from
     /// `expected`, the usual etag for these bytes, a HEAD decides which etag is right.
-    pub(super) async fn confirm_etag(
+    pub(super) async fn confirm_etag_with_head(
         &self,
         op: Operation,
         key: &str,
@@ -67,31 +70,31 @@ impl Bucket {
         key: &str,
         body: impl Into<UploadBody>,
         metadata: &Metadata,
-        condition: &Condition,
+        condition: &WritePrecondition,
     ) -> Result<Etag, S3Error> {
         let body = body.into();
-        let put = self.put_once(key, body.clone(), metadata, condition).await;
-        match put.as_ref().err().and_then(|e| self.without_privileged_headers(e, metadata)) {
-            Some(less) => self.put_once(key, body, &less, condition).await,
+        let put = self.send_put_request(key, body.clone(), metadata, condition).await;
+        match put.as_ref().err().and_then(|e| self.reduced_metadata_for_retry(e, metadata)) {
+            Some(less) => self.send_put_request(key, body, &less, condition).await,
             None => put,
         }
     }
 
     #[boxed]
-    async fn put_once(
+    async fn send_put_request(
         &self,
         key: &str,
         body: UploadBody,
         metadata: &Metadata,
-        condition: &Condition,
+        condition: &WritePrecondition,
     ) -> Result<Etag, S3Error> {
         let op = Operation::Put;
-        let full = self.full_key(op, key)?;
-        let (if_match, if_none_match) = condition.headers(self);
+        let full = self.escaped_prefixed_key(op, key)?;
+        let (if_match, if_none_match) = condition.if_match_and_if_none_match(self);
         let checksums = self.config().content_md5.then(|| body.checksums());
         let mut metadata = self.with_configured_encryption_and_class(key, metadata);
         if let Some(checksums) = &checksums {
-            checksums.write_to(&mut metadata);
+            checksums.write_to_metadata(&mut metadata);
         }
         let expected = checksums.as_ref().map(Checksums::etag);
         let (length, md5) = (content_length(op, key, &body)?, checksums.map(|c| c.content_md5()));
@@ -108,15 +111,15 @@ impl Bucket {
                 .set_if_none_match(if_none_match.clone())
                 .body(stream)
                 .customize()
-                .mutate_request(headers::send(&metadata))
+                .mutate_request(headers::request_header_setter(&metadata))
                 // The body isn't signed: Content-MD5 already protects the bytes, and their SHA-256
                 // would double the cost.
                 .disable_payload_signing();
-            self.with_signing_time(request).send()
+            self.backdate_signature(request).send()
         };
         let reply = self.upload(op, key, &body, put).await?;
         let expected = expected.filter(|_| !is_kms_encrypted(reply.server_side_encryption()));
-        self.confirm_etag(op, key, etag_of_reply(op, key, reply.e_tag())?, expected).await
+        self.confirm_etag_with_head(op, key, etag_of_reply(op, key, reply.e_tag())?, expected).await
     }
 
     /// Copies an object of at most 5 GiB within the bucket; larger objects must be copied in parts.
@@ -130,27 +133,29 @@ impl Bucket {
         source_etag: Option<&Etag>,
         key: &str,
         metadata: Option<&Metadata>,
-        condition: &Condition,
+        condition: &WritePrecondition,
     ) -> Result<Etag, S3Error> {
-        let copied = self.copy_once(source, source_etag, key, metadata, condition).await;
+        let copied = self.send_copy_request(source, source_etag, key, metadata, condition).await;
         let refused = copied.as_ref().err().zip(metadata);
-        match refused.and_then(|(e, metadata)| self.without_privileged_headers(e, metadata)) {
-            Some(less) => self.copy_once(source, source_etag, key, Some(&less), condition).await,
+        match refused.and_then(|(e, metadata)| self.reduced_metadata_for_retry(e, metadata)) {
+            Some(less) => {
+                self.send_copy_request(source, source_etag, key, Some(&less), condition).await
+            }
             None => copied,
         }
     }
 
-    async fn copy_once(
+    async fn send_copy_request(
         &self,
         source: &str,
         source_etag: Option<&Etag>,
         key: &str,
         metadata: Option<&Metadata>,
-        condition: &Condition,
+        condition: &WritePrecondition,
     ) -> Result<Etag, S3Error> {
         let op = Operation::Copy;
-        let full = self.full_key(op, key)?;
-        let (if_match, if_none_match) = condition.headers(self);
+        let full = self.escaped_prefixed_key(op, key)?;
+        let (if_match, if_none_match) = condition.if_match_and_if_none_match(self);
         let directive = match metadata {
             Some(_) => MetadataDirective::Replace,
             None => MetadataDirective::Copy,
@@ -170,28 +175,28 @@ impl Bucket {
         let copy = || {
             let metadata =
                 self.with_configured_encryption_and_class(key, metadata.unwrap_or(&none));
-            let headers = headers::send_with_copy(&metadata);
-            self.with_signing_time(request.clone().customize().mutate_request(headers)).send()
+            let headers = headers::copy_request_header_setter(&metadata);
+            self.backdate_signature(request.clone().customize().mutate_request(headers)).send()
         };
         let (reply, _) = self.send(op, key, Duration::ZERO, copy).await?;
         let made = etag_of_reply(op, key, reply.copy_object_result().and_then(|r| r.e_tag()))?;
-        let sealed = is_kms_encrypted(reply.server_side_encryption());
-        let same = source_etag.filter(|etag| !sealed && !etag.is_of_parts()).cloned();
-        self.confirm_etag(op, key, made, same).await
+        let is_encrypted = is_kms_encrypted(reply.server_side_encryption());
+        let same = source_etag.filter(|etag| !is_encrypted && !etag.is_multipart()).cloned();
+        self.confirm_etag_with_head(op, key, made, same).await
     }
 
     /// Deletes an object. Also succeeds if the key doesn't exist, even with a condition.
     #[boxed]
     pub async fn delete(&self, key: &str, if_match: Option<&Etag>) -> Result<(), S3Error> {
         let op = Operation::Delete;
-        let full = self.full_key(op, key)?;
+        let full = self.escaped_prefixed_key(op, key)?;
         let request = self
             .client()
             .delete_object()
             .bucket(self.name())
             .key(full)
-            .set_if_match(if_match.map(|etag| self.if_match(etag)));
-        let delete = || self.with_signing_time(request.clone().customize()).send();
+            .set_if_match(if_match.map(|etag| self.if_match_header_value(etag)));
+        let delete = || self.backdate_signature(request.clone().customize()).send();
         match self.send(op, key, Duration::ZERO, delete).await {
             Ok(_) => Ok(()),
             Err(e) if e.kind == ErrorKind::NotFound => Ok(()),

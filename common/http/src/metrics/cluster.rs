@@ -1,7 +1,7 @@
 //! The metrics of the whole cluster, made from its status. The leader has all stats from
 //! heartbeats, so a scrape asks no data node, and sends nothing to S3.
 
-use super::metric_set::{MetricSet, Value};
+use super::metric_set::{MetricSet, MetricValue};
 use ebb_dataplane_protocol::NodeState;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_metaplane_protocol::ClusterStatus;
@@ -44,13 +44,13 @@ impl ClusterStats {
             .set_value(s.dirty_inodes);
         metrics
             .gauge("ebb_oldest_dirty_seconds", "Age of the oldest change that S3 lacks.")
-            .set_value(Value::of_ms(s.dirty_oldest_ms));
+            .set_value(MetricValue::seconds_from_ms(s.dirty_oldest_ms));
         metrics
             .gauge("ebb_pending_keys", "Deletes and moves that S3 lacks.")
             .set_value(s.pending_keys);
         metrics
             .gauge("ebb_flush_overdue", "1 while a change should be in S3, and isn't.")
-            .set_value(!s.unstored.overdue.is_empty());
+            .set_value(!s.unstored.overdue_flush_warnings.is_empty());
         metrics
             .counter("ebb_flushed_files", "Files stored in S3.")
             .set_value(self.counter("flushed"));
@@ -62,7 +62,7 @@ impl ClusterStats {
             .set_value(self.counter("flush_failures"));
         metrics
             .gauge("ebb_conflicts", "Files that stepped aside for another program's object lately.")
-            .set_value(s.unstored.conflicts.len());
+            .set_value(s.unstored.key_conflicts.len());
         metrics
             .gauge("ebb_lost_files", "Files that lost their data with a node.")
             .set_value(s.lost_files);
@@ -90,7 +90,7 @@ impl ClusterStats {
         metrics.counter("ebb_s3_errors", "Requests to S3 that failed.").set_value(totals.s3.errors);
         metrics
             .counter("ebb_s3_wait_seconds", "Time until S3's reply, summed over requests.")
-            .set_value(Value::of_ms(totals.s3.wait_ms));
+            .set_value(MetricValue::seconds_from_ms(totals.s3.wait_ms));
     }
 
     fn write_cluster_size_metrics(&self, metrics: &mut MetricSet) {
@@ -131,7 +131,7 @@ impl ClusterStats {
             .set_by_label("kind", kinds);
         metrics
             .gauge("ebb_meta_recent_sync_seconds", "Time of a sync of the leader's log, lately.")
-            .set_value(Value::of_ms(self.status.meta_sync_ms));
+            .set_value(MetricValue::seconds_from_ms(self.status.meta_sync_ms));
         metrics
             .gauge("ebb_meta_disk_full", "1 while the leader's disk has no room for new files.")
             .set_value(self.counter("meta_disk_full"));
@@ -151,7 +151,7 @@ impl ClusterStats {
             .gauge("ebb_node_up", "1 if the node sends heartbeats.")
             .set_by_label("node", s.nodes.iter().map(|n| (n.node, is_up(n))));
         let mut groups: BTreeMap<_, u64> = s.nodes.iter().map(|n| (n.node, 0)).collect();
-        for member in s.map.groups().flat_map(|(_, entry)| &entry.members) {
+        for member in s.map.pgs_in_use().flat_map(|(_, entry)| &entry.members) {
             *groups.entry(member.node).or_default() += 1;
         }
         metrics
@@ -169,8 +169,9 @@ impl ClusterStats {
 }
 
 /// Writes the metrics of the cores of one data node.
-pub fn cores(metrics: &mut MetricSet, cores: &[CoreStats]) {
-    let parts: Vec<_> = cores.chunks(1).enumerate().map(|(i, c)| (i.to_string(), c)).collect();
+pub fn cores(metrics: &mut MetricSet, write_node_core_metrics: &[CoreStats]) {
+    let parts: Vec<_> =
+        write_node_core_metrics.chunks(1).enumerate().map(|(i, c)| (i.to_string(), c)).collect();
     write_core_metrics(metrics, "core", &parts);
 }
 
@@ -178,7 +179,7 @@ pub fn cores(metrics: &mut MetricSet, cores: &[CoreStats]) {
 /// reads the value from one core's counters.
 type CoreMetric = (&'static str, &'static str, fn(&CoreStats) -> u64);
 
-const SUMMED_CORE_GAUGES: [CoreMetric; 5] = [
+const GAUGES_SUMMED_OVER_CORES: [CoreMetric; 5] = [
     ("capacity_bytes", "Capacity for data.", |c| c.capacity_bytes),
     ("dirty_bytes", "Bytes that S3 doesn't have yet.", |c| c.dirty_bytes),
     ("clean_bytes", "Bytes that are cached.", |c| c.clean_bytes),
@@ -204,7 +205,7 @@ const CORE_TIME_COUNTERS_MS: [CoreMetric; 2] = [
 ];
 
 /// Gauges that report the maximum over the cores. The values are in thousandths.
-const MAX_OVER_CORES_GAUGES: [CoreMetric; 2] = [
+const GAUGES_MAXED_OVER_CORES: [CoreMetric; 2] = [
     ("recent_sync_seconds", "Time of a sync of the device, lately.", |c| c.recent_sync_ms),
     ("pressure_ratio", "Used share of the capacity for dirty data.", |c| {
         c.pressure_permille.into()
@@ -222,12 +223,12 @@ fn write_core_metrics(
         parts.iter().map(move |(part, cores)| (part, cores.iter().map(of).fold(0, with)))
     };
     let thousandths = |(part, n)| (part, n as f64 / 1e3);
-    for (name, help, of) in SUMMED_CORE_GAUGES {
+    for (name, help, of) in GAUGES_SUMMED_OVER_CORES {
         metrics
             .gauge(format!("ebb_{label}_{name}"), help)
             .set_by_label(label, each(of, u64::saturating_add));
     }
-    for (name, help, of) in MAX_OVER_CORES_GAUGES {
+    for (name, help, of) in GAUGES_MAXED_OVER_CORES {
         let series = each(of, u64::max).map(thousandths);
         metrics.gauge(format!("ebb_{label}_{name}"), help).set_by_label(label, series);
     }

@@ -1,6 +1,6 @@
 //! The port for `/metrics`, `/livez` and `/readyz`, which each server and a mount can have.
 //!
-//! A process opens a [`Monitor`] early in its start, and gives the monitor a [`MetricsSource`] once
+//! A process opens a [`MetricsServer`] early in its start, and gives the monitor a [`MetricsSource`] once
 //! the process serves. A scrape then takes this path:
 //!
 //! 1. `monitor.rs` accepts the request, and selects the reply by its path.
@@ -20,6 +20,9 @@ mod process;
 
 pub use cluster::{ClusterStats, cores};
 pub use futures::future::BoxFuture;
-pub use metric_set::{Family, MetricSet, Value};
-pub use monitor::{ListenError, MetricsSource, Monitor, NO_LEADER, status, voters};
-pub use process::{memory_limit, replies, resident_bytes};
+pub use metric_set::{MetricFamily, MetricSet, MetricValue};
+pub use monitor::{
+    ListenError, MetricsServer, MetricsSource, NO_LEADER, fetch_cluster_status,
+    fetch_voter_statuses,
+};
+pub use process::{current_and_peak_rss_bytes, memory_limit, replies};

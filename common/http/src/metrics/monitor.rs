@@ -14,7 +14,7 @@
 use super::cluster::ClusterStats;
 use super::metric_set::MetricSet;
 use crate::access::OnAuthenticated;
-use crate::port::{self, Port};
+use crate::port::{self, HttpListenerConfig};
 use ebb_metaplane_protocol::admin::VoterStatus;
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Request, Response};
 use ebb_rpc::LeaderClient;
@@ -35,7 +35,7 @@ const CONNECTIONS_MAX: usize = 32;
 /// How long a reply of the leader is cached.
 const REPLY_CACHE_TTL: Duration = Duration::from_millis(200);
 /// Timeout of a call to the leader.
-const LEADER_TIMEOUT: Duration = Duration::from_secs(2);
+const LEADER_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 const OPEN_METRICS_CONTENT_TYPE: &str =
     "application/openmetrics-text; version=1.0.0; charset=utf-8";
@@ -50,23 +50,23 @@ pub trait MetricsSource: Send + Sync + 'static {
     fn write(&self, metrics: &mut MetricSet);
 
     /// Whether the process is ready. The error says why not.
-    fn ready(&self) -> BoxFuture<'_, Result<(), String>>;
+    fn check_ready(&self) -> BoxFuture<'_, Result<(), String>>;
 
     /// The stats of the whole cluster, if this process reports them.
-    fn cluster(&self) -> BoxFuture<'_, Option<ClusterStats>> {
+    fn cluster_stats(&self) -> BoxFuture<'_, Option<ClusterStats>> {
         Box::pin(async { None })
     }
 
     /// Returns the reply to `/targets`: Prometheus' list of the processes that this process has
     /// started. `None`: this process has no such list. `host` is the name by which the caller
     /// reached this machine.
-    fn targets(&self, _host: Option<&str>) -> Option<String> {
+    fn prometheus_scrape_targets(&self, _host: Option<&str>) -> Option<String> {
         None
     }
 }
 
 async fn call_leader(leader: &LeaderClient, call: AdminCall) -> Option<AdminReply> {
-    match leader.call(&Request::Admin(call), LEADER_TIMEOUT).await {
+    match leader.call(&Request::Admin(call), LEADER_CALL_TIMEOUT).await {
         Ok(Response::Admin(Ok(reply))) => Some(reply),
         other => {
             tracing::debug!(?other, "the leader gives no stats");
@@ -76,8 +76,8 @@ async fn call_leader(leader: &LeaderClient, call: AdminCall) -> Option<AdminRepl
 }
 
 /// Asks the metadata leader for the cluster's status. The error is a text for
-/// [`MetricsSource::ready`].
-pub async fn status(leader: &LeaderClient) -> Result<ClusterStatus, String> {
+/// [`MetricsSource::check_ready`].
+pub async fn fetch_cluster_status(leader: &LeaderClient) -> Result<ClusterStatus, String> {
     match call_leader(leader, AdminCall::Status).await {
         Some(AdminReply::Status(status)) => Ok(*status),
         _ => Err(NO_LEADER.into()),
@@ -85,8 +85,8 @@ pub async fn status(leader: &LeaderClient) -> Result<ClusterStatus, String> {
 }
 
 /// Asks the leader of a metadata shard for the shard's voters. The error is a text for
-/// [`MetricsSource::ready`].
-pub async fn voters(leader: &LeaderClient) -> Result<Vec<VoterStatus>, String> {
+/// [`MetricsSource::check_ready`].
+pub async fn fetch_voter_statuses(leader: &LeaderClient) -> Result<Vec<VoterStatus>, String> {
     match call_leader(leader, AdminCall::Voters).await {
         Some(AdminReply::Voters(voters)) => Ok(voters),
         _ => Err(NO_LEADER.into()),
@@ -110,46 +110,47 @@ struct CachedReply<T>(Mutex<Option<(Instant, T)>>);
 impl<T: Clone> CachedReply<T> {
     /// Returns the cached reply if it is fresh, and otherwise awaits `ask` and caches the result.
     /// Concurrent callers share that one call.
-    async fn get(&self, ask: impl Future<Output = T>, at_timeout: T) -> T {
+    async fn get_or_fetch(&self, ask: impl Future<Output = T>, at_timeout: T) -> T {
         let mut last = self.0.lock().await;
         match &*last {
             Some((at, answer)) if at.elapsed() < REPLY_CACHE_TTL => answer.clone(),
             _ => {
-                let answer = tokio::time::timeout(LEADER_TIMEOUT, ask).await.unwrap_or(at_timeout);
+                let answer =
+                    tokio::time::timeout(LEADER_CALL_TIMEOUT, ask).await.unwrap_or(at_timeout);
                 last.insert((Instant::now(), answer)).1.clone()
             }
         }
     }
 }
 
-struct MonitorState {
+struct MetricsServerState {
     role: &'static str,
     started_at: SystemTime,
     source: OnceLock<Box<dyn MetricsSource>>,
-    ready: CachedReply<Result<(), String>>,
+    cached_readiness: CachedReply<Result<(), String>>,
     cluster_metrics_text: CachedReply<Arc<str>>,
 }
 
 /// A process's HTTP port for metrics and health checks. Dropping the monitor closes the port.
-pub struct Monitor(Option<OpenPort>);
+pub struct MetricsServer(Option<RunningMetricsListener>);
 
-struct OpenPort {
+struct RunningMetricsListener {
     address: SocketAddr,
-    shared: Arc<MonitorState>,
+    server_state: Arc<MetricsServerState>,
     server_task: JoinHandle<()>,
     _stop: watch::Sender<bool>,
 }
 
-impl Drop for OpenPort {
+impl Drop for RunningMetricsListener {
     fn drop(&mut self) {
         self.server_task.abort();
     }
 }
 
-impl Monitor {
+impl MetricsServer {
     /// Opens the metrics port, unless `address` is `None`. `/livez` succeeds from now on, and
-    /// `/readyz` fails until [`Self::watch`] supplies a source.
-    pub async fn open(
+    /// `/readyz` fails until [`Self::set_metrics_source`] supplies a source.
+    pub async fn start(
         role: &'static str,
         address: Option<SocketAddr>,
     ) -> Result<Self, ListenError> {
@@ -157,23 +158,29 @@ impl Monitor {
         let failed = |source| ListenError { address, source };
         let listener = TcpListener::bind(address).await.map_err(failed)?;
         let address = listener.local_addr().map_err(failed)?;
-        let shared = Arc::new(MonitorState {
+        let shared = Arc::new(MetricsServerState {
             role,
             started_at: SystemTime::now(),
             source: OnceLock::new(),
-            ready: CachedReply(Mutex::default()),
+            cached_readiness: CachedReply(Mutex::default()),
             cluster_metrics_text: CachedReply(Mutex::default()),
         });
         let for_handler = Arc::clone(&shared);
-        let answer: port::RequestHandler = Box::new(move |request| {
+        let request_handler: port::RequestHandler = Box::new(move |request| {
             let (shared, (request, _)) = (Arc::clone(&for_handler), request.into_parts());
-            Box::pin(async move { Ok(shared.answer(&request).await) })
+            Box::pin(async move { Ok(shared.handle_request(&request).await) })
         });
         let (stop, stopped) = watch::channel(false);
-        let port = Port { answer, connections_max: CONNECTIONS_MAX, tls: None };
+        let port =
+            HttpListenerConfig { request_handler, connections_max: CONNECTIONS_MAX, tls: None };
         let server_task = tokio::spawn(port::serve(listener, port, stopped));
         tracing::info!(%address, "serving /metrics, /livez and /readyz");
-        Ok(Self(Some(OpenPort { address, shared, server_task, _stop: stop })))
+        Ok(Self(Some(RunningMetricsListener {
+            address,
+            server_state: shared,
+            server_task,
+            _stop: stop,
+        })))
     }
 
     /// The address of the metrics port, or `None` if the process has no such port.
@@ -183,9 +190,9 @@ impl Monitor {
 
     /// From now on `source` provides the metrics and the readiness. Only the first call has an
     /// effect.
-    pub fn watch(&self, source: impl MetricsSource) {
+    pub fn set_metrics_source(&self, source: impl MetricsSource) {
         if let Some(open) = &self.0 {
-            let _ = open.shared.source.set(Box::new(source));
+            let _ = open.server_state.source.set(Box::new(source));
         }
     }
 }
@@ -198,8 +205,8 @@ fn reply(status: StatusCode, kind: &'static str, body: impl Into<String>) -> Htt
     reply
 }
 
-impl MonitorState {
-    async fn answer(&self, request: &Parts) -> HttpResponse {
+impl MetricsServerState {
+    async fn handle_request(&self, request: &Parts) -> HttpResponse {
         if !matches!(request.method, Method::GET | Method::HEAD) {
             let mut refusal = reply(StatusCode::METHOD_NOT_ALLOWED, TEXT_CONTENT_TYPE, "use GET\n");
             refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
@@ -212,13 +219,13 @@ impl MonitorState {
         }
         match request.uri.path() {
             "/livez" => reply(StatusCode::OK, TEXT_CONTENT_TYPE, "ok\n"),
-            "/readyz" => match self.ready().await {
+            "/readyz" => match self.check_ready().await {
                 Ok(()) => reply(StatusCode::OK, TEXT_CONTENT_TYPE, "ok\n"),
                 Err(why) => reply(StatusCode::SERVICE_UNAVAILABLE, TEXT_CONTENT_TYPE, why + "\n"),
             },
-            "/metrics" => self.metrics(&self.cluster_metrics_text().await),
-            "/metrics/own" => self.metrics(""),
-            "/targets" if let Some(targets) = self.targets(request) => {
+            "/metrics" => self.build_metrics_response(&self.cluster_metrics_text().await),
+            "/metrics/own" => self.build_metrics_response(""),
+            "/targets" if let Some(targets) = self.prometheus_scrape_targets(request) => {
                 reply(StatusCode::OK, "application/json", targets)
             }
             _ => reply(
@@ -229,24 +236,24 @@ impl MonitorState {
         }
     }
 
-    async fn ready(&self) -> Result<(), String> {
+    async fn check_ready(&self) -> Result<(), String> {
         let source = self.source.get().ok_or("the process is starting")?;
-        self.ready.get(source.ready(), Err(NO_LEADER.into())).await
+        self.cached_readiness.get_or_fetch(source.check_ready(), Err(NO_LEADER.into())).await
     }
 
     async fn cluster_metrics_text(&self) -> Arc<str> {
         let Some(source) = self.source.get() else { return Arc::default() };
         let text = async {
             let mut metrics = MetricSet::default();
-            source.cluster().await.inspect(|stats| stats.write(&mut metrics));
+            source.cluster_stats().await.inspect(|stats| stats.write(&mut metrics));
             metrics.into_text().into()
         };
-        self.cluster_metrics_text.get(text, Arc::default()).await
+        self.cluster_metrics_text.get_or_fetch(text, Arc::default()).await
     }
 
-    fn metrics(&self, of_cluster: &str) -> HttpResponse {
+    fn build_metrics_response(&self, of_cluster: &str) -> HttpResponse {
         let mut metrics = MetricSet::default();
-        super::process::write(&mut metrics, self.role, self.started_at);
+        super::process::write_process_metrics(&mut metrics, self.role, self.started_at);
         self.source.get().inspect(|source| source.write(&mut metrics));
         reply(
             StatusCode::OK,
@@ -255,8 +262,8 @@ impl MonitorState {
         )
     }
 
-    fn targets(&self, request: &Parts) -> Option<String> {
+    fn prometheus_scrape_targets(&self, request: &Parts) -> Option<String> {
         let host = request.headers.get(HOST).and_then(|h| Authority::try_from(h.as_bytes()).ok());
-        self.source.get()?.targets(host.as_ref().map(Authority::host))
+        self.source.get()?.prometheus_scrape_targets(host.as_ref().map(Authority::host))
     }
 }

@@ -6,7 +6,7 @@ use nix::time::{ClockId, clock_gettime};
 use std::time::{Duration, SystemTime};
 
 /// The resident memory of this process in bytes: the current value, and the peak.
-pub fn resident_bytes() -> (u64, u64) {
+pub fn current_and_peak_rss_bytes() -> (u64, u64) {
     let status = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
     let bytes = |name: &str| {
         let rest = status.lines().find_map(|line| line.strip_prefix(name));
@@ -16,29 +16,31 @@ pub fn resident_bytes() -> (u64, u64) {
     (bytes("VmRSS:"), bytes("VmHWM:"))
 }
 
-pub(crate) fn write(metrics: &mut MetricSet, role: &str, started: SystemTime) {
+pub(crate) fn write_process_metrics(metrics: &mut MetricSet, role: &str, started: SystemTime) {
     let labels = [("role", role), ("version", env!("CARGO_PKG_VERSION"))];
-    metrics.gauge("ebb_build_info", "The role and the version of the process.").with(&labels, true);
+    metrics
+        .gauge("ebb_build_info", "The role and the version of the process.")
+        .add_series(&labels, true);
     let used = clock_gettime(ClockId::CLOCK_PROCESS_CPUTIME_ID).map(Duration::from);
     metrics
         .counter("process_cpu_seconds", "Processor time of the process.")
         .set_value(used.unwrap_or_default().as_secs_f64());
     metrics
         .gauge("process_resident_memory_bytes", "Memory of the process.")
-        .set_value(resident_bytes().0);
+        .set_value(current_and_peak_rss_bytes().0);
     metrics
         .gauge("process_start_time_seconds", "When the process started, in Unix time.")
         .set_value(started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs());
 }
 
 /// Writes the metrics of a port for S3 clients.
-pub fn replies(metrics: &mut MetricSet, replies: &ReplyCounters) {
+pub fn replies(metrics: &mut MetricSet, write_http_reply_metrics: &ReplyCounters) {
     metrics
         .counter("ebb_http_replies", "Replies to S3 clients, by the class of their status.")
-        .set_by_label("code", replies.by_class());
+        .set_by_label("code", write_http_reply_metrics.counts_by_status_class());
     metrics
         .counter("ebb_http_wait_seconds", "Time until the head of a reply, summed over replies.")
-        .set_value(replies.total_wait_time().as_secs_f64());
+        .set_value(write_http_reply_metrics.total_latency().as_secs_f64());
 }
 
 /// Returns the lowest memory limit among this process's cgroups and their ancestors, in bytes.

@@ -3,7 +3,7 @@
 
 use std::{net::SocketAddr, path::Path};
 
-use ebb_bucket::{Bucket, BucketConfig, Condition, Metadata};
+use ebb_bucket::{Bucket, BucketConfig, Metadata, WritePrecondition};
 use ebb_local_s3::{EmbeddedServer, ServerConfig};
 
 pub const BUCKET: &str = "tide";
@@ -58,7 +58,7 @@ pub fn user(mut metadata: Metadata) -> Metadata {
     metadata
 }
 
-pub const ALWAYS: Condition = Condition::None;
+pub const ALWAYS: WritePrecondition = WritePrecondition::None;
 
 /// A small xorshift generator; print the seed where a test can fail.
 pub struct Random(pub u64);

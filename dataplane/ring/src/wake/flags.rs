@@ -1,13 +1,13 @@
 //! Two flags that make sure that a sender wakes a core that is falling asleep.
 //!
-//! A sender publishes its message, sets `pending`, and writes the eventfd only if `sleeping` is
-//! set. The core sets `sleeping`, *then* reads `pending`, and sleeps only if that is clear.
+//! A sender publishes its message, sets `has_pending_wake`, and writes the eventfd only if `is_sleeping` is
+//! set. The core sets `is_sleeping`, *then* reads `has_pending_wake`, and sleeps only if that is clear.
 //!
-//! Why no wake-up is lost: [`Flags::wake`] and [`Flags::park`] each access `pending` with a
+//! Why no wake-up is lost: [`WakeFlags::wake`] and [`WakeFlags::try_announce_sleep`] each access `has_pending_wake` with a
 //! read-modify-write, and all of these on one atomic have one order. If the core's comes second, it
 //! finds the flag set. If the sender's comes second, it synchronises with the core's, and finds
-//! `sleeping` set, or cleared by a sender that writes the eventfd. A plain store isn't enough for
-//! another reason, too: [`Flags::take_pending_wake`] must synchronise with every sender whose
+//! `is_sleeping` set, or cleared by a sender that writes the eventfd. A plain store isn't enough for
+//! another reason, too: [`WakeFlags::take_pending_wake`] must synchronise with every sender whose
 //! message the core reads next, and only a chain of read-modify-writes reaches back past the last
 //! sender.
 //!
@@ -16,7 +16,7 @@
 //! release, and doesn't order a plain store among the read-modify-writes of others. So the code
 //! uses neither, and loom proves exactly the code that runs. Each ordering is needed: loom finds a
 //! core that sleeps for ever if an ordering is weaker, if the two steps of a side are exchanged, or
-//! if a read-modify-write of `pending` becomes a store or a load.
+//! if a read-modify-write of `has_pending_wake` becomes a store or a load.
 
 #[cfg(all(loom, test))]
 use loom::sync::atomic::AtomicBool;
@@ -27,46 +27,46 @@ use std::sync::atomic::Ordering::{AcqRel, Acquire, Relaxed, Release};
 /// The two flags with which other threads wake one core: whether a wake-up is pending, and whether
 /// the core sleeps.
 #[derive(Debug)]
-pub(super) struct Flags {
-    pending: AtomicBool,
-    sleeping: AtomicBool,
+pub(super) struct WakeFlags {
+    has_pending_wake: AtomicBool,
+    is_sleeping: AtomicBool,
 }
 
-impl Flags {
-    pub(super) fn new() -> Flags {
-        Flags { pending: AtomicBool::new(false), sleeping: AtomicBool::new(false) }
+impl WakeFlags {
+    pub(super) fn new() -> WakeFlags {
+        WakeFlags { has_pending_wake: AtomicBool::new(false), is_sleeping: AtomicBool::new(false) }
     }
 
     /// Sets the pending wake-up; call this after publishing a message. Returns `true` if the core
     /// sleeps, and the caller must write the eventfd.
     #[must_use]
     pub(super) fn wake(&self) -> bool {
-        self.pending.swap(true, AcqRel);
+        self.has_pending_wake.swap(true, AcqRel);
         // Try a cheap load before the swap, because the core is usually awake. The load can't miss
-        // a sleep that the swap of `pending` above synchronised with.
-        self.sleeping.load(Relaxed) && self.sleeping.swap(false, Relaxed)
+        // a sleep that the swap of `has_pending_wake` above synchronised with.
+        self.is_sleeping.load(Relaxed) && self.is_sleeping.swap(false, Relaxed)
     }
 
     /// Announces that the core is about to sleep. Returns `false` if the core must not sleep,
     /// because a wake-up is pending.
     #[must_use]
-    pub(super) fn park(&self) -> bool {
-        self.sleeping.swap(true, Relaxed);
-        // Read `pending` with a read-modify-write that changes nothing. Unlike a load, it is
+    pub(super) fn try_announce_sleep(&self) -> bool {
+        self.is_sleeping.swap(true, Relaxed);
+        // Read `has_pending_wake` with a read-modify-write that changes nothing. Unlike a load, it is
         // ordered with the senders' swaps, so either the core sees the wake-up or the sender sees
         // the sleep.
-        if self.pending.fetch_or(false, Release) {
-            self.unpark();
+        if self.has_pending_wake.fetch_or(false, Release) {
+            self.announce_awake();
             return false;
         }
         true
     }
 
     /// Records that the core is awake again, so that senders need not write the eventfd.
-    pub(super) fn unpark(&self) {
+    pub(super) fn announce_awake(&self) {
         // Relaxed ordering is enough: a sender that still sees the core as sleeping only writes the
         // eventfd once too often.
-        self.sleeping.swap(false, Relaxed);
+        self.is_sleeping.swap(false, Relaxed);
     }
 
     /// Returns whether a wake-up is pending, and clears it. Messages that were published before the
@@ -75,7 +75,7 @@ impl Flags {
     pub(super) fn take_pending_wake(&self) -> bool {
         // Try a load before the swap: the flag is usually clear, and a load doesn't need the cache
         // line exclusively.
-        self.pending.load(Relaxed) && self.pending.swap(false, Acquire)
+        self.has_pending_wake.load(Relaxed) && self.has_pending_wake.swap(false, Acquire)
     }
 }
 
@@ -90,7 +90,7 @@ mod tests {
     use super::*;
 
     struct Shared {
-        flags: Flags,
+        flags: WakeFlags,
         /// Messages published by each sender. Relaxed: the flags must make them visible.
         published: Vec<AtomicUsize>,
     }
@@ -106,7 +106,7 @@ mod tests {
             }
         }
 
-        /// Like `Reactor::turn`, until `want` messages were taken: reads the mailboxes only after
+        /// Like `Reactor::run_event_loop_turn`, until `want` messages were taken: reads the mailboxes only after
         /// `take_pending_wake` returned true. loom reports a core that stays parked as a deadlock.
         fn run_core(&self, want: usize) {
             let mut taken = 0;
@@ -134,7 +134,7 @@ mod tests {
         model.check(move || {
             RUNS.fetch_add(1, SeqCst);
             let published = (0..senders).map(|_| AtomicUsize::new(0)).collect();
-            let shared = Arc::new(Shared { flags: Flags::new(), published });
+            let shared = Arc::new(Shared { flags: WakeFlags::new(), published });
             let core = {
                 let shared = shared.clone();
                 thread::spawn(move || shared.run_core(senders * messages))

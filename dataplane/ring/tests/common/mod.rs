@@ -3,12 +3,17 @@
 
 use std::time::{Duration, Instant};
 
-use ebb_ring::{Buf, Config, ConnId, DeviceFile, Event, FileId, OpenMode, Reactor};
+use ebb_ring::{Buf, ConnId, DeviceFile, Event, FileId, OpenMode, Reactor, ReactorConfig};
 
 pub const DEADLINE: Duration = Duration::from_secs(20);
 
-pub fn small() -> Config {
-    Config { arena_bytes: 40 << 20, conns_max: 64, entries: 128, ..Config::default() }
+pub fn small() -> ReactorConfig {
+    ReactorConfig {
+        arena_bytes: 40 << 20,
+        conns_max: 64,
+        submission_queue_entries: 128,
+        ..ReactorConfig::default()
+    }
 }
 
 pub fn reactor() -> Reactor {
@@ -20,7 +25,7 @@ pub fn until(reactor: &mut Reactor, mut take: impl FnMut(&mut Reactor, Event) ->
     let end = Instant::now() + DEADLINE;
     let mut events = Vec::new();
     loop {
-        reactor.turn(Some(Duration::from_millis(100)), &mut events).unwrap();
+        reactor.run_event_loop_turn(Some(Duration::from_millis(100)), &mut events).unwrap();
         let mut done = false;
         for event in events.drain(..) {
             done |= take(reactor, event);
@@ -49,7 +54,7 @@ pub fn device(reactor: &mut Reactor, bytes: u64) -> (tempfile::TempDir, FileId) 
     let file = DeviceFile::open(&dir.path().join("device"), OpenMode::CreateNew)
         .unwrap_or_else(|e| panic!("{e}"));
     if bytes > 0 {
-        file.reserve(bytes).unwrap();
+        file.try_preallocate(bytes).unwrap();
         file.zero_filler().fill(0..bytes).unwrap();
     }
     let id = reactor.add_file(file).unwrap_or_else(|e| panic!("{e}"));

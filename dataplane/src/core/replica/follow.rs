@@ -4,21 +4,22 @@
 //! The data of several writes may be written to the device at once. Records are appended strictly
 //! in order, and each reply is sent when its record is durable.
 
-use super::Follower;
+use super::PgBackup;
 use crate::core::buffer::Buffer;
-use crate::core::event::{Command, ConnRef, PeerInfo};
-use crate::core::pending::{Pending, ReplyTo, WAIT_TIMEOUT_MS, Waiter};
-use crate::core::placement::Refusal;
+use crate::core::event::{IncomingConnId, IoCommand, PeerInfo};
+use crate::core::pending::{BLOCKED_REQUEST_TIMEOUT_MS, DurabilityWaiter, PendingIo, ReplyTo};
+use crate::core::placement::RequestRefusal;
 use ebb_dataplane_protocol::control::DedupEntry;
 use ebb_dataplane_protocol::replica::{
-    CopiedExtent, ReplicatedWrite, ReplicationMessage, ReplicationOp, STAGE_BLOCKS_MAX,
+    BLOCKS_PER_BACKFILL_MESSAGE_MAX, BackfillExtent, ReplicatedWrite, ReplicationMessage,
+    ReplicationOp,
 };
 use ebb_dataplane_protocol::{
-    ChunkIndex, CoreRef, Generation, InodeId, MapVersion, PgEpoch, PgId, Status, codec, crc32c,
+    ChunkIndex, CoreRef, Generation, InodeId, MapVersion, PgEpoch, PgId, ReplyStatus, codec, crc32c,
 };
 use ebb_store::{
-    BLOCK, BaseLayout, ControlError, LayoutUpdate, Scope, Staged, Ticket, WINDOW_PAGE, WriteError,
-    WriteOp, WritePlan,
+    BLOCK_SIZE, BackingObjectLayout, ControlError, DEDUP_ENTRIES_PER_RECORD_MAX, FileLayoutUpdate,
+    FileScope, JournalTicket, StagedBackfillBlocks, WriteError, WriteOp, WritePlan,
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -29,49 +30,49 @@ const QUEUED_MUTATIONS_MAX: usize = 256;
 
 /// Maximum number of chunks whose deduplication entries a backup buffers in memory while it
 /// receives a copy of a placement group.
-const COPY_WINDOW_CHUNKS_MAX: usize = 1 << 20;
+const CHUNKS_WITH_DEDUP_ENTRIES_MAX: usize = 1 << 20;
 
 /// A backup's state of the replication stream that it receives from the primary of one placement
 /// group.
-pub(crate) struct IncomingStream<B> {
-    epoch: PgEpoch,
+pub(crate) struct IncomingReplicationStream<B> {
+    pg_epoch: PgEpoch,
     primary: CoreRef,
-    conn: ConnRef,
+    conn: IncomingConnId,
     stream_id: u64,
-    next_position: u64,
+    next_position_in_stream: u64,
     queue: VecDeque<QueuedMutation<B>>,
     /// The ticket of the newest journal record that this replication stream appended.
-    last_ticket: Option<Ticket>,
+    last_journal_ticket: Option<JournalTicket>,
     /// The time, in ms, since which the device has had no space for the data of the oldest queued
     /// mutation.
-    no_space_since_ms: Option<u64>,
-    copy: Option<IncomingCopy>,
+    device_full_since_ms: Option<u64>,
+    backfill: Option<IncomingPgBackfill>,
 }
 
 /// A backup's state while it receives a full copy of a placement group from the primary.
 #[derive(Default)]
-struct IncomingCopy {
+struct IncomingPgBackfill {
     /// Inodes that this core had when the copy began, and that the primary has not sent yet. Those
     /// still listed at the end of the copy are dropped.
-    unconfirmed_scopes: BTreeSet<Scope>,
+    files_not_sent_by_primary: BTreeSet<FileScope>,
     /// The inodes that mutations in the replication stream have changed during the copy.
-    mutated_scopes: BTreeSet<Scope>,
+    mutated_files: BTreeSet<FileScope>,
     /// The chunks that the primary has announced so far for the inode that is being copied.
-    announced_chunks: BTreeSet<ChunkIndex>,
+    chunks_listed_by_primary: BTreeSet<ChunkIndex>,
     /// The deduplication entries that the primary sent, by chunk. They are journaled together with
     /// their chunk's copy.
-    window_entries: BTreeMap<(InodeId, ChunkIndex), Vec<DedupEntry>>,
-    staged: Vec<Staged>,
-    crcs: Vec<u32>,
-    pins: Vec<Generation>,
+    dedup_entries_by_chunk: BTreeMap<(InodeId, ChunkIndex), Vec<DedupEntry>>,
+    staged_block_allocations: Vec<StagedBackfillBlocks>,
+    staged_block_crcs: Vec<u32>,
+    generations_pinned_for_flush: Vec<Generation>,
     /// The indexes of the received blocks that a journal record already refers to. These blocks
     /// must not be freed if the copy is aborted.
-    used_staged_blocks: BTreeSet<u16>,
+    journaled_staged_block_indexes: BTreeSet<u16>,
     /// The ticket of the newest journal record that stores a copied chunk.
-    last_chunk_ticket: Option<Ticket>,
+    last_chunk_journal_ticket: Option<JournalTicket>,
 }
 
-impl<B> IncomingStream<B> {
+impl<B> IncomingReplicationStream<B> {
     /// Whether a queued mutation needs a retry that no device completion will trigger.
     pub(crate) fn has_waiting_mutation(&self) -> bool {
         self.queue.iter().any(|i| matches!(i.state, MutationState::New))
@@ -80,8 +81,12 @@ impl<B> IncomingStream<B> {
 
     /// Removes the oldest queued mutation if the device has had no space for it for `timeout_ms`,
     /// and returns where to send its refusal.
-    pub(super) fn take_out_of_space(&mut self, now_ms: u64, timeout_ms: u64) -> Option<ReplyTo> {
-        let since_ms = self.no_space_since_ms?;
+    pub(super) fn pop_if_device_full_too_long(
+        &mut self,
+        now_ms: u64,
+        timeout_ms: u64,
+    ) -> Option<ReplyTo> {
+        let since_ms = self.device_full_since_ms?;
         let first = |i: &QueuedMutation<B>| matches!(i.state, MutationState::New);
         if now_ms < since_ms.saturating_add(timeout_ms) || !self.queue.front().is_some_and(first) {
             return None;
@@ -103,9 +108,9 @@ pub(crate) struct MutationAwaitingMap<B> {
 /// A mutation that the primary sent and that is not in this core's journal yet.
 #[derive(Debug)]
 pub(crate) struct QueuedMutation<B> {
-    position: u64,
+    position_in_stream: u64,
     reply_to: ReplyTo,
-    ship: ReplicationOp,
+    op: ReplicationOp,
     buf: Option<Arc<B>>,
     state: MutationState,
     /// Number of device writes of the mutation's data that are in flight.
@@ -119,32 +124,35 @@ enum MutationState {
     /// The store has planned this write. Its data is being written to the device, or already is
     /// there.
     Write(WritePlan),
-    Staged(Staged),
+    Staged(StagedBackfillBlocks),
     Plain,
 }
 
-impl<B: Buffer> Follower<'_, B> {
+impl<B: Buffer> PgBackup<'_, B> {
     /// Handles a request of a placement group's primary.
-    pub(crate) fn replicate(
+    pub(crate) fn handle_replication_request(
         &mut self,
         reply_to: ReplyTo,
         peer: PeerInfo,
         body: &[u8],
         payload: Option<B>,
     ) {
-        let Ok(shipped) = codec::decode::<ReplicationMessage>(body) else {
-            return self.io.refuse(reply_to, Refusal::of(Status::BadRequest));
+        let Ok(message) = codec::decode::<ReplicationMessage>(body) else {
+            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::BadRequest));
         };
-        let pg = shipped.pg;
-        let from = peer.node.map(|n| n.from);
-        let stale = Refusal { needs_map_refresh: true, ..Refusal::of(Status::StaleEpoch) };
+        let pg = message.pg;
+        let from = peer.node.map(|n| n.caller_core);
+        let stale = RequestRefusal {
+            needs_map_refresh: true,
+            ..RequestRefusal::from_status(ReplyStatus::StaleEpoch)
+        };
         // Park the request until this core has the sender's cluster map, which is needed to verify
         // the sender. If any request is parked, park later ones too, to keep their order.
-        let waits = !self.replication.awaiting_map.is_empty();
-        if waits || self.placement.version() < shipped.map_version {
-            self.io.commands.push(Command::RefreshMap);
+        let waits = !self.replication.requests_awaiting_map.is_empty();
+        if waits || self.map_view.map_version() < message.map_version {
+            self.io.queued_commands.push(IoCommand::RefreshMap);
             let (body, since_ms) = (body.to_vec(), self.now_ms);
-            let version = shipped.map_version;
+            let version = message.map_version;
             let early = MutationAwaitingMap {
                 reply_to,
                 peer,
@@ -153,102 +161,110 @@ impl<B: Buffer> Follower<'_, B> {
                 needed_map_version: version,
                 parked_at_ms: since_ms,
             };
-            self.replication.awaiting_map.push_back(early);
+            self.replication.requests_awaiting_map.push_back(early);
             return;
         }
-        let follows = self.placement.backup_role(pg);
+        let follows = self.map_view.local_backup_membership(pg);
         // Accept a primary that has an older cluster map, as long as no other primary has taken
         // over since. The mutations are valid even if the sender doesn't know all members yet.
-        let serves = |(_, leader, since): &(PgEpoch, CoreRef, MapVersion)| {
-            Some(*leader) == from && shipped.map_version >= *since
+        let serves = |(_, primary_core, since): &(PgEpoch, CoreRef, MapVersion)| {
+            Some(*primary_core) == from && message.map_version >= *since
         };
-        let Some((epoch, leader, _)) = follows.filter(serves) else {
-            return self.io.refuse(reply_to, Refusal::of(Status::StaleEpoch));
+        let Some((pg_epoch, primary_core, _)) = follows.filter(serves) else {
+            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::StaleEpoch));
         };
-        if shipped.ship == ReplicationOp::Begin {
+        if message.op == ReplicationOp::Begin {
             self.end_incoming_stream(pg);
-            let follow = IncomingStream {
-                epoch,
-                primary: leader,
+            let stream = IncomingReplicationStream {
+                pg_epoch,
+                primary: primary_core,
                 conn: reply_to.conn,
-                stream_id: shipped.stream,
-                next_position: 0,
+                stream_id: message.stream_id,
+                next_position_in_stream: 0,
                 queue: VecDeque::new(),
-                last_ticket: None,
-                no_space_since_ms: None,
-                copy: Some(IncomingCopy::default()),
+                last_journal_ticket: None,
+                device_full_since_ms: None,
+                backfill: Some(IncomingPgBackfill::default()),
             };
-            self.replication.incoming_streams.insert(pg, follow);
+            self.replication.incoming_streams.insert(pg, stream);
         }
-        let sound = payload_matches_checksums(&shipped.ship, payload.as_ref());
-        let Some(follow) = self.replication.incoming_streams.get_mut(&pg) else {
+        let sound = payload_matches_checksums(&message.op, payload.as_ref());
+        let Some(stream) = self.replication.incoming_streams.get_mut(&pg) else {
             return self.io.refuse(reply_to, stale);
         };
-        if follow.conn != reply_to.conn
-            || follow.stream_id != shipped.stream
-            || follow.next_position != shipped.position
-            || follow.primary != leader
-            || follow.queue.len() >= QUEUED_MUTATIONS_MAX
+        if stream.conn != reply_to.conn
+            || stream.stream_id != message.stream_id
+            || stream.next_position_in_stream != message.position_in_stream
+            || stream.primary != primary_core
+            || stream.queue.len() >= QUEUED_MUTATIONS_MAX
         {
             return self.io.refuse(reply_to, stale);
         }
         if !sound {
             self.stats.checksum_errors += 1;
             self.end_incoming_stream(pg);
-            return self.io.refuse(reply_to, Refusal::of(Status::Corrupt));
+            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::Corrupt));
         }
-        follow.epoch = epoch;
-        follow.next_position += 1;
-        follow.queue.push_back(QueuedMutation {
-            position: shipped.position,
+        stream.pg_epoch = pg_epoch;
+        stream.next_position_in_stream += 1;
+        stream.queue.push_back(QueuedMutation {
+            position_in_stream: message.position_in_stream,
             reply_to,
-            ship: shipped.ship,
+            op: message.op,
             buf: payload.map(Arc::new),
             state: MutationState::New,
             writes_in_flight: 0,
         });
-        self.advance_stream(pg);
+        self.advance_incoming_stream(pg);
     }
 
     /// Resumes, in order, the replication requests that waited for the cluster map that has now
     /// arrived.
-    pub(crate) fn resume_map_waiters(&mut self) {
-        for early in std::mem::take(&mut self.replication.awaiting_map) {
-            let known = self.placement.version() >= early.needed_map_version;
-            if !known || !self.replication.awaiting_map.is_empty() {
-                self.replication.awaiting_map.push_back(early);
+    pub(crate) fn resume_requests_awaiting_map(&mut self) {
+        for early in std::mem::take(&mut self.replication.requests_awaiting_map) {
+            let known = self.map_view.map_version() >= early.needed_map_version;
+            if !known || !self.replication.requests_awaiting_map.is_empty() {
+                self.replication.requests_awaiting_map.push_back(early);
             } else {
-                self.replicate(early.reply_to, early.peer, &early.body, early.payload);
+                self.handle_replication_request(
+                    early.reply_to,
+                    early.peer,
+                    &early.body,
+                    early.payload,
+                );
             }
         }
     }
 
     /// Refuses all parked replication requests if the oldest has waited too long for a newer
     /// cluster map. Their primaries then restart the streams.
-    pub(crate) fn expire_map_waiters(&mut self) {
+    pub(crate) fn expire_requests_awaiting_map(&mut self) {
         let late = |e: &MutationAwaitingMap<B>| {
-            self.now_ms >= e.parked_at_ms.saturating_add(WAIT_TIMEOUT_MS)
+            self.now_ms >= e.parked_at_ms.saturating_add(BLOCKED_REQUEST_TIMEOUT_MS)
         };
-        if self.replication.awaiting_map.front().is_some_and(late) {
-            for early in std::mem::take(&mut self.replication.awaiting_map) {
-                self.io.refuse(early.reply_to, Refusal::of(Status::StaleEpoch));
+        if self.replication.requests_awaiting_map.front().is_some_and(late) {
+            for early in std::mem::take(&mut self.replication.requests_awaiting_map) {
+                self.io
+                    .refuse(early.reply_to, RequestRefusal::from_status(ReplyStatus::StaleEpoch));
             }
         }
     }
 
     /// Applies a new cluster map: ends the incoming replication stream of each placement group that
     /// has another primary now, or that this core has left.
-    pub(crate) fn update_incoming_streams(&mut self) {
+    pub(crate) fn sync_streams_with_cluster_map(&mut self) {
         // Sorted, because the order of a hash table must decide nothing: otherwise a simulation
         // could not be replayed from its seed.
         let mut groups: Vec<PgId> = self.replication.incoming_streams.keys().copied().collect();
         groups.sort_unstable();
         for pg in groups {
-            let now = self.placement.backup_role(pg);
-            let Some(follow) = self.replication.incoming_streams.get_mut(&pg) else { continue };
+            let now = self.map_view.local_backup_membership(pg);
+            let Some(stream) = self.replication.incoming_streams.get_mut(&pg) else { continue };
             match now {
                 // The same primary continues its replication stream in the new epoch.
-                Some((epoch, leader, _)) if leader == follow.primary => follow.epoch = epoch,
+                Some((epoch, primary_core, _)) if primary_core == stream.primary => {
+                    stream.pg_epoch = epoch
+                }
                 _ => self.end_incoming_stream(pg),
             }
         }
@@ -257,17 +273,20 @@ impl<B: Buffer> Follower<'_, B> {
     /// Ends the incoming replication stream of a placement group, and refuses its mutations that
     /// are not in the journal yet.
     pub(super) fn end_incoming_stream(&mut self, pg: PgId) {
-        let Some(follow) = self.replication.incoming_streams.remove(&pg) else { return };
-        if let Some(last) = follow.last_ticket {
-            self.replication.last_tickets.insert(pg, last);
+        let Some(stream) = self.replication.incoming_streams.remove(&pg) else { return };
+        if let Some(last) = stream.last_journal_ticket {
+            self.replication.ended_stream_or_term_tickets.insert(pg, last);
         }
-        if let Some(copy) = follow.copy {
-            self.store.unstage(copy.staged, &copy.used_staged_blocks);
+        if let Some(copy) = stream.backfill {
+            self.store.free_unused_backfill_blocks(
+                copy.staged_block_allocations,
+                &copy.journaled_staged_block_indexes,
+            );
         }
-        for item in follow.queue {
-            self.io.refuse(item.reply_to, Refusal::of(Status::StaleEpoch));
+        for item in stream.queue {
+            self.io.refuse(item.reply_to, RequestRefusal::from_status(ReplyStatus::StaleEpoch));
             if item.writes_in_flight > 0 {
-                self.replication.orphaned_writes.push(item);
+                self.replication.orphaned_writes_in_flight.push(item);
             } else {
                 self.free_mutation_blocks(item);
             }
@@ -277,7 +296,9 @@ impl<B: Buffer> Follower<'_, B> {
     fn free_mutation_blocks(&mut self, item: QueuedMutation<B>) {
         match item.state {
             MutationState::Write(plan) => self.store.abort_write(plan.id),
-            MutationState::Staged(staged) => self.store.unstage(vec![staged], &BTreeSet::new()),
+            MutationState::Staged(staged) => {
+                self.store.free_unused_backfill_blocks(vec![staged], &BTreeSet::new())
+            }
             MutationState::New | MutationState::Plain => {}
         }
     }
@@ -288,68 +309,70 @@ impl<B: Buffer> Follower<'_, B> {
             i.reply_to.conn == reply_to.conn
                 && i.reply_to.header.request_id == reply_to.header.request_id
         };
-        if let Some(at) = self.replication.orphaned_writes.iter().position(same) {
-            self.replication.orphaned_writes[at].writes_in_flight -= 1;
-            if self.replication.orphaned_writes[at].writes_in_flight == 0 {
-                let item = self.replication.orphaned_writes.swap_remove(at);
+        if let Some(at) = self.replication.orphaned_writes_in_flight.iter().position(same) {
+            self.replication.orphaned_writes_in_flight[at].writes_in_flight -= 1;
+            if self.replication.orphaned_writes_in_flight[at].writes_in_flight == 0 {
+                let item = self.replication.orphaned_writes_in_flight.swap_remove(at);
                 self.free_mutation_blocks(item);
             }
             return;
         }
         let pg = reply_to.header.pg;
-        if let Some(follow) = self.replication.incoming_streams.get_mut(&pg)
-            && let Some(item) = follow.queue.iter_mut().find(|i| same(i))
+        if let Some(stream) = self.replication.incoming_streams.get_mut(&pg)
+            && let Some(item) = stream.queue.iter_mut().find(|i| same(i))
         {
             item.writes_in_flight -= 1;
-            self.advance_stream(pg);
+            self.advance_incoming_stream(pg);
         }
     }
 
     /// Advances each incoming replication stream that has queued mutations.
-    pub(crate) fn advance_all_streams(&mut self) {
+    pub(crate) fn advance_all_incoming_streams(&mut self) {
         let follows = self.replication.incoming_streams.iter();
         let waiting = follows.filter(|(_, f)| !f.queue.is_empty());
         let mut groups: Vec<PgId> = waiting.map(|(pg, _)| *pg).collect();
         groups.sort_unstable();
-        groups.into_iter().for_each(|pg| self.advance_stream(pg));
+        groups.into_iter().for_each(|pg| self.advance_incoming_stream(pg));
     }
 
-    fn advance_stream(&mut self, pg: PgId) {
+    fn advance_incoming_stream(&mut self, pg: PgId) {
         self.start_data_writes(pg);
-        if self.refuse_for_space(pg) {
+        if self.end_stream_if_out_of_space(pg) {
             return;
         }
         loop {
-            let Some(follow) = self.replication.incoming_streams.get_mut(&pg) else { return };
+            let Some(stream) = self.replication.incoming_streams.get_mut(&pg) else { return };
             let ready = |i: &QueuedMutation<B>| {
                 i.writes_in_flight == 0 && !matches!(i.state, MutationState::New)
             };
-            if !follow.queue.front().is_some_and(ready) {
+            if !stream.queue.front().is_some_and(ready) {
                 return;
             }
-            let Some(mut item) = follow.queue.pop_front() else { return };
+            let Some(mut item) = stream.queue.pop_front() else { return };
             match self.append_mutation(pg, &mut item) {
                 Ok(ticket) => {
                     self.stats.followed += 1;
-                    self.reply_when_durable(pg, item.reply_to, ticket);
+                    self.ack_mutation_when_durable(pg, item.reply_to, ticket);
                 }
                 Err(Some(())) => {
                     // The store can't append the mutation yet. Put it back; the next turn of the
                     // event loop tries again.
-                    if let Some(follow) = self.replication.incoming_streams.get_mut(&pg) {
-                        follow.queue.push_front(item);
+                    if let Some(stream) = self.replication.incoming_streams.get_mut(&pg) {
+                        stream.queue.push_front(item);
                     }
                     return;
                 }
                 Err(None) => {
                     // The mutation can't be applied, so this member's data differs from the
                     // primary's. End the stream, which makes the primary send a new copy.
-                    let (position, reply_to) = (item.position, item.reply_to);
-                    let ship = &item.ship;
+                    let (position, reply_to) = (item.position_in_stream, item.reply_to);
+                    let ship = &item.op;
                     tracing::warn!(%pg, position, ?ship, "a shipped mutation was refused");
                     self.free_mutation_blocks(item);
                     self.end_incoming_stream(pg);
-                    return self.io.refuse(reply_to, Refusal::of(Status::Internal));
+                    return self
+                        .io
+                        .refuse(reply_to, RequestRefusal::from_status(ReplyStatus::Internal));
                 }
             }
         }
@@ -358,43 +381,50 @@ impl<B: Buffer> Follower<'_, B> {
     /// Starts the device writes of a placement group's queued mutations, in order, up to the first
     /// mutation that the store cannot accept yet.
     fn start_data_writes(&mut self, pg: PgId) {
-        let Some(mut follow) = self.replication.incoming_streams.remove(&pg) else { return };
+        let Some(mut stream) = self.replication.incoming_streams.remove(&pg) else { return };
         let mut no_space = false;
-        for item in follow.queue.iter_mut().filter(|i| matches!(i.state, MutationState::New)) {
-            let begun = match &item.ship {
-                ReplicationOp::Write(w) => {
-                    self.store.begin_replicated_write(&write_op(w)).map(MutationState::Write)
-                }
-                ReplicationOp::Stage { crcs, .. } => {
-                    self.store.stage(crcs.len() as u32).map(MutationState::Staged)
-                }
+        for item in stream.queue.iter_mut().filter(|i| matches!(i.state, MutationState::New)) {
+            let begun = match &item.op {
+                ReplicationOp::Write(w) => self
+                    .store
+                    .begin_replicated_write(&to_store_write_op(w))
+                    .map(MutationState::Write),
+                ReplicationOp::Stage { crcs, .. } => self
+                    .store
+                    .allocate_blocks_for_backfill(crcs.len() as u32)
+                    .map(MutationState::Staged),
                 _ => Ok(MutationState::Plain),
             };
             match begun {
                 Ok(state) => item.state = state,
                 Err(WriteError::NoSpace { needed, .. }) => {
                     no_space = true;
-                    self.space.evict_to_free(needed, self.store, self.io);
+                    self.space_reclaim.start_eviction(needed, self.store, self.io);
                     break;
                 }
                 Err(_) => break,
             }
             let writes = match &item.state {
-                MutationState::Write(plan) => &plan.writes[..],
-                MutationState::Staged(staged) => &staged.writes[..],
+                MutationState::Write(plan) => &plan.device_writes[..],
+                MutationState::Staged(staged) => &staged.device_writes[..],
                 _ => &[],
             };
             let Some(buf) = &item.buf else { continue };
             item.writes_in_flight = writes.len();
             for w in writes {
-                let token = self.io.register_pending(Pending::ShippedData(item.reply_to));
-                let (buf, range) = (Arc::clone(buf), w.range.clone());
-                self.io.commands.push(Command::Write { token, offset: w.offset, buf, range });
+                let token = self.io.register_pending_io(PendingIo::ReplicatedData(item.reply_to));
+                let (buf, range) = (Arc::clone(buf), w.buffer_byte_range.clone());
+                self.io.queued_commands.push(IoCommand::Write {
+                    token,
+                    offset: w.device_byte_offset,
+                    buf,
+                    range,
+                });
             }
         }
-        let since_ms = follow.no_space_since_ms.unwrap_or(self.now_ms);
-        follow.no_space_since_ms = no_space.then_some(since_ms);
-        self.replication.incoming_streams.insert(pg, follow);
+        let since_ms = stream.device_full_since_ms.unwrap_or(self.now_ms);
+        stream.device_full_since_ms = no_space.then_some(since_ms);
+        self.replication.incoming_streams.insert(pg, stream);
     }
 
     /// Appends a replicated mutation to the journal. `Err(Some(()))`: try again later. `Err(None)`:
@@ -403,36 +433,37 @@ impl<B: Buffer> Follower<'_, B> {
         &mut self,
         pg: PgId,
         item: &mut QueuedMutation<B>,
-    ) -> Result<Option<Ticket>, Option<()>> {
+    ) -> Result<Option<JournalTicket>, Option<()>> {
         let wait = |e: ControlError| match e {
             ControlError::Wait(_) => Some(()),
             _ => None,
         };
-        let scope = |inode: InodeId| Scope { inode, pg };
-        let epoch = self.replication.incoming_streams.get(&pg).map(|f| f.epoch).ok_or(None)?;
-        if let Some(scope) = changed_inode(&item.ship).map(scope)
+        let scope = |inode: InodeId| FileScope { inode, pg };
+        let epoch = self.replication.incoming_streams.get(&pg).map(|f| f.pg_epoch).ok_or(None)?;
+        if let Some(scope) = inode_changed_by(&item.op).map(scope)
             && let Some(copy) =
-                self.replication.incoming_streams.get_mut(&pg).and_then(|f| f.copy.as_mut())
+                self.replication.incoming_streams.get_mut(&pg).and_then(|f| f.backfill.as_mut())
         {
             // This core may still have an entry without data for the inode, which the primary has
             // already forgotten (R96). The copy won't include that inode, but both sides agree on
             // its data, so don't treat the entry as stale.
-            if self.store.has_no_data_or_seals(scope) {
-                copy.unconfirmed_scopes.remove(&scope);
+            if self.store.is_inode_dataless(scope) {
+                copy.files_not_sent_by_primary.remove(&scope);
             }
-            copy.mutated_scopes.insert(scope);
+            copy.mutated_files.insert(scope);
         }
-        if needs_known_inode(&item.ship)
-            && let Some(chunk) = self.incoming_copy(pg).and_then(|copy| copy.last_chunk_ticket)
+        if requires_inode_in_index(&item.op)
+            && let Some(chunk) =
+                self.incoming_backfill_mut(pg).and_then(|copy| copy.last_chunk_journal_ticket)
             && !self.store.is_durable(chunk)
         {
             return Err(Some(()));
         }
-        match &item.ship {
+        match &item.op {
             ReplicationOp::Write(w) => {
                 let MutationState::Write(plan) = &item.state else { return Err(None) };
-                let in_journal = match (&item.buf, plan.in_journal) {
-                    (Some(buf), true) => &buf.bytes()[..plan.blocks as usize * BLOCK],
+                let in_journal = match (&item.buf, plan.is_data_in_journal) {
+                    (Some(buf), true) => &buf.bytes()[..plan.block_count as usize * BLOCK_SIZE],
                     _ => &[][..],
                 };
                 let ticket =
@@ -444,41 +475,43 @@ impl<B: Buffer> Follower<'_, B> {
                 // that, the store's list of inodes would miss the inodes that those records add.
                 if self
                     .replication
-                    .last_tickets
+                    .ended_stream_or_term_tickets
                     .get(&pg)
                     .is_some_and(|t| !self.store.is_durable(*t))
                 {
                     return Err(Some(()));
                 }
-                let (here, _) = self.store.inodes_of_placement_group(pg, None, usize::MAX);
-                self.incoming_copy(pg).ok_or(None)?.unconfirmed_scopes = here.into_iter().collect();
+                let (here, _) = self.store.inodes_of_pg(pg, None, usize::MAX);
+                self.incoming_backfill_mut(pg).ok_or(None)?.files_not_sent_by_primary =
+                    here.into_iter().collect();
                 Ok(None)
             }
             ReplicationOp::Inode(inode, chunks, more) => {
-                let copy = self.incoming_copy(pg).ok_or(None)?;
-                copy.announced_chunks.extend(chunks);
+                let copy = self.incoming_backfill_mut(pg).ok_or(None)?;
+                copy.chunks_listed_by_primary.extend(chunks);
                 if *more {
                     return Ok(None);
                 }
-                let named = copy.announced_chunks.clone();
-                let last = self.drop_unannounced_chunks(scope(*inode), &named)?;
-                let copy = self.incoming_copy(pg).ok_or(None)?;
-                copy.announced_chunks.clear();
-                copy.unconfirmed_scopes.remove(&scope(*inode));
+                let named = copy.chunks_listed_by_primary.clone();
+                let last = self.drop_chunks_missing_on_primary(scope(*inode), &named)?;
+                let copy = self.incoming_backfill_mut(pg).ok_or(None)?;
+                copy.chunks_listed_by_primary.clear();
+                copy.files_not_sent_by_primary.remove(&scope(*inode));
                 Ok(last)
             }
-            ReplicationOp::Windows(entries) if self.incoming_copy(pg).is_some() => {
-                let copy = self.incoming_copy(pg).ok_or(None)?;
-                if copy.window_entries.len() + entries.len() > COPY_WINDOW_CHUNKS_MAX {
+            ReplicationOp::Windows(entries) if self.incoming_backfill_mut(pg).is_some() => {
+                let copy = self.incoming_backfill_mut(pg).ok_or(None)?;
+                if copy.dedup_entries_by_chunk.len() + entries.len() > CHUNKS_WITH_DEDUP_ENTRIES_MAX
+                {
                     return Err(None);
                 }
                 for e in entries {
-                    copy.window_entries.entry((e.inode, e.chunk)).or_default().push(*e);
+                    copy.dedup_entries_by_chunk.entry((e.inode, e.chunk)).or_default().push(*e);
                 }
                 Ok(None)
             }
             ReplicationOp::Windows(entries) => {
-                self.store.take_windows(pg, epoch, entries).map_err(wait)
+                self.store.import_pg_dedup_entries(pg, epoch, entries).map_err(wait)
             }
             ReplicationOp::Stage { crcs, .. } => {
                 let MutationState::Staged(staged) =
@@ -486,94 +519,118 @@ impl<B: Buffer> Follower<'_, B> {
                 else {
                     return Err(None);
                 };
-                let copy = self.incoming_copy(pg).ok_or(None)?;
-                copy.staged.push(staged);
-                copy.crcs.extend(crcs);
+                let copy = self.incoming_backfill_mut(pg).ok_or(None)?;
+                copy.staged_block_allocations.push(staged);
+                copy.staged_block_crcs.extend(crcs);
                 Ok(None)
             }
             ReplicationOp::Chunk(list) => {
                 let Some(mut copy) =
-                    self.replication.incoming_streams.get_mut(&pg).and_then(|f| f.copy.take())
+                    self.replication.incoming_streams.get_mut(&pg).and_then(|f| f.backfill.take())
                 else {
                     return Err(None);
                 };
-                let mut pins = copy.pins.clone();
-                pins.extend(list.pinned_generation);
+                let mut pins = copy.generations_pinned_for_flush.clone();
+                pins.extend(list.sealed_generation);
                 let left = list.is_last_list.then(|| pins.clone());
                 let key = (list.inode, list.chunk);
-                let entries = copy.window_entries.get(&key).cloned().unwrap_or_default();
-                let done = self.store.copy_list(list, &copy.staged, &copy.crcs, left, entries);
+                let entries = copy.dedup_entries_by_chunk.get(&key).cloned().unwrap_or_default();
+                let done = self.store.install_backfill_extents(
+                    list,
+                    &copy.staged_block_allocations,
+                    &copy.staged_block_crcs,
+                    left,
+                    entries,
+                );
                 if let Ok(ticket) = &done {
-                    copy.last_chunk_ticket = Some(*ticket);
-                    copy.pins = pins;
-                    let numbers =
-                        |e: &CopiedExtent| e.first_staged_block..e.first_staged_block + e.blocks;
-                    copy.used_staged_blocks.extend(list.extents.iter().flat_map(numbers));
+                    copy.last_chunk_journal_ticket = Some(*ticket);
+                    copy.generations_pinned_for_flush = pins;
+                    let numbers = |e: &BackfillExtent| {
+                        e.index_in_transferred_blocks..e.index_in_transferred_blocks + e.block_count
+                    };
+                    copy.journaled_staged_block_indexes
+                        .extend(list.extents.iter().flat_map(numbers));
                 }
                 if done.is_ok() && list.is_last_list {
-                    copy.window_entries.remove(&key);
-                    self.store.finish_staging(std::mem::take(&mut copy.staged));
-                    copy.crcs.clear();
-                    copy.pins.clear();
-                    copy.used_staged_blocks.clear();
+                    copy.dedup_entries_by_chunk.remove(&key);
+                    self.store
+                        .finish_chunk_backfill(std::mem::take(&mut copy.staged_block_allocations));
+                    copy.staged_block_crcs.clear();
+                    copy.generations_pinned_for_flush.clear();
+                    copy.journaled_staged_block_indexes.clear();
                 }
-                if let Some(follow) = self.replication.incoming_streams.get_mut(&pg) {
-                    follow.copy = Some(copy);
+                if let Some(stream) = self.replication.incoming_streams.get_mut(&pg) {
+                    stream.backfill = Some(copy);
                 }
                 done.map(Some).map_err(wait)
             }
             ReplicationOp::InodeState(state) => {
-                self.store.copy_scope(pg, state).map(Some).map_err(wait)
+                self.store.install_backfill_inode_state(pg, state).map(Some).map_err(wait)
             }
-            ReplicationOp::End => self.end_copy(pg),
-            ReplicationOp::Seal(inode, g) => self.store.seal(scope(*inode), *g).map_err(wait),
-            ReplicationOp::FlushDone(done) => self.store.flush_done(pg, done).map_err(wait),
+            ReplicationOp::End => self.finish_incoming_backfill(pg),
+            ReplicationOp::Seal(inode, g) => {
+                self.store.seal_write_generation(scope(*inode), *g).map_err(wait)
+            }
+            ReplicationOp::FlushDone(done) => self.store.record_flush_done(pg, done).map_err(wait),
             ReplicationOp::FlushAborted(inode, g) => {
-                self.store.flush_aborted(scope(*inode), *g).map_err(wait)
+                self.store.record_flush_aborted(scope(*inode), *g).map_err(wait)
             }
-            ReplicationOp::Layout { inode, version, content, valid_bytes, truncates } => {
-                let base = BaseLayout { content: *content, valid_bytes: *valid_bytes };
+            ReplicationOp::Layout {
+                inode,
+                version,
+                content_id: content,
+                object_valid_bytes: valid_bytes,
+                truncates,
+            } => {
+                let backing_object =
+                    BackingObjectLayout { content_id: *content, object_valid_bytes: *valid_bytes };
                 let (version, truncates) = (*version, truncates.clone());
-                let layout = LayoutUpdate { scope: scope(*inode), version, base, truncates };
-                self.store.apply_layout(&layout).map_err(wait)
+                let layout = FileLayoutUpdate {
+                    file_scope: scope(*inode),
+                    version,
+                    backing_object,
+                    truncates,
+                };
+                self.store.update_file_layout(&layout).map_err(wait)
             }
-            ReplicationOp::Drop(inode) => self.store.drop_inode(scope(*inode)).map_err(wait),
-            ReplicationOp::Freeze(epoch) => self.store.freeze(pg, *epoch).map_err(wait),
+            ReplicationOp::Drop(inode) => self.store.drop_inode_in_pg(scope(*inode)).map_err(wait),
+            ReplicationOp::Freeze(epoch) => self.store.freeze_pg_writes(pg, *epoch).map_err(wait),
         }
     }
 
-    fn incoming_copy(&mut self, pg: PgId) -> Option<&mut IncomingCopy> {
-        self.replication.incoming_streams.get_mut(&pg)?.copy.as_mut()
+    fn incoming_backfill_mut(&mut self, pg: PgId) -> Option<&mut IncomingPgBackfill> {
+        self.replication.incoming_streams.get_mut(&pg)?.backfill.as_mut()
     }
 
     /// Finishes a received copy of a placement group: drops the inodes that the primary did not
     /// send, and journals the remaining deduplication entries.
-    fn end_copy(&mut self, pg: PgId) -> Result<Option<Ticket>, Option<()>> {
+    fn finish_incoming_backfill(&mut self, pg: PgId) -> Result<Option<JournalTicket>, Option<()>> {
         let wait = |e: ControlError| match e {
             ControlError::Wait(_) => Some(()),
             _ => None,
         };
-        let copy = self.incoming_copy(pg).ok_or(None)?;
+        let copy = self.incoming_backfill_mut(pg).ok_or(None)?;
         // This stream changed an inode that the primary then left out of the copy. Fail, because
         // only a new copy can make both sides agree.
-        if copy.unconfirmed_scopes.iter().any(|scope| copy.mutated_scopes.contains(scope)) {
+        if copy.files_not_sent_by_primary.iter().any(|scope| copy.mutated_files.contains(scope)) {
             return Err(None);
         }
         // If the store makes one of these drops wait, the whole function runs again later. That is
         // safe, because repeating a completed drop changes nothing.
         let mut last = None;
-        for scope in copy.unconfirmed_scopes.clone() {
-            last = last.max(self.drop_unannounced_chunks(scope, &BTreeSet::new())?);
-            last = last.max(self.store.drop_inode(scope).map_err(wait)?);
+        for scope in copy.files_not_sent_by_primary.clone() {
+            last = last.max(self.drop_chunks_missing_on_primary(scope, &BTreeSet::new())?);
+            last = last.max(self.store.drop_inode_in_pg(scope).map_err(wait)?);
         }
-        let epoch = self.replication.incoming_streams.get(&pg).map(|f| f.epoch).ok_or(None)?;
-        let copy = self.incoming_copy(pg).ok_or(None)?;
-        let rest: Vec<DedupEntry> = copy.window_entries.values().flatten().copied().collect();
-        for page in rest.chunks(WINDOW_PAGE) {
-            last = last.max(self.store.take_windows(pg, epoch, page).map_err(wait)?);
+        let epoch = self.replication.incoming_streams.get(&pg).map(|f| f.pg_epoch).ok_or(None)?;
+        let copy = self.incoming_backfill_mut(pg).ok_or(None)?;
+        let rest: Vec<DedupEntry> =
+            copy.dedup_entries_by_chunk.values().flatten().copied().collect();
+        for page in rest.chunks(DEDUP_ENTRIES_PER_RECORD_MAX) {
+            last = last.max(self.store.import_pg_dedup_entries(pg, epoch, page).map_err(wait)?);
         }
-        if let Some(follow) = self.replication.incoming_streams.get_mut(&pg) {
-            follow.copy = None;
+        if let Some(stream) = self.replication.incoming_streams.get_mut(&pg) {
+            stream.backfill = None;
         }
         Ok(last)
     }
@@ -581,25 +638,25 @@ impl<B: Buffer> Follower<'_, B> {
     /// Drops the unflushed data of an inode's chunks that are not in `named`, the chunks that the
     /// primary announced. One journal record per chunk drops the data and replaces the chunk's
     /// deduplication entries.
-    fn drop_unannounced_chunks(
+    fn drop_chunks_missing_on_primary(
         &mut self,
-        scope: Scope,
+        scope: FileScope,
         named: &BTreeSet<ChunkIndex>,
-    ) -> Result<Option<Ticket>, Option<()>> {
+    ) -> Result<Option<JournalTicket>, Option<()>> {
         let mut last = None;
         for chunk in self.store.unflushed_chunks(scope) {
             if named.contains(&chunk) {
                 continue;
             }
             let key = (scope.inode, chunk);
-            let copy = self.incoming_copy(scope.pg).ok_or(None)?;
-            let entries = copy.window_entries.get(&key).cloned().unwrap_or_default();
-            let done = self.store.install_empty_chunk_copy(scope.inode, chunk, entries);
+            let copy = self.incoming_backfill_mut(scope.pg).ok_or(None)?;
+            let entries = copy.dedup_entries_by_chunk.get(&key).cloned().unwrap_or_default();
+            let done = self.store.drop_chunk_missing_on_primary(scope.inode, chunk, entries);
             let ticket = done.map_err(|e| match e {
                 ControlError::Wait(_) => Some(()),
                 _ => None,
             })?;
-            self.incoming_copy(scope.pg).ok_or(None)?.window_entries.remove(&key);
+            self.incoming_backfill_mut(scope.pg).ok_or(None)?.dedup_entries_by_chunk.remove(&key);
             last = last.max(Some(ticket));
         }
         Ok(last)
@@ -607,16 +664,21 @@ impl<B: Buffer> Follower<'_, B> {
 
     /// Acks an appended mutation to the primary as soon as the mutation and all earlier ones of its
     /// stream are durable.
-    fn reply_when_durable(&mut self, pg: PgId, reply_to: ReplyTo, ticket: Option<Ticket>) {
-        let Some(follow) = self.replication.incoming_streams.get_mut(&pg) else {
-            return self.io.refuse(reply_to, Refusal::of(Status::StaleEpoch));
+    fn ack_mutation_when_durable(
+        &mut self,
+        pg: PgId,
+        reply_to: ReplyTo,
+        ticket: Option<JournalTicket>,
+    ) {
+        let Some(stream) = self.replication.incoming_streams.get_mut(&pg) else {
+            return self.io.refuse(reply_to, RequestRefusal::from_status(ReplyStatus::StaleEpoch));
         };
-        follow.last_ticket = follow.last_ticket.max(ticket);
-        match follow.last_ticket {
+        stream.last_journal_ticket = stream.last_journal_ticket.max(ticket);
+        match stream.last_journal_ticket {
             Some(last) if !self.store.is_durable(last) => {
-                self.io.wait_ticket(last, Waiter::Shipped(reply_to));
+                self.io.wait_until_durable(last, DurabilityWaiter::ReplicationAck(reply_to));
             }
-            _ => self.io.reply(reply_to, Status::Ok, Vec::new()),
+            _ => self.io.reply(reply_to, ReplyStatus::Ok, Vec::new()),
         }
     }
 }
@@ -624,18 +686,18 @@ impl<B: Buffer> Follower<'_, B> {
 /// Whether the store ignores this mutation for an unknown inode. Such a mutation must wait until
 /// the copied chunks before it are durable, because only then does the store know them. Otherwise a
 /// removal right behind an inode's first chunk would do nothing, and the chunk would stay.
-fn needs_known_inode(ship: &ReplicationOp) -> bool {
+fn requires_inode_in_index(op: &ReplicationOp) -> bool {
     let of_flush = matches!(
-        ship,
+        op,
         ReplicationOp::Seal(..) | ReplicationOp::FlushDone(_) | ReplicationOp::FlushAborted(..)
     );
-    of_flush || matches!(ship, ReplicationOp::Layout { .. } | ReplicationOp::Drop(_))
+    of_flush || matches!(op, ReplicationOp::Layout { .. } | ReplicationOp::Drop(_))
 }
 
 /// Returns the inode that a replicated write, seal, flush result or file layout changes. `None` for
 /// all other messages.
-fn changed_inode(ship: &ReplicationOp) -> Option<InodeId> {
-    match ship {
+fn inode_changed_by(op: &ReplicationOp) -> Option<InodeId> {
+    match op {
         ReplicationOp::Write(w) => Some(w.inode),
         ReplicationOp::Seal(inode, _)
         | ReplicationOp::FlushAborted(inode, _)
@@ -645,37 +707,37 @@ fn changed_inode(ship: &ReplicationOp) -> Option<InodeId> {
     }
 }
 
-fn write_op(w: &ReplicatedWrite) -> WriteOp {
+fn to_store_write_op(w: &ReplicatedWrite) -> WriteOp {
     WriteOp {
         inode: w.inode,
         chunk: w.chunk,
-        offset: w.offset,
+        byte_offset_in_chunk: w.offset_in_chunk,
         len: w.len,
-        generation: w.generation,
+        write_generation: w.write_generation,
         session: w.session,
-        sequence: w.sequence,
-        answered_below: w.answered_below,
-        base: BaseLayout::default(),
+        request_sequence: w.request_sequence,
+        lowest_unanswered_sequence: w.lowest_unanswered_sequence,
+        backing_object: BackingObjectLayout::default(),
     }
 }
 
 /// Whether the payload matches the checksums in the body.
-fn payload_matches_checksums<B: Buffer>(ship: &ReplicationOp, payload: Option<&B>) -> bool {
-    let crcs = match ship {
+fn payload_matches_checksums<B: Buffer>(op: &ReplicationOp, payload: Option<&B>) -> bool {
+    let crcs = match op {
         ReplicationOp::Write(w) => {
-            let end = u64::from(w.offset) + u64::from(w.len);
-            let first = u64::from(w.offset) / BLOCK as u64;
-            let blocks = end.div_ceil(BLOCK as u64) - first;
+            let end = u64::from(w.offset_in_chunk) + u64::from(w.len);
+            let first = u64::from(w.offset_in_chunk) / BLOCK_SIZE as u64;
+            let blocks = end.div_ceil(BLOCK_SIZE as u64) - first;
             if w.len == 0 || blocks != w.crcs.len() as u64 {
                 return false;
             }
             &w.crcs
         }
-        ReplicationOp::Stage { crcs, .. } if crcs.len() <= STAGE_BLOCKS_MAX => crcs,
+        ReplicationOp::Stage { crcs, .. } if crcs.len() <= BLOCKS_PER_BACKFILL_MESSAGE_MAX => crcs,
         ReplicationOp::Stage { .. } => return false,
         _ => return payload.is_none(),
     };
     let Some(bytes) = payload.map(Buffer::bytes) else { return false };
-    bytes.len() >= crcs.len() * BLOCK
-        && bytes.chunks(BLOCK).zip(crcs).all(|(block, crc)| crc32c(block) == *crc)
+    bytes.len() >= crcs.len() * BLOCK_SIZE
+        && bytes.chunks(BLOCK_SIZE).zip(crcs).all(|(block, crc)| crc32c(block) == *crc)
 }

@@ -14,85 +14,93 @@
 //! Limit: a placement group that needs its full member must wait for space from elsewhere, because
 //! its own flushes wait for that member too.
 
-use super::lead::Member;
-use super::{Follower, Primary, Replication, ReplicationOutcome};
+use super::lead::BackupReplicaProgress;
+use super::{PgBackup, PgPrimary, ReplicationOutcome, ReplicationState};
 use crate::core::buffer::Buffer;
-use crate::core::placement::Refusal;
-use ebb_dataplane_protocol::{CoreRef, PgId, Status};
+use crate::core::placement::RequestRefusal;
+use ebb_dataplane_protocol::{CoreRef, PgId, ReplyStatus};
 
 /// How long a backup waits for space for a replicated mutation before it answers `NoSpace`, in ms.
 /// This is well below the primary's timeout, which would close the connection with all its streams.
 const NO_SPACE_WAIT_MS: u64 = 1_000;
 /// How long the primary waits before it sends a new copy to a member that had no space, in ms. The
 /// next constant applies instead if no request waits for that member.
-const FULL_MEMBER_RETRY_MS: u64 = 1_000;
-const FULL_SYNCING_MEMBER_RETRY_MS: u64 = 10_000;
+const FULL_MEMBER_RETRY_DELAY_MS: u64 = 1_000;
+const FULL_SYNCING_MEMBER_RETRY_DELAY_MS: u64 = 10_000;
 /// How long a member may lack space before the primary asks for its removal from the placement
 /// group, in ms. This is shorter than clients wait for space (30 s). It is long enough for a flush
 /// to free space, which is cheaper than the new copy that a removal causes.
-const DROP_FULL_MEMBER_AFTER_MS: u64 = 5_000;
+const MEMBER_NO_SPACE_TIMEOUT_MS: u64 = 5_000;
 
-impl<B: Buffer> Follower<'_, B> {
+impl<B: Buffer> PgBackup<'_, B> {
     /// Ends an incoming replication stream with `NoSpace` if its oldest mutation has lacked space
     /// for too long. Returns whether the stream was ended.
-    pub(super) fn refuse_for_space(&mut self, pg: PgId) -> bool {
+    pub(super) fn end_stream_if_out_of_space(&mut self, pg: PgId) -> bool {
         let now_ms = self.now_ms;
-        let follow = self.replication.incoming_streams.get_mut(&pg);
-        let Some(item) = follow.and_then(|f| f.take_out_of_space(now_ms, NO_SPACE_WAIT_MS)) else {
+        let stream = self.replication.incoming_streams.get_mut(&pg);
+        let Some(item) =
+            stream.and_then(|f| f.pop_if_device_full_too_long(now_ms, NO_SPACE_WAIT_MS))
+        else {
             return false;
         };
         tracing::warn!(%pg, "no space for the data from a group's primary");
         // Record the lack of space. The next heartbeat reports it to the metadata plane, which can
         // free space by flushing.
-        self.space.record_refused_write(self.now_ms);
+        self.space_reclaim.record_refused_write(self.now_ms);
         // Send `NoSpace` before the later mutations are refused: the primary takes the first
         // refusal as the reason why the stream ended.
-        self.io.refuse(item, Refusal::of(Status::NoSpace));
+        self.io.refuse(item, RequestRefusal::from_status(ReplyStatus::NoSpace));
         self.end_incoming_stream(pg);
         true
     }
 }
 
-impl<B: Buffer> Primary<'_, B> {
+impl<B: Buffer> PgPrimary<'_, B> {
     /// Handles a member's answer `NoSpace`: ends its replication stream. If the placement group
     /// cannot do without that member, also fails the requests that wait for it.
-    pub(super) fn on_member_full(&mut self, pg: PgId, member: CoreRef) {
+    pub(super) fn on_member_out_of_space(&mut self, pg: PgId, member: CoreRef) {
         let now_ms = self.now_ms;
-        let term = self.replication.terms.get_mut(&pg);
-        let Some(m) = term.and_then(|term| term.members.get_mut(&member)) else { return };
-        if m.full_since_ms.is_none() {
+        let term = self.replication.primary_terms_by_pg.get_mut(&pg);
+        let Some(m) = term.and_then(|term| term.backups.get_mut(&member)) else { return };
+        if m.out_of_space_since_ms.is_none() {
             tracing::info!(%pg, ?member, "a member of a group is full");
         }
-        m.full_since_ms.get_or_insert(now_ms);
-        let again_ms = if m.required { FULL_MEMBER_RETRY_MS } else { FULL_SYNCING_MEMBER_RETRY_MS };
-        self.end_stream(pg, member, again_ms);
-        let Some(term) = self.replication.terms.get_mut(&pg) else { return };
-        let Some(m) = term.members.get(&member).filter(|m| m.required) else { return };
-        let waits = if self.placement.can_spare_member(pg, m.in_sync) {
+        m.out_of_space_since_ms.get_or_insert(now_ms);
+        let retry_delay_ms = if m.is_ack_required {
+            FULL_MEMBER_RETRY_DELAY_MS
+        } else {
+            FULL_SYNCING_MEMBER_RETRY_DELAY_MS
+        };
+        self.end_replication_stream(pg, member, retry_delay_ms);
+        let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { return };
+        let Some(m) = term.backups.get(&member).filter(|m| m.is_ack_required) else { return };
+        let waits = if self.map_view.keeps_min_in_sync_after_removal(pg, m.is_in_sync) {
             // Let the requests go on waiting: the full member will soon be removed from the
             // placement group, and then they complete.
             Vec::new()
         } else {
-            term.ops.take_waiters()
+            term.unreplicated_mutations.take_all_waiters()
         };
-        self.space.record_refused_write(self.now_ms);
-        self.wake(waits, ReplicationOutcome::MemberFull);
+        self.space_reclaim.record_refused_write(self.now_ms);
+        self.wake_replication_waiters(waits, ReplicationOutcome::MemberFull);
     }
 }
 
-impl<B> Replication<B> {
+impl<B> ReplicationState<B> {
     /// Whether new writes to a placement group would wait for a member without space.
-    pub(crate) fn has_full_member(&self, pg: PgId) -> bool {
-        let term = self.terms.get(&pg);
-        term.is_some_and(|l| l.members.values().any(|m| m.required && m.full_since_ms.is_some()))
+    pub(crate) fn has_member_out_of_space(&self, pg: PgId) -> bool {
+        let term = self.primary_terms_by_pg.get(&pg);
+        term.is_some_and(|l| {
+            l.backups.values().any(|m| m.is_ack_required && m.out_of_space_since_ms.is_some())
+        })
     }
 }
 
-impl<B> Member<B> {
+impl<B> BackupReplicaProgress<B> {
     /// Whether the member has lacked space for so long that it should be removed from its placement
     /// group, if enough other members remain.
-    pub(super) fn is_full_for_long(&self, now_ms: u64) -> bool {
-        self.full_since_ms
-            .is_some_and(|since_ms| now_ms >= since_ms.saturating_add(DROP_FULL_MEMBER_AFTER_MS))
+    pub(super) fn has_exceeded_no_space_timeout(&self, now_ms: u64) -> bool {
+        self.out_of_space_since_ms
+            .is_some_and(|since_ms| now_ms >= since_ms.saturating_add(MEMBER_NO_SPACE_TIMEOUT_MS))
     }
 }

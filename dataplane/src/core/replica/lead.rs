@@ -3,116 +3,116 @@
 //! A *primary term* lasts while this core is a placement group's primary, and may span several
 //! epochs. A member is *required* if replies wait for its acks.
 
-use super::ops::{Candidates, Ops, Touches};
-use super::{Primary, Replication, ReplicationOutcome};
+use super::ops::{MaybeReplicatedMutations, MutationTarget, UnreplicatedMutationTable};
+use super::{PgPrimary, ReplicationOutcome, ReplicationState};
 use crate::core::buffer::Buffer;
-use crate::core::call::{Answer, Call, Channel, LinkId, PeerError};
-use crate::core::event::Command;
-use crate::core::pending::{Pending, RequestKind, Waiter};
-use crate::core::placement::Placement;
+use crate::core::call::{PeerConnId, PeerConnKind, PeerRpcCall, PeerRpcError, PeerRpcResult};
+use crate::core::event::IoCommand;
+use crate::core::pending::{DurabilityWaiter, PendingIo, ReplicationRequestKind};
+use crate::core::placement::ClusterMapView;
 use ebb_dataplane_protocol::replica::{
-    MembershipRequest, MembershipRequests, ReplicationMessage, ReplicationOp,
+    PgMembershipRequest, PgMembershipRequests, ReplicationMessage, ReplicationOp,
 };
 use ebb_dataplane_protocol::{
-    ChunkIndex, CoreRef, Header, InodeId, MapVersion, Opcode, PgEpoch, PgId, Status, codec,
+    ChunkIndex, CoreRef, Header, InodeId, MapVersion, Opcode, PgEpoch, PgId, ReplyStatus, codec,
 };
-use ebb_store::{Scope, Ticket};
+use ebb_store::{FileScope, JournalTicket};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
 /// Maximum number of unanswered requests in one replication stream; further requests are queued.
-const STREAM_REQUESTS_MAX: usize = 64;
+const IN_FLIGHT_REQUESTS_PER_STREAM_MAX: usize = 64;
 /// Maximum number of unanswered requests of all streams to one core; below a connection's limit.
-const PEER_REQUESTS_MAX: usize = 192;
+const IN_FLIGHT_REQUESTS_PER_PEER_MAX: usize = 192;
 /// Limit of queued requests for a member that is not required yet. Beyond it the stream restarts,
 /// because queued requests hold clients' buffers.
 const QUEUED_REQUESTS_MAX: usize = 256;
 /// How long a member may take to answer before its replication stream ends, in ms.
-const REQUEST_TIMEOUT_MS: u32 = 3_000;
+const REPLICATION_REQUEST_TIMEOUT_MS: u32 = 3_000;
 /// When a stream has this many skipped mutations, the answered ones are pruned.
-const SKIPPED_MUTATIONS_PRUNE_AT: usize = 1024;
+const DEFERRED_MUTATIONS_PRUNE_THRESHOLD: usize = 1024;
 /// The pause between two attempts to open a replication stream to a member, in ms.
-const STREAM_RETRY_MS: u64 = 100;
+const STREAM_REOPEN_DELAY_MS: u64 = 100;
 /// The pause before a member that was too slow gets a new copy.
-const SLOW_MEMBER_RETRY_MS: u64 = 1_000;
+const SLOW_MEMBER_RETRY_DELAY_MS: u64 = 1_000;
 /// How long a member may be unreachable before the primary asks for its removal, in ms.
-const DROP_UNREACHABLE_AFTER_MS: u64 = 1_500;
+const UNREACHABLE_MEMBER_TIMEOUT_MS: u64 = 1_500;
 
 /// A payload: parts of buffers that others may read too.
 pub(crate) type Payload<B> = Vec<(Arc<B>, Range<usize>)>;
 
 /// This core's term as primary of a group that has other members.
-pub(crate) struct PrimaryTerm<B> {
+pub(crate) struct PgPrimaryTermState<B> {
     /// Identifies the term. Each term numbers its mutations from the start.
     id: u64,
     /// The map version with which the term began.
-    since_map_version: MapVersion,
+    start_map_version: MapVersion,
     pub(crate) epoch: PgEpoch,
     /// The mutations of this term that the required members have not all acked yet.
-    pub(super) ops: Ops,
-    pub(crate) members: BTreeMap<CoreRef, Member<B>>,
+    pub(super) unreplicated_mutations: UnreplicatedMutationTable,
+    pub(crate) backups: BTreeMap<CoreRef, BackupReplicaProgress<B>>,
     /// The journal ticket of the placement group's newest mutation.
-    pub(crate) last_ticket: Option<Ticket>,
+    pub(crate) last_journal_ticket: Option<JournalTicket>,
 }
 
-pub(crate) struct Member<B> {
+pub(crate) struct BackupReplicaProgress<B> {
     /// Whether replies wait for this member: it is in sync by the map, or this core has requested
     /// that.
-    pub(super) required: bool,
+    pub(super) is_ack_required: bool,
     /// Whether the cluster map lists the member as in sync.
-    pub(crate) in_sync: bool,
+    pub(crate) is_in_sync: bool,
     /// Whether the final message of a copy was sent, after which replies wait for the member.
-    end_mark_sent: bool,
+    has_sent_backfill_end: bool,
     /// Whether the member acked the end of a copy, so that it may be proposed as in sync.
-    copy_acked: bool,
-    pub(crate) stream: Option<Stream<B>>,
-    retry_at_ms: u64,
+    has_acked_backfill: bool,
+    pub(crate) replication_stream: Option<OutgoingReplicationStream<B>>,
+    reopen_stream_at_ms: u64,
     /// Since when the member has had no stream with a complete copy.
-    broken_since_ms: u64,
+    last_stream_break_at_ms: u64,
     /// A completed copy gave the member all mutations with a sequence number below this.
-    copied_to: u64,
+    backfill_end_mutation_sequence: u64,
     /// When the member first answered `NoSpace` since its last complete copy (R56).
-    pub(super) full_since_ms: Option<u64>,
+    pub(super) out_of_space_since_ms: Option<u64>,
 }
 
-pub(crate) struct Stream<B> {
+pub(crate) struct OutgoingReplicationStream<B> {
     pub(crate) id: u64,
-    link: Option<LinkId>,
-    position: u64,
+    conn_id: Option<PeerConnId>,
+    next_position_in_stream: u64,
     /// Whether the member accepted the stream's `Begin` request, so that mutations can be sent.
-    pub(crate) begun: bool,
+    pub(crate) is_established: bool,
     /// Sequence number of the stream's first mutation; the copy covers all earlier ones.
-    first_mutation: u64,
+    first_mutation_sequence: u64,
     /// Mutations that were not sent in the stream, because their chunk or inode had not been copied
     /// yet.
-    skipped: BTreeSet<u64>,
-    /// For each copied chunk (in `scopes`: inode), the member has all of its mutations with a
+    mutations_deferred_to_backfill: BTreeSet<u64>,
+    /// For each copied chunk (in `backfilled_mutation_end_by_file`: inode), the member has all of its mutations with a
     /// sequence number below the value.
-    chunks: BTreeMap<(InodeId, ChunkIndex), u64>,
-    scopes: BTreeMap<InodeId, u64>,
+    backfilled_mutation_end_by_chunk: BTreeMap<(InodeId, ChunkIndex), u64>,
+    backfilled_mutation_end_by_file: BTreeMap<InodeId, u64>,
     /// Sequence number of the newest mutation that the member acked in this stream.
-    last_acked: Option<u64>,
+    last_acked_mutation_sequence: Option<u64>,
     /// Whether the whole copy of the placement group was sent.
-    pub(crate) copy_sent: bool,
+    pub(crate) is_backfill_sent: bool,
     /// Whether the member acked the whole copy of the placement group.
-    pub(crate) copy_acked: bool,
-    queue: VecDeque<(RequestKind, ReplicationOp, Payload<B>)>,
-    pub(crate) in_flight: usize,
+    pub(crate) is_backfill_acked: bool,
+    queued_requests: VecDeque<(ReplicationRequestKind, ReplicationOp, Payload<B>)>,
+    pub(crate) requests_in_flight: usize,
 }
 
 /// A core that has accepted no replication stream since a connection to it ended.
 pub(crate) struct UnreachablePeer {
     /// The newest connection to that core that has ended.
-    link: LinkId,
+    last_closed_conn: PeerConnId,
     since_ms: u64,
     /// Whether an attempt to begin a replication stream has failed since `since_ms`.
-    failed: bool,
+    has_reconnect_failed: bool,
 }
 
 /// The mutations that a reply waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Barrier {
+pub(crate) enum ReplicationBarrier {
     /// All mutations up to this sequence number, including those of earlier primary terms.
     All(u64),
     /// All mutations of this term up to this number, and this inode's mutations from before the
@@ -122,9 +122,9 @@ pub(crate) enum Barrier {
     Since(u64),
 }
 
-impl Barrier {
+impl ReplicationBarrier {
     /// Whether waiting for `other` includes waiting for `self`.
-    pub(crate) fn is_within(self, other: Self) -> bool {
+    pub(crate) fn is_implied_by(self, other: Self) -> bool {
         match (self, other) {
             (Self::All(a) | Self::Inode(a, _) | Self::Since(a), Self::All(b))
             | (Self::Since(a), Self::Inode(b, _) | Self::Since(b)) => a <= b,
@@ -135,133 +135,167 @@ impl Barrier {
     }
 }
 
-impl<B> Member<B> {
-    fn new(in_sync: bool, now_ms: u64) -> Self {
+impl<B> BackupReplicaProgress<B> {
+    fn new(is_in_sync: bool, now_ms: u64) -> Self {
         Self {
-            required: in_sync,
-            in_sync,
-            end_mark_sent: false,
-            copy_acked: false,
-            stream: None,
-            retry_at_ms: 0,
-            broken_since_ms: now_ms,
-            copied_to: 0,
-            full_since_ms: None,
+            is_ack_required: is_in_sync,
+            is_in_sync,
+            has_sent_backfill_end: false,
+            has_acked_backfill: false,
+            replication_stream: None,
+            reopen_stream_at_ms: 0,
+            last_stream_break_at_ms: now_ms,
+            backfill_end_mutation_sequence: 0,
+            out_of_space_since_ms: None,
         }
     }
 
     /// Whether the member has mutation `number`, from the replication stream or from a copy.
-    fn has(&self, number: u64, touches: Touches) -> bool {
-        number < self.copied_to || self.stream.as_ref().is_some_and(|s| s.has(number, touches))
+    fn has_mutation(&self, sequence: u64, target: MutationTarget) -> bool {
+        sequence < self.backfill_end_mutation_sequence
+            || self
+                .replication_stream
+                .as_ref()
+                .is_some_and(|s| s.has_delivered_mutation(sequence, target))
     }
 }
 
-impl<B> Stream<B> {
-    fn has(&self, number: u64, touches: Touches) -> bool {
-        let taken = number >= self.first_mutation
-            && self.last_acked.is_some_and(|acked| number <= acked)
-            && !self.skipped.contains(&number);
-        let copied = match touches {
-            Touches::Chunk(inode, chunk) => {
-                self.chunks.get(&(inode, chunk)).is_some_and(|next| number < *next)
-                    || self.scopes.get(&inode).is_some_and(|next| number < *next)
+impl<B> OutgoingReplicationStream<B> {
+    fn has_delivered_mutation(&self, sequence: u64, target: MutationTarget) -> bool {
+        let taken = sequence >= self.first_mutation_sequence
+            && self.last_acked_mutation_sequence.is_some_and(|acked| sequence <= acked)
+            && !self.mutations_deferred_to_backfill.contains(&sequence);
+        let copied = match target {
+            MutationTarget::Chunk(inode, chunk) => {
+                self.backfilled_mutation_end_by_chunk
+                    .get(&(inode, chunk))
+                    .is_some_and(|next| sequence < *next)
+                    || self
+                        .backfilled_mutation_end_by_file
+                        .get(&inode)
+                        .is_some_and(|next| sequence < *next)
             }
-            Touches::Scope(inode) => self.scopes.get(&inode).is_some_and(|next| number < *next),
-            Touches::Nothing | Touches::Everything => false,
+            MutationTarget::Scope(inode) => self
+                .backfilled_mutation_end_by_file
+                .get(&inode)
+                .is_some_and(|next| sequence < *next),
+            MutationTarget::Nothing | MutationTarget::Everything => false,
         };
         taken || copied
     }
 }
 
-impl<B> Replication<B> {
+impl<B> ReplicationState<B> {
     /// Number of members without a complete copy.
-    pub(crate) fn members_syncing(&self) -> u64 {
-        let members = self.terms.values().flat_map(|l| l.members.values());
-        members.filter(|m| m.stream.as_ref().is_none_or(|s| !s.copy_acked)).count() as u64
+    pub(crate) fn syncing_member_count(&self) -> u64 {
+        let members = self.primary_terms_by_pg.values().flat_map(|l| l.backups.values());
+        members
+            .filter(|m| m.replication_stream.as_ref().is_none_or(|s| !s.is_backfill_acked))
+            .count() as u64
     }
 
     /// The membership changes that this core requests.
     pub(crate) fn membership_requests(
         &self,
-        placement: &Placement,
+        map_view: &ClusterMapView,
         now_ms: u64,
-    ) -> MembershipRequests {
-        let mut membership_requests = MembershipRequests::default();
-        for (pg, term) in &self.terms {
-            for (member, m) in &term.members {
-                let request = MembershipRequest { pg: *pg, epoch: term.epoch, member: *member };
-                let whole = m.stream.as_ref().is_some_and(|s| s.copy_acked);
-                if m.end_mark_sent && !m.in_sync && whole {
-                    membership_requests.in_sync.push(request);
+    ) -> PgMembershipRequests {
+        let mut membership_requests = PgMembershipRequests::default();
+        for (pg, term) in &self.primary_terms_by_pg {
+            for (member, m) in &term.backups {
+                let request = PgMembershipRequest { pg: *pg, epoch: term.epoch, member: *member };
+                let whole = m.replication_stream.as_ref().is_some_and(|s| s.is_backfill_acked);
+                if m.has_sent_backfill_end && !m.is_in_sync && whole {
+                    membership_requests.members_to_mark_in_sync.push(request);
                 }
-                let long =
-                    |since_ms: u64| now_ms >= since_ms.saturating_add(DROP_UNREACHABLE_AFTER_MS);
-                let silent = self.unreachable.get(member);
-                let silent = silent.filter(|s| s.failed && long(s.since_ms));
-                let lost = match &m.stream {
+                let long = |since_ms: u64| {
+                    now_ms >= since_ms.saturating_add(UNREACHABLE_MEMBER_TIMEOUT_MS)
+                };
+                let silent = self.unreachable_peers.get(member);
+                let silent = silent.filter(|s| s.has_reconnect_failed && long(s.since_ms));
+                let lost = match &m.replication_stream {
                     // The member answers, but is full: enough members must remain if it is dropped.
-                    _ if m.full_since_ms.is_some() => {
-                        m.is_full_for_long(now_ms) && placement.can_spare_member(*pg, m.in_sync)
+                    _ if m.out_of_space_since_ms.is_some() => {
+                        m.has_exceeded_no_space_timeout(now_ms)
+                            && map_view.keeps_min_in_sync_after_removal(*pg, m.is_in_sync)
                     }
-                    None => long(m.broken_since_ms),
+                    None => long(m.last_stream_break_at_ms),
                     // Uses the time since the link ended, because beginning a stream may take
                     // longer than the pause between two attempts. A stream without traffic doesn't
                     // notice that its link ended, so other groups' streams on that link count as
                     // lost too.
-                    Some(s) => silent.is_some_and(|ended| !s.begun || s.link <= Some(ended.link)),
+                    Some(s) => silent.is_some_and(|ended| {
+                        !s.is_established || s.conn_id <= Some(ended.last_closed_conn)
+                    }),
                 };
-                if m.required && lost {
-                    membership_requests.unreachable.push(request);
+                if m.is_ack_required && lost {
+                    membership_requests.members_to_remove.push(request);
                 }
             }
         }
-        membership_requests.in_sync.sort_unstable();
-        membership_requests.unreachable.sort_unstable();
+        membership_requests.members_to_mark_in_sync.sort_unstable();
+        membership_requests.members_to_remove.sort_unstable();
         membership_requests
     }
 
     /// Whether the group's mutations must be sent to other members.
-    pub(crate) fn leads(&self, pg: PgId) -> bool {
-        self.terms.contains_key(&pg)
+    pub(crate) fn is_primary_with_backups(&self, pg: PgId) -> bool {
+        self.primary_terms_by_pg.contains_key(&pg)
     }
 
     /// The epoch in which this core leads other members of the group, by its map.
     pub(crate) fn primary_epoch(&self, pg: PgId) -> Option<PgEpoch> {
-        self.terms.get(&pg).map(|term| term.epoch)
+        self.primary_terms_by_pg.get(&pg).map(|term| term.epoch)
     }
 
     /// Whether a member already has the data that a mutation builds upon. A write builds upon its
     /// chunk, because its blocks were merged with older data, acked or not. A flush's result builds
     /// upon the whole inode, because it says which of the *primary's* data is in S3. If that data
     /// is not copied yet, the mutation is not sent, and the copy includes it.
-    fn has_base_data(&self, pg: PgId, touches: Touches, member: CoreRef) -> bool {
-        let (inode, chunk) = match touches {
-            Touches::Nothing | Touches::Everything => return true,
-            Touches::Chunk(inode, chunk) => (inode, Some(chunk)),
-            Touches::Scope(inode) => (inode, None),
+    fn is_mutation_target_backfilled(
+        &self,
+        pg: PgId,
+        target: MutationTarget,
+        member: CoreRef,
+    ) -> bool {
+        let (inode, chunk) = match target {
+            MutationTarget::Nothing | MutationTarget::Everything => return true,
+            MutationTarget::Chunk(inode, chunk) => (inode, Some(chunk)),
+            MutationTarget::Scope(inode) => (inode, None),
         };
-        let term = self.terms.get(&pg);
-        let Some(m) = term.and_then(|l| l.members.get(&member)) else { return true };
-        let Some(stream) = &m.stream else { return false };
-        let scope = Scope { inode, pg };
-        stream.copy_sent || self.copies.iter().any(|c| c.has_copied(stream.id, scope, chunk))
+        let term = self.primary_terms_by_pg.get(&pg);
+        let Some(m) = term.and_then(|l| l.backups.get(&member)) else { return true };
+        let Some(stream) = &m.replication_stream else { return false };
+        let scope = FileScope { inode, pg };
+        stream.is_backfill_sent
+            || self.outgoing_backfills.iter().any(|c| c.has_backfilled(stream.id, scope, chunk))
     }
 
-    fn skip(&mut self, pg: PgId, member: CoreRef, number: u64, touches: Touches) {
-        let Some(term) = self.terms.get_mut(&pg) else { return };
-        let Some(m) = term.members.get_mut(&member) else { return };
-        let Some(stream) = m.stream.as_mut().filter(|s| s.begun) else { return };
-        if stream.skipped.len() >= SKIPPED_MUTATIONS_PRUNE_AT {
-            stream.skipped.retain(|n| term.ops.is_open(*n));
-        }
-        stream.skipped.insert(number);
-        let id = stream.id;
-        let (inode, chunk) = match touches {
-            Touches::Chunk(inode, chunk) => (inode, Some(chunk)),
-            Touches::Scope(inode) => (inode, None),
-            Touches::Nothing | Touches::Everything => return,
+    fn defer_mutation_to_backfill(
+        &mut self,
+        pg: PgId,
+        member: CoreRef,
+        sequence: u64,
+        target: MutationTarget,
+    ) {
+        let Some(term) = self.primary_terms_by_pg.get_mut(&pg) else { return };
+        let Some(m) = term.backups.get_mut(&member) else { return };
+        let Some(stream) = m.replication_stream.as_mut().filter(|s| s.is_established) else {
+            return;
         };
-        for c in self.copies.iter_mut().filter(|c| c.belongs_to_stream(id)) {
+        if stream.mutations_deferred_to_backfill.len() >= DEFERRED_MUTATIONS_PRUNE_THRESHOLD {
+            stream
+                .mutations_deferred_to_backfill
+                .retain(|n| term.unreplicated_mutations.contains_sequence(*n));
+        }
+        stream.mutations_deferred_to_backfill.insert(sequence);
+        let id = stream.id;
+        let (inode, chunk) = match target {
+            MutationTarget::Chunk(inode, chunk) => (inode, Some(chunk)),
+            MutationTarget::Scope(inode) => (inode, None),
+            MutationTarget::Nothing | MutationTarget::Everything => return,
+        };
+        for c in self.outgoing_backfills.iter_mut().filter(|c| c.has_stream_id(id)) {
             c.prioritize(inode, chunk);
         }
     }
@@ -269,61 +303,74 @@ impl<B> Replication<B> {
     /// Whether a flush's result must wait until its inode is copied to the required members. If so,
     /// that inode is copied next. The result also waits while the inode is being copied to any
     /// member: that member already has some dirty chunks, and would keep them.
-    pub(crate) fn awaits_copies(&mut self, scope: Scope) -> bool {
-        let Some(term) = self.terms.get(&scope.pg) else { return false };
-        let whole = Touches::Scope(scope.inode);
+    pub(crate) fn must_await_file_backfill(&mut self, scope: FileScope) -> bool {
+        let Some(term) = self.primary_terms_by_pg.get(&scope.pg) else { return false };
+        let whole = MutationTarget::Scope(scope.inode);
         let late: Vec<CoreRef> = term
-            .members
+            .backups
             .iter()
-            .filter(|(member, m)| m.required && !self.has_base_data(scope.pg, whole, **member))
+            .filter(|(member, m)| {
+                m.is_ack_required && !self.is_mutation_target_backfilled(scope.pg, whole, **member)
+            })
             .map(|(member, _)| *member)
             .collect();
-        for c in self.copies.iter_mut().filter(|c| c.pg == scope.pg) {
-            if late.contains(&c.member) {
+        for c in self.outgoing_backfills.iter_mut().filter(|c| c.pg == scope.pg) {
+            if late.contains(&c.target_member) {
                 c.prioritize(scope.inode, None);
             }
         }
-        !late.is_empty() || self.copies.iter().any(|c| c.is_copying(scope))
+        !late.is_empty() || self.outgoing_backfills.iter().any(|c| c.is_backfilling_file(scope))
     }
 
     /// Number of requests in a member's stream that are queued or unanswered.
-    pub(crate) fn stream_backlog(&self, pg: PgId, member: CoreRef) -> usize {
-        let term = self.terms.get(&pg);
-        let stream = term.and_then(|l| l.members.get(&member)).and_then(|m| m.stream.as_ref());
-        stream.map_or(0, |s| s.in_flight + s.queue.len())
+    pub(crate) fn stream_backlog_request_count(&self, pg: PgId, member: CoreRef) -> usize {
+        let term = self.primary_terms_by_pg.get(&pg);
+        let stream =
+            term.and_then(|l| l.backups.get(&member)).and_then(|m| m.replication_stream.as_ref());
+        stream.map_or(0, |s| s.requests_in_flight + s.queued_requests.len())
     }
 
     /// Records that the final message of a copy is being sent. From now on replies wait for this
     /// member: once it acks the copy it may become in-sync, and must then have all acked data
     /// (R47).
-    pub(crate) fn record_copy_sent(&mut self, pg: PgId, member: CoreRef) {
-        let term = self.terms.get_mut(&pg);
-        if let Some(m) = term.and_then(|l| l.members.get_mut(&member))
-            && let Some(stream) = &mut m.stream
+    pub(crate) fn record_backfill_sent(&mut self, pg: PgId, member: CoreRef) {
+        let term = self.primary_terms_by_pg.get_mut(&pg);
+        if let Some(m) = term.and_then(|l| l.backups.get_mut(&member))
+            && let Some(stream) = &mut m.replication_stream
         {
-            stream.copy_sent = true;
-            m.end_mark_sent = true;
-            m.required = true;
+            stream.is_backfill_sent = true;
+            m.has_sent_backfill_end = true;
+            m.is_ack_required = true;
         }
     }
 
     /// Number of the group's next mutation.
-    pub(crate) fn next_op(&self, pg: PgId) -> u64 {
-        self.terms.get(&pg).map_or(0, |l| l.ops.next())
+    pub(crate) fn next_mutation_sequence(&self, pg: PgId) -> u64 {
+        self.primary_terms_by_pg
+            .get(&pg)
+            .map_or(0, |l| l.unreplicated_mutations.next_mutation_sequence())
     }
 
     /// Returns the number of a chunk's newest write that is durable here but not on all required
     /// members. If that write predates this primary term, the chunk is copied next.
-    pub(crate) fn open_op_of(&mut self, pg: PgId, key: (InodeId, ChunkIndex)) -> Option<u64> {
-        let term = self.terms.get(&pg)?;
-        if let Some(number) = term.ops.newest_open_write(key.0, key.1) {
-            return Some(number);
+    pub(crate) fn last_unreplicated_write_sequence(
+        &mut self,
+        pg: PgId,
+        key: (InodeId, ChunkIndex),
+    ) -> Option<u64> {
+        let term = self.primary_terms_by_pg.get(&pg)?;
+        if let Some(sequence) =
+            term.unreplicated_mutations.last_durable_write_sequence(key.0, key.1)
+        {
+            return Some(sequence);
         }
-        let touches = Touches::Chunk(key.0, key.1);
-        if !term.ops.is_open(0) || term.members.values().all(|m| !m.required || m.has(0, touches)) {
+        let target = MutationTarget::Chunk(key.0, key.1);
+        if !term.unreplicated_mutations.contains_sequence(0)
+            || term.backups.values().all(|m| !m.is_ack_required || m.has_mutation(0, target))
+        {
             return None;
         }
-        for c in self.copies.iter_mut().filter(|c| c.pg == pg) {
+        for c in self.outgoing_backfills.iter_mut().filter(|c| c.pg == pg) {
             c.prioritize(key.0, Some(key.1));
         }
         Some(0)
@@ -331,454 +378,539 @@ impl<B> Replication<B> {
 
     /// The id of the group's primary term, and the number of its newest mutation. A repeated
     /// request waits for all mutations up to that one.
-    pub(crate) fn newest_op(&self, pg: PgId) -> Option<(u64, u64)> {
-        let term = self.terms.get(&pg)?;
-        Some((term.id, term.ops.next().checked_sub(1)?))
+    pub(crate) fn term_id_and_last_sequence(&self, pg: PgId) -> Option<(u64, u64)> {
+        let term = self.primary_terms_by_pg.get(&pg)?;
+        Some((term.id, term.unreplicated_mutations.next_mutation_sequence().checked_sub(1)?))
     }
 
     /// The groups that this core leads together with other members.
-    pub(crate) fn led_groups(&self) -> Vec<PgId> {
-        let mut groups: Vec<PgId> = self.terms.keys().copied().collect();
+    pub(crate) fn primary_pgs_with_backups(&self) -> Vec<PgId> {
+        let mut groups: Vec<PgId> = self.primary_terms_by_pg.keys().copied().collect();
         groups.sort_unstable();
         groups
     }
 
     /// Returns the number of a mutation within `barrier` that a member still lacks. If that
     /// mutation predates this primary term, its inode is copied next.
-    pub(crate) fn open_op_within(&mut self, pg: PgId, barrier: Barrier) -> Option<u64> {
-        let term = self.terms.get(&pg)?;
+    pub(crate) fn find_unreplicated_sequence(
+        &mut self,
+        pg: PgId,
+        barrier: ReplicationBarrier,
+    ) -> Option<u64> {
+        let term = self.primary_terms_by_pg.get(&pg)?;
         let (newest, inode) = match barrier {
-            Barrier::All(newest) => return term.ops.open_below(newest),
-            Barrier::Since(newest) => return term.ops.open_below(newest).filter(|n| *n > 0),
-            Barrier::Inode(newest, inode) => (newest, inode),
+            ReplicationBarrier::All(newest) => {
+                return term.unreplicated_mutations.newest_sequence_up_to(newest);
+            }
+            ReplicationBarrier::Since(newest) => {
+                return term.unreplicated_mutations.newest_sequence_up_to(newest).filter(|n| *n > 0);
+            }
+            ReplicationBarrier::Inode(newest, inode) => (newest, inode),
         };
-        let touches = Touches::Scope(inode);
-        let begun_with = || term.members.values().any(|m| m.required && !m.has(0, touches));
-        match term.ops.open_below(newest)? {
+        let target = MutationTarget::Scope(inode);
+        let begun_with =
+            || term.backups.values().any(|m| m.is_ack_required && !m.has_mutation(0, target));
+        match term.unreplicated_mutations.newest_sequence_up_to(newest)? {
             0 if begun_with() => {
-                for c in self.copies.iter_mut().filter(|c| c.pg == pg) {
+                for c in self.outgoing_backfills.iter_mut().filter(|c| c.pg == pg) {
                     c.prioritize(inode, None);
                 }
                 Some(0)
             }
             0 => None,
-            number => Some(number),
+            sequence => Some(sequence),
         }
     }
 
     /// Makes `waiters` wait for mutation `number`. Returns them if all members have it already.
-    pub(crate) fn wait_op(&mut self, pg: PgId, number: u64, waiters: Vec<Waiter>) -> Vec<Waiter> {
-        match self.terms.get_mut(&pg) {
-            Some(term) => term.ops.wait(number, waiters).err().unwrap_or_default(),
+    pub(crate) fn add_replication_waiters(
+        &mut self,
+        pg: PgId,
+        sequence: u64,
+        waiters: Vec<DurabilityWaiter>,
+    ) -> Vec<DurabilityWaiter> {
+        match self.primary_terms_by_pg.get_mut(&pg) {
+            Some(term) => {
+                term.unreplicated_mutations.add_waiters(sequence, waiters).err().unwrap_or_default()
+            }
             None => waiters,
         }
     }
 }
 
-impl<B: Buffer> Primary<'_, B> {
+impl<B: Buffer> PgPrimary<'_, B> {
     // --- the map ---------------------------------------------------------------------------------
 
     /// Begins and ends primary terms, and updates their members, to match a new cluster map.
-    pub(crate) fn update_terms(&mut self) {
+    pub(crate) fn sync_terms_with_cluster_map(&mut self) {
         let mut over = Vec::new();
-        for pg in self.placement.groups() {
-            let entry = self.placement.entry_if_primary(pg);
+        for pg in self.map_view.pg_ids() {
+            let entry = self.map_view.entry_if_primary(pg);
             let since = entry.map(|e| e.since_map_version);
             let now_ms = self.now_ms;
             // The term also ends if another core was primary in between.
             if self
                 .replication
-                .terms
+                .primary_terms_by_pg
                 .get(&pg)
-                .is_some_and(|term| Some(term.since_map_version) != since)
-                && let Some(term) = self.replication.terms.remove(&pg)
+                .is_some_and(|term| Some(term.start_map_version) != since)
+                && let Some(term) = self.replication.primary_terms_by_pg.remove(&pg)
             {
-                if let Some(last) = term.last_ticket {
-                    self.replication.last_tickets.insert(pg, last);
+                if let Some(last) = term.last_journal_ticket {
+                    self.replication.ended_stream_or_term_tickets.insert(pg, last);
                 }
-                over.extend(term.ops.into_waiters());
-                self.abandon_copy(pg, None);
+                over.extend(term.unreplicated_mutations.into_waiters());
+                self.abandon_backfill(pg, None);
             }
-            let (Some(entry), Some(since)) = (self.placement.entry_if_primary(pg), since) else {
+            let (Some(entry), Some(since)) = (self.map_view.entry_if_primary(pg), since) else {
                 continue;
             };
             let (epoch, in_sync, syncing) =
                 (entry.epoch, entry.members[1..].to_vec(), entry.syncing.clone());
-            if in_sync.is_empty() && syncing.is_empty() && !self.replication.terms.contains_key(&pg)
+            if in_sync.is_empty()
+                && syncing.is_empty()
+                && !self.replication.primary_terms_by_pg.contains_key(&pg)
             {
                 continue;
             }
             // While this core was the only member, it sent nothing. The copies bring the records of
             // that time. They begin when all of those records are durable, because a new inode
             // isn't in the index before.
-            let before = self.store.newest();
-            let id = self.io.next_id();
-            let term = self.replication.terms.entry(pg).or_insert_with(|| PrimaryTerm {
-                id,
-                since_map_version: since,
-                epoch,
-                ops: Ops::new(),
-                members: BTreeMap::new(),
-                last_ticket: Some(before),
+            let before = self.store.last_appended_ticket();
+            let id = self.io.next_unique_id();
+            let term = self.replication.primary_terms_by_pg.entry(pg).or_insert_with(|| {
+                PgPrimaryTermState {
+                    id,
+                    start_map_version: since,
+                    epoch,
+                    unreplicated_mutations: UnreplicatedMutationTable::new(),
+                    backups: BTreeMap::new(),
+                    last_journal_ticket: Some(before),
+                }
             });
             let (is_newer, unseen) = (epoch > term.epoch, epoch.0 > term.epoch.0 + 1);
             term.epoch = epoch;
             let stays = |s: &CoreRef| in_sync.contains(s) || syncing.contains(s);
             // A member that left and came back in epochs that this core did not see counts as new.
             // The member may have dropped its data, and earlier requests for it are void (R47).
-            let has_rejoined =
-                |s: &CoreRef, m: &Member<B>| syncing.contains(s) && (m.in_sync || unseen);
-            let left = term.members.iter().filter(|(s, m)| !stays(s) || has_rejoined(s, m));
+            let has_rejoined = |s: &CoreRef, m: &BackupReplicaProgress<B>| {
+                syncing.contains(s) && (m.is_in_sync || unseen)
+            };
+            let left = term.backups.iter().filter(|(s, m)| !stays(s) || has_rejoined(s, m));
             let gone: Vec<CoreRef> = left.map(|(s, _)| *s).collect();
-            gone.iter().for_each(|s| drop(term.members.remove(s)));
+            gone.iter().for_each(|s| drop(term.backups.remove(s)));
             for (member, counts) in
                 in_sync.iter().map(|s| (*s, true)).chain(syncing.iter().map(|s| (*s, false)))
             {
-                let m = term.members.entry(member).or_insert_with(|| Member::new(counts, now_ms));
-                m.in_sync = counts;
+                let m = term
+                    .backups
+                    .entry(member)
+                    .or_insert_with(|| BackupReplicaProgress::new(counts, now_ms));
+                m.is_in_sync = counts;
                 // A member that this core has proposed as in sync stays required until an epoch
                 // drops it or voids the proposal (R47). If its copy was sent to the end, the core
                 // repeats the proposal in the new epoch.
-                if is_newer && !counts && m.stream.as_ref().is_none_or(|s| !s.copy_sent) {
-                    (m.end_mark_sent, m.copy_acked) = (false, false);
+                if is_newer
+                    && !counts
+                    && m.replication_stream.as_ref().is_none_or(|s| !s.is_backfill_sent)
+                {
+                    (m.has_sent_backfill_end, m.has_acked_backfill) = (false, false);
                 }
-                m.required = counts || m.end_mark_sent;
+                m.is_ack_required = counts || m.has_sent_backfill_end;
             }
             for member in gone {
-                self.abandon_copy(pg, Some(member));
+                self.abandon_backfill(pg, Some(member));
             }
-            self.settle_ops(pg, &Candidates::All);
+            self.complete_replicated_mutations(pg, &MaybeReplicatedMutations::All);
         }
-        let terms = &self.replication.terms;
+        let terms = &self.replication.primary_terms_by_pg;
         self.replication
-            .unreachable
-            .retain(|s, _| terms.values().any(|l| l.members.contains_key(s)));
+            .unreachable_peers
+            .retain(|s, _| terms.values().any(|l| l.backups.contains_key(s)));
         // Fail the requests of ended primary terms: other members may lack their mutations.
-        self.wake(over, ReplicationOutcome::TermEnded);
+        self.wake_replication_waiters(over, ReplicationOutcome::TermEnded);
     }
 
     // --- shipping --------------------------------------------------------------------------------
 
     /// Sends a journaled mutation to the placement group's other members, whose acks it then needs.
-    pub(crate) fn ship(
+    pub(crate) fn replicate_mutation(
         &mut self,
         pg: PgId,
-        ticket: Ticket,
-        ship: ReplicationOp,
+        ticket: JournalTicket,
+        op: ReplicationOp,
         payload: Payload<B>,
     ) {
-        let Some(term) = self.replication.terms.get_mut(&pg) else { return };
+        let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { return };
         // A repeated request appends nothing, and has the ticket of the first attempt. Giving it a
         // new number would replace the entry for that ticket, and the first attempt would wait for
         // ever.
-        if term.last_ticket.is_some_and(|last| ticket <= last) {
+        if term.last_journal_ticket.is_some_and(|last| ticket <= last) {
             return;
         }
-        term.last_ticket = Some(ticket);
-        let touches = match &ship {
-            ReplicationOp::Write(w) => Touches::Chunk(w.inode, w.chunk),
-            ReplicationOp::FlushDone(done) => Touches::Scope(done.inode),
-            _ => Touches::Nothing,
+        term.last_journal_ticket = Some(ticket);
+        let target = match &op {
+            ReplicationOp::Write(w) => MutationTarget::Chunk(w.inode, w.chunk),
+            ReplicationOp::FlushDone(done) => MutationTarget::Scope(done.inode),
+            _ => MutationTarget::Nothing,
         };
-        let number = term.ops.push(touches);
+        let sequence = term.unreplicated_mutations.add_mutation(target);
         let id = term.id;
-        let before = self.replication.shipped.insert(ticket, (pg, id, number));
+        let before =
+            self.replication.mutation_ids_by_journal_ticket.insert(ticket, (pg, id, sequence));
         debug_assert!(before.is_none(), "two mutations with one ticket");
-        let members: Vec<CoreRef> = term.members.keys().copied().collect();
-        if let ReplicationOp::Write(w) = &ship {
-            for c in self.replication.copies.iter_mut().filter(|c| c.pg == pg) {
-                c.add_window_entry(w.entry());
+        let members: Vec<CoreRef> = term.backups.keys().copied().collect();
+        if let ReplicationOp::Write(w) = &op {
+            for c in self.replication.outgoing_backfills.iter_mut().filter(|c| c.pg == pg) {
+                c.add_dedup_entry(w.to_dedup_entry());
             }
         }
         for member in members {
-            if self.replication.has_base_data(pg, touches, member) {
+            if self.replication.is_mutation_target_backfilled(pg, target, member) {
                 self.stats.replicated += 1;
-                self.stream_send(
+                self.queue_replication_request(
                     pg,
                     member,
-                    RequestKind::Op(number),
-                    ship.clone(),
+                    ReplicationRequestKind::Op(sequence),
+                    op.clone(),
                     payload.clone(),
                 );
             } else {
-                self.replication.skip(pg, member, number, touches);
+                self.replication.defer_mutation_to_backfill(pg, member, sequence, target);
             }
         }
     }
 
     /// Queues a request in a member's stream, if there is one.
-    pub(crate) fn stream_send(
+    pub(crate) fn queue_replication_request(
         &mut self,
         pg: PgId,
         member: CoreRef,
-        what: RequestKind,
-        ship: ReplicationOp,
+        what: ReplicationRequestKind,
+        op: ReplicationOp,
         payload: Payload<B>,
     ) {
         let stream = self
             .replication
-            .terms
+            .primary_terms_by_pg
             .get_mut(&pg)
-            .and_then(|term| term.members.get_mut(&member))
-            .and_then(|m| m.stream.as_mut());
-        let Some(stream) = stream.filter(|s| s.begun || what == RequestKind::Begin) else { return };
-        stream.queue.push_back((what, ship, payload));
-        self.stream_push(pg, member);
+            .and_then(|term| term.backups.get_mut(&member))
+            .and_then(|m| m.replication_stream.as_mut());
+        let Some(stream) =
+            stream.filter(|s| s.is_established || what == ReplicationRequestKind::Begin)
+        else {
+            return;
+        };
+        stream.queued_requests.push_back((what, op, payload));
+        self.send_queued_requests(pg, member);
     }
 
     /// Continues streams that waited behind other streams to the same core. Ends streams that are
     /// too far behind.
-    fn push_streams(&mut self) {
-        let waits = |m: &Member<B>| m.stream.as_ref().is_some_and(|s| !s.queue.is_empty());
+    fn send_all_queued_requests(&mut self) {
+        let waits = |m: &BackupReplicaProgress<B>| {
+            m.replication_stream.as_ref().is_some_and(|s| !s.queued_requests.is_empty())
+        };
         let mut waiting: Vec<(PgId, CoreRef)> = Vec::new();
-        for (pg, term) in &self.replication.terms {
-            waiting.extend(term.members.iter().filter(|(_, m)| waits(m)).map(|(s, _)| (*pg, *s)));
+        for (pg, term) in &self.replication.primary_terms_by_pg {
+            waiting.extend(term.backups.iter().filter(|(_, m)| waits(m)).map(|(s, _)| (*pg, *s)));
         }
         waiting.sort_unstable();
         for (pg, member) in waiting {
-            self.stream_push(pg, member);
-            let m = self.replication.terms.get(&pg).and_then(|l| l.members.get(&member));
-            let long = |m: &Member<B>| {
-                m.stream.as_ref().is_some_and(|s| s.queue.len() > QUEUED_REQUESTS_MAX)
+            self.send_queued_requests(pg, member);
+            let m =
+                self.replication.primary_terms_by_pg.get(&pg).and_then(|l| l.backups.get(&member));
+            let long = |m: &BackupReplicaProgress<B>| {
+                m.replication_stream
+                    .as_ref()
+                    .is_some_and(|s| s.queued_requests.len() > QUEUED_REQUESTS_MAX)
             };
-            if m.is_some_and(|m| !m.required && long(m)) {
+            if m.is_some_and(|m| !m.is_ack_required && long(m)) {
                 tracing::debug!(%pg, ?member, "a member that is being copied to is too slow");
-                self.end_stream(pg, member, SLOW_MEMBER_RETRY_MS);
+                self.end_replication_stream(pg, member, SLOW_MEMBER_RETRY_DELAY_MS);
             }
         }
     }
 
     /// Sends a member's queued replication requests, as far as the in-flight limits allow.
-    fn stream_push(&mut self, pg: PgId, member: CoreRef) {
+    fn send_queued_requests(&mut self, pg: PgId, member: CoreRef) {
         loop {
-            let map_version = self.placement.version();
-            let to_peer = self.replication.in_flight.get(&member).copied().unwrap_or(0);
-            let Some(term) = self.replication.terms.get_mut(&pg) else { return };
+            let map_version = self.map_view.map_version();
+            let to_peer =
+                self.replication.requests_in_flight_by_peer.get(&member).copied().unwrap_or(0);
+            let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { return };
             let epoch = term.epoch;
-            let Some(stream) = term.members.get_mut(&member).and_then(|m| m.stream.as_mut()) else {
+            let Some(stream) =
+                term.backups.get_mut(&member).and_then(|m| m.replication_stream.as_mut())
+            else {
                 return;
             };
             // A new stream sends one request first: its answer names the connection for the rest.
-            let has_capacity = stream.in_flight < STREAM_REQUESTS_MAX
-                && to_peer < PEER_REQUESTS_MAX
-                && (stream.link.is_some() || stream.position == 0);
+            let has_capacity = stream.requests_in_flight < IN_FLIGHT_REQUESTS_PER_STREAM_MAX
+                && to_peer < IN_FLIGHT_REQUESTS_PER_PEER_MAX
+                && (stream.conn_id.is_some() || stream.next_position_in_stream == 0);
             if !has_capacity {
                 return;
             }
-            let Some((what, ship, payload)) = stream.queue.pop_front() else { return };
-            let shipped = ReplicationMessage {
+            let Some((what, op, payload)) = stream.queued_requests.pop_front() else { return };
+            let message = ReplicationMessage {
                 pg,
                 epoch,
                 map_version,
-                stream: stream.id,
-                position: stream.position,
-                ship,
+                stream_id: stream.id,
+                position_in_stream: stream.next_position_in_stream,
+                op,
             };
-            stream.position += 1;
-            stream.in_flight += 1;
-            *self.replication.in_flight.entry(member).or_default() += 1;
-            let (id, link) = (stream.id, stream.link);
+            stream.next_position_in_stream += 1;
+            stream.requests_in_flight += 1;
+            *self.replication.requests_in_flight_by_peer.entry(member).or_default() += 1;
+            let (id, required_conn) = (stream.id, stream.conn_id);
             let bytes: usize = payload.iter().map(|(_, r)| r.len()).sum();
             let header = Header { pg, ..Header::request(Opcode::Replicate, 0) };
-            let header = header.with_payload(bytes as u32);
-            let body = codec::encode(&shipped);
-            let token = self.io.register_pending(Pending::ReplicationCall(pg, member, id, what));
-            self.io.commands.push(Command::Call(Call {
-                token,
-                peer: member,
-                link,
+            let header = header.with_payload_len(bytes as u32);
+            let body = codec::encode(&message);
+            let completion_token =
+                self.io.register_pending_io(PendingIo::ReplicationCall(pg, member, id, what));
+            self.io.queued_commands.push(IoCommand::Call(PeerRpcCall {
+                completion_token,
+                target_core: member,
+                required_conn,
                 header,
                 body,
                 payload,
-                channel: Channel::Stream,
-                want: None,
-                timeout_ms: REQUEST_TIMEOUT_MS,
+                conn_kind: PeerConnKind::Stream,
+                reply_buffer: None,
+                timeout_ms: REPLICATION_REQUEST_TIMEOUT_MS,
             }));
         }
     }
 
     /// Handles a member's answer to a replication request.
-    pub(crate) fn on_member_answer(
+    pub(crate) fn on_replication_reply(
         &mut self,
         pg: PgId,
         member: CoreRef,
         id: u64,
-        what: RequestKind,
-        answer: &Answer<B>,
+        what: ReplicationRequestKind,
+        answer: &PeerRpcResult<B>,
     ) {
-        if let Some(n) = self.replication.in_flight.get_mut(&member) {
+        if let Some(n) = self.replication.requests_in_flight_by_peer.get_mut(&member) {
             *n -= 1;
             if *n == 0 {
-                self.replication.in_flight.remove(&member);
+                self.replication.requests_in_flight_by_peer.remove(&member);
             }
         }
-        let Some(term) = self.replication.terms.get_mut(&pg) else { return };
-        let next = term.ops.next();
-        let Some(m) = term.members.get_mut(&member) else { return };
-        let Some(stream) = m.stream.as_mut().filter(|s| s.id == id) else { return };
-        stream.in_flight -= 1;
-        let status = match &answer.outcome {
+        let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { return };
+        let next = term.unreplicated_mutations.next_mutation_sequence();
+        let Some(m) = term.backups.get_mut(&member) else { return };
+        let Some(stream) = m.replication_stream.as_mut().filter(|s| s.id == id) else { return };
+        stream.requests_in_flight -= 1;
+        let status = match &answer.reply {
             Ok((header, _)) => header.status,
             Err(e) => {
-                let soon = matches!(e, PeerError::Full);
+                let soon = matches!(e, PeerRpcError::Full);
                 if !soon {
                     let since_ms = self.now_ms;
-                    let new = UnreachablePeer { link: LinkId(0), since_ms, failed: false };
-                    let silent = self.replication.unreachable.entry(member).or_insert(new);
-                    silent.link = silent.link.max(stream.link.unwrap_or(LinkId(0)));
-                    silent.failed |= !stream.begun;
-                    if m.full_since_ms.take().is_some() {
-                        m.broken_since_ms = since_ms;
+                    let new = UnreachablePeer {
+                        last_closed_conn: PeerConnId(0),
+                        since_ms,
+                        has_reconnect_failed: false,
+                    };
+                    let silent = self.replication.unreachable_peers.entry(member).or_insert(new);
+                    silent.last_closed_conn =
+                        silent.last_closed_conn.max(stream.conn_id.unwrap_or(PeerConnId(0)));
+                    silent.has_reconnect_failed |= !stream.is_established;
+                    if m.out_of_space_since_ms.take().is_some() {
+                        m.last_stream_break_at_ms = since_ms;
                     }
                 }
                 tracing::debug!(%pg, ?member, error = %e, "a member's stream ended");
-                return self.end_stream(pg, member, if soon { 1 } else { STREAM_RETRY_MS });
+                return self.end_replication_stream(
+                    pg,
+                    member,
+                    if soon { 1 } else { STREAM_REOPEN_DELAY_MS },
+                );
             }
         };
-        if status == Status::NoSpace {
-            return self.on_member_full(pg, member);
+        if status == ReplyStatus::NoSpace {
+            return self.on_member_out_of_space(pg, member);
         }
-        if status != Status::Ok {
+        if status != ReplyStatus::Ok {
             tracing::debug!(%pg, ?member, ?status, "a member refused its stream");
-            return self.end_stream(pg, member, STREAM_RETRY_MS);
+            return self.end_replication_stream(pg, member, STREAM_REOPEN_DELAY_MS);
         }
-        stream.link.get_or_insert(answer.link);
+        stream.conn_id.get_or_insert(answer.conn_id);
         match what {
-            RequestKind::Begin => {
-                (stream.begun, stream.first_mutation) = (true, next);
-                self.replication.unreachable.remove(&member);
+            ReplicationRequestKind::Begin => {
+                (stream.is_established, stream.first_mutation_sequence) = (true, next);
+                self.replication.unreachable_peers.remove(&member);
             }
-            RequestKind::Copy => {}
-            RequestKind::Chunk(inode, chunk, next) => {
-                stream.chunks.insert((inode, chunk), next);
-                self.settle_ops(pg, &Candidates::Chunk(inode, chunk));
-                self.wake_early(pg);
+            ReplicationRequestKind::Copy => {}
+            ReplicationRequestKind::Chunk(inode, chunk, next) => {
+                stream.backfilled_mutation_end_by_chunk.insert((inode, chunk), next);
+                self.complete_replicated_mutations(
+                    pg,
+                    &MaybeReplicatedMutations::Chunk(inode, chunk),
+                );
+                self.wake_waiters_on_backfill_progress(pg);
             }
-            RequestKind::Scope(inode, next) => {
-                stream.scopes.insert(inode, next);
-                self.settle_ops(pg, &Candidates::Scope(inode));
-                self.wake_early(pg);
+            ReplicationRequestKind::Scope(inode, next) => {
+                stream.backfilled_mutation_end_by_file.insert(inode, next);
+                self.complete_replicated_mutations(pg, &MaybeReplicatedMutations::Scope(inode));
+                self.wake_waiters_on_backfill_progress(pg);
             }
-            RequestKind::Op(number) => {
-                let first = stream.last_acked.map_or(stream.first_mutation, |acked| acked + 1);
-                stream.last_acked = stream.last_acked.max(Some(number));
-                self.settle_ops(pg, &Candidates::Numbers(first..=number));
+            ReplicationRequestKind::Op(sequence) => {
+                let first = stream
+                    .last_acked_mutation_sequence
+                    .map_or(stream.first_mutation_sequence, |acked| acked + 1);
+                stream.last_acked_mutation_sequence =
+                    stream.last_acked_mutation_sequence.max(Some(sequence));
+                self.complete_replicated_mutations(
+                    pg,
+                    &MaybeReplicatedMutations::Numbers(first..=sequence),
+                );
             }
-            RequestKind::End(next) => {
-                stream.copy_acked = true;
-                stream.skipped.clear();
-                stream.chunks.clear();
-                stream.scopes.clear();
-                m.copy_acked = true;
-                m.full_since_ms = None;
-                m.copied_to = m.copied_to.max(next);
-                if !m.in_sync {
+            ReplicationRequestKind::End(next) => {
+                stream.is_backfill_acked = true;
+                stream.mutations_deferred_to_backfill.clear();
+                stream.backfilled_mutation_end_by_chunk.clear();
+                stream.backfilled_mutation_end_by_file.clear();
+                m.has_acked_backfill = true;
+                m.out_of_space_since_ms = None;
+                m.backfill_end_mutation_sequence = m.backfill_end_mutation_sequence.max(next);
+                if !m.is_in_sync {
                     // Reports the complete copy at once: the metadata leader waits for it, usually
                     // to move the group.
-                    self.io.commands.push(Command::RefreshMap);
+                    self.io.queued_commands.push(IoCommand::RefreshMap);
                 }
-                self.settle_ops(pg, &Candidates::All);
+                self.complete_replicated_mutations(pg, &MaybeReplicatedMutations::All);
             }
         }
-        self.stream_push(pg, member);
+        self.send_queued_requests(pg, member);
     }
 
     /// Ends the replication stream to a member. A new one begins with a copy after `again_ms`.
-    pub(crate) fn end_stream(&mut self, pg: PgId, member: CoreRef, again_ms: u64) {
+    pub(crate) fn end_replication_stream(
+        &mut self,
+        pg: PgId,
+        member: CoreRef,
+        retry_delay_ms: u64,
+    ) {
         let now_ms = self.now_ms;
-        let Some(term) = self.replication.terms.get_mut(&pg) else { return };
-        let Some(m) = term.members.get_mut(&member) else { return };
-        if m.stream.take().is_some_and(|s| s.copy_acked) {
-            m.broken_since_ms = now_ms;
+        let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { return };
+        let Some(m) = term.backups.get_mut(&member) else { return };
+        if m.replication_stream.take().is_some_and(|s| s.is_backfill_acked) {
+            m.last_stream_break_at_ms = now_ms;
         } else {
             // The end of this copy was not acked, so it can't make the member in-sync.
-            m.end_mark_sent &= m.copy_acked;
-            m.required = m.in_sync || m.end_mark_sent;
+            m.has_sent_backfill_end &= m.has_acked_backfill;
+            m.is_ack_required = m.is_in_sync || m.has_sent_backfill_end;
         }
-        m.retry_at_ms = now_ms + again_ms;
-        self.abandon_copy(pg, Some(member));
-        self.settle_ops(pg, &Candidates::All);
+        m.reopen_stream_at_ms = now_ms + retry_delay_ms;
+        self.abandon_backfill(pg, Some(member));
+        self.complete_replicated_mutations(pg, &MaybeReplicatedMutations::All);
     }
 
     /// Opens a replication stream to each member that has none and whose retry time has come.
-    pub(crate) fn open_streams(&mut self) {
-        self.push_streams();
+    pub(crate) fn open_replication_streams(&mut self) {
+        self.send_all_queued_requests();
         let mut due = Vec::new();
-        for (pg, term) in &self.replication.terms {
-            for (member, m) in &term.members {
-                if m.stream.is_none() && self.now_ms >= m.retry_at_ms {
+        for (pg, term) in &self.replication.primary_terms_by_pg {
+            for (member, m) in &term.backups {
+                if m.replication_stream.is_none() && self.now_ms >= m.reopen_stream_at_ms {
                     due.push((*pg, *member));
                 }
             }
         }
         due.sort_unstable();
         for (pg, member) in due {
-            let id = self.io.next_id();
-            let Some(term) = self.replication.terms.get_mut(&pg) else { continue };
-            let Some(m) = term.members.get_mut(&member) else { continue };
-            m.stream = Some(Stream {
+            let id = self.io.next_unique_id();
+            let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { continue };
+            let Some(m) = term.backups.get_mut(&member) else { continue };
+            m.replication_stream = Some(OutgoingReplicationStream {
                 id,
-                link: None,
-                position: 0,
-                begun: false,
-                first_mutation: u64::MAX,
-                skipped: BTreeSet::new(),
-                chunks: BTreeMap::new(),
-                scopes: BTreeMap::new(),
-                last_acked: None,
-                copy_sent: false,
-                copy_acked: false,
-                queue: VecDeque::new(),
-                in_flight: 0,
+                conn_id: None,
+                next_position_in_stream: 0,
+                is_established: false,
+                first_mutation_sequence: u64::MAX,
+                mutations_deferred_to_backfill: BTreeSet::new(),
+                backfilled_mutation_end_by_chunk: BTreeMap::new(),
+                backfilled_mutation_end_by_file: BTreeMap::new(),
+                last_acked_mutation_sequence: None,
+                is_backfill_sent: false,
+                is_backfill_acked: false,
+                queued_requests: VecDeque::new(),
+                requests_in_flight: 0,
             });
-            self.stream_send(pg, member, RequestKind::Begin, ReplicationOp::Begin, Vec::new());
+            self.queue_replication_request(
+                pg,
+                member,
+                ReplicationRequestKind::Begin,
+                ReplicationOp::Begin,
+                Vec::new(),
+            );
         }
     }
 
     // --- counting --------------------------------------------------------------------------------
 
     /// Records that a mutation is durable on this core; its waiters then wait for the members.
-    pub(crate) fn on_locally_durable(
+    pub(crate) fn on_mutation_locally_durable(
         &mut self,
         pg: PgId,
         id: u64,
-        number: u64,
-        waiters: Vec<Waiter>,
+        sequence: u64,
+        waiters: Vec<DurabilityWaiter>,
     ) {
-        let term = self.replication.terms.get_mut(&pg).filter(|term| term.id == id);
-        let Some(term) = term.filter(|term| term.ops.is_open(number)) else {
+        let term = self.replication.primary_terms_by_pg.get_mut(&pg).filter(|term| term.id == id);
+        let Some(term) =
+            term.filter(|term| term.unreplicated_mutations.contains_sequence(sequence))
+        else {
             // The primary term has ended, so it is unknown whether all members have the mutation.
-            return self.wake(waiters, ReplicationOutcome::TermEnded);
+            return self.wake_replication_waiters(waiters, ReplicationOutcome::TermEnded);
         };
-        term.ops.mark_durable(number);
-        drop(term.ops.wait(number, waiters));
-        self.settle_ops(pg, &Candidates::Numbers(number..=number));
-        let term = self.replication.terms.get(&pg);
-        let waits = term.is_some_and(|l| l.ops.is_waited_for(number));
+        term.unreplicated_mutations.mark_locally_durable(sequence);
+        drop(term.unreplicated_mutations.add_waiters(sequence, waiters));
+        self.complete_replicated_mutations(
+            pg,
+            &MaybeReplicatedMutations::Numbers(sequence..=sequence),
+        );
+        let term = self.replication.primary_terms_by_pg.get(&pg);
+        let waits = term.is_some_and(|l| l.unreplicated_mutations.has_waiters(sequence));
         self.stats.replication_waits += u64::from(waits);
     }
 
     /// Wakes the waiters for mutations from before this term, because more of that data was copied.
-    fn wake_early(&mut self, pg: PgId) {
-        let Some(term) = self.replication.terms.get_mut(&pg) else { return };
-        let parts =
-            |w: &Waiter| matches!(w, Waiter::Read(_) | Waiter::Write(_) | Waiter::Control(_));
-        let early = term.ops.take_pre_term_waiters(parts);
-        self.wake(early, ReplicationOutcome::Ready);
+    fn wake_waiters_on_backfill_progress(&mut self, pg: PgId) {
+        let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { return };
+        let parts = |w: &DurabilityWaiter| {
+            matches!(
+                w,
+                DurabilityWaiter::Read(_)
+                    | DurabilityWaiter::Write(_)
+                    | DurabilityWaiter::Control(_)
+            )
+        };
+        let early = term.unreplicated_mutations.take_waiters_for_earlier_terms(parts);
+        self.wake_replication_waiters(early, ReplicationOutcome::Ready);
     }
 
     /// Resumes the waiters of those mutations in `candidates` that all required members have.
-    fn settle_ops(&mut self, pg: PgId, candidates: &Candidates) {
-        let Some(term) = self.replication.terms.get_mut(&pg) else { return };
-        let members = &term.members;
-        let everywhere = |number: u64, touches: Touches| {
-            members.values().filter(|m| m.required).all(|m| m.has(number, touches))
+    fn complete_replicated_mutations(&mut self, pg: PgId, candidates: &MaybeReplicatedMutations) {
+        let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { return };
+        let members = &term.backups;
+        let everywhere = |sequence: u64, target: MutationTarget| {
+            members.values().filter(|m| m.is_ack_required).all(|m| m.has_mutation(sequence, target))
         };
-        let settled = term.ops.settle(candidates, everywhere);
-        self.wake(settled, ReplicationOutcome::Ready);
+        let settled = term.unreplicated_mutations.remove_fully_replicated(candidates, everywhere);
+        self.wake_replication_waiters(settled, ReplicationOutcome::Ready);
     }
 
-    pub(super) fn wake(&mut self, waiters: Vec<Waiter>, outcome: ReplicationOutcome) {
+    pub(super) fn wake_replication_waiters(
+        &mut self,
+        waiters: Vec<DurabilityWaiter>,
+        outcome: ReplicationOutcome,
+    ) {
         self.woken_waiters.extend(waiters.into_iter().map(|waiter| (waiter, outcome)));
     }
 }

@@ -21,11 +21,11 @@ mod full;
 pub(crate) mod lead;
 mod ops;
 
-use super::event::Buffers;
-use super::io::Io;
-use super::pending::Waiter;
-use super::placement::Placement;
-use super::space::Space;
+use super::event::BufferAllocator;
+use super::io::IoTracker;
+use super::pending::DurabilityWaiter;
+use super::placement::ClusterMapView;
+use super::space::SpaceReclaimState;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{CoreRef, PgId};
@@ -33,41 +33,41 @@ use ebb_store::Store;
 use std::collections::VecDeque;
 
 /// A core's replication state, both as a primary and as a backup.
-pub(crate) struct Replication<B> {
-    pub(crate) terms: HashMap<PgId, lead::PrimaryTerm<B>>,
-    pub(crate) incoming_streams: HashMap<PgId, follow::IncomingStream<B>>,
+pub(crate) struct ReplicationState<B> {
+    pub(crate) primary_terms_by_pg: HashMap<PgId, lead::PgPrimaryTermState<B>>,
+    pub(crate) incoming_streams: HashMap<PgId, follow::IncomingReplicationStream<B>>,
     /// Replication requests that wait for a newer cluster map, and all requests that arrived after
     /// them.
-    pub(crate) awaiting_map: VecDeque<follow::MutationAwaitingMap<B>>,
+    pub(crate) requests_awaiting_map: VecDeque<follow::MutationAwaitingMap<B>>,
     /// Replicated writes whose stream ended while their data was being written to the device. Their
     /// blocks are freed when that I/O completes.
-    pub(crate) orphaned_writes: Vec<follow::QueuedMutation<B>>,
+    pub(crate) orphaned_writes_in_flight: Vec<follow::QueuedMutation<B>>,
     /// The copies of placement groups that this core is sending to other members.
-    pub(crate) copies: Vec<copy::GroupCopy<B>>,
+    pub(crate) outgoing_backfills: Vec<copy::OutgoingPgBackfill<B>>,
     /// Number of unanswered replication requests to each other core.
-    pub(crate) in_flight: HashMap<CoreRef, usize>,
+    pub(crate) requests_in_flight_by_peer: HashMap<CoreRef, usize>,
     /// Cores that cannot be reached.
-    pub(crate) unreachable: HashMap<CoreRef, lead::UnreachablePeer>,
+    pub(crate) unreachable_peers: HashMap<CoreRef, lead::UnreachablePeer>,
     /// For each placement group, the ticket of the newest journal record that this core appended in
     /// an earlier replication stream or primary term.
-    pub(crate) last_tickets: HashMap<PgId, ebb_store::Ticket>,
+    pub(crate) ended_stream_or_term_tickets: HashMap<PgId, ebb_store::JournalTicket>,
     /// Journal tickets of mutations that other members must have too: the placement group, the
     /// primary term's id, and the mutation's number.
-    pub(crate) shipped: HashMap<ebb_store::Ticket, (PgId, u64, u64)>,
+    pub(crate) mutation_ids_by_journal_ticket: HashMap<ebb_store::JournalTicket, (PgId, u64, u64)>,
 }
 
 /// Sends mutations and copies to the other members of groups ([`lead`]).
-pub(super) struct Primary<'a, B> {
-    pub(super) replication: &'a mut Replication<B>,
+pub(super) struct PgPrimary<'a, B> {
+    pub(super) replication: &'a mut ReplicationState<B>,
     pub(super) store: &'a mut Store,
-    pub(super) space: &'a mut Space,
-    pub(super) buffers: &'a mut dyn Buffers<B>,
-    pub(super) io: &'a mut Io<B>,
+    pub(super) space_reclaim: &'a mut SpaceReclaimState,
+    pub(super) buffers: &'a mut dyn BufferAllocator<B>,
+    pub(super) io: &'a mut IoTracker<B>,
     pub(super) stats: &'a mut CoreStats,
-    pub(super) retry_waiting_writes: &'a mut bool,
-    pub(super) placement: &'a Placement,
+    pub(super) should_retry_waiting_writes: &'a mut bool,
+    pub(super) map_view: &'a ClusterMapView,
     pub(super) now_ms: u64,
-    pub(super) woken_waiters: Vec<(Waiter, ReplicationOutcome)>,
+    pub(super) woken_waiters: Vec<(DurabilityWaiter, ReplicationOutcome)>,
 }
 
 /// How the wait for the other members of a group has ended.
@@ -82,40 +82,45 @@ pub(super) enum ReplicationOutcome {
 }
 
 /// Applies what primaries send ([`follow`]).
-pub(super) struct Follower<'a, B> {
-    pub(super) replication: &'a mut Replication<B>,
+pub(super) struct PgBackup<'a, B> {
+    pub(super) replication: &'a mut ReplicationState<B>,
     pub(super) store: &'a mut Store,
-    pub(super) space: &'a mut Space,
-    pub(super) io: &'a mut Io<B>,
+    pub(super) space_reclaim: &'a mut SpaceReclaimState,
+    pub(super) io: &'a mut IoTracker<B>,
     pub(super) stats: &'a mut CoreStats,
-    pub(super) placement: &'a Placement,
+    pub(super) map_view: &'a ClusterMapView,
     pub(super) now_ms: u64,
 }
 
-impl<B> Default for Replication<B> {
+impl<B> Default for ReplicationState<B> {
     fn default() -> Self {
         Self {
-            terms: HashMap::default(),
+            primary_terms_by_pg: HashMap::default(),
             incoming_streams: HashMap::default(),
-            awaiting_map: VecDeque::new(),
-            orphaned_writes: Vec::new(),
-            copies: Vec::new(),
-            in_flight: HashMap::default(),
-            unreachable: HashMap::default(),
-            last_tickets: HashMap::default(),
-            shipped: HashMap::default(),
+            requests_awaiting_map: VecDeque::new(),
+            orphaned_writes_in_flight: Vec::new(),
+            outgoing_backfills: Vec::new(),
+            requests_in_flight_by_peer: HashMap::default(),
+            unreachable_peers: HashMap::default(),
+            ended_stream_or_term_tickets: HashMap::default(),
+            mutation_ids_by_journal_ticket: HashMap::default(),
         }
     }
 }
 
-impl<B> Replication<B> {
+impl<B> ReplicationState<B> {
     /// Whether replication has work that no I/O completion will trigger, so that the event loop
     /// must poll.
-    pub(crate) fn has_work(&self) -> bool {
-        let broken = |l: &lead::PrimaryTerm<B>| l.members.values().any(|m| m.stream.is_none());
-        !self.copies.is_empty()
-            || !self.awaiting_map.is_empty()
-            || self.incoming_streams.values().any(follow::IncomingStream::has_waiting_mutation)
-            || self.terms.values().any(broken)
+    pub(crate) fn needs_polling(&self) -> bool {
+        let broken = |l: &lead::PgPrimaryTermState<B>| {
+            l.backups.values().any(|m| m.replication_stream.is_none())
+        };
+        !self.outgoing_backfills.is_empty()
+            || !self.requests_awaiting_map.is_empty()
+            || self
+                .incoming_streams
+                .values()
+                .any(follow::IncomingReplicationStream::has_waiting_mutation)
+            || self.primary_terms_by_pg.values().any(broken)
     }
 }

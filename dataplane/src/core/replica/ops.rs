@@ -4,14 +4,14 @@
 //! durable on this core. Each event checks only the mutations that it may have completed: an ack
 //! checks a range of numbers, and a copied chunk checks the mutations of that chunk.
 
-use crate::core::pending::Waiter;
+use crate::core::pending::DurabilityWaiter;
 use ebb_dataplane_protocol::{ChunkIndex, InodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 /// The data that a mutation changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Touches {
+pub(super) enum MutationTarget {
     Nothing,
     Chunk(InodeId, ChunkIndex),
     /// The mutation is the result of a flush, which affects the whole inode.
@@ -21,10 +21,10 @@ pub(super) enum Touches {
     Everything,
 }
 
-impl Touches {
+impl MutationTarget {
     /// Returns the inode and chunk by which the mutation is looked up when their copy to a member
     /// completes.
-    fn index_key(self) -> Option<(InodeId, Option<ChunkIndex>)> {
+    fn inode_and_chunk(self) -> Option<(InodeId, Option<ChunkIndex>)> {
         match self {
             Self::Nothing | Self::Everything => None,
             Self::Chunk(inode, chunk) => Some((inode, Some(chunk))),
@@ -34,15 +34,15 @@ impl Touches {
 }
 
 #[derive(Debug)]
-struct OpenMutation {
-    touches: Touches,
-    waiters: Vec<Waiter>,
+struct UnreplicatedMutation {
+    target: MutationTarget,
+    waiters: Vec<DurabilityWaiter>,
 }
 
 /// The mutations that may have become fully replicated through an ack or a copy, and so must be
 /// checked.
 #[derive(Clone, Debug)]
-pub(super) enum Candidates {
+pub(super) enum MaybeReplicatedMutations {
     All,
     Numbers(RangeInclusive<u64>),
     Chunk(InodeId, ChunkIndex),
@@ -53,71 +53,81 @@ pub(super) enum Candidates {
 /// Numbers the mutations of one placement group in one primary term, and tracks those that are not
 /// fully replicated yet.
 #[derive(Debug)]
-pub(super) struct Ops {
-    next_number: u64,
+pub(super) struct UnreplicatedMutationTable {
+    next_mutation_sequence: u64,
     /// All mutations up to this sequence number are durable on this core.
-    durable_up_to: u64,
-    open_mutations: BTreeMap<u64, OpenMutation>,
+    locally_durable_sequence: u64,
+    mutations_by_sequence: BTreeMap<u64, UnreplicatedMutation>,
     /// The (inode, chunk, sequence number) of each mutation that is not fully replicated yet, to
     /// find such mutations by their data.
-    numbers_by_chunk: BTreeSet<(InodeId, Option<ChunkIndex>, u64)>,
+    mutation_sequences_by_chunk: BTreeSet<(InodeId, Option<ChunkIndex>, u64)>,
 }
 
-impl Ops {
+impl UnreplicatedMutationTable {
     /// Creates the table for a new primary term. Its one entry, number 0, stands for all mutations
     /// from before the term.
     pub(super) fn new() -> Self {
-        let before = OpenMutation { touches: Touches::Everything, waiters: Vec::new() };
+        let before =
+            UnreplicatedMutation { target: MutationTarget::Everything, waiters: Vec::new() };
         Self {
-            next_number: 1,
-            durable_up_to: 0,
-            open_mutations: BTreeMap::from([(0, before)]),
-            numbers_by_chunk: BTreeSet::new(),
+            next_mutation_sequence: 1,
+            locally_durable_sequence: 0,
+            mutations_by_sequence: BTreeMap::from([(0, before)]),
+            mutation_sequences_by_chunk: BTreeSet::new(),
         }
     }
 
     /// Number of the next mutation.
-    pub(super) fn next(&self) -> u64 {
-        self.next_number
+    pub(super) fn next_mutation_sequence(&self) -> u64 {
+        self.next_mutation_sequence
     }
 
     /// Adds a mutation and returns its number.
-    pub(super) fn push(&mut self, touches: Touches) -> u64 {
-        let number = self.next_number;
-        self.next_number += 1;
-        self.open_mutations.insert(number, OpenMutation { touches, waiters: Vec::new() });
-        if let Some((inode, chunk)) = touches.index_key() {
-            self.numbers_by_chunk.insert((inode, chunk, number));
+    pub(super) fn add_mutation(&mut self, target: MutationTarget) -> u64 {
+        let sequence = self.next_mutation_sequence;
+        self.next_mutation_sequence += 1;
+        self.mutations_by_sequence
+            .insert(sequence, UnreplicatedMutation { target, waiters: Vec::new() });
+        if let Some((inode, chunk)) = target.inode_and_chunk() {
+            self.mutation_sequences_by_chunk.insert((inode, chunk, sequence));
         }
-        number
+        sequence
     }
 
     /// Records that mutation `number`, and so every earlier mutation, is durable on this core.
-    pub(super) fn mark_durable(&mut self, number: u64) {
-        self.durable_up_to = self.durable_up_to.max(number);
+    pub(super) fn mark_locally_durable(&mut self, sequence: u64) {
+        self.locally_durable_sequence = self.locally_durable_sequence.max(sequence);
     }
 
-    pub(super) fn is_open(&self, number: u64) -> bool {
-        self.open_mutations.contains_key(&number)
+    pub(super) fn contains_sequence(&self, sequence: u64) -> bool {
+        self.mutations_by_sequence.contains_key(&sequence)
     }
 
     /// Returns the highest sequence number up to `barrier` whose mutation is not fully replicated
     /// yet.
-    pub(super) fn open_below(&self, barrier: u64) -> Option<u64> {
-        self.open_mutations.range(..=barrier).next_back().map(|(number, _)| *number)
+    pub(super) fn newest_sequence_up_to(&self, sequence_max: u64) -> Option<u64> {
+        self.mutations_by_sequence.range(..=sequence_max).next_back().map(|(sequence, _)| *sequence)
     }
 
     /// Returns the sequence number of a chunk's newest write that is durable on this core but not
     /// fully replicated yet.
-    pub(super) fn newest_open_write(&self, inode: InodeId, chunk: ChunkIndex) -> Option<u64> {
-        let all = (inode, Some(chunk), 0)..=(inode, Some(chunk), self.durable_up_to);
-        self.numbers_by_chunk.range(all).next_back().map(|at| at.2)
+    pub(super) fn last_durable_write_sequence(
+        &self,
+        inode: InodeId,
+        chunk: ChunkIndex,
+    ) -> Option<u64> {
+        let all = (inode, Some(chunk), 0)..=(inode, Some(chunk), self.locally_durable_sequence);
+        self.mutation_sequences_by_chunk.range(all).next_back().map(|at| at.2)
     }
 
     /// Makes `waiters` wait until mutation `number` is fully replicated. Returns them as the error
     /// if it already is.
-    pub(super) fn wait(&mut self, number: u64, waiters: Vec<Waiter>) -> Result<(), Vec<Waiter>> {
-        match self.open_mutations.get_mut(&number) {
+    pub(super) fn add_waiters(
+        &mut self,
+        sequence: u64,
+        waiters: Vec<DurabilityWaiter>,
+    ) -> Result<(), Vec<DurabilityWaiter>> {
+        match self.mutations_by_sequence.get_mut(&sequence) {
             Some(op) => {
                 op.waiters.extend(waiters);
                 Ok(())
@@ -126,69 +136,80 @@ impl Ops {
         }
     }
 
-    pub(super) fn is_waited_for(&self, number: u64) -> bool {
-        self.open_mutations.get(&number).is_some_and(|op| !op.waiters.is_empty())
+    pub(super) fn has_waiters(&self, sequence: u64) -> bool {
+        self.mutations_by_sequence.get(&sequence).is_some_and(|op| !op.waiters.is_empty())
     }
 
     /// Removes and returns the tasks that wait for mutations from before this primary term and for
     /// which `takes` returns true.
-    pub(super) fn take_pre_term_waiters(&mut self, takes: impl Fn(&Waiter) -> bool) -> Vec<Waiter> {
-        let Some(op) = self.open_mutations.get_mut(&0) else { return Vec::new() };
-        let (early, rest) = std::mem::take(&mut op.waiters).into_iter().partition(takes);
+    pub(super) fn take_waiters_for_earlier_terms(
+        &mut self,
+        predicate: impl Fn(&DurabilityWaiter) -> bool,
+    ) -> Vec<DurabilityWaiter> {
+        let Some(op) = self.mutations_by_sequence.get_mut(&0) else { return Vec::new() };
+        let (early, rest) = std::mem::take(&mut op.waiters).into_iter().partition(predicate);
         op.waiters = rest;
         early
     }
 
     /// Removes and returns all waiting tasks. The mutations themselves stay in the table.
-    pub(super) fn take_waiters(&mut self) -> Vec<Waiter> {
-        self.open_mutations.values_mut().flat_map(|op| std::mem::take(&mut op.waiters)).collect()
+    pub(super) fn take_all_waiters(&mut self) -> Vec<DurabilityWaiter> {
+        self.mutations_by_sequence
+            .values_mut()
+            .flat_map(|op| std::mem::take(&mut op.waiters))
+            .collect()
     }
 
     /// Removes the mutations in `candidates` that are durable on this core and that, according to
     /// `everywhere`, all required members have. Returns their waiters, oldest first.
-    pub(super) fn settle(
+    pub(super) fn remove_fully_replicated(
         &mut self,
-        candidates: &Candidates,
-        everywhere: impl Fn(u64, Touches) -> bool,
-    ) -> Vec<Waiter> {
-        let durable = self.durable_up_to;
-        let of = |from, to| self.numbers_by_chunk.range(from..=to).map(|at: &(_, _, u64)| at.2);
+        candidates: &MaybeReplicatedMutations,
+        everywhere: impl Fn(u64, MutationTarget) -> bool,
+    ) -> Vec<DurabilityWaiter> {
+        let durable = self.locally_durable_sequence;
+        let of = |from, to| {
+            self.mutation_sequences_by_chunk.range(from..=to).map(|at: &(_, _, u64)| at.2)
+        };
         let mut may: Vec<u64> = match candidates {
-            Candidates::All => self.open_mutations.range(..=durable).map(|op| *op.0).collect(),
-            Candidates::Numbers(r) if r.is_empty() => Vec::new(),
-            Candidates::Numbers(r) => {
-                self.open_mutations.range(r.clone()).map(|op| *op.0).collect()
+            MaybeReplicatedMutations::All => {
+                self.mutations_by_sequence.range(..=durable).map(|op| *op.0).collect()
             }
-            Candidates::Chunk(inode, chunk) => {
+            MaybeReplicatedMutations::Numbers(r) if r.is_empty() => Vec::new(),
+            MaybeReplicatedMutations::Numbers(r) => {
+                self.mutations_by_sequence.range(r.clone()).map(|op| *op.0).collect()
+            }
+            MaybeReplicatedMutations::Chunk(inode, chunk) => {
                 of((*inode, Some(*chunk), 0), (*inode, Some(*chunk), durable)).collect()
             }
-            Candidates::Scope(inode) => {
+            MaybeReplicatedMutations::Scope(inode) => {
                 let last = ChunkIndex(u32::MAX);
                 of((*inode, None, 0), (*inode, Some(last), u64::MAX)).collect()
             }
         };
-        may.retain(|number| *number <= durable);
+        may.retain(|sequence| *sequence <= durable);
         may.sort_unstable();
         let mut waiters = Vec::new();
-        for number in may {
-            let Some(op) = self.open_mutations.get(&number) else { continue };
-            let touches = op.touches;
-            if !everywhere(number, touches) {
+        for sequence in may {
+            let Some(op) = self.mutations_by_sequence.get(&sequence) else { continue };
+            let target = op.target;
+            if !everywhere(sequence, target) {
                 continue;
             }
-            if let Some((inode, chunk)) = touches.index_key() {
-                self.numbers_by_chunk.remove(&(inode, chunk, number));
+            if let Some((inode, chunk)) = target.inode_and_chunk() {
+                self.mutation_sequences_by_chunk.remove(&(inode, chunk, sequence));
             }
-            waiters
-                .extend(self.open_mutations.remove(&number).into_iter().flat_map(|op| op.waiters));
+            waiters.extend(
+                self.mutations_by_sequence.remove(&sequence).into_iter().flat_map(|op| op.waiters),
+            );
         }
         waiters
     }
 
     /// Returns all waiting tasks when the primary term ends. They must not be answered with
     /// success, because members may lack their mutations.
-    pub(super) fn into_waiters(self) -> impl Iterator<Item = Waiter> {
-        self.open_mutations.into_values().flat_map(|op| op.waiters)
+    pub(super) fn into_waiters(self) -> impl Iterator<Item = DurabilityWaiter> {
+        self.mutations_by_sequence.into_values().flat_map(|op| op.waiters)
     }
 }
 
@@ -199,55 +220,73 @@ mod tests {
     const A: InodeId = InodeId(7);
     const CHUNK: ChunkIndex = ChunkIndex(3);
 
-    fn read(id: u64) -> Vec<Waiter> {
-        vec![Waiter::Read(id)]
+    fn read(id: u64) -> Vec<DurabilityWaiter> {
+        vec![DurabilityWaiter::Read(id)]
     }
-    fn ids(waiters: &[Waiter]) -> Vec<u64> {
-        let id = |w: &Waiter| if let Waiter::Read(id) = w { *id } else { 0 };
+    fn ids(waiters: &[DurabilityWaiter]) -> Vec<u64> {
+        let id = |w: &DurabilityWaiter| if let DurabilityWaiter::Read(id) = w { *id } else { 0 };
         waiters.iter().map(id).collect()
     }
-    fn all(_: u64, _: Touches) -> bool {
+    fn all(_: u64, _: MutationTarget) -> bool {
         true
     }
 
     #[test]
     fn nothing_settles_before_it_is_durable_here() {
-        let mut ops = Ops::new();
-        let (a, b) = (ops.push(Touches::Chunk(A, CHUNK)), ops.push(Touches::Nothing));
-        assert!(ops.wait(a, read(1)).is_ok() && ops.wait(b, read(2)).is_ok());
-        assert!(ops.settle(&Candidates::Numbers(a..=b), all).is_empty());
-        assert_eq!(ops.newest_open_write(A, CHUNK), None, "readers see only durable writes");
-        ops.mark_durable(a);
-        assert_eq!(ops.newest_open_write(A, CHUNK), Some(a));
-        assert_eq!(ids(&ops.settle(&Candidates::Numbers(a..=b), all)), [1]);
-        ops.mark_durable(b);
-        assert_eq!(ids(&ops.settle(&Candidates::All, all)), [2]);
-        assert_eq!((ops.open_below(b), ops.newest_open_write(A, CHUNK)), (None, None));
-        assert!(ops.wait(a, read(3)).is_err(), "it was settled before");
+        let mut ops = UnreplicatedMutationTable::new();
+        let (a, b) = (
+            ops.add_mutation(MutationTarget::Chunk(A, CHUNK)),
+            ops.add_mutation(MutationTarget::Nothing),
+        );
+        assert!(ops.add_waiters(a, read(1)).is_ok() && ops.add_waiters(b, read(2)).is_ok());
+        assert!(
+            ops.remove_fully_replicated(&MaybeReplicatedMutations::Numbers(a..=b), all).is_empty()
+        );
+        assert_eq!(
+            ops.last_durable_write_sequence(A, CHUNK),
+            None,
+            "readers see only durable writes"
+        );
+        ops.mark_locally_durable(a);
+        assert_eq!(ops.last_durable_write_sequence(A, CHUNK), Some(a));
+        assert_eq!(
+            ids(&ops.remove_fully_replicated(&MaybeReplicatedMutations::Numbers(a..=b), all)),
+            [1]
+        );
+        ops.mark_locally_durable(b);
+        assert_eq!(ids(&ops.remove_fully_replicated(&MaybeReplicatedMutations::All, all)), [2]);
+        assert_eq!(
+            (ops.newest_sequence_up_to(b), ops.last_durable_write_sequence(A, CHUNK)),
+            (None, None)
+        );
+        assert!(ops.add_waiters(a, read(3)).is_err(), "it was settled before");
     }
 
     #[test]
     fn a_copy_settles_only_the_mutations_that_it_holds() {
-        let mut ops = Ops::new();
+        let mut ops = UnreplicatedMutationTable::new();
         let other = ChunkIndex(u32::MAX);
         let numbers = [
-            ops.push(Touches::Chunk(A, CHUNK)),
-            ops.push(Touches::Chunk(A, other)),
-            ops.push(Touches::Chunk(InodeId(8), CHUNK)),
-            ops.push(Touches::Scope(A)),
-            ops.push(Touches::Chunk(A, CHUNK)),
+            ops.add_mutation(MutationTarget::Chunk(A, CHUNK)),
+            ops.add_mutation(MutationTarget::Chunk(A, other)),
+            ops.add_mutation(MutationTarget::Chunk(InodeId(8), CHUNK)),
+            ops.add_mutation(MutationTarget::Scope(A)),
+            ops.add_mutation(MutationTarget::Chunk(A, CHUNK)),
         ];
-        ops.mark_durable(numbers[4]);
+        ops.mark_locally_durable(numbers[4]);
         for n in numbers {
-            assert!(ops.wait(n, read(n)).is_ok());
+            assert!(ops.add_waiters(n, read(n)).is_ok());
         }
         // A copy of the chunk that was made before its second write.
-        let held = |n: u64, _: Touches| n < numbers[4];
-        assert_eq!(ids(&ops.settle(&Candidates::Chunk(A, CHUNK), held)), [numbers[0]]);
-        assert_eq!(ops.newest_open_write(A, CHUNK), Some(numbers[4]));
-        let settled = ops.settle(&Candidates::Scope(A), all);
+        let held = |n: u64, _: MutationTarget| n < numbers[4];
+        assert_eq!(
+            ids(&ops.remove_fully_replicated(&MaybeReplicatedMutations::Chunk(A, CHUNK), held)),
+            [numbers[0]]
+        );
+        assert_eq!(ops.last_durable_write_sequence(A, CHUNK), Some(numbers[4]));
+        let settled = ops.remove_fully_replicated(&MaybeReplicatedMutations::Scope(A), all);
         assert_eq!(ids(&settled), [numbers[1], numbers[3], numbers[4]]);
-        assert_eq!(ops.open_below(u64::MAX), Some(numbers[2]), "another inode's");
-        assert!(ops.is_open(0), "the copy settles nothing from before the lead");
+        assert_eq!(ops.newest_sequence_up_to(u64::MAX), Some(numbers[2]), "another inode's");
+        assert!(ops.contains_sequence(0), "the copy settles nothing from before the lead");
     }
 }

@@ -5,27 +5,30 @@
 //! the caller's buffer, which stays aligned for the device.
 
 use super::NetEvent;
-use ebb_ring::{Buf, ConnId, Errno, Event, NetError, Reactor, Refusal, Rejected, Segments, Token};
+use ebb_ring::{
+    Buf, CompletionToken, ConnId, Errno, Event, IoSegments, NetError, OpRejectReason, Reactor,
+    RejectedOp,
+};
 use ebb_rpc::tls::{ENCRYPT_BATCH_BYTES, Tls};
 use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::ops::Range;
 
 /// The reactor token that marks sends and receives of encrypted TLS records.
-pub(super) const TLS_RECORDS_TOKEN: Token = Token(u64::MAX - 1);
+pub(super) const TLS_RECORD_IO_TOKEN: CompletionToken = CompletionToken(u64::MAX - 1);
 /// The error of a receive whose TLS records were changed in transit.
 pub(in crate::reactor_glue) const TLS_TAMPERED_ERROR: NetError = NetError::Os(Errno::EBADMSG);
 /// Size in bytes of the buffer for TLS records while no large payload is being received. An idle
 /// connection holds no more than this.
-const IDLE_RECEIVE_BYTES: usize = 16 << 10;
+const SMALL_RECEIVE_BUFFER_BYTES: usize = 16 << 10;
 
 /// A caller's request to receive decrypted bytes into `buf[range]`, which is not complete yet.
 #[derive(Debug)]
 struct PendingReceive {
     buf: Buf,
-    range: Range<usize>,
+    buf_range: Range<usize>,
     received_bytes: usize,
-    must_fill_range: bool,
+    is_exact_length: bool,
 }
 
 #[derive(Debug)]
@@ -38,12 +41,12 @@ pub(super) struct EncryptedConn {
     tls_records: Option<Buf>,
     undecrypted_range: Range<usize>,
     /// Messages that are not sent completely.
-    send_queue: VecDeque<Segments>,
+    send_queue: VecDeque<IoSegments>,
     /// Number of bytes at the front of `send_queue` that are already encrypted.
-    encrypted_bytes: usize,
+    encrypted_queue_prefix_bytes: usize,
     /// Whether a send of encrypted TLS records is in flight.
     is_sending: bool,
-    close_when_sent: bool,
+    should_close_when_sent: bool,
 }
 
 impl EncryptedConn {
@@ -55,35 +58,35 @@ impl EncryptedConn {
             tls_records: None,
             undecrypted_range: 0..0,
             send_queue: VecDeque::new(),
-            encrypted_bytes: 0,
+            encrypted_queue_prefix_bytes: 0,
             is_sending: false,
-            close_when_sent: false,
+            should_close_when_sent: false,
         }
     }
 
-    pub(super) fn send(&mut self, segments: Segments) -> Result<(), Refusal> {
-        if self.close_when_sent {
-            return Err(Refusal::ConnClosed);
+    pub(super) fn send(&mut self, segments: IoSegments) -> Result<(), OpRejectReason> {
+        if self.should_close_when_sent {
+            return Err(OpRejectReason::ConnClosed);
         }
         self.send_queue.push_back(segments);
         Ok(())
     }
 
     pub(super) fn close_when_sent(&mut self, ring: &mut Reactor) {
-        self.close_when_sent = true;
+        self.should_close_when_sent = true;
         if self.send_queue.is_empty() {
             ring.close_when_sent(self.conn);
         }
     }
 
     /// Encrypts the next bytes of the queue, and sends them. Small messages share their records.
-    pub(super) fn send_batch(&mut self, ring: &mut Reactor) {
+    pub(super) fn encrypt_and_send_queued(&mut self, ring: &mut Reactor) {
         if self.is_sending || self.send_queue.is_empty() {
             return;
         }
         let (mut skip, mut bytes_left, mut plain) =
-            (self.encrypted_bytes, ENCRYPT_BATCH_BYTES, Vec::new());
-        for segment in self.send_queue.iter().flat_map(Segments::as_slice) {
+            (self.encrypted_queue_prefix_bytes, ENCRYPT_BATCH_BYTES, Vec::new());
+        for segment in self.send_queue.iter().flat_map(IoSegments::as_slice) {
             let rest = segment.bytes().get(skip..).unwrap_or_default();
             skip = skip.saturating_sub(segment.len());
             let piece = &rest[..rest.len().min(bytes_left)];
@@ -96,10 +99,10 @@ impl EncryptedConn {
             }
         }
         let mut records = Vec::new();
-        self.encrypted_bytes += ENCRYPT_BATCH_BYTES - bytes_left;
+        self.encrypted_queue_prefix_bytes += ENCRYPT_BATCH_BYTES - bytes_left;
         self.is_sending = true;
         if self.tls.encrypt(&plain, &mut records).is_err()
-            || ring.send(self.conn, TLS_RECORDS_TOKEN, records).is_err()
+            || ring.send(self.conn, TLS_RECORD_IO_TOKEN, records).is_err()
         {
             ring.close(self.conn);
         }
@@ -107,7 +110,7 @@ impl EncryptedConn {
 
     /// Handles a completed send of TLS records: adds a `Sent` event to `events` for each message
     /// that is now sent completely.
-    pub(super) fn on_batch_sent(
+    pub(super) fn on_tls_records_sent(
         &mut self,
         ring: &mut Reactor,
         result: Result<(), NetError>,
@@ -118,12 +121,12 @@ impl EncryptedConn {
         }
         self.is_sending = false;
         while let Some(segments) =
-            self.send_queue.pop_front_if(|m| m.total() <= self.encrypted_bytes)
+            self.send_queue.pop_front_if(|m| m.total_bytes() <= self.encrypted_queue_prefix_bytes)
         {
-            self.encrypted_bytes -= segments.total();
-            events.push_back(sent_event(self.conn, segments, Ok(())));
+            self.encrypted_queue_prefix_bytes -= segments.total_bytes();
+            events.push_back(build_sent_event(self.conn, segments, Ok(())));
         }
-        if self.close_when_sent {
+        if self.should_close_when_sent {
             self.close_when_sent(ring);
         }
     }
@@ -132,7 +135,9 @@ impl EncryptedConn {
     /// closed.
     pub(super) fn into_unsent_events(self) -> impl Iterator<Item = NetEvent> {
         debug_assert!(self.pending_receive.is_none(), "the ring has ended its receive");
-        self.send_queue.into_iter().map(move |m| sent_event(self.conn, m, Err(NetError::Closed)))
+        self.send_queue
+            .into_iter()
+            .map(move |m| build_sent_event(self.conn, m, Err(NetError::Closed)))
     }
 
     /// Starts receiving decrypted bytes into `buf[range]`. Returns the completion event at once if
@@ -141,23 +146,23 @@ impl EncryptedConn {
         &mut self,
         ring: &mut Reactor,
         buf: Buf,
-        range: Range<usize>,
+        buf_range: Range<usize>,
         exact: bool,
-    ) -> Result<Option<NetEvent>, Rejected<Buf>> {
+    ) -> Result<Option<NetEvent>, RejectedOp<Buf>> {
         if self.pending_receive.is_some() {
-            return Err(Rejected { why: Refusal::RecvBusy, back: buf });
+            return Err(RejectedOp { reason: OpRejectReason::RecvBusy, returned_input: buf });
         }
-        if buf.get(range.clone()).is_none_or(<[u8]>::is_empty) {
-            return Err(Rejected { why: Refusal::BadRange, back: buf });
+        if buf.get(buf_range.clone()).is_none_or(<[u8]>::is_empty) {
+            return Err(RejectedOp { reason: OpRejectReason::BadRange, returned_input: buf });
         }
         self.pending_receive =
-            Some(PendingReceive { buf, range, received_bytes: 0, must_fill_range: exact });
+            Some(PendingReceive { buf, buf_range, received_bytes: 0, is_exact_length: exact });
         Ok(self.decrypt(ring))
     }
 
     /// Decrypts TLS records that have arrived. Returns the completion event of the caller's receive
     /// if that receive is now complete or has failed.
-    pub(super) fn on_records_received(
+    pub(super) fn on_tls_records_received(
         &mut self,
         ring: &mut Reactor,
         records: Buf,
@@ -175,35 +180,42 @@ impl EncryptedConn {
         let mut records =
             self.tls_records.as_ref().map_or(&[][..], |buf| &buf[self.undecrypted_range.clone()]);
         let mut unfilled =
-            &mut wanted.buf[wanted.range.start + wanted.received_bytes..wanted.range.end];
+            &mut wanted.buf[wanted.buf_range.start + wanted.received_bytes..wanted.buf_range.end];
         if self.tls.decrypt(&mut records, &mut unfilled).is_err() {
             return self.end_receive(Some(TLS_TAMPERED_ERROR));
         }
         self.undecrypted_range.start = self.undecrypted_range.end - records.len();
         let missing = unfilled.len();
-        wanted.received_bytes = wanted.range.len() - missing;
-        if missing == 0 || !wanted.must_fill_range && wanted.received_bytes > 0 {
+        wanted.received_bytes = wanted.buf_range.len() - missing;
+        if missing == 0 || !wanted.is_exact_length && wanted.received_bytes > 0 {
             return self.end_receive(None);
         }
         debug_assert!(self.undecrypted_range.is_empty());
-        let is_large = wanted.must_fill_range && wanted.range.len() > IDLE_RECEIVE_BYTES;
-        let bytes = if is_large { ENCRYPT_BATCH_BYTES } else { IDLE_RECEIVE_BYTES };
+        let is_large =
+            wanted.is_exact_length && wanted.buf_range.len() > SMALL_RECEIVE_BUFFER_BYTES;
+        let bytes = if is_large { ENCRYPT_BATCH_BYTES } else { SMALL_RECEIVE_BUFFER_BYTES };
         let buf = self.tls_records.take().filter(|buf| buf.len() == bytes);
         let buf = buf.unwrap_or_else(|| Buf::unpooled(bytes));
-        match ring.recv_some(self.conn, TLS_RECORDS_TOKEN, buf, 0..bytes) {
+        match ring.recv_some(self.conn, TLS_RECORD_IO_TOKEN, buf, 0..bytes) {
             Ok(()) => None,
             Err(_) => self.end_receive(Some(NetError::Closed)),
         }
     }
 
     fn end_receive(&mut self, error: Option<NetError>) -> Option<NetEvent> {
-        let PendingReceive { buf, range, received_bytes: done, .. } =
+        let PendingReceive { buf, buf_range, received_bytes: done, .. } =
             self.pending_receive.take()?;
         let (conn, result) = (self.conn, error.map_or(Ok(done), Err));
-        Some(NetEvent::Ring(Event::Received { conn, token: Token(0), buf, range, result }))
+        Some(NetEvent::Ring(Event::Received {
+            conn,
+            token: CompletionToken(0),
+            buf,
+            range: buf_range,
+            result,
+        }))
     }
 }
 
-fn sent_event(conn: ConnId, segments: Segments, result: Result<(), NetError>) -> NetEvent {
-    NetEvent::Ring(Event::Sent { conn, token: Token(0), segments, result })
+fn build_sent_event(conn: ConnId, segments: IoSegments, result: Result<(), NetError>) -> NetEvent {
+    NetEvent::Ring(Event::Sent { conn, token: CompletionToken(0), segments, result })
 }

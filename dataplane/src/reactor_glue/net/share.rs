@@ -5,26 +5,28 @@
 use std::time::Duration;
 
 /// Handshakes may use at most a busy core's time divided by this number.
-const HANDSHAKE_TIME_DIVISOR: u64 = 10;
+const HANDSHAKE_CPU_SHARE_DIVISOR: u64 = 10;
 /// Handshakes can save up their unused share of CPU time over at most this many microseconds. So
 /// one turn of the event loop spends at most 2 ms on handshakes.
-const BUDGET_WINDOW_US: u64 = 20_000;
+const HANDSHAKE_CPU_BURST_WINDOW_US: u64 = 20_000;
 
 #[derive(Debug, Default)]
-pub(super) struct HandshakeBudget {
+pub(super) struct HandshakeCpuBudget {
     /// The time, in microseconds, up to which handshakes have used their share of the CPU. No
     /// handshake runs before then.
-    used_until_us: u64,
+    next_allowed_at_us: u64,
 }
 
-impl HandshakeBudget {
-    pub(super) fn has_time(&self, now_ms: u64) -> bool {
-        self.used_until_us <= now_ms * 1000
+impl HandshakeCpuBudget {
+    pub(super) fn is_handshake_allowed(&self, now_ms: u64) -> bool {
+        self.next_allowed_at_us <= now_ms * 1000
     }
 
     pub(super) fn spend(&mut self, now_ms: u64, used: Duration) {
-        let from_us = self.used_until_us.max((now_ms * 1000).saturating_sub(BUDGET_WINDOW_US));
-        self.used_until_us = from_us + used.as_micros() as u64 * HANDSHAKE_TIME_DIVISOR;
+        let from_us = self
+            .next_allowed_at_us
+            .max((now_ms * 1000).saturating_sub(HANDSHAKE_CPU_BURST_WINDOW_US));
+        self.next_allowed_at_us = from_us + used.as_micros() as u64 * HANDSHAKE_CPU_SHARE_DIVISOR;
     }
 }
 
@@ -36,10 +38,10 @@ mod tests {
     fn endless_handshakes_get_a_tenth_of_the_time_and_little_at_once() {
         let each = Duration::from_micros(200);
         for turn_ms in [1, 7, 20] {
-            let (mut share, mut all) = (HandshakeBudget::default(), Duration::ZERO);
+            let (mut share, mut all) = (HandshakeCpuBudget::default(), Duration::ZERO);
             for now_ms in (50_000..60_000).step_by(turn_ms) {
                 let before = all;
-                while share.has_time(now_ms) {
+                while share.is_handshake_allowed(now_ms) {
                     share.spend(now_ms, each);
                     all += each;
                 }

@@ -50,8 +50,11 @@ fn key(object: u64) -> ChunkKey {
     (InodeId(object), ChunkIndex(0))
 }
 
-impl Chunks for BTreeMap<ChunkKey, (Residency, u32)> {
-    fn entry(&mut self, key: &ChunkKey) -> Option<(&mut Residency, u32)> {
+impl EvictionStateLookup for BTreeMap<ChunkKey, (ChunkEvictionState, u32)> {
+    fn state_and_clean_block_count(
+        &mut self,
+        key: &ChunkKey,
+    ) -> Option<(&mut ChunkEvictionState, u32)> {
         self.get_mut(key).map(|(r, blocks)| (r, *blocks))
     }
 }
@@ -68,30 +71,31 @@ fn ours(trace: &[Request], capacity: u64) -> f64 {
 /// Requests that hit a cache of `capacity` blocks, and misses that one with `more` further
 /// blocks would answer by the cache's estimate.
 fn hits(trace: &[Request], capacity: u64, more: u64) -> (u64, u64) {
-    let mut cache = Cache::default();
-    let mut all: BTreeMap<ChunkKey, (Residency, u32)> = BTreeMap::new();
+    let mut cache = EvictionPolicy::default();
+    let mut all: BTreeMap<ChunkKey, (ChunkEvictionState, u32)> = BTreeMap::new();
     let (mut used, mut hits, mut would_hit) = (0u64, 0u64, 0u64);
     for &(object, blocks) in trace {
         let key = key(object);
         if let Some((r, _)) = all.get_mut(&key) {
             hits += 1;
-            cache.record_read(r, 0, blocks);
+            cache.record_chunk_read(r, 0, blocks);
             continue;
         }
-        would_hit += cache.record_miss(&key, more);
+        would_hit += cache.estimate_larger_cache_hits(&key, more);
         while used + u64::from(blocks) > capacity {
             let (victim, n, _) = cache.pop_victim(used, &mut all).expect("something clean");
             all.remove(&victim);
             used -= u64::from(n);
         }
-        let mut r = Residency::default();
+        let mut r = ChunkEvictionState::default();
         // The fill answers the read that missed, so the cache sees only the next read.
         cache.record_size_change(key, &mut r, 0, blocks);
         all.insert(key, (r, blocks));
         used += u64::from(blocks);
-        let small = all.values().filter(|(r, _)| r.queue == Queue::Small);
+        let small = all.values().filter(|(r, _)| r.current_queue == EvictionQueueKind::Small);
         debug_assert!(
-            object % 997 != 0 || cache.small_blocks == small.map(|e| u64::from(e.1)).sum::<u64>()
+            object % 997 != 0
+                || cache.small_queue_block_count == small.map(|e| u64::from(e.1)).sum::<u64>()
         );
     }
     (hits, would_hit)
@@ -171,48 +175,48 @@ fn the_estimate_is_near_the_hits_of_a_larger_cache() {
 
 #[test]
 fn the_first_hit_after_a_miss_is_the_second_use_and_going_on_is_the_same_one() {
-    let (mut cache, mut r) = (Cache::default(), Residency::default());
+    let (mut cache, mut r) = (EvictionPolicy::default(), ChunkEvictionState::default());
     cache.record_size_change(key(1), &mut r, 0, 1024);
-    cache.record_read(&mut r, 256, 512);
-    cache.record_read(&mut r, 512, 1024);
-    assert_eq!(r.extra_passes, 0, "the reader that missed continues");
-    cache.record_read(&mut r, 0, 256);
-    assert_eq!(r.extra_passes, 1, "a read starts again at the beginning");
-    let mut small = Residency::default();
+    cache.record_chunk_read(&mut r, 256, 512);
+    cache.record_chunk_read(&mut r, 512, 1024);
+    assert_eq!(r.second_chances_left, 0, "the reader that missed continues");
+    cache.record_chunk_read(&mut r, 0, 256);
+    assert_eq!(r.second_chances_left, 1, "a read starts again at the beginning");
+    let mut small = ChunkEvictionState::default();
     cache.record_size_change(key(2), &mut small, 0, 2);
-    cache.record_read(&mut small, 0, 2);
-    assert_eq!(small.extra_passes, 1);
+    cache.record_chunk_read(&mut small, 0, 2);
+    assert_eq!(small.second_chances_left, 1);
 }
 
 #[test]
 fn one_pass_over_a_chunk_is_one_use() {
-    let (mut cache, mut r) = (Cache::default(), Residency::default());
+    let (mut cache, mut r) = (EvictionPolicy::default(), ChunkEvictionState::default());
     for at in 0..16 {
-        cache.record_read(&mut r, at * 64, (at + 1) * 64);
+        cache.record_chunk_read(&mut r, at * 64, (at + 1) * 64);
     }
-    assert_eq!(r.extra_passes, 0);
-    cache.record_read(&mut r, 0, 64);
-    assert_eq!(r.extra_passes, 1);
+    assert_eq!(r.second_chances_left, 0);
+    cache.record_chunk_read(&mut r, 0, 64);
+    assert_eq!(r.second_chances_left, 1);
     for at in [900, 3, 2, 1] {
-        cache.record_read(&mut r, at, at + 1);
+        cache.record_chunk_read(&mut r, at, at + 1);
     }
-    assert_eq!(r.extra_passes, EXTRA_PASSES_MAX);
+    assert_eq!(r.second_chances_left, SECOND_CHANCES_PER_CHUNK_MAX);
 }
 
 #[test]
 fn a_chunk_that_was_not_evicted_is_next_again_and_gone_ones_are_skipped() {
-    let mut cache = Cache::default();
-    let mut all: BTreeMap<ChunkKey, (Residency, u32)> = BTreeMap::new();
+    let mut cache = EvictionPolicy::default();
+    let mut all: BTreeMap<ChunkKey, (ChunkEvictionState, u32)> = BTreeMap::new();
     for object in 0..20 {
-        let mut r = Residency::default();
+        let mut r = ChunkEvictionState::default();
         cache.record_size_change(key(object), &mut r, 0, 10);
         all.insert(key(object), (r, 10));
     }
     let (first, n, place) = cache.pop_victim(200, &mut all).expect("clean");
-    assert_eq!((first, n, place), (key(0), 10, Queue::Small));
+    assert_eq!((first, n, place), (key(0), 10, EvictionQueueKind::Small));
     let r = &mut all.get_mut(&first).expect("there").0;
-    cache.put_back(first, place, r, n);
-    assert_eq!(cache.small_blocks, 200);
+    cache.requeue_victim(first, place, r, n);
+    assert_eq!(cache.small_queue_block_count, 200);
     assert_eq!(cache.pop_victim(200, &mut all).expect("clean").0, first);
     all.remove(&first);
     // Another way to drop a chunk: its remover reports the clean blocks that it had.
@@ -225,35 +229,40 @@ fn a_chunk_that_was_not_evicted_is_next_again_and_gone_ones_are_skipped() {
         all.remove(&victim);
         rest += 1;
     }
-    assert_eq!((rest, cache.small_blocks), (17, 0));
+    assert_eq!((rest, cache.small_queue_block_count), (17, 0));
     // The cache knows a chunk that comes back.
-    let mut r = Residency::default();
+    let mut r = ChunkEvictionState::default();
     cache.record_size_change(key(19), &mut r, 0, 10);
-    assert_eq!(r.queue, Queue::Returning);
+    assert_eq!(r.current_queue, EvictionQueueKind::Returning);
 }
 
 #[test]
 fn queues_and_ghost_stay_bounded_when_chunks_go_without_eviction() {
-    let mut cache = Cache::default();
-    let mut all: BTreeMap<ChunkKey, (Residency, u32)> = BTreeMap::new();
+    let mut cache = EvictionPolicy::default();
+    let mut all: BTreeMap<ChunkKey, (ChunkEvictionState, u32)> = BTreeMap::new();
     for object in 0..300_000u64 {
-        let mut r = Residency::default();
+        let mut r = ChunkEvictionState::default();
         cache.record_size_change(key(object), &mut r, 0, 1);
-        if cache.needs_sweep(all.len() + 1) {
-            cache.sweep(|k| all.get(k).map_or(Queue::NotQueued, |e| e.0.queue));
+        if cache.has_too_many_stale_entries(all.len() + 1) {
+            cache.remove_stale_queue_entries(|k| {
+                all.get(k).map_or(EvictionQueueKind::NotQueued, |e| e.0.current_queue)
+            });
         }
         // The file is deleted.
         cache.record_size_change(key(object), &mut r, 1, 0);
-        assert!(cache.small_queue.len() + cache.main_queue.len() <= 2 + STALE_ENTRIES_SLACK + 1);
+        assert!(
+            cache.small_queue.len() + cache.main_queue.len()
+                <= 2 + STALE_QUEUE_ENTRIES_TOLERATED + 1
+        );
     }
     for object in 0..200_000u64 {
-        let mut r = Residency::default();
+        let mut r = ChunkEvictionState::default();
         cache.record_size_change(key(object), &mut r, 0, 1);
         all.insert(key(object), (r, 1));
     }
     while let Some((victim, _, _)) = cache.pop_victim(all.len() as u64, &mut all) {
         all.remove(&victim);
-        assert!(cache.ghost.memory_bytes() <= 13 * crate::ghost::GHOST_ENTRIES_MAX as u64);
+        assert!(cache.ghost_entries.memory_bytes() <= 13 * crate::ghost::GHOST_ENTRIES_MAX as u64);
     }
     assert!(all.is_empty());
 }
@@ -266,11 +275,11 @@ fn s3_fifo(trace: &[Request], capacity: u64) -> Vec<bool> {
     let (mut used, mut in_small, mut ghosts, mut forgotten) = (0, 0, 0, 0);
     let request = |&(object, blocks): &Request| {
         if let Some(passes) = passes.get_mut(&object) {
-            *passes = (*passes + 1).min(EXTRA_PASSES_MAX);
+            *passes = (*passes + 1).min(SECOND_CHANCES_PER_CHUNK_MAX);
             return false;
         }
         while used + u64::from(blocks) > capacity {
-            let from_small = in_small * SMALL_QUEUE_DIVISOR >= used || main.is_empty();
+            let from_small = in_small * SMALL_QUEUE_SHARE_DIVISOR >= used || main.is_empty();
             let queue = if from_small { &mut small } else { &mut main };
             let (last, n) = queue.pop_front().expect("something");
             in_small -= if from_small { u64::from(n) } else { 0 };
@@ -304,11 +313,11 @@ fn s3_fifo(trace: &[Request], capacity: u64) -> Vec<bool> {
 /// Which requests miss this cache. With `echo`, the reader that missed seems to read the chunk
 /// again, as with reads out of order.
 fn misses(trace: &[Request], capacity: u64, echo: bool) -> Vec<bool> {
-    let (mut cache, mut used) = (Cache::default(), 0);
-    let mut all: BTreeMap<ChunkKey, (Residency, u32)> = BTreeMap::new();
+    let (mut cache, mut used) = (EvictionPolicy::default(), 0);
+    let mut all: BTreeMap<ChunkKey, (ChunkEvictionState, u32)> = BTreeMap::new();
     let request = |&(object, blocks): &Request| {
         if let Some((r, _)) = all.get_mut(&key(object)) {
-            cache.record_read(r, 0, blocks);
+            cache.record_chunk_read(r, 0, blocks);
             return false;
         }
         while used + u64::from(blocks) > capacity {
@@ -316,10 +325,10 @@ fn misses(trace: &[Request], capacity: u64, echo: bool) -> Vec<bool> {
             all.remove(&victim);
             used -= u64::from(n);
         }
-        let mut r = Residency::default();
+        let mut r = ChunkEvictionState::default();
         cache.record_size_change(key(object), &mut r, 0, blocks);
         if echo {
-            cache.record_read(&mut r, 0, blocks);
+            cache.record_chunk_read(&mut r, 0, blocks);
         }
         all.insert(key(object), (r, blocks));
         used += u64::from(blocks);

@@ -1,7 +1,7 @@
 //! A disk with a volatile cache. A write is readable at once, but durable only after a sync or as a
 //! durable write. A power cut keeps, loses or tears each unsynced write independently.
 
-use ebb_store::{AlignedBuf, OpenDevice};
+use ebb_store::{AlignedBuf, BlockingDeviceIo};
 use rand::Rng;
 use rand::rngs::StdRng;
 use std::io;
@@ -144,7 +144,7 @@ impl Disk {
     }
 }
 
-impl OpenDevice for Disk {
+impl BlockingDeviceIo for Disk {
     fn len(&self) -> io::Result<u64> {
         Ok(self.durable.len() as u64)
     }

@@ -4,7 +4,7 @@
 use super::disk::{Disk, Faults};
 use super::model::{Block, ModelState, Op};
 use super::oracle::{Check, Object, compare, ensure};
-use ebb_dataplane_protocol::control::FlushDone;
+use ebb_dataplane_protocol::control::FlushCommitNotification;
 use ebb_dataplane_protocol::*;
 use ebb_store::*;
 use rand::rngs::StdRng;
@@ -89,8 +89,8 @@ impl std::ops::AddAssign for Counts {
 pub enum Phase {
     Sealing,
     Sealed { object: Object, content: ContentId, old_valid: u64, limit: u64 },
-    Committed { done: FlushDone, sent: Option<Ticket> },
-    Aborting { sent: Option<Ticket> },
+    Committed { done: FlushCommitNotification, sent: Option<JournalTicket> },
+    Aborting { sent: Option<JournalTicket> },
 }
 
 /// A file as the metadata plane knows it. It survives every crash.
@@ -115,7 +115,7 @@ pub struct Plan {
 }
 
 pub struct FillPlanned {
-    pub plan: FillPlan,
+    pub plan: CacheFillPlan,
     pub bytes: Vec<u8>,
     pub left: Vec<PlannedWrite>,
 }
@@ -156,9 +156,9 @@ pub struct World {
     pub rule: Break,
     pub durable: ModelState,
     pub head: ModelState,
-    pub log: VecDeque<(Ticket, Op)>,
-    pub durable_ticket: Ticket,
-    pub batch: Option<(JournalBatch, Ticket, BatchState)>,
+    pub log: VecDeque<(JournalTicket, Op)>,
+    pub durable_ticket: JournalTicket,
+    pub batch: Option<(JournalBatch, JournalTicket, BatchState)>,
     pub plans: Vec<Plan>,
     pub fills: Vec<FillPlanned>,
     pub reads: Vec<OpenRead>,
@@ -167,7 +167,7 @@ pub struct World {
     pub all: Vec<InodeId>,
     pub objects: BTreeMap<(InodeId, ContentId), Object>,
     pub clients: Vec<Client>,
-    pub step: Option<(CheckpointToken, Option<DeviceBytes>)>,
+    pub step: Option<(CheckpointIoId, Option<DeviceBytes>)>,
     pub counter: u64,
     /// Mostly large writes: the device fills up.
     pub heavy: bool,
@@ -178,7 +178,7 @@ fn geometry(rng: &mut StdRng) -> Geometry {
     Geometry {
         device_bytes: (5 << 20) + if rng.random_bool(0.5) { 4 << 20 } else { 8 << 20 },
         journal_bytes: 1 << 20,
-        checkpoint_bytes: 256 << 10,
+        checkpoint_area_bytes: 256 << 10,
     }
 }
 
@@ -187,11 +187,11 @@ impl World {
         let mut rng = StdRng::seed_from_u64(seed);
         let geometry = geometry(&mut rng);
         let mut disk = Disk::new(geometry.device_bytes, &mut rng);
-        let identity = Identity {
-            cluster: CLUSTER,
-            store: rng.random(),
-            node: NodeId(0),
-            core: CoreId(0),
+        let identity = StoreIdentity {
+            cluster_id: CLUSTER,
+            store_id: rng.random(),
+            node_id: NodeId(0),
+            core_id: CoreId(0),
             pg_count: PGS.into(),
         };
         format_device(&mut disk, geometry, identity).map_err(|e| e.to_string())?;
@@ -208,7 +208,7 @@ impl World {
             durable: ModelState::default(),
             head: ModelState::default(),
             log: VecDeque::new(),
-            durable_ticket: Ticket(0),
+            durable_ticket: JournalTicket(0),
             batch: None,
             plans: Vec::new(),
             fills: Vec::new(),
@@ -331,14 +331,14 @@ impl World {
         if self.batch.is_some() {
             return Ok(());
         }
-        let before = self.store.pending().records;
+        let before = self.store.journal_backlog().record_count;
         let Some(batch) = self.store.take_batch() else { return Ok(()) };
-        let taken = before - self.store.pending().records;
-        let last = Ticket(self.durable_ticket.0 + taken as u64);
+        let taken = before - self.store.journal_backlog().record_count;
+        let last = JournalTicket(self.durable_ticket.0 + taken as u64);
         self.batch = Some((batch, last, BatchState::Taken));
         if self.rule == Break::AckEarly {
             let (batch, last, _) = self.batch.take().expect("just made");
-            self.disk.write(batch.offset, &batch.bytes);
+            self.disk.write(batch.device_byte_offset, &batch.bytes);
             return self.finish_batch(batch.id, last);
         }
         Ok(())
@@ -348,21 +348,21 @@ impl World {
         let Some((batch, last, state)) = self.batch.take() else { return Ok(()) };
         match state {
             BatchState::Taken => {
-                if batch.sync_data_first && self.rule != Break::SkipDataSync {
+                if batch.needs_data_sync_first && self.rule != Break::SkipDataSync {
                     self.disk.sync_all();
                 }
                 self.batch = Some((batch, last, BatchState::Synced));
                 Ok(())
             }
             BatchState::Synced => {
-                self.disk.write_durable(batch.offset, &batch.bytes);
+                self.disk.write_durable(batch.device_byte_offset, &batch.bytes);
                 self.finish_batch(batch.id, last)
             }
         }
     }
 
-    pub fn finish_batch(&mut self, id: BatchId, last: Ticket) -> Check {
-        let tickets = self.store.batch_durable(id).map_err(|e| e.to_string())?;
+    pub fn finish_batch(&mut self, id: JournalBatchId, last: JournalTicket) -> Check {
+        let tickets = self.store.apply_durable_batch(id).map_err(|e| e.to_string())?;
         ensure(tickets.last() == Some(&last), || "the batch has other tickets".into())?;
         ensure(tickets.windows(2).all(|w| w[1].0 == w[0].0 + 1), || "acks out of order".into())?;
         self.counts.batches += 1;
@@ -390,17 +390,17 @@ impl World {
             }
             return self.store.checkpoint_done(token).map_err(|e| e.to_string());
         }
-        if self.store.checkpoint_due() || self.rng.random_bool(0.005) {
+        if self.store.is_checkpoint_due() || self.rng.random_bool(0.005) {
             self.store.begin_checkpoint();
         } else if self.rng.random_bool(0.005) {
-            self.store.begin_relocation();
+            self.store.begin_journal_data_relocation();
         }
         match self.store.checkpoint_step() {
             CheckpointStep::Idle | CheckpointStep::Wait => {}
             CheckpointStep::Relocate { token, moves } => {
                 for m in moves {
-                    let bytes = self.disk.read(m.from, m.bytes as usize);
-                    self.disk.write(m.to, &bytes);
+                    let bytes = self.disk.read(m.source_byte_offset, m.bytes as usize);
+                    self.disk.write(m.target_byte_offset, &bytes);
                 }
                 if self.rule != Break::SkipRelocationSync {
                     self.disk.sync_all();
@@ -413,10 +413,10 @@ impl World {
                 for _ in 0..3 {
                     let inode = InodeId::new(9, Incarnation(1), self.rng.random_range(0..300));
                     let min_generation = Generation(self.rng.random_range(1..1000));
-                    let scope = Scope::of(inode, ChunkIndex(0), PGS);
+                    let scope = FileScope::containing_chunk(inode, ChunkIndex(0), PGS);
                     let known =
                         self.head.inodes.get(&scope).map_or(Generation(0), |i| i.min_generation);
-                    let r = self.store.set_min_generation(scope, min_generation);
+                    let r = self.store.fence_generations_below(scope, min_generation);
                     if known < min_generation {
                         self.control(r, Op::MinGeneration(scope, min_generation))?;
                     }
@@ -439,13 +439,13 @@ impl World {
     // --- crash and restart -----------------------------------------------------------------------
 
     pub fn forget_process(&mut self) {
-        self.counts.checkpoints += self.store.stats().checkpoints;
+        self.counts.checkpoints += self.store.stats().checkpoints_completed;
         self.plans.clear();
         self.fills.clear();
         self.reads.clear();
         self.log.clear();
         self.step = None;
-        self.durable_ticket = Ticket(0);
+        self.durable_ticket = JournalTicket(0);
         for c in &mut self.clients {
             c.retry.extend(c.open.iter().copied());
             c.retry.sort_unstable();
@@ -466,7 +466,7 @@ impl World {
         let mut in_flight: Vec<(u64, Vec<u8>)> = Vec::new();
         if let Some((batch, last, BatchState::Synced)) = self.batch.take() {
             {
-                in_flight.push((batch.offset, batch.bytes.to_vec()));
+                in_flight.push((batch.device_byte_offset, batch.bytes.to_vec()));
                 let mut s = self.durable.clone();
                 self.log.iter().filter(|(t, _)| *t <= last).for_each(|(_, op)| s.apply(op));
                 with_batch = Some(s);
@@ -480,7 +480,7 @@ impl World {
             if let Some(buffer) = &p.buffer
                 && let Some(w) = p.left.first()
             {
-                self.disk.write(w.offset, &buffer[w.range.clone()]);
+                self.disk.write(w.device_byte_offset, &buffer[w.buffer_byte_range.clone()]);
             }
         }
         let first = in_flight.pop();
@@ -501,9 +501,12 @@ impl World {
 
     pub fn reopen(&mut self, with_batch: Option<ModelState>) -> Check {
         let report = verify(&mut self.disk).map_err(|e| format!("verify: {e}"))?;
-        ensure(report.bad.is_empty(), || format!("bad blocks: {:?}", report.bad))?;
-        ensure(report.used_blocks == report.reachable_blocks, || {
-            format!("{} blocks used, {} reachable", report.used_blocks, report.reachable_blocks)
+        ensure(report.bad_blocks.is_empty(), || format!("bad blocks: {:?}", report.bad_blocks))?;
+        ensure(report.used_block_count == report.reachable_block_count, || {
+            format!(
+                "{} blocks used, {} reachable",
+                report.used_block_count, report.reachable_block_count
+            )
         })?;
         self.store = Store::open(&mut self.disk, CLUSTER).map_err(|e| format!("open: {e}"))?;
         // Small writes, so that the index changes while a checkpoint saves it.
@@ -529,10 +532,10 @@ impl World {
     pub fn settle(&mut self) -> Check {
         for p in std::mem::take(&mut self.plans) {
             self.store.abort_write(p.plan.id);
-            self.clients[p.op.session.0 as usize - 1].open.remove(&p.op.sequence.0);
+            self.clients[p.op.session.0 as usize - 1].open.remove(&p.op.request_sequence.0);
         }
         for f in std::mem::take(&mut self.fills) {
-            self.store.abort_fill(f.plan.id);
+            self.store.abort_cache_fill(f.plan.id);
         }
         for r in std::mem::take(&mut self.reads) {
             self.finish_read(r)?;
@@ -541,7 +544,10 @@ impl World {
             self.take_batch()?;
             self.complete_batch()?;
             self.checkpoint()?;
-            if self.batch.is_none() && self.store.pending().records == 0 && self.step.is_none() {
+            if self.batch.is_none()
+                && self.store.journal_backlog().record_count == 0
+                && self.step.is_none()
+            {
                 return ensure(self.log.is_empty(), || "tickets were never returned".into());
             }
         }
@@ -552,7 +558,7 @@ impl World {
     pub fn restart(&mut self) -> Check {
         self.settle()?;
         let stats = self.store.stats();
-        ensure(stats.waiting_bytes == 0, || "freed space is still held".into())?;
+        ensure(stats.deferred_free_bytes == 0, || "freed space is still held".into())?;
         self.forget_process();
         self.disk.sync_all();
         self.reopen(None)?;
@@ -562,8 +568,8 @@ impl World {
             ("dirty", stats.dirty_bytes, now.dirty_bytes),
             ("clean", stats.clean_bytes, now.clean_bytes),
             ("index", stats.index_bytes, now.index_bytes),
-            ("extents", stats.extents, now.extents),
-            ("in-journal", stats.in_journal_bytes, now.in_journal_bytes),
+            ("extents", stats.extent_count, now.extent_count),
+            ("in-journal", stats.file_bytes_in_journal, now.file_bytes_in_journal),
         ] {
             ensure(a == b, || format!("{what}: {a} before the restart, {b} after it"))?;
         }
@@ -603,7 +609,10 @@ impl World {
                     Err(e) if e.contains("checksum mismatch") => "checksum",
                     // The newest batch can't be distinguished from a torn one. It is lost as a
                     // whole, and no wrong data is accepted (docs/change/FORMAT.md §7.3).
-                    Err(_) if store.batch_sequence() + 1 == self.store.batch_sequence() => {
+                    Err(_)
+                        if store.next_journal_batch_sequence() + 1
+                            == self.store.next_journal_batch_sequence() =>
+                    {
                         "last batch"
                     }
                     Err(e) => return Err(format!("wrong data was accepted: {e}")),

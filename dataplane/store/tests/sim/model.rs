@@ -1,8 +1,8 @@
 //! The reference model: what a store must hold, block by block, in the simplest form.
 
-use ebb_dataplane_protocol::control::FlushDone;
+use ebb_dataplane_protocol::control::FlushCommitNotification;
 use ebb_dataplane_protocol::*;
-use ebb_store::{LayoutUpdate, Scope, Seen};
+use ebb_store::{FileLayoutUpdate, FileScope, WriteDedupStatus};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
@@ -22,12 +22,12 @@ pub enum Op {
         sequence: u64,
         below: u64,
     },
-    Seal(Scope, Generation),
-    FlushDone(PgId, FlushDone),
-    Aborted(Scope, Generation),
-    Layout(LayoutUpdate),
-    MinGeneration(Scope, Generation),
-    Drop(Scope),
+    Seal(FileScope, Generation),
+    FlushDone(PgId, FlushCommitNotification),
+    Aborted(FileScope, Generation),
+    Layout(FileLayoutUpdate),
+    MinGeneration(FileScope, Generation),
+    Drop(FileScope),
     Frozen(u16, PgEpoch),
     Released(u16),
     Thaw(u16, PgEpoch),
@@ -60,7 +60,7 @@ pub struct Applied {
 
 #[derive(Clone, Debug, Default)]
 pub struct ModelState {
-    pub inodes: BTreeMap<Scope, Inode>,
+    pub inodes: BTreeMap<FileScope, Inode>,
     pub windows: BTreeMap<SessionId, (u64, BTreeMap<u64, Applied>)>,
     pub frozen: BTreeMap<u16, PgEpoch>,
     pub node: NodeId,
@@ -80,7 +80,8 @@ impl ModelState {
                 sequence,
                 below,
             } => {
-                let scope = Scope::of(*inode, ChunkIndex(*chunk), super::driver::PGS);
+                let scope =
+                    FileScope::containing_chunk(*inode, ChunkIndex(*chunk), super::driver::PGS);
                 let i = self.inodes.entry(scope).or_default();
                 for (k, b) in blocks.iter().enumerate() {
                     i.dirty.insert((*chunk, first + k as u32), (*generation, b.clone()));
@@ -116,12 +117,13 @@ impl ModelState {
                 }
             }
             Op::FlushDone(pg, d) => {
-                let scope = Scope { inode: d.inode, pg: *pg };
+                let scope = FileScope { inode: d.inode, pg: *pg };
                 if let Some(i) = self.inodes.get_mut(&scope) {
                     let min_generation = i.min_generation;
-                    i.dirty.retain(|_, (g, _)| !(*g <= d.generation && *g < min_generation));
-                    i.marks.retain(|g, _| !(*g <= d.generation && *g < min_generation));
-                    i.seals.retain(|g, _| *g > d.generation);
+                    i.dirty
+                        .retain(|_, (g, _)| !(*g <= d.flushed_generation && *g < min_generation));
+                    i.marks.retain(|g, _| !(*g <= d.flushed_generation && *g < min_generation));
+                    i.seals.retain(|g, _| *g > d.flushed_generation);
                 }
             }
             Op::Aborted(scope, g) => {
@@ -130,11 +132,11 @@ impl ModelState {
                 }
             }
             Op::Layout(v) => {
-                let i = self.inodes.entry(v.scope).or_default();
+                let i = self.inodes.entry(v.file_scope).or_default();
                 if v.version > i.layout {
                     i.layout = v.version;
                     for c in &v.truncates {
-                        i.min_generation = i.min_generation.max(c.generation.next());
+                        i.min_generation = i.min_generation.max(c.last_affected_generation.next());
                         truncate(i, c);
                     }
                 }
@@ -162,11 +164,14 @@ impl ModelState {
         }
     }
 
-    pub fn seen(&self, session: SessionId, sequence: u64) -> Seen {
+    pub fn seen(&self, session: SessionId, sequence: u64) -> WriteDedupStatus {
         match self.windows.get(&session) {
-            Some(w) if sequence < w.0 => Seen::Answered,
-            Some(w) => w.1.get(&sequence).map_or(Seen::New, |a| Seen::Applied(a.generation)),
-            None => Seen::New,
+            Some(w) if sequence < w.0 => WriteDedupStatus::Answered,
+            Some(w) => {
+                w.1.get(&sequence)
+                    .map_or(WriteDedupStatus::New, |a| WriteDedupStatus::Applied(a.generation))
+            }
+            None => WriteDedupStatus::New,
         }
     }
 }
@@ -176,20 +181,20 @@ fn truncate(i: &mut Inode, c: &PendingTruncate) {
     for k in keys {
         let start = block_start(k);
         let (g, b) = &i.dirty[&k];
-        if *g > c.generation || start + 4096 <= c.at {
+        if *g > c.last_affected_generation || start + 4096 <= c.new_size_bytes {
             continue;
         }
-        if start >= c.at {
+        if start >= c.new_size_bytes {
             i.dirty.remove(&k);
         } else {
             let mut bytes = b.to_vec();
-            bytes[(c.at - start) as usize..].fill(0);
+            bytes[(c.new_size_bytes - start) as usize..].fill(0);
             let g = *g;
             i.dirty.insert(k, (g, bytes.into()));
         }
     }
-    for (_, m) in i.marks.range_mut(..=c.generation) {
-        *m = (*m).min(c.at);
+    for (_, m) in i.marks.range_mut(..=c.last_affected_generation) {
+        *m = (*m).min(c.new_size_bytes);
     }
 }
 

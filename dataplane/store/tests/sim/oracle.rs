@@ -12,9 +12,10 @@ pub type Check = Result<(), String>;
 pub const CHUNKS: [u32; 3] = [0, 1, 4];
 
 /// The scopes of an inode that the workload uses.
-pub fn scopes(inode: InodeId) -> Vec<Scope> {
-    let of = |chunk: &u32| Scope::of(inode, ChunkIndex(*chunk), super::driver::PGS);
-    let mut all: Vec<Scope> = CHUNKS.iter().map(of).collect();
+pub fn scopes(inode: InodeId) -> Vec<FileScope> {
+    let of =
+        |chunk: &u32| FileScope::containing_chunk(inode, ChunkIndex(*chunk), super::driver::PGS);
+    let mut all: Vec<FileScope> = CHUNKS.iter().map(of).collect();
     all.dedup();
     all
 }
@@ -42,8 +43,8 @@ impl Object {
 
 /// Reads the blocks of a device piece, verifies them and zeroes the bytes past the tail. `Err`: a
 /// checksum mismatch.
-pub fn read_piece(disk: &Disk, source: &PieceSource) -> Result<Vec<Vec<u8>>, String> {
-    let PieceSource::Device { offset, crcs, tail_valid, .. } = source else {
+pub fn read_piece(disk: &Disk, source: &BlockDataSource) -> Result<Vec<Vec<u8>>, String> {
+    let BlockDataSource::Device { offset, crcs, last_block_valid_bytes, .. } = source else {
         return Err("not on the device".into());
     };
     let bytes = disk.read(*offset, crcs.len() * 4096);
@@ -54,13 +55,15 @@ pub fn read_piece(disk: &Disk, source: &PieceSource) -> Result<Vec<Vec<u8>>, Str
         })?;
     }
     if let Some(last) = out.last_mut() {
-        last[*tail_valid as usize..].fill(0);
+        last[*last_block_valid_bytes as usize..].fill(0);
     }
     Ok(out)
 }
 
-fn chunks_of(scope: Scope) -> impl Iterator<Item = u32> {
-    let inside = move |c: &u32| scope == Scope::of(scope.inode, ChunkIndex(*c), super::driver::PGS);
+fn chunks_of(scope: FileScope) -> impl Iterator<Item = u32> {
+    let inside = move |c: &u32| {
+        scope == FileScope::containing_chunk(scope.inode, ChunkIndex(*c), super::driver::PGS)
+    };
     CHUNKS.into_iter().filter(inside)
 }
 
@@ -76,27 +79,28 @@ pub fn compare(
         let id = &scope.inode;
         let empty = super::model::Inode::default();
         let m = state.inodes.get(&scope).unwrap_or(&empty);
-        ensure(store.min_generation(scope) == m.least(), || {
+        ensure(store.min_writable_generation(scope) == m.least(), || {
             format!(
                 "{scope}: minimum generation {} instead of {}",
-                store.min_generation(scope),
+                store.min_writable_generation(scope),
                 m.least()
             )
         })?;
         // The layout of an inode without data and minimum generation may be forgotten with the last
         // clean chunk.
-        let layout = store.layout_version(scope).0;
+        let layout = store.layout_version_and_durability(scope).0;
         let forgotten =
             layout == LayoutVersion(0) && m.min_generation == Generation(0) && m.dirty.is_empty();
         ensure(layout == m.layout || forgotten, || format!("{scope}: layout"))?;
         for chunk in chunks_of(scope) {
-            let nothing = BaseLayout { content: ContentId(u64::MAX), valid_bytes: 0 };
+            let nothing =
+                BackingObjectLayout { content_id: ContentId(u64::MAX), object_valid_bytes: 0 };
             let plan = store.plan_read(*id, ChunkIndex(chunk), 0..CHUNK_BLOCKS, nothing);
-            let result = compare_blocks(disk, &plan.pieces, |b| {
+            let result = compare_blocks(disk, &plan.segments, |b| {
                 m.dirty.get(&(chunk, b)).map(|d| d.1.to_vec())
             });
-            if let Some(g) = plan.guard {
-                store.release(g);
+            if let Some(g) = plan.block_reuse_guard {
+                store.release_read_guard(g);
             }
             result.map_err(|e| format!("{scope} chunk {chunk}: {e}"))?;
         }
@@ -105,35 +109,36 @@ pub fn compare(
         }
     }
     for (scope, m) in &state.inodes {
-        ensure(store.min_generation(*scope) == m.least(), || {
+        ensure(store.min_writable_generation(*scope) == m.least(), || {
             format!("{scope}: minimum generation")
         })?;
     }
     for (session, w) in &state.windows {
         for s in 0..w.1.keys().next_back().copied().unwrap_or(0).max(w.0) + 3 {
-            let (got, want) = (store.seen(*session, Sequence(s)), state.seen(*session, s));
+            let (got, want) =
+                (store.dedup_status_of_write(*session, Sequence(s)), state.seen(*session, s));
             ensure(got == want, || {
                 format!("session {session} sequence {s}: {got:?} instead of {want:?}")
             })?;
         }
     }
     for pg in 0..pgs {
-        ensure(store.frozen(PgId(pg)) == state.frozen.get(&pg).copied(), || {
+        ensure(store.pg_frozen_epoch(PgId(pg)) == state.frozen.get(&pg).copied(), || {
             format!("freeze of {pg}")
         })?;
     }
-    ensure(store.identity().node == state.node, || "node id".into())
+    ensure(store.identity().node_id == state.node, || "node id".into())
 }
 
 fn compare_blocks(
     disk: &Disk,
-    pieces: &[ReadPiece],
+    pieces: &[ReadPlanSegment],
     expected: impl Fn(u32) -> Option<Vec<u8>>,
 ) -> Check {
     for p in pieces {
-        let bytes = match &p.source {
-            PieceSource::Device { dirty: true, .. } => Some(read_piece(disk, &p.source)?),
-            PieceSource::Zero => None,
+        let bytes = match &p.data_source {
+            BlockDataSource::Device { dirty: true, .. } => Some(read_piece(disk, &p.data_source)?),
+            BlockDataSource::Zero => None,
             other => return Err(format!("blocks {:?} are {other:?}", p.blocks)),
         };
         for (i, b) in p.blocks.clone().enumerate() {
@@ -152,34 +157,35 @@ fn compare_blocks(
 fn compare_seal(
     store: &mut Store,
     disk: &Disk,
-    scope: Scope,
+    scope: FileScope,
     g: Generation,
     m: &super::model::Inode,
 ) -> Check {
     let id = scope.inode;
-    let got = store.sealed(scope, g);
+    let got = store.sealed_dirty_ranges(scope, g);
     let Some((snapshot, high)) = m.seals.get(&g) else {
         return ensure(got.is_none(), || format!("inode {id}: the seal of {g} should not exist"));
     };
     let Some(got) = got else { return Err(format!("inode {id}: the seal of {g} is lost")) };
-    ensure(got.high_water == *high, || {
-        format!("inode {id} seal {g}: high water {} instead of {high}", got.high_water)
+    ensure(got.written_end_offset == *high, || {
+        format!("inode {id} seal {g}: high water {} instead of {high}", got.written_end_offset)
     })?;
     for chunk in chunks_of(scope) {
-        let nothing = BaseLayout { content: ContentId(u64::MAX), valid_bytes: 0 };
+        let nothing =
+            BackingObjectLayout { content_id: ContentId(u64::MAX), object_valid_bytes: 0 };
         let plan = store
-            .plan_read_pinned(id, g, ChunkIndex(chunk), 0..CHUNK_BLOCKS, nothing)
+            .plan_read_of_sealed_generation(id, g, ChunkIndex(chunk), 0..CHUNK_BLOCKS, nothing)
             .ok_or("sealed and not readable")?;
         let result =
-            compare_blocks(disk, &plan.pieces, |b| snapshot.get(&(chunk, b)).map(|b| b.to_vec()));
-        if let Some(guard) = plan.guard {
-            store.release(guard);
+            compare_blocks(disk, &plan.segments, |b| snapshot.get(&(chunk, b)).map(|b| b.to_vec()));
+        if let Some(guard) = plan.block_reuse_guard {
+            store.release_read_guard(guard);
         }
         result.map_err(|e| format!("inode {id} seal {g} chunk {chunk}: {e}"))?;
     }
     // The extents must cover exactly the pinned blocks.
     let mut blocks = std::collections::BTreeSet::new();
-    for r in &got.extents {
+    for r in &got.byte_ranges {
         let mut at = r.start;
         while at < r.end {
             let chunk = (at / u64::from(CHUNK_BYTES)) as u32;

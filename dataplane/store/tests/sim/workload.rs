@@ -4,7 +4,7 @@
 use super::driver::*;
 use super::model::{Block, Op, block_start};
 use super::oracle::{CHUNKS, Check, Object, ensure, read_piece, scopes};
-use ebb_dataplane_protocol::control::FlushDone;
+use ebb_dataplane_protocol::control::FlushCommitNotification;
 use ebb_dataplane_protocol::*;
 use ebb_store::*;
 use rand::Rng;
@@ -22,20 +22,23 @@ impl World {
         Ok(all)
     }
 
-    fn present_in(&mut self, f: usize, scope: Scope) -> Result<bool, String> {
+    fn present_in(&mut self, f: usize, file_scope: FileScope) -> Result<bool, String> {
         let file = &self.files[f];
         let version = file.version;
-        let (known, durable) = self.store.layout_version(scope);
+        let (known, durable) = self.store.layout_version_and_durability(file_scope);
         if known >= version {
             return Ok(durable);
         }
-        let layout = LayoutUpdate {
-            scope,
+        let layout = FileLayoutUpdate {
+            file_scope,
             version,
-            base: BaseLayout { content: file.content, valid_bytes: file.valid },
+            backing_object: BackingObjectLayout {
+                content_id: file.content,
+                object_valid_bytes: file.valid,
+            },
             truncates: file.truncates.clone(),
         };
-        match self.store.apply_layout(&layout) {
+        match self.store.update_file_layout(&layout) {
             Ok(Some(t)) => {
                 self.logged(t, Op::Layout(layout));
                 Ok(false)
@@ -46,16 +49,16 @@ impl World {
         }
     }
 
-    pub fn logged(&mut self, ticket: Ticket, op: Op) {
+    pub fn logged(&mut self, ticket: JournalTicket, op: Op) {
         self.head.apply(&op);
         self.log.push_back((ticket, op));
     }
 
     pub fn control(
         &mut self,
-        r: Result<Option<Ticket>, ControlError>,
+        r: Result<Option<JournalTicket>, ControlError>,
         op: Op,
-    ) -> Result<Option<Ticket>, String> {
+    ) -> Result<Option<JournalTicket>, String> {
         match r {
             Ok(Some(t)) => {
                 self.logged(t, op);
@@ -68,11 +71,15 @@ impl World {
 
     /// The oldest layout version among the scopes of the inode.
     fn min_layout(&self, inode: InodeId) -> LayoutVersion {
-        scopes(inode).into_iter().map(|s| self.store.layout_version(s).0).min().unwrap_or_default()
+        scopes(inode)
+            .into_iter()
+            .map(|s| self.store.layout_version_and_durability(s).0)
+            .min()
+            .unwrap_or_default()
     }
 
     /// Lowest generation that may write to a scope, according to the model.
-    fn least(&self, scope: Scope) -> Generation {
+    fn least(&self, scope: FileScope) -> Generation {
         let Some(i) = self.head.inodes.get(&scope) else { return Generation(0) };
         if self.rule == Break::TagsGoBack { i.min_generation } else { i.least() }
     }
@@ -87,7 +94,8 @@ impl World {
             return Ok(());
         }
         let file = &self.files[f];
-        let base = BaseLayout { content: file.content, valid_bytes: file.valid };
+        let backing_object =
+            BackingObjectLayout { content_id: file.content, object_valid_bytes: file.valid };
         let (inode, current) = (file.inode, file.generation);
         let stale = self.rng.random_bool(0.08) && current.0 > 0;
         let generation = if stale { Generation(current.0 - 1) } else { current };
@@ -101,8 +109,8 @@ impl World {
         let len = match self.rng.random_range(kinds) {
             0..4 => self.rng.random_range(1..5000),
             4..6 => 4096 * self.rng.random_range(1..9),
-            6..8 => self.rng.random_range(1..=IN_JOURNAL_BYTES_MAX),
-            8 => self.rng.random_range(IN_JOURNAL_BYTES_MAX..200_000),
+            6..8 => self.rng.random_range(1..=JOURNALED_WRITE_BYTES_MAX),
+            8 => self.rng.random_range(JOURNALED_WRITE_BYTES_MAX..200_000),
             _ => 4096 * self.rng.random_range(9..200),
         };
         let reach = [40_000, 400_000, CHUNK_BYTES][self.rng.random_range(0..3)];
@@ -122,15 +130,15 @@ impl World {
         let op = WriteOp {
             inode,
             chunk: ChunkIndex(chunk),
-            offset,
+            byte_offset_in_chunk: offset,
             len,
-            generation,
+            write_generation: generation,
             session,
-            sequence: Sequence(sequence),
-            answered_below: Sequence(below.min(sequence)),
-            base,
+            request_sequence: Sequence(sequence),
+            lowest_unanswered_sequence: Sequence(below.min(sequence)),
+            backing_object,
         };
-        let min_generation = self.least(Scope::of(inode, ChunkIndex(chunk), PGS));
+        let min_generation = self.least(FileScope::containing_chunk(inode, ChunkIndex(chunk), PGS));
         let pg = PgId::of_chunk(inode, op.chunk, PGS).0;
         let plan = match self.store.begin_write(&op) {
             Ok(plan) => plan,
@@ -141,7 +149,7 @@ impl World {
                         let credited =
                             if self.rule == Break::CreditRetry { generation } else { said };
                         let known = self.durable.seen(session, sequence);
-                        ensure(known == Seen::Applied(credited), || {
+                        ensure(known == WriteDedupStatus::Applied(credited), || {
                             format!("applied under {credited}? the model: {known:?}")
                         })?;
                         self.counts.duplicates += 1;
@@ -150,7 +158,9 @@ impl World {
                     }
                     WriteError::Answered => {
                         let known = self.durable.seen(session, sequence);
-                        ensure(known == Seen::Answered, || format!("model: {known:?}"))?;
+                        ensure(known == WriteDedupStatus::Answered, || {
+                            format!("model: {known:?}")
+                        })?;
                         self.clients[c].retry.retain(|s| *s != sequence);
                         self.clients[c].open.remove(&sequence);
                     }
@@ -178,7 +188,7 @@ impl World {
             "a write below the minimum generation was accepted".into()
         })?;
         ensure(!self.head.frozen.contains_key(&pg), || "a write to a frozen group".into())?;
-        ensure(self.durable.seen(session, sequence) == Seen::New, || {
+        ensure(self.durable.seen(session, sequence) == WriteDedupStatus::New, || {
             "a duplicate was accepted".into()
         })?;
         let client = &mut self.clients[c];
@@ -187,19 +197,19 @@ impl World {
         client.retry.retain(|s| *s != sequence);
         let payload = self.random_bytes(len as usize);
         // The expected contents of the blocks, from the model alone.
-        let object = &self.objects[&(inode, base.content)];
-        let scope = Scope::of(inode, ChunkIndex(chunk), PGS);
+        let object = &self.objects[&(inode, backing_object.content_id)];
+        let scope = FileScope::containing_chunk(inode, ChunkIndex(chunk), PGS);
         let dirty = self.head.inodes.get(&scope).map(|i| &i.dirty);
         let mut bytes = Vec::new();
-        for b in plan.first_block..plan.first_block + plan.blocks {
+        for b in plan.first_block..plan.first_block + plan.block_count {
             match dirty.and_then(|d| d.get(&(chunk, b))) {
                 Some((_, d)) => bytes.extend_from_slice(d),
-                None => bytes.extend(object.block((chunk, b), base.valid_bytes)),
+                None => bytes.extend(object.block((chunk, b), backing_object.object_valid_bytes)),
             }
         }
         bytes[offset as usize % 4096..][..payload.len()].copy_from_slice(&payload);
         let expected = bytes.chunks(4096).map(Block::from).collect();
-        let left = plan.writes.clone();
+        let left = plan.device_writes.clone();
         self.plans.push(Plan { plan, op, payload, buffer: None, expected, left });
         Ok(())
     }
@@ -229,38 +239,41 @@ impl World {
             let k = self.rng.random_range(0..self.plans[i].left.len());
             let w = self.plans[i].left.swap_remove(k);
             let p = &self.plans[i];
-            let bytes = &p.buffer.as_ref().expect("resolved above")[w.range];
-            self.disk.write(w.offset, bytes);
+            let bytes = &p.buffer.as_ref().expect("resolved above")[w.buffer_byte_range];
+            self.disk.write(w.device_byte_offset, bytes);
             return Ok(());
         }
         let p = self.plans.swap_remove(i);
         let id = p.plan.id;
         if self.rng.random_bool(0.05) {
             self.store.abort_write(id);
-            self.clients[p.op.session.0 as usize - 1].open.remove(&p.op.sequence.0);
+            self.clients[p.op.session.0 as usize - 1].open.remove(&p.op.request_sequence.0);
             return Ok(());
         }
         let buffer = p.buffer.expect("resolved above");
         let crcs: Vec<u32> = buffer.chunks(4096).map(crc32c).collect();
-        let in_journal = if p.plan.in_journal { &buffer[..] } else { &[] };
+        let in_journal = if p.plan.is_data_in_journal { &buffer[..] } else { &[] };
         match self.store.commit_write(id, &crcs, in_journal) {
             Ok(ticket) => {
                 self.counts.writes += 1;
-                let min_generation = self.least(Scope::of(p.op.inode, p.op.chunk, PGS));
-                ensure(p.op.generation >= min_generation, || {
+                let min_generation =
+                    self.least(FileScope::containing_chunk(p.op.inode, p.op.chunk, PGS));
+                ensure(p.op.write_generation >= min_generation, || {
                     "a commit below the minimum generation".into()
                 })?;
-                let end = p.op.chunk.start() + u64::from(p.op.offset) + u64::from(p.op.len);
+                let end = p.op.chunk.start_offset()
+                    + u64::from(p.op.byte_offset_in_chunk)
+                    + u64::from(p.op.len);
                 let op = Op::Write {
                     inode: p.op.inode,
                     chunk: p.op.chunk.0,
                     first: p.plan.first_block,
                     blocks: p.expected,
                     end,
-                    generation: p.op.generation,
+                    generation: p.op.write_generation,
                     session: p.op.session,
-                    sequence: p.op.sequence.0,
-                    below: p.op.answered_below.0,
+                    sequence: p.op.request_sequence.0,
+                    below: p.op.lowest_unanswered_sequence.0,
                 };
                 self.logged(ticket, op);
             }
@@ -270,7 +283,7 @@ impl World {
                 | WriteError::Dropped,
             ) => {
                 self.counts.refused += 1;
-                self.clients[p.op.session.0 as usize - 1].open.remove(&p.op.sequence.0);
+                self.clients[p.op.session.0 as usize - 1].open.remove(&p.op.request_sequence.0);
             }
             Err(e) => return Err(format!("commit_write: {e}")),
         }
@@ -283,25 +296,27 @@ impl World {
         op: &WriteOp,
         payload: &[u8],
     ) -> Result<Vec<u8>, String> {
-        let mut buffer = vec![0xeeu8; plan.blocks as usize * 4096];
-        buffer[plan.head..plan.head + payload.len()].copy_from_slice(payload);
-        for e in &plan.edges {
-            let old = match e.source {
-                EdgeSource::Zero => vec![0u8; 4096],
-                EdgeSource::Device { offset, crc, valid } => {
+        let mut buffer = vec![0xeeu8; plan.block_count as usize * 4096];
+        buffer[plan.payload_offset_in_buffer..plan.payload_offset_in_buffer + payload.len()]
+            .copy_from_slice(payload);
+        for e in &plan.partial_blocks {
+            let old = match e.old_data_source {
+                OldBlockDataSource::Zero => vec![0u8; 4096],
+                OldBlockDataSource::Device { offset, crc, valid } => {
                     let mut b = self.disk.read(offset, 4096).to_vec();
                     ensure(crc32c(&b) == crc, || "an edge does not match its checksum".into())?;
                     b[valid as usize..].fill(0);
                     b
                 }
-                EdgeSource::Miss { valid } => {
-                    let object = &self.objects[&(op.inode, op.base.content)];
-                    let start = block_start((op.chunk.0, e.block));
-                    object.block((op.chunk.0, e.block), start + u64::from(valid))
+                OldBlockDataSource::Miss { valid } => {
+                    let object = &self.objects[&(op.inode, op.backing_object.content_id)];
+                    let start = block_start((op.chunk.0, e.block_in_chunk));
+                    object.block((op.chunk.0, e.block_in_chunk), start + u64::from(valid))
                 }
             };
-            for r in &e.fill {
-                buffer[e.at + r.start..e.at + r.end].copy_from_slice(&old[r.clone()]);
+            for r in &e.preserved_byte_ranges {
+                buffer[e.offset_in_buffer + r.start..e.offset_in_buffer + r.end]
+                    .copy_from_slice(&old[r.clone()]);
             }
         }
         Ok(buffer)
@@ -317,7 +332,8 @@ impl World {
         };
         let inode = self.files[f].inode;
         let Some((g, phase)) = self.files[f].flush.take() else {
-            let holds = |s: Scope| self.head.inodes.get(&s).is_some_and(|i| !i.dirty.is_empty());
+            let holds =
+                |s: FileScope| self.head.inodes.get(&s).is_some_and(|i| !i.dirty.is_empty());
             let dirty = scopes(inode).into_iter().any(holds);
             if dirty && self.rng.random_bool(0.2) {
                 // The flush was aborted before the seal: the next generation is granted, and the
@@ -333,13 +349,13 @@ impl World {
             Phase::Sealing => {
                 let mut sealed = true;
                 for scope in scopes(inode) {
-                    let mut r = self.store.seal(scope, g);
+                    let mut r = self.store.seal_write_generation(scope, g);
                     if matches!(r, Err(ControlError::TooManySeals { .. })) {
                         // Aborts were lost: the leader repeats the newest one.
                         let older = Generation(g.0 - 1);
-                        let aborted = self.store.flush_aborted(scope, older);
+                        let aborted = self.store.record_flush_aborted(scope, older);
                         self.control(aborted, Op::Aborted(scope, older))?;
-                        r = Err(ControlError::Wait(WaitFor::Control));
+                        r = Err(ControlError::Wait(MutationWaitReason::Control));
                     }
                     sealed &= matches!(r, Ok(None));
                     self.control(r, Op::Seal(scope, g))?;
@@ -359,18 +375,18 @@ impl World {
                     Some(Phase::Aborting { sent: None })
                 } else {
                     let file = &mut self.files[f];
-                    let valid_bytes = object.len.min(limit);
-                    let done = FlushDone {
+                    let new_object_valid_bytes = object.len.min(limit);
+                    let done = FlushCommitNotification {
                         inode,
-                        generation: g,
-                        content,
-                        old_content: file.content,
-                        valid_bytes,
-                        old_valid_bytes: old_valid,
+                        flushed_generation: g,
+                        new_content_id: content,
+                        old_content_id: file.content,
+                        new_object_valid_bytes,
+                        old_object_valid_bytes: old_valid,
                     };
                     self.objects.insert((inode, content), object);
                     file.content = content;
-                    file.valid = valid_bytes;
+                    file.valid = new_object_valid_bytes;
                     file.version.0 += 1;
                     Some(Phase::Committed { done, sent: None })
                 }
@@ -385,7 +401,7 @@ impl World {
             Phase::Committed { done, sent: None } => {
                 let (mut nothing, mut waits, mut sent) = (true, false, None);
                 for scope in scopes(inode) {
-                    let r = self.store.flush_done(scope.pg, &done);
+                    let r = self.store.record_flush_done(scope.pg, &done);
                     nothing &= matches!(r, Ok(None));
                     waits |= matches!(r, Err(ControlError::Wait(_)));
                     sent = sent.max(self.control(r, Op::FlushDone(scope.pg, done))?);
@@ -404,7 +420,7 @@ impl World {
                 } else {
                     let (mut nothing, mut waits, mut sent) = (true, false, None);
                     for scope in scopes(inode) {
-                        let r = self.store.flush_aborted(scope, g);
+                        let r = self.store.record_flush_aborted(scope, g);
                         nothing &= matches!(r, Ok(None));
                         waits |= matches!(r, Err(ControlError::Wait(_)));
                         sent = sent.max(self.control(r, Op::Aborted(scope, g))?);
@@ -436,37 +452,44 @@ impl World {
             let Some((blocks, mark)) = model else {
                 return Err("the store has a seal that the model doesn't have".into());
             };
-            let sealed = self.store.sealed(scope, g).ok_or("a durable seal has no answer")?;
-            ensure(sealed.high_water == mark, || "high water".into())?;
+            let sealed =
+                self.store.sealed_dirty_ranges(scope, g).ok_or("a durable seal has no answer")?;
+            ensure(sealed.written_end_offset == mark, || "high water".into())?;
             snapshot.extend(blocks);
             high = high.max(mark);
         }
         let old = &self.objects[&(inode, base)];
         let mut object = Object { len: old_valid.max(high), blocks: BTreeMap::new() };
-        let layout = BaseLayout { content: base, valid_bytes: old_valid };
+        let layout = BackingObjectLayout { content_id: base, object_valid_bytes: old_valid };
         for chunk in CHUNKS {
             let plan = self
                 .store
-                .plan_read_pinned(inode, g, ChunkIndex(chunk), 0..CHUNK_BLOCKS, layout)
+                .plan_read_of_sealed_generation(
+                    inode,
+                    g,
+                    ChunkIndex(chunk),
+                    0..CHUNK_BLOCKS,
+                    layout,
+                )
                 .ok_or("sealed and not readable")?;
-            for p in &plan.pieces {
-                let bytes = match p.source {
-                    PieceSource::Device { .. } => Some(read_piece(&self.disk, &p.source)?),
+            for p in &plan.segments {
+                let bytes = match p.data_source {
+                    BlockDataSource::Device { .. } => Some(read_piece(&self.disk, &p.data_source)?),
                     _ => None,
                 };
                 for (i, b) in p.blocks.clone().enumerate() {
                     let want = snapshot
                         .get(&(chunk, b))
                         .map_or_else(|| old.block((chunk, b), old_valid), |b| b.to_vec());
-                    let got = match (&bytes, &p.source) {
+                    let got = match (&bytes, &p.data_source) {
                         (Some(v), _) => v[i].clone(),
-                        (_, PieceSource::Miss) => old.block((chunk, b), old_valid),
+                        (_, BlockDataSource::Miss) => old.block((chunk, b), old_valid),
                         _ => vec![0; 4096],
                     };
                     ensure(got == want, || {
                         format!(
                             "pinned block {b} of chunk {chunk} of {inode} at {g} is wrong: {:?}",
-                            p.source
+                            p.data_source
                         )
                     })?;
                     if want.iter().any(|b| *b != 0) {
@@ -474,8 +497,8 @@ impl World {
                     }
                 }
             }
-            if let Some(guard) = plan.guard {
-                self.store.release(guard);
+            if let Some(guard) = plan.block_reuse_guard {
+                self.store.release_read_guard(guard);
             }
         }
         let file = &mut self.files[f];
@@ -486,7 +509,7 @@ impl World {
 
     pub fn truncate(&mut self) {
         let f = self.rng.random_range(0..self.files.len());
-        let at = match self.rng.random_range(0..3) {
+        let new_size_bytes = match self.rng.random_range(0..3) {
             0 => 0,
             1 => self.rng.random_range(0..100_000),
             _ => {
@@ -495,7 +518,8 @@ impl World {
             }
         };
         let inode = self.files[f].inode;
-        let layout = |s: &Scope| self.durable.inodes.get(s).map_or(LayoutVersion(0), |i| i.layout);
+        let layout =
+            |s: &FileScope| self.durable.inodes.get(s).map_or(LayoutVersion(0), |i| i.layout);
         let acked = scopes(inode).iter().map(layout).min().unwrap_or_default();
         let file = &mut self.files[f];
         if matches!(file.flush, Some((_, Phase::Sealing))) {
@@ -508,12 +532,13 @@ impl World {
         if file.truncates.len() == 8 {
             return;
         }
-        file.truncates.push(PendingTruncate { generation: file.generation, at });
+        file.truncates
+            .push(PendingTruncate { last_affected_generation: file.generation, new_size_bytes });
         file.generation.0 += 1;
-        file.valid = file.valid.min(at);
+        file.valid = file.valid.min(new_size_bytes);
         file.version.0 += 1;
         if let Some((_, Phase::Sealed { limit, .. })) = &mut file.flush {
-            *limit = (*limit).min(at);
+            *limit = (*limit).min(new_size_bytes);
         }
         self.counts.truncates += 1;
     }
@@ -531,27 +556,29 @@ impl World {
             return Ok(());
         }
         let file = &self.files[f];
-        let (inode, base) =
-            (file.inode, BaseLayout { content: file.content, valid_bytes: file.valid });
+        let (inode, base) = (
+            file.inode,
+            BackingObjectLayout { content_id: file.content, object_valid_bytes: file.valid },
+        );
         let chunk = CHUNKS[self.rng.random_range(0..CHUNKS.len())];
         let first = self.rng.random_range(0..100);
         let end = first + self.rng.random_range(1..100);
         let plan = self.store.plan_read(inode, ChunkIndex(chunk), first..end, base);
-        let object = &self.objects[&(inode, base.content)];
-        let scope = Scope::of(inode, ChunkIndex(chunk), PGS);
+        let object = &self.objects[&(inode, base.content_id)];
+        let scope = FileScope::containing_chunk(inode, ChunkIndex(chunk), PGS);
         let dirty = self.durable.inodes.get(&scope).map(|i| &i.dirty);
         let expected = (first..end)
             .map(|b| match dirty.and_then(|d| d.get(&(chunk, b))) {
                 Some((_, d)) => Expected::Dirty(d.clone()),
-                None if block_start((chunk, b)) >= base.valid_bytes => Expected::Hole,
-                None => Expected::Base(object.block((chunk, b), base.valid_bytes)),
+                None if block_start((chunk, b)) >= base.object_valid_bytes => Expected::Hole,
+                None => Expected::Base(object.block((chunk, b), base.object_valid_bytes)),
             })
             .collect();
         let mut read = OpenRead { plan, expected, released: false };
         if self.rule == Break::ReleaseEarly
-            && let Some(g) = read.plan.guard.take()
+            && let Some(g) = read.plan.block_reuse_guard.take()
         {
-            self.store.release(g);
+            self.store.release_read_guard(g);
             read.released = true;
         }
         if self.reads.len() < 4 {
@@ -565,30 +592,30 @@ impl World {
     pub fn finish_read(&mut self, r: OpenRead) -> Check {
         self.counts.reads += 1;
         let mut expected = r.expected.iter();
-        for p in &r.plan.pieces {
-            let bytes = match &p.source {
-                PieceSource::Device { .. } => Some(read_piece(&self.disk, &p.source)?),
+        for p in &r.plan.segments {
+            let bytes = match &p.data_source {
+                BlockDataSource::Device { .. } => Some(read_piece(&self.disk, &p.data_source)?),
                 _ => None,
             };
             for (i, b) in p.blocks.clone().enumerate() {
-                let ok = match (&p.source, expected.next()) {
-                    (PieceSource::Device { dirty: true, .. }, Some(Expected::Dirty(d))) => {
+                let ok = match (&p.data_source, expected.next()) {
+                    (BlockDataSource::Device { dirty: true, .. }, Some(Expected::Dirty(d))) => {
                         bytes.as_ref().is_some_and(|v| v[i][..] == d[..])
                     }
-                    (PieceSource::Device { dirty: false, .. }, Some(Expected::Base(d))) => {
+                    (BlockDataSource::Device { dirty: false, .. }, Some(Expected::Base(d))) => {
                         bytes.as_ref().is_some_and(|v| v[i] == *d)
                     }
-                    (PieceSource::Zero, Some(Expected::Hole))
-                    | (PieceSource::Miss, Some(Expected::Base(_))) => true,
+                    (BlockDataSource::Zero, Some(Expected::Hole))
+                    | (BlockDataSource::Miss, Some(Expected::Base(_))) => true,
                     _ => false,
                 };
                 ensure(ok, || format!("read of block {b} is wrong ({:?})", p.blocks))?;
             }
         }
         ensure(expected.next().is_none(), || "a read left blocks out".into())?;
-        assert!(r.plan.guard.is_none() || !r.released);
-        if let Some(g) = r.plan.guard {
-            self.store.release(g);
+        assert!(r.plan.block_reuse_guard.is_none() || !r.released);
+        if let Some(g) = r.plan.block_reuse_guard {
+            self.store.release_read_guard(g);
         }
         Ok(())
     }
@@ -599,37 +626,38 @@ impl World {
             return Ok(());
         }
         let file = &self.files[f];
-        let (inode, content, valid) = (file.inode, file.content, file.valid);
+        let (inode, content_id, valid) = (file.inode, file.content, file.valid);
         let chunk = CHUNKS[self.rng.random_range(0..CHUNKS.len())];
-        let base = BaseLayout { content, valid_bytes: valid };
+        let base = BackingObjectLayout { content_id, object_valid_bytes: valid };
         let plan = self.store.plan_read(inode, ChunkIndex(chunk), 0..CHUNK_BLOCKS, base);
-        if let Some(g) = plan.guard {
-            self.store.release(g);
+        if let Some(g) = plan.block_reuse_guard {
+            self.store.release_read_guard(g);
         }
-        let Some(miss) = plan.pieces.iter().find(|p| p.source == PieceSource::Miss) else {
+        let Some(miss) = plan.segments.iter().find(|p| p.data_source == BlockDataSource::Miss)
+        else {
             return Ok(());
         };
         let first = miss.blocks.start;
-        let blocks = (miss.blocks.end - first).min(self.rng.random_range(1..64));
-        let last = block_start((chunk, first + blocks - 1));
-        let op = FillOp {
+        let block_count = (miss.blocks.end - first).min(self.rng.random_range(1..64));
+        let last = block_start((chunk, first + block_count - 1));
+        let op = CacheFillOp {
             inode,
             chunk: ChunkIndex(chunk),
             first_block: first,
-            blocks,
-            content,
-            tail_valid: (valid - last).min(4096) as u32,
+            block_count,
+            content_id,
+            last_block_valid_bytes: (valid - last).min(4096) as u32,
         };
-        let plan = match self.store.begin_fill(&op) {
+        let plan = match self.store.begin_cache_fill(&op) {
             Ok(plan) => plan,
             Err(WriteError::NoSpace { .. }) => return self.evict(),
             Err(WriteError::Wait(_) | WriteError::Frozen { .. }) => return Ok(()),
             Err(e) => return Err(format!("begin_fill: {e}")),
         };
-        let object = &self.objects[&(inode, content)];
+        let object = &self.objects[&(inode, content_id)];
         let bytes: Vec<u8> =
-            (first..first + blocks).flat_map(|b| object.block((chunk, b), valid)).collect();
-        let left = plan.writes.clone();
+            (first..first + block_count).flat_map(|b| object.block((chunk, b), valid)).collect();
+        let left = plan.device_writes.clone();
         self.fills.push(FillPlanned { plan, bytes, left });
         Ok(())
     }
@@ -637,16 +665,16 @@ impl World {
     pub fn progress_fill(&mut self) -> Check {
         let i = self.rng.random_range(0..self.fills.len());
         if let Some(w) = self.fills[i].left.pop() {
-            self.disk.write(w.offset, &self.fills[i].bytes[w.range]);
+            self.disk.write(w.device_byte_offset, &self.fills[i].bytes[w.buffer_byte_range]);
             return Ok(());
         }
         let f = self.fills.swap_remove(i);
         if self.rng.random_bool(0.1) {
-            self.store.abort_fill(f.plan.id);
+            self.store.abort_cache_fill(f.plan.id);
             return Ok(());
         }
         let crcs: Vec<u32> = f.bytes.chunks(4096).map(crc32c).collect();
-        match self.store.commit_fill(f.plan.id, &crcs) {
+        match self.store.commit_cache_fill(f.plan.id, &crcs) {
             Ok(_) => self.counts.fills += 1,
             Err(WriteError::Dropped) => {}
             Err(e) => return Err(format!("commit_fill: {e}")),
@@ -656,9 +684,9 @@ impl World {
 
     pub fn evict(&mut self) -> Check {
         let r = if self.rng.random_bool(0.1) {
-            self.store.evict_clean(&[self.files[0].inode]).map(|_| None)
+            self.store.evict_clean_data_of_inodes(&[self.files[0].inode]).map(|_| None)
         } else {
-            self.store.evict(self.rng.random_range(1..500_000))
+            self.store.evict_clean_bytes(self.rng.random_range(1..500_000))
         };
         match r {
             Ok(Some(_)) => self.counts.evictions += 1,
@@ -674,22 +702,23 @@ impl World {
         match self.rng.random_range(0..12) {
             0..2 => {
                 self.counts.freezes += 1;
-                let r = self.store.freeze(PgId(pg), epoch);
+                let r = self.store.freeze_pg_writes(PgId(pg), epoch);
                 self.control(r, Op::Frozen(pg, epoch))?;
             }
             2..7 => {
                 let frozen = self.head.frozen.iter().next().map(|(p, e)| (*p, *e));
                 let (pg, epoch) = frozen.unwrap_or((pg, epoch));
-                let r = self.store.thaw(PgId(pg), epoch);
+                let r = self.store.thaw_pg_writes(PgId(pg), epoch);
                 self.control(r, Op::Thaw(pg, epoch))?;
             }
-            7 => match self.store.release_pg(PgId(pg), epoch) {
+            7 => match self.store.release_migrated_pg(PgId(pg), epoch) {
                 Err(ControlError::StillDirty { .. }) => {}
                 r => {
                     self.control(r, Op::Released(pg))?;
                     // Until the release is durable, the store counts the group as frozen, but the
                     // model doesn't: wait.
-                    while self.store.frozen(PgId(pg)).is_some() && self.store.pending().records > 0
+                    while self.store.pg_frozen_epoch(PgId(pg)).is_some()
+                        && self.store.journal_backlog().record_count > 0
                         || self.batch.is_some()
                     {
                         self.complete_batch()?;
@@ -712,7 +741,7 @@ impl World {
                             .inodes
                             .get(&scope)
                             .is_none_or(|i| i.min_generation < min_generation);
-                        let r = self.store.set_min_generation(scope, min_generation);
+                        let r = self.store.fence_generations_below(scope, min_generation);
                         if fresh
                             && self.control(r, Op::MinGeneration(scope, min_generation))?.is_some()
                         {
@@ -723,7 +752,7 @@ impl World {
             }
             9..=10 => {
                 let node = NodeId(self.rng.random_range(1..5));
-                let r = self.store.set_node(node);
+                let r = self.store.persist_node_id(node);
                 self.control(r, Op::Node(node))?;
             }
             _ => {
@@ -740,7 +769,7 @@ impl World {
         for inode in self.gone.clone() {
             if self.rng.random_bool(0.5) {
                 for scope in scopes(inode) {
-                    let r = self.store.drop_inode(scope);
+                    let r = self.store.drop_inode_in_pg(scope);
                     self.control(r, Op::Drop(scope))?;
                 }
             }

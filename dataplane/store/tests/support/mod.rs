@@ -16,7 +16,7 @@ pub struct Memory {
     pub pages: BTreeMap<u64, Vec<u8>>,
 }
 
-impl OpenDevice for Memory {
+impl BlockingDeviceIo for Memory {
     fn len(&self) -> io::Result<u64> {
         Ok(self.bytes)
     }
@@ -40,8 +40,14 @@ impl OpenDevice for Memory {
     }
 }
 
-pub fn identity() -> Identity {
-    Identity { cluster: CLUSTER, store: 99, node: NodeId(0), core: CoreId(0), pg_count: 8.into() }
+pub fn identity() -> StoreIdentity {
+    StoreIdentity {
+        cluster_id: CLUSTER,
+        store_id: 99,
+        node_id: NodeId(0),
+        core_id: CoreId(0),
+        pg_count: 8.into(),
+    }
 }
 
 pub struct Rig {
@@ -53,7 +59,7 @@ pub struct Rig {
 pub const INODE: InodeId = InodeId(42);
 pub const CHUNK: ChunkIndex = ChunkIndex(0);
 /// The scope of the chunk, with eight groups.
-pub const SCOPE: Scope = Scope { inode: INODE, pg: PgId(3) };
+pub const SCOPE: FileScope = FileScope { inode: INODE, pg: PgId(3) };
 
 impl Rig {
     pub fn new(bytes: u64) -> Self {
@@ -65,67 +71,79 @@ impl Rig {
         let store = Store::open(&mut disk, CLUSTER).expect("opens");
         Self { disk, store, sequence: 1 }
     }
-    pub fn op(&mut self, offset: u32, len: u32, g: u64, base: BaseLayout) -> WriteOp {
+    pub fn op(
+        &mut self,
+        byte_offset_in_chunk: u32,
+        len: u32,
+        g: u64,
+        backing_object: BackingObjectLayout,
+    ) -> WriteOp {
         self.sequence += 1;
         WriteOp {
             inode: INODE,
             chunk: CHUNK,
-            offset,
+            byte_offset_in_chunk,
             len,
-            generation: Generation(g),
+            write_generation: Generation(g),
             session: SessionId(1),
-            sequence: Sequence(self.sequence),
-            answered_below: Sequence(self.sequence),
-            base,
+            request_sequence: Sequence(self.sequence),
+            lowest_unanswered_sequence: Sequence(self.sequence),
+            backing_object,
         }
     }
     /// Plans, merges and commits a write; it isn't durable yet.
-    pub fn write_op(&mut self, op: &WriteOp, byte: u8) -> Result<Ticket, WriteError> {
+    pub fn write_op(&mut self, op: &WriteOp, byte: u8) -> Result<JournalTicket, WriteError> {
         let plan = self.store.begin_write(op)?;
-        let mut buffer = vec![0u8; plan.blocks as usize * 4096];
-        buffer[plan.head..plan.head + op.len as usize].fill(byte);
-        for e in &plan.edges {
+        let mut buffer = vec![0u8; plan.block_count as usize * 4096];
+        buffer[plan.payload_offset_in_buffer..plan.payload_offset_in_buffer + op.len as usize]
+            .fill(byte);
+        for e in &plan.partial_blocks {
             let mut old = vec![0u8; 4096];
-            match e.source {
-                EdgeSource::Zero => {}
-                EdgeSource::Device { offset, crc, valid } => {
+            match e.old_data_source {
+                OldBlockDataSource::Zero => {}
+                OldBlockDataSource::Device { offset, crc, valid } => {
                     self.disk.read_at(offset, &mut old).expect("memory");
                     assert_eq!(crc32c(&old), crc);
                     old[valid as usize..].fill(0);
                 }
-                EdgeSource::Miss { valid } => old[..valid as usize].fill(b'S'),
+                OldBlockDataSource::Miss { valid } => old[..valid as usize].fill(b'S'),
             }
-            for r in &e.fill {
-                buffer[e.at + r.start..e.at + r.end].copy_from_slice(&old[r.clone()]);
+            for r in &e.preserved_byte_ranges {
+                buffer[e.offset_in_buffer + r.start..e.offset_in_buffer + r.end]
+                    .copy_from_slice(&old[r.clone()]);
             }
         }
         let crcs: Vec<u32> = buffer.chunks(4096).map(crc32c).collect();
-        for w in &plan.writes {
-            self.disk.write_at(w.offset, &buffer[w.range.clone()]).expect("memory");
+        for w in &plan.device_writes {
+            self.disk
+                .write_at(w.device_byte_offset, &buffer[w.buffer_byte_range.clone()])
+                .expect("memory");
         }
-        self.store.commit_write(plan.id, &crcs, if plan.in_journal { &buffer } else { &[] })
+        self.store.commit_write(plan.id, &crcs, if plan.is_data_in_journal { &buffer } else { &[] })
     }
-    pub fn write(&mut self, offset: u32, len: u32, g: u64, byte: u8, base: BaseLayout) {
+    pub fn write(&mut self, offset: u32, len: u32, g: u64, byte: u8, base: BackingObjectLayout) {
         let op = self.op(offset, len, g, base);
         self.write_op(&op, byte).expect("accepted");
         self.settle();
     }
-    pub fn fill(&mut self, first_block: u32, blocks: u32, content: u64, byte: u8, tail: u32) {
-        let op = FillOp {
+    pub fn fill(&mut self, first_block: u32, block_count: u32, content: u64, byte: u8, tail: u32) {
+        let op = CacheFillOp {
             inode: INODE,
             chunk: CHUNK,
             first_block,
-            blocks,
-            content: ContentId(content),
-            tail_valid: tail,
+            block_count,
+            content_id: ContentId(content),
+            last_block_valid_bytes: tail,
         };
-        let plan = self.store.begin_fill(&op).expect("space");
-        let bytes = vec![byte; blocks as usize * 4096];
-        for w in &plan.writes {
-            self.disk.write_at(w.offset, &bytes[w.range.clone()]).expect("memory");
+        let plan = self.store.begin_cache_fill(&op).expect("space");
+        let bytes = vec![byte; block_count as usize * 4096];
+        for w in &plan.device_writes {
+            self.disk
+                .write_at(w.device_byte_offset, &bytes[w.buffer_byte_range.clone()])
+                .expect("memory");
         }
         let crcs: Vec<u32> = bytes.chunks(4096).map(crc32c).collect();
-        self.store.commit_fill(plan.id, &crcs).expect("commits");
+        self.store.commit_cache_fill(plan.id, &crcs).expect("commits");
         self.settle();
     }
     /// Makes everything durable, and drives the checkpoint as far as possible.
@@ -133,11 +151,11 @@ impl Rig {
         loop {
             let mut moved = false;
             while let Some(b) = self.store.take_batch() {
-                self.disk.write_at(b.offset, &b.bytes).expect("memory");
-                self.store.batch_durable(b.id).expect("in flight");
+                self.disk.write_at(b.device_byte_offset, &b.bytes).expect("memory");
+                self.store.apply_durable_batch(b.id).expect("in flight");
                 moved = true;
             }
-            if self.store.checkpoint_due() {
+            if self.store.is_checkpoint_due() {
                 self.store.begin_checkpoint();
             }
             match self.store.checkpoint_step() {
@@ -145,8 +163,8 @@ impl Rig {
                 CheckpointStep::Relocate { token, moves } => {
                     for m in moves {
                         let mut bytes = vec![0u8; m.bytes as usize];
-                        self.disk.read_at(m.from, &mut bytes).expect("memory");
-                        self.disk.write_at(m.to, &bytes).expect("memory");
+                        self.disk.read_at(m.source_byte_offset, &mut bytes).expect("memory");
+                        self.disk.write_at(m.target_byte_offset, &bytes).expect("memory");
                     }
                     self.store.checkpoint_done(token).expect("in flight");
                     moved = true;
@@ -174,12 +192,12 @@ impl Rig {
     pub fn reopen(&mut self) {
         self.store = Store::open(&mut self.disk, CLUSTER).expect("opens");
     }
-    pub fn done(&mut self, r: Result<Option<Ticket>, ControlError>) {
+    pub fn done(&mut self, r: Result<Option<JournalTicket>, ControlError>) {
         r.expect("accepted");
         self.settle();
     }
     /// The bytes of a range of blocks; a miss reads as 'S'.
-    pub fn read(&mut self, blocks: std::ops::Range<u32>, base: BaseLayout) -> Vec<u8> {
+    pub fn read(&mut self, blocks: std::ops::Range<u32>, base: BackingObjectLayout) -> Vec<u8> {
         let plan = self.store.plan_read(INODE, CHUNK, blocks, base);
         self.bytes(plan)
     }
@@ -187,29 +205,30 @@ impl Rig {
         &mut self,
         g: u64,
         blocks: std::ops::Range<u32>,
-        base: BaseLayout,
+        base: BackingObjectLayout,
     ) -> Vec<u8> {
-        let plan = self.store.plan_read_pinned(INODE, Generation(g), CHUNK, blocks, base);
+        let plan =
+            self.store.plan_read_of_sealed_generation(INODE, Generation(g), CHUNK, blocks, base);
         self.bytes(plan.expect("sealed"))
     }
     pub fn bytes(&mut self, plan: ReadPlan) -> Vec<u8> {
         let mut out = Vec::new();
-        for p in &plan.pieces {
+        for p in &plan.segments {
             let mut bytes = vec![0u8; p.blocks.len() * 4096];
-            match &p.source {
-                PieceSource::Zero => {}
-                PieceSource::Miss => bytes.fill(b'S'),
-                PieceSource::Device { offset, crcs, tail_valid, .. } => {
+            match &p.data_source {
+                BlockDataSource::Zero => {}
+                BlockDataSource::Miss => bytes.fill(b'S'),
+                BlockDataSource::Device { offset, crcs, last_block_valid_bytes, .. } => {
                     self.disk.read_at(*offset, &mut bytes).expect("memory");
                     assert!(bytes.chunks(4096).map(crc32c).eq(crcs.iter().copied()));
-                    let at = bytes.len() - 4096 + *tail_valid as usize;
+                    let at = bytes.len() - 4096 + *last_block_valid_bytes as usize;
                     bytes[at..].fill(0);
                 }
             }
             out.extend(bytes);
         }
-        if let Some(g) = plan.guard {
-            self.store.release(g);
+        if let Some(g) = plan.block_reuse_guard {
+            self.store.release_read_guard(g);
         }
         out
     }

@@ -17,7 +17,9 @@ impl World {
         let f = &mut self.files.all[file];
         f.cells.iter_mut().for_each(|c| c.history.truncate(now));
         f.since = version;
-        f.layout.truncates.push(PendingTruncate { generation: f.generation, at: 0 });
+        f.layout
+            .truncates
+            .push(PendingTruncate { last_affected_generation: f.generation, new_size_bytes: 0 });
         f.layout.version = LayoutVersion(f.layout.version.0 + 1);
         f.generation = f.generation.next();
         f.heard_truncates = [false; STRIPES];
@@ -60,7 +62,7 @@ impl World {
         self.truncate_to_zero(FILE);
         self.retry_until_quiet();
         self.new_write(FILE, LARGE);
-        let is_data = |c: &Command<AlignedBuf>| matches!(c, Command::Write { .. });
+        let is_data = |c: &IoCommand<AlignedBuf>| matches!(c, IoCommand::Write { .. });
         for turn in 0.. {
             assert!(turn < 1000, "the write never reached the device");
             if self.nodes[&1].in_flight.iter().any(is_data) {
@@ -70,18 +72,24 @@ impl World {
         }
         let node = self.nodes.get_mut(&1).expect("known");
         let slow: Vec<_> = node.in_flight.extract_if(.., |c| is_data(c)).collect();
-        let (generation, version) = (self.files.all[FILE].generation, self.map.version);
-        let done = FlushDone {
+        let (flushed_generation, version) = (self.files.all[FILE].generation, self.map.version);
+        let done = FlushCommitNotification {
             inode,
-            generation,
-            content: ContentId(2),
-            old_content: ContentId(1),
-            valid_bytes: 0,
-            old_valid_bytes: 0,
+            flushed_generation,
+            new_content_id: ContentId(2),
+            old_content_id: ContentId(1),
+            new_object_valid_bytes: 0,
+            old_object_valid_bytes: 0,
         };
-        let seal = SealItem { inode, generation, alloc_limit: 2 * STRIPE_BYTES };
-        for control in [Control::Seal(version, vec![seal]), Control::FlushDone(version, vec![done])]
-        {
+        let seal = InodeSealRequest {
+            inode,
+            generation_to_seal: flushed_generation,
+            write_offset_limit: 2 * STRIPE_BYTES,
+        };
+        for control in [
+            ControlRequest::Seal(version, vec![seal]),
+            ControlRequest::FlushDone(version, vec![done]),
+        ] {
             self.meta_ask(1, &control, Request::Discard);
             (0..200).for_each(|_| self.turn());
         }
@@ -95,7 +103,7 @@ impl World {
             self.files.again.clear();
         }
         assert!(self.asked.is_empty(), "the write has its reply");
-        let report = self.nodes[&1].core.as_ref().expect("running").report();
+        let report = self.nodes[&1].core.as_ref().expect("running").heartbeat_report();
         assert_eq!(report.stats.dirty_bytes, 0, "data of a flushed generation was journaled");
     }
 
@@ -107,13 +115,18 @@ impl World {
         self.files.all[FILE].inode = next_inode(&mut self.files.last_inode, 0..1);
         (0..CELLS.len()).for_each(|cell| self.new_write(FILE, cell));
         let seal = |w: &mut World, g| {
-            let item = SealItem { inode, generation: Generation(g), alloc_limit: STRIPE_BYTES };
-            w.meta_ask(1, &Control::Seal(w.map.version, vec![item]), Request::Discard);
+            let item = InodeSealRequest {
+                inode,
+                generation_to_seal: Generation(g),
+                write_offset_limit: STRIPE_BYTES,
+            };
+            w.meta_ask(1, &ControlRequest::Seal(w.map.version, vec![item]), Request::Discard);
             w.retry_until_quiet();
         };
-        let report = |w: &World| w.nodes[&1].core.as_ref().expect("running").report().stats;
+        let report =
+            |w: &World| w.nodes[&1].core.as_ref().expect("running").heartbeat_report().stats;
         seal(self, 1);
-        let abort = Control::FlushAborted(self.map.version, vec![(inode, Generation(1))]);
+        let abort = ControlRequest::FlushAborted(self.map.version, vec![(inode, Generation(1))]);
         self.meta_ask(1, &abort, Request::Discard);
         (0..2000).for_each(|_| self.turn());
         let before = report(self);
@@ -136,7 +149,7 @@ impl World {
         let last = &mut self.files.last_inode;
         self.files.all[FILE].inode = loop {
             let inode = next_inode(last, 0..SHARED);
-            let of = |stripe| PgId::of(inode, StripeIndex(stripe), PGS).0;
+            let of = |stripe| PgId::of_stripe(inode, StripeIndex(stripe), PGS).0;
             if (0..STRIPES as u32).map(of).eq(GROUPS) {
                 break inode;
             }

@@ -167,6 +167,6 @@ impl World {
     /// Journal records of the primary, which has no other group in use.
     fn journaled(&self) -> u64 {
         let core = self.nodes[&PRIMARY].core.as_ref().expect("it is there");
-        core.report().stats.journal_records
+        core.heartbeat_report().stats.journal_records
     }
 }

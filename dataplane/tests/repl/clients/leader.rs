@@ -17,22 +17,24 @@ impl World {
     /// Truncates a file: the command commits, then clients and the leader inform the primaries. Not
     /// if a cell to truncate is being written, because its content must be known.
     pub fn truncate(&mut self, file: usize) {
-        let at = start_of(self.rng.random_range(0..CELLS.len()));
+        let new_size_bytes = start_of(self.rng.random_range(0..CELLS.len()));
         let (now, version) = (self.tick(), self.map.version);
         let f = &mut self.files.all[file];
-        let after = |cell: &usize| start_of(*cell) >= at;
+        let after = |cell: &usize| start_of(*cell) >= new_size_bytes;
         let busy = (0..CELLS.len()).filter(after).any(|c| !f.cells[c].pending.is_empty());
         if busy || f.flush != Flush::None || f.notice.is_some() || f.layout.truncates.len() >= 8 {
             return;
         }
         (0..CELLS.len()).filter(after).for_each(|cell| f.cells[cell].history.truncate(now));
         f.since = version;
-        f.layout.truncates.push(PendingTruncate { generation: f.generation, at });
+        f.layout
+            .truncates
+            .push(PendingTruncate { last_affected_generation: f.generation, new_size_bytes });
         f.layout.version = LayoutVersion(f.layout.version.0 + 1);
         f.generation = f.generation.next();
         f.heard_truncates = [false; STRIPES];
-        if let Some(b) = f.layout.backing.as_mut() {
-            b.limit = b.limit.min(at);
+        if let Some(b) = f.layout.backing_object.as_mut() {
+            b.truncated_to_bytes = b.truncated_to_bytes.min(new_size_bytes);
         }
         self.tally.truncates += 1;
         self.trace(|| format!("file {file} is truncated at {at}"));
@@ -69,10 +71,10 @@ impl World {
             |g: &([bool; STRIPES], [bool; STRIPES])| (0..STRIPES).find(|r| !g.0[*r] && !g.1[*r]);
         let next = self.files.gone.iter().find_map(|(i, g)| Some((*i, owed(g)?)));
         let Some((inode, stripe)) = next else { return };
-        let pg = PgId::of(inode, StripeIndex(stripe as u32), PGS);
+        let pg = PgId::of_stripe(inode, StripeIndex(stripe as u32), PGS);
         let Some(n) = self.primary(pg) else { return };
         self.files.gone.get_mut(&inode).expect("known").1[stripe] = true;
-        let drop = Control::DropInodes(self.map.version, vec![inode]);
+        let drop = ControlRequest::DropInodes(self.map.version, vec![inode]);
         self.meta_ask(n, &drop, Request::Drop(inode, stripe));
     }
 
@@ -87,8 +89,8 @@ impl World {
         if let Some((told, heard)) = f.notice.clone() {
             if !heard[stripe] {
                 let notice = match told {
-                    Told::Done(done) => Control::FlushDone(version, vec![done]),
-                    Told::Aborted(g) => Control::FlushAborted(version, vec![(inode, g)]),
+                    Told::Done(done) => ControlRequest::FlushDone(version, vec![done]),
+                    Told::Aborted(g) => ControlRequest::FlushAborted(version, vec![(inode, g)]),
                 };
                 self.control(n, file, stripe, &notice, Request::Notice(file, stripe));
             }
@@ -97,7 +99,7 @@ impl World {
         if !f.layout.truncates.is_empty() {
             if !f.heard_truncates[stripe] {
                 let asked = Request::Truncate(file, stripe, f.layout.version);
-                let layouts = Control::ApplyLayouts(vec![self.grant(
+                let layouts = ControlRequest::ApplyLayouts(vec![self.grant(
                     file,
                     GrantMode::Read,
                     SessionId(0),
@@ -115,8 +117,12 @@ impl World {
             }
             Flush::Sealing(g, sealed) => {
                 if !sealed[stripe] {
-                    let item = SealItem { inode, generation: g, alloc_limit: 2 * STRIPE_BYTES };
-                    let seal = Control::Seal(version, vec![item]);
+                    let item = InodeSealRequest {
+                        inode,
+                        generation_to_seal: g,
+                        write_offset_limit: 2 * STRIPE_BYTES,
+                    };
+                    let seal = ControlRequest::Seal(version, vec![item]);
                     self.control(n, file, stripe, &seal, Request::Seal(file, g, stripe));
                 }
             }
@@ -133,7 +139,7 @@ impl World {
                 if parts[stripe].is_none() {
                     let part = UploadPart {
                         inode,
-                        generation: g,
+                        sealed_generation: g,
                         grant: self.grant(file, GrantMode::Read, SessionId(0), version),
                         key: format!("file-{file}"),
                         upload_id: format!("{g}"),
@@ -141,7 +147,7 @@ impl World {
                         stripe: StripeIndex(stripe as u32),
                         length: LENGTHS[stripe] as u32,
                     };
-                    let part = Control::UploadPart(part);
+                    let part = ControlRequest::UploadPart(part);
                     self.control(n, file, stripe, &part, Request::Part(file, g, stripe));
                 }
             }
@@ -168,23 +174,23 @@ impl World {
         n: u32,
         file: usize,
         stripe: usize,
-        control: &Control,
+        control: &ControlRequest,
         asked: Request,
     ) {
         self.files.all[file].asked[stripe] = true;
         self.meta_ask(n, control, asked);
     }
 
-    pub fn meta_ask(&mut self, n: u32, control: &Control, asked: Request) {
+    pub fn meta_ask(&mut self, n: u32, control: &ControlRequest, asked: Request) {
         self.trace(|| format!("leader asks node {n}: {asked:?}"));
         let header = Header::request(Opcode::Control, 0);
-        self.ask(n, Role::Meta, SessionId(0), (header, codec::encode(control), None), asked);
+        self.ask(n, CallerRole::Meta, SessionId(0), (header, codec::encode(control), None), asked);
     }
 
-    pub fn s3_call(&mut self, job: Job<AlignedBuf>) -> JobDone<AlignedBuf> {
-        let token = job.token;
-        match job.work {
-            Work::Fetch { key, etag, range, mut buf, at, .. } => {
+    pub fn s3_call(&mut self, job: S3Request<AlignedBuf>) -> S3Completion<AlignedBuf> {
+        let token = job.completion_token;
+        match job.operation {
+            S3Operation::Fetch { key, etag, range, mut buf, at, .. } => {
                 let object = self.s3.objects.get(&key).filter(|o| o.0 == etag);
                 let result = match object {
                     Some((_, body)) => {
@@ -202,32 +208,35 @@ impl World {
                         }
                         Ok(())
                     }
-                    None => Err(FetchError::Changed),
+                    None => Err(S3FetchError::Changed),
                 };
-                JobDone::Fetched { token, buf, result }
+                S3Completion::Fetched { token, buf, result }
             }
-            Work::UploadPart { key, part_number, body, .. } => {
+            S3Operation::UploadPart { key, part_number, body, .. } => {
                 let mut start = LENGTHS[..part_number as usize - 1].iter().sum::<u64>();
                 let mut bytes = Sparse::new();
                 for piece in body {
                     match piece {
-                        Piece::Buf(buf, range) => {
+                        PayloadSegment::Buf(buf, range) => {
                             let len = range.len() as u64;
                             bytes.push((start, buf[range].to_vec()));
                             start += len;
                         }
-                        Piece::Shared(buf, range) => {
+                        PayloadSegment::Shared(buf, range) => {
                             let len = range.len() as u64;
                             bytes.push((start, buf[range].to_vec()));
                             start += len;
                         }
-                        Piece::Zeros(n) => start += n as u64,
+                        PayloadSegment::Zeros(n) => start += n as u64,
                     }
                 }
                 self.files.etags += 1;
                 let etag = format!("p{}", self.files.etags);
                 self.s3.parts.insert(format!("{key}.{etag}"), bytes);
-                JobDone::Stored { token, outcome: StoreOutcome::Stored { etag, crcs: Vec::new() } }
+                S3Completion::Stored {
+                    token,
+                    outcome: S3UploadOutcome::Stored { etag, crcs: Vec::new() },
+                }
             }
             other => panic!("unexpected job: {other:?}"),
         }

@@ -3,17 +3,19 @@
 //! file to `name.conflict-<id>`. Nothing is lost or overwritten.
 
 use crate::limits::KEY_BYTES_MAX;
-use crate::state::tables::Ctx;
+use crate::state::tables::CommandContext;
 use crate::tree::directory::check_name;
 use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX};
-use ebb_metaplane_protocol::flush::{ForeignObject, IngestAttrs, IngestObject, RareAttrs};
+use ebb_metaplane_protocol::flush::{
+    AttrsFromS3Object, ExtraObjectAttrs, ForeignObject, ListedS3Object,
+};
 use ebb_metaplane_protocol::{FileKind, FsResult};
 
 /// Bytes that a conflict name leaves free in its S3 key, for the suffix `/<offset>-<length>`. The
 /// suffix is added if only the file's dirty ranges can be saved, as separate objects (R36).
-const RANGE_SUFFIX_BYTES_MAX: usize = 32;
+const RESCUE_KEY_SUFFIX_BYTES_MAX: usize = 32;
 
-impl Ctx<'_> {
+impl CommandContext<'_> {
     /// Handles another program's `object` that the flush of inode `id` found at `s3_key`: the inode
     /// gets a conflict name, and the object gets the original name.
     pub(crate) fn resolve_key_conflict(
@@ -25,9 +27,9 @@ impl Ctx<'_> {
         // The other program has overwritten our object at this key. If the file's clean bytes were
         // in that object, reading them now returns EIO (I4), and a flush can upload the file only
         // if all its bytes are dirty.
-        self.clear_key_owner(s3_key, id)?;
-        let n = self.read().inode(id)?;
-        if self.read().target_key(&n)?.as_deref() == Some(s3_key) {
+        self.clear_s3_key_owner(s3_key, id)?;
+        let n = self.reader().inode(id)?;
+        if self.reader().s3_key_of_inode(&n)?.as_deref() == Some(s3_key) {
             self.rename_for_conflict(id)?;
         }
         self.import_foreign_object(s3_key, object)
@@ -35,30 +37,30 @@ impl Ctx<'_> {
 
     /// Renames the inode to `name.conflict-<id>`.
     pub(crate) fn rename_for_conflict(&mut self, id: InodeId) -> FsResult<()> {
-        let n = self.read().inode(id)?;
+        let n = self.reader().inode(id)?;
         let (parent, old) = (n.parent, n.name.clone());
-        let new = self.conflict_name(parent, &old, id)?;
+        let new = self.unused_conflict_name(parent, &old, id)?;
         self.delete_entry(parent, &old);
-        self.put_entry_of(parent, &new, &n);
-        self.note_outside_name(parent)?;
-        self.raise_max_key_length(parent, new.len() + RANGE_SUFFIX_BYTES_MAX)?;
+        self.put_dir_entry_for_inode(parent, &new, &n);
+        self.recall_delegations_of_dir_holder(parent)?;
+        self.update_longest_key_suffix(parent, new.len() + RESCUE_KEY_SUFFIX_BYTES_MAX)?;
         let now = self.now;
-        self.update(id, |n| {
+        self.update_inode(id, |n| {
             n.name = new;
             n.record_attr_change(now);
         })?;
-        self.touch_dir(parent, 0)
+        self.update_dir_times_and_nlink(parent, 0)
     }
 
     /// Returns an unused name of the form `name.conflict-<id>` in `dir`. Shortens `name` if the
     /// result would exceed the length limit of a file name or of an S3 key.
-    pub(crate) fn conflict_name(
+    pub(crate) fn unused_conflict_name(
         &self,
         dir: InodeId,
         name: &[u8],
         id: InodeId,
     ) -> FsResult<Vec<u8>> {
-        let before = self.read().prefix_of(dir)?.len() + RANGE_SUFFIX_BYTES_MAX;
+        let before = self.reader().s3_prefix_of_dir(dir)?.len() + RESCUE_KEY_SUFFIX_BYTES_MAX;
         let name_bytes_max = KEY_BYTES_MAX.saturating_sub(before).min(NAME_BYTES_MAX);
         for salt in 0u32.. {
             let suffix = match salt {
@@ -70,8 +72,8 @@ impl Ctx<'_> {
                 keep -= 1;
             }
             let candidate = [&name[..keep], suffix.as_bytes()].concat();
-            let here = self.read().other_shard_for_name(dir, &candidate)?.is_none();
-            if here && self.read().entry(dir, &candidate)?.is_none() {
+            let here = self.reader().other_shard_for_name(dir, &candidate)?.is_none();
+            if here && self.reader().entry(dir, &candidate)?.is_none() {
                 return Ok(candidate);
             }
         }
@@ -86,11 +88,11 @@ impl Ctx<'_> {
         s3_key: &str,
         object: &ForeignObject,
     ) -> FsResult<()> {
-        if self.read().owner_of(s3_key)?.is_some() || s3_key.ends_with('/') {
+        if self.reader().inode_backed_by_s3_key(s3_key)?.is_some() || s3_key.ends_with('/') {
             return Ok(());
         }
         let mut names: Vec<&str> = s3_key.split('/').collect();
-        if self.read().other_shard_for_name(InodeId::ROOT, names[0].as_bytes())?.is_some() {
+        if self.reader().other_shard_for_name(InodeId::ROOT, names[0].as_bytes())?.is_some() {
             return Ok(());
         }
         let Some(name) = names.pop() else { return Ok(()) };
@@ -99,21 +101,21 @@ impl Ctx<'_> {
             if check_name(parent, dir.as_bytes()).is_err() {
                 return Ok(());
             }
-            parent = match self.read().entry(parent, dir.as_bytes())? {
-                Some(id) if self.read().find_inode(id)?.is_some_and(|n| n.is_dir()) => id,
+            parent = match self.reader().entry(parent, dir.as_bytes())? {
+                Some(id) if self.reader().find_inode(id)?.is_some_and(|n| n.is_dir()) => id,
                 Some(_) => return Ok(()),
                 None => self.recreate_directory(parent, dir.as_bytes(), object)?,
             };
         }
         if check_name(parent, name.as_bytes()).is_err()
-            || self.read().entry(parent, name.as_bytes())?.is_some()
+            || self.reader().entry(parent, name.as_bytes())?.is_some()
         {
             return Ok(());
         }
         let found =
-            IngestObject { key: s3_key.to_owned(), etag: object.etag.clone(), size: object.size };
+            ListedS3Object { key: s3_key.to_owned(), etag: object.etag.clone(), size: object.size };
         self.create_inode_from_s3(parent, name.as_bytes(), Some(&found), &object.attrs)?;
-        self.touch_dir(parent, 0)
+        self.update_dir_times_and_nlink(parent, 0)
     }
 
     /// Creates a missing directory on the path of an object that another program wrote.
@@ -123,20 +125,20 @@ impl Ctx<'_> {
         name: &[u8],
         object: &ForeignObject,
     ) -> FsResult<InodeId> {
-        let attrs = IngestAttrs {
+        let attrs = AttrsFromS3Object {
             kind: FileKind::Directory,
             mode: 0o755,
             uid: object.attrs.uid,
             gid: object.attrs.gid,
             mtime: self.now,
-            more: RareAttrs::None,
-            is_from_head: true,
+            extra_attrs: ExtraObjectAttrs::None,
+            is_from_head_request: true,
             has_foreign_metadata: false,
         };
         let id = self.create_inode_from_s3(parent, name, None, &attrs)?;
         let now = self.now;
-        self.update(id, |n| n.record_attr_change(now))?;
-        self.touch_dir(parent, 0)?;
+        self.update_inode(id, |n| n.record_attr_change(now))?;
+        self.update_dir_times_and_nlink(parent, 0)?;
         Ok(id)
     }
 }

@@ -11,19 +11,19 @@
 //! re-created name takes over the key, and the delete of its predecessor can't hit its content. A
 //! store waits while a delete of its key is in flight.
 
-use crate::Reader;
-use crate::bucket::dangling::DanglingRequests;
+use crate::StateReader;
+use crate::bucket::dangling::DanglingS3Requests;
 use crate::limits::{TOMBSTONE_TTL_NS, TOMBSTONES_MAX};
-use crate::state::counters::Counter;
+use crate::state::counters::StateCounter;
 use crate::state::inode::LoadedInode;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::control::PutCondition;
+use ebb_dataplane_protocol::control::PutPrecondition;
 use ebb_dataplane_protocol::{Generation, InodeId, codec};
 use ebb_metaplane_protocol::flush::{
-    AttemptResult, KeyWork, KeyWorkKind, PrimaryNotice, SHORT_LIVED_PUT_EFFECT_DELAY_MAX_MS,
-    UploadMethod,
+    NotificationToPrimary, PendingS3KeyOp, PendingS3KeyOpKind, S3MutationResult,
+    SHORT_LIVED_PUT_DELAY_MAX_MS, UploadMethod,
 };
-use ebb_metaplane_protocol::{FsResult, Time};
+use ebb_metaplane_protocol::{FsResult, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// The object that this cluster expects at an S3 key. It becomes the precondition of the next
@@ -35,41 +35,48 @@ pub(crate) enum ExpectedObject {
 }
 
 impl ExpectedObject {
-    pub(crate) fn condition(&self) -> PutCondition {
+    pub(crate) fn precondition(&self) -> PutPrecondition {
         match self {
-            Self::Absent => PutCondition::IfAbsent,
-            Self::Etag(e) => PutCondition::IfMatch(e.clone()),
+            Self::Absent => PutPrecondition::IfAbsent,
+            Self::Etag(e) => PutPrecondition::IfMatch(e.clone()),
         }
     }
 }
 
 /// An S3 request for one key that is logged, and whose result is not recorded yet.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) struct Attempt {
-    pub(crate) nonce: u128,
-    pub(crate) what: Mutation,
+pub(crate) struct InFlightS3Request {
+    pub(crate) request_nonce: u128,
+    pub(crate) mutation: S3ObjectMutation,
     /// The leader doesn't know whether S3 executed the request, and must look the key up (again).
-    pub(crate) ambiguous: bool,
+    pub(crate) is_outcome_unknown: bool,
     /// If the reply was lost: for how many nanoseconds S3 may still execute the request after the
     /// leader gives up on it. Otherwise 0.
-    pub(crate) valid_ns: i64,
+    pub(crate) remaining_signature_ttl_ns: i64,
     /// The upload method, if the request is an upload. S3 servers differ in which preconditions
     /// they support for each method.
-    pub(crate) method: Option<UploadMethod>,
+    pub(crate) upload_method: Option<UploadMethod>,
     /// The request is a PUT with a short-lived signature: S3 executes it within
-    /// [`SHORT_LIVED_PUT_EFFECT_DELAY_MAX_MS`] or never, whatever its sender does.
-    pub(crate) is_short_lived: bool,
+    /// [`SHORT_LIVED_PUT_DELAY_MAX_MS`] or never, whatever its sender does.
+    pub(crate) has_short_lived_signature: bool,
 }
 
-impl Attempt {
-    pub(crate) fn begin(nonce: u128, what: Mutation) -> Self {
-        Self { nonce, what, ambiguous: false, valid_ns: 0, method: None, is_short_lived: false }
+impl InFlightS3Request {
+    pub(crate) fn begin(request_nonce: u128, mutation: S3ObjectMutation) -> Self {
+        Self {
+            request_nonce,
+            mutation,
+            is_outcome_unknown: false,
+            remaining_signature_ttl_ns: 0,
+            upload_method: None,
+            has_short_lived_signature: false,
+        }
     }
 }
 
 /// The change that an S3 request makes at its key.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) enum Mutation {
+pub(crate) enum S3ObjectMutation {
     Store {
         inode: InodeId,
         generation: Generation,
@@ -86,39 +93,38 @@ pub(crate) enum Mutation {
 
 /// The state of one S3 key: the expected object, and the requests that are in flight, due, or lost.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) struct KeyState {
-    pub(crate) expected: ExpectedObject,
-    pub(crate) attempt: Option<Attempt>,
+pub(crate) struct S3KeyState {
+    pub(crate) expected_object: ExpectedObject,
+    pub(crate) in_flight_request: Option<InFlightS3Request>,
     /// Whether the object at the key must be deleted.
-    pub(crate) delete: bool,
+    pub(crate) needs_delete: bool,
     /// Requests for the key whose replies were lost, and that S3 may still execute (R33).
-    pub(crate) dangling: Vec<DanglingRequests>,
+    pub(crate) dangling_s3_requests: Vec<DanglingS3Requests>,
 }
 
-impl KeyState {
+impl S3KeyState {
     /// Whether the leader has work for this S3 key other than a normally running upload: a delete,
     /// a lookup, or a final check of lost requests.
-    pub(crate) fn is_pending(&self) -> bool {
-        self.delete
-            || !self.dangling.is_empty()
-            || self
-                .attempt
-                .as_ref()
-                .is_some_and(|a| a.ambiguous || !matches!(a.what, Mutation::Store { .. }))
+    pub(crate) fn has_pending_leader_work(&self) -> bool {
+        self.needs_delete
+            || !self.dangling_s3_requests.is_empty()
+            || self.in_flight_request.as_ref().is_some_and(|a| {
+                a.is_outcome_unknown || !matches!(a.mutation, S3ObjectMutation::Store { .. })
+            })
     }
 }
 
-impl Reader<'_> {
-    pub(crate) fn key_state(&self, s3_key: &str) -> FsResult<Option<KeyState>> {
-        match self.0.get(&key(KEY_STATE_TABLE, &[s3_key.as_bytes()])) {
+impl StateReader<'_> {
+    pub(crate) fn s3_key_state(&self, s3_key: &str) -> FsResult<Option<S3KeyState>> {
+        match self.0.get(&key(S3_KEY_STATE_TABLE, &[s3_key.as_bytes()])) {
             None => Ok(None),
             Some(b) => Ok(Some(codec::decode(&b).map_err(|_| corrupt("key state"))?)),
         }
     }
 
     /// Returns the inode whose backing object is at this S3 key.
-    pub fn owner_of(&self, s3_key: &str) -> FsResult<Option<InodeId>> {
-        match self.0.get(&key(KEY_OWNER_TABLE, &[s3_key.as_bytes()])) {
+    pub fn inode_backed_by_s3_key(&self, s3_key: &str) -> FsResult<Option<InodeId>> {
+        match self.0.get(&key(INODE_BY_S3_KEY_TABLE, &[s3_key.as_bytes()])) {
             None => Ok(None),
             Some(v) => Ok(Some(InodeId(u64_at(&v, 0)?))),
         }
@@ -126,21 +132,23 @@ impl Reader<'_> {
 
     /// Returns the state of an S3 key. If the key has no state record, the state is derived from
     /// the inode that owns the key's object.
-    pub(crate) fn key_state_or_owner(&self, s3_key: &str) -> FsResult<KeyState> {
-        if let Some(k) = self.key_state(s3_key)? {
+    pub(crate) fn stored_or_derived_s3_key_state(&self, s3_key: &str) -> FsResult<S3KeyState> {
+        if let Some(k) = self.s3_key_state(s3_key)? {
             return Ok(k);
         }
-        Ok(KeyState {
-            expected: self.owner_etag(s3_key)?,
-            attempt: None,
-            delete: false,
-            dangling: Vec::new(),
+        Ok(S3KeyState {
+            expected_object: self.expected_object_from_owner_inode(s3_key)?,
+            in_flight_request: None,
+            needs_delete: false,
+            dangling_s3_requests: Vec::new(),
         })
     }
 
-    fn owner_etag(&self, s3_key: &str) -> FsResult<ExpectedObject> {
-        let Some(owner) = self.owner_of(s3_key)? else { return Ok(ExpectedObject::Absent) };
-        let backing = self.find_inode(owner)?.and_then(|n| n.layout.backing.clone());
+    fn expected_object_from_owner_inode(&self, s3_key: &str) -> FsResult<ExpectedObject> {
+        let Some(owner) = self.inode_backed_by_s3_key(s3_key)? else {
+            return Ok(ExpectedObject::Absent);
+        };
+        let backing = self.find_inode(owner)?.and_then(|n| n.layout.backing_object.clone());
         Ok(backing.map_or(ExpectedObject::Absent, |b| ExpectedObject::Etag(b.etag)))
     }
 
@@ -152,45 +160,65 @@ impl Reader<'_> {
     /// `KeyDone`, under the request's own nonce. A lookup without an inode is that of a delete: it
     /// reports `Deleted` if the key is absent, `Failed` if the expected etag is still there, and
     /// otherwise `Foreign`. A final check (R32) begins with `FinalCheckBegin`.
-    pub fn key_work(
+    pub fn pending_s3_key_ops(
         &self,
         after_key: Option<&str>,
         limit: usize,
         in_flight: bool,
-        now: Time,
-    ) -> FsResult<Vec<KeyWork>> {
+        now: UnixNanos,
+    ) -> FsResult<Vec<PendingS3KeyOp>> {
         let mut work = Vec::new();
-        if !in_flight && self.counter(Counter::PendingKeys)? == 0 {
+        if !in_flight && self.counter(StateCounter::PendingKeys)? == 0 {
             // Skip the scan in the usual case: the table then has only the many records of running
             // flushes, which need no work.
             return Ok(work);
         }
-        let mut from = after_key
-            .map_or(vec![KEY_STATE_TABLE], |k| after(&key(KEY_STATE_TABLE, &[k.as_bytes()])));
+        let mut from = after_key.map_or(vec![S3_KEY_STATE_TABLE], |k| {
+            successor_key(&key(S3_KEY_STATE_TABLE, &[k.as_bytes()]))
+        });
         while work.len() < limit {
-            let page = self.scan_prefix(&[KEY_STATE_TABLE], Some(&from), 1000);
+            let page = self.scan_prefix(&[S3_KEY_STATE_TABLE], Some(&from), 1000);
             let Some((last, _)) = page.last() else { break };
-            from = after(last);
+            from = successor_key(last);
             for (k, v) in page {
-                let state: KeyState = codec::decode(&v).map_err(|_| corrupt("key state"))?;
-                let kind = match &state.attempt {
-                    Some(a) if a.ambiguous || in_flight => {
-                        let (inode, generation, length) = match a.what {
-                            Mutation::Store { inode, generation, length, .. } => {
+                let state: S3KeyState = codec::decode(&v).map_err(|_| corrupt("key state"))?;
+                let kind = match &state.in_flight_request {
+                    Some(a) if a.is_outcome_unknown || in_flight => {
+                        let (inode, generation, length) = match a.mutation {
+                            S3ObjectMutation::Store { inode, generation, length, .. } => {
                                 (Some(inode), generation, length)
                             }
-                            Mutation::Delete | Mutation::FinalCheck => (None, Generation(0), 0),
+                            S3ObjectMutation::Delete | S3ObjectMutation::FinalCheck => {
+                                (None, Generation(0), 0)
+                            }
                         };
-                        let (nonces, method) = (vec![a.nonce], a.method);
-                        let valid_ms = a.ambiguous.then(|| a.valid_ns.unsigned_abs() / 1_000_000);
-                        KeyWorkKind::Resolve { nonces, inode, generation, length, method, valid_ms }
+                        let (nonces, method) = (vec![a.request_nonce], a.upload_method);
+                        let remaining_signature_ttl_ms = a
+                            .is_outcome_unknown
+                            .then(|| a.remaining_signature_ttl_ns.unsigned_abs() / 1_000_000);
+                        PendingS3KeyOpKind::Resolve {
+                            nonces,
+                            inode,
+                            generation,
+                            length,
+                            method,
+                            remaining_signature_ttl_ms,
+                        }
                     }
-                    None if state.has_expired_request(now) => KeyWorkKind::FinalCheck,
-                    None if state.delete && !state.must_delay_delete() => KeyWorkKind::Delete,
+                    None if state.has_expired_dangling_request(now) => {
+                        PendingS3KeyOpKind::FinalCheck
+                    }
+                    None if state.needs_delete && !state.must_delay_delete() => {
+                        PendingS3KeyOpKind::Delete
+                    }
                     _ => continue,
                 };
                 let key = String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt("key"))?;
-                work.push(KeyWork { key, kind, condition: state.expected.condition() });
+                work.push(PendingS3KeyOp {
+                    key,
+                    kind,
+                    precondition: state.expected_object.precondition(),
+                });
                 if work.len() == limit {
                     break;
                 }
@@ -201,17 +229,22 @@ impl Reader<'_> {
 
     /// Returns up to `limit` S3 keys after `after_key` whose objects must still be deleted. That
     /// includes deletes that wait for a lost request to expire (R33).
-    pub fn deletes_due(&self, after_key: Option<&str>, limit: usize) -> FsResult<Vec<String>> {
+    pub fn s3_keys_awaiting_delete(
+        &self,
+        after_key: Option<&str>,
+        limit: usize,
+    ) -> FsResult<Vec<String>> {
         let mut due = Vec::new();
-        let mut from = after_key
-            .map_or(vec![KEY_STATE_TABLE], |k| after(&key(KEY_STATE_TABLE, &[k.as_bytes()])));
-        while due.len() < limit && self.counter(Counter::PendingKeys)? > 0 {
-            let page = self.scan_prefix(&[KEY_STATE_TABLE], Some(&from), limit - due.len());
+        let mut from = after_key.map_or(vec![S3_KEY_STATE_TABLE], |k| {
+            successor_key(&key(S3_KEY_STATE_TABLE, &[k.as_bytes()]))
+        });
+        while due.len() < limit && self.counter(StateCounter::PendingKeys)? > 0 {
+            let page = self.scan_prefix(&[S3_KEY_STATE_TABLE], Some(&from), limit - due.len());
             let Some((last, _)) = page.last() else { break };
-            from = after(last);
+            from = successor_key(last);
             for (k, v) in page {
-                let state: KeyState = codec::decode(&v).map_err(|_| corrupt("key state"))?;
-                if state.delete {
+                let state: S3KeyState = codec::decode(&v).map_err(|_| corrupt("key state"))?;
+                if state.needs_delete {
                     due.push(String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt("key"))?);
                 }
             }
@@ -221,19 +254,19 @@ impl Reader<'_> {
 
     /// Whether the object at a key must still be deleted.
     pub fn is_delete_due(&self, s3_key: &str) -> FsResult<bool> {
-        Ok(self.key_state(s3_key)?.is_some_and(|state| state.delete))
+        Ok(self.s3_key_state(s3_key)?.is_some_and(|state| state.needs_delete))
     }
 
     /// Whether the S3 request with this nonce may still be sent: it is the key's current request,
     /// and no leader has marked its result as unknown.
-    pub fn is_in_flight(&self, s3_key: &str, nonce: u128) -> FsResult<bool> {
-        let attempt = self.key_state(s3_key)?.and_then(|state| state.attempt);
-        Ok(attempt.is_some_and(|a| a.nonce == nonce && !a.ambiguous))
+    pub fn is_s3_request_in_flight(&self, s3_key: &str, nonce: u128) -> FsResult<bool> {
+        let attempt = self.s3_key_state(s3_key)?.and_then(|state| state.in_flight_request);
+        Ok(attempt.is_some_and(|a| a.request_nonce == nonce && !a.is_outcome_unknown))
     }
 
     /// Returns the sequence number of the command that recorded the last delete of an S3 key, if
     /// that delete is still remembered.
-    pub(crate) fn tombstone(&self, s3_key: &str) -> FsResult<Option<u64>> {
+    pub(crate) fn last_delete_command_sequence(&self, s3_key: &str) -> FsResult<Option<u64>> {
         match self.0.get(&key(TOMBSTONE_TABLE, &[s3_key.as_bytes()])) {
             None => Ok(None),
             Some(v) => Ok(Some(u64_at(&v, 0)?)),
@@ -241,216 +274,244 @@ impl Reader<'_> {
     }
 }
 
-impl Ctx<'_> {
+impl CommandContext<'_> {
     /// Saves the state of an S3 key. If the owner table already implies that state, deletes the
     /// key's record instead.
-    pub(crate) fn put_key(&mut self, s3_key: &str, state: &KeyState) -> FsResult<()> {
-        let was = self.read().key_state(s3_key)?.is_some_and(|k| k.is_pending());
-        let k = key(KEY_STATE_TABLE, &[s3_key.as_bytes()]);
-        let idle = state.attempt.is_none() && !state.delete && state.dangling.is_empty();
-        if idle && self.read().owner_etag(s3_key)? == state.expected {
+    pub(crate) fn save_s3_key_state(&mut self, s3_key: &str, state: &S3KeyState) -> FsResult<()> {
+        let was = self.reader().s3_key_state(s3_key)?.is_some_and(|k| k.has_pending_leader_work());
+        let k = key(S3_KEY_STATE_TABLE, &[s3_key.as_bytes()]);
+        let idle = state.in_flight_request.is_none()
+            && !state.needs_delete
+            && state.dangling_s3_requests.is_empty();
+        if idle && self.reader().expected_object_from_owner_inode(s3_key)? == state.expected_object
+        {
             self.kv.delete(&k);
         } else {
             self.kv.put(&k, &codec::encode(state));
         }
-        self.kv.add(Counter::PendingKeys, i64::from(state.is_pending()) - i64::from(was))?;
+        self.kv.add_to_counter(
+            StateCounter::PendingKeys,
+            i64::from(state.has_pending_leader_work()) - i64::from(was),
+        )?;
         Ok(())
     }
 
-    pub(crate) fn set_owner(&mut self, s3_key: &str, inode: InodeId) {
-        self.kv.put(&key(KEY_OWNER_TABLE, &[s3_key.as_bytes()]), &be(inode.0));
+    pub(crate) fn set_s3_key_owner(&mut self, s3_key: &str, inode: InodeId) {
+        self.kv.put(&key(INODE_BY_S3_KEY_TABLE, &[s3_key.as_bytes()]), &be_bytes(inode.0));
     }
 
     /// Ends an inode's ownership of the object at an S3 key, and schedules the object's delete. If
     /// another inode's path now has that key, the object stays, and that inode's upload overwrites
     /// it.
-    pub(crate) fn release_key(&mut self, s3_key: &str, owner: InodeId) -> FsResult<()> {
-        if self.read().owner_of(s3_key)? != Some(owner) {
-            return self.release_object_in_other_shard(s3_key, owner);
+    pub(crate) fn release_s3_key(&mut self, s3_key: &str, owner: InodeId) -> FsResult<()> {
+        if self.reader().inode_backed_by_s3_key(s3_key)? != Some(owner) {
+            return self.request_delete_in_other_shard(s3_key, owner);
         }
-        let state = self.read().key_state_or_owner(s3_key)?;
-        self.kv.delete(&key(KEY_OWNER_TABLE, &[s3_key.as_bytes()]));
-        self.put_key(s3_key, &state)?;
-        self.update_delete_decision(s3_key)
+        let state = self.reader().stored_or_derived_s3_key_state(s3_key)?;
+        self.kv.delete(&key(INODE_BY_S3_KEY_TABLE, &[s3_key.as_bytes()]));
+        self.save_s3_key_state(s3_key, &state)?;
+        self.recompute_needs_delete(s3_key)
     }
 
     /// Ends an inode's ownership of an S3 key, without scheduling a delete of the object.
-    pub(crate) fn clear_key_owner(&mut self, s3_key: &str, owner: InodeId) -> FsResult<()> {
-        if self.read().owner_of(s3_key)? != Some(owner) {
-            return self.release_object_in_other_shard(s3_key, owner);
+    pub(crate) fn clear_s3_key_owner(&mut self, s3_key: &str, owner: InodeId) -> FsResult<()> {
+        if self.reader().inode_backed_by_s3_key(s3_key)? != Some(owner) {
+            return self.request_delete_in_other_shard(s3_key, owner);
         }
-        self.kv.delete(&key(KEY_OWNER_TABLE, &[s3_key.as_bytes()]));
+        self.kv.delete(&key(INODE_BY_S3_KEY_TABLE, &[s3_key.as_bytes()]));
         Ok(())
     }
 
     /// Decides again whether the object at an S3 key must be deleted: it must if no inode owns it
     /// and no path has its key (I6).
-    pub(crate) fn update_delete_decision(&mut self, s3_key: &str) -> FsResult<()> {
-        let Some(mut state) = self.read().key_state(s3_key)? else { return Ok(()) };
-        if state.attempt.is_some() {
+    pub(crate) fn recompute_needs_delete(&mut self, s3_key: &str) -> FsResult<()> {
+        let Some(mut state) = self.reader().s3_key_state(s3_key)? else { return Ok(()) };
+        if state.in_flight_request.is_some() {
             // A request for the key is in flight. This function runs again when its result is
             // applied.
             return Ok(());
         }
-        state.delete = matches!(state.expected, ExpectedObject::Etag(_))
-            && self.read().owner_of(s3_key)?.is_none()
-            && !self.read().is_key_wanted(s3_key)?;
-        self.put_key(s3_key, &state)
+        state.needs_delete = matches!(state.expected_object, ExpectedObject::Etag(_))
+            && self.reader().inode_backed_by_s3_key(s3_key)?.is_none()
+            && !self.reader().is_s3_key_needed_by_inode(s3_key)?;
+        self.save_s3_key_state(s3_key, &state)
     }
 
     /// Logs a delete request for each of these S3 keys that still has neither an owning inode nor a
     /// path. Returns the keys whose requests the leader may now send.
-    pub(crate) fn begin_key_deletes(&mut self, keys: &[(String, u128)]) -> FsResult<Vec<String>> {
-        let mut go_on = Vec::new();
-        for (s3_key, nonce) in keys {
-            let Some(state) = self.read().key_state(s3_key)? else { continue };
-            if let Some(a) = &state.attempt {
+    pub(crate) fn begin_s3_delete_requests(
+        &mut self,
+        keys_and_nonces: &[(String, u128)],
+    ) -> FsResult<Vec<String>> {
+        let mut begun_keys = Vec::new();
+        for (s3_key, nonce) in keys_and_nonces {
+            let Some(state) = self.reader().s3_key_state(s3_key)? else { continue };
+            if let Some(a) = &state.in_flight_request {
                 // The key already has a request in flight. The leader may proceed only if that is
                 // the same request, with the same nonce.
-                if a.nonce == *nonce {
-                    go_on.push(s3_key.clone());
+                if a.request_nonce == *nonce {
+                    begun_keys.push(s3_key.clone());
                 }
                 continue;
             }
-            self.update_delete_decision(s3_key)?;
-            let Some(mut state) = self.read().key_state(s3_key)? else { continue };
+            self.recompute_needs_delete(s3_key)?;
+            let Some(mut state) = self.reader().s3_key_state(s3_key)? else { continue };
             let waits = state.must_delay_delete();
-            if !state.delete || waits || self.key_of_nonce(*nonce)?.is_some() {
+            if !state.needs_delete || waits || self.s3_key_of_request_nonce(*nonce)?.is_some() {
                 continue;
             }
-            state.attempt = Some(Attempt::begin(*nonce, Mutation::Delete));
-            self.put_key(s3_key, &state)?;
-            self.log_nonce(*nonce, s3_key);
-            go_on.push(s3_key.clone());
+            state.in_flight_request =
+                Some(InFlightS3Request::begin(*nonce, S3ObjectMutation::Delete));
+            self.save_s3_key_state(s3_key, &state)?;
+            self.index_s3_request_by_nonce(*nonce, s3_key);
+            begun_keys.push(s3_key.clone());
         }
-        Ok(go_on)
+        Ok(begun_keys)
     }
 
     /// Begins the final check of each of these S3 keys whose lost requests have expired (R32), and
     /// returns those keys. No other request for a key starts during its check.
-    pub(crate) fn final_check_begin(&mut self, keys: &[(String, u128)]) -> FsResult<Vec<String>> {
-        let mut go_on = Vec::new();
-        for (s3_key, nonce) in keys {
-            let Some(mut state) = self.read().key_state(s3_key)? else { continue };
-            let due = state.attempt.is_none() && state.has_expired_request(self.now);
-            if !due || self.key_of_nonce(*nonce)?.is_some() {
+    pub(crate) fn begin_late_object_checks(
+        &mut self,
+        keys_and_nonces: &[(String, u128)],
+    ) -> FsResult<Vec<String>> {
+        let mut begun_keys = Vec::new();
+        for (s3_key, nonce) in keys_and_nonces {
+            let Some(mut state) = self.reader().s3_key_state(s3_key)? else { continue };
+            let due =
+                state.in_flight_request.is_none() && state.has_expired_dangling_request(self.now);
+            if !due || self.s3_key_of_request_nonce(*nonce)?.is_some() {
                 continue;
             }
-            state.attempt = Some(Attempt::begin(*nonce, Mutation::FinalCheck));
-            self.put_key(s3_key, &state)?;
-            self.log_nonce(*nonce, s3_key);
-            go_on.push(s3_key.clone());
+            state.in_flight_request =
+                Some(InFlightS3Request::begin(*nonce, S3ObjectMutation::FinalCheck));
+            self.save_s3_key_state(s3_key, &state)?;
+            self.index_s3_request_by_nonce(*nonce, s3_key);
+            begun_keys.push(s3_key.clone());
         }
-        Ok(go_on)
+        Ok(begun_keys)
     }
 
-    pub(crate) fn log_nonce(&mut self, nonce: u128, s3_key: &str) {
-        self.kv.put(&key(NONCE_TABLE, &[&nonce.to_be_bytes()]), s3_key.as_bytes());
+    pub(crate) fn index_s3_request_by_nonce(&mut self, nonce: u128, s3_key: &str) {
+        self.kv.put(&key(S3_REQUEST_NONCE_TABLE, &[&nonce.to_be_bytes()]), s3_key.as_bytes());
     }
 
     /// Returns the S3 key of the request with this nonce, while the request's result is not
     /// recorded yet.
-    pub(crate) fn key_of_nonce(&self, nonce: u128) -> FsResult<Option<String>> {
-        match self.kv.get(&key(NONCE_TABLE, &[&nonce.to_be_bytes()])) {
+    pub(crate) fn s3_key_of_request_nonce(&self, nonce: u128) -> FsResult<Option<String>> {
+        match self.kv.get(&key(S3_REQUEST_NONCE_TABLE, &[&nonce.to_be_bytes()])) {
             None => Ok(None),
             Some(v) => Ok(Some(String::from_utf8(v).map_err(|_| corrupt("attempt"))?)),
         }
     }
 
     /// Records that the reply to the S3 request with this nonce was lost. Unless a lookup finds the
-    /// request's object, S3 may still execute the request for `valid_ms` after the leader gives up
+    /// request's object, S3 may still execute the request for `remaining_signature_ttl_ms` after the leader gives up
     /// on it (R33).
-    pub(crate) fn record_lost_reply(&mut self, nonce: u128, valid_ms: u64) -> FsResult<()> {
-        let Some(s3_key) = self.key_of_nonce(nonce)? else { return Ok(()) };
-        let Some(mut state) = self.read().key_state(&s3_key)? else { return Ok(()) };
-        let Some(a) = state.attempt.as_mut().filter(|a| a.nonce == nonce) else { return Ok(()) };
-        if a.what == Mutation::FinalCheck {
-            // The leader that began the final check has died. The next leader repeats the check.
-            state.attempt = None;
-            self.kv.delete(&key(NONCE_TABLE, &[&nonce.to_be_bytes()]));
-            self.put_key(&s3_key, &state)?;
-            return self.update_delete_decision(&s3_key);
-        }
-        a.ambiguous = true;
-        let valid_ms = if a.is_short_lived {
-            valid_ms.min(SHORT_LIVED_PUT_EFFECT_DELAY_MAX_MS)
-        } else {
-            valid_ms
+    pub(crate) fn record_lost_s3_reply(
+        &mut self,
+        nonce: u128,
+        signature_ttl_ms: u64,
+    ) -> FsResult<()> {
+        let Some(s3_key) = self.s3_key_of_request_nonce(nonce)? else { return Ok(()) };
+        let Some(mut state) = self.reader().s3_key_state(&s3_key)? else { return Ok(()) };
+        let Some(a) = state.in_flight_request.as_mut().filter(|a| a.request_nonce == nonce) else {
+            return Ok(());
         };
-        a.valid_ns = i64::try_from(valid_ms.saturating_mul(1_000_000)).unwrap_or(i64::MAX);
-        self.put_key(&s3_key, &state)
+        if a.mutation == S3ObjectMutation::FinalCheck {
+            // The leader that began the final check has died. The next leader repeats the check.
+            state.in_flight_request = None;
+            self.kv.delete(&key(S3_REQUEST_NONCE_TABLE, &[&nonce.to_be_bytes()]));
+            self.save_s3_key_state(&s3_key, &state)?;
+            return self.recompute_needs_delete(&s3_key);
+        }
+        a.is_outcome_unknown = true;
+        let signature_ttl_ms = if a.has_short_lived_signature {
+            signature_ttl_ms.min(SHORT_LIVED_PUT_DELAY_MAX_MS)
+        } else {
+            signature_ttl_ms
+        };
+        a.remaining_signature_ttl_ns =
+            i64::try_from(signature_ttl_ms.saturating_mul(1_000_000)).unwrap_or(i64::MAX);
+        self.save_s3_key_state(&s3_key, &state)
     }
 
     /// Applies the result of the S3 request with this nonce to the key's state and to the inode. A
     /// repeated result or an unknown nonce changes nothing.
-    pub(crate) fn apply_s3_result(&mut self, nonce: u128, result: &AttemptResult) -> FsResult<()> {
-        let Some(s3_key) = self.key_of_nonce(nonce)? else { return Ok(()) };
-        let Some(mut state) = self.read().key_state(&s3_key)? else { return Ok(()) };
-        let Some(attempt) = state.attempt.take() else { return Ok(()) };
-        if *result == AttemptResult::Ambiguous {
-            state.attempt = Some(Attempt { ambiguous: true, ..attempt });
-            return self.put_key(&s3_key, &state);
+    pub(crate) fn apply_s3_result(
+        &mut self,
+        nonce: u128,
+        result: &S3MutationResult,
+    ) -> FsResult<()> {
+        let Some(s3_key) = self.s3_key_of_request_nonce(nonce)? else { return Ok(()) };
+        let Some(mut state) = self.reader().s3_key_state(&s3_key)? else { return Ok(()) };
+        let Some(attempt) = state.in_flight_request.take() else { return Ok(()) };
+        if *result == S3MutationResult::Ambiguous {
+            state.in_flight_request =
+                Some(InFlightS3Request { is_outcome_unknown: true, ..attempt });
+            return self.save_s3_key_state(&s3_key, &state);
         }
-        self.kv.delete(&key(NONCE_TABLE, &[&nonce.to_be_bytes()]));
-        let landed = matches!(attempt.what, Mutation::Store { .. })
-            && matches!(result, AttemptResult::Stored { .. });
-        if attempt.valid_ns > 0 && !landed {
-            let until = Time(self.now.0.saturating_add(attempt.valid_ns));
-            let length = self.expected_length(&s3_key, &state)?;
-            state.add_dangling_request(nonce, attempt.what.clone(), length, until);
+        self.kv.delete(&key(S3_REQUEST_NONCE_TABLE, &[&nonce.to_be_bytes()]));
+        let landed = matches!(attempt.mutation, S3ObjectMutation::Store { .. })
+            && matches!(result, S3MutationResult::Stored { .. });
+        if attempt.remaining_signature_ttl_ns > 0 && !landed {
+            let until = UnixNanos(self.now.0.saturating_add(attempt.remaining_signature_ttl_ns));
+            let length = self.expected_object_bytes(&s3_key, &state)?;
+            state.add_dangling_s3_request(nonce, attempt.mutation.clone(), length, until);
         }
-        match &attempt.what {
-            Mutation::Delete => {
-                state.delete = false;
+        match &attempt.mutation {
+            S3ObjectMutation::Delete => {
+                state.needs_delete = false;
                 match result {
-                    AttemptResult::Deleted | AttemptResult::Missing => {
-                        state.expected = ExpectedObject::Absent;
-                        self.put_key(&s3_key, &state)?;
+                    S3MutationResult::Deleted | S3MutationResult::Missing => {
+                        state.expected_object = ExpectedObject::Absent;
+                        self.save_s3_key_state(&s3_key, &state)?;
                         self.add_tombstone(&s3_key)?;
                     }
-                    AttemptResult::Foreign(object) => {
-                        state.expected = ExpectedObject::Absent;
-                        self.put_key(&s3_key, &state)?;
+                    S3MutationResult::Foreign(object) => {
+                        state.expected_object = ExpectedObject::Absent;
+                        self.save_s3_key_state(&s3_key, &state)?;
                         self.import_foreign_object(&s3_key, object)?;
                     }
-                    AttemptResult::LateObject(found) => {
-                        self.put_key(&s3_key, &state)?;
-                        self.record_late_object(&s3_key, found)?;
+                    S3MutationResult::LateObject(found) => {
+                        self.save_s3_key_state(&s3_key, &state)?;
+                        self.record_late_s3_object(&s3_key, found)?;
                     }
-                    _ => self.put_key(&s3_key, &state)?,
+                    _ => self.save_s3_key_state(&s3_key, &state)?,
                 }
             }
-            Mutation::Store { inode, .. } => {
+            S3ObjectMutation::Store { inode, .. } => {
                 let hit = match result {
-                    AttemptResult::Stored { etag, .. } => {
-                        state.may_be_overwritten(&attempt.what, etag)
+                    S3MutationResult::Stored { etag, .. } => {
+                        state.can_dangling_request_overwrite(&attempt.mutation, etag)
                     }
                     _ => false,
                 };
-                self.settle_store(*inode, nonce, &s3_key, state, result, hit)?;
+                self.apply_upload_result(*inode, nonce, &s3_key, state, result, hit)?;
             }
-            Mutation::FinalCheck => {
-                self.put_key(&s3_key, &state)?;
-                if let AttemptResult::LateObject(found) = result {
-                    self.record_late_object(&s3_key, found)?;
+            S3ObjectMutation::FinalCheck => {
+                self.save_s3_key_state(&s3_key, &state)?;
+                if let S3MutationResult::LateObject(found) = result {
+                    self.record_late_s3_object(&s3_key, found)?;
                 }
                 // If the final check has failed, the expired requests stay, so that it is repeated.
-                if !matches!(result, AttemptResult::Failed(_)) {
-                    let mut state = self.read().key_state_or_owner(&s3_key)?;
-                    state.drop_expired_requests(self.now);
-                    self.put_key(&s3_key, &state)?;
+                if !matches!(result, S3MutationResult::Failed(_)) {
+                    let mut state = self.reader().stored_or_derived_s3_key_state(&s3_key)?;
+                    state.drop_expired_dangling_requests(self.now);
+                    self.save_s3_key_state(&s3_key, &state)?;
                 }
             }
         }
-        self.update_delete_decision(&s3_key)
+        self.recompute_needs_delete(&s3_key)
     }
 
     /// Returns the size in bytes of the object that is expected at an S3 key, if it is the backing
     /// object of the key's owner.
-    fn expected_length(&self, s3_key: &str, state: &KeyState) -> FsResult<Option<u64>> {
-        let ExpectedObject::Etag(etag) = &state.expected else { return Ok(None) };
-        let Some(owner) = self.read().owner_of(s3_key)? else { return Ok(None) };
-        let backing = self.read().find_inode(owner)?.and_then(|n| n.layout.backing.clone());
+    fn expected_object_bytes(&self, s3_key: &str, state: &S3KeyState) -> FsResult<Option<u64>> {
+        let ExpectedObject::Etag(etag) = &state.expected_object else { return Ok(None) };
+        let Some(owner) = self.reader().inode_backed_by_s3_key(s3_key)? else { return Ok(None) };
+        let backing =
+            self.reader().find_inode(owner)?.and_then(|n| n.layout.backing_object.clone());
         Ok(backing.filter(|b| b.etag == *etag).map(|b| b.length))
     }
 
@@ -458,19 +519,19 @@ impl Ctx<'_> {
     /// bring the name back.
     fn add_tombstone(&mut self, s3_key: &str) -> FsResult<()> {
         let k = key(TOMBSTONE_TABLE, &[s3_key.as_bytes()]);
-        let mut count = self.read().counter(Counter::Tombstones)?;
-        if let Some(old) = self.read().tombstone(s3_key)? {
-            self.kv.delete(&key(TOMBSTONE_AGE_TABLE, &[&be(old), s3_key.as_bytes()]));
+        let mut count = self.reader().counter(StateCounter::Tombstones)?;
+        if let Some(old) = self.reader().last_delete_command_sequence(s3_key)? {
+            self.kv.delete(&key(TOMBSTONES_BY_AGE_TABLE, &[&be_bytes(old), s3_key.as_bytes()]));
             count -= 1;
         }
-        self.kv.put(&k, &be(self.sequence));
+        self.kv.put(&k, &be_bytes(self.command_sequence));
         self.kv.put(
-            &key(TOMBSTONE_AGE_TABLE, &[&be(self.sequence), s3_key.as_bytes()]),
-            &be_time(self.now),
+            &key(TOMBSTONES_BY_AGE_TABLE, &[&be_bytes(self.command_sequence), s3_key.as_bytes()]),
+            &time_to_sortable_bytes(self.now),
         );
         count += 1;
         // Each new tombstone removes up to two expired or surplus ones, which bounds the table.
-        for (age_key, stamp) in self.read().scan_prefix(&[TOMBSTONE_AGE_TABLE], None, 2) {
+        for (age_key, stamp) in self.reader().scan_prefix(&[TOMBSTONES_BY_AGE_TABLE], None, 2) {
             let old = time_at(&stamp, 0)?.0 < self.now.0.saturating_sub(TOMBSTONE_TTL_NS);
             if !old && count <= TOMBSTONES_MAX {
                 break;
@@ -480,34 +541,34 @@ impl Ctx<'_> {
             self.kv.delete(&age_key);
             // Without this tombstone an older listing could bring the name back, so refuse such
             // listings from now on.
-            self.kv.set_counter(Counter::OldestListing, sequence);
+            self.kv.set_counter(StateCounter::OldestListing, sequence);
             count -= 1;
         }
-        self.kv.set_counter(Counter::Tombstones, count);
+        self.kv.set_counter(StateCounter::Tombstones, count);
         Ok(())
     }
 
     /// Updates an inode that has lost a name; the caller has already deleted or replaced the
     /// directory entry. Deletes the inode, unless it has another name or may be open. `old_key` is
     /// the S3 key of the lost name.
-    pub(crate) fn drop_name(&mut self, id: InodeId, old_key: Option<&str>) -> FsResult<()> {
-        let mut n = self.read().inode(id)?;
-        if let Some(file) = n.link_of() {
-            self.drop_link(n, file)?;
-        } else if !n.has_links() || !self.move_to_other_hard_link(n.clone())? {
+    pub(crate) fn unlink_inode(&mut self, id: InodeId, old_key: Option<&str>) -> FsResult<()> {
+        let mut n = self.reader().inode(id)?;
+        if let Some(file) = n.hard_link_target() {
+            self.drop_hard_link(n, file)?;
+        } else if !n.has_hard_links() || !self.try_rename_file_to_its_hard_link(n.clone())? {
             // Fix the volume id now: a volume is derived from the path, which the inode no longer
             // has after the unlink.
-            n.volume = self.read().volume_of(&n)?;
+            n.volume = self.reader().volume_of(&n)?;
             n.nlink = 0;
             n.advance_ctime(self.now);
-            if n.is_file() && self.keep_if_maybe_open(id)? {
-                self.save(n)?;
+            if n.is_file() && self.retain_unlinked_file_if_open(id)? {
+                self.save_inode(n)?;
             } else {
                 self.remove_inode(n)?;
             }
         }
         match old_key {
-            Some(k) => self.update_delete_decision(k),
+            Some(k) => self.recompute_needs_delete(k),
             None => Ok(()),
         }
     }
@@ -515,16 +576,19 @@ impl Ctx<'_> {
     /// Deletes an inode that has no name and no open handle. Schedules the delete of its S3 object,
     /// and tells the data nodes to drop its data.
     pub(crate) fn remove_inode(&mut self, n: LoadedInode) -> FsResult<()> {
-        let (inode, alloc_limit, file) = (n.id, n.end_offset_on_nodes(), n.is_file());
-        if let Some(b) = &n.layout.backing {
+        let (inode, write_offset_limit, file) = (n.id, n.end_offset_on_data_nodes(), n.is_file());
+        if let Some(b) = &n.layout.backing_object {
             // Release the key before deleting the inode: the key's expected etag is read from the
             // inode's record.
             let s3_key = b.key.clone();
-            self.release_key(&s3_key, inode)?;
+            self.release_s3_key(&s3_key, inode)?;
         }
         self.delete_inode_records(n)?;
         if file {
-            self.queue_primary_notice(PrimaryNotice::Drop { inode, alloc_limit })?;
+            self.queue_notification_to_primaries(NotificationToPrimary::Drop {
+                inode,
+                write_offset_limit,
+            })?;
         }
         Ok(())
     }

@@ -4,31 +4,31 @@
 //! only its uploads are aborted. A record lasts from before the first part until the upload is
 //! complete or aborted, so the flushes in flight bound the table.
 
-use crate::Reader;
-use crate::state::tables::{Ctx, UPLOAD_TABLE, corrupt, key};
+use crate::StateReader;
+use crate::state::tables::{CommandContext, UPLOAD_TABLE, corrupt, key};
 use ebb_dataplane_protocol::codec;
 use ebb_metaplane_protocol::FsResult;
-use ebb_metaplane_protocol::flush::Upload;
+use ebb_metaplane_protocol::flush::MultipartUploadRef;
 
-fn upload_record_key(upload: &Upload) -> Vec<u8> {
-    key(UPLOAD_TABLE, &[upload.id.as_bytes(), upload.key.as_bytes()])
+fn upload_record_key(upload: &MultipartUploadRef) -> Vec<u8> {
+    key(UPLOAD_TABLE, &[upload.upload_id.as_bytes(), upload.key.as_bytes()])
 }
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// Returns up to `limit` multipart uploads that this cluster has begun, and neither completed
     /// nor aborted.
-    pub fn uploads(&self, limit: usize) -> FsResult<Vec<Upload>> {
+    pub fn unfinished_multipart_uploads(&self, limit: usize) -> FsResult<Vec<MultipartUploadRef>> {
         let records = self.scan_prefix(&[UPLOAD_TABLE], None, limit);
         records.iter().map(|(_, v)| codec::decode(v).map_err(|_| corrupt("upload"))).collect()
     }
 }
 
-impl Ctx<'_> {
-    pub(crate) fn record_upload_start(&mut self, upload: &Upload) {
+impl CommandContext<'_> {
+    pub(crate) fn record_upload_start(&mut self, upload: &MultipartUploadRef) {
         self.kv.put(&upload_record_key(upload), &codec::encode(upload));
     }
 
-    pub(crate) fn record_upload_end(&mut self, upload: &Upload) {
+    pub(crate) fn record_upload_end(&mut self, upload: &MultipartUploadRef) {
         self.kv.delete(&upload_record_key(upload));
     }
 }

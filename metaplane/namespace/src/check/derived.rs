@@ -1,44 +1,45 @@
 //! The part of `ebb fsck` that checks derived records, such as indexes and queues: finds those that
 //! are missing or wrong.
 
-use crate::Reader;
-use crate::shards::transfer::OWNER_IN_OTHER_SHARD;
-use crate::state::dirtiness::Phase;
+use crate::StateReader;
+use crate::shards::transfer::OTHER_SHARD_PLACEHOLDER_INODE;
+use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::Inode;
 use crate::state::tables::*;
-use crate::users::job::Job;
+use crate::users::job::JobRecord;
 use ebb_dataplane_protocol::{HandleId, InodeId, NodeId, PgId, Sequence, SessionId, codec};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::Invariant;
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// Describes each derived record, such as a dirty queue entry, that an inode should have but
     /// lacks.
     pub(crate) fn missing_derived_records(&self, n: &Inode) -> FsResult<Vec<(Invariant, String)>> {
         let mut missing = Vec::new();
-        if let Some((since, stage)) = n.dirty_queue_position() {
-            let place = key(DIRTY_QUEUE_TABLE, &[&be_time(since), &be(n.id.0)]);
+        if let Some((since, stage)) = n.dirty_queue_entry() {
+            let place =
+                key(DIRTY_QUEUE_TABLE, &[&time_to_sortable_bytes(since), &be_bytes(n.id.0)]);
             if self.0.get(&place).as_deref() != Some(&[stage]) {
                 missing.push((Invariant::Queue, "not at its place in the dirty queue".to_owned()));
             }
         }
-        for pg in self.groups_with_dirty_data(n)? {
-            if !self.had_dirty_data_at(pg, n.id, u64::MAX)? {
+        for pg in self.pgs_with_dirty_data(n)? {
+            if !self.may_pg_have_dirty_data_as_of(pg, n.id, u64::MAX)? {
                 missing.push((Invariant::Held, format!("group {pg} has it, but doesn't list it")));
             }
         }
-        if let Some(b) = n.layout.backing.as_ref()
-            && self.must_own_its_object(n)?
-            && self.owner_of(&b.key)? != Some(n.id)
+        if let Some(b) = n.layout.backing_object.as_ref()
+            && self.must_be_in_key_owner_table(n)?
+            && self.inode_backed_by_s3_key(&b.key)? != Some(n.id)
         {
             missing.push((Invariant::Owner, format!("it does not own its object at '{}'", b.key)));
         }
-        if let Some(file) = n.link_of()
-            && self.0.get(&key(HARD_LINK_TABLE, &[&be(file.0), &be(n.id.0)])).is_none()
+        if let Some(file) = n.hard_link_target()
+            && self.0.get(&key(HARD_LINK_TABLE, &[&be_bytes(file.0), &be_bytes(n.id.0)])).is_none()
         {
             missing.push((Invariant::Links, format!("file {file} doesn't list this name")));
         }
-        if n.is_in_job() != self.belongs_to_job(n)? {
+        if n.is_in_job_dir() != self.belongs_to_job(n)? {
             missing
                 .push((Invariant::Job, "wrongly marked as in a job, or as not in one".to_owned()));
         }
@@ -54,9 +55,11 @@ impl Reader<'_> {
     /// Whether the owner table must list this inode for its backing object. That isn't required of
     /// a renamed inode that isn't clean, because another program may have replaced the object at
     /// its old key.
-    pub(crate) fn must_own_its_object(&self, n: &Inode) -> FsResult<bool> {
-        let Some(b) = n.layout.backing.as_ref().filter(|_| !n.base_lost) else { return Ok(false) };
-        Ok(n.phase == Phase::Clean || self.target_key(n)?.as_ref() == Some(&b.key))
+    pub(crate) fn must_be_in_key_owner_table(&self, n: &Inode) -> FsResult<bool> {
+        let Some(b) = n.layout.backing_object.as_ref().filter(|_| !n.is_backing_object_lost) else {
+            return Ok(false);
+        };
+        Ok(n.flush_phase == FlushPhase::Clean || self.s3_key_of_inode(n)?.as_ref() == Some(&b.key))
     }
 
     /// Checks a derived record (key `k`, value `v`) against the records that it is derived from.
@@ -70,7 +73,7 @@ impl Reader<'_> {
         match k[0] {
             HARD_LINK_TABLE => {
                 let (file, id) = (InodeId(u64_at(k, 1)?), InodeId(u64_at(k, 9)?));
-                let of = self.find_inode(id)?.and_then(|n| n.link_of());
+                let of = self.find_inode(id)?.and_then(|n| n.hard_link_target());
                 if of != Some(file) {
                     return wrong(
                         Invariant::Links,
@@ -78,10 +81,13 @@ impl Reader<'_> {
                     );
                 }
             }
-            LINK_TAG_TABLE => {
+            INODE_BY_HARD_LINK_TAG_TABLE => {
                 let id = InodeId(u64_at(v, 0)?);
                 u64_at(v, 8)?;
-                let says = self.find_inode(id)?.filter(|n| n.is_file()).map(|n| n.target.clone());
+                let says = self
+                    .find_inode(id)?
+                    .filter(|n| n.is_file())
+                    .map(|n| n.kind_specific_data.clone());
                 if says.as_deref() != Some(&k[1..]) {
                     let what = format!("inode {id} was not found with these other names");
                     return wrong(Invariant::Links, what);
@@ -89,7 +95,7 @@ impl Reader<'_> {
             }
             DIRTY_QUEUE_TABLE => {
                 let (since, id) = (time_at(k, 1)?, InodeId(u64_at(k, 9)?));
-                let queued = self.find_inode(id)?.and_then(|n| n.dirty_queue_position());
+                let queued = self.find_inode(id)?.and_then(|n| n.dirty_queue_entry());
                 let says = v.first().map(|&stage| (since, stage));
                 if queued.is_none() || queued != says {
                     return wrong(
@@ -102,19 +108,20 @@ impl Reader<'_> {
                 let id = InodeId(u64_at(k, 3)?);
                 let pg = PgId(u16_at(k, 1)?);
                 let n = self.find_inode(id)?;
-                let held = n.map(|n| self.groups_with_dirty_data(&n)).transpose()?;
+                let held = n.map(|n| self.pgs_with_dirty_data(&n)).transpose()?;
                 if !held.is_some_and(|groups| groups.contains(&pg)) {
                     return wrong(Invariant::Held, format!("group {pg} does not hold inode {id}"));
                 }
             }
-            KEY_OWNER_TABLE => {
+            INODE_BY_S3_KEY_TABLE => {
                 let id = InodeId(u64_at(v, 0)?);
                 let n = self.find_inode(id)?;
-                let backing = n.as_ref().and_then(|n| n.layout.backing.as_ref());
+                let backing = n.as_ref().and_then(|n| n.layout.backing_object.as_ref());
                 // An inode that moved to another metadata shard still owns its old object here,
                 // until that shard has uploaded the file under its new key.
                 let went = n.is_none()
-                    && (id == OWNER_IN_OTHER_SHARD || self.shard_inode_moved_to(id).is_some());
+                    && (id == OTHER_SHARD_PLACEHOLDER_INODE
+                        || self.new_shard_of_moved_inode(id).is_some());
                 if !went && backing.is_none_or(|b| b.key.as_bytes() != &k[1..]) {
                     let what =
                         format!("inode {id} has no object at {}", super::quoted_name(&k[1..]));
@@ -123,7 +130,7 @@ impl Reader<'_> {
             }
             CLIENT_SESSION_TABLE => {
                 let id = SessionId(u64_at(v, 0)?);
-                let client = self.session(id)?.map(|s| s.client.to_be_bytes());
+                let client = self.session(id)?.map(|s| s.client_id.to_be_bytes());
                 if client.as_ref().map(<[u8; 16]>::as_slice) != Some(&k[1..]) {
                     return wrong(
                         Invariant::Session,
@@ -133,20 +140,22 @@ impl Reader<'_> {
             }
             REPLY_TABLE => {
                 let (id, sequence) = (SessionId(u64_at(k, 1)?), Sequence(u64_at(k, 9)?));
-                let live = self.session(id)?.is_some_and(|s| s.answered_below <= sequence);
+                let live =
+                    self.session(id)?.is_some_and(|s| s.lowest_unanswered_sequence <= sequence);
                 if !live {
                     return wrong(
                         Invariant::Reply,
                         format!("reply {sequence} of session {id} is not needed"),
                     );
                 }
-                self.remembered_reply(id, sequence)?;
+                self.cached_reply(id, sequence)?;
             }
             SESSION_HANDLE_TABLE => {
                 let (session, inode) = (SessionId(u64_at(k, 1)?), InodeId(u64_at(k, 9)?));
                 let id = HandleId(u64_at(k, 17)?);
                 let h = self.handle(session, id)?;
-                if h.is_none_or(|h| h.inode != inode || v != [u8::from(h.write)]) {
+                if h.is_none_or(|h| h.inode != inode || v != [u8::from(h.was_granted_write_access)])
+                {
                     return wrong(
                         Invariant::Handle,
                         format!("session {session} has no such handle {id}"),
@@ -170,7 +179,7 @@ impl Reader<'_> {
                     return wrong(Invariant::Session, what);
                 }
             }
-            UNLINKED_LEASED_TABLE => {
+            UNLINKED_OPEN_INODE_TABLE => {
                 let inode = InodeId(u64_at(k, 1)?);
                 if self.find_inode(inode)?.is_none_or(|n| !n.is_file() || n.nlink > 0) {
                     let what = format!("inode {inode} is kept for open leases, but has a name");
@@ -178,7 +187,7 @@ impl Reader<'_> {
                 }
             }
             JOB_TABLE => {
-                let job: Job = codec::decode(v).map_err(|_| corrupt("job"))?;
+                let job: JobRecord = codec::decode(v).map_err(|_| corrupt("job"))?;
                 if self.find_inode(job.dir)?.is_none() {
                     return wrong(
                         Invariant::Job,
@@ -189,7 +198,7 @@ impl Reader<'_> {
             SESSION_LOCK_TABLE => {
                 let (session, inode) = (SessionId(u64_at(k, 1)?), InodeId(u64_at(k, 9)?));
                 let held = self.locks(inode)?.iter().any(|h| h.session == session);
-                if !held || !self.session_has_open(session, inode) {
+                if !held || !self.is_open_by_session(session, inode) {
                     let what = format!("session {session} has no lock on inode {inode}");
                     return wrong(Invariant::Handle, what);
                 }
@@ -220,36 +229,36 @@ impl Reader<'_> {
                     );
                 }
             }
-            NONCE_TABLE => {
+            S3_REQUEST_NONCE_TABLE => {
                 let nonce = k.get(1..).and_then(|n| n.try_into().ok()).map(u128::from_be_bytes);
                 let s3_key = std::str::from_utf8(v).map_err(|_| corrupt("attempt"))?;
-                let attempt = self.key_state(s3_key)?.and_then(|s| s.attempt);
-                if nonce.is_none() || attempt.map(|a| a.nonce) != nonce {
+                let attempt = self.s3_key_state(s3_key)?.and_then(|s| s.in_flight_request);
+                if nonce.is_none() || attempt.map(|a| a.request_nonce) != nonce {
                     return wrong(
                         Invariant::Attempt,
                         format!("no such attempt is in flight at '{s3_key}'"),
                     );
                 }
             }
-            TOMBSTONE_AGE_TABLE => {
+            TOMBSTONES_BY_AGE_TABLE => {
                 let s3_key = std::str::from_utf8(&k[9..]).map_err(|_| corrupt("tombstone"))?;
                 time_at(v, 0)?;
-                if self.tombstone(s3_key)? != Some(u64_at(k, 1)?) {
+                if self.last_delete_command_sequence(s3_key)? != Some(u64_at(k, 1)?) {
                     return wrong(Invariant::Tombstone, format!("an old delete of '{s3_key}'"));
                 }
             }
             DEDUP_WINDOW_TABLE => {
                 let (pg, session) = (PgId(u16_at(k, 1)?), SessionId(u64_at(k, 3)?));
-                if usize::from(pg.0) >= self.map()?.pgs.len() {
+                if usize::from(pg.0) >= self.cluster_map()?.pgs.len() {
                     let what =
                         format!("writes of session {session} in group {pg}, which doesn't exist");
                     return wrong(Invariant::Map, what);
                 }
             }
-            NODE_BOOT_TABLE => {
+            BOOT_ID_BY_NODE_TABLE => {
                 let node = NodeId(u64_at(k, 1)? as u32);
-                self.node_boot(node)?;
-                if self.map()?.node(node).is_none() {
+                self.node_boot_id(node)?;
+                if self.cluster_map()?.node(node).is_none() {
                     return wrong(
                         Invariant::Map,
                         format!("a process of node {node}, which isn't in the map"),

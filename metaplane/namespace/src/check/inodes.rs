@@ -1,10 +1,10 @@
 //! Checks inodes, names and directories.
 
-use super::{Check, FindingSink, finding, quoted_name};
-use crate::Reader;
+use super::{FindingSink, NamespaceChecker, new_finding, quoted_name};
+use crate::StateReader;
 use crate::limits::KEY_BYTES_MAX;
-use crate::state::counters::Counter;
-use crate::state::dirtiness::Phase;
+use crate::state::counters::StateCounter;
+use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::Inode;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{Incarnation, InodeId};
@@ -16,17 +16,17 @@ use ebb_metaplane_protocol::shards::shard_of_inode;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SubtreeSummary {
     /// Number of subdirectories.
-    pub(crate) directories: u32,
+    pub(crate) subdir_count: u32,
     /// Number of directories below this one that aren't completely listed from S3.
-    pub(crate) incomplete: u64,
+    pub(crate) unlisted_dir_count: u64,
     /// Maximum length in bytes of the S3 keys below the directory, without the directory's own
     /// prefix.
-    pub(crate) deepest: u32,
+    pub(crate) longest_key_suffix_bytes: u32,
 }
 
 /// Whether an inode can be reached from the root directory, as `ebb fsck` finds it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum TreePosition {
+pub(crate) enum InodeReachability {
     /// The inode is reachable: its parent directory has an entry for it.
     Named,
     /// The inode's parent directory is missing, or has no entry for the inode.
@@ -35,133 +35,152 @@ pub(crate) enum TreePosition {
     Unreachable,
 }
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// Recomputes a directory's counts from its entries: subdirectories, unlisted directories, and
     /// the longest S3 key.
     pub(crate) fn summarize_subtree(&self, dir: InodeId) -> FsResult<SubtreeSummary> {
         let mut sum = SubtreeSummary::default();
         let mut from = Vec::new();
         loop {
-            let page = self.entries_with_owners(dir, &from, super::RECORDS_PER_STEP)?;
+            let page = self.entries_nofollow_hard_links(dir, &from, super::RECORDS_PER_STEP)?;
             let Some((last, _)) = page.last() else { return Ok(sum) };
             from.clone_from(last);
             for (name, id) in page {
                 let Some(n) = self.find_inode(id)? else { continue };
                 let mut length = name.len() as u32;
                 if let Some(d) = &n.dir {
-                    sum.directories += 1;
-                    sum.incomplete += d.incomplete;
-                    length += 1 + d.deepest;
+                    sum.subdir_count += 1;
+                    sum.unlisted_dir_count += d.unlisted_dir_count;
+                    length += 1 + d.longest_key_suffix_bytes;
                 }
-                sum.deepest = sum.deepest.max(length);
+                sum.longest_key_suffix_bytes = sum.longest_key_suffix_bytes.max(length);
             }
         }
     }
 
-    pub(crate) fn tree_position(&self, n: &Inode) -> FsResult<TreePosition> {
+    pub(crate) fn reachability_from_root(&self, n: &Inode) -> FsResult<InodeReachability> {
         if n.id == InodeId::ROOT {
-            return Ok(TreePosition::Named);
+            return Ok(InodeReachability::Named);
         }
         let dir = self.find_inode(n.parent)?;
         let is_dir = dir.as_ref().is_some_and(|d| d.is_dir() && d.nlink > 0);
-        if !is_dir || self.name_owner(n.parent, &n.name)? != Some(n.id) {
-            return Ok(TreePosition::Lost);
+        if !is_dir || self.lookup_nofollow_hard_link(n.parent, &n.name)? != Some(n.id) {
+            return Ok(InodeReachability::Lost);
         }
         if !n.is_dir() {
-            return Ok(TreePosition::Named);
+            return Ok(InodeReachability::Named);
         }
         let mut at = n.parent;
         for _ in 0..KEY_BYTES_MAX {
             if at == InodeId::ROOT {
-                return Ok(TreePosition::Named);
+                return Ok(InodeReachability::Named);
             }
             match self.find_inode(at)? {
                 Some(dir) => at = dir.parent,
                 None => break,
             }
         }
-        Ok(TreePosition::Unreachable)
+        Ok(InodeReachability::Unreachable)
     }
 
     /// Whether an inode must be kept: it has a name, has an open handle, or may be open under a
     /// lease.
     pub(crate) fn is_still_referenced(&self, n: &Inode) -> bool {
-        n.nlink > 0 || self.is_open(n.id) || self.is_lingering(n.id)
+        n.nlink > 0 || self.is_open(n.id) || self.is_retained_for_open_leases(n.id)
     }
 
     /// Checks that an inode marked as clean matches its S3 object (I3); true for all other inodes.
     /// With `moving`, a directory rename is in progress, so the object may still be at its old key.
-    pub(crate) fn is_validly_clean(&self, n: &Inode, moving: bool) -> FsResult<bool> {
-        if n.phase != Phase::Clean || !n.has_key() || n.lost {
+    pub(crate) fn matches_s3_object_if_clean(
+        &self,
+        n: &Inode,
+        has_pending_dir_renames: bool,
+    ) -> FsResult<bool> {
+        if n.flush_phase != FlushPhase::Clean || !n.has_s3_key() || n.is_data_lost {
             return Ok(true);
         }
-        if n.is_dir() && n.layout.backing.is_none() {
+        if n.is_dir() && n.layout.backing_object.is_none() {
             // A clean directory needs no marker object: it may be known only from the keys below
             // it, or another program may have deleted its marker.
-            return Ok(n.meta_version == n.stored_meta);
+            return Ok(n.attr_version == n.attr_version_in_s3);
         }
-        match (&n.layout.backing, self.target_key(n)?) {
-            (Some(b), Some(key)) => Ok(n.matches_object_at(if moving { &b.key } else { &key })),
+        match (&n.layout.backing_object, self.s3_key_of_inode(n)?) {
+            (Some(b), Some(key)) => {
+                Ok(n.is_up_to_date_at_s3_key(if has_pending_dir_renames { &b.key } else { &key }))
+            }
             _ => Ok(false),
         }
     }
 
     /// Checks that the S3 key of an inode that is being uploaded has the upload's request in
     /// flight. True if the inode isn't being uploaded.
-    pub(crate) fn has_attempt(&self, n: &Inode) -> FsResult<bool> {
-        let Phase::Flushing(f) = &n.phase else { return Ok(true) };
-        let state = self.key_state(&f.key)?;
-        Ok(state.and_then(|k| k.attempt).is_some_and(|a| a.nonce == f.nonce))
+    pub(crate) fn has_s3_request_if_flushing(&self, n: &Inode) -> FsResult<bool> {
+        let FlushPhase::Flushing(f) = &n.flush_phase else { return Ok(true) };
+        let state = self.s3_key_state(&f.s3_key)?;
+        Ok(state
+            .and_then(|k| k.in_flight_request)
+            .is_some_and(|a| a.request_nonce == f.request_nonce))
     }
 }
 
 /// Whether hard links may point to this inode: it has a name, and is neither a directory nor a hard
 /// link itself.
 fn may_have_links(n: &Inode) -> bool {
-    !n.is_dir() && n.link_of().is_none() && n.nlink > 0
+    !n.is_dir() && n.hard_link_target().is_none() && n.nlink > 0
 }
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// The number of a file's names.
     pub(crate) fn count_file_names(&self, n: &Inode) -> FsResult<u32> {
         let mut names = 1;
-        for id in self.links(n.id)? {
-            names += u32::from(self.find_inode(id)?.is_some_and(|l| l.link_of() == Some(n.id)));
+        for id in self.hard_links_of_file(n.id)? {
+            names +=
+                u32::from(self.find_inode(id)?.is_some_and(|l| l.hard_link_target() == Some(n.id)));
         }
         Ok(names)
     }
 }
 
-impl Check {
-    pub(super) fn inode(
+impl NamespaceChecker {
+    pub(super) fn check_inode_record(
         &mut self,
-        r: Reader<'_>,
+        r: StateReader<'_>,
         k: &[u8],
         found: FindingSink<'_>,
     ) -> FsResult<()> {
         let id = InodeId(u64_at(k, 1)?);
-        self.count_record(k);
-        self.checked.inodes += 1;
+        self.add_record_to_recount(k);
+        self.checked_counts.inodes += 1;
         let n = r.find_inode(id)?.ok_or_else(|| corrupt("inode"))?;
         if n.id != id {
             return Err(corrupt(&format!("inode: it says it is {}", n.id)));
         }
-        let incarnation = Incarnation(r.counter(Counter::Incarnation)? as u16);
+        let incarnation = Incarnation(r.counter(StateCounter::Incarnation)? as u16);
         let shard = r.shard()?;
-        let is_own = shard_of_inode(id, shard.count) == shard.own;
+        let is_own = shard_of_inode(id, shard.shard_count) == shard.index;
         if is_own
             && id
-                == InodeId::new(id.origin(), incarnation, id.0 & ((1 << InodeId::COUNTER_BITS) - 1))
+                == InodeId::new(
+                    id.pool_and_shard(),
+                    incarnation,
+                    id.0 & ((1 << InodeId::INODE_COUNTER_BITS) - 1),
+                )
         {
-            self.record_used_id(Counter::NextInode, id.0 & ((1 << InodeId::COUNTER_BITS) - 1));
+            self.record_used_id(
+                StateCounter::NextInode,
+                id.0 & ((1 << InodeId::INODE_COUNTER_BITS) - 1),
+            );
         }
-        self.checked.bytes += if n.is_file() { n.size } else { 0 };
-        let dirty = n.dirty_queue_position().is_some();
-        self.checked.dirty += u64::from(dirty);
-        self.count(Counter::DirtyInodes, i64::from(dirty));
-        self.count(Counter::UsedBytes, if n.is_file() { n.size as i64 } else { 0 });
-        self.count(Counter::LostFiles, i64::from(n.lost));
-        n.inline_charge().counts().into_iter().for_each(|(counter, by)| self.count(counter, by));
+        self.checked_counts.bytes += if n.is_file() { n.size } else { 0 };
+        let dirty = n.dirty_queue_entry().is_some();
+        self.checked_counts.dirty += u64::from(dirty);
+        self.add_to_recount(StateCounter::DirtyInodes, i64::from(dirty));
+        self.add_to_recount(StateCounter::UsedBytes, if n.is_file() { n.size as i64 } else { 0 });
+        self.add_to_recount(StateCounter::LostFiles, i64::from(n.is_data_lost));
+        n.inline_data_charge()
+            .inline_byte_counter_amounts()
+            .into_iter()
+            .for_each(|(counter, by)| self.add_to_recount(counter, by));
         self.check_volume_id(r, &n, found)?;
         let name = quoted_name(&n.name);
         let derive = Repair::Derive(id);
@@ -170,100 +189,104 @@ impl Check {
             return Err(corrupt(&format!("inode {id}: its kind and its content differ")));
         }
         if n.nlink > 0 {
-            match r.tree_position(&n)? {
-                TreePosition::Named => {}
-                TreePosition::Lost => {
+            match r.reachability_from_root(&n)? {
+                InodeReachability::Named => {}
+                InodeReachability::Lost => {
                     let what = format!("inode {id} has no entry {name} in directory {}", n.parent);
-                    found(finding(Invariant::Orphan, what, Repair::Orphan(id)));
+                    found(new_finding(Invariant::Orphan, what, Repair::Orphan(id)));
                 }
-                TreePosition::Unreachable => {
+                InodeReachability::Unreachable => {
                     let what = format!("directory {id} {name} is not below the root");
-                    found(finding(Invariant::Loop, what, Repair::Orphan(id)));
+                    found(new_finding(Invariant::Loop, what, Repair::Orphan(id)));
                 }
             }
         } else if !r.is_still_referenced(&n) {
             let what = format!("inode {id} has no name and is not open");
-            found(finding(Invariant::Unnamed, what, Repair::Orphan(id)));
+            found(new_finding(Invariant::Unnamed, what, Repair::Orphan(id)));
         }
-        if let Some(file) = n.link_of()
+        if let Some(file) = n.hard_link_target()
             && !r.find_inode(file)?.is_some_and(|f| may_have_links(&f))
         {
             let what = format!("inode {id} {name} is a name of file {file}, which doesn't exist");
-            found(finding(Invariant::Links, what, Repair::Orphan(id)));
+            found(new_finding(Invariant::Links, what, Repair::Orphan(id)));
         }
         if may_have_links(&n) {
             let links = r.count_file_names(&n)?;
             if n.nlink != links {
                 let what = format!("file {id} {name} has {} links and not {links}", n.nlink);
-                found(finding(Invariant::Links, what, derive.clone()));
+                found(new_finding(Invariant::Links, what, derive.clone()));
             }
         }
         if let Some(d) = &n.dir {
             let below = r.summarize_subtree(id)?;
-            let links = 2 + below.directories;
+            let links = 2 + below.subdir_count;
             if n.nlink != links && n.nlink > 0 {
                 let what = format!("directory {id} {name} has {} links and not {links}", n.nlink);
-                found(finding(Invariant::Links, what, derive.clone()));
+                found(new_finding(Invariant::Links, what, derive.clone()));
             }
-            let incomplete = below.incomplete + u64::from(!d.is_complete());
-            if d.incomplete != incomplete {
-                let what =
-                    format!("directory {id} {name}: {} unlisted, not {incomplete}", d.incomplete);
-                found(finding(Invariant::Listed, what, derive.clone()));
+            let incomplete = below.unlisted_dir_count + u64::from(!d.is_fully_listed_from_s3());
+            if d.unlisted_dir_count != incomplete {
+                let what = format!(
+                    "directory {id} {name}: {} unlisted, not {incomplete}",
+                    d.unlisted_dir_count
+                );
+                found(new_finding(Invariant::Listed, what, derive.clone()));
             }
-            if d.deepest < below.deepest {
+            if d.longest_key_suffix_bytes < below.longest_key_suffix_bytes {
                 let what = format!(
                     "directory {id} {name}: the keys below have up to {} bytes, not {}",
-                    below.deepest, d.deepest
+                    below.longest_key_suffix_bytes, d.longest_key_suffix_bytes
                 );
-                found(finding(Invariant::Depth, what, derive.clone()));
+                found(new_finding(Invariant::Depth, what, derive.clone()));
             }
         }
         for (rule, what) in r.missing_derived_records(&n)? {
-            found(finding(rule, format!("inode {id} {name}: {what}"), derive.clone()));
+            found(new_finding(rule, format!("inode {id} {name}: {what}"), derive.clone()));
         }
-        if n.generation < n.layout.clean_generation {
+        if n.write_generation < n.layout.last_flushed_generation {
             let what = format!(
                 "inode {id}: generation {} below clean {}",
-                n.generation, n.layout.clean_generation
+                n.write_generation, n.layout.last_flushed_generation
             );
-            found(finding(Invariant::Clean, what, None));
+            found(new_finding(Invariant::Clean, what, None));
         }
-        if !r.is_validly_clean(&n, self.has_dir_renames)? {
+        if !r.matches_s3_object_if_clean(&n, self.has_pending_dir_renames)? {
             let what = format!("inode {id} {name} is clean, but S3 doesn't have it under its path");
-            found(finding(Invariant::Clean, what, Repair::Dirty(id)));
+            found(new_finding(Invariant::Clean, what, Repair::Dirty(id)));
         }
-        if !r.has_attempt(&n)? {
+        if !r.has_s3_request_if_flushing(&n)? {
             let what = format!("inode {id} {name} is being flushed without an attempt");
-            found(finding(Invariant::Flush, what, Repair::Flush(id)));
+            found(new_finding(Invariant::Flush, what, Repair::Flush(id)));
         }
-        let told = self.truncate_notices.as_ref().is_none_or(|told| told.contains(&id));
+        let told =
+            self.inodes_with_truncate_notification.as_ref().is_none_or(|told| told.contains(&id));
         if !n.layout.truncates.is_empty() && !told {
             let what = format!("inode {id} {name} was truncated, but has no notice");
-            found(finding(Invariant::Truncate, what, derive));
+            found(new_finding(Invariant::Truncate, what, derive));
         }
         Ok(())
     }
 
-    pub(super) fn entry(
+    pub(super) fn check_dir_entry_record(
         &mut self,
-        r: Reader<'_>,
+        r: StateReader<'_>,
         k: &[u8],
         v: &[u8],
         found: FindingSink<'_>,
     ) -> FsResult<()> {
-        self.checked.names += 1;
-        let (dir, id) = (InodeId(u64_at(k, 1)?), crate::tree::link::name_owner_in_entry(v)?);
+        self.checked_counts.names += 1;
+        let (dir, id) =
+            (InodeId(u64_at(k, 1)?), crate::tree::link::decode_entry_nofollow_hard_link(v)?);
         let name = &k[9..];
         if let Some(why) = r.dir_entry_defect(dir, name, id)? {
             let what = format!("directory {dir} has {} for inode {id}: {why}", quoted_name(name));
-            found(finding(Invariant::Name, what, Repair::Name(dir, name.to_vec())));
+            found(new_finding(Invariant::Name, what, Repair::Name(dir, name.to_vec())));
         }
         Ok(())
     }
 }
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// Checks a directory entry against the inodes of the directory and the file. Returns what is
     /// wrong with the entry, if anything.
     pub(crate) fn dir_entry_defect(
@@ -280,7 +303,7 @@ impl Reader<'_> {
         if n.nlink == 0 || id == InodeId::ROOT {
             return Ok(Some("it has no name"));
         }
-        if self.entry(dir, name)? != Some(n.file_id()) {
+        if self.entry(dir, name)? != Some(n.stat_inode_id()) {
             return Ok(Some("it shows another file"));
         }
         let agrees = n.parent == dir && n.name == name;

@@ -1,165 +1,189 @@
 //! The part of `ebb fsck` that checks sessions, handles, S3 key states, notifications for data
 //! nodes and the cluster map, with their references to other records.
 
-use super::{Check, FindingSink, finding};
-use crate::Reader;
-use crate::bucket::key_state::{ExpectedObject, KeyState};
-use crate::flush::walks::DirRename;
+use super::{FindingSink, NamespaceChecker, new_finding};
+use crate::StateReader;
+use crate::bucket::key_state::{ExpectedObject, S3KeyState};
+use crate::flush::walks::PendingDirRename;
 use crate::state::client_records::Session;
-use crate::state::counters::Counter;
+use crate::state::counters::StateCounter;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{HandleId, InodeId, NodeState, SessionId, codec};
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::{Invariant, Repair};
-use ebb_metaplane_protocol::flush::PrimaryNotice;
+use ebb_metaplane_protocol::flush::NotificationToPrimary;
 use ebb_metaplane_protocol::shards::shard_of_handle;
 
-impl Reader<'_> {
-    fn number_of(&self, prefix: &[u8]) -> u64 {
+impl StateReader<'_> {
+    fn count_records_with_prefix(&self, prefix: &[u8]) -> u64 {
         let (mut count, mut from) = (0, prefix.to_vec());
         loop {
             let page = self.scan_prefix(prefix, Some(&from), super::RECORDS_PER_STEP);
             let Some((last, _)) = page.last() else { return count };
-            from = after(last);
+            from = successor_key(last);
             count += page.len() as u64;
         }
     }
 
     /// Recounts a session's remembered replies and open handles, from their tables.
-    pub(crate) fn session_counts(&self, id: SessionId) -> (u64, u32) {
-        let replies = self.number_of(&key(REPLY_TABLE, &[&be(id.0)]));
-        (replies, self.number_of(&key(SESSION_HANDLE_TABLE, &[&be(id.0)])) as u32)
+    pub(crate) fn count_session_replies_and_handles(&self, id: SessionId) -> (u64, u32) {
+        let replies = self.count_records_with_prefix(&key(REPLY_TABLE, &[&be_bytes(id.0)]));
+        (
+            replies,
+            self.count_records_with_prefix(&key(SESSION_HANDLE_TABLE, &[&be_bytes(id.0)])) as u32,
+        )
     }
 
     /// Whether this cluster has leaked the object at an S3 key: no inode needs it, and no delete is
     /// scheduled. False while a directory rename is in progress (`moving`), which may still
     /// schedule the delete.
-    pub(crate) fn is_garbage(&self, s3_key: &str, k: &KeyState, moving: bool) -> FsResult<bool> {
-        let idle = k.attempt.is_none() && !k.delete && k.dangling.is_empty();
+    pub(crate) fn is_s3_object_leaked(
+        &self,
+        s3_key: &str,
+        k: &S3KeyState,
+        has_pending_dir_renames: bool,
+    ) -> FsResult<bool> {
+        let idle =
+            k.in_flight_request.is_none() && !k.needs_delete && k.dangling_s3_requests.is_empty();
         Ok(idle
-            && !moving
-            && matches!(k.expected, ExpectedObject::Etag(_))
-            && self.owner_of(s3_key)?.is_none()
-            && !self.is_key_wanted(s3_key)?)
+            && !has_pending_dir_renames
+            && matches!(k.expected_object, ExpectedObject::Etag(_))
+            && self.inode_backed_by_s3_key(s3_key)?.is_none()
+            && !self.is_s3_key_needed_by_inode(s3_key)?)
     }
 }
 
-impl Check {
-    pub(super) fn session(
+impl NamespaceChecker {
+    pub(super) fn check_session_record(
         &mut self,
-        r: Reader<'_>,
+        r: StateReader<'_>,
         k: &[u8],
         v: &[u8],
         found: FindingSink<'_>,
     ) -> FsResult<()> {
-        self.count_record(k);
+        self.add_record_to_recount(k);
         let id = SessionId(u64_at(k, 1)?);
-        if r.shard()?.is_first() {
-            self.record_used_id(Counter::NextSession, id.number());
+        if r.shard()?.is_first_shard() {
+            self.record_used_id(StateCounter::NextSession, id.number());
         }
         let s: Session = codec::decode(v).map_err(|_| corrupt("session"))?;
-        let (replies, handles) = r.session_counts(id);
-        let known = r.0.get(&key(CLIENT_SESSION_TABLE, &[&s.client.to_be_bytes()]));
-        if (s.replies, s.handles) != (replies, handles) || known.as_deref() != Some(&be(id.0)) {
+        let (replies, handles) = r.count_session_replies_and_handles(id);
+        let known = r.0.get(&key(CLIENT_SESSION_TABLE, &[&s.client_id.to_be_bytes()]));
+        if (s.cached_reply_count, s.open_handle_count) != (replies, handles)
+            || known.as_deref() != Some(&be_bytes(id.0))
+        {
             let what = format!(
                 "session {id}: {} replies and {} handles, but there are {replies} and {handles}",
-                s.replies, s.handles
+                s.cached_reply_count, s.open_handle_count
             );
-            found(finding(Invariant::Session, what, Repair::Session(id)));
+            found(new_finding(Invariant::Session, what, Repair::Session(id)));
         }
         Ok(())
     }
 
-    pub(super) fn handle(
+    pub(super) fn check_handle_record(
         &mut self,
-        r: Reader<'_>,
+        r: StateReader<'_>,
         k: &[u8],
         v: &[u8],
         found: FindingSink<'_>,
     ) -> FsResult<()> {
         let id = HandleId(u64_at(k, 1)?);
         let shard = r.shard()?;
-        if shard_of_handle(id, shard.count) == shard.own {
-            self.record_used_id(Counter::NextHandle, id.0);
+        if shard_of_handle(id, shard.shard_count) == shard.index {
+            self.record_used_id(StateCounter::NextHandle, id.0);
         }
-        let h: crate::state::client_records::Handle =
+        let h: crate::state::client_records::OpenFileHandle =
             codec::decode(v).map_err(|_| corrupt("handle"))?;
-        let of_session = key(SESSION_HANDLE_TABLE, &[&be(h.session.0), &be(h.inode.0), &be(id.0)]);
-        let open = key(INODE_HANDLE_TABLE, &[&be(h.inode.0), &be(id.0)]);
-        let told = r.0.get(&of_session).as_deref() == Some(&[u8::from(h.write)])
-            && r.0.get(&open).as_deref() == Some(&be(h.session.0));
+        let of_session = key(
+            SESSION_HANDLE_TABLE,
+            &[&be_bytes(h.session.0), &be_bytes(h.inode.0), &be_bytes(id.0)],
+        );
+        let open = key(INODE_HANDLE_TABLE, &[&be_bytes(h.inode.0), &be_bytes(id.0)]);
+        let told = r.0.get(&of_session).as_deref() == Some(&[u8::from(h.was_granted_write_access)])
+            && r.0.get(&open).as_deref() == Some(&be_bytes(h.session.0));
         if !told || !r.session_exists(h.session)? || r.find_inode(h.inode)?.is_none() {
             let what = format!("handle {id} of session {} and inode {}", h.session, h.inode);
-            found(finding(Invariant::Handle, what, Repair::Handle(id)));
+            found(new_finding(Invariant::Handle, what, Repair::Handle(id)));
         }
         Ok(())
     }
 
-    pub(super) fn key(&mut self, r: Reader<'_>, k: &[u8], found: FindingSink<'_>) -> FsResult<()> {
+    pub(super) fn check_s3_key_state_record(
+        &mut self,
+        r: StateReader<'_>,
+        k: &[u8],
+        found: FindingSink<'_>,
+    ) -> FsResult<()> {
         let s3_key = std::str::from_utf8(&k[1..]).map_err(|_| corrupt("key"))?;
-        let Some(state) = r.key_state(s3_key)? else { return Err(corrupt("key state")) };
-        self.count(Counter::PendingKeys, i64::from(state.is_pending()));
+        let Some(state) = r.s3_key_state(s3_key)? else { return Err(corrupt("key state")) };
+        self.add_to_recount(StateCounter::PendingKeys, i64::from(state.has_pending_leader_work()));
         let repair = Repair::Key(s3_key.to_owned());
-        if let Some(a) = &state.attempt
-            && r.0.get(&key(NONCE_TABLE, &[&a.nonce.to_be_bytes()])).as_deref() != Some(&k[1..])
+        if let Some(a) = &state.in_flight_request
+            && r.0.get(&key(S3_REQUEST_NONCE_TABLE, &[&a.request_nonce.to_be_bytes()])).as_deref()
+                != Some(&k[1..])
         {
             let what = format!("the attempt in flight at '{s3_key}' can't be found by its nonce");
-            found(finding(Invariant::Attempt, what, repair.clone()));
+            found(new_finding(Invariant::Attempt, what, repair.clone()));
         }
-        if r.is_garbage(s3_key, &state, self.has_dir_renames)? {
+        if r.is_s3_object_leaked(s3_key, &state, self.has_pending_dir_renames)? {
             let what = format!("our object at '{s3_key}' has no inode, and won't be deleted");
-            found(finding(Invariant::Garbage, what, repair));
+            found(new_finding(Invariant::Garbage, what, repair));
         }
         Ok(())
     }
 
-    pub(super) fn tombstone(
+    pub(super) fn check_tombstone_record(
         &mut self,
-        r: Reader<'_>,
+        r: StateReader<'_>,
         k: &[u8],
         v: &[u8],
         found: FindingSink<'_>,
     ) -> FsResult<()> {
-        self.count_record(k);
+        self.add_record_to_recount(k);
         let s3_key = std::str::from_utf8(&k[1..]).map_err(|_| corrupt("key"))?;
         let sequence = u64_at(v, 0)?;
-        if r.0.get(&key(TOMBSTONE_AGE_TABLE, &[&be(sequence), &k[1..]])).is_none() {
+        if r.0.get(&key(TOMBSTONES_BY_AGE_TABLE, &[&be_bytes(sequence), &k[1..]])).is_none() {
             let what = format!("the delete of '{s3_key}' has no record of its age");
-            found(finding(Invariant::Tombstone, what, Repair::Tombstone(s3_key.to_owned())));
+            found(new_finding(Invariant::Tombstone, what, Repair::Tombstone(s3_key.to_owned())));
         }
         Ok(())
     }
 
-    pub(super) fn check_notice(&mut self, k: &[u8], v: &[u8]) -> FsResult<()> {
-        self.count_record(k);
-        self.record_used_id(Counter::NextNotice, u64_at(k, 1)?);
-        let notice: PrimaryNotice = codec::decode(v).map_err(|_| corrupt("notice"))?;
-        if let (PrimaryNotice::ApplyLayout { inode, .. }, Some(told)) =
-            (&notice, &mut self.truncate_notices)
+    pub(super) fn check_notification_record(&mut self, k: &[u8], v: &[u8]) -> FsResult<()> {
+        self.add_record_to_recount(k);
+        self.record_used_id(StateCounter::NextNotice, u64_at(k, 1)?);
+        let notice: NotificationToPrimary = codec::decode(v).map_err(|_| corrupt("notice"))?;
+        if let (NotificationToPrimary::ApplyLayout { inode, .. }, Some(told)) =
+            (&notice, &mut self.inodes_with_truncate_notification)
         {
             told.insert(*inode);
-            if told.len() > super::TRUNCATES_REMEMBERED_MAX {
-                self.truncate_notices = None;
+            if told.len() > super::TRACKED_TRUNCATED_INODES_MAX {
+                self.inodes_with_truncate_notification = None;
             }
         }
         Ok(())
     }
 
-    pub(super) fn check_dir_rename(&mut self, k: &[u8], v: &[u8]) -> FsResult<()> {
-        self.count_record(k);
-        self.record_used_id(Counter::NextMove, u64_at(k, 1)?);
-        let _: DirRename = codec::decode(v).map_err(|_| corrupt("move"))?;
+    pub(super) fn check_dir_rename_record(&mut self, k: &[u8], v: &[u8]) -> FsResult<()> {
+        self.add_record_to_recount(k);
+        self.record_used_id(StateCounter::NextMove, u64_at(k, 1)?);
+        let _: PendingDirRename = codec::decode(v).map_err(|_| corrupt("move"))?;
         Ok(())
     }
 
-    pub(super) fn map(&mut self, r: Reader<'_>, found: FindingSink<'_>) -> FsResult<()> {
-        let map = r.map()?;
+    pub(super) fn check_cluster_map(
+        &mut self,
+        r: StateReader<'_>,
+        found: FindingSink<'_>,
+    ) -> FsResult<()> {
+        let map = r.cluster_map()?;
         for n in &map.nodes {
-            if r.shard()?.is_first() {
-                self.record_used_id(Counter::NextNode, u64::from(n.id.0));
+            if r.shard()?.is_first_shard() {
+                self.record_used_id(StateCounter::NextNode, u64::from(n.id.0));
             }
             if n.state == NodeState::Gone {
-                found(finding(
+                found(new_finding(
                     Invariant::Map,
                     format!("node {} is gone, but in the map", n.id),
                     None,
@@ -172,7 +196,7 @@ impl Check {
                 map.version.0,
                 r.map_version()?.0
             );
-            found(finding(Invariant::Map, what, None));
+            found(new_finding(Invariant::Map, what, None));
         }
         let (found_in_map, groups) = (map.pgs.len(), r.pg_count()?);
         let is_whole = found_in_map.is_multiple_of(usize::from(groups.per_pool().max(1)))
@@ -183,18 +207,18 @@ impl Check {
                 "the map has {found_in_map} groups, but the cluster has pools of {}",
                 groups.per_pool()
             );
-            found(finding(Invariant::Map, what, None));
+            found(new_finding(Invariant::Map, what, None));
         }
         for (pg, entry) in map.pgs.iter().enumerate() {
             for m in entry.members.iter().chain(&entry.syncing) {
                 if map.node(m.node).is_none() {
                     let what = format!("group {pg} is on node {}, which doesn't exist", m.node);
-                    found(finding(Invariant::Map, what, None));
+                    found(new_finding(Invariant::Map, what, None));
                 }
             }
         }
         if r.find_inode(InodeId::ROOT)?.is_none_or(|root| !root.is_dir()) {
-            found(finding(Invariant::Readable, "there is no root directory", None));
+            found(new_finding(Invariant::Readable, "there is no root directory", None));
         }
         Ok(())
     }

@@ -1,110 +1,124 @@
 //! Checks the inodes' volume ids and the accounts against the user table and the jobs, and repairs
 //! them.
 
-use super::{Check, FindingSink, finding};
-use crate::Reader;
-use crate::state::counters::Counter;
+use super::{FindingSink, NamespaceChecker, new_finding};
+use crate::StateReader;
+use crate::state::counters::StateCounter;
 use crate::state::inode::Inode;
-use crate::state::inode_parts::Usage;
+use crate::state::inode_parts::QuotaUsage;
 use crate::state::tables::*;
-use crate::users::quota::accounts_of;
-use crate::users::volume::paths_of;
+use crate::users::quota::charged_quota_account_ids;
+use crate::users::volume::volume_path_table_records;
 use ebb_dataplane_protocol::VolumeId;
 use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::{Invariant, Repair};
-use ebb_metaplane_protocol::user_table::Limits;
+use ebb_metaplane_protocol::user_table::QuotaLimits;
 use std::collections::BTreeMap;
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// Returns the quota accounts that the user table and the jobs require, with their limits.
-    fn expected_accounts(&self) -> FsResult<BTreeMap<VolumeId, Limits>> {
+    fn expected_quota_accounts(&self) -> FsResult<BTreeMap<VolumeId, QuotaLimits>> {
         let user_table = self.user_table()?;
         let volumes = user_table.volumes.iter().map(|v| (v.id, v.limits));
-        let users = user_table.users.iter().map(|u| (VolumeId::of_jobs(u.id), u.job_limits));
-        let jobs = self.all_jobs()?.into_iter().map(|(_, job)| (job.volume, Limits::default()));
+        let users =
+            user_table.users.iter().map(|u| (VolumeId::all_jobs_pseudo_volume(u.id), u.job_limits));
+        let jobs =
+            self.all_jobs()?.into_iter().map(|(_, job)| (job.volume, QuotaLimits::default()));
         Ok(volumes.chain(users).chain(jobs).collect())
     }
 
-    pub(crate) fn account_ids(&self) -> FsResult<Vec<VolumeId>> {
-        let all = self.scan_prefix(&[ACCOUNT_TABLE], None, usize::MAX);
+    pub(crate) fn volumes_with_quota_account(&self) -> FsResult<Vec<VolumeId>> {
+        let all = self.scan_prefix(&[QUOTA_ACCOUNT_TABLE], None, usize::MAX);
         all.iter().map(|(k, _)| u64_at(k, 1).map(VolumeId)).collect()
     }
 }
 
 /// Checks all records that follow from the user table.
-pub(super) fn user_table(r: Reader<'_>, found: FindingSink<'_>) -> FsResult<()> {
-    let (user_table, due) = (r.user_table()?, r.expected_accounts()?);
+pub(super) fn check_user_table(r: StateReader<'_>, found: FindingSink<'_>) -> FsResult<()> {
+    let (user_table, due) = (r.user_table()?, r.expected_quota_accounts()?);
     let paths = r.scan_prefix(&[VOLUME_PATH_TABLE], None, usize::MAX);
-    let has_limits = |(id, limits): (&VolumeId, &Limits)| {
-        r.account(*id).is_ok_and(|account| account.is_some_and(|a| a.limits == *limits))
+    let has_limits = |(id, limits): (&VolumeId, &QuotaLimits)| {
+        r.quota_account(*id).is_ok_and(|account| account.is_some_and(|a| a.limits == *limits))
     };
-    let is_right = paths.into_iter().eq(paths_of(&user_table))
+    let is_right = paths.into_iter().eq(volume_path_table_records(&user_table))
         && r.user_table_version()? == user_table.version
-        && r.counter(Counter::Volumes)? == user_table.volumes.len() as u64
-        && r.account_ids()?.iter().all(|id| id.is_job() || due.contains_key(id))
+        && r.counter(StateCounter::Volumes)? == user_table.volumes.len() as u64
+        && r.volumes_with_quota_account()?
+            .iter()
+            .all(|id| id.is_job_volume() || due.contains_key(id))
         && due.iter().all(has_limits);
     if !is_right {
         let what = "the records of volumes differ from the user table and the jobs";
-        found(finding(Invariant::Volume, what, Repair::Volumes));
+        found(new_finding(Invariant::Volume, what, Repair::Volumes));
     }
     Ok(())
 }
 
-impl Check {
+impl NamespaceChecker {
     /// Checks an inode's volume id against its path, and adds the inode to the recounted usage of
     /// its volume.
     pub(super) fn check_volume_id(
         &mut self,
-        r: Reader<'_>,
+        r: StateReader<'_>,
         n: &Inode,
         found: FindingSink<'_>,
     ) -> FsResult<()> {
-        let by = n.charge().usage.since(Usage::default());
-        accounts_of(n.volume).for_each(|id| self.used.entry(id).or_default().add(by));
+        let by = n.quota_charge().usage.amount_deltas_since(QuotaUsage::default());
+        charged_quota_account_ids(n.volume).for_each(|id| {
+            self.recounted_volume_usage.entry(id).or_default().add_amount_deltas(by)
+        });
         // If the inode's path can't be resolved, skip it here: the check of orphans reports that.
-        if !r.is_volume_pass_running()?
-            && let Ok(right) = r.expected_volume_of(n)
+        if !r.is_reassigning_inode_volumes()?
+            && let Ok(right) = r.derive_volume_from_parent(n)
             && right != n.volume
         {
             let what = format!("inode {} is in volume {right}, but says {}", n.id, n.volume);
-            found(finding(Invariant::Volume, what, Repair::Volumes));
+            found(new_finding(Invariant::Volume, what, Repair::Volumes));
         }
         Ok(())
     }
 
-    pub(super) fn account(
+    pub(super) fn check_quota_account_record(
         &mut self,
-        r: Reader<'_>,
+        r: StateReader<'_>,
         k: &[u8],
         found: FindingSink<'_>,
     ) -> FsResult<()> {
         let volume = VolumeId(u64_at(k, 1)?);
-        let right = self.used.get(&volume).copied().unwrap_or_default();
-        if let Some(account) = r.account(volume)?.filter(|account| account.used != right) {
-            let text = |Usage { names, bytes, unlinked_bytes, unlinked_files, inline_bytes }| {
+        let right = self.recounted_volume_usage.get(&volume).copied().unwrap_or_default();
+        if let Some(account) = r.quota_account(volume)?.filter(|account| account.used != right) {
+            let text = |QuotaUsage {
+                            dir_entry_count,
+                            file_bytes,
+                            unlinked_bytes,
+                            unlinked_file_count,
+                            inline_data_bytes,
+                        }| {
                 format!(
                     "{names} names and {bytes} bytes ({unlinked_bytes} in {unlinked_files} unlinked files, {inline_bytes} inline)"
                 )
             };
             let what = format!("volume {volume}: {}, but has {}", text(account.used), text(right));
-            let (by, repairs) = (right.since(account.used), r.counter(Counter::Repairs)?);
-            found(finding(Invariant::Volume, what, Repair::Usage { volume, by, repairs }));
+            let (by, repairs) =
+                (right.amount_deltas_since(account.used), r.counter(StateCounter::Repairs)?);
+            found(new_finding(Invariant::Volume, what, Repair::Usage { volume, by, repairs }));
         }
         Ok(())
     }
 }
 
-impl Ctx<'_> {
+impl CommandContext<'_> {
     pub(super) fn repair_volumes(&mut self) -> FsResult<()> {
         self.sync_with_user_table()?;
-        let due = self.read().expected_accounts()?;
+        let due = self.reader().expected_quota_accounts()?;
         // Keep the account of an ended job: the next usage scan bills and closes it.
-        let is_stray = |id: &VolumeId| !id.is_job() && !due.contains_key(id);
-        for stray in self.read().account_ids()?.into_iter().filter(is_stray) {
-            self.accounts().close(stray);
+        let is_stray = |id: &VolumeId| !id.is_job_volume() && !due.contains_key(id);
+        for stray in self.reader().volumes_with_quota_account()?.into_iter().filter(is_stray) {
+            self.quota_editor().delete_account(stray);
         }
-        due.into_iter().for_each(|(volume, limits)| self.accounts().open(volume, limits));
-        self.begin_volume_pass();
+        due.into_iter()
+            .for_each(|(volume, limits)| self.quota_editor().upsert_account_limits(volume, limits));
+        self.begin_reassigning_inode_volumes();
         Ok(())
     }
 }

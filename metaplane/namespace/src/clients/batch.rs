@@ -5,44 +5,45 @@
 //! delegations instead. Changes are dropped only if their job has ended, or if the client breaks a
 //! rule.
 
-use crate::clients::late::LateBatchState;
+use crate::clients::late::EndedSessionBatchState;
 use crate::limits::{KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
 use crate::state::client_records::DelegationState;
-use crate::state::counters::Counter;
+use crate::state::counters::StateCounter;
 use crate::state::inode::{Inode, LoadedInode};
-use crate::state::tables::Ctx;
+use crate::state::tables::CommandContext;
 use crate::tree::directory::check_name;
-use crate::users::quota::quota_account;
+use crate::users::quota::volume_with_quota_limits;
 use ebb_dataplane_protocol::{Incarnation, InlineData, InodeId, LayoutVersion, SessionId};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::batch::{
-    ALL_DELEGATIONS, BATCH_BYTES_MAX, Batch, BatchOutcome, CHANGES_PER_BATCH_MAX, Change,
-    ChangeKind, DelegatedAttrs, TOKEN_BATCH_BYTES_MAX, origin_on_devices,
+    ALL_DELEGATED_DIRS_WILDCARD, BatchOutcome, CHANGE_BATCH_BYTES_MAX, CHANGES_PER_BATCH_MAX,
+    ChangeBatch, DelegatedChange, DelegatedChangeKind, DelegatedInodeAttrs,
+    TOKEN_USER_BATCH_BYTES_MAX, non_memory_pool_and_shard,
 };
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::object::Etag;
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 
 /// Minimum number of inode numbers that are reserved for a session with delegations. A session gets
 /// more if three batches like its last one would need more.
 const RESERVED_INODE_NUMBERS_MIN: u64 = 32;
 /// Maximum lead of a client's clock over the leader's, in nanoseconds. A ctime that is further
 /// ahead is replaced by the leader's time.
-const CLIENT_CLOCK_LEAD_NS_MAX: i64 = 10_000_000_000;
+const CLIENT_CLOCK_AHEAD_NS_MAX: i64 = 10_000_000_000;
 /// Maximum number of full batches that a session may still send after its delegations were
 /// recalled. A client's queue holds fewer, so an honest client loses nothing.
-pub(crate) const RECALLED_BATCHES_MAX: usize = 4;
+pub(crate) const CHANGE_BATCHES_AFTER_RECALL_MAX: usize = 4;
 
 /// The working state while a batch's consecutive changes in one directory are applied. The
 /// directory's inode is saved once, after all of them.
-struct DirectoryBatch<'t> {
+struct DirChangesInProgress<'t> {
     session: SessionId,
     delegation_state: &'t mut DelegationState,
-    late: Option<&'t mut LateBatchState>,
+    ended_session_state: Option<&'t mut EndedSessionBatchState>,
     dir: LoadedInode,
-    prefix: String,
+    s3_key_prefix: String,
     /// The client's time of the last create or removal in the directory; `None` if there was none.
-    names_changed_at: Option<Time>,
+    names_changed_at: Option<UnixNanos>,
     subdir_count_delta: i32,
     longest_name_bytes: usize,
 }
@@ -52,35 +53,44 @@ fn is_valid_content(kind: FileKind, inline_data: Option<&InlineData>) -> bool {
         (FileKind::File | FileKind::Directory, None) => true,
         (FileKind::File, Some(inline_data)) => inline_data.0.len() <= InlineData::BYTES_MAX,
         (FileKind::Symlink, Some(to)) => {
-            kind.is_valid_inline_content(&to.0) && to.0.len() <= SYMLINK_BYTES_MAX
+            kind.is_valid_content_for_kind(&to.0) && to.0.len() <= SYMLINK_BYTES_MAX
         }
         _ => false,
     }
 }
 
-impl Ctx<'_> {
-    pub(crate) fn batch(&mut self, session: SessionId, batch: &Batch) -> FsResult<OpOutcome> {
-        let bytes: usize = batch.changes.iter().map(Change::bytes).sum();
-        if batch.changes.len() > CHANGES_PER_BATCH_MAX || bytes > BATCH_BYTES_MAX {
+impl CommandContext<'_> {
+    pub(crate) fn batch(
+        &mut self,
+        session: SessionId,
+        apply_change_batch: &ChangeBatch,
+    ) -> FsResult<OpOutcome> {
+        let bytes: usize =
+            apply_change_batch.changes.iter().map(DelegatedChange::encoded_bytes_max).sum();
+        if apply_change_batch.changes.len() > CHANGES_PER_BATCH_MAX
+            || bytes > CHANGE_BATCH_BYTES_MAX
+        {
             return Err(FsError::Invalid("the batch is too large".into()));
         }
-        if batch.is_from_earlier_session(session) {
-            return self.late_batch(session, batch).map(OpOutcome::Applied);
+        if apply_change_batch.is_from_ended_session(session) {
+            return self
+                .apply_batch_of_ended_session(session, apply_change_batch)
+                .map(OpOutcome::Applied);
         }
         let mut delegation_state =
-            self.read().session(session)?.ok_or(FsError::SessionExpired)?.delegation_state;
+            self.reader().session(session)?.ok_or(FsError::SessionExpired)?.delegation_state;
         let mut applied = BatchOutcome::default();
-        if batch.number > delegation_state.batch {
-            delegation_state.batch = batch.number;
-            let reserved = delegation_state.reservation(session);
-            for changes in batch.by_directory() {
+        if apply_change_batch.batch_number > delegation_state.last_applied_batch_number {
+            delegation_state.last_applied_batch_number = apply_change_batch.batch_number;
+            let reserved = delegation_state.quota_reservation(session);
+            for changes in apply_change_batch.split_by_directory() {
                 let id = changes[0].dir;
                 let dir = self
-                    .read()
+                    .reader()
                     .find_inode(id)?
                     .filter(|n| n.is_delegated_to(session, &delegation_state));
-                if !changes[0].is_return() {
-                    let is_whole = self.apply_in_directory(
+                if !changes[0].is_delegation_return() {
+                    let is_whole = self.apply_batched_dir_changes(
                         session,
                         &mut delegation_state,
                         None,
@@ -89,100 +99,117 @@ impl Ctx<'_> {
                     )?;
                     applied.dirs_with_dropped_changes.extend((!is_whole).then_some(id));
                 } else if let Some(mut dir) = dir {
-                    dir.set_delegation(None);
-                    self.save(dir)?;
-                } else if id == ALL_DELEGATIONS {
+                    dir.set_delegation_holder_and_epoch(None);
+                    self.save_inode(dir)?;
+                } else if id == ALL_DELEGATED_DIRS_WILDCARD {
                     (
-                        delegation_state.stamp,
-                        delegation_state.volumes,
-                        delegation_state.recalled_bytes,
-                    ) = (delegation_state.stamp + 1, Vec::new(), None);
+                        delegation_state.delegation_epoch,
+                        delegation_state.volumes_with_delegations,
+                        delegation_state.batch_bytes_since_recall,
+                    ) = (delegation_state.delegation_epoch + 1, Vec::new(), None);
                 }
             }
-            self.accounts().reserve(&reserved, &delegation_state.reservation(session))?;
-            if batch.must_recall_delegations {
+            self.quota_editor().replace_session_reservation(
+                &reserved,
+                &delegation_state.quota_reservation(session),
+            )?;
+            if apply_change_batch.must_recall_all_delegations {
                 delegation_state.recall();
-            } else if delegation_state.recalled_bytes.is_none() {
-                applied.delegated_dirs =
-                    self.delegate(session, &mut delegation_state, &batch.wanted_delegations)?;
+            } else if delegation_state.batch_bytes_since_recall.is_none() {
+                applied.delegated_dirs = self.delegate_dirs_to_session(
+                    session,
+                    &mut delegation_state,
+                    &apply_change_batch.delegation_request,
+                )?;
             }
         }
-        let made =
-            batch.changes.iter().filter(|c| matches!(c.act, ChangeKind::Make { .. })).count();
+        let made = apply_change_batch
+            .changes
+            .iter()
+            .filter(|c| matches!(c.kind, DelegatedChangeKind::Make { .. }))
+            .count();
         let wanted = RESERVED_INODE_NUMBERS_MIN.max(3 * made as u64);
-        if !delegation_state.volumes.is_empty()
+        if !delegation_state.volumes_with_delegations.is_empty()
             && applied.dirs_with_dropped_changes.is_empty()
-            && delegation_state.numbers.count() < wanted
+            && delegation_state.reserved_inodes.count() < wanted
         {
             let mut count = wanted;
-            for account in delegation_state.reservation(session).accounts {
-                count = count.min(self.read().reservable_names(account)?.unwrap_or(count));
+            for account in delegation_state.quota_reservation(session).charged_volumes {
+                count =
+                    count.min(self.reader().reservable_dir_entry_count(account)?.unwrap_or(count));
             }
-            let numbers = self.reserve_inode_numbers(count)?;
+            let numbers = self.reserve_inode_number_range(count)?;
             self.change_delegation_state(session, &mut delegation_state, |delegation_state| {
-                delegation_state.numbers.0.extend(numbers)
+                delegation_state.reserved_inodes.0.extend(numbers)
             })?;
         }
-        (applied.numbers, applied.is_recalled) =
-            (delegation_state.numbers.clone(), delegation_state.recalled_bytes.is_some());
+        (applied.reserved_inodes, applied.are_delegations_recalled) = (
+            delegation_state.reserved_inodes.clone(),
+            delegation_state.batch_bytes_since_recall.is_some(),
+        );
         self.update_session(session, |s| s.delegation_state = delegation_state)?;
         Ok(OpOutcome::Applied(applied))
     }
 
     /// Applies a batch's changes in one directory. If `dir` is `None`, the session may not change
     /// that directory, and the changes are dropped. Returns `false` if any change was dropped.
-    pub(crate) fn apply_in_directory(
+    pub(crate) fn apply_batched_dir_changes(
         &mut self,
         session: SessionId,
         delegation_state: &mut DelegationState,
-        late: Option<&mut LateBatchState>,
+        ended_session_state: Option<&mut EndedSessionBatchState>,
         dir: Option<LoadedInode>,
-        all: &[Change],
+        all: &[DelegatedChange],
     ) -> FsResult<bool> {
         let id = all[0].dir;
-        if let Some(bytes) = &mut delegation_state.recalled_bytes {
-            *bytes += all.iter().map(|change| change.bytes() as u64).sum::<u64>();
+        if let Some(bytes) = &mut delegation_state.batch_bytes_since_recall {
+            *bytes += all.iter().map(|change| change.encoded_bytes_max() as u64).sum::<u64>();
         }
-        let r = self.read();
-        let full = if session.is_of_token() { TOKEN_BATCH_BYTES_MAX } else { BATCH_BYTES_MAX };
-        let is_taken =
-            delegation_state.recalled_bytes <= Some((RECALLED_BATCHES_MAX * full) as u64);
-        let Some(dir) = dir.filter(|dir| is_taken && r.check_job_is_open(dir).is_ok()) else {
+        let r = self.reader();
+        let full = if session.is_token_authenticated() {
+            TOKEN_USER_BATCH_BYTES_MAX
+        } else {
+            CHANGE_BATCH_BYTES_MAX
+        };
+        let is_taken = delegation_state.batch_bytes_since_recall
+            <= Some((CHANGE_BATCHES_AFTER_RECALL_MAX * full) as u64);
+        let Some(dir) = dir.filter(|dir| is_taken && r.check_job_dir_accepts_changes(dir).is_ok())
+        else {
             return Ok(false);
         };
-        let (prefix, names_changed_at) = (r.prefix_of(id)?, None);
-        let mut pending = DirectoryBatch {
+        let (s3_key_prefix, names_changed_at) = (r.s3_prefix_of_dir(id)?, None);
+        let mut pending = DirChangesInProgress {
             session,
             delegation_state,
-            late,
+            ended_session_state,
             dir,
-            prefix,
+            s3_key_prefix,
             names_changed_at,
             subdir_count_delta: 0,
             longest_name_bytes: 0,
         };
         let mut is_whole = true;
         for change in all {
-            is_whole &= self.apply_change(&mut pending, change)?;
-            if !is_whole && pending.late.is_some() {
+            is_whole &= self.apply_batched_change(&mut pending, change)?;
+            if !is_whole && pending.ended_session_state.is_some() {
                 break;
             }
         }
-        if let Some(at) = pending.names_changed_at.map(|at| self.plausible_ctime(at)) {
+        if let Some(at) = pending.names_changed_at.map(|at| self.limit_future_ctime(at)) {
             let now = self.now;
-            self.update(id, |dir| {
+            self.update_inode(id, |dir| {
                 dir.nlink = dir.nlink.saturating_add_signed(pending.subdir_count_delta);
                 dir.record_delegated_change(at, now);
                 dir.mtime = dir.ctime;
             })?;
-            self.raise_max_key_length(id, pending.longest_name_bytes)?;
+            self.update_longest_key_suffix(id, pending.longest_name_bytes)?;
         }
         // The directory may have become part of a volume since it was delegated. Recall the
         // delegations if the session has no reservation in that volume's quota.
-        let (r, volume) = (self.read(), pending.dir.volume);
-        let is_reserved = pending.delegation_state.reserves_in(volume)
-            || r.reservable_names(quota_account(volume))?.is_none();
-        if pending.delegation_state.recalled_bytes.is_none()
+        let (r, volume) = (self.reader(), pending.dir.volume);
+        let is_reserved = pending.delegation_state.has_quota_reserved_in_volume(volume)
+            || r.reservable_dir_entry_count(volume_with_quota_limits(volume))?.is_none();
+        if pending.delegation_state.batch_bytes_since_recall.is_none()
             && !(is_reserved && r.may_stay_delegated(&pending.dir)?)
         {
             pending.delegation_state.recall();
@@ -190,20 +217,20 @@ impl Ctx<'_> {
         Ok(is_whole)
     }
 
-    fn plausible_ctime(&self, at: Time) -> Time {
-        if at.0 > self.now.0.saturating_add(CLIENT_CLOCK_LEAD_NS_MAX) { self.now } else { at }
+    fn limit_future_ctime(&self, at: UnixNanos) -> UnixNanos {
+        if at.0 > self.now.0.saturating_add(CLIENT_CLOCK_AHEAD_NS_MAX) { self.now } else { at }
     }
 
     /// Applies one change of a batch: a create, a change of attributes, or a removal. Returns
     /// `false` if the change is invalid and was dropped.
-    fn apply_change(
+    fn apply_batched_change(
         &mut self,
-        pending: &mut DirectoryBatch<'_>,
-        change: &Change,
+        pending: &mut DirChangesInProgress<'_>,
+        change: &DelegatedChange,
     ) -> FsResult<bool> {
         let (dir, id) = (change.dir, change.inode);
-        let lineage = match &change.act {
-            ChangeKind::Make { name, at, kind, stat, inline_data } => {
+        let lineage = match &change.kind {
+            DelegatedChangeKind::Make { name, at, kind, stat, inline_data } => {
                 pending.names_changed_at = Some(*at);
                 return self.apply_batched_create(
                     pending,
@@ -214,25 +241,30 @@ impl Ctx<'_> {
                     inline_data.as_ref(),
                 );
             }
-            ChangeKind::Set { lineage, .. } | ChangeKind::Remove { lineage, .. } => *lineage,
-            ChangeKind::Return { .. } => return Ok(false),
+            DelegatedChangeKind::Set { lineage, .. }
+            | DelegatedChangeKind::Remove { lineage, .. } => *lineage,
+            DelegatedChangeKind::Return { .. } => return Ok(false),
         };
-        let id = pending.late.as_ref().map_or(id, |late| late.inode(id));
+        let id = pending
+            .ended_session_state
+            .as_ref()
+            .map_or(id, |ended_session_state| ended_session_state.remap_replaced_inode(id));
         let is_same = |n: &LoadedInode| {
             let is_covered = match &n.dir {
                 Some(_) => {
-                    n.is_delegated_to(pending.session, pending.delegation_state) && !n.is_moving()
+                    n.is_delegated_to(pending.session, pending.delegation_state)
+                        && !n.is_moving_shards()
                 }
-                None => n.nlink > 0 && n.link_of().is_none() && !n.is_moving(),
+                None => n.nlink > 0 && n.hard_link_target().is_none() && !n.is_moving_shards(),
             };
-            is_covered && n.parent == dir && n.layout.lineage == lineage
+            is_covered && n.parent == dir && n.layout.object_lineage == lineage
         };
-        let named = self.read().find_inode(id)?.filter(|n| n.nlink > 0);
+        let named = self.reader().find_inode(id)?.filter(|n| n.nlink > 0);
         let (is_gone, mut found) = (named.is_none(), named.filter(is_same));
         let mut inline_data = change.inline_data();
-        if let Some(late) = pending.late.as_deref_mut() {
+        if let Some(ended_session_state) = pending.ended_session_state.as_deref_mut() {
             inline_data = inline_data.filter(|inline_data| !inline_data.0.is_empty());
-            let is_removal = matches!(change.act, ChangeKind::Remove { .. });
+            let is_removal = matches!(change.kind, DelegatedChangeKind::Remove { .. });
             match &found {
                 // Another client has removed the inode since the session ended. That removal wins,
                 // so skip the change.
@@ -240,38 +272,46 @@ impl Ctx<'_> {
                 // Don't remove a file that another client has used or has open. Any open handle is
                 // another session's, because the batch's own session has ended.
                 Some(n)
-                    if is_removal && (late.was_used_since_end(n) || self.read().is_open(id)) =>
+                    if is_removal
+                        && (ended_session_state.was_used_since_session_end(n)
+                            || self.reader().is_open(id)) =>
                 {
                     return Ok(true);
                 }
-                Some(n) if inline_data.is_none() && late.was_changed_since_end(n) => {
+                Some(n)
+                    if inline_data.is_none()
+                        && ended_session_state.was_changed_since_session_end(n) =>
+                {
                     return Ok(true);
                 }
                 Some(n)
                     if inline_data.is_some()
-                        && (late.was_used_since_end(n) || !n.awaits_inline_data()) =>
+                        && (ended_session_state.was_used_since_session_end(n)
+                            || !n.awaits_inline_data()) =>
                 {
-                    found = self.new_file_for_inline_data(late, n)?;
+                    found = self.create_file_for_inline_data(ended_session_state, n)?;
                 }
                 _ => {}
             }
         }
-        let r = self.read();
-        match (&change.act, found) {
-            (ChangeKind::Set { stat, .. }, Some(n)) if n.attrs_complete => {
+        let r = self.reader();
+        match (&change.kind, found) {
+            (DelegatedChangeKind::Set { stat, .. }, Some(n)) if n.has_loaded_s3_attrs => {
                 return self.apply_batched_setattr(n, stat, inline_data);
             }
-            (ChangeKind::Remove { name, at, .. }, Some(n))
+            (DelegatedChangeKind::Remove { name, at, .. }, Some(n))
                 if n.name == *name
                     && (!n.is_dir() || r.check_empty(&n).is_ok())
-                    && r.check_not_on_volume_path(&pending.dir, name).is_ok() =>
+                    && r.check_not_volume_root_or_ancestor(&pending.dir, name).is_ok() =>
             {
-                let key =
-                    n.has_key().then(|| r.key_in(&pending.prefix, name, n.is_dir())).transpose()?;
+                let key = n
+                    .has_s3_key()
+                    .then(|| r.join_s3_key(&pending.s3_key_prefix, name, n.is_dir()))
+                    .transpose()?;
                 (pending.names_changed_at, pending.subdir_count_delta) =
                     (Some(*at), pending.subdir_count_delta - i32::from(n.is_dir()));
                 self.delete_entry(dir, name);
-                self.drop_name(id, key.as_deref())?;
+                self.unlink_inode(id, key.as_deref())?;
             }
             // The inode isn't as the client saw it, because another program has changed the bucket.
             // That change wins (I13); the recall makes the client drop its outdated view.
@@ -282,57 +322,66 @@ impl Ctx<'_> {
 
     fn apply_batched_create(
         &mut self,
-        pending: &mut DirectoryBatch<'_>,
+        pending: &mut DirChangesInProgress<'_>,
         id: InodeId,
         name: &[u8],
         kind: FileKind,
-        stat: &DelegatedAttrs,
+        stat: &DelegatedInodeAttrs,
         inline_data: Option<&InlineData>,
     ) -> FsResult<bool> {
         let (dir, is_dir) = (pending.dir.id, kind == FileKind::Directory);
-        let is_on_devices = kind == FileKind::File && id.origin() == origin_on_devices(dir);
-        if id.origin() != dir.origin() && !is_on_devices
-            || !pending.delegation_state.numbers.take(id.with_origin(0).0)
+        let is_on_devices =
+            kind == FileKind::File && id.pool_and_shard() == non_memory_pool_and_shard(dir);
+        if id.pool_and_shard() != dir.pool_and_shard() && !is_on_devices
+            || !pending
+                .delegation_state
+                .reserved_inodes
+                .try_take_number(id.with_pool_and_shard(0).0)
             || !is_valid_content(kind, inline_data)
             || check_name(dir, name).is_err()
         {
             return Ok(false);
         }
         let mut name = name.to_vec();
-        if self.read().entry(dir, &name)?.is_some() {
+        if self.reader().entry(dir, &name)?.is_some() {
             // The name was imported from the bucket meanwhile, or another client created it after
             // this batch's session ended. Keep both files: the new one gets a conflict name.
-            name = self.conflict_name(dir, &name, id)?;
+            name = self.unused_conflict_name(dir, &name, id)?;
             pending.delegation_state.recall();
         }
         let length = name.len() + usize::from(is_dir);
-        if pending.prefix.len() + length > KEY_BYTES_MAX {
+        if pending.s3_key_prefix.len() + length > KEY_BYTES_MAX {
             return Ok(false);
         }
         let mut n = Inode::new(id, kind, dir, &name, Permissions::default(), self.now);
         n.copy_attrs_from(stat);
-        (n.ctime, n.etag) =
-            (self.plausible_ctime(stat.ctime), Etag::default().next(id, stat.ctime));
+        (n.ctime, n.etag) = (
+            self.limit_future_ctime(stat.ctime),
+            Etag::default().derive_after_write(id, stat.ctime),
+        );
         n.mark_dirty(self.now);
-        n.set_delegation(Some((pending.session, pending.delegation_state.stamp)));
+        n.set_delegation_holder_and_epoch(Some((
+            pending.session,
+            pending.delegation_state.delegation_epoch,
+        )));
         if kind == FileKind::File {
             self.set_inline_data(&mut n, inline_data.unwrap_or(&InlineData::default()));
             n.set_awaits_inline_data(inline_data.is_none());
         } else if let Some(InlineData(target)) = inline_data {
-            (n.size, n.target) = (target.len() as u64, target.clone());
+            (n.size, n.kind_specific_data) = (target.len() as u64, target.clone());
         }
         (pending.subdir_count_delta, pending.longest_name_bytes) = (
             pending.subdir_count_delta + i32::from(is_dir),
             pending.longest_name_bytes.max(length),
         );
         self.put_entry(dir, &name, id);
-        self.save(LoadedInode::created(n)).map(|()| true)
+        self.save_inode(LoadedInode::from_new_inode(n)).map(|()| true)
     }
 
     fn apply_batched_setattr(
         &mut self,
         mut n: LoadedInode,
-        stat: &DelegatedAttrs,
+        stat: &DelegatedInodeAttrs,
         inline_data: Option<&InlineData>,
     ) -> FsResult<bool> {
         if let Some(inline_data) = inline_data {
@@ -341,24 +390,24 @@ impl Ctx<'_> {
             }
             self.set_inline_data(&mut n, inline_data);
             n.set_awaits_inline_data(false);
-            n.etag = Etag::default().next(n.id, stat.ctime);
+            n.etag = Etag::default().derive_after_write(n.id, stat.ctime);
             n.layout.version = LayoutVersion(n.layout.version.0 + 1);
         }
-        if *stat != DelegatedAttrs::from(&n.attr()) {
+        if *stat != DelegatedInodeAttrs::from(&n.attr()) {
             n.copy_attrs_from(stat);
-            n.record_delegated_change(self.plausible_ctime(stat.ctime), self.now);
+            n.record_delegated_change(self.limit_future_ctime(stat.ctime), self.now);
         }
-        self.save(n).map(|()| true)
+        self.save_inode(n).map(|()| true)
     }
 
     /// Reserves a range of `count` inode numbers. `None`: `count` is 0, or the numbers are used up.
-    fn reserve_inode_numbers(&mut self, count: u64) -> FsResult<Option<(u64, u64)>> {
-        let incarnation = Incarnation(self.read().counter(Counter::Incarnation)? as u16);
-        let first = self.read().counter(Counter::NextInode)? + 1;
-        if count == 0 || first + count >= InodeId::counter_limit(incarnation) {
+    fn reserve_inode_number_range(&mut self, count: u64) -> FsResult<Option<(u64, u64)>> {
+        let incarnation = Incarnation(self.reader().counter(StateCounter::Incarnation)? as u16);
+        let first = self.reader().counter(StateCounter::NextInode)? + 1;
+        if count == 0 || first + count >= InodeId::inode_counter_limit(incarnation) {
             return Ok(None);
         }
-        self.kv.add(Counter::NextInode, count as i64)?;
+        self.kv.add_to_counter(StateCounter::NextInode, count as i64)?;
         let start = InodeId::new(0, incarnation, first).0;
         Ok(Some((start, start + count)))
     }
@@ -366,15 +415,15 @@ impl Ctx<'_> {
 
 impl Inode {
     /// Sets all attributes of `stat` except the ctime.
-    fn copy_attrs_from(&mut self, stat: &DelegatedAttrs) {
+    fn copy_attrs_from(&mut self, stat: &DelegatedInodeAttrs) {
         self.set_mode(stat.mode);
         (self.uid, self.gid, self.atime, self.mtime) = (stat.uid, stat.gid, stat.atime, stat.mtime);
     }
 
     /// Records a change of attributes that the holder of a delegation has made, with the `ctime`
     /// that its programs have already seen. Makes the inode dirty.
-    fn record_delegated_change(&mut self, ctime: Time, now: Time) {
-        self.meta_version += 1;
+    fn record_delegated_change(&mut self, ctime: UnixNanos, now: UnixNanos) {
+        self.attr_version += 1;
         self.advance_ctime(ctime);
         self.mark_dirty(now);
     }

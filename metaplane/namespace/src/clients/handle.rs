@@ -1,84 +1,121 @@
 //! Open file handles. They decide which session may report writes to an inode, and which inodes are
 //! fenced when a session ends.
 
-use crate::Reader;
+use crate::StateReader;
 use crate::limits::HANDLES_PER_SESSION_MAX;
-use crate::state::client_records::Handle;
-use crate::state::counters::Counter;
+use crate::state::client_records::OpenFileHandle;
+use crate::state::counters::StateCounter;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{HandleId, InodeId, SessionId, codec};
-use ebb_metaplane_protocol::query::{OpenHandle, PAGE_ENTRIES_MAX};
+use ebb_metaplane_protocol::query::{DIR_PAGE_ENTRIES_MAX, OpenHandle};
 use ebb_metaplane_protocol::{FsError, FsResult};
 
 /// Returns the key and value of a handle's two records: in the handle table, and in the index by
 /// session.
-fn handle_records(id: HandleId, h: &Handle) -> [(Vec<u8>, Vec<u8>); 2] {
-    let by_session = key(SESSION_HANDLE_TABLE, &[&be(h.session.0), &be(h.inode.0), &be(id.0)]);
-    [(key(HANDLE_TABLE, &[&be(id.0)]), codec::encode(h)), (by_session, vec![u8::from(h.write)])]
+fn encode_handle_records(id: HandleId, h: &OpenFileHandle) -> [(Vec<u8>, Vec<u8>); 2] {
+    let by_session =
+        key(SESSION_HANDLE_TABLE, &[&be_bytes(h.session.0), &be_bytes(h.inode.0), &be_bytes(id.0)]);
+    [
+        (key(HANDLE_TABLE, &[&be_bytes(id.0)]), codec::encode(h)),
+        (by_session, vec![u8::from(h.was_granted_write_access)]),
+    ]
 }
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// Returns the record of an open handle, if the handle exists and belongs to `session`.
-    pub(crate) fn handle(&self, session: SessionId, id: HandleId) -> FsResult<Option<Handle>> {
-        let Some(bytes) = self.0.get(&key(HANDLE_TABLE, &[&be(id.0)])) else { return Ok(None) };
-        let handle: Handle = codec::decode(&bytes).map_err(|_| corrupt("handle"))?;
+    pub(crate) fn handle(
+        &self,
+        session: SessionId,
+        id: HandleId,
+    ) -> FsResult<Option<OpenFileHandle>> {
+        let Some(bytes) = self.0.get(&key(HANDLE_TABLE, &[&be_bytes(id.0)])) else {
+            return Ok(None);
+        };
+        let handle: OpenFileHandle = codec::decode(&bytes).map_err(|_| corrupt("handle"))?;
         Ok((handle.session == session).then_some(handle))
     }
     /// Returns one page of a session's open handles, starting after the handle `last`.
-    pub fn handles(
+    pub fn session_handles_page(
         &self,
         session: SessionId,
         last: Option<(InodeId, HandleId)>,
     ) -> FsResult<Vec<OpenHandle>> {
-        let prefix = key(SESSION_HANDLE_TABLE, &[&be(session.0)]);
+        let prefix = key(SESSION_HANDLE_TABLE, &[&be_bytes(session.0)]);
         let from = last.map(|(inode, handle)| {
-            after(&key(SESSION_HANDLE_TABLE, &[&be(session.0), &be(inode.0), &be(handle.0)]))
+            successor_key(&key(
+                SESSION_HANDLE_TABLE,
+                &[&be_bytes(session.0), &be_bytes(inode.0), &be_bytes(handle.0)],
+            ))
         });
-        let page = self.scan_prefix(&prefix, from.as_deref(), PAGE_ENTRIES_MAX as usize);
+        let page = self.scan_prefix(&prefix, from.as_deref(), DIR_PAGE_ENTRIES_MAX as usize);
         let open = |(k, _): &(Vec<u8>, Vec<u8>)| {
             let handle = HandleId(u64_at(k, 17)?);
             let h = self.handle(session, handle)?.ok_or_else(|| corrupt("handle"))?;
-            Ok(OpenHandle { inode: h.inode, handle, lineage: h.lineage, write: h.write })
+            Ok(OpenHandle {
+                inode: h.inode,
+                handle,
+                object_lineage: h.object_lineage_at_open,
+                has_had_write_grant: h.was_granted_write_access,
+            })
         };
         page.iter().map(open).collect()
     }
     /// Whether any session has the inode open.
     pub(crate) fn is_open(&self, inode: InodeId) -> bool {
-        self.any_with_prefix(&key(INODE_HANDLE_TABLE, &[&be(inode.0)]))
+        self.has_key_with_prefix(&key(INODE_HANDLE_TABLE, &[&be_bytes(inode.0)]))
     }
     /// Whether another session may have the inode open.
-    pub(crate) fn is_open_besides(&self, inode: InodeId, session: SessionId) -> bool {
+    pub(crate) fn is_open_by_other_session(&self, inode: InodeId, session: SessionId) -> bool {
         const HANDLES_SCANNED_MAX: usize = 64;
-        let some =
-            self.scan_prefix(&key(INODE_HANDLE_TABLE, &[&be(inode.0)]), None, HANDLES_SCANNED_MAX);
-        some.len() == HANDLES_SCANNED_MAX || some.iter().any(|(_, holder)| *holder != be(session.0))
+        let some = self.scan_prefix(
+            &key(INODE_HANDLE_TABLE, &[&be_bytes(inode.0)]),
+            None,
+            HANDLES_SCANNED_MAX,
+        );
+        some.len() == HANDLES_SCANNED_MAX
+            || some.iter().any(|(_, holder)| *holder != be_bytes(session.0))
     }
     /// Whether this session has the inode open.
-    pub(crate) fn session_has_open(&self, session: SessionId, inode: InodeId) -> bool {
-        self.any_with_prefix(&key(SESSION_HANDLE_TABLE, &[&be(session.0), &be(inode.0)]))
+    pub(crate) fn is_open_by_session(&self, session: SessionId, inode: InodeId) -> bool {
+        self.has_key_with_prefix(&key(
+            SESSION_HANDLE_TABLE,
+            &[&be_bytes(session.0), &be_bytes(inode.0)],
+        ))
     }
     /// Whether a session other than `session` may have a write grant for the inode: such a session
     /// has the inode open for writing, or has ended and may not be fenced at every primary yet. If
     /// so, a truncate by `session` is answered only after all primaries have applied it (R14).
-    pub fn another_session_writes(&self, inode: InodeId, session: SessionId) -> FsResult<bool> {
+    pub fn has_writer_in_other_session(
+        &self,
+        inode: InodeId,
+        session: SessionId,
+    ) -> FsResult<bool> {
         let Some(n) = self.find_inode(inode)? else { return Ok(false) };
-        Ok(n.may_be_fenced() || self.has_writer(inode, Some(session))?)
+        Ok(n.may_have_unfenced_primaries() || self.has_write_handle(inode, Some(session))?)
     }
     /// Whether an open handle of the inode has got a write grant.
     pub fn is_open_for_writing(&self, inode: InodeId) -> FsResult<bool> {
-        self.has_writer(inode, None)
+        self.has_write_handle(inode, None)
     }
-    fn has_writer(&self, inode: InodeId, besides: Option<SessionId>) -> FsResult<bool> {
-        let prefix = key(INODE_HANDLE_TABLE, &[&be(inode.0)]);
+    fn has_write_handle(
+        &self,
+        inode: InodeId,
+        ignored_session: Option<SessionId>,
+    ) -> FsResult<bool> {
+        let prefix = key(INODE_HANDLE_TABLE, &[&be_bytes(inode.0)]);
         let mut from = prefix.clone();
         loop {
             let page = self.scan_prefix(&prefix, Some(&from), 256);
             let Some((last, _)) = page.last() else { return Ok(false) };
-            from = after(last);
+            from = successor_key(last);
             for (k, v) in page {
                 let (handle, holder) = (u64_at(&k, 9)?, u64_at(&v, 0)?);
-                let mode = key(SESSION_HANDLE_TABLE, &[&be(holder), &be(inode.0), &be(handle)]);
-                if besides != Some(SessionId(holder)) && self.0.get(&mode).is_some_and(|m| m == [1])
+                let mode = key(
+                    SESSION_HANDLE_TABLE,
+                    &[&be_bytes(holder), &be_bytes(inode.0), &be_bytes(handle)],
+                );
+                if ignored_session != Some(SessionId(holder))
+                    && self.0.get(&mode).is_some_and(|m| m == [1])
                 {
                     return Ok(true);
                 }
@@ -88,7 +125,7 @@ impl Reader<'_> {
     pub(crate) fn check_handle_limit(&self, session: SessionId) -> FsResult<()> {
         match self.session(session)? {
             None => Err(FsError::SessionExpired),
-            Some(s) if s.handles >= HANDLES_PER_SESSION_MAX => {
+            Some(s) if s.open_handle_count >= HANDLES_PER_SESSION_MAX => {
                 Err(FsError::NotPermitted("too many open files in this session".into()))
             }
             Some(_) => Ok(()),
@@ -96,36 +133,44 @@ impl Reader<'_> {
     }
 }
 
-impl Ctx<'_> {
-    pub(crate) fn open_handle(&mut self, h: &Handle) -> FsResult<HandleId> {
-        let id = HandleId(self.kv.next(Counter::NextHandle)?);
-        for (place, row) in handle_records(id, h) {
+impl CommandContext<'_> {
+    pub(crate) fn open_handle(&mut self, h: &OpenFileHandle) -> FsResult<HandleId> {
+        let id = HandleId(self.kv.increment_counter(StateCounter::NextHandle)?);
+        for (place, row) in encode_handle_records(id, h) {
             self.kv.put_new(&place, &row);
         }
-        self.kv.put_new(&key(INODE_HANDLE_TABLE, &[&be(h.inode.0), &be(id.0)]), &be(h.session.0));
-        self.update_session(h.session, |s| s.handles += 1)?;
+        self.kv.put_new(
+            &key(INODE_HANDLE_TABLE, &[&be_bytes(h.inode.0), &be_bytes(id.0)]),
+            &be_bytes(h.session.0),
+        );
+        self.update_session(h.session, |s| s.open_handle_count += 1)?;
         Ok(id)
     }
 
-    pub(crate) fn put_handle(&mut self, id: HandleId, h: &Handle) {
-        for (place, row) in handle_records(id, h) {
+    pub(crate) fn put_handle(&mut self, id: HandleId, h: &OpenFileHandle) {
+        for (place, row) in encode_handle_records(id, h) {
             self.kv.put(&place, &row);
         }
     }
 
     /// Deletes a handle. If it is the last one of an unlinked inode, deletes the inode too.
-    pub(crate) fn close_handle(&mut self, id: HandleId, h: &Handle) -> FsResult<()> {
-        self.kv.delete(&key(HANDLE_TABLE, &[&be(id.0)]));
-        self.kv.delete(&key(SESSION_HANDLE_TABLE, &[&be(h.session.0), &be(h.inode.0), &be(id.0)]));
-        self.kv.delete(&key(INODE_HANDLE_TABLE, &[&be(h.inode.0), &be(id.0)]));
-        self.update_session(h.session, |s| s.handles = s.handles.saturating_sub(1))?;
-        if self.read().has_locks(h.session, h.inode)
-            && !self.read().session_has_open(h.session, h.inode)
+    pub(crate) fn close_handle(&mut self, id: HandleId, h: &OpenFileHandle) -> FsResult<()> {
+        self.kv.delete(&key(HANDLE_TABLE, &[&be_bytes(id.0)]));
+        self.kv.delete(&key(
+            SESSION_HANDLE_TABLE,
+            &[&be_bytes(h.session.0), &be_bytes(h.inode.0), &be_bytes(id.0)],
+        ));
+        self.kv.delete(&key(INODE_HANDLE_TABLE, &[&be_bytes(h.inode.0), &be_bytes(id.0)]));
+        self.update_session(h.session, |s| {
+            s.open_handle_count = s.open_handle_count.saturating_sub(1)
+        })?;
+        if self.reader().has_locks(h.session, h.inode)
+            && !self.reader().is_open_by_session(h.session, h.inode)
         {
             self.drop_locks(h.session, h.inode)?;
         }
-        match self.read().find_inode(h.inode)? {
-            Some(n) if !self.read().is_still_referenced(&n) => self.remove_inode(n),
+        match self.reader().find_inode(h.inode)? {
+            Some(n) if !self.reader().is_still_referenced(&n) => self.remove_inode(n),
             _ => Ok(()),
         }
     }

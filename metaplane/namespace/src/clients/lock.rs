@@ -10,13 +10,14 @@
 //! ones. Both kinds share one space, as with NFS: a program that uses both on one file can block
 //! itself.
 
-use crate::Reader;
+use crate::StateReader;
 use crate::limits::LOCKS_PER_INODE_MAX;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{HandleId, InodeId, SessionId, codec};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::lock::{
-    APPEND_LOCK_FILE, APPEND_LOCK_OWNER, Lock, LockMode, Locked, end,
+    APPEND_LOCK_DUMMY_FILE_ID, APPEND_LOCK_OWNER, ConflictingLock, LockMode, RangeLockRequest,
+    new_append_lock_request,
 };
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::{FsError, FsResult};
@@ -28,17 +29,17 @@ use std::collections::BTreeMap;
 pub(crate) struct LockedRange {
     pub(crate) start: u64,
     /// Offset of the last locked byte (inclusive).
-    pub(crate) end: u64,
+    pub(crate) end_inclusive: u64,
     pub(crate) session: SessionId,
     pub(crate) owner: u64,
     /// The client's number of the open file through which the range was last locked.
-    pub(crate) file: u64,
-    pub(crate) exclusive: bool,
+    pub(crate) open_file_id: u64,
+    pub(crate) is_exclusive: bool,
     pub(crate) pid: u32,
 }
 
 impl LockedRange {
-    fn is_of(&self, session: SessionId, owner: u64) -> bool {
+    fn is_held_by(&self, session: SessionId, owner: u64) -> bool {
         self.session == session && self.owner == owner
     }
 }
@@ -47,16 +48,16 @@ impl LockedRange {
 fn all_conflicts(
     held: &[LockedRange],
     session: SessionId,
-    lock: Lock,
+    lock: RangeLockRequest,
 ) -> impl Iterator<Item = &LockedRange> {
     let exclusive = lock.mode == LockMode::Exclusive;
     held.iter().filter(move |h| {
         lock.mode != LockMode::Unlock
-            && !h.is_of(session, lock.owner)
+            && !h.is_held_by(session, lock.owner)
             && (h.owner == APPEND_LOCK_OWNER) == (lock.owner == APPEND_LOCK_OWNER)
-            && h.start <= lock.end
-            && lock.start <= h.end
-            && (h.exclusive || exclusive)
+            && h.start <= lock.last_byte
+            && lock.first_byte <= h.end_inclusive
+            && (h.is_exclusive || exclusive)
     })
 }
 
@@ -64,7 +65,7 @@ fn all_conflicts(
 fn first_conflict<'h>(
     held: &'h [LockedRange],
     session: SessionId,
-    lock: &Lock,
+    lock: &RangeLockRequest,
 ) -> Option<&'h LockedRange> {
     all_conflicts(held, session, *lock).next()
 }
@@ -72,15 +73,16 @@ fn first_conflict<'h>(
 /// Extends a locked range over the adjacent ranges of the same owner and mode, as programs expect
 /// to see it. Such ranges are stored separately if they were locked through different open files.
 fn merge_adjacent_ranges(held: &[LockedRange], mut range: LockedRange) -> LockedRange {
-    let LockedRange { session, owner, exclusive, .. } = range;
-    let alike = held.iter().filter(|h| h.is_of(session, owner) && h.exclusive == exclusive);
+    let LockedRange { session, owner, is_exclusive, .. } = range;
+    let alike =
+        held.iter().filter(|h| h.is_held_by(session, owner) && h.is_exclusive == is_exclusive);
     for h in alike.clone() {
-        if range.end.checked_add(1) == Some(h.start) {
-            range.end = h.end;
+        if range.end_inclusive.checked_add(1) == Some(h.start) {
+            range.end_inclusive = h.end_inclusive;
         }
     }
     for h in alike.rev() {
-        if h.end.checked_add(1) == Some(range.start) {
+        if h.end_inclusive.checked_add(1) == Some(range.start) {
             range.start = h.start;
         }
     }
@@ -89,36 +91,51 @@ fn merge_adjacent_ranges(held: &[LockedRange], mut range: LockedRange) -> Locked
 
 /// Applies a lock or unlock request to `held`, the sorted list of a file's locked ranges. Adjacent
 /// ranges of an owner are merged if they were locked through the same open file.
-fn apply_lock_request(held: &mut Vec<LockedRange>, session: SessionId, file: u64, lock: &Lock) {
+fn apply_lock_request(
+    held: &mut Vec<LockedRange>,
+    session: SessionId,
+    open_file_id: u64,
+    lock: &RangeLockRequest,
+) {
     let (own, mut rest): (Vec<LockedRange>, Vec<LockedRange>) =
-        held.iter().partition(|h| h.is_of(session, lock.owner));
+        held.iter().partition(|h| h.is_held_by(session, lock.owner));
     let mut after = Vec::with_capacity(own.len() + 2);
     for h in own {
-        if h.end < lock.start || lock.end < h.start {
+        if h.end_inclusive < lock.first_byte || lock.last_byte < h.start {
             after.push(h);
             continue;
         }
-        if let Some(end) = lock.start.checked_sub(1).filter(|end| h.start <= *end) {
-            after.push(LockedRange { end, ..h });
+        if let Some(end) = lock.first_byte.checked_sub(1).filter(|end| h.start <= *end) {
+            after.push(LockedRange { end_inclusive: end, ..h });
         }
-        if let Some(start) = lock.end.checked_add(1).filter(|start| *start <= h.end) {
+        if let Some(start) = lock.last_byte.checked_add(1).filter(|start| *start <= h.end_inclusive)
+        {
             after.push(LockedRange { start, ..h });
         }
     }
-    let exclusive = lock.mode == LockMode::Exclusive;
-    let (Lock { start, end, owner, pid, .. }, mode) = (*lock, lock.mode);
+    let is_exclusive = lock.mode == LockMode::Exclusive;
+    let (RangeLockRequest { first_byte, last_byte, owner, pid, .. }, mode) = (*lock, lock.mode);
     if mode != LockMode::Unlock {
-        after.push(LockedRange { start, end, session, owner, file, exclusive, pid });
+        after.push(LockedRange {
+            start: first_byte,
+            end_inclusive: last_byte,
+            session,
+            owner,
+            open_file_id,
+            is_exclusive,
+            pid,
+        });
     }
     after.sort_unstable();
     for h in after {
         match rest.last_mut() {
             Some(last)
-                if last.is_of(session, owner)
-                    && (last.file, last.exclusive) == (h.file, h.exclusive)
-                    && last.end.checked_add(1) == Some(h.start) =>
+                if last.is_held_by(session, owner)
+                    && (last.open_file_id, last.is_exclusive)
+                        == (h.open_file_id, h.is_exclusive)
+                    && last.end_inclusive.checked_add(1) == Some(h.start) =>
             {
-                last.end = h.end;
+                last.end_inclusive = h.end_inclusive;
             }
             _ => rest.push(h),
         }
@@ -127,9 +144,9 @@ fn apply_lock_request(held: &mut Vec<LockedRange>, session: SessionId, file: u64
     *held = rest;
 }
 
-impl Reader<'_> {
+impl StateReader<'_> {
     pub(crate) fn locks(&self, inode: InodeId) -> FsResult<Vec<LockedRange>> {
-        match self.0.get(&key(LOCK_TABLE, &[&be(inode.0)])) {
+        match self.0.get(&key(LOCK_TABLE, &[&be_bytes(inode.0)])) {
             None => Ok(Vec::new()),
             Some(bytes) => codec::decode(&bytes).map_err(|_| corrupt("locks")),
         }
@@ -137,14 +154,18 @@ impl Reader<'_> {
 
     /// Whether a session has locks on a file.
     pub(crate) fn has_locks(&self, session: SessionId, inode: InodeId) -> bool {
-        self.0.get(&key(SESSION_LOCK_TABLE, &[&be(session.0), &be(inode.0)])).is_some()
+        self.0.get(&key(SESSION_LOCK_TABLE, &[&be_bytes(session.0), &be_bytes(inode.0)])).is_some()
     }
 
     /// Returns `Again` if another session holds the file's append lock, which allows it alone to
     /// change the file's end (R71).
     pub(crate) fn check_append_lock(&self, session: SessionId, inode: InodeId) -> FsResult<()> {
-        match first_conflict(&self.locks(inode)?, session, &end(LockMode::Exclusive)) {
-            Some(_) => Err(crate::again(crate::why::LOCKED_REASON)),
+        match first_conflict(
+            &self.locks(inode)?,
+            session,
+            &new_append_lock_request(LockMode::Exclusive),
+        ) {
+            Some(_) => Err(crate::retry_later_error(crate::why::RETRY_REASON_LOCKED)),
             None => Ok(()),
         }
     }
@@ -154,7 +175,7 @@ impl Reader<'_> {
         &self,
         session: SessionId,
         inode: InodeId,
-        lock: &Lock,
+        lock: &RangeLockRequest,
     ) -> FsResult<Vec<(SessionId, u64)>> {
         let held = self.locks(inode)?;
         Ok(all_conflicts(&held, session, *lock).map(|h| (h.session, h.owner)).collect())
@@ -165,42 +186,42 @@ impl Reader<'_> {
         &self,
         session: SessionId,
         inode: InodeId,
-        lock: &Lock,
-    ) -> FsResult<Option<Locked>> {
+        lock: &RangeLockRequest,
+    ) -> FsResult<Option<ConflictingLock>> {
         let held = self.locks(inode)?;
         Ok(first_conflict(&held, session, lock).map(|h| merge_adjacent_ranges(&held, *h)).map(
-            |h| Locked {
-                start: h.start,
-                end: h.end,
-                exclusive: h.exclusive,
+            |h| ConflictingLock {
+                first_byte: h.start,
+                last_byte: h.end_inclusive,
+                is_exclusive: h.is_exclusive,
                 // Report the process id only for a lock of the caller's own session: an id from
                 // another host means nothing to the caller.
-                pid: if h.session == session { h.pid } else { 0 },
+                holder_pid: if h.session == session { h.pid } else { 0 },
             },
         ))
     }
 }
 
-impl Ctx<'_> {
+impl CommandContext<'_> {
     /// Locks or unlocks a range of a file that the session has open.
     pub(crate) fn lock(
         &mut self,
         session: SessionId,
         inode: InodeId,
         file: u64,
-        lock: &Lock,
+        lock: &RangeLockRequest,
         wait: bool,
     ) -> FsResult<()> {
-        if lock.start > lock.end {
+        if lock.first_byte > lock.last_byte {
             return Err(FsError::Invalid("the lock ends before it begins".into()));
         }
-        if !self.read().session_has_open(session, inode) {
+        if !self.reader().is_open_by_session(session, inode) {
             return Err(FsError::Stale);
         }
-        let mut held = self.read().locks(inode)?;
+        let mut held = self.reader().locks(inode)?;
         if first_conflict(&held, session, lock).is_some() {
             return Err(match wait {
-                true => crate::again(crate::why::LOCKED_REASON),
+                true => crate::retry_later_error(crate::why::RETRY_REASON_LOCKED),
                 false => FsError::Locked,
             });
         }
@@ -214,10 +235,10 @@ impl Ctx<'_> {
             return Err(FsError::NoLocks);
         }
         if lock.mode != LockMode::Unlock && lock.owner != APPEND_LOCK_OWNER {
-            let made_at = self.made_at;
-            self.update(inode, |n| n.last.note_use(made_at))?;
+            let made_at = self.effective_command_sequence;
+            self.update_inode(inode, |n| n.last_command_sequences.record_write_or_lock(made_at))?;
         }
-        self.put_locks_of(session, inode, &held)
+        self.save_locks_changed_by_session(session, inode, &held)
     }
 
     /// Unlocks the ranges that were locked through an open file of a session.
@@ -227,21 +248,21 @@ impl Ctx<'_> {
         inode: InodeId,
         file: u64,
     ) -> FsResult<()> {
-        let mut held = self.read().locks(inode)?;
-        held.retain(|h| h.session != session || h.file != file);
-        self.put_locks_of(session, inode, &held)
+        let mut held = self.reader().locks(inode)?;
+        held.retain(|h| h.session != session || h.open_file_id != file);
+        self.save_locks_changed_by_session(session, inode, &held)
     }
 
     /// Saves a file's locked ranges after `session` has changed them, and updates the index of the
     /// files on which that session has locks.
-    fn put_locks_of(
+    fn save_locks_changed_by_session(
         &mut self,
         session: SessionId,
         inode: InodeId,
         held: &[LockedRange],
     ) -> FsResult<()> {
         self.put_locks(inode, held)?;
-        let place = key(SESSION_LOCK_TABLE, &[&be(session.0), &be(inode.0)]);
+        let place = key(SESSION_LOCK_TABLE, &[&be_bytes(session.0), &be_bytes(inode.0)]);
         match held.iter().any(|h| h.session == session) {
             true => self.kv.put(&place, &[]),
             false => self.kv.delete(&place),
@@ -251,24 +272,30 @@ impl Ctx<'_> {
 
     /// Takes a file's append lock for a session, and returns a write grant. Opens the file, unless
     /// `handle` already has it open.
-    pub(crate) fn append(
+    pub(crate) fn lock_and_open_for_append(
         &mut self,
         session: SessionId,
         inode: InodeId,
         handle: Option<HandleId>,
     ) -> FsResult<OpOutcome> {
-        self.read().check_append_lock(session, inode)?;
+        self.reader().check_append_lock(session, inode)?;
         if let Some(handle) = handle {
-            self.read().check_handle_here(session, handle)?;
-            if self.read().handle(session, handle)?.is_none_or(|h| h.inode != inode) {
+            self.reader().check_handle_in_this_shard(session, handle)?;
+            if self.reader().handle(session, handle)?.is_none_or(|h| h.inode != inode) {
                 return Err(FsError::Stale);
             }
         }
         let opened = match handle {
-            None => self.open(session, inode, OpenMode { write: true, truncate: false })?,
-            Some(handle) => self.regrant(session, handle, true, 0)?,
+            None => self.open_file(session, inode, OpenMode { write: true, truncate: false })?,
+            Some(handle) => self.renew_handle_grant(session, handle, true, 0)?,
         };
-        self.lock(session, inode, APPEND_LOCK_FILE, &end(LockMode::Exclusive), false)?;
+        self.lock(
+            session,
+            inode,
+            APPEND_LOCK_DUMMY_FILE_ID,
+            &new_append_lock_request(LockMode::Exclusive),
+            false,
+        )?;
         Ok(opened)
     }
 
@@ -276,13 +303,16 @@ impl Ctx<'_> {
     pub(crate) fn put_locks(&mut self, inode: InodeId, held: &[LockedRange]) -> FsResult<()> {
         let mut added: BTreeMap<SessionId, i32> = BTreeMap::new();
         // An unreadable old record counts as empty, so that a repair can replace it.
-        for (locks, each) in [(&self.read().locks(inode).unwrap_or_default()[..], -1), (held, 1)] {
+        for (locks, each) in [(&self.reader().locks(inode).unwrap_or_default()[..], -1), (held, 1)]
+        {
             locks.iter().for_each(|lock| *added.entry(lock.session).or_default() += each);
         }
         for (session, added) in added.into_iter().filter(|(_, added)| *added != 0) {
-            self.update_session(session, |s| s.locks = s.locks.saturating_add_signed(added))?;
+            self.update_session(session, |s| {
+                s.locked_range_count = s.locked_range_count.saturating_add_signed(added)
+            })?;
         }
-        let place = key(LOCK_TABLE, &[&be(inode.0)]);
+        let place = key(LOCK_TABLE, &[&be_bytes(inode.0)]);
         match held.is_empty() {
             true => self.kv.delete(&place),
             false => self.kv.put(&place, &codec::encode(&held.to_vec())),
@@ -292,8 +322,8 @@ impl Ctx<'_> {
 
     /// Ends a session's locks on a file.
     pub(crate) fn drop_locks(&mut self, session: SessionId, inode: InodeId) -> FsResult<()> {
-        self.kv.delete(&key(SESSION_LOCK_TABLE, &[&be(session.0), &be(inode.0)]));
-        let mut held = self.read().locks(inode)?;
+        self.kv.delete(&key(SESSION_LOCK_TABLE, &[&be_bytes(session.0), &be_bytes(inode.0)]));
+        let mut held = self.reader().locks(inode)?;
         held.retain(|h| h.session != session);
         self.put_locks(inode, &held)
     }
@@ -301,8 +331,8 @@ impl Ctx<'_> {
     /// Repairs a file's locks for `ebb fsck`: deletes each lock whose session doesn't list the file
     /// as locked.
     pub(crate) fn repair_locks(&mut self, inode: InodeId) -> FsResult<()> {
-        let mut held = self.read().locks(inode)?;
-        let r = self.read();
+        let mut held = self.reader().locks(inode)?;
+        let r = self.reader();
         held.retain(|h| r.has_locks(h.session, inode));
         self.put_locks(inode, &held)
     }
@@ -326,19 +356,19 @@ mod tests {
             let mut bytes = vec![Vec::<(u64, u64, bool)>::new(); BYTES + 1];
             for _ in 0..200 {
                 let (session, owner) = (rng.random_range(1..3), rng.random_range(0..2));
-                let start = rng.random_range(0..BYTES as u64);
-                let end = match rng.random_range(0..8) {
+                let first_byte = rng.random_range(0..BYTES as u64);
+                let last_byte = match rng.random_range(0..8) {
                     0 => u64::MAX,
-                    _ => rng.random_range(start..BYTES as u64),
+                    _ => rng.random_range(first_byte..BYTES as u64),
                 };
                 let mode = match rng.random_range(0..4) {
                     0 => LockMode::Exclusive,
                     1 | 2 => LockMode::Shared,
                     _ => LockMode::Unlock,
                 };
-                let lock = Lock { owner, start, end, mode, pid: 7 };
-                let upto = end.min(BYTES as u64) as usize;
-                let covered = &mut bytes[start as usize..=upto];
+                let lock = RangeLockRequest { owner, first_byte, last_byte, mode, pid: 7 };
+                let upto = last_byte.min(BYTES as u64) as usize;
+                let covered = &mut bytes[first_byte as usize..=upto];
                 let exclusive = mode == LockMode::Exclusive;
                 let clash = mode != LockMode::Unlock
                     && covered
@@ -360,9 +390,9 @@ mod tests {
                 }
                 for (at, byte) in bytes.iter_mut().enumerate() {
                     let at = if at == BYTES { u64::MAX } else { at as u64 };
-                    let here = held.iter().filter(|h| h.start <= at && at <= h.end);
+                    let here = held.iter().filter(|h| h.start <= at && at <= h.end_inclusive);
                     let mut here: Vec<_> =
-                        here.map(|h| (h.session.0, h.owner, h.exclusive)).collect();
+                        here.map(|h| (h.session.0, h.owner, h.is_exclusive)).collect();
                     here.sort_unstable();
                     byte.sort_unstable();
                     assert_eq!(here, *byte, "seed {seed}, byte {at}");
@@ -372,18 +402,20 @@ mod tests {
                 let is_joined = held.iter().all(|a| {
                     let a = merge_adjacent_ranges(&held, *a);
                     let next = |b: &&LockedRange| {
-                        a.end.checked_add(1) == Some(b.start)
-                            || b.end.checked_add(1) == Some(a.start)
+                        a.end_inclusive.checked_add(1) == Some(b.start)
+                            || b.end_inclusive.checked_add(1) == Some(a.start)
                     };
-                    let alike =
-                        |b: &LockedRange| b.is_of(a.session, a.owner) && b.exclusive == a.exclusive;
+                    let alike = |b: &LockedRange| {
+                        b.is_held_by(a.session, a.owner) && b.is_exclusive == a.is_exclusive
+                    };
                     !held.iter().filter(next).any(alike)
                 });
                 assert!(is_joined, "seed {seed}: as shown, {held:?}");
                 let is_joined = held.iter().all(|a| {
-                    let next = |b: &&LockedRange| a.end.checked_add(1) == Some(b.start);
-                    let alike =
-                        |b: &LockedRange| *b == LockedRange { start: b.start, end: b.end, ..*a };
+                    let next = |b: &&LockedRange| a.end_inclusive.checked_add(1) == Some(b.start);
+                    let alike = |b: &LockedRange| {
+                        *b == LockedRange { start: b.start, end_inclusive: b.end_inclusive, ..*a }
+                    };
                     !held.iter().filter(next).any(alike)
                 });
                 assert!(is_joined, "seed {seed}: {held:?}");

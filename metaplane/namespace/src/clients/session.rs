@@ -1,17 +1,17 @@
 //! Client sessions: opening them, remembering replies so that a retry is applied only once (I7),
 //! and fencing a session's files when it ends (PROTOCOL §5).
 
-use crate::Reader;
+use crate::StateReader;
 use crate::limits::*;
-use crate::state::client_records::{DelegationState, Handle, Session};
-use crate::state::counters::Counter;
-use crate::state::dirtiness::Phase;
+use crate::state::client_records::{DelegationState, OpenFileHandle, Session};
+use crate::state::counters::StateCounter;
+use crate::state::dirtiness::FlushPhase;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::auth::LiveSessions;
 use ebb_dataplane_protocol::{Generation, HandleId, InodeId, Sequence, SessionId, codec};
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::flush::{PrimaryNotice, SealedInode};
-use ebb_metaplane_protocol::rights::Holder;
+use ebb_metaplane_protocol::flush::{InodeSealResult, NotificationToPrimary};
+use ebb_metaplane_protocol::rights::SessionTokenInfo;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::BTreeSet;
 
@@ -24,38 +24,49 @@ const HANDLES_CLOSED_PER_STEP: usize = 1_024;
 
 /// Counts of the records that one session occupies in the state machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct SessionRecords {
+pub struct SessionRecordCounts {
     /// Number of the session's open handles.
-    pub handles: u64,
+    pub handle_count: u64,
     /// Number of byte ranges that the session has locked.
-    pub locks: u64,
+    pub lock_count: u64,
     /// Number of replies that are remembered in case the session retries a request.
-    pub replies: u64,
+    pub cached_reply_count: u64,
 }
 
 impl Session {
-    fn records(&self) -> SessionRecords {
-        let (handles, locks) = (self.handles.into(), self.locks.into());
-        SessionRecords { handles, locks, replies: self.replies }
+    fn record_counts(&self) -> SessionRecordCounts {
+        let (handle_count, lock_count) =
+            (self.open_handle_count.into(), self.locked_range_count.into());
+        SessionRecordCounts {
+            handle_count,
+            lock_count,
+            cached_reply_count: self.cached_reply_count,
+        }
     }
 
-    fn replies_max(&self) -> u64 {
-        if self.holder.is_some() { REPLIES_PER_TOKEN_SESSION_MAX } else { REPLIES_PER_SESSION_MAX }
+    fn cached_replies_max(&self) -> u64 {
+        if self.token_info.is_some() {
+            CACHED_REPLIES_PER_TOKEN_SESSION_MAX
+        } else {
+            CACHED_REPLIES_PER_SESSION_MAX
+        }
     }
 }
 
 /// Shortens a label and removes its control characters, so that it is safe to show in a terminal.
 fn sanitize_label(label: &str) -> String {
-    label[..label.floor_char_boundary(LABEL_BYTES_MAX)].replace(char::is_control, "?")
+    label[..label.floor_char_boundary(SESSION_LABEL_BYTES_MAX)].replace(char::is_control, "?")
 }
 
-impl Reader<'_> {
+impl StateReader<'_> {
     pub(crate) fn session(&self, id: SessionId) -> FsResult<Option<Session>> {
-        let memo = self.0.memo();
+        let memo = self.0.record_cache();
         if let Some(known) = memo.and_then(|m| m.session(id)) {
             return Ok(Some(known));
         }
-        let Some(bytes) = self.0.get(&key(SESSION_TABLE, &[&be(id.0)])) else { return Ok(None) };
+        let Some(bytes) = self.0.get(&key(SESSION_TABLE, &[&be_bytes(id.0)])) else {
+            return Ok(None);
+        };
         let session: Session = codec::decode(&bytes).map_err(|_| corrupt("session"))?;
         if let Some(memo) = memo {
             memo.cache_session(id, session.clone());
@@ -70,14 +81,17 @@ impl Reader<'_> {
     }
 
     /// The identity, label and token of a session's client.
-    pub fn client_of(&self, id: SessionId) -> FsResult<Option<(u128, String, Option<Holder>)>> {
-        Ok(self.session(id)?.map(|s| (s.client, s.label, s.holder)))
+    pub fn session_client_info(
+        &self,
+        id: SessionId,
+    ) -> FsResult<Option<(u128, String, Option<SessionTokenInfo>)>> {
+        Ok(self.session(id)?.map(|s| (s.client_id, s.session_label, s.token_info)))
     }
 
     /// Returns the token holder that opened a session. `None`: the session doesn't exist, or its
     /// client authenticated with the cluster key.
-    pub fn holder_of(&self, id: SessionId) -> FsResult<Option<Holder>> {
-        Ok(self.session(id)?.and_then(|s| s.holder))
+    pub fn session_token_info(&self, id: SessionId) -> FsResult<Option<SessionTokenInfo>> {
+        Ok(self.session(id)?.and_then(|s| s.token_info))
     }
 
     pub(crate) fn all_sessions(&self) -> FsResult<Vec<(SessionId, Session)>> {
@@ -87,59 +101,65 @@ impl Reader<'_> {
     }
 
     /// All sessions in order, each with its label.
-    pub fn sessions(&self) -> FsResult<Vec<(SessionId, String)>> {
-        Ok(self.all_sessions()?.into_iter().map(|(id, s)| (id, s.label)).collect())
+    pub fn session_ids_and_labels(&self) -> FsResult<Vec<(SessionId, String)>> {
+        Ok(self.all_sessions()?.into_iter().map(|(id, s)| (id, s.session_label)).collect())
     }
 
     /// Returns the session labels that begin with `start`. Only sessions that authenticated with
     /// the cluster key count.
-    pub fn labels_of_cluster_key_sessions(&self, start: &str) -> FsResult<Vec<String>> {
+    pub fn non_token_session_labels(&self, label_prefix: &str) -> FsResult<Vec<String>> {
         let all = self.all_sessions()?.into_iter().map(|(_, session)| session);
-        let wanted = all.filter(|s| s.holder.is_none() && s.label.starts_with(start));
-        Ok(wanted.map(|session| session.label).collect())
+        let wanted =
+            all.filter(|s| s.token_info.is_none() && s.session_label.starts_with(label_prefix));
+        Ok(wanted.map(|session| session.session_label).collect())
     }
 
     /// Number of a session's handles.
     pub fn handle_count(&self, id: SessionId) -> FsResult<Option<u32>> {
-        Ok(self.session(id)?.map(|s| s.handles))
+        Ok(self.session(id)?.map(|s| s.open_handle_count))
     }
 
     /// Number of sessions.
     pub fn session_count(&self) -> FsResult<u64> {
-        self.counter(Counter::Sessions)
+        self.counter(StateCounter::Sessions)
     }
 
     /// Returns all sessions that authenticated with a token, in id order, each with its token
     /// holder and its counts of records.
-    pub fn token_sessions(&self) -> FsResult<Vec<(SessionId, Holder, SessionRecords)>> {
+    pub fn token_authenticated_sessions(
+        &self,
+    ) -> FsResult<Vec<(SessionId, SessionTokenInfo, SessionRecordCounts)>> {
         let all = self.all_sessions()?.into_iter();
-        Ok(all.filter_map(|(id, s)| Some((id, s.holder?, s.records()))).collect())
+        Ok(all.filter_map(|(id, s)| Some((id, s.token_info?, s.record_counts()))).collect())
     }
 
     /// Returns the token-authenticated sessions that data nodes may serve, or `None` if the list
     /// still has the version `have`. A session whose user has lost a right is left out at once,
     /// because ending the session may take a while (R118).
-    pub fn live_sessions(&self, have: Option<u64>) -> FsResult<Option<LiveSessions>> {
-        let changes = self.counter(Counter::SessionsEnded)? + self.user_table_version()?;
-        let version = self.counter(Counter::Incarnation)? << 48 ^ changes;
-        if have == Some(version) {
+    pub fn live_sessions_if_changed(
+        &self,
+        known_version: Option<u64>,
+    ) -> FsResult<Option<LiveSessions>> {
+        let changes = self.counter(StateCounter::SessionsEnded)? + self.user_table_version()?;
+        let list_version = self.counter(StateCounter::Incarnation)? << 48 ^ changes;
+        if known_version == Some(list_version) {
             return Ok(None);
         }
         let (user_table, newest_session_number) =
-            (self.user_table()?, self.counter(Counter::NextSession)?);
-        let all = self.token_sessions()?.into_iter();
+            (self.user_table()?, self.counter(StateCounter::NextSession)?);
+        let all = self.token_authenticated_sessions()?.into_iter();
         let live = all
-            .filter(|(_, holder, _)| !user_table.has_lost_right_since(holder))
+            .filter(|(_, holder, _)| !user_table.has_user_lost_rights_since(holder))
             .map(|(id, ..)| id)
             .collect();
-        Ok(Some(LiveSessions { version, newest_session_number, live }))
+        Ok(Some(LiveSessions { list_version, newest_session_number, live }))
     }
 
     /// Whether a session has a file open that is moving to another metadata shard. `handles` is the
     /// key prefix of the session's handle records.
-    fn has_open_inode_in_transfer(&self, handles: &[u8]) -> FsResult<bool> {
-        for (k, _) in self.scan_prefix(handles, None, usize::MAX) {
-            if self.check_not_moving(InodeId(u64_at(&k, 9)?)).is_err() {
+    fn has_open_inode_moving_shards(&self, handle_key_prefix: &[u8]) -> FsResult<bool> {
+        for (k, _) in self.scan_prefix(handle_key_prefix, None, usize::MAX) {
+            if self.check_inode_not_moving_shards(InodeId(u64_at(&k, 9)?)).is_err() {
                 return Ok(true);
             }
         }
@@ -148,22 +168,22 @@ impl Reader<'_> {
 
     /// Returns the reply that was remembered for a session's request, for a retry. A reply that
     /// redirects the client to another metadata shard is remembered, too (PROTOCOL R70).
-    pub fn remembered_reply(
+    pub fn cached_reply(
         &self,
         session: SessionId,
         sequence: Sequence,
     ) -> FsResult<Option<FsResult<OpOutcome>>> {
-        match self.0.get(&key(REPLY_TABLE, &[&be(session.0), &be(sequence.0)])) {
+        match self.0.get(&key(REPLY_TABLE, &[&be_bytes(session.0), &be_bytes(sequence.0)])) {
             None => Ok(None),
             Some(b) => Ok(Some(codec::decode(&b).map_err(|_| corrupt("reply"))?)),
         }
     }
 }
 
-impl Ctx<'_> {
+impl CommandContext<'_> {
     fn put_session(&mut self, id: SessionId, s: &Session) {
-        self.kv.put(&key(SESSION_TABLE, &[&be(id.0)]), &codec::encode(s));
-        if let Some(memo) = self.kv.memo() {
+        self.kv.put(&key(SESSION_TABLE, &[&be_bytes(id.0)]), &codec::encode(s));
+        if let Some(memo) = self.kv.record_cache() {
             memo.cache_session(id, s.clone());
         }
     }
@@ -173,7 +193,7 @@ impl Ctx<'_> {
         id: SessionId,
         change: impl FnOnce(&mut Session),
     ) -> FsResult<()> {
-        if let Some(mut s) = self.read().session(id)? {
+        if let Some(mut s) = self.reader().session(id)? {
             change(&mut s);
             self.put_session(id, &s);
         }
@@ -186,27 +206,32 @@ impl Ctx<'_> {
         &mut self,
         client: u128,
         label: &str,
-        holder: Option<Holder>,
+        holder: Option<SessionTokenInfo>,
     ) -> FsResult<SessionId> {
         let client_key = key(CLIENT_SESSION_TABLE, &[&client.to_be_bytes()]);
         if let Some(v) = self.kv.get(&client_key) {
             let id = SessionId(u64_at(&v, 0)?);
-            let principal = |holder: Option<Holder>| holder.map(|h| h.principal);
-            if principal(self.read().holder_of(id)?) != principal(holder) {
+            let principal =
+                |holder: Option<SessionTokenInfo>| holder.map(|h| h.token_identity_hash);
+            if principal(self.reader().session_token_info(id)?) != principal(holder) {
                 return Err(FsError::Denied("this client has a session of another token".into()));
             }
-            self.update_session(id, |s| s.label = sanitize_label(label))?;
+            self.update_session(id, |s| s.session_label = sanitize_label(label))?;
             return Ok(id);
         }
-        if self.read().counter(Counter::ShuttingDown)? != 0 {
+        if self.reader().counter(StateCounter::ShuttingDown)? != 0 {
             return Err(FsError::ShuttingDown);
         }
-        self.read().refuse_while_loading()?;
-        if self.read().counter(Counter::Sessions)? >= SESSIONS_MAX {
+        self.reader().check_no_dump_is_loading()?;
+        if self.reader().counter(StateCounter::Sessions)? >= SESSIONS_MAX {
             return Err(FsError::NotPermitted("too many sessions".into()));
         }
-        let number = self.kv.next(Counter::NextSession)?;
-        let id = if holder.is_some() { SessionId::of_token(number) } else { SessionId(number) };
+        let number = self.kv.increment_counter(StateCounter::NextSession)?;
+        let id = if holder.is_some() {
+            SessionId::new_token_authenticated(number)
+        } else {
+            SessionId(number)
+        };
         self.begin_session(id, client, label, holder)?;
         Ok(id)
     }
@@ -214,54 +239,57 @@ impl Ctx<'_> {
     pub(crate) fn begin_session(
         &mut self,
         id: SessionId,
-        client: u128,
+        client_id: u128,
         label: &str,
-        holder: Option<Holder>,
+        token_info: Option<SessionTokenInfo>,
     ) -> FsResult<()> {
         let session = Session {
-            client,
-            label: sanitize_label(label),
-            holder,
-            answered_below: Sequence(0),
-            replies: 0,
-            handles: 0,
-            locks: 0,
+            client_id,
+            session_label: sanitize_label(label),
+            token_info,
+            lowest_unanswered_sequence: Sequence(0),
+            cached_reply_count: 0,
+            open_handle_count: 0,
+            locked_range_count: 0,
             delegation_state: DelegationState::default(),
         };
         self.put_session(id, &session);
-        self.kv.put(&key(CLIENT_SESSION_TABLE, &[&client.to_be_bytes()]), &be(id.0));
-        self.kv.add(Counter::Sessions, 1)?;
+        self.kv.put(&key(CLIENT_SESSION_TABLE, &[&client_id.to_be_bytes()]), &be_bytes(id.0));
+        self.kv.add_to_counter(StateCounter::Sessions, 1)?;
         Ok(())
     }
 
     /// Applies a client's operation exactly once: a repeated request gets the remembered reply. A
     /// reply that asks for a retry isn't remembered, because nothing has changed and the retry has
     /// the same sequence number.
-    pub(crate) fn client_op(
+    pub(crate) fn apply_client_op_once(
         &mut self,
         session: SessionId,
         sequence: Sequence,
-        answered_below: Sequence,
+        lowest_unanswered_sequence: Sequence,
         op: impl FnOnce(&mut Self) -> FsResult<OpOutcome>,
     ) -> FsResult<OpOutcome> {
-        let Some(mut s) = self.read().session(session)? else {
+        let Some(mut s) = self.reader().session(session)? else {
             return Err(FsError::SessionExpired);
         };
-        let has_moved = answered_below > s.answered_below;
+        let has_moved = lowest_unanswered_sequence > s.lowest_unanswered_sequence;
         if has_moved {
-            s.replies -= self.forget_replies(session, &s, answered_below);
-            s.answered_below = answered_below;
+            s.cached_reply_count -=
+                self.delete_acknowledged_replies(session, &s, lowest_unanswered_sequence);
+            s.lowest_unanswered_sequence = lowest_unanswered_sequence;
         }
-        let known = if sequence < s.answered_below {
+        let known = if sequence < s.lowest_unanswered_sequence {
             Some(Err(FsError::TooOld))
-        } else if s.replies > 0
-            && let Some(reply) = self.read().remembered_reply(session, sequence)?
+        } else if s.cached_reply_count > 0
+            && let Some(reply) = self.reader().cached_reply(session, sequence)?
         {
             Some(reply)
-        } else if s.replies >= s.replies_max() + u64::from(sequence == s.answered_below) {
+        } else if s.cached_reply_count
+            >= s.cached_replies_max() + u64::from(sequence == s.lowest_unanswered_sequence)
+        {
             // The session has too many remembered replies. Its oldest unanswered request is exempt
             // from the limit, because the client can acknowledge nothing until it has that reply.
-            Some(Err(crate::again(crate::why::REPLIES)))
+            Some(Err(crate::retry_later_error(crate::why::RETRY_REASON_TOO_MANY_REPLIES)))
         } else {
             None
         };
@@ -274,48 +302,59 @@ impl Ctx<'_> {
         let reply = op(self);
         let is_final = !matches!(reply, Err(FsError::Again { .. } | FsError::ShuttingDown));
         if is_final {
-            let place = key(REPLY_TABLE, &[&be(session.0), &be(sequence.0)]);
+            let place = key(REPLY_TABLE, &[&be_bytes(session.0), &be_bytes(sequence.0)]);
             self.kv.put_new(&place, &codec::encode(&reply));
         }
         if is_final || has_moved {
-            self.update_session(session, |now| {
-                now.answered_below = s.answered_below;
-                now.replies = s.replies + u64::from(is_final);
+            self.update_session(session, |stored| {
+                stored.lowest_unanswered_sequence = s.lowest_unanswered_sequence;
+                stored.cached_reply_count = s.cached_reply_count + u64::from(is_final);
             })?;
         }
         reply
     }
 
-    /// Deletes a session's remembered replies with sequence numbers below `answered_below`, and
+    /// Deletes a session's remembered replies with sequence numbers below `lowest_unanswered_sequence`, and
     /// returns how many there were.
-    fn forget_replies(&mut self, id: SessionId, s: &Session, answered_below: Sequence) -> u64 {
-        if s.replies == 0 {
+    fn delete_acknowledged_replies(
+        &mut self,
+        id: SessionId,
+        s: &Session,
+        lowest_unanswered_sequence: Sequence,
+    ) -> u64 {
+        if s.cached_reply_count == 0 {
             return 0;
         }
-        let place = |sequence: Sequence| key(REPLY_TABLE, &[&be(id.0), &be(sequence.0)]);
+        let place =
+            |sequence: Sequence| key(REPLY_TABLE, &[&be_bytes(id.0), &be_bytes(sequence.0)]);
         // Usually only a few replies are acknowledged at a time, and single lookups are cheaper
         // than a scan.
-        let forgotten: Vec<Vec<u8>> =
-            if answered_below.0 - s.answered_below.0 <= REPLIES_DELETED_WITHOUT_SCAN_MAX {
-                let few = (s.answered_below.0..answered_below.0).map(|n| place(Sequence(n)));
-                few.filter(|k| self.kv.get(k).is_some()).collect()
-            } else {
-                let (start, end) = (place(s.answered_below), place(answered_below));
-                let page = self.kv.scan(&start, &end, REPLIES_PER_SESSION_MAX as usize + 1, false);
-                page.into_iter().map(|(k, _)| k).collect()
-            };
+        let forgotten: Vec<Vec<u8>> = if lowest_unanswered_sequence.0
+            - s.lowest_unanswered_sequence.0
+            <= REPLIES_DELETED_WITHOUT_SCAN_MAX
+        {
+            let few = (s.lowest_unanswered_sequence.0..lowest_unanswered_sequence.0)
+                .map(|n| place(Sequence(n)));
+            few.filter(|k| self.kv.get(k).is_some()).collect()
+        } else {
+            let (start, end) =
+                (place(s.lowest_unanswered_sequence), place(lowest_unanswered_sequence));
+            let page =
+                self.kv.scan(&start, &end, CACHED_REPLIES_PER_SESSION_MAX as usize + 1, false);
+            page.into_iter().map(|(k, _)| k).collect()
+        };
         for k in &forgotten {
             self.kv.delete(k);
         }
-        (forgotten.len() as u64).min(s.replies)
+        (forgotten.len() as u64).min(s.cached_reply_count)
     }
 
     pub(crate) fn end_sessions(&mut self, ids: &[SessionId]) -> FsResult<()> {
         for &id in ids {
-            let Some(s) = self.read().session(id)? else { continue };
-            let prefix = key(SESSION_HANDLE_TABLE, &[&be(id.0)]);
-            if self.read().any_with_prefix(&[PREPARED_TX_TABLE])
-                && self.read().has_open_inode_in_transfer(&prefix)?
+            let Some(s) = self.reader().session(id)? else { continue };
+            let prefix = key(SESSION_HANDLE_TABLE, &[&be_bytes(id.0)]);
+            if self.reader().has_key_with_prefix(&[PREPARED_TX_TABLE])
+                && self.reader().has_open_inode_moving_shards(&prefix)?
             {
                 // One of the session's open files is moving to another metadata shard. Keep the
                 // session for now; the leader repeats the command.
@@ -323,10 +362,11 @@ impl Ctx<'_> {
             }
             // A token's session with many handles ends in several commands, so that other clients
             // are served in between.
-            let is_step = s.holder.is_some() && s.handles as usize > HANDLES_CLOSED_PER_STEP;
+            let is_step =
+                s.token_info.is_some() && s.open_handle_count as usize > HANDLES_CLOSED_PER_STEP;
             let mut written = BTreeSet::new();
             loop {
-                let page = self.read().scan_prefix(&prefix, None, HANDLES_CLOSED_PER_STEP);
+                let page = self.reader().scan_prefix(&prefix, None, HANDLES_CLOSED_PER_STEP);
                 if page.is_empty() {
                     break;
                 }
@@ -337,7 +377,12 @@ impl Ctx<'_> {
                     if write {
                         written.insert(inode);
                     }
-                    let h = Handle { session: id, inode, lineage: Default::default(), write };
+                    let h = OpenFileHandle {
+                        session: id,
+                        inode,
+                        object_lineage_at_open: Default::default(),
+                        was_granted_write_access: write,
+                    };
                     self.close_handle(handle, &h)?;
                 }
                 if is_step {
@@ -345,14 +390,14 @@ impl Ctx<'_> {
                 }
             }
             for inode in written {
-                self.fence_generation(inode)?;
+                self.fence_current_writers(inode)?;
             }
             if is_step {
                 continue;
             }
-            let replies = key(REPLY_TABLE, &[&be(id.0)]);
+            let replies = key(REPLY_TABLE, &[&be_bytes(id.0)]);
             loop {
-                let page = self.read().scan_prefix(&replies, None, 1024);
+                let page = self.reader().scan_prefix(&replies, None, 1024);
                 if page.is_empty() {
                     break;
                 }
@@ -360,65 +405,79 @@ impl Ctx<'_> {
                     self.kv.delete(&k);
                 }
             }
-            for (k, _) in
-                self.read().scan_prefix(&key(MOVED_HANDLE_TABLE, &[&be(id.0)]), None, usize::MAX)
-            {
+            for (k, _) in self.reader().scan_prefix(
+                &key(NEW_SHARD_BY_HANDLE_TABLE, &[&be_bytes(id.0)]),
+                None,
+                usize::MAX,
+            ) {
                 self.kv.delete(&k);
             }
-            self.kv.delete(&key(CLIENT_SESSION_TABLE, &[&s.client.to_be_bytes()]));
-            self.kv.delete(&key(OPEN_LEASE_SESSION_TABLE, &[&be(id.0)]));
-            self.kv.delete(&key(SESSION_TABLE, &[&be(id.0)]));
-            self.kv.add(Counter::Sessions, -1)?;
-            self.kv.add(Counter::SessionsEnded, s.holder.is_some().into())?;
-            self.accounts().reserve(&s.delegation_state.reservation(id), &Default::default())?;
-            self.keep_delegation_state(id, s)?;
+            self.kv.delete(&key(CLIENT_SESSION_TABLE, &[&s.client_id.to_be_bytes()]));
+            self.kv.delete(&key(OPEN_LEASE_SESSION_TABLE, &[&be_bytes(id.0)]));
+            self.kv.delete(&key(SESSION_TABLE, &[&be_bytes(id.0)]));
+            self.kv.add_to_counter(StateCounter::Sessions, -1)?;
+            self.kv.add_to_counter(StateCounter::SessionsEnded, s.token_info.is_some().into())?;
+            self.quota_editor().replace_session_reservation(
+                &s.delegation_state.quota_reservation(id),
+                &Default::default(),
+            )?;
+            self.save_ended_session_state(id, s)?;
         }
         Ok(())
     }
 
     /// Fences the writers of a file, such as a dead client: ends the current generation, and queues
     /// a seal for the primaries. The seal reports how far the file was written.
-    pub(crate) fn fence_generation(&mut self, inode: InodeId) -> FsResult<()> {
-        let Some(mut n) = self.read().find_inode(inode)? else { return Ok(()) };
-        if let Phase::Sealing(f) = &mut n.phase {
+    pub(crate) fn fence_current_writers(&mut self, inode: InodeId) -> FsResult<()> {
+        let Some(mut n) = self.reader().find_inode(inode)? else { return Ok(()) };
+        if let FlushPhase::Sealing(f) = &mut n.flush_phase {
             // A flush is already sealing this generation. The flag makes sure that a fence follows
             // if that flush is aborted.
-            f.fence = true;
-            return self.save(n);
+            f.must_fence_writers_if_aborted = true;
+            return self.save_inode(n);
         }
-        if n.generation <= n.last_closed_generation() {
+        if n.write_generation <= n.last_sealed_or_fenced_generation() {
             return Ok(());
         }
-        let generation = n.generation;
-        n.sealed_up_to = generation;
-        n.generation = generation.next();
-        let alloc_limit = n.alloc_limit;
-        self.save(n)?;
-        self.queue_primary_notice(PrimaryNotice::Fence { inode, generation, alloc_limit })
+        let generation = n.write_generation;
+        n.highest_fenced_generation = generation;
+        n.write_generation = generation.next();
+        let write_offset_limit = n.write_offset_limit;
+        self.save_inode(n)?;
+        self.queue_notification_to_primaries(NotificationToPrimary::Fence {
+            inode,
+            generation,
+            write_offset_limit,
+        })
     }
 
     /// Applies the seal reports of fenced files: grows each file to the end offset that its fenced
     /// writers have reached.
-    pub(crate) fn apply_fence_results(&mut self, seals: &[SealedInode]) -> FsResult<()> {
+    pub(crate) fn apply_fenced_write_end_offsets(
+        &mut self,
+        seals: &[InodeSealResult],
+    ) -> FsResult<()> {
         for s in seals {
-            let Some(mut n) = self.read().find_inode(s.inode)? else { continue };
+            let Some(mut n) = self.reader().find_inode(s.inode)? else { continue };
             let before = n.size;
-            n.merge_end_offset(s.generation, s.high_water);
+            n.grow_size_to_written_end_offset(s.sealed_generation, s.written_end_offset);
             if n.size != before {
                 n.mtime = self.now;
                 n.record_attr_change(self.now);
             }
-            let pins_go = match &n.phase {
-                Phase::Sealing(f) | Phase::Flushing(f) => f.generation > s.generation,
+            let should_unpin = match &n.flush_phase {
+                FlushPhase::Sealing(f) | FlushPhase::Flushing(f) => {
+                    f.sealed_generation > s.sealed_generation
+                }
                 _ => true,
             };
-            let alloc_limit = n.alloc_limit;
-            self.save(n)?;
-            if pins_go && s.generation > Generation(0) {
-                self.queue_primary_notice(PrimaryNotice::FlushAborted {
+            let write_offset_limit = n.write_offset_limit;
+            self.save_inode(n)?;
+            if should_unpin && s.sealed_generation > Generation(0) {
+                self.queue_notification_to_primaries(NotificationToPrimary::FlushAborted {
                     inode: s.inode,
-                    generation: s.generation,
-                    alloc_limit,
+                    generation: s.sealed_generation,
+                    write_offset_limit,
                 })?;
             }
         }

@@ -1,9 +1,9 @@
 //! Directory renames (PROTOCOL §9). The rename itself changes the tree in O(1). Then a resumable
-//! traversal of the subtree (a [`Walk`]) marks the inodes as dirty whose S3 objects are still at
+//! traversal of the subtree (a [`SubtreeWalkCursor`]) marks the inodes as dirty whose S3 objects are still at
 //! the old keys.
 
-use crate::Reader;
-use crate::state::counters::Counter;
+use crate::StateReader;
+use crate::state::counters::StateCounter;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{InodeId, codec};
 use ebb_metaplane_protocol::FsResult;
@@ -13,11 +13,11 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// The position of a resumable depth-first traversal of a subtree: the directories from the
 /// subtree's top down, each with the last visited name.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub struct Walk(pub(crate) Vec<(InodeId, Vec<u8>)>);
+pub struct SubtreeWalkCursor(pub(crate) Vec<(InodeId, Vec<u8>)>);
 
-impl Walk {
+impl SubtreeWalkCursor {
     /// Starts a traversal of everything below a directory.
-    pub fn below(dir: InodeId) -> Self {
+    pub fn at_start_of_dir(dir: InodeId) -> Self {
         Self(vec![(dir, Vec::new())])
     }
     /// Whether the traversal has visited the whole subtree.
@@ -29,24 +29,28 @@ impl Walk {
 /// A directory rename whose subtree is still being traversed, to find the S3 objects that must move
 /// to new keys.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) struct DirRename {
+pub(crate) struct PendingDirRename {
     pub(crate) dir: InodeId,
     /// The directory's S3 key prefix before the rename.
     pub(crate) old_prefix: String,
     /// The last S3 key under the old prefix that was checked for deletion, without the prefix.
     /// `None` once all are checked.
-    pub(crate) keys_after: Option<String>,
-    pub(crate) walk: Walk,
+    pub(crate) last_scanned_key_in_old_prefix: Option<String>,
+    pub(crate) walk_cursor: SubtreeWalkCursor,
 }
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// Continues a traversal by up to `limit` directory entries, and returns their inodes. For a
     /// hard link, that is the link's hidden inode. `.ebb` in the root directory is skipped.
-    pub(crate) fn continue_walk(&self, walk: &mut Walk, limit: usize) -> FsResult<Vec<InodeId>> {
+    pub(crate) fn next_subtree_inodes(
+        &self,
+        walk: &mut SubtreeWalkCursor,
+        limit: usize,
+    ) -> FsResult<Vec<InodeId>> {
         let mut seen = Vec::new();
         while seen.len() < limit {
             let Some((dir, last)) = walk.0.last_mut() else { break };
-            let page = self.entries_with_owners(*dir, last, limit - seen.len())?;
+            let page = self.entries_nofollow_hard_links(*dir, last, limit - seen.len())?;
             if page.is_empty() {
                 walk.0.pop();
                 continue;
@@ -68,74 +72,78 @@ impl Reader<'_> {
     }
 
     /// Returns the serial number of the most recent directory rename.
-    pub fn last_dir_rename_number(&self) -> FsResult<u64> {
-        self.counter(Counter::NextMove)
+    pub fn last_dir_rename_id(&self) -> FsResult<u64> {
+        self.counter(StateCounter::NextMove)
     }
 
     /// Whether all directory renames up to the serial number `last` have had their subtrees
     /// traversed, so that each affected inode is marked as dirty.
-    pub fn are_dir_renames_done(&self, last: u64) -> FsResult<bool> {
+    pub fn are_dir_renames_done_up_to(&self, last_rename_id: u64) -> FsResult<bool> {
         match self.scan_prefix(&[DIR_RENAME_TABLE], None, 1).pop() {
-            Some((oldest, _)) => Ok(u64_at(&oldest, 1)? > last),
+            Some((oldest, _)) => Ok(u64_at(&oldest, 1)? > last_rename_id),
             None => Ok(true),
         }
     }
 
     /// Returns the number of directory renames whose subtrees are not completely traversed yet.
-    pub fn pending_dir_renames(&self) -> FsResult<u64> {
-        self.counter(Counter::Moves)
+    pub fn pending_dir_rename_count(&self) -> FsResult<u64> {
+        self.counter(StateCounter::Moves)
     }
 }
 
-impl Ctx<'_> {
+impl CommandContext<'_> {
     pub(crate) fn queue_dir_rename_walk(
         &mut self,
         dir: InodeId,
         old_prefix: String,
     ) -> FsResult<()> {
-        let id = self.kv.next(Counter::NextMove)?;
-        let m =
-            DirRename { dir, old_prefix, keys_after: Some(String::new()), walk: Walk::below(dir) };
-        self.kv.put(&key(DIR_RENAME_TABLE, &[&be(id)]), &codec::encode(&m));
-        self.kv.add(Counter::Moves, 1)?;
+        let id = self.kv.increment_counter(StateCounter::NextMove)?;
+        let m = PendingDirRename {
+            dir,
+            old_prefix,
+            last_scanned_key_in_old_prefix: Some(String::new()),
+            walk_cursor: SubtreeWalkCursor::at_start_of_dir(dir),
+        };
+        self.kv.put(&key(DIR_RENAME_TABLE, &[&be_bytes(id)]), &codec::encode(&m));
+        self.kv.add_to_counter(StateCounter::Moves, 1)?;
         Ok(())
     }
 
     /// Continues the oldest unfinished directory rename by up to `limit` S3 keys or inodes.
     pub(crate) fn advance_dir_rename_walk(&mut self, limit: u32) -> FsResult<()> {
-        let Some((k, v)) = self.read().scan_prefix(&[DIR_RENAME_TABLE], None, 1).pop() else {
+        let Some((k, v)) = self.reader().scan_prefix(&[DIR_RENAME_TABLE], None, 1).pop() else {
             return Ok(());
         };
-        let mut m: DirRename = codec::decode(&v).map_err(|_| corrupt("move"))?;
+        let mut m: PendingDirRename = codec::decode(&v).map_err(|_| corrupt("move"))?;
         let limit = limit.clamp(1, 10_000) as usize;
-        if let Some(after_key) = m.keys_after.take() {
+        if let Some(after_key) = m.last_scanned_key_in_old_prefix.take() {
             // First phase: check the S3 keys under the old prefix. No path has these keys any more,
             // so objects without an owning inode must be deleted.
-            let prefix = key(KEY_STATE_TABLE, &[m.old_prefix.as_bytes()]);
-            let from = key(KEY_STATE_TABLE, &[m.old_prefix.as_bytes(), after_key.as_bytes()]);
-            let from = if after_key.is_empty() { from } else { after(&from) };
-            let page = self.read().scan_prefix(&prefix, Some(&from), limit);
+            let prefix = key(S3_KEY_STATE_TABLE, &[m.old_prefix.as_bytes()]);
+            let from = key(S3_KEY_STATE_TABLE, &[m.old_prefix.as_bytes(), after_key.as_bytes()]);
+            let from = if after_key.is_empty() { from } else { successor_key(&from) };
+            let page = self.reader().scan_prefix(&prefix, Some(&from), limit);
             for (k, _) in &page {
                 let s3_key = String::from_utf8(k[1..].to_vec()).map_err(|_| corrupt("key"))?;
-                self.update_delete_decision(&s3_key)?;
-                m.keys_after = Some(s3_key[m.old_prefix.len()..].to_owned());
+                self.recompute_needs_delete(&s3_key)?;
+                m.last_scanned_key_in_old_prefix = Some(s3_key[m.old_prefix.len()..].to_owned());
             }
             if page.len() < limit {
-                m.keys_after = None;
+                m.last_scanned_key_in_old_prefix = None;
             }
         } else {
-            for id in self.read().continue_walk(&mut m.walk, limit)? {
-                let Some(mut n) = self.read().find_inode(id)? else { continue };
-                let Some(b) = &n.layout.backing else { continue };
-                if self.read().target_key(&n)?.as_ref() != Some(&b.key) {
+            for id in self.reader().next_subtree_inodes(&mut m.walk_cursor, limit)? {
+                let Some(mut n) = self.reader().find_inode(id)? else { continue };
+                let Some(b) = &n.layout.backing_object else { continue };
+                if self.reader().s3_key_of_inode(&n)?.as_ref() != Some(&b.key) {
                     let now = self.now;
                     n.mark_dirty(now);
-                    self.save(n)?;
+                    self.save_inode(n)?;
                 }
             }
-            if m.walk.is_done() {
+            if m.walk_cursor.is_done() {
                 self.kv.delete(&k);
-                self.kv.add(Counter::Moves, -1)?;
+                self.kv.add_to_counter(StateCounter::Moves, -1)?;
                 return Ok(());
             }
         }

@@ -7,96 +7,102 @@
 //! truncated to zero by the open. Handles of the old inode become stale. Objects in S3 stay as they
 //! are. When nothing is left to lose, the node leaves the map, and its store may not come back.
 
-use crate::Reader;
-use crate::nodes::members::Members;
-use crate::state::client_records::Handle;
-use crate::state::counters::Counter;
-use crate::state::dirtiness::Phase;
+use crate::StateReader;
+use crate::nodes::members::PgMembershipExt;
+use crate::state::client_records::OpenFileHandle;
+use crate::state::counters::StateCounter;
+use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{
     HandleId, InodeId, Lineage, MapVersion, NodeId, PgEpoch, PgId, SessionId,
 };
 use ebb_metaplane_protocol::attr::Permissions;
-use ebb_metaplane_protocol::flush::{IngestAttrs, IngestObject, PrimaryNotice, RareAttrs};
+use ebb_metaplane_protocol::flush::{
+    AttrsFromS3Object, ExtraObjectAttrs, ListedS3Object, NotificationToPrimary,
+};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
 
 /// Describes a file that `ebb node abandon` would give up, because the lost node may have the only
 /// copy of some of its bytes.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct AbandonedFile {
+pub struct FileDataLossPreview {
     /// The file's inode id.
     pub inode: InodeId,
     /// Whether the file has a name; false if it is unlinked or a tmpfile.
-    pub named: bool,
+    pub has_dir_entry: bool,
     /// The file's size in bytes, as its writers reported it.
-    pub size: u64,
+    pub current_size_bytes: u64,
     /// The size in bytes that the file would revert to: that of its last S3 object, or of its
     /// inline data. `None`: it has neither.
-    pub stored: Option<u64>,
+    pub recoverable_size_bytes: Option<u64>,
 }
 
 /// The error for an open of a lost file.
-pub(crate) fn lost() -> FsError {
+pub(crate) fn file_data_lost_error() -> FsError {
     FsError::Io("its data is lost: remove or overwrite it".into())
 }
 
 /// Returns the S3 object that a file reverts to if its dirty data is lost. `None` for a job's file,
 /// which never reverts to an older version (R91).
-fn base_of(n: &Inode) -> Option<&ebb_dataplane_protocol::BackingObject> {
-    n.layout.backing.as_ref().filter(|_| !n.base_lost && !n.is_in_job())
+fn object_to_revert_to(n: &Inode) -> Option<&ebb_dataplane_protocol::BackingObject> {
+    n.layout.backing_object.as_ref().filter(|_| !n.is_backing_object_lost && !n.is_in_job_dir())
 }
 
-fn reverts_to_inline_data(n: &Inode) -> bool {
-    n.has_inline_data() && !n.is_in_job()
+fn can_revert_to_inline_data(n: &Inode) -> bool {
+    n.has_inline_data() && !n.is_in_job_dir()
 }
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// Describes what a file would lose if its dirty data were abandoned. `None`: the inode doesn't
     /// exist.
-    pub fn preview_abandon(&self, inode: InodeId) -> FsResult<Option<AbandonedFile>> {
-        Ok(self.find_inode(inode)?.map(|n| AbandonedFile {
+    pub fn preview_file_data_loss(&self, inode: InodeId) -> FsResult<Option<FileDataLossPreview>> {
+        Ok(self.find_inode(inode)?.map(|n| FileDataLossPreview {
             inode,
-            named: n.nlink > 0,
-            size: n.size,
-            stored: base_of(&n)
+            has_dir_entry: n.nlink > 0,
+            current_size_bytes: n.size,
+            recoverable_size_bytes: object_to_revert_to(&n)
                 .map(|b| b.length)
-                .or(reverts_to_inline_data(&n).then(|| n.layout.valid_bytes())),
+                .or(can_revert_to_inline_data(&n).then(|| n.layout.object_or_inline_valid_bytes())),
         }))
     }
 
     /// If this store id belonged to an abandoned data node, returns whether that node was the only
     /// member of any placement group. Otherwise returns `None`.
-    pub(crate) fn abandoned_store_had_groups(&self, store: u128) -> Option<bool> {
+    pub(crate) fn abandoned_store_had_only_copy(&self, store: u128) -> Option<bool> {
         self.0
             .get(&key(ABANDONED_STORE_TABLE, &[&store.to_be_bytes()]))
-            .map(|groups| *groups != be(0))
+            .map(|groups| *groups != be_bytes(0))
     }
 
     /// Returns the placement groups whose only in-sync member is on this data node.
-    fn groups_only_on_node(&self, node: NodeId) -> FsResult<Vec<PgId>> {
-        Ok(self.map()?.groups_only_on(node).map(|(pg, _)| pg).collect())
+    fn pgs_only_on_node(&self, node: NodeId) -> FsResult<Vec<PgId>> {
+        Ok(self.cluster_map()?.pgs_in_sync_only_on_node(node).map(|(pg, _)| pg).collect())
     }
 }
 
-impl Ctx<'_> {
+impl CommandContext<'_> {
     /// Abandons those of `inodes` whose dirty data may exist only on the lost `node`. `cut_off` is
     /// the number of commands that were applied when the node's lease ended. Skips an inode whose
     /// upload to S3 is still in flight.
-    pub(crate) fn abandon_inodes(
+    pub(crate) fn abandon_dirty_data_of_lost_node(
         &mut self,
         node: NodeId,
-        cut_off: u64,
+        lease_end_command_sequence: u64,
         inodes: &[InodeId],
     ) -> FsResult<()> {
-        let groups = self.read().groups_only_on_node(node)?;
+        let groups = self.reader().pgs_only_on_node(node)?;
         for &id in inodes {
             let mut held = false;
             for pg in &groups {
-                held |= self.read().had_dirty_data_at(*pg, id, cut_off)?;
+                held |= self.reader().may_pg_have_dirty_data_as_of(
+                    *pg,
+                    id,
+                    lease_end_command_sequence,
+                )?;
             }
             if held {
-                self.abandon_inode(id)?;
+                self.abandon_file_dirty_data(id)?;
             }
         }
         Ok(())
@@ -104,16 +110,16 @@ impl Ctx<'_> {
 
     /// Gives up a file's dirty data: replaces the file by a new inode with its last S3 object or
     /// its inline data. If it has neither, the new inode is marked as lost, and can't be opened.
-    pub(crate) fn abandon_inode(&mut self, id: InodeId) -> FsResult<()> {
-        let Some(mut n) = self.read().find_inode(id)? else { return Ok(()) };
-        if matches!(n.phase, Phase::Flushing(_)) || n.is_moving() {
+    pub(crate) fn abandon_file_dirty_data(&mut self, id: InodeId) -> FsResult<()> {
+        let Some(mut n) = self.reader().find_inode(id)? else { return Ok(()) };
+        if matches!(n.flush_phase, FlushPhase::Flushing(_)) || n.is_moving_shards() {
             return Ok(());
         }
         let named = n.nlink > 0;
         self.close_all_handles(id)?;
         if !named {
             // Closing the last handle may have deleted the inode.
-            return match self.read().find_inode(id)? {
+            return match self.reader().find_inode(id)? {
                 Some(n) => self.remove_inode(n),
                 None => Ok(()),
             };
@@ -121,42 +127,45 @@ impl Ctx<'_> {
         let (parent, name) = (n.parent, n.name.clone());
         let owner = Permissions { mode: n.mode(), uid: n.uid, gid: n.gid };
         let (size, atime, mtime) = (n.size, n.atime, n.mtime);
-        let xattrs = self.read().xattrs(&n)?;
-        let base = base_of(&n).cloned();
+        let xattrs = self.reader().xattrs(&n)?;
+        let base = object_to_revert_to(&n).cloned();
         let inline_layout =
-            reverts_to_inline_data(&n).then(|| self.read().layout_of(&n).ok()).flatten();
-        let alloc_limit = n.end_offset_on_nodes();
-        let linked = n.has_links();
-        let elsewhere = self.take_object_in_other_shard(id)?;
-        match n.layout.backing.take() {
-            Some(b) if n.is_in_job() => self.release_key(&b.key, id)?,
+            can_revert_to_inline_data(&n).then(|| self.reader().layout_of(&n).ok()).flatten();
+        let write_offset_limit = n.end_offset_on_data_nodes();
+        let linked = n.has_hard_links();
+        let elsewhere = self.take_s3_object_in_other_shard(id)?;
+        match n.layout.backing_object.take() {
+            Some(b) if n.is_in_job_dir() => self.release_s3_key(&b.key, id)?,
             // Don't delete the S3 object: either the new inode takes it over, or another program
             // wrote it.
-            Some(b) => self.clear_key_owner(&b.key, id)?,
+            Some(b) => self.clear_s3_key_owner(&b.key, id)?,
             None => {}
         }
         self.delete_inode_records(n)?;
-        self.queue_primary_notice(PrimaryNotice::Drop { inode: id, alloc_limit })?;
+        self.queue_notification_to_primaries(NotificationToPrimary::Drop {
+            inode: id,
+            write_offset_limit,
+        })?;
         let new = match base {
             Some(b) => {
-                let attrs = IngestAttrs {
+                let attrs = AttrsFromS3Object {
                     kind: FileKind::File,
                     mode: owner.mode,
                     uid: owner.uid,
                     gid: owner.gid,
                     mtime,
-                    more: RareAttrs::None,
+                    extra_attrs: ExtraObjectAttrs::None,
                     // A later HEAD request restores the attributes that were uploaded with the
                     // object.
-                    is_from_head: false,
+                    is_from_head_request: false,
                     has_foreign_metadata: false,
                 };
-                let object = IngestObject { key: b.key.clone(), etag: b.etag, size: b.length };
+                let object = ListedS3Object { key: b.key.clone(), etag: b.etag, size: b.length };
                 let new = self.create_inode_from_s3(parent, &name, Some(&object), &attrs)?;
-                let n = self.read().inode(new)?;
-                if self.read().target_key(&n)?.as_deref() != Some(&b.key) {
+                let n = self.reader().inode(new)?;
+                if self.reader().s3_key_of_inode(&n)?.as_deref() != Some(&b.key) {
                     let now = self.now;
-                    self.update(new, |n| n.mark_dirty(now))?;
+                    self.update_inode(new, |n| n.mark_dirty(now))?;
                 }
                 new
             }
@@ -164,43 +173,48 @@ impl Ctx<'_> {
                 let new = self.new_inode_id(parent, FileKind::File)?;
                 let mut n = Inode::new(new, FileKind::File, parent, &name, owner, self.now);
                 (n.size, n.atime, n.mtime) = (size, atime, mtime);
-                n.lost = inline_layout.is_none();
+                n.is_data_lost = inline_layout.is_none();
                 if let Some(layout) = inline_layout {
                     self.set_inline_data(&mut n, &layout.inline_data);
                     n.mark_dirty(self.now);
                 }
                 self.put_xattrs(&mut n, &xattrs);
-                self.save(LoadedInode::created(n))?;
+                self.save_inode(LoadedInode::from_new_inode(n))?;
                 self.put_entry(parent, &name, new);
-                self.note_outside_name(parent)?;
+                self.recall_delegations_of_dir_holder(parent)?;
                 new
             }
         };
         if let Some(object) = elsewhere {
-            self.inherit_object(new, object)?;
+            self.inherit_s3_object_in_other_shard(new, object)?;
         }
         if linked {
-            self.relink(id, new)?;
-            if !self.read().inode(new)?.lost {
+            self.retarget_hard_links(id, new)?;
+            if !self.reader().inode(new)?.is_data_lost {
                 // Copy the objects of the file's hard links again: they may carry attributes of the
                 // abandoned version.
-                self.mark_links_dirty(new, self.now)?;
+                self.mark_hard_links_dirty(new, self.now)?;
             }
         }
-        self.touch_dir(parent, 0)
+        self.update_dir_times_and_nlink(parent, 0)
     }
 
     /// Ends all handles of an inode, of all sessions.
     fn close_all_handles(&mut self, inode: InodeId) -> FsResult<()> {
-        let prefix = key(INODE_HANDLE_TABLE, &[&be(inode.0)]);
+        let prefix = key(INODE_HANDLE_TABLE, &[&be_bytes(inode.0)]);
         loop {
-            let page = self.read().scan_prefix(&prefix, None, 1024);
+            let page = self.reader().scan_prefix(&prefix, None, 1024);
             if page.is_empty() {
                 return Ok(());
             }
             for (k, v) in page {
                 let (handle, session) = (HandleId(u64_at(&k, 9)?), SessionId(u64_at(&v, 0)?));
-                let h = Handle { session, inode, lineage: Lineage::default(), write: false };
+                let h = OpenFileHandle {
+                    session,
+                    inode,
+                    object_lineage_at_open: Lineage::default(),
+                    was_granted_write_access: false,
+                };
                 self.close_handle(handle, &h)?;
             }
         }
@@ -209,12 +223,16 @@ impl Ctx<'_> {
     /// Removes an abandoned data node from the cluster map for good, and refuses its store from now
     /// on. Placement groups that were only on this node are left without a member. Fails while the
     /// node may have the only copy of any data.
-    pub(crate) fn remove_node(&mut self, node: NodeId, cut_off: u64) -> FsResult<()> {
-        let mut map = self.read().map()?;
+    pub(crate) fn remove_abandoned_node(
+        &mut self,
+        node: NodeId,
+        lease_end_command_sequence: u64,
+    ) -> FsResult<()> {
+        let mut map = self.reader().cluster_map()?;
         let Some(at) = map.nodes.iter().position(|n| n.id == node) else { return Ok(()) };
-        let groups = self.read().groups_only_on_node(node)?;
+        let groups = self.reader().pgs_only_on_node(node)?;
         for pg in &groups {
-            if !self.read().may_replace_member(*pg, cut_off)? {
+            if !self.reader().can_replace_member_without_loss(*pg, lease_end_command_sequence)? {
                 return Err(FsError::Invalid(format!(
                     "node {node} may have the only copy of files in group {pg}"
                 )));
@@ -235,23 +253,26 @@ impl Ctx<'_> {
         for entry in &mut map.pgs {
             entry.remove_node_members(node, version);
         }
-        self.maps().put_map(&map);
-        self.kv.put(&key(ABANDONED_STORE_TABLE, &[&store.to_be_bytes()]), &be(groups.len() as u64));
-        self.kv.delete(&key(NODE_BOOT_TABLE, &[&be(u64::from(node.0))]));
+        self.cluster_map_editor().put_map(&map);
+        self.kv.put(
+            &key(ABANDONED_STORE_TABLE, &[&store.to_be_bytes()]),
+            &be_bytes(groups.len() as u64),
+        );
+        self.kv.delete(&key(BOOT_ID_BY_NODE_TABLE, &[&be_bytes(u64::from(node.0))]));
         Ok(())
     }
 }
 
 impl Inode {
     /// Fails with EIO if the file's data was lost.
-    pub(crate) fn refuse_if_lost(&self) -> FsResult<()> {
-        if self.lost { Err(lost()) } else { Ok(()) }
+    pub(crate) fn check_data_not_lost(&self) -> FsResult<()> {
+        if self.is_data_lost { Err(file_data_lost_error()) } else { Ok(()) }
     }
 }
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// Number of files whose data was lost with a node.
-    pub(crate) fn lost_files(&self) -> FsResult<u64> {
-        self.counter(Counter::LostFiles)
+    pub(crate) fn lost_file_count(&self) -> FsResult<u64> {
+        self.counter(StateCounter::LostFiles)
     }
 }

@@ -2,8 +2,8 @@
 //! epoch in which it was decided, and is refused in another epoch (I5). A node is removed only when
 //! it has no placement group (I8).
 
-use crate::Reader;
-use crate::state::counters::Counter;
+use crate::StateReader;
+use crate::state::counters::StateCounter;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{
     ClusterId, ClusterMap, CoreRef, Incarnation, MapVersion, NodeId, NodeInfo, NodeState, PgCount,
@@ -13,55 +13,63 @@ use ebb_metaplane_protocol::{FsError, FsResult, NodeCall};
 
 /// The value of the counter `ShuttingDown` once `ebb down` has confirmed the shutdown. A leader no
 /// longer cancels such a shutdown by itself (R102).
-pub(crate) const SHUTDOWN_FINAL: u64 = 2;
+pub(crate) const CLUSTER_SHUTDOWN_CONFIRMED: u64 = 2;
 
 /// The cluster map as it is stored; its encoding is part of the on-disk format. It omits the number
 /// of placement groups per pool, which is stored in a counter.
 #[derive(rkyv::Archive, rkyv::Serialize, rkyv::Deserialize)]
-struct MapRecord {
+struct ClusterMapRecord {
     version: MapVersion,
     cluster: ClusterId,
-    incarnation: Incarnation,
+    cluster_incarnation: Incarnation,
     nodes: Vec<NodeInfo>,
     pgs: Vec<PgEntry>,
 }
 
-impl MapRecord {
-    fn of(map: &ClusterMap) -> Self {
-        let ClusterMap { version, cluster, incarnation, nodes, per_pool: _, pgs } = map.clone();
-        Self { version, cluster, incarnation, nodes, pgs }
+impl ClusterMapRecord {
+    fn from_cluster_map(map: &ClusterMap) -> Self {
+        let ClusterMap {
+            version,
+            cluster,
+            incarnation: cluster_incarnation,
+            nodes,
+            per_pool: _,
+            pgs,
+        } = map.clone();
+        Self { version, cluster, cluster_incarnation, nodes, pgs }
     }
-    fn map(self, count: PgCount) -> ClusterMap {
-        let Self { version, cluster, incarnation, nodes, pgs } = self;
-        let per_pool = if count.is_pooled() { count.per_pool() } else { 0 };
-        ClusterMap { version, cluster, incarnation, nodes, per_pool, pgs }
+    fn into_cluster_map(self, count: PgCount) -> ClusterMap {
+        let Self { version, cluster, cluster_incarnation, nodes, pgs } = self;
+        let per_pool = if count.has_multiple_pg_pools() { count.per_pool() } else { 0 };
+        ClusterMap { version, cluster, incarnation: cluster_incarnation, nodes, per_pool, pgs }
     }
 }
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// The cluster map.
-    pub fn map(&self) -> FsResult<ClusterMap> {
-        match self.0.get(&[MAP_TABLE]) {
+    pub fn cluster_map(&self) -> FsResult<ClusterMap> {
+        match self.0.get(&[CLUSTER_MAP_TABLE]) {
             None => Ok(ClusterMap::default()),
             Some(b) => {
                 let record = codec::decode(&b).map_err(|_| corrupt("cluster map"))?;
-                Ok(MapRecord::map(record, self.pg_count()?))
+                Ok(ClusterMapRecord::into_cluster_map(record, self.pg_count()?))
             }
         }
     }
 
     /// The version of [`Self::map`], without reading the whole map.
     pub fn map_version(&self) -> FsResult<MapVersion> {
-        match self.counter(Counter::MapVersion)? {
-            0 => Ok(self.map()?.version),
+        match self.counter(StateCounter::MapVersion)? {
+            0 => Ok(self.cluster_map()?.version),
             version => Ok(MapVersion(version)),
         }
     }
 
     /// Returns the boot id of the data node's process that registered last. A process of that node
     /// with another boot id must stop.
-    pub fn node_boot(&self, node: NodeId) -> FsResult<Option<u128>> {
-        let Some(v) = self.0.get(&key(NODE_BOOT_TABLE, &[&be(u64::from(node.0))])) else {
+    pub fn node_boot_id(&self, node: NodeId) -> FsResult<Option<u128>> {
+        let Some(v) = self.0.get(&key(BOOT_ID_BY_NODE_TABLE, &[&be_bytes(u64::from(node.0))]))
+        else {
             return Ok(None);
         };
         let bytes = v.first_chunk().ok_or_else(|| corrupt("boot id"))?;
@@ -71,41 +79,44 @@ impl Reader<'_> {
     /// Returns the name under which a data node's latest process has registered. The name is stored
     /// after the boot id.
     pub fn node_name(&self, node: NodeId) -> String {
-        let record = self.0.get(&key(NODE_BOOT_TABLE, &[&be(u64::from(node.0))]));
+        let record = self.0.get(&key(BOOT_ID_BY_NODE_TABLE, &[&be_bytes(u64::from(node.0))]));
         let name = record.as_ref().and_then(|v| v.get(size_of::<u128>()..));
         String::from_utf8_lossy(name.unwrap_or_default()).into_owned()
     }
 }
 
-pub(crate) fn refused<T>(why: impl Into<String>) -> FsResult<T> {
+pub(crate) fn invalid_request_error<T>(why: impl Into<String>) -> FsResult<T> {
     Err(FsError::Invalid(why.into()))
 }
 
 /// Checks that a core exists in the cluster map, and may be a member of a placement group. A memory
 /// node may only hold the groups of the memory pool (R92).
-pub(crate) fn may_hold(map: &ClusterMap, core: CoreRef, pg: PgId) -> FsResult<()> {
+pub(crate) fn check_core_can_host_pg(map: &ClusterMap, core: CoreRef, pg: PgId) -> FsResult<()> {
     match map.address(core) {
-        Some(_) if map.is_memory_node(core.node) && !map.is_memory_group(pg) => {
-            refused(format!("node {} is a memory node: it can't hold group {pg}", core.node))
+        Some(_) if map.is_memory_node(core.node) && !map.is_memory_pool_pg(pg) => {
+            invalid_request_error(format!(
+                "node {} is a memory node: it can't hold group {pg}",
+                core.node
+            ))
         }
         Some(_) => Ok(()),
-        None => refused(format!("no core {} on node {}", core.core, core.node)),
+        None => invalid_request_error(format!("no core {} on node {}", core.core, core.node)),
     }
 }
 
-impl MapEditor<'_> {
+impl ClusterMapEditor<'_> {
     pub(crate) fn put_map(&mut self, map: &ClusterMap) {
-        self.kv.put(&[MAP_TABLE], &codec::encode(&MapRecord::of(map)));
-        self.kv.set_counter(Counter::MapVersion, map.version.0);
+        self.kv.put(&[CLUSTER_MAP_TABLE], &codec::encode(&ClusterMapRecord::from_cluster_map(map)));
+        self.kv.set_counter(StateCounter::MapVersion, map.version.0);
     }
 
     pub(crate) fn register_node(&mut self, call: &NodeCall) -> FsResult<NodeId> {
         let NodeCall::Register { store, stored_node_id, name, host, ports, capacity_bytes, boot } =
             call
         else {
-            return refused("not a registration");
+            return invalid_request_error("not a registration");
         };
-        if let Some(had_groups) = self.read().abandoned_store_had_groups(*store) {
+        if let Some(had_groups) = self.reader().abandoned_store_had_only_copy(*store) {
             if !had_groups {
                 return Err(FsError::Stale);
             }
@@ -115,7 +126,7 @@ impl MapEditor<'_> {
                     .into(),
             ));
         }
-        let mut map = self.read().map()?;
+        let mut map = self.reader().cluster_map()?;
         let found = map.nodes.iter().find(|n| n.store == *store).map(|n| n.id);
         if let Some(former) = stored_node_id.filter(|id| Some(*id) != found) {
             // The node's store carries an id that the cluster map doesn't have for it. The node
@@ -128,10 +139,10 @@ impl MapEditor<'_> {
         let id = match found {
             Some(id) => id,
             None => {
-                if self.read().counter(Counter::ShuttingDown)? != 0 {
+                if self.reader().counter(StateCounter::ShuttingDown)? != 0 {
                     return Err(FsError::ShuttingDown);
                 }
-                let id = NodeId(self.kv.next(Counter::NextNode)? as u32);
+                let id = NodeId(self.kv.increment_counter(StateCounter::NextNode)? as u32);
                 map.nodes.push(NodeInfo {
                     id,
                     store: *store,
@@ -152,7 +163,7 @@ impl MapEditor<'_> {
             map.version = MapVersion(map.version.0 + 1);
             self.put_map(&map);
         }
-        if self.read().node_boot(id)?.is_some_and(|known| known != *boot) {
+        if self.reader().node_boot_id(id)?.is_some_and(|known| known != *boot) {
             self.handle_node_restart(id)?;
             // `Leaving` applied to the node's previous process. Set the restarted node to
             // `Draining`, so that it can be activated again if needed (R136).
@@ -161,14 +172,15 @@ impl MapEditor<'_> {
             }
         }
         let record = [&boot.to_be_bytes(), name.as_bytes()].concat();
-        self.kv.put(&key(NODE_BOOT_TABLE, &[&be(u64::from(id.0))]), &record);
+        self.kv.put(&key(BOOT_ID_BY_NODE_TABLE, &[&be_bytes(u64::from(id.0))]), &record);
         Ok(id)
     }
 
     pub(crate) fn set_node_state(&mut self, node: NodeId, state: NodeState) -> FsResult<()> {
         // A leaving node can only become `Gone`. Ignore other states, which the controller may have
         // chosen before the node was told to leave (R136).
-        let leaves = self.read().map()?.node(node).is_some_and(|n| n.state == NodeState::Leaving);
+        let leaves =
+            self.reader().cluster_map()?.node(node).is_some_and(|n| n.state == NodeState::Leaving);
         if leaves && state != NodeState::Gone {
             return Ok(());
         }
@@ -176,19 +188,19 @@ impl MapEditor<'_> {
     }
 
     fn change_node_state(&mut self, node: NodeId, state: NodeState) -> FsResult<()> {
-        let mut map = self.read().map()?;
-        if state == NodeState::Gone && map.groups_of(node).next().is_some() {
-            return refused(format!("node {node} still holds placement groups"));
+        let mut map = self.reader().cluster_map()?;
+        if state == NodeState::Gone && map.pgs_of_node(node).next().is_some() {
+            return invalid_request_error(format!("node {node} still holds placement groups"));
         }
         let Some(at) = map.nodes.iter().position(|n| n.id == node) else {
             // A removed node is no longer in the cluster map, so a repeated command to remove it
             // succeeds without effect.
             let is_done = matches!(state, NodeState::Gone | NodeState::Leaving);
-            return if is_done { Ok(()) } else { refused("no such node") };
+            return if is_done { Ok(()) } else { invalid_request_error("no such node") };
         };
         if state == NodeState::Gone {
             map.nodes.remove(at);
-            self.kv.delete(&key(NODE_BOOT_TABLE, &[&be(u64::from(node.0))]));
+            self.kv.delete(&key(BOOT_ID_BY_NODE_TABLE, &[&be_bytes(u64::from(node.0))]));
         } else if map.nodes[at].state == state {
             return Ok(());
         } else {
@@ -199,41 +211,44 @@ impl MapEditor<'_> {
         Ok(())
     }
 
-    pub(crate) fn set_shutdown(&mut self, down: bool) -> FsResult<()> {
-        let state = if down { self.read().counter(Counter::ShuttingDown)?.max(1) } else { 0 };
-        self.kv.set_counter(Counter::ShuttingDown, state);
+    pub(crate) fn set_cluster_shutting_down(&mut self, down: bool) -> FsResult<()> {
+        let state =
+            if down { self.reader().counter(StateCounter::ShuttingDown)?.max(1) } else { 0 };
+        self.kv.set_counter(StateCounter::ShuttingDown, state);
         Ok(())
     }
 
-    pub(crate) fn confirm_shutdown(&mut self) -> FsResult<()> {
-        if self.read().counter(Counter::ShuttingDown)? == 0 {
-            return refused("the shutdown was undone meanwhile: run `ebb down` again");
+    pub(crate) fn confirm_cluster_shutdown(&mut self) -> FsResult<()> {
+        if self.reader().counter(StateCounter::ShuttingDown)? == 0 {
+            return invalid_request_error(
+                "the shutdown was undone meanwhile: run `ebb down` again",
+            );
         }
-        self.kv.set_counter(Counter::ShuttingDown, SHUTDOWN_FINAL);
+        self.kv.set_counter(StateCounter::ShuttingDown, CLUSTER_SHUTDOWN_CONFIRMED);
         Ok(())
     }
 
-    pub(crate) fn set_desired(&mut self, nodes: u32) {
-        self.kv.set_counter(Counter::DesiredNodes, u64::from(nodes));
+    pub(crate) fn set_desired_node_count(&mut self, nodes: u32) {
+        self.kv.set_counter(StateCounter::DesiredNodes, u64::from(nodes));
         if nodes > 0 {
-            self.kv.set_counter(Counter::WakeNodes, u64::from(nodes));
+            self.kv.set_counter(StateCounter::WakeNodes, u64::from(nodes));
         }
     }
 
     /// Sets the desired number of data nodes that automatic sizing has chosen. Fails if automatic
     /// sizing is off.
-    pub(crate) fn resize(&mut self, nodes: u32) -> FsResult<()> {
-        if self.read().counter(Counter::Sizing)? == 0 {
-            return refused("automatic sizing is off");
+    pub(crate) fn set_autoscaled_node_count(&mut self, nodes: u32) -> FsResult<()> {
+        if self.reader().counter(StateCounter::Sizing)? == 0 {
+            return invalid_request_error("automatic sizing is off");
         }
-        self.set_desired(nodes);
+        self.set_desired_node_count(nodes);
         Ok(())
     }
 
-    pub(crate) fn mark_pg_moving(&mut self, pg: PgId) -> FsResult<()> {
-        let mut map = self.read().map()?;
+    pub(crate) fn mark_pg_migrating(&mut self, pg: PgId) -> FsResult<()> {
+        let mut map = self.reader().cluster_map()?;
         let Some(entry) = map.pgs.get_mut(usize::from(pg.0)) else {
-            return refused("no such group");
+            return invalid_request_error("no such group");
         };
         // The map's version isn't raised: nodes and clients see the flag with the next version,
         // whenever that comes.
@@ -242,29 +257,37 @@ impl MapEditor<'_> {
         Ok(())
     }
 
-    pub(crate) fn set_pg(&mut self, pg: PgId, from: PgEpoch, members: &[CoreRef]) -> FsResult<()> {
-        self.change_members(pg, from, members, false)
+    pub(crate) fn set_pg_members(
+        &mut self,
+        pg: PgId,
+        from: PgEpoch,
+        members: &[CoreRef],
+    ) -> FsResult<()> {
+        self.set_pg_members_in_new_epoch(pg, from, members, false)
     }
 
     /// Sets the members of a placement group, and starts a new epoch. `unknown_windows`: the new
     /// members lack the record of applied writes that detects retries (R27).
-    pub(crate) fn change_members(
+    pub(crate) fn set_pg_members_in_new_epoch(
         &mut self,
         pg: PgId,
         from: PgEpoch,
         members: &[CoreRef],
         unknown_windows: bool,
     ) -> FsResult<()> {
-        let mut map = self.read().map()?;
+        let mut map = self.reader().cluster_map()?;
         for m in members {
-            may_hold(&map, *m, pg)?;
+            check_core_can_host_pg(&map, *m, pg)?;
         }
         let version = MapVersion(map.version.0 + 1);
         let Some(entry) = map.pgs.get_mut(usize::from(pg.0)) else {
-            return refused("no such group");
+            return invalid_request_error("no such group");
         };
         if entry.epoch != from {
-            return refused(format!("group {pg} is at epoch {}, not {from}", entry.epoch));
+            return invalid_request_error(format!(
+                "group {pg} is at epoch {}, not {from}",
+                entry.epoch
+            ));
         }
         entry.epoch = PgEpoch(entry.epoch.0 + 1);
         entry.members = members.to_vec();
@@ -277,7 +300,7 @@ impl MapEditor<'_> {
         map.version = version;
         self.put_map(&map);
         if !members.is_empty() {
-            self.delete_dedup_windows(pg);
+            self.delete_pg_dedup_entries(pg);
         }
         Ok(())
     }

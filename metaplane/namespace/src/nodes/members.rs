@@ -7,15 +7,15 @@
 //! primary leaves only by a take-over, so the last in-sync member is never dropped (I8). The leader
 //! knows which nodes are alive and whose lease has ended.
 
-use crate::Reader;
-use crate::nodes::map::{may_hold, refused};
-use crate::state::counters::Counter;
-use crate::state::tables::MapEditor;
+use crate::StateReader;
+use crate::nodes::map::{check_core_can_host_pg, invalid_request_error};
+use crate::state::counters::StateCounter;
+use crate::state::tables::ClusterMapEditor;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, MapVersion, NodeId, PgEntry, PgEpoch, PgId};
 use ebb_metaplane_protocol::FsResult;
 
 /// Changes to a placement group's entry in the cluster map.
-pub(crate) trait Members {
+pub(crate) trait PgMembershipExt {
     /// Removes a data node's cores from the placement group, provided that it has an in-sync member
     /// on another node.
     fn remove_node_members(&mut self, node: NodeId, version: MapVersion);
@@ -28,10 +28,11 @@ fn begin_next_epoch(entry: &mut PgEntry) {
     entry.moving = false;
 }
 
-impl Members for PgEntry {
+impl PgMembershipExt for PgEntry {
     fn remove_node_members(&mut self, node: NodeId, version: MapVersion) {
         let stays = |m: &CoreRef| m.node != node;
-        if self.holders().all(|m| stays(&m)) || !self.members.iter().any(stays) {
+        if self.in_sync_and_syncing_members().all(|m| stays(&m)) || !self.members.iter().any(stays)
+        {
             return;
         }
         if self.primary().is_some_and(|p| p.node == node) {
@@ -43,23 +44,25 @@ impl Members for PgEntry {
     }
 }
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// Returns the desired number of members of each placement group, and the number of in-sync
     /// members that a write needs.
-    pub fn replication(&self) -> FsResult<(u8, u8)> {
+    pub fn replica_and_min_in_sync_counts(&self) -> FsResult<(u8, u8)> {
         let get = |c| Ok(self.counter(c)?.clamp(1, u64::from(u8::MAX)) as u8);
-        Ok((get(Counter::Replicas)?, get(Counter::MinInSync)?))
+        Ok((get(StateCounter::Replicas)?, get(StateCounter::MinInSync)?))
     }
 }
 
-impl MapEditor<'_> {
+impl ClusterMapEditor<'_> {
     pub(crate) fn set_replication(&mut self, replicas: u8, min_in_sync: u8) -> FsResult<()> {
         if replicas == 0 || min_in_sync == 0 || min_in_sync > replicas {
-            return refused(format!("{min_in_sync} of {replicas} members can't be in-sync"));
+            return invalid_request_error(format!(
+                "{min_in_sync} of {replicas} members can't be in-sync"
+            ));
         }
-        self.kv.set_counter(Counter::Replicas, u64::from(replicas));
-        self.kv.set_counter(Counter::MinInSync, u64::from(min_in_sync));
-        let mut map = self.read().map()?;
+        self.kv.set_counter(StateCounter::Replicas, u64::from(replicas));
+        self.kv.set_counter(StateCounter::MinInSync, u64::from(min_in_sync));
+        let mut map = self.reader().cluster_map()?;
         // Change only the default pool: the placement groups of other pools have their own
         // `min_in_sync`.
         let own = usize::from(map.pg_count().per_pool());
@@ -73,20 +76,23 @@ impl MapEditor<'_> {
 
     /// Applies `change` to one placement group, in a new epoch and a new version of the cluster
     /// map. Fails unless the group is still at epoch `from`.
-    fn change_group(
+    fn update_pg_in_new_epoch(
         &mut self,
         pg: PgId,
         from: PgEpoch,
         change: impl FnOnce(&mut PgEntry, MapVersion) -> FsResult<()>,
     ) -> FsResult<()> {
-        let mut map = self.read().map()?;
+        let mut map = self.reader().cluster_map()?;
         let version = MapVersion(map.version.0 + 1);
         let Some(entry) = map.pgs.get_mut(usize::from(pg.0)) else {
-            return refused("no such group");
+            return invalid_request_error("no such group");
         };
         // Refuse a command from an older epoch: it was decided for other members (R43).
         if entry.epoch != from {
-            return refused(format!("group {pg} is at epoch {}, not {from}", entry.epoch));
+            return invalid_request_error(format!(
+                "group {pg} is at epoch {}, not {from}",
+                entry.epoch
+            ));
         }
         change(entry, version)?;
         begin_next_epoch(entry);
@@ -97,34 +103,37 @@ impl MapEditor<'_> {
 
     /// Cancels the move of a placement group to another node, by starting a new epoch with the same
     /// members.
-    pub(crate) fn cancel_pg_move(&mut self, pg: PgId, from: PgEpoch) -> FsResult<()> {
-        self.change_group(pg, from, |_, _| Ok(()))
+    pub(crate) fn cancel_pg_migration(&mut self, pg: PgId, from: PgEpoch) -> FsResult<()> {
+        self.update_pg_in_new_epoch(pg, from, |_, _| Ok(()))
     }
 
     pub(crate) fn add_member(&mut self, pg: PgId, from: PgEpoch, member: CoreRef) -> FsResult<()> {
-        may_hold(&self.read().map()?, member, pg)?;
-        self.change_group(pg, from, |entry, _| {
+        check_core_can_host_pg(&self.reader().cluster_map()?, member, pg)?;
+        self.update_pg_in_new_epoch(pg, from, |entry, _| {
             if entry.members.is_empty() {
-                return refused(format!("group {pg} has no member"));
+                return invalid_request_error(format!("group {pg} has no member"));
             }
             // Two copies on one node would be lost together.
-            if entry.holders().any(|m| m.node == member.node) {
-                return refused(format!("node {} has a member of group {pg}", member.node));
+            if entry.in_sync_and_syncing_members().any(|m| m.node == member.node) {
+                return invalid_request_error(format!(
+                    "node {} has a member of group {pg}",
+                    member.node
+                ));
             }
             entry.syncing.push(member);
             Ok(())
         })
     }
 
-    pub(crate) fn member_in_sync(
+    pub(crate) fn mark_member_in_sync(
         &mut self,
         pg: PgId,
         from: PgEpoch,
         member: CoreRef,
     ) -> FsResult<()> {
-        self.change_group(pg, from, |entry, _| {
+        self.update_pg_in_new_epoch(pg, from, |entry, _| {
             let Some(at) = entry.syncing.iter().position(|m| *m == member) else {
-                return refused(format!("{member:?} is not syncing in group {pg}"));
+                return invalid_request_error(format!("{member:?} is not syncing in group {pg}"));
             };
             entry.syncing.remove(at);
             entry.members.push(member);
@@ -139,17 +148,20 @@ impl MapEditor<'_> {
         member: CoreRef,
         planned: bool,
     ) -> FsResult<()> {
-        self.change_group(pg, from, |entry, _| {
+        self.update_pg_in_new_epoch(pg, from, |entry, _| {
             if entry.primary() == Some(member) {
-                return refused(format!("{member:?} is the primary of group {pg}"));
+                return invalid_request_error(format!("{member:?} is the primary of group {pg}"));
             }
-            if entry.holders().all(|m| m != member) {
-                return refused(format!("{member:?} is no member of group {pg}"));
+            if entry.in_sync_and_syncing_members().all(|m| m != member) {
+                return invalid_request_error(format!("{member:?} is no member of group {pg}"));
             }
             let left = entry.members.iter().filter(|m| **m != member).count();
             let fewer = left < entry.members.len();
             if planned && fewer && left < usize::from(entry.min_in_sync.max(1)) {
-                return refused(format!("group {pg} needs its {} in-sync members", left + 1));
+                return invalid_request_error(format!(
+                    "group {pg} needs its {} in-sync members",
+                    left + 1
+                ));
             }
             entry.members.retain(|m| *m != member);
             entry.syncing.retain(|m| *m != member);
@@ -157,18 +169,20 @@ impl MapEditor<'_> {
         })
     }
 
-    pub(crate) fn take_over(
+    pub(crate) fn promote_backup_to_primary(
         &mut self,
         pg: PgId,
         from: PgEpoch,
         to: CoreRef,
         keep_old: bool,
     ) -> FsResult<()> {
-        self.change_group(pg, from, |entry, version| {
+        self.update_pg_in_new_epoch(pg, from, |entry, version| {
             let (Some(old), Some(at)) =
                 (entry.primary(), entry.members.iter().skip(1).position(|m| *m == to))
             else {
-                return refused(format!("{to:?} is not an in-sync backup of group {pg}"));
+                return invalid_request_error(format!(
+                    "{to:?} is not an in-sync backup of group {pg}"
+                ));
             };
             entry.members.remove(at + 1);
             entry.members.remove(0);
@@ -185,10 +199,10 @@ impl MapEditor<'_> {
     /// node. The new process doesn't know which backups the old one waited for, nor which
     /// membership changes it had requested (R45).
     pub(crate) fn handle_node_restart(&mut self, node: NodeId) -> FsResult<()> {
-        let map = self.read().map()?;
+        let map = self.reader().cluster_map()?;
         let leads = |e: &PgEntry| e.has_backups() && e.primary().is_some_and(|p| p.node == node);
         if map.pgs.iter().any(leads) {
-            self.begin_primary_terms(map, leads);
+            self.begin_primary_terms_where(map, leads);
         }
         Ok(())
     }
@@ -196,18 +210,29 @@ impl MapEditor<'_> {
     /// Begins a new primary term in each placement group whose primary is `core`. Raises the
     /// cluster map's version even if there is no such group, because the core needs a new map
     /// before it may forget its minimum generations (R96).
-    pub(crate) fn new_primary_term(&mut self, core: CoreRef, from: MapVersion) -> FsResult<()> {
-        let map = self.read().map()?;
+    pub(crate) fn begin_primary_terms_on_core(
+        &mut self,
+        core: CoreRef,
+        from: MapVersion,
+    ) -> FsResult<()> {
+        let map = self.reader().cluster_map()?;
         if map.version != from {
-            return refused(format!("the map is at version {}, not {from}", map.version));
+            return invalid_request_error(format!(
+                "the map is at version {}, not {from}",
+                map.version
+            ));
         }
-        self.begin_primary_terms(map, |e| e.primary() == Some(core));
+        self.begin_primary_terms_where(map, |e| e.primary() == Some(core));
         Ok(())
     }
 
-    fn begin_primary_terms(&mut self, mut map: ClusterMap, of: impl Fn(&PgEntry) -> bool) {
+    fn begin_primary_terms_where(
+        &mut self,
+        mut map: ClusterMap,
+        is_selected: impl Fn(&PgEntry) -> bool,
+    ) {
         map.version = MapVersion(map.version.0 + 1);
-        for entry in map.pgs.iter_mut().filter(|e| of(e)) {
+        for entry in map.pgs.iter_mut().filter(|e| is_selected(e)) {
             entry.since_map_version = map.version;
             begin_next_epoch(entry);
         }

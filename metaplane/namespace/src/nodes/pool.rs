@@ -9,24 +9,26 @@
 //! Latency-sensitive jobs have a pool of their own (R92). The ids of their directories name it,
 //! too, and so pass it on.
 
-use crate::Reader;
-use crate::nodes::map::refused;
-use crate::state::counters::Counter;
+use crate::StateReader;
+use crate::nodes::map::invalid_request_error;
+use crate::state::counters::StateCounter;
 use crate::state::inode::Inode;
-use crate::state::tables::{Ctx, MapEditor};
-use ebb_dataplane_protocol::{Copies, InodeId, MapVersion, PgCount, PgEntry, PgEpoch};
-use ebb_metaplane_protocol::xattr::{REPLICAS_XATTR, Xattrs, copies_of, copies_text};
+use crate::state::tables::{ClusterMapEditor, CommandContext};
+use ebb_dataplane_protocol::{InodeId, MapVersion, PgCount, PgEntry, PgEpoch, ReplicationPolicy};
+use ebb_metaplane_protocol::xattr::{
+    REPLICAS_XATTR, Xattrs, format_replicas_xattr, replicas_setting,
+};
 use ebb_metaplane_protocol::{FileKind, FsResult};
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// Returns the number of copies that a directory prescribes for files created in it. `None`:
     /// the cluster's default applies.
-    pub(crate) fn replication_policy(&self, dir: &Inode) -> FsResult<Option<Copies>> {
+    pub(crate) fn replication_policy(&self, dir: &Inode) -> FsResult<Option<ReplicationPolicy>> {
         // Nearly no directory has a policy: this saves reading a second record.
-        if !dir.has_xattrs() || !self.pg_count()?.is_pooled() {
+        if !dir.has_xattrs() || !self.pg_count()?.has_multiple_pg_pools() {
             return Ok(None);
         }
-        Ok(copies_of(&self.xattrs(dir)?))
+        Ok(replicas_setting(&self.xattrs(dir)?))
     }
 
     /// Returns the extended attributes that a new directory inherits from `parent`: only the
@@ -38,35 +40,42 @@ impl Reader<'_> {
         };
         Ok(policy
             .into_iter()
-            .map(|c| (REPLICAS_XATTR.to_vec(), copies_text(c).into_bytes()))
+            .map(|c| (REPLICAS_XATTR.to_vec(), format_replicas_xattr(c).into_bytes()))
             .collect())
     }
 
     /// Checks whether an inode's replication policy may be set to `copies`, or removed (`None`).
     /// The inode must not be a delegated directory.
-    pub(crate) fn check_policy(&self, n: &Inode, copies: Option<Copies>) -> FsResult<()> {
-        if copies.is_some() {
+    pub(crate) fn check_replication_policy_change(
+        &self,
+        n: &Inode,
+        new_policy: Option<ReplicationPolicy>,
+    ) -> FsResult<()> {
+        if new_policy.is_some() {
             if !n.is_dir() {
-                return refused(
+                return invalid_request_error(
                     "user.ebb.replicas is for directories: it counts for files made there",
                 );
             }
             if n.id == InodeId::ROOT {
-                return refused(
+                return invalid_request_error(
                     "the root's files have the cluster's copies: `ebb up --replicas` sets them",
                 );
             }
-            if !self.pg_count()?.is_pooled() {
-                return refused(
+            if !self.pg_count()?.has_multiple_pg_pools() {
+                return invalid_request_error(
                     "this cluster has one pool of groups: it was made by an earlier version of ebb, or with more than \
                      256 groups. `ebb down`, then `ebb up` makes it anew from the bucket",
                 );
             }
         }
-        let nodes = self.counter(Counter::DesiredNodes)?.max(self.counter(Counter::WakeNodes)?);
-        if let Some(copies) = copies.filter(|c| nodes > 0 && nodes < u64::from(c.min_in_sync)) {
-            let needed = copies.min_in_sync;
-            return refused(format!(
+        let nodes =
+            self.counter(StateCounter::DesiredNodes)?.max(self.counter(StateCounter::WakeNodes)?);
+        if let Some(new_policy) =
+            new_policy.filter(|c| nodes > 0 && nodes < u64::from(c.min_in_sync))
+        {
+            let needed = new_policy.min_in_sync;
+            return invalid_request_error(format!(
                 "writes would wait for {needed} copies, and there are {nodes} nodes"
             ));
         }
@@ -76,41 +85,46 @@ impl Reader<'_> {
     }
 }
 
-impl MapEditor<'_> {
+impl ClusterMapEditor<'_> {
     /// If `is_wanted`, returns the number of the pool for latency-sensitive jobs, and creates its
     /// placement groups if necessary. Returns the default pool, 0, otherwise or if the cluster has
     /// only one pool.
-    pub(crate) fn open_memory_pool_if(&mut self, is_wanted: bool) -> FsResult<u16> {
-        if !is_wanted || !self.read().pg_count()?.is_pooled() {
+    pub(crate) fn ensure_memory_pg_pool_if_wanted(&mut self, is_wanted: bool) -> FsResult<u16> {
+        if !is_wanted || !self.reader().pg_count()?.has_multiple_pg_pools() {
             return Ok(0);
         }
-        self.create_pool_groups(PgCount::MEMORY_POOL)?;
-        Ok(PgCount::MEMORY_POOL)
+        self.create_pgs_of_pool(PgCount::MEMORY_POOL_INDEX)?;
+        Ok(PgCount::MEMORY_POOL_INDEX)
     }
 
     /// Creates the placement groups of a pool, if they don't exist. Each new group starts on the
     /// primary of the corresponding group of the default pool, so that it can serve at once. The
     /// leader adds the other members later.
-    pub(crate) fn create_pool_groups(&mut self, pool: u16) -> FsResult<()> {
-        let count = self.read().pg_count()?;
-        let Some(copies) = Copies::of_pool(pool).filter(|_| count.is_pooled()) else {
+    pub(crate) fn create_pgs_of_pool(&mut self, pool: u16) -> FsResult<()> {
+        let count = self.reader().pg_count()?;
+        let Some(copies) =
+            ReplicationPolicy::of_pool(pool).filter(|_| count.has_multiple_pg_pools())
+        else {
             return Ok(());
         };
-        let open = self.read().counter(Counter::OpenPools)?;
+        let open = self.reader().counter(StateCounter::OpenPools)?;
         if open & 1 << pool != 0 {
             return Ok(());
         }
-        let mut map = self.read().map()?;
+        let mut map = self.reader().cluster_map()?;
         let (groups, first) = (usize::from(count.per_pool()), usize::from(pool * count.per_pool()));
         if map.pgs.get(first).is_some_and(|e| e.min_in_sync > 0) {
-            self.kv.set_counter(Counter::OpenPools, open | 1 << pool);
+            self.kv.set_counter(StateCounter::OpenPools, open | 1 << pool);
             return Ok(());
         }
-        debug_assert!(pool < PgCount::POOLS);
-        if !self.read().shard()?.is_first() {
-            return Err(crate::again(&format!("{}{pool}", crate::why::POOL)));
+        debug_assert!(pool < PgCount::PG_POOL_COUNT);
+        if !self.reader().shard()?.is_first_shard() {
+            return Err(crate::retry_later_error(&format!(
+                "{}{pool}",
+                crate::why::RETRY_REASON_NEEDS_PG_POOL
+            )));
         }
-        self.kv.set_counter(Counter::OpenPools, open | 1 << pool);
+        self.kv.set_counter(StateCounter::OpenPools, open | 1 << pool);
         if map.pgs.len() < first + groups {
             map.pgs.resize(first + groups, PgEntry::default());
         }
@@ -130,21 +144,31 @@ impl MapEditor<'_> {
     }
 }
 
-impl Ctx<'_> {
+impl CommandContext<'_> {
     /// Chooses the pool of placement groups for a new inode in `parent`. Creates the pool's
     /// placement groups if necessary.
-    pub(crate) fn pool_for(&mut self, parent: InodeId, kind: FileKind) -> FsResult<u16> {
-        let inherited = self.maps().open_memory_pool_if(parent.pool() == PgCount::MEMORY_POOL)?;
+    pub(crate) fn choose_pg_pool_for_new_inode(
+        &mut self,
+        parent: InodeId,
+        kind: FileKind,
+    ) -> FsResult<u16> {
+        let inherited = self.cluster_map_editor().ensure_memory_pg_pool_if_wanted(
+            parent.pg_pool_index() == PgCount::MEMORY_POOL_INDEX,
+        )?;
         if kind != FileKind::File {
             return Ok(inherited);
         }
-        let Some(parent) = self.read().find_inode(parent)? else { return Ok(0) };
-        let pool = match self.read().replication_policy(&parent)?.and_then(Copies::pool) {
+        let Some(parent) = self.reader().find_inode(parent)? else { return Ok(0) };
+        let pool = match self
+            .reader()
+            .replication_policy(&parent)?
+            .and_then(ReplicationPolicy::pg_pool_index)
+        {
             Some(pool) => pool,
-            None if parent.is_in_job() => inherited,
+            None if parent.is_in_job_dir() => inherited,
             None => 0,
         };
-        self.maps().create_pool_groups(pool)?;
+        self.cluster_map_editor().create_pgs_of_pool(pool)?;
         Ok(pool)
     }
 }

@@ -1,6 +1,6 @@
 //! Counters and small settings: fixed 8-byte values, so that every count is O(1).
 
-use crate::Reader;
+use crate::StateReader;
 use crate::state::kv::Kv;
 use crate::state::tables::{COUNTER_TABLE, corrupt};
 use ebb_metaplane_protocol::FsResult;
@@ -8,7 +8,7 @@ use ebb_metaplane_protocol::FsResult;
 /// Identifies a counter or setting in the store. The numbers are part of the on-disk format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(crate) enum Counter {
+pub(crate) enum StateCounter {
     /// Number of commands applied so far. It serves as the current command's sequence number.
     Sequence = 0,
     /// The state machine's clock: the latest timestamp of all applied log entries.
@@ -73,7 +73,7 @@ pub(crate) enum Counter {
     /// Number of renames from other metadata shards that were committed here.
     Renames = 39,
     /// The limits of automatic sizing, encoded by
-    /// [`ebb_metaplane_protocol::admin::SizingLimits::to_bits`]. 0: automatic sizing is off.
+    /// [`ebb_metaplane_protocol::admin::AutoscaleLimits::to_bits`]. 0: automatic sizing is off.
     Sizing = 40,
     NextJob = 41,
     /// 1 if the cluster is read-only: only files of jobs can be changed.
@@ -94,42 +94,42 @@ pub(crate) enum Counter {
 }
 
 /// The counters that sum up records or bytes, and that `ebb fsck` can therefore recount.
-pub(crate) const RECORD_COUNTERS: [Counter; 11] = [
-    Counter::Inodes,
-    Counter::UsedBytes,
-    Counter::DirtyInodes,
-    Counter::PendingKeys,
-    Counter::Sessions,
-    Counter::Tombstones,
-    Counter::Notices,
-    Counter::Moves,
-    Counter::LostFiles,
-    Counter::InlineBytes,
-    Counter::JobInlineBytes,
+pub(crate) const COUNTERS_RECOUNTED_BY_FSCK: [StateCounter; 11] = [
+    StateCounter::Inodes,
+    StateCounter::UsedBytes,
+    StateCounter::DirtyInodes,
+    StateCounter::PendingKeys,
+    StateCounter::Sessions,
+    StateCounter::Tombstones,
+    StateCounter::Notices,
+    StateCounter::Moves,
+    StateCounter::LostFiles,
+    StateCounter::InlineBytes,
+    StateCounter::JobInlineBytes,
 ];
 
 /// The counters that allocate ids. Each must be at least as high as the highest id in use.
-pub(crate) const ID_COUNTERS: [Counter; 7] = [
-    Counter::NextInode,
-    Counter::NextHandle,
-    Counter::NextSession,
-    Counter::NextNotice,
-    Counter::NextNode,
-    Counter::NextMove,
-    Counter::NextJob,
+pub(crate) const ID_COUNTERS: [StateCounter; 7] = [
+    StateCounter::NextInode,
+    StateCounter::NextHandle,
+    StateCounter::NextSession,
+    StateCounter::NextNotice,
+    StateCounter::NextNode,
+    StateCounter::NextMove,
+    StateCounter::NextJob,
 ];
 
-impl Counter {
+impl StateCounter {
     /// Returns the counter with this number, if it is one that `ebb fsck` checks and repairs.
-    pub(crate) fn of(number: u8) -> Option<Self> {
-        let known = RECORD_COUNTERS.into_iter().chain(ID_COUNTERS);
+    pub(crate) fn from_id_if_checked_by_fsck(number: u8) -> Option<Self> {
+        let known = COUNTERS_RECOUNTED_BY_FSCK.into_iter().chain(ID_COUNTERS);
         known.into_iter().find(|c| *c as u8 == number)
     }
 }
 
-impl Reader<'_> {
-    pub(crate) fn counter(&self, c: Counter) -> FsResult<u64> {
-        let memo = self.0.memo();
+impl StateReader<'_> {
+    pub(crate) fn counter(&self, c: StateCounter) -> FsResult<u64> {
+        let memo = self.0.record_cache();
         if let Some(known) = memo.and_then(|m| m.number(c as u8)) {
             return Ok(known);
         }
@@ -145,20 +145,20 @@ impl Reader<'_> {
 }
 
 impl dyn Kv + '_ {
-    pub(crate) fn set_counter(&mut self, c: Counter, v: u64) {
+    pub(crate) fn set_counter(&mut self, c: StateCounter, v: u64) {
         self.put(&[COUNTER_TABLE, c as u8], &v.to_le_bytes());
     }
     /// Adds to a counter (never below zero) and returns the new value.
-    pub(crate) fn add(&mut self, c: Counter, by: i64) -> FsResult<u64> {
+    pub(crate) fn add_to_counter(&mut self, c: StateCounter, by: i64) -> FsResult<u64> {
         if by == 0 {
-            return Reader(self).counter(c);
+            return StateReader(self).counter(c);
         }
-        let v = Reader(self).counter(c)?.saturating_add_signed(by);
+        let v = StateReader(self).counter(c)?.saturating_add_signed(by);
         self.set_counter(c, v);
         Ok(v)
     }
     /// Increments a counter and returns it: the first id is 1.
-    pub(crate) fn next(&mut self, c: Counter) -> FsResult<u64> {
-        self.add(c, 1)
+    pub(crate) fn increment_counter(&mut self, c: StateCounter) -> FsResult<u64> {
+        self.add_to_counter(c, 1)
     }
 }

@@ -14,7 +14,7 @@ use ebb_dataplane_protocol::{InodeId, SessionId};
 use std::cell::RefCell;
 
 /// Number of slots in the cache of counters. Each counter's number is below this.
-const COUNTER_SLOTS: usize = 64;
+const CACHED_COUNTERS_MAX: usize = 64;
 /// Maximum number of cached inodes. Four cover a rename: two files and their directories.
 const CACHED_INODES_MAX: usize = 4;
 
@@ -31,22 +31,23 @@ enum CachedCounter {
 
 /// The cache of counters, decoded inodes and one session, used while a log entry is applied.
 pub struct RecordCache {
-    counters: RefCell<[CachedCounter; COUNTER_SLOTS]>,
+    counter_values_by_id: RefCell<[CachedCounter; CACHED_COUNTERS_MAX]>,
     /// The most recently used inodes, oldest first.
     inodes: RefCell<Vec<Inode>>,
     session: RefCell<Option<(SessionId, Session)>>,
 }
 
 impl RecordCache {
-    pub(crate) fn number(&self, number: u8) -> Option<u64> {
-        match self.counters.borrow().get(usize::from(number)) {
+    pub(crate) fn number(&self, cached_counter: u8) -> Option<u64> {
+        match self.counter_values_by_id.borrow().get(usize::from(cached_counter)) {
             Some(CachedCounter::Known(value) | CachedCounter::Changed(value)) => Some(*value),
             _ => None,
         }
     }
 
-    pub(crate) fn cache_counter(&self, number: u8, value: u64) {
-        if let Some(known) = self.counters.borrow_mut().get_mut(usize::from(number)) {
+    pub(crate) fn cache_counter(&self, counter_id: u8, value: u64) {
+        if let Some(known) = self.counter_values_by_id.borrow_mut().get_mut(usize::from(counter_id))
+        {
             *known = CachedCounter::Known(value);
         }
     }
@@ -85,9 +86,9 @@ impl RecordCache {
 }
 
 /// Returns the number of the counter that is stored under this key, or `None` for any other record.
-fn counter_index_of(key: &[u8]) -> Option<usize> {
+fn counter_id_from_key(key: &[u8]) -> Option<usize> {
     match key {
-        [COUNTER_TABLE, number] if usize::from(*number) < COUNTER_SLOTS => {
+        [COUNTER_TABLE, number] if usize::from(*number) < CACHED_COUNTERS_MAX => {
             Some(usize::from(*number))
         }
         _ => None,
@@ -100,22 +101,27 @@ fn decode_counter(value: &[u8]) -> Option<u64> {
 
 /// A key-value store wrapped with a cache of counters and decoded records, for the duration of one
 /// log entry.
-pub(crate) struct EntryCache<'k> {
+pub(crate) struct CachingKv<'k> {
     kv: &'k mut dyn Kv,
-    memo: RecordCache,
+    record_cache: RecordCache,
 }
 
-impl<'k> EntryCache<'k> {
+impl<'k> CachingKv<'k> {
     pub(crate) fn new(kv: &'k mut dyn Kv) -> Self {
-        let counters = RefCell::new([CachedCounter::Unknown; COUNTER_SLOTS]);
-        let memo =
-            RecordCache { counters, inodes: RefCell::default(), session: RefCell::default() };
-        Self { kv, memo }
+        let counter_values_by_id = RefCell::new([CachedCounter::Unknown; CACHED_COUNTERS_MAX]);
+        let record_cache = RecordCache {
+            counter_values_by_id,
+            inodes: RefCell::default(),
+            session: RefCell::default(),
+        };
+        Self { kv, record_cache }
     }
 
     /// Writes the changed counters to the store. Call this after the last command of the log entry.
-    pub(crate) fn finish(self) {
-        for (at, number) in self.memo.counters.into_inner().into_iter().enumerate() {
+    pub(crate) fn write_back_counters(self) {
+        for (at, number) in
+            self.record_cache.counter_values_by_id.into_inner().into_iter().enumerate()
+        {
             if let CachedCounter::Changed(value) = number {
                 self.kv.put(&[COUNTER_TABLE, at as u8], &value.to_le_bytes());
             }
@@ -123,9 +129,10 @@ impl<'k> EntryCache<'k> {
     }
 }
 
-impl KvRead for EntryCache<'_> {
+impl KvRead for CachingKv<'_> {
     fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
-        match counter_index_of(key).map(|at| self.memo.counters.borrow()[at]) {
+        match counter_id_from_key(key).map(|at| self.record_cache.counter_values_by_id.borrow()[at])
+        {
             Some(CachedCounter::Changed(value)) => Some(value.to_le_bytes().to_vec()),
             _ => self.kv.get(key),
         }
@@ -137,46 +144,46 @@ impl KvRead for EntryCache<'_> {
         );
         self.kv.scan(start, end, limit, reverse)
     }
-    fn memo(&self) -> Option<&RecordCache> {
-        Some(&self.memo)
+    fn record_cache(&self) -> Option<&RecordCache> {
+        Some(&self.record_cache)
     }
 }
 
-impl Kv for EntryCache<'_> {
+impl Kv for CachingKv<'_> {
     fn put(&mut self, key: &[u8], value: &[u8]) {
-        match (counter_index_of(key), decode_counter(value)) {
+        match (counter_id_from_key(key), decode_counter(value)) {
             (Some(at), Some(value)) => {
-                self.memo.counters.get_mut()[at] = CachedCounter::Changed(value)
+                self.record_cache.counter_values_by_id.get_mut()[at] = CachedCounter::Changed(value)
             }
             _ => {
-                self.memo.evict_record(key);
+                self.record_cache.evict_record(key);
                 self.kv.put(key, value);
             }
         }
     }
     fn put_new(&mut self, key: &[u8], value: &[u8]) {
-        debug_assert!(counter_index_of(key).is_none(), "a counter isn't a new record");
-        self.memo.evict_record(key);
+        debug_assert!(counter_id_from_key(key).is_none(), "a counter isn't a new record");
+        self.record_cache.evict_record(key);
         self.kv.put_new(key, value);
     }
     fn delete(&mut self, key: &[u8]) {
-        if let Some(at) = counter_index_of(key) {
-            self.memo.counters.get_mut()[at] = CachedCounter::Unknown;
+        if let Some(at) = counter_id_from_key(key) {
+            self.record_cache.counter_values_by_id.get_mut()[at] = CachedCounter::Unknown;
         }
-        self.memo.evict_record(key);
+        self.record_cache.evict_record(key);
         self.kv.delete(key);
     }
-    fn recall(&mut self, inode: InodeId) {
-        self.kv.recall(inode);
+    fn recall_from_client_caches(&mut self, inode: InodeId) {
+        self.kv.recall_from_client_caches(inode);
     }
-    fn set_apart(&mut self, dir: InodeId) {
-        self.kv.set_apart(dir);
+    fn isolate_recalls_of_shared_dir(&mut self, dir: InodeId) {
+        self.kv.isolate_recalls_of_shared_dir(dir);
     }
-    fn command_done(&mut self) {
+    fn mark_end_of_command(&mut self) {
         // Empty the record cache, so that the store sees which records the next command reads. The
         // leader's cache recalls depend on that.
-        self.memo.inodes.get_mut().clear();
-        *self.memo.session.get_mut() = None;
-        self.kv.command_done();
+        self.record_cache.inodes.get_mut().clear();
+        *self.record_cache.session.get_mut() = None;
+        self.kv.mark_end_of_command();
     }
 }

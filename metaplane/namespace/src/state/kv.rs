@@ -23,7 +23,7 @@ pub trait KvRead {
     ) -> Vec<(Vec<u8>, Vec<u8>)>;
     /// Returns the cache of decoded records, while a log entry is being applied.
     #[doc(hidden)]
-    fn memo(&self) -> Option<&RecordCache> {
+    fn record_cache(&self) -> Option<&RecordCache> {
         None
     }
 }
@@ -41,12 +41,12 @@ pub trait Kv: KvRead {
     fn delete(&mut self, key: &[u8]);
     /// Asks the leader to recall an inode from the clients' caches, although the command changes
     /// none of its records.
-    fn recall(&mut self, _inode: InodeId) {}
+    fn recall_from_client_caches(&mut self, _inode: InodeId) {}
     /// Tells the store which inode is the directory `.ebb/jobs`, before a command changes that
-    /// directory. See `Leases::set_apart`.
-    fn set_apart(&mut self, _dir: InodeId) {}
+    /// directory. See `CacheLeaseTable::isolate_recalls_of_shared_dir`.
+    fn isolate_recalls_of_shared_dir(&mut self, _dir: InodeId) {}
     /// Marks the end of a command, for stores that note reads and changes per command.
-    fn command_done(&mut self) {}
+    fn mark_end_of_command(&mut self) {}
 }
 
 /// A store in memory, for tests and the simulator.

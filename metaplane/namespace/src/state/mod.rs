@@ -1,6 +1,6 @@
 //! The store, and the records that all other folders read and change.
 //!
-//! A command runs in a `Ctx`, and a query in a `Reader`; `tables` has both, and the key of each
+//! A command runs in a `CommandContext`, and a query in a `Reader`; `tables` has both, and the key of each
 //! table. The other folders add their methods to these two types.
 //!
 //! A command that changes a file loads its record (`inode`), which has its flush phase

@@ -1,16 +1,16 @@
 //! Replies and errors that commands of all folders give.
 
-use crate::limits::RETRY_DELAY_MS;
+use crate::limits::CLIENT_REQUEST_RETRY_DELAY_MS;
 use ebb_metaplane_protocol::{CommandReply, FsError, FsResult};
 
-pub(crate) fn done(result: FsResult<()>) -> CommandReply {
+pub(crate) fn command_reply_from_result(result: FsResult<()>) -> CommandReply {
     match result {
         Ok(()) => CommandReply::Done,
-        Err(e) => refused(&e),
+        Err(e) => refusal_reply(&e),
     }
 }
 
-pub(crate) fn refused(e: &FsError) -> CommandReply {
+pub(crate) fn refusal_reply(e: &FsError) -> CommandReply {
     CommandReply::Refused(match e {
         FsError::Invalid(why) => why.clone(),
         e => e.to_string(),
@@ -19,6 +19,6 @@ pub(crate) fn refused(e: &FsError) -> CommandReply {
 
 /// Builds the error `FsError::Again`, which asks for a retry. `why` is one of the reasons in
 /// [`crate::why`].
-pub fn again(why: &str) -> FsError {
-    FsError::Again { retry_after_ms: RETRY_DELAY_MS, why: why.into() }
+pub fn retry_later_error(why: &str) -> FsError {
+    FsError::Again { retry_after_ms: CLIENT_REQUEST_RETRY_DELAY_MS, why: why.into() }
 }

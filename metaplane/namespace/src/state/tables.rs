@@ -31,7 +31,7 @@
 //! | `t` | sequence | stamp, S3 key |
 //! | `u` | S3 key | – : no path shows the key: see [`crate::bucket::unmappable`] |
 //! | `Z` | notice | the notice |
-//! | `V` | move | [`crate::flush::walks::DirRename`] |
+//! | `V` | move | [`crate::flush::walks::PendingDirRename`] |
 //! | `n` | node | boot id |
 //! | `G` | group (u16), inode | sequence since when it is there: see [`crate::nodes::held`] |
 //! | `j` | job | [`crate::users::job::Job`] |
@@ -56,19 +56,19 @@
 //! | `f` | shard | name of its Raft group; only in the first shard |
 
 use crate::state::kv::{Kv, KvRead};
-use ebb_metaplane_protocol::{FsError, FsResult, Time};
+use ebb_metaplane_protocol::{FsError, FsResult, UnixNanos};
 
 pub(crate) const COUNTER_TABLE: u8 = b'M';
-pub(crate) const MAP_TABLE: u8 = b'P';
+pub(crate) const CLUSTER_MAP_TABLE: u8 = b'P';
 pub(crate) const INODE_TABLE: u8 = b'I';
 pub(crate) const DIR_ENTRY_TABLE: u8 = b'E';
 pub(crate) const HARD_LINK_TABLE: u8 = b'N';
-pub(crate) const LINK_TAG_TABLE: u8 = b'J';
+pub(crate) const INODE_BY_HARD_LINK_TAG_TABLE: u8 = b'J';
 pub(crate) const DIRTY_QUEUE_TABLE: u8 = b'D';
 pub(crate) const SESSION_TABLE: u8 = b'S';
 pub(crate) const CLIENT_SESSION_TABLE: u8 = b'C';
 pub(crate) const ENDED_SESSION_TABLE: u8 = b'e';
-pub(crate) const ENDED_SESSION_RING_TABLE: u8 = b's';
+pub(crate) const ENDED_SESSIONS_BY_USER_TABLE: u8 = b's';
 pub(crate) const REPLY_TABLE: u8 = b'R';
 pub(crate) const HANDLE_TABLE: u8 = b'H';
 pub(crate) const SESSION_HANDLE_TABLE: u8 = b'h';
@@ -78,33 +78,33 @@ pub(crate) const SESSION_LOCK_TABLE: u8 = b'l';
 pub(crate) const XATTR_TABLE: u8 = b'x';
 pub(crate) const INLINE_DATA_TABLE: u8 = b'y';
 pub(crate) const OPEN_LEASE_SESSION_TABLE: u8 = b'Y';
-pub(crate) const UNLINKED_LEASED_TABLE: u8 = b'U';
-pub(crate) const KEY_OWNER_TABLE: u8 = b'B';
-pub(crate) const KEY_STATE_TABLE: u8 = b'K';
-pub(crate) const NONCE_TABLE: u8 = b'A';
+pub(crate) const UNLINKED_OPEN_INODE_TABLE: u8 = b'U';
+pub(crate) const INODE_BY_S3_KEY_TABLE: u8 = b'B';
+pub(crate) const S3_KEY_STATE_TABLE: u8 = b'K';
+pub(crate) const S3_REQUEST_NONCE_TABLE: u8 = b'A';
 pub(crate) const UPLOAD_TABLE: u8 = b'm';
 pub(crate) const TOMBSTONE_TABLE: u8 = b'T';
-pub(crate) const TOMBSTONE_AGE_TABLE: u8 = b't';
-pub(crate) const UNMAPPABLE_KEY_TABLE: u8 = b'u';
-pub(crate) const NOTICE_TABLE: u8 = b'Z';
+pub(crate) const TOMBSTONES_BY_AGE_TABLE: u8 = b't';
+pub(crate) const UNMAPPABLE_S3_KEY_TABLE: u8 = b'u';
+pub(crate) const PRIMARY_NOTIFICATION_TABLE: u8 = b'Z';
 pub(crate) const DIR_RENAME_TABLE: u8 = b'V';
-pub(crate) const NODE_BOOT_TABLE: u8 = b'n';
+pub(crate) const BOOT_ID_BY_NODE_TABLE: u8 = b'n';
 pub(crate) const DEDUP_WINDOW_TABLE: u8 = b'W';
 pub(crate) const PG_DIRTY_INODE_TABLE: u8 = b'G';
 pub(crate) const ABANDONED_STORE_TABLE: u8 = b'X';
 pub(crate) const USER_TABLE: u8 = b'r';
 pub(crate) const VOLUME_PATH_TABLE: u8 = b'v';
-pub(crate) const ACCOUNT_TABLE: u8 = b'Q';
+pub(crate) const QUOTA_ACCOUNT_TABLE: u8 = b'Q';
 pub(crate) const BILL_LINE_TABLE: u8 = b'b';
 pub(crate) const JOB_TABLE: u8 = b'j';
 pub(crate) const PREPARED_TX_TABLE: u8 = b'p';
 pub(crate) const COMMITTED_TX_TABLE: u8 = b'c';
-pub(crate) const MOVED_INODE_TABLE: u8 = b'g';
-pub(crate) const MOVED_HANDLE_TABLE: u8 = b'q';
-pub(crate) const PROVENANCE_TABLE: u8 = b'o';
-pub(crate) const OUTBOX_TABLE: u8 = b'z';
-pub(crate) const LAST_RECEIVED_TABLE: u8 = b'w';
-pub(crate) const SHARD_GROUP_TABLE: u8 = b'f';
+pub(crate) const NEW_SHARD_BY_INODE_TABLE: u8 = b'g';
+pub(crate) const NEW_SHARD_BY_HANDLE_TABLE: u8 = b'q';
+pub(crate) const SHARD_MOVES_BY_INODE_TABLE: u8 = b'o';
+pub(crate) const OUTGOING_SHARD_MESSAGE_TABLE: u8 = b'z';
+pub(crate) const LAST_MESSAGE_FROM_SHARD_TABLE: u8 = b'w';
+pub(crate) const RAFT_GROUP_BY_SHARD_TABLE: u8 = b'f';
 
 /// Builds a key of the store: the table's byte, followed by `parts`.
 pub(crate) fn key(table: u8, parts: &[&[u8]]) -> Vec<u8> {
@@ -116,7 +116,7 @@ pub(crate) fn key(table: u8, parts: &[&[u8]]) -> Vec<u8> {
     k
 }
 
-pub(crate) fn be(v: u64) -> [u8; 8] {
+pub(crate) fn be_bytes(v: u64) -> [u8; 8] {
     v.to_be_bytes()
 }
 
@@ -127,7 +127,7 @@ pub(crate) fn u16_at(bytes: &[u8], at: usize) -> FsResult<u16> {
 }
 
 /// A time as bytes that sort in order (the sign bit flipped).
-pub(crate) fn be_time(t: Time) -> [u8; 8] {
+pub(crate) fn time_to_sortable_bytes(t: UnixNanos) -> [u8; 8] {
     ((t.0 as u64) ^ (1 << 63)).to_be_bytes()
 }
 
@@ -140,12 +140,12 @@ pub(crate) fn u64_at(bytes: &[u8], at: usize) -> FsResult<u64> {
         .ok_or_else(|| corrupt("id"))
 }
 
-pub(crate) fn time_at(bytes: &[u8], at: usize) -> FsResult<Time> {
-    Ok(Time((u64_at(bytes, at)? ^ (1 << 63)) as i64))
+pub(crate) fn time_at(bytes: &[u8], at: usize) -> FsResult<UnixNanos> {
+    Ok(UnixNanos((u64_at(bytes, at)? ^ (1 << 63)) as i64))
 }
 
 /// The first key after all keys that start with `prefix`.
-pub(crate) fn prefix_end(prefix: &[u8]) -> Vec<u8> {
+pub(crate) fn prefix_upper_bound(prefix: &[u8]) -> Vec<u8> {
     let mut end = prefix.to_vec();
     while let Some(last) = end.pop() {
         if last < 0xff {
@@ -157,7 +157,7 @@ pub(crate) fn prefix_end(prefix: &[u8]) -> Vec<u8> {
 }
 
 /// The first key after `key`.
-pub(crate) fn after(key: &[u8]) -> Vec<u8> {
+pub(crate) fn successor_key(key: &[u8]) -> Vec<u8> {
     let mut k = key.to_vec();
     k.push(0);
     k
@@ -170,9 +170,9 @@ pub(crate) fn corrupt(what: &str) -> FsError {
 
 /// A read-only view of the state machine's state. The other modules add their queries to this type.
 #[derive(Clone, Copy)]
-pub struct Reader<'a>(pub &'a dyn KvRead);
+pub struct StateReader<'a>(pub &'a dyn KvRead);
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// Returns up to `limit` records whose keys start with `prefix`, in key order, starting at the
     /// key `from` if given.
     pub(crate) fn scan_prefix(
@@ -181,59 +181,59 @@ impl Reader<'_> {
         from: Option<&[u8]>,
         limit: usize,
     ) -> Vec<(Vec<u8>, Vec<u8>)> {
-        self.0.scan(from.unwrap_or(prefix), &prefix_end(prefix), limit, false)
+        self.0.scan(from.unwrap_or(prefix), &prefix_upper_bound(prefix), limit, false)
     }
     /// Whether any key starts with `prefix`.
-    pub(crate) fn any_with_prefix(&self, prefix: &[u8]) -> bool {
+    pub(crate) fn has_key_with_prefix(&self, prefix: &[u8]) -> bool {
         !self.scan_prefix(prefix, None, 1).is_empty()
     }
 }
 
 /// The context in which one command is applied: the store, the log entry's time, and the command's
 /// sequence number.
-pub(crate) struct Ctx<'a> {
+pub(crate) struct CommandContext<'a> {
     pub(crate) kv: &'a mut dyn Kv,
-    pub(crate) now: Time,
-    pub(crate) sequence: u64,
+    pub(crate) now: UnixNanos,
+    pub(crate) command_sequence: u64,
     /// The command sequence number that is recorded as the last use of changed inodes. It equals
-    /// `sequence`, except for a batch from an ended session, whose changes count as made when that
+    /// `command_sequence`, except for a batch from an ended session, whose changes count as made when that
     /// session ended ([`crate::clients::late`]).
-    pub(crate) made_at: u64,
+    pub(crate) effective_command_sequence: u64,
 }
 
-impl Ctx<'_> {
-    pub(crate) fn read(&self) -> Reader<'_> {
-        Reader(&*self.kv)
+impl CommandContext<'_> {
+    pub(crate) fn reader(&self) -> StateReader<'_> {
+        StateReader(&*self.kv)
     }
-    pub(crate) fn maps(&mut self) -> MapEditor<'_> {
-        MapEditor { kv: self.kv }
+    pub(crate) fn cluster_map_editor(&mut self) -> ClusterMapEditor<'_> {
+        ClusterMapEditor { kv: self.kv }
     }
-    pub(crate) fn accounts(&mut self) -> AccountEditor<'_> {
-        AccountEditor { kv: self.kv, now: self.now }
+    pub(crate) fn quota_editor(&mut self) -> QuotaAccountEditor<'_> {
+        QuotaAccountEditor { kv: self.kv, now: self.now }
     }
 }
 
 /// Changes the cluster map: data nodes, placement groups and their members. It has no method that
 /// changes an inode.
-pub(crate) struct MapEditor<'a> {
+pub(crate) struct ClusterMapEditor<'a> {
     pub(crate) kv: &'a mut dyn Kv,
 }
 
-impl MapEditor<'_> {
-    pub(crate) fn read(&self) -> Reader<'_> {
-        Reader(&*self.kv)
+impl ClusterMapEditor<'_> {
+    pub(crate) fn reader(&self) -> StateReader<'_> {
+        StateReader(&*self.kv)
     }
 }
 
 /// Changes the quota accounts of volumes: their limits and usage. It has no method that changes an
 /// inode.
-pub(crate) struct AccountEditor<'a> {
+pub(crate) struct QuotaAccountEditor<'a> {
     pub(crate) kv: &'a mut dyn Kv,
-    pub(crate) now: Time,
+    pub(crate) now: UnixNanos,
 }
 
-impl AccountEditor<'_> {
-    pub(crate) fn read(&self) -> Reader<'_> {
-        Reader(&*self.kv)
+impl QuotaAccountEditor<'_> {
+    pub(crate) fn reader(&self) -> StateReader<'_> {
+        StateReader(&*self.kv)
     }
 }

@@ -1,22 +1,22 @@
 //! Directories: entries, names, paths, and the S3 keys that follow from them.
 //!
 //! A file's key is its path; a directory's marker ends in `/`. A directory knows how far its prefix
-//! was listed ([`Origin`]); one made by mkdir is complete from the start.
+//! was listed ([`S3ListingState`]); one made by mkdir is complete from the start.
 
-use crate::Reader;
+use crate::StateReader;
 use crate::limits::KEY_BYTES_MAX;
-use crate::state::counters::Counter;
-use crate::state::dirtiness::Phase;
+use crate::state::counters::StateCounter;
+use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
-use crate::state::inode_parts::{Directory, Origin};
+use crate::state::inode_parts::{DirInodeState, S3ListingState};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{InodeId, NAME_BYTES_MAX, SessionId};
-use ebb_metaplane_protocol::job::{RESERVED_DIR_NAME, SPILL_KEY_PREFIX};
-use ebb_metaplane_protocol::{Attr, FsError, FsResult, Time};
+use ebb_metaplane_protocol::job::{RESERVED_DIR_NAME, SPILL_S3_KEY_PREFIX};
+use ebb_metaplane_protocol::{Attr, FsError, FsResult, UnixNanos};
 
 /// The result of looking up a name in the state machine alone, without asking S3.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum LookupState {
+pub enum LocalLookupResult {
     /// The name exists.
     Found {
         /// The inode's attributes. If `needs_attrs` is set, mode and owner are only defaults.
@@ -56,31 +56,35 @@ pub(crate) fn check_name(dir: InodeId, name: &[u8]) -> FsResult<()> {
     Ok(())
 }
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// Returns the S3 key below `.ebb/` to which an inode without a path in the bucket is uploaded.
     /// The key differs for each metadata shard that ever has the inode.
-    pub(crate) fn temporary_key(&self, n: &crate::state::inode::Inode) -> FsResult<String> {
-        let key = match n.is_in_job() {
+    pub(crate) fn temporary_s3_key(&self, n: &crate::state::inode::Inode) -> FsResult<String> {
+        let key = match n.is_in_job_dir() {
             true => {
-                format!("{SPILL_KEY_PREFIX}{}/{:016x}", self.counter(Counter::Incarnation)?, n.id.0)
+                format!(
+                    "{SPILL_S3_KEY_PREFIX}{}/{:016x}",
+                    self.counter(StateCounter::Incarnation)?,
+                    n.id.0
+                )
             }
             false => format!(".ebb/tmp/{:016x}", n.id.0),
         };
         let shard = self.shard()?;
-        Ok(if shard.is_first() { key } else { format!("{key}.{}", shard.own) })
+        Ok(if shard.is_first_shard() { key } else { format!("{key}.{}", shard.index) })
     }
 
     /// Looks up a name in a directory, and returns the inode id that clients see. For a hard link,
     /// that is the linked file.
     pub(crate) fn entry(&self, dir: InodeId, name: &[u8]) -> FsResult<Option<InodeId>> {
-        match self.0.get(&key(DIR_ENTRY_TABLE, &[&be(dir.0), name])) {
+        match self.0.get(&key(DIR_ENTRY_TABLE, &[&be_bytes(dir.0), name])) {
             None => Ok(None),
             Some(v) => Ok(Some(InodeId(u64_at(&v, 0)?))),
         }
     }
 
     pub(crate) fn has_entries(&self, dir: InodeId) -> bool {
-        self.any_with_prefix(&key(DIR_ENTRY_TABLE, &[&be(dir.0)]))
+        self.has_key_with_prefix(&key(DIR_ENTRY_TABLE, &[&be_bytes(dir.0)]))
     }
 
     /// Returns up to `limit` entries of a directory after `after_name` (empty: from the start),
@@ -93,7 +97,8 @@ impl Reader<'_> {
     ) -> FsResult<Vec<(Vec<u8>, InodeId)>> {
         let shown = |v: &[u8]| u64_at(v, 0).map(InodeId);
         let is_root = dir == InodeId::ROOT;
-        let mut found = self.entries_by(dir, after_name, limit + usize::from(is_root), shown)?;
+        let mut found =
+            self.scan_dir_entries(dir, after_name, limit + usize::from(is_root), shown)?;
         found.retain(|(name, _)| !is_root || name != RESERVED_DIR_NAME);
         found.truncate(limit);
         Ok(found)
@@ -101,27 +106,32 @@ impl Reader<'_> {
 
     /// Like [`Self::entries`], but includes `.ebb`, and returns the inode that owns each name. For
     /// a hard link that is the link's hidden inode.
-    pub fn entries_with_owners(
+    pub fn entries_nofollow_hard_links(
         &self,
         dir: InodeId,
         after_name: &[u8],
         limit: usize,
     ) -> FsResult<Vec<(Vec<u8>, InodeId)>> {
-        self.entries_by(dir, after_name, limit, crate::tree::link::name_owner_in_entry)
+        self.scan_dir_entries(
+            dir,
+            after_name,
+            limit,
+            crate::tree::link::decode_entry_nofollow_hard_link,
+        )
     }
 
-    fn entries_by(
+    fn scan_dir_entries(
         &self,
         dir: InodeId,
         after_name: &[u8],
         limit: usize,
         inode: impl Fn(&[u8]) -> FsResult<InodeId>,
     ) -> FsResult<Vec<(Vec<u8>, InodeId)>> {
-        let prefix = key(DIR_ENTRY_TABLE, &[&be(dir.0)]);
+        let prefix = key(DIR_ENTRY_TABLE, &[&be_bytes(dir.0)]);
         let from = if after_name.is_empty() {
             prefix.clone()
         } else {
-            after(&key(DIR_ENTRY_TABLE, &[&be(dir.0), after_name]))
+            successor_key(&key(DIR_ENTRY_TABLE, &[&be_bytes(dir.0), after_name]))
         };
         self.scan_prefix(&prefix, Some(&from), limit)
             .into_iter()
@@ -135,7 +145,7 @@ impl Reader<'_> {
         let mut path = Vec::new();
         let mut at = inode;
         while at != InodeId::ROOT {
-            let n = self.find_inode(at)?.ok_or_else(|| self.missing_inode(at))?;
+            let n = self.find_inode(at)?.ok_or_else(|| self.missing_inode_error(at))?;
             path.push(n.name.clone());
             at = n.parent;
             if path.len() > KEY_BYTES_MAX {
@@ -160,7 +170,7 @@ impl Reader<'_> {
 
     /// Returns the S3 key prefix of a directory: empty for the root directory, otherwise its path
     /// with a trailing `/`.
-    pub fn prefix_of(&self, dir: InodeId) -> FsResult<String> {
+    pub fn s3_prefix_of_dir(&self, dir: InodeId) -> FsResult<String> {
         let mut prefix = String::new();
         for name in self.path_of(dir)? {
             prefix.push_str(std::str::from_utf8(&name).map_err(|_| corrupt("name"))?);
@@ -169,23 +179,26 @@ impl Reader<'_> {
         Ok(prefix)
     }
 
-    pub(crate) fn key_in(&self, prefix: &str, name: &[u8], is_dir: bool) -> FsResult<String> {
+    pub(crate) fn join_s3_key(&self, prefix: &str, name: &[u8], is_dir: bool) -> FsResult<String> {
         let name = std::str::from_utf8(name).map_err(|_| corrupt("name"))?;
         Ok(format!("{prefix}{name}{}", if is_dir { "/" } else { "" }))
     }
 
     /// Returns the S3 key of an inode's path. `None` for the root directory, for an unlinked inode,
     /// and for an inode in a job.
-    pub fn key_of(&self, inode: InodeId) -> FsResult<Option<String>> {
+    pub fn s3_key_of_inode_id(&self, inode: InodeId) -> FsResult<Option<String>> {
         let n = self.inode(inode)?;
-        self.target_key(&n)
+        self.s3_key_of_inode(&n)
     }
 
-    pub(crate) fn target_key(&self, n: &crate::state::inode::Inode) -> FsResult<Option<String>> {
-        if !n.has_key() {
+    pub(crate) fn s3_key_of_inode(
+        &self,
+        n: &crate::state::inode::Inode,
+    ) -> FsResult<Option<String>> {
+        if !n.has_s3_key() {
             return Ok(None);
         }
-        Ok(Some(self.key_in(&self.prefix_of(n.parent)?, &n.name, n.is_dir())?))
+        Ok(Some(self.join_s3_key(&self.s3_prefix_of_dir(n.parent)?, &n.name, n.is_dir())?))
     }
 
     /// Returns the inode at the path that corresponds to `s3_key`. For a hard link, that is the
@@ -197,7 +210,7 @@ impl Reader<'_> {
         };
         let mut at = InodeId::ROOT;
         for name in path.split('/') {
-            match self.name_owner(at, name.as_bytes())? {
+            match self.lookup_nofollow_hard_link(at, name.as_bytes())? {
                 Some(next) => at = next,
                 None => return Ok(None),
             }
@@ -209,22 +222,22 @@ impl Reader<'_> {
     /// Finds the first component of an S3 key that is missing from a completely listed directory.
     /// Returns that directory, and the offset in the key where the component ends. `None`: no
     /// component is missing, or a lookup would ask S3 for it anyway.
-    pub fn first_missing_component(&self, s3_key: &str) -> FsResult<Option<(InodeId, usize)>> {
+    pub fn first_missing_path_component(&self, s3_key: &str) -> FsResult<Option<(InodeId, usize)>> {
         let mut dir = InodeId::ROOT;
         let mut begin = 0;
         while begin < s3_key.len() {
             let end = s3_key[begin..].find('/').map_or(s3_key.len(), |at| begin + at);
             let name = &s3_key.as_bytes()[begin..end];
             let Some(n) = self.find_inode(dir)? else { return Ok(None) };
-            if !n.dir.as_ref().is_some_and(Directory::is_complete)
+            if !n.dir.as_ref().is_some_and(DirInodeState::is_fully_listed_from_s3)
                 || check_name(dir, name).is_err()
                 || self.check_name_in_this_shard(dir, name).is_err()
             {
                 return Ok(None);
             }
-            match self.name_owner(dir, name)? {
+            match self.lookup_nofollow_hard_link(dir, name)? {
                 Some(file) if end == s3_key.len() => {
-                    return Ok(self.is_obsolete_empty_dir(file)?.then_some((dir, end)));
+                    return Ok(self.is_replaceable_empty_dir(file)?.then_some((dir, end)));
                 }
                 Some(next) => dir = next,
                 None => return Ok(Some((dir, end))),
@@ -236,63 +249,75 @@ impl Reader<'_> {
 
     /// Whether an inode is an empty, clean directory without a marker object or a delegation.
     /// Nothing depends on such a directory, so an S3 object of the same name may replace it.
-    pub(crate) fn is_obsolete_empty_dir(&self, id: InodeId) -> FsResult<bool> {
+    pub(crate) fn is_replaceable_empty_dir(&self, id: InodeId) -> FsResult<bool> {
         let Some(n) = self.find_inode(id)? else { return Ok(false) };
         let Some(d) = &n.dir else { return Ok(false) };
-        let is_bare = n.layout.backing.is_none() && n.phase == Phase::Clean && id != InodeId::ROOT;
-        Ok(is_bare && d.is_complete() && self.delegate_of(&n)?.is_none() && !self.has_entries(id))
+        let is_bare = n.layout.backing_object.is_none()
+            && n.flush_phase == FlushPhase::Clean
+            && id != InodeId::ROOT;
+        Ok(is_bare
+            && d.is_fully_listed_from_s3()
+            && self.delegation_holder(&n)?.is_none()
+            && !self.has_entries(id))
     }
 
     /// Checks that keys which are `below` bytes longer than the prefix of `dir` fit S3's limit.
-    pub(crate) fn check_key_length(&self, dir: InodeId, below: usize) -> FsResult<()> {
-        if self.prefix_of(dir)?.len() + below > KEY_BYTES_MAX {
+    pub(crate) fn check_s3_key_length(&self, dir: InodeId, suffix_bytes: usize) -> FsResult<()> {
+        if self.s3_prefix_of_dir(dir)?.len() + suffix_bytes > KEY_BYTES_MAX {
             return Err(FsError::NameTooLong);
         }
         Ok(())
     }
 
     /// Returns a directory's S3 key prefix, and how much of that prefix has been listed.
-    pub fn prefix_and_listing_state(&self, dir: InodeId) -> FsResult<(String, Origin)> {
+    pub fn s3_prefix_and_listing_state(&self, dir: InodeId) -> FsResult<(String, S3ListingState)> {
         let n = self.dir_inode(dir)?;
-        let origin = n.dir.as_ref().map_or(Origin::Complete, |d| d.origin.clone());
-        Ok((self.prefix_of(dir)?, origin))
+        let origin =
+            n.dir.as_ref().map_or(S3ListingState::Complete, |d| d.s3_listing_state.clone());
+        Ok((self.s3_prefix_of_dir(dir)?, origin))
     }
 
     /// Returns when a directory's listing from S3 was completed. `None`: the listing is incomplete,
     /// or the directory is in a job and so not in the bucket.
-    pub fn listed_at(&self, dir: InodeId) -> FsResult<Option<Time>> {
+    pub fn s3_listing_completed_at(&self, dir: InodeId) -> FsResult<Option<UnixNanos>> {
         let n = self.dir_inode(dir)?;
-        let listed = n.dir.as_ref().filter(|d| d.origin == Origin::Complete && !n.is_in_job());
-        Ok(listed.map(|d| d.listed))
+        let listed = n
+            .dir
+            .as_ref()
+            .filter(|d| d.s3_listing_state == S3ListingState::Complete && !n.is_in_job_dir());
+        Ok(listed.map(|d| d.s3_listing_completed_at))
     }
 
     /// Returns the two S3 keys that a name in `parent` could have: as a file, and as a directory.
-    pub fn s3_keys_of_name(&self, parent: InodeId, name: &[u8]) -> FsResult<(String, String)> {
+    pub fn file_and_dir_s3_keys(&self, parent: InodeId, name: &[u8]) -> FsResult<(String, String)> {
         check_name(parent, name)?;
-        let prefix = self.prefix_of(parent)?;
-        Ok((self.key_in(&prefix, name, false)?, self.key_in(&prefix, name, true)?))
+        let prefix = self.s3_prefix_of_dir(parent)?;
+        Ok((self.join_s3_key(&prefix, name, false)?, self.join_s3_key(&prefix, name, true)?))
     }
 
     /// Looks up a name without asking S3. The result says that the name exists, is absent, or must
     /// be looked up in S3.
-    pub fn lookup_state(&self, parent: InodeId, name: &[u8]) -> FsResult<LookupState> {
+    pub fn lookup_without_s3(&self, parent: InodeId, name: &[u8]) -> FsResult<LocalLookupResult> {
         let dir = self.dir_inode(parent)?;
-        self.lookup_in(&dir, name)
+        self.lookup_in_dir_without_s3(&dir, name)
     }
 
-    /// Like [`Self::lookup_state`]. Also returns the holder of the directory's delegation, if that
+    /// Like [`Self::lookup_without_s3`]. Also returns the holder of the directory's delegation, if that
     /// isn't `session`.
-    pub fn lookup_for(
+    pub fn lookup_with_delegation_holder(
         &self,
         session: SessionId,
         parent: InodeId,
         name: &[u8],
-    ) -> FsResult<(LookupState, Option<SessionId>)> {
+    ) -> FsResult<(LocalLookupResult, Option<SessionId>)> {
         let dir = self.dir_inode(parent)?;
-        Ok((self.lookup_in(&dir, name)?, self.holder_besides(&dir, session)?))
+        Ok((
+            self.lookup_in_dir_without_s3(&dir, name)?,
+            self.other_delegation_holder(&dir, session)?,
+        ))
     }
 
-    fn lookup_in(&self, dir: &Inode, name: &[u8]) -> FsResult<LookupState> {
+    fn lookup_in_dir_without_s3(&self, dir: &Inode, name: &[u8]) -> FsResult<LocalLookupResult> {
         let parent = dir.id;
         if name.len() > NAME_BYTES_MAX {
             return Err(FsError::NameTooLong);
@@ -300,32 +325,35 @@ impl Reader<'_> {
         self.check_name_in_this_shard(parent, name)?;
         if let Some(id) = self.entry(parent, name)? {
             let n = self.inode(id)?;
-            return Ok(LookupState::Found { attr: n.attr(), needs_attrs: !n.attrs_complete });
+            return Ok(LocalLookupResult::Found {
+                attr: n.attr(),
+                needs_attrs: !n.has_loaded_s3_attrs,
+            });
         }
-        let listed = dir.dir.as_ref().is_none_or(|d| match &d.origin {
-            Origin::Complete => true,
+        let listed = dir.dir.as_ref().is_none_or(|d| match &d.s3_listing_state {
+            S3ListingState::Complete => true,
             // Pages come in key order, but a directory's marker sorts behind some longer names. So
             // only a complete listing proves that a name is absent.
-            Origin::Listing { .. } => false,
+            S3ListingState::Listing { .. } => false,
         });
         if listed || check_name(parent, name).is_err() {
-            return Ok(LookupState::Absent);
+            return Ok(LocalLookupResult::Absent);
         }
-        let (file_key, dir_key) = self.s3_keys_of_name(parent, name)?;
-        Ok(LookupState::AskS3 { file_key, dir_key })
+        let (file_key, dir_key) = self.file_and_dir_s3_keys(parent, name)?;
+        Ok(LocalLookupResult::AskS3 { file_key, dir_key })
     }
 
     /// Directories of a subtree that aren't completely listed, at most `limit`.
-    pub fn unlisted_dirs_under(&self, root: InodeId, limit: usize) -> FsResult<Vec<InodeId>> {
+    pub fn unlisted_dirs_in_subtree(&self, root: InodeId, limit: usize) -> FsResult<Vec<InodeId>> {
         let mut found = Vec::new();
         let mut stack = vec![root];
         while let Some(at) = stack.pop() {
             let Some(n) = self.find_inode(at)? else { continue };
             let Some(d) = &n.dir else { continue };
-            if d.incomplete == 0 {
+            if d.unlisted_dir_count == 0 {
                 continue;
             }
-            if d.origin != Origin::Complete {
+            if d.s3_listing_state != S3ListingState::Complete {
                 found.push(at);
                 if found.len() >= limit {
                     break;
@@ -345,30 +373,34 @@ impl Reader<'_> {
     }
 }
 
-impl Ctx<'_> {
+impl CommandContext<'_> {
     pub(crate) fn put_entry(&mut self, dir: InodeId, name: &[u8], inode: InodeId) {
-        self.kv.put(&key(DIR_ENTRY_TABLE, &[&be(dir.0), name]), &be(inode.0));
+        self.kv.put(&key(DIR_ENTRY_TABLE, &[&be_bytes(dir.0), name]), &be_bytes(inode.0));
     }
     pub(crate) fn delete_entry(&mut self, dir: InodeId, name: &[u8]) {
-        self.kv.delete(&key(DIR_ENTRY_TABLE, &[&be(dir.0), name]));
+        self.kv.delete(&key(DIR_ENTRY_TABLE, &[&be_bytes(dir.0), name]));
     }
 
     /// Loads an inode, applies `change` to it, and saves it.
-    pub(crate) fn update(
+    pub(crate) fn update_inode(
         &mut self,
         id: InodeId,
         change: impl FnOnce(&mut LoadedInode),
     ) -> FsResult<()> {
-        let mut n = self.read().inode(id)?;
+        let mut n = self.reader().inode(id)?;
         change(&mut n);
-        self.save(n)
+        self.save_inode(n)
     }
 
     /// Updates a directory after a change of its entries: sets its times, adds `subdirs` to its
     /// link count, and makes it dirty.
-    pub(crate) fn touch_dir(&mut self, dir: InodeId, subdirs: i32) -> FsResult<()> {
+    pub(crate) fn update_dir_times_and_nlink(
+        &mut self,
+        dir: InodeId,
+        subdirs: i32,
+    ) -> FsResult<()> {
         let now = self.now;
-        self.update(dir, |d| {
+        self.update_inode(dir, |d| {
             d.nlink = d.nlink.saturating_add_signed(subdirs);
             d.mtime = now;
             d.record_attr_change(now);
@@ -376,49 +408,53 @@ impl Ctx<'_> {
     }
 
     /// Adds `by` to the count of incompletely listed directories, in `dir` and all its ancestors.
-    pub(crate) fn add_unlisted_dir_count(&mut self, dir: InodeId, by: i64) -> FsResult<()> {
-        self.update_ancestors(dir, |d| {
-            d.incomplete = d.incomplete.saturating_add_signed(by);
+    pub(crate) fn adjust_unlisted_dir_count(&mut self, dir: InodeId, by: i64) -> FsResult<()> {
+        self.apply_to_dir_and_ancestors(dir, |d| {
+            d.unlisted_dir_count = d.unlisted_dir_count.saturating_add_signed(by);
             by != 0
         })
     }
 
     /// Raises the recorded maximum S3 key length of `dir` and its ancestors, for a new key that is
     /// `below` bytes longer than the prefix of `dir`.
-    pub(crate) fn raise_max_key_length(&mut self, dir: InodeId, below: usize) -> FsResult<()> {
-        let mut depth = below as u32;
+    pub(crate) fn update_longest_key_suffix(
+        &mut self,
+        dir: InodeId,
+        suffix_bytes: usize,
+    ) -> FsResult<()> {
+        let mut suffix_len = suffix_bytes as u32;
         let mut at = dir;
         loop {
-            let mut n = self.read().inode(at)?;
+            let mut n = self.reader().inode(at)?;
             let (name, parent) = (n.name.len() as u32, n.parent);
             let Some(d) = &mut n.dir else { return Ok(()) };
-            if d.deepest >= depth {
+            if d.longest_key_suffix_bytes >= suffix_len {
                 return Ok(());
             }
-            d.deepest = depth;
-            self.save(n)?;
+            d.longest_key_suffix_bytes = suffix_len;
+            self.save_inode(n)?;
             if at == InodeId::ROOT {
                 return Ok(());
             }
-            depth += name + 1;
+            suffix_len += name + 1;
             at = parent;
         }
     }
 
     /// Applies `change` to a directory and then to each of its ancestors, until `change` returns
     /// false.
-    fn update_ancestors(
+    fn apply_to_dir_and_ancestors(
         &mut self,
         from: InodeId,
-        mut change: impl FnMut(&mut Directory) -> bool,
+        mut change: impl FnMut(&mut DirInodeState) -> bool,
     ) -> FsResult<()> {
         let mut at = from;
         loop {
-            let mut n = self.read().inode(at)?;
+            let mut n = self.reader().inode(at)?;
             let parent = n.parent;
             let Some(d) = &mut n.dir else { return Ok(()) };
             let go_on = change(d);
-            self.save(n)?;
+            self.save_inode(n)?;
             if !go_on || at == InodeId::ROOT {
                 return Ok(());
             }

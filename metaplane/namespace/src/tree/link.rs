@@ -8,62 +8,71 @@
 //! nothing is clean before all names have the new content. When the file's own name is removed, the
 //! file takes over the name of one of its hard links.
 
-use crate::Reader;
-use crate::state::dirtiness::Phase;
+use crate::StateReader;
+use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{BackingObject, ContentId, InodeId, LayoutVersion, NAME_BYTES_MAX};
 use ebb_metaplane_protocol::attr::{LINKS_MAX, Permissions};
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::flush::{LinkTag, LinkVersion};
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
+use ebb_metaplane_protocol::flush::{HardLinkTag, HardLinkVersion};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 
 impl Inode {
     /// If this is the hidden inode of a hard link, returns the file that it links to.
-    pub(crate) fn link_of(&self) -> Option<InodeId> {
+    pub(crate) fn hard_link_target(&self) -> Option<InodeId> {
         match self.kind {
-            FileKind::HardLink => u64_at(&self.target, 0).ok().map(InodeId),
+            FileKind::HardLink => u64_at(&self.kind_specific_data, 0).ok().map(InodeId),
             _ => None,
         }
     }
 
     /// The inode that `stat` shows for this inode's name.
-    pub(crate) fn file_id(&self) -> InodeId {
-        self.link_of().unwrap_or(self.id)
+    pub(crate) fn stat_inode_id(&self) -> InodeId {
+        self.hard_link_target().unwrap_or(self.id)
     }
 
     /// Returns the version that is written into the S3 objects of all names of a hard-linked file,
     /// so that they can be recognised as one file.
-    pub(crate) fn link_version(&self, content: ContentId, meta_version: u64) -> LinkVersion {
-        LinkVersion { file: self.id.0, content: content.0, meta_version }
+    pub(crate) fn hard_link_version(
+        &self,
+        content: ContentId,
+        attr_version: u64,
+    ) -> HardLinkVersion {
+        HardLinkVersion { inode_id: self.id.0, content_id: content.0, attr_version }
     }
 
     /// Whether this is a file with more than one name.
-    pub(crate) fn has_links(&self) -> bool {
+    pub(crate) fn has_hard_links(&self) -> bool {
         !self.is_dir() && self.nlink > 1
     }
 
     /// Whether the inode is clean, and its S3 object is up to date. For a hard link, that means a
     /// copy of the linked file's latest object.
-    pub(crate) fn is_clean_copy(&self) -> bool {
-        let at = self.layout.backing.as_ref().map(|b| b.key.as_str());
-        self.phase == Phase::Clean && at.is_some_and(|key| self.matches_object_at(key))
+    pub(crate) fn is_s3_object_up_to_date(&self) -> bool {
+        let at = self.layout.backing_object.as_ref().map(|b| b.key.as_str());
+        self.flush_phase == FlushPhase::Clean
+            && at.is_some_and(|key| self.is_up_to_date_at_s3_key(key))
     }
 }
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// Returns the inode that owns a directory entry. For a hard link, that is the link's hidden
     /// inode, and not the linked file.
-    pub fn name_owner(&self, dir: InodeId, name: &[u8]) -> FsResult<Option<InodeId>> {
-        match self.0.get(&key(DIR_ENTRY_TABLE, &[&be(dir.0), name])) {
+    pub fn lookup_nofollow_hard_link(
+        &self,
+        dir: InodeId,
+        name: &[u8],
+    ) -> FsResult<Option<InodeId>> {
+        match self.0.get(&key(DIR_ENTRY_TABLE, &[&be_bytes(dir.0), name])) {
             None => Ok(None),
-            Some(v) => Ok(Some(name_owner_in_entry(&v)?)),
+            Some(v) => Ok(Some(decode_entry_nofollow_hard_link(&v)?)),
         }
     }
 
     /// Loads the inode that owns a directory entry (see [`Self::holder`]), for an unlink, rmdir or
     /// rename. Fails with ENOENT if the name doesn't exist.
-    pub(crate) fn existing_name_owner(
+    pub(crate) fn load_entry_nofollow_hard_link(
         &self,
         parent: InodeId,
         name: &[u8],
@@ -72,29 +81,32 @@ impl Reader<'_> {
         if name.len() > NAME_BYTES_MAX {
             return Err(FsError::NameTooLong);
         }
-        match self.name_owner(parent, name)? {
+        match self.lookup_nofollow_hard_link(parent, name)? {
             Some(id) => self.inode(id),
             None => Err(FsError::NotFound),
         }
     }
 
     /// Resolves the hidden inode of a hard link to the linked file. Returns any other id unchanged.
-    pub fn file_of(&self, id: InodeId) -> FsResult<InodeId> {
-        Ok(self.find_inode(id)?.map_or(id, |n| n.file_id()))
+    pub fn resolve_hard_link(&self, id: InodeId) -> FsResult<InodeId> {
+        Ok(self.find_inode(id)?.map_or(id, |n| n.stat_inode_id()))
     }
 
     /// Returns the hidden inodes of a file's hard links.
-    pub fn links(&self, file: InodeId) -> FsResult<Vec<InodeId>> {
-        self.scan_prefix(&key(HARD_LINK_TABLE, &[&be(file.0)]), None, LINKS_MAX as usize)
+    pub fn hard_links_of_file(&self, file: InodeId) -> FsResult<Vec<InodeId>> {
+        self.scan_prefix(&key(HARD_LINK_TABLE, &[&be_bytes(file.0)]), None, LINKS_MAX as usize)
             .iter()
             .map(|(k, _)| Ok(InodeId(u64_at(k, 9)?)))
             .collect()
     }
 
     /// Returns a hard link of the file whose S3 object is an up-to-date copy of the file's object.
-    pub(crate) fn link_with_current_copy(&self, file: InodeId) -> FsResult<Option<InodeId>> {
-        for id in self.links(file)? {
-            if self.find_inode(id)?.is_some_and(|link| link.is_clean_copy()) {
+    pub(crate) fn find_hard_link_with_clean_copy(
+        &self,
+        file: InodeId,
+    ) -> FsResult<Option<InodeId>> {
+        for id in self.hard_links_of_file(file)? {
+            if self.find_inode(id)?.is_some_and(|link| link.is_s3_object_up_to_date()) {
                 return Ok(Some(id));
             }
         }
@@ -104,18 +116,18 @@ impl Reader<'_> {
 
 /// Decodes the value of a directory entry, and returns the inode that owns the name. For a hard
 /// link, that is the link's hidden inode.
-pub(crate) fn name_owner_in_entry(entry: &[u8]) -> FsResult<InodeId> {
+pub(crate) fn decode_entry_nofollow_hard_link(entry: &[u8]) -> FsResult<InodeId> {
     u64_at(entry, if entry.len() > 8 { 8 } else { 0 }).map(InodeId)
 }
 
-impl Ctx<'_> {
+impl CommandContext<'_> {
     pub(crate) fn link(
         &mut self,
         inode: InodeId,
         parent: InodeId,
         name: &[u8],
     ) -> FsResult<OpOutcome> {
-        let mut n = self.read().inode(inode)?;
+        let mut n = self.reader().inode(inode)?;
         match n.kind {
             FileKind::Directory => {
                 return Err(FsError::NotPermitted("a directory has one name".into()));
@@ -123,10 +135,10 @@ impl Ctx<'_> {
             FileKind::HardLink => return Err(FsError::Stale),
             _ => {}
         }
-        self.read().check_new_name(parent, name, false)?;
-        let dir = self.read().dir_inode(parent)?;
-        self.read().check_same_volume(&n, &dir)?;
-        if n.is_in_job() && !dir.is_in_job() {
+        self.reader().check_new_name(parent, name, false)?;
+        let dir = self.reader().dir_inode(parent)?;
+        self.reader().check_same_volume(&n, &dir)?;
+        if n.is_in_job_dir() && !dir.is_in_job_dir() {
             return Err(FsError::CrossDevice);
         }
         if n.nlink == 0 {
@@ -135,59 +147,62 @@ impl Ctx<'_> {
             if !n.name.is_empty() {
                 return Err(FsError::NotFound);
             }
-            self.read().check_quota_for_tmpfile_link(&n, &dir)?;
+            self.reader().check_quota_for_tmpfile_link(&n, &dir)?;
             return self
                 .link_tmpfile(n, parent, name.to_vec(), self.now, false)
                 .map(OpOutcome::Attr);
         }
-        if n.is_in_job() {
+        if n.is_in_job_dir() {
             return Err(FsError::NotPermitted("a file in a job has one name".into()));
         }
         if n.nlink >= LINKS_MAX {
             return Err(FsError::TooManyLinks);
         }
-        if !n.attrs_complete {
-            return Err(crate::again(crate::why::ATTRIBUTES));
+        if !n.has_loaded_s3_attrs {
+            return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
         }
-        n.refuse_if_lost()?;
-        self.read().check_quota(&dir, 0, n.used_bytes())?;
+        n.check_data_not_lost()?;
+        self.reader().check_quota_for_adding(&dir, 0, n.used_bytes())?;
         let id = self.new_inode_id(parent, FileKind::HardLink)?;
         let mut link =
             Inode::new(id, FileKind::HardLink, parent, name, Permissions::default(), self.now);
-        link.target = be(inode.0).to_vec();
+        link.kind_specific_data = be_bytes(inode.0).to_vec();
         link.mark_dirty(self.now);
         if n.nlink == 1 {
             // The file gets its first hard link. Its object must be uploaded again, with the link
             // tag that identifies the objects of all its names.
-            n.meta_version += 1;
+            n.attr_version += 1;
             n.mark_dirty(self.now);
         }
         n.nlink += 1;
         n.advance_ctime(self.now);
         let attr = n.attr();
-        self.save(n)?;
-        self.put_link(LoadedInode::created(link))?;
-        self.touch_dir(parent, 0)?;
-        self.raise_max_key_length(parent, name.len())?;
+        self.save_inode(n)?;
+        self.save_hard_link_inode(LoadedInode::from_new_inode(link))?;
+        self.update_dir_times_and_nlink(parent, 0)?;
+        self.update_longest_key_suffix(parent, name.len())?;
         Ok(OpOutcome::Attr(attr))
     }
 
     /// Saves the hidden inode of a hard link, with its directory entry and its record in the table
     /// of hard links.
-    pub(crate) fn put_link(&mut self, link: LoadedInode) -> FsResult<()> {
+    pub(crate) fn save_hard_link_inode(&mut self, link: LoadedInode) -> FsResult<()> {
         let (parent, name) = (link.parent, link.name.clone());
-        self.kv.put(&key(HARD_LINK_TABLE, &[&be(link.file_id().0), &be(link.id.0)]), &[]);
-        self.put_entry_of(parent, &name, &link);
-        self.save(link)
+        self.kv.put(
+            &key(HARD_LINK_TABLE, &[&be_bytes(link.stat_inode_id().0), &be_bytes(link.id.0)]),
+            &[],
+        );
+        self.put_dir_entry_for_inode(parent, &name, &link);
+        self.save_inode(link)
     }
 
     /// Writes the directory entry for an inode. The entry of a hard link has two ids: the linked
     /// file's, and that of the link's hidden inode.
-    pub(crate) fn put_entry_of(&mut self, dir: InodeId, name: &[u8], n: &Inode) {
-        match n.link_of() {
+    pub(crate) fn put_dir_entry_for_inode(&mut self, dir: InodeId, name: &[u8], n: &Inode) {
+        match n.hard_link_target() {
             Some(file) => {
-                let both = [be(file.0), be(n.id.0)].concat();
-                self.kv.put(&key(DIR_ENTRY_TABLE, &[&be(dir.0), name]), &both);
+                let both = [be_bytes(file.0), be_bytes(n.id.0)].concat();
+                self.kv.put(&key(DIR_ENTRY_TABLE, &[&be_bytes(dir.0), name]), &both);
             }
             None => self.put_entry(dir, name, n.id),
         }
@@ -195,14 +210,14 @@ impl Ctx<'_> {
 
     /// Deletes the hidden inode of a hard link, and lowers the file's link count. The caller has
     /// deleted the directory entry.
-    pub(crate) fn drop_link(&mut self, link: LoadedInode, file: InodeId) -> FsResult<()> {
+    pub(crate) fn drop_hard_link(&mut self, link: LoadedInode, file: InodeId) -> FsResult<()> {
         self.remove_inode(link)?;
         let now = self.now;
-        match self.read().find_inode(file)? {
+        match self.reader().find_inode(file)? {
             Some(mut n) => {
                 n.nlink = n.nlink.saturating_sub(1).max(1);
                 n.advance_ctime(now);
-                self.save(n)
+                self.save_inode(n)
             }
             None => Ok(()),
         }
@@ -211,37 +226,42 @@ impl Ctx<'_> {
     /// Gives a file whose own name was removed the name of one of its hard links. Prefers a link
     /// whose S3 object is up to date, and takes that object over. Returns `false` if the file has
     /// no hard link.
-    pub(crate) fn move_to_other_hard_link(&mut self, mut n: LoadedInode) -> FsResult<bool> {
-        let first = match self.read().link_with_current_copy(n.id)? {
-            None => self.read().links(n.id)?.first().copied(),
+    pub(crate) fn try_rename_file_to_its_hard_link(
+        &mut self,
+        mut n: LoadedInode,
+    ) -> FsResult<bool> {
+        let first = match self.reader().find_hard_link_with_clean_copy(n.id)? {
+            None => self.reader().hard_links_of_file(n.id)?.first().copied(),
             Some(link) => Some(link),
         };
         let Some(first) = first else { return Ok(false) };
-        let link = self.read().inode(first)?;
+        let link = self.reader().inode(first)?;
         let (parent, name) = (link.parent, link.name.clone());
         n.nlink -= 1;
         n.advance_ctime(self.now);
         (n.parent, n.name) = (parent, name.clone());
         self.put_entry(parent, &name, n.id);
-        let idle = matches!(n.phase, Phase::Clean | Phase::Dirty) && !n.base_lost;
-        let same = link.layout.backing.clone().filter(|_| idle && link.is_clean_copy());
-        match (same, n.layout.backing.clone()) {
+        let idle = matches!(n.flush_phase, FlushPhase::Clean | FlushPhase::Dirty)
+            && !n.is_backing_object_lost;
+        let same =
+            link.layout.backing_object.clone().filter(|_| idle && link.is_s3_object_up_to_date());
+        match (same, n.layout.backing_object.clone()) {
             (Some(theirs), Some(mine)) => {
                 // Release the old key before saving the inode, because the key's expected etag is
                 // read from the saved record.
-                self.release_key(&mine.key, n.id)?;
-                let limit = mine.limit.min(theirs.length);
+                self.release_s3_key(&mine.key, n.id)?;
+                let truncated_to_bytes = mine.truncated_to_bytes.min(theirs.length);
                 let at = theirs.key.clone();
-                n.layout.backing = Some(BackingObject { limit, ..theirs });
+                n.layout.backing_object = Some(BackingObject { truncated_to_bytes, ..theirs });
                 n.layout.version = LayoutVersion(n.layout.version.0 + 1);
                 let file = n.id;
-                self.save(n)?;
+                self.save_inode(n)?;
                 self.delete_inode_records(link)?;
-                self.set_owner(&at, file);
+                self.set_s3_key_owner(&at, file);
             }
             _ => {
                 n.mark_dirty(self.now);
-                self.save(n)?;
+                self.save_inode(n)?;
                 self.remove_inode(link)?;
             }
         }
@@ -250,13 +270,17 @@ impl Ctx<'_> {
 
     /// Marks all hard links of a file as dirty, so that the file's new S3 object is copied to their
     /// keys.
-    pub(crate) fn mark_links_dirty(&mut self, file: InodeId, since: Time) -> FsResult<()> {
-        for id in self.read().links(file)? {
-            let Some(mut link) = self.read().find_inode(id)? else { continue };
-            link.meta_version += 1;
-            link.lost = false;
+    pub(crate) fn mark_hard_links_dirty(
+        &mut self,
+        file: InodeId,
+        since: UnixNanos,
+    ) -> FsResult<()> {
+        for id in self.reader().hard_links_of_file(file)? {
+            let Some(mut link) = self.reader().find_inode(id)? else { continue };
+            link.attr_version += 1;
+            link.is_data_lost = false;
             link.mark_dirty(since);
-            self.save(link)?;
+            self.save_inode(link)?;
         }
         Ok(())
     }
@@ -264,114 +288,124 @@ impl Ctx<'_> {
     /// Restores hard links among files imported from S3: objects with the same link tag are names
     /// of one file. The first inode found with a tag stays the file, and later ones become its hard
     /// links. If the file has changed since, these links get its new content.
-    pub(crate) fn merge_by_link_tag(&mut self, id: InodeId, tag: LinkTag) -> FsResult<()> {
-        let mut n = self.read().inode(id)?;
-        if !n.is_file() || n.phase != Phase::Clean || n.nlink != 1 || self.read().is_open(id) {
+    pub(crate) fn restore_imported_hard_link(
+        &mut self,
+        id: InodeId,
+        tag: HardLinkTag,
+    ) -> FsResult<()> {
+        let mut n = self.reader().inode(id)?;
+        if !n.is_file()
+            || n.flush_phase != FlushPhase::Clean
+            || n.nlink != 1
+            || self.reader().is_open(id)
+        {
             return Ok(());
         }
         // Restoring a hard link can make it dirty, which a read-only cluster must not do (R105). So
         // the names stay separate files.
-        if self.read().is_read_only()? {
+        if self.reader().is_cluster_read_only()? {
             return Ok(());
         }
-        let place = key(LINK_TAG_TABLE, &[&tag.0]);
+        let place = key(INODE_BY_HARD_LINK_TAG_TABLE, &[&tag.0]);
         let (mut first, mut content) = (None, 0);
         if let Some(v) = self.kv.get(&place) {
             content = u64_at(&v, 8)?;
-            first = self.read().find_inode(InodeId(u64_at(&v, 0)?))?;
+            first = self.reader().find_inode(InodeId(u64_at(&v, 0)?))?;
         }
-        let may = |f: &LoadedInode| f.is_file() && f.id != id && (1..LINKS_MAX).contains(&f.nlink);
+        let can_link_to =
+            |f: &LoadedInode| f.is_file() && f.id != id && (1..LINKS_MAX).contains(&f.nlink);
         // A link tag must not give access to a file of another volume (R114).
         if let Some(file) = &first
-            && self.read().volume_of(file)? != self.read().volume_of(&n)?
+            && self.reader().volume_of(file)? != self.reader().volume_of(&n)?
         {
             return Ok(());
         }
-        let Some(mut file) = first.filter(|f| may(f) && !f.lost) else {
-            self.unregister_link_tag(&mut n);
-            self.kv.put(&place, &[be(id.0), be(n.layout.content.0)].concat());
-            // Keep the link tag in `target`, which regular files don't otherwise use, so that the
+        let Some(mut file) = first.filter(|f| can_link_to(f) && !f.is_data_lost) else {
+            self.unregister_hard_link_tag(&mut n);
+            self.kv.put(&place, &[be_bytes(id.0), be_bytes(n.layout.content_id.0)].concat());
+            // Keep the link tag in `kind_specific_data`, which regular files don't otherwise use, so that the
             // file can later delete its record in the table of link tags.
-            n.target = tag.0.to_vec();
-            return self.save(n);
+            n.kind_specific_data = tag.0.to_vec();
+            return self.save_inode(n);
         };
-        self.unregister_link_tag(&mut n);
+        self.unregister_hard_link_tag(&mut n);
         self.put_xattrs(&mut n, &[]);
-        (n.kind, n.target, n.size) = (FileKind::HardLink, be(file.id.0).to_vec(), 0);
-        n.stored_meta = n.meta_version;
-        if file.phase != Phase::Clean || file.layout.content.0 != content {
-            n.meta_version += 1;
+        (n.kind, n.kind_specific_data, n.size) =
+            (FileKind::HardLink, be_bytes(file.id.0).to_vec(), 0);
+        n.attr_version_in_s3 = n.attr_version;
+        if file.flush_phase != FlushPhase::Clean || file.layout.content_id.0 != content {
+            n.attr_version += 1;
             n.mark_dirty(self.now);
         }
         file.nlink += 1;
-        self.save(file)?;
-        self.put_link(n)
+        self.save_inode(file)?;
+        self.save_hard_link_inode(n)
     }
 
     /// Removes a file from the table of link tags, so that no object imported from S3 later becomes
     /// a hard link to it.
-    pub(crate) fn unregister_link_tag(&mut self, n: &mut Inode) {
-        if n.is_file() && !n.target.is_empty() {
-            let place = key(LINK_TAG_TABLE, &[&n.target]);
-            if self.kv.get(&place).is_some_and(|v| v.starts_with(&be(n.id.0))) {
+    pub(crate) fn unregister_hard_link_tag(&mut self, n: &mut Inode) {
+        if n.is_file() && !n.kind_specific_data.is_empty() {
+            let place = key(INODE_BY_HARD_LINK_TAG_TABLE, &[&n.kind_specific_data]);
+            if self.kv.get(&place).is_some_and(|v| v.starts_with(&be_bytes(n.id.0))) {
                 self.kv.delete(&place);
             }
-            n.target.clear();
+            n.kind_specific_data.clear();
         }
     }
 
     /// Points all hard links of the deleted file `old` to the file `new`.
-    pub(crate) fn relink(&mut self, old: InodeId, new: InodeId) -> FsResult<()> {
-        let links = self.read().links(old)?;
+    pub(crate) fn retarget_hard_links(&mut self, old: InodeId, new: InodeId) -> FsResult<()> {
+        let links = self.reader().hard_links_of_file(old)?;
         for &id in &links {
-            let Some(mut link) = self.read().find_inode(id)? else { continue };
-            self.kv.delete(&key(HARD_LINK_TABLE, &[&be(old.0), &be(id.0)]));
-            link.target = be(new.0).to_vec();
-            self.put_link(link)?;
+            let Some(mut link) = self.reader().find_inode(id)? else { continue };
+            self.kv.delete(&key(HARD_LINK_TABLE, &[&be_bytes(old.0), &be_bytes(id.0)]));
+            link.kind_specific_data = be_bytes(new.0).to_vec();
+            self.save_hard_link_inode(link)?;
         }
-        self.update(new, |n| n.nlink = 1 + links.len() as u32)
+        self.update_inode(new, |n| n.nlink = 1 + links.len() as u32)
     }
 
     /// Detaches the hard links of a file whose content is lost. A link that has an S3 object
     /// becomes a separate file with that object. The other links are removed.
-    pub(crate) fn split_links(&mut self, file: InodeId) -> FsResult<()> {
-        let n = self.read().inode(file)?;
-        if !n.has_links() {
+    pub(crate) fn detach_hard_links_of_lost_file(&mut self, file: InodeId) -> FsResult<()> {
+        let n = self.reader().inode(file)?;
+        if !n.has_hard_links() {
             return Ok(());
         }
         let (owner, times) = ((n.mode(), n.uid, n.gid), (n.atime, n.mtime));
-        self.update(file, |n| n.nlink = 1)?;
-        for id in self.read().links(file)? {
-            let Some(mut link) = self.read().find_inode(id)? else { continue };
-            self.kv.delete(&key(HARD_LINK_TABLE, &[&be(file.0), &be(id.0)]));
+        self.update_inode(file, |n| n.nlink = 1)?;
+        for id in self.reader().hard_links_of_file(file)? {
+            let Some(mut link) = self.reader().find_inode(id)? else { continue };
+            self.kv.delete(&key(HARD_LINK_TABLE, &[&be_bytes(file.0), &be_bytes(id.0)]));
             let (parent, name) = (link.parent, link.name.clone());
-            match link.layout.backing.clone() {
+            match link.layout.backing_object.clone() {
                 Some(b) => {
                     (link.kind, link.size) = (FileKind::File, b.length);
-                    link.target.clear();
+                    link.kind_specific_data.clear();
                     link.set_mode(owner.0);
                     (link.uid, link.gid) = (owner.1, owner.2);
                     (link.atime, link.mtime, link.ctime) = (times.0, times.1, self.now);
-                    link.attrs_complete = false;
-                    link.stored_meta = link.meta_version;
+                    link.has_loaded_s3_attrs = false;
+                    link.attr_version_in_s3 = link.attr_version;
                     // The new file keeps its existing object. If S3 still executes a copy that is
                     // in flight, that is handled like a change by another program.
-                    let in_place = self.read().target_key(&link)?.as_ref() == Some(&b.key);
-                    link.phase = if in_place { Phase::Clean } else { Phase::Dirty };
+                    let in_place = self.reader().s3_key_of_inode(&link)?.as_ref() == Some(&b.key);
+                    link.flush_phase = if in_place { FlushPhase::Clean } else { FlushPhase::Dirty };
                     self.put_entry(parent, &name, id);
-                    self.save(link)?;
+                    self.save_inode(link)?;
                 }
                 None => {
                     self.delete_entry(parent, &name);
-                    let key = self.read().target_key(&link)?;
+                    let key = self.reader().s3_key_of_inode(&link)?;
                     self.remove_inode(link)?;
-                    self.touch_dir(parent, 0)?;
+                    self.update_dir_times_and_nlink(parent, 0)?;
                     if let Some(key) = key {
-                        self.update_delete_decision(&key)?;
+                        self.recompute_needs_delete(&key)?;
                     }
                 }
             }
-            self.note_outside_name(parent)?;
+            self.recall_delegations_of_dir_holder(parent)?;
         }
         Ok(())
     }

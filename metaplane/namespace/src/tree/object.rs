@@ -4,10 +4,10 @@
 //! An *implied* directory is clean and has no marker: it exists only for the keys below it. These
 //! operations make no directory dirty, so the bucket gets no key that its client didn't put.
 
-use crate::Reader;
-use crate::state::dirtiness::Phase;
+use crate::StateReader;
+use crate::state::dirtiness::FlushPhase;
 use crate::state::inode::{Inode, LoadedInode};
-use crate::state::tables::Ctx;
+use crate::state::tables::CommandContext;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::OpOutcome;
@@ -15,44 +15,46 @@ use ebb_metaplane_protocol::object::DeleteTarget;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult};
 
 impl Inode {
-    pub(crate) fn is_implied(&self) -> bool {
-        let is_bare = self.phase == Phase::Clean && self.layout.backing.is_none();
+    pub(crate) fn is_dir_without_s3_marker(&self) -> bool {
+        let is_bare = self.flush_phase == FlushPhase::Clean && self.layout.backing_object.is_none();
         is_bare && self.is_dir() && self.id != InodeId::ROOT
     }
 
     /// Gives a file a new etag, because its bytes change.
     pub(crate) fn renew_etag(&mut self) {
-        self.etag = self.etag.next(self.id, self.ctime);
+        self.etag = self.etag.derive_after_write(self.id, self.ctime);
     }
 
-    fn make_implied(&mut self) {
-        (self.phase, self.stored_meta) = (Phase::Clean, self.meta_version);
+    fn suppress_s3_marker(&mut self) {
+        (self.flush_phase, self.attr_version_in_s3) = (FlushPhase::Clean, self.attr_version);
         if let Some(dir) = &mut self.dir {
-            dir.wants_no_marker = true;
+            dir.is_s3_marker_suppressed = true;
         }
     }
 }
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// Whether an object must stay at this S3 key, because an inode's path has the key. False for
     /// the marker of a directory that must have no marker.
-    pub(crate) fn is_key_wanted(&self, s3_key: &str) -> FsResult<bool> {
+    pub(crate) fn is_s3_key_needed_by_inode(&self, s3_key: &str) -> FsResult<bool> {
         let Some(id) = self.inode_at_key(s3_key)? else { return Ok(false) };
-        let wants_none =
-            |n: LoadedInode| n.is_implied() && n.dir.as_ref().is_some_and(|d| d.wants_no_marker);
+        let wants_none = |n: LoadedInode| {
+            n.is_dir_without_s3_marker()
+                && n.dir.as_ref().is_some_and(|d| d.is_s3_marker_suppressed)
+        };
         Ok(!s3_key.ends_with('/') || !self.find_inode(id)?.is_some_and(wants_none))
     }
 }
 
-impl Ctx<'_> {
-    /// Like `touch_dir`, but the directory doesn't become dirty.
+impl CommandContext<'_> {
+    /// Like `update_dir_times_and_nlink`, but the directory doesn't become dirty.
     pub(crate) fn touch_dir_without_dirtying(
         &mut self,
         dir: InodeId,
         subdirs: i32,
     ) -> FsResult<()> {
         let now = self.now;
-        self.update(dir, |d| {
+        self.update_inode(dir, |d| {
             d.nlink = d.nlink.saturating_add_signed(subdirs);
             d.mtime = now;
             d.advance_ctime(now);
@@ -61,80 +63,82 @@ impl Ctx<'_> {
 
     /// Creates a clean directory that gets no marker object in S3, with the mode, user and group in
     /// `owner`.
-    pub(crate) fn mkdir_without_marker(
+    pub(crate) fn mkdir_without_s3_marker(
         &mut self,
         parent: InodeId,
         name: &[u8],
         owner: Permissions,
     ) -> FsResult<OpOutcome> {
-        self.read().check_new_name(parent, name, true)?;
+        self.reader().check_new_name(parent, name, true)?;
         let mut n = self.new_inode(parent, name, FileKind::Directory, owner)?;
-        n.make_implied();
-        let inherited = self.read().inherited_xattrs(parent)?;
+        n.suppress_s3_marker();
+        let inherited = self.reader().inherited_xattrs(parent)?;
         self.put_xattrs(&mut n, &inherited);
         let attr = n.attr();
         self.put_entry(parent, name, n.id);
-        self.save(LoadedInode::created(n))?;
+        self.save_inode(LoadedInode::from_new_inode(n))?;
         self.touch_dir_without_dirtying(parent, 1)?;
-        self.raise_max_key_length(parent, name.len() + 1)?;
+        self.update_longest_key_suffix(parent, name.len() + 1)?;
         Ok(OpOutcome::Attr(attr))
     }
 
-    pub(crate) fn delete(
+    pub(crate) fn delete_with_s3_semantics(
         &mut self,
         session: SessionId,
         parent: InodeId,
         name: &[u8],
         what: DeleteTarget,
     ) -> FsResult<OpOutcome> {
-        let n = self.read().existing_name_owner(parent, name)?;
+        let n = self.reader().load_entry_nofollow_hard_link(parent, name)?;
         match (what, n.is_dir()) {
             (DeleteTarget::File(_), true) => return Err(FsError::IsDirectory),
             (DeleteTarget::File(None), false) => {}
             (DeleteTarget::File(Some(etag)), false) => {
-                if self.read().lookup_existing(parent, name)?.etag != etag {
+                if self.reader().lookup_existing(parent, name)?.etag != etag {
                     return Err(FsError::Exists);
                 }
             }
             (_, false) => return Err(FsError::NotDirectory),
-            (DeleteTarget::Marker, true) if self.read().has_entries(n.id) => {
+            (DeleteTarget::Marker, true) if self.reader().has_entries(n.id) => {
                 return self.delete_dir_marker(n);
             }
-            (DeleteTarget::Implied, true) if !n.is_implied() => return Err(FsError::NotEmpty),
-            (_, true) => self.read().check_removable(&n, session)?,
+            (DeleteTarget::Implied, true) if !n.is_dir_without_s3_marker() => {
+                return Err(FsError::NotEmpty);
+            }
+            (_, true) => self.reader().check_removable(&n, session)?,
         }
-        let key = self.read().target_key(&n)?;
+        let key = self.reader().s3_key_of_inode(&n)?;
         self.delete_entry(parent, name);
         self.touch_dir_without_dirtying(parent, -i32::from(n.is_dir()))?;
-        self.drop_name(n.id, key.as_deref())?;
+        self.unlink_inode(n.id, key.as_deref())?;
         Ok(OpOutcome::Done)
     }
 
     /// Deletes the marker object of a directory that has entries. The directory itself stays.
     fn delete_dir_marker(&mut self, mut n: LoadedInode) -> FsResult<OpOutcome> {
-        self.read().refuse_in_shutdown()?;
-        if !n.attrs_complete {
-            return Err(crate::again(crate::why::ATTRIBUTES));
+        self.reader().refuse_in_shutdown()?;
+        if !n.has_loaded_s3_attrs {
+            return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
         }
         // Keep the marker if the directory has extended attributes, such as a write-through policy:
         // only the marker preserves them in the bucket.
         if n.has_xattrs() {
             return Ok(OpOutcome::Done);
         }
-        if !matches!(n.phase, Phase::Clean | Phase::Dirty) {
-            return Err(crate::again(crate::why::SEALING));
+        if !matches!(n.flush_phase, FlushPhase::Clean | FlushPhase::Dirty) {
+            return Err(crate::retry_later_error(crate::why::RETRY_REASON_FLUSH_SEALING));
         }
-        let (id, key) = (n.id, self.read().target_key(&n)?);
+        let (id, key) = (n.id, self.reader().s3_key_of_inode(&n)?);
         // Release the key before saving the inode, because the key's expected etag is read from the
         // saved record.
-        let old = n.layout.backing.take();
+        let old = n.layout.backing_object.take();
         if let Some(old) = &old {
-            self.release_key(&old.key, id)?;
+            self.release_s3_key(&old.key, id)?;
         }
-        n.make_implied();
+        n.suppress_s3_marker();
         n.advance_ctime(self.now);
-        self.save(n)?;
-        key.map_or(Ok(()), |key| self.update_delete_decision(&key))?;
+        self.save_inode(n)?;
+        key.map_or(Ok(()), |key| self.recompute_needs_delete(&key))?;
         Ok(OpOutcome::Done)
     }
 }

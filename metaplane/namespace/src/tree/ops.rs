@@ -1,27 +1,27 @@
 //! Operations of clients. Each one checks everything before it changes anything, so a refused
 //! operation changes nothing.
 
-use crate::Reader;
+use crate::StateReader;
 use crate::limits::SYMLINK_BYTES_MAX;
-use crate::state::client_records::Handle;
-use crate::state::counters::Counter;
+use crate::state::client_records::OpenFileHandle;
+use crate::state::counters::StateCounter;
 use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::round_up_to_stripes;
-use crate::state::tables::{Ctx, MOVED_HANDLE_TABLE, be, key};
+use crate::state::tables::{CommandContext, NEW_SHARD_BY_HANDLE_TABLE, be_bytes, key};
 use crate::tree::directory::check_name;
-use crate::users::job::Jobs;
+use crate::users::job::JobCommandHandler;
 use ebb_dataplane_protocol::{GrantMode, HandleId, InodeId, SessionId};
 use ebb_metaplane_protocol::attr::{Permissions, SetAttr, TimeChange};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::job::RESERVED_DIR_NAME;
-use ebb_metaplane_protocol::op::{CommitWrite, HANDLES_PER_RELEASE_MAX, Op, OpenMode};
-use ebb_metaplane_protocol::shards::OutboxEvent;
-use ebb_metaplane_protocol::touches::{NameInDir, Touches};
-use ebb_metaplane_protocol::{FileKind, FsError, FsResult, Time};
+use ebb_metaplane_protocol::op::{HANDLES_PER_RELEASE_MAX, Op, OpenMode, WriteCommitRequest};
+use ebb_metaplane_protocol::shards::ShardMessageEvent;
+use ebb_metaplane_protocol::touches::{NameInDir, OpEffects};
+use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 
-impl Reader<'_> {
+impl StateReader<'_> {
     pub(crate) fn refuse_in_shutdown(&self) -> FsResult<()> {
-        match self.counter(Counter::ShuttingDown)? {
+        match self.counter(StateCounter::ShuttingDown)? {
             0 => Ok(()),
             _ => Err(FsError::ShuttingDown),
         }
@@ -29,30 +29,34 @@ impl Reader<'_> {
 
     /// Checks the names that an operation adds and removes. None may be delegated to another
     /// session, be in a job that has ended (PROTOCOL R87), or be part of a volume's path (R114).
-    fn check_affected_names(&self, session: SessionId, touches: &Touches<'_>) -> FsResult<()> {
+    fn check_names_changed_by_op(
+        &self,
+        session: SessionId,
+        touches: &OpEffects<'_>,
+    ) -> FsResult<()> {
         if touches
             .removed_name
             .is_some_and(|p| p.dir == InodeId::ROOT && p.name == RESERVED_DIR_NAME)
         {
             return Err(crate::users::job::reserved_dir_error());
         }
-        if let Some(inode) = touches.inode
-            && self.covering_delegated_dir(inode, session)?.is_some()
+        if let Some(inode) = touches.target_inode
+            && self.conflicting_delegated_dir_by_id(inode, session)?.is_some()
         {
-            return Err(crate::again(crate::why::DELEGATED_REASON));
+            return Err(crate::retry_later_error(crate::why::RETRY_REASON_DIR_DELEGATED));
         }
         for place in touches.removed_name.into_iter().chain(touches.added_name) {
             let Some(dir) = self.find_inode(place.dir)? else { continue };
-            self.check_names(&dir, session)?;
-            self.check_job_is_open(&dir)?;
+            self.check_not_delegated_to_other(&dir, session)?;
+            self.check_job_dir_accepts_changes(&dir)?;
             if touches.removed_name.is_some() {
-                self.check_not_on_volume_path(&dir, place.name)?;
+                self.check_not_volume_root_or_ancestor(&dir, place.name)?;
             }
             if touches.is_rename()
                 && let Some(moved) = self.entry(place.dir, place.name)?
                 && let Ok(Some(moved)) = self.find_inode(moved)
             {
-                self.check_names(&moved, session)?;
+                self.check_not_delegated_to_other(&moved, session)?;
             }
         }
         Ok(())
@@ -69,17 +73,22 @@ impl Reader<'_> {
         if self.entry(parent, name)?.is_some() {
             return Err(FsError::Exists);
         }
-        self.check_free_name(&dir, name, is_dir)
+        self.check_can_add_name(&dir, name, is_dir)
     }
 
     /// Like [`Self::check_new_name`], for a name that is known not to exist.
-    pub(crate) fn check_free_name(&self, dir: &Inode, name: &[u8], is_dir: bool) -> FsResult<()> {
+    pub(crate) fn check_can_add_name(
+        &self,
+        dir: &Inode,
+        name: &[u8],
+        is_dir: bool,
+    ) -> FsResult<()> {
         check_name(dir.id, name)?;
         if dir.nlink == 0 {
             return Err(FsError::NotFound);
         }
-        self.check_key_length(dir.id, name.len() + usize::from(is_dir))?;
-        self.check_quota(dir, 1, 0)?;
+        self.check_s3_key_length(dir.id, name.len() + usize::from(is_dir))?;
+        self.check_quota_for_adding(dir, 1, 0)?;
         self.refuse_in_shutdown()
     }
 
@@ -98,47 +107,47 @@ impl Reader<'_> {
     }
 }
 
-impl Ctx<'_> {
-    pub(crate) fn op(&mut self, session: SessionId, op: &Op) -> FsResult<OpOutcome> {
-        self.read().check_shard(op)?;
-        self.read().check_writable(session, op)?;
-        self.read().check_affected_names(session, &op.touches())?;
-        match op {
+impl CommandContext<'_> {
+    pub(crate) fn op(&mut self, session: SessionId, apply_client_op: &Op) -> FsResult<OpOutcome> {
+        self.reader().check_op_belongs_to_shard(apply_client_op)?;
+        self.reader().check_writable(session, apply_client_op)?;
+        self.reader().check_names_changed_by_op(session, &apply_client_op.effects())?;
+        match apply_client_op {
             Op::Create { parent, name, mode, uid, gid, exclusive, open } => {
-                let dir = self.read().dir_inode(*parent)?;
-                match self.read().entry(*parent, name)? {
+                let dir = self.reader().dir_inode(*parent)?;
+                match self.reader().entry(*parent, name)? {
                     Some(_) if *exclusive => Err(FsError::Exists),
-                    Some(id) => self.open(session, id, *open),
+                    Some(id) => self.open_file(session, id, *open),
                     None => {
-                        self.read().check_free_name(&dir, name, false)?;
+                        self.reader().check_can_add_name(&dir, name, false)?;
                         if open.write {
-                            self.read().check_quota(&dir, 0, 1)?;
+                            self.reader().check_quota_for_adding(&dir, 0, 1)?;
                         }
                         let owner = Permissions { mode: *mode, uid: *uid, gid: *gid };
                         self.create(session, *parent, name, owner, *open)
                     }
                 }
             }
-            Op::Open { inode, open } => self.open(session, *inode, *open),
+            Op::Open { inode, open } => self.open_file(session, *inode, *open),
             Op::Regrant { handle, write, write_end } => {
-                self.regrant(session, *handle, *write, *write_end)
+                self.renew_handle_grant(session, *handle, *write, *write_end)
             }
             Op::Release { handles } => {
                 if handles.len() > HANDLES_PER_RELEASE_MAX {
                     return Err(FsError::Invalid("too many handles in one request".into()));
                 }
                 for handle in handles {
-                    self.read().check_handle_not_moving(session, *handle)?;
+                    self.reader().check_open_file_not_moving_shards(session, *handle)?;
                 }
                 for handle in handles {
-                    self.close_or_forward(session, *handle)?;
+                    self.close_handle_in_owning_shard(session, *handle)?;
                 }
                 Ok(OpOutcome::Done)
             }
             Op::Commit(c) => self.commit_write(session, c).map(OpOutcome::Attr),
             Op::CreateTmpfile { purpose, dir, .. } => self.create_tmpfile(session, *purpose, *dir),
             Op::Cancel { .. } => Err(FsError::Invalid("the operation was cancelled".into())),
-            Op::Publish(p) => self.publish(session, p),
+            Op::Publish(p) => self.publish_file_atomically(session, p),
             Op::Batch(batch) => self.batch(session, batch),
             Op::Lock { inode, file, lock, wait } => {
                 self.lock(session, *inode, *file, lock, *wait).map(|()| OpOutcome::Done)
@@ -146,19 +155,21 @@ impl Ctx<'_> {
             Op::ReleaseLocks { inode, file } => {
                 self.release_locks(session, *inode, *file).map(|()| OpOutcome::Done)
             }
-            Op::Append { inode, handle } => self.append(session, *inode, *handle),
+            Op::Append { inode, handle } => self.lock_and_open_for_append(session, *inode, *handle),
             Op::BeginJob { label, hints, hold_ms } => {
-                Jobs { ctx: self }.begin_job(session, label, *hints, *hold_ms)
+                JobCommandHandler { context: self }.begin_job(session, label, *hints, *hold_ms)
             }
-            Op::HoldJob { job, hold_ms } => Jobs { ctx: self }.hold_job(session, *job, *hold_ms),
-            Op::EndJob { job } => Jobs { ctx: self }.end_job(*job),
+            Op::HoldJob { job, hold_ms } => {
+                JobCommandHandler { context: self }.renew_job_hold(session, *job, *hold_ms)
+            }
+            Op::EndJob { job } => JobCommandHandler { context: self }.end_job(*job),
             Op::SetAttr { inode, set } => self.set_attr(session, *inode, set),
-            Op::Extend { inode, size } => self.extend(session, *inode, *size),
+            Op::Extend { inode, size } => self.extend_file(session, *inode, *size),
             Op::SetXattr { inode, name, value, how } => {
                 self.set_xattr(*inode, name, value.as_deref(), *how).map(OpOutcome::Attr)
             }
             Op::Mkdir { parent, name, mode, uid, gid } => {
-                self.read().check_new_name(*parent, name, true)?;
+                self.reader().check_new_name(*parent, name, true)?;
                 let kind = FileKind::Directory;
                 let owner = Permissions { mode: *mode, uid: *uid, gid: *gid };
                 let n = self.create_inode(*parent, name, kind, owner, &[])?;
@@ -166,12 +177,14 @@ impl Ctx<'_> {
             }
             Op::MkdirWithoutMarker { parent, name, mode, uid, gid } => {
                 let owner = Permissions { mode: *mode, uid: *uid, gid: *gid };
-                self.mkdir_without_marker(*parent, name, owner)
+                self.mkdir_without_s3_marker(*parent, name, owner)
             }
-            Op::Delete { parent, name, what } => self.delete(session, *parent, name, *what),
+            Op::Delete { parent, name, what } => {
+                self.delete_with_s3_semantics(session, *parent, name, *what)
+            }
             Op::Mknod { parent, name, kind, content, mode, uid, gid } => {
-                self.read().check_new_name(*parent, name, false)?;
-                if !kind.is_valid_inline_content(content) {
+                self.reader().check_new_name(*parent, name, false)?;
+                if !kind.is_valid_content_for_kind(content) {
                     let why = "neither a special file nor a link with a target without NUL";
                     return Err(FsError::Invalid(why.into()));
                 } else if content.len() > SYMLINK_BYTES_MAX {
@@ -184,7 +197,7 @@ impl Ctx<'_> {
             }
             Op::Link { inode, parent, name } => self.link(*inode, *parent, name),
             Op::Unlink { parent, name } => {
-                let n = self.read().existing_name_owner(*parent, name)?;
+                let n = self.reader().load_entry_nofollow_hard_link(*parent, name)?;
                 if n.is_dir() {
                     return Err(FsError::IsDirectory);
                 }
@@ -194,11 +207,11 @@ impl Ctx<'_> {
                 if name == b"." {
                     return Err(FsError::Invalid("rmdir of '.'".into()));
                 }
-                let n = self.read().existing_name_owner(*parent, name)?;
+                let n = self.reader().load_entry_nofollow_hard_link(*parent, name)?;
                 if !n.is_dir() {
                     return Err(FsError::NotDirectory);
                 }
-                self.read().check_removable(&n, session)?;
+                self.reader().check_removable(&n, session)?;
                 self.remove_name(&n)
             }
             Op::Rename { parent, name, new_parent, new_name, flags } => {
@@ -218,10 +231,10 @@ impl Ctx<'_> {
         target: &[u8],
     ) -> FsResult<Inode> {
         let mut n = self.new_inode(parent, name, kind, owner)?;
-        n.target = target.to_vec();
-        n.size = kind.inline_size(target);
+        n.kind_specific_data = target.to_vec();
+        n.size = kind.stat_size_from_content(target);
         if n.is_dir() {
-            let inherited = self.read().inherited_xattrs(parent)?;
+            let inherited = self.reader().inherited_xattrs(parent)?;
             self.put_xattrs(&mut n, &inherited);
         }
         self.insert_new_inode(n.clone())?;
@@ -238,11 +251,11 @@ impl Ctx<'_> {
         owner: Permissions,
     ) -> FsResult<Inode> {
         let id = self.new_inode_id(parent, kind)?;
-        let dir = self.read().inode(parent)?;
+        let dir = self.reader().inode(parent)?;
         let mut n =
             Inode::new(id, kind, parent, name, dir.permissions_for_child(kind, owner), self.now);
-        n.set_in_job(dir.is_in_job());
-        n.volume = self.read().expected_volume_of(&n)?;
+        n.set_in_job_dir(dir.is_in_job_dir());
+        n.volume = self.reader().derive_volume_from_parent(&n)?;
         n.mark_dirty(self.now);
         Ok(n)
     }
@@ -251,9 +264,9 @@ impl Ctx<'_> {
     pub(crate) fn insert_new_inode(&mut self, n: Inode) -> FsResult<()> {
         let (parent, is_dir, below) = (n.parent, n.is_dir(), n.name.len());
         self.put_entry(parent, &n.name, n.id);
-        self.save(LoadedInode::created(n))?;
-        self.touch_dir(parent, i32::from(is_dir))?;
-        self.raise_max_key_length(parent, below + usize::from(is_dir))
+        self.save_inode(LoadedInode::from_new_inode(n))?;
+        self.update_dir_times_and_nlink(parent, i32::from(is_dir))?;
+        self.update_longest_key_suffix(parent, below + usize::from(is_dir))
     }
 
     /// Makes a file and opens it. The caller has checked the name.
@@ -265,48 +278,53 @@ impl Ctx<'_> {
         owner: Permissions,
         open: OpenMode,
     ) -> FsResult<OpOutcome> {
-        self.read().check_handle_limit(session)?;
+        self.reader().check_handle_limit(session)?;
         let mut n = self.new_inode(parent, name, FileKind::File, owner)?;
         let id = n.id;
         if open.write {
-            n.grant_write(0, self.now)?;
+            n.prepare_for_write_grant(0, self.now)?;
         }
         let mode = if open.write { GrantMode::Write } else { GrantMode::Read };
-        let grant = self.read().make_grant(&n, session, mode)?;
-        let (lineage, attr) = (n.layout.lineage, n.attr());
+        let grant = self.reader().make_file_access_grant(&n, session, mode)?;
+        let (object_lineage_at_open, attr) = (n.layout.object_lineage, n.attr());
         self.insert_new_inode(n)?;
-        let handle = Handle { session, inode: id, lineage, write: open.write };
+        let handle = OpenFileHandle {
+            session,
+            inode: id,
+            object_lineage_at_open,
+            was_granted_write_access: open.write,
+        };
         let handle = self.open_handle(&handle)?;
         Ok(OpOutcome::Opened { attr, handle, grant, created: true })
     }
 
-    pub(crate) fn open(
+    pub(crate) fn open_file(
         &mut self,
         session: SessionId,
         inode: InodeId,
         open: OpenMode,
     ) -> FsResult<OpOutcome> {
-        let mut n = self.read().file_inode(inode)?;
-        self.read().check_handle_limit(session)?;
+        let mut n = self.reader().file_inode(inode)?;
+        self.reader().check_handle_limit(session)?;
         // A writer needs the file's complete attributes, so the leader must first fetch them from
         // S3. For a reader, the leader decides whether to fetch them (R108).
-        if !n.attrs_complete && (open.write || open.truncate) {
-            return Err(crate::again(crate::why::ATTRIBUTES));
+        if !n.has_loaded_s3_attrs && (open.write || open.truncate) {
+            return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
         }
         if open.write || open.truncate {
-            self.read().refuse_in_shutdown()?;
-            self.read().check_append_lock(session, inode)?;
+            self.reader().refuse_in_shutdown()?;
+            self.reader().check_append_lock(session, inode)?;
         }
         if open.truncate {
             n.check_resize(0)?;
-            n.lost = false;
+            n.is_data_lost = false;
         }
-        n.refuse_if_lost()?;
+        n.check_data_not_lost()?;
         if open.write && !open.truncate {
-            self.read().check_quota_for_write(&n, 0)?;
+            self.reader().check_quota_for_write(&n, 0)?;
         }
         if open.write {
-            n.check_grant_write(0).or_else(|e| match e {
+            n.check_write_grant_allowed(0).or_else(|e| match e {
                 // The file's current size doesn't matter, because this open truncates it to zero.
                 FsError::TooLarge if open.truncate => Ok(()),
                 e => Err(e),
@@ -320,68 +338,76 @@ impl Ctx<'_> {
             n.record_attr_change(self.now);
         }
         if open.write {
-            n.grant_write(0, self.now)?;
-            n.last.note_use(self.made_at);
+            n.prepare_for_write_grant(0, self.now)?;
+            n.last_command_sequences.record_write_or_lock(self.effective_command_sequence);
         }
         let mode = if open.write { GrantMode::Write } else { GrantMode::Read };
-        let grant = self.read().grant_up_to(&n, session, mode, 0)?;
-        let lineage = n.layout.lineage;
+        let grant = self.reader().make_access_grant_within_quota(&n, session, mode, 0)?;
+        let object_lineage_at_open = n.layout.object_lineage;
         let attr = n.attr();
-        self.save(n)?;
+        self.save_inode(n)?;
         if let Some(notice) = notice {
-            self.queue_primary_notice(notice)?;
+            self.queue_notification_to_primaries(notice)?;
         }
-        let handle = self.open_handle(&Handle { session, inode, lineage, write: open.write })?;
+        let handle = self.open_handle(&OpenFileHandle {
+            session,
+            inode,
+            object_lineage_at_open,
+            was_granted_write_access: open.write,
+        })?;
         Ok(OpOutcome::Opened { attr, handle, grant, created: false })
     }
 
-    pub(crate) fn regrant(
+    pub(crate) fn renew_handle_grant(
         &mut self,
         session: SessionId,
         handle: HandleId,
         write: bool,
         write_end: u64,
     ) -> FsResult<OpOutcome> {
-        self.read().check_handle_here(session, handle)?;
-        let mut h = self.read().handle(session, handle)?.ok_or(FsError::Stale)?;
-        let mut n = self.read().file_inode(h.inode)?;
-        if n.layout.lineage != h.lineage {
+        self.reader().check_handle_in_this_shard(session, handle)?;
+        let mut h = self.reader().handle(session, handle)?.ok_or(FsError::Stale)?;
+        let mut n = self.reader().file_inode(h.inode)?;
+        if n.layout.object_lineage != h.object_lineage_at_open {
             return Err(FsError::Stale);
         }
         if write {
-            self.read().refuse_in_shutdown()?;
-            let reserved = n.alloc_limit;
-            self.read().check_quota_for_write(&n, write_end)?;
-            n.grant_write(write_end, self.now)?;
-            if self.read().has_byte_quota(n.volume) {
+            self.reader().refuse_in_shutdown()?;
+            let reserved = n.write_offset_limit;
+            self.reader().check_quota_for_write(&n, write_end)?;
+            n.prepare_for_write_grant(write_end, self.now)?;
+            if self.reader().has_byte_quota(n.volume) {
                 // Under a quota, undo the doubling of the allocation limit: it would allow more
                 // bytes than the quota check covered.
-                n.alloc_limit = reserved.max(round_up_to_stripes(n.size.max(write_end)));
+                n.write_offset_limit = reserved.max(round_up_to_stripes(n.size.max(write_end)));
             }
-            if !h.write {
-                h.write = true;
+            if !h.was_granted_write_access {
+                h.was_granted_write_access = true;
                 self.put_handle(handle, &h);
             }
         }
         let mode = if write { GrantMode::Write } else { GrantMode::Read };
-        let grant = self.read().grant_up_to(&n, session, mode, write_end)?;
+        let grant = self.reader().make_access_grant_within_quota(&n, session, mode, write_end)?;
         let attr = n.attr();
-        self.save(n)?;
+        self.save_inode(n)?;
         Ok(OpOutcome::Opened { attr, handle, grant, created: false })
     }
 
     /// Closes a handle here, or sends a message to the metadata shard that its file moved to.
-    pub(crate) fn close_or_forward(
+    pub(crate) fn close_handle_in_owning_shard(
         &mut self,
         session: SessionId,
         handle: HandleId,
     ) -> FsResult<()> {
-        match self.read().handle(session, handle)? {
+        match self.reader().handle(session, handle)? {
             Some(h) => self.close_handle(handle, &h),
-            None => match self.read().shard_handle_moved_to(session, handle) {
+            None => match self.reader().new_shard_of_moved_handle(session, handle) {
                 Some(to) => {
-                    self.kv.delete(&key(MOVED_HANDLE_TABLE, &[&be(session.0), &be(handle.0)]));
-                    self.send(to, OutboxEvent::Closed(session, handle))
+                    self.kv.delete(&key(
+                        NEW_SHARD_BY_HANDLE_TABLE,
+                        &[&be_bytes(session.0), &be_bytes(handle.0)],
+                    ));
+                    self.queue_message_to_shard(to, ShardMessageEvent::Closed(session, handle))
                 }
                 None => Ok(()),
             },
@@ -391,25 +417,27 @@ impl Ctx<'_> {
     fn commit_write(
         &mut self,
         session: SessionId,
-        c: &CommitWrite,
+        c: &WriteCommitRequest,
     ) -> FsResult<ebb_metaplane_protocol::Attr> {
-        let mut n = self.read().file_inode(c.inode)?;
-        if !self.read().session_has_open(session, c.inode) {
+        let mut n = self.reader().file_inode(c.inode)?;
+        if !self.reader().is_open_by_session(session, c.inode) {
             return Err(FsError::Stale);
         }
         let before = n.size;
         if n.merge_commit(c, self.now)? {
-            n.record_attr_change_at(c.mtime.unwrap_or(self.now), self.now);
+            n.record_attr_change_with_ctime(c.mtime.unwrap_or(self.now), self.now);
         }
         // Check the quota again: each write grant fitted by itself, but many of them together may
         // far exceed the quota (R123).
         if n.size > before
-            && self.read().is_far_over_quota(n.volume, (n.size - before) * n.copies())
+            && self
+                .reader()
+                .would_be_far_over_quota(n.volume, (n.size - before) * n.times_charged_to_quota())
         {
             return Err(FsError::QuotaExceeded);
         }
         let attr = n.attr();
-        self.save(n)?;
+        self.save_inode(n)?;
         Ok(attr)
     }
 
@@ -419,23 +447,23 @@ impl Ctx<'_> {
         inode: InodeId,
         set: &SetAttr,
     ) -> FsResult<OpOutcome> {
-        let mut n = self.read().inode(inode)?;
-        if n.link_of().is_some() {
+        let mut n = self.reader().inode(inode)?;
+        if n.hard_link_target().is_some() {
             return Err(FsError::Stale);
         }
-        self.read().refuse_in_shutdown()?;
-        if !n.attrs_complete {
-            return Err(crate::again(crate::why::ATTRIBUTES));
+        self.reader().refuse_in_shutdown()?;
+        if !n.has_loaded_s3_attrs {
+            return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
         }
         let mut notice = None;
         if let Some(size) = set.size {
-            self.read().check_append_lock(session, inode)?;
+            self.reader().check_append_lock(session, inode)?;
             match n.kind {
                 FileKind::File => {
-                    n.lost &= size > 0;
-                    n.refuse_if_lost()?;
+                    n.is_data_lost &= size > 0;
+                    n.check_data_not_lost()?;
                     if size > n.size {
-                        self.read().check_quota_for_write(&n, size)?;
+                        self.reader().check_quota_for_write(&n, size)?;
                     }
                     notice = n.resize(size, self.now)?;
                 }
@@ -453,43 +481,48 @@ impl Ctx<'_> {
             }
             n.mtime = self.now;
         }
-        if apply_attrs(&mut n, set, self.now) || set.size.is_some() {
+        if apply_attrs_if_given(&mut n, set, self.now) || set.size.is_some() {
             n.record_attr_change(self.now);
         }
         let attr = n.attr();
-        self.save(n)?;
+        self.save_inode(n)?;
         if let Some(notice) = notice {
-            self.queue_primary_notice(notice)?;
+            self.queue_notification_to_primaries(notice)?;
         }
         Ok(OpOutcome::Attr(attr))
     }
 
     /// Extends a file to `size` bytes, like a write of no bytes at that offset. Does nothing if the
     /// file is already that long.
-    fn extend(&mut self, session: SessionId, inode: InodeId, size: u64) -> FsResult<OpOutcome> {
-        let mut n = self.read().file_inode(inode)?;
+    fn extend_file(
+        &mut self,
+        session: SessionId,
+        inode: InodeId,
+        size: u64,
+    ) -> FsResult<OpOutcome> {
+        let mut n = self.reader().file_inode(inode)?;
         if size > n.size {
-            self.read().refuse_in_shutdown()?;
-            self.read().check_append_lock(session, inode)?;
-            self.read().check_quota_for_write(&n, size)?;
-            n.refuse_if_lost()?;
-            n.grant_write(size, self.now)?;
+            self.reader().refuse_in_shutdown()?;
+            self.reader().check_append_lock(session, inode)?;
+            self.reader().check_quota_for_write(&n, size)?;
+            n.check_data_not_lost()?;
+            n.prepare_for_write_grant(size, self.now)?;
             (n.size, n.mtime) = (size, self.now);
             n.renew_etag();
             n.record_attr_change(self.now);
         }
         let attr = n.attr();
-        self.save(n)?;
+        self.save_inode(n)?;
         Ok(OpOutcome::Attr(attr))
     }
 
     /// Removes an inode's directory entry, and deletes the inode if nothing else refers to it. The
     /// same command schedules the delete of its S3 object and its data (I6).
     pub(crate) fn remove_name(&mut self, n: &LoadedInode) -> FsResult<OpOutcome> {
-        let key = self.read().target_key(n)?;
+        let key = self.reader().s3_key_of_inode(n)?;
         self.delete_entry(n.parent, &n.name);
-        self.touch_dir(n.parent, -i32::from(n.is_dir()))?;
-        self.drop_name(n.id, key.as_deref())?;
+        self.update_dir_times_and_nlink(n.parent, -i32::from(n.is_dir()))?;
+        self.unlink_inode(n.id, key.as_deref())?;
         Ok(OpOutcome::Done)
     }
 }
@@ -497,31 +530,38 @@ impl Ctx<'_> {
 impl Inode {
     /// Applies a writer's report of end offsets, mtime and attributes to the inode. Returns whether
     /// anything changed. After an error the inode is unchanged.
-    pub(crate) fn merge_commit(&mut self, c: &CommitWrite, now: Time) -> FsResult<bool> {
-        if c.end_offsets.iter().any(|&(g, end)| end > self.alloc_limit || g > self.generation) {
+    pub(crate) fn merge_commit(
+        &mut self,
+        c: &WriteCommitRequest,
+        now: UnixNanos,
+    ) -> FsResult<bool> {
+        if c.end_offsets_by_generation
+            .iter()
+            .any(|&(g, end)| end > self.write_offset_limit || g > self.write_generation)
+        {
             return Err(FsError::Invalid("no grant covers these writes".into()));
         }
-        if c.set.size.is_some() {
+        if c.attr_changes.size.is_some() {
             return Err(FsError::Invalid("a commit sets no size".into()));
         }
         let before = self.size;
-        for &(generation, end) in &c.end_offsets {
-            self.merge_end_offset(generation, end);
+        for &(generation, end) in &c.end_offsets_by_generation {
+            self.grow_size_to_written_end_offset(generation, end);
         }
-        if !c.end_offsets.is_empty() {
+        if !c.end_offsets_by_generation.is_empty() {
             self.renew_etag();
         }
         if let Some(t) = c.mtime {
             self.mtime = t;
         }
-        let attrs = apply_attrs(self, &c.set, now);
+        let attrs = apply_attrs_if_given(self, &c.attr_changes, now);
         Ok(attrs || c.mtime.is_some() || self.size != before)
     }
 }
 
 /// Applies the mode, owner and times of a `setattr` to an inode, but not the size. Returns whether
 /// any of them was given.
-fn apply_attrs(n: &mut Inode, set: &SetAttr, now: Time) -> bool {
+fn apply_attrs_if_given(n: &mut Inode, set: &SetAttr, now: UnixNanos) -> bool {
     let time = |t: TimeChange| match t {
         TimeChange::Now => now,
         TimeChange::At(t) => t,

@@ -5,28 +5,30 @@
 //! Such a tmpfile (a *reserved* file) is open and dirty from the start (I2). If its session ends
 //! first, it is fenced and removed like any unlinked file.
 
-use crate::Reader;
-use crate::state::client_records::Handle;
+use crate::StateReader;
+use crate::state::client_records::OpenFileHandle;
 use crate::state::inode::{Inode, LoadedInode};
-use crate::state::inode_parts::inline_data_weight;
-use crate::state::tables::Ctx;
+use crate::state::inode_parts::charged_inline_data_bytes;
+use crate::state::tables::CommandContext;
 use crate::tree::directory::check_name;
 use ebb_dataplane_protocol::{GrantMode, HandleId, InlineData, InodeId, SessionId};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::job::TmpfilePurpose;
+use ebb_metaplane_protocol::job::TmpfileDestination;
 use ebb_metaplane_protocol::object::HEADERS_XATTR;
-use ebb_metaplane_protocol::op::{CommitWrite, Name, Publish, Replace, Source};
+use ebb_metaplane_protocol::op::{
+    EntryName, NewFileContentSource, PublishFileRequest, ReplaceCondition, WriteCommitRequest,
+};
 use ebb_metaplane_protocol::xattr::{self, XattrMode};
-use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Time};
+use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, UnixNanos};
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// Loads the tmpfile that a handle has open. Fails if the file has a name, or ever had one.
     fn tmpfile_of_handle(
         &self,
         session: SessionId,
         handle: HandleId,
-        commit: &CommitWrite,
+        commit: &WriteCommitRequest,
     ) -> FsResult<LoadedInode> {
         let handle = self.handle(session, handle)?.filter(|h| h.inode == commit.inode);
         let n = self.file_inode(handle.ok_or(FsError::Stale)?.inode)?;
@@ -46,8 +48,8 @@ impl Reader<'_> {
         // policy's pool. A file can't change its pool.
         let needs_other_pool = self
             .replication_policy(dir)?
-            .is_some_and(|copies| copies.pool() != Some(file.id.pool()));
-        if needs_other_pool || file.is_in_job() && !dir.is_in_job() {
+            .is_some_and(|copies| copies.pg_pool_index() != Some(file.id.pg_pool_index()));
+        if needs_other_pool || file.is_in_job_dir() && !dir.is_in_job_dir() {
             return Err(FsError::CrossDevice);
         }
         self.check_quota_for_tmpfile_link(file, dir)
@@ -55,27 +57,29 @@ impl Reader<'_> {
 
     /// Checks whether a new file may get this name, under the condition `replace`. Returns the
     /// existing inode that the file would replace, if any.
-    fn check_replacing(
+    fn check_replace_condition(
         &self,
         dir: &Inode,
         name: &[u8],
-        replace: Replace,
+        replace: ReplaceCondition,
     ) -> FsResult<Option<LoadedInode>> {
         self.refuse_in_shutdown()?;
-        let Some(old) = self.name_owner(dir.id, name)? else {
-            if let Replace::Version(..) = replace {
+        let Some(old) = self.lookup_nofollow_hard_link(dir.id, name)? else {
+            if let ReplaceCondition::Version(..) = replace {
                 return Err(FsError::NotFound);
             }
-            return self.check_free_name(dir, name, false).map(|()| None);
+            return self.check_can_add_name(dir, name, false).map(|()| None);
         };
         let n = self.inode(old)?;
         // Compare with the file that clients see under this name. `n` may be the hidden inode of a
         // hard link.
         let shown = || self.lookup_existing(dir.id, name).map(|file| (file.id, file.ctime));
         match replace {
-            Replace::Any => {}
-            Replace::Version(inode, ctime) if shown()? == (inode, ctime) => {}
-            Replace::Nothing | Replace::Version(..) => return Err(FsError::Exists),
+            ReplaceCondition::Any => {}
+            ReplaceCondition::Version(inode, ctime) if shown()? == (inode, ctime) => {}
+            ReplaceCondition::Nothing | ReplaceCondition::Version(..) => {
+                return Err(FsError::Exists);
+            }
         }
         if n.is_dir() {
             return Err(FsError::IsDirectory);
@@ -84,64 +88,81 @@ impl Reader<'_> {
     }
 }
 
-impl Ctx<'_> {
+impl CommandContext<'_> {
     /// Creates a tmpfile for a directory, and opens it for writing.
     pub(crate) fn create_tmpfile(
         &mut self,
         session: SessionId,
-        purpose: TmpfilePurpose,
+        purpose: TmpfileDestination,
         dir: InodeId,
     ) -> FsResult<OpOutcome> {
-        self.read().refuse_in_shutdown()?;
-        self.read().check_handle_limit(session)?;
-        let dir = self.read().dir_inode(dir)?;
-        self.read().check_quota(&dir, 0, 1)?;
-        let pool = match self.read().replication_policy(&dir)? {
-            Some(_) => self.pool_for(dir.id, FileKind::File)?,
-            None => self.maps().open_memory_pool_if(purpose == TmpfilePurpose::JobInMemory)?,
+        self.reader().refuse_in_shutdown()?;
+        self.reader().check_handle_limit(session)?;
+        let dir = self.reader().dir_inode(dir)?;
+        self.reader().check_quota_for_adding(&dir, 0, 1)?;
+        let pool = match self.reader().replication_policy(&dir)? {
+            Some(_) => self.choose_pg_pool_for_new_inode(dir.id, FileKind::File)?,
+            None => self
+                .cluster_map_editor()
+                .ensure_memory_pg_pool_if_wanted(purpose == TmpfileDestination::JobInMemory)?,
         };
-        let id = self.new_inode_id_in(pool, InodeId::ROOT, FileKind::File)?;
+        let id = self.new_inode_id_in_pool(pool, InodeId::ROOT, FileKind::File)?;
         let mut n =
             Inode::new(id, FileKind::File, InodeId::ROOT, b"", Permissions::default(), self.now);
-        (n.nlink, n.volume) = (0, self.read().volume_of(&dir)?);
-        n.set_in_job(purpose != TmpfilePurpose::Bucket);
-        n.grant_write(0, self.now)?;
-        let grant = self.read().make_grant(&n, session, GrantMode::Write)?;
-        let (attr, lineage) = (n.attr(), n.layout.lineage);
-        self.save(LoadedInode::created(n))?;
-        let handle = self.open_handle(&Handle { session, inode: id, lineage, write: true })?;
+        (n.nlink, n.volume) = (0, self.reader().volume_of(&dir)?);
+        n.set_in_job_dir(purpose != TmpfileDestination::Bucket);
+        n.prepare_for_write_grant(0, self.now)?;
+        let grant = self.reader().make_file_access_grant(&n, session, GrantMode::Write)?;
+        let (attr, object_lineage_at_open) = (n.attr(), n.layout.object_lineage);
+        self.save_inode(LoadedInode::from_new_inode(n))?;
+        let handle = self.open_handle(&OpenFileHandle {
+            session,
+            inode: id,
+            object_lineage_at_open,
+            was_granted_write_access: true,
+        })?;
         Ok(OpOutcome::Opened { attr, handle, grant, created: true })
     }
 
     /// Creates a file with all its bytes in one step, from inline data or from a written tmpfile.
     /// All checks come before the first change, so a failure changes nothing.
-    pub(crate) fn publish(&mut self, session: SessionId, p: &Publish) -> FsResult<OpOutcome> {
-        let (r, owner) = (self.read(), Permissions { mode: p.mode, uid: p.uid, gid: p.gid });
-        let is_object = matches!(p.source, Source::Reserved { object: Some(_), .. });
-        let dir = match r.dir_inode(p.parent) {
+    pub(crate) fn publish_file_atomically(
+        &mut self,
+        session: SessionId,
+        p: &PublishFileRequest,
+    ) -> FsResult<OpOutcome> {
+        let (r, owner) = (self.reader(), Permissions { mode: p.mode, uid: p.uid, gid: p.gid });
+        let is_object =
+            matches!(p.content_source, NewFileContentSource::Reserved { object: Some(_), .. });
+        let dir = match r.dir_inode(p.parent_dir) {
             // Only the directory is gone, not the uploaded tmpfile. ENOENT makes the gateway create
             // the directory again and retry (R127).
             Err(FsError::Stale) if is_object => return Err(FsError::NotFound),
             dir => dir?,
         };
-        check_name(p.parent, &p.name)?;
-        r.check_job_is_open(&dir)?;
-        let replaced = r.check_replacing(&dir, &p.name, p.replace)?;
-        let s3_key = replaced.as_ref().map(|old| r.target_key(old)).transpose()?.flatten();
-        let attr = match &p.source {
-            Source::InlineData(inline_data) if inline_data.0.len() > InlineData::BYTES_MAX => {
+        check_name(p.parent_dir, &p.name)?;
+        r.check_job_dir_accepts_changes(&dir)?;
+        let replaced = r.check_replace_condition(&dir, &p.name, p.replace_condition)?;
+        let s3_key = replaced.as_ref().map(|old| r.s3_key_of_inode(old)).transpose()?.flatten();
+        let attr = match &p.content_source {
+            NewFileContentSource::InlineData(inline_data)
+                if inline_data.0.len() > InlineData::BYTES_MAX =>
+            {
                 return Err(FsError::TooLarge);
             }
-            Source::InlineData(inline_data) => {
-                r.check_quota(&dir, 0, inline_data.0.len() as u64)?;
-                r.check_space_for_inline_data(inline_data_weight(inline_data.0.len()), &dir)?;
-                let mut n = self.new_inode(p.parent, &p.name, FileKind::File, owner)?;
+            NewFileContentSource::InlineData(inline_data) => {
+                r.check_quota_for_adding(&dir, 0, inline_data.0.len() as u64)?;
+                r.check_space_for_inline_data(
+                    charged_inline_data_bytes(inline_data.0.len()),
+                    &dir,
+                )?;
+                let mut n = self.new_inode(p.parent_dir, &p.name, FileKind::File, owner)?;
                 self.set_inline_data(&mut n, inline_data);
                 let attr = n.attr();
                 self.insert_new_inode(n)?;
                 attr
             }
-            Source::Reserved { handle, commit, object } => {
+            NewFileContentSource::Reserved { handle, commit, object } => {
                 let mut n = r.tmpfile_of_handle(session, *handle, commit)?;
                 let Permissions { mode, uid, gid } =
                     dir.permissions_for_child(FileKind::File, owner);
@@ -151,18 +172,23 @@ impl Ctx<'_> {
                 r.check_tmpfile_can_be_linked(&dir, &n)?;
                 if let Some(object) = object {
                     let mut xattrs = Vec::new();
-                    if let Some(headers) = &object.headers {
-                        xattr::change(&mut xattrs, HEADERS_XATTR, Some(headers), XattrMode::Any)?;
+                    if let Some(headers) = &object.encoded_headers {
+                        xattr::set_or_remove_xattr(
+                            &mut xattrs,
+                            HEADERS_XATTR,
+                            Some(headers),
+                            XattrMode::Any,
+                        )?;
                     }
                     n.etag = object.etag;
                     self.put_xattrs(&mut n, &xattrs);
                 }
                 let at = commit.mtime.unwrap_or(self.now);
-                self.link_tmpfile(n, p.parent, p.name.clone(), at, is_object)?
+                self.link_tmpfile(n, p.parent_dir, p.name.clone(), at, is_object)?
             }
         };
         if let Some(old) = replaced {
-            self.drop_name(old.id, s3_key.as_deref())?;
+            self.unlink_inode(old.id, s3_key.as_deref())?;
         }
         Ok(OpOutcome::Attr(attr))
     }
@@ -173,29 +199,33 @@ impl Ctx<'_> {
         &mut self,
         mut n: LoadedInode,
         parent: InodeId,
-        name: Name,
-        at: Time,
+        name: EntryName,
+        at: UnixNanos,
         is_object: bool,
     ) -> FsResult<Attr> {
         (n.parent, n.name, n.nlink) = (parent, name.clone(), 1);
-        n.volume = self.read().expected_volume_of(&n)?;
-        let in_job = self.read().belongs_to_job(&n)?;
-        n.set_in_job(in_job);
-        n.record_attr_change_at(at, self.now);
-        n.dirty_since = self.now;
-        let (id, attr, backed) = (n.id, n.attr(), n.layout.backing.is_some());
-        self.save(n)?;
+        n.volume = self.reader().derive_volume_from_parent(&n)?;
+        let in_job = self.reader().belongs_to_job(&n)?;
+        n.set_in_job_dir(in_job);
+        n.record_attr_change_with_ctime(at, self.now);
+        n.dirtied_at = self.now;
+        let (id, attr, backed) = (n.id, n.attr(), n.layout.backing_object.is_some());
+        self.save_inode(n)?;
         self.put_entry(parent, &name, id);
         match is_object {
             true => self.touch_dir_without_dirtying(parent, 0)?,
-            false => self.touch_dir(parent, 0)?,
+            false => self.update_dir_times_and_nlink(parent, 0)?,
         }
-        self.raise_max_key_length(parent, name.len())?;
+        self.update_longest_key_suffix(parent, name.len())?;
         if backed {
             // The tmpfile was already uploaded to a temporary key, when its data node was drained.
             // Its object will move to the new name's key, so no delete may stay scheduled there.
-            let s3_key = self.read().key_in(&self.read().prefix_of(parent)?, &name, false)?;
-            self.update_delete_decision(&s3_key)?;
+            let s3_key = self.reader().join_s3_key(
+                &self.reader().s3_prefix_of_dir(parent)?,
+                &name,
+                false,
+            )?;
+            self.recompute_needs_delete(&s3_key)?;
         }
         Ok(attr)
     }

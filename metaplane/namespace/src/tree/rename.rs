@@ -3,11 +3,11 @@
 //! The tree changes at once. The moved inode keeps its object at the old key, and is dirty until
 //! that has moved. A replaced inode is deleted; the next store at its key uses its etag.
 
-use crate::Reader;
-use crate::limits::PREFIX_BYTES_MAX;
+use crate::StateReader;
+use crate::limits::DELEGATED_DIR_PREFIX_BYTES_MAX;
 use crate::state::inode::Inode;
-use crate::state::inode_parts::Origin;
-use crate::state::tables::Ctx;
+use crate::state::inode_parts::S3ListingState;
+use crate::state::tables::CommandContext;
 use crate::tree::directory::check_name;
 use ebb_dataplane_protocol::{InodeId, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
@@ -15,15 +15,17 @@ use ebb_metaplane_protocol::op::{RENAME_EXCHANGE, RENAME_NOREPLACE};
 use ebb_metaplane_protocol::touches::NameInDir;
 use ebb_metaplane_protocol::{FsError, FsResult};
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// Checks that a directory is empty, in S3 too.
     pub(crate) fn check_empty(&self, n: &Inode) -> FsResult<()> {
         if self.has_entries(n.id) {
             return Err(self.dir_not_empty_error(n.id)?);
         }
         match &n.dir {
-            Some(d) if d.origin != Origin::Complete => Err(crate::again(crate::why::LISTING)),
-            _ => self.check_all_mappable(n.id),
+            Some(d) if d.s3_listing_state != S3ListingState::Complete => {
+                Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_LISTING))
+            }
+            _ => self.check_no_unmappable_s3_keys_below(n.id),
         }
     }
 
@@ -44,9 +46,9 @@ impl Reader<'_> {
     }
 
     /// Whether `dir` is `of`, or is below it.
-    fn is_within(&self, dir: InodeId, of: InodeId) -> FsResult<bool> {
+    fn is_dir_in_subtree(&self, dir: InodeId, subtree_root: InodeId) -> FsResult<bool> {
         let mut at = dir;
-        while at != of {
+        while at != subtree_root {
             if at == InodeId::ROOT {
                 return Ok(false);
             }
@@ -57,25 +59,25 @@ impl Reader<'_> {
 
     /// Checks whether an inode may be renamed into the directory `to`: no S3 key may become too
     /// long, and a directory's subtree must be completely listed.
-    fn check_move(&self, n: &Inode, to: InodeId, name: &[u8]) -> FsResult<()> {
-        let Some(d) = &n.dir else { return self.check_key_length(to, name.len()) };
-        if d.incomplete > 0 {
-            return Err(crate::again(crate::why::LISTING));
+    fn check_rename_into_dir(&self, n: &Inode, to: InodeId, name: &[u8]) -> FsResult<()> {
+        let Some(d) = &n.dir else { return self.check_s3_key_length(to, name.len()) };
+        if d.unlisted_dir_count > 0 {
+            return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_LISTING));
         }
-        self.check_all_mappable(n.id)?;
-        let below = name.len() + 1 + d.deepest as usize;
-        self.check_key_length(to, below)?;
+        self.check_no_unmappable_s3_keys_below(n.id)?;
+        let below = name.len() + 1 + d.longest_key_suffix_bytes as usize;
+        self.check_s3_key_length(to, below)?;
         // Clients with delegations may have created longer paths that they haven't reported yet. So
         // near the key length limit, recall the delegations first.
-        let is_long = self.prefix_of(to)?.len() + below > PREFIX_BYTES_MAX;
-        match is_long && !self.delegates(n.volume)?.is_empty() {
-            true => Err(crate::again(crate::why::DELEGATED_BELOW)),
+        let is_long = self.s3_prefix_of_dir(to)?.len() + below > DELEGATED_DIR_PREFIX_BYTES_MAX;
+        match is_long && !self.delegation_holders_and_epochs(n.volume)?.is_empty() {
+            true => Err(crate::retry_later_error(crate::why::RETRY_REASON_SUBTREE_DELEGATED)),
             false => Ok(()),
         }
     }
 }
 
-impl Ctx<'_> {
+impl CommandContext<'_> {
     pub(crate) fn rename(
         &mut self,
         session: SessionId,
@@ -88,16 +90,16 @@ impl Ctx<'_> {
         if flags & !(RENAME_EXCHANGE | RENAME_NOREPLACE) != 0 || (exchange && no_replace) {
             return Err(FsError::Invalid("rename flags".into()));
         }
-        self.read().refuse_in_shutdown()?;
-        let source = self.read().existing_name_owner(from.dir, from.name)?;
-        let dir = self.read().dir_inode(to.dir)?;
+        self.reader().refuse_in_shutdown()?;
+        let source = self.reader().load_entry_nofollow_hard_link(from.dir, from.name)?;
+        let dir = self.reader().dir_inode(to.dir)?;
         if dir.nlink == 0 {
             return Err(FsError::NotFound);
         }
-        self.read().check_same_volume(&source, &dir)?;
+        self.reader().check_same_volume(&source, &dir)?;
         check_name(to.dir, to.name)?;
-        let target = match self.read().name_owner(to.dir, to.name)? {
-            Some(id) => Some(self.read().inode(id)?),
+        let target = match self.reader().lookup_nofollow_hard_link(to.dir, to.name)? {
+            Some(id) => Some(self.reader().inode(id)?),
             None => None,
         };
         match &target {
@@ -106,59 +108,62 @@ impl Ctx<'_> {
             _ => {}
         }
         let cycle = || FsError::Invalid("a directory can't move into itself".into());
-        if source.is_dir() && self.read().is_within(to.dir, source.id)? {
+        if source.is_dir() && self.reader().is_dir_in_subtree(to.dir, source.id)? {
             return Err(cycle());
         }
         if let Some(t) = &target {
-            if t.is_dir() && self.read().is_within(from.dir, t.id)? {
+            if t.is_dir() && self.reader().is_dir_in_subtree(from.dir, t.id)? {
                 return Err(if exchange { cycle() } else { FsError::NotEmpty });
             }
             // A rename between two names of one file does nothing.
-            if t.file_id() == source.file_id() {
+            if t.stat_inode_id() == source.stat_inode_id() {
                 return Ok(OpOutcome::Done);
             }
             if !exchange {
-                self.read().check_rename_target(session, source.is_dir(), t)?;
+                self.reader().check_rename_target(session, source.is_dir(), t)?;
             }
         }
-        self.read().check_move(&source, to.dir, to.name)?;
-        let old_key = self.read().target_key(&source)?;
-        let new_prefix_key =
-            self.read().key_in(&self.read().prefix_of(to.dir)?, to.name, source.is_dir())?;
+        self.reader().check_rename_into_dir(&source, to.dir, to.name)?;
+        let old_key = self.reader().s3_key_of_inode(&source)?;
+        let new_key = self.reader().join_s3_key(
+            &self.reader().s3_prefix_of_dir(to.dir)?,
+            to.name,
+            source.is_dir(),
+        )?;
 
         if exchange && let Some(t) = target {
-            self.read().check_move(&t, from.dir, from.name)?;
-            let target_key = self.read().target_key(&t)?;
-            self.put_entry_of(from.dir, from.name, &t);
-            self.put_entry_of(to.dir, to.name, &source);
+            self.reader().check_rename_into_dir(&t, from.dir, from.name)?;
+            let target_key = self.reader().s3_key_of_inode(&t)?;
+            self.put_dir_entry_for_inode(from.dir, from.name, &t);
+            self.put_dir_entry_for_inode(to.dir, to.name, &source);
             self.set_new_name(&source, to, old_key.as_deref())?;
             self.set_new_name(&t, from, target_key.as_deref())?;
             let (s, t) = (i32::from(source.is_dir()), i32::from(t.is_dir()));
-            self.touch_dir(from.dir, t - s)?;
-            self.touch_dir(to.dir, s - t)?;
+            self.update_dir_times_and_nlink(from.dir, t - s)?;
+            self.update_dir_times_and_nlink(to.dir, s - t)?;
             if let Some(k) = target_key {
-                self.update_delete_decision(&k)?;
+                self.recompute_needs_delete(&k)?;
             }
         } else {
             self.delete_entry(from.dir, from.name);
-            self.put_entry_of(to.dir, to.name, &source);
+            self.put_dir_entry_for_inode(to.dir, to.name, &source);
             self.set_new_name(&source, to, old_key.as_deref())?;
             let is_dir = i32::from(source.is_dir());
-            self.touch_dir(from.dir, -is_dir)?;
-            self.touch_dir(to.dir, is_dir)?;
+            self.update_dir_times_and_nlink(from.dir, -is_dir)?;
+            self.update_dir_times_and_nlink(to.dir, is_dir)?;
             if let Some(t) = target {
-                self.drop_name(t.id, Some(&new_prefix_key))?;
+                self.unlink_inode(t.id, Some(&new_key))?;
                 if t.is_dir() {
-                    self.update(to.dir, |d| d.nlink = d.nlink.saturating_sub(1))?;
+                    self.update_inode(to.dir, |d| d.nlink = d.nlink.saturating_sub(1))?;
                 }
             }
         }
         // Both paths have changed, so decide again whether the S3 objects at the old key and at the
         // new key must be deleted.
         if let Some(k) = old_key {
-            self.update_delete_decision(&k)?;
+            self.recompute_needs_delete(&k)?;
         }
-        self.update_delete_decision(&new_prefix_key)?;
+        self.recompute_needs_delete(&new_key)?;
         Ok(OpOutcome::Done)
     }
 
@@ -171,20 +176,20 @@ impl Ctx<'_> {
         old_key: Option<&str>,
     ) -> FsResult<()> {
         let now = self.now;
-        self.update(n.id, |n| {
+        self.update_inode(n.id, |n| {
             n.parent = to.dir;
             n.name = to.name.to_vec();
             n.advance_ctime(now);
             n.mark_dirty(now);
         })?;
-        if let Some(file) = n.link_of() {
-            self.update(file, |n| n.advance_ctime(now))?;
+        if let Some(file) = n.hard_link_target() {
+            self.update_inode(file, |n| n.advance_ctime(now))?;
         }
         let below = match &n.dir {
-            Some(d) => to.name.len() + 1 + d.deepest as usize,
+            Some(d) => to.name.len() + 1 + d.longest_key_suffix_bytes as usize,
             None => to.name.len(),
         };
-        self.raise_max_key_length(to.dir, below)?;
+        self.update_longest_key_suffix(to.dir, below)?;
         match old_key {
             Some(prefix) if n.is_dir() => self.queue_dir_rename_walk(n.id, prefix.to_owned()),
             _ => Ok(()),

@@ -5,14 +5,14 @@
 //! writes them into the object's metadata. A HEAD of an object returns them. So they are limited to
 //! what fits there ([`xattr::XATTRS_TEXT_BYTES_MAX`]).
 
-use crate::Reader;
+use crate::StateReader;
 use crate::state::inode::Inode;
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{Copies, InodeId, codec};
+use ebb_dataplane_protocol::{InodeId, ReplicationPolicy, codec};
 use ebb_metaplane_protocol::xattr::{self, XattrMode, Xattrs};
 use ebb_metaplane_protocol::{Attr, FsResult};
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// The extended attributes of an inode.
     pub(crate) fn xattrs(&self, n: &Inode) -> FsResult<Xattrs> {
         if !n.has_xattrs() {
@@ -25,18 +25,20 @@ impl Reader<'_> {
     /// Reads and validates the stored record of an inode's extended attributes. `None`: there is no
     /// record.
     pub(crate) fn xattr_record(&self, inode: InodeId) -> FsResult<Option<Xattrs>> {
-        let Some(bytes) = self.0.get(&key(XATTR_TABLE, &[&be(inode.0)])) else { return Ok(None) };
+        let Some(bytes) = self.0.get(&key(XATTR_TABLE, &[&be_bytes(inode.0)])) else {
+            return Ok(None);
+        };
         let xattrs: Xattrs = codec::decode(&bytes).map_err(|_| corrupt("extended attributes"))?;
         // Valid records aren't empty, are in order, and fit into an object's metadata.
-        let text = xattr::text(&xattrs);
-        match !xattrs.is_empty() && xattr::of_text(&text).as_ref() == Some(&xattrs) {
+        let text = xattr::encode_xattrs(&xattrs);
+        match !xattrs.is_empty() && xattr::decode_xattrs(&text).as_ref() == Some(&xattrs) {
             true => Ok(Some(xattrs)),
             false => Err(corrupt("extended attributes")),
         }
     }
 }
 
-impl Ctx<'_> {
+impl CommandContext<'_> {
     /// Sets an extended attribute, or removes it.
     pub(crate) fn set_xattr(
         &mut self,
@@ -45,18 +47,20 @@ impl Ctx<'_> {
         value: Option<&[u8]>,
         how: XattrMode,
     ) -> FsResult<Attr> {
-        let mut n = self.read().inode(inode)?;
-        self.read().refuse_in_shutdown()?;
-        if !n.attrs_complete {
-            return Err(crate::again(crate::why::ATTRIBUTES));
+        let mut n = self.reader().inode(inode)?;
+        self.reader().refuse_in_shutdown()?;
+        if !n.has_loaded_s3_attrs {
+            return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
         }
-        let mut xattrs = self.read().xattrs(&n)?;
-        let before = xattr::copies_of(&xattrs);
-        xattr::change(&mut xattrs, name, value, how)?;
-        let copies = xattr::copies_of(&xattrs);
+        let mut xattrs = self.reader().xattrs(&n)?;
+        let before = xattr::replicas_setting(&xattrs);
+        xattr::set_or_remove_xattr(&mut xattrs, name, value, how)?;
+        let copies = xattr::replicas_setting(&xattrs);
         if name == xattr::REPLICAS_XATTR && copies != before {
-            self.read().check_policy(&n, copies)?;
-            self.maps().create_pool_groups(copies.and_then(Copies::pool).unwrap_or(0))?;
+            self.reader().check_replication_policy_change(&n, copies)?;
+            self.cluster_map_editor().create_pgs_of_pool(
+                copies.and_then(ReplicationPolicy::pg_pool_index).unwrap_or(0),
+            )?;
         }
         // The root directory can't have this setting: it has no marker object to store it in, and
         // each metadata shard has a root directory of its own.
@@ -64,20 +68,20 @@ impl Ctx<'_> {
             && value.is_some()
             && (!n.is_dir() || n.id == InodeId::ROOT)
         {
-            return crate::nodes::map::refused(
+            return crate::nodes::map::invalid_request_error(
                 "user.ebb.durability is for directories below the root",
             );
         }
         self.put_xattrs(&mut n, &xattrs);
         n.record_attr_change(self.now);
         let attr = n.attr();
-        self.save(n)?;
+        self.save_inode(n)?;
         Ok(attr)
     }
 
     /// Replaces all extended attributes of an inode that is about to be saved.
     pub(crate) fn put_xattrs(&mut self, n: &mut Inode, xattrs: &[(Vec<u8>, Vec<u8>)]) {
-        let place = key(XATTR_TABLE, &[&be(n.id.0)]);
+        let place = key(XATTR_TABLE, &[&be_bytes(n.id.0)]);
         if !xattrs.is_empty() {
             self.kv.put(&place, &codec::encode(&xattrs.to_vec()));
         } else if n.has_xattrs() {
@@ -89,24 +93,24 @@ impl Ctx<'_> {
     /// Repairs a record of extended attributes for `ebb fsck`. A valid record whose inode lacks the
     /// flag for it is kept, and flushed to S3. An invalid or orphaned record is deleted.
     pub(crate) fn repair_xattrs(&mut self, inode: InodeId) -> FsResult<()> {
-        let n = self.read().find_inode(inode)?;
-        match (n, self.read().xattr_record(inode)) {
+        let n = self.reader().find_inode(inode)?;
+        match (n, self.reader().xattr_record(inode)) {
             (Some(mut n), Ok(Some(_))) if !n.has_xattrs() => {
                 n.set_has_xattrs(true);
                 n.record_attr_change(self.now);
-                self.save(n)
+                self.save_inode(n)
             }
             (Some(n), Ok(_)) if n.has_xattrs() => Ok(()),
             (n, _) => {
-                self.kv.delete(&key(XATTR_TABLE, &[&be(inode.0)]));
-                n.map_or(Ok(()), |n| self.handle_missing_xattrs(n))
+                self.kv.delete(&key(XATTR_TABLE, &[&be_bytes(inode.0)]));
+                n.map_or(Ok(()), |n| self.repair_inode_missing_xattrs(n))
             }
         }
     }
 
     /// Repairs an inode whose record of extended attributes is missing. If the inode is clean and
     /// has an S3 object, its attributes will be read from that object again.
-    pub(crate) fn handle_missing_xattrs(
+    pub(crate) fn repair_inode_missing_xattrs(
         &mut self,
         mut n: crate::state::inode::LoadedInode,
     ) -> FsResult<()> {
@@ -114,9 +118,11 @@ impl Ctx<'_> {
             return Ok(());
         }
         n.set_has_xattrs(false);
-        if n.phase == crate::state::dirtiness::Phase::Clean && n.layout.backing.is_some() {
-            n.attrs_complete = false;
+        if n.flush_phase == crate::state::dirtiness::FlushPhase::Clean
+            && n.layout.backing_object.is_some()
+        {
+            n.has_loaded_s3_attrs = false;
         }
-        self.save(n)
+        self.save_inode(n)
     }
 }

@@ -8,20 +8,20 @@
 //! each inode number that it has (R152). Bytes are checked at the grant, not at the write: a client
 //! may write to the end of a file's last 16 MiB without a new grant.
 
-use crate::Reader;
-use crate::state::counters::Counter;
+use crate::StateReader;
+use crate::state::counters::StateCounter;
 use crate::state::inode::{Inode, LoadedInode};
-use crate::state::inode_parts::{Charge, Usage, inline_data_weight};
+use crate::state::inode_parts::{InodeQuotaCharge, QuotaUsage, charged_inline_data_bytes};
 use crate::state::tables::*;
-use ebb_dataplane_protocol::{Grant, GrantMode, SessionId, VolumeId, codec};
-use ebb_metaplane_protocol::user_table::Limits;
+use ebb_dataplane_protocol::{FileAccessGrant, GrantMode, SessionId, VolumeId, codec};
+use ebb_metaplane_protocol::user_table::QuotaLimits;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// A volume with fewer free bytes or names than this is nearly full. Its directories aren't
 /// delegated, so that the leader checks each create against the quota.
-const NEARLY_FULL_HEADROOM: Limits = Limits { bytes: 256 << 20, names: 4_096 };
+const NEARLY_FULL_HEADROOM: QuotaLimits = QuotaLimits { bytes: 256 << 20, names: 4_096 };
 
 /// Lower bound of a volume's limit on unlinked files that are still open. That limit is the
 /// volume's quota of names, or this number if it is higher.
@@ -33,91 +33,108 @@ pub const QUOTA_OVERRUN_BYTES_MAX: u64 = 1 << 30;
 /// Quota that is set aside for sessions with delegations, which may add these names and bytes
 /// without asking the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) struct Reserved {
-    pub(crate) names: u64,
-    pub(crate) inline_bytes: u64,
+pub(crate) struct ReservedQuota {
+    pub(crate) dir_entry_count: u64,
+    pub(crate) inline_data_bytes: u64,
 }
 
-/// The quota that is set aside for one session with delegations: the amount `each` in every one of
+/// The quota that is set aside for one session with delegations: the amount `amount_per_account` in every one of
 /// `accounts`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Reservation {
-    pub(crate) accounts: BTreeSet<VolumeId>,
-    pub(crate) each: Reserved,
+pub(crate) struct SessionQuotaReservation {
+    pub(crate) charged_volumes: BTreeSet<VolumeId>,
+    pub(crate) amount_per_account: ReservedQuota,
 }
 
-impl Usage {
-    pub(crate) fn parts(self) -> [u64; 5] {
-        [self.names, self.bytes, self.unlinked_bytes, self.unlinked_files, self.inline_bytes]
+impl QuotaUsage {
+    pub(crate) fn to_amounts(self) -> [u64; 5] {
+        [
+            self.dir_entry_count,
+            self.file_bytes,
+            self.unlinked_bytes,
+            self.unlinked_file_count,
+            self.inline_data_bytes,
+        ]
     }
 
     /// Returns the difference between this usage and `before`, field by field, in the order of
-    /// [`Self::parts`].
-    pub(crate) fn since(self, before: Self) -> [i64; 5] {
-        std::array::from_fn(|i| self.parts()[i].wrapping_sub(before.parts()[i]) as i64)
+    /// [`Self::to_amounts`].
+    pub(crate) fn amount_deltas_since(self, before: Self) -> [i64; 5] {
+        std::array::from_fn(|i| self.to_amounts()[i].wrapping_sub(before.to_amounts()[i]) as i64)
     }
 
-    pub(crate) fn add(&mut self, by: [i64; 5]) {
-        let sums = std::array::from_fn(|i| self.parts()[i].saturating_add_signed(by[i]));
-        [self.names, self.bytes, self.unlinked_bytes, self.unlinked_files, self.inline_bytes] =
-            sums;
+    pub(crate) fn add_amount_deltas(&mut self, by: [i64; 5]) {
+        let sums = std::array::from_fn(|i| self.to_amounts()[i].saturating_add_signed(by[i]));
+        [
+            self.dir_entry_count,
+            self.file_bytes,
+            self.unlinked_bytes,
+            self.unlinked_file_count,
+            self.inline_data_bytes,
+        ] = sums;
     }
 }
 
 /// The quota account of a volume: its limits, its usage, what is reserved for delegations, and its
 /// usage meter for the bill.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
-pub(crate) struct Account {
-    pub(crate) limits: Limits,
-    pub(crate) used: Usage,
-    pub(crate) reserved: Reserved,
-    pub(crate) meter: crate::users::bill::UsageMeter,
+pub(crate) struct QuotaAccount {
+    pub(crate) limits: QuotaLimits,
+    pub(crate) used: QuotaUsage,
+    pub(crate) reserved_for_delegations: ReservedQuota,
+    pub(crate) billing_meter: crate::users::bill::UsageMeter,
 }
 
 /// Returns the id of the account whose limits apply to a volume. That is the volume's own, except
 /// that all jobs of a user share one account.
-pub fn quota_account(volume: VolumeId) -> VolumeId {
-    volume.job_owner().map_or(volume, VolumeId::of_jobs)
+pub fn volume_with_quota_limits(volume: VolumeId) -> VolumeId {
+    volume.owner_if_job_volume().map_or(volume, VolumeId::all_jobs_pseudo_volume)
 }
 
 /// Returns the ids of the quota accounts that an inode of this volume is charged to: the volume's
 /// own, and for a job also that of all its owner's jobs.
-pub(crate) fn accounts_of(volume: VolumeId) -> impl Iterator<Item = VolumeId> {
-    let of_jobs = volume.job_owner().map(VolumeId::of_jobs);
+pub(crate) fn charged_quota_account_ids(volume: VolumeId) -> impl Iterator<Item = VolumeId> {
+    let of_jobs = volume.owner_if_job_volume().map(VolumeId::all_jobs_pseudo_volume);
     (volume != VolumeId::NONE).then_some(volume).into_iter().chain(of_jobs)
 }
 
 impl Inode {
     /// Returns how often the file's size counts toward the quota: once per name, because each hard
     /// link is a full copy in the bucket.
-    pub(crate) fn copies(&self) -> u64 {
+    pub(crate) fn times_charged_to_quota(&self) -> u64 {
         u64::from(self.nlink.max(1))
     }
 
-    pub(crate) fn charge(&self) -> Charge {
-        let (bytes, is_named) = (self.used_bytes() * self.copies(), self.nlink > 0);
-        let unlinked_bytes = if is_named { 0 } else { bytes };
-        Charge {
+    pub(crate) fn quota_charge(&self) -> InodeQuotaCharge {
+        let (file_bytes, is_named) =
+            (self.used_bytes() * self.times_charged_to_quota(), self.nlink > 0);
+        let unlinked_bytes = if is_named { 0 } else { file_bytes };
+        InodeQuotaCharge {
             volume: self.volume,
-            usage: Usage {
-                names: is_named.into(),
-                bytes,
+            usage: QuotaUsage {
+                dir_entry_count: is_named.into(),
+                file_bytes,
                 unlinked_bytes,
-                unlinked_files: (!is_named).into(),
-                inline_bytes: inline_data_weight(self.layout.inline_bytes as usize),
+                unlinked_file_count: (!is_named).into(),
+                inline_data_bytes: charged_inline_data_bytes(
+                    self.layout.inline_data_bytes as usize,
+                ),
             },
         }
     }
 }
 
-impl Reader<'_> {
-    pub(crate) fn account(&self, volume: VolumeId) -> FsResult<Option<Account>> {
-        let record = self.0.get(&key(ACCOUNT_TABLE, &[&be(volume.0)]));
+impl StateReader<'_> {
+    pub(crate) fn quota_account(&self, volume: VolumeId) -> FsResult<Option<QuotaAccount>> {
+        let record = self.0.get(&key(QUOTA_ACCOUNT_TABLE, &[&be_bytes(volume.0)]));
         record.map(|v| codec::decode(&v).map_err(|_| corrupt("account"))).transpose()
     }
 
-    fn accounts(&self, volume: VolumeId) -> impl Iterator<Item = FsResult<Account>> {
-        accounts_of(volume).filter_map(|id| self.account(id).transpose())
+    fn charged_quota_accounts(
+        &self,
+        volume: VolumeId,
+    ) -> impl Iterator<Item = FsResult<QuotaAccount>> {
+        charged_quota_account_ids(volume).filter_map(|id| self.quota_account(id).transpose())
     }
 
     /// Checks that a volume's quota has room for more `names` and `bytes`. `own` is the size of the
@@ -125,17 +142,28 @@ impl Reader<'_> {
     ///
     /// Returns `Again` if only other unlinked files are in the way: such a file has often been
     /// closed already, and its client reports that a moment later.
-    fn check_space(&self, volume: VolumeId, names: u64, bytes: u64, own: u64) -> FsResult<()> {
+    fn check_quota_headroom(
+        &self,
+        volume: VolumeId,
+        names: u64,
+        bytes: u64,
+        own_unlinked_bytes: u64,
+    ) -> FsResult<()> {
         let fits = |used: u64, more: u64, most: u64| more == 0 || used.saturating_add(more) <= most;
         let mut answer = Ok(());
-        for account in self.accounts(volume) {
-            let Account { limits, used, .. } = account?;
-            let staying = used.bytes.saturating_sub(used.unlinked_bytes.saturating_sub(own));
-            if !fits(used.names, names, limits.names) || !fits(staying, bytes, limits.bytes) {
+        for account in self.charged_quota_accounts(volume) {
+            let QuotaAccount { limits, used, .. } = account?;
+            let staying = used
+                .file_bytes
+                .saturating_sub(used.unlinked_bytes.saturating_sub(own_unlinked_bytes));
+            if !fits(used.dir_entry_count, names, limits.names)
+                || !fits(staying, bytes, limits.bytes)
+            {
                 return Err(FsError::QuotaExceeded);
             }
-            if !fits(used.bytes, bytes, limits.bytes) {
-                answer = Err(crate::again(crate::why::UNLINKED));
+            if !fits(used.file_bytes, bytes, limits.bytes) {
+                answer =
+                    Err(crate::retry_later_error(crate::why::RETRY_REASON_UNLINKED_FILE_QUOTA));
             }
         }
         answer
@@ -144,52 +172,72 @@ impl Reader<'_> {
     /// Whether a volume is nearly full, so that clients must not decide creates there without a
     /// request.
     pub fn is_nearly_full(&self, volume: VolumeId) -> bool {
-        self.check_space(volume, NEARLY_FULL_HEADROOM.names, NEARLY_FULL_HEADROOM.bytes, 0).is_err()
-            || self.has_max_unlinked_files(volume) != Ok(false)
+        self.check_quota_headroom(volume, NEARLY_FULL_HEADROOM.names, NEARLY_FULL_HEADROOM.bytes, 0)
+            .is_err()
+            || self.is_at_unlinked_file_limit(volume) != Ok(false)
     }
 
     /// Whether `bytes` exceeds the byte limit of a quota account. False if the account doesn't
     /// exist.
     pub fn is_over_quota(&self, account: VolumeId, bytes: u64) -> bool {
-        self.account(account).is_ok_and(|a| a.is_some_and(|a| bytes > a.limits.bytes))
+        self.quota_account(account).is_ok_and(|a| a.is_some_and(|a| bytes > a.limits.bytes))
     }
 
     /// Whether a quota limits the bytes in a volume.
     pub(crate) fn has_byte_quota(&self, volume: VolumeId) -> bool {
-        self.accounts(volume).any(|account| account.is_ok_and(|a| a.limits.bytes != u64::MAX))
+        self.charged_quota_accounts(volume)
+            .any(|account| account.is_ok_and(|a| a.limits.bytes != u64::MAX))
     }
 
     /// Checks that the quota of a directory's volume has room for more `names` and `bytes`.
-    pub(crate) fn check_quota(&self, dir: &Inode, names: u64, bytes: u64) -> FsResult<()> {
-        self.check_space(dir.volume, names, bytes, 0)?;
-        self.check_unreserved(dir.volume, names)?;
-        match self.has_max_unlinked_files(dir.volume)? {
-            true => Err(crate::again(crate::why::UNLINKED)),
+    pub(crate) fn check_quota_for_adding(
+        &self,
+        dir: &Inode,
+        names: u64,
+        bytes: u64,
+    ) -> FsResult<()> {
+        self.check_quota_headroom(dir.volume, names, bytes, 0)?;
+        self.check_quota_after_reservations(dir.volume, names)?;
+        match self.is_at_unlinked_file_limit(dir.volume)? {
+            true => Err(crate::retry_later_error(crate::why::RETRY_REASON_UNLINKED_FILE_QUOTA)),
             false => Ok(()),
         }
     }
 
     /// Whether a volume has reached its limit of unlinked files that are still open. They are
     /// limited because even an empty file occupies records.
-    fn has_max_unlinked_files(&self, volume: VolumeId) -> FsResult<bool> {
-        let is_full =
-            |a: Account| a.used.unlinked_files >= a.limits.names.max(UNLINKED_FILES_LIMIT_MIN);
-        Ok(self.account(quota_account(volume))?.is_some_and(is_full))
+    fn is_at_unlinked_file_limit(&self, volume: VolumeId) -> FsResult<bool> {
+        let is_full = |a: QuotaAccount| {
+            a.used.unlinked_file_count >= a.limits.names.max(UNLINKED_FILES_LIMIT_MIN)
+        };
+        Ok(self.quota_account(volume_with_quota_limits(volume))?.is_some_and(is_full))
     }
 
     /// Returns `Again` if `names` more names would fit a volume's quota only without the names
     /// reserved for delegations. The leader then recalls the delegations, which frees the unused
     /// ones.
-    pub(crate) fn check_unreserved(&self, volume: VolumeId, names: u64) -> FsResult<()> {
-        let id = quota_account(volume);
-        let Some(Account { limits, used, reserved, .. }) = self.account(id)? else { return Ok(()) };
-        let names_left = limits.names.saturating_sub(used.names);
-        let is_in_the_way =
-            (1..=names_left).contains(&names) && names + reserved.names > names_left;
+    pub(crate) fn check_quota_after_reservations(
+        &self,
+        volume: VolumeId,
+        names: u64,
+    ) -> FsResult<()> {
+        let id = volume_with_quota_limits(volume);
+        let Some(QuotaAccount { limits, used, reserved_for_delegations, .. }) =
+            self.quota_account(id)?
+        else {
+            return Ok(());
+        };
+        let names_left = limits.names.saturating_sub(used.dir_entry_count);
+        let is_in_the_way = (1..=names_left).contains(&names)
+            && names + reserved_for_delegations.dir_entry_count > names_left;
         // Wait only if there is a delegation to recall: a repair may have removed a session and
         // left its reservation behind.
-        match is_in_the_way && !self.delegates(id)?.is_empty() {
-            true => Err(crate::again(&format!("{}{}", crate::why::RESERVED, id.0))),
+        match is_in_the_way && !self.delegation_holders_and_epochs(id)?.is_empty() {
+            true => Err(crate::retry_later_error(&format!(
+                "{}{}",
+                crate::why::RETRY_REASON_QUOTA_RESERVED,
+                id.0
+            ))),
             false => Ok(()),
         }
     }
@@ -197,9 +245,13 @@ impl Reader<'_> {
     /// Returns how many more names may be reserved for delegations in a quota account. Some names
     /// are never reserved, so that ordinary creates rarely wait for a recall. `None`: names are
     /// unlimited.
-    pub(crate) fn reservable_names(&self, account: VolumeId) -> FsResult<Option<u64>> {
-        let limited = self.account(account)?.filter(|a| a.limits.names != u64::MAX);
-        let taken = |a: &Account| a.used.names + a.reserved.names + NEARLY_FULL_HEADROOM.names;
+    pub(crate) fn reservable_dir_entry_count(&self, account: VolumeId) -> FsResult<Option<u64>> {
+        let limited = self.quota_account(account)?.filter(|a| a.limits.names != u64::MAX);
+        let taken = |a: &QuotaAccount| {
+            a.used.dir_entry_count
+                + a.reserved_for_delegations.dir_entry_count
+                + NEARLY_FULL_HEADROOM.names
+        };
         Ok(limited.map(|a| a.limits.names.saturating_sub(taken(&a))))
     }
 
@@ -208,10 +260,10 @@ impl Reader<'_> {
         // Require at least one free byte for an empty file, because its grant lets the client write
         // without another quota check.
         let more = end.saturating_sub(n.size).max(u64::from(n.size == 0));
-        self.check_space(
+        self.check_quota_headroom(
             n.volume,
             0,
-            more.saturating_mul(n.copies()),
+            more.saturating_mul(n.times_charged_to_quota()),
             if n.nlink == 0 { n.size } else { 0 },
         )
     }
@@ -222,96 +274,118 @@ impl Reader<'_> {
         n: &LoadedInode,
         dir: &Inode,
     ) -> FsResult<()> {
-        let Charge { volume, usage } = n.saved_charge();
-        let counted = if volume == dir.volume { usage.bytes } else { 0 };
-        self.check_space(dir.volume, 0, n.size.saturating_sub(counted), counted)
+        let InodeQuotaCharge { volume, usage } = n.old_quota_charge();
+        let counted = if volume == dir.volume { usage.file_bytes } else { 0 };
+        self.check_quota_headroom(dir.volume, 0, n.size.saturating_sub(counted), counted)
     }
 
     /// Whether `bytes` more would put a volume over its quota by more than
     /// [`QUOTA_OVERRUN_BYTES_MAX`]. Well-behaved clients never get that far: they return their
     /// delegations when the volume is nearly full, and report their writes each second.
-    pub fn is_far_over_quota(&self, volume: VolumeId, bytes: u64) -> bool {
-        self.accounts(volume).flatten().any(|Account { limits, used, .. }| {
-            used.bytes.saturating_add(bytes) > limits.bytes.saturating_add(QUOTA_OVERRUN_BYTES_MAX)
-        })
+    pub fn would_be_far_over_quota(&self, volume: VolumeId, bytes: u64) -> bool {
+        self.charged_quota_accounts(volume).flatten().any(
+            |QuotaAccount { limits, used, .. }| {
+                used.file_bytes.saturating_add(bytes)
+                    > limits.bytes.saturating_add(QUOTA_OVERRUN_BYTES_MAX)
+            },
+        )
     }
 
     /// Builds a grant for a file. Under a byte quota, a write grant reaches only to the end of the
     /// stripe with `end` or the file's size, even if the file's allocation limit is higher.
-    pub(crate) fn grant_up_to(
+    pub(crate) fn make_access_grant_within_quota(
         &self,
         n: &Inode,
         session: SessionId,
         mode: GrantMode,
         end: u64,
-    ) -> FsResult<Grant> {
-        let mut grant = self.make_grant(n, session, mode)?;
+    ) -> FsResult<FileAccessGrant> {
+        let mut grant = self.make_file_access_grant(n, session, mode)?;
         if mode == GrantMode::Write && self.has_byte_quota(n.volume) {
-            grant.alloc_limit = grant
-                .alloc_limit
+            grant.write_offset_limit = grant
+                .write_offset_limit
                 .min(crate::state::inode_parts::round_up_to_stripes(n.size.max(end)));
         }
         Ok(grant)
     }
 }
 
-impl AccountEditor<'_> {
-    pub(crate) fn put(&mut self, volume: VolumeId, account: &Account) {
-        self.kv.put(&key(ACCOUNT_TABLE, &[&be(volume.0)]), &codec::encode(account));
+impl QuotaAccountEditor<'_> {
+    pub(crate) fn put_account(&mut self, volume: VolumeId, account: &QuotaAccount) {
+        self.kv.put(&key(QUOTA_ACCOUNT_TABLE, &[&be_bytes(volume.0)]), &codec::encode(account));
     }
 
     /// Makes sure that a volume has an account with these limits.
-    pub(crate) fn open(&mut self, volume: VolumeId, limits: Limits) {
-        let known = self.read().account(volume).ok().flatten();
+    pub(crate) fn upsert_account_limits(&mut self, volume: VolumeId, limits: QuotaLimits) {
+        let known = self.reader().quota_account(volume).ok().flatten();
         if known.is_none_or(|account| account.limits != limits) {
-            self.put(volume, &Account { limits, ..known.unwrap_or_default() });
+            self.put_account(volume, &QuotaAccount { limits, ..known.unwrap_or_default() });
         }
     }
 
-    pub(crate) fn close(&mut self, volume: VolumeId) {
-        self.kv.delete(&key(ACCOUNT_TABLE, &[&be(volume.0)]));
+    pub(crate) fn delete_account(&mut self, volume: VolumeId) {
+        self.kv.delete(&key(QUOTA_ACCOUNT_TABLE, &[&be_bytes(volume.0)]));
     }
 
-    /// Adds the differences `by` (see [`Usage::since`]) to the usage of one quota account, if the
+    /// Adds the differences `by` (see [`QuotaUsage::amount_deltas_since`]) to the usage of one quota account, if the
     /// account exists.
-    pub(crate) fn add(&mut self, volume: VolumeId, by: [i64; 5]) -> FsResult<()> {
-        if let Some(mut account) = self.read().account(volume)? {
-            account.advance_usage_meter(self.now);
-            account.used.add(by);
-            account.meter.peak_bytes = account.meter.peak_bytes.max(account.used.bytes);
-            self.put(volume, &account);
+    pub(crate) fn add_usage_deltas(&mut self, volume: VolumeId, by: [i64; 5]) -> FsResult<()> {
+        if let Some(mut account) = self.reader().quota_account(volume)? {
+            account.accumulate_usage_until(self.now);
+            account.used.add_amount_deltas(by);
+            account.billing_meter.peak_bytes =
+                account.billing_meter.peak_bytes.max(account.used.file_bytes);
+            self.put_account(volume, &account);
         }
         Ok(())
     }
 
     /// Updates the quota accounts after the amount reserved for a session's delegations has changed
     /// from `old` to `new`.
-    pub(crate) fn reserve(&mut self, old: &Reservation, new: &Reservation) -> FsResult<()> {
-        for id in old.accounts.union(&new.accounts) {
-            let part = |r: &Reservation| r.accounts.contains(id).then_some(r.each);
+    pub(crate) fn replace_session_reservation(
+        &mut self,
+        old: &SessionQuotaReservation,
+        new: &SessionQuotaReservation,
+    ) -> FsResult<()> {
+        for id in old.charged_volumes.union(&new.charged_volumes) {
+            let part = |r: &SessionQuotaReservation| {
+                r.charged_volumes.contains(id).then_some(r.amount_per_account)
+            };
             let (old, new) = (part(old).unwrap_or_default(), part(new).unwrap_or_default());
             if old != new
-                && let Some(mut account) = self.read().account(*id)?
+                && let Some(mut account) = self.reader().quota_account(*id)?
             {
-                let Reserved { names, inline_bytes } = &mut account.reserved;
-                *names = names.saturating_sub(old.names) + new.names;
-                *inline_bytes = inline_bytes.saturating_sub(old.inline_bytes) + new.inline_bytes;
-                self.put(*id, &account);
+                let ReservedQuota { dir_entry_count, inline_data_bytes } =
+                    &mut account.reserved_for_delegations;
+                *dir_entry_count =
+                    dir_entry_count.saturating_sub(old.dir_entry_count) + new.dir_entry_count;
+                *inline_data_bytes =
+                    inline_data_bytes.saturating_sub(old.inline_data_bytes) + new.inline_data_bytes;
+                self.put_account(*id, &account);
             }
         }
-        let sum = |r: &Reservation| (r.each.inline_bytes * r.accounts.len() as u64) as i64;
-        self.kv.add(Counter::ReservedInlineBytes, sum(new) - sum(old)).map(drop)
+        let sum = |r: &SessionQuotaReservation| {
+            (r.amount_per_account.inline_data_bytes * r.charged_volumes.len() as u64) as i64
+        };
+        self.kv.add_to_counter(StateCounter::ReservedInlineBytes, sum(new) - sum(old)).map(drop)
     }
 
     /// Updates the accounts after a change of an inode's name, size or volume.
-    pub(crate) fn replace_inode_charge(&mut self, old: Charge, new: Charge) -> FsResult<()> {
+    pub(crate) fn replace_inode_quota_charge(
+        &mut self,
+        old: InodeQuotaCharge,
+        new: InodeQuotaCharge,
+    ) -> FsResult<()> {
         let mut before = old.usage;
         if old.volume != new.volume {
-            let by = Usage::default().since(std::mem::take(&mut before));
-            accounts_of(old.volume).try_for_each(|id| self.add(id, by))?;
+            let by = QuotaUsage::default().amount_deltas_since(std::mem::take(&mut before));
+            charged_quota_account_ids(old.volume)
+                .try_for_each(|id| self.add_usage_deltas(id, by))?;
         }
         if new.usage != before {
-            accounts_of(new.volume).try_for_each(|id| self.add(id, new.usage.since(before)))?;
+            charged_quota_account_ids(new.volume).try_for_each(|id| {
+                self.add_usage_deltas(id, new.usage.amount_deltas_since(before))
+            })?;
         }
         Ok(())
     }

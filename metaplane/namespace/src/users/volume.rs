@@ -9,33 +9,35 @@
 //! A job is a volume whose directory got its stamp from [`crate::users::job`]. A file without a
 //! name keeps the stamp that it has.
 
-use crate::Reader;
-use crate::state::counters::Counter;
+use crate::StateReader;
+use crate::state::counters::StateCounter;
 use crate::state::inode::{Inode, LoadedInode};
-use crate::state::inode_parts::Directory;
+use crate::state::inode_parts::DirInodeState;
 use crate::state::tables::*;
 use ebb_dataplane_protocol::{
     FILE_BYTES_MAX, HandleId, Incarnation, InodeId, SessionId, VolumeId, codec,
 };
-use ebb_metaplane_protocol::flush::PrimaryNotice;
-use ebb_metaplane_protocol::user_table::{Limits, UserTable, VolumeUsageInShard, is_within};
+use ebb_metaplane_protocol::flush::NotificationToPrimary;
+use ebb_metaplane_protocol::user_table::{
+    QuotaLimits, UserTable, VolumeUsageInShard, is_path_within,
+};
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Returns the store key under which the volume at a path is recorded. It is also the key prefix of
 /// all volumes below that path. `prefix` ends with a slash.
-fn path_key(prefix: &[u8]) -> Vec<u8> {
+fn volume_path_table_key(prefix: &[u8]) -> Vec<u8> {
     key(VOLUME_PATH_TABLE, &[prefix])
 }
 
 /// Builds the records of [`VOLUME_PATH_TABLE`] for a user table. They map each volume's path to its
 /// id.
-pub(crate) fn paths_of(user_table: &UserTable) -> BTreeMap<Vec<u8>, Vec<u8>> {
-    let place = |path: &str| path_key(format!("{path}/").as_bytes());
-    user_table.volumes.iter().map(|v| (place(&v.path), be(v.id.0).to_vec())).collect()
+pub(crate) fn volume_path_table_records(user_table: &UserTable) -> BTreeMap<Vec<u8>, Vec<u8>> {
+    let place = |path: &str| volume_path_table_key(format!("{path}/").as_bytes());
+    user_table.volumes.iter().map(|v| (place(&v.path), be_bytes(v.id.0).to_vec())).collect()
 }
 
-impl Reader<'_> {
+impl StateReader<'_> {
     /// All users and volumes.
     pub fn user_table(&self) -> FsResult<UserTable> {
         let Some(record) = self.0.get(&[USER_TABLE]) else { return Ok(UserTable::default()) };
@@ -44,26 +46,26 @@ impl Reader<'_> {
 
     /// The user table's version, without reading the user table.
     pub fn user_table_version(&self) -> FsResult<u64> {
-        self.counter(Counter::UserTable)
+        self.counter(StateCounter::UserTable)
     }
 
     /// Whether the background pass that corrects the inodes' volume ids is running. Until it ends,
     /// stored volume ids may be wrong.
-    pub fn is_volume_pass_running(&self) -> FsResult<bool> {
-        Ok(self.counter(Counter::StampFrom)? != 0)
+    pub fn is_reassigning_inode_volumes(&self) -> FsResult<bool> {
+        Ok(self.counter(StateCounter::StampFrom)? != 0)
     }
 
     fn has_volumes(&self) -> FsResult<bool> {
-        Ok(self.counter(Counter::Volumes)? != 0)
+        Ok(self.counter(StateCounter::Volumes)? != 0)
     }
 
     /// Finds the volume that contains the directory `dir`, or its subdirectory `name` if given.
     /// Uses the path, not the stored volume ids.
-    fn volume_by_path(&self, dir: InodeId, name: Option<&[u8]>) -> FsResult<VolumeId> {
+    fn volume_containing_dir(&self, dir: InodeId, name: Option<&[u8]>) -> FsResult<VolumeId> {
         let mut prefix = Vec::new();
         for name in self.path_of(dir)?.iter().map(Vec::as_slice).chain(name) {
             prefix.extend(name.iter().chain(b"/"));
-            if let Some(id) = self.0.get(&path_key(&prefix)) {
+            if let Some(id) = self.0.get(&volume_path_table_key(&prefix)) {
                 return u64_at(&id, 0).map(VolumeId);
             }
         }
@@ -72,23 +74,23 @@ impl Reader<'_> {
 
     /// The volume that an inode is in.
     pub(crate) fn volume_of(&self, n: &Inode) -> FsResult<VolumeId> {
-        if !n.has_key() || !self.is_volume_pass_running()? {
+        if !n.has_s3_key() || !self.is_reassigning_inode_volumes()? {
             return Ok(n.volume);
         }
-        self.volume_by_path(n.parent, n.is_dir().then_some(&n.name))
+        self.volume_containing_dir(n.parent, n.is_dir().then_some(&n.name))
     }
 
     /// Returns the volume id that an inode should have, according to its parent directory and its
     /// name.
-    pub(crate) fn expected_volume_of(&self, n: &Inode) -> FsResult<VolumeId> {
+    pub(crate) fn derive_volume_from_parent(&self, n: &Inode) -> FsResult<VolumeId> {
         if n.nlink == 0 || n.id == InodeId::ROOT {
             return Ok(n.volume);
         }
         let Some(dir) = self.find_inode(n.parent)? else { return Ok(n.volume) };
         match self.volume_of(&dir)? {
-            VolumeId::NONE if dir.is_in_job() => Ok(n.volume),
+            VolumeId::NONE if dir.is_in_job_dir() => Ok(n.volume),
             VolumeId::NONE if n.is_dir() && self.has_volumes()? => {
-                self.volume_by_path(dir.id, Some(&n.name))
+                self.volume_containing_dir(dir.id, Some(&n.name))
             }
             volume => Ok(volume),
         }
@@ -102,7 +104,7 @@ impl Reader<'_> {
 
     /// The volume of the file that a session's handle has open.
     pub fn volume_of_handle(&self, session: SessionId, handle: HandleId) -> FsResult<VolumeId> {
-        self.check_handle_here(session, handle)?;
+        self.check_handle_in_this_shard(session, handle)?;
         self.volume_of_inode(self.handle(session, handle)?.ok_or(FsError::Stale)?.inode)
     }
 
@@ -113,18 +115,18 @@ impl Reader<'_> {
         session: SessionId,
         handle: HandleId,
     ) -> FsResult<Option<InodeId>> {
-        Ok(self.handle(session, handle)?.filter(|h| !h.write).map(|h| h.inode))
+        Ok(self.handle(session, handle)?.filter(|h| !h.was_granted_write_access).map(|h| h.inode))
     }
 
     /// Scans up to `limit` open handles from the cursor `from`, and returns the files that are open
     /// for writing, each with its volume. Advances `from`, which is `None` at the end.
-    pub fn written_files(
+    pub fn scan_files_open_for_write(
         &self,
         from: &mut Option<Vec<u8>>,
         limit: usize,
     ) -> FsResult<Vec<(InodeId, VolumeId)>> {
         let page = self.scan_prefix(&[SESSION_HANDLE_TABLE], from.as_deref(), limit);
-        *from = page.last().map(|(k, _)| after(k));
+        *from = page.last().map(|(k, _)| successor_key(k));
         let mut files = Vec::new();
         for (k, _) in page.iter().filter(|(_, write)| write.first() == Some(&1)) {
             files.extend(self.find_inode(InodeId(u64_at(k, 9)?))?.map(|n| (n.id, n.volume)));
@@ -134,36 +136,44 @@ impl Reader<'_> {
 
     /// Whether this metadata shard created an inode in the cluster's current incarnation, and has
     /// deleted it since.
-    pub fn has_deleted(&self, inode: InodeId) -> FsResult<bool> {
-        let incarnation = Incarnation(self.counter(Counter::Incarnation)? as u16);
-        let number = inode.0 & ((1 << InodeId::COUNTER_BITS) - 1);
-        Ok(inode == InodeId::new(inode.origin(), incarnation, number)
-            && number <= self.counter(Counter::NextInode)?
+    pub fn was_inode_deleted_in_this_shard(&self, inode: InodeId) -> FsResult<bool> {
+        let incarnation = Incarnation(self.counter(StateCounter::Incarnation)? as u16);
+        let number = inode.0 & ((1 << InodeId::INODE_COUNTER_BITS) - 1);
+        Ok(inode == InodeId::new(inode.pool_and_shard(), incarnation, number)
+            && number <= self.counter(StateCounter::NextInode)?
             && self.inode(inode).err() == Some(FsError::Stale))
     }
 
     /// Fails with EBUSY if this name is a volume's top directory, or an ancestor of one. Such a
     /// name can't be removed, renamed or replaced.
-    pub(crate) fn check_not_on_volume_path(&self, dir: &Inode, name: &[u8]) -> FsResult<()> {
+    pub(crate) fn check_not_volume_root_or_ancestor(
+        &self,
+        dir: &Inode,
+        name: &[u8],
+    ) -> FsResult<()> {
         if !self.has_volumes()? || self.volume_of(dir)? != VolumeId::NONE {
             return Ok(());
         }
-        let prefix = [self.prefix_of(dir.id)?.as_bytes(), name, b"/"].concat();
-        if self.any_with_prefix(&path_key(&prefix)) { Err(FsError::Busy) } else { Ok(()) }
+        let prefix = [self.s3_prefix_of_dir(dir.id)?.as_bytes(), name, b"/"].concat();
+        if self.has_key_with_prefix(&volume_path_table_key(&prefix)) {
+            Err(FsError::Busy)
+        } else {
+            Ok(())
+        }
     }
 
     /// Refuses to give an inode a name in a directory of another volume. The exception is a tmpfile
     /// from outside of all volumes: its client may have created it before the volume existed.
     pub(crate) fn check_same_volume(&self, n: &Inode, dir: &Inode) -> FsResult<()> {
         let from = self.volume_of(n)?;
-        let is_free = n.nlink == 0 && self.account(from)?.is_none();
+        let is_free = n.nlink == 0 && self.quota_account(from)?.is_none();
         if is_free || from == self.volume_of(dir)? { Ok(()) } else { Err(FsError::CrossDevice) }
     }
 
     /// Checks that a name may take part in a rename between metadata shards: it must be neither
     /// inside a volume nor on the path to one.
-    pub(crate) fn check_outside_volumes(&self, dir: &Inode, name: &[u8]) -> FsResult<()> {
-        self.check_not_on_volume_path(dir, name)?;
+    pub(crate) fn check_name_outside_all_volumes(&self, dir: &Inode, name: &[u8]) -> FsResult<()> {
+        self.check_not_volume_root_or_ancestor(dir, name)?;
         match self.volume_of(dir)? {
             VolumeId::NONE => Ok(()),
             _ => Err(FsError::CrossDevice),
@@ -171,7 +181,7 @@ impl Reader<'_> {
     }
 
     /// Returns the directory at a path, if this metadata shard has its inode. Doesn't ask S3.
-    fn known_directory(&self, path: &str) -> FsResult<Option<LoadedInode>> {
+    fn find_local_dir_by_path(&self, path: &str) -> FsResult<Option<LoadedInode>> {
         let mut at = InodeId::ROOT;
         for name in path.split('/') {
             let Some(next) = self.entry(at, name.as_bytes())? else { return Ok(None) };
@@ -182,21 +192,21 @@ impl Reader<'_> {
 
     /// Scans up to `limit` more hard links, from `from` on. Returns the path of a link that is
     /// inside `path` while its file is outside, or the reverse. `from` is `None` at the end.
-    pub fn find_link_across_path(
+    pub fn find_hard_link_crossing_subtree(
         &self,
         path: &str,
         from: &mut Option<Vec<u8>>,
         limit: usize,
     ) -> FsResult<Option<String>> {
         let page = self.scan_prefix(&[HARD_LINK_TABLE], from.as_deref(), limit);
-        *from = page.last().map(|(k, _)| after(k));
+        *from = page.last().map(|(k, _)| successor_key(k));
         let path_at = |k: &[u8], at| -> FsResult<String> {
             let names = self.path_of(InodeId(u64_at(k, at)?))?;
             Ok(String::from_utf8_lossy(&names.join(&b'/')).into_owned())
         };
         for (k, _) in &page {
             let (file, link) = (path_at(k, 1)?, path_at(k, 9)?);
-            if is_within(&file, path) != is_within(&link, path) {
+            if is_path_within(&file, path) != is_path_within(&link, path) {
                 return Ok(Some(link));
             }
         }
@@ -204,42 +214,42 @@ impl Reader<'_> {
     }
 
     /// How much of each volume is used in this metadata shard.
-    pub fn volume_uses(&self) -> FsResult<Vec<VolumeUsageInShard>> {
-        let (is_volume_pass_running, mut uses) = (self.is_volume_pass_running()?, Vec::new());
+    pub fn usage_of_all_volumes(&self) -> FsResult<Vec<VolumeUsageInShard>> {
+        let (is_volume_pass_running, mut uses) = (self.is_reassigning_inode_volumes()?, Vec::new());
         for volume in self.user_table()?.volumes {
-            let Some(dir) = self.known_directory(&volume.path)? else { continue };
-            let used = self.account(volume.id)?.unwrap_or_default().used;
-            let counted =
-                !is_volume_pass_running && dir.dir.as_ref().is_some_and(|d| d.incomplete == 0);
+            let Some(dir) = self.find_local_dir_by_path(&volume.path)? else { continue };
+            let used = self.quota_account(volume.id)?.unwrap_or_default().used;
+            let is_usage_count_complete = !is_volume_pass_running
+                && dir.dir.as_ref().is_some_and(|d| d.unlisted_dir_count == 0);
             uses.push(VolumeUsageInShard {
                 id: volume.id,
-                bytes: used.bytes,
-                names: used.names,
-                counted,
+                used_bytes: used.file_bytes,
+                dir_entry_count: used.dir_entry_count,
+                is_usage_count_complete,
             });
         }
         Ok(uses)
     }
 }
 
-impl Ctx<'_> {
+impl CommandContext<'_> {
     /// Installs a newer user table. With `after`, the present table must have that version.
     pub(crate) fn set_user_table(
         &mut self,
         user_table: &UserTable,
         after: Option<u64>,
     ) -> FsResult<()> {
-        let version = self.read().user_table_version()?;
+        let version = self.reader().user_table_version()?;
         if after.is_some_and(|after| after != version) {
-            return crate::nodes::map::refused(
+            return crate::nodes::map::invalid_request_error(
                 "the users and volumes have just changed: try again",
             );
         }
         if user_table.version > version {
-            let before = self.read().user_table()?;
+            let before = self.reader().user_table()?;
             let kept: BTreeSet<VolumeId> = user_table.volumes.iter().map(|v| v.id).collect();
             for gone in before.volumes.iter().filter(|v| !kept.contains(&v.id)) {
-                self.bill(&before, gone.id, gone.owner, format!("/{}", gone.path))?;
+                self.bill_volume_usage(&before, gone.id, gone.owner, format!("/{}", gone.path))?;
             }
             self.kv.put(&[USER_TABLE], &codec::encode(user_table));
             self.sync_with_user_table()?;
@@ -250,17 +260,17 @@ impl Ctx<'_> {
     /// Rewrites the volume paths and quota accounts to match the user table. If inodes may now have
     /// wrong volume ids, starts the background pass that corrects them.
     pub(crate) fn sync_with_user_table(&mut self) -> FsResult<()> {
-        let user_table = self.read().user_table()?;
-        self.kv.set_counter(Counter::UserTable, user_table.version);
-        self.kv.set_counter(Counter::Volumes, user_table.volumes.len() as u64);
-        let mut new = paths_of(&user_table);
+        let user_table = self.reader().user_table()?;
+        self.kv.set_counter(StateCounter::UserTable, user_table.version);
+        self.kv.set_counter(StateCounter::Volumes, user_table.volumes.len() as u64);
+        let mut new = volume_path_table_records(&user_table);
         let mut changed = Vec::new();
-        for (k, v) in self.read().scan_prefix(&[VOLUME_PATH_TABLE], None, usize::MAX) {
+        for (k, v) in self.reader().scan_prefix(&[VOLUME_PATH_TABLE], None, usize::MAX) {
             if new.get(&k) == Some(&v) {
                 new.remove(&k);
             } else {
                 self.kv.delete(&k);
-                self.accounts().close(VolumeId(u64_at(&v, 0)?));
+                self.quota_editor().delete_account(VolumeId(u64_at(&v, 0)?));
                 changed.push(k);
             }
         }
@@ -268,23 +278,25 @@ impl Ctx<'_> {
             self.kv.put(&k, &v);
             changed.push(k);
         }
-        let of_jobs = user_table.users.iter().map(|u| (VolumeId::of_jobs(u.id), u.job_limits));
-        let all: Vec<(VolumeId, Limits)> =
+        let of_jobs =
+            user_table.users.iter().map(|u| (VolumeId::all_jobs_pseudo_volume(u.id), u.job_limits));
+        let all: Vec<(VolumeId, QuotaLimits)> =
             user_table.volumes.iter().map(|v| (v.id, v.limits)).chain(of_jobs).collect();
         for (volume, limits) in all {
-            self.accounts().open(volume, limits);
+            self.quota_editor().upsert_account_limits(volume, limits);
         }
         for k in changed {
             let path = String::from_utf8_lossy(&k[1..]);
-            let Some(mut dir) = self.read().known_directory(path.trim_end_matches('/'))? else {
+            let Some(mut dir) = self.reader().find_local_dir_by_path(path.trim_end_matches('/'))?
+            else {
                 continue;
             };
-            let is_listed = dir.dir.as_ref().is_some_and(Directory::is_complete);
-            if is_listed && !self.read().has_entries(dir.id) {
-                dir.volume = self.read().expected_volume_of(&dir)?;
-                self.save(dir)?;
+            let is_listed = dir.dir.as_ref().is_some_and(DirInodeState::is_fully_listed_from_s3);
+            if is_listed && !self.reader().has_entries(dir.id) {
+                dir.volume = self.reader().derive_volume_from_parent(&dir)?;
+                self.save_inode(dir)?;
             } else {
-                self.begin_volume_pass();
+                self.begin_reassigning_inode_volumes();
             }
         }
         Ok(())
@@ -292,15 +304,15 @@ impl Ctx<'_> {
 
     /// Ends the write grants of these files. For a deleted file, data nodes are told once more to
     /// drop its data.
-    pub(crate) fn end_grants(&mut self, files: &[InodeId]) -> FsResult<()> {
+    pub(crate) fn revoke_write_grants(&mut self, files: &[InodeId]) -> FsResult<()> {
         for &inode in files {
-            if self.read().has_deleted(inode)? {
-                self.queue_primary_notice(PrimaryNotice::Drop {
+            if self.reader().was_inode_deleted_in_this_shard(inode)? {
+                self.queue_notification_to_primaries(NotificationToPrimary::Drop {
                     inode,
-                    alloc_limit: FILE_BYTES_MAX,
+                    write_offset_limit: FILE_BYTES_MAX,
                 })?;
-            } else if self.read().inode(inode).is_ok() {
-                self.fence_generation(inode)?;
+            } else if self.reader().inode(inode).is_ok() {
+                self.fence_current_writers(inode)?;
             }
         }
         Ok(())
@@ -308,32 +320,35 @@ impl Ctx<'_> {
 
     /// Starts the background pass that corrects the volume ids of all inodes. A running pass starts
     /// over.
-    pub(crate) fn begin_volume_pass(&mut self) {
-        self.kv.set_counter(Counter::StampFrom, 1);
+    pub(crate) fn begin_reassigning_inode_volumes(&mut self) {
+        self.kv.set_counter(StateCounter::StampFrom, 1);
     }
 
     /// Continues the background pass that corrects the inodes' volume ids, by up to `limit` inodes.
-    pub(crate) fn update_volume_ids(&mut self, limit: u32) -> FsResult<()> {
-        let from = self.read().counter(Counter::StampFrom)?;
+    pub(crate) fn continue_reassigning_inode_volumes(&mut self, limit: u32) -> FsResult<()> {
+        let from = self.reader().counter(StateCounter::StampFrom)?;
         if from == 0 {
             return Ok(());
         }
         let limit = limit.clamp(1, 10_000) as usize;
-        let page =
-            self.read().scan_prefix(&[INODE_TABLE], Some(&key(INODE_TABLE, &[&be(from)])), limit);
+        let page = self.reader().scan_prefix(
+            &[INODE_TABLE],
+            Some(&key(INODE_TABLE, &[&be_bytes(from)])),
+            limit,
+        );
         let mut next = 0;
         for (k, _) in &page {
             next = u64_at(k, 1)?;
             // A record that can't be read is skipped: `ebb fsck` reports it.
-            let Ok(Some(mut n)) = self.read().find_inode(InodeId(next)) else { continue };
-            if let Ok(volume) = self.read().expected_volume_of(&n)
+            let Ok(Some(mut n)) = self.reader().find_inode(InodeId(next)) else { continue };
+            if let Ok(volume) = self.reader().derive_volume_from_parent(&n)
                 && volume != n.volume
             {
                 n.volume = volume;
-                self.save(n)?;
+                self.save_inode(n)?;
             }
         }
-        self.kv.set_counter(Counter::StampFrom, if page.len() < limit { 0 } else { next + 1 });
+        self.kv.set_counter(StateCounter::StampFrom, if page.len() < limit { 0 } else { next + 1 });
         Ok(())
     }
 }

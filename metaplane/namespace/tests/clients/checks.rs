@@ -39,7 +39,10 @@ impl Sim {
                     tree.0[&call.subject()].names,
                     "{source} has wrong names: {call:?}"
                 );
-                entries.iter().filter(|e| e.known == KnownPart::Attrs).for_each(|e| check(&e.attr));
+                entries
+                    .iter()
+                    .filter(|e| e.attr_completeness == AttrCompleteness::Attrs)
+                    .for_each(|e| check(&e.attr));
             }
             _ => {}
         }
@@ -81,14 +84,20 @@ impl Sim {
         {
             return target;
         }
-        let layout = self.w.read().control_grant(attr.inode).expect("a file has a layout").layout;
+        let layout = self
+            .w
+            .read()
+            .make_read_grant_for_leader(attr.inode)
+            .expect("a file has a layout")
+            .layout;
         let object =
             |base: BackingObject| self.w.bucket.objects.get(&base.key).expect("an object is gone");
         let mut bytes =
-            layout.backing.map_or(layout.inline_data.0, |base| object(base).body.clone());
+            layout.backing_object.map_or(layout.inline_data.0, |base| object(base).body.clone());
         bytes.resize(attr.size as usize, 0);
         let extents = self.w.node.get(&attr.inode).into_iter().flat_map(|held| &held.extents);
-        for (_, at, written) in extents.filter(|extent| extent.0 > layout.clean_generation.0) {
+        for (_, at, written) in extents.filter(|extent| extent.0 > layout.last_flushed_generation.0)
+        {
             bytes[*at as usize..][..written.len()].copy_from_slice(written);
         }
         bytes
@@ -97,7 +106,8 @@ impl Sim {
     /// Checks that the log has exactly the model. `has_new_stamps`: the leader has decided some.
     pub(super) fn check_log(&mut self, has_new_stamps: bool) {
         for (inode, node) in self.model.0.clone() {
-            let attr = self.w.read().attr(inode).expect("the log lacks an inode").0;
+            let attr =
+                self.w.read().attr_and_needs_s3_head(inode).expect("the log lacks an inode").0;
             if node.kind == FileKind::Directory {
                 let names = self.w.read().entries(inode, b"", 1_000).expect("readable");
                 let names = BTreeMap::from_iter(names.iter().map(|(name, i)| (text(name), *i)));

@@ -1,8 +1,10 @@
-//! A client: its programs, and the edge around [`Delegated`], as in `client/src/connection`.
+//! A client: its programs, and the edge around [`DelegationTable`], as in `client/src/connection`.
 
 use super::*;
-use ebb_client::delegated::{Decided, Delegated, New, Now, Queue};
-use ebb_metaplane_protocol::batch::{BATCH_BYTES_MAX, DelegatedAttrs};
+use ebb_client::delegated::{
+    ChangeBatchQueue, ClockReadings, DelegationTable, NewInodeSpec, QueueChangeOutcome,
+};
+use ebb_metaplane_protocol::batch::{CHANGE_BATCH_BYTES_MAX, DelegatedInodeAttrs};
 
 /// How far a call has come.
 #[derive(Debug, Default)]
@@ -29,13 +31,13 @@ pub(super) struct Program {
 /// The batch in flight.
 pub(super) struct Flight {
     pub(super) session: SessionId,
-    pub(super) batch: Batch,
+    pub(super) batch: ChangeBatch,
     sent: Instant,
     pub(super) reply: Option<FsResult<BatchReply>>,
 }
 
 pub(super) struct Client {
-    pub(super) core: Delegated,
+    pub(super) core: DelegationTable,
     pub(super) session: SessionId,
     /// The first one only takes handles.
     pub(super) programs: [Program; 3],
@@ -61,9 +63,11 @@ pub(super) struct Client {
 
 impl Client {
     pub(super) fn new(session: SessionId, rng: &mut StdRng) -> Self {
-        let mut core =
-            Delegated::new(Queue::new(0, if rng.random() { 700 } else { BATCH_BYTES_MAX }), ());
-        core.in_session(session, 1);
+        let mut core = DelegationTable::new(
+            ChangeBatchQueue::new(0, if rng.random() { 700 } else { CHANGE_BATCH_BYTES_MAX }),
+            (),
+        );
+        core.set_session(session, 1);
         let (skew_ns, dir) = (rng.random_range(-1..=1) * 60_000 * MS, InodeId::ROOT);
         let (programs, flight, files, made_in, queued, recalls, owed) = Default::default();
         let (paused_until, is_killed, is_misled, overruns) = Default::default();
@@ -89,16 +93,17 @@ impl Client {
     /// Goes on with the core of a client whose session has expired. Its calls have failed.
     pub(super) fn succeed(&mut self, old: Self) {
         (self.core, self.flight) = (old.core, old.flight);
-        self.core.in_session(self.session, 1);
+        self.core.set_session(self.session, 1);
         for program in old.programs {
             if let Stage::Announced(n, _) | Stage::Sent(n) | Stage::Answered(n) = program.stage {
-                self.core.end_request(n);
+                self.core.end_mutation(n);
             }
         }
     }
 
     pub(super) fn is_drained(&self) -> bool {
-        self.core.queue.begun() == self.core.queue.ended()
+        self.core.batch_queue.last_created_batch_number()
+            == self.core.batch_queue.last_finished_batch_number()
     }
 
     /// Whether an open file has no handle. Then it will get one.
@@ -111,7 +116,7 @@ impl Client {
     }
 
     pub(super) fn close(&mut self, file: InodeId) -> Option<HandleId> {
-        self.made_in.remove(&file).inspect(|dir| self.core.needs_no_handle(*dir, file));
+        self.made_in.remove(&file).inspect(|dir| self.core.untrack_handleless_file(*dir, file));
         self.files.remove(&file).flatten()
     }
 }
@@ -122,33 +127,33 @@ impl Sim {
         if self.w.now < client.paused_until {
             return;
         }
-        client.is_misled &= client.core.count() > 0 || !client.is_drained();
+        client.is_misled &= client.core.delegated_dir_count() > 0 || !client.is_drained();
         for (dir, steps) in &mut client.owed {
             *steps += 1;
             assert!(*steps < 1_500, "the recall of {dir} gets no answer");
         }
         match self.rng.random_range(0..20) {
-            0 if client.core.needs_tending() => {
-                for (dir, file) in client.core.tend(now) {
+            0 if client.core.needs_periodic_maintenance() => {
+                for (dir, file) in client.core.return_due_delegations(now) {
                     if self.broken == Some(Break::Handles) || !client.wants_handle(file) {
-                        client.core.needs_no_handle(dir, file);
+                        client.core.untrack_handleless_file(dir, file);
                     }
                 }
             }
             1 => {
                 for dir in std::mem::take(&mut client.recalls) {
-                    client.core.recall(0, dir);
-                    if client.core.holds(dir) || dir == ALL_DELEGATIONS {
+                    client.core.handle_recall(0, dir);
+                    if client.core.is_dir_delegated(dir) || dir == ALL_DELEGATED_DIRS_WILDCARD {
                         client.owed.entry(dir).or_default();
                     }
                 }
             }
             2..5 => match client.flight.take_if(|flight| flight.reply.is_some()) {
                 Some(Flight { batch, sent, reply, .. }) => {
-                    client.core.ended(&batch, reply.and_then(Result::ok), sent, now);
+                    client.core.handle_batch_reply(&batch, reply.and_then(Result::ok), sent, now);
                 }
                 None => {
-                    let Some(batch) = client.core.queue.take() else { return };
+                    let Some(batch) = client.core.batch_queue.take_next_batch() else { return };
                     client.flight =
                         Some(Flight { session: batch.session, batch, sent: now, reply: None });
                 }
@@ -167,7 +172,7 @@ impl Sim {
         let (now, client) = (self.instant(), &mut self.clients[c]);
         let (program, core) = (&mut client.programs[p], &mut client.core);
         let (mut after, follows) = (program.after, program.follows);
-        if after > core.queue.ended() {
+        if after > core.batch_queue.last_finished_batch_number() {
             return;
         }
         let stage = match std::mem::take(&mut program.stage) {
@@ -176,11 +181,15 @@ impl Sim {
                 let delegation_batch = match &call {
                     // A change may count several times, so that delegations are frequent.
                     Call::Make(at, ..) | Call::Remove(at, _) => {
-                        (0..p.pow(4)).find_map(|_| core.before_change(at.0, now))
+                        (0..p.pow(4)).find_map(|_| core.request_delegation_if_busy_dir(at.0, now))
                     }
-                    Call::Lookup(at) if core.holds(at.0) => core.before_lookup(at.0, now),
-                    Call::List(dir, _) => core.before_lookup(*dir, now),
-                    Call::Sync if self.broken != Some(Break::Sync) => Some(core.queue.begun()),
+                    Call::Lookup(at) if core.is_dir_delegated(at.0) => {
+                        core.prefetch_delegations_for_rm_tree(at.0, now)
+                    }
+                    Call::List(dir, _) => core.prefetch_delegations_for_rm_tree(*dir, now),
+                    Call::Sync if self.broken != Some(Break::Sync) => {
+                        Some(core.batch_queue.last_created_batch_number())
+                    }
                     _ => None,
                 };
                 after = delegation_batch.unwrap_or(0);
@@ -192,28 +201,28 @@ impl Sim {
                 Stage::New
             }
             Stage::Deciding => match self.decide(c, &call) {
-                Decided::Made(_) => Stage::New,
-                Decided::After(batch) => {
+                QueueChangeOutcome::Made(_) => Stage::New,
+                QueueChangeOutcome::After(batch) => {
                     after = batch;
                     Stage::Deciding
                 }
-                Decided::Ask if self.knows(c, &call).is_some() => Stage::New,
-                Decided::Ask => {
+                QueueChangeOutcome::Ask if self.knows(c, &call).is_some() => Stage::New,
+                QueueChangeOutcome::Ask => {
                     let (op, core) = (leader::op_of(&call), &mut self.clients[c].core);
-                    let mut touches = op.as_ref().map(Op::touches).unwrap_or_default();
+                    let mut touches = op.as_ref().map(Op::effects).unwrap_or_default();
                     if self.broken == Some(Break::FirstContent) && matches!(call, Call::Write(..)) {
-                        touches.inode.take_if(|file| core.awaits_inline_data(*file));
+                        touches.target_inode.take_if(|file| core.awaits_inline_data(*file));
                     }
                     let place = touches.unlinked_name().map(|at| (at.dir, text(at.name)));
                     let cached = place.and_then(|at| self.model.find(&at).ok());
-                    let (number, open) = core.begin_request(&touches, cached.filter(|_| p == 1));
+                    let (number, open) = core.begin_mutation(&touches, cached.filter(|_| p == 1));
                     Stage::Announced(number, open)
                 }
             },
             Stage::Announced(number, mut open) => {
                 open.retain(|file| client.wants_handle(*file));
                 if self.broken != Some(Break::Order) {
-                    after = client.core.queue.begun();
+                    after = client.core.batch_queue.last_created_batch_number();
                 }
                 if open.is_empty() { Stage::Sent(number) } else { Stage::Announced(number, open) }
             }
@@ -226,7 +235,7 @@ impl Sim {
                 None => Stage::Sent(number),
             },
             Stage::Answered(number) => {
-                core.end_request(number);
+                core.end_mutation(number);
                 Stage::New
             }
         };
@@ -248,49 +257,59 @@ impl Sim {
     }
 
     /// Tries to make a change without a request.
-    fn decide(&mut self, c: usize, call: &Call) -> Decided {
-        let (instant, subject, client) = (self.instant(), call.subject(), &mut self.clients[c]);
-        let now = Now { instant, day: Time(self.w.now + client.skew_ns) };
+    fn decide(&mut self, c: usize, call: &Call) -> QueueChangeOutcome {
+        let (monotonic, subject, client) = (self.instant(), call.subject(), &mut self.clients[c]);
+        let now = ClockReadings { monotonic, wall_clock: UnixNanos(self.w.now + client.skew_ns) };
         let (is_cached, core) = (client.is_drained(), &mut client.core);
-        core.learn(subject, || Some(self.w.read().attr(subject).ok().filter(|_| is_cached)?.0));
+        core.refresh_dir_attr_if_stale(subject, || {
+            Some(self.w.read().attr_and_needs_s3_head(subject).ok().filter(|_| is_cached)?.0)
+        });
         let has_handle = matches!(client.files.get(&subject), Some(Some(_)));
         let decided = match call {
             Call::Make((dir, name), kind, inline_data) => {
-                let new = New {
+                let new = NewInodeSpec {
                     kind: *kind,
                     mode: MODE,
                     uid: 0,
                     gid: 0,
                     inline_data: inline_data.as_deref(),
                 };
-                core.make(*dir, name.as_bytes(), new, now)
+                core.try_queue_create(*dir, name.as_bytes(), new, now)
             }
-            Call::Remove((dir, name), is_dir) => {
-                core.remove(*dir, name.as_bytes(), *is_dir, |f| client.files.contains_key(&f), now)
-            }
+            Call::Remove((dir, name), is_dir) => core.try_queue_remove(
+                *dir,
+                name.as_bytes(),
+                *is_dir,
+                |f| client.files.contains_key(&f),
+                now,
+            ),
             Call::Chmod(inode, mode) if !has_handle => {
                 core.set(*inode, &SetAttr { mode: Some(*mode), ..SetAttr::default() }, now)
             }
             Call::Close(file, bytes) if !has_handle => {
                 let mut stat =
-                    core.attr(*file, instant).map(DelegatedAttrs::from).unwrap_or_default();
+                    core.attr(*file, monotonic).map(DelegatedInodeAttrs::from).unwrap_or_default();
                 if !bytes.is_empty() {
-                    (stat.mtime, stat.ctime) = (now.day, now.day);
+                    (stat.mtime, stat.ctime) = (now.wall_clock, now.wall_clock);
                 }
-                core.fill(*file, stat, || Some(InlineData(bytes.clone())), now)
+                core.try_queue_inline_data(*file, stat, || Some(InlineData(bytes.clone())), now)
             }
-            _ => Decided::Ask,
+            _ => QueueChangeOutcome::Ask,
         };
-        let Decided::Made(attr) = &decided else { return decided };
-        let shown = (attr.clone(), core.attr(subject, instant).map(stamps));
-        let change = Queued { batch: core.queue.begun(), call: call.clone(), shown };
+        let QueueChangeOutcome::Made(attr) = &decided else { return decided };
+        let shown = (attr.clone(), core.attr(subject, monotonic).map(stamps));
+        let change = Queued {
+            batch: core.batch_queue.last_created_batch_number(),
+            call: call.clone(),
+            shown,
+        };
         if let Call::Make(_, FileKind::File, None) = call {
             client.files.insert(attr.inode, None);
             client.made_in.insert(attr.inode, subject);
         } else if let Call::Close(..) = call {
             client.close(subject);
         }
-        self.in_job.extend(attr.in_job.then_some(attr.inode));
+        self.in_job.extend(attr.is_in_job_dir.then_some(attr.inode));
         self.note("queued changes", (c, change.batch, attr.inode, call));
         if !self.clients[c].is_misled && !self.has_ended(subject) {
             assert_eq!(
@@ -308,12 +327,12 @@ impl Sim {
         let (now, core) = (self.instant(), &mut self.clients[c].core);
         let answer = match call {
             Call::Stat(inode) => Ok(QueryReply::Attr(core.attr(*inode, now)?.clone())),
-            Call::Lookup((dir, name)) => match core.entry(*dir, name.as_bytes(), now)? {
+            Call::Lookup((dir, name)) => match core.lookup_if_known(*dir, name.as_bytes(), now)? {
                 Some(inode) => Ok(QueryReply::Attr(core.attr(inode, now)?.clone())),
                 None => Err(FsError::NotFound),
             },
             Call::List(dir, _) => {
-                let (entries, end) = core.page(*dir, b"", 1_000, now)?;
+                let (entries, end) = core.list_dir_page(*dir, b"", 1_000, now)?;
                 Ok(QueryReply::Page { entries, end })
             }
             _ => return None,

@@ -3,7 +3,7 @@
 use super::*;
 use crate::common::{Fate, attrs_of, making};
 use ebb_metaplane_protocol::flush::{
-    FlushPlan, ForeignObject, IngestEntry, IngestObject, OutsideChange,
+    DirEntryFromS3, FlushPlan, ForeignObject, ListedS3Object, OutsideS3Change,
 };
 
 impl Sim {
@@ -22,14 +22,14 @@ impl Sim {
             let mut plan = w.seal(&ticket);
             if let (Some(Break::InlineDataStays), FlushPlan::Store(plan)) = (self.broken, &mut plan)
             {
-                plan.layout.inline_data = InlineData::default();
+                plan.layout_before_flush.inline_data = InlineData::default();
             }
             w.take_plan(ticket.inode, plan);
         }
         w.deliver_all();
         w.done(Command::ContinueDirRenames(9));
         w.begin_deletes(9);
-        let dirty = w.read().dirty_batch(20, Time(i64::MAX), None).expect("readable");
+        let dirty = w.read().inodes_due_for_flush(20, UnixNanos(i64::MAX), None).expect("readable");
         w.begin_flush(dirty.iter().map(|d| d.inode).collect(), false);
         self.check_log(false);
     }
@@ -115,19 +115,25 @@ impl Sim {
         let (etag, size) = (bucket.foreign_put(&key, &bytes), bytes.len() as u64);
         let attrs = attrs_of(&bucket.objects[&key]);
         let (mode, old) = (attrs.mode, self.w.lookup(dir, &at.1).ok());
-        if let Some(Attr { inode, lineage, kind, nlink, dirty, .. }) = old {
-            let is_plain = kind == FileKind::File && nlink == 1 && !dirty;
-            (is_plain && self.w.read().owner_of(&key) == Ok(Some(inode))).then_some(())?;
+        if let Some(Attr { inode, object_lineage, kind, nlink, is_dirty, .. }) = old {
+            let is_plain = kind == FileKind::File && nlink == 1 && !is_dirty;
+            (is_plain && self.w.read().inode_backed_by_s3_key(&key) == Ok(Some(inode)))
+                .then_some(())?;
             let old_etag = Some(self.w.bucket.objects[&key].etag.clone());
-            let object = Some(ForeignObject { etag, size, attrs });
-            self.w.done(Command::Adopt(vec![OutsideChange { inode, lineage, old_etag, object }]));
+            let new_object = Some(ForeignObject { etag, size, attrs });
+            self.w.done(Command::Adopt(vec![OutsideS3Change {
+                inode,
+                object_lineage,
+                old_etag,
+                new_object,
+            }]));
         } else {
-            let object = Some(IngestObject { key, etag, size });
-            let entries = vec![IngestEntry { name: at.1.clone().into(), object, attrs }];
-            let listed_at = self.w.read().sequence().expect("readable");
+            let object = Some(ListedS3Object { key, etag, size });
+            let entries = vec![DirEntryFromS3 { name: at.1.clone().into(), object, attrs }];
+            let listed_at = self.w.read().command_sequence().expect("readable");
             self.w.done(Command::Ingest {
                 dir,
-                applied_count_at_listing: listed_at,
+                command_sequence_at_listing: listed_at,
                 entries,
                 page: None,
             });
@@ -137,9 +143,10 @@ impl Sim {
         }
         self.note("objects of another tool", &at);
         self.w.bucket = bucket;
-        let Attr { inode, lineage, .. } = self.w.lookup(dir, &at.1).expect("there");
-        self.model
-            .edit(inode, |n| (n.bytes, n.mode, n.lineage, n.stamps) = (bytes, mode, lineage, None));
+        let Attr { inode, object_lineage, .. } = self.w.lookup(dir, &at.1).expect("there");
+        self.model.edit(inode, |n| {
+            (n.bytes, n.mode, n.lineage, n.stamps) = (bytes, mode, object_lineage, None)
+        });
         self.check_log(false);
         self.holder(dir).map(|c| self.clients[c].is_misled = true)
     }
@@ -147,21 +154,23 @@ impl Sim {
     /// Names the inodes, numbers and directories of others, beside a directory of its own.
     fn hostile_batch(&mut self) {
         let ((session, own), tree) = (self.outsider, self.visible_tree(|_| true));
-        let number = self.w.batch(session, Vec::new(), &[own]).numbers.first().unwrap_or(0);
+        let number = self.w.batch(session, Vec::new(), &[own]).reserved_inodes.first().unwrap_or(0);
         let mut changes = Vec::new();
         for ((theirs, name), inode) in tree.names().choose_multiple(&mut self.rng, 4) {
             let (lineage, dir) =
                 (tree.0[&inode].lineage, if self.rng.random() { own } else { theirs });
-            let set = ChangeKind::Set { lineage, stat: Default::default(), inline_data: None };
-            let remove = ChangeKind::Remove { name: name.into(), at: Time(i64::MAX), lineage };
-            changes.extend([set, remove].map(|act| Change { dir, inode, act }));
-            changes.push(making(inode.with_origin(0).0, own, "stolen", None));
+            let set =
+                DelegatedChangeKind::Set { lineage, stat: Default::default(), inline_data: None };
+            let remove =
+                DelegatedChangeKind::Remove { name: name.into(), at: UnixNanos(i64::MAX), lineage };
+            changes.extend([set, remove].map(|kind| DelegatedChange { dir, inode, kind }));
+            changes.push(making(inode.with_pool_and_shard(0).0, own, "stolen", None));
             changes.extend([
                 making(number, theirs, "planted", None),
-                Change::delegation_return(theirs),
+                DelegatedChange::delegation_return(theirs),
             ]);
         }
-        changes.push(Change::delegation_return(ALL_DELEGATIONS));
+        changes.push(DelegatedChange::delegation_return(ALL_DELEGATED_DIRS_WILDCARD));
         self.w.batch(session, changes, &[]);
     }
 }

@@ -3,8 +3,8 @@
 use super::*;
 use crate::common::{READ, WRITE};
 use ebb_metaplane_protocol::command::{CommandReply, LogEntry, OpOutcome};
-use ebb_metaplane_protocol::op::{Publish, Replace, Source};
-use ebb_namespace::{Machine, why};
+use ebb_metaplane_protocol::op::{NewFileContentSource, PublishFileRequest, ReplaceCondition};
+use ebb_namespace::{NamespaceStateMachine, why};
 
 /// The key of the counter of all inline data, and its limit.
 const INLINE_BYTES_KEY: [u8; 2] = [b'M', 46];
@@ -24,9 +24,19 @@ pub(super) fn op_of(call: &Call) -> Option<Op> {
                     Op::Create { parent, name, mode, uid, gid, exclusive: true, open: READ }
                 }
                 (_, Some(bytes)) => {
-                    let (replace, source) =
-                        (Replace::Nothing, Source::InlineData(InlineData(bytes)));
-                    Op::Publish(Publish { replace, parent, name, mode, uid, gid, source })
+                    let (replace_condition, content_source) = (
+                        ReplaceCondition::Nothing,
+                        NewFileContentSource::InlineData(InlineData(bytes)),
+                    );
+                    Op::Publish(PublishFileRequest {
+                        replace_condition,
+                        parent_dir: parent,
+                        name,
+                        mode,
+                        uid,
+                        gid,
+                        content_source,
+                    })
                 }
             }
         }
@@ -48,7 +58,8 @@ pub(super) fn op_of(call: &Call) -> Option<Op> {
 impl Sim {
     /// The client that has a directory.
     pub(super) fn holder(&self, dir: InodeId) -> Option<usize> {
-        let holder = self.w.read().delegated_to_another(dir, SessionId(0)).expect("readable")?;
+        let holder =
+            self.w.read().other_holder_of_dir_delegation(dir, SessionId(0)).expect("readable")?;
         self.clients.iter().position(|client| client.session == holder)
     }
 
@@ -64,31 +75,35 @@ impl Sim {
 
     /// Returns whether the volume has no delegations.
     pub(super) fn recall_all(&mut self, volume: VolumeId) -> bool {
-        let holders = self.w.read().delegates(volume).expect("readable");
+        let holders = self.w.read().delegation_holders_and_epochs(volume).expect("readable");
         for client in &mut self.clients {
-            client
-                .recalls
-                .extend(holders.iter().find(|h| h.0 == client.session).map(|_| ALL_DELEGATIONS));
+            client.recalls.extend(
+                holders.iter().find(|h| h.0 == client.session).map(|_| ALL_DELEGATED_DIRS_WILDCARD),
+            );
         }
-        self.withheld.insert(ALL_DELEGATIONS, self.w.now + 20 * MS);
+        self.withheld.insert(ALL_DELEGATED_DIRS_WILDCARD, self.w.now + 20 * MS);
         holders.is_empty()
     }
 
     /// The bytes of all inline data, and the names in the volume.
     pub(super) fn used(&self) -> [u64; 2] {
         let counter = self.w.kv.0.get(&INLINE_BYTES_KEY[..]).and_then(|bytes| bytes.first_chunk());
-        let names = self.w.read().volume_uses().expect("readable")[0].names;
+        let names = self.w.read().usage_of_all_volumes().expect("readable")[0].dir_entry_count;
         [counter.map_or(0, |bytes| u64::from_le_bytes(*bytes)), names]
     }
 
     pub(super) fn set_quota(&mut self, names: u64) {
-        let limit = user_table::Change::Limit { path: "v".into(), bytes: None, names: Some(names) };
+        let limit = user_table::UserTableChange::Limit {
+            path: "v".into(),
+            bytes: None,
+            names: Some(names),
+        };
         self.w.change(&limit).expect("set");
     }
 
     /// Applies a batch. Meanwhile the counter has further inline data: real files would take too
     /// long.
-    fn apply_batch(&mut self, session: SessionId, mut batch: Batch) -> CommandReply {
+    fn apply_batch(&mut self, session: SessionId, mut batch: ChangeBatch) -> CommandReply {
         let is_limited = self.broken != Some(Break::InlineLimit);
         let further =
             if is_limited { INLINE_TABLE_BYTES_MAX.saturating_sub(self.limits[0]) } else { 0 };
@@ -100,16 +115,24 @@ impl Sim {
             .0
             .insert(INLINE_BYTES_KEY.into(), (self.used()[0] + further).to_le_bytes().into());
         let is_free = |dir| {
-            self.withheld.get(&dir).max(self.withheld.get(&ALL_DELEGATIONS)) < Some(&self.w.now)
+            self.withheld.get(&dir).max(self.withheld.get(&ALL_DELEGATED_DIRS_WILDCARD))
+                < Some(&self.w.now)
         };
-        let chosen = self.w.read().choose_delegations(session, &batch.wanted_delegations, is_free);
-        (batch.wanted_delegations.dirs, batch.must_recall_delegations) =
+        let chosen = self.w.read().choose_delegations(session, &batch.delegation_request, is_free);
+        (batch.delegation_request.dirs, batch.must_recall_all_delegations) =
             (chosen.expect("readable"), self.rng.random_bool(0.01));
         // Above the numbers of `World::op`, so that the reply stays remembered.
-        let (sequence, op) = (Sequence((1 << 32) + batch.number), Op::Batch(batch));
-        let commands = vec![Command::Client { session, sequence, answered_below: Sequence(0), op }];
-        let mut replies =
-            Machine::apply(&mut self.w.kv, &LogEntry { now: Time(self.w.now), commands });
+        let (sequence, op) = (Sequence((1 << 32) + batch.batch_number), Op::Batch(batch));
+        let commands = vec![Command::Client {
+            session,
+            sequence,
+            lowest_unanswered_sequence: Sequence(0),
+            op,
+        }];
+        let mut replies = NamespaceStateMachine::apply_log_entry(
+            &mut self.w.kv,
+            &LogEntry { leader_time: UnixNanos(self.w.now), commands },
+        );
         self.w
             .kv
             .0
@@ -120,18 +143,20 @@ impl Sim {
         replies.remove(0)
     }
 
-    fn tamper(&self, c: usize, batch: &mut Batch) {
+    fn tamper(&self, c: usize, batch: &mut ChangeBatch) {
         if self.broken == Some(Break::DelegationState) && self.w.now < self.clients[c].paused_until
         {
-            batch.changes.insert(0, Change::delegation_return(ALL_DELEGATIONS));
+            batch
+                .changes
+                .insert(0, DelegatedChange::delegation_return(ALL_DELEGATED_DIRS_WILDCARD));
         }
-        for Change { inode, act, .. } in &mut batch.changes {
-            match (self.broken, act) {
-                (Some(Break::Lineage), ChangeKind::Remove { lineage, .. }) => {
+        for DelegatedChange { inode, kind, .. } in &mut batch.changes {
+            match (self.broken, kind) {
+                (Some(Break::Lineage), DelegatedChangeKind::Remove { lineage, .. }) => {
                     *lineage = self.model.get(*inode).map_or(*lineage, |node| node.lineage);
                 }
-                (Some(Break::Times), ChangeKind::Make { stat, .. }) => {
-                    stat.ctime = Time(self.w.now)
+                (Some(Break::Times), DelegatedChangeKind::Make { stat, .. }) => {
+                    stat.ctime = UnixNanos(self.w.now)
                 }
                 _ => {}
             }
@@ -146,9 +171,9 @@ impl Sim {
         let (session, mut batch, before) = (flight.session, flight.batch.clone(), self.used());
         self.tamper(c, &mut batch);
         let reply = self.apply_batch(session, batch.clone());
-        let returns = batch.changes.iter().filter(|change| change.is_return());
+        let returns = batch.changes.iter().filter(|change| change.is_delegation_return());
         let returned: Vec<_> = returns.map(|change| change.dir).collect();
-        self.note("batches", (c, batch.number, &returned, &reply));
+        self.note("batches", (c, batch.batch_number, &returned, &reply));
         let reply = match reply {
             CommandReply::Op(Err(error)) if session != self.clients[c].session => Err(error),
             CommandReply::Op(Ok(OpOutcome::Applied(mut applied))) => {
@@ -160,21 +185,30 @@ impl Sim {
                     applied.dirs_with_dropped_changes
                 );
                 if self.broken == Some(Break::Numbers) {
-                    applied.numbers.0.iter_mut().for_each(|range| range.1 += 1_000);
+                    applied.reserved_inodes.0.iter_mut().for_each(|range| range.1 += 1_000);
                 }
-                let listing = |dir: &InodeId| self.w.read().listing(session, *dir).ok()?;
+                let listing =
+                    |dir: &InodeId| self.w.read().list_delegated_dir(session, *dir).ok()?;
                 let listings = applied.delegated_dirs.iter().filter_map(listing).collect();
-                Ok(BatchReply { applied, listings, now: Time(self.w.now), ..Default::default() })
+                Ok(BatchReply {
+                    outcome: applied,
+                    listings,
+                    leader_time: UnixNanos(self.w.now),
+                    ..Default::default()
+                })
             }
             other => panic!("a batch was refused: {other:?}"),
         };
         let (after, client) = (self.used(), &mut self.clients[c]);
-        while let Some(change) = client.queued.pop_front_if(|change| change.batch <= batch.number) {
+        while let Some(change) =
+            client.queued.pop_front_if(|change| change.batch <= batch.batch_number)
+        {
             self.model.apply_queued(&change);
         }
-        let is_held = |dir| self.w.read().stamp_of(client.session, dir) != Ok(None);
+        let is_held = |dir| self.w.read().delegation_epoch_if_held(client.session, dir) != Ok(None);
         client.owed.retain(|dir, _| {
-            is_held(*dir) && !returned.iter().any(|r| [*dir, ALL_DELEGATIONS].contains(r))
+            is_held(*dir)
+                && !returned.iter().any(|r| [*dir, ALL_DELEGATED_DIRS_WILDCARD].contains(r))
         });
         for (n, name) in ["the limit of inline data", "a quota"].into_iter().enumerate() {
             let overruns = client.overruns[n] + u32::from(after[n] > before[n]);
@@ -210,7 +244,7 @@ impl Sim {
     fn covering(&self, c: usize, inode: InodeId) -> InodeId {
         self.w
             .read()
-            .covering_delegated_dir(inode, self.clients[c].session)
+            .conflicting_delegated_dir_by_id(inode, self.clients[c].session)
             .expect("readable")
             .unwrap_or(inode)
     }
@@ -231,7 +265,7 @@ impl Sim {
             Ok(QueryReply::Attr(attr)) => self.recall(attr.inode, Some(c))?,
             Ok(QueryReply::Page { entries, .. }) => {
                 let held = entries.iter_mut().filter(|e| self.holder(e.attr.inode).is_some());
-                held.for_each(|entry| entry.known = KnownPart::Kind);
+                held.for_each(|entry| entry.attr_completeness = AttrCompleteness::Kind);
             }
             _ => {}
         }
@@ -242,21 +276,25 @@ impl Sim {
     }
 
     fn recall_for(&mut self, c: usize, op: &Op, why: &str) {
-        let touches = op.touches();
-        if why == why::DELEGATED_REASON {
-            touches.names().for_each(|at| _ = self.recall(at.dir, Some(c)));
+        let touches = op.effects();
+        if why == why::RETRY_REASON_DIR_DELEGATED {
+            touches.affected_names().for_each(|at| _ = self.recall(at.dir, Some(c)));
             let moved =
                 touches.removed_name.and_then(|at| self.model.find(&(at.dir, text(at.name))).ok());
             moved.into_iter().for_each(|dir| _ = self.recall(dir, Some(c)));
             let ends = touches
                 .unlinked_name()
                 .and_then(|at| self.model.find(&(at.dir, text(at.name))).ok());
-            for dir in ends.into_iter().chain(touches.inode.map(|inode| self.covering(c, inode))) {
+            for dir in
+                ends.into_iter().chain(touches.target_inode.map(|inode| self.covering(c, inode)))
+            {
                 self.recall(dir, None);
             }
-        } else if let Some(account) = why.strip_prefix(why::RESERVED) {
+        } else if let Some(account) = why.strip_prefix(why::RETRY_REASON_QUOTA_RESERVED) {
             self.recall_all(VolumeId(account.parse().expect("a number")));
-        } else if let Some(at) = touches.added_name.filter(|_| why == why::DELEGATED_BELOW) {
+        } else if let Some(at) =
+            touches.added_name.filter(|_| why == why::RETRY_REASON_SUBTREE_DELEGATED)
+        {
             self.note("waits of long renames", c);
             self.recall_all(self.w.attr(at.dir).volume);
         }
@@ -278,7 +316,7 @@ impl Sim {
         let mut inode = subject;
         if let OpOutcome::Attr(attr) | OpOutcome::Opened { attr, .. } = &outcome {
             inode = attr.inode;
-            self.in_job.extend(attr.in_job.then_some(inode));
+            self.in_job.extend(attr.is_in_job_dir.then_some(inode));
         }
         match (call, outcome) {
             (
@@ -297,7 +335,7 @@ impl Sim {
                 }
             }
             (Call::Make(_, FileKind::Directory, _), _) => {
-                client.core.made_by_request(subject, inode, now)
+                client.core.inherit_parent_change_streak(subject, inode, now)
             }
             _ => {}
         }

@@ -14,16 +14,18 @@ mod model;
 
 use crate::common::{OpenFile, World, seeds_by_form};
 use client::Client;
-use ebb_client::delegated::WAIT_MAX;
+use ebb_client::delegated::IDLE_TIMER_PAUSE_MAX;
 use ebb_dataplane_protocol::{
     BackingObject, HandleId, InlineData, InodeId, Sequence, SessionId, VolumeId,
 };
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::batch::{ALL_DELEGATIONS, Batch, BatchReply, Change, ChangeKind};
-use ebb_metaplane_protocol::job::HOLD_MS_MAX;
-use ebb_metaplane_protocol::query::KnownPart;
+use ebb_metaplane_protocol::batch::{
+    ALL_DELEGATED_DIRS_WILDCARD, BatchReply, ChangeBatch, DelegatedChange, DelegatedChangeKind,
+};
+use ebb_metaplane_protocol::job::JOB_HOLD_MS_MAX;
+use ebb_metaplane_protocol::query::AttrCompleteness;
 use ebb_metaplane_protocol::{
-    Attr, Command, FileKind, FsError, FsResult, Op, Query, QueryReply, Time, user_table,
+    Attr, Command, FileKind, FsError, FsResult, Op, Query, QueryReply, UnixNanos, user_table,
 };
 use model::{Call, MODE, Place, Queued, Tree, stamps};
 use rand::rngs::StdRng;
@@ -77,7 +79,7 @@ struct Sim {
     /// The hostile session, and its directory.
     outsider: (SessionId, InodeId),
     /// Batches that may arrive again.
-    late: Vec<(SessionId, Batch)>,
+    late: Vec<(SessionId, ChangeBatch)>,
     /// Until when directories are not delegated.
     withheld: BTreeMap<InodeId, i64>,
     /// The job, until it ends.
@@ -109,7 +111,7 @@ impl Sim {
             top = (0..2).fold(top, |above, _| mkdir(above, &"t".repeat(200)));
         }
         w.volume("v", u64::MAX, u64::MAX).expect("made");
-        let job = crate::jobs::begin(&mut w, s, "job", HOLD_MS_MAX).expect("begun");
+        let job = crate::jobs::begin(&mut w, s, "job", JOB_HOLD_MS_MAX).expect("begun");
         for dir in [top, volume, job.dir] {
             model
                 .apply(&Call::Make((InodeId::ROOT, String::new()), FileKind::Directory, None), dir);
@@ -128,7 +130,7 @@ impl Sim {
             outsider: (s, own),
             late: Vec::new(),
             withheld: BTreeMap::new(),
-            job: Some(job.number),
+            job: Some(job.id),
             in_job: [job.dir].into(),
             limits: [u64::MAX; 2],
             has_long_names,
@@ -193,14 +195,18 @@ impl Sim {
         self.is_ending = true;
         let is_idle = |c: &Client| c.is_drained() && c.programs.iter().all(|p| p.calls.is_empty());
         // A file that stays open keeps its directory delegated for this time.
-        let wait = WAIT_MAX.as_nanos() as usize / (self.pace_ns as usize / 2);
+        let wait = IDLE_TIMER_PAUSE_MAX.as_nanos() as usize / (self.pace_ns as usize / 2);
         let rests = (0..5 * STEPS + wait).any(|_| {
             self.step();
-            self.clients.iter().all(|c| is_idle(c) && !c.core.needs_tending())
+            self.clients.iter().all(|c| is_idle(c) && !c.core.needs_periodic_maintenance())
         });
         let programs = Vec::from_iter(self.clients.iter().map(|client| &client.programs));
         assert!(rests, "a call or a delegation never ends: {programs:?}");
-        assert_eq!(self.w.read().delegates(VolumeId::NONE), Ok(vec![]), "a delegation stays");
+        assert_eq!(
+            self.w.read().delegation_holders_and_epochs(VolumeId::NONE),
+            Ok(vec![]),
+            "a delegation stays"
+        );
         self.w.done(Command::EndSessions(self.clients.iter().map(|c| c.session).collect()));
         self.w.settle_all();
         self.check_log(false);

@@ -2,13 +2,13 @@
 
 use ebb_dataplane_protocol::{InodeId, Lineage};
 use ebb_metaplane_protocol::object::Etag;
-use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Time};
+use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, UnixNanos};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 pub(super) type Place = (InodeId, String);
 /// The model has no clock. It takes these from the client or the log, whichever has decided them.
-pub(super) type Stamps = ([Time; 3], Etag);
+pub(super) type Stamps = ([UnixNanos; 3], Etag);
 
 pub(super) fn stamps(attr: &Attr) -> Stamps {
     ([attr.atime, attr.mtime, attr.ctime], attr.etag)
@@ -183,7 +183,7 @@ impl Tree {
 
     /// The same for a queued change. The change of another tool counts as the later one.
     pub(super) fn apply_queued(&mut self, Queued { call, shown: (attr, subject), .. }: &Queued) {
-        let is_same = self.get(attr.inode).is_ok_and(|node| node.lineage == attr.lineage);
+        let is_same = self.get(attr.inode).is_ok_and(|node| node.lineage == attr.object_lineage);
         let counts = match call {
             Call::Make(at, ..) => self.is_dir(at.0),
             Call::Remove(at, _) => {

@@ -1,11 +1,13 @@
 //! A bucket that obeys conditions.
 
 use ebb_dataplane_protocol::InodeId;
-use ebb_dataplane_protocol::control::PutCondition;
-use ebb_metaplane_protocol::flush::{IngestAttrs, LinkTag, LinkVersion, RareAttrs};
+use ebb_dataplane_protocol::control::PutPrecondition;
+use ebb_metaplane_protocol::flush::{
+    AttrsFromS3Object, ExtraObjectAttrs, HardLinkTag, HardLinkVersion,
+};
 use ebb_metaplane_protocol::xattr::Xattrs;
-use ebb_metaplane_protocol::{FileKind, Query, QueryReply, Time};
-use ebb_namespace::Machine;
+use ebb_metaplane_protocol::{FileKind, Query, QueryReply, UnixNanos};
+use ebb_namespace::NamespaceStateMachine;
 use std::collections::BTreeMap;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -15,10 +17,10 @@ pub struct Object {
     pub nonce: Option<u128>,
     pub mode: u32,
     pub kind: FileKind,
-    pub mtime: Time,
+    pub mtime: UnixNanos,
     pub xattrs: Xattrs,
     /// The link tag of a file with several names, and the key that it was written for.
-    pub link: Option<(LinkTag, String)>,
+    pub link: Option<(HardLinkTag, String)>,
 }
 
 /// A bucket that obeys conditions.
@@ -31,14 +33,14 @@ pub struct Bucket {
 }
 
 impl Bucket {
-    fn holds(&self, key: &str, condition: &PutCondition) -> bool {
+    fn holds(&self, key: &str, condition: &PutPrecondition) -> bool {
         match (condition, self.objects.get(key)) {
-            (PutCondition::None, _) | (PutCondition::IfAbsent, None) => true,
-            (PutCondition::IfMatch(e), Some(o)) => *e == o.etag,
+            (PutPrecondition::None, _) | (PutPrecondition::IfAbsent, None) => true,
+            (PutPrecondition::IfMatch(e), Some(o)) => *e == o.etag,
             _ => false,
         }
     }
-    pub fn put(&mut self, key: &str, condition: &PutCondition, mut o: Object) -> bool {
+    pub fn put(&mut self, key: &str, condition: &PutPrecondition, mut o: Object) -> bool {
         if !self.holds(key, condition) {
             return false;
         }
@@ -48,7 +50,7 @@ impl Bucket {
         self.objects.insert(key.into(), o);
         true
     }
-    pub fn delete(&mut self, key: &str, condition: &PutCondition) -> bool {
+    pub fn delete(&mut self, key: &str, condition: &PutPrecondition) -> bool {
         if !self.holds(key, condition) {
             return false;
         }
@@ -62,12 +64,12 @@ impl Bucket {
             nonce: None,
             mode: 0o644,
             kind: FileKind::File,
-            mtime: Time(5),
+            mtime: UnixNanos(5),
             xattrs: Xattrs::new(),
             link: None,
         };
         self.foreign.push(body.to_vec());
-        self.put(key, &PutCondition::None, o);
+        self.put(key, &PutPrecondition::None, o);
         self.objects[key].etag.clone()
     }
 }
@@ -75,32 +77,32 @@ impl Bucket {
 impl super::World {
     /// The extended attributes of an inode. Checks that the inode's attributes agree.
     pub fn xattrs(&self, inode: InodeId) -> Xattrs {
-        let reply = Machine::query(&self.kv, &Query::Xattrs(inode));
+        let reply = NamespaceStateMachine::query(&self.kv, &Query::Xattrs(inode));
         let Ok(QueryReply::Xattrs(xattrs)) = reply else { panic!("{inode}: {reply:?}") };
-        assert_eq!(self.attr(inode).xattrs, !xattrs.is_empty());
+        assert_eq!(self.attr(inode).has_xattrs, !xattrs.is_empty());
         xattrs
     }
 }
 
 /// The tag that a leader finds in the mark of this version.
-pub fn tag_of(version: LinkVersion) -> LinkTag {
-    let numbers = [version.file, version.content, version.meta_version, 0];
-    LinkTag(numbers.map(u64::to_be_bytes).concat().try_into().expect("32 bytes"))
+pub fn tag_of(version: HardLinkVersion) -> HardLinkTag {
+    let numbers = [version.inode_id, version.content_id, version.attr_version, 0];
+    HardLinkTag(numbers.map(u64::to_be_bytes).concat().try_into().expect("32 bytes"))
 }
 
-pub fn attrs_of(o: &Object) -> IngestAttrs {
-    IngestAttrs {
+pub fn attrs_of(o: &Object) -> AttrsFromS3Object {
+    AttrsFromS3Object {
         kind: o.kind,
         mode: o.mode,
         uid: 0,
         gid: 0,
         mtime: o.mtime,
-        more: RareAttrs::of(
-            o.kind.is_inline().then(|| o.body.clone()),
+        extra_attrs: ExtraObjectAttrs::new(
+            o.kind.has_content_in_inode().then(|| o.body.clone()),
             o.xattrs.clone(),
             o.link.as_ref().map(|(tag, _)| *tag),
         ),
-        is_from_head: true,
+        is_from_head_request: true,
         has_foreign_metadata: false,
     }
 }

@@ -1,7 +1,7 @@
 //! A new cluster over an existing bucket.
 
 use super::*;
-use ebb_metaplane_protocol::command::IngestPage;
+use ebb_metaplane_protocol::command::S3ListingPageRange;
 use std::collections::BTreeSet;
 
 impl World {
@@ -40,7 +40,7 @@ impl World {
     /// The inode at a key whose attributes are still unknown, with its object's etag.
     fn unseen(&self, key: &str) -> Option<(InodeId, String)> {
         let id = self.tree().into_iter().find(|(_, k)| k == key)?.0;
-        let (at, etag) = self.read().key_and_etag_for_head(id).expect("readable")?;
+        let (at, etag) = self.read().key_and_etag_for_s3_head_request(id).expect("readable")?;
         // It isn't known yet whether a directory has a marker.
         let etag = if etag.is_empty() { self.bucket.objects[key].etag.clone() } else { etag };
         (at == key).then_some((id, etag))
@@ -57,24 +57,24 @@ impl World {
             }
             let is_dir = rest.contains('/');
             let (etag, size) = (o.etag.clone(), o.body.len() as u64);
-            entries.push(IngestEntry {
+            entries.push(DirEntryFromS3 {
                 name: name.into(),
-                object: (!is_dir).then(|| IngestObject { key: key.clone(), etag, size }),
-                attrs: IngestAttrs {
+                object: (!is_dir).then(|| ListedS3Object { key: key.clone(), etag, size }),
+                attrs: AttrsFromS3Object {
                     kind: if is_dir { FileKind::Directory } else { FileKind::File },
                     mode: 0o644,
                     uid: 0,
                     gid: 0,
                     mtime: o.mtime,
-                    more: RareAttrs::None,
-                    is_from_head: false,
+                    extra_attrs: ExtraObjectAttrs::None,
+                    is_from_head_request: false,
                     has_foreign_metadata: false,
                 },
             });
         }
-        let listed_at = self.read().sequence().expect("readable");
-        let page = Some(IngestPage { from: String::new(), next: None });
-        self.done(Command::Ingest { dir, applied_count_at_listing: listed_at, entries, page });
+        let listed_at = self.read().command_sequence().expect("readable");
+        let page = Some(S3ListingPageRange { start_cursor: String::new(), next_cursor: None });
+        self.done(Command::Ingest { dir, command_sequence_at_listing: listed_at, entries, page });
         for name in names {
             let found = self.lookup(dir, &name).expect("there");
             if found.kind == FileKind::Directory {

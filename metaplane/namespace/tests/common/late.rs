@@ -4,8 +4,8 @@ use super::*;
 
 impl World {
     /// Stores the dirty data of a file without its base: one object for each write that counts.
-    pub(super) fn rescue(&mut self, plan: &StorePlan) {
-        let pins = self.node[&plan.inode].pins[&plan.generation.0].clone();
+    pub(super) fn rescue(&mut self, plan: &ObjectUploadPlan) {
+        let pins = self.node[&plan.inode].pins[&plan.write_generation.0].clone();
         let mut bytes: BTreeMap<u64, u8> = BTreeMap::new();
         for (_, start, body) in pins {
             bytes.extend(body.iter().enumerate().map(|(i, b)| (start + i as u64, *b)));
@@ -24,23 +24,27 @@ impl World {
             let object = Object {
                 etag: String::new(),
                 body,
-                nonce: Some(plan.nonce),
+                nonce: Some(plan.request_nonce),
                 mode: plan.attr.mode,
                 kind: FileKind::File,
                 mtime: plan.attr.mtime,
                 xattrs: plan.xattrs.clone(),
                 link: None,
             };
-            self.bucket.put(&key, &PutCondition::None, object);
-            let etag = self.bucket.objects[&key].etag.clone();
-            rescued.push(RescuedRange { offset, length, etag });
+            self.bucket.put(&key, &PutPrecondition::None, object);
+            let object_etag = self.bucket.objects[&key].etag.clone();
+            rescued.push(RescuedDirtyRange { file_offset: offset, length, object_etag });
         }
-        let (inode, generation) = (plan.inode, plan.generation);
-        self.done(Command::Rescued(Rescue { inode, generation, ranges: rescued }));
+        let (inode, sealed_generation) = (plan.inode, plan.write_generation);
+        self.done(Command::Rescued(RescuedDirtyRanges {
+            inode,
+            sealed_generation,
+            ranges: rescued,
+        }));
     }
     /// Whether the object comes from a request of ours that was given up.
     pub(super) fn is_dangling_request(&self, key: &str, o: &Object) -> bool {
-        o.nonce.is_some_and(|n| self.read().is_dangling_request(key, n).expect("readable"))
+        o.nonce.is_some_and(|n| self.read().is_dangling_s3_request(key, n).expect("readable"))
     }
     /// Loses the reply of a request, which may still arrive later.
     pub(super) fn lose(&mut self, mut flight: Flight) {
@@ -54,34 +58,37 @@ impl World {
         }
         self.zombies.push((flight, self.now + VALID_MS as i64 * 1_000_000));
     }
-    pub(super) fn doubt(&mut self, nonce: u128) {
+    pub(super) fn doubt(&mut self, request_nonce: u128) {
         if self.doubts {
-            self.done(Command::RecordLostReplies(vec![LostReply { nonce, valid_ms: VALID_MS }]));
+            self.done(Command::RecordLostReplies(vec![LostS3ReplyRecord {
+                request_nonce,
+                remaining_signature_ttl_ms: VALID_MS,
+            }]));
         } else {
-            self.done(Command::KeyDone(vec![(nonce, AttemptResult::Ambiguous)]));
+            self.done(Command::KeyDone(vec![(request_nonce, S3MutationResult::Ambiguous)]));
         }
     }
     /// Handles a changed source of a copy: an outside change, unless the file has dirty data.
-    pub fn check_base(&mut self, plan: &StorePlan) {
+    pub fn check_base(&mut self, plan: &ObjectUploadPlan) {
         let inode = plan.inode;
-        let Some(b) = plan.layout.backing.clone() else { return };
-        let found = match self.bucket.objects.get(&b.key) {
+        let Some(b) = plan.layout_before_flush.backing_object.clone() else { return };
+        let actual_content = match self.bucket.objects.get(&b.key) {
             Some(o) if o.etag == b.etag => return,
             Some(o) if self.is_dangling_request(&b.key, o) => {
-                BaseKeyContent::LateObject(left_over(o))
+                UnexpectedS3KeyContent::LateObject(left_over(o))
             }
-            Some(o) => BaseKeyContent::Foreign(ForeignObject {
+            Some(o) => UnexpectedS3KeyContent::Foreign(ForeignObject {
                 etag: o.etag.clone(),
                 size: o.body.len() as u64,
                 attrs: attrs_of(o),
             }),
-            None => BaseKeyContent::Gone,
+            None => UnexpectedS3KeyContent::Gone,
         };
-        self.done(Command::BaseChanged(vec![BaseChange {
+        self.done(Command::BaseChanged(vec![BackingObjectChange {
             inode,
-            key: b.key,
-            etag: b.etag,
-            found,
+            expected_key: b.key,
+            expected_etag: b.etag,
+            actual_content,
         }]));
     }
     pub fn zombie_acts(&mut self, i: usize, arrives: bool) {
@@ -95,8 +102,8 @@ impl World {
             Flight::Put { plan, object } => {
                 let object = object.expect("it was sent");
                 let removed = self.removed.get(&(key.clone(), plan.inode));
-                let removed = removed.is_some_and(|last| plan.nonce < *last);
-                let lands = self.bucket.put(&key, &plan.condition, object);
+                let removed = removed.is_some_and(|last| plan.request_nonce < *last);
+                let lands = self.bucket.put(&key, &plan.precondition, object);
                 assert!(!lands || !removed, "the removed file {key} is back");
             }
             Flight::Delete { condition, .. } => {
@@ -109,17 +116,20 @@ impl World {
             return;
         }
         let r = self.read();
-        if let Some(owner) = r.owner_of(&key).expect("readable") {
+        if let Some(owner) = r.inode_backed_by_s3_key(&key).expect("readable") {
             // Without a name the file isn't stored any more.
-            let queued = r.dirty_walk(owner).is_ok_and(|(_, own)| own.is_some());
-            let dirty = queued || r.attr(owner).is_ok_and(|(a, _)| a.nlink == 0);
+            let queued = r.begin_dirty_subtree_walk(owner).is_ok_and(|(_, own)| own.is_some());
+            let dirty = queued || r.attr_and_needs_s3_head(owner).is_ok_and(|(a, _)| a.nlink == 0);
             assert!(dirty, "a late request changed the confirmed object at {key}");
         }
     }
     /// Makes the final checks of keys whose lost requests have expired (R32).
     pub fn run_final_checks(&mut self) {
-        let work = self.read().key_work(None, 10_000, false, Time(self.now)).expect("readable");
-        for w in work.into_iter().filter(|w| w.kind == KeyWorkKind::FinalCheck) {
+        let work = self
+            .read()
+            .pending_s3_key_ops(None, 10_000, false, UnixNanos(self.now))
+            .expect("readable");
+        for w in work.into_iter().filter(|w| w.kind == PendingS3KeyOpKind::FinalCheck) {
             let nonce = self.nonce();
             let begin = Command::FinalCheckBegin(vec![(w.key.clone(), nonce)]);
             let CommandReply::Keys(go_on) = self.apply(begin) else { panic!("it answers keys") };
@@ -128,15 +138,19 @@ impl World {
             }
             let result = match self.bucket.objects.get(&w.key) {
                 Some(o) if self.is_dangling_request(&w.key, o) => {
-                    AttemptResult::LateObject(left_over(o))
+                    S3MutationResult::LateObject(left_over(o))
                 }
-                _ => AttemptResult::Deleted,
+                _ => S3MutationResult::Deleted,
             };
             self.done(Command::KeyDone(vec![(nonce, result)]));
         }
     }
 }
 
-pub(super) fn left_over(o: &Object) -> LateObject {
-    LateObject { nonce: o.nonce.expect("ours"), etag: o.etag.clone(), length: o.body.len() as u64 }
+pub(super) fn left_over(o: &Object) -> LateS3Object {
+    LateS3Object {
+        request_nonce: o.nonce.expect("ours"),
+        etag: o.etag.clone(),
+        size: o.body.len() as u64,
+    }
 }

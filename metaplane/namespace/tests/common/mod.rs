@@ -16,16 +16,18 @@ pub use new_files::{batch, making};
 use node::Held;
 pub use states::{check, dump, load};
 
-use ebb_dataplane_protocol::control::PutCondition;
+use ebb_dataplane_protocol::control::PutPrecondition;
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::check::Finding;
 use ebb_metaplane_protocol::command::{Command, CommandReply, LogEntry, OpOutcome};
-use ebb_metaplane_protocol::dump::{LoadStep, Record};
+use ebb_metaplane_protocol::dump::{DumpLoadStep, DumpRecord};
 use ebb_metaplane_protocol::flush::*;
-use ebb_metaplane_protocol::op::{CommitWrite, Op, OpenMode};
-use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Query, QueryReply, Time};
-use ebb_namespace::{Check, FlushStage, Machine, MemKv, Reader, Walk};
+use ebb_metaplane_protocol::op::{Op, OpenMode, WriteCommitRequest};
+use ebb_metaplane_protocol::{Attr, FileKind, FsError, FsResult, Query, QueryReply, UnixNanos};
+use ebb_namespace::{
+    FlushStage, MemKv, NamespaceChecker, NamespaceStateMachine, StateReader, SubtreeWalkCursor,
+};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub const WRITE: OpenMode = OpenMode { write: true, truncate: false };
@@ -51,20 +53,20 @@ pub struct OpenFile {
     pub session: SessionId,
     pub handle: HandleId,
     pub inode: InodeId,
-    pub grant: Grant,
+    pub grant: FileAccessGrant,
     pub ends: Vec<(Generation, u64)>,
 }
 
 /// An S3 mutation in flight.
 #[derive(Clone, Debug)]
 pub enum Flight {
-    Put { plan: Box<StorePlan>, object: Option<Object> },
-    Delete { key: String, nonce: u128, condition: PutCondition },
+    Put { plan: Box<ObjectUploadPlan>, object: Option<Object> },
+    Delete { key: String, nonce: u128, condition: PutPrecondition },
 }
 impl Flight {
     pub fn nonce(&self) -> u128 {
         match self {
-            Self::Put { plan, .. } => plan.nonce,
+            Self::Put { plan, .. } => plan.request_nonce,
             Self::Delete { nonce, .. } => *nonce,
         }
     }
@@ -98,7 +100,7 @@ pub struct World {
     sequences: BTreeMap<SessionId, u64>,
     pub node: BTreeMap<InodeId, Held>,
     pub bucket: Bucket,
-    pub begun: Vec<FlushTicket>,
+    pub begun: Vec<StartedFlush>,
     pub flights: Vec<Flight>,
     /// Requests without a reply, and until when they may still be carried out.
     pub zombies: Vec<(Flight, i64)>,
@@ -150,8 +152,10 @@ impl World {
     }
     pub fn apply(&mut self, command: Command) -> CommandReply {
         self.now += STEP_NS;
-        let entry = LogEntry { now: Time(self.now), commands: vec![command] };
-        let reply = Machine::apply(&mut self.kv, &entry).pop().expect("one reply per command");
+        let entry = LogEntry { leader_time: UnixNanos(self.now), commands: vec![command] };
+        let reply = NamespaceStateMachine::apply_log_entry(&mut self.kv, &entry)
+            .pop()
+            .expect("one reply per command");
         self.log.push(entry);
         // The tables must always agree. The larger the state, the more rarely this is checked.
         let every = match self.kv.0.len() {
@@ -168,8 +172,8 @@ impl World {
     pub fn done(&mut self, command: Command) {
         assert_eq!(self.apply(command), CommandReply::Done);
     }
-    pub fn read(&self) -> Reader<'_> {
-        Reader(&self.kv)
+    pub fn read(&self) -> StateReader<'_> {
+        StateReader(&self.kv)
     }
     pub fn nonce(&mut self) -> u128 {
         self.nonces += 1;
@@ -186,15 +190,19 @@ impl World {
         let sequence = self.sequences.entry(session).or_default();
         *sequence += 1;
         let s = *sequence;
-        let command =
-            Command::Client { session, sequence: Sequence(s), answered_below: Sequence(s), op };
+        let command = Command::Client {
+            session,
+            sequence: Sequence(s),
+            lowest_unanswered_sequence: Sequence(s),
+            op,
+        };
         match self.apply(command) {
             CommandReply::Op(r) => r,
             other => panic!("{other:?}"),
         }
     }
     pub fn query(&self, q: Query) -> FsResult<QueryReply> {
-        Machine::query(&self.kv, &q)
+        NamespaceStateMachine::query(&self.kv, &q)
     }
     pub fn lookup(&self, parent: InodeId, name: &str) -> FsResult<Attr> {
         match self.query(Query::Lookup { parent, name: name.into(), prefetch: 0 })? {
@@ -203,7 +211,7 @@ impl World {
         }
     }
     pub fn attr(&self, inode: InodeId) -> Attr {
-        self.read().attr(inode).expect("it lives").0
+        self.read().attr_and_needs_s3_head(inode).expect("it lives").0
     }
     pub fn names(&self, dir: InodeId) -> Vec<String> {
         let q = Query::ReadDir { inode: dir, after: Vec::new(), limit: 1000 };
@@ -238,7 +246,7 @@ impl World {
     }
     /// Expects the content of S3 for a file that came from the bucket.
     fn expect_known(&mut self, inode: InodeId, layout: &FileLayout) {
-        let found = layout.backing.as_ref().and_then(|b| self.bucket.objects.get(&b.key));
+        let found = layout.backing_object.as_ref().and_then(|b| self.bucket.objects.get(&b.key));
         let body = found.map_or(Vec::new(), |o| o.body.clone());
         self.expected.entry(inode).or_insert(body);
     }
@@ -282,22 +290,25 @@ impl World {
     /// Writes under the present grant, without asking for a new one. `Err`: the node refused.
     pub fn write_once(&mut self, f: &mut OpenFile, at: u64, bytes: &[u8]) -> Result<(), ()> {
         // R26: the present primary of the group refuses grants from before its primary term.
-        let group = PgId::of(f.inode, StripeIndex(0), 64);
-        let since = self.read().map().map_err(drop)?.pgs[usize::from(group.0)].since_map_version;
+        let group = PgId::of_stripe(f.inode, StripeIndex(0), 64);
+        let since =
+            self.read().cluster_map().map_err(drop)?.pgs[usize::from(group.0)].since_map_version;
         if f.grant.min_map_version < since {
             return Err(());
         }
         self.node.entry(f.inode).or_default().write(&f.grant, at, bytes)?;
         let end = at + bytes.len() as u64;
-        f.ends.push((f.grant.generation, end));
+        f.ends.push((f.grant.write_generation, end));
         // A write under a grant from before a truncate counts as before it, as long as this node
         // hasn't journaled the truncate, which is answered only after every primary has.
-        let truncates =
-            self.read().control_grant(f.inode).map_or(Vec::new(), |g| g.layout.truncates);
+        let truncates = self
+            .read()
+            .make_read_grant_for_leader(f.inode)
+            .map_or(Vec::new(), |g| g.layout.truncates);
         let end = truncates
             .iter()
-            .filter(|c| c.generation >= f.grant.generation)
-            .fold(end, |e, c| e.min(c.at));
+            .filter(|c| c.last_affected_generation >= f.grant.write_generation)
+            .fold(end, |e, c| e.min(c.new_size_bytes));
         if end <= at {
             return Ok(());
         }
@@ -319,28 +330,28 @@ impl World {
         Ok(())
     }
     pub fn commit(&mut self, f: &mut OpenFile) -> FsResult<()> {
-        let c = CommitWrite {
+        let c = WriteCommitRequest {
             inode: f.inode,
-            end_offsets: f.ends.clone(),
+            end_offsets_by_generation: f.ends.clone(),
             mtime: None,
-            set: SetAttr::default(),
+            attr_changes: SetAttr::default(),
         };
         self.op(f.session, Op::Commit(c))?;
         f.ends.clear();
         Ok(())
     }
     pub fn close(&mut self, f: OpenFile) -> FsResult<()> {
-        let c = CommitWrite {
+        let c = WriteCommitRequest {
             inode: f.inode,
-            end_offsets: f.ends,
+            end_offsets_by_generation: f.ends,
             mtime: None,
-            set: SetAttr::default(),
+            attr_changes: SetAttr::default(),
         };
         let committed = self.op(f.session, Op::Commit(c));
         self.op(f.session, Op::Release { handles: vec![f.handle] })?;
         // An abandoned file has lost its handles.
         committed.map(drop).or_else(|e| if e == FsError::Stale { Ok(()) } else { Err(e) })?;
-        if self.read().attr(f.inode).is_err() {
+        if self.read().attr_and_needs_s3_head(f.inode).is_err() {
             self.expected.remove(&f.inode);
         }
         Ok(())
@@ -381,23 +392,23 @@ impl World {
         }
     }
     /// The node seals, but its reply is lost.
-    pub fn seal_only(&mut self, ticket: &FlushTicket) {
-        self.node.entry(ticket.inode).or_default().seal(ticket.generation.0);
+    pub fn seal_only(&mut self, ticket: &StartedFlush) {
+        self.node.entry(ticket.inode).or_default().seal(ticket.write_generation.0);
     }
     /// Seals one begun flush and plans its store.
-    pub fn seal(&mut self, ticket: &FlushTicket) -> FlushPlan {
-        let (has_data, high_water) = match ticket.needs_seal {
-            true => self.node.entry(ticket.inode).or_default().seal(ticket.generation.0),
+    pub fn seal(&mut self, ticket: &StartedFlush) -> FlushPlan {
+        let (has_dirty_data, written_end_offset) = match ticket.may_have_dirty_data {
+            true => self.node.entry(ticket.inode).or_default().seal(ticket.write_generation.0),
             false => (false, 0),
         };
-        let nonce = self.nonce();
-        let seal = SealedInode {
-            expires_s: None,
+        let request_nonce = self.nonce();
+        let seal = InodeSealResult {
+            signature_expires_at_unix_s: None,
             inode: ticket.inode,
-            generation: ticket.generation,
-            has_data,
-            high_water,
-            nonce,
+            sealed_generation: ticket.write_generation,
+            has_dirty_data,
+            written_end_offset,
+            request_nonce,
         };
         match self.apply(Command::FlushSealed(vec![seal])) {
             CommandReply::Plans(mut p) => p.pop().expect("a plan per seal"),
@@ -423,18 +434,19 @@ impl World {
             FlushPlan::Store(plan) => self.flights.push(Flight::Put { plan, object: None }),
         }
     }
-    fn object_bytes(&self, plan: &StorePlan) -> ObjectBytes {
+    fn object_bytes(&self, plan: &ObjectUploadPlan) -> ObjectBytes {
         let size = plan.attr.size as usize;
         let mut body = vec![0u8; size];
         let mut covered = vec![false; size];
         let empty = Vec::new();
-        let pins = match self.node.get(&plan.inode).and_then(|h| h.pins.get(&plan.generation.0)) {
-            Some(p) => p,
-            None if size == 0 => &empty,
-            None => return ObjectBytes::NotSealed,
-        };
+        let pins =
+            match self.node.get(&plan.inode).and_then(|h| h.pins.get(&plan.write_generation.0)) {
+                Some(p) => p,
+                None if size == 0 => &empty,
+                None => return ObjectBytes::NotSealed,
+            };
         for (g, start, bytes) in pins {
-            if *g <= plan.layout.clean_generation.0 {
+            if *g <= plan.layout_before_flush.last_flushed_generation.0 {
                 continue;
             }
             for (i, b) in bytes.iter().enumerate() {
@@ -445,10 +457,10 @@ impl World {
                 }
             }
         }
-        for (at, byte) in plan.layout.inline_data.0.iter().enumerate().take(size) {
+        for (at, byte) in plan.layout_before_flush.inline_data.0.iter().enumerate().take(size) {
             body[at] = if covered[at] { body[at] } else { *byte };
         }
-        if let Some(b) = &plan.layout.backing {
+        if let Some(b) = &plan.layout_before_flush.backing_object {
             let valid = (b.valid_bytes() as usize).min(size);
             if covered[..valid].iter().any(|c| !c) {
                 let Some(o) = self.bucket.objects.get(&b.key).filter(|o| o.etag == b.etag) else {
@@ -463,32 +475,36 @@ impl World {
         }
         ObjectBytes::Bytes(body)
     }
-    fn object(&self, plan: &StorePlan) -> Result<Object, AttemptResult> {
-        let body = match (plan.attr.kind, &plan.layout.backing) {
+    fn object(&self, plan: &ObjectUploadPlan) -> Result<Object, S3MutationResult> {
+        let body = match (plan.attr.kind, &plan.layout_before_flush.backing_object) {
             (FileKind::Directory | FileKind::HardLink, _) => Vec::new(),
             (FileKind::File, _) if plan.attr.size == 0 => Vec::new(),
-            (FileKind::File, Some(b)) if !plan.has_data => {
+            (FileKind::File, Some(b)) if !plan.has_changed_data => {
                 match self.bucket.objects.get(&b.key).filter(|o| o.etag == b.etag) {
                     Some(o) => o.body.clone(),
-                    None => return Err(AttemptResult::Failed(SOURCE_CHANGED.into())),
+                    None => return Err(S3MutationResult::Failed(SOURCE_CHANGED.into())),
                 }
             }
-            (FileKind::File, _) if plan.is_on_nodes() => match self.object_bytes(plan) {
+            (FileKind::File, _) if plan.is_nonempty_non_inline_file() => match self
+                .object_bytes(plan)
+            {
                 ObjectBytes::Bytes(b) => b,
-                ObjectBytes::NotSealed => return Err(AttemptResult::Failed("not sealed".into())),
-                ObjectBytes::BaseGone => return Err(AttemptResult::Failed(BASE_GONE.into())),
+                ObjectBytes::NotSealed => {
+                    return Err(S3MutationResult::Failed("not sealed".into()));
+                }
+                ObjectBytes::BaseGone => return Err(S3MutationResult::Failed(BASE_GONE.into())),
             },
-            _ => plan.target.clone().expect("the plan has its bytes"),
+            _ => plan.inline_body.clone().expect("the plan has its bytes"),
         };
         Ok(Object {
             etag: if plan.forces_multipart { "-1".to_owned() } else { String::new() },
             body,
-            nonce: Some(plan.nonce),
+            nonce: Some(plan.request_nonce),
             mode: plan.attr.mode,
             kind: plan.attr.kind,
             mtime: plan.attr.mtime,
             xattrs: plan.xattrs.clone(),
-            link: plan.link.map(|v| (bucket::tag_of(v), plan.key.clone())),
+            link: plan.hard_link_version.map(|v| (bucket::tag_of(v), plan.key.clone())),
         })
     }
     /// Result of a lookup (HEAD) for an attempt.
@@ -496,20 +512,22 @@ impl World {
         &self,
         key: &str,
         nonce: u128,
-        condition: &PutCondition,
+        condition: &PutPrecondition,
         store: bool,
-    ) -> AttemptResult {
+    ) -> S3MutationResult {
         match self.bucket.objects.get(key) {
-            None if !store => AttemptResult::Deleted,
-            None => AttemptResult::Missing,
+            None if !store => S3MutationResult::Deleted,
+            None => S3MutationResult::Missing,
             Some(o) if o.nonce == Some(nonce) => {
-                AttemptResult::Stored { etag: o.etag.clone(), length: o.body.len() as u64 }
+                S3MutationResult::Stored { etag: o.etag.clone(), length: o.body.len() as u64 }
             }
-            Some(o) if *condition == PutCondition::IfMatch(o.etag.clone()) => {
-                AttemptResult::Failed("the request had no effect".into())
+            Some(o) if *condition == PutPrecondition::IfMatch(o.etag.clone()) => {
+                S3MutationResult::Failed("the request had no effect".into())
             }
-            Some(o) if self.is_dangling_request(key, o) => AttemptResult::LateObject(left_over(o)),
-            Some(o) => AttemptResult::Foreign(ForeignObject {
+            Some(o) if self.is_dangling_request(key, o) => {
+                S3MutationResult::LateObject(left_over(o))
+            }
+            Some(o) => S3MutationResult::Foreign(ForeignObject {
                 etag: o.etag.clone(),
                 size: o.body.len() as u64,
                 attrs: attrs_of(o),
@@ -517,7 +535,7 @@ impl World {
         }
     }
     /// Carries out an S3 request. Returns what the leader learns.
-    pub fn fly(&mut self, flight: &Flight, fate: Fate) -> AttemptResult {
+    pub fn fly(&mut self, flight: &Flight, fate: Fate) -> S3MutationResult {
         let happens = matches!(fate, Fate::Fine | Fate::LostReply);
         let (key, nonce, condition, store) = match flight {
             Flight::Put { plan, object } => {
@@ -526,10 +544,10 @@ impl World {
                     Err(result) => return result,
                 };
                 if happens {
-                    self.bucket.put(&plan.key, &plan.condition, object);
+                    self.bucket.put(&plan.key, &plan.precondition, object);
                     self.sent.insert((plan.key.clone(), plan.inode));
                 }
-                (&plan.key, plan.nonce, &plan.condition, true)
+                (&plan.key, plan.request_nonce, &plan.precondition, true)
             }
             Flight::Delete { key, nonce, condition } => {
                 if happens && self.bucket.delete(key, condition) {
@@ -540,16 +558,16 @@ impl World {
             }
         };
         if fate == Fate::Refused {
-            return AttemptResult::Failed("503".into());
+            return S3MutationResult::Failed("503".into());
         }
         self.look_up_outcome(key, nonce, condition, store)
     }
-    pub fn report(&mut self, flight: &Flight, result: AttemptResult) {
+    pub fn report(&mut self, flight: &Flight, result: S3MutationResult) {
         let command = match flight {
             Flight::Put { plan, .. } => Command::FlushCommit(vec![FlushOutcome {
                 inode: plan.inode,
-                generation: plan.generation,
-                nonce: plan.nonce,
+                write_generation: plan.write_generation,
+                request_nonce: plan.request_nonce,
                 result,
             }]),
             Flight::Delete { nonce, .. } => Command::KeyDone(vec![(*nonce, result)]),
@@ -568,7 +586,7 @@ impl World {
         let doubt = ambiguous && matches!(fate, Fate::LostReply | Fate::LostRequest);
         let source_changed = [SOURCE_CHANGED, BASE_GONE]
             .iter()
-            .any(|why| result == AttemptResult::Failed((*why).into()));
+            .any(|why| result == S3MutationResult::Failed((*why).into()));
         if !doubt {
             self.report(&flight, result);
         }
@@ -589,28 +607,40 @@ impl World {
                 self.done(Command::FlushAbort(vec![d.inode]));
             }
         }
-        for w in self.read().key_work(None, 10_000, true, Time(self.now)).expect("readable") {
-            if let KeyWorkKind::Resolve { nonces, .. } = &w.kind {
+        for w in self
+            .read()
+            .pending_s3_key_ops(None, 10_000, true, UnixNanos(self.now))
+            .expect("readable")
+        {
+            if let PendingS3KeyOpKind::Resolve { nonces, .. } = &w.kind {
                 self.doubt(*nonces.last().expect("a nonce"));
             }
         }
     }
     /// Settles keys in doubt, although a request may still arrive.
     pub fn look_up_keys(&mut self) {
-        for w in self.read().key_work(None, 10_000, false, Time(self.now)).expect("readable") {
-            if let KeyWorkKind::Resolve { nonces, inode, .. } = &w.kind {
+        for w in self
+            .read()
+            .pending_s3_key_ops(None, 10_000, false, UnixNanos(self.now))
+            .expect("readable")
+        {
+            if let PendingS3KeyOpKind::Resolve { nonces, inode, .. } = &w.kind {
                 let nonce = *nonces.last().expect("a nonce");
-                let result = self.look_up_outcome(&w.key, nonce, &w.condition, inode.is_some());
+                let result = self.look_up_outcome(&w.key, nonce, &w.precondition, inode.is_some());
                 self.done(Command::KeyDone(vec![(nonce, result)]));
             }
         }
     }
     pub fn begin_deletes(&mut self, limit: usize) {
         let mut begin = Vec::new();
-        for w in self.read().key_work(None, limit, false, Time(self.now)).expect("readable") {
-            if w.kind == KeyWorkKind::Delete {
+        for w in self
+            .read()
+            .pending_s3_key_ops(None, limit, false, UnixNanos(self.now))
+            .expect("readable")
+        {
+            if w.kind == PendingS3KeyOpKind::Delete {
                 let nonce = self.nonce();
-                begin.push((w.key, nonce, w.condition));
+                begin.push((w.key, nonce, w.precondition));
             }
         }
         let command = begin.iter().map(|(k, n, _)| (k.clone(), *n)).collect();
@@ -624,35 +654,35 @@ impl World {
         }
     }
     /// Delivers one notice to the node, and acknowledges it.
-    pub fn deliver(&mut self, id: u64, notice: &PrimaryNotice) {
+    pub fn deliver(&mut self, id: u64, notice: &NotificationToPrimary) {
         match notice {
-            PrimaryNotice::FlushDone { inode, generation, .. } => {
+            NotificationToPrimary::FlushDone { inode, generation, .. } => {
                 let h = self.node.entry(*inode).or_default();
                 h.extents.retain(|e| e.0 > generation.0);
                 h.pins.retain(|&g, _| g > generation.0);
             }
-            PrimaryNotice::FlushAborted { inode, generation, .. } => {
+            NotificationToPrimary::FlushAborted { inode, generation, .. } => {
                 let h = self.node.entry(*inode).or_default();
                 h.pins.retain(|&g, _| g > generation.0);
             }
-            PrimaryNotice::ApplyLayout { inode, .. } => {
-                if let Ok(grant) = self.read().control_grant(*inode) {
+            NotificationToPrimary::ApplyLayout { inode, .. } => {
+                if let Ok(grant) = self.read().make_read_grant_for_leader(*inode) {
                     self.node.entry(*inode).or_default().install(&grant.layout);
                 }
             }
-            PrimaryNotice::Drop { inode, .. } => {
+            NotificationToPrimary::Drop { inode, .. } => {
                 self.node.remove(inode);
             }
-            PrimaryNotice::Fence { inode, generation, .. } => {
-                let (has_data, high_water) =
+            NotificationToPrimary::Fence { inode, generation, .. } => {
+                let (has_dirty_data, written_end_offset) =
                     self.node.entry(*inode).or_default().seal(generation.0);
-                self.done(Command::Fenced(vec![SealedInode {
-                    expires_s: None,
+                self.done(Command::Fenced(vec![InodeSealResult {
+                    signature_expires_at_unix_s: None,
                     inode: *inode,
-                    generation: *generation,
-                    has_data,
-                    high_water,
-                    nonce: 0,
+                    sealed_generation: *generation,
+                    has_dirty_data,
+                    written_end_offset,
+                    request_nonce: 0,
                 }]));
             }
         }
@@ -660,7 +690,7 @@ impl World {
     }
     pub fn deliver_all(&mut self) {
         for _ in 0..1_000 {
-            let notices = self.read().queued_primary_notices(0, 1_000).expect("readable");
+            let notices = self.read().queued_primary_notifications(0, 1_000).expect("readable");
             if notices.is_empty() {
                 return;
             }
@@ -694,7 +724,7 @@ impl World {
             self.look_up_keys();
             self.run_final_checks();
             self.deliver_all();
-            while self.read().pending_dir_renames().expect("readable") > 0 {
+            while self.read().pending_dir_rename_count().expect("readable") > 0 {
                 self.done(Command::ContinueDirRenames(7));
             }
             let via = std::mem::take(&mut self.via_temporary);
@@ -705,7 +735,10 @@ impl World {
             let first = std::mem::take(&mut self.blocked);
             self.begin_flush(first.clone(), false);
             self.blocked = first;
-            let batch = self.read().dirty_batch(10_000, Time(i64::MAX), None).expect("readable");
+            let batch = self
+                .read()
+                .inodes_due_for_flush(10_000, UnixNanos(i64::MAX), None)
+                .expect("readable");
             let inodes: Vec<_> = batch.iter().map(|d| d.inode).collect();
             self.begin_flush(inodes, false);
             for t in std::mem::take(&mut self.begun) {
@@ -713,11 +746,11 @@ impl World {
                 self.take_plan(t.inode, plan);
             }
             self.begin_deletes(10_000);
-            let counts = self.read().counts().expect("readable");
-            let notices = self.read().queued_primary_notices(0, 10).expect("readable");
-            if counts.dirty_inodes == 0
-                && counts.pending_keys == 0
-                && counts.dir_renames == 0
+            let counts = self.read().namespace_status().expect("readable");
+            let notices = self.read().queued_primary_notifications(0, 10).expect("readable");
+            if counts.dirty_inode_count == 0
+                && counts.pending_s3_key_op_count == 0
+                && counts.pending_dir_rename_count == 0
                 && notices.is_empty()
                 && self.flights.is_empty()
             {
@@ -728,11 +761,11 @@ impl World {
                 return;
             }
         }
-        let batch = self.read().dirty_batch(10, Time(i64::MAX), None);
+        let batch = self.read().inodes_due_for_flush(10, UnixNanos(i64::MAX), None);
         panic!(
             "never settles: {:?}\ndirty {batch:?}\nwork {:?}\nflights {:?}",
-            self.read().counts(),
-            self.read().key_work(None, 10, true, Time(self.now)),
+            self.read().namespace_status(),
+            self.read().pending_s3_key_ops(None, 10, true, UnixNanos(self.now)),
             self.flights,
         );
     }
@@ -770,7 +803,7 @@ impl World {
             assert_eq!(o.mode, attr.mode, "mode of {key}");
             assert_eq!(o.kind, attr.kind, "kind of {key}");
             assert_eq!(o.xattrs, self.xattrs(id), "extended attributes of {key}");
-            assert!(!attr.dirty);
+            assert!(!attr.is_dirty);
             if attr.kind == FileKind::File {
                 let want = &self.expected[&id];
                 assert_eq!(attr.size, want.len() as u64, "size of {key}");

@@ -4,43 +4,67 @@ use super::{OpenFile, World};
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
 use ebb_metaplane_protocol::batch::{
-    Batch, BatchOutcome, Change, ChangeKind, DELEGATED_ENTRIES_MAX, DelegatedAttrs,
-    WantedDelegations,
+    BatchOutcome, ChangeBatch, DELEGATED_ENTRIES_PER_BATCH_MAX, DelegatedChange,
+    DelegatedChangeKind, DelegatedInodeAttrs, DelegationRequest,
 };
 use ebb_metaplane_protocol::command::OpOutcome;
-use ebb_metaplane_protocol::job::TmpfilePurpose;
-use ebb_metaplane_protocol::object::NewObject;
-use ebb_metaplane_protocol::op::{CommitWrite, Op, Publish, Replace, Source};
-use ebb_metaplane_protocol::{Attr, FileKind, FsResult, Time};
+use ebb_metaplane_protocol::job::TmpfileDestination;
+use ebb_metaplane_protocol::object::GatewayPutMetadata;
+use ebb_metaplane_protocol::op::{
+    NewFileContentSource, Op, PublishFileRequest, ReplaceCondition, WriteCommitRequest,
+};
+use ebb_metaplane_protocol::{Attr, FileKind, FsResult, UnixNanos};
 
-fn publishing(parent: InodeId, name: &str, replace: Replace, source: Source) -> Op {
-    Op::Publish(Publish { replace, parent, name: name.into(), mode: 0o640, uid: 3, gid: 4, source })
+fn publishing(
+    parent_dir: InodeId,
+    name: &str,
+    replace_condition: ReplaceCondition,
+    content_source: NewFileContentSource,
+) -> Op {
+    Op::Publish(PublishFileRequest {
+        replace_condition,
+        parent_dir,
+        name: name.into(),
+        mode: 0o640,
+        uid: 3,
+        gid: 4,
+        content_source,
+    })
 }
 
 /// A batch that asks for `dirs`.
-pub fn batch(number: u64, changes: Vec<Change>, dirs: &[InodeId]) -> Batch {
-    let wanted_delegations = WantedDelegations {
+pub fn batch(batch_number: u64, changes: Vec<DelegatedChange>, dirs: &[InodeId]) -> ChangeBatch {
+    let delegation_request = DelegationRequest {
         dirs: dirs.to_vec(),
         includes_subdirs: false,
-        names_max: DELEGATED_ENTRIES_MAX,
+        total_dir_entries_max: DELEGATED_ENTRIES_PER_BATCH_MAX,
     };
-    Batch { number, changes, wanted_delegations, ..Batch::default() }
+    ChangeBatch { batch_number, changes, delegation_request, ..ChangeBatch::default() }
 }
 
 /// The change that makes a file.
-pub fn making(number: u64, dir: InodeId, name: &str, inline_data: Option<&[u8]>) -> Change {
+pub fn making(
+    number: u64,
+    dir: InodeId,
+    name: &str,
+    inline_data: Option<&[u8]>,
+) -> DelegatedChange {
     let (stat, inline_data) = (
-        DelegatedAttrs { mode: 0o640, ..DelegatedAttrs::default() },
+        DelegatedInodeAttrs { mode: 0o640, ..DelegatedInodeAttrs::default() },
         inline_data.map(|b| InlineData(b.to_vec())),
     );
-    let act = ChangeKind::Make {
+    let act = DelegatedChangeKind::Make {
         name: name.into(),
-        at: Time(1),
+        at: UnixNanos(1),
         kind: FileKind::File,
         stat,
         inline_data,
     };
-    Change { dir, inode: InodeId(number).with_origin(dir.origin()), act }
+    DelegatedChange {
+        dir,
+        inode: InodeId(number).with_pool_and_shard(dir.pool_and_shard()),
+        kind: act,
+    }
 }
 
 impl World {
@@ -51,11 +75,16 @@ impl World {
         parent: InodeId,
         name: &str,
         bytes: &[u8],
-        replace: Replace,
+        replace: ReplaceCondition,
     ) -> FsResult<Attr> {
         match self.op(
             s,
-            publishing(parent, name, replace, Source::InlineData(InlineData(bytes.to_vec()))),
+            publishing(
+                parent,
+                name,
+                replace,
+                NewFileContentSource::InlineData(InlineData(bytes.to_vec())),
+            ),
         )? {
             OpOutcome::Attr(attr) => {
                 self.expected.insert(attr.inode, bytes.to_vec());
@@ -64,7 +93,12 @@ impl World {
             other => panic!("{other:?}"),
         }
     }
-    pub fn batch(&mut self, s: SessionId, changes: Vec<Change>, dirs: &[InodeId]) -> BatchOutcome {
+    pub fn batch(
+        &mut self,
+        s: SessionId,
+        changes: Vec<DelegatedChange>,
+        dirs: &[InodeId],
+    ) -> BatchOutcome {
         match self.op(s, Op::Batch(batch(self.log.len() as u64, changes, dirs))) {
             Ok(OpOutcome::Applied(applied)) => applied,
             other => panic!("{other:?}"),
@@ -75,11 +109,11 @@ impl World {
         self.batch(s, Vec::new(), &[dir]).delegated_dirs == [dir]
     }
     /// Whether a batch with this change is taken.
-    pub fn queue(&mut self, s: SessionId, change: Change) -> bool {
+    pub fn queue(&mut self, s: SessionId, change: DelegatedChange) -> bool {
         self.batch(s, vec![change], &[]).dirs_with_dropped_changes.is_empty()
     }
     pub fn give_back(&mut self, s: SessionId, dir: InodeId) {
-        assert!(self.queue(s, Change::delegation_return(dir)));
+        assert!(self.queue(s, DelegatedChange::delegation_return(dir)));
     }
     /// Makes a file by a batch. `None`: it was dropped.
     pub fn make(
@@ -90,30 +124,33 @@ impl World {
         inline_data: Option<&[u8]>,
     ) -> Option<InodeId> {
         let change =
-            making(self.batch(s, Vec::new(), &[]).numbers.first()?, dir, name, inline_data);
+            making(self.batch(s, Vec::new(), &[]).reserved_inodes.first()?, dir, name, inline_data);
         let inode = Some(change.inode).filter(|_| self.queue(s, change))?;
         self.expected.insert(inode, inline_data.unwrap_or_default().to_vec());
         Some(inode)
     }
     /// Whether a file that was made without inline data gets these bytes.
     pub fn fill(&mut self, s: SessionId, dir: InodeId, inode: InodeId, bytes: &[u8]) -> bool {
-        let stat =
-            DelegatedAttrs { mode: 0o600, ctime: Time(self.now), ..DelegatedAttrs::default() };
-        let act = ChangeKind::Set {
+        let stat = DelegatedInodeAttrs {
+            mode: 0o600,
+            ctime: UnixNanos(self.now),
+            ..DelegatedInodeAttrs::default()
+        };
+        let kind = DelegatedChangeKind::Set {
             lineage: Lineage(1),
             stat,
             inline_data: Some(InlineData(bytes.to_vec())),
         };
-        let is_taken = self.queue(s, Change { dir, inode, act });
+        let is_taken = self.queue(s, DelegatedChange { dir, inode, kind });
         if is_taken {
             assert_eq!(self.expected.insert(inode, bytes.to_vec()), Some(vec![]), "it hides bytes");
         }
         is_taken
     }
     pub fn reserve(&mut self, s: SessionId) -> FsResult<OpenFile> {
-        self.reserve_for(s, TmpfilePurpose::Bucket)
+        self.reserve_for(s, TmpfileDestination::Bucket)
     }
-    pub fn reserve_for(&mut self, s: SessionId, purpose: TmpfilePurpose) -> FsResult<OpenFile> {
+    pub fn reserve_for(&mut self, s: SessionId, purpose: TmpfileDestination) -> FsResult<OpenFile> {
         match self.op(s, Op::CreateTmpfile { purpose, shard: 0, dir: InodeId::ROOT })? {
             OpOutcome::Opened { attr, handle, grant, .. } => {
                 self.expected.insert(attr.inode, Vec::new());
@@ -124,7 +161,7 @@ impl World {
     }
     /// Gives a reserved file a new name, and commits its writes.
     pub fn publish(&mut self, f: &mut OpenFile, parent: InodeId, name: &str) -> FsResult<Attr> {
-        self.add(f, parent, name, Replace::Nothing)
+        self.add(f, parent, name, ReplaceCondition::Nothing)
     }
     /// The same over an existing file, if `replace` allows it.
     pub fn add(
@@ -132,7 +169,7 @@ impl World {
         f: &mut OpenFile,
         parent: InodeId,
         name: &str,
-        replace: Replace,
+        replace: ReplaceCondition,
     ) -> FsResult<Attr> {
         self.name(f, parent, name, replace, None)
     }
@@ -142,26 +179,26 @@ impl World {
         f: &mut OpenFile,
         parent: InodeId,
         name: &str,
-        object: NewObject,
+        object: GatewayPutMetadata,
     ) -> FsResult<Attr> {
-        self.name(f, parent, name, Replace::Any, Some(Box::new(object)))
+        self.name(f, parent, name, ReplaceCondition::Any, Some(Box::new(object)))
     }
     fn name(
         &mut self,
         f: &mut OpenFile,
         parent: InodeId,
         name: &str,
-        replace: Replace,
-        object: Option<Box<NewObject>>,
+        replace: ReplaceCondition,
+        object: Option<Box<GatewayPutMetadata>>,
     ) -> FsResult<Attr> {
-        let source = Source::Reserved {
+        let source = NewFileContentSource::Reserved {
             handle: f.handle,
             object,
-            commit: CommitWrite {
+            commit: WriteCommitRequest {
                 inode: f.inode,
-                end_offsets: f.ends.clone(),
+                end_offsets_by_generation: f.ends.clone(),
                 mtime: None,
-                set: SetAttr::default(),
+                attr_changes: SetAttr::default(),
             },
         };
         match self.op(f.session, publishing(parent, name, replace, source))? {

@@ -22,22 +22,24 @@ impl Held {
         }
         for c in &layout.truncates {
             for (g, start, bytes) in &mut self.extents {
-                if *g <= c.generation.0 {
-                    bytes.truncate(c.at.saturating_sub(*start) as usize);
+                if *g <= c.last_affected_generation.0 {
+                    bytes.truncate(c.new_size_bytes.saturating_sub(*start) as usize);
                 }
             }
         }
         // The object has these bytes.
-        self.extents.retain(|e| e.0 > layout.clean_generation.0 && !e.2.is_empty());
+        self.extents.retain(|e| e.0 > layout.last_flushed_generation.0 && !e.2.is_empty());
         self.layout = layout.clone();
     }
-    pub fn write(&mut self, grant: &Grant, start: u64, bytes: &[u8]) -> Result<(), ()> {
-        if grant.layout.version < self.layout.version || grant.generation.0 < self.min_generation {
+    pub fn write(&mut self, grant: &FileAccessGrant, start: u64, bytes: &[u8]) -> Result<(), ()> {
+        if grant.layout.version < self.layout.version
+            || grant.write_generation.0 < self.min_generation
+        {
             return Err(());
         }
-        assert!(start + bytes.len() as u64 <= grant.alloc_limit);
+        assert!(start + bytes.len() as u64 <= grant.write_offset_limit);
         self.install(&grant.layout);
-        self.extents.push((grant.generation.0, start, bytes.to_vec()));
+        self.extents.push((grant.write_generation.0, start, bytes.to_vec()));
         Ok(())
     }
     pub fn seal(&mut self, g: u64) -> (bool, u64) {

@@ -4,8 +4,8 @@ use super::*;
 
 /// Findings of a check of a state.
 pub fn check(kv: &MemKv) -> Vec<Finding> {
-    let (mut check, mut findings) = (Check::new(), Vec::new());
-    while check.step(Reader(kv), &mut |f| findings.push(f)).expect("readable") {}
+    let (mut check, mut findings) = (NamespaceChecker::new(), Vec::new());
+    while check.check_next_page(StateReader(kv), &mut |f| findings.push(f)).expect("readable") {}
     findings
 }
 
@@ -19,18 +19,18 @@ impl World {
 }
 
 /// The dump of a state, in pages of `page` records.
-pub fn dump(kv: &MemKv, page: usize) -> Vec<Record> {
-    let r = Reader(kv);
-    let mut walk = Walk::below(InodeId::ROOT);
-    let mut records = vec![r.dump_root().expect("a root")];
+pub fn dump(kv: &MemKv, page: usize) -> Vec<DumpRecord> {
+    let r = StateReader(kv);
+    let mut walk = SubtreeWalkCursor::at_start_of_dir(InodeId::ROOT);
+    let mut records = vec![r.root_dump_record().expect("a root")];
     while !walk.is_done() {
-        records.extend(r.dump_page(&mut walk, page).expect("readable"));
+        records.extend(r.next_dump_records(&mut walk, page).expect("readable"));
     }
     records
 }
 
 /// The state of a new cluster that has loaded a dump.
-pub fn load(records: &[Record], page: usize) -> (MemKv, Vec<CommandReply>) {
+pub fn load(records: &[DumpRecord], page: usize) -> (MemKv, Vec<CommandReply>) {
     let (cluster, incarnation) = (ClusterId(8), Incarnation(2));
     let format = Command::Format {
         cluster,
@@ -39,15 +39,15 @@ pub fn load(records: &[Record], page: usize) -> (MemKv, Vec<CommandReply>) {
         lists_root_from_s3: true,
         access: Default::default(),
     };
-    let pages = records.chunks(page).map(|p| Command::Load(LoadStep::Records, p.to_vec()));
-    let steps = [format, Command::Load(LoadStep::Begin, Vec::new())].into_iter();
+    let pages = records.chunks(page).map(|p| Command::Load(DumpLoadStep::Records, p.to_vec()));
+    let steps = [format, Command::Load(DumpLoadStep::Begin, Vec::new())].into_iter();
     let commands: Vec<Command> =
-        steps.chain(pages).chain([Command::Load(LoadStep::End, Vec::new())]).collect();
+        steps.chain(pages).chain([Command::Load(DumpLoadStep::End, Vec::new())]).collect();
     let (mut kv, mut replies) = (MemKv::default(), Vec::new());
     for command in commands {
-        replies.extend(Machine::apply(
+        replies.extend(NamespaceStateMachine::apply_log_entry(
             &mut kv,
-            &LogEntry { now: Time(1 << 50), commands: vec![command] },
+            &LogEntry { leader_time: UnixNanos(1 << 50), commands: vec![command] },
         ));
     }
     (kv, replies)

@@ -10,9 +10,9 @@ use crate::common::*;
 use ebb_dataplane_protocol::{InodeId, PgId};
 use ebb_metaplane_protocol::FileKind;
 use ebb_metaplane_protocol::command::CommandReply;
-use ebb_metaplane_protocol::dump::Object;
+use ebb_metaplane_protocol::dump::DumpedS3Object;
 use ebb_metaplane_protocol::op::{Op, OpenMode};
-use ebb_namespace::{Machine, MemKv};
+use ebb_namespace::{MemKv, NamespaceStateMachine};
 use run::*;
 
 /// Files with several names: in the end each name has its object, with every acknowledged byte.
@@ -40,7 +40,7 @@ fn at_rest_the_bucket_holds_each_name_of_a_file() {
         anew.check_bucket();
         let mut other = MemKv::default();
         for entry in &r.w.log {
-            Machine::apply(&mut other, entry);
+            NamespaceStateMachine::apply_log_entry(&mut other, entry);
         }
         assert!(other == r.w.kv, "seed {seed}: two voters differ");
     }
@@ -146,7 +146,7 @@ fn nothing_of_a_job_is_flushed_or_stays_behind() {
         }
         for job in r.w.read().jobs().expect("readable") {
             // Those that have ended already are refused.
-            let _ = r.w.op(r.sessions[0], Op::EndJob { job: job.number });
+            let _ = r.w.op(r.sessions[0], Op::EndJob { job: job.id });
         }
         crate::jobs::step_jobs(&mut r.w, 3);
         ended += r.w.lookup(InodeId::ROOT, ".ebb").map_or(0, |top| {
@@ -156,12 +156,15 @@ fn nothing_of_a_job_is_flushed_or_stays_behind() {
         finish(&mut r);
         adopt_foreign_objects(&mut r);
         r.w.check_bucket();
-        let held =
-            |pg| r.w.read().dirty_inodes_at_risk(PgId(pg), u64::MAX, None, 9).expect("readable");
+        let held = |pg| {
+            r.w.read()
+                .dirty_inodes_only_on_lost_member(PgId(pg), u64::MAX, None, 9)
+                .expect("readable")
+        };
         assert!((0..64).all(|pg| held(pg).is_empty()), "seed {seed}: S3 has everything");
         let mut other = MemKv::default();
         for entry in &r.w.log {
-            Machine::apply(&mut other, entry);
+            NamespaceStateMachine::apply_log_entry(&mut other, entry);
         }
         assert!(other == r.w.kv, "seed {seed}: two voters differ");
     }
@@ -203,7 +206,7 @@ fn a_dump_of_any_moment_loads_as_a_sound_namespace() {
                 continue;
             }
             // After a directory rename, some inodes may not be marked yet.
-            let moved = |o: &Object| o.key.trim_end_matches('/') != was.path;
+            let moved = |o: &DumpedS3Object| o.key.trim_end_matches('/') != was.path;
             want.dirty |= was.object.as_ref().is_some_and(moved);
             if was.unstored {
                 unstored += 1;
@@ -296,7 +299,7 @@ fn abandoning_a_node_loses_only_the_data_that_it_alone_had() {
             r.w.close(f).expect("a release never fails");
         }
         for (i, id) in std::mem::take(&mut r.lost).into_iter().enumerate() {
-            let Ok((attr, _)) = r.w.read().attr(id) else { continue };
+            let Ok((attr, _)) = r.w.read().attr_and_needs_s3_head(id) else { continue };
             if r.w.expected.contains_key(&id) || attr.nlink == 0 {
                 continue;
             }
@@ -312,7 +315,7 @@ fn abandoning_a_node_loses_only_the_data_that_it_alone_had() {
             }
         }
         r.w.settle_all();
-        assert_eq!(r.w.read().counts().expect("readable").lost_files, 0);
+        assert_eq!(r.w.read().namespace_status().expect("readable").lost_file_count, 0);
         r.w.check_bucket();
     }
     assert!(
@@ -329,7 +332,7 @@ fn the_same_log_gives_the_same_bytes() {
         finish(&mut r);
         let mut other = MemKv::default();
         for entry in &r.w.log {
-            Machine::apply(&mut other, entry);
+            NamespaceStateMachine::apply_log_entry(&mut other, entry);
         }
         assert!(other == r.w.kv, "seed {seed}: two voters differ");
     }

@@ -4,7 +4,7 @@ use super::finish;
 use super::run::Run;
 use crate::common::*;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::object::{DeleteTarget, Etag, NewObject};
+use ebb_metaplane_protocol::object::{DeleteTarget, Etag, GatewayPutMetadata};
 use ebb_metaplane_protocol::op::Op;
 use ebb_metaplane_protocol::{FileKind, FsError};
 use rand::Rng;
@@ -13,7 +13,7 @@ use std::collections::HashMap;
 /// One request. No directory gets a marker by it.
 fn request(r: &mut Run, number: u128) {
     let (s, parent, name) = (r.sessions[0], r.dir(), r.name());
-    let was_implied = r.w.attr(parent).is_implied_dir;
+    let was_implied = r.w.attr(parent).is_dir_without_s3_marker;
     let delete = |what| Op::Delete { parent, name: name.into(), what };
     let op = match r.rng.random_range(0..8) {
         0 | 1 => Op::MkdirWithoutMarker { parent, name: name.into(), mode: 0o755, uid: 0, gid: 0 },
@@ -23,10 +23,10 @@ fn request(r: &mut Run, number: u128) {
         _ => {
             let mut f = r.w.reserve(s).expect("room");
             r.w.write(&mut f, 0, b"put").expect("written");
-            let etag = Etag { hash: number.to_be_bytes(), parts: 0 };
-            let object = NewObject { etag, headers: Some(b"a|b".to_vec()) };
+            let etag = Etag { hash: number.to_be_bytes(), part_count: 0 };
+            let object = GatewayPutMetadata { etag, encoded_headers: Some(b"a|b".to_vec()) };
             if let Ok(attr) = r.w.put_object(&mut f, parent, name, object) {
-                assert_eq!((attr.etag, attr.xattrs), (etag, true));
+                assert_eq!((attr.etag, attr.has_xattrs), (etag, true));
             }
             r.w.close(f).expect("a release never fails");
             delete(DeleteTarget::File(Some(Etag::default())))
@@ -34,7 +34,7 @@ fn request(r: &mut Run, number: u128) {
     };
     let is_spoilt = matches!(op, Op::Delete { what: DeleteTarget::File(Some(_)), .. });
     assert!(r.w.op(s, op).is_err() || !is_spoilt, "a file with another etag was deleted");
-    assert_eq!(r.w.attr(parent).is_implied_dir, was_implied);
+    assert_eq!(r.w.attr(parent).is_dir_without_s3_marker, was_implied);
     r.forget_gone();
 }
 
@@ -57,8 +57,9 @@ fn an_implied_directory_has_no_marker_and_an_md5_never_has_two_contents() {
             }
         }
         finish(&mut r);
-        implied += r.w.tree().iter().filter(|(id, _)| r.w.attr(*id).is_implied_dir).count();
-        r.w.check_bucket_but(|attr| attr.is_implied_dir);
+        implied +=
+            r.w.tree().iter().filter(|(id, _)| r.w.attr(*id).is_dir_without_s3_marker).count();
+        r.w.check_bucket_but(|attr| attr.is_dir_without_s3_marker);
     }
     assert!(implied > 0 || std::env::var("EBB_SEED").is_ok());
 }
@@ -69,7 +70,7 @@ fn a_put_keeps_its_file_when_its_directory_goes() {
     let s = w.session();
     let (dir, mut f) = (w.mkdir(s, InodeId::ROOT, "d").expect("made"), w.reserve(s).expect("room"));
     w.op(s, Op::Rmdir { parent: InodeId::ROOT, name: b"d".to_vec() }).expect("removed");
-    let object = NewObject { etag: Etag::default(), headers: None };
+    let object = GatewayPutMetadata { etag: Etag::default(), encoded_headers: None };
     assert_eq!(w.put_object(&mut f, dir, "f", object.clone()), Err(FsError::NotFound));
     w.put_object(&mut f, InodeId::ROOT, "f", object).expect("it still gets a name");
 }

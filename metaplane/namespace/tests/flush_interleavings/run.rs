@@ -3,12 +3,12 @@
 use crate::common::*;
 use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::attr::SetAttr;
-use ebb_metaplane_protocol::batch::ALL_DELEGATIONS;
+use ebb_metaplane_protocol::batch::ALL_DELEGATED_DIRS_WILDCARD;
 use ebb_metaplane_protocol::command::{Command, CommandReply};
-use ebb_metaplane_protocol::flush::{ForeignObject, OutsideChange};
-use ebb_metaplane_protocol::op::{Op, RENAME_EXCHANGE, Replace};
+use ebb_metaplane_protocol::flush::{ForeignObject, OutsideS3Change};
+use ebb_metaplane_protocol::op::{Op, RENAME_EXCHANGE, ReplaceCondition};
 use ebb_metaplane_protocol::xattr::XattrMode;
-use ebb_metaplane_protocol::{FsError, NodeCall, Time};
+use ebb_metaplane_protocol::{FsError, NodeCall, UnixNanos};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -120,8 +120,12 @@ impl Run {
     }
     pub(crate) fn forget_gone(&mut self) {
         let w = &mut self.w;
-        let gone: Vec<_> =
-            w.expected.keys().copied().filter(|&i| w.read().attr(i).is_err()).collect();
+        let gone: Vec<_> = w
+            .expected
+            .keys()
+            .copied()
+            .filter(|&i| w.read().attr_and_needs_s3_head(i).is_err())
+            .collect();
         for i in gone {
             w.expected.remove(&i);
         }
@@ -180,7 +184,7 @@ impl Run {
         if self.few {
             bytes = b"one".to_vec();
         }
-        if let Ok(attr) = self.w.put(s, d, n, &bytes, Replace::Any) {
+        if let Ok(attr) = self.w.put(s, d, n, &bytes, ReplaceCondition::Any) {
             if self.rng.random_bool(0.2) {
                 self.w.begin_flush(vec![attr.inode], false);
             }
@@ -215,7 +219,7 @@ impl Run {
         let all = self.w.read().jobs().expect("readable");
         match (self.rng.random_range(0..4), all.choose(&mut self.rng)) {
             (0, Some(job)) => {
-                let _ = self.w.op(s, Op::EndJob { job: job.number });
+                let _ = self.w.op(s, Op::EndJob { job: job.id });
             }
             (1 | 2, _) if all.len() < 3 => {
                 let _ = crate::jobs::begin(&mut self.w, s, "job", 0);
@@ -325,7 +329,7 @@ impl Run {
                 self.spilled.push(inode);
                 self.w.begin_flush(vec![inode], true);
             }
-            3 => self.w.give_back(s, ALL_DELEGATIONS),
+            3 => self.w.give_back(s, ALL_DELEGATED_DIRS_WILDCARD),
             4 => {
                 // Handles of files that never get a name end, too.
                 let f = self.unnamed.swap_remove(i);
@@ -335,13 +339,16 @@ impl Run {
                 let mut f = self.unnamed.swap_remove(i);
                 let before = self.w.lookup(d, n).ok();
                 let replace = match (self.rng.random_range(0..4), &before) {
-                    (0, _) => Replace::Nothing,
-                    (1, Some(old)) => Replace::Version(old.inode, old.ctime),
-                    _ => Replace::Any,
+                    (0, _) => ReplaceCondition::Nothing,
+                    (1, Some(old)) => ReplaceCondition::Version(old.inode, old.ctime),
+                    _ => ReplaceCondition::Any,
                 };
                 match self.w.add(&mut f, d, n, replace) {
                     Ok(attr) => {
-                        assert!(replace != Replace::Nothing || before.is_none(), "replaced");
+                        assert!(
+                            replace != ReplaceCondition::Nothing || before.is_none(),
+                            "replaced"
+                        );
                         let found = self.w.lookup(d, n).expect("it has the name").inode;
                         assert_eq!((found, attr.nlink), (f.inode, 1));
                         self.published += 1;
@@ -361,10 +368,11 @@ impl Run {
         if let Some((s, (dir, file))) = self.empty.pop().filter(|(s, _)| self.sessions.contains(s))
         {
             self.filled += usize::from(self.w.fill(s, dir, file, &bytes));
-            return self.w.give_back(s, ALL_DELEGATIONS);
+            return self.w.give_back(s, ALL_DELEGATED_DIRS_WILDCARD);
         }
         self.w.delegate(s, d);
-        let before = self.w.read().delegated_to_another(d, SessionId(0)).expect("readable");
+        let before =
+            self.w.read().other_holder_of_dir_delegation(d, SessionId(0)).expect("readable");
         let inline_data = self.rng.random_bool(0.3).then_some(&bytes[..]);
         let Some(inode) = self.w.make(s, d, n, inline_data) else { return };
         assert_eq!(before, Some(s), "another session has the delegation");
@@ -381,13 +389,17 @@ impl Run {
 
     /// Until then a file that may get inline data is not flushed, and other sessions don't open it.
     pub(crate) fn end_delegations(&mut self) {
-        self.sessions.iter().for_each(|s| self.w.give_back(*s, ALL_DELEGATIONS));
+        self.sessions.iter().for_each(|s| self.w.give_back(*s, ALL_DELEGATED_DIRS_WILDCARD));
     }
 
     pub(crate) fn leader_step(&mut self) {
         match self.rng.random_range(0..14) {
             0..=2 => {
-                let batch = self.w.read().dirty_batch(20, Time(i64::MAX), None).expect("readable");
+                let batch = self
+                    .w
+                    .read()
+                    .inodes_due_for_flush(20, UnixNanos(i64::MAX), None)
+                    .expect("readable");
                 let some: Vec<_> =
                     batch.iter().map(|d| d.inode).filter(|_| self.rng.random_bool(0.5)).collect();
                 let via = self.rng.random_bool(0.1);
@@ -397,7 +409,7 @@ impl Run {
                 let i = self.rng.random_range(0..self.w.begun.len());
                 let t = self.w.begun.swap_remove(i);
                 if self.rng.random_bool(0.15) {
-                    if t.needs_seal && self.rng.random_bool(0.5) {
+                    if t.may_have_dirty_data && self.rng.random_bool(0.5) {
                         // Some primary had sealed already.
                         self.w.seal_only(&t);
                     }
@@ -425,7 +437,7 @@ impl Run {
                 self.w.flight_done(i, fate, ambiguous);
             }
             9 => {
-                let notices = self.w.read().queued_primary_notices(0, 20).expect("readable");
+                let notices = self.w.read().queued_primary_notifications(0, 20).expect("readable");
                 if let Some((id, n)) = notices.choose(&mut self.rng).cloned() {
                     self.w.deliver(id, &n);
                 }
@@ -469,10 +481,13 @@ impl Run {
             .partition::<Vec<_>, _>(|f| f.session == dead);
         self.unnamed = live;
         for f in &dead_too {
-            assert!(self.w.read().attr(f.inode).is_err(), "it is deleted with its session");
+            assert!(
+                self.w.read().attr_and_needs_s3_head(f.inode).is_err(),
+                "it is deleted with its session"
+            );
         }
         for f in &mut gone {
-            if !self.foreign && self.w.read().attr(f.inode).is_ok() {
+            if !self.foreign && self.w.read().attr_and_needs_s3_head(f.inode).is_ok() {
                 let bytes = self.bytes();
                 let _ = self.w.write_once(f, 0, &bytes);
             }
@@ -514,17 +529,20 @@ impl Run {
     pub(crate) fn check_replacements(&mut self) {
         let r = self.w.read();
         for (inode, want) in &self.w.expected {
-            let Ok(grant) = r.control_grant(*inode) else { continue };
-            let pg = PgId::of(*inode, StripeIndex(0), PgCount::new(64));
-            let held = r.dirty_inodes_at_risk(pg, u64::MAX, None, usize::MAX).expect("readable");
-            let may = grant.alloc_limit > 0 && grant.generation > grant.layout.clean_generation;
+            let Ok(grant) = r.make_read_grant_for_leader(*inode) else { continue };
+            let pg = PgId::of_stripe(*inode, StripeIndex(0), PgCount::new(64));
+            let held = r
+                .dirty_inodes_only_on_lost_member(pg, u64::MAX, None, usize::MAX)
+                .expect("readable");
+            let may = grant.write_offset_limit > 0
+                && grant.write_generation > grant.layout.last_flushed_generation;
             assert_eq!(held.contains(inode), may, "{inode}: the table is wrong");
-            assert_eq!(r.may_replace_member(pg, u64::MAX), Ok(held.is_empty()));
+            assert_eq!(r.can_replace_member_without_loss(pg, u64::MAX), Ok(held.is_empty()));
             if held.contains(inode) {
                 continue;
             }
             self.clean += 1;
-            let mut seen = match &grant.layout.backing {
+            let mut seen = match &grant.layout.backing_object {
                 None => grant.layout.inline_data.0.clone(),
                 Some(b) => {
                     let o = self.w.bucket.objects.get(&b.key).filter(|o| o.etag == b.etag);
@@ -542,11 +560,11 @@ impl Run {
         self.end_delegations();
         let node = self.node.expect("registered");
         let w = &mut self.w;
-        let cut_off = w.read().sequence().expect("readable");
+        let cut_off = w.read().command_sequence().expect("readable");
         let held = |w: &World| -> BTreeSet<InodeId> {
             let of = |pg| {
                 w.read()
-                    .dirty_inodes_at_risk(PgId(pg), cut_off, None, usize::MAX)
+                    .dirty_inodes_only_on_lost_member(PgId(pg), cut_off, None, usize::MAX)
                     .expect("readable")
             };
             (0..64).flat_map(of).collect()
@@ -561,18 +579,21 @@ impl Run {
         while !held(w).is_empty() {
             let inodes: Vec<InodeId> = held(w).into_iter().collect();
             let refused =
-                w.apply(Command::RemoveNode { node, applied_count_at_lease_end: cut_off });
+                w.apply(Command::RemoveNode { node, command_sequence_at_lease_end: cut_off });
             assert!(matches!(refused, CommandReply::Refused(_)), "{inodes:?} would be lost");
             for id in &inodes {
-                let FileLayout { backing: base, inline_data, .. } =
-                    w.read().control_grant(*id).expect("there").layout;
-                let told = w.read().preview_abandon(*id).expect("readable").expect("there");
+                let FileLayout { backing_object: base, inline_data, .. } =
+                    w.read().make_read_grant_for_leader(*id).expect("there").layout;
+                let told = w.read().preview_file_data_loss(*id).expect("readable").expect("there");
                 let inline_bytes = Some(inline_data.0.len() as u64).filter(|bytes| *bytes > 0);
-                assert_eq!(told.stored, base.as_ref().map(|b| b.length).or(inline_bytes));
+                assert_eq!(
+                    told.recoverable_size_bytes,
+                    base.as_ref().map(|b| b.length).or(inline_bytes)
+                );
                 given_up.insert(*id, (base, inline_data.0));
             }
             had.extend(inodes.iter().map(|id| (*id, w.xattrs(*id))));
-            w.done(Command::AbandonInodes { node, applied_count_at_lease_end: cut_off, inodes });
+            w.done(Command::AbandonInodes { node, command_sequence_at_lease_end: cut_off, inodes });
             // Settles the uploads in flight.
             w.crash_leader();
             w.look_up_keys();
@@ -583,7 +604,7 @@ impl Run {
         while !w.zombies.is_empty() {
             w.zombie_acts(0, false);
         }
-        given_up.retain(|id, _| w.read().attr(*id).is_err());
+        given_up.retain(|id, _| w.read().attr_and_needs_s3_head(*id).is_err());
         for (id, (base, inline_data)) in given_up {
             w.expected.remove(&id);
             let Some(key) = names.get(&id) else { continue };
@@ -597,17 +618,18 @@ impl Run {
                         w.done(Command::SetIngestAttrs(vec![found]));
                     } else {
                         assert!(
-                            w.read().is_dangling_request(&b.key, o.nonce.expect("ours")).is_ok()
+                            w.read().is_dangling_s3_request(&b.key, o.nonce.expect("ours")).is_ok()
                         );
-                        let lineage = w.read().attr(new).expect("there").0.lineage;
+                        let object_lineage =
+                            w.read().attr_and_needs_s3_head(new).expect("there").0.object_lineage;
                         let (attrs, size) = (attrs_of(&o), o.body.len() as u64);
-                        let object = Some(ForeignObject { etag: o.etag.clone(), size, attrs });
+                        let new_object = Some(ForeignObject { etag: o.etag.clone(), size, attrs });
                         let (inode, old_etag) = (new, Some(b.etag));
-                        w.done(Command::Adopt(vec![OutsideChange {
+                        w.done(Command::Adopt(vec![OutsideS3Change {
                             inode,
-                            lineage,
+                            object_lineage,
                             old_etag,
-                            object,
+                            new_object,
                         }]));
                     }
                     assert_eq!(w.attr(new).size, o.body.len() as u64);
@@ -620,18 +642,18 @@ impl Run {
                         let refused = w.open(s, new, mode);
                         assert!(matches!(refused, Err(FsError::Io(_))), "{key}: {refused:?}");
                     }
-                    assert!(!w.attr(new).dirty);
+                    assert!(!w.attr(new).is_dirty);
                     assert_eq!(w.xattrs(new), had[&id]);
                     self.lost.push(new);
                 }
             }
         }
-        w.done(Command::RemoveNode { node, applied_count_at_lease_end: cut_off });
-        let map = w.read().map().expect("readable");
+        w.done(Command::RemoveNode { node, command_sequence_at_lease_end: cut_off });
+        let map = w.read().cluster_map().expect("readable");
         assert!(map.nodes.is_empty() && map.pgs.iter().all(|g| g.members.is_empty()));
         let again = w.apply(register(store));
         assert!(matches!(again, CommandReply::Node(Err(FsError::NotPermitted(_)))), "{again:?}");
-        self.open.retain(|f| w.read().attr(f.inode).is_ok());
+        self.open.retain(|f| w.read().attr_and_needs_s3_head(f.inode).is_ok());
         self.register(store + 1);
     }
 
@@ -639,7 +661,7 @@ impl Run {
     pub(crate) fn register(&mut self, store: u128) {
         let CommandReply::Node(Ok(node)) = self.w.apply(register(store)) else { panic!("refused") };
         for pg in (0..64).map(PgId) {
-            let from = self.w.read().map().expect("readable").pgs[usize::from(pg.0)].epoch;
+            let from = self.w.read().cluster_map().expect("readable").pgs[usize::from(pg.0)].epoch;
             let members = vec![CoreRef { node, core: CoreId(0) }];
             self.w.done(Command::SetPg { pg, from, members });
         }
@@ -655,21 +677,21 @@ impl Run {
             .filter(|(_, k)| !k.ends_with('/') && self.w.bucket.objects.contains_key(k))
             .filter(|(i, k)| {
                 // Not the object of a moved inode: losing it means EIO, which other tests cover.
-                let owner = self.w.read().owner_of(k).expect("readable");
+                let owner = self.w.read().inode_backed_by_s3_key(k).expect("readable");
                 let a = self.w.attr(*i);
-                owner == Some(*i) && !a.dirty
+                owner == Some(*i) && !a.is_dirty
             })
             .collect();
         let Some((inode, key)) = files.choose(&mut self.rng).cloned() else { return };
-        let r = self.w.read().revalidation(inode).expect("readable").expect("clean");
+        let r = self.w.read().s3_revalidation_info(inode).expect("readable").expect("clean");
         if self.w.attr(inode).nlink == 1 && self.rng.random_bool(0.2) {
             self.w.bucket.objects.remove(&key);
-            let (lineage, old_etag) = (r.lineage, Some(r.etag));
-            self.w.done(Command::Adopt(vec![OutsideChange {
+            let (object_lineage, old_etag) = (r.object_lineage, Some(r.expected_etag));
+            self.w.done(Command::Adopt(vec![OutsideS3Change {
                 inode,
-                lineage,
+                object_lineage,
                 old_etag,
-                object: None,
+                new_object: None,
             }]));
             self.w.expected.remove(&inode);
             return;
@@ -683,12 +705,12 @@ impl Run {
         if self.rng.random_bool(0.5) {
             // The change is found at once, or else by the next flush, if there is one.
             let attrs = attrs_of(&self.w.bucket.objects[&key]);
-            let object = Some(ForeignObject { etag, size: 12, attrs });
-            self.w.done(Command::Adopt(vec![OutsideChange {
+            let new_object = Some(ForeignObject { etag, size: 12, attrs });
+            self.w.done(Command::Adopt(vec![OutsideS3Change {
                 inode,
-                lineage: r.lineage,
-                old_etag: Some(r.etag),
-                object,
+                object_lineage: r.object_lineage,
+                old_etag: Some(r.expected_etag),
+                new_object,
             }]));
             self.w.expected.insert(inode, bytes[..12].to_vec());
         } else {

@@ -3,7 +3,7 @@
 use super::run::Run;
 use crate::common::*;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::job::SPILL_KEY_PREFIX;
+use ebb_metaplane_protocol::job::SPILL_S3_KEY_PREFIX;
 use ebb_metaplane_protocol::{Command, FileKind, FsError, Op};
 use rand::Rng;
 use rand::seq::IndexedRandom;
@@ -19,14 +19,16 @@ fn files(w: &World) -> Vec<(InodeId, String)> {
 fn lose(r: &mut Run, file: InodeId, path: &str) -> bool {
     r.end_delegations();
     let (node, w) = (r.node.expect("registered"), &mut r.w);
-    let was_spilled =
-        w.read().control_grant(file).is_ok_and(|grant| grant.layout.backing.is_some());
+    let was_spilled = w
+        .read()
+        .make_read_grant_for_leader(file)
+        .is_ok_and(|grant| grant.layout.backing_object.is_some());
     w.done(Command::AbandonInodes {
         node,
-        applied_count_at_lease_end: u64::MAX,
+        command_sequence_at_lease_end: u64::MAX,
         inodes: vec![file],
     });
-    if w.read().attr(file).is_ok() {
+    if w.read().attr_and_needs_s3_head(file).is_ok() {
         return false;
     }
     let (lost, _) = files(w).into_iter().find(|(_, p)| p == path).expect("the name stays");
@@ -65,10 +67,10 @@ fn a_spilled_file_is_complete_or_lost_and_its_object_goes_with_its_job() {
             }
         }
         objects +=
-            r.w.bucket.objects.keys().filter(|key| key.starts_with(SPILL_KEY_PREFIX)).count();
+            r.w.bucket.objects.keys().filter(|key| key.starts_with(SPILL_S3_KEY_PREFIX)).count();
         for job in r.w.read().jobs().expect("readable") {
             // Those that have ended already are refused.
-            let _ = r.w.op(r.sessions[0], Op::EndJob { job: job.number });
+            let _ = r.w.op(r.sessions[0], Op::EndJob { job: job.id });
         }
         crate::jobs::step_jobs(&mut r.w, 3);
         super::finish(&mut r);

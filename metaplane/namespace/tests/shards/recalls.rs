@@ -21,7 +21,7 @@ impl Kv for Recalls {
     fn delete(&mut self, key: &[u8]) {
         self.0.delete(key);
     }
-    fn recall(&mut self, inode: InodeId) {
+    fn recall_from_client_caches(&mut self, inode: InodeId) {
         self.1.push(inode);
     }
 }
@@ -41,9 +41,17 @@ fn leases_are_recalled_before_a_tree_goes_to_another_shard() {
         all.push(at);
     }
     let mut kv = Recalls(w.shards[usize::from(own)].clone(), Vec::new());
-    let p = Prepare { tx: 7, to: (own + 1) % SHARDS, parent: all[0], name: b"x".to_vec() };
+    let p = PrepareCrossShardRename {
+        transaction_id: 7,
+        destination_shard: (own + 1) % SHARDS,
+        source_dir: all[0],
+        source_name: b"x".to_vec(),
+    };
     let commands = vec![Command::Shard(ShardCommand::Prepare(p))];
-    let replies = Machine::apply(&mut kv, &LogEntry { now: Time(w.now + 1), commands });
+    let replies = NamespaceStateMachine::apply_log_entry(
+        &mut kv,
+        &LogEntry { leader_time: UnixNanos(w.now + 1), commands },
+    );
     assert_eq!(replies, [CommandReply::Op(Ok(OpOutcome::Done))]);
     kv.1.sort_unstable();
     assert_eq!(kv.1, all, "the old directory, and all that moves");

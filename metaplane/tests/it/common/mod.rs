@@ -2,17 +2,17 @@
 
 #![allow(unreachable_pub, reason = "shared by test binaries")]
 
-use ebb_bucket::{Bucket, Condition, ListRequest, Metadata, ObjectInfo};
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_bucket::{Bucket, ListRequest, Metadata, ObjectInfo, WritePrecondition};
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::{ClusterId, InodeId, Sequence, SessionId};
 use ebb_local_s3::{EmbeddedServer, ServerConfig};
 use ebb_metaplane::{MetaConfig, MetaError};
 use ebb_metaplane_protocol::admin::FlushReport;
-use ebb_metaplane_protocol::batch::{Batch, BatchOutcome, WantedDelegations};
+use ebb_metaplane_protocol::batch::{BatchOutcome, ChangeBatch, DelegationRequest};
 use ebb_metaplane_protocol::op::OpenMode;
 use ebb_metaplane_protocol::query::DirEntry;
 use ebb_metaplane_protocol::*;
-use ebb_rpc::{Identity, MetaClient};
+use ebb_rpc::{CallerIdentity, MetaClient};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::Pid;
 use std::path::Path;
@@ -78,7 +78,10 @@ impl World {
 
     pub async fn put(&self, key: &str, content: &[u8]) {
         let content = content.to_vec();
-        self.bucket.put(key, content, &Metadata::new(), &Condition::None).await.expect("a put");
+        self.bucket
+            .put(key, content, &Metadata::new(), &WritePrecondition::None)
+            .await
+            .expect("a put");
     }
 
     pub async fn head(&self, key: &str) -> Option<ObjectInfo> {
@@ -96,8 +99,8 @@ impl World {
         loop {
             let page = self.bucket.list(&request).await.expect("a listing");
             keys.extend(page.objects.into_iter().map(|o| o.key).filter(|k| !k.starts_with(".ebb")));
-            match page.next {
-                Some(next) => request.continuation = Some(next),
+            match page.next_continuation_token {
+                Some(next) => request.continuation_token = Some(next),
                 None => return keys,
             }
         }
@@ -111,7 +114,7 @@ impl World {
         let ready = config.ready_file.clone().expect("tests have one");
         let _ = std::fs::remove_file(&ready);
         let (stop, stopped) = oneshot::channel::<()>();
-        let task = tokio::spawn(ebb_metaplane::run(config, async move {
+        let task = tokio::spawn(ebb_metaplane::run_metadata_server(config, async move {
             let _ = stopped.await;
         }));
         let address = wait_ready(&ready, || task.is_finished()).await;
@@ -123,7 +126,7 @@ impl World {
 
     /// Returns why a server doesn't start.
     pub async fn refusal(&self, config: MetaConfig) -> MetaError {
-        let run = ebb_metaplane::run(config, std::future::pending());
+        let run = ebb_metaplane::run_metadata_server(config, std::future::pending());
         let ended = tokio::time::timeout(Duration::from_secs(30), run).await;
         ended.expect("it ends by itself").expect_err("it refuses")
     }
@@ -148,7 +151,7 @@ pub fn client(address: &str) -> MetaClient {
 }
 
 pub fn client_of(addresses: Vec<String>) -> MetaClient {
-    MetaClient::new(addresses, Identity::new(ClusterKey::new(KEY), Role::Client))
+    MetaClient::new(addresses, CallerIdentity::new(ClusterKey::new(KEY), CallerRole::Client))
 }
 
 /// A running metadata server.
@@ -212,7 +215,7 @@ impl Client {
         Request::Mutate {
             session,
             sequence,
-            answered_below: Sequence(0),
+            lowest_unanswered_sequence: Sequence(0),
             op,
             dropped_from_cache: Vec::new(),
             recall_exempt: Vec::new(),
@@ -276,7 +279,7 @@ impl Client {
         }
     }
 
-    pub async fn create(&self, parent: InodeId, name: &str) -> FsResult<Opened> {
+    pub async fn create(&self, parent: InodeId, name: &str) -> FsResult<OpenFileReply> {
         let op = Op::Create {
             parent,
             name: name.as_bytes().to_vec(),
@@ -293,10 +296,18 @@ impl Client {
     }
 
     /// Sends a batch without changes, which asks for directories.
-    pub async fn batch(&self, number: u64, dirs: Vec<InodeId>) -> BatchOutcome {
-        let wanted_delegations = WantedDelegations { dirs, includes_subdirs: false, names_max: 99 };
-        match self.op(Op::Batch(Batch { number, wanted_delegations, ..Batch::default() })).await {
-            Ok(OpReply::Batched(done)) => done.applied,
+    pub async fn batch(&self, batch_number: u64, dirs: Vec<InodeId>) -> BatchOutcome {
+        let delegation_request =
+            DelegationRequest { dirs, includes_subdirs: false, total_dir_entries_max: 99 };
+        match self
+            .op(Op::Batch(ChangeBatch {
+                batch_number,
+                delegation_request,
+                ..ChangeBatch::default()
+            }))
+            .await
+        {
+            Ok(OpReply::Batched(done)) => done.outcome,
             other => panic!("not a batch: {other:?}"),
         }
     }
@@ -373,12 +384,15 @@ impl Client {
         let mut flushed = 0;
         loop {
             match self.admin(AdminCall::Shutdown { abandon: false }).await.expect("shut down") {
-                AdminReply::Flushed(report) if report.remaining == 0 => {
-                    return FlushReport { flushed: flushed + report.flushed, ..report };
+                AdminReply::Flushed(report) if report.dirty_inode_count == 0 => {
+                    return FlushReport {
+                        flushed_inode_count: flushed + report.flushed_inode_count,
+                        ..report
+                    };
                 }
                 AdminReply::Flushed(report) => {
-                    assert!(report.failed.is_empty(), "{report:?}");
-                    flushed += report.flushed;
+                    assert!(report.failed_paths_and_reasons.is_empty(), "{report:?}");
+                    flushed += report.flushed_inode_count;
                 }
                 other => panic!("not a report: {other:?}"),
             }
@@ -464,5 +478,7 @@ pub fn serve_if_asked() {
     let text = std::fs::read_to_string(file).expect("a configuration");
     let config: MetaConfig = toml::from_str(&text).expect("TOML");
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
-    runtime.block_on(ebb_metaplane::run(config, std::future::pending())).expect("it runs");
+    runtime
+        .block_on(ebb_metaplane::run_metadata_server(config, std::future::pending()))
+        .expect("it runs");
 }

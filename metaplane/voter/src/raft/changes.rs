@@ -5,7 +5,7 @@
 //! its session, its directory). In a B-tree, each access compares a dozen keys. Here only adding or
 //! removing a key costs that.
 
-use ebb_dataplane_protocol::hash::RandomMap;
+use ebb_dataplane_protocol::hash::RandomlySeededHashMap;
 use smallvec::SmallVec;
 use std::collections::{BTreeSet, btree_set};
 use std::ops::Bound;
@@ -17,19 +17,19 @@ pub(super) type Key = SmallVec<[u8; 23]>;
 /// A key as stored in the B-tree of changed keys. Its first 16 bytes are compared as one number,
 /// which decides most comparisons.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct SortedKey {
+pub(super) struct KeyWithSortPrefix {
     /// The key's first 16 bytes, padded with zeros. If this field is equal in two keys, `key`
     /// decides their order.
-    prefix: u128,
-    pub(super) key: Key,
+    first_16_key_bytes: u128,
+    pub(super) full_key: Key,
 }
 
-impl SortedKey {
+impl KeyWithSortPrefix {
     fn new(key: &[u8]) -> Self {
         let mut head = [0; 16];
         let length = key.len().min(head.len());
         head[..length].copy_from_slice(&key[..length]);
-        Self { prefix: u128::from_be_bytes(head), key: Key::from_slice(key) }
+        Self { first_16_key_bytes: u128::from_be_bytes(head), full_key: Key::from_slice(key) }
     }
 }
 
@@ -39,22 +39,22 @@ struct KeyChange {
     value: Option<Vec<u8>>,
     /// Whether the key exists in no older layer of changes and not on disk, so that removing it
     /// needs no tombstone.
-    is_new: bool,
+    is_key_new: bool,
 }
 
 /// One in-memory layer of changed keys, which lies over older layers and the table on disk.
 #[derive(Default)]
-pub(super) struct ChangeLayer {
-    rows: RandomMap<Key, KeyChange>,
-    sorted_keys: BTreeSet<SortedKey>,
+pub(super) struct Memtable {
+    rows: RandomlySeededHashMap<Key, KeyChange>,
+    sorted_keys: BTreeSet<KeyWithSortPrefix>,
     /// Bytes of all keys and values.
-    bytes: usize,
+    key_and_value_bytes: usize,
 }
 
 /// What an in-memory layer of changes holds for a key. This decides whether removing the key needs
 /// a tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum LayerEntryState {
+pub(super) enum MemtableEntryState {
     /// The layer has no value for the key.
     Nothing,
     /// The layer has a value for the key. Older layers or the disk may have one, too.
@@ -63,10 +63,10 @@ pub(super) enum LayerEntryState {
     New,
 }
 
-impl ChangeLayer {
+impl Memtable {
     /// An empty layer with capacity for this many keys.
     pub(super) fn with_capacity(keys: usize) -> Self {
-        let rows = RandomMap::with_capacity_and_hasher(keys, Default::default());
+        let rows = RandomlySeededHashMap::with_capacity_and_hasher(keys, Default::default());
         Self { rows, ..Self::default() }
     }
 
@@ -76,8 +76,8 @@ impl ChangeLayer {
     }
 
     /// Bytes of all keys and values.
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
+    pub(super) fn key_and_value_bytes(&self) -> usize {
+        self.key_and_value_bytes
     }
 
     /// Returns the key's new value in this layer: `None` if the key is unchanged, and `Some(None)`
@@ -87,20 +87,21 @@ impl ChangeLayer {
     }
 
     /// Returns whether this layer has a value for a key, and whether the key is new in this layer.
-    pub(super) fn entry_state(&self, key: &[u8]) -> LayerEntryState {
+    pub(super) fn entry_state(&self, key: &[u8]) -> MemtableEntryState {
         match self.rows.get(key) {
-            None | Some(KeyChange { value: None, .. }) => LayerEntryState::Nothing,
-            Some(KeyChange { is_new: true, .. }) => LayerEntryState::New,
-            Some(_) => LayerEntryState::Value,
+            None | Some(KeyChange { value: None, .. }) => MemtableEntryState::Nothing,
+            Some(KeyChange { is_key_new: true, .. }) => MemtableEntryState::New,
+            Some(_) => MemtableEntryState::Value,
         }
     }
 
-    /// Records a key's new value, or with `None` its removal. `is_new` says that neither an older
+    /// Records a key's new value, or with `None` its removal. `is_key_new` says that neither an older
     /// layer nor the disk has the key.
-    pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>, is_new: bool) {
+    pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>, is_key_new: bool) {
         let length = |value: Option<&[u8]>| value.map_or(0, <[u8]>::len);
         if let Some(old) = self.rows.get_mut(key) {
-            self.bytes = self.bytes - length(old.value.as_deref()) + length(value);
+            self.key_and_value_bytes =
+                self.key_and_value_bytes - length(old.value.as_deref()) + length(value);
             match (&mut old.value, value) {
                 (Some(old), Some(new)) => {
                     old.clear();
@@ -110,29 +111,39 @@ impl ChangeLayer {
             }
             return;
         }
-        self.bytes += key.len() + length(value);
-        let sorted = SortedKey::new(key);
-        self.rows
-            .insert(sorted.key.clone(), KeyChange { value: value.map(<[u8]>::to_vec), is_new });
+        self.key_and_value_bytes += key.len() + length(value);
+        let sorted = KeyWithSortPrefix::new(key);
+        self.rows.insert(
+            sorted.full_key.clone(),
+            KeyChange { value: value.map(<[u8]>::to_vec), is_key_new },
+        );
         self.sorted_keys.insert(sorted);
     }
 
     /// Removes a key from this layer without leaving a tombstone.
-    pub(super) fn forget(&mut self, key: &[u8]) {
+    pub(super) fn remove_without_tombstone(&mut self, key: &[u8]) {
         if let Some(old) = self.rows.remove(key) {
-            self.sorted_keys.remove(&SortedKey::new(key));
-            self.bytes -= key.len() + old.value.map_or(0, |value| value.len());
+            self.sorted_keys.remove(&KeyWithSortPrefix::new(key));
+            self.key_and_value_bytes -= key.len() + old.value.map_or(0, |value| value.len());
         }
     }
 
     /// All changed keys in order, with their changes.
-    pub(super) fn iter(&self) -> impl Iterator<Item = (&Key, Option<&[u8]>)> {
-        self.sorted_keys.iter().filter_map(|sorted| Some((&sorted.key, self.get(&sorted.key)?)))
+    pub(super) fn iter_in_key_order(&self) -> impl Iterator<Item = (&Key, Option<&[u8]>)> {
+        self.sorted_keys
+            .iter()
+            .filter_map(|sorted| Some((&sorted.full_key, self.get(&sorted.full_key)?)))
     }
 
     /// The changed keys with `start <= key < end`.
-    pub(super) fn range(&self, start: &[u8], end: &[u8]) -> btree_set::Range<'_, SortedKey> {
-        self.sorted_keys
-            .range((Bound::Included(SortedKey::new(start)), Bound::Excluded(SortedKey::new(end))))
+    pub(super) fn range(
+        &self,
+        start: &[u8],
+        end: &[u8],
+    ) -> btree_set::Range<'_, KeyWithSortPrefix> {
+        self.sorted_keys.range((
+            Bound::Included(KeyWithSortPrefix::new(start)),
+            Bound::Excluded(KeyWithSortPrefix::new(end)),
+        ))
     }
 }

@@ -7,16 +7,16 @@
 //! clock jumps forward. If the wall clock is behind, this clock runs at half speed until both
 //! agree.
 
-use ebb_metaplane_protocol::Time;
+use ebb_metaplane_protocol::UnixNanos;
 use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 /// If the wall clock is ahead of the leader's clock by at most this many nanoseconds, the leader's
 /// clock follows at once.
-const IMMEDIATE_JUMP_MAX_NS: i64 = 1_000_000_000;
-/// If the wall clock is more than [`IMMEDIATE_JUMP_MAX_NS`] ahead, the leader's clock jumps forward
+const IMMEDIATE_CLOCK_STEP_MAX_NS: i64 = 1_000_000_000;
+/// If the wall clock is more than [`IMMEDIATE_CLOCK_STEP_MAX_NS`] ahead, the leader's clock jumps forward
 /// only after that has lasted for this long.
-const LARGE_JUMP_DELAY: Duration = Duration::from_secs(60);
+const DELAY_BEFORE_LARGE_CLOCK_STEP: Duration = Duration::from_secs(60);
 
 /// The state of the leader's clock, which smooths out jumps of the wall clock. It reads no clock
 /// itself; the caller passes the times.
@@ -25,29 +25,32 @@ struct SteadyClock {
     /// The time that this clock last returned, in nanoseconds since 1970.
     last_returned_ns: i64,
     /// The monotonic time of the last reading, counted from the clock's first use in this process.
-    last_read_at: Duration,
+    uptime_at_last_tick: Duration,
     /// The monotonic time since which the wall clock has been far ahead of this clock, if it is.
-    wall_clock_ahead_since: Option<Duration>,
+    uptime_when_wall_clock_got_ahead: Option<Duration>,
 }
 
 impl SteadyClock {
     /// Advances the clock to the monotonic time `at`, and returns its time. The result and `day`,
     /// the system's wall-clock time, are in nanoseconds since 1970.
-    fn advance(&mut self, day: i64, at: Duration) -> i64 {
-        let passed =
-            i64::try_from(at.saturating_sub(self.last_read_at).as_nanos()).unwrap_or(i64::MAX);
-        self.last_read_at = self.last_read_at.max(at);
+    fn tick_and_get_unix_ns(&mut self, wall_clock_ns: i64, uptime: Duration) -> i64 {
+        let passed = i64::try_from(uptime.saturating_sub(self.uptime_at_last_tick).as_nanos())
+            .unwrap_or(i64::MAX);
+        self.uptime_at_last_tick = self.uptime_at_last_tick.max(uptime);
         let steady = self.last_returned_ns.saturating_add(passed);
-        let ahead = day.saturating_sub(steady);
-        if ahead <= IMMEDIATE_JUMP_MAX_NS {
-            self.wall_clock_ahead_since = None;
-            self.last_returned_ns =
-                if ahead < 0 { day.max(self.last_returned_ns + passed / 2) } else { day };
+        let ahead = wall_clock_ns.saturating_sub(steady);
+        if ahead <= IMMEDIATE_CLOCK_STEP_MAX_NS {
+            self.uptime_when_wall_clock_got_ahead = None;
+            self.last_returned_ns = if ahead < 0 {
+                wall_clock_ns.max(self.last_returned_ns + passed / 2)
+            } else {
+                wall_clock_ns
+            };
             return self.last_returned_ns;
         }
-        let since = *self.wall_clock_ahead_since.get_or_insert(at);
-        let lasts = at.saturating_sub(since) >= LARGE_JUMP_DELAY;
-        self.last_returned_ns = if lasts { day } else { steady };
+        let since = *self.uptime_when_wall_clock_got_ahead.get_or_insert(uptime);
+        let lasts = uptime.saturating_sub(since) >= DELAY_BEFORE_LARGE_CLOCK_STEP;
+        self.last_returned_ns = if lasts { wall_clock_ns } else { steady };
         self.last_returned_ns
     }
 }
@@ -55,27 +58,27 @@ impl SteadyClock {
 static CLOCK: LazyLock<(Instant, Mutex<SteadyClock>)> = LazyLock::new(|| {
     let steady = SteadyClock {
         last_returned_ns: wall_clock().0,
-        last_read_at: Duration::ZERO,
-        wall_clock_ahead_since: None,
+        uptime_at_last_tick: Duration::ZERO,
+        uptime_when_wall_clock_got_ahead: None,
     };
     (Instant::now(), Mutex::new(steady))
 });
 
 /// Returns the system's wall-clock time, which may jump.
-pub fn wall_clock() -> Time {
+pub fn wall_clock() -> UnixNanos {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    Time(i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
+    UnixNanos(i64::try_from(since.as_nanos()).unwrap_or(i64::MAX))
 }
 
 /// Returns the time of the leader's clock, which follows the wall clock but never goes back.
-pub fn now() -> Time {
+pub fn now() -> UnixNanos {
     let (begun, steady) = &*CLOCK;
     let mut steady = steady.lock().unwrap_or_else(PoisonError::into_inner);
-    Time(steady.advance(wall_clock().0, begun.elapsed()))
+    UnixNanos(steady.tick_and_get_unix_ns(wall_clock().0, begun.elapsed()))
 }
 
 /// Sets the clock of a new leader to at least the latest time in the log.
-pub fn advance_to_at_least(stamped: Time) {
+pub fn advance_leader_clock_to_at_least(stamped: UnixNanos) {
     let _ = now();
     let mut steady = CLOCK.1.lock().unwrap_or_else(PoisonError::into_inner);
     steady.last_returned_ns = steady.last_returned_ns.max(stamped.0);
@@ -92,10 +95,11 @@ mod tests {
     fn ages(begin: i64, off: impl Fn(i64) -> i64) -> Vec<i64> {
         let mut clock = SteadyClock {
             last_returned_ns: begin,
-            last_read_at: Duration::ZERO,
-            wall_clock_ahead_since: None,
+            uptime_at_last_tick: Duration::ZERO,
+            uptime_when_wall_clock_got_ahead: None,
         };
-        let advance = |s: i64| clock.advance(s * S + off(s), Duration::from_secs(s as u64)) / S;
+        let advance =
+            |s: i64| clock.tick_and_get_unix_ns(s * S + off(s), Duration::from_secs(s as u64)) / S;
         (0..20_000).map(advance).collect()
     }
 

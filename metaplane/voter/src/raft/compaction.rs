@@ -5,7 +5,7 @@
 //! the last one; that amount of log is an *interval*. Then log and snapshots together write at most
 //! twice as much as the log alone, for any size of the state. (Redis rewrites its append-only file
 //! at 100 % growth in the same way.) I9: for any size, the interval is limited by
-//! [`LOG_BYTES_PER_SNAPSHOT_MAX`] and [`LOG_ENTRIES_PER_SNAPSHOT_MAX`].
+//! [`LOG_BYTES_BETWEEN_SNAPSHOTS_MAX`] and [`LOG_ENTRIES_BETWEEN_SNAPSHOTS_MAX`].
 //!
 //! Of the entries that a snapshot covers, every voter keeps the newest few. A leader also keeps
 //! those that a follower lacks, up to two intervals. That is enough for a follower that is faster
@@ -17,9 +17,9 @@
 
 use super::Raft;
 use super::log::{LogSize, LogStore};
-use super::state::{StateReader, StateSize};
+use super::state::{StateSize, StateStoreHandle};
 use crate::raft::environment::RaftTuning;
-use ebb_dataplane_protocol::disk::reserve_bytes;
+use ebb_dataplane_protocol::disk::disk_bytes_to_keep_free;
 use openraft::LogIdOptionExt;
 use openraft::async_runtime::WatchReceiver;
 use std::io;
@@ -28,44 +28,49 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 /// Maximum number of bytes of Raft log between two snapshots. A restart replays that much in some
 /// seconds.
-const LOG_BYTES_PER_SNAPSHOT_MAX: u64 = 2 << 30;
+const LOG_BYTES_BETWEEN_SNAPSHOTS_MAX: u64 = 2 << 30;
 /// Maximum number of Raft log entries between two snapshots. The log's in-memory index takes some
 /// 70 MB for that many.
-const LOG_ENTRIES_PER_SNAPSHOT_MAX: u64 = 1_000_000;
+const LOG_ENTRIES_BETWEEN_SNAPSHOTS_MAX: u64 = 1_000_000;
 /// Maximum amount of Raft log that a leader keeps for a lagging follower, as a multiple of the log
 /// between two snapshots.
 pub(crate) const FOLLOWER_LAG_SNAPSHOT_INTERVALS_MAX: u64 = 2;
 /// After a snapshot, every voter keeps the configured minimum of log between snapshots, divided by
 /// this number. So a follower that lags a little needs no snapshot from a new leader.
-const SNAPSHOT_INTERVAL_PER_RETAINED_LOG: u64 = 4;
+const SNAPSHOT_INTERVAL_TO_RETAINED_LOG_RATIO: u64 = 4;
 /// Maximum pause between two checks whether a snapshot or a purge is due. While the Raft log grows,
 /// checks are more frequent.
 const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After measuring the state's size, which reads the whole state, the next measurement waits for
 /// this multiple of the time that it took.
-const PAUSE_PER_MEASURING_TIME: u32 = 10;
+const SIZE_SCAN_IDLE_TO_BUSY_RATIO: u32 = 10;
 /// Pause between two checks whether the disk has space for a snapshot.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the number of bytes of Raft log between two snapshots: `wanted`, but at least `least`,
-/// and otherwise at most [`LOG_BYTES_PER_SNAPSHOT_MAX`].
-fn snapshot_interval_bytes(wanted: u64, least: u64) -> u64 {
-    wanted.clamp(least, LOG_BYTES_PER_SNAPSHOT_MAX.max(least))
+/// and otherwise at most [`LOG_BYTES_BETWEEN_SNAPSHOTS_MAX`].
+fn clamp_log_bytes_between_snapshots(wanted: u64, interval_bytes_min: u64) -> u64 {
+    wanted.clamp(interval_bytes_min, LOG_BYTES_BETWEEN_SNAPSHOTS_MAX.max(interval_bytes_min))
 }
 
 /// Whether a snapshot is due after the log has grown by `log`.
-fn is_snapshot_due(log: LogSize, interval: u64) -> bool {
-    log.bytes >= interval || log.entries >= LOG_ENTRIES_PER_SNAPSHOT_MAX
+fn is_snapshot_due(log: LogSize, interval_bytes: u64) -> bool {
+    log.bytes >= interval_bytes || log.entry_count >= LOG_ENTRIES_BETWEEN_SNAPSHOTS_MAX
 }
 
 /// Whether rewriting the state's database file would shrink it by at least `gain` bytes. A new file
 /// may be twice as large as its used pages. `last` is the size after the last rewrite; no rewrite
 /// is tried again until the sizes have changed much since.
-fn is_worth_rewriting(size: StateSize, last: Option<StateSize>, gain: u64) -> bool {
+fn should_compact_state_db_file(
+    size: StateSize,
+    last: Option<StateSize>,
+    saved_bytes_min: u64,
+) -> bool {
     let has_changed = |last: StateSize| {
-        size.used_page_bytes < last.used_page_bytes / 2 || size.file_bytes > last.file_bytes + gain
+        size.used_page_bytes < last.used_page_bytes / 2
+            || size.file_bytes > last.file_bytes + saved_bytes_min
     };
-    size.file_bytes > 2 * size.used_page_bytes + gain && last.is_none_or(has_changed)
+    size.file_bytes > 2 * size.used_page_bytes + saved_bytes_min && last.is_none_or(has_changed)
 }
 
 /// The free bytes on a voter's disk, and the bytes that should stay free as a reserve.
@@ -91,30 +96,30 @@ impl DiskSpace {
 
 /// How far the last snapshot, the state machine and the followers have come in the Raft log. Each
 /// field is the index of the first entry that isn't covered yet.
-struct LogProgress {
-    snapshot_end_index: u64,
-    applied_end_index: u64,
+struct RaftLogProgress {
+    first_index_after_snapshot: u64,
+    first_unapplied_index: u64,
     /// The first log index that some follower isn't known to have. `u64::MAX` if this voter has no
     /// followers.
-    replicated_end_index: u64,
+    slowest_follower_next_index: u64,
 }
 
 /// The task that builds snapshots and purges the log.
 pub(crate) struct Compaction {
     raft: Raft,
     log: LogStore,
-    state: StateReader,
+    state: StateStoreHandle,
     /// Minimum number of bytes of Raft log between two snapshots.
-    snapshot_interval_bytes_min: u64,
+    log_bytes_between_snapshots_min: u64,
     tuning: RaftTuning,
     /// The log index up to which entries were applied when the last snapshot was requested.
-    snapshot_requested_index: u64,
+    applied_index_at_snapshot_request: u64,
     /// The last measurement of the state's size, with the log index up to which entries were
     /// applied then.
-    last_measurement: Option<(u64, StateSize)>,
-    next_measurement_at: Instant,
+    last_state_size_with_log_index: Option<(u64, StateSize)>,
+    next_state_size_scan_at: Instant,
     /// The size of the state after its file was rewritten last.
-    size_after_last_rewrite: Option<StateSize>,
+    state_size_after_db_compaction: Option<StateSize>,
 }
 
 impl Compaction {
@@ -123,8 +128,8 @@ impl Compaction {
     pub(crate) fn new(
         raft: Raft,
         log: LogStore,
-        state: StateReader,
-        least: u64,
+        state: StateStoreHandle,
+        interval_bytes_min: u64,
         pace: RaftTuning,
     ) -> Self {
         let (requested, measured, measure_at, rewritten) = (0, None, Instant::now(), None);
@@ -132,12 +137,12 @@ impl Compaction {
             raft,
             log,
             state,
-            snapshot_interval_bytes_min: least,
+            log_bytes_between_snapshots_min: interval_bytes_min,
             tuning: pace,
-            snapshot_requested_index: requested,
-            last_measurement: measured,
-            next_measurement_at: measure_at,
-            size_after_last_rewrite: rewritten,
+            applied_index_at_snapshot_request: requested,
+            last_state_size_with_log_index: measured,
+            next_state_size_scan_at: measure_at,
+            state_size_after_db_compaction: rewritten,
         }
     }
 
@@ -153,8 +158,10 @@ impl Compaction {
             if state.is_closed() {
                 return;
             }
-            let appended = self.log.appended_bytes();
-            if appended.abs_diff(seen) <= self.log_bytes_between_checks() && Instant::now() < next {
+            let appended = self.log.bytes_appended_since_open();
+            if appended.abs_diff(seen) <= self.log_bytes_between_compaction_checks()
+                && Instant::now() < next
+            {
                 let _ = timeout_at(next, applied).await;
                 continue;
             }
@@ -171,24 +178,24 @@ impl Compaction {
 
     /// Returns how many bytes of the newest Raft log every voter keeps, even if a snapshot covers
     /// them.
-    fn retained_bytes(&self) -> u64 {
-        self.snapshot_interval_bytes_min / SNAPSHOT_INTERVAL_PER_RETAINED_LOG
+    fn retained_log_bytes(&self) -> u64 {
+        self.log_bytes_between_snapshots_min / SNAPSHOT_INTERVAL_TO_RETAINED_LOG_RATIO
     }
 
     /// Returns by how many bytes the Raft log must grow before another check, or another purge, is
     /// worthwhile.
-    fn log_bytes_between_checks(&self) -> u64 {
-        self.retained_bytes() / 4
+    fn log_bytes_between_compaction_checks(&self) -> u64 {
+        self.retained_log_bytes() / 4
     }
 
-    fn progress(&self) -> LogProgress {
+    fn progress(&self) -> RaftLogProgress {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let followers = metrics.replication.iter().flatten().filter(|(id, _)| **id != metrics.id);
-        LogProgress {
-            snapshot_end_index: metrics.snapshot.next_index(),
-            applied_end_index: metrics.last_applied.next_index(),
-            replicated_end_index: followers
+        RaftLogProgress {
+            first_index_after_snapshot: metrics.snapshot.next_index(),
+            first_unapplied_index: metrics.last_applied.next_index(),
+            slowest_follower_next_index: followers
                 .map(|(_, has)| has.next_index())
                 .min()
                 .unwrap_or(u64::MAX),
@@ -196,69 +203,90 @@ impl Compaction {
     }
 
     async fn compact_if_due(&mut self) -> io::Result<()> {
-        let (free, total) = self.state.space()?;
-        let space = DiskSpace { free_bytes: free, reserve_bytes: reserve_bytes(total) };
+        let (free, total) = self.state.disk_free_and_total_bytes()?;
+        let space = DiskSpace { free_bytes: free, reserve_bytes: disk_bytes_to_keep_free(total) };
         let (snapshot_bytes, is_building) = self.state.snapshot_bytes_and_is_building();
-        let at = self.progress();
-        let interval = snapshot_interval_bytes(
-            snapshot_bytes * self.tuning.log_growth_percent / 100,
-            self.snapshot_interval_bytes_min,
+        let progress = self.progress();
+        let interval_bytes = clamp_log_bytes_between_snapshots(
+            snapshot_bytes * self.tuning.snapshot_at_log_growth_percent / 100,
+            self.log_bytes_between_snapshots_min,
         );
-        let lag =
-            if space.is_low() { 0 } else { interval * self.tuning.follower_lag_snapshot_intervals };
-        self.purge(&at, lag).await?;
+        let follower_lag_bytes = if space.is_low() {
+            0
+        } else {
+            interval_bytes * self.tuning.follower_lag_snapshot_intervals
+        };
+        self.purge_snapshotted_log(&progress, follower_lag_bytes).await?;
         if is_building {
             return Ok(());
         }
         let grown = self.log.size_between(
-            at.snapshot_end_index.max(self.snapshot_requested_index),
-            at.applied_end_index,
+            progress.first_index_after_snapshot.max(self.applied_index_at_snapshot_request),
+            progress.first_unapplied_index,
         );
-        let is_due = is_snapshot_due(grown, interval);
+        let is_due = is_snapshot_due(grown, interval_bytes);
         if is_due && space.has_room_for_file(self.state.snapshot_bytes_upper_bound()?) {
-            return self.request_snapshot(&at).await;
+            return self.request_snapshot(&progress).await;
         }
-        if !(is_due || space.is_low()) || Instant::now() < self.next_measurement_at {
+        if !(is_due || space.is_low()) || Instant::now() < self.next_state_size_scan_at {
             return Ok(());
         }
-        let size = self.measure(&at).await?;
-        if is_worth_rewriting(size, self.size_after_last_rewrite, self.retained_bytes())
-            && space.has_room_for_file(2 * size.used_page_bytes)
+        let size = self.measure_state_size(&progress).await?;
+        if should_compact_state_db_file(
+            size,
+            self.state_size_after_db_compaction,
+            self.retained_log_bytes(),
+        ) && space.has_room_for_file(2 * size.used_page_bytes)
         {
-            self.last_measurement = None;
-            if let Some(bytes) = self.state.rewrite().await? {
+            self.last_state_size_with_log_index = None;
+            if let Some(bytes) = self.state.compact_db_file().await? {
                 tracing::info!(before = size.file_bytes, bytes, "the state file was rewritten");
-                self.size_after_last_rewrite = Some(StateSize { file_bytes: bytes, ..size });
+                self.state_size_after_db_compaction = Some(StateSize { file_bytes: bytes, ..size });
                 return Ok(());
             }
         }
-        let freed = (grown.bytes + snapshot_bytes).saturating_sub(size.snapshot);
-        if !is_due && (grown.entries == 0 || freed < self.retained_bytes().max(size.snapshot / 4)) {
+        let freed = (grown.bytes + snapshot_bytes).saturating_sub(size.snapshot_bytes);
+        if !is_due
+            && (grown.entry_count == 0
+                || freed < self.retained_log_bytes().max(size.snapshot_bytes / 4))
+        {
             return Ok(());
         }
-        if space.has_room_for_file(size.snapshot) {
-            return self.request_snapshot(&at).await;
+        if space.has_room_for_file(size.snapshot_bytes) {
+            return self.request_snapshot(&progress).await;
         }
-        tracing::error!(free, size.snapshot, "no space for a metadata snapshot: the log grows");
-        self.next_measurement_at =
-            self.next_measurement_at.max(Instant::now() + SPACE_CHECK_INTERVAL);
+        tracing::error!(
+            free,
+            size.snapshot_bytes,
+            "no space for a metadata snapshot: the log grows"
+        );
+        self.next_state_size_scan_at =
+            self.next_state_size_scan_at.max(Instant::now() + SPACE_CHECK_INTERVAL);
         Ok(())
     }
 
     /// Purges what the snapshot covers. Keeps up to `lag` bytes of log for followers.
-    async fn purge(&self, at: &LogProgress, lag: u64) -> io::Result<()> {
+    async fn purge_snapshotted_log(
+        &self,
+        progress: &RaftLogProgress,
+        follower_lag_bytes: u64,
+    ) -> io::Result<()> {
         let start_of_newest = |bytes| {
-            self.log.start_of_newest(LogSize {
+            self.log.first_index_of_newest_entries(LogSize {
                 bytes,
-                entries: FOLLOWER_LAG_SNAPSHOT_INTERVALS_MAX * LOG_ENTRIES_PER_SNAPSHOT_MAX,
+                entry_count: FOLLOWER_LAG_SNAPSHOT_INTERVALS_MAX
+                    * LOG_ENTRIES_BETWEEN_SNAPSHOTS_MAX,
             })
         };
-        let wanted = start_of_newest(self.retained_bytes()).min(at.replicated_end_index);
-        let until =
-            wanted.max(start_of_newest(lag.max(self.retained_bytes()))).min(at.snapshot_end_index);
+        let wanted =
+            start_of_newest(self.retained_log_bytes()).min(progress.slowest_follower_next_index);
+        let until = wanted
+            .max(start_of_newest(follower_lag_bytes.max(self.retained_log_bytes())))
+            .min(progress.first_index_after_snapshot);
         let freed = self.log.size_between(self.log.first_kept_index(), until);
-        if freed.entries == 0
-            || freed.bytes < self.log_bytes_between_checks() && until < at.snapshot_end_index
+        if freed.entry_count == 0
+            || freed.bytes < self.log_bytes_between_compaction_checks()
+                && until < progress.first_index_after_snapshot
         {
             return Ok(());
         }
@@ -270,20 +298,20 @@ impl Compaction {
         Ok(())
     }
 
-    async fn request_snapshot(&mut self, at: &LogProgress) -> io::Result<()> {
-        self.snapshot_requested_index = at.applied_end_index;
+    async fn request_snapshot(&mut self, progress: &RaftLogProgress) -> io::Result<()> {
+        self.applied_index_at_snapshot_request = progress.first_unapplied_index;
         self.raft.trigger().snapshot().await.map_err(io::Error::other)
     }
 
-    async fn measure(&mut self, at: &LogProgress) -> io::Result<StateSize> {
+    async fn measure_state_size(&mut self, progress: &RaftLogProgress) -> io::Result<StateSize> {
         let begun = Instant::now();
-        let size = match self.last_measurement {
-            Some((applied, size)) if applied == at.applied_end_index => size,
-            _ => self.state.measure().await?,
+        let size = match self.last_state_size_with_log_index {
+            Some((applied, size)) if applied == progress.first_unapplied_index => size,
+            _ => self.state.measure_state_size().await?,
         };
-        self.last_measurement = Some((at.applied_end_index, size));
-        self.next_measurement_at = Instant::now()
-            + (begun.elapsed() * PAUSE_PER_MEASURING_TIME).max(COMPACTION_CHECK_INTERVAL / 2);
+        self.last_state_size_with_log_index = Some((progress.first_unapplied_index, size));
+        self.next_state_size_scan_at = Instant::now()
+            + (begun.elapsed() * SIZE_SCAN_IDLE_TO_BUSY_RATIO).max(COMPACTION_CHECK_INTERVAL / 2);
         Ok(size)
     }
 }
@@ -295,8 +323,11 @@ mod tests {
     #[test]
     fn a_snapshot_is_due_when_the_log_is_as_large() {
         let (mib, gib) = (1 << 20, 1 << 30);
-        let due = |bytes, entries, snapshot| {
-            is_snapshot_due(LogSize { bytes, entries }, snapshot_interval_bytes(snapshot, 64 * mib))
+        let due = |bytes, entry_count, snapshot| {
+            is_snapshot_due(
+                LogSize { bytes, entry_count },
+                clamp_log_bytes_between_snapshots(snapshot, 64 * mib),
+            )
         };
         assert!(!due(64 * mib - 1, 1, 0) && due(64 * mib, 1, 0), "no snapshot for a few entries");
         assert!(!due(900 * mib, 1, gib) && due(gib, 1, gib));
@@ -306,11 +337,14 @@ mod tests {
 
     #[test]
     fn a_state_file_is_rewritten_again_only_after_it_has_grown_or_emptied() {
-        let size =
-            |pages, file| StateSize { snapshot: pages, used_page_bytes: pages, file_bytes: file };
-        assert!(!is_worth_rewriting(size(100, 210), None, 16));
-        assert!(is_worth_rewriting(size(100, 900), None, 16));
-        let again = |now| is_worth_rewriting(now, Some(size(100, 256)), 16);
+        let size = |pages, file| StateSize {
+            snapshot_bytes: pages,
+            used_page_bytes: pages,
+            file_bytes: file,
+        };
+        assert!(!should_compact_state_db_file(size(100, 210), None, 16));
+        assert!(should_compact_state_db_file(size(100, 900), None, 16));
+        let again = |now| should_compact_state_db_file(now, Some(size(100, 256)), 16);
         assert!(!again(size(100, 256)) && again(size(100, 512)) && again(size(1, 256)));
     }
 }

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use ebb_dataplane_protocol::Header;
-use ebb_rpc::{Connection, Frame, Identity, RpcError};
+use ebb_rpc::{CallerIdentity, Connection, Frame, RpcError};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ pub trait VoterLink: Send + Sync {
     fn is_closed(&self) -> bool;
 }
 
-impl Dialer for Identity {
+impl Dialer for CallerIdentity {
     fn connect<'a>(
         &'a self,
         address: &'a str,
@@ -54,7 +54,7 @@ impl VoterLink for Connection {
         payload: Bytes,
         timeout: Duration,
     ) -> BoxFuture<'_, Result<Frame, RpcError>> {
-        self.call_ok(header, body, payload, timeout).boxed()
+        self.call_expecting_ok(header, body, payload, timeout).boxed()
     }
     fn is_closed(&self) -> bool {
         Connection::is_closed(self)

@@ -41,7 +41,7 @@ pub trait DiskFile: Debug + Send + Sync {
     /// Makes durable all data that was written over existing bytes, like `fdatasync`.
     fn sync_data(&self) -> io::Result<()>;
     /// Returns the file's length in bytes.
-    fn bytes(&self) -> io::Result<u64>;
+    fn size_bytes(&self) -> io::Result<u64>;
 }
 
 /// The file system operations that a voter needs, on a real or a simulated disk.
@@ -87,7 +87,7 @@ impl DiskFile for File {
     fn sync_data(&self) -> io::Result<()> {
         File::sync_data(self)
     }
-    fn bytes(&self) -> io::Result<u64> {
+    fn size_bytes(&self) -> io::Result<u64> {
         Ok(self.metadata()?.len())
     }
 }
@@ -146,7 +146,7 @@ pub(super) fn remove_if_exists(disk: &dyn Disk, path: &Path) -> io::Result<()> {
 /// Reads a whole file.
 pub(super) fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
     let file = disk.open(path, OpenMode::Read)?;
-    let mut bytes = vec![0; file.bytes()? as usize];
+    let mut bytes = vec![0; file.size_bytes()? as usize];
     file.read_at(&mut bytes, 0)?;
     Ok(bytes)
 }

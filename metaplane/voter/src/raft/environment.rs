@@ -6,7 +6,7 @@ use crate::raft::clock;
 use crate::raft::dial::Dialer;
 use crate::raft::disk::{Disk, HostDisk};
 use crate::raft::propose::Clock;
-use ebb_rpc::Identity;
+use ebb_rpc::CallerIdentity;
 use std::sync::Arc;
 
 /// A connection between voters is replaced if a small message gets no reply in this time.
@@ -20,18 +20,18 @@ pub struct RaftTuning {
     /// A follower without a heartbeat for a random time in this range stands for election.
     pub election_timeout_range_ms: (u64, u64),
     /// Longest time until changes of the state are durable.
-    pub persist_interval_ms: u64,
+    pub state_db_persist_interval_ms: u64,
     /// How much the log grows before the next snapshot, in percent of the last snapshot's size.
-    pub log_growth_percent: u64,
+    pub snapshot_at_log_growth_percent: u64,
     /// Maximum amount of Raft log that a leader keeps for a lagging follower, as a multiple of the
     /// log between two snapshots.
     pub follower_lag_snapshot_intervals: u64,
     /// The timeout of a reply to a small message, after which its connection is replaced.
     pub reply_timeout_ms: u64,
     /// Minimum size in bytes of the pieces into which large messages between voters are split.
-    pub message_piece_bytes_min: usize,
+    pub message_fragment_bytes_min: usize,
     /// The size in bytes of one segment file of the Raft log.
-    pub segment_bytes: u64,
+    pub log_segment_bytes: u64,
 }
 
 impl Default for RaftTuning {
@@ -39,13 +39,13 @@ impl Default for RaftTuning {
         Self {
             heartbeat_interval_ms: 100,
             election_timeout_range_ms: (400, 800),
-            persist_interval_ms: 5_000,
-            log_growth_percent: 100,
+            state_db_persist_interval_ms: 5_000,
+            snapshot_at_log_growth_percent: 100,
             follower_lag_snapshot_intervals:
                 crate::raft::compaction::FOLLOWER_LAG_SNAPSHOT_INTERVALS_MAX,
             reply_timeout_ms: VOTER_REPLY_TIMEOUT_MS,
-            message_piece_bytes_min: crate::raft::pieces::PIECE_BYTES_MIN,
-            segment_bytes: crate::raft::log::LogOptions::default().segment_bytes,
+            message_fragment_bytes_min: crate::raft::pieces::MESSAGE_FRAGMENT_BYTES_MIN,
+            log_segment_bytes: crate::raft::log::LogOptions::default().segment_bytes,
         }
     }
 }
@@ -53,22 +53,22 @@ impl Default for RaftTuning {
 /// The disk, network, clock and timing that a voter runs with. Tests replace them by simulated
 /// ones.
 #[derive(Clone)]
-pub struct Environment {
+pub struct VoterEnvironment {
     pub disk: Arc<dyn Disk>,
-    pub dial: Arc<dyn Dialer>,
+    pub dialer: Arc<dyn Dialer>,
     pub clock: Clock,
-    pub tuning: RaftTuning,
+    pub raft_tuning: RaftTuning,
 }
 
-impl Environment {
+impl VoterEnvironment {
     /// Returns the production environment: the host's file system, TCP connections and clock.
     /// Connections authenticate with `identity`.
-    pub fn production(identity: Identity) -> Self {
+    pub fn production(identity: CallerIdentity) -> Self {
         Self {
             disk: Arc::new(HostDisk),
-            dial: Arc::new(identity),
+            dialer: Arc::new(identity),
             clock: Arc::new(clock::now),
-            tuning: RaftTuning::default(),
+            raft_tuning: RaftTuning::default(),
         }
     }
 }

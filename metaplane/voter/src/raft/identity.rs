@@ -30,7 +30,7 @@ const IDENTITY_TEMP_FILE_NAME: &str = "voter.tmp";
 impl VoterIdentity {
     /// Reads the voter identity from a data directory, or creates and saves a new identity with
     /// `id` and the directory name `random`. Does blocking disk I/O.
-    pub fn open(disk: &dyn Disk, dir: &Path, id: u64, random: u128) -> io::Result<Self> {
+    pub fn load_or_create(disk: &dyn Disk, dir: &Path, id: u64, random: u128) -> io::Result<Self> {
         match disk::read(disk, &dir.join(IDENTITY_FILE_NAME)) {
             Ok(json) => serde_json::from_slice(&json).map_err(io::Error::other),
             Err(e) if e.kind() == io::ErrorKind::NotFound => {

@@ -2,16 +2,16 @@
 //! table under them.
 //!
 //! Those traits can't return errors. So the table's first error is kept, and the failed read
-//! returns nothing. The owner must call [`Reader::check`] or [`Writer::finish`] before it uses or
+//! returns nothing. The owner must call [`StateKvReader::take_storage_error`] or [`StateKvWriter::finish_with_md5_and_checksums`] before it uses or
 //! sends any result.
 
-use super::layers::{KeyValuePair, Layers};
+use super::layers::{KeyValuePair, LayeredKvStore};
 use super::state::store_error;
-use crate::leases::{CommandId, SharedLeases, Waits};
+use crate::leases::{CommandId, PendingInvalidationIds, SharedCacheLeases};
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::command::{Prepare, ShardCommand};
+use ebb_metaplane_protocol::command::{PrepareCrossShardRename, ShardCommand};
 use ebb_metaplane_protocol::{Command, CommandReply, LogEntry};
-use ebb_namespace::{Kv, KvRead, Machine, footprint};
+use ebb_namespace::{Kv, KvRead, NamespaceStateMachine, footprint};
 use redb::{ReadOnlyTable, StorageError};
 use std::cell::RefCell;
 use std::io;
@@ -24,10 +24,10 @@ pub(super) type DiskTable = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 /// Remembers the first storage error, for callers whose trait methods can't return errors.
 #[derive(Default)]
-struct FirstError(RefCell<Option<io::Error>>);
+struct FirstStorageError(RefCell<Option<io::Error>>);
 
-impl FirstError {
-    fn ok<T: Default>(&self, result: Result<T, StorageError>) -> T {
+impl FirstStorageError {
+    fn unwrap_or_record_error<T: Default>(&self, result: Result<T, StorageError>) -> T {
         result.unwrap_or_else(|e| {
             self.0.borrow_mut().get_or_insert(store_error(e));
             T::default()
@@ -39,17 +39,21 @@ impl FirstError {
 }
 
 /// A consistent view of the state. Keep it only for a short time: no entry is applied meanwhile.
-pub struct Reader<'s> {
-    layers: Box<dyn Deref<Target = Layers> + 's>,
-    error: FirstError,
+pub struct StateKvReader<'s> {
+    kv_store: Box<dyn Deref<Target = LayeredKvStore> + 's>,
+    first_error: FirstStorageError,
     /// The inodes that were read through this view. They are recorded only while some change to
     /// cached metadata has unconfirmed recalls.
     inodes_read: Option<RefCell<Vec<InodeId>>>,
 }
 
-impl<'s> Reader<'s> {
-    pub(super) fn new(layers: impl Deref<Target = Layers> + 's) -> Self {
-        Self { layers: Box::new(layers), error: FirstError::default(), inodes_read: None }
+impl<'s> StateKvReader<'s> {
+    pub(super) fn new(layers: impl Deref<Target = LayeredKvStore> + 's) -> Self {
+        Self {
+            kv_store: Box::new(layers),
+            first_error: FirstStorageError::default(),
+            inodes_read: None,
+        }
     }
 
     /// Makes this view record the inodes that are read.
@@ -64,71 +68,72 @@ impl<'s> Reader<'s> {
     }
 
     fn record_read(&self, key: &[u8]) {
-        if let (Some(seen), Some(inode)) = (&self.inodes_read, footprint::inode_of(key)) {
+        if let (Some(seen), Some(inode)) = (&self.inodes_read, footprint::inode_of_record_key(key))
+        {
             seen.borrow_mut().push(inode);
         }
     }
 
     /// Returns the first storage error that a read through this view met. After an error, the
     /// results of the reads are invalid.
-    pub fn check(&self) -> io::Result<()> {
-        self.error.take()
+    pub fn take_storage_error(&self) -> io::Result<()> {
+        self.first_error.take()
     }
 }
 
 /// A point-in-time view of the state, for scans of the whole state while commands continue. While
 /// the view exists, the database can't reuse old pages, so its file grows with each change.
-pub struct FrozenState {
-    layers: Layers,
+pub struct PointInTimeStateView {
+    kv_store: LayeredKvStore,
     /// A reference count that keeps the database file from being rewritten while this view exists.
-    _rewrite_guard: Arc<()>,
+    _db_file_compaction_blocker: Arc<()>,
 }
 
-impl FrozenState {
+impl PointInTimeStateView {
     pub(super) fn new(base: DiskTable, reader: Arc<()>) -> Self {
-        Self { layers: Layers::new(base), _rewrite_guard: reader }
+        Self { kv_store: LayeredKvStore::new(base), _db_file_compaction_blocker: reader }
     }
 
     /// A view of the frozen state.
-    pub fn view(&self) -> Reader<'_> {
-        Reader::new(&self.layers)
+    pub fn reader(&self) -> StateKvReader<'_> {
+        StateKvReader::new(&self.kv_store)
     }
 }
 
-impl KvRead for Reader<'_> {
+impl KvRead for StateKvReader<'_> {
     fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
         self.record_read(key);
-        self.error.ok(self.layers.get(key))
+        self.first_error.unwrap_or_record_error(self.kv_store.get(key))
     }
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, reverse: bool) -> Vec<KeyValuePair> {
         self.record_read(start);
-        self.error.ok(self.layers.scan(start, end, limit, reverse))
+        self.first_error.unwrap_or_record_error(self.kv_store.scan(start, end, limit, reverse))
     }
 }
 
 /// The inodes that a command read and changed.
 #[derive(Default)]
-struct CommandFootprint {
+struct InodesAccessedByCommand {
     inodes_read: RefCell<Vec<InodeId>>,
     inodes_written: Vec<InodeId>,
 }
 
-impl CommandFootprint {
+impl InodesAccessedByCommand {
     fn record_read(&self, key: &[u8]) {
-        self.inodes_read.borrow_mut().extend(footprint::inode_of(key));
+        self.inodes_read.borrow_mut().extend(footprint::inode_of_record_key(key));
     }
 }
 
 /// Write access to the state while a batch of Raft entries is applied.
-pub(super) struct Writer<'s> {
-    layers: &'s mut Layers,
-    error: FirstError,
-    leases: &'s SharedLeases,
+pub(super) struct StateKvWriter<'s> {
+    kv_store: &'s mut LayeredKvStore,
+    first_error: FirstStorageError,
+    leases: &'s SharedCacheLeases,
     /// The inodes of the current command. They are recorded only if some client has a lease.
-    footprint: Option<CommandFootprint>,
+    accessed_inodes: Option<InodesAccessedByCommand>,
     /// The id of each command of the entry, if a client's request has caused it.
-    client_requests: Vec<Option<CommandId>>,
-    recall_waits: Vec<Waits>,
+    request_id_per_command: Vec<Option<CommandId>>,
+    invalidation_ids_per_command: Vec<PendingInvalidationIds>,
 }
 
 fn client_request_of(command: &Command) -> Option<CommandId> {
@@ -137,112 +142,127 @@ fn client_request_of(command: &Command) -> Option<CommandId> {
         | Command::Shard(ShardCommand::Commit { session, sequence, .. }) => {
             Some(CommandId::Request(*session, *sequence))
         }
-        Command::Shard(ShardCommand::Prepare(Prepare { tx, .. }) | ShardCommand::Finish(tx, _)) => {
-            Some(CommandId::Transaction(*tx))
-        }
+        Command::Shard(
+            ShardCommand::Prepare(PrepareCrossShardRename { transaction_id, .. })
+            | ShardCommand::Finish(transaction_id, _),
+        ) => Some(CommandId::Transaction(*transaction_id)),
         _ => None,
     }
 }
 
-impl<'s> Writer<'s> {
-    pub(super) fn new(layers: &'s mut Layers, leases: &'s SharedLeases) -> Self {
-        let footprint = (!leases.is_idle()).then(CommandFootprint::default);
+impl<'s> StateKvWriter<'s> {
+    pub(super) fn new(kv_store: &'s mut LayeredKvStore, leases: &'s SharedCacheLeases) -> Self {
+        let accessed_inodes =
+            (!leases.has_no_leases_or_waiters()).then(InodesAccessedByCommand::default);
         let (senders, waits) = (Vec::new(), Vec::new());
         Self {
-            layers,
-            error: FirstError::default(),
+            kv_store,
+            first_error: FirstStorageError::default(),
             leases,
-            footprint,
-            client_requests: senders,
-            recall_waits: waits,
+            accessed_inodes,
+            request_id_per_command: senders,
+            invalidation_ids_per_command: waits,
         }
     }
 
     /// Applies a Raft entry. Returns each command's reply, and for each reply the changes whose
     /// recalls it must wait for. The second list is empty if no client has a lease.
-    pub(super) fn apply(&mut self, entry: &LogEntry) -> (Vec<CommandReply>, Vec<Waits>) {
-        if self.footprint.is_some() {
-            self.client_requests = entry.commands.iter().map(client_request_of).collect();
+    pub(super) fn apply(
+        &mut self,
+        entry: &LogEntry,
+    ) -> (Vec<CommandReply>, Vec<PendingInvalidationIds>) {
+        if self.accessed_inodes.is_some() {
+            self.request_id_per_command = entry.commands.iter().map(client_request_of).collect();
         }
-        let replies = Machine::apply(self, entry);
-        (replies, std::mem::take(&mut self.recall_waits))
+        let replies = NamespaceStateMachine::apply_log_entry(self, entry);
+        (replies, std::mem::take(&mut self.invalidation_ids_per_command))
     }
 
     /// Returns the first storage error that occurred while entries were applied. After an error,
     /// the changed state must not be used.
     pub(super) fn finish(self) -> io::Result<()> {
-        self.error.take()
+        self.first_error.take()
     }
 }
 
-impl KvRead for Writer<'_> {
+impl KvRead for StateKvWriter<'_> {
     fn get(&self, key: &[u8]) -> Option<Vec<u8>> {
-        if let Some(footprint) = &self.footprint {
+        if let Some(footprint) = &self.accessed_inodes {
             footprint.record_read(key);
         }
-        self.error.ok(self.layers.get(key))
+        self.first_error.unwrap_or_record_error(self.kv_store.get(key))
     }
     fn scan(&self, start: &[u8], end: &[u8], limit: usize, reverse: bool) -> Vec<KeyValuePair> {
-        if let Some(footprint) = &self.footprint {
+        if let Some(footprint) = &self.accessed_inodes {
             footprint.record_read(start);
         }
-        self.error.ok(self.layers.scan(start, end, limit, reverse))
+        self.first_error.unwrap_or_record_error(self.kv_store.scan(start, end, limit, reverse))
     }
 }
 
-impl Writer<'_> {
+impl StateKvWriter<'_> {
     /// Adds the inode of a row that is about to be written to the current command's changed inodes,
     /// so that clients' leases on the inode are recalled.
     fn record_write(&mut self, key: &[u8], value: &[u8], is_new: bool) {
-        let Some(footprint) = &mut self.footprint else { return };
-        let Some(inode) = footprint::inode_of(key) else { return };
+        let Some(footprint) = &mut self.accessed_inodes else { return };
+        let Some(inode) = footprint::inode_of_record_key(key) else { return };
         // A write that changes nothing that clients see needs no recall. The old value is read for
         // that comparison only for leased inodes and for directories: a new depth is written to all
         // directories up to the root, which all users read.
-        let before =
-            match !is_new && (self.leases.is_held(inode) || footprint::is_directory(key, value)) {
-                true => self.error.ok(self.layers.get(key)),
-                false => None,
-            };
-        if before.is_none_or(|before| !footprint::looks_same_to_clients(key, &before, value)) {
+        let before = match !is_new
+            && (self.leases.is_cached_by_any_client(inode)
+                || footprint::is_directory_inode_record(key, value))
+        {
+            true => self.first_error.unwrap_or_record_error(self.kv_store.get(key)),
+            false => None,
+        };
+        if before
+            .is_none_or(|before| !footprint::is_change_invisible_to_clients(key, &before, value))
+        {
             footprint.inodes_written.push(inode);
         }
     }
 }
 
-impl Kv for Writer<'_> {
+impl Kv for StateKvWriter<'_> {
     fn put(&mut self, key: &[u8], value: &[u8]) {
         self.record_write(key, value, false);
-        self.layers.put(key, value);
+        self.kv_store.put(key, value);
     }
     fn put_new(&mut self, key: &[u8], value: &[u8]) {
         self.record_write(key, value, true);
-        self.layers.put_new(key, value);
+        self.kv_store.put_known_absent_key(key, value);
     }
     fn delete(&mut self, key: &[u8]) {
-        if let (Some(footprint), Some(inode)) = (&mut self.footprint, footprint::inode_of(key)) {
+        if let (Some(footprint), Some(inode)) =
+            (&mut self.accessed_inodes, footprint::inode_of_record_key(key))
+        {
             footprint.inodes_written.push(inode);
         }
-        let done = self.layers.delete(key);
-        self.error.ok(done);
+        let done = self.kv_store.delete(key);
+        self.first_error.unwrap_or_record_error(done);
     }
-    fn recall(&mut self, inode: InodeId) {
-        if let Some(footprint) = &mut self.footprint {
+    fn recall_from_client_caches(&mut self, inode: InodeId) {
+        if let Some(footprint) = &mut self.accessed_inodes {
             footprint.inodes_written.push(inode);
         }
     }
-    fn set_apart(&mut self, dir: InodeId) {
-        self.leases.set_apart(dir);
+    fn isolate_recalls_of_shared_dir(&mut self, dir: InodeId) {
+        self.leases.isolate_recalls_of_shared_dir(dir);
     }
-    fn command_done(&mut self) {
-        if let Some(footprint) = self.footprint.take() {
-            let by = self.client_requests.get(self.recall_waits.len()).copied().flatten();
-            self.recall_waits.push(self.leases.applied(
+    fn mark_end_of_command(&mut self) {
+        if let Some(footprint) = self.accessed_inodes.take() {
+            let by = self
+                .request_id_per_command
+                .get(self.invalidation_ids_per_command.len())
+                .copied()
+                .flatten();
+            self.invalidation_ids_per_command.push(self.leases.invalidate_caches_for_command(
                 &footprint.inodes_read.take(),
                 &footprint.inodes_written,
                 by,
             ));
-            self.footprint = Some(CommandFootprint::default());
+            self.accessed_inodes = Some(InodesAccessedByCommand::default());
         }
     }
 }

@@ -5,7 +5,7 @@
 //! newest down to the table. A removed key is kept as a tombstone until the table has dropped the
 //! key.
 
-use super::changes::{ChangeLayer, Key, LayerEntryState, SortedKey};
+use super::changes::{Key, KeyWithSortPrefix, Memtable, MemtableEntryState};
 use super::kv::DiskTable;
 use super::rows::RowCache;
 use super::skips::TombstoneRanges;
@@ -19,146 +19,151 @@ pub(super) type KeyValuePair = (Vec<u8>, Vec<u8>);
 /// The state's key-value store: two in-memory layers of changes over the table on disk. The fields
 /// are ordered from newest to oldest.
 #[derive(Default)]
-pub(super) struct Layers {
-    recent_changes: ChangeLayer,
+pub(super) struct LayeredKvStore {
+    active_memtable: Memtable,
     /// The bytes of all changes made to the `recent` layer, including those that were overwritten
     /// since. A replay of the Raft log after a crash would repeat all of them.
-    replay_bytes: usize,
+    bytes_written_since_freeze: usize,
     /// The older layer of changes, which is being written to the table on disk.
-    frozen_changes: Option<Arc<ChangeLayer>>,
+    immutable_memtable: Option<Arc<Memtable>>,
     /// The table on disk. `None` after the store is closed.
-    table: Option<CachedTable>,
+    on_disk_table: Option<DiskTableWithRowCache>,
     tombstone_ranges: TombstoneRanges,
 }
 
 /// The redb table on disk, with a cache of its frequently read rows.
-struct CachedTable {
+struct DiskTableWithRowCache {
     disk_table: DiskTable,
     row_cache: RowCache,
 }
 
-impl CachedTable {
+impl DiskTableWithRowCache {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         self.row_cache.get(key, || Ok(self.disk_table.get(key)?.map(|v| v.value().to_vec())))
     }
 }
 
 /// An iterator over one layer's changed keys in a key range, forwards or backwards.
-struct LayerCursor<'a> {
+struct MemtableCursor<'a> {
     /// The layer, and its remaining keys in the range. `None` if the layer doesn't exist.
-    changes: Option<(&'a ChangeLayer, btree_set::Range<'a, SortedKey>)>,
-    reverse: bool,
+    memtable_and_remaining_keys: Option<(&'a Memtable, btree_set::Range<'a, KeyWithSortPrefix>)>,
+    is_reverse: bool,
     next_key: Option<&'a Key>,
 }
 
-impl<'a> LayerCursor<'a> {
-    fn new(changes: Option<&'a ChangeLayer>, start: &[u8], end: &[u8], reverse: bool) -> Self {
+impl<'a> MemtableCursor<'a> {
+    fn new(changes: Option<&'a Memtable>, start: &[u8], end: &[u8], is_reverse: bool) -> Self {
         let changes = changes.map(|c| (c, c.range(start, end)));
-        let mut walk = Self { changes, reverse, next_key: None };
-        walk.step();
+        let mut walk = Self { memtable_and_remaining_keys: changes, is_reverse, next_key: None };
+        walk.advance_to_next_key();
         walk
     }
 
-    fn step(&mut self) {
-        let next = |(_, range): &mut (_, btree_set::Range<'a, SortedKey>)| {
-            let next = if self.reverse { range.next_back() } else { range.next() };
-            next.map(|sorted| &sorted.key)
+    fn advance_to_next_key(&mut self) {
+        let next = |(_, range): &mut (_, btree_set::Range<'a, KeyWithSortPrefix>)| {
+            let next = if self.is_reverse { range.next_back() } else { range.next() };
+            next.map(|sorted| &sorted.full_key)
         };
-        self.next_key = self.changes.as_mut().and_then(next);
+        self.next_key = self.memtable_and_remaining_keys.as_mut().and_then(next);
     }
 
     /// If `key` is the cursor's next key, advances past it and returns the key's change.
-    fn take(&mut self, key: &[u8]) -> Option<Option<&'a [u8]>> {
+    fn take_change_if_at_key(&mut self, key: &[u8]) -> Option<Option<&'a [u8]>> {
         let head = self.next_key.filter(|head| head.as_slice() == key)?;
-        let change = self.changes.as_ref().and_then(|(changes, _)| changes.get(head));
-        self.step();
+        let change =
+            self.memtable_and_remaining_keys.as_ref().and_then(|(changes, _)| changes.get(head));
+        self.advance_to_next_key();
         change
     }
 }
 
-impl Layers {
+impl LayeredKvStore {
     pub(super) fn new(base: DiskTable) -> Self {
         Self {
-            table: Some(CachedTable { disk_table: base, row_cache: RowCache::default() }),
+            on_disk_table: Some(DiskTableWithRowCache {
+                disk_table: base,
+                row_cache: RowCache::default(),
+            }),
             ..Self::default()
         }
     }
 
     /// Whether the table is still open.
-    pub(super) fn is_open(&self) -> bool {
-        self.table.is_some()
+    pub(super) fn is_disk_table_open(&self) -> bool {
+        self.on_disk_table.is_some()
     }
 
     /// Returns two sizes in bytes of the newest layer of changes: what it holds now, and all that
     /// was written to it, including overwritten values.
-    pub(super) fn recent_bytes(&self) -> (usize, usize) {
-        (self.recent_changes.bytes(), self.replay_bytes)
+    pub(super) fn memtable_live_and_written_bytes(&self) -> (usize, usize) {
+        (self.active_memtable.key_and_value_bytes(), self.bytes_written_since_freeze)
     }
 
     /// Sets the value of a key, in the newest in-memory layer.
     pub(super) fn put(&mut self, key: &[u8], value: &[u8]) {
-        self.record_write(key, value.len());
-        self.recent_changes.set(key, Some(value), false);
+        self.account_for_put(key, value.len());
+        self.active_memtable.set(key, Some(value), false);
     }
 
     /// Sets the value of a key that the caller knows not to exist.
-    pub(super) fn put_new(&mut self, key: &[u8], value: &[u8]) {
+    pub(super) fn put_known_absent_key(&mut self, key: &[u8], value: &[u8]) {
         debug_assert!(matches!(self.get(key), Ok(None) | Err(_)), "there is {key:?} already");
-        self.record_write(key, value.len());
+        self.account_for_put(key, value.len());
         // Passing `is_new` is safe even if the key was removed only recently and the disk still has
         // it: `set` then keeps the flag of the key's tombstone.
-        self.recent_changes.set(key, Some(value), true);
+        self.active_memtable.set(key, Some(value), true);
     }
 
-    fn record_write(&mut self, key: &[u8], value: usize) {
-        self.replay_bytes += key.len() + value;
+    fn account_for_put(&mut self, key: &[u8], value_bytes: usize) {
+        self.bytes_written_since_freeze += key.len() + value_bytes;
         self.tombstone_ranges.record_live_key(key);
     }
 
     /// Removes a key. A key that was added and removed between two transactions leaves no
     /// tombstone. So a scan of a queue doesn't walk over all its old entries.
     pub(super) fn delete(&mut self, key: &[u8]) -> Result<(), StorageError> {
-        self.replay_bytes += key.len();
-        let leaves_nothing = match self.recent_changes.entry_state(key) {
-            LayerEntryState::New => true,
-            LayerEntryState::Value => self.get_from_older_layers(key)?.is_none(),
-            LayerEntryState::Nothing => false,
+        self.bytes_written_since_freeze += key.len();
+        let leaves_nothing = match self.active_memtable.entry_state(key) {
+            MemtableEntryState::New => true,
+            MemtableEntryState::Value => self.get_below_active_memtable(key)?.is_none(),
+            MemtableEntryState::Nothing => false,
         };
         match leaves_nothing {
-            true => self.recent_changes.forget(key),
-            false => self.recent_changes.set(key, None, false),
+            true => self.active_memtable.remove_without_tombstone(key),
+            false => self.active_memtable.set(key, None, false),
         }
         Ok(())
     }
 
     /// Makes the newest layer of changes immutable, so that it can be written to disk, and starts
-    /// an empty layer. The previously frozen layer must already be on disk ([`Self::replace`]).
-    pub(super) fn freeze(&mut self) -> Arc<ChangeLayer> {
-        self.replay_bytes = 0;
-        let next = ChangeLayer::with_capacity(self.recent_changes.len());
-        let frozen = Arc::new(std::mem::replace(&mut self.recent_changes, next));
-        self.frozen_changes = Some(Arc::clone(&frozen));
+    /// an empty layer. The previously frozen layer must already be on disk ([`Self::install_flushed_disk_table`]).
+    pub(super) fn freeze_active_memtable(&mut self) -> Arc<Memtable> {
+        self.bytes_written_since_freeze = 0;
+        let next = Memtable::with_capacity(self.active_memtable.len());
+        let frozen = Arc::new(std::mem::replace(&mut self.active_memtable, next));
+        self.immutable_memtable = Some(Arc::clone(&frozen));
         frozen
     }
 
     /// Switches to a new version of the table on disk, which includes the frozen layer's changes,
     /// and drops that layer.
-    pub(super) fn replace(&mut self, base: DiskTable) {
-        self.table = Some(CachedTable { disk_table: base, row_cache: RowCache::default() });
-        self.frozen_changes = None;
+    pub(super) fn install_flushed_disk_table(&mut self, base: DiskTable) {
+        self.on_disk_table =
+            Some(DiskTableWithRowCache { disk_table: base, row_cache: RowCache::default() });
+        self.immutable_memtable = None;
     }
 
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-        match self.recent_changes.get(key) {
+        match self.active_memtable.get(key) {
             Some(change) => Ok(change.map(<[u8]>::to_vec)),
-            None => self.get_from_older_layers(key),
+            None => self.get_below_active_memtable(key),
         }
     }
 
     /// Returns a key's value from the frozen layer or from the table on disk, ignoring the newest
     /// layer.
-    fn get_from_older_layers(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
-        match (self.frozen_changes.as_ref().and_then(|f| f.get(key)), &self.table) {
+    fn get_below_active_memtable(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
+        match (self.immutable_memtable.as_ref().and_then(|f| f.get(key)), &self.on_disk_table) {
             (Some(change), _) => Ok(change.map(<[u8]>::to_vec)),
             (None, Some(table)) => table.get(key),
             (None, None) => Ok(None),
@@ -175,11 +180,15 @@ impl Layers {
     ) -> Result<Vec<KeyValuePair>, StorageError> {
         let mut out = Vec::new();
         let asked = start;
-        let jumped = (!reverse).then(|| self.tombstone_ranges.skip_to(start)).flatten();
+        let jumped =
+            (!reverse).then(|| self.tombstone_ranges.end_of_range_containing(start)).flatten();
         let start = jumped.as_deref().unwrap_or(start);
-        let Some(table) = self.table.as_ref().filter(|_| start < end) else { return Ok(out) };
-        let mut newer = LayerCursor::new(Some(&self.recent_changes), start, end, reverse);
-        let mut older = LayerCursor::new(self.frozen_changes.as_deref(), start, end, reverse);
+        let Some(table) = self.on_disk_table.as_ref().filter(|_| start < end) else {
+            return Ok(out);
+        };
+        let mut newer = MemtableCursor::new(Some(&self.active_memtable), start, end, reverse);
+        let mut older =
+            MemtableCursor::new(self.immutable_memtable.as_deref(), start, end, reverse);
         let mut range = table.disk_table.range::<&[u8]>(start..end)?;
         let mut step = || if reverse { range.next_back() } else { range.next() }.transpose();
         let mut stored = step()?;
@@ -196,7 +205,8 @@ impl Layers {
             };
             // Advances every layer that has this key. The value comes from the newest of those
             // layers.
-            let (newest, second) = (newer.take(first), older.take(first));
+            let (newest, second) =
+                (newer.take_change_if_at_key(first), older.take_change_if_at_key(first));
             let in_table = stored.as_ref().is_some_and(|(k, _)| k.value() == first);
             let value = match newest.or(second) {
                 Some(change) => change,
@@ -236,11 +246,11 @@ mod tests {
         Database::builder().create_with_backend(InMemoryBackend::new()).expect("creates")
     }
 
-    fn write_out(database: &Database, changes: &ChangeLayer) {
+    fn write_out(database: &Database, changes: &Memtable) {
         let txn = database.begin_write().expect("writes");
         {
             let mut pairs = txn.open_table(NAMESPACE_TABLE).expect("table");
-            for (key, value) in changes.iter() {
+            for (key, value) in changes.iter_in_key_order() {
                 match value {
                     Some(v) => drop(pairs.insert(key.as_slice(), v).expect("inserts")),
                     None => drop(pairs.remove(key.as_slice()).expect("removes")),
@@ -253,15 +263,15 @@ mod tests {
     #[test]
     fn a_queue_leaves_nothing_behind() {
         let database = database();
-        let mut old = ChangeLayer::default();
+        let mut old = Memtable::default();
         old.set(b"old", Some(&[1]), false);
         write_out(&database, &old);
-        let mut layers = Layers::new(table(&database));
+        let mut layers = LayeredKvStore::new(table(&database));
         for i in 0..1000u32 {
             layers.put(&i.to_be_bytes(), b"entry");
             layers.delete(&i.to_be_bytes()).expect("removes");
         }
-        assert_eq!(layers.recent_changes.len(), 0);
+        assert_eq!(layers.active_memtable.len(), 0);
         layers.delete(b"old").expect("removes");
         assert_eq!(layers.get(b"old").expect("reads"), None);
     }
@@ -274,10 +284,10 @@ mod tests {
         for seed in seeds {
             let mut random = StdRng::seed_from_u64(seed);
             let database = database();
-            write_out(&database, &ChangeLayer::default());
-            let mut layers = Layers::new(table(&database));
+            write_out(&database, &Memtable::default());
+            let mut layers = LayeredKvStore::new(table(&database));
             let mut model: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
-            let mut under_way: Option<Arc<ChangeLayer>> = None;
+            let mut under_way: Option<Arc<Memtable>> = None;
             let mut key = {
                 let mut random = StdRng::seed_from_u64(seed + 1_000_000);
                 move || -> Vec<u8> { vec![b'k', random.random_range(0..40u8)] }
@@ -288,7 +298,7 @@ mod tests {
                         let (k, v) = (key(), step.to_le_bytes());
                         match model.contains_key(&k) {
                             true => layers.put(&k, &v),
-                            false => layers.put_new(&k, &v),
+                            false => layers.put_known_absent_key(&k, &v),
                         }
                         model.insert(k, v.to_vec());
                     }
@@ -298,10 +308,10 @@ mod tests {
                         model.remove(&k);
                     }
                     6 => match under_way.take() {
-                        None => under_way = Some(layers.freeze()),
+                        None => under_way = Some(layers.freeze_active_memtable()),
                         Some(changes) => {
                             write_out(&database, &changes);
-                            layers.replace(table(&database));
+                            layers.install_flushed_disk_table(table(&database));
                         }
                     },
                     7 => {

@@ -99,7 +99,7 @@ pub struct AppliedEntry {
     pub replies: Vec<CommandReply>,
     /// For each reply, the changes whose lease recalls the reply must wait for. Empty if no reply
     /// waits. This field is local to the leader and isn't serialized.
-    pub recall_waits: Vec<crate::leases::Waits>,
+    pub invalidation_ids_per_reply: Vec<crate::leases::PendingInvalidationIds>,
 }
 
 impl Serialize for AppliedEntry {
@@ -114,7 +114,7 @@ impl<'de> Deserialize<'de> for AppliedEntry {
     fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
         let bytes = Vec::<u8>::deserialize(d)?;
         let replies = codec::decode(&bytes).map_err(de::Error::custom)?;
-        Ok(Self { replies, recall_waits: Vec::new() })
+        Ok(Self { replies, invalidation_ids_per_reply: Vec::new() })
     }
 }
 

@@ -9,9 +9,9 @@
 use super::dial::{Dialer, VoterLink};
 use super::identity::VoterIdentity;
 use super::log::LogStore;
-use super::pieces::{PieceSize, transfer_time_allowance};
+use super::pieces::{AdaptiveFragmentSize, transfer_time_allowance};
 use super::snapshot::SnapshotFile;
-use super::wire::{self, Greeting, Message, Piece};
+use super::wire::{self, IdentityHandshakeReply, Message, MessageFragmentHeader};
 use super::{Raft, SnapshotMeta, TypeConfig, Vote, VoterNode};
 use crate::raft::environment::RaftTuning;
 use bytes::Bytes;
@@ -37,13 +37,13 @@ use tokio::time::Instant;
 
 /// The extra timeout for each piece of a snapshot, which allows the receiving voter to write the
 /// piece to disk.
-const SNAPSHOT_PIECE_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
+const SNAPSHOT_FRAGMENT_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The assumed speed, in bytes per second, at which a voter installs a snapshot. The timeout of a
 /// snapshot's last piece grows accordingly, because its reply comes only after the installation.
-const SNAPSHOT_INSTALL_BYTES_PER_S: u64 = 8 << 20;
+const ASSUMED_SNAPSHOT_INSTALL_BYTES_PER_S: u64 = 8 << 20;
 /// The timeout for connecting to a voter and for asking its identity, in calls that don't come from
 /// Raft.
-const GREET_TIMEOUT: Duration = Duration::from_secs(1);
+const IDENTITY_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 type RaftRpcError = RPCError<TypeConfig>;
 
@@ -95,24 +95,31 @@ impl VoterConnection {
 /// Makes connections to voters.
 #[derive(Clone)]
 pub struct Network {
-    dial: Arc<dyn Dialer>,
+    dialer: Arc<dyn Dialer>,
     own_identity: VoterIdentity,
 }
 
 impl Network {
     /// Creates the connector. `own` is the identity that this voter presents to other voters.
-    pub fn new(dial: Arc<dyn Dialer>, own: VoterIdentity) -> Self {
-        Self { dial, own_identity: own }
+    pub fn new(dialer: Arc<dyn Dialer>, own: VoterIdentity) -> Self {
+        Self { dialer, own_identity: own }
     }
 
     /// Asks for the identity of the voter at an address.
-    pub async fn greet(&self, address: &str) -> Result<Greeting, String> {
-        let connection = self.dial.connect(address, GREET_TIMEOUT).await;
+    pub async fn fetch_peer_identity(
+        &self,
+        address: &str,
+    ) -> Result<IdentityHandshakeReply, String> {
+        let connection = self.dialer.connect(address, IDENTITY_HANDSHAKE_TIMEOUT).await;
         let connection = connection.map_err(|e| e.to_string())?;
-        self.greet_on(&*connection, GREET_TIMEOUT).await
+        self.exchange_identities_over_link(&*connection, IDENTITY_HANDSHAKE_TIMEOUT).await
     }
 
-    async fn greet_on(&self, on: &dyn VoterLink, timeout: Duration) -> Result<Greeting, String> {
+    async fn exchange_identities_over_link(
+        &self,
+        on: &dyn VoterLink,
+        timeout: Duration,
+    ) -> Result<IdentityHandshakeReply, String> {
         let hello =
             Message::Greet { id: self.own_identity.id, store: self.own_identity.store.clone() };
         let body = Bytes::from(wire::encode(&hello, &[]));
@@ -134,9 +141,9 @@ impl Network {
         let other = |why: String| RPCError::Unreachable(Unreachable::from_string(why));
         let address = &node.addr;
         let line =
-            self.dial.connect(address, timeout * 2).await.map_err(|e| to_raft_rpc_error(&e))?;
+            self.dialer.connect(address, timeout * 2).await.map_err(|e| to_raft_rpc_error(&e))?;
         let begun = Instant::now();
-        let there = self.greet_on(&*line, timeout).await.map_err(other)?;
+        let there = self.exchange_identities_over_link(&*line, timeout).await.map_err(other)?;
         if there.id != target {
             return Err(other(format!("voter {} is at {address}, not {target}", there.id)));
         }
@@ -159,7 +166,7 @@ struct ControlConnection {
 impl ControlConnection {
     /// Whether the connection can still be used. A connection without a reply for `timeout` may be
     /// dead, and must be replaced.
-    fn is_usable(&self, timeout: Duration) -> bool {
+    fn is_open_and_replied_within(&self, timeout: Duration) -> bool {
         match self.connection.peek() {
             None => true,
             Some(Ok(open)) => {
@@ -178,20 +185,20 @@ pub(crate) struct PeerClientFactory {
     log: LogStore,
     /// The timeout of a reply to a small message.
     reply_timeout: Duration,
-    piece_bytes_min: usize,
-    control_connections: Arc<Mutex<BTreeMap<u64, ControlConnection>>>,
+    fragment_bytes_min: usize,
+    control_connections_by_voter_id: Arc<Mutex<BTreeMap<u64, ControlConnection>>>,
 }
 
 impl PeerClientFactory {
     pub(crate) fn new(network: Network, log: LogStore, pace: &RaftTuning) -> Self {
-        let (timeout, piece_bytes_min) =
-            (Duration::from_millis(pace.reply_timeout_ms), pace.message_piece_bytes_min);
+        let (timeout, fragment_bytes_min) =
+            (Duration::from_millis(pace.reply_timeout_ms), pace.message_fragment_bytes_min);
         Self {
             network,
             log,
             reply_timeout: timeout,
-            piece_bytes_min,
-            control_connections: Arc::default(),
+            fragment_bytes_min,
+            control_connections_by_voter_id: Arc::default(),
         }
     }
 }
@@ -200,14 +207,14 @@ impl RaftNetworkFactory<TypeConfig> for PeerClientFactory {
     type Network = PeerClient;
 
     async fn new_client(&mut self, target: u64, node: &VoterNode) -> PeerClient {
-        let (peers, node) = (self.clone(), node.clone());
+        let (client_factory, node) = (self.clone(), node.clone());
         PeerClient {
             target_voter_id: target,
             node,
-            peers,
+            client_factory,
             is_for_heartbeats: false,
             bulk_connection: None,
-            snapshot: None,
+            snapshot_send_progress: None,
         }
     }
 
@@ -242,35 +249,35 @@ pub(crate) async fn send_heartbeats(raft: Raft, interval: Duration) {
 /// A connection to a voter for large messages: log entries or a snapshot.
 struct BulkConnection {
     connection: Arc<VoterConnection>,
-    piece_size: PieceSize,
+    fragment_size: AdaptiveFragmentSize,
 }
 
 impl BulkConnection {
     /// Sends one piece of a large message. The timeout is `time`, plus an allowance for the piece's
     /// bytes.
-    async fn call(
+    async fn send_fragment(
         &mut self,
         body: Vec<u8>,
         payload: Bytes,
-        time: Duration,
+        timeout: Duration,
     ) -> Result<Frame, RpcError> {
         let (bytes, begun) = (body.len() + payload.len(), Instant::now());
         let reply =
-            self.connection.call(body, payload, time + transfer_time_allowance(bytes)).await?;
-        self.piece_size.record(bytes, begun.elapsed());
+            self.connection.call(body, payload, timeout + transfer_time_allowance(bytes)).await?;
+        self.fragment_size.adapt_to_send_time(bytes, begun.elapsed());
         Ok(reply)
     }
 
     /// Sends a message of any size. Returns the reply to its last piece.
-    async fn send(&mut self, body: Vec<u8>, time: Duration) -> Result<Frame, RpcError> {
-        if body.len() <= self.piece_size.bytes() {
-            return self.call(body, Bytes::new(), time).await;
+    async fn send_message(&mut self, body: Vec<u8>, timeout: Duration) -> Result<Frame, RpcError> {
+        if body.len() <= self.fragment_size.current_bytes() {
+            return self.send_fragment(body, Bytes::new(), timeout).await;
         }
-        let mut piece = Piece { crc: crc32c(&body), offset: 0, total: body.len() };
+        let mut piece = MessageFragmentHeader { crc: crc32c(&body), offset: 0, total: body.len() };
         loop {
-            let end = body.len().min(piece.offset + self.piece_size.bytes());
+            let end = body.len().min(piece.offset + self.fragment_size.current_bytes());
             let part = wire::encode(&Message::Piece(piece), &body[piece.offset..end]);
-            let reply = self.call(part, Bytes::new(), time).await?;
+            let reply = self.send_fragment(part, Bytes::new(), timeout).await?;
             if end == body.len() {
                 return Ok(reply);
             }
@@ -289,20 +296,20 @@ struct SnapshotProgress {
 pub(crate) struct PeerClient {
     target_voter_id: u64,
     node: VoterNode,
-    peers: PeerClientFactory,
+    client_factory: PeerClientFactory,
     is_for_heartbeats: bool,
     bulk_connection: Option<BulkConnection>,
     /// How much of a snapshot the voter had confirmed when the connection broke. The next attempt
     /// to send the same snapshot continues from there.
-    snapshot: Option<SnapshotProgress>,
+    snapshot_send_progress: Option<SnapshotProgress>,
 }
 
 impl PeerClient {
     fn connect(&self) -> impl Future<Output = Result<Arc<VoterConnection>, RaftRpcError>> + use<> {
-        self.peers.network.clone().connect(
+        self.client_factory.network.clone().connect(
             self.target_voter_id,
             self.node.clone(),
-            self.peers.reply_timeout,
+            self.client_factory.reply_timeout,
         )
     }
 
@@ -314,11 +321,11 @@ impl PeerClient {
         body: Vec<u8>,
         option: &RPCOption,
     ) -> Result<T, RaftRpcError> {
-        let timeout = self.peers.reply_timeout;
+        let timeout = self.client_factory.reply_timeout;
         let connection = {
-            let mut controls = lock(&self.peers.control_connections);
+            let mut controls = lock(&self.client_factory.control_connections_by_voter_id);
             controls.retain(|id, control| {
-                control.is_usable(timeout)
+                control.is_open_and_replied_within(timeout)
                     && (*id != self.target_voter_id || control.node == self.node)
             });
             let connect = || ControlConnection {
@@ -353,8 +360,11 @@ impl PeerClient {
             return Ok(bulk);
         }
         let connection = self.connect().await?;
-        let size = PieceSize::new(self.peers.piece_bytes_min, connection.round_trip);
-        Ok(BulkConnection { connection, piece_size: size })
+        let size = AdaptiveFragmentSize::new(
+            self.client_factory.fragment_bytes_min,
+            connection.round_trip,
+        );
+        Ok(BulkConnection { connection, fragment_size: size })
     }
 
     async fn send_append(
@@ -362,7 +372,9 @@ impl PeerClient {
         request: &AppendEntriesRequest<TypeConfig>,
     ) -> Result<AppendEntriesResponse<TypeConfig>, RaftRpcError> {
         let mut bulk = self.take_bulk_connection().await?;
-        let reply = bulk.send(wire::encode_append(request), self.peers.reply_timeout).await;
+        let reply = bulk
+            .send_message(wire::encode_append(request), self.client_factory.reply_timeout)
+            .await;
         let reply = reply.map_err(|e| to_raft_rpc_error(&e))?;
         self.bulk_connection = Some(bulk);
         parse(&reply)
@@ -373,25 +385,27 @@ impl PeerClient {
         vote: Vote,
         snapshot: &SnapshotOf<TypeConfig, SnapshotFile>,
     ) -> Result<SnapshotResponse<TypeConfig>, RaftRpcError> {
-        let (meta, total) = (&snapshot.meta, snapshot.snapshot.bytes());
+        let (meta, total) = (&snapshot.meta, snapshot.snapshot.size_bytes());
         let mut bulk = self.take_bulk_connection().await?;
-        let confirmed = self.snapshot.take().filter(|confirmed| confirmed.meta == *meta);
+        let confirmed =
+            self.snapshot_send_progress.take().filter(|confirmed| confirmed.meta == *meta);
         let mut offset = confirmed.map_or(0, |confirmed| confirmed.confirmed_bytes);
         while offset < total {
-            let bytes = (total - offset).min(bulk.piece_size.bytes() as u64);
-            let piece = snapshot.snapshot.read_piece(offset, bytes as usize).await;
+            let bytes = (total - offset).min(bulk.fragment_size.current_bytes() as u64);
+            let piece = snapshot.snapshot.read_fragment(offset, bytes as usize).await;
             let message = Message::Snapshot { vote, meta: meta.clone(), offset, total };
-            let mut time = self.peers.reply_timeout + SNAPSHOT_PIECE_WRITE_TIMEOUT;
+            let mut timeout = self.client_factory.reply_timeout + SNAPSHOT_FRAGMENT_WRITE_TIMEOUT;
             if offset + bytes == total {
-                time += Duration::from_secs(total / SNAPSHOT_INSTALL_BYTES_PER_S);
+                timeout += Duration::from_secs(total / ASSUMED_SNAPSHOT_INSTALL_BYTES_PER_S);
             }
-            let reply =
-                bulk.call(wire::encode(&message, &[]), piece.map_err(network_error)?, time).await;
+            let reply = bulk
+                .send_fragment(wire::encode(&message, &[]), piece.map_err(network_error)?, timeout)
+                .await;
             let reply = reply.map_err(|e| {
                 // The progress is kept after a network error, but not after a refusal: a voter that
                 // refuses a piece has lost the earlier pieces.
                 if !matches!(e, RpcError::Status { .. }) {
-                    self.snapshot =
+                    self.snapshot_send_progress =
                         Some(SnapshotProgress { meta: meta.clone(), confirmed_bytes: offset });
                 }
                 to_raft_rpc_error(&e)
@@ -420,7 +434,7 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
         // Fails the call as soon as its entries are to be purged, because Raft purges no entry that
         // a replication stream still uses. After the error Raft purges, and sends a snapshot
         // instead (R145).
-        let log = self.peers.log.clone();
+        let log = self.client_factory.log.clone();
         tokio::select! {
             biased;
             () = log.wait_until_purged(first.log_id.index) => {

@@ -2,23 +2,23 @@
 //! I/O.
 //!
 //! Heartbeats have a connection of their own, but they share the network link, and wait in its
-//! queue behind all bytes that were sent earlier. So [`PieceSize`] keeps a piece as small as the
-//! link carries in [`PIECE_SEND_TIME_TARGET`]. [`MessageReassembler`] joins the pieces of an
+//! queue behind all bytes that were sent earlier. So [`AdaptiveFragmentSize`] keeps a piece as small as the
+//! link carries in [`FRAGMENT_SEND_TIME_TARGET`]. [`MessageReassembler`] joins the pieces of an
 //! append.
 
-use super::wire::Piece;
+use super::wire::MessageFragmentHeader;
 use ebb_dataplane_protocol::crc32c;
 use std::time::Duration;
 
 /// Minimum size in bytes of a piece of a large Raft message. A connection's first piece has this
 /// size.
-pub(crate) const PIECE_BYTES_MIN: usize = 64 << 10;
+pub(crate) const MESSAGE_FRAGMENT_BYTES_MIN: usize = 64 << 10;
 /// Maximum size of a message piece, as a multiple of the minimum size. The limit is low, because a
 /// fast link may become slow at any time.
-const PIECE_MAX_TO_MIN_RATIO: usize = 8;
+const FRAGMENT_SIZE_GROWTH_FACTOR_MAX: usize = 8;
 /// The target for how long sending one message piece takes, beyond a round trip. Heartbeats may be
 /// delayed by this much.
-const PIECE_SEND_TIME_TARGET: Duration = Duration::from_millis(60);
+const FRAGMENT_SEND_TIME_TARGET: Duration = Duration::from_millis(60);
 /// The lowest link speed, in bytes per second, that the timeout of a message piece allows for.
 const LINK_BYTES_PER_S_MIN: u64 = 256 << 10;
 /// Maximum size in bytes of a Raft message that is sent in pieces. The limit is generous, because
@@ -32,34 +32,36 @@ pub(super) fn transfer_time_allowance(bytes: usize) -> Duration {
 
 /// Adapts the size of message pieces to the measured speed of one connection.
 #[derive(Debug)]
-pub(super) struct PieceSize {
-    bytes: usize,
+pub(super) struct AdaptiveFragmentSize {
+    current_bytes: usize,
     bytes_min: usize,
     /// The duration of the shortest call so far, which serves as the estimate of the round-trip
     /// time.
-    round_trip: Duration,
+    round_trip_time_estimate: Duration,
 }
 
-impl PieceSize {
-    pub(super) fn new(bytes_min: usize, round_trip: Duration) -> Self {
-        Self { bytes: bytes_min, bytes_min, round_trip }
+impl AdaptiveFragmentSize {
+    pub(super) fn new(bytes_min: usize, round_trip_time_estimate: Duration) -> Self {
+        Self { current_bytes: bytes_min, bytes_min, round_trip_time_estimate }
     }
 
-    pub(super) fn bytes(&self) -> usize {
-        self.bytes
+    pub(super) fn current_bytes(&self) -> usize {
+        self.current_bytes
     }
 
     /// Records how long a call with `sent` bytes took, and adapts the piece size. A small call only
     /// updates the estimate of the round-trip time.
-    pub(super) fn record(&mut self, sent: usize, took: Duration) {
-        self.round_trip = self.round_trip.min(took);
-        if sent * 2 < self.bytes {
+    pub(super) fn adapt_to_send_time(&mut self, sent: usize, took: Duration) {
+        self.round_trip_time_estimate = self.round_trip_time_estimate.min(took);
+        if sent * 2 < self.current_bytes {
             return;
         }
-        let queued_us = (took - self.round_trip).as_micros().max(1);
-        let fitting = sent as u128 * PIECE_SEND_TIME_TARGET.as_micros() / queued_us;
-        let next = fitting.clamp(self.bytes as u128 / 2, self.bytes as u128 * 2) as usize;
-        self.bytes = next.clamp(self.bytes_min, self.bytes_min * PIECE_MAX_TO_MIN_RATIO);
+        let queued_us = (took - self.round_trip_time_estimate).as_micros().max(1);
+        let fitting = sent as u128 * FRAGMENT_SEND_TIME_TARGET.as_micros() / queued_us;
+        let next =
+            fitting.clamp(self.current_bytes as u128 / 2, self.current_bytes as u128 * 2) as usize;
+        self.current_bytes =
+            next.clamp(self.bytes_min, self.bytes_min * FRAGMENT_SIZE_GROWTH_FACTOR_MAX);
     }
 }
 
@@ -69,28 +71,32 @@ impl PieceSize {
 pub(crate) struct MessageReassembler {
     crc: u32,
     message_bytes: usize,
-    bytes: Vec<u8>,
+    received_data: Vec<u8>,
 }
 
 impl MessageReassembler {
     /// Adds a piece. Returns the message if it is complete. A first piece replaces an incomplete
     /// message.
-    pub(crate) fn add(&mut self, piece: Piece, bytes: &[u8]) -> Result<Option<Vec<u8>>, String> {
-        let Piece { crc, offset, total } = piece;
+    pub(crate) fn add_fragment(
+        &mut self,
+        piece: MessageFragmentHeader,
+        bytes: &[u8],
+    ) -> Result<Option<Vec<u8>>, String> {
+        let MessageFragmentHeader { crc, offset, total } = piece;
         if total > MESSAGE_BYTES_MAX || offset.saturating_add(bytes.len()) > total {
             return Err(format!("a piece at {offset} of a message of {total} bytes"));
         }
         if offset == 0 {
-            *self = Self { crc, message_bytes: total, bytes: Vec::with_capacity(total) };
+            *self = Self { crc, message_bytes: total, received_data: Vec::with_capacity(total) };
         }
-        if (self.crc, self.message_bytes, self.bytes.len()) != (crc, total, offset) {
+        if (self.crc, self.message_bytes, self.received_data.len()) != (crc, total, offset) {
             return Err("a piece whose predecessor is missing".into());
         }
-        self.bytes.extend_from_slice(bytes);
-        if self.bytes.len() < total {
+        self.received_data.extend_from_slice(bytes);
+        if self.received_data.len() < total {
             return Ok(None);
         }
-        let whole = std::mem::take(self).bytes;
+        let whole = std::mem::take(self).received_data;
         if crc32c(&whole) != crc {
             return Err("the pieces of a message don't match its checksum".into());
         }
@@ -103,42 +109,64 @@ mod tests {
     use super::*;
 
     /// Sends full pieces over a link. Returns the time that the last one spent in the queue.
-    fn send(size: &mut PieceSize, round_trip: Duration, bytes_per_ms: usize) -> Duration {
+    fn send(
+        size: &mut AdaptiveFragmentSize,
+        round_trip: Duration,
+        bytes_per_ms: usize,
+    ) -> Duration {
         let queued = |bytes| Duration::from_micros((bytes * 1_000 / bytes_per_ms) as u64);
         for _ in 0..10 {
-            size.record(size.bytes(), round_trip + queued(size.bytes()));
+            size.adapt_to_send_time(
+                size.current_bytes(),
+                round_trip + queued(size.current_bytes()),
+            );
         }
-        queued(size.bytes())
+        queued(size.current_bytes())
     }
 
     #[test]
     fn the_size_of_a_piece_follows_the_bandwidth_and_not_the_distance() {
         for round_trip in [0, 30, 200].map(Duration::from_millis) {
-            let mut size = PieceSize::new(PIECE_BYTES_MIN, round_trip);
+            let mut size = AdaptiveFragmentSize::new(MESSAGE_FRAGMENT_BYTES_MIN, round_trip);
             send(&mut size, round_trip, 125_000);
-            assert_eq!(size.bytes(), PIECE_BYTES_MIN * PIECE_MAX_TO_MIN_RATIO);
+            assert_eq!(
+                size.current_bytes(),
+                MESSAGE_FRAGMENT_BYTES_MIN * FRAGMENT_SIZE_GROWTH_FACTOR_MAX
+            );
             let queued = send(&mut size, round_trip, 2_500);
             assert!(
-                queued.abs_diff(PIECE_SEND_TIME_TARGET) < PIECE_SEND_TIME_TARGET / 10,
+                queued.abs_diff(FRAGMENT_SEND_TIME_TARGET) < FRAGMENT_SEND_TIME_TARGET / 10,
                 "{queued:?}"
             );
-            let before = size.bytes();
-            size.record(100, Duration::from_secs(1));
-            assert_eq!(size.bytes(), before, "a slow sync of a small entry is no slow link");
+            let before = size.current_bytes();
+            size.adapt_to_send_time(100, Duration::from_secs(1));
+            assert_eq!(
+                size.current_bytes(),
+                before,
+                "a slow sync of a small entry is no slow link"
+            );
         }
     }
 
     #[test]
     fn only_all_pieces_of_one_message_in_order_are_a_message() {
-        let piece = |of: &[u8], offset| Piece { crc: crc32c(of), offset, total: of.len() };
+        let piece =
+            |of: &[u8], offset| MessageFragmentHeader { crc: crc32c(of), offset, total: of.len() };
         let mut assembly = MessageReassembler::default();
-        assert_eq!(assembly.add(piece(b"abcdef", 0), b"ab"), Ok(None));
-        assert!(assembly.add(piece(b"abcdef", 4), b"ef").is_err(), "a gap");
-        assert!(assembly.add(piece(b"uvwxyz", 2), b"wxyz").is_err(), "another message");
-        assert!(assembly.add(piece(b"abcdef", 2), b"cdefg").is_err(), "too long");
-        assert_eq!(assembly.add(piece(b"abcdef", 2), b"cdef"), Ok(Some(b"abcdef".to_vec())));
-        assert!(assembly.add(piece(b"abcdef", 2), b"cdef").is_err(), "a duplicate");
-        assert!(assembly.add(piece(b"abcdef", 0), b"abcdeX").is_err(), "other bytes");
-        assert!(assembly.add(Piece { crc: 0, offset: 0, total: usize::MAX }, b"a").is_err());
+        assert_eq!(assembly.add_fragment(piece(b"abcdef", 0), b"ab"), Ok(None));
+        assert!(assembly.add_fragment(piece(b"abcdef", 4), b"ef").is_err(), "a gap");
+        assert!(assembly.add_fragment(piece(b"uvwxyz", 2), b"wxyz").is_err(), "another message");
+        assert!(assembly.add_fragment(piece(b"abcdef", 2), b"cdefg").is_err(), "too long");
+        assert_eq!(
+            assembly.add_fragment(piece(b"abcdef", 2), b"cdef"),
+            Ok(Some(b"abcdef".to_vec()))
+        );
+        assert!(assembly.add_fragment(piece(b"abcdef", 2), b"cdef").is_err(), "a duplicate");
+        assert!(assembly.add_fragment(piece(b"abcdef", 0), b"abcdeX").is_err(), "other bytes");
+        assert!(
+            assembly
+                .add_fragment(MessageFragmentHeader { crc: 0, offset: 0, total: usize::MAX }, b"a")
+                .is_err()
+        );
     }
 }

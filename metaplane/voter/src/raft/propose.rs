@@ -7,13 +7,13 @@
 //! The queue keeps the order of its commands. A client's large command enters it only when the
 //! queue has few bytes. So a small command doesn't wait for all clients' files (PROTOCOL R144).
 
-use super::write_gate::{GatePermit, WriteGate};
+use super::write_gate::{LogWritePermit, SlowDiskThrottle};
 use super::{AppliedEntry, OutcomeCallback, Proposal, Raft, TypeConfig};
-use crate::leases::Waits;
+use crate::leases::PendingInvalidationIds;
 use ebb_dataplane_protocol::codec;
-use ebb_metaplane_protocol::batch::Change;
+use ebb_metaplane_protocol::batch::DelegatedChange;
 use ebb_metaplane_protocol::command::ShardCommand;
-use ebb_metaplane_protocol::{Command, CommandReply, LogEntry, Op, Time};
+use ebb_metaplane_protocol::{Command, CommandReply, LogEntry, Op, UnixNanos};
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
@@ -38,11 +38,11 @@ const ENTRIES_IN_FLIGHT_MAX: usize = 4;
 /// subject to the byte limits below.
 const SMALL_COMMAND_BYTES_MAX: usize = 4 << 10;
 /// Maximum total bytes of large commands that are queued or in flight. Further large commands wait.
-const ADMITTED_LARGE_COMMAND_BYTES_MAX: usize = 2 << 20;
+const LARGE_COMMAND_BYTES_IN_FLIGHT_MAX: usize = 2 << 20;
 /// Maximum total bytes of large commands, including those that wait for the queue. Further large
 /// commands are refused (I9). Even a slow link commits this much before the clients time out and
 /// send their commands again.
-const TOTAL_LARGE_COMMAND_BYTES_MAX: usize = 32 << 20;
+const LARGE_COMMAND_BACKLOG_BYTES_MAX: usize = 32 << 20;
 
 /// Why a command failed.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -59,35 +59,35 @@ pub enum ProposeError {
 }
 
 /// A function that returns the timestamp for a new Raft log entry.
-pub type Clock = Arc<dyn Fn() -> Time + Send + Sync>;
+pub type Clock = Arc<dyn Fn() -> UnixNanos + Send + Sync>;
 
 /// The outcome of a proposal. `Ok` has the command's reply, and the changes whose lease recalls
 /// must end before the caller passes the reply on. `Err` gives the command back, which is not in
 /// the log: this voter leads, but no majority has replied lately.
-pub type ProposalOutcome = Result<(CommandReply, Waits), Box<Command>>;
+pub type ProposalOutcome = Result<(CommandReply, PendingInvalidationIds), Box<Command>>;
 
 /// The channel for a command's reply.
 struct ReplyChannel {
     caller: oneshot::Sender<Result<ProposalOutcome, ProposeError>>,
     /// Keeps a large command's bytes counted against the limits until the command has an outcome,
     /// even if the caller is gone.
-    _bytes: Option<LargeCommandPermit>,
+    _large_command_permit: Option<LargeCommandPermit>,
 }
 
 /// The guards that count a large command against the byte limits. A command with an S3 listing has
-/// no `CountedBytesGuard`, so it is never refused.
-type LargeCommandPermit = (Option<CountedBytesGuard>, OwnedSemaphorePermit);
+/// no `BacklogBytesGuard`, so it is never refused.
+type LargeCommandPermit = (Option<BacklogBytesGuard>, OwnedSemaphorePermit);
 
 /// A guard that keeps a large command's bytes in the total of waiting bytes until the guard is
 /// dropped.
-struct CountedBytesGuard {
-    total: Arc<AtomicUsize>,
-    bytes: usize,
+struct BacklogBytesGuard {
+    backlog_bytes: Arc<AtomicUsize>,
+    this_command_bytes: usize,
 }
 
-impl Drop for CountedBytesGuard {
+impl Drop for BacklogBytesGuard {
     fn drop(&mut self) {
-        self.total.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.backlog_bytes.fetch_sub(self.this_command_bytes, Ordering::Relaxed);
     }
 }
 
@@ -101,15 +101,15 @@ impl ReplyChannel {
 
 /// Whether a command is large, and so subject to the limits in bytes.
 pub fn is_large(command: &Command) -> bool {
-    client_controlled_bytes(command) > SMALL_COMMAND_BYTES_MAX
+    command_bytes_for_admission(command) > SMALL_COMMAND_BYTES_MAX
 }
 
 /// Returns the size in bytes of a command whose size depends on clients: file data, S3 listings,
 /// and subtrees that move between metadata shards. Other commands count as 0.
-fn client_controlled_bytes(command: &Command) -> usize {
+fn command_bytes_for_admission(command: &Command) -> usize {
     match command {
         Command::Client { op: Op::Batch(batch), .. } => {
-            batch.changes.iter().map(Change::bytes).sum()
+            batch.changes.iter().map(DelegatedChange::encoded_bytes_max).sum()
         }
         Command::Client { op: Op::SetXattr { .. }, .. } | Command::Ingest { .. } => {
             codec::encode(command).len()
@@ -122,44 +122,45 @@ fn client_controlled_bytes(command: &Command) -> usize {
 
 /// The handles that are needed to send entries to Raft.
 #[derive(Clone)]
-struct EntrySender {
+struct RaftEntrySubmitter {
     raft: Raft,
     clock: Clock,
     in_flight_permits: Arc<Semaphore>,
-    gate: WriteGate,
+    slow_disk_throttle: SlowDiskThrottle,
 }
 
 /// Proposes commands. Cheap to clone.
 #[derive(Clone)]
 pub struct Proposer {
-    sender: EntrySender,
+    sender: RaftEntrySubmitter,
     queue: mpsc::Sender<(Command, ReplyChannel)>,
     /// The total bytes of all large commands that are waiting, queued or in flight.
-    total_large_command_bytes: Arc<AtomicUsize>,
-    /// One permit for each byte of [`ADMITTED_LARGE_COMMAND_BYTES_MAX`] that no queued or in-flight
+    large_command_backlog_bytes: Arc<AtomicUsize>,
+    /// One permit for each byte of [`LARGE_COMMAND_BYTES_IN_FLIGHT_MAX`] that no queued or in-flight
     /// large command uses.
     large_command_byte_permits: Arc<Semaphore>,
     /// A separate byte budget like `large_command_byte_permits` for commands with S3 listings, so
     /// that listings don't wait behind all clients' files.
-    listing_byte_permits: Arc<Semaphore>,
+    s3_listing_byte_permits: Arc<Semaphore>,
 }
 
 impl Proposer {
     /// Starts the task that batches queued commands into Raft log entries. `gate` must be the write
     /// gate of this voter's log.
-    pub fn start(raft: Raft, clock: Clock, gate: WriteGate) -> Self {
+    pub fn start(raft: Raft, clock: Clock, slow_disk_throttle: SlowDiskThrottle) -> Self {
         let (queue, waiting) = mpsc::channel(QUEUED_COMMANDS_MAX);
         let slots = Arc::new(Semaphore::new(ENTRIES_IN_FLIGHT_MAX));
-        let sender = EntrySender { raft, clock, in_flight_permits: slots, gate };
-        tokio::spawn(sender.clone().propose(waiting));
+        let sender =
+            RaftEntrySubmitter { raft, clock, in_flight_permits: slots, slow_disk_throttle };
+        tokio::spawn(sender.clone().run_batching_loop(waiting));
         let [large_bytes, listing_bytes] =
-            [(); 2].map(|()| Arc::new(Semaphore::new(ADMITTED_LARGE_COMMAND_BYTES_MAX)));
+            [(); 2].map(|()| Arc::new(Semaphore::new(LARGE_COMMAND_BYTES_IN_FLIGHT_MAX)));
         Self {
             sender,
             queue,
-            total_large_command_bytes: Arc::default(),
+            large_command_backlog_bytes: Arc::default(),
             large_command_byte_permits: large_bytes,
-            listing_byte_permits: listing_bytes,
+            s3_listing_byte_permits: listing_bytes,
         }
     }
 
@@ -168,21 +169,24 @@ impl Proposer {
     async fn admit_large_command(
         &self,
         command: &Command,
-        bytes: usize,
+        this_command_bytes: usize,
     ) -> Option<LargeCommandPermit> {
-        let permits = bytes.min(ADMITTED_LARGE_COMMAND_BYTES_MAX) as u32;
+        let permits = this_command_bytes.min(LARGE_COMMAND_BYTES_IN_FLIGHT_MAX) as u32;
         if matches!(command, Command::Ingest { .. }) {
             return Some((
                 None,
-                Arc::clone(&self.listing_byte_permits).acquire_many_owned(permits).await.ok()?,
+                Arc::clone(&self.s3_listing_byte_permits).acquire_many_owned(permits).await.ok()?,
             ));
         }
-        let before = self.total_large_command_bytes.fetch_add(bytes, Ordering::Relaxed);
-        let counted =
-            CountedBytesGuard { total: Arc::clone(&self.total_large_command_bytes), bytes };
+        let before =
+            self.large_command_backlog_bytes.fetch_add(this_command_bytes, Ordering::Relaxed);
+        let counted = BacklogBytesGuard {
+            backlog_bytes: Arc::clone(&self.large_command_backlog_bytes),
+            this_command_bytes,
+        };
         // The limit is compared with the total before this command. If the command's own size
         // counted, a stream of smaller commands could keep a big one out for ever.
-        if before >= TOTAL_LARGE_COMMAND_BYTES_MAX {
+        if before >= LARGE_COMMAND_BACKLOG_BYTES_MAX {
             return None;
         }
         Some((
@@ -194,7 +198,7 @@ impl Proposer {
     /// Executes a command. Returns its reply after the command was committed and applied. Dropping
     /// the future cancels the command only if it isn't in the queue yet.
     pub async fn submit(&self, command: Command) -> Result<ProposalOutcome, ProposeError> {
-        let bytes = match client_controlled_bytes(&command) {
+        let bytes = match command_bytes_for_admission(&command) {
             ..=SMALL_COMMAND_BYTES_MAX => None,
             bytes => Some(
                 Box::pin(self.admit_large_command(&command, bytes))
@@ -203,14 +207,16 @@ impl Proposer {
             ),
         };
         let (caller, reply) = oneshot::channel();
-        let answer = ReplyChannel { caller, _bytes: bytes };
+        let answer = ReplyChannel { caller, _large_command_permit: bytes };
         let stopped = || ProposeError::Stopped("shutting down".into());
         // If the queue is empty and an entry may be sent, the command skips the queue.
         let slot = (self.queue.capacity() == QUEUED_COMMANDS_MAX)
             .then(|| self.sender.try_acquire_entry_permits())
             .flatten();
         match slot {
-            Some(slot) => self.sender.send(slot, vec![command], vec![answer]).await,
+            Some(slot) => {
+                self.sender.propose_commands_as_one_entry(slot, vec![command], vec![answer]).await
+            }
             None => self.queue.send((command, answer)).await.map_err(|_| stopped())?,
         }
         reply.await.map_err(|_| stopped())?
@@ -218,14 +224,17 @@ impl Proposer {
 }
 
 /// The permits that an entry holds until it is applied or refused.
-type EntryPermits = (OwnedSemaphorePermit, GatePermit);
+type LogEntryInFlightPermits = (OwnedSemaphorePermit, LogWritePermit);
 
-impl EntrySender {
-    fn try_acquire_entry_permits(&self) -> Option<EntryPermits> {
-        Some((Arc::clone(&self.in_flight_permits).try_acquire_owned().ok()?, self.gate.try_take()?))
+impl RaftEntrySubmitter {
+    fn try_acquire_entry_permits(&self) -> Option<LogEntryInFlightPermits> {
+        Some((
+            Arc::clone(&self.in_flight_permits).try_acquire_owned().ok()?,
+            self.slow_disk_throttle.try_acquire_write_permit()?,
+        ))
     }
 
-    async fn propose(self, mut waiting: mpsc::Receiver<(Command, ReplyChannel)>) {
+    async fn run_batching_loop(self, mut waiting: mpsc::Receiver<(Command, ReplyChannel)>) {
         let mut carried_over = None;
         loop {
             let first =
@@ -236,9 +245,9 @@ impl EntrySender {
             let Ok(slot) = Arc::clone(&self.in_flight_permits).acquire_owned().await else {
                 return;
             };
-            let gate = self.gate.take().await;
+            let gate = self.slow_disk_throttle.acquire_write_permit().await;
             let mut commands = Vec::with_capacity(1);
-            let mut answers = Vec::with_capacity(1);
+            let mut reply_channels = Vec::with_capacity(1);
             let (mut next, mut bytes) = (Some(first), 0);
             while let Some((command, answer)) = next.take() {
                 bytes += codec::encode(&command).len();
@@ -247,32 +256,38 @@ impl EntrySender {
                     break;
                 }
                 commands.push(command);
-                answers.push(answer);
+                reply_channels.push(answer);
                 if commands.len() < BATCH_COMMANDS_MAX {
                     next = waiting.try_recv().ok();
                 }
             }
-            self.send((slot, gate), commands, answers).await;
+            self.propose_commands_as_one_entry((slot, gate), commands, reply_channels).await;
         }
     }
 
     /// Proposes commands to Raft as one log entry. The callers get their replies when the entry is
     /// applied. If Raft drops the entry without an outcome, the callers' channels close.
-    async fn send(&self, slot: EntryPermits, commands: Vec<Command>, answers: Vec<ReplyChannel>) {
-        let proposal = Proposal::new(LogEntry { now: (self.clock)(), commands });
+    async fn propose_commands_as_one_entry(
+        &self,
+        entry_permits: LogEntryInFlightPermits,
+        commands: Vec<Command>,
+        reply_channels: Vec<ReplyChannel>,
+    ) {
+        let proposal = Proposal::new(LogEntry { leader_time: (self.clock)(), commands });
         let sent = proposal.clone();
         let done = OutcomeCallback(Box::new(move |result: ClientWriteResult<TypeConfig>| {
-            drop(slot);
+            drop(entry_permits);
             match result {
-                Ok(written) => send_replies(answers, written.data),
+                Ok(written) => send_replies(reply_channels, written.data),
                 Err(ClientWriteError::ForwardToLeader(f))
                     if f.reason == ForwardReason::LeaseExpired =>
                 {
-                    for (answer, command) in answers.into_iter().zip(&sent.entry().commands) {
+                    for (answer, command) in reply_channels.into_iter().zip(&sent.entry().commands)
+                    {
                         answer.send(Ok(Err(Box::new(command.clone()))));
                     }
                 }
-                Err(e) => fail_all(answers, &to_propose_error(&e)),
+                Err(e) => fail_all(reply_channels, &to_propose_error(&e)),
             }
         }));
         if let Err(e) = self.raft.client_write_ff(proposal, Some(done)).await {
@@ -281,10 +296,10 @@ impl EntrySender {
     }
 }
 
-fn send_replies(answers: Vec<ReplyChannel>, applied: AppliedEntry) {
+fn send_replies(reply_channels: Vec<ReplyChannel>, applied: AppliedEntry) {
     let mut replies = applied.replies.into_iter();
-    let mut waits = applied.recall_waits.into_iter();
-    for answer in answers {
+    let mut waits = applied.invalidation_ids_per_reply.into_iter();
+    for answer in reply_channels {
         let reply = replies.next().map(|reply| (reply, waits.next().unwrap_or_default()));
         let reply = reply.ok_or_else(|| {
             ProposeError::Stopped("the state machine gave fewer replies than commands".into())
@@ -293,8 +308,8 @@ fn send_replies(answers: Vec<ReplyChannel>, applied: AppliedEntry) {
     }
 }
 
-fn fail_all(answers: Vec<ReplyChannel>, why: &ProposeError) {
-    for answer in answers {
+fn fail_all(reply_channels: Vec<ReplyChannel>, why: &ProposeError) {
+    for answer in reply_channels {
         answer.send(Err(why.clone()));
     }
 }
@@ -316,33 +331,33 @@ fn to_propose_error(e: &ClientWriteError<TypeConfig>) -> ProposeError {
 /// restart. After that, reads in the same term only check that it still leads alone. (Another voter
 /// can be elected only with this node's vote, and then its state isn't `Leader`.)
 #[derive(Clone)]
-pub struct ReadIndex {
-    inner: Arc<ReadIndexState>,
+pub struct LeadershipConfirmer {
+    inner: Arc<LeadershipConfirmerState>,
 }
 
-struct ReadIndexState {
+struct LeadershipConfirmerState {
     raft: Raft,
     /// How Raft confirms that this node leads.
     linearizer_option: LinearizerOption,
     /// Raft's role and membership, as it last published them.
     metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     /// The number of leadership confirmation rounds that have begun.
-    rounds_begun: AtomicU64,
+    started_quorum_check_count: AtomicU64,
     /// The number of the last completed confirmation round. The mutex lets one round run at a time.
-    last_completed_round: Mutex<u64>,
+    last_completed_quorum_check_number: Mutex<u64>,
     /// The Raft term in which the last round confirmed this voter's leadership.
     confirmed_term: AtomicU64,
 }
 
-impl ReadIndex {
+impl LeadershipConfirmer {
     pub fn new(raft: Raft) -> Self {
-        let inner = ReadIndexState {
+        let inner = LeadershipConfirmerState {
             // No earlier confirmation counts, however recent: each round asks a majority.
             linearizer_option: LinearizerOption::new(Some(Duration::ZERO), true),
             metrics: raft.server_metrics(),
             raft,
-            rounds_begun: AtomicU64::new(0),
-            last_completed_round: Mutex::new(0),
+            started_quorum_check_count: AtomicU64::new(0),
+            last_completed_quorum_check_number: Mutex::new(0),
             confirmed_term: AtomicU64::new(0),
         };
         Self { inner: Arc::new(inner) }
@@ -355,12 +370,12 @@ impl ReadIndex {
     }
 
     /// Whether this node leads and is the only voter: no other node can lead or commit.
-    pub fn is_sole_leader(&self) -> bool {
-        self.sole_leader_term().is_some()
+    pub fn is_leader_and_only_voter(&self) -> bool {
+        self.term_as_only_voter().is_some()
     }
 
     /// The term in which this node leads and is the only voter.
-    fn sole_leader_term(&self) -> Option<u64> {
+    fn term_as_only_voter(&self) -> Option<u64> {
         let metrics = self.inner.metrics.borrow_watched();
         let voters = metrics.membership_config.membership();
         let alone = voters.voter_ids().eq([metrics.id]) && voters.get_joint_config().len() == 1;
@@ -371,23 +386,27 @@ impl ReadIndex {
     /// everything committed before the call is applied here. One confirmation round serves all
     /// callers that arrived before the round began.
     pub async fn confirm(&self) -> Result<(), ProposeError> {
-        if self.is_confirmed() { Ok(()) } else { Box::pin(self.confirm_by_round()).await }
+        if self.can_skip_quorum_check() {
+            Ok(())
+        } else {
+            Box::pin(self.confirm_leadership_with_quorum()).await
+        }
     }
 
     /// Whether a read can skip the confirmation round: this is the sole voter, and a round has
     /// already succeeded in this term.
-    fn is_confirmed(&self) -> bool {
-        let sole = self.sole_leader_term();
+    fn can_skip_quorum_check(&self) -> bool {
+        let sole = self.term_as_only_voter();
         sole.is_some_and(|t| t == self.inner.confirmed_term.load(Ordering::Acquire))
     }
 
-    async fn confirm_by_round(&self) -> Result<(), ProposeError> {
-        let seen = self.inner.rounds_begun.load(Ordering::SeqCst);
-        let mut completed = self.inner.last_completed_round.lock().await;
+    async fn confirm_leadership_with_quorum(&self) -> Result<(), ProposeError> {
+        let seen = self.inner.started_quorum_check_count.load(Ordering::SeqCst);
+        let mut completed = self.inner.last_completed_quorum_check_number.lock().await;
         if *completed > seen {
             return Ok(());
         }
-        let mine = self.inner.rounds_begun.fetch_add(1, Ordering::SeqCst) + 1;
+        let mine = self.inner.started_quorum_check_count.fetch_add(1, Ordering::SeqCst) + 1;
         let confirmed =
             self.inner.raft.ensure_linearizable(self.inner.linearizer_option.clone()).await;
         match confirmed {

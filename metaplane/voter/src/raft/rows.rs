@@ -5,23 +5,23 @@
 //! cached from its second read on. So reading many files once doesn't push out the rows that every
 //! command needs. The cache belongs to one version of the table, and is dropped with that version.
 
-use ebb_dataplane_protocol::hash::RandomMap;
+use ebb_dataplane_protocol::hash::RandomlySeededHashMap;
 use std::hash::BuildHasher;
 use std::sync::{Mutex, PoisonError};
 
 /// Maximum size in bytes of the row cache. A full cache is cleared.
 const ROW_CACHE_BYTES_MAX: usize = 4 << 20;
 /// The number of slots for key fingerprints, with which the cache detects a row's second read.
-const FINGERPRINT_SLOTS: usize = 1 << 13;
+const RECENT_KEY_HASH_SLOT_COUNT: usize = 1 << 13;
 /// The approximate memory overhead in bytes of one cached row, besides its key and value.
 const ROW_OVERHEAD_BYTES: usize = 96;
 
 struct RowCacheState {
     /// The cached rows by key. A value of `None` records that the table has no such row.
-    rows: RandomMap<Box<[u8]>, Option<Box<[u8]>>>,
+    rows: RandomlySeededHashMap<Box<[u8]>, Option<Box<[u8]>>>,
     bytes: usize,
     /// For each hash bucket, the fingerprint of the last uncached row that hashed to it.
-    fingerprints: Vec<u32>,
+    recently_missed_key_hashes: Vec<u32>,
 }
 
 /// A cache of the frequently read rows of the state's table on disk.
@@ -30,19 +30,20 @@ pub(super) struct RowCache(Mutex<RowCacheState>);
 impl Default for RowCache {
     fn default() -> Self {
         Self(Mutex::new(RowCacheState {
-            rows: RandomMap::default(),
+            rows: RandomlySeededHashMap::default(),
             bytes: 0,
-            fingerprints: vec![0; FINGERPRINT_SLOTS],
+            recently_missed_key_hashes: vec![0; RECENT_KEY_HASH_SLOT_COUNT],
         }))
     }
 }
 
 impl RowCacheState {
     /// Records a read of a row. Returns whether it was read before, according to the fingerprints.
-    fn record_read_and_check_repeat(&mut self, key: &[u8]) -> bool {
+    fn record_miss_and_check_seen_before(&mut self, key: &[u8]) -> bool {
         let hash = self.rows.hasher().hash_one(key);
-        let (place, fingerprint) = ((hash as usize) % FINGERPRINT_SLOTS, (hash >> 32) as u32 | 1);
-        std::mem::replace(&mut self.fingerprints[place], fingerprint) == fingerprint
+        let (place, fingerprint) =
+            ((hash as usize) % RECENT_KEY_HASH_SLOT_COUNT, (hash >> 32) as u32 | 1);
+        std::mem::replace(&mut self.recently_missed_key_hashes[place], fingerprint) == fingerprint
     }
 
     fn insert_row(&mut self, key: &[u8], value: Option<&[u8]>) {
@@ -72,7 +73,7 @@ impl RowCache {
             if let Some(row) = inner.rows.get(key) {
                 return Ok(row.as_deref().map(<[u8]>::to_vec));
             }
-            inner.record_read_and_check_repeat(key)
+            inner.record_miss_and_check_seen_before(key)
         };
         let found = read()?;
         if second {

@@ -11,7 +11,7 @@ use std::sync::{Mutex, PoisonError};
 /// state is enough, and there are few queues.
 const TOMBSTONE_RANGES_MAX: usize = 16;
 /// Minimum number of tombstones that a scan must step over before their key range is remembered.
-const RANGE_TOMBSTONES_MIN: usize = if cfg!(test) { 2 } else { 32 };
+const TOMBSTONES_PER_CACHED_RANGE_MIN: usize = if cfg!(test) { 2 } else { 32 };
 
 /// A range of keys that holds only tombstones: no key `k` with `start <= k < first` exists.
 struct TombstoneRange {
@@ -26,14 +26,14 @@ pub(super) struct TombstoneRanges(Mutex<Vec<TombstoneRange>>);
 impl TombstoneRanges {
     /// If `start` lies in a range of removed keys, returns the end of that range, where a scan may
     /// begin instead.
-    pub(super) fn skip_to(&self, start: &[u8]) -> Option<Vec<u8>> {
+    pub(super) fn end_of_range_containing(&self, start: &[u8]) -> Option<Vec<u8>> {
         let skips = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let over = |s: &&TombstoneRange| s.start.as_slice() <= start && start < s.end.as_slice();
         skips.iter().find(over).map(|s| s.end.clone())
     }
 
     /// Records that a scan from `start` stepped over `dead` tombstones before `first`, which is the
-    /// first live key or the scan's end. `jumped` is the key at which [`TombstoneRanges::skip_to`]
+    /// first live key or the scan's end. `jumped` is the key at which [`TombstoneRanges::end_of_range_containing`]
     /// let the scan begin, if any.
     pub(super) fn record_scan(
         &self,
@@ -42,7 +42,7 @@ impl TombstoneRanges {
         dead: usize,
         first: &[u8],
     ) {
-        if dead < if jumped.is_some() { 1 } else { RANGE_TOMBSTONES_MIN } {
+        if dead < if jumped.is_some() { 1 } else { TOMBSTONES_PER_CACHED_RANGE_MIN } {
             return;
         }
         let mut skips = self.0.lock().unwrap_or_else(PoisonError::into_inner);

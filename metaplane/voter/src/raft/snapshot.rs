@@ -18,7 +18,7 @@ use std::sync::Arc;
 const MAGIC: &[u8; 8] = b"EBBSNAP2";
 /// The file name under which a snapshot from the leader is stored while it is being received.
 const INCOMING_SNAPSHOT_FILE_NAME: &str = "incoming.tmp";
-const END_OF_PAIRS_MARKER: u32 = u32::MAX;
+const END_OF_KEY_VALUE_PAIRS_MARKER: u32 = u32::MAX;
 /// Maximum length in bytes of a key or a value in a snapshot. A greater length means that the file
 /// is damaged.
 const KEY_OR_VALUE_BYTES_MAX: u32 = 64 << 20;
@@ -30,7 +30,7 @@ pub struct SnapshotFile {
     disk: Arc<dyn Disk>,
     path: PathBuf,
     file: Arc<dyn DiskFile>,
-    bytes: u64,
+    size_bytes: u64,
 }
 
 fn damaged_snapshot_error(what: impl std::fmt::Display) -> io::Error {
@@ -41,12 +41,12 @@ impl SnapshotFile {
     /// Opens a file. Its content is checked when it is read.
     pub fn open(disk: &Arc<dyn Disk>, path: PathBuf) -> io::Result<Self> {
         let file = disk.open(&path, OpenMode::Read)?;
-        let bytes = file.bytes()?;
-        Ok(Self { disk: Arc::clone(disk), path, file, bytes })
+        let size_bytes = file.size_bytes()?;
+        Ok(Self { disk: Arc::clone(disk), path, file, size_bytes })
     }
     /// Returns the snapshot file's length in bytes.
-    pub fn bytes(&self) -> u64 {
-        self.bytes
+    pub fn size_bytes(&self) -> u64 {
+        self.size_bytes
     }
     /// Returns the path at which the snapshot was opened. The file may have been renamed or deleted
     /// since.
@@ -54,7 +54,7 @@ impl SnapshotFile {
         &self.path
     }
     /// Reads a piece of the file.
-    pub async fn read_piece(&self, offset: u64, bytes: usize) -> io::Result<Bytes> {
+    pub async fn read_fragment(&self, offset: u64, bytes: usize) -> io::Result<Bytes> {
         let file = Arc::clone(&self.file);
         let read = move || {
             let mut piece = vec![0; bytes];
@@ -71,7 +71,7 @@ impl SnapshotFile {
         }
         let length = u32::from_le_bytes([head[8], head[9], head[10], head[11]]);
         let crc = u32::from_le_bytes([head[12], head[13], head[14], head[15]]);
-        if u64::from(length) > self.bytes {
+        if u64::from(length) > self.size_bytes {
             return Err(damaged_snapshot_error("its description is cut off"));
         }
         let mut json = vec![0; length as usize];
@@ -83,12 +83,12 @@ impl SnapshotFile {
     }
     /// Calls `take` with every key and value of the snapshot. The checksum is verified only at the
     /// end, so the caller must not commit any of the data before this returns `Ok`.
-    pub fn read_pairs(
+    pub fn for_each_key_value(
         &self,
         mut take: impl FnMut(&[u8], &[u8]) -> io::Result<()>,
     ) -> io::Result<()> {
-        let at = FileReader { file: &*self.file, offset: 0, bytes: self.bytes };
-        let mut from = BufReader::with_capacity(self.bytes.min(1 << 20) as usize, at);
+        let at = FileReader { file: &*self.file, offset: 0, file_size_bytes: self.size_bytes };
+        let mut from = BufReader::with_capacity(self.size_bytes.min(1 << 20) as usize, at);
         let mut head = [0u8; 16];
         from.read_exact(&mut head)?;
         let length = u32::from_le_bytes([head[8], head[9], head[10], head[11]]);
@@ -103,7 +103,7 @@ impl SnapshotFile {
                 u32::from_le_bytes([lengths[i], lengths[i + 1], lengths[i + 2], lengths[i + 3]])
             };
             let (k, v) = (word(0), word(4));
-            if k == END_OF_PAIRS_MARKER {
+            if k == END_OF_KEY_VALUE_PAIRS_MARKER {
                 let mut tail = [0u8; 8];
                 from.read_exact(&mut tail)?;
                 if crc != v || u64::from_le_bytes(tail) != count {
@@ -131,12 +131,12 @@ impl SnapshotFile {
 struct FileReader<'a> {
     file: &'a dyn DiskFile,
     offset: u64,
-    bytes: u64,
+    file_size_bytes: u64,
 }
 
 impl Read for FileReader<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        let n = (self.bytes - self.offset).min(into.len() as u64) as usize;
+        let n = (self.file_size_bytes - self.offset).min(into.len() as u64) as usize;
         self.file.read_at(&mut into[..n], self.offset)?;
         self.offset += n as u64;
         Ok(n)
@@ -164,10 +164,10 @@ impl Write for FileWriter {
 pub(super) struct SnapshotWriter {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    name: String,
+    final_file_name: String,
     out: BufWriter<FileWriter>,
     crc: u32,
-    pair_count: u64,
+    key_value_pair_count: u64,
 }
 
 fn temporary_path(dir: &Path) -> PathBuf {
@@ -187,8 +187,9 @@ impl SnapshotWriter {
         out.write_all(&(json.len() as u32).to_le_bytes())?;
         out.write_all(&crc32c(&json).to_le_bytes())?;
         out.write_all(&json)?;
-        let (disk, dir, name) = (Arc::clone(disk), dir.to_owned(), snapshot_file_name(meta));
-        Ok(Self { disk, dir, name, out, crc: 0, pair_count: 0 })
+        let (disk, dir, final_file_name) =
+            (Arc::clone(disk), dir.to_owned(), snapshot_file_name(meta));
+        Ok(Self { disk, dir, final_file_name, out, crc: 0, key_value_pair_count: 0 })
     }
 
     pub(super) fn write_pair(&mut self, key: &[u8], value: &[u8]) -> io::Result<()> {
@@ -199,19 +200,24 @@ impl SnapshotWriter {
             self.crc = crc32c_append(self.crc, part);
             self.out.write_all(part)?;
         }
-        self.pair_count += 1;
+        self.key_value_pair_count += 1;
         Ok(())
     }
 
     /// Completes the snapshot file, makes it durable under its final name, and deletes older
     /// snapshots.
     pub(super) fn finish(mut self) -> io::Result<SnapshotFile> {
-        self.out.write_all(&END_OF_PAIRS_MARKER.to_le_bytes())?;
+        self.out.write_all(&END_OF_KEY_VALUE_PAIRS_MARKER.to_le_bytes())?;
         self.out.write_all(&self.crc.to_le_bytes())?;
-        self.out.write_all(&self.pair_count.to_le_bytes())?;
+        self.out.write_all(&self.key_value_pair_count.to_le_bytes())?;
         let file = self.out.into_inner().map_err(io::IntoInnerError::into_error)?;
         file.file.sync()?;
-        make_current_snapshot(&self.disk, &self.dir, &temporary_path(&self.dir), &self.name)
+        make_current_snapshot(
+            &self.disk,
+            &self.dir,
+            &temporary_path(&self.dir),
+            &self.final_file_name,
+        )
     }
 }
 
@@ -232,7 +238,7 @@ fn make_current_snapshot(
     let file = SnapshotFile::open(disk, path)?;
     // Deletes all snapshots but the newest. The newest may not be this one: the leader may have
     // sent a newer snapshot while this one was being built.
-    for old in list(&**disk, dir)?.iter().rev().skip(1) {
+    for old in list_snapshot_files(&**disk, dir)?.iter().rev().skip(1) {
         disk::remove_if_exists(&**disk, old)?;
     }
     Ok(file)
@@ -259,7 +265,7 @@ pub(super) fn adopt_received_file(
 }
 
 /// The snapshots of a directory, the newest last.
-fn list(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<PathBuf>> {
+fn list_snapshot_files(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut found = disk.list(dir)?;
     found.retain(|path| path.extension().is_some_and(|e| e == "snapshot"));
     Ok(found)
@@ -267,16 +273,16 @@ fn list(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<PathBuf>> {
 
 /// The newest snapshot of a directory.
 pub(super) fn open_newest(disk: &Arc<dyn Disk>, dir: &Path) -> io::Result<Option<SnapshotFile>> {
-    list(&**disk, dir)?.pop().map(|path| SnapshotFile::open(disk, path)).transpose()
+    list_snapshot_files(&**disk, dir)?.pop().map(|path| SnapshotFile::open(disk, path)).transpose()
 }
 
 /// A piece of a snapshot from a leader.
-pub(crate) struct SnapshotPiece {
+pub(crate) struct SnapshotFragment {
     pub(crate) vote: Vote,
     pub(crate) meta: SnapshotMeta,
     pub(crate) offset: u64,
     /// Bytes of the whole file.
-    pub(crate) total: u64,
+    pub(crate) total_file_bytes: u64,
     pub(crate) bytes: Bytes,
 }
 
@@ -286,7 +292,7 @@ struct PartialSnapshot {
     meta: SnapshotMeta,
     file: Arc<dyn DiskFile>,
     received_bytes: u64,
-    total: u64,
+    total_file_bytes: u64,
 }
 
 /// Receives snapshots in pieces, under a temporary name.
@@ -308,16 +314,25 @@ impl SnapshotReceiver {
     /// Writes a piece. Returns the complete file, synced, after the last one. A first piece
     /// replaces an incomplete snapshot. A piece whose reply was lost may come again. Blocks on
     /// disk.
-    pub(crate) fn add(&mut self, piece: SnapshotPiece) -> io::Result<Option<SnapshotFile>> {
-        let SnapshotPiece { vote, meta, offset, total, bytes } = piece;
+    pub(crate) fn add_fragment(
+        &mut self,
+        piece: SnapshotFragment,
+    ) -> io::Result<Option<SnapshotFile>> {
+        let SnapshotFragment { vote, meta, offset, total_file_bytes: total, bytes } = piece;
         if offset == 0 {
             self.partial_snapshot = None;
             let file = self.disk.open(&self.path, OpenMode::Create)?;
-            self.partial_snapshot =
-                Some(PartialSnapshot { vote, meta: meta.clone(), file, received_bytes: 0, total });
+            self.partial_snapshot = Some(PartialSnapshot {
+                vote,
+                meta: meta.clone(),
+                file,
+                received_bytes: 0,
+                total_file_bytes: total,
+            });
         }
-        let is_same =
-            |c: &&mut PartialSnapshot| c.vote == vote && c.meta == meta && c.total == total;
+        let is_same = |c: &&mut PartialSnapshot| {
+            c.vote == vote && c.meta == meta && c.total_file_bytes == total
+        };
         let Some(current) = self.partial_snapshot.as_mut().filter(is_same) else {
             return Err(io::Error::other("a piece of a snapshot whose start is missing"));
         };

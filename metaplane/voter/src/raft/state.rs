@@ -2,7 +2,7 @@
 //!
 //! Applying an entry changes only the layers in memory. They need not be durable, since the log has
 //! the entry. From time to time all changes go to redb in one durable transaction, with the last
-//! applied log id and the membership ([`StateReader::persist`]). So the file is always at the end
+//! applied log id and the membership ([`StateStoreHandle::persist_applied_changes`]). So the file is always at the end
 //! of an entry. This also happens before each snapshot, because the log before a snapshot may be
 //! deleted. After a crash, openraft applies the log from redb's last transaction on.
 //!
@@ -11,12 +11,12 @@
 //! [`UNPERSISTED_BYTES_HARD_MAX`], applying waits for that.
 
 use super::disk::{self, Disk, OpenMode};
-use super::kv::{DiskTable, FrozenState, Reader, Writer};
-use super::layers::Layers;
+use super::kv::{DiskTable, PointInTimeStateView, StateKvReader, StateKvWriter};
+use super::layers::LayeredKvStore;
 use super::log::entry_bytes;
 use super::snapshot::{self, SnapshotFile, SnapshotWriter};
 use super::{AppliedEntry, Entry, LogId, SnapshotMeta, StoredMembership, TypeConfig};
-use crate::leases::SharedLeases;
+use crate::leases::SharedCacheLeases;
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
@@ -80,7 +80,7 @@ pub(super) fn store_error(e: impl Into<redb::Error>) -> io::Error {
 
 /// The state machine's data, with its position in the Raft log.
 struct AppliedState {
-    layers: Layers,
+    kv_store: LayeredKvStore,
     position: AppliedPosition,
     /// The number of Raft log entries applied since the in-memory changes last began to be written
     /// to disk.
@@ -93,7 +93,7 @@ impl AppliedState {
     fn check_usable(&self) -> io::Result<()> {
         match &self.fatal_error {
             Some(why) => Err(io::Error::other(why.clone())),
-            None if !self.layers.is_open() => Err(store_closed_error()),
+            None if !self.kv_store.is_disk_table_open() => Err(store_closed_error()),
             None => Ok(()),
         }
     }
@@ -107,9 +107,9 @@ struct SharedStore {
     database: Mutex<Option<Database>>,
     /// A reference count of the long read transactions, which keep the database file from being
     /// rewritten. Each takes a clone while `database` is locked.
-    long_read_guard: Arc<()>,
+    full_scan_refcount: Arc<()>,
     dir: PathBuf,
-    cache_bytes: usize,
+    cache_bytes_max: usize,
     /// Whether a background write of the in-memory changes to disk is scheduled or running.
     is_persist_scheduled: AtomicBool,
     snapshot_dir: PathBuf,
@@ -121,14 +121,14 @@ struct SharedStore {
     entries_applied: Notify,
     /// Signalled when a write to the store has failed, so that the server can stop.
     store_failed: Notify,
-    leases: SharedLeases,
+    leases: SharedCacheLeases,
 }
 
 impl SharedStore {
-    fn read(&self) -> RwLockReadGuard<'_, AppliedState> {
+    fn read_lock_state(&self) -> RwLockReadGuard<'_, AppliedState> {
         self.state.read().unwrap_or_else(PoisonError::into_inner)
     }
-    fn write(&self) -> RwLockWriteGuard<'_, AppliedState> {
+    fn write_lock_state(&self) -> RwLockWriteGuard<'_, AppliedState> {
         self.state.write().unwrap_or_else(PoisonError::into_inner)
     }
     fn database(&self) -> MutexGuard<'_, Option<Database>> {
@@ -136,25 +136,25 @@ impl SharedStore {
     }
 
     /// Writes all applied changes to redb, if there are any. Blocks on disk.
-    fn persist(&self) -> io::Result<()> {
+    fn persist_applied_changes(&self) -> io::Result<()> {
         self.persist_into(self.database().as_ref().ok_or_else(store_closed_error)?)
     }
 
     fn persist_into(&self, database: &Database) -> io::Result<()> {
         let (changes, position) = {
-            let mut state = self.write();
+            let mut state = self.write_lock_state();
             state.check_usable()?;
             if state.unpersisted_entries == 0 {
                 return Ok(());
             }
             state.unpersisted_entries = 0;
-            (state.layers.freeze(), state.position.clone())
+            (state.kv_store.freeze_active_memtable(), state.position.clone())
         };
         let written = (|| {
             let txn = begin_durable_write(database)?;
             {
                 let mut pairs = txn.open_table(NAMESPACE_TABLE).map_err(store_error)?;
-                for (key, value) in changes.iter() {
+                for (key, value) in changes.iter_in_key_order() {
                     match value {
                         Some(value) => {
                             pairs.insert(key.as_slice(), value).map_err(store_error)?;
@@ -165,13 +165,13 @@ impl SharedStore {
                     }
                 }
             }
-            set_position(&txn, &position)?;
+            store_applied_log_position(&txn, &position)?;
             txn.commit().map_err(store_error)?;
             open_disk_table(database)
         })();
-        let mut state = self.write();
+        let mut state = self.write_lock_state();
         match written {
-            Ok(base) => state.layers.replace(base),
+            Ok(base) => state.kv_store.install_flushed_disk_table(base),
             Err(e) => {
                 // The changes can't be made durable, so the store is marked as failed. That stops
                 // the voter.
@@ -184,24 +184,24 @@ impl SharedStore {
     }
 
     /// Persists all changes, and begins a long read of the file. Blocks on disk.
-    fn begin_read(&self) -> io::Result<(ReadTransaction, Arc<()>)> {
+    fn persist_and_begin_full_scan(&self) -> io::Result<(ReadTransaction, Arc<()>)> {
         let database = self.database();
         let database = database.as_ref().ok_or_else(store_closed_error)?;
         self.persist_into(database)?;
-        Ok((database.begin_read().map_err(store_error)?, Arc::clone(&self.long_read_guard)))
+        Ok((database.begin_read().map_err(store_error)?, Arc::clone(&self.full_scan_refcount)))
     }
 
     fn file_bytes(&self) -> io::Result<u64> {
-        self.disk.open(&self.dir.join(STATE_FILE_NAME), OpenMode::Read)?.bytes()
+        self.disk.open(&self.dir.join(STATE_FILE_NAME), OpenMode::Read)?.size_bytes()
     }
 
     /// Measures the state's sizes on disk. Reads the whole state, with blocking disk I/O.
-    fn measure(&self) -> io::Result<StateSize> {
-        let (txn, _reader) = self.begin_read()?;
+    fn measure_state_size(&self) -> io::Result<StateSize> {
+        let (txn, _reader) = self.persist_and_begin_full_scan()?;
         let pairs = txn.open_table(NAMESPACE_TABLE).map_err(store_error)?;
         let stats = pairs.stats().map_err(store_error)?;
         Ok(StateSize {
-            snapshot: stats.stored_bytes() + 8 * pairs.len().map_err(store_error)?,
+            snapshot_bytes: stats.stored_bytes() + 8 * pairs.len().map_err(store_error)?,
             used_page_bytes: stats.stored_bytes()
                 + stats.metadata_bytes()
                 + stats.fragmented_bytes(),
@@ -212,17 +212,18 @@ impl SharedStore {
     /// Replaces the database file by a copy without its free pages, and returns the new size.
     /// Returns `None` if a long read still uses the file. Reads and commands continue meanwhile,
     /// which they couldn't during redb's own compaction. Does blocking disk I/O.
-    fn rewrite(&self) -> io::Result<Option<u64>> {
+    fn compact_db_file(&self) -> io::Result<Option<u64>> {
         let mut database = self.database();
         let old = database.as_ref().ok_or_else(store_closed_error)?;
-        self.read().check_usable()?;
-        if Arc::strong_count(&self.long_read_guard) > 1 {
+        self.read_lock_state().check_usable()?;
+        if Arc::strong_count(&self.full_scan_refcount) > 1 {
             return Ok(None);
         }
         let temporary = self.dir.join(STATE_TEMP_FILE_NAME);
         let copied = (|| {
             disk::remove_if_exists(&*self.disk, &temporary)?;
-            let new = self.disk.open_database(&temporary, self.cache_bytes).map_err(store_error)?;
+            let new =
+                self.disk.open_database(&temporary, self.cache_bytes_max).map_err(store_error)?;
             let (from, to) = (old.begin_read().map_err(store_error)?, begin_durable_write(&new)?);
             copy_table(&from, &to, NAMESPACE_TABLE)?;
             copy_table(&from, &to, RAFT_TABLE)?;
@@ -235,11 +236,11 @@ impl SharedStore {
         // The rename must be durable before anything new is written to the new file. Until then
         // both files have the same state, so a crash may leave either.
         if let Err(e) = self.disk.sync_dir(&self.dir) {
-            self.write().fatal_error = Some(e.to_string());
+            self.write_lock_state().fatal_error = Some(e.to_string());
             self.store_failed.notify_one();
             return Err(e);
         }
-        self.write().layers.replace(base);
+        self.write_lock_state().kv_store.install_flushed_disk_table(base);
         *database = Some(new);
         self.file_bytes().map(Some)
     }
@@ -249,7 +250,7 @@ impl SharedStore {
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StateSize {
     /// The size that a snapshot of the state would have.
-    pub(crate) snapshot: u64,
+    pub(crate) snapshot_bytes: u64,
     /// The bytes of the database file's pages that are in use.
     pub(crate) used_page_bytes: u64,
     /// The size of the whole database file, including free pages.
@@ -290,7 +291,10 @@ fn open_disk_table(database: &Database) -> io::Result<DiskTable> {
     database.begin_read().map_err(store_error)?.open_table(NAMESPACE_TABLE).map_err(store_error)
 }
 
-fn set_position(txn: &WriteTransaction, position: &AppliedPosition) -> io::Result<()> {
+fn store_applied_log_position(
+    txn: &WriteTransaction,
+    position: &AppliedPosition,
+) -> io::Result<()> {
     let json = serde_json::to_vec(position).map_err(io::Error::other)?;
     let mut raft = txn.open_table(RAFT_TABLE).map_err(store_error)?;
     raft.insert(APPLIED_POSITION_KEY, json.as_slice()).map_err(store_error)?;
@@ -322,46 +326,50 @@ pub struct StateStore {
 
 impl std::fmt::Debug for StateStore {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let position = self.shared.read().position.clone();
+        let position = self.shared.read_lock_state().position.clone();
         f.debug_struct("StateStore").field("position", &position).finish_non_exhaustive()
     }
 }
 
 /// Reads the applied state, from any task.
 #[derive(Clone)]
-pub struct StateReader {
+pub struct StateStoreHandle {
     shared: Arc<SharedStore>,
 }
 
 /// A read lock on the state, which dereferences to the state's key-value layers.
-struct LockedLayers<'s>(RwLockReadGuard<'s, AppliedState>);
-impl Deref for LockedLayers<'_> {
-    type Target = Layers;
-    fn deref(&self) -> &Layers {
-        &self.0.layers
+struct KvStoreReadGuard<'s>(RwLockReadGuard<'s, AppliedState>);
+impl Deref for KvStoreReadGuard<'_> {
+    type Target = LayeredKvStore;
+    fn deref(&self) -> &LayeredKvStore {
+        &self.0.kv_store
     }
 }
 
-impl StateReader {
+impl StateStoreHandle {
     /// Returns a consistent view of the last applied state. No entry is applied while the view is
     /// held. The same task must not request a second view meanwhile, which could deadlock.
-    pub fn view(&self) -> io::Result<Reader<'_>> {
-        let state = self.shared.read();
+    pub fn read_applied_state(&self) -> io::Result<StateKvReader<'_>> {
+        let state = self.shared.read_lock_state();
         state.check_usable()?;
-        let reader = Reader::new(LockedLayers(state));
-        Ok(if self.shared.leases.has_changes() { reader.recording_reads() } else { reader })
+        let reader = StateKvReader::new(KvStoreReadGuard(state));
+        Ok(if self.shared.leases.has_pending_invalidations() {
+            reader.recording_reads()
+        } else {
+            reader
+        })
     }
 
     /// The leases on metadata that clients cache.
-    pub(crate) fn leases(&self) -> &SharedLeases {
+    pub(crate) fn leases(&self) -> &SharedCacheLeases {
         &self.shared.leases
     }
 
     /// Returns a point-in-time view of the last applied state, which doesn't change while further
     /// commands are applied. Does blocking disk I/O.
-    pub fn frozen_state(&self) -> io::Result<FrozenState> {
-        let (txn, reader) = self.shared.begin_read()?;
-        Ok(FrozenState::new(txn.open_table(NAMESPACE_TABLE).map_err(store_error)?, reader))
+    pub fn point_in_time_view(&self) -> io::Result<PointInTimeStateView> {
+        let (txn, reader) = self.shared.persist_and_begin_full_scan()?;
+        Ok(PointInTimeStateView::new(txn.open_table(NAMESPACE_TABLE).map_err(store_error)?, reader))
     }
 
     /// Bytes of the last snapshot, and whether one is being built.
@@ -371,7 +379,7 @@ impl StateReader {
     }
 
     /// The free and the total bytes of the disk.
-    pub(crate) fn space(&self) -> io::Result<(u64, u64)> {
+    pub(crate) fn disk_free_and_total_bytes(&self) -> io::Result<(u64, u64)> {
         self.shared.disk.free_and_total_bytes(&self.shared.snapshot_dir)
     }
 
@@ -381,16 +389,16 @@ impl StateReader {
     }
 
     /// Measures the state's exact sizes on disk, which reads the whole state.
-    pub(crate) async fn measure(&self) -> io::Result<StateSize> {
+    pub(crate) async fn measure_state_size(&self) -> io::Result<StateSize> {
         let shared = Arc::clone(&self.shared);
-        disk::run_blocking(&*self.shared.disk, move || shared.measure()).await?
+        disk::run_blocking(&*self.shared.disk, move || shared.measure_state_size()).await?
     }
 
     /// Shrinks the database file by rewriting it without its free pages, and returns its new size.
     /// Returns `None`, and does nothing, if a long scan still reads the file.
-    pub(crate) async fn rewrite(&self) -> io::Result<Option<u64>> {
+    pub(crate) async fn compact_db_file(&self) -> io::Result<Option<u64>> {
         let shared = Arc::clone(&self.shared);
-        disk::run_blocking(&*self.shared.disk, move || shared.rewrite()).await?
+        disk::run_blocking(&*self.shared.disk, move || shared.compact_db_file()).await?
     }
 
     /// Returns the notification that is signalled after Raft entries were applied.
@@ -400,14 +408,14 @@ impl StateReader {
 
     /// Waits until the store has failed and can't apply or read any more, and returns the reason.
     /// Only one task may wait here.
-    pub(crate) async fn failed(&self) -> String {
+    pub(crate) async fn wait_for_fatal_error(&self) -> String {
         self.shared.store_failed.notified().await;
-        self.shared.read().fatal_error.clone().unwrap_or_default()
+        self.shared.read_lock_state().fatal_error.clone().unwrap_or_default()
     }
 
     /// Makes all applied changes durable. Blocks on disk.
-    pub fn persist(&self) -> io::Result<()> {
-        self.shared.persist()
+    pub fn persist_applied_changes(&self) -> io::Result<()> {
+        self.shared.persist_applied_changes()
     }
 
     /// Makes the state durable and closes the file. Raft must have stopped. Blocks on disk.
@@ -418,21 +426,21 @@ impl StateReader {
             None => Ok(()),
         };
         // The layers are dropped, too, because their open redb table would keep the file open.
-        self.shared.write().layers = Layers::default();
+        self.shared.write_lock_state().kv_store = LayeredKvStore::default();
         drop(database.take());
         self.shared.entries_applied.notify_waiters();
         persisted
     }
 
-    /// Whether [`StateReader::close`] was called.
+    /// Whether [`StateStoreHandle::close`] was called.
     pub fn is_closed(&self) -> bool {
-        !self.shared.read().layers.is_open()
+        !self.shared.read_lock_state().kv_store.is_disk_table_open()
     }
 }
 
 impl StateStore {
     /// Opens or creates the store of a directory. Blocks on disk.
-    pub fn open(disk: &Arc<dyn Disk>, dir: &Path, cache_bytes: usize) -> io::Result<Self> {
+    pub fn open(disk: &Arc<dyn Disk>, dir: &Path, cache_bytes_max: usize) -> io::Result<Self> {
         let snapshots = dir.join("snapshots");
         disk.create_dirs(&snapshots)?;
         let path = dir.join(STATE_FILE_NAME);
@@ -440,7 +448,7 @@ impl StateStore {
         if disk.open(&path, OpenMode::Read).is_err_and(|e| e.kind() == io::ErrorKind::NotFound) {
             create_database(&**disk, dir, &path)?;
         }
-        let database = disk.open_database(&path, cache_bytes).map_err(store_error)?;
+        let database = disk.open_database(&path, cache_bytes_max).map_err(store_error)?;
         // Deleting incomplete snapshots is safe now: redb has locked the database, so no other
         // process is writing snapshots in this directory.
         snapshot::discard_incomplete(&**disk, &snapshots)?;
@@ -467,30 +475,30 @@ impl StateStore {
             }
         };
         txn.commit().map_err(store_error)?;
-        let layers = Layers::new(open_disk_table(&database)?);
-        let state = AppliedState { layers, position, unpersisted_entries: 0, fatal_error: None };
-        let snapshot = snapshot::open_newest(disk, &snapshots)?.map_or(0, |file| file.bytes());
+        let kv_store = LayeredKvStore::new(open_disk_table(&database)?);
+        let state = AppliedState { kv_store, position, unpersisted_entries: 0, fatal_error: None };
+        let snapshot = snapshot::open_newest(disk, &snapshots)?.map_or(0, |file| file.size_bytes());
         let shared = SharedStore {
             disk: Arc::clone(disk),
             state: RwLock::new(state),
             database: Mutex::new(Some(database)),
-            long_read_guard: Arc::default(),
+            full_scan_refcount: Arc::default(),
             dir: dir.to_owned(),
-            cache_bytes,
+            cache_bytes_max,
             is_persist_scheduled: AtomicBool::new(false),
             snapshot_dir: snapshots,
             snapshot_bytes: AtomicU64::new(snapshot),
             is_building_snapshot: AtomicBool::new(false),
             entries_applied: Notify::new(),
             store_failed: Notify::new(),
-            leases: SharedLeases::new(),
+            leases: SharedCacheLeases::new(),
         };
         Ok(Self { shared: Arc::new(shared) })
     }
 
     /// A handle that reads the state.
-    pub fn reader(&self) -> StateReader {
-        StateReader { shared: Arc::clone(&self.shared) }
+    pub fn handle(&self) -> StateStoreHandle {
+        StateStoreHandle { shared: Arc::clone(&self.shared) }
     }
 
     /// Builds a snapshot if neither the Raft log nor a snapshot reaches as far as the state. The
@@ -498,9 +506,9 @@ impl StateStore {
     /// before they are in this voter's own log. Also, a received snapshot replaces the state before
     /// it becomes the current snapshot. Must run before Raft starts, which then continues the log
     /// after the state. Does blocking disk I/O.
-    pub fn snapshot_if_ahead_of_log(&self, log: Option<LogId>) -> io::Result<()> {
-        let applied = self.shared.read().position.last;
-        if log >= applied {
+    pub fn build_snapshot_if_ahead_of_log(&self, last_log_id: Option<LogId>) -> io::Result<()> {
+        let applied = self.shared.read_lock_state().position.last;
+        if last_log_id >= applied {
             return Ok(());
         }
         let current = snapshot::open_newest(&self.shared.disk, &self.shared.snapshot_dir)?;
@@ -519,11 +527,11 @@ impl StateStore {
     /// Applies a batch, then sends the replies.
     async fn apply_batch(&self, batch: Vec<EntryResponder<TypeConfig>>) -> io::Result<()> {
         let mut answers = Vec::with_capacity(batch.len());
-        let ((bytes, replay), entries) = {
-            let mut guard = self.shared.write();
+        let ((bytes, replay_bytes), entries) = {
+            let mut guard = self.shared.write_lock_state();
             let state = &mut *guard;
             state.check_usable()?;
-            let mut writer = Writer::new(&mut state.layers, &self.shared.leases);
+            let mut writer = StateKvWriter::new(&mut state.kv_store, &self.shared.leases);
             for (entry, responder) in batch {
                 let Entry { log_id, payload } = entry;
                 let applied = match payload {
@@ -534,7 +542,7 @@ impl StateStore {
                     }
                     EntryPayload::Normal(p) => {
                         let (replies, waits) = writer.apply(p.entry());
-                        AppliedEntry { replies, recall_waits: waits }
+                        AppliedEntry { replies, invalidation_ids_per_reply: waits }
                     }
                 };
                 state.position.last = Some(log_id);
@@ -545,7 +553,7 @@ impl StateStore {
                 state.fatal_error = Some(e.to_string());
                 return Err(e);
             }
-            (state.layers.recent_bytes(), state.unpersisted_entries)
+            (state.kv_store.memtable_live_and_written_bytes(), state.unpersisted_entries)
         };
         for (responder, applied) in answers {
             if let Some(responder) = responder {
@@ -553,23 +561,31 @@ impl StateStore {
             }
         }
         self.shared.entries_applied.notify_waiters();
-        self.persist_when_due(bytes, replay, entries).await
+        self.persist_if_due(bytes, replay_bytes, entries).await
     }
 
-    async fn persist_when_due(&self, bytes: usize, replay: usize, entries: u64) -> io::Result<()> {
-        if bytes >= UNPERSISTED_BYTES_HARD_MAX {
+    async fn persist_if_due(
+        &self,
+        unpersisted_bytes: usize,
+        replay_bytes: usize,
+        unpersisted_entries: u64,
+    ) -> io::Result<()> {
+        if unpersisted_bytes >= UNPERSISTED_BYTES_HARD_MAX {
             let shared = Arc::clone(&self.shared);
-            return disk::run_blocking(&*self.shared.disk, move || shared.persist()).await?;
+            return disk::run_blocking(&*self.shared.disk, move || {
+                shared.persist_applied_changes()
+            })
+            .await?;
         }
-        let due = bytes >= UNPERSISTED_BYTES_SOFT_MAX
-            || replay >= REPLAY_BYTES_SOFT_MAX
-            || entries >= UNPERSISTED_ENTRIES_SOFT_MAX;
+        let due = unpersisted_bytes >= UNPERSISTED_BYTES_SOFT_MAX
+            || replay_bytes >= REPLAY_BYTES_SOFT_MAX
+            || unpersisted_entries >= UNPERSISTED_ENTRIES_SOFT_MAX;
         if due && !self.shared.is_persist_scheduled.swap(true, Ordering::AcqRel) {
             let (shared, disk) = (Arc::clone(&self.shared), Arc::clone(&self.shared.disk));
             let persist = move || {
                 // Logging the error is enough: `persist` has marked the store as failed, so the
                 // next batch of entries fails.
-                if let Err(e) = shared.persist() {
+                if let Err(e) = shared.persist_applied_changes() {
                     tracing::error!(error = %e, "the metadata store failed");
                 }
                 shared.is_persist_scheduled.store(false, Ordering::Release);
@@ -588,15 +604,17 @@ impl StateStore {
         txn.delete_table(NAMESPACE_TABLE).map_err(store_error)?;
         {
             let mut pairs = txn.open_table(NAMESPACE_TABLE).map_err(store_error)?;
-            file.read_pairs(|key, value| pairs.insert(key, value).map(drop).map_err(store_error))?;
+            file.for_each_key_value(|key, value| {
+                pairs.insert(key, value).map(drop).map_err(store_error)
+            })?;
         }
-        set_position(&txn, &position)?;
+        store_applied_log_position(&txn, &position)?;
         txn.commit().map_err(store_error)?;
-        let layers = Layers::new(open_disk_table(database)?);
-        *self.shared.write() =
-            AppliedState { layers, position, unpersisted_entries: 0, fatal_error: None };
+        let kv_store = LayeredKvStore::new(open_disk_table(database)?);
+        *self.shared.write_lock_state() =
+            AppliedState { kv_store, position, unpersisted_entries: 0, fatal_error: None };
         snapshot::adopt_received_file(&self.shared.snapshot_dir, file, meta)?;
-        self.shared.snapshot_bytes.store(file.bytes(), Ordering::Relaxed);
+        self.shared.snapshot_bytes.store(file.size_bytes(), Ordering::Relaxed);
         self.shared.entries_applied.notify_waiters();
         Ok(())
     }
@@ -611,7 +629,7 @@ impl SnapshotBuilder {
     fn build(&self) -> io::Result<Snapshot<super::LeaderId, u64, super::VoterNode, SnapshotFile>> {
         // `begin_read` first makes the state durable. That is needed, because the Raft log up to
         // this point may be deleted as soon as the snapshot is reported.
-        let (txn, _reader) = self.shared.begin_read()?;
+        let (txn, _reader) = self.shared.persist_and_begin_full_scan()?;
         let position: AppliedPosition = {
             let raft = txn.open_table(RAFT_TABLE).map_err(store_error)?;
             match raft.get(APPLIED_POSITION_KEY).map_err(store_error)? {
@@ -628,7 +646,7 @@ impl SnapshotBuilder {
             out.write_pair(key.value(), value.value())?;
         }
         let file = out.finish()?;
-        self.shared.snapshot_bytes.store(file.bytes(), Ordering::Relaxed);
+        self.shared.snapshot_bytes.store(file.size_bytes(), Ordering::Relaxed);
         Ok(Snapshot { meta, snapshot: file })
     }
 }
@@ -652,7 +670,7 @@ impl RaftStateMachine<TypeConfig> for StateStore {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), io::Error> {
-        let state = self.shared.read();
+        let state = self.shared.read_lock_state();
         Ok((state.position.last, state.position.membership.clone()))
     }
 

@@ -36,7 +36,7 @@ pub enum Message {
         last: Option<LogId>,
     },
     /// The first message on a connection: the caller's id and directory. The reply is a
-    /// [`Greeting`].
+    /// [`IdentityHandshakeReply`].
     Greet {
         /// The caller's id.
         id: u64,
@@ -55,12 +55,12 @@ pub enum Message {
         total: u64,
     },
     /// A piece of a large append, whose bytes follow. The last piece gets the append's reply.
-    Piece(Piece),
+    Piece(MessageFragmentHeader),
 }
 
 /// Describes where one piece of a large message belongs in the whole message.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Piece {
+pub struct MessageFragmentHeader {
     /// CRC-32C of the whole message. It also tells the pieces of two messages apart.
     pub crc: u32,
     /// Offset of this piece in the message.
@@ -71,7 +71,7 @@ pub struct Piece {
 
 /// The reply to [`Message::Greet`].
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Greeting {
+pub struct IdentityHandshakeReply {
     /// The replying voter's id.
     pub id: u64,
     /// The random name of the replying voter's data directory.

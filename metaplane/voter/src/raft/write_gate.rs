@@ -16,54 +16,54 @@ const SLOW_WRITE_THRESHOLD: Duration = Duration::from_micros(500);
 /// A gate that each log entry passes before it is sent to Raft. While the disk is slow, it lets one
 /// entry through at a time. Clones share the same gate.
 #[derive(Clone, Debug, Default)]
-pub struct WriteGate(Arc<GateState>);
+pub struct SlowDiskThrottle(Arc<SlowDiskThrottleState>);
 
 #[derive(Debug, Default)]
-struct GateState {
+struct SlowDiskThrottleState {
     is_disk_slow: AtomicBool,
     /// The number of the permit whose log entry is being written, or 0 if there is none.
-    writing_permit_number: AtomicU64,
-    last_permit_number: AtomicU64,
-    gate_opened: Notify,
+    in_flight_permit_id: AtomicU64,
+    last_issued_permit_id: AtomicU64,
+    permit_released: Notify,
 }
 
 /// The permission for one log entry to be sent to Raft. It ends when the log has written the entry,
 /// or when this value is dropped.
 #[derive(Debug)]
-pub struct GatePermit {
-    gate: WriteGate,
+pub struct LogWritePermit {
+    throttle: SlowDiskThrottle,
     /// The permit's unique number, or 0 if the disk was fast and so no other entry has to wait for
     /// this one.
-    number: u64,
+    permit_id: u64,
 }
 
-impl WriteGate {
+impl SlowDiskThrottle {
     /// Whether the last write was slow.
-    pub fn is_slow(&self) -> bool {
+    pub fn is_disk_slow(&self) -> bool {
         self.0.is_disk_slow.load(Ordering::Relaxed)
     }
 
     /// Takes a permit, unless the log is slow and another entry has one.
-    pub fn try_take(&self) -> Option<GatePermit> {
+    pub fn try_acquire_write_permit(&self) -> Option<LogWritePermit> {
         let inner = &self.0;
-        if !self.is_slow() {
-            return Some(GatePermit { gate: self.clone(), number: 0 });
+        if !self.is_disk_slow() {
+            return Some(LogWritePermit { throttle: self.clone(), permit_id: 0 });
         }
-        let number = inner.last_permit_number.fetch_add(1, Ordering::Relaxed) + 1;
-        let free = inner.writing_permit_number.compare_exchange(
+        let permit_id = inner.last_issued_permit_id.fetch_add(1, Ordering::Relaxed) + 1;
+        let free = inner.in_flight_permit_id.compare_exchange(
             0,
-            number,
+            permit_id,
             Ordering::AcqRel,
             Ordering::Relaxed,
         );
-        free.is_ok().then(|| GatePermit { gate: self.clone(), number })
+        free.is_ok().then(|| LogWritePermit { throttle: self.clone(), permit_id })
     }
 
     /// Waits for a permit, and takes it.
-    pub async fn take(&self) -> GatePermit {
+    pub async fn acquire_write_permit(&self) -> LogWritePermit {
         loop {
-            let freed = self.0.gate_opened.notified();
-            if let Some(taken) = self.try_take() {
+            let freed = self.0.permit_released.notified();
+            if let Some(taken) = self.try_acquire_write_permit() {
                 return taken;
             }
             freed.await;
@@ -72,22 +72,22 @@ impl WriteGate {
 
     /// Tells the gate that the log has finished a write that took `took`, and lets the next entry
     /// through.
-    pub fn record_write_done(&self, took: Duration) {
+    pub fn record_log_write_finished(&self, took: Duration) {
         self.0.is_disk_slow.store(took >= SLOW_WRITE_THRESHOLD, Ordering::Relaxed);
-        if self.0.writing_permit_number.swap(0, Ordering::AcqRel) != 0 {
-            self.0.gate_opened.notify_one();
+        if self.0.in_flight_permit_id.swap(0, Ordering::AcqRel) != 0 {
+            self.0.permit_released.notify_one();
         }
     }
 }
 
-impl Drop for GatePermit {
+impl Drop for LogWritePermit {
     fn drop(&mut self) {
-        let Self { gate: WriteGate(inner), number } = self;
+        let Self { throttle: SlowDiskThrottle(inner), permit_id } = self;
         let ended = |n| {
-            inner.writing_permit_number.compare_exchange(n, 0, Ordering::AcqRel, Ordering::Relaxed)
+            inner.in_flight_permit_id.compare_exchange(n, 0, Ordering::AcqRel, Ordering::Relaxed)
         };
-        if *number != 0 && ended(*number).is_ok() {
-            inner.gate_opened.notify_one();
+        if *permit_id != 0 && ended(*permit_id).is_ok() {
+            inner.permit_released.notify_one();
         }
     }
 }
@@ -98,27 +98,33 @@ mod tests {
 
     #[tokio::test]
     async fn a_slow_log_takes_one_entry_at_a_time() {
-        let gate = WriteGate::default();
-        let (a, b) = (gate.try_take(), gate.try_take());
+        let gate = SlowDiskThrottle::default();
+        let (a, b) = (gate.try_acquire_write_permit(), gate.try_acquire_write_permit());
         assert!(a.is_some() && b.is_some(), "a log counts as fast until a slow write");
-        gate.record_write_done(SLOW_WRITE_THRESHOLD);
-        let first = gate.try_take().expect("free");
+        gate.record_log_write_finished(SLOW_WRITE_THRESHOLD);
+        let first = gate.try_acquire_write_permit().expect("free");
         drop((a, b));
-        assert!(gate.try_take().is_none(), "dropping those doesn't end this permit");
+        assert!(
+            gate.try_acquire_write_permit().is_none(),
+            "dropping those doesn't end this permit"
+        );
         let waiting = tokio::spawn({
             let gate = gate.clone();
-            async move { gate.take().await }
+            async move { gate.acquire_write_permit().await }
         });
         tokio::task::yield_now().await;
-        gate.record_write_done(SLOW_WRITE_THRESHOLD);
+        gate.record_log_write_finished(SLOW_WRITE_THRESHOLD);
         let second = waiting.await.expect("no panic");
         drop(first);
-        assert!(gate.try_take().is_none(), "the first had ended already");
+        assert!(gate.try_acquire_write_permit().is_none(), "the first had ended already");
         // Raft refused or dropped this entry, so it was never written.
         drop(second);
-        let third = gate.take().await;
-        gate.record_write_done(Duration::ZERO);
-        assert!(gate.try_take().is_some() && gate.try_take().is_some(), "fast again");
+        let third = gate.acquire_write_permit().await;
+        gate.record_log_write_finished(Duration::ZERO);
+        assert!(
+            gate.try_acquire_write_permit().is_some() && gate.try_acquire_write_permit().is_some(),
+            "fast again"
+        );
         drop(third);
     }
 }

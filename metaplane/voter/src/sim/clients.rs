@@ -4,13 +4,13 @@
 
 use super::seen::Known;
 use super::world::{Break, Process, World};
-use crate::raft::kv::Reader as View;
+use crate::raft::kv::StateKvReader as View;
 use crate::raft::propose::ProposeError;
 use ebb_dataplane_protocol::{ClusterId, Incarnation, InodeId, Sequence, SessionId};
 use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::op::Op;
 use ebb_metaplane_protocol::{Command, CommandReply};
-use ebb_namespace::Reader;
+use ebb_namespace::StateReader;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -42,10 +42,10 @@ fn entry(number: u64) -> Vec<u8> {
 
 /// Returns the number of applied commands, and the highest number up to which a directory has all
 /// entries from `from` on.
-fn seen_of(r: &Reader<'_>, dir: InodeId, from: u64) -> (u64, u64) {
+fn seen_of(r: &StateReader<'_>, dir: InodeId, from: u64) -> (u64, u64) {
     let page = r.entries(dir, &entry(from.saturating_sub(1)), PAGE).unwrap_or_default();
     let there = (from.max(1)..).zip(&page).take_while(|(n, (name, _))| *name == entry(*n));
-    (r.sequence().unwrap_or(0), there.last().map_or(0, |(n, _)| n))
+    (r.command_sequence().unwrap_or(0), there.last().map_or(0, |(n, _)| n))
 }
 
 /// The result of [`seen_of`] for a client's directory, read at a voter.
@@ -55,9 +55,9 @@ async fn entries(
     from: u64,
     unconfirmed: bool,
 ) -> Result<(u64, u64), ProposeError> {
-    let check_voters = move |_: &View<'_>, r: Reader<'_>| seen_of(&r, dir, from);
+    let check_voters = move |_: &View<'_>, r: StateReader<'_>| seen_of(&r, dir, from);
     if unconfirmed {
-        process.voter.peek(check_voters)
+        process.voter.read_local_state(check_voters)
     } else {
         process.voter.read(check_voters).await
     }
@@ -157,7 +157,7 @@ impl Client {
             .submit(|sequence| Command::Client {
                 session,
                 sequence: Sequence(sequence),
-                answered_below: Sequence(sequence),
+                lowest_unanswered_sequence: Sequence(sequence),
                 op: op.clone(),
             })
             .await;

@@ -334,7 +334,7 @@ impl DiskFile for SimFile {
     fn sync_data(&self) -> io::Result<()> {
         self.make_stable()
     }
-    fn bytes(&self) -> io::Result<u64> {
+    fn size_bytes(&self) -> io::Result<u64> {
         self.disk.power.is_on().then_some(()).ok_or_else(gone)?;
         Ok(self.disk.device.lock().files.get(&self.file).map_or(0, |f| f.now.len() as u64))
     }
@@ -342,7 +342,7 @@ impl DiskFile for SimFile {
 
 impl StorageBackend for SimFile {
     fn len(&self) -> io::Result<u64> {
-        self.bytes()
+        self.size_bytes()
     }
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
         self.read_at(out, offset)

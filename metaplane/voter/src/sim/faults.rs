@@ -88,7 +88,7 @@ impl World {
             17 => {
                 if let Some(process) = self.leader() {
                     self.count("leads handed over");
-                    self.rng.spawn(async move { process.voter.hand_over().await });
+                    self.rng.spawn(async move { process.voter.transfer_leadership().await });
                 }
             }
             18 => self.lose_some(id),
@@ -136,7 +136,10 @@ impl World {
         let settled = leader.settled_voters().is_some_and(|v| v.len() >= 3 && v.contains(&id));
         // A voter that founded alone has no other to ask, and founds again. Its server then can't
         // take the bucket (`bucket::owner`), which isn't simulated here.
-        let alone = self.nodes().get(&id).is_some_and(|n| n.config.members.len() <= 1);
+        let alone = self
+            .nodes()
+            .get(&id)
+            .is_some_and(|n| n.config.initial_voter_addresses_by_id.len() <= 1);
         if !bad && settled && !alone && !self.changing.load(Ordering::SeqCst) {
             self.lose(id);
         }

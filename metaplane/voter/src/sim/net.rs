@@ -7,7 +7,7 @@ use super::world::{Process, World};
 use crate::raft::dial::{Dialer, VoterLink};
 use crate::raft::wire::{self, Message};
 use bytes::Bytes;
-use ebb_dataplane_protocol::{Header, Status};
+use ebb_dataplane_protocol::{Header, ReplyStatus};
 use ebb_rpc::{Frame, RpcError};
 use futures::FutureExt;
 use futures::future::BoxFuture;
@@ -279,11 +279,11 @@ impl VoterLink for SimLine {
             let reply = tokio::time::timeout(timeout, exchange).await.map_err(late)?;
             let reply = reply.filter(|_| self.power.is_on()).ok_or_else(closed)?;
             world.count("messages");
-            if last_piece && reply.header.status == Status::Ok {
+            if last_piece && reply.header.status == ReplyStatus::Ok {
                 world.count("snapshots received");
             }
             match reply.header.status {
-                Status::Ok => Ok(reply),
+                ReplyStatus::Ok => Ok(reply),
                 status => Err(RpcError::Status {
                     status,
                     retry_after_ms: reply.header.retry_after_ms,

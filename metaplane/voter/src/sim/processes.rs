@@ -6,10 +6,10 @@ use super::world::{Break, Process, World, address};
 use crate::VoterConfig;
 use crate::VoterError;
 use crate::raft::disk::Disk;
-use crate::raft::environment::Environment;
+use crate::raft::environment::VoterEnvironment;
 use crate::raft::identity::VoterIdentity;
 use crate::voter::Voter;
-use ebb_metaplane_protocol::Time;
+use ebb_metaplane_protocol::UnixNanos;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -43,13 +43,13 @@ impl World {
             let (started, skew) = (self.started, node.skew_ns);
             // A time in 2026.
             let clock = move || {
-                Time(1_790_000_000_000_000_000 + skew + started.elapsed().as_nanos() as i64)
+                UnixNanos(1_790_000_000_000_000_000 + skew + started.elapsed().as_nanos() as i64)
             };
-            let env = Environment {
+            let env = VoterEnvironment {
                 disk: Arc::new(disk),
-                dial: Arc::new(dial),
+                dialer: Arc::new(dial),
                 clock: Arc::new(clock),
-                tuning: node.pace.clone(),
+                raft_tuning: node.pace.clone(),
             };
             (node.config.clone(), env, power, slow_ms)
         };
@@ -147,7 +147,7 @@ impl World {
     pub(super) async fn stop(self: &Arc<Self>, id: u64) {
         let Some(process) = self.process(id) else { return };
         self.trace(|| format!("voter {id} stops"));
-        process.voter.hand_over().await;
+        process.voter.transfer_leadership().await;
         {
             let mut nodes = self.nodes();
             let Some(node) = nodes.get_mut(&id) else { return };
@@ -189,7 +189,7 @@ impl World {
                 is_short: false,
                 slow_ms: Arc::default(),
             };
-            let identity = VoterIdentity::open(&disk, &node.config.dir, id, 0);
+            let identity = VoterIdentity::load_or_create(&disk, &node.config.dir, id, 0);
             (node.device.clone(), identity, disk)
         };
         self.count("directories lost");

@@ -9,7 +9,7 @@ use crate::raft::propose::ProposeError;
 use ebb_dataplane_protocol::seeds::seeds_by_form;
 use ebb_dataplane_protocol::{ClusterId, Incarnation, InlineData, InodeId, Sequence, SessionId};
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
-use ebb_metaplane_protocol::op::{Publish, Replace, Source};
+use ebb_metaplane_protocol::op::{NewFileContentSource, PublishFileRequest, ReplaceCondition};
 use ebb_metaplane_protocol::{Command, CommandReply, Op};
 use futures::future::join_all;
 use std::collections::BTreeMap;
@@ -55,8 +55,8 @@ async fn group(seed: u64, link: Link) -> (Arc<World>, Arc<Process>) {
         world.net.faults().links.insert(id, link);
     }
     for node in world.nodes().values_mut() {
-        node.pace = RaftTuning { segment_bytes: 1 << 20, ..RaftTuning::default() };
-        (node.config.snapshot_log_bytes, node.is_short) = (INTERVAL, false);
+        node.pace = RaftTuning { log_segment_bytes: 1 << 20, ..RaftTuning::default() };
+        (node.config.log_bytes_between_snapshots_min, node.is_short) = (INTERVAL, false);
     }
     (1..=3).for_each(|id| world.start(id));
     wait_for("a leader", 10, || world.leader().is_some()).await;
@@ -83,17 +83,20 @@ async fn open_session(leader: &Process, client: u128) -> SessionId {
 
 /// A client's put of its one file.
 fn put(session: SessionId, sequence: u64) -> Command {
-    let op = Op::Publish(Publish {
-        replace: Replace::Any,
-        parent: InodeId::ROOT,
+    let op = Op::Publish(PublishFileRequest {
+        replace_condition: ReplaceCondition::Any,
+        parent_dir: InodeId::ROOT,
         name: session.0.to_string().into_bytes(),
         mode: 0o644,
         uid: 0,
         gid: 0,
-        source: Source::InlineData(InlineData(vec![sequence as u8; FILE_BYTES])),
+        content_source: NewFileContentSource::InlineData(InlineData(vec![
+            sequence as u8;
+            FILE_BYTES
+        ])),
     });
     let sequence = Sequence(sequence);
-    Command::Client { session, sequence, answered_below: sequence, op }
+    Command::Client { session, sequence, lowest_unanswered_sequence: sequence, op }
 }
 
 /// Each client replaces its file so many times. Returns the bytes of all files.
@@ -282,7 +285,7 @@ fn a_new_voter_that_leads_completes_its_own_addition() {
     simulate(async |seed| {
         let (world, leader, old) = interrupted_addition(seed).await;
         let new = world.process(4).expect("it runs");
-        leader.voter.hand_over_to(4).await;
+        leader.voter.transfer_leadership_to(4).await;
         wait_for("the new leader", 30, || new.leads().is_some()).await;
         while new.voter.add_voter(4, address(4)).await.is_err() {
             sleep(Duration::from_millis(50)).await;

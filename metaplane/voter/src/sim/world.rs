@@ -8,10 +8,10 @@ use super::seen::Seen;
 use crate::VoterConfig;
 use crate::raft::Raft;
 use crate::raft::environment::RaftTuning;
-use crate::raft::kv::Reader as View;
+use crate::raft::kv::StateKvReader as View;
 use crate::voter::Voter;
 use ebb_dataplane_protocol::ClusterId;
-use ebb_namespace::{KvRead, Reader};
+use ebb_namespace::{KvRead, StateReader};
 use openraft::ServerState;
 use openraft::async_runtime::WatchReceiver;
 use std::collections::BTreeMap;
@@ -63,20 +63,20 @@ impl Process {
     }
     /// The number of commands that it has applied.
     pub(super) fn sequence(&self) -> u64 {
-        self.voter.peek(|_, r| r.sequence().unwrap_or(0)).unwrap_or(0)
+        self.voter.read_local_state(|_, r| r.command_sequence().unwrap_or(0)).unwrap_or(0)
     }
     /// The number of commands that the voter has applied, and a hash of its whole state.
     fn digest(&self) -> Option<(u64, u64)> {
-        let all = |view: &View<'_>, r: Reader<'_>| {
+        let all = |view: &View<'_>, r: StateReader<'_>| {
             let mut hash = 0xcbf2_9ce4_8422_2325u64;
             for (key, value) in view.scan(&[], &[0xff; 32], usize::MAX, false) {
                 for byte in key.iter().chain(&[0xfe, 0xff]).chain(&value) {
                     hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
                 }
             }
-            (r.sequence().unwrap_or(0), hash)
+            (r.command_sequence().unwrap_or(0), hash)
         };
-        self.voter.peek(all).ok()
+        self.voter.read_local_state(all).ok()
     }
 }
 
@@ -168,15 +168,20 @@ impl World {
     }
 
     /// Makes a node with an empty directory.
-    pub(super) fn make(&self, id: u64, members: BTreeMap<String, String>, join: bool) {
+    pub(super) fn make(
+        &self,
+        id: u64,
+        initial_voter_addresses_by_id: BTreeMap<String, String>,
+        joins_existing_raft_group: bool,
+    ) {
         let config = VoterConfig {
             dir: PathBuf::from("/meta"),
             node_id: id,
-            members,
-            join,
-            cluster: ClusterId(7).to_string(),
-            cache_bytes: 1 << 20,
-            snapshot_log_bytes: self.snapshot_log_bytes,
+            initial_voter_addresses_by_id,
+            joins_existing_raft_group,
+            cluster_id: ClusterId(7).to_string(),
+            state_db_cache_bytes: 1 << 20,
+            log_bytes_between_snapshots_min: self.snapshot_log_bytes,
         };
         let d = &self.rng;
         // Clocks run at different speeds: measured by a perfect clock, all timeouts of a node are
@@ -204,14 +209,14 @@ impl World {
         RaftTuning {
             heartbeat_interval_ms: speed,
             election_timeout_range_ms: (4 * speed, 8 * speed),
-            persist_interval_ms: 2 * speed,
+            state_db_persist_interval_ms: 2 * speed,
             // Makes many snapshots, for any size of the state.
-            log_growth_percent: 0,
+            snapshot_at_log_growth_percent: 0,
             follower_lag_snapshot_intervals: self.lag_intervals,
             // Messages are lost here, which TCP would send again. So the timeout is short.
             reply_timeout_ms: 2 * speed,
-            message_piece_bytes_min: self.piece_bytes,
-            segment_bytes: self.segment_bytes,
+            message_fragment_bytes_min: self.piece_bytes,
+            log_segment_bytes: self.segment_bytes,
         }
     }
 
@@ -281,7 +286,7 @@ impl World {
                 self.fail(format!("Raft of voter {} stopped: {e}", process.id));
             }
             if let Some(term) = process.leads() {
-                process.voter.start_serving(term);
+                process.voter.start_serving_clients(term);
                 if self.seen().leads(term, process.id) {
                     self.count("leads");
                 }

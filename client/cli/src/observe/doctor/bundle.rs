@@ -4,9 +4,9 @@
 //! trail. The secrets that this machine knows are removed from each text, and so are all words that
 //! look like a secret.
 
-use super::Installation;
+use super::DeploymentToCheck;
 use ebb_cli::find;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use ebb_metaplane_protocol::ClusterStatus;
 use std::io::{Read, Seek, SeekFrom};
 use std::ops::Range;
@@ -26,10 +26,10 @@ const SECRET_NAME_KEYWORDS: [&str; 6] =
 const SECRET_PREFIXES: [&str; 5] = ["ebb1.", "EBB1", "eyJ", "AKIA", "ASIA"];
 /// Minimum length of a hexadecimal string that is redacted, because it may be the key of a cluster,
 /// a gateway, or the embedded S3 server.
-const KEY_HEX_DIGITS_MIN: usize = 40;
+const REDACTED_HEX_STRING_DIGITS_MIN: usize = 40;
 /// Minimum length of a value that is treated as a secret. Shorter values are harmless whatever
 /// their variable is called, as in `TOKENIZERS_PARALLELISM=false`.
-const SECRET_BYTES_MIN: usize = 8;
+const REDACTED_SECRET_BYTES_MIN: usize = 8;
 /// The file with the environment variables of the servers' systemd units (docs/run/OPERATIONS.md).
 const SYSTEMD_ENVIRONMENT_FILE: &str = "/etc/ebb/environment";
 
@@ -55,17 +55,17 @@ fn redact_and_collect_secrets(table: &mut toml::Table, secrets: &mut Vec<String>
 /// Returns the byte ranges in `text` of values whose names suggest a secret. Recognises `name =
 /// "value"`, `name=value` and `a_name: value`.
 fn find_secret_value_ranges(text: &str) -> Vec<Range<usize>> {
-    const QUOTES: [char; 3] = ['"', '\'', '\\'];
+    const QUOTE_AND_ESCAPE_CHARS: [char; 3] = ['"', '\'', '\\'];
     let (mut found, mut done) = (Vec::new(), 0);
     for (at, sign) in text.match_indices(['=', ':']) {
         let Some(before) = text.get(done..at) else { continue };
-        let before = before.trim_end_matches(' ').trim_end_matches(QUOTES);
+        let before = before.trim_end_matches(' ').trim_end_matches(QUOTE_AND_ESCAPE_CHARS);
         let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_-".contains(c);
         let name = &before[before.trim_end_matches(is_name_char).len()..];
         let rest = text[at + 1..].trim_start_matches(' ');
         let is_named = is_name_of_secret(name) && (sign == "=" || name.contains(['_', '-']));
         if is_named && !rest.starts_with(['{', '[']) {
-            let value = rest.trim_start_matches(QUOTES);
+            let value = rest.trim_start_matches(QUOTE_AND_ESCAPE_CHARS);
             let is_quoted = value.len() < rest.len();
             let ends = if is_quoted { "\n\"'\\" } else { "\n\"'\\ \t&,}" };
             let start = text.len() - value.len();
@@ -78,7 +78,7 @@ fn find_secret_value_ranges(text: &str) -> Vec<Range<usize>> {
 
 /// Collects the secrets to redact: those in this process's environment, in the AWS credential
 /// files, and in the servers' settings.
-fn collect_local_secrets(installation: &Installation) -> Vec<String> {
+fn collect_local_secrets(installation: &DeploymentToCheck) -> Vec<String> {
     let variables =
         std::env::vars_os().filter(|(name, _)| is_name_of_secret(&name.to_string_lossy()));
     let mut secrets = Vec::from_iter(variables.map(|(_, v)| v.to_string_lossy().into_owned()));
@@ -91,7 +91,7 @@ fn collect_local_secrets(installation: &Installation) -> Vec<String> {
         let text = std::fs::read_to_string(file).unwrap_or_default();
         secrets.extend(find_secret_value_ranges(&text).into_iter().map(|at| text[at].to_owned()));
     }
-    secrets.retain(|secret| secret.len() >= SECRET_BYTES_MIN);
+    secrets.retain(|secret| secret.len() >= REDACTED_SECRET_BYTES_MIN);
     secrets
 }
 
@@ -108,7 +108,7 @@ fn redact_secrets(text: &str, secrets: &[String]) -> String {
     let mut text = String::with_capacity(redacted.len());
     for part in redacted.split_inclusive(|c: char| !c.is_ascii_hexdigit()) {
         let end = part.trim_start_matches(|c: char| c.is_ascii_hexdigit());
-        text.extend(if part.len() - end.len() < KEY_HEX_DIGITS_MIN {
+        text.extend(if part.len() - end.len() < REDACTED_HEX_STRING_DIGITS_MIN {
             [part, ""]
         } else {
             [REDACTION_PLACEHOLDER, end]
@@ -146,10 +146,10 @@ fn read_log_tail(log: &Path) -> std::io::Result<String> {
 }
 
 /// Writes the bundle as a .tar.gz that only its owner can read. Fails if `file` exists.
-pub(super) fn write(
+pub(super) fn write_support_bundle(
     file: &Path,
-    cli: &Target,
-    installation: &Installation,
+    cli: &GlobalOptions,
+    installation: &DeploymentToCheck,
     findings: &str,
     status: Option<&ClusterStatus>,
 ) -> std::io::Result<()> {
@@ -167,7 +167,9 @@ pub(super) fn write(
         redact_and_collect_secrets(&mut table, &mut secrets);
         texts.push((name_of(path), table.to_string()));
     }
-    let logs = find::layout(cli).ok().and_then(|it| std::fs::read_dir(it.dir().join("log")).ok());
+    let logs = find::local_cluster_dir(cli)
+        .ok()
+        .and_then(|it| std::fs::read_dir(it.dir().join("log")).ok());
     let logs = logs.into_iter().flatten();
     let logs = logs.flatten().map(|entry| entry.path());
     let mut logs = Vec::from_iter(logs.filter(|path| path.extension().is_some_and(|e| e == "log")));
@@ -176,7 +178,7 @@ pub(super) fn write(
         let text = read_log_tail(log).unwrap_or_else(|e| format!("can't be read: {e}\n"));
         texts.push((format!("log/{}", name_of(log)), text));
     }
-    if !installation.meta.is_empty() {
+    if !installation.meta_addresses.is_empty() {
         let units = ["--no-pager", "--quiet", "--lines=10000", "--unit=ebb*"];
         let journal = std::process::Command::new("journalctl").args(units).output().ok();
         texts.extend(

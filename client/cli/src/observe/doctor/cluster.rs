@@ -1,20 +1,20 @@
 //! The checks of `ebb doctor` for the S3 bucket and for the running cluster.
 
-use super::{Findings, Installation, Level};
-use crate::cluster::local::{dead_controller_warning, local_layout};
+use super::{DeploymentToCheck, Findings, Severity};
+use crate::cluster::local::{cluster_dir_if_local, dead_controller_warning};
 use crate::observe::watch::{self, ClusterWatcher, DataSafety};
 use ebb_bucket::{Bucket, ErrorKind};
 use ebb_cli::admin::STATUS_TIMEOUT;
-use ebb_cli::exit::{CliError, DENIED};
-use ebb_cli::target::Target;
+use ebb_cli::exit::{CliError, EXIT_CODE_DENIED};
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
-use ebb_controller::Layout;
-use ebb_controller::run::status_within;
-use ebb_dataplane_protocol::auth::{ClusterKey, Role};
+use ebb_controller::ClusterDir;
+use ebb_controller::run::fetch_cluster_status_with_timeout;
+use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey};
 use ebb_dataplane_protocol::{ClusterMap, NodeState};
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::UnreachableNode;
-use ebb_rpc::{Identity, MetaClient};
+use ebb_rpc::{CallerIdentity, MetaClient};
 use std::time::{Duration, SystemTime};
 use tokio::time::timeout;
 
@@ -34,74 +34,100 @@ const ADVICE_SEE_BUCKETS: &str =
 /// Classifies the warnings in the cluster's status. Each row has the prefix of a warning's text,
 /// and the check name, severity and advice to report. Only the prefix is compared, because the rest
 /// of a warning may contain any file name.
-const ADVICE_BY_WARNING_PREFIX: [(&str, &str, Level, &str); 7] = [
-    ("S3 fails", "bucket", Level::Error, "check the S3 server, and the rights of the servers' key"),
-    ("the S3 server lacks", "bucket", Level::Warning, ADVICE_SEE_BUCKETS),
-    ("the credentials lack", "bucket", Level::Warning, ADVICE_SEE_BUCKETS),
-    ("there is only one metadata server", "copies", Level::Warning, ADVICE_SEE_OPERATIONS),
-    ("the clock of", "clocks", Level::Warning, ADVICE_SET_CLOCK),
-    ("the disk of the metadata has", "disk", Level::Error, "`df` on the leader's machine shows it"),
-    ("the disk of", "disk", Level::Warning, "`ebb doctor` on that machine times its syncs"),
+const ADVICE_BY_WARNING_PREFIX: [(&str, &str, Severity, &str); 7] = [
+    (
+        "S3 fails",
+        "bucket",
+        Severity::Error,
+        "check the S3 server, and the rights of the servers' key",
+    ),
+    ("the S3 server lacks", "bucket", Severity::Warning, ADVICE_SEE_BUCKETS),
+    ("the credentials lack", "bucket", Severity::Warning, ADVICE_SEE_BUCKETS),
+    ("there is only one metadata server", "copies", Severity::Warning, ADVICE_SEE_OPERATIONS),
+    ("the clock of", "clocks", Severity::Warning, ADVICE_SET_CLOCK),
+    (
+        "the disk of the metadata has",
+        "disk",
+        Severity::Error,
+        "`df` on the leader's machine shows it",
+    ),
+    ("the disk of", "disk", Severity::Warning, "`ebb doctor` on that machine times its syncs"),
 ];
 
 /// Checks the S3 bucket: credentials, permissions, conditional requests and clock skew. Returns
 /// false if this shell has no credentials that S3 accepts.
-pub(super) async fn check_bucket(installation: &Installation, findings: &mut Findings) -> bool {
+pub(super) async fn check_bucket(
+    installation: &DeploymentToCheck,
+    findings: &mut Findings,
+) -> bool {
     let Some(config) = &installation.bucket else {
-        findings.ok("bucket", format!("not checked: {}", installation.bucket_skip_reason));
+        findings.add_ok("bucket", format!("not checked: {}", installation.bucket_skip_reason));
         return true;
     };
     let is_gateway_key = |key: String| ebb_gateway::is_gateway_key(&key);
     if config.credentials.is_none() && std::env::var("AWS_ACCESS_KEY_ID").is_ok_and(is_gateway_key)
     {
         let found = "the AWS_ variables are those of `ebb env`, not those of the bucket";
-        findings.warning("credentials", found, "run `ebb doctor` in another shell");
+        findings.add_warning("credentials", found, "run `ebb doctor` in another shell");
         return false;
     }
     let (bucket, name) = (Bucket::connect(config.clone()).await, &config.bucket);
     let checks = async {
-        match bucket.check().await {
-            Ok(()) => findings.ok("credentials", format!("they may list {name}")),
+        match bucket.check_access().await {
+            Ok(()) => findings.add_ok("credentials", format!("they may list {name}")),
             // Advise setting the AWS variables only if the credentials come from this shell. If
             // they come from a server's configuration file, the next match arm reports the error.
             Err(e) if e.kind == ErrorKind::Credentials && config.credentials.is_none() => {
-                findings.error("credentials", e, "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY");
+                findings.add_error(
+                    "credentials",
+                    e,
+                    "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
+                );
                 return false;
             }
             Err(e) => {
                 let whose = if config.credentials.is_some() { "the" } else { "this shell's" };
                 let advice = &format!("check the bucket's name, the endpoint, and {whose} key");
-                findings.error("bucket", format!("{name} can't be listed: {e}"), advice);
+                findings.add_error("bucket", format!("{name} can't be listed: {e}"), advice);
                 return true;
             }
         }
         if config.read_only {
             return true;
         }
-        match ebb_metaplane::lacks_of_bucket(&bucket).await {
+        match ebb_metaplane::probe_bucket_for_warnings(&bucket).await {
             Ok(lacks) if lacks.is_empty() => {
-                findings.ok("bucket", "all rights are there, and all conditions hold");
+                findings.add_ok("bucket", "all rights are there, and all conditions hold");
             }
             Ok(lacks) => {
-                lacks.iter().for_each(|l| findings.warning("bucket", l, ADVICE_SEE_BUCKETS))
+                lacks.iter().for_each(|l| findings.add_warning("bucket", l, ADVICE_SEE_BUCKETS))
             }
-            Err(e) => findings.error("bucket", e, "docs/run/BUCKETS.md has the policy for the key"),
+            Err(e) => {
+                findings.add_error("bucket", e, "docs/run/BUCKETS.md has the policy for the key")
+            }
         }
         true
     };
     let Ok(has_credentials) = timeout(BUCKET_CHECKS_TIMEOUT, checks).await else {
         let found = format!("S3 gave no answer for {name} within {BUCKET_CHECKS_TIMEOUT:?}");
-        findings.error("bucket", found, "check the endpoint, and a proxy or firewall before it");
+        findings.add_error(
+            "bucket",
+            found,
+            "check the endpoint, and a proxy or firewall before it",
+        );
         return true;
     };
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
     if let Some(s3_time) = bucket.server_time_s() {
         let (off, side) =
             (now.abs_diff(s3_time), if now > s3_time { "ahead of" } else { "behind" });
-        let found = format!("this machine's clock is {} {side} S3's", output::age(off * 1000));
+        let found = format!(
+            "this machine's clock is {} {side} S3's",
+            output::format_duration_ms(off * 1000)
+        );
         match off > CLOCK_SKEW_S_MAX {
-            true => findings.warning("clocks", found, ADVICE_SET_CLOCK),
-            false => findings.ok("clocks", "this machine and S3 agree"),
+            true => findings.add_warning("clocks", found, ADVICE_SET_CLOCK),
+            false => findings.add_ok("clocks", "this machine and S3 agree"),
         }
     }
     has_credentials
@@ -110,52 +136,60 @@ pub(super) async fn check_bucket(installation: &Installation, findings: &mut Fin
 /// Returns a client of the metadata servers that the command line names, or else that a server's
 /// configuration file names. If a token is used, also returns the token's user.
 fn meta_client_and_user(
-    cli: &Target,
-    installation: &Installation,
+    cli: &GlobalOptions,
+    installation: &DeploymentToCheck,
 ) -> Result<(MetaClient, Option<String>), CliError> {
     let file = installation.key_files.last().filter(|_| cli.cluster.is_none());
-    let Some(file) = file.filter(|_| !installation.meta.is_empty()) else {
-        let user = find::token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
-        return Ok((find::meta(cli)?, user));
+    let Some(file) = file.filter(|_| !installation.meta_addresses.is_empty()) else {
+        let user = find::read_user_token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
+        return Ok((find::admin_meta_client(cli)?, user));
     };
     let key = std::fs::read_to_string(file).map_err(|e| e.to_string());
     let key = key.and_then(|text| ClusterKey::from_hex(&text).map_err(|e| e.to_string()));
     let key = key.map_err(|e| CliError::new(format!("{}: {e}", file.display())))?;
-    Ok((MetaClient::new(installation.meta.clone(), Identity::new(key, Role::Client)), None))
+    Ok((
+        MetaClient::new(
+            installation.meta_addresses.clone(),
+            CallerIdentity::new(key, CallerRole::Client),
+        ),
+        None,
+    ))
 }
 
 /// Checks the running cluster. Returns the cluster's status, unless the cluster doesn't answer or
 /// the caller may not see the status.
-pub(super) async fn check(
-    cli: &Target,
-    installation: &Installation,
+pub(super) async fn check_cluster(
+    cli: &GlobalOptions,
+    installation: &DeploymentToCheck,
     findings: &mut Findings,
 ) -> Option<ClusterStatus> {
     if let Some(dir) = installation.stopped_cluster_dir.as_ref().map(|dir| dir.display()) {
         let found = format!("the cluster in {dir} has stopped, and may have files that S3 lacks");
         let advice = format!("`ebb up --dir {dir}` stores them. Don't delete that directory");
-        findings.warning("cluster", found, &advice);
+        findings.add_warning("cluster", found, &advice);
         return None;
     }
     if !installation.is_cluster_running {
-        findings.ok("cluster", "none runs here; `ebb up` starts one");
+        findings.add_ok("cluster", "none runs here; `ebb up` starts one");
         return None;
     }
     let (meta, user) = meta_client_and_user(cli, installation)
         .map_err(|e| {
-            findings.error("cluster", e, "check --dir or --cluster, and the key or the token")
+            findings.add_error("cluster", e, "check --dir or --cluster, and the key or the token")
         })
         .ok()?;
-    if let Some(dead) = dead_controller_warning(cli).filter(|_| installation.meta.is_empty()) {
-        findings.error("cluster", dead, "run that command");
+    if let Some(dead) =
+        dead_controller_warning(cli).filter(|_| installation.meta_addresses.is_empty())
+    {
+        findings.add_error("cluster", dead, "run that command");
     }
-    let local = local_layout(cli).filter(|_| installation.meta.is_empty());
+    let local = cluster_dir_if_local(cli).filter(|_| installation.meta_addresses.is_empty());
     check_cluster_status(meta, user.as_deref(), local.as_ref(), findings).await.unwrap_or_else(|e| {
         let advice = match e.code() {
-            DENIED => "ask an admin for a new token (docs/run/USERS.md)",
+            EXIT_CODE_DENIED => "ask an admin for a new token (docs/run/USERS.md)",
             _ => "check the address, the key, and that more than half of the metadata servers run",
         };
-        findings.error("cluster", e, advice);
+        findings.add_error("cluster", e, advice);
         None
     })
 }
@@ -163,35 +197,38 @@ pub(super) async fn check(
 async fn check_cluster_status(
     meta: MetaClient,
     user: Option<&str>,
-    local: Option<&Layout>,
+    local: Option<&ClusterDir>,
     findings: &mut Findings,
 ) -> Result<Option<ClusterStatus>, CliError> {
     let watcher = ClusterWatcher::new(meta, user).await?;
     if let Some(user) = user.filter(|_| !watcher.is_operator()) {
-        if let Some(map) = watcher.map().await? {
+        if let Some(map) = watcher.fetch_cluster_map().await? {
             check_data_node_ports(&map, &[], findings).await;
         }
-        findings.ok("cluster", format!("it takes the token of {user}; only operators see more"));
+        findings
+            .add_ok("cluster", format!("it takes the token of {user}; only operators see more"));
         return Ok(None);
     }
-    let status = status_within(&watcher.meta, STATUS_TIMEOUT).await?;
-    let voters = crate::cluster::meta::voters(&watcher.meta).await.unwrap_or_default();
+    let status = fetch_cluster_status_with_timeout(&watcher.meta_client, STATUS_TIMEOUT).await?;
+    let voters = crate::cluster::meta::fetch_voters_of_first_shard(&watcher.meta_client)
+        .await
+        .unwrap_or_default();
     check_data_node_ports(&status.map, &status.cut_off, findings).await;
     // Report the same verdict on data safety as the web page and `ebb status`.
-    let mut safety = DataSafety::of(&status, &voters);
-    safety.disk_loss += &watch::embedded_bucket_note(local);
+    let mut safety = DataSafety::from_status(&status, &voters);
+    safety.disk_loss += &watch::embedded_s3_disk_loss_warning(local);
     let verdict = format!("{}. {} {}", safety.headline, safety.detail, safety.disk_loss);
     match safety.level {
-        watch::Level::Danger => {
+        watch::DataSafetyLevel::Danger => {
             let advice = "the warnings say why. Keep the servers' directories meanwhile";
-            findings.error("data", verdict, advice);
+            findings.add_error("data", verdict, advice);
         }
-        _ => findings.ok("data", verdict),
+        _ => findings.add_ok("data", verdict),
     }
     for warning in safety.warnings.iter().chain(&safety.notes) {
         match ADVICE_BY_WARNING_PREFIX.iter().find(|(begins, ..)| warning.starts_with(begins)) {
             Some((_, check, level, advice)) => findings.add(*level, check, warning, advice),
-            None => findings.warning("cluster", warning, ADVICE_SEE_TROUBLESHOOTING),
+            None => findings.add_warning("cluster", warning, ADVICE_SEE_TROUBLESHOOTING),
         }
     }
     Ok(Some(status))
@@ -216,9 +253,9 @@ async fn check_data_node_ports(
     });
     let failures = futures::future::join_all(failures).await;
     let advice = "start the node, or open the port in the firewall: clients must reach each core";
-    failures.iter().flatten().for_each(|found| findings.error("ports", found, advice));
+    failures.iter().flatten().for_each(|found| findings.add_error("ports", found, advice));
     if cut_off.is_empty() && failures.iter().all(Option::is_none) {
-        let ports = watch::count(failures.len() as u64, "port");
-        findings.ok("ports", format!("the leader and {ports} of data nodes are in reach"));
+        let ports = watch::format_count_with_noun(failures.len() as u64, "port");
+        findings.add_ok("ports", format!("the leader and {ports} of data nodes are in reach"));
     }
 }

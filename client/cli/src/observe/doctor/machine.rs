@@ -1,8 +1,8 @@
 //! The doctor's checks of this machine: kernel, io_uring, FUSE, mounts, limits, disks and ports.
 
-use super::{Findings, Installation, Level};
-use ebb_cli::output::bytes;
-use ebb_dataplane_protocol::disk::reserve_bytes;
+use super::{DeploymentToCheck, Findings, Severity};
+use ebb_cli::output::format_bytes;
+use ebb_dataplane_protocol::disk::disk_bytes_to_keep_free;
 use ebb_ring::{DeviceFile, OpenMode};
 use nix::sys::resource::{Resource, getrlimit};
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
@@ -26,7 +26,7 @@ const DISK_TEST_TIMEOUT: Duration = Duration::from_secs(20);
 const MOUNT_STATS_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs all checks of this machine, except the check of free ports. Blocks the calling thread.
-pub(super) fn check(dirs: &[PathBuf]) -> Findings {
+pub(super) fn check_machine(dirs: &[PathBuf]) -> Findings {
     let mut findings = Findings::default();
     let release = std::fs::read_to_string("/proc/sys/kernel/osrelease").unwrap_or_default();
     check_kernel_version(release.trim(), &mut findings);
@@ -34,8 +34,8 @@ pub(super) fn check(dirs: &[PathBuf]) -> Findings {
     if dirs.is_empty() {
         // No server keeps data here. A client needs neither a new kernel nor io_uring, so these
         // errors are only warnings.
-        let errors = findings.0.iter_mut().filter(|finding| finding.level == Level::Error);
-        errors.for_each(|finding| finding.level = Level::Warning);
+        let errors = findings.0.iter_mut().filter(|finding| finding.level == Severity::Error);
+        errors.for_each(|finding| finding.level = Severity::Warning);
     }
     check_fuse(&mut findings);
     check_mounts_respond(&mut findings);
@@ -55,36 +55,38 @@ fn check_kernel_version(release: &str, findings: &mut Findings) {
     let mut numbers = release.split(['.', '-']).map(|n| n.parse::<u32>().unwrap_or(0));
     let (found, advice) = (format!("Linux {release}"), "use Linux 6.1 or newer for data nodes");
     match (numbers.next().unwrap_or(0), numbers.next().unwrap_or(0)) {
-        version if version < (5, 19) => findings.error("kernel", found, advice),
-        version if version < (6, 1) => findings.warning("kernel", found, advice),
-        _ => findings.ok("kernel", found),
+        version if version < (5, 19) => findings.add_error("kernel", found, advice),
+        version if version < (6, 1) => findings.add_warning("kernel", found, advice),
+        _ => findings.add_ok("kernel", found),
     }
 }
 
 fn check_io_uring_and_rlimits(findings: &mut Findings) {
-    match ebb_ring::check_setup(&ebb_ring::Config::default()) {
-        Ok(()) => findings.ok("io_uring", "a ring can be set up"),
-        Err(e) => findings.error("io_uring", e, "allow it as above; a mount alone doesn't need it"),
+    match ebb_ring::check_setup(&ebb_ring::ReactorConfig::default()) {
+        Ok(()) => findings.add_ok("io_uring", "a ring can be set up"),
+        Err(e) => {
+            findings.add_error("io_uring", e, "allow it as above; a mount alone doesn't need it")
+        }
     }
     // Only the hard limits matter, because servers raise their soft limits by themselves.
     let hard_limit = |resource| getrlimit(resource).map_or(0, |(_, hard)| hard);
     let (files, locked) =
         (hard_limit(Resource::RLIMIT_NOFILE), hard_limit(Resource::RLIMIT_MEMLOCK));
     match files < OPEN_FILES_LIMIT_MIN {
-        true => findings.warning(
+        true => findings.add_warning(
             "limits",
             format!("at most {files} open files: servers will refuse connections early"),
             "raise `ulimit -Hn` to 65536, or set LimitNOFILE=65536 in the unit",
         ),
-        false => findings.ok("limits", format!("{files} open files")),
+        false => findings.add_ok("limits", format!("{files} open files")),
     }
-    let wanted = ebb_controller::tuning::Tuning::default().arena_bytes;
+    let wanted = ebb_controller::tuning::ClusterTuning::default().arena_bytes;
     if locked < wanted && !nix::unistd::geteuid().is_root() {
-        findings.warning(
+        findings.add_warning(
             "limits",
             format!(
                 "{} of memory may be locked: data nodes use more processor time",
-                bytes(locked)
+                format_bytes(locked)
             ),
             "raise `ulimit -l` to unlimited, or set LimitMEMLOCK=infinity in the unit",
         );
@@ -96,12 +98,12 @@ fn check_fuse(findings: &mut Findings) {
         let path = std::env::var_os("PATH").unwrap_or_default();
         std::env::split_paths(&path).any(|dir| dir.join("fusermount3").exists())
     };
-    match ebb_fuse::check_device() {
-        Err(e) => findings.warning("fuse", e, "do that for mounts; all else works without it"),
+    match ebb_fuse::check_dev_fuse_access() {
+        Err(e) => findings.add_warning("fuse", e, "do that for mounts; all else works without it"),
         Ok(()) if nix::unistd::geteuid().is_root() || has_helper() => {
-            findings.ok("fuse", "/dev/fuse can be opened");
+            findings.add_ok("fuse", "/dev/fuse can be opened");
         }
-        Ok(()) => findings.warning(
+        Ok(()) => findings.add_warning(
             "fuse",
             "fusermount3 is missing, so only root can mount",
             "install the package fuse3",
@@ -111,7 +113,7 @@ fn check_fuse(findings: &mut Findings) {
 
 /// Runs `work` on a thread of its own, because a system call may never return. `None`: the timeout
 /// has passed.
-fn with_timeout<T: Send + 'static>(
+fn run_in_thread_with_timeout<T: Send + 'static>(
     timeout: Duration,
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Option<T> {
@@ -124,15 +126,16 @@ fn with_timeout<T: Send + 'static>(
 fn check_mounts_respond(findings: &mut Findings) {
     for mount in ebb_fuse::mounts() {
         let (owned_path, name) = (mount.clone(), mount.display());
-        let read =
-            with_timeout(MOUNT_STATS_TIMEOUT, move || ebb_fuse::MountStats::read(&owned_path));
+        let read = run_in_thread_with_timeout(MOUNT_STATS_TIMEOUT, move || {
+            ebb_fuse::MountStats::read(&owned_path)
+        });
         match read.map(|read| read.err().and_then(|e| e.raw_os_error())) {
-            Some(Some(nix::libc::ENOTCONN | nix::libc::ECONNABORTED)) => findings.warning(
+            Some(Some(nix::libc::ENOTCONN | nix::libc::ECONNABORTED)) => findings.add_warning(
                 "mount",
                 format!("the process of the mount {name} has died"),
                 &format!("`ebb mount {name}` mounts anew"),
             ),
-            None => findings.warning(
+            None => findings.add_warning(
                 "mount",
                 format!("the process of the mount {name} doesn't answer"),
                 "look at mount.log, and whether the process is stopped",
@@ -147,41 +150,43 @@ fn check_disk(dir: &Path, findings: &mut Findings) {
     if let Ok(fs) = nix::sys::statvfs::statvfs(dir) {
         let (free, total) =
             (fs.blocks_available() * fs.fragment_size(), fs.blocks() * fs.fragment_size());
-        let found = format!("{name}: {} of {} are free", bytes(free), bytes(total));
-        match free < reserve_bytes(total) {
-            true => findings.error(
+        let found = format!("{name}: {} of {} are free", format_bytes(free), format_bytes(total));
+        match free < disk_bytes_to_keep_free(total) {
+            true => findings.add_error(
                 "disk",
                 format!("the disk is full. {found}"),
                 &format!(
                     "free {} or more, or use another disk",
-                    bytes(reserve_bytes(total) - free)
+                    format_bytes(disk_bytes_to_keep_free(total) - free)
                 ),
             ),
-            false => findings.ok("disk", found),
+            false => findings.add_ok("disk", found),
         }
     }
     if statfs(dir).is_ok_and(|fs| fs.filesystem_type() == TMPFS_MAGIC) {
         let found = format!("{name} is in memory: a reboot loses all that is not in S3 yet");
-        findings.warning("disk", found, "use a directory on a disk");
+        findings.add_warning("disk", found, "use a directory on a disk");
     }
     let owned_path = dir.to_owned();
     let advice = "each write waits for a sync: use an SSD, or find what keeps this disk busy";
-    match with_timeout(DISK_TEST_TIMEOUT, move || measure_median_fsync_time(&owned_path)) {
+    match run_in_thread_with_timeout(DISK_TEST_TIMEOUT, move || {
+        measure_median_fsync_time(&owned_path)
+    }) {
         Some(Ok(time)) => {
             let found = format!("{name}: a write and its sync take {time:.1?}");
             match time > SLOW_FSYNC_THRESHOLD {
-                true => findings.warning("disk", format!("the disk is slow. {found}"), advice),
-                false => findings.ok("disk", found),
+                true => findings.add_warning("disk", format!("the disk is slow. {found}"), advice),
+                false => findings.add_ok("disk", found),
             }
         }
-        Some(Err(e)) => findings.error(
+        Some(Err(e)) => findings.add_error(
             "disk",
             e,
             "use a directory that this user may write, on ext4 or XFS, with room",
         ),
         None => {
             let found = format!("the disk is slow. {name}: no sync within {DISK_TEST_TIMEOUT:?}");
-            findings.error("disk", found, advice);
+            findings.add_error("disk", found, advice);
         }
     }
 }
@@ -198,7 +203,7 @@ fn measure_median_fsync_time(dir: &Path) -> Result<Duration, ebb_ring::FileError
         || times.len() < TEST_FSYNCS_MAX && begun.elapsed() < FSYNC_TEST_DURATION_MAX
     {
         let at = Instant::now();
-        zeros.fill(0..ebb_ring::BLOCK as u64)?;
+        zeros.fill(0..ebb_ring::IO_BLOCK_BYTES as u64)?;
         file.sync_data()?;
         times.push(at.elapsed());
     }
@@ -208,17 +213,17 @@ fn measure_median_fsync_time(dir: &Path) -> Result<Duration, ebb_ring::FileError
 
 /// Checks that the ports of the configured servers are free. Called only when the cluster's status
 /// is not available, since a running cluster occupies its ports.
-pub(super) fn check_ports_are_free(installation: &Installation, findings: &mut Findings) {
-    for address in installation.ports.iter().filter(|address| !address.ends_with(":0")) {
+pub(super) fn check_ports_are_free(installation: &DeploymentToCheck, findings: &mut Findings) {
+    for address in installation.listen_addresses.iter().filter(|address| !address.ends_with(":0")) {
         match std::net::TcpListener::bind(address) {
-            Ok(_) => findings.ok("ports", format!("{address} is free")),
+            Ok(_) => findings.add_ok("ports", format!("{address} is free")),
             Err(e) if e.kind() == ErrorKind::AddrInUse => findings.add(
-                if installation.is_cluster_running { Level::Warning } else { Level::Error },
+                if installation.is_cluster_running { Severity::Warning } else { Severity::Error },
                 "ports",
                 format!("{address} is taken"),
                 "`ss -ltnp` shows by which program: stop it, unless it is this cluster's server",
             ),
-            Err(e) => findings.error(
+            Err(e) => findings.add_error(
                 "ports",
                 format!("{address}: {e}"),
                 "use an address of this machine, and a port above 1023",
@@ -238,7 +243,7 @@ mod tests {
             check_kernel_version(release, &mut findings);
         }
         let levels = Vec::from_iter(findings.0.iter().map(|finding| finding.level));
-        assert_eq!(levels[..3], [Level::Error, Level::Warning, Level::Warning]);
-        assert_eq!(levels[3..], [Level::Ok; 3]);
+        assert_eq!(levels[..3], [Severity::Error, Severity::Warning, Severity::Warning]);
+        assert_eq!(levels[3..], [Severity::Ok; 3]);
     }
 }

@@ -1,10 +1,10 @@
 //! `ebb doctor`: checks this machine, the bucket and the cluster, and says what to do about each
 //! finding. It changes nothing but a test file on each disk, and test objects below `.ebb/probe/`.
 //!
-//! [`Installation::find`] reads the settings on this machine, to learn which directories, ports,
+//! [`DeploymentToCheck::discover`] reads the settings on this machine, to learn which directories, ports,
 //! bucket and cluster to check. Then three checks run at the same time, and each adds [`Findings`]:
 //! `machine.rs` checks the kernel, limits, FUSE and disks; `cluster.rs` checks the bucket, and the
-//! running cluster. [`doctor`] prints the findings. With `--bundle`, `bundle.rs` also packs them
+//! running cluster. [`doctor_command`] prints the findings. With `--bundle`, `bundle.rs` also packs them
 //! with the status, the settings and the logs, without secrets.
 
 mod bundle;
@@ -14,7 +14,7 @@ mod machine;
 use clap::Args;
 use ebb_bucket::BucketConfig;
 use ebb_cli::exit::CliError;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_controller::process;
 use serde::Serialize;
@@ -45,7 +45,7 @@ pub(crate) struct DoctorArgs {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-enum Level {
+enum Severity {
     Ok,
     /// Ebbtide works, but worse, or only in part.
     Warning,
@@ -57,9 +57,9 @@ enum Level {
 #[derive(Clone, Debug, Serialize)]
 struct Finding {
     check: &'static str,
-    level: Level,
+    level: Severity,
     found: String,
-    /// Advice on how to fix the problem; empty for [`Level::Ok`].
+    /// Advice on how to fix the problem; empty for [`Severity::Ok`].
     advice: String,
 }
 
@@ -67,23 +67,23 @@ struct Finding {
 struct Findings(Vec<Finding>);
 
 impl Findings {
-    fn ok(&mut self, check: &'static str, found: impl ToString) {
-        self.add(Level::Ok, check, found, "");
+    fn add_ok(&mut self, check: &'static str, found: impl ToString) {
+        self.add(Severity::Ok, check, found, "");
     }
-    fn warning(&mut self, check: &'static str, found: impl ToString, advice: &str) {
-        self.add(Level::Warning, check, found, advice);
+    fn add_warning(&mut self, check: &'static str, found: impl ToString, advice: &str) {
+        self.add(Severity::Warning, check, found, advice);
     }
-    fn error(&mut self, check: &'static str, found: impl ToString, advice: &str) {
-        self.add(Level::Error, check, found, advice);
+    fn add_error(&mut self, check: &'static str, found: impl ToString, advice: &str) {
+        self.add(Severity::Error, check, found, advice);
     }
-    fn add(&mut self, level: Level, check: &'static str, found: impl ToString, advice: &str) {
+    fn add(&mut self, level: Severity, check: &'static str, found: impl ToString, advice: &str) {
         self.0.push(Finding { check, level, found: found.to_string(), advice: advice.into() });
     }
-    fn count(&self, level: Level) -> usize {
+    fn count(&self, level: Severity) -> usize {
         self.0.iter().filter(|finding| finding.level == level).count()
     }
 
-    fn text(&self) -> String {
+    fn to_text(&self) -> String {
         let mut text = String::new();
         for Finding { check, level, found, advice } in &self.0 {
             let level = ["ok", "WARNING", "ERROR"][*level as usize];
@@ -92,7 +92,7 @@ impl Findings {
                 text += &format!("{:21}-> {advice}\n", "");
             }
         }
-        let (errors, warnings) = (self.count(Level::Error), self.count(Level::Warning));
+        let (errors, warnings) = (self.count(Severity::Error), self.count(Severity::Warning));
         text + &format!("\nerrors: {errors}, warnings: {warnings}")
     }
 }
@@ -100,11 +100,11 @@ impl Findings {
 /// The directories, ports, bucket and servers that `ebb doctor` checks, as found in the
 /// configuration files on this machine.
 #[derive(Default)]
-struct Installation {
+struct DeploymentToCheck {
     /// Directories for data or metadata. They need not exist yet.
-    dirs: Vec<PathBuf>,
+    storage_dirs: Vec<PathBuf>,
     /// Addresses on which a server will listen, and doesn't yet.
-    ports: Vec<String>,
+    listen_addresses: Vec<String>,
     bucket: Option<BucketConfig>,
     /// The reason to show if `bucket` is `None`, and the bucket is therefore not checked.
     bucket_skip_reason: &'static str,
@@ -113,15 +113,19 @@ struct Installation {
     /// Files with the cluster's key.
     key_files: Vec<PathBuf>,
     /// The addresses of the metadata servers, from the servers' configuration files.
-    meta: Vec<String>,
+    meta_addresses: Vec<String>,
     /// Whether a cluster is expected to answer.
     is_cluster_running: bool,
     /// The directory of a cluster that has stopped, and still has its metadata.
     stopped_cluster_dir: Option<PathBuf>,
 }
 
-impl Installation {
-    fn find(cli: &Target, args: &DoctorArgs, findings: &mut Findings) -> Result<Self, CliError> {
+impl DeploymentToCheck {
+    fn discover(
+        cli: &GlobalOptions,
+        args: &DoctorArgs,
+        findings: &mut Findings,
+    ) -> Result<Self, CliError> {
         let bucket_skip_reason = "none is known here; --bucket checks one";
         let mut found = Self {
             bucket_skip_reason,
@@ -129,8 +133,9 @@ impl Installation {
             ..Self::default()
         };
         found.key_files.extend(cli.key_file.clone());
-        let layout = find::layout(cli)?;
-        let is_local = cli.cluster.is_none() && args.config.is_empty() && layout.exists();
+        let layout = find::local_cluster_dir(cli)?;
+        let is_local =
+            cli.cluster.is_none() && args.config.is_empty() && layout.has_cluster_config();
         let mut dirs = vec![layout.dir().to_owned()];
         let default_files =
             DEFAULT_CONFIG_FILES.map(PathBuf::from).into_iter().filter(|file| file.exists());
@@ -139,19 +144,19 @@ impl Installation {
             if let Err(why) = found.add_server_config_file(&file) {
                 let advice =
                     "give a server's file (docs/run/OPERATIONS.md) that this user may read";
-                findings.error("settings", format!("{}: {why}", file.display()), advice);
+                findings.add_error("settings", format!("{}: {why}", file.display()), advice);
             }
             found.config_files.push(file);
         }
         if is_local {
-            found.config_files.push(layout.config());
-            found.key_files.push(layout.key());
-            match layout.load() {
+            found.config_files.push(layout.config_path());
+            found.key_files.push(layout.cluster_key_path());
+            match layout.load_config() {
                 Ok(config) => {
                     // Check each server's directory separately, because each may be a symbolic link
                     // to another disk.
-                    dirs.extend(config.voters().iter().map(|voter| layout.meta(voter.id)));
-                    dirs.extend([layout.nodes(), layout.s3()]);
+                    dirs.extend(config.voters().iter().map(|voter| layout.voter_dir(voter.id)));
+                    dirs.extend([layout.data_nodes_dir(), layout.embedded_s3_dir()]);
                     let mut servers = config.voters().into_iter();
                     let name = ebb_controller::voters::process_name;
                     found.is_cluster_running = process::running_pid(&layout, "controller")
@@ -161,16 +166,16 @@ impl Installation {
                     if !found.is_cluster_running {
                         found.stopped_cluster_dir =
                             layout.has_metadata().then(|| layout.dir().to_owned());
-                        found.ports = config.meta_addresses();
+                        found.listen_addresses = config.meta_addresses();
                         let gateway = config.tuning.gateway_address(config.gateway_port);
-                        let page = config.tuning.page_address(config.page_port);
+                        let page = config.tuning.web_page_address(config.page_port);
                         // Check the metrics port only if the settings name one. Otherwise `ebb up`
                         // finds a free port.
                         let http_addresses = [gateway, page, config.tuning.metrics.parse().ok()];
                         found
-                            .ports
+                            .listen_addresses
                             .extend(http_addresses.iter().flatten().map(ToString::to_string));
-                        found.ports.push(format!("{}:{}", config.host, config.s3_port));
+                        found.listen_addresses.push(format!("{}:{}", config.host, config.s3_port));
                     }
                     match config.embedded_s3 && !found.is_cluster_running {
                         true => {
@@ -179,12 +184,14 @@ impl Installation {
                         false => found.bucket = crate::cluster::launch::bucket_config(&config).ok(),
                     }
                 }
-                Err(e) => findings.error("settings", e, "correct the file (docs/run/CONFIG.md)"),
+                Err(e) => {
+                    findings.add_error("settings", e, "correct the file (docs/run/CONFIG.md)")
+                }
             }
         }
-        if found.meta.is_empty() && cli.cluster.is_none() {
-            match layout.config().try_exists() {
-                Ok(_) => found.dirs.extend(dirs),
+        if found.meta_addresses.is_empty() && cli.cluster.is_none() {
+            match layout.config_path().try_exists() {
+                Ok(_) => found.storage_dirs.extend(dirs),
                 // The cluster directory can't be read, so it may belong to another user's cluster.
                 // Assume that this cluster runs: the check of the cluster then gives advice.
                 Err(_) => found.is_cluster_running = true,
@@ -213,24 +220,25 @@ impl Installation {
         if table.get("bucket").is_some_and(toml::Value::is_str) {
             let gateway: ebb_gateway::GatewayConfig =
                 toml::from_str(&text).map_err(message_only)?;
-            self.ports.push(gateway.listen.to_string());
-            self.meta.extend(gateway.meta);
+            self.listen_addresses.push(gateway.listen.to_string());
+            self.meta_addresses.extend(gateway.meta);
             self.key_files.push(gateway.key_file);
         } else if table.contains_key("bucket") {
             let meta: ebb_metaplane::MetaConfig = toml::from_str(&text).map_err(message_only)?;
-            self.meta.extend(meta.members.into_values().chain([meta.listen.clone()]));
-            self.ports.push(meta.listen);
-            self.dirs.push(meta.dir);
+            self.meta_addresses.extend(meta.members.into_values().chain([meta.listen.clone()]));
+            self.listen_addresses.push(meta.listen);
+            self.storage_dirs.push(meta.dir);
             self.key_files.push(meta.key_file);
             self.bucket = Some(meta.bucket);
         } else {
             let node: ebb_dataplane::NodeConfig = toml::from_str(&text).map_err(message_only)?;
-            node.check().map_err(|e| e.to_string())?;
-            self.ports.extend(node.ports.iter().map(|port| format!("{}:{port}", node.listen)));
-            self.meta.extend(node.meta);
+            node.validate().map_err(|e| e.to_string())?;
+            self.listen_addresses
+                .extend(node.ports.iter().map(|port| format!("{}:{port}", node.listen)));
+            self.meta_addresses.extend(node.meta);
             // Skip the disk check for a memory node (a data node without a disk), whose directory
             // is in memory on purpose.
-            self.dirs.extend((!node.memory).then_some(node.dir));
+            self.storage_dirs.extend((!node.memory).then_some(node.dir));
             self.key_files.push(node.key_file);
         }
         self.is_cluster_running = true;
@@ -239,15 +247,15 @@ impl Installation {
 }
 
 /// Runs the command `ebb doctor`. Exits with 1 if any check has found an error.
-pub(crate) async fn doctor(cli: &Target, args: &DoctorArgs) -> Result<(), CliError> {
+pub(crate) async fn doctor_command(cli: &GlobalOptions, args: &DoctorArgs) -> Result<(), CliError> {
     let mut findings = Findings::default();
-    let installation = Installation::find(cli, args, &mut findings)?;
+    let installation = DeploymentToCheck::discover(cli, args, &mut findings)?;
     let spinner = output::spinner("checking", cli.json);
-    let (dirs, mut bucket_findings) = (installation.dirs.clone(), Findings::default());
-    let machine = tokio::task::spawn_blocking(move || machine::check(&dirs));
+    let (dirs, mut bucket_findings) = (installation.storage_dirs.clone(), Findings::default());
+    let machine = tokio::task::spawn_blocking(move || machine::check_machine(&dirs));
     let mut cluster_findings = Findings::default();
     let (status, has_credentials) = tokio::join!(
-        Box::pin(cluster::check(cli, &installation, &mut cluster_findings)),
+        Box::pin(cluster::check_cluster(cli, &installation, &mut cluster_findings)),
         Box::pin(cluster::check_bucket(&installation, &mut bucket_findings))
     );
     if !has_credentials && status.is_some() && args.bucket.is_none() {
@@ -255,7 +263,7 @@ pub(crate) async fn doctor(cli: &Target, args: &DoctorArgs) -> Result<(), CliErr
         // and the cluster's status reports their S3 errors. So drop the findings about the bucket.
         bucket_findings.0.clear();
         bucket_findings
-            .ok("bucket", "not checked from here: this shell lacks the servers' credentials");
+            .add_ok("bucket", "not checked from here: this shell lacks the servers' credentials");
     }
     findings.0.extend(machine.await.map_err(|e| CliError::new(e.to_string()))?.0);
     if status.is_none() {
@@ -269,22 +277,30 @@ pub(crate) async fn doctor(cli: &Target, args: &DoctorArgs) -> Result<(), CliErr
     let mut bundle = None;
     if let Some(file) = &args.bundle {
         let name = file.display();
-        match bundle::write(file, cli, &installation, &findings.text(), status.as_ref()) {
+        match bundle::write_support_bundle(
+            file,
+            cli,
+            &installation,
+            &findings.to_text(),
+            status.as_ref(),
+        ) {
             Ok(()) => {
                 let note = "has no keys and no file data, but names of files and addresses";
-                findings.ok("bundle", format!("{name} {note}"));
+                findings.add_ok("bundle", format!("{name} {note}"));
                 bundle = Some(file);
             }
-            Err(e) => findings.error("bundle", format!("{name}: {e}"), "give --bundle a new file"),
+            Err(e) => {
+                findings.add_error("bundle", format!("{name}: {e}"), "give --bundle a new file")
+            }
         }
     }
-    let (errors, text) = (findings.count(Level::Error), findings.text());
-    let (findings, warnings) = (&findings.0, findings.count(Level::Warning));
+    let (errors, text) = (findings.count(Severity::Error), findings.to_text());
+    let (findings, warnings) = (&findings.0, findings.count(Severity::Warning));
     match cli.json {
-        true => output::json(&serde_json::json!({
+        true => output::print_json(&serde_json::json!({
             "findings": findings, "errors": errors, "warnings": warnings, "bundle": bundle,
         }))?,
-        false => output::line(&text)?,
+        false => output::print_line(&text)?,
     }
     match errors {
         0 => Ok(()),

@@ -1,6 +1,6 @@
 //! `ebb fsck`: checks the namespace of a running cluster, or the devices of a stopped node.
 //!
-//! With `--device`, this file has `ebb_dataplane::check` read each device, and prints the reports.
+//! With `--device`, this file has `ebb_dataplane::verify_checksums` read each device, and prints the reports.
 //! Without it, `namespace.rs` has the leader of each metadata shard check its records, and sends
 //! the repairs if `--repair` asks for them. Then it compares the dirty data on the data nodes with
 //! the namespace.
@@ -10,8 +10,8 @@ mod namespace;
 use clap::Args;
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
-use ebb_cli::target::Target;
-use ebb_store::{BLOCK, Report};
+use ebb_cli::target::GlobalOptions;
+use ebb_store::{BLOCK_SIZE, DeviceCheckReport};
 use serde_json::json;
 use std::path::PathBuf;
 
@@ -31,21 +31,22 @@ pub(crate) struct FsckArgs {
 }
 
 /// Runs the command `ebb fsck`.
-pub(crate) async fn fsck(cli: &Target, args: &FsckArgs) -> Result<(), CliError> {
+pub(crate) async fn fsck_command(cli: &GlobalOptions, args: &FsckArgs) -> Result<(), CliError> {
     match args.device.as_slice() {
-        [] => namespace::fsck(cli, args.repair).await,
+        [] => namespace::fsck_namespace(cli, args.repair).await,
         devices => fsck_devices(cli, devices).await,
     }
 }
 
 /// Checks every device, and fails if one is damaged or can't be read.
-async fn fsck_devices(cli: &Target, devices: &[std::path::PathBuf]) -> Result<(), CliError> {
+async fn fsck_devices(cli: &GlobalOptions, devices: &[std::path::PathBuf]) -> Result<(), CliError> {
     let mut reports = Vec::new();
     let mut broken = Vec::new();
     for path in devices {
         let spinner = output::spinner(&format!("reading {}", path.display()), cli.json);
         let device = path.clone();
-        let checked = tokio::task::spawn_blocking(move || ebb_dataplane::check(&device)).await;
+        let checked =
+            tokio::task::spawn_blocking(move || ebb_dataplane::verify_checksums(&device)).await;
         spinner.finish_and_clear();
         let report = match checked.map_err(|e| CliError::new(e.to_string()))? {
             Ok(report) => report,
@@ -54,7 +55,7 @@ async fn fsck_devices(cli: &Target, devices: &[std::path::PathBuf]) -> Result<()
                 if cli.json {
                     reports.push(json!({ "device": path, "error": e.to_string() }));
                 } else {
-                    output::line(&format!("{e}"))?;
+                    output::print_line(&format!("{e}"))?;
                 }
                 continue;
             }
@@ -69,7 +70,7 @@ async fn fsck_devices(cli: &Target, devices: &[std::path::PathBuf]) -> Result<()
         }
     }
     if cli.json {
-        output::json(&reports)?;
+        output::print_json(&reports)?;
     }
     match broken.as_slice() {
         [] => Ok(()),
@@ -83,79 +84,79 @@ async fn fsck_devices(cli: &Target, devices: &[std::path::PathBuf]) -> Result<()
     }
 }
 
-fn is_device_undamaged(r: &Report) -> bool {
-    r.bad.is_empty() && r.used_blocks == r.reachable_blocks
+fn is_device_undamaged(r: &DeviceCheckReport) -> bool {
+    r.bad_blocks.is_empty() && r.used_block_count == r.reachable_block_count
 }
 
-fn device_report_json(path: &std::path::Path, r: &Report) -> serde_json::Value {
+fn device_report_json(path: &std::path::Path, r: &DeviceCheckReport) -> serde_json::Value {
     let bad: Vec<_> = r
-        .bad
+        .bad_blocks
         .iter()
         .map(|b| {
             json!({
-                "inode": b.inode.0, "chunk": b.chunk.0, "block": b.block,
-                "device_offset": b.offset, "dirty": b.dirty,
+                "inode": b.inode.0, "chunk": b.chunk.0, "block": b.block_in_chunk,
+                "device_offset": b.device_byte_offset, "dirty": b.is_dirty,
             })
         })
         .collect();
     json!({
         "device": path,
-        "cluster": r.identity.cluster.to_string(),
-        "node": r.identity.node.0,
-        "core": r.identity.core.0,
+        "cluster": r.store_identity.cluster_id.to_string(),
+        "node": r.store_identity.node_id.0,
+        "core": r.store_identity.core_id.0,
         "device_bytes": r.geometry.device_bytes,
-        "superblock_copies_valid": r.superblocks,
-        "checkpoint": r.checkpoint,
-        "journal_batches": r.batches,
-        "inodes": r.inodes,
-        "chunks": r.chunks,
-        "extents": r.extents,
-        "bytes_compared": r.blocks * BLOCK as u64,
-        "used_bytes": r.used_blocks * BLOCK as u64,
-        "reachable_bytes": r.reachable_blocks * BLOCK as u64,
+        "superblock_copies_valid": r.matching_superblock_count,
+        "checkpoint": r.checkpoint_number,
+        "journal_batches": r.replayed_batch_count,
+        "inodes": r.inode_entry_count,
+        "chunks": r.chunk_count,
+        "extents": r.extent_count,
+        "bytes_compared": r.checked_block_count * BLOCK_SIZE as u64,
+        "used_bytes": r.used_block_count * BLOCK_SIZE as u64,
+        "reachable_bytes": r.reachable_block_count * BLOCK_SIZE as u64,
         "bad_blocks": bad,
     })
 }
 
-fn print_device_report(path: &std::path::Path, r: &Report) -> Result<(), CliError> {
-    let bytes = |blocks: u64| output::bytes(blocks * BLOCK as u64);
-    output::line(&format!(
+fn print_device_report(path: &std::path::Path, r: &DeviceCheckReport) -> Result<(), CliError> {
+    let bytes = |blocks: u64| output::format_bytes(blocks * BLOCK_SIZE as u64);
+    output::print_line(&format!(
         "{}: node {} core {} of cluster {}; {}; superblock {} of 4 copies, checkpoint {}, {} journal batches \
          after it; {} inodes, {} chunks, {} extents; {} compared",
         path.display(),
-        r.identity.node,
-        r.identity.core,
-        r.identity.cluster,
-        output::bytes(r.geometry.device_bytes),
-        r.superblocks,
-        r.checkpoint,
-        r.batches,
-        r.inodes,
-        r.chunks,
-        r.extents,
-        bytes(r.blocks)
+        r.store_identity.node_id,
+        r.store_identity.core_id,
+        r.store_identity.cluster_id,
+        output::format_bytes(r.geometry.device_bytes),
+        r.matching_superblock_count,
+        r.checkpoint_number,
+        r.replayed_batch_count,
+        r.inode_entry_count,
+        r.chunk_count,
+        r.extent_count,
+        bytes(r.checked_block_count)
     ))?;
-    if r.used_blocks != r.reachable_blocks {
-        let (used, reachable) = (bytes(r.used_blocks), bytes(r.reachable_blocks));
-        output::line(&format!(
+    if r.used_block_count != r.reachable_block_count {
+        let (used, reachable) = (bytes(r.used_block_count), bytes(r.reachable_block_count));
+        output::print_line(&format!(
             "  space leaked: {used} in use, but only {reachable} belong to files"
         ))?;
     }
-    for b in r.bad.iter().take(LISTED_BAD_BLOCKS_MAX) {
-        output::line(&format!(
+    for b in r.bad_blocks.iter().take(LISTED_BAD_BLOCKS_MAX) {
+        output::print_line(&format!(
             "  bad block at {}: inode {} chunk {} block {}, {}",
-            b.offset,
+            b.device_byte_offset,
             b.inode,
             b.chunk.0,
-            b.block,
-            if b.dirty { "DIRTY: not in S3" } else { "clean: S3 has it" }
+            b.block_in_chunk,
+            if b.is_dirty { "DIRTY: not in S3" } else { "clean: S3 has it" }
         ))?;
     }
-    if r.bad.len() > LISTED_BAD_BLOCKS_MAX {
-        output::line(&format!("  and {} more", r.bad.len() - LISTED_BAD_BLOCKS_MAX))?;
+    if r.bad_blocks.len() > LISTED_BAD_BLOCKS_MAX {
+        output::print_line(&format!("  and {} more", r.bad_blocks.len() - LISTED_BAD_BLOCKS_MAX))?;
     }
     if is_device_undamaged(r) {
-        output::line("  sound")?;
+        output::print_line("  sound")?;
     }
     Ok(())
 }

@@ -2,13 +2,13 @@
 //! on the data nodes with the namespace.
 
 use crate::cluster::meta::{
-    admin_call_to_first_shard, admin_call_to_shard, fetch_shard_and_rename_counts,
+    fetch_shard_and_rename_counts, send_admin_call_to_first_shard, send_admin_call_to_shard,
 };
 use ebb_cli::exit::CliError;
-use ebb_cli::target::Target;
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output};
 use ebb_metaplane_protocol::check::{
-    CheckProgress, CheckedCounts, FINDINGS_PER_CALL_MAX, Finding, Repair, StrayDataReport,
+    CheckProgress, FINDINGS_PER_CALL_MAX, Finding, FsckScanCounts, Repair, StrayDataReport,
     StrayDirtyData,
 };
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
@@ -28,22 +28,22 @@ const REPAIR_ROUNDS_MAX: usize = 20;
 /// Maximum number of scans for stray data: dirty data on a data node that the namespace doesn't
 /// list as dirty. Data that a node is about to drop anyway is gone by the last scan.
 const STRAY_DATA_SCANS_MAX: usize = 30;
-const STRAY_DATA_SCAN_PAUSE: Duration = Duration::from_millis(500);
+const STRAY_DATA_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The result of checking the namespace once, summed over all metadata shards.
 #[derive(Default)]
 struct NamespaceCheckResult {
-    checked: CheckedCounts,
+    checked_counts: FsckScanCounts,
     findings: Vec<Finding>,
     /// The repairs for each metadata shard, in the order of the shards.
-    repairs: Vec<Vec<Repair>>,
+    repairs_by_shard: Vec<Vec<Repair>>,
     /// Number of further findings that the metadata leaders counted but didn't describe.
-    unnamed: u64,
+    omitted_finding_count: u64,
 }
 
 /// Checks the namespace, and repairs it if `repair` is set. Fails if something is still wrong.
-pub(crate) async fn fsck(cli: &Target, repair: bool) -> Result<(), CliError> {
-    let meta = find::meta(cli)?;
+pub(crate) async fn fsck_namespace(cli: &GlobalOptions, repair: bool) -> Result<(), CliError> {
+    let meta = find::admin_meta_client(cli)?;
     let mut outcome = check_all_shards(cli, &meta).await?;
     let first_summary = count_findings_by_rule(&outcome);
     if !cli.json {
@@ -51,38 +51,38 @@ pub(crate) async fn fsck(cli: &Target, repair: bool) -> Result<(), CliError> {
     }
     let mut repairs = 0;
     for _ in 0..REPAIR_ROUNDS_MAX {
-        if !repair || outcome.repairs.iter().all(Vec::is_empty) {
+        if !repair || outcome.repairs_by_shard.iter().all(Vec::is_empty) {
             break;
         }
-        for (shard, of_shard) in (0..).zip(&outcome.repairs) {
+        for (shard, of_shard) in (0..).zip(&outcome.repairs_by_shard) {
             repairs += of_shard.len();
             for batch in of_shard.chunks(FINDINGS_PER_CALL_MAX) {
                 let request = AdminCall::Repair(batch.to_vec());
-                admin_call_to_shard(&meta, shard, request, LEADER_CALL_TIMEOUT).await?;
+                send_admin_call_to_shard(&meta, shard, request, LEADER_CALL_TIMEOUT).await?;
             }
         }
         outcome = check_all_shards(cli, &meta).await?;
     }
     let strays = find_stray_dirty_data(cli, &meta).await?;
-    let remaining = outcome.findings.len() as u64 + outcome.unnamed;
+    let remaining = outcome.findings.len() as u64 + outcome.omitted_finding_count;
     if cli.json {
-        output::json(&json!({
-            "checked": outcome.checked,
+        output::print_json(&json!({
+            "checked": outcome.checked_counts,
             "found": first_summary,
             "repairs": repairs,
             "left": count_findings_by_rule(&outcome),
             "findings": outcome.findings.iter().map(finding_json).collect::<Vec<_>>(),
-            "not_named": outcome.unnamed,
+            "not_named": outcome.omitted_finding_count,
             "nodes": strays,
         }))?;
     } else {
         if repairs > 0 {
-            output::line(&format!("{repairs} repairs were made"))?;
+            output::print_line(&format!("{repairs} repairs were made"))?;
             print_check_result(&outcome)?;
         }
         print_stray_dirty_data(&strays)?;
         if remaining == 0 && strays.strays.is_empty() {
-            output::line("sound")?;
+            output::print_line("sound")?;
         }
     }
     let known = strays.strays.iter().filter(|s| s.known).count();
@@ -112,34 +112,38 @@ async fn fetch_check_progress(
     shard: u8,
     check: Option<u64>,
 ) -> Result<CheckProgress, CliError> {
-    match admin_call_to_shard(meta, shard, AdminCall::Check(check), LEADER_CALL_TIMEOUT).await? {
+    match send_admin_call_to_shard(meta, shard, AdminCall::Check(check), LEADER_CALL_TIMEOUT)
+        .await?
+    {
         AdminReply::Check(progress) => Ok(progress),
         other => Err(CliError::new(format!("unexpected reply {other:?}"))),
     }
 }
 
 async fn check_all_shards(
-    cli: &Target,
+    cli: &GlobalOptions,
     meta: &MetaClient,
 ) -> Result<NamespaceCheckResult, CliError> {
-    let bar = output::counter("checking the namespace", cli.json);
+    let bar = output::item_progress_bar("checking the namespace", cli.json);
     let mut all = NamespaceCheckResult::default();
     for shard in 0..fetch_shard_and_rename_counts(meta).await?.0 {
         let (mut repairs, mut next) = (Vec::new(), None);
         loop {
             let p = fetch_check_progress(meta, shard, next).await?;
-            next = Some(p.check);
-            bar.set_length(all.checked.records + p.records.max(p.checked.records));
-            bar.set_position(all.checked.records + p.checked.records);
+            next = Some(p.check_id);
+            bar.set_length(
+                all.checked_counts.records + p.estimated_total_records.max(p.scan_counts.records),
+            );
+            bar.set_position(all.checked_counts.records + p.scan_counts.records);
             repairs.extend(p.findings.iter().filter_map(|f| f.repair.clone()));
             all.findings.extend(p.findings);
-            if p.done {
-                all.checked.add(&p.checked);
-                all.unnamed += p.omitted_findings;
+            if p.is_done {
+                all.checked_counts.merge(&p.scan_counts);
+                all.omitted_finding_count += p.omitted_finding_count;
                 break;
             }
         }
-        all.repairs.push(repairs);
+        all.repairs_by_shard.push(repairs);
     }
     bar.finish_and_clear();
     Ok(all)
@@ -149,14 +153,14 @@ async fn check_all_shards(
 /// scan, and keeps only the strays that every scan has found, because a node may be about to drop
 /// the others.
 async fn find_stray_dirty_data(
-    cli: &Target,
+    cli: &GlobalOptions,
     meta: &MetaClient,
 ) -> Result<StrayDataReport, CliError> {
     let spinner = output::spinner("comparing with the data nodes", cli.json);
     let mut last: Option<StrayDataReport> = None;
     for _ in 0..STRAY_DATA_SCANS_MAX {
         let AdminReply::StrayData(mut now) =
-            admin_call_to_first_shard(meta, AdminCall::StrayData, LEADER_CALL_TIMEOUT).await?
+            send_admin_call_to_first_shard(meta, AdminCall::StrayData, LEADER_CALL_TIMEOUT).await?
         else {
             return Err(CliError::new("unexpected reply to the comparison with the data nodes"));
         };
@@ -168,7 +172,7 @@ async fn find_stray_dirty_data(
         if is_clean {
             break;
         }
-        tokio::time::sleep(STRAY_DATA_SCAN_PAUSE).await;
+        tokio::time::sleep(STRAY_DATA_SCAN_INTERVAL).await;
     }
     spinner.finish_and_clear();
     Ok(last.unwrap_or_default())
@@ -184,46 +188,49 @@ fn count_findings_by_rule(o: &NamespaceCheckResult) -> BTreeMap<String, u64> {
 }
 
 fn violated_rule_name(f: &Finding) -> String {
-    let name = serde_json::to_value(f.rule).ok().and_then(|v| v.as_str().map(str::to_owned));
+    let name = serde_json::to_value(f.invariant).ok().and_then(|v| v.as_str().map(str::to_owned));
     name.unwrap_or_default()
 }
 
 fn finding_json(f: &Finding) -> serde_json::Value {
-    json!({ "rule": f.rule, "what": f.what, "can_be_repaired": f.repair.is_some() })
+    json!({ "rule": f.invariant, "what": f.description, "can_be_repaired": f.repair.is_some() })
 }
 
 fn print_check_result(o: &NamespaceCheckResult) -> Result<(), CliError> {
-    let c = &o.checked;
-    output::line(&format!(
+    let c = &o.checked_counts;
+    output::print_line(&format!(
         "{} records: {} inodes, {} names, {} of files, {} not in S3 yet",
         c.records,
         c.inodes,
         c.names,
-        output::bytes(c.bytes),
+        output::format_bytes(c.bytes),
         c.dirty
     ))?;
     for f in o.findings.iter().take(LISTED_FINDINGS_MAX) {
         let can = if f.repair.is_some() { "" } else { " (can't be repaired)" };
-        output::line(&format!("  {}: {}{can}", violated_rule_name(f), f.what))?;
+        output::print_line(&format!("  {}: {}{can}", violated_rule_name(f), f.description))?;
     }
-    let more = o.findings.len().saturating_sub(LISTED_FINDINGS_MAX) as u64 + o.unnamed;
+    let more =
+        o.findings.len().saturating_sub(LISTED_FINDINGS_MAX) as u64 + o.omitted_finding_count;
     if more > 0 {
-        output::line(&format!("  and {more} more"))?;
+        output::print_line(&format!("  and {more} more"))?;
     }
     Ok(())
 }
 
 fn print_stray_dirty_data(s: &StrayDataReport) -> Result<(), CliError> {
-    output::line(&format!("{} dirty files on the data nodes compared", s.compared))?;
+    output::print_line(&format!("{} dirty files on the data nodes compared", s.compared))?;
     for why in &s.silent {
-        output::line(&format!("  NOT COMPARED: {why}"))?;
+        output::print_line(&format!("  NOT COMPARED: {why}"))?;
     }
     for stray in s.strays.iter().take(LISTED_FINDINGS_MAX) {
         let StrayDirtyData { core, pg, inode, known } = stray;
         let what =
             if *known { "which the namespace calls stored in S3" } else { "which was removed" };
         let (node, core) = (core.node, core.core);
-        output::line(&format!("  core {node}.{core}, group {pg}: data of inode {inode}, {what}"))?;
+        output::print_line(&format!(
+            "  core {node}.{core}, group {pg}: data of inode {inode}, {what}"
+        ))?;
     }
     Ok(())
 }

@@ -1,29 +1,31 @@
 //! The sections that `--verbose` adds to the output of `ebb status` and `ebb top`. No I/O.
 
 use super::text::{Style, StyledText};
-use crate::cluster::meta::{self, Shards};
-use crate::observe::watch::{Cluster, Overview, TruncatedList, count, node_state};
-use ebb_cli::output::{age, bytes};
+use crate::cluster::meta::{self, ShardSummary};
+use crate::observe::watch::{
+    ClusterOverview, OperatorOverview, TruncatedJsonList, format_count_with_noun, node_state_label,
+};
+use ebb_cli::output::{format_bytes, format_duration_ms};
 use ebb_dataplane_protocol::NodeId;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_metaplane_protocol::ClusterStatus;
 use serde_json::Value;
 
 /// Adds one indented paragraph of a section.
-fn write_section_item(text: &mut StyledText, item: &str) {
+fn render_section_item(text: &mut StyledText, item: &str) {
     text.add_paragraph("  ", item, Style::Plain);
 }
 
 /// Writes the line of details below a data node's usage bar: address, number of placement groups,
 /// cache hit rate and last heartbeat.
-pub(super) fn write_node_details(text: &mut StyledText, status: &ClusterStatus, id: NodeId) {
+pub(super) fn render_node_details(text: &mut StyledText, status: &ClusterStatus, id: NodeId) {
     let Some(node) = status.map.node(id) else { return };
     let report = status.nodes.iter().find(|report| report.node == id);
     let sum = |counter: fn(&CoreStats) -> u64| -> u64 {
         report.iter().flat_map(|report| &report.cores).map(counter).sum()
     };
     let ports = Vec::from_iter(node.ports.iter().map(u16::to_string)).join(",");
-    let groups = count(status.map.groups_of(id).count() as u64, "group");
+    let groups = format_count_with_noun(status.map.pgs_of_node(id).count() as u64, "group");
     let (hits, misses) = (sum(|core| core.hits), sum(|core| core.misses));
     let hit_rate = match hits + misses {
         0 => "-".into(),
@@ -34,8 +36,9 @@ pub(super) fn write_node_details(text: &mut StyledText, status: &ClusterStatus, 
         fills => format!(", {fills} fills from other nodes"),
     };
     let heartbeat = report.and_then(|report| report.heartbeat_age_ms);
-    let heartbeat = heartbeat.map_or("never".into(), |ms| format!("{} ago", age(ms)));
-    let (state, host) = (node_state(status, node), &node.host);
+    let heartbeat =
+        heartbeat.map_or("never".into(), |ms| format!("{} ago", format_duration_ms(ms)));
+    let (state, host) = (node_state_label(status, node), &node.host);
     let line = format!(
         "{state} at {host}:{ports}, {groups}, hit rate {hit_rate}{fills}, heartbeat {heartbeat}"
     );
@@ -43,29 +46,32 @@ pub(super) fn write_node_details(text: &mut StyledText, status: &ClusterStatus, 
 }
 
 /// Writes the sections about metadata servers, replication, S3 requests and client sessions.
-pub(super) fn write_verbose_sections(
+pub(super) fn render_verbose_sections(
     text: &mut StyledText,
-    cluster: &Cluster,
-    shards: Option<&Shards>,
+    cluster: &OperatorOverview,
+    shards: Option<&ShardSummary>,
 ) {
     let status = &cluster.status;
-    let voters = count(cluster.voters as u64, "voter");
-    text.add_heading("Metadata", &format!("{voters}, {} known", count(status.inodes, "inode")));
+    let voters = format_count_with_noun(cluster.voters as u64, "voter");
+    text.add_heading(
+        "Metadata",
+        &format!("{voters}, {} known", format_count_with_noun(status.inodes, "inode")),
+    );
     for voter in &cluster.voter_statuses {
-        write_section_item(text, &meta::describe_voter(voter));
+        render_section_item(text, &meta::describe_voter(voter));
     }
     if let Some(shards) = shards {
-        write_section_item(text, &shards.to_string());
+        render_section_item(text, &shards.to_string());
     }
-    write_replication_section(text, status);
-    write_s3_section(text, cluster);
+    render_replication_section(text, status);
+    render_s3_section(text, cluster);
     text.add_heading("Sessions", &status.sessions.len().to_string());
     for session in &status.sessions {
-        write_section_item(text, session);
+        render_section_item(text, session);
     }
 }
 
-fn write_replication_section(text: &mut StyledText, status: &ClusterStatus) {
+fn render_replication_section(text: &mut StyledText, status: &ClusterStatus) {
     let sum = |counter: fn(&CoreStats) -> u64| -> u64 {
         status.nodes.iter().flat_map(|node| &node.cores).map(counter).sum()
     };
@@ -73,8 +79,11 @@ fn write_replication_section(text: &mut StyledText, status: &ClusterStatus) {
     let (sent, received) = (sum(|core| core.replicated), sum(|core| core.followed));
     let waits = sum(|core| core.replication_waits);
     text.add_heading("Replication", "");
-    write_section_item(text, &format!("{syncing} backups syncing, {} copied", bytes(copied)));
-    write_section_item(
+    render_section_item(
+        text,
+        &format!("{syncing} backups syncing, {} copied", format_bytes(copied)),
+    );
+    render_section_item(
         text,
         &format!(
             "{sent} changes sent to backups, {received} received, {waits} replies waited for backups"
@@ -84,23 +93,33 @@ fn write_replication_section(text: &mut StyledText, status: &ClusterStatus) {
 
 /// Writes the section about S3: the number of requests of each kind, and each server's last S3
 /// error, however old.
-fn write_s3_section(text: &mut StyledText, cluster: &Cluster) {
-    fn by_kind(requests: impl Iterator<Item = (&'static str, u64)>, errors: u64) -> String {
+fn render_s3_section(text: &mut StyledText, cluster: &OperatorOverview) {
+    fn format_s3_request_counts(
+        requests: impl Iterator<Item = (&'static str, u64)>,
+        errors: u64,
+    ) -> String {
         let kinds = requests.map(|(kind, requests)| format!("{requests} {}", kind.to_uppercase()));
         format!("{}; {errors} failed", Vec::from_iter(kinds).join(", "))
     }
-    let Cluster { status, traffic, .. } = cluster;
+    let OperatorOverview { status, traffic, .. } = cluster;
     text.add_heading("S3 requests", "");
-    let recent = by_kind(traffic.s3.iter().map(|r| (r.kind, r.requests)), traffic.s3_errors);
-    write_section_item(text, &format!("in the last {}: {recent}", age(traffic.span_ms.max(1_000))));
-    let all = by_kind(status.totals.s3.by_kind().into_iter(), status.totals.s3.errors);
-    write_section_item(text, &format!("since the leader was elected: {all}"));
+    let recent = format_s3_request_counts(
+        traffic.s3.iter().map(|r| (r.kind, r.requests)),
+        traffic.s3_errors,
+    );
+    render_section_item(
+        text,
+        &format!("in the last {}: {recent}", format_duration_ms(traffic.span_ms.max(1_000))),
+    );
+    let all =
+        format_s3_request_counts(status.totals.s3.by_kind().into_iter(), status.totals.s3.errors);
+    render_section_item(text, &format!("since the leader was elected: {all}"));
     let of_nodes = status.nodes.iter().map(|node| (format!("node {}", node.node), &node.s3_error));
     for (server, last) in [("the leader".into(), &status.s3_error)].into_iter().chain(of_nodes) {
         if let Some((error, age_ms)) = last {
-            write_section_item(
+            render_section_item(
                 text,
-                &format!("last error of {server}, {} ago: {error}", age(*age_ms)),
+                &format!("last error of {server}, {} ago: {error}", format_duration_ms(*age_ms)),
             );
         }
     }
@@ -108,30 +127,31 @@ fn write_s3_section(text: &mut StyledText, cluster: &Cluster) {
 
 /// Writes the sections about jobs, users and volumes. A user who is not an admin sees only these
 /// sections.
-pub(super) fn write_jobs_users_and_volumes(text: &mut StyledText, overview: &Overview) {
-    write_list_section(text, "Jobs", &overview.jobs, |job| {
+pub(super) fn render_jobs_users_and_volumes(text: &mut StyledText, overview: &ClusterOverview) {
+    render_list_section(text, "Jobs", &overview.jobs, |job| {
         let (name, peak) =
             (json_str_or_dash(&job["name"]), format_json_byte_count(&job["peak_bytes"]));
         format!("{name:<24} {peak:>10} at most; {}", json_str_or_dash(&job["state_text"]))
     });
-    write_list_section(text, "Users", &overview.users, |user| {
+    render_list_section(text, "Users", &overview.users, |user| {
         let mark = ["admin", "revoked"].into_iter().find(|key| user[key] == true);
         let (name, used) =
             (json_str_or_dash(&user["name"]), format_json_byte_count(&user["bytes"]));
         format!("{name:<24} {used:>10} {}", mark.unwrap_or_default())
     });
-    write_list_section(text, "Volumes", &overview.volumes, |volume| {
-        let quota = volume["quota"]["bytes"].as_u64().map(|most| format!(" of {}", bytes(most)));
+    render_list_section(text, "Volumes", &overview.volumes, |volume| {
+        let quota =
+            volume["quota"]["bytes"].as_u64().map(|most| format!(" of {}", format_bytes(most)));
         let (path, owner) = (json_str_or_dash(&volume["path"]), json_str_or_dash(&volume["owner"]));
         let (used, quota) = (format_json_byte_count(&volume["bytes"]), quota.unwrap_or_default());
         format!("{path:<24} {used:>10}{quota}, owner {owner}")
     });
 }
 
-fn write_list_section(
+fn render_list_section(
     text: &mut StyledText,
     title: &str,
-    list: &TruncatedList,
+    list: &TruncatedJsonList,
     describe: fn(&Value) -> String,
 ) {
     match list.rows.len() {
@@ -142,7 +162,7 @@ fn write_list_section(
         all => text.add_heading(title, &all.to_string()),
     }
     for row in &list.rows {
-        text.line([(Style::Plain, format!("  {}", describe(row)))]);
+        text.add_line([(Style::Plain, format!("  {}", describe(row)))]);
     }
 }
 
@@ -151,5 +171,5 @@ fn json_str_or_dash(value: &Value) -> &str {
 }
 
 fn format_json_byte_count(value: &Value) -> String {
-    value.as_u64().map(bytes).unwrap_or_default()
+    value.as_u64().map(format_bytes).unwrap_or_default()
 }

@@ -3,9 +3,12 @@
 
 use super::text::{Style, StyledText};
 use super::{details, tide};
-use crate::cluster::meta::Shards;
-use crate::observe::watch::{Cluster, DataSafety, Level, Overview, TrafficSummary, count};
-use ebb_cli::output::{age, bytes};
+use crate::cluster::meta::ShardSummary;
+use crate::observe::watch::{
+    ClusterOverview, DataSafety, DataSafetyLevel, OperatorOverview, TrafficSummary,
+    format_count_with_noun,
+};
+use ebb_cli::output::{format_bytes, format_duration_ms};
 use ebb_metaplane_protocol::ClusterStatus;
 
 /// Number of terminal columns that the text in a data node's line takes. The usage bar gets the
@@ -13,47 +16,47 @@ use ebb_metaplane_protocol::ClusterStatus;
 const NODE_TEXT_COLUMNS: usize = 72;
 
 /// The data for one screen of `ebb status` or `ebb top`.
-pub(super) struct StatusFrame {
-    pub(super) overview: Overview,
+pub(super) struct StatusScreen {
+    pub(super) cluster_overview: ClusterOverview,
     /// The URL of the cluster's Prometheus metrics. Known only for the cluster on this machine.
     pub(super) metrics_url: Option<String>,
     /// The leaders of the metadata shards. Set only with `verbose`, and only if there are several
     /// shards.
-    pub(super) shards: Option<Shards>,
+    pub(super) shard_summary: Option<ShardSummary>,
     pub(super) verbose: bool,
 }
 
-impl StatusFrame {
-    pub(super) fn write(&self, text: &mut StyledText) {
-        let Some(cluster) = &self.overview.cluster else {
-            let user = self.overview.user.as_deref().unwrap_or_default();
+impl StatusScreen {
+    pub(super) fn render(&self, text: &mut StyledText) {
+        let Some(cluster) = &self.cluster_overview.cluster else {
+            let user = self.cluster_overview.user.as_deref().unwrap_or_default();
             let title = format!("The volumes and jobs of {user}. Only operators see the nodes.");
             text.add_paragraph("", &title, Style::Bold);
-            return details::write_jobs_users_and_volumes(text, &self.overview);
+            return details::render_jobs_users_and_volumes(text, &self.cluster_overview);
         };
-        write_safety_verdict(text, &cluster.safety);
+        render_safety_verdict(text, &cluster.safety);
         text.add_empty_line();
-        write_cluster_summary(text, &cluster.status);
-        write_hit_rate_and_s3_cost(text, &cluster.traffic);
+        render_cluster_summary(text, &cluster.status);
+        render_hit_rate_and_s3_cost(text, &cluster.traffic);
         if let Some(url) = &self.metrics_url {
             text.add_labelled_row("metrics", url);
         }
-        write_node_usage_bars(text, cluster, self.verbose);
-        tide::write_history_charts(text, cluster);
+        render_node_usage_bars(text, cluster, self.verbose);
+        tide::render_history_charts(text, cluster);
         if self.verbose {
-            details::write_verbose_sections(text, cluster, self.shards.as_ref());
-            details::write_jobs_users_and_volumes(text, &self.overview);
+            details::render_verbose_sections(text, cluster, self.shard_summary.as_ref());
+            details::render_jobs_users_and_volumes(text, &self.cluster_overview);
         }
     }
 }
 
 /// Writes the headline that answers "is my data safe?", and all warnings.
-fn write_safety_verdict(text: &mut StyledText, safety: &DataSafety) {
+fn render_safety_verdict(text: &mut StyledText, safety: &DataSafety) {
     let (mark, style) = match safety.level {
-        Level::Safe => ("✓ ", Style::Green),
-        Level::Flushing => ("↑ ", Style::Cyan),
-        Level::Warning => ("! ", Style::Yellow),
-        Level::Danger => ("✗ ", Style::Red),
+        DataSafetyLevel::Safe => ("✓ ", Style::Green),
+        DataSafetyLevel::Flushing => ("↑ ", Style::Cyan),
+        DataSafetyLevel::Warning => ("! ", Style::Yellow),
+        DataSafetyLevel::Danger => ("✗ ", Style::Red),
     };
     text.add_paragraph(mark, &safety.headline, style);
     text.add_paragraph("  ", &safety.detail, Style::Plain);
@@ -62,7 +65,8 @@ fn write_safety_verdict(text: &mut StyledText, safety: &DataSafety) {
         text.add_paragraph("  warning: ", warning, Style::Yellow);
     }
     for error in &safety.s3_errors {
-        let line = format!("{}, {} ago: {}", error.server, age(error.age_ms), error.error);
+        let line =
+            format!("{}, {} ago: {}", error.server, format_duration_ms(error.age_ms), error.error);
         text.add_paragraph("  S3 error: ", &line, Style::Dim);
     }
     for note in &safety.notes {
@@ -70,7 +74,7 @@ fn write_safety_verdict(text: &mut StyledText, safety: &DataSafety) {
     }
 }
 
-fn write_cluster_summary(text: &mut StyledText, status: &ClusterStatus) {
+fn render_cluster_summary(text: &mut StyledText, status: &ClusterStatus) {
     let access = if status.read_only { " (read-only)" } else { "" };
     let health = if status.s3_failing { "; S3 fails" } else { "" };
     text.add_labelled_row("bucket", &format!("{}{access}{health}", status.bucket));
@@ -81,7 +85,8 @@ fn write_cluster_summary(text: &mut StyledText, status: &ClusterStatus) {
     }
     let jobs = &status.jobs;
     if jobs.jobs > 0 {
-        let (capacity, peak) = (bytes(jobs.capacity_bytes), bytes(jobs.peak_bytes_per_s));
+        let (capacity, peak) =
+            (format_bytes(jobs.capacity_bytes), format_bytes(jobs.peak_bytes_per_s));
         text.add_labelled_row(
             "jobs",
             &format!("{}, with hints for {capacity} and {peak}/s", jobs.jobs),
@@ -91,21 +96,24 @@ fn write_cluster_summary(text: &mut StyledText, status: &ClusterStatus) {
 
 fn describe_dirty_data(status: &ClusterStatus) -> String {
     let cores = status.nodes.iter().flat_map(|node| &node.cores);
-    let on_nodes = bytes(cores.map(|core| core.dirty_bytes).sum());
+    let on_nodes = format_bytes(cores.map(|core| core.dirty_bytes).sum());
     let oldest = match status.dirty_inodes {
         0 => String::new(),
-        _ => format!(" (oldest {})", age(status.dirty_oldest_ms)),
+        _ => format!(" (oldest {})", format_duration_ms(status.dirty_oldest_ms)),
     };
-    let (files, keys) = (count(status.dirty_inodes, "file"), count(status.pending_keys, "S3 key"));
+    let (files, keys) = (
+        format_count_with_noun(status.dirty_inodes, "file"),
+        format_count_with_noun(status.pending_keys, "S3 key"),
+    );
     format!("{files} not in S3 yet{oldest}, {on_nodes} on the nodes, {keys} to update")
 }
 
 fn describe_placement_groups(status: &ClusterStatus) -> String {
-    let placed = status.map.groups().filter(|(_, group)| !group.members.is_empty()).count();
+    let placed = status.map.pgs_in_use().filter(|(_, group)| !group.members.is_empty()).count();
     let mut line =
-        format!("{placed} of {} placement groups have a node", status.map.groups().count());
-    if status.count_misplaced_groups() > 0 {
-        line += &format!(", {} still to be moved", status.count_misplaced_groups());
+        format!("{placed} of {} placement groups have a node", status.map.pgs_in_use().count());
+    if status.count_misplaced_pgs() > 0 {
+        line += &format!(", {} still to be moved", status.count_misplaced_pgs());
     }
     if !status.moves.is_empty() {
         line += &format!(", {} moving", status.moves.len());
@@ -121,8 +129,9 @@ fn describe_placement_groups(status: &ClusterStatus) -> String {
 /// Describes the state of replication in one line. Returns `None` if no data is replicated.
 fn describe_replication(status: &ClusterStatus) -> Option<String> {
     let ClusterStatus { map, replicas, min_in_sync, groups, .. } = status;
-    let has_pools =
-        map.groups().any(|(pg, _)| map.copies(pg).is_some() && !map.is_memory_group(pg));
+    let has_pools = map
+        .pgs_in_use()
+        .any(|(pg, _)| map.replication_policy(pg).is_some() && !map.is_memory_pool_pg(pg));
     let pools = if has_pools { ", others by directory" } else { "" };
     (*replicas > 1 || has_pools).then(|| {
         format!(
@@ -139,14 +148,17 @@ fn format_usd(amount: f64) -> String {
 
 /// Writes the cache hit rate and the cost of S3 requests, for the period that the metadata leader's
 /// history of samples covers.
-fn write_hit_rate_and_s3_cost(text: &mut StyledText, traffic: &TrafficSummary) {
-    let period = format!("in the last {}", age(traffic.span_ms.max(1_000)));
+fn render_hit_rate_and_s3_cost(text: &mut StyledText, traffic: &TrafficSummary) {
+    let period = format!("in the last {}", format_duration_ms(traffic.span_ms.max(1_000)));
     let rate = match traffic.hits + traffic.misses {
         0 => "no reads".into(),
-        reads => format!("{} % of {}", traffic.hits * 100 / reads, count(reads, "read")),
+        reads => {
+            format!("{} % of {}", traffic.hits * 100 / reads, format_count_with_noun(reads, "read"))
+        }
     };
     text.add_labelled_row("hit rate", &format!("{rate} {period}"));
-    let requests = count(traffic.s3.iter().map(|kind| kind.requests).sum(), "request");
+    let requests =
+        format_count_with_noun(traffic.s3.iter().map(|kind| kind.requests).sum(), "request");
     let mut cost =
         format!("{} for {requests} {period}, at the prices of AWS", format_usd(traffic.usd));
     if let Some(month) = traffic.usd_per_month {
@@ -156,7 +168,7 @@ fn write_hit_rate_and_s3_cost(text: &mut StyledText, traffic: &TrafficSummary) {
 }
 
 /// Writes a line for each data node, with a bar that shows the node's dirty, cached and free space.
-fn write_node_usage_bars(text: &mut StyledText, cluster: &Cluster, verbose: bool) {
+fn render_node_usage_bars(text: &mut StyledText, cluster: &OperatorOverview, verbose: bool) {
     let wanted = cluster.desired_nodes;
     match &cluster.sizing {
         None => text.add_heading("Nodes", &format!("{wanted} wanted (fixed)")),
@@ -172,25 +184,25 @@ fn write_node_usage_bars(text: &mut StyledText, cluster: &Cluster, verbose: bool
             }
         }
     }
-    let width = text.columns().saturating_sub(NODE_TEXT_COLUMNS).clamp(8, 40);
+    let width = text.width_columns().saturating_sub(NODE_TEXT_COLUMNS).clamp(8, 40);
     for node in &cluster.nodes {
         let cells = |part: u64| (part * width as u64).div_ceil(node.capacity_bytes.max(1)) as usize;
         let dirty_cells = cells(node.dirty_bytes).min(width);
         let clean_cells = cells(node.clean_bytes).min(width - dirty_cells);
         let kind = if node.in_memory { "memory" } else { "node" };
         let state_style = if node.state == "cut off" { Style::Red } else { Style::Plain };
-        let (dirty, clean) = (bytes(node.dirty_bytes), bytes(node.clean_bytes));
-        text.line([
+        let (dirty, clean) = (format_bytes(node.dirty_bytes), format_bytes(node.clean_bytes));
+        text.add_line([
             (Style::Plain, format!("  {kind:<6} {:<4}", node.id.0)),
             (state_style, format!("{:<9}", node.state)),
             (Style::Yellow, "█".repeat(dirty_cells)),
             (Style::Cyan, "▓".repeat(clean_cells)),
             (Style::Dim, "░".repeat(width - dirty_cells - clean_cells)),
             (Style::Plain, format!(" {dirty:>10} dirty {clean:>10} cached")),
-            (Style::Dim, format!(" of {}", bytes(node.capacity_bytes))),
+            (Style::Dim, format!(" of {}", format_bytes(node.capacity_bytes))),
         ]);
         if verbose {
-            details::write_node_details(text, &cluster.status, node.id);
+            details::render_node_details(text, &cluster.status, node.id);
         }
     }
 }

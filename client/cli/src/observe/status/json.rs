@@ -1,10 +1,10 @@
 //! The output of `ebb status --json`, which the cluster's web page also serves as `/api/status`.
 
 use crate::cluster::meta;
-use crate::observe::watch::disk_loss;
+use crate::observe::watch::describe_disk_loss_risk;
 use ebb_cli::admin::STATUS_TIMEOUT;
 use ebb_cli::exit::CliError;
-use ebb_controller::run::status_within;
+use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::VoterStatus;
 use ebb_rpc::MetaClient;
@@ -22,7 +22,7 @@ pub(crate) struct StatusJson {
     pub(super) disk_loss: String,
     /// The leaders of the metadata shards. `None`: the cluster has only one metadata shard.
     #[serde(skip_serializing_if = "Option::is_none")]
-    metadata_shards: Option<meta::Shards>,
+    metadata_shards: Option<meta::ShardSummary>,
     /// The address of the metrics, if the cluster is that of `ebb up` on this machine.
     pub(super) metrics: Option<String>,
 }
@@ -31,11 +31,12 @@ impl StatusJson {
     /// Fetches the status from the metadata leader. The caller adds the facts that come from a
     /// local cluster's directory, such as the metrics URL.
     pub(crate) async fn fetch(meta: &MetaClient) -> Result<Self, CliError> {
-        let status = status_within(meta, STATUS_TIMEOUT).await?;
-        let voters = meta::voters(meta).await?;
+        let status = fetch_cluster_status_with_timeout(meta, STATUS_TIMEOUT).await?;
+        let voters = meta::fetch_voters_of_first_shard(meta).await?;
         let metadata_shards =
-            meta::fetch_shard_leaders_if_sharded(meta, meta::CALL_TIMEOUT).await?;
-        let (misplaced, disk_loss) = (status.count_misplaced_groups(), disk_loss(&status, &voters));
+            meta::fetch_shard_leaders_if_sharded(meta, meta::META_LEADER_CALL_TIMEOUT).await?;
+        let (misplaced, disk_loss) =
+            (status.count_misplaced_pgs(), describe_disk_loss_risk(&status, &voters));
         Ok(Self { misplaced, status, voters, disk_loss, metadata_shards, metrics: None })
     }
 }

@@ -1,7 +1,7 @@
 //! `ebb status` prints one frame (one screen of text) about the cluster, and `ebb top` redraws that
 //! frame each second.
 //!
-//! Both commands get an [`Overview`] from a [`ClusterWatcher`], as the web page does. `frame` turns
+//! Both commands get an [`ClusterOverview`] from a [`ClusterWatcher`], as the web page does. `frame` turns
 //! the overview into lines: first the headline and all warnings, then a summary, the data nodes,
 //! and the history charts (`tide`). With `--verbose`, `details` adds its sections. These three
 //! modules write into a `text::StyledText`, which has styles and no escape sequences. `terminal`
@@ -15,17 +15,17 @@ mod terminal;
 mod text;
 mod tide;
 
-use crate::cluster::local::{dead_controller_warning, local_layout};
+use crate::cluster::local::{cluster_dir_if_local, dead_controller_warning};
 use crate::cluster::{meta, ports};
-use crate::observe::watch::{ClusterWatcher, Overview, embedded_bucket_note};
+use crate::observe::watch::{ClusterOverview, ClusterWatcher, embedded_s3_disk_loss_warning};
 use clap::Args;
 use ebb_cli::admin::STATUS_TIMEOUT;
-use ebb_cli::exit::{CliError, DENIED};
-use ebb_cli::target::Target;
+use ebb_cli::exit::{CliError, EXIT_CODE_DENIED};
+use ebb_cli::target::GlobalOptions;
 use ebb_cli::{find, output, signals};
-use ebb_controller::run::status_within;
+use ebb_controller::run::fetch_cluster_status_with_timeout;
 use ebb_rpc::MetaClient;
-use frame::StatusFrame;
+use frame::StatusScreen;
 use json::StatusJson;
 use std::time::Duration;
 use text::{Style, StyledText};
@@ -53,8 +53,8 @@ pub(crate) struct TopArgs {
 
 /// Runs the command `ebb status`. The metadata leader refuses the request if the user is not an
 /// admin.
-pub(crate) async fn status(cli: &Target, args: &StatusArgs) -> Result<(), CliError> {
-    let meta = find::meta(cli)?;
+pub(crate) async fn status_command(cli: &GlobalOptions, args: &StatusArgs) -> Result<(), CliError> {
+    let meta = find::admin_meta_client(cli)?;
     let with_cause = |error: CliError| match dead_controller_warning(cli) {
         Some(warning) => error.context(warning),
         None => error,
@@ -62,38 +62,39 @@ pub(crate) async fn status(cli: &Target, args: &StatusArgs) -> Result<(), CliErr
     if cli.json {
         let mut json = StatusJson::fetch(&meta).await.map_err(with_cause)?;
         json.status.warnings.extend(dead_controller_warning(cli));
-        json.disk_loss += &embedded_bucket_note(local_layout(cli).as_ref());
+        json.disk_loss += &embedded_s3_disk_loss_warning(cluster_dir_if_local(cli).as_ref());
         json.metrics = metrics_url(cli);
-        return output::json(&json);
+        return output::print_json(&json);
     }
     let fetch = async {
         // Fetch the status first: only this call has a timeout that outlasts a leader election, and
         // the later calls then find a leader.
-        let status = status_within(&meta, STATUS_TIMEOUT).await?;
+        let status = fetch_cluster_status_with_timeout(&meta, STATUS_TIMEOUT).await?;
         let watcher = ClusterWatcher::new(meta.clone(), None).await?;
-        let overview = watcher.overview_with_status(async { Ok(status) }).await?;
-        Ok(frame_from_overview(cli, &meta, overview, args.verbose).await)
+        let overview = watcher.fetch_overview_with_status(async { Ok(status) }).await?;
+        Ok(build_status_screen(cli, &meta, overview, args.verbose).await)
     };
-    print_frame_once(&fetch.await.map_err(with_cause)?)
+    print_screen_once(&fetch.await.map_err(with_cause)?)
 }
 
 /// Runs the command `ebb top`. A user who is not an admin sees only their own jobs and volumes.
-pub(crate) async fn top(cli: &Target, args: &TopArgs) -> Result<(), CliError> {
-    let user = find::token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
-    let meta = find::meta(cli)?;
+pub(crate) async fn top_command(cli: &GlobalOptions, args: &TopArgs) -> Result<(), CliError> {
+    let user = find::read_user_token(cli)?.and_then(|c| Some(c.token()?.claims().user.clone()));
+    let meta = find::admin_meta_client(cli)?;
     let fetch = async || {
-        let overview = ClusterWatcher::new(meta.clone(), user.as_deref()).await?.overview().await?;
-        Ok(frame_from_overview(cli, &meta, overview, args.status.verbose).await)
+        let overview =
+            ClusterWatcher::new(meta.clone(), user.as_deref()).await?.fetch_overview().await?;
+        Ok(build_status_screen(cli, &meta, overview, args.status.verbose).await)
     };
-    let frame: StatusFrame = fetch().await?;
+    let frame: StatusScreen = fetch().await?;
     if cli.json {
-        return output::json(&frame.overview);
+        return output::print_json(&frame.cluster_overview);
     }
     if args.once || terminal::size().is_none() {
-        return print_frame_once(&frame);
+        return print_screen_once(&frame);
     }
     tokio::select! {
-        () = signals::stop()? => Ok(()),
+        () = signals::wait_for_stop_signal()? => Ok(()),
         failed = poll_and_redraw_forever(frame, fetch) => failed,
     }
 }
@@ -102,15 +103,15 @@ pub(crate) async fn top(cli: &Target, args: &TopArgs) -> Result<(), CliError> {
 /// data stays on the screen. Returns only with an error: the token is no longer valid, or the
 /// terminal can't be written.
 async fn poll_and_redraw_forever(
-    mut frame: StatusFrame,
-    fetch: impl AsyncFn() -> Result<StatusFrame, CliError>,
+    mut frame: StatusScreen,
+    fetch: impl AsyncFn() -> Result<StatusScreen, CliError>,
 ) -> Result<(), CliError> {
     let mut failure = None;
     loop {
         let size = terminal::size().unwrap_or_default();
         let (mut text, mut footer) =
-            (StyledText::wrapped(size.columns), StyledText::wrapped(size.columns));
-        frame.write(&mut text);
+            (StyledText::with_line_wrap(size.columns), StyledText::with_line_wrap(size.columns));
+        frame.render(&mut text);
         if let Some(why) = &failure {
             let notice = format!("The cluster doesn't answer, so this is old. Trying again: {why}");
             footer.add_paragraph("", &notice, Style::Red);
@@ -119,34 +120,35 @@ async fn poll_and_redraw_forever(
         tokio::time::sleep(REFRESH_INTERVAL).await;
         match fetch().await {
             Ok(next) => (frame, failure) = (next, None),
-            Err(error) if error.code() == DENIED => return Err(error),
+            Err(error) if error.code() == EXIT_CODE_DENIED => return Err(error),
             Err(error) => failure = Some(error),
         }
     }
 }
 
-fn print_frame_once(frame: &StatusFrame) -> Result<(), CliError> {
-    let mut text = terminal::size()
-        .map_or_else(StyledText::unwrapped, |size| StyledText::wrapped(size.columns));
-    frame.write(&mut text);
+fn print_screen_once(frame: &StatusScreen) -> Result<(), CliError> {
+    let mut text = terminal::size().map_or_else(StyledText::without_line_wrap, |size| {
+        StyledText::with_line_wrap(size.columns)
+    });
+    frame.render(&mut text);
     terminal::print(&text)
 }
 
-fn metrics_url(cli: &Target) -> Option<String> {
-    ports::metrics_url(&local_layout(cli)?.load().ok()?)
+fn metrics_url(cli: &GlobalOptions) -> Option<String> {
+    ports::metrics_url(&cluster_dir_if_local(cli)?.load_config().ok()?)
 }
 
 /// Builds the data for one screen from `overview`, adding facts about the local cluster and, with
 /// `verbose`, about the metadata shards.
-async fn frame_from_overview(
-    cli: &Target,
+async fn build_status_screen(
+    cli: &GlobalOptions,
     meta: &MetaClient,
-    mut overview: Overview,
+    mut cluster_overview: ClusterOverview,
     verbose: bool,
-) -> StatusFrame {
+) -> StatusScreen {
     let mut shards = None;
-    if let Some(cluster) = &mut overview.cluster {
-        cluster.safety.add_local_cluster_warnings(local_layout(cli).as_ref());
+    if let Some(cluster) = &mut cluster_overview.cluster {
+        cluster.safety.add_local_cluster_warnings(cluster_dir_if_local(cli).as_ref());
         if verbose && !cli.json {
             match meta::fetch_shard_leaders_if_sharded(meta, STATUS_TIMEOUT).await {
                 Ok(found) => shards = found,
@@ -156,5 +158,5 @@ async fn frame_from_overview(
             }
         }
     }
-    StatusFrame { overview, metrics_url: metrics_url(cli), shards, verbose }
+    StatusScreen { cluster_overview, metrics_url: metrics_url(cli), shard_summary: shards, verbose }
 }

@@ -12,33 +12,33 @@ use std::io::{IsTerminal, Write, stdout};
 /// Maximum number of terminal columns that the output uses, however wide the terminal is.
 const COLUMNS_MAX: usize = 250;
 
-const CURSOR_TO_TOP: &str = "\x1b[H";
-const CLEAR_LINE: &str = "\x1b[2K";
+const ANSI_CURSOR_TO_TOP: &str = "\x1b[H";
+const ANSI_CLEAR_LINE: &str = "\x1b[2K";
 const ANSI_CLEAR_BELOW_CURSOR: &str = "\x1b[J";
 /// The escape sequence that makes the terminal cut off long lines instead of wrapping them.
 const ANSI_LINE_WRAP_OFF: &str = "\x1b[?7l";
 const ANSI_LINE_WRAP_ON: &str = "\x1b[?7h";
 
 #[derive(Clone, Copy)]
-pub(super) struct Size {
+pub(super) struct TerminalSize {
     pub(super) columns: usize,
     rows: usize,
 }
 
 /// The default is the size to assume for a terminal that doesn't report its size.
-impl Default for Size {
+impl Default for TerminalSize {
     fn default() -> Self {
         Self { columns: 80, rows: 24 }
     }
 }
 
 /// The size of the terminal. `None`: standard output is no terminal that takes escape sequences.
-pub(super) fn size() -> Option<Size> {
+pub(super) fn size() -> Option<TerminalSize> {
     if !stdout().is_terminal() || std::env::var("TERM").is_ok_and(|term| term == "dumb") {
         return None;
     }
     let reported = tcgetwinsize(stdout()).ok().filter(|size| size.ws_col > 0 && size.ws_row > 0);
-    Some(reported.map_or_else(Size::default, |size| Size {
+    Some(reported.map_or_else(TerminalSize::default, |size| TerminalSize {
         columns: usize::from(size.ws_col).min(COLUMNS_MAX),
         rows: size.ws_row.into(),
     }))
@@ -81,7 +81,11 @@ pub(super) fn print(text: &StyledText) -> Result<(), CliError> {
 }
 
 /// Replaces the screen by the first lines of `text` that fit, and by `footer` below them.
-pub(super) fn redraw(text: StyledText, mut footer: StyledText, size: Size) -> Result<(), CliError> {
+pub(super) fn redraw(
+    text: StyledText,
+    mut footer: StyledText,
+    size: TerminalSize,
+) -> Result<(), CliError> {
     // Keep the last row free for the cursor, so that the screen never scrolls. One more row is
     // reserved for the "Ctrl-C ends" hint.
     let rows = size.rows.saturating_sub(1);
@@ -90,11 +94,11 @@ pub(super) fn redraw(text: StyledText, mut footer: StyledText, size: Size) -> Re
         0 => "Ctrl-C ends.".to_owned(),
         hidden => format!("Ctrl-C ends. Lines that don't fit: {hidden}; --once prints all."),
     };
-    footer.line([(Style::Dim, hint)]);
+    footer.add_line([(Style::Dim, hint)]);
     let lines = text.lines()[..shown].iter().chain(footer.lines()).take(rows);
     let screen: String =
-        lines.map(|line| format!("{CLEAR_LINE}{}\n", render_with_ansi_styles(line))).collect();
+        lines.map(|line| format!("{ANSI_CLEAR_LINE}{}\n", render_with_ansi_styles(line))).collect();
     write_to_stdout(&format!(
-        "{CURSOR_TO_TOP}{ANSI_LINE_WRAP_OFF}{screen}{ANSI_LINE_WRAP_ON}{ANSI_CLEAR_BELOW_CURSOR}"
+        "{ANSI_CURSOR_TO_TOP}{ANSI_LINE_WRAP_OFF}{screen}{ANSI_LINE_WRAP_ON}{ANSI_CLEAR_BELOW_CURSOR}"
     ))
 }

@@ -31,16 +31,16 @@ pub(super) struct StyledText {
 }
 
 impl StyledText {
-    pub(super) fn wrapped(columns: usize) -> Self {
+    pub(super) fn with_line_wrap(columns: usize) -> Self {
         Self { lines: Vec::new(), wrap_columns: Some(columns) }
     }
 
-    pub(super) fn unwrapped() -> Self {
+    pub(super) fn without_line_wrap() -> Self {
         Self { lines: Vec::new(), wrap_columns: None }
     }
 
     /// Returns the width in columns that separator lines, bars and charts should fill.
-    pub(super) fn columns(&self) -> usize {
+    pub(super) fn width_columns(&self) -> usize {
         self.wrap_columns.unwrap_or(NON_TERMINAL_WIDTH_COLUMNS)
     }
 
@@ -50,14 +50,14 @@ impl StyledText {
 
     /// Adds a line that is never wrapped. Control characters become `?`, because names of files
     /// and errors may have line breaks, or commands for a terminal.
-    pub(super) fn line(&mut self, parts: impl IntoIterator<Item = (Style, String)>) {
+    pub(super) fn add_line(&mut self, parts: impl IntoIterator<Item = (Style, String)>) {
         let harmless =
             |(style, part): (Style, String)| (style, part.replace(char::is_control, "?"));
         self.lines.push(parts.into_iter().map(harmless).collect());
     }
 
     pub(super) fn add_empty_line(&mut self) {
-        self.line([]);
+        self.add_line([]);
     }
 
     /// Adds `prefix` and `paragraph`. Further lines are indented by the width of the prefix.
@@ -71,7 +71,7 @@ impl StyledText {
         };
         for (at, row) in rows.iter().enumerate() {
             let prefix = if at == 0 { prefix } else { "" };
-            self.line([(style, format!("{prefix:indent$}{row}"))]);
+            self.add_line([(style, format!("{prefix:indent$}{row}"))]);
         }
     }
 
@@ -84,9 +84,10 @@ impl StyledText {
     /// line.
     pub(super) fn add_heading(&mut self, title: &str, note: &str) {
         let note = if note.is_empty() { " ".to_owned() } else { format!(": {note} ") };
-        let rule = "─".repeat(self.columns().saturating_sub(title.len() + note.chars().count()));
+        let rule =
+            "─".repeat(self.width_columns().saturating_sub(title.len() + note.chars().count()));
         self.add_empty_line();
-        self.line([(Style::Bold, title.to_owned()), (Style::Dim, note + &rule)]);
+        self.add_line([(Style::Bold, title.to_owned()), (Style::Dim, note + &rule)]);
     }
 }
 
@@ -123,15 +124,15 @@ mod tests {
 
     #[test]
     fn a_paragraph_is_wrapped_only_for_a_terminal() {
-        let lines = with_warning(StyledText::wrapped(16), "S3 refuses /a/very/long/name");
+        let lines = with_warning(StyledText::with_line_wrap(16), "S3 refuses /a/very/long/name");
         assert_eq!(lines, ["note: S3 refuses", "      /a/very/lo", "      ng/name"]);
         let long = "word ".repeat(50);
-        assert_eq!(with_warning(StyledText::unwrapped(), &long), [format!("note: {long}")]);
+        assert_eq!(with_warning(StyledText::without_line_wrap(), &long), [format!("note: {long}")]);
     }
 
     #[test]
     fn a_name_sends_no_command_to_the_terminal() {
-        for text in [StyledText::wrapped(80), StyledText::unwrapped()] {
+        for text in [StyledText::with_line_wrap(80), StyledText::without_line_wrap()] {
             assert_eq!(with_warning(text, "a\x1b]0;title\x07b"), ["note: a?]0;title?b"]);
         }
     }

@@ -4,22 +4,23 @@
 //! data (the content) of small new files. With two or more metadata servers, both are on at least
 //! two disks. The content of other files is on the data nodes of their placement groups.
 
-use super::count;
+use super::format_count_with_noun;
 use ebb_cli::output;
-use ebb_controller::Layout;
+use ebb_controller::ClusterDir;
 use ebb_dataplane_protocol::NodeId;
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use std::collections::BTreeSet;
 
 /// Returns a sentence or two that say which data would be lost if one server's disk failed now.
-pub(crate) fn disk_loss(status: &ClusterStatus, voters: &[VoterStatus]) -> String {
+pub(crate) fn describe_disk_loss_risk(status: &ClusterStatus, voters: &[VoterStatus]) -> String {
     let has_one_voter = voters.iter().filter(|v| v.role != VoterRole::Learner).count() < 2;
     let unstored = describe_data_not_in_s3(status);
     let metadata_cost = unstored.as_ref().filter(|_| has_one_voter);
     let metadata_cost = metadata_cost.map(|what| format!("{what} (the metadata server's disk)"));
-    let node_cost = node_with_most_unreplicated_bytes(status)
-        .map(|(bytes, node)| format!("up to {} (the disk of node {node})", output::bytes(bytes)));
+    let node_cost = node_with_most_unreplicated_bytes(status).map(|(bytes, node)| {
+        format!("up to {} (the disk of node {node})", output::format_bytes(bytes))
+    });
     let costs = Vec::from_iter(metadata_cost.into_iter().chain(node_cost));
     let cost = if costs.is_empty() { "nothing".into() } else { costs.join(", or ") };
     let sentence = format!("The loss of one server's disk would now cost {cost}.");
@@ -33,12 +34,13 @@ pub(crate) fn disk_loss(status: &ClusterStatus, voters: &[VoterStatus]) -> Strin
 
 /// Returns a sentence that warns that the bucket itself is on a local disk, if the cluster uses the
 /// embedded S3 server. Otherwise returns an empty string.
-pub(crate) fn embedded_bucket_note(layout: Option<&Layout>) -> String {
-    let layout = layout.filter(|layout| layout.load().is_ok_and(|config| config.embedded_s3));
+pub(crate) fn embedded_s3_disk_loss_warning(layout: Option<&ClusterDir>) -> String {
+    let layout =
+        layout.filter(|layout| layout.load_config().is_ok_and(|config| config.embedded_s3));
     layout.map_or_else(String::new, |layout| {
         format!(
             " Exception: the bucket itself is in {}, and all files are lost with that disk.",
-            layout.s3().display()
+            layout.embedded_s3_dir().display()
         )
     })
 }
@@ -47,16 +49,17 @@ pub(crate) fn embedded_bucket_note(layout: Option<&Layout>) -> String {
 /// if S3 has everything.
 fn describe_data_not_in_s3(status: &ClusterStatus) -> Option<String> {
     let changes = status.dirty_inodes.max(status.pending_keys);
-    let changes = (changes > 0).then(|| count(changes, "change"));
+    let changes = (changes > 0).then(|| format_count_with_noun(changes, "change"));
     let jobs = status.jobs.jobs;
-    let jobs = (jobs > 0).then(|| format!("the files of {}", count(jobs.into(), "job")));
+    let jobs =
+        (jobs > 0).then(|| format!("the files of {}", format_count_with_noun(jobs.into(), "job")));
     changes.into_iter().chain(jobs).reduce(|changes, jobs| format!("{changes} and {jobs}"))
 }
 
 /// Among the data nodes that are the only in-sync member of some placement group, finds the node
 /// with the most dirty bytes. Returns these bytes and the node.
 fn node_with_most_unreplicated_bytes(status: &ClusterStatus) -> Option<(u64, NodeId)> {
-    let single = status.map.groups().filter(|(_, group)| group.members.len() == 1);
+    let single = status.map.pgs_in_use().filter(|(_, group)| group.members.len() == 1);
     let single = BTreeSet::from_iter(single.map(|(_, group)| group.members[0].node));
     let nodes = status.nodes.iter().filter(|n| single.contains(&n.node));
     let dirty = nodes.map(|n| (n.cores.iter().map(|core| core.dirty_bytes).sum(), n.node));

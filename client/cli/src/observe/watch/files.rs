@@ -1,16 +1,16 @@
 //! The back end of the web page's file browser: lists a directory page by page, says whether each
 //! file is dirty, cached or only in S3, and runs flush, warm and evict.
 
-use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, count, query};
+use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, format_count_with_noun, query_meta_leader};
 use crate::files::commands::file_json;
-use crate::files::flush::{admin_call_for_subtrees, flush_subtrees};
-use ebb_cli::admin::unexpected;
+use crate::files::flush::{flush_subtrees, send_admin_call_per_subtree};
+use ebb_cli::admin::unexpected_reply_error;
 use ebb_cli::exit::CliError;
 use ebb_cli::output;
 use ebb_client::path::components;
 use ebb_dataplane_protocol::InodeId;
-use ebb_metaplane_protocol::rights::Rights;
-use ebb_metaplane_protocol::user_table::is_within;
+use ebb_metaplane_protocol::rights::TokenRights;
+use ebb_metaplane_protocol::user_table::is_path_within;
 use ebb_metaplane_protocol::{AdminCall, Attr, FileKind, FsError, Query, QueryReply};
 use futures::{StreamExt, TryStreamExt, stream};
 use serde_json::Value;
@@ -24,18 +24,18 @@ const CONCURRENT_FILE_QUERIES_MAX: usize = 25;
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a web request waits for a flush, warm or evict. After that, the operation goes on in
 /// the background.
-const SUBTREE_ACTION_WAIT_MAX: Duration = Duration::from_secs(20);
+const CACHE_OPERATION_WAIT_MAX: Duration = Duration::from_secs(20);
 
 /// An operation that the web page can run on a directory tree.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Action {
+pub(crate) enum CacheOperation {
     Flush,
     Warm,
     Evict,
 }
 
 /// One directory entry, as the file browser shows it.
-pub(crate) struct File {
+pub(crate) struct FileBrowserEntry {
     name: String,
     /// The file's attributes. `None` for a directory above the token's volumes, whose attributes
     /// the metadata leader hides from that user.
@@ -44,7 +44,7 @@ pub(crate) struct File {
     cached_bytes: Option<u64>,
 }
 
-impl File {
+impl FileBrowserEntry {
     fn is_directory(&self) -> bool {
         self.attr.as_ref().is_none_or(|attr| attr.kind == FileKind::Directory)
     }
@@ -54,8 +54,8 @@ impl File {
         let Some(attr) = &self.attr else { return ("none", String::new()) };
         match self.cached_bytes {
             _ if self.is_directory() => ("none", String::new()),
-            _ if attr.in_job => ("job", "in a job".into()),
-            _ if attr.dirty => ("dirty", "dirty".into()),
+            _ if attr.is_in_job_dir => ("job", "in a job".into()),
+            _ if attr.is_dirty => ("dirty", "dirty".into()),
             _ if attr.size == 0 || attr.kind != FileKind::File => ("s3", "in S3".into()),
             None => ("unknown", "in S3; a node is silent".into()),
             Some(0) => ("s3", "only in S3".into()),
@@ -69,7 +69,7 @@ impl File {
 
     /// Returns the file as a row of `ebb ls --json`, with added fields that say whether the file is
     /// dirty, cached or only in S3.
-    pub(crate) fn json(&self) -> Value {
+    pub(crate) fn to_json(&self) -> Value {
         let Some(attr) = &self.attr else {
             return serde_json::json!({ "name": self.name, "kind": "directory", "state": "none" });
         };
@@ -94,29 +94,38 @@ fn split_path(path: &str) -> Result<(Vec<Vec<u8>>, String), CliError> {
 impl ClusterWatcher {
     /// Returns the token's rights if `path` is a directory above the token's volumes. The user may
     /// not read such a directory, so its entries are derived from the rights.
-    fn rights_if_above_volumes(&self, path: &str) -> Option<&Rights> {
-        let is_above_volumes =
-            |rights: &&Rights| path.is_empty() || !rights.names_in(path).is_empty();
-        self.rights().filter(|rights| rights.right_everywhere.is_none()).filter(is_above_volumes)
+    fn token_rights_if_synthetic_dir(&self, path: &str) -> Option<&TokenRights> {
+        let is_above_volumes = |rights: &&TokenRights| {
+            path.is_empty() || !rights.visible_names_in_dir(path).is_empty()
+        };
+        self.rights().filter(|rights| rights.cluster_wide_right.is_none()).filter(is_above_volumes)
     }
 
-    async fn resolve(&self, path: &str) -> Result<InodeId, CliError> {
+    async fn resolve_path(&self, path: &str) -> Result<InodeId, CliError> {
         let (names, text) = split_path(path)?;
-        match query(&self.meta, Query::Resolve { path: names }, LIST_TIMEOUT).await? {
+        match query_meta_leader(&self.meta_client, Query::Resolve { path: names }, LIST_TIMEOUT)
+            .await?
+        {
             Ok(QueryReply::Attr(attr)) => Ok(attr.inode),
-            Ok(other) => Err(unexpected(&other)),
+            Ok(other) => Err(unexpected_reply_error(&other)),
             Err(e) => Err(CliError::from(e).context(format!("/{text}"))),
         }
     }
 
     /// Fetches a file's attributes and its number of cached bytes. Returns `None` if the file was
     /// removed.
-    async fn fetch_file_state(&self, name: String, id: InodeId) -> Result<Option<File>, CliError> {
-        match query(&self.meta, Query::BytesOnNodes(id), LEADER_CALL_TIMEOUT).await? {
+    async fn fetch_file_state(
+        &self,
+        name: String,
+        id: InodeId,
+    ) -> Result<Option<FileBrowserEntry>, CliError> {
+        match query_meta_leader(&self.meta_client, Query::BytesOnNodes(id), LEADER_CALL_TIMEOUT)
+            .await?
+        {
             Ok(QueryReply::BytesOnNodes(attr, cached_bytes)) => {
-                Ok(Some(File { name, attr: Some(attr), cached_bytes }))
+                Ok(Some(FileBrowserEntry { name, attr: Some(attr), cached_bytes }))
             }
-            Ok(other) => Err(unexpected(&other)),
+            Ok(other) => Err(unexpected_reply_error(&other)),
             Err(FsError::Stale | FsError::NotFound) => Ok(None),
             Err(e) => Err(e.into()),
         }
@@ -124,10 +133,10 @@ impl ClusterWatcher {
 
     /// Fetches the attributes and cached bytes of several files concurrently. The results are in
     /// the order of `files`; `None` stands for a removed file.
-    pub(crate) async fn files(
+    pub(crate) async fn fetch_file_states(
         &self,
         files: Vec<(String, InodeId)>,
-    ) -> Result<Vec<Option<File>>, CliError> {
+    ) -> Result<Vec<Option<FileBrowserEntry>>, CliError> {
         let queries: Vec<_> =
             files.into_iter().map(|(name, id)| self.fetch_file_state(name, id)).collect();
         stream::iter(queries).buffered(CONCURRENT_FILE_QUERIES_MAX).try_collect().await
@@ -135,29 +144,34 @@ impl ClusterWatcher {
 
     /// One page of a directory: the names that sort after `after`. Only the last page has fewer
     /// than [`ENTRIES_PER_PAGE_MAX`].
-    pub(crate) async fn list(&self, path: &str, after: &str) -> Result<Vec<File>, CliError> {
+    pub(crate) async fn list_directory_page(
+        &self,
+        path: &str,
+        after: &str,
+    ) -> Result<Vec<FileBrowserEntry>, CliError> {
         let (_, text) = split_path(path)?;
-        if let Some(rights) = self.rights_if_above_volumes(&text) {
-            let names = rights.names_in(&text).into_iter().filter(|name| *name > after);
+        if let Some(rights) = self.token_rights_if_synthetic_dir(&text) {
+            let names = rights.visible_names_in_dir(&text).into_iter().filter(|name| *name > after);
             let synthetic_dir =
-                |name: &str| File { name: name.into(), attr: None, cached_bytes: None };
+                |name: &str| FileBrowserEntry { name: name.into(), attr: None, cached_bytes: None };
             return Ok(names.take(ENTRIES_PER_PAGE_MAX).map(synthetic_dir).collect());
         }
-        let (inode, mut after) = (self.resolve(path).await?, after.as_bytes().to_vec());
+        let (inode, mut after) = (self.resolve_path(path).await?, after.as_bytes().to_vec());
         let mut found = Vec::new();
         while found.len() < ENTRIES_PER_PAGE_MAX {
             let limit = (ENTRIES_PER_PAGE_MAX - found.len()) as u32;
             let page = Query::ReadNames { inode, after: after.clone(), limit };
-            let (entries, end) = match query(&self.meta, page, LIST_TIMEOUT).await? {
-                Ok(QueryReply::Page { entries, end }) => (entries, end),
-                Ok(other) => return Err(unexpected(&other)),
-                Err(e) => return Err(CliError::from(e).context(format!("/{text}"))),
-            };
+            let (entries, end) =
+                match query_meta_leader(&self.meta_client, page, LIST_TIMEOUT).await? {
+                    Ok(QueryReply::Page { entries, end }) => (entries, end),
+                    Ok(other) => return Err(unexpected_reply_error(&other)),
+                    Err(e) => return Err(CliError::from(e).context(format!("/{text}"))),
+                };
             let Some(last) = entries.last() else { break };
             after.clone_from(&last.name);
             let named = entries.iter().map(|e| (String::from_utf8_lossy(&e.name), e.attr.inode));
             let named = named.map(|(name, inode)| (name.into_owned(), inode)).collect();
-            found.extend(self.files(named).await?.into_iter().flatten());
+            found.extend(self.fetch_file_states(named).await?.into_iter().flatten());
             if end {
                 break;
             }
@@ -169,56 +183,66 @@ impl ClusterWatcher {
     /// of the token's volumes below that directory instead.
     async fn resolve_subtree_roots(&self, path: &str) -> Result<Vec<InodeId>, CliError> {
         let (_, text) = split_path(path)?;
-        let Some(rights) = self.rights_if_above_volumes(&text) else {
-            return Ok(vec![self.resolve(path).await?]);
+        let Some(rights) = self.token_rights_if_synthetic_dir(&text) else {
+            return Ok(vec![self.resolve_path(path).await?]);
         };
         let mut found = Vec::new();
-        for volume in rights.volumes.iter().filter(|volume| is_within(&volume.path, &text)) {
-            found.push(self.resolve(&volume.path).await?);
+        for volume in rights.volumes.iter().filter(|volume| is_path_within(&volume.path, &text)) {
+            found.push(self.resolve_path(&volume.path).await?);
         }
         Ok(found)
     }
 
     /// Does the same as `ebb flush --wait`, `ebb warm` or `ebb evict`. Returns a sentence about the
     /// outcome.
-    pub(crate) async fn run_subtree_action(
+    pub(crate) async fn flush_warm_or_evict(
         &self,
-        action: Action,
+        action: CacheOperation,
         path: &str,
     ) -> Result<String, CliError> {
-        let (subtrees, meta) = (self.resolve_subtree_roots(path).await?, self.meta.clone());
+        let (subtrees, meta) = (self.resolve_subtree_roots(path).await?, self.meta_client.clone());
         let path = format!("/{}", split_path(path)?.1);
         let in_background = format!("{action:?} of {path} goes on in the background.");
         // Run the operation as a separate task, so that it continues with the remaining subtrees
         // after this request has timed out.
-        let permit = self.permit.clone();
+        let permit = self.request_limit_permit.clone();
         let work = tokio::spawn(async move {
             let _permit = permit;
             match action {
-                Action::Warm => {
-                    admin_call_for_subtrees(&meta, &subtrees, |inode| AdminCall::Warm { inode })
-                        .await?;
+                CacheOperation::Warm => {
+                    send_admin_call_per_subtree(&meta, &subtrees, |inode| AdminCall::Warm {
+                        inode,
+                    })
+                    .await?;
                     Ok(format!("The nodes fetch {path} from S3 now."))
                 }
-                Action::Evict => {
-                    admin_call_for_subtrees(&meta, &subtrees, |inode| AdminCall::Evict { inode })
-                        .await?;
+                CacheOperation::Evict => {
+                    send_admin_call_per_subtree(&meta, &subtrees, |inode| AdminCall::Evict {
+                        inode,
+                    })
+                    .await?;
                     Ok(format!("Evicted {path} from the cache. Dirty data stays."))
                 }
-                Action::Flush => {
+                CacheOperation::Flush => {
                     let report = flush_subtrees(&meta, &subtrees, true).await?;
-                    let Some((file, why)) = report.failed.first() else {
-                        let (files, bytes) = (count(report.flushed, "change"), report.bytes);
-                        return Ok(format!("Flushed {path}: {files}, {}.", output::bytes(bytes)));
+                    let Some((file, why)) = report.failed_paths_and_reasons.first() else {
+                        let (files, bytes) = (
+                            format_count_with_noun(report.flushed_inode_count, "change"),
+                            report.uploaded_bytes,
+                        );
+                        return Ok(format!(
+                            "Flushed {path}: {files}, {}.",
+                            output::format_bytes(bytes)
+                        ));
                     };
                     Err(CliError::s3(format!(
                         "S3 lacks {}; the cluster keeps trying. {file}: {why}",
-                        count(report.remaining, "change")
+                        format_count_with_noun(report.dirty_inode_count, "change")
                     )))
                 }
             }
         });
-        match tokio::time::timeout(SUBTREE_ACTION_WAIT_MAX, work).await {
+        match tokio::time::timeout(CACHE_OPERATION_WAIT_MAX, work).await {
             Ok(done) => done.map_err(|e| CliError::new(e.to_string()))?,
             Err(_) => Ok(in_background),
         }

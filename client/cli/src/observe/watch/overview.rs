@@ -2,15 +2,15 @@
 //! the file browser. The overview is also the output of `ebb top --json`.
 
 use super::safety::DataSafety;
-use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, query};
+use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, query_meta_leader};
 use crate::users::user::user_json;
 use crate::users::volume::volume_json;
-use ebb_cli::admin::unexpected;
+use ebb_cli::admin::unexpected_reply_error;
 use ebb_cli::exit::CliError;
 use ebb_dataplane_protocol::control::CoreStats;
-use ebb_dataplane_protocol::{Medium, NodeId, NodeInfo, NodeState};
-use ebb_metaplane_protocol::admin::{RequestTotals, SizingLimits, VoterRole, VoterStatus};
-use ebb_metaplane_protocol::history::{Decision, History, Sample};
+use ebb_dataplane_protocol::{NodeId, NodeInfo, NodeState, StorageMedium};
+use ebb_metaplane_protocol::admin::{AutoscaleLimits, RequestTotals, VoterRole, VoterStatus};
+use ebb_metaplane_protocol::history::{AutoscaleDecision, ClusterLoadHistory, ClusterLoadSample};
 use ebb_metaplane_protocol::job::JobInfo;
 use ebb_metaplane_protocol::user_table::{User, VolumeStatus};
 use ebb_metaplane_protocol::{AdminCall, AdminReply, ClusterStatus, Query, QueryReply};
@@ -23,7 +23,7 @@ use std::collections::HashMap;
 /// as `ebb job list` show all rows.
 const LIST_ROWS_MAX: usize = 50;
 /// The monthly cost is estimated only from a history of at least this length.
-const FORECAST_HISTORY_MS_MIN: u64 = 300_000;
+const COST_ESTIMATE_WINDOW_MS_MIN: u64 = 300_000;
 const MONTH_MS: f64 = 30.0 * 86_400_000.0;
 
 /// Returns the price in US dollars of a million S3 requests of this kind, for AWS S3 Standard in
@@ -50,18 +50,18 @@ pub(crate) struct ChartPoint {
 }
 
 impl ChartPoint {
-    fn between(before: &Sample, sample: &Sample) -> Self {
-        let growth = sample.totals.zip(before.totals, u64::saturating_sub);
-        let ms = sample.at_ms.saturating_sub(before.at_ms).max(1);
+    fn from_consecutive_samples(before: &ClusterLoadSample, sample: &ClusterLoadSample) -> Self {
+        let growth = sample.request_totals.combine_with(before.request_totals, u64::saturating_sub);
+        let ms = sample.sampled_at_ms.saturating_sub(before.sampled_at_ms).max(1);
         let per_s = |n: u64| n.saturating_mul(1_000).div_ceil(ms);
         Self {
-            at_ms: sample.at_ms,
-            nodes: sample.nodes,
+            at_ms: sample.sampled_at_ms,
+            nodes: sample.data_node_count,
             dirty_bytes: sample.dirty_bytes,
             read_bytes_per_s: per_s(growth.read_bytes),
             write_bytes_per_s: per_s(growth.write_bytes),
             requests_per_s: per_s(growth.reads.saturating_add(growth.writes)),
-            s3_failing: sample.s3_failing,
+            s3_failing: sample.has_s3_failure,
         }
     }
 }
@@ -79,16 +79,16 @@ pub(crate) struct DataNodeOverview {
 }
 
 impl DataNodeOverview {
-    fn of(s: &ClusterStatus, node: &NodeInfo) -> Self {
+    fn from_status(s: &ClusterStatus, node: &NodeInfo) -> Self {
         let cores = s.nodes.iter().find(|n| n.node == node.id).map_or(&[][..], |n| &n.cores);
         let sum = |of: fn(&CoreStats) -> u64| cores.iter().map(of).sum::<u64>();
         let is_cut_off = s.cut_off.iter().any(|outage| outage.node == node.id);
         Self {
             id: node.id,
-            state: if is_cut_off { "cut off".into() } else { node_state(s, node) },
+            state: if is_cut_off { "cut off".into() } else { node_state_label(s, node) },
             host: node.host.clone(),
             in_memory: s.map.is_memory_node(node.id),
-            groups: s.map.groups_of(node.id).count(),
+            groups: s.map.pgs_of_node(node.id).count(),
             capacity_bytes: node.capacity_bytes,
             dirty_bytes: sum(|core| core.dirty_bytes),
             clean_bytes: sum(|core| core.clean_bytes),
@@ -118,10 +118,10 @@ pub(crate) struct TrafficSummary {
 }
 
 impl TrafficSummary {
-    fn of(history: &History) -> Self {
+    fn from_history(history: &ClusterLoadHistory) -> Self {
         let kinds = RequestTotals::default().s3.by_kind().into_iter().enumerate();
         let of_kind = |(at, (kind, _)): (usize, (&'static str, u64))| {
-            let requests = history.growth(|totals| totals.s3.by_kind()[at].1);
+            let requests = history.total_counter_increase(|totals| totals.s3.by_kind()[at].1);
             S3RequestCost {
                 kind,
                 requests,
@@ -130,16 +130,17 @@ impl TrafficSummary {
         };
         let s3: Vec<S3RequestCost> = kinds.map(of_kind).collect();
         let ends = history.samples.first().zip(history.samples.last());
-        let span_ms = ends.map_or(0, |(first, last)| last.at_ms.saturating_sub(first.at_ms));
+        let span_ms =
+            ends.map_or(0, |(first, last)| last.sampled_at_ms.saturating_sub(first.sampled_at_ms));
         let usd = s3.iter().map(|kind| kind.usd).sum();
         Self {
             span_ms,
-            hits: history.growth(|totals| totals.hits),
-            misses: history.growth(|totals| totals.misses),
+            hits: history.total_counter_increase(|totals| totals.hits),
+            misses: history.total_counter_increase(|totals| totals.misses),
             s3,
-            s3_errors: history.growth(|totals| totals.s3.errors),
+            s3_errors: history.total_counter_increase(|totals| totals.s3.errors),
             usd,
-            usd_per_month: (span_ms >= FORECAST_HISTORY_MS_MIN)
+            usd_per_month: (span_ms >= COST_ESTIMATE_WINDOW_MS_MIN)
                 .then(|| usd * MONTH_MS / span_ms as f64),
         }
     }
@@ -147,7 +148,7 @@ impl TrafficSummary {
 
 /// The part of an overview that only operators see.
 #[derive(Debug, Serialize)]
-pub(crate) struct Cluster {
+pub(crate) struct OperatorOverview {
     pub(crate) bucket: String,
     /// The current time on the metadata leader's clock, in milliseconds. The times in `points` and
     /// `decisions` come from the same clock.
@@ -156,11 +157,11 @@ pub(crate) struct Cluster {
     pub(crate) voters: usize,
     pub(crate) safety: DataSafety,
     pub(crate) points: Vec<ChartPoint>,
-    pub(crate) decisions: Vec<Decision>,
+    pub(crate) decisions: Vec<AutoscaleDecision>,
     pub(crate) desired_nodes: u32,
     /// The limits of automatic sizing, and the reason for `desired_nodes`. `None`: the number is
     /// fixed.
-    pub(crate) sizing: Option<(SizingLimits, String)>,
+    pub(crate) sizing: Option<(AutoscaleLimits, String)>,
     pub(crate) nodes: Vec<DataNodeOverview>,
     pub(crate) traffic: TrafficSummary,
     /// The metadata leader's full status, for the details that only `ebb status` and `ebb top`
@@ -171,24 +172,31 @@ pub(crate) struct Cluster {
     pub(crate) voter_statuses: Vec<VoterStatus>,
 }
 
-impl Cluster {
-    fn of(status: ClusterStatus, voters: Vec<VoterStatus>, history: History) -> Self {
+impl OperatorOverview {
+    fn from_status_and_history(
+        status: ClusterStatus,
+        voters: Vec<VoterStatus>,
+        history: ClusterLoadHistory,
+    ) -> Self {
         let samples = &history.samples;
         let before = samples.iter().take(1).chain(samples);
         Self {
             now_ms: history.now_ms,
             leader: voters.iter().find(|v| v.role == VoterRole::Leader).map(|v| v.id),
             voters: voters.len(),
-            safety: DataSafety::of(&status, &voters),
-            points: before.zip(samples).map(|(a, b)| ChartPoint::between(a, b)).collect(),
-            traffic: TrafficSummary::of(&history),
-            decisions: history.decisions,
+            safety: DataSafety::from_status(&status, &voters),
+            points: before
+                .zip(samples)
+                .map(|(a, b)| ChartPoint::from_consecutive_samples(a, b))
+                .collect(),
+            traffic: TrafficSummary::from_history(&history),
+            decisions: history.autoscale_decisions,
             desired_nodes: status.desired_nodes,
             nodes: status
                 .map
                 .nodes
                 .iter()
-                .map(|node| DataNodeOverview::of(&status, node))
+                .map(|node| DataNodeOverview::from_status(&status, node))
                 .collect(),
             sizing: status.sizing.clone(),
             bucket: status.bucket.clone(),
@@ -201,45 +209,45 @@ impl Cluster {
 /// The first rows of a list of jobs, users or volumes, in the format of `ebb … list --json`, and
 /// the length of the whole list.
 #[derive(Debug, Serialize)]
-pub(crate) struct TruncatedList {
+pub(crate) struct TruncatedJsonList {
     pub(crate) count: usize,
     pub(crate) rows: Vec<Value>,
 }
 
-impl TruncatedList {
-    fn of<T>(all: &[T], json: impl Fn(&T) -> Value) -> Self {
+impl TruncatedJsonList {
+    fn from_items<T>(all: &[T], json: impl Fn(&T) -> Value) -> Self {
         Self { count: all.len(), rows: all.iter().take(LIST_ROWS_MAX).map(json).collect() }
     }
 }
 
 #[derive(Debug, Serialize)]
-pub(crate) struct Overview {
+pub(crate) struct ClusterOverview {
     /// The token's user. `None`: the caller has the cluster key.
     pub(crate) user: Option<String>,
     /// The state of the cluster's servers. `None` if the caller is not an operator.
-    pub(crate) cluster: Option<Cluster>,
+    pub(crate) cluster: Option<OperatorOverview>,
     /// The jobs that the caller may see, the newest first.
-    pub(crate) jobs: TruncatedList,
+    pub(crate) jobs: TruncatedJsonList,
     /// The users, sorted like `volumes` by size, the largest first. A user's `bytes` is the sum
     /// over the volumes that the user owns.
-    pub(crate) users: TruncatedList,
-    pub(crate) volumes: TruncatedList,
+    pub(crate) users: TruncatedJsonList,
+    pub(crate) volumes: TruncatedJsonList,
 }
 
 fn job_row(job: &JobInfo) -> Value {
     let mut row = crate::jobs::commands::job_json(job);
-    row["state_text"] = crate::jobs::commands::describe_job_lifetime(job).into();
+    row["state_text"] = crate::jobs::commands::describe_job_hold(job).into();
     row
 }
 
-fn user_rows(mut users: Vec<User>, volumes: &[VolumeStatus]) -> TruncatedList {
+fn user_rows(mut users: Vec<User>, volumes: &[VolumeStatus]) -> TruncatedJsonList {
     let mut owned: HashMap<&str, u64> = HashMap::new();
     for volume in volumes {
         *owned.entry(volume.owner.as_deref().unwrap_or_default()).or_default() += volume.bytes;
     }
     let bytes = |user: &User| owned.get(user.name.as_str()).copied().unwrap_or(0);
     users.sort_by_key(|user| Reverse(bytes(user)));
-    TruncatedList::of(&users, |user| {
+    TruncatedJsonList::from_items(&users, |user| {
         let mut row = user_json(user);
         row["bytes"] = bytes(user).into();
         row
@@ -252,7 +260,7 @@ impl ClusterWatcher {
     async fn fetch_operator_only_data(
         &self,
         status: impl Future<Output = Result<ClusterStatus, CliError>>,
-    ) -> Result<(Option<Cluster>, Vec<User>), CliError> {
+    ) -> Result<(Option<OperatorOverview>, Vec<User>), CliError> {
         // Don't even send these calls for a caller who is not an operator, because each refusal
         // would add a line to the audit trail.
         if !self.is_operator() {
@@ -260,34 +268,37 @@ impl ClusterWatcher {
         }
         let (status, voters, history, users) = tokio::try_join!(
             status,
-            self.admin(AdminCall::Voters),
-            self.admin(AdminCall::History),
-            self.admin(AdminCall::Users),
+            self.send_admin_call(AdminCall::Voters),
+            self.send_admin_call(AdminCall::History),
+            self.send_admin_call(AdminCall::Users),
         )?;
         match (voters, history, users) {
             (
                 AdminReply::Voters(voters),
                 AdminReply::History(history),
                 AdminReply::Users(users),
-            ) => Ok((Some(Cluster::of(status, voters, history)), users)),
-            other => Err(unexpected(&other)),
+            ) => Ok((
+                Some(OperatorOverview::from_status_and_history(status, voters, history)),
+                users,
+            )),
+            other => Err(unexpected_reply_error(&other)),
         }
     }
 
-    pub(crate) async fn overview(&self) -> Result<Overview, CliError> {
-        self.overview_with_status(self.status()).await
+    pub(crate) async fn fetch_overview(&self) -> Result<ClusterOverview, CliError> {
+        self.fetch_overview_with_status(self.fetch_status()).await
     }
 
     /// Fetches the overview, but takes the cluster's status from the future `status`, so that a
     /// caller who already has the status doesn't fetch it twice.
-    pub(crate) async fn overview_with_status(
+    pub(crate) async fn fetch_overview_with_status(
         &self,
         status: impl Future<Output = Result<ClusterStatus, CliError>>,
-    ) -> Result<Overview, CliError> {
+    ) -> Result<ClusterOverview, CliError> {
         let (operators_part, jobs, volumes) = tokio::join!(
             self.fetch_operator_only_data(status),
-            query(&self.meta, Query::Jobs, LEADER_CALL_TIMEOUT),
-            self.admin(AdminCall::Volumes),
+            query_meta_leader(&self.meta_client, Query::Jobs, LEADER_CALL_TIMEOUT),
+            self.send_admin_call(AdminCall::Volumes),
         );
         let (mut cluster, users) = operators_part?;
         // Listing jobs and volumes needs all metadata shards. If a shard fails, an operator gets a
@@ -295,7 +306,7 @@ impl ClusterWatcher {
         let lists = jobs.and_then(|jobs| Ok((jobs?, volumes?)));
         let (mut jobs, mut volumes) = match (lists, &mut cluster) {
             (Ok((QueryReply::Jobs(jobs), AdminReply::Volumes(volumes))), _) => (jobs, volumes),
-            (Ok(other), _) => return Err(unexpected(&other)),
+            (Ok(other), _) => return Err(unexpected_reply_error(&other)),
             (Err(e), None) => return Err(e),
             (Err(e), Some(cluster)) => {
                 cluster.safety.add_warnings([format!("jobs and volumes are not shown: {e}")]);
@@ -304,20 +315,21 @@ impl ClusterWatcher {
         };
         jobs.reverse();
         volumes.sort_by_key(|volume| Reverse(volume.bytes));
-        Ok(Overview {
-            user: self.token.as_ref().map(|(user, _)| user.clone()),
+        Ok(ClusterOverview {
+            user: self.user_and_rights.as_ref().map(|(user, _)| user.clone()),
             cluster,
-            jobs: TruncatedList::of(&jobs, job_row),
+            jobs: TruncatedJsonList::from_items(&jobs, job_row),
             users: user_rows(users, &volumes),
-            volumes: TruncatedList::of(&volumes, volume_json),
+            volumes: TruncatedJsonList::from_items(&volumes, volume_json),
         })
     }
 }
 
 /// Returns the word for a data node's state. A joining node is shown as "spare" if the cluster
 /// already has enough active nodes.
-pub(crate) fn node_state(s: &ClusterStatus, node: &NodeInfo) -> String {
-    let is_active = |n: &&NodeInfo| n.state == NodeState::Active && n.medium() == Medium::Device;
+pub(crate) fn node_state_label(s: &ClusterStatus, node: &NodeInfo) -> String {
+    let is_active =
+        |n: &&NodeInfo| n.state == NodeState::Active && n.storage_medium() == StorageMedium::Device;
     let are_enough = s.map.nodes.iter().filter(is_active).count() >= s.desired_nodes as usize;
     match node.state {
         NodeState::Joining if are_enough => "spare".into(),

@@ -1,9 +1,9 @@
 //! Answers "is my data safe?" from the status, in one sentence.
 
-use super::{count, disk_loss, embedded_bucket_note};
-use crate::cluster::local::dead_controller_warning_in;
+use super::{disk_loss, embedded_s3_disk_loss_warning, format_count_with_noun};
+use crate::cluster::local::dead_controller_warning_for_dir;
 use ebb_cli::output;
-use ebb_controller::Layout;
+use ebb_controller::ClusterDir;
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
 use serde::Serialize;
@@ -14,11 +14,11 @@ const VOTER_SILENCE_WARNING_MS: u64 = 3_000;
 /// Maximum number of S3 errors that are shown, the newest first.
 const SHOWN_S3_ERRORS_MAX: usize = 3;
 /// Maximum age in milliseconds of an S3 error that is still shown.
-const S3_ERROR_AGE_MAX_MS: u64 = 3_600_000;
+const SHOWN_S3_ERROR_AGE_MS_MAX: u64 = 3_600_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub(crate) enum Level {
+pub(crate) enum DataSafetyLevel {
     /// S3 has everything.
     Safe,
     /// Some dirty data is still being flushed to S3, which is normal.
@@ -38,7 +38,7 @@ pub(crate) struct S3Error {
 
 #[derive(Debug, Serialize)]
 pub(crate) struct DataSafety {
-    pub(crate) level: Level,
+    pub(crate) level: DataSafetyLevel,
     pub(crate) headline: String,
     pub(crate) detail: String,
     /// A sentence that says which data would be lost if one server's disk failed now.
@@ -56,65 +56,74 @@ pub(crate) struct DataSafety {
 }
 
 /// Judges how safe the data is. Returns the severity, a headline, and a sentence of detail.
-fn verdict(s: &ClusterStatus, dirty_bytes: u64) -> (Level, String, String) {
+fn safety_level_headline_and_detail(
+    s: &ClusterStatus,
+    dirty_bytes: u64,
+) -> (DataSafetyLevel, String, String) {
     let changes = s.dirty_inodes.max(s.pending_keys);
-    let is_stuck = s.s3_failing || s.unstored.is_refused || !s.unstored.overdue.is_empty();
+    let is_stuck = s.s3_failing
+        || s.unstored.is_refused_by_s3
+        || !s.unstored.overdue_flush_warnings.is_empty();
     let cores = || s.nodes.iter().flat_map(|node| &node.cores);
     let verdict = |level, headline: &str, detail: &str| (level, headline.into(), detail.into());
     let is_set = |counter: &str| s.counters.iter().any(|(name, n)| name == counter && *n > 0);
     if s.lost_files > 0 || cores().any(|core| core.damaged_blocks > 0) {
-        verdict(Level::Danger, "Some data is lost", "The warnings say which, and what to do.")
+        verdict(
+            DataSafetyLevel::Danger,
+            "Some data is lost",
+            "The warnings say which, and what to do.",
+        )
     } else if is_set("bucket_lost") {
         let detail = "This cluster stores nothing any more.";
-        verdict(Level::Danger, "Another cluster has taken the bucket", detail)
+        verdict(DataSafetyLevel::Danger, "Another cluster has taken the bucket", detail)
     } else if is_set("shards_silent") {
         let detail = "It is not known whether S3 has their files.";
-        verdict(Level::Danger, "Some metadata shards don't answer", detail)
+        verdict(DataSafetyLevel::Danger, "Some metadata shards don't answer", detail)
     } else if let Some(outage) = s.cut_off.iter().find(|outage| !outage.waiting.is_empty()) {
         let headline = format!("Node {} is away, with data that S3 may lack", outage.node);
-        verdict(Level::Danger, &headline, "Its files wait until the node is back.")
+        verdict(DataSafetyLevel::Danger, &headline, "Its files wait until the node is back.")
     } else if is_stuck && changes > 0 {
         let detail = "They stay on the cluster's disks, and the cluster keeps trying.";
-        verdict(Level::Danger, "Your changes don't reach S3", detail)
+        verdict(DataSafetyLevel::Danger, "Your changes don't reach S3", detail)
     } else if is_stuck {
         let detail = "Cached files can be read. New writes wait on the cluster's disks.";
-        verdict(Level::Warning, "S3 fails, but it has all your data", detail)
+        verdict(DataSafetyLevel::Warning, "S3 fails, but it has all your data", detail)
     } else if changes > 0 {
         let are = if changes == 1 { "is on its" } else { "are on their" };
-        let headline = format!("{} {are} way to S3", count(changes, "change"));
+        let headline = format!("{} {are} way to S3", format_count_with_noun(changes, "change"));
         let detail = "Until then, synced data is on the nodes, and small new files are on the \
                       metadata servers.";
-        verdict(Level::Flushing, &headline, detail)
+        verdict(DataSafetyLevel::Flushing, &headline, detail)
     } else if s.jobs.jobs > 0 && dirty_bytes > 0 {
-        let bytes = output::bytes(dirty_bytes);
+        let bytes = output::format_bytes(dirty_bytes);
         let detail = format!("Apart from the files of jobs ({bytes}), which end with their job.");
-        verdict(Level::Safe, "Everything is in S3", &detail)
+        verdict(DataSafetyLevel::Safe, "Everything is in S3", &detail)
     } else if s.read_only {
-        verdict(Level::Safe, "Everything is in S3", "This cluster only reads the bucket.")
+        verdict(DataSafetyLevel::Safe, "Everything is in S3", "This cluster only reads the bucket.")
     } else {
-        verdict(Level::Safe, "Everything is in S3", "The nodes hold only copies.")
+        verdict(DataSafetyLevel::Safe, "Everything is in S3", "The nodes hold only copies.")
     }
 }
 
 impl DataSafety {
-    /// Adds warnings, and raises the severity to at least [`Level::Warning`] if there are any.
+    /// Adds warnings, and raises the severity to at least [`DataSafetyLevel::Warning`] if there are any.
     pub(crate) fn add_warnings(&mut self, warnings: impl IntoIterator<Item = String>) {
         for warning in warnings {
             self.warnings.push(warning);
-            self.level = self.level.max(Level::Warning);
+            self.level = self.level.max(DataSafetyLevel::Warning);
         }
     }
 
     /// Adds the facts that the leader doesn't know, if the cluster is the one on this machine:
     /// whether its controller runs, and whether the bucket is on its disk.
-    pub(crate) fn add_local_cluster_warnings(&mut self, layout: Option<&Layout>) {
-        self.add_warnings(layout.and_then(dead_controller_warning_in));
-        self.disk_loss += &embedded_bucket_note(layout);
+    pub(crate) fn add_local_cluster_warnings(&mut self, layout: Option<&ClusterDir>) {
+        self.add_warnings(layout.and_then(dead_controller_warning_for_dir));
+        self.disk_loss += &embedded_s3_disk_loss_warning(layout);
     }
 
-    pub(crate) fn of(s: &ClusterStatus, voters: &[VoterStatus]) -> Self {
+    pub(crate) fn from_status(s: &ClusterStatus, voters: &[VoterStatus]) -> Self {
         let dirty_bytes = s.nodes.iter().flat_map(|n| &n.cores).map(|c| c.dirty_bytes).sum();
-        let (level, headline, detail) = verdict(s, dirty_bytes);
+        let (level, headline, detail) = safety_level_headline_and_detail(s, dirty_bytes);
         let is_permanent = |text: &String| text.starts_with("the S3 server lacks");
         let (notes, mut warnings): (Vec<_>, Vec<_>) =
             s.warnings.iter().cloned().partition(is_permanent);
@@ -133,15 +142,15 @@ impl DataSafety {
             .filter_map(|(server, last)| {
                 last.clone().map(|(error, age_ms)| S3Error { server, error, age_ms })
             })
-            .filter(|error| error.age_ms < S3_ERROR_AGE_MAX_MS)
+            .filter(|error| error.age_ms < SHOWN_S3_ERROR_AGE_MS_MAX)
             .collect();
         s3_errors.sort_by_key(|error| error.age_ms);
         s3_errors.truncate(SHOWN_S3_ERRORS_MAX);
         Self {
-            level: if warnings.is_empty() { level } else { level.max(Level::Warning) },
+            level: if warnings.is_empty() { level } else { level.max(DataSafetyLevel::Warning) },
             headline,
             detail,
-            disk_loss: disk_loss(s, voters),
+            disk_loss: describe_disk_loss_risk(s, voters),
             dirty_bytes,
             dirty_inodes: s.dirty_inodes,
             dirty_oldest_ms: s.dirty_oldest_ms,

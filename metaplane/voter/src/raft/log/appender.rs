@@ -32,15 +32,16 @@ pub(super) struct Appender {
 #[derive(Debug)]
 struct AlignedBuffer {
     bytes: Vec<u8>,
-    start: usize,
+    aligned_start_offset: usize,
 }
 
 impl AlignedBuffer {
     /// Allocates an aligned buffer of `len` zero bytes.
     fn zeros(len: usize) -> Self {
         let bytes = vec![0; len + DIRECT_IO_BLOCK_BYTES];
-        let start = bytes.as_ptr().align_offset(DIRECT_IO_BLOCK_BYTES).min(DIRECT_IO_BLOCK_BYTES);
-        Self { bytes, start }
+        let aligned_start_offset =
+            bytes.as_ptr().align_offset(DIRECT_IO_BLOCK_BYTES).min(DIRECT_IO_BLOCK_BYTES);
+        Self { bytes, aligned_start_offset }
     }
 
     fn capacity(&self) -> usize {
@@ -48,19 +49,19 @@ impl AlignedBuffer {
     }
 
     fn get_mut(&mut self, len: usize) -> &mut [u8] {
-        &mut self.bytes[self.start..self.start + len]
+        &mut self.bytes[self.aligned_start_offset..self.aligned_start_offset + len]
     }
 }
 
 impl Appender {
     /// Opens a segment to append at `at`. All bytes from `at` on must be zeros.
     pub(super) fn open(disk: &dyn Disk, path: &Path, at: u64) -> io::Result<Self> {
-        let body_and_payload_bytes = (at % DIRECT_IO_BLOCK_BYTES as u64) as usize;
+        let partial_block_bytes = (at % DIRECT_IO_BLOCK_BYTES as u64) as usize;
         let mut buffer = AlignedBuffer::zeros(16 * DIRECT_IO_BLOCK_BYTES);
         let plain = disk.open(path, OpenMode::Write)?;
         plain.read_at(
-            &mut buffer.get_mut(body_and_payload_bytes)[..],
-            at - body_and_payload_bytes as u64,
+            &mut buffer.get_mut(partial_block_bytes)[..],
+            at - partial_block_bytes as u64,
         )?;
         let (file, direct) = match disk.open(path, OpenMode::Stable) {
             Ok(file) => (file, true),
@@ -83,20 +84,20 @@ impl Appender {
             self.end_offset += bytes.len() as u64;
             return Ok(());
         }
-        let body_and_payload_bytes = (self.end_offset % DIRECT_IO_BLOCK_BYTES as u64) as usize;
-        let end = body_and_payload_bytes + bytes.len();
+        let partial_block_bytes = (self.end_offset % DIRECT_IO_BLOCK_BYTES as u64) as usize;
+        let end = partial_block_bytes + bytes.len();
         let whole = end.next_multiple_of(DIRECT_IO_BLOCK_BYTES);
         if whole > self.buffer.capacity() {
             let mut larger = AlignedBuffer::zeros(whole.next_power_of_two());
             larger
-                .get_mut(body_and_payload_bytes)
-                .copy_from_slice(self.buffer.get_mut(body_and_payload_bytes));
+                .get_mut(partial_block_bytes)
+                .copy_from_slice(self.buffer.get_mut(partial_block_bytes));
             self.buffer = larger;
         }
         let blocks = self.buffer.get_mut(whole);
-        blocks[body_and_payload_bytes..end].copy_from_slice(bytes);
+        blocks[partial_block_bytes..end].copy_from_slice(bytes);
         blocks[end..].fill(0);
-        self.file.write_at(blocks, self.end_offset - body_and_payload_bytes as u64)?;
+        self.file.write_at(blocks, self.end_offset - partial_block_bytes as u64)?;
         let last = end / DIRECT_IO_BLOCK_BYTES * DIRECT_IO_BLOCK_BYTES;
         blocks.copy_within(last..end, 0);
         self.end_offset += bytes.len() as u64;

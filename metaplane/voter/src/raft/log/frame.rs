@@ -35,16 +35,16 @@ const FRAME_MAGIC: u32 = u32::from_le_bytes(*b"EBRF");
 
 /// The codes that identify the kind of a log operation on disk.
 mod kind {
-    pub(super) const BLANK: u8 = 1;
-    pub(super) const NORMAL: u8 = 2;
-    pub(super) const MEMBERSHIP: u8 = 3;
+    pub(super) const NO_OP_ENTRY: u8 = 1;
+    pub(super) const COMMANDS_ENTRY: u8 = 2;
+    pub(super) const MEMBERSHIP_ENTRY: u8 = 3;
     pub(super) const TRUNCATE: u8 = 4;
     pub(super) const PURGE: u8 = 5;
 }
 
 /// One operation on the Raft log, as recorded in a segment file.
 #[derive(Clone, Debug)]
-pub(super) enum Op {
+pub(super) enum LogOp {
     /// Appends an entry.
     Append(Entry),
     /// Drops the log entries after the given entry. With `None`, drops all entries.
@@ -56,7 +56,7 @@ pub(super) enum Op {
 /// The error for bytes in the Raft log that are damaged or malformed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{0}")]
-pub(super) struct BadBytes(pub(super) String);
+pub(super) struct LogDecodeError(pub(super) String);
 
 fn u32_at(b: &[u8], at: usize) -> u32 {
     u32::from_le_bytes([b[at], b[at + 1], b[at + 2], b[at + 3]])
@@ -77,8 +77,8 @@ fn log_id_fields(id: Option<&LogId>) -> [u64; 3] {
 /// The header at the start of each segment file of the Raft log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct SegmentHeader {
-    pub(super) number: u64,
-    pub(super) first_sequence: u64,
+    pub(super) segment_number: u64,
+    pub(super) first_frame_sequence: u64,
     pub(super) last_purged: Option<LogId>,
 }
 
@@ -86,8 +86,8 @@ impl SegmentHeader {
     pub(super) fn encode(&self) -> [u8; SEGMENT_HEADER_BYTES] {
         let mut b = [0u8; SEGMENT_HEADER_BYTES];
         b[0..8].copy_from_slice(SEGMENT_MAGIC);
-        b[8..16].copy_from_slice(&self.number.to_le_bytes());
-        b[16..24].copy_from_slice(&self.first_sequence.to_le_bytes());
+        b[8..16].copy_from_slice(&self.segment_number.to_le_bytes());
+        b[16..24].copy_from_slice(&self.first_frame_sequence.to_le_bytes());
         for (i, v) in log_id_fields(self.last_purged.as_ref()).into_iter().enumerate() {
             b[24 + i * 8..32 + i * 8].copy_from_slice(&v.to_le_bytes());
         }
@@ -96,21 +96,21 @@ impl SegmentHeader {
         b
     }
 
-    pub(super) fn decode(b: &[u8]) -> Result<Self, BadBytes> {
+    pub(super) fn decode(b: &[u8]) -> Result<Self, LogDecodeError> {
         if b.len() < SEGMENT_HEADER_BYTES {
-            return Err(BadBytes(format!("a segment header of {} bytes", b.len())));
+            return Err(LogDecodeError(format!("a segment header of {} bytes", b.len())));
         }
         if &b[0..8] != SEGMENT_MAGIC {
             let other = b.starts_with(&SEGMENT_MAGIC[..7]);
             let what = if other { "a log of another version of ebb" } else { "not a log segment" };
-            return Err(BadBytes(what.into()));
+            return Err(LogDecodeError(what.into()));
         }
         if u32_at(b, 60) != crc32c(&b[0..60]) {
-            return Err(BadBytes("segment header checksum mismatch".into()));
+            return Err(LogDecodeError("segment header checksum mismatch".into()));
         }
         Ok(Self {
-            number: u64_at(b, 8),
-            first_sequence: u64_at(b, 16),
+            segment_number: u64_at(b, 8),
+            first_frame_sequence: u64_at(b, 16),
             last_purged: log_id(u64_at(b, 24), u64_at(b, 32), u64_at(b, 40)),
         })
     }
@@ -118,32 +118,32 @@ impl SegmentHeader {
 
 /// The position and length of one encoded log operation within a frame's payload.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct OpSpan {
+pub(super) struct EncodedOpSpan {
     /// Offset of the operation's header.
-    pub(super) offset: usize,
+    pub(super) offset_in_frame_payload: usize,
     /// The operation's length in bytes: its header and its data.
-    pub(super) bytes: usize,
+    pub(super) length_bytes: usize,
 }
 
 /// Encodes a log operation, appends it to the frame payload `into`, and returns its position there.
-pub(super) fn encode_op(op: &Op, into: &mut Vec<u8>) -> OpSpan {
+pub(super) fn encode_op(op: &LogOp, into: &mut Vec<u8>) -> EncodedOpSpan {
     let membership;
     let (kind, id, data): (u8, [u64; 3], &[u8]) = match op {
-        Op::Append(entry) => {
+        LogOp::Append(entry) => {
             let id = log_id_fields(Some(&entry.log_id));
             match &entry.payload {
-                EntryPayload::Blank => (kind::BLANK, id, &[]),
-                EntryPayload::Normal(proposal) => (kind::NORMAL, id, proposal.encoded()),
+                EntryPayload::Blank => (kind::NO_OP_ENTRY, id, &[]),
+                EntryPayload::Normal(proposal) => (kind::COMMANDS_ENTRY, id, proposal.encoded()),
                 EntryPayload::Membership(m) => {
                     membership = serde_json::to_vec(m).expect("serialising to memory cannot fail");
-                    (kind::MEMBERSHIP, id, &membership)
+                    (kind::MEMBERSHIP_ENTRY, id, &membership)
                 }
             }
         }
-        Op::Truncate(id) => (kind::TRUNCATE, log_id_fields(id.as_ref()), &[]),
-        Op::Purge(id) => (kind::PURGE, log_id_fields(Some(id)), &[]),
+        LogOp::Truncate(id) => (kind::TRUNCATE, log_id_fields(id.as_ref()), &[]),
+        LogOp::Purge(id) => (kind::PURGE, log_id_fields(Some(id)), &[]),
     };
-    let offset = into.len();
+    let offset_in_frame_payload = into.len();
     into.extend_from_slice(&[kind, 0, 0, 0]);
     let bytes = u32::try_from(data.len()).expect("entries are bounded by the body limit");
     into.extend_from_slice(&bytes.to_le_bytes());
@@ -153,44 +153,48 @@ pub(super) fn encode_op(op: &Op, into: &mut Vec<u8>) -> OpSpan {
         into.extend_from_slice(&v.to_le_bytes());
     }
     into.extend_from_slice(data);
-    OpSpan { offset, bytes: OP_HEADER_BYTES + data.len() }
+    EncodedOpSpan { offset_in_frame_payload, length_bytes: OP_HEADER_BYTES + data.len() }
 }
 
 /// Reads one operation at the start of `b`. Also returns its length in bytes.
-pub(super) fn decode_op(b: &[u8]) -> Result<(Op, usize), BadBytes> {
+pub(super) fn decode_op(b: &[u8]) -> Result<(LogOp, usize), LogDecodeError> {
     if b.len() < OP_HEADER_BYTES {
-        return Err(BadBytes("a short operation".into()));
+        return Err(LogDecodeError("a short operation".into()));
     }
     let bytes = u32_at(b, 4) as usize;
     let end = OP_HEADER_BYTES + bytes;
-    let data = b.get(OP_HEADER_BYTES..end).ok_or_else(|| BadBytes("a short operation".into()))?;
+    let data =
+        b.get(OP_HEADER_BYTES..end).ok_or_else(|| LogDecodeError("a short operation".into()))?;
     if crc32c(data) != u32_at(b, 8) {
-        return Err(BadBytes("operation checksum mismatch".into()));
+        return Err(LogDecodeError("operation checksum mismatch".into()));
     }
     let id = log_id(u64_at(b, 16), u64_at(b, 24), u64_at(b, 32));
-    let named = |id: Option<LogId>| id.ok_or_else(|| BadBytes("an entry without a log id".into()));
+    let named =
+        |id: Option<LogId>| id.ok_or_else(|| LogDecodeError("an entry without a log id".into()));
     let op = match b[0] {
-        kind::BLANK => Op::Append(Entry { log_id: named(id)?, payload: EntryPayload::Blank }),
-        kind::NORMAL => {
+        kind::NO_OP_ENTRY => {
+            LogOp::Append(Entry { log_id: named(id)?, payload: EntryPayload::Blank })
+        }
+        kind::COMMANDS_ENTRY => {
             let proposal = Proposal::decode(Bytes::copy_from_slice(data))
-                .map_err(|e| BadBytes(e.to_string()))?;
-            Op::Append(Entry { log_id: named(id)?, payload: EntryPayload::Normal(proposal) })
+                .map_err(|e| LogDecodeError(e.to_string()))?;
+            LogOp::Append(Entry { log_id: named(id)?, payload: EntryPayload::Normal(proposal) })
         }
-        kind::MEMBERSHIP => {
+        kind::MEMBERSHIP_ENTRY => {
             let m: Membership =
-                serde_json::from_slice(data).map_err(|e| BadBytes(e.to_string()))?;
-            Op::Append(Entry { log_id: named(id)?, payload: EntryPayload::Membership(m) })
+                serde_json::from_slice(data).map_err(|e| LogDecodeError(e.to_string()))?;
+            LogOp::Append(Entry { log_id: named(id)?, payload: EntryPayload::Membership(m) })
         }
-        kind::TRUNCATE => Op::Truncate(id),
-        kind::PURGE => Op::Purge(named(id)?),
-        other => return Err(BadBytes(format!("unknown operation {other}"))),
+        kind::TRUNCATE => LogOp::Truncate(id),
+        kind::PURGE => LogOp::Purge(named(id)?),
+        other => return Err(LogDecodeError(format!("unknown operation {other}"))),
     };
     Ok((op, end))
 }
 
 /// Builds a log frame, the unit of one disk write: a checksummed header, the payload, and padding.
 pub(super) fn encode_frame(segment: u64, sequence: u64, ops: u32, payload: &[u8]) -> Vec<u8> {
-    let bytes = frame_bytes(payload.len());
+    let bytes = frame_bytes_for_payload_len(payload.len());
     let mut b = Vec::with_capacity(bytes);
     b.extend_from_slice(&FRAME_MAGIC.to_le_bytes());
     b.extend_from_slice(&[0; 4]);
@@ -207,18 +211,18 @@ pub(super) fn encode_frame(segment: u64, sequence: u64, ops: u32, payload: &[u8]
 }
 
 /// Bytes of a frame with a payload of this length.
-pub(super) fn frame_bytes(payload: usize) -> usize {
+pub(super) fn frame_bytes_for_payload_len(payload: usize) -> usize {
     (FRAME_HEADER_BYTES + payload).next_multiple_of(8)
 }
 
 /// A valid frame (the unit of one disk write) that was read from a segment file of the Raft log.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Frame<'a> {
-    pub(super) sequence: u64,
-    pub(super) ops: u32,
+    pub(super) frame_sequence: u64,
+    pub(super) op_count: u32,
     pub(super) payload: &'a [u8],
     /// Bytes of the whole frame.
-    pub(super) bytes: usize,
+    pub(super) total_length_bytes: usize,
 }
 
 /// Decodes the log frame at the start of `b`. Returns `None` unless there is a complete frame with
@@ -231,13 +235,18 @@ pub(super) fn decode_frame(segment: u64, b: &[u8]) -> Option<Frame<'_>> {
     if length > FRAME_PAYLOAD_BYTES_MAX {
         return None;
     }
-    let bytes = frame_bytes(length as usize);
+    let bytes = frame_bytes_for_payload_len(length as usize);
     let whole = b.get(..bytes)?;
     if crc32c(&whole[8..]) != u32_at(b, 4) {
         return None;
     }
     let payload = &whole[FRAME_HEADER_BYTES..FRAME_HEADER_BYTES + length as usize];
-    Some(Frame { sequence: u64_at(b, 8), ops: u32_at(b, 20), payload, bytes })
+    Some(Frame {
+        frame_sequence: u64_at(b, 8),
+        op_count: u32_at(b, 20),
+        payload,
+        total_length_bytes: bytes,
+    })
 }
 
 #[cfg(test)]
@@ -248,11 +257,14 @@ mod tests {
     fn a_frame_with_any_flipped_bit_is_not_a_frame() {
         let mut payload = Vec::new();
         let id = LogId::new(LeaderId { term: 3, node_id: 1 }, 7);
-        encode_op(&Op::Append(Entry { log_id: id, payload: EntryPayload::Blank }), &mut payload);
-        encode_op(&Op::Purge(id), &mut payload);
+        encode_op(&LogOp::Append(Entry { log_id: id, payload: EntryPayload::Blank }), &mut payload);
+        encode_op(&LogOp::Purge(id), &mut payload);
         let good = encode_frame(5, 9, 2, &payload);
         let frame = decode_frame(5, &good).expect("own bytes");
-        assert_eq!((frame.sequence, frame.ops, frame.bytes), (9, 2, good.len()));
+        assert_eq!(
+            (frame.frame_sequence, frame.op_count, frame.total_length_bytes),
+            (9, 2, good.len())
+        );
         assert!(decode_frame(6, &good).is_none(), "another segment's frame");
         for bit in 0..good.len() * 8 {
             let mut bad = good.clone();
@@ -264,7 +276,8 @@ mod tests {
     #[test]
     fn segment_headers_round_trip() {
         for purged in [None, Some(LogId::new(LeaderId { term: 1, node_id: 2 }, 0))] {
-            let h = SegmentHeader { number: 4, first_sequence: 11, last_purged: purged };
+            let h =
+                SegmentHeader { segment_number: 4, first_frame_sequence: 11, last_purged: purged };
             assert_eq!(SegmentHeader::decode(&h.encode()), Ok(h));
         }
     }

@@ -5,12 +5,12 @@
 use super::super::pieces::MessageReassembler;
 use super::super::{Entry, LeaderId, LogId, Membership, Proposal, wire};
 use super::frame::{
-    OP_HEADER_BYTES, Op, SEGMENT_HEADER_BYTES, SegmentHeader, decode_frame, decode_op,
+    LogOp, OP_HEADER_BYTES, SEGMENT_HEADER_BYTES, SegmentHeader, decode_frame, decode_op,
     encode_frame, encode_op,
 };
 use ebb_dataplane_protocol::crc32c;
 use ebb_dataplane_protocol::hostile::Decoder;
-use ebb_metaplane_protocol::{Command, LogEntry, Time};
+use ebb_metaplane_protocol::{Command, LogEntry, UnixNanos};
 use openraft::EntryPayload;
 
 fn put(b: &mut [u8], at: usize, crc: u32) {
@@ -32,11 +32,11 @@ pub fn segment(bytes: &[u8]) {
 /// A frame: these bytes as a frame, as the payload of a frame, and as operations.
 pub fn frame(bytes: &[u8]) {
     if let Some(f) = decode_frame(5, bytes) {
-        assert!(f.bytes <= bytes.len() && f.payload.len() < f.bytes);
+        assert!(f.total_length_bytes <= bytes.len() && f.payload.len() < f.total_length_bytes);
     }
     let wrapped = encode_frame(5, 9, 2, bytes);
     let found = decode_frame(5, &wrapped).expect("its own bytes");
-    assert_eq!((found.payload, found.bytes), (bytes, wrapped.len()));
+    assert_eq!((found.payload, found.total_length_bytes), (bytes, wrapped.len()));
     operations(bytes);
 }
 
@@ -69,7 +69,7 @@ pub fn message(bytes: &[u8]) {
             assert!(entries.len() * OP_HEADER_BYTES <= bytes.len(), "each took its bytes");
         }
         Ok((wire::Message::Piece(piece), rest)) => {
-            let whole = MessageReassembler::default().add(piece, rest).ok().flatten();
+            let whole = MessageReassembler::default().add_fragment(piece, rest).ok().flatten();
             assert!(whole.is_none_or(|whole| whole == rest), "a message has only its own bytes");
         }
         _ => {}
@@ -82,7 +82,8 @@ fn id(index: u64) -> LogId {
 
 fn operations_of() -> Vec<u8> {
     let commands = vec![Command::KeyBegin(vec![("a/b".into(), 1)])];
-    let normal = EntryPayload::Normal(Proposal::new(LogEntry { now: Time(4), commands }));
+    let normal =
+        EntryPayload::Normal(Proposal::new(LogEntry { leader_time: UnixNanos(4), commands }));
     let nodes = std::collections::BTreeMap::from([(
         1,
         crate::raft::VoterNode { addr: "h:1".into(), store: "5".into() },
@@ -91,11 +92,11 @@ fn operations_of() -> Vec<u8> {
     let membership = Membership::new(voters, nodes).expect("one voter with its address");
     let mut payload = Vec::new();
     for op in [
-        Op::Append(Entry { log_id: id(6), payload: EntryPayload::Blank }),
-        Op::Append(Entry { log_id: id(7), payload: normal }),
-        Op::Append(Entry { log_id: id(8), payload: EntryPayload::Membership(membership) }),
-        Op::Truncate(Some(id(7))),
-        Op::Purge(id(6)),
+        LogOp::Append(Entry { log_id: id(6), payload: EntryPayload::Blank }),
+        LogOp::Append(Entry { log_id: id(7), payload: normal }),
+        LogOp::Append(Entry { log_id: id(8), payload: EntryPayload::Membership(membership) }),
+        LogOp::Truncate(Some(id(7))),
+        LogOp::Purge(id(6)),
     ] {
         encode_op(&op, &mut payload);
     }
@@ -105,7 +106,9 @@ fn operations_of() -> Vec<u8> {
 fn segments() -> Vec<Vec<u8>> {
     [None, Some(id(0))]
         .map(|purged| {
-            SegmentHeader { number: 4, first_sequence: 11, last_purged: purged }.encode().to_vec()
+            SegmentHeader { segment_number: 4, first_frame_sequence: 11, last_purged: purged }
+                .encode()
+                .to_vec()
         })
         .into()
 }
@@ -116,7 +119,7 @@ fn frames() -> Vec<Vec<u8>> {
 fn messages() -> Vec<Vec<u8>> {
     let vote = super::super::Vote::new(3, 1);
     let append = wire::Message::Append { vote, previous: Some(id(5)), commit: None, entries: 3 };
-    let piece = wire::Message::Piece(wire::Piece { crc: 7, offset: 0, total: 9 });
+    let piece = wire::Message::Piece(wire::MessageFragmentHeader { crc: 7, offset: 0, total: 9 });
     vec![wire::encode(&append, &operations_of()), wire::encode(&piece, b"piece")]
 }
 

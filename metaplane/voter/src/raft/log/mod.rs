@@ -25,11 +25,11 @@ mod vote;
 mod writer;
 
 use super::disk::{self, Disk};
-use super::write_gate::WriteGate;
+use super::write_gate::SlowDiskThrottle;
 use super::{Entry, LogId, TypeConfig, Vote};
 use futures::{Stream, TryStreamExt, stream};
 pub(super) use index::entry_bytes;
-use index::{FoundEntry, Index};
+use index::{EntryOrLocation, RaftLogIndex};
 use openraft::storage::{IOFlushed, LogState, RaftLogStorage};
 use openraft::{OptionalSend, RaftLogReader};
 use std::fmt::Debug;
@@ -41,17 +41,17 @@ use std::sync::mpsc::{Sender, channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 use tokio::sync::{oneshot, watch};
-use writer::{Job, SyncStats, Writer};
+use writer::{LogWriter, LogWriterJob, SyncStats};
 
 /// Encodes an entry as in the log, and appends its bytes.
 pub(super) fn encode_entry(entry: &Entry, into: &mut Vec<u8>) {
-    frame::encode_op(&frame::Op::Append(entry.clone()), into);
+    frame::encode_op(&frame::LogOp::Append(entry.clone()), into);
 }
 
 /// Reads an entry at the start of `bytes`. Also returns its length in bytes.
 pub(super) fn decode_entry(bytes: &[u8]) -> Result<(Entry, usize), String> {
     match frame::decode_op(bytes) {
-        Ok((frame::Op::Append(entry), taken)) => Ok((entry, taken)),
+        Ok((frame::LogOp::Append(entry), taken)) => Ok((entry, taken)),
         Ok(_) => Err("not an entry".to_owned()),
         Err(e) => Err(e.to_string()),
     }
@@ -68,12 +68,16 @@ pub struct LogOptions {
     /// The number of client requests in progress in this process. While there is only one, the
     /// appending task writes to disk itself, because handing over to the writer thread takes as
     /// long as a write to a fast device. With `None`, the writer thread always writes.
-    pub requests_in_progress: Option<Arc<AtomicUsize>>,
+    pub client_requests_in_progress: Option<Arc<AtomicUsize>>,
 }
 
 impl Default for LogOptions {
     fn default() -> Self {
-        Self { segment_bytes: 16 << 20, cache_bytes_max: 32 << 20, requests_in_progress: None }
+        Self {
+            segment_bytes: 16 << 20,
+            cache_bytes_max: 32 << 20,
+            client_requests_in_progress: None,
+        }
     }
 }
 
@@ -86,7 +90,7 @@ fn writer_ended_error() -> io::Error {
 const LOG_READ_BYTES_SOFT_MAX: u64 = 1 << 20;
 
 /// Converts a range of log indexes to its inclusive start and exclusive end.
-fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
+fn to_half_open_range(range: &impl RangeBounds<u64>) -> (u64, u64) {
     let start = match range.start_bound() {
         Bound::Included(&i) => i,
         Bound::Excluded(&i) => i.saturating_add(1),
@@ -103,14 +107,14 @@ fn bounds(range: &impl RangeBounds<u64>) -> (u64, u64) {
 /// The sending end of the log writer's job queue. The writer is a thread, or an async task in
 /// simulations.
 #[derive(Clone)]
-enum JobSender {
-    Thread(Sender<Job>),
-    Task(UnboundedSender<Job>),
+enum LogWriterJobSender {
+    Thread(Sender<LogWriterJob>),
+    Task(UnboundedSender<LogWriterJob>),
 }
 
-impl JobSender {
+impl LogWriterJobSender {
     /// Queues a job for the log writer. Returns `false` if the writer has ended.
-    fn send(&self, job: Job) -> bool {
+    fn send(&self, job: LogWriterJob) -> bool {
         match self {
             Self::Thread(jobs) => jobs.send(job).is_ok(),
             Self::Task(jobs) => jobs.send(job).is_ok(),
@@ -123,7 +127,7 @@ impl JobSender {
 pub(crate) struct LogSize {
     /// Bytes on disk, without frame headers.
     pub(crate) bytes: u64,
-    pub(crate) entries: u64,
+    pub(crate) entry_count: u64,
 }
 
 /// The Raft log's storage, as openraft uses it. Clones share the same log.
@@ -131,15 +135,15 @@ pub(crate) struct LogSize {
 pub struct LogStore {
     disk: Arc<dyn Disk>,
     dir: PathBuf,
-    index: Arc<Mutex<Index>>,
+    index: Arc<Mutex<RaftLogIndex>>,
     vote: Arc<Mutex<Option<Vote>>>,
-    jobs: JobSender,
-    writer: Arc<Mutex<Writer>>,
+    jobs: LogWriterJobSender,
+    writer: Arc<Mutex<LogWriter>>,
     /// The number of jobs that were sent to the log's writer thread and aren't finished.
     unfinished_jobs: Arc<AtomicUsize>,
-    requests_in_progress: Option<Arc<AtomicUsize>>,
-    gate: WriteGate,
-    syncs: Arc<SyncStats>,
+    client_requests_in_progress: Option<Arc<AtomicUsize>>,
+    slow_disk_throttle: SlowDiskThrottle,
+    sync_stats: Arc<SyncStats>,
     /// The first log index that is kept. Earlier entries are purged, or will be as soon as Raft no
     /// longer uses them.
     first_kept_index: watch::Sender<u64>,
@@ -149,34 +153,37 @@ impl LogStore {
     /// Opens the log of a directory, or starts one. Blocks on disk.
     pub fn open(disk: &Arc<dyn Disk>, dir: &Path, options: LogOptions) -> io::Result<Self> {
         disk.create_dirs(dir)?;
-        let mut index = Index::new(options.cache_bytes_max);
+        let mut index = RaftLogIndex::new(options.cache_bytes_max);
         let tail = match recovery::recover(&**disk, dir, &mut index)? {
             Some(tail) => tail,
             None => {
-                let header =
-                    frame::SegmentHeader { number: 1, first_sequence: 1, last_purged: None };
+                let header = frame::SegmentHeader {
+                    segment_number: 1,
+                    first_frame_sequence: 1,
+                    last_purged: None,
+                };
                 recovery::LogTail {
                     file: segment::create(&**disk, dir, &header, options.segment_bytes)?,
-                    segment_number: header.number,
-                    next_frame_sequence: header.first_sequence,
-                    older_segments: Vec::new(),
+                    segment_number: header.segment_number,
+                    next_frame_sequence: header.first_frame_sequence,
+                    older_segments_with_last_index: Vec::new(),
                     last_index: 0,
                 }
             }
         };
         let vote = vote::load(&**disk, dir)?;
         let index = Arc::new(Mutex::new(index));
-        let gate = WriteGate::default();
+        let gate = SlowDiskThrottle::default();
         let syncs = Arc::new(SyncStats::new());
-        let writer = Writer {
-            syncs: Arc::clone(&syncs),
+        let writer = LogWriter {
+            sync_stats: Arc::clone(&syncs),
             disk: Arc::clone(disk),
             dir: dir.to_owned(),
-            gate: gate.clone(),
+            slow_disk_throttle: gate.clone(),
             segment_bytes: options.segment_bytes,
             tail,
             index: Arc::clone(&index),
-            spare_segment_thread: None,
+            segment_preallocation_thread: None,
             fatal_error: None,
         };
         let writer = Arc::new(Mutex::new(writer));
@@ -184,18 +191,19 @@ impl LogStore {
         let (own, count) = (Arc::clone(&writer), Arc::clone(&outstanding));
         let jobs = if disk.simulated_latency().is_some() {
             let (jobs, queue) = unbounded_channel();
-            tokio::spawn(writer::run_simulated(own, count, queue));
-            JobSender::Task(jobs)
+            tokio::spawn(writer::run_writer_task_on_simulated_disk(own, count, queue));
+            LogWriterJobSender::Task(jobs)
         } else {
             let (jobs, queue) = channel();
             std::thread::Builder::new()
                 .name("raft-log".into())
-                .spawn(move || writer::run(&own, &count, &queue))?;
-            JobSender::Thread(jobs)
+                .spawn(move || writer::run_writer_thread(&own, &count, &queue))?;
+            LogWriterJobSender::Thread(jobs)
         };
         let vote = Arc::new(Mutex::new(vote));
         let dir = dir.to_owned();
-        let (disk, requests_in_progress) = (Arc::clone(disk), options.requests_in_progress);
+        let (disk, client_requests_in_progress) =
+            (Arc::clone(disk), options.client_requests_in_progress);
         let first_kept_index = watch::Sender::new(0);
         Ok(Self {
             disk,
@@ -205,60 +213,60 @@ impl LogStore {
             jobs,
             writer,
             unfinished_jobs: outstanding,
-            requests_in_progress,
-            gate,
-            syncs,
+            client_requests_in_progress,
+            slow_disk_throttle: gate,
+            sync_stats: syncs,
             first_kept_index,
         })
     }
 
     /// The number of the log's syncs, and their summed time in ms.
     pub fn sync_count_and_total_ms(&self) -> (u64, u64) {
-        self.syncs.with(|times, _| (times.count, times.total_ms))
+        self.sync_stats.with_locked_sync_times(|times, _| (times.count, times.total_ms))
     }
 
     /// The duration of recent syncs, in ms.
-    pub fn recent_sync_ms(&self) -> u64 {
-        self.syncs.with(|times, now_ms| times.recent_ms(now_ms))
+    pub fn recent_sync_latency_ms(&self) -> u64 {
+        self.sync_stats.with_locked_sync_times(|times, now_ms| times.recent_sync_latency_ms(now_ms))
     }
 
-    fn index(&self) -> MutexGuard<'_, Index> {
+    fn index(&self) -> MutexGuard<'_, RaftLogIndex> {
         self.index.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn send(&self, job: Job) -> io::Result<()> {
+    fn send_to_writer(&self, job: LogWriterJob) -> io::Result<()> {
         self.unfinished_jobs.fetch_add(1, Ordering::AcqRel);
         if self.jobs.send(job) { Ok(()) } else { Err(writer_ended_error()) }
     }
 
-    async fn send_and_wait(
+    async fn run_writer_job_and_wait(
         &self,
-        job: impl FnOnce(oneshot::Sender<io::Result<()>>) -> Job,
+        job: impl FnOnce(oneshot::Sender<io::Result<()>>) -> LogWriterJob,
     ) -> io::Result<()> {
         let (done, stable) = oneshot::channel();
-        self.send(job(done))?;
+        self.send_to_writer(job(done))?;
         stable.await.map_err(|_| writer_ended_error())?
     }
 
     /// Returns the gate that limits a slow disk to one log entry in flight. The log's writer opens
     /// the gate after each write.
-    pub(crate) fn gate(&self) -> WriteGate {
-        self.gate.clone()
+    pub(crate) fn slow_disk_throttle(&self) -> SlowDiskThrottle {
+        self.slow_disk_throttle.clone()
     }
 
     /// Waits until everything appended before is stable.
     pub async fn flush(&self) -> io::Result<()> {
-        self.send_and_wait(|done| Job::Barrier { done }).await
+        self.run_writer_job_and_wait(|done| LogWriterJob::Barrier { done }).await
     }
 
     /// Returns the id of the last log entry, or of the last purged entry if the log is empty.
-    pub fn last(&self) -> Option<LogId> {
-        self.index().last()
+    pub fn last_log_id(&self) -> Option<LogId> {
+        self.index().last_log_id()
     }
 
     /// The bytes of all entries since the log was opened, including purged ones.
-    pub fn appended_bytes(&self) -> u64 {
-        self.index().appended_bytes()
+    pub fn bytes_appended_since_open(&self) -> u64 {
+        self.index().bytes_appended_since_open()
     }
 
     /// Returns the total bytes and the number of the log's entries with an index in `[start, end)`.
@@ -268,8 +276,8 @@ impl LogStore {
 
     /// Returns the first log index of the longest suffix of the log that has at most `most` bytes
     /// and entries.
-    pub(crate) fn start_of_newest(&self, most: LogSize) -> u64 {
-        self.index().start_of_newest(most)
+    pub(crate) fn first_index_of_newest_entries(&self, size_max: LogSize) -> u64 {
+        self.index().first_index_of_newest_entries(size_max)
     }
 
     /// Records that Raft was told to purge the entries before an index.
@@ -296,17 +304,17 @@ impl LogStore {
 
     /// Ends the log's threads. No thread uses its files after this returns.
     pub async fn close(&self) -> io::Result<()> {
-        self.send_and_wait(|done| Job::Close { done }).await
+        self.run_writer_job_and_wait(|done| LogWriterJob::Close { done }).await
     }
 
     /// Returns the entries that `found` describes, and reads from disk those that aren't cached.
     /// That read blocks.
-    fn load(&self, found: Vec<FoundEntry>) -> io::Result<Vec<Entry>> {
+    fn load_entries(&self, found: Vec<EntryOrLocation>) -> io::Result<Vec<Entry>> {
         found
             .into_iter()
             .map(|f| match f {
-                FoundEntry::Cached(entry) => Ok(entry),
-                FoundEntry::OnDisk(id, location) => {
+                EntryOrLocation::Cached(entry) => Ok(entry),
+                EntryOrLocation::OnDisk(id, location) => {
                     recovery::read_entry(&*self.disk, &self.dir, &location, &id)
                 }
             })
@@ -315,20 +323,21 @@ impl LogStore {
 
     /// Reads the first entries of `[start, end)`, up to [`LOG_READ_BYTES_SOFT_MAX`]. Returns none
     /// if the log doesn't have `start`.
-    async fn read_limited(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
-        let is_purged = |index: &Index| index.last_purged().is_some_and(|p| p.index >= start);
+    async fn read_entries_up_to_byte_limit(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
+        let is_purged =
+            |index: &RaftLogIndex| index.last_purged().is_some_and(|p| p.index >= start);
         let found = match self.index() {
             index if is_purged(&index) => Vec::new(),
             index => index.range(
                 start,
-                end.min(index.end_index_within_bytes(start, LOG_READ_BYTES_SOFT_MAX)),
+                end.min(index.end_log_index_for_byte_limit(start, LOG_READ_BYTES_SOFT_MAX)),
             ),
         };
-        if found.iter().all(|f| matches!(f, FoundEntry::Cached(_))) {
-            return self.load(found);
+        if found.iter().all(|f| matches!(f, EntryOrLocation::Cached(_))) {
+            return self.load_entries(found);
         }
         let log = self.clone();
-        match disk::run_blocking(&*self.disk, move || log.load(found)).await? {
+        match disk::run_blocking(&*self.disk, move || log.load_entries(found)).await? {
             // The read failed because the entries were purged meanwhile, which is no error. That
             // can happen to a replication task of an ended leadership, for which no purge waits.
             Err(_) if is_purged(&self.index()) => Ok(Vec::new()),
@@ -342,9 +351,9 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RB,
     ) -> Result<Vec<Entry>, io::Error> {
-        let (start, end) = bounds(&range);
+        let (start, end) = to_half_open_range(&range);
         let found = self.index().range(start, end);
-        self.load(found)
+        self.load_entries(found)
     }
 
     /// Streams the entries that the state machine must apply. After a restart, or on a follower
@@ -354,10 +363,14 @@ impl RaftLogReader<TypeConfig> for LogStore {
         &mut self,
         range: RB,
     ) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend {
-        let (log, (start, end)) = (&*self, bounds(&range));
+        let (log, (start, end)) = (&*self, to_half_open_range(&range));
         let start = start.max(log.index().last_purged().map_or(0, |p| p.index + 1));
         let parts = stream::try_unfold(start, move |next| async move {
-            let entries = if next < end { log.read_limited(next, end).await? } else { Vec::new() };
+            let entries = if next < end {
+                log.read_entries_up_to_byte_limit(next, end).await?
+            } else {
+                Vec::new()
+            };
             let next = entries.last().map(|last| last.log_id.index + 1);
             let part = stream::iter(entries.into_iter().map(Ok::<_, io::Error>));
             Ok::<_, io::Error>(next.map(|next| (part, next)))
@@ -374,7 +387,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         start: u64,
         end: u64,
     ) -> Result<Vec<Entry>, io::Error> {
-        self.read_limited(start, end).await
+        self.read_entries_up_to_byte_limit(start, end).await
     }
 }
 
@@ -383,7 +396,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
         let index = self.index();
-        Ok(LogState { last_purged_log_id: index.last_purged(), last_log_id: index.last() })
+        Ok(LogState { last_purged_log_id: index.last_purged(), last_log_id: index.last_log_id() })
     }
 
     async fn get_log_reader(&mut self) -> Self::LogReader {
@@ -392,7 +405,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let vote = *vote;
-        self.send_and_wait(|done| Job::Vote { vote, done }).await?;
+        self.run_writer_job_and_wait(|done| LogWriterJob::Vote { vote, done }).await?;
         *self.vote.lock().unwrap_or_else(PoisonError::into_inner) = Some(vote);
         Ok(())
     }
@@ -411,9 +424,9 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         {
             let mut index = self.index();
             for entry in entries {
-                let op = frame::Op::Append(entry);
+                let op = frame::LogOp::Append(entry);
                 let span = frame::encode_op(&op, &mut payload);
-                if let frame::Op::Append(entry) = op {
+                if let frame::LogOp::Append(entry) = op {
                     spans.push((entry.log_id, span));
                     index
                         .append(entry, None)
@@ -421,32 +434,38 @@ impl RaftLogStorage<TypeConfig> for LogStore {
                 }
             }
         }
-        let job = Job::Append { payload, entries: spans, flushed };
+        let job = LogWriterJob::Append { payload, entries: spans, flushed };
         // This task writes the entry itself, instead of the writer thread, only if exactly one
         // request is in progress and the disk is fast. With more requests, the blocking write would
         // delay the others. With none, the append comes from the leader's own loops (a flush, a
         // delete), which no client waits for.
-        let alone =
-            self.requests_in_progress.as_ref().is_some_and(|l| l.load(Ordering::Relaxed) == 1)
-                && !self.gate.is_slow();
+        let alone = self
+            .client_requests_in_progress
+            .as_ref()
+            .is_some_and(|l| l.load(Ordering::Relaxed) == 1)
+            && !self.slow_disk_throttle.is_disk_slow();
         // A direct write must not overtake queued jobs. Only openraft's core task calls `append`,
         // so no job can be queued between this check and the write.
         if alone && self.unfinished_jobs.load(Ordering::Acquire) == 0 {
-            self.writer.lock().unwrap_or_else(PoisonError::into_inner).write_now(job);
+            self.writer
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .write_job_on_calling_thread(job);
             return Ok(());
         }
-        self.send(job)
+        self.send_to_writer(job)
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         self.index().truncate_after(last_log_id);
-        self.send_and_wait(|done| Job::Truncate { after: last_log_id, done }).await
+        self.run_writer_job_and_wait(|done| LogWriterJob::Truncate { after: last_log_id, done })
+            .await
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         // The purge needn't be durable on return: if a crash loses it, the log is only longer.
         self.index().purge(log_id);
-        self.send(Job::Purge { through: log_id })
+        self.send_to_writer(LogWriterJob::Purge { through: log_id })
     }
 }
 

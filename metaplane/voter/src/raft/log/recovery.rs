@@ -6,8 +6,8 @@
 use super::super::LogId;
 use super::super::disk::{self, Disk, DiskFile, OpenMode};
 use super::appender::Appender;
-use super::frame::{self, Op, SEGMENT_HEADER_BYTES, SegmentHeader};
-use super::index::{EntryLocation, Index};
+use super::frame::{self, LogOp, SEGMENT_HEADER_BYTES, SegmentHeader};
+use super::index::{EntryLocation, RaftLogIndex};
 use super::segment;
 use std::io;
 use std::path::Path;
@@ -22,7 +22,7 @@ pub(super) struct LogTail {
     pub(super) next_frame_sequence: u64,
     /// The number and the highest entry index of each older segment. When that entry is purged, the
     /// file is removed.
-    pub(super) older_segments: Vec<(u64, u64)>,
+    pub(super) older_segments_with_last_index: Vec<(u64, u64)>,
     /// Highest entry index in the current segment.
     pub(super) last_index: u64,
 }
@@ -41,13 +41,13 @@ fn damaged_log_error(dir: &Path, number: u64, what: impl std::fmt::Display) -> i
 pub(super) fn recover(
     disk: &dyn Disk,
     dir: &Path,
-    index: &mut Index,
+    index: &mut RaftLogIndex,
 ) -> io::Result<Option<LogTail>> {
     let mut numbers = segment::list(disk, dir)?;
     // Removes trailing segment files that are too short for a header. They never had entries,
     // because a segment gets its name only when it is complete.
     while let Some(&last) = numbers.last() {
-        let bytes = disk.open(&segment::path(dir, last), OpenMode::Read)?.bytes()?;
+        let bytes = disk.open(&segment::path(dir, last), OpenMode::Read)?.size_bytes()?;
         if bytes >= SEGMENT_HEADER_BYTES as u64 {
             break;
         }
@@ -66,21 +66,21 @@ pub(super) fn recover(
         let bytes = disk::read(disk, &segment::path(dir, number))?;
         let header =
             SegmentHeader::decode(&bytes).map_err(|e| damaged_log_error(dir, number, e))?;
-        if header.number != number {
+        if header.segment_number != number {
             return Err(damaged_log_error(
                 dir,
                 number,
-                format!("its header has number {}", header.number),
+                format!("its header has number {}", header.segment_number),
             ));
         }
-        if expected.is_some_and(|e| e != header.first_sequence) {
+        if expected.is_some_and(|e| e != header.first_frame_sequence) {
             return Err(damaged_log_error(dir, number, "frames before it are missing"));
         }
         if i == 0 {
             index.set_purged(header.last_purged);
         }
-        let replayed = replay(dir, &header, &bytes, index)?;
-        expected = Some(replayed.sequence);
+        let replayed = replay_segment_into_index(dir, &header, &bytes, index)?;
+        expected = Some(replayed.next_frame_sequence);
         if !last {
             // A lost tail of this older segment is detected in the next iteration: the next
             // segment's first frame number won't match `expected`.
@@ -88,12 +88,12 @@ pub(super) fn recover(
             continue;
         }
         let file = disk.open(&segment::path(dir, number), OpenMode::Write)?;
-        zero_torn_tail(&*file, replayed.offset, &bytes)?;
+        zero_torn_tail(&*file, replayed.end_offset, &bytes)?;
         return Ok(Some(LogTail {
-            file: Appender::open(disk, &segment::path(dir, number), replayed.offset)?,
+            file: Appender::open(disk, &segment::path(dir, number), replayed.end_offset)?,
             segment_number: number,
-            next_frame_sequence: replayed.sequence,
-            older_segments: older,
+            next_frame_sequence: replayed.next_frame_sequence,
+            older_segments_with_last_index: older,
             last_index: replayed.last_index,
         }));
     }
@@ -101,56 +101,61 @@ pub(super) fn recover(
 }
 
 struct ReplayedSegment {
-    offset: u64,
-    sequence: u64,
+    end_offset: u64,
+    next_frame_sequence: u64,
     last_index: u64,
 }
 
-fn replay(
+fn replay_segment_into_index(
     dir: &Path,
     header: &SegmentHeader,
     bytes: &[u8],
-    index: &mut Index,
+    index: &mut RaftLogIndex,
 ) -> io::Result<ReplayedSegment> {
-    let number = header.number;
+    let number = header.segment_number;
     let mut at = SEGMENT_HEADER_BYTES;
-    let mut sequence = header.first_sequence;
+    let mut sequence = header.first_frame_sequence;
     let mut last_index = 0;
     while let Some(found) = frame::decode_frame(number, &bytes[at..]) {
-        if found.sequence != sequence {
-            let text = format!("frame {} where {sequence} should be", found.sequence);
+        if found.frame_sequence != sequence {
+            let text = format!("frame {} where {sequence} should be", found.frame_sequence);
             return Err(damaged_log_error(dir, number, text));
         }
         let mut offset = 0;
-        for _ in 0..found.ops {
+        for _ in 0..found.op_count {
             let (op, taken) = frame::decode_op(&found.payload[offset..])
                 .map_err(|e| damaged_log_error(dir, number, format!("frame {sequence}: {e}")))?;
             let place = (at + frame::FRAME_HEADER_BYTES + offset) as u64;
-            if let Op::Append(entry) = &op {
+            if let LogOp::Append(entry) = &op {
                 last_index = last_index.max(entry.log_id.index);
             }
-            let location = EntryLocation { segment: number, offset: place, bytes: taken as u32 };
+            let location =
+                EntryLocation { segment_number: number, offset: place, length_bytes: taken as u32 };
             index.replay(op, location).map_err(|e| damaged_log_error(dir, number, e))?;
             offset += taken;
         }
-        at += found.bytes;
+        at += found.total_length_bytes;
         sequence += 1;
     }
-    if let Some(later) = find_valid_later_frame(number, &bytes[at..], sequence) {
+    if let Some(later) = find_valid_frame_after_damage(number, &bytes[at..], sequence) {
         let text = format!("frame {sequence} is unreadable, but the later frame {later} is valid");
         return Err(damaged_log_error(dir, number, text));
     }
-    Ok(ReplayedSegment { offset: at as u64, sequence, last_index })
+    Ok(ReplayedSegment { end_offset: at as u64, next_frame_sequence: sequence, last_index })
 }
 
 /// Searches the bytes after an unreadable frame for a valid later frame, and returns that frame's
 /// sequence number. Frames start at multiples of 8 bytes.
-fn find_valid_later_frame(number: u64, bytes: &[u8], sequence: u64) -> Option<u64> {
+fn find_valid_frame_after_damage(
+    segment_number: u64,
+    bytes: &[u8],
+    damaged_frame_sequence: u64,
+) -> Option<u64> {
     (8..bytes.len())
         .step_by(8)
-        .filter_map(|at| frame::decode_frame(number, &bytes[at..]))
-        .map(|f| f.sequence)
-        .find(|&s| s > sequence)
+        .filter_map(|at| frame::decode_frame(segment_number, &bytes[at..]))
+        .map(|f| f.frame_sequence)
+        .find(|&s| s > damaged_frame_sequence)
 }
 
 /// Overwrites the rest of a torn write with zeros, so that it is never read as a later frame.
@@ -168,16 +173,16 @@ pub(super) fn read_entry(
     location: &EntryLocation,
     expected: &LogId,
 ) -> io::Result<super::super::Entry> {
-    let mut bytes = vec![0u8; location.bytes as usize];
-    let file = disk.open(&segment::path(dir, location.segment), OpenMode::Read)?;
+    let mut bytes = vec![0u8; location.length_bytes as usize];
+    let file = disk.open(&segment::path(dir, location.segment_number), OpenMode::Read)?;
     file.read_at(&mut bytes, location.offset)?;
     match frame::decode_op(&bytes) {
-        Ok((Op::Append(entry), _)) if entry.log_id == *expected => Ok(entry),
+        Ok((LogOp::Append(entry), _)) if entry.log_id == *expected => Ok(entry),
         Ok(_) => Err(damaged_log_error(
             dir,
-            location.segment,
+            location.segment_number,
             format!("entry {expected} is not where it was"),
         )),
-        Err(e) => Err(damaged_log_error(dir, location.segment, e)),
+        Err(e) => Err(damaged_log_error(dir, location.segment_number, e)),
     }
 }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 
 /// The file name of the spare segment, which is filled with zeros in advance and renamed when the
 /// log needs a new segment.
-const SPARE_SEGMENT_FILE_NAME: &str = "spare.tmp";
+const PREALLOCATED_SEGMENT_FILE_NAME: &str = "spare.tmp";
 
 /// The path of a segment.
 pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
@@ -37,8 +37,12 @@ pub(super) fn list(disk: &dyn Disk, dir: &Path) -> io::Result<Vec<u64>> {
 
 /// Creates the spare segment file and fills it with `bytes` zeros, so that [`create`] needn't do
 /// that later. Replaces an existing spare.
-pub(super) fn prepare_spare(disk: &dyn Disk, dir: &Path, bytes: u64) -> io::Result<()> {
-    let file = disk.open(&dir.join(SPARE_SEGMENT_FILE_NAME), OpenMode::Create)?;
+pub(super) fn preallocate_next_segment_file(
+    disk: &dyn Disk,
+    dir: &Path,
+    bytes: u64,
+) -> io::Result<()> {
+    let file = disk.open(&dir.join(PREALLOCATED_SEGMENT_FILE_NAME), OpenMode::Create)?;
     let zeros = vec![0u8; bytes.min(1 << 20) as usize];
     let mut at = 0;
     while at < bytes {
@@ -57,16 +61,20 @@ pub(super) fn create(
     header: &SegmentHeader,
     bytes: u64,
 ) -> io::Result<Appender> {
-    let spare = dir.join(SPARE_SEGMENT_FILE_NAME);
-    if disk.open(&spare, OpenMode::Read).and_then(|f| f.bytes()).map_or(true, |len| len < bytes) {
-        prepare_spare(disk, dir, bytes)?;
+    let spare = dir.join(PREALLOCATED_SEGMENT_FILE_NAME);
+    if disk
+        .open(&spare, OpenMode::Read)
+        .and_then(|f| f.size_bytes())
+        .map_or(true, |len| len < bytes)
+    {
+        preallocate_next_segment_file(disk, dir, bytes)?;
     }
     let file = disk.open(&spare, OpenMode::Write)?;
     file.write_at(&header.encode(), 0)?;
     file.sync()?;
-    disk.rename(&spare, &path(dir, header.number))?;
+    disk.rename(&spare, &path(dir, header.segment_number))?;
     disk.sync_dir(dir)?;
-    Appender::open(disk, &path(dir, header.number), SEGMENT_HEADER_BYTES as u64)
+    Appender::open(disk, &path(dir, header.segment_number), SEGMENT_HEADER_BYTES as u64)
 }
 
 /// Removes a segment. No error if it doesn't exist.

@@ -4,7 +4,7 @@ use super::super::disk::{Disk, HostDisk};
 use super::super::state::StateStore;
 use super::super::{Entry, LeaderId, LogId, Proposal, TypeConfig, Vote};
 use super::{LogOptions, LogSize, LogStore, frame, segment};
-use ebb_metaplane_protocol::{Command, LogEntry, Time};
+use ebb_metaplane_protocol::{Command, LogEntry, UnixNanos};
 use futures::{StreamExt, TryStreamExt};
 use openraft::storage::{IOFlushed, RaftLogStorage};
 use openraft::testing::log::{StoreBuilder, Suite};
@@ -21,7 +21,11 @@ fn disk() -> Arc<dyn Disk> {
 /// One segment has room for a whole recorded log.
 fn medium() -> LogOptions {
     // The thread writes.
-    LogOptions { segment_bytes: 16 << 10, cache_bytes_max: 1 << 20, requests_in_progress: None }
+    LogOptions {
+        segment_bytes: 16 << 10,
+        cache_bytes_max: 1 << 20,
+        client_requests_in_progress: None,
+    }
 }
 
 fn small() -> LogOptions {
@@ -29,13 +33,13 @@ fn small() -> LogOptions {
     LogOptions {
         segment_bytes: 4096,
         cache_bytes_max: 2048,
-        requests_in_progress: Some(Arc::default()),
+        client_requests_in_progress: Some(Arc::default()),
     }
 }
 
 fn entry(term: u64, index: u64, bytes: usize) -> Entry {
     let commands = vec![Command::KeyBegin(vec![("k".repeat(bytes), 1)])];
-    let proposal = Proposal::new(LogEntry { now: Time(index as i64), commands });
+    let proposal = Proposal::new(LogEntry { leader_time: UnixNanos(index as i64), commands });
     Entry {
         log_id: LogId::new(LeaderId { term, node_id: 1 }, index),
         payload: EntryPayload::Normal(proposal),
@@ -161,7 +165,7 @@ async fn recorded(dir: &Path) -> (u64, Vec<u8>, Vec<(u64, Vec<LogId>)>) {
         let bytes = std::fs::read(segment::path(dir, number)).expect("read");
         let mut end = frame::SEGMENT_HEADER_BYTES;
         while let Some(f) = frame::decode_frame(number, &bytes[end..]) {
-            end += f.bytes;
+            end += f.total_length_bytes;
         }
         complete.push((end as u64, ids(&mut log).await));
     }
@@ -254,9 +258,12 @@ async fn reads_for_followers_and_for_the_state_are_bounded_in_bytes() {
         let some = log.limited_get_log_entries(start, 20).await.expect("read");
         assert_eq!(Vec::from_iter(some.iter().map(|e| e.log_id.index - start)), [0, 1, 2]);
     }
-    let most = LogSize { bytes: 1_000_000, entries: 100 };
+    let most = LogSize { bytes: 1_000_000, entry_count: 100 };
     assert_eq!(
-        (log.start_of_newest(most), log.start_of_newest(LogSize { entries: 1, ..most })),
+        (
+            log.first_index_of_newest_entries(most),
+            log.first_index_of_newest_entries(LogSize { entry_count: 1, ..most })
+        ),
         (18, 19)
     );
     let mut reader = log.clone();
@@ -267,7 +274,7 @@ async fn reads_for_followers_and_for_the_state_are_bounded_in_bytes() {
     stream.try_next().await.expect("read");
     log.truncate_after(Some(entry(1, 9, 0).log_id)).await.expect("truncated");
     assert_eq!(stream.count().await, 9);
-    assert_eq!(log.size_between(0, 20).bytes, log.appended_bytes());
+    assert_eq!(log.size_between(0, 20).bytes, log.bytes_appended_since_open());
     log.purge(entry(1, 4, 0).log_id).await.expect("purged");
     assert!(log.limited_get_log_entries(4, 9).await.expect("read").is_empty(), "no later entries");
     log.close().await.expect("closed");

@@ -5,13 +5,15 @@
 //! After the first I/O error the log acknowledges nothing: the device's content is unknown.
 
 use super::super::disk::Disk;
-use super::super::write_gate::WriteGate;
+use super::super::write_gate::SlowDiskThrottle;
 use super::super::{LogId, TypeConfig, Vote};
-use super::frame::{self, FRAME_HEADER_BYTES, Op, OpSpan, SEGMENT_HEADER_BYTES, SegmentHeader};
-use super::index::{EntryLocation, Index};
+use super::frame::{
+    self, EncodedOpSpan, FRAME_HEADER_BYTES, LogOp, SEGMENT_HEADER_BYTES, SegmentHeader,
+};
+use super::index::{EntryLocation, RaftLogIndex};
 use super::recovery::LogTail;
 use super::{segment, vote};
-use ebb_dataplane_protocol::stats::SyncTimes;
+use ebb_dataplane_protocol::stats::DiskSyncLatency;
 use openraft::storage::IOFlushed;
 use std::io;
 use std::ops::ControlFlow;
@@ -28,9 +30,13 @@ use tokio::sync::oneshot;
 const FRAME_BYTES_SOFT_MAX: usize = 4 << 20;
 
 /// A job for the Raft log's writer thread. Jobs are executed in order.
-pub(super) enum Job {
+pub(super) enum LogWriterJob {
     /// Appends encoded entries.
-    Append { payload: Vec<u8>, entries: Vec<(LogId, OpSpan)>, flushed: IOFlushed<TypeConfig> },
+    Append {
+        payload: Vec<u8>,
+        entries: Vec<(LogId, EncodedOpSpan)>,
+        flushed: IOFlushed<TypeConfig>,
+    },
     /// Drops the log entries after `after`, or with `None` all entries.
     Truncate { after: Option<LogId>, done: oneshot::Sender<io::Result<()>> },
     /// Drops the log entries up to `through`, and deletes the segment files that have no later
@@ -45,7 +51,7 @@ pub(super) enum Job {
 }
 
 /// The callback or channel to notify when a job's write is durable.
-enum Waiter {
+enum DurableWriteWaiter {
     Flushed(IOFlushed<TypeConfig>),
     Done(oneshot::Sender<io::Result<()>>),
 }
@@ -55,7 +61,7 @@ enum Waiter {
 #[derive(Debug)]
 pub(super) struct SyncStats {
     log_opened_at: Instant,
-    times: Mutex<SyncTimes>,
+    times: Mutex<DiskSyncLatency>,
 }
 
 impl SyncStats {
@@ -64,88 +70,101 @@ impl SyncStats {
     }
 
     /// Calls `f` with the locked sync statistics, and the time in ms since the log was opened.
-    pub(super) fn with<T>(&self, f: impl FnOnce(&mut SyncTimes, u64) -> T) -> T {
+    pub(super) fn with_locked_sync_times<T>(
+        &self,
+        f: impl FnOnce(&mut DiskSyncLatency, u64) -> T,
+    ) -> T {
         let mut times = self.times.lock().unwrap_or_else(PoisonError::into_inner);
         f(&mut times, self.log_opened_at.elapsed().as_millis() as u64)
     }
 }
 
-pub(super) struct Writer {
-    pub(super) syncs: Arc<SyncStats>,
+pub(super) struct LogWriter {
+    pub(super) sync_stats: Arc<SyncStats>,
     pub(super) disk: Arc<dyn Disk>,
     pub(super) dir: PathBuf,
-    pub(super) gate: WriteGate,
+    pub(super) slow_disk_throttle: SlowDiskThrottle,
     pub(super) segment_bytes: u64,
     pub(super) tail: LogTail,
-    pub(super) index: Arc<Mutex<Index>>,
-    pub(super) spare_segment_thread: Option<JoinHandle<io::Result<()>>>,
+    pub(super) index: Arc<Mutex<RaftLogIndex>>,
+    pub(super) segment_preallocation_thread: Option<JoinHandle<io::Result<()>>>,
     pub(super) fatal_error: Option<String>,
 }
 
 #[derive(Default)]
-struct Batch {
+struct GroupCommitBatch {
     payload: Vec<u8>,
-    ops: u32,
-    entries: Vec<(LogId, OpSpan)>,
-    waiters: Vec<Waiter>,
-    purge: Option<LogId>,
+    op_count: u32,
+    entries: Vec<(LogId, EncodedOpSpan)>,
+    waiters: Vec<DurableWriteWaiter>,
+    purge_through_log_id: Option<LogId>,
     vote: Option<(Vote, oneshot::Sender<io::Result<()>>)>,
-    close: Option<oneshot::Sender<io::Result<()>>>,
+    close_reply_sender: Option<oneshot::Sender<io::Result<()>>>,
 }
 
-impl Batch {
+impl GroupCommitBatch {
     /// Adds a job to this batch of log writes. A vote makes the batch full, because it is saved in
     /// a file of its own.
-    fn add_job(&mut self, job: Job) {
+    fn add_job(&mut self, job: LogWriterJob) {
         match job {
-            Job::Append { payload, entries, flushed } => {
+            LogWriterJob::Append { payload, entries, flushed } => {
                 let base = self.payload.len();
-                self.ops += entries.len() as u32;
+                self.op_count += entries.len() as u32;
                 self.payload.extend_from_slice(&payload);
-                self.entries.extend(
-                    entries
-                        .into_iter()
-                        .map(|(id, s)| (id, OpSpan { offset: base + s.offset, ..s })),
-                );
-                self.waiters.push(Waiter::Flushed(flushed));
+                self.entries.extend(entries.into_iter().map(|(id, s)| {
+                    (
+                        id,
+                        EncodedOpSpan {
+                            offset_in_frame_payload: base + s.offset_in_frame_payload,
+                            ..s
+                        },
+                    )
+                }));
+                self.waiters.push(DurableWriteWaiter::Flushed(flushed));
             }
-            Job::Truncate { after, done } => {
-                frame::encode_op(&Op::Truncate(after), &mut self.payload);
-                self.ops += 1;
-                self.waiters.push(Waiter::Done(done));
+            LogWriterJob::Truncate { after, done } => {
+                frame::encode_op(&LogOp::Truncate(after), &mut self.payload);
+                self.op_count += 1;
+                self.waiters.push(DurableWriteWaiter::Done(done));
             }
-            Job::Purge { through } => {
-                frame::encode_op(&Op::Purge(through), &mut self.payload);
-                self.ops += 1;
-                self.purge = self.purge.max(Some(through));
+            LogWriterJob::Purge { through } => {
+                frame::encode_op(&LogOp::Purge(through), &mut self.payload);
+                self.op_count += 1;
+                self.purge_through_log_id = self.purge_through_log_id.max(Some(through));
             }
-            Job::Vote { vote, done } => self.vote = Some((vote, done)),
-            Job::Barrier { done } => self.waiters.push(Waiter::Done(done)),
-            Job::Close { done } => self.close = Some(done),
+            LogWriterJob::Vote { vote, done } => self.vote = Some((vote, done)),
+            LogWriterJob::Barrier { done } => self.waiters.push(DurableWriteWaiter::Done(done)),
+            LogWriterJob::Close { done } => self.close_reply_sender = Some(done),
         }
     }
 
     fn is_full(&self) -> bool {
-        self.vote.is_some() || self.close.is_some() || self.payload.len() >= FRAME_BYTES_SOFT_MAX
+        self.vote.is_some()
+            || self.close_reply_sender.is_some()
+            || self.payload.len() >= FRAME_BYTES_SOFT_MAX
     }
 }
 
 /// The main loop of the log's writer thread. Runs until the log is closed or all senders are
 /// dropped. `outstanding` counts the jobs that aren't finished.
-pub(super) fn run(writer: &Mutex<Writer>, outstanding: &AtomicUsize, jobs: &Receiver<Job>) {
+pub(super) fn run_writer_thread(
+    writer: &Mutex<LogWriter>,
+    outstanding: &AtomicUsize,
+    jobs: &Receiver<LogWriterJob>,
+) {
     while let Ok(job) = jobs.recv() {
         if write_batch(writer, outstanding, job, None, || jobs.try_recv().ok()).is_break() {
             return;
         }
     }
-    writer.lock().unwrap_or_else(PoisonError::into_inner).join_spare_segment_thread();
+    writer.lock().unwrap_or_else(PoisonError::into_inner).join_preallocation_thread();
 }
 
-/// Like [`run`], as an async task, for a simulated disk that never blocks.
-pub(super) async fn run_simulated(
-    writer: Arc<Mutex<Writer>>,
+/// Like [`run_writer_thread`], as an async task, for a simulated disk that never blocks.
+pub(super) async fn run_writer_task_on_simulated_disk(
+    writer: Arc<Mutex<LogWriter>>,
     outstanding: Arc<AtomicUsize>,
-    mut jobs: UnboundedReceiver<Job>,
+    mut jobs: UnboundedReceiver<LogWriterJob>,
 ) {
     let disk = Arc::clone(&writer.lock().unwrap_or_else(PoisonError::into_inner).disk);
     while let Some(job) = jobs.recv().await {
@@ -160,14 +179,14 @@ pub(super) async fn run_simulated(
 /// Executes `first` and the jobs queued after it as one batch. Breaks when the log is closed.
 /// `took` is the duration of the write on a simulated disk.
 fn write_batch(
-    writer: &Mutex<Writer>,
+    writer: &Mutex<LogWriter>,
     outstanding: &AtomicUsize,
-    first: Job,
-    took: Option<Duration>,
-    mut next: impl FnMut() -> Option<Job>,
+    first: LogWriterJob,
+    simulated_write_time: Option<Duration>,
+    mut next: impl FnMut() -> Option<LogWriterJob>,
 ) -> ControlFlow<()> {
     let mut taken = 1;
-    let mut batch = Batch::default();
+    let mut batch = GroupCommitBatch::default();
     batch.add_job(first);
     while !batch.is_full() {
         let Some(job) = next() else { break };
@@ -176,9 +195,9 @@ fn write_batch(
     }
     let close = batch.close.take();
     let mut held = writer.lock().unwrap_or_else(PoisonError::into_inner);
-    held.write_and_complete(batch, took);
+    held.write_batch_and_notify_waiters(batch, simulated_write_time);
     if let Some(done) = close {
-        held.join_spare_segment_thread();
+        held.join_preallocation_thread();
         held.fatal_error.get_or_insert_with(|| "the Raft log is closed".to_owned());
         drop(done.send(Ok(())));
         return ControlFlow::Break(());
@@ -188,23 +207,27 @@ fn write_batch(
     ControlFlow::Continue(())
 }
 
-impl Writer {
+impl LogWriter {
     /// Executes a job on the caller's thread. No other job may be queued, or the order would break.
-    pub(super) fn write_now(&mut self, job: Job) {
-        let mut batch = Batch::default();
+    pub(super) fn write_job_on_calling_thread(&mut self, job: LogWriterJob) {
+        let mut batch = GroupCommitBatch::default();
         batch.add_job(job);
-        self.write_and_complete(batch, self.disk.simulated_latency());
+        self.write_batch_and_notify_waiters(batch, self.disk.simulated_latency());
     }
 
-    fn join_spare_segment_thread(&mut self) {
-        if let Some(spare) = self.spare_segment_thread.take() {
+    fn join_preallocation_thread(&mut self) {
+        if let Some(spare) = self.segment_preallocation_thread.take() {
             // An error is ignored: if the spare segment couldn't be prepared, `segment::create`
             // fills one when it is needed.
             let _ = spare.join();
         }
     }
 
-    fn write_and_complete(&mut self, batch: Batch, took: Option<Duration>) {
+    fn write_batch_and_notify_waiters(
+        &mut self,
+        batch: GroupCommitBatch,
+        simulated_write_time: Option<Duration>,
+    ) {
         let begun = Instant::now();
         let result = match &self.fatal_error {
             Some(why) => Err(why.clone()),
@@ -219,14 +242,15 @@ impl Writer {
         if !batch.entries.is_empty() {
             // Lets the next entry pass the write gate. This must come before the waiters are
             // notified, when no later entry is being written yet.
-            self.gate.record_write_done(took.unwrap_or_else(|| begun.elapsed()));
+            self.slow_disk_throttle
+                .record_log_write_finished(simulated_write_time.unwrap_or_else(|| begun.elapsed()));
         }
         let answer = || result.clone().map_err(io::Error::other);
         for waiter in batch.waiters {
             match waiter {
-                Waiter::Flushed(flushed) => flushed.io_completed(answer()),
+                DurableWriteWaiter::Flushed(flushed) => flushed.io_completed(answer()),
                 // The caller may have dropped its receiver.
-                Waiter::Done(done) => drop(done.send(answer())),
+                DurableWriteWaiter::Done(done) => drop(done.send(answer())),
             }
         }
         if let Some((vote, done)) = batch.vote {
@@ -238,11 +262,11 @@ impl Writer {
         }
     }
 
-    fn write(&mut self, batch: &Batch) -> io::Result<()> {
-        if batch.ops == 0 {
+    fn write(&mut self, batch: &GroupCommitBatch) -> io::Result<()> {
+        if batch.op_count == 0 {
             return Ok(());
         }
-        let bytes = frame::frame_bytes(batch.payload.len()) as u64;
+        let bytes = frame::frame_bytes_for_payload_len(batch.payload.len()) as u64;
         let empty = self.tail.file.end_offset() == SEGMENT_HEADER_BYTES as u64;
         if self.tail.file.end_offset() + bytes > self.segment_bytes && !empty {
             self.rotate_segment()?;
@@ -250,68 +274,75 @@ impl Writer {
         let encoded = frame::encode_frame(
             self.tail.segment_number,
             self.tail.next_frame_sequence,
-            batch.ops,
+            batch.op_count,
             &batch.payload,
         );
         let base = self.tail.file.end_offset() + FRAME_HEADER_BYTES as u64;
-        self.syncs.with(SyncTimes::begin);
+        self.sync_stats.with_locked_sync_times(DiskSyncLatency::record_sync_start);
         self.tail.file.append(&encoded)?;
-        self.syncs.with(SyncTimes::end);
+        self.sync_stats.with_locked_sync_times(DiskSyncLatency::record_sync_end);
         self.tail.next_frame_sequence += 1;
         {
             let mut index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
             for (log_id, span) in &batch.entries {
                 let location = EntryLocation {
-                    segment: self.tail.segment_number,
-                    offset: base + span.offset as u64,
-                    bytes: span.bytes as u32,
+                    segment_number: self.tail.segment_number,
+                    offset: base + span.offset_in_frame_payload as u64,
+                    length_bytes: span.length_bytes as u32,
                 };
                 index.record_on_disk(log_id, location);
                 self.tail.last_index = self.tail.last_index.max(log_id.index);
             }
         }
-        if let Some(through) = batch.purge {
+        if let Some(through) = batch.purge_through_log_id {
             self.remove_purged_segments(through.index)?;
         }
-        self.start_spare_segment();
+        self.start_preallocating_next_segment();
         Ok(())
     }
 
     fn rotate_segment(&mut self) -> io::Result<()> {
-        self.join_spare_segment_thread();
+        self.join_preallocation_thread();
         let purged = self.index.lock().unwrap_or_else(PoisonError::into_inner).last_purged();
         let header = SegmentHeader {
-            number: self.tail.segment_number + 1,
-            first_sequence: self.tail.next_frame_sequence,
+            segment_number: self.tail.segment_number + 1,
+            first_frame_sequence: self.tail.next_frame_sequence,
             last_purged: purged,
         };
         let file = segment::create(&*self.disk, &self.dir, &header, self.segment_bytes)?;
-        self.tail.older_segments.push((self.tail.segment_number, self.tail.last_index));
+        self.tail
+            .older_segments_with_last_index
+            .push((self.tail.segment_number, self.tail.last_index));
         self.tail.file = file;
-        self.tail.segment_number = header.number;
+        self.tail.segment_number = header.segment_number;
         self.tail.last_index = 0;
         Ok(())
     }
 
     /// Removes the oldest segments that have no entry after `purged`.
-    fn remove_purged_segments(&mut self, purged: u64) -> io::Result<()> {
-        let count = self.tail.older_segments.iter().take_while(|(_, last)| *last <= purged).count();
-        for (number, _) in self.tail.older_segments.drain(..count) {
+    fn remove_purged_segments(&mut self, last_purged_index: u64) -> io::Result<()> {
+        let count = self
+            .tail
+            .older_segments_with_last_index
+            .iter()
+            .take_while(|(_, last)| *last <= last_purged_index)
+            .count();
+        for (number, _) in self.tail.older_segments_with_last_index.drain(..count) {
             segment::remove(&*self.disk, &self.dir, number)?;
         }
         if count > 0 { self.disk.sync_dir(&self.dir) } else { Ok(()) }
     }
 
     /// Starts a thread that fills the next segment with zeros, once the current one is half full.
-    fn start_spare_segment(&mut self) {
+    fn start_preallocating_next_segment(&mut self) {
         let may_block = self.disk.simulated_latency().is_none();
         if may_block
-            && self.spare_segment_thread.is_none()
+            && self.segment_preallocation_thread.is_none()
             && self.tail.file.end_offset() * 2 > self.segment_bytes
         {
             let (disk, dir, bytes) = (self.disk.clone(), self.dir.clone(), self.segment_bytes);
-            let prepare = move || segment::prepare_spare(&*disk, &dir, bytes);
-            self.spare_segment_thread = Some(std::thread::spawn(prepare));
+            let prepare = move || segment::preallocate_next_segment_file(&*disk, &dir, bytes);
+            self.segment_preallocation_thread = Some(std::thread::spawn(prepare));
         }
     }
 }
