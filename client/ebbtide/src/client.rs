@@ -289,7 +289,8 @@ impl Client {
                 .await;
             let (page, end) = listed.map_err(&on)?;
             let next = page.last().filter(|_| !end).map(|entry| entry.name.clone());
-            let metas: Vec<Result<Meta>> = page.iter().map(|e| Ok(entry(&dir, e))).collect();
+            let metas: Vec<Result<Meta>> =
+                page.iter().map(|e| Ok(dir_entry_to_meta(&dir, e))).collect();
             drop(on);
             Ok(Some((stream::iter(metas), (client, dir, Some(inode), next))))
         });
@@ -480,10 +481,10 @@ impl Client {
     }
 }
 
-fn entry(dir: &str, dir_entry_to_meta: &DirEntry) -> Meta {
-    let name = String::from_utf8_lossy(&dir_entry_to_meta.name);
+fn dir_entry_to_meta(dir: &str, entry: &DirEntry) -> Meta {
+    let name = String::from_utf8_lossy(&entry.name);
     let path = if dir.is_empty() { name.into_owned() } else { format!("{dir}/{name}") };
-    Meta::new(path, &dir_entry_to_meta.attr)
+    Meta::new(path, &entry.attr)
 }
 
 /// A random number, for the names of temporary files.

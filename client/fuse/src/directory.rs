@@ -8,7 +8,7 @@ use crate::connection::Reply;
 use crate::kernel::{FuseEntryOut, ReaddirReply};
 use crate::notes::MountJournalRecord;
 use crate::shim::MountState;
-use crate::stats::Call;
+use crate::stats::RequestKind;
 use ebb_client::{Attr, AttrCompleteness, DirEntry, FileKind, InodeId, Result, TakeoverNote};
 use std::sync::Arc;
 
@@ -124,7 +124,7 @@ impl MountState {
             InodeId::from_st_ino(node),
             Arc::clone(self.lock_dir_streams().entry(id).or_default()),
         );
-        let call = if is_plus { Call::Readdirplus } else { Call::Readdir };
+        let call = if is_plus { RequestKind::Readdirplus } else { RequestKind::Readdir };
         self.start_request(call, reply, async move |s, reply| {
             let mut stream = stream.lock().await;
             if offset == 0 {
@@ -147,7 +147,7 @@ impl MountState {
                     reply,
                 ),
                 Err(e) if s.removed_dir_attr(dir, &e).await.is_some() => {
-                    drop(reply.try_send_ok(&[]))
+                    reply.try_send_ok(&[]);
                 }
                 Err(e) => reply.log_and_send_error("readdir", &e),
             }

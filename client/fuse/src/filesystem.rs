@@ -5,7 +5,7 @@ use crate::connection::Reply;
 use crate::convert::{is_append_mode, open_flags, special_file_kind};
 use crate::kernel::{Operation, ReadWriteArgs, ReplyBody, Request};
 use crate::shim::MountState;
-use crate::stats::Call;
+use crate::stats::RequestKind;
 use ebb_client::{ClientError, FileKind, FileOwner, InodeId, OpenFlags, Result, SetAttr};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -18,7 +18,7 @@ impl MountState {
         match operation {
             Operation::Lookup(name) => self.lookup(node, name.to_vec(), reply),
             Operation::Getattr(file) => {
-                self.start_request(Call::Getattr, reply, async move |s, reply| {
+                self.start_request(RequestKind::Getattr, reply, async move |s, reply| {
                     let found = s
                         .recover_attr_if_dir_removed(
                             inode,
@@ -48,7 +48,7 @@ impl MountState {
                 );
             }
             Operation::Readlink => {
-                self.start_request(Call::Readlink, reply, async move |s, reply| {
+                self.start_request(RequestKind::Readlink, reply, async move |s, reply| {
                     reply.send_result("readlink", s.fs.readlink(inode).await);
                 })
             }
@@ -57,7 +57,7 @@ impl MountState {
             }
             Operation::Mkdir { mode, name } => {
                 let name = name.to_vec();
-                self.start_request(Call::Mkdir, reply, async move |s, reply| {
+                self.start_request(RequestKind::Mkdir, reply, async move |s, reply| {
                     let made =
                         s.fs.enoent_if_dir_removed(
                             &[inode],
@@ -69,7 +69,7 @@ impl MountState {
             }
             Operation::Symlink { name, target } => {
                 let (name, target) = (name.to_vec(), target.to_vec());
-                self.start_request(Call::Symlink, reply, async move |s, reply| {
+                self.start_request(RequestKind::Symlink, reply, async move |s, reply| {
                     let made = s.fs.symlink(inode, &name, &target, owner).await;
                     s.reply_with_entry(
                         "symlink",
@@ -82,7 +82,7 @@ impl MountState {
             }
             Operation::Link { file, name } => {
                 let (file, name) = (InodeId::from_st_ino(file), name.to_vec());
-                self.start_request(Call::Link, reply, async move |s, reply| {
+                self.start_request(RequestKind::Link, reply, async move |s, reply| {
                     let made =
                         s.fs.enoent_if_dir_removed(&[inode], s.fs.link(file, inode, &name).await)
                             .await;
@@ -91,7 +91,7 @@ impl MountState {
             }
             Operation::Unlink(name) => {
                 let name = name.to_vec();
-                self.start_request(Call::Unlink, reply, async move |s, reply| {
+                self.start_request(RequestKind::Unlink, reply, async move |s, reply| {
                     reply.send_empty_result(
                         "unlink",
                         s.fs.enoent_if_dir_removed(&[inode], s.fs.unlink(inode, &name).await).await,
@@ -100,7 +100,7 @@ impl MountState {
             }
             Operation::Rmdir(name) => {
                 let name = name.to_vec();
-                self.start_request(Call::Rmdir, reply, async move |s, reply| {
+                self.start_request(RequestKind::Rmdir, reply, async move |s, reply| {
                     let result =
                         s.fs.enoent_if_dir_removed(&[inode], s.fs.rmdir(inode, &name).await).await;
                     s.recache_name_after_enotempty(&result, inode, &name).await;
@@ -111,7 +111,7 @@ impl MountState {
                 self.rename(node, name.to_vec(), to, new_name.to_vec(), flags, reply);
             }
             Operation::Open { flags, clears_setid_bits } => {
-                self.start_request(Call::Open, reply, async move |s, reply| {
+                self.start_request(RequestKind::Open, reply, async move |s, reply| {
                     let opened = s
                         .open_file(node, caller_thread_id, open_flags(flags), is_append_mode(flags))
                         .await;
@@ -131,7 +131,7 @@ impl MountState {
             }
             Operation::Create { flags, mode, clears_setid_bits, name: Some(name) } => {
                 let name = name.to_vec();
-                self.start_request(Call::Create, reply, async move |s, reply| {
+                self.start_request(RequestKind::Create, reply, async move |s, reply| {
                     let made = s.fs.create(inode, &name, mode, owner, open_flags(flags)).await;
                     let made = s
                         .clear_setid_bits_after_open(
@@ -144,7 +144,7 @@ impl MountState {
                 });
             }
             Operation::Create { flags, mode, name: None, .. } => {
-                self.start_request(Call::Tmpfile, reply, async move |s, reply| {
+                self.start_request(RequestKind::Tmpfile, reply, async move |s, reply| {
                     let made = s.fs.create_tmpfile(inode, mode, owner).await;
                     s.reply_with_created_file(
                         "tmpfile",
@@ -156,23 +156,25 @@ impl MountState {
                     .await;
                 });
             }
-            Operation::Read(io) => self.start_request(Call::Read, reply, async move |s, reply| {
-                s.kernel_file_versions.record_read(inode, io.file_handle);
-                reply.send_result("read", s.read_file(node, io, caller_thread_id).await);
-            }),
+            Operation::Read(io) => {
+                self.start_request(RequestKind::Read, reply, async move |s, reply| {
+                    s.kernel_file_versions.record_read(inode, io.file_handle);
+                    reply.send_result("read", s.read_file(node, io, caller_thread_id).await);
+                })
+            }
             Operation::Write(io, data) => self.write(inode, io, data, reply),
             Operation::Flush(file, owner) => {
-                self.start_request(Call::Flush, reply, async move |s, reply| {
+                self.start_request(RequestKind::Flush, reply, async move |s, reply| {
                     reply.send_empty_result("flush", s.flush_and_unlock(file, owner).await);
                 })
             }
             Operation::Fsync(file) => {
-                self.start_request(Call::Fsync, reply, async move |s, reply| {
+                self.start_request(RequestKind::Fsync, reply, async move |s, reply| {
                     reply.send_empty_result("fsync", s.fs.fsync(file).await);
                 })
             }
             Operation::Release(file) => {
-                self.start_request(Call::Release, reply, async move |s, reply| {
+                self.start_request(RequestKind::Release, reply, async move |s, reply| {
                     s.preloader.record_close(inode, file).await;
                     reply.send_empty_result("release", s.fs.release(file).await);
                 })
@@ -186,7 +188,7 @@ impl MountState {
                 // The kernel says whether set-user-ID bits must be removed only in write requests,
                 // not for fallocate. So they are removed unless the caller is root, which is taken
                 // to have CAP_FSETID.
-                self.start_request(Call::Fallocate, reply, async move |s, reply| {
+                self.start_request(RequestKind::Fallocate, reply, async move |s, reply| {
                     reply.send_empty_result(
                         "fallocate",
                         s.fallocate(inode, file, end, owner.uid != 0).await,
@@ -194,7 +196,7 @@ impl MountState {
                 });
             }
             Operation::Getlk(file, lock) => {
-                self.start_request(Call::Getlk, reply, async move |s, reply| {
+                self.start_request(RequestKind::Getlk, reply, async move |s, reply| {
                     reply.send_result(
                         "getlk",
                         s.fs.find_conflicting_lock(file, lock)
@@ -204,7 +206,7 @@ impl MountState {
                 })
             }
             Operation::Setlk { file, lock, waits } => {
-                self.start_request(Call::Setlk, reply, async move |s, reply| {
+                self.start_request(RequestKind::Setlk, reply, async move |s, reply| {
                     reply.send_empty_result(
                         "setlk",
                         s.set_file_lock(inode, file, lock, waits).await,
@@ -212,7 +214,7 @@ impl MountState {
                 })
             }
             Operation::Opendir => {
-                let call = self.request_meter.begin_request(Call::Opendir);
+                let call = self.request_meter.begin_request(RequestKind::Opendir);
                 reply.try_send_ok(
                     &ReplyBody::default()
                         .put_open_out(self.next_dir_handle.fetch_add(1, Ordering::Relaxed), 0),
@@ -223,22 +225,24 @@ impl MountState {
                 self.readdir(node, stream, offset, size, is_plus, reply);
             }
             Operation::Releasedir(stream) => {
-                let call = self.request_meter.begin_request(Call::Releasedir);
+                let call = self.request_meter.begin_request(RequestKind::Releasedir);
                 self.lock_dir_streams().remove(&stream);
                 reply.try_send_ok(&[]);
                 self.request_meter.end_request(call);
             }
             Operation::Fsyncdir => {
-                self.start_request(Call::Fsyncdir, reply, async move |s, reply| {
+                self.start_request(RequestKind::Fsyncdir, reply, async move |s, reply| {
                     reply.send_empty_result("fsyncdir", s.fs.sync_dir(inode).await);
                 })
             }
-            Operation::Statfs => self.start_request(Call::Statfs, reply, async move |s, reply| {
-                reply.send_result(
-                    "statfs",
-                    s.fs.statfs().await.map(|counts| ReplyBody::from_statfs(&counts)),
-                );
-            }),
+            Operation::Statfs => {
+                self.start_request(RequestKind::Statfs, reply, async move |s, reply| {
+                    reply.send_result(
+                        "statfs",
+                        s.fs.statfs().await.map(|counts| ReplyBody::from_statfs(&counts)),
+                    );
+                })
+            }
             Operation::Setxattr { flags, name, value } => {
                 self.set_xattr(inode, name, value, flags, reply)
             }
@@ -256,7 +260,7 @@ impl MountState {
 
     fn lookup(self: &Arc<Self>, node: u64, name: Vec<u8>, reply: Reply) {
         let parent = InodeId::from_st_ino(node);
-        self.start_request(Call::Lookup, reply, async move |s, reply| {
+        self.start_request(RequestKind::Lookup, reply, async move |s, reply| {
             let found = match &name[..] {
                 // The kernel looks up `.` when it has only a file handle of the inode
                 // (open_by_handle_at, NFS), and needs its attributes.
@@ -286,7 +290,7 @@ impl MountState {
         // Only a truncate clears the set-user-ID and set-group-ID bits here. For a chown, the
         // metadata plane clears them.
         let clears_setid_bits = set.size.is_some() && clears_setid_bits;
-        self.start_request(Call::Setattr, reply, async move |s, reply| {
+        self.start_request(RequestKind::Setattr, reply, async move |s, reply| {
             let result = async {
                 let attr = match path_caller_thread_id.filter(|_| set.size.is_some()) {
                     Some(thread) => s.truncate(inode, thread, set).await?,
@@ -319,7 +323,7 @@ impl MountState {
         if kind.is_none() && mode & libc::S_IFMT != libc::S_IFREG {
             return reply.send_errno(libc::EINVAL);
         }
-        self.start_request(Call::Mknod, reply, async move |s, reply| {
+        self.start_request(RequestKind::Mknod, reply, async move |s, reply| {
             let made = async {
                 if let Some(kind) = kind {
                     return s.fs.mknod(parent, &name, kind, device, mode, owner).await;
@@ -351,7 +355,7 @@ impl MountState {
         if flags & !(libc::RENAME_NOREPLACE | libc::RENAME_EXCHANGE) != 0 {
             return reply.send_errno(libc::EINVAL);
         }
-        self.start_request(Call::Rename, reply, async move |s, reply| {
+        self.start_request(RequestKind::Rename, reply, async move |s, reply| {
             let [from, to] = [node, new_node].map(InodeId::from_st_ino);
             let result = s.fs.rename(from, &name, to, &new_name, flags).await;
             let result = s.fs.enoent_if_dir_removed(&[from, to], result).await;
@@ -391,7 +395,7 @@ impl MountState {
     /// the kernel will send no FSYNC. For an append, `io.offset` is the file size that the kernel
     /// knows, which may be out of date.
     fn write(self: &Arc<Self>, inode: InodeId, io: ReadWriteArgs, data: &[u8], reply: Reply) {
-        let call = self.request_meter.begin_request(Call::Write);
+        let call = self.request_meter.begin_request(RequestKind::Write);
         // The writeback of a mapping's pages must go to the given offset, even if the file is open
         // with O_APPEND.
         let is_append = is_append_mode(io.open_flags) && !io.is_mmap_writeback;

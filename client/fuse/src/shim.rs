@@ -7,7 +7,7 @@ use crate::models::PageCachePreloader;
 use crate::mount::MountConfig;
 use crate::nodes::FuseNodeTable;
 use crate::notes::{MountJournalRecord, MountJournalWriter};
-use crate::stats::{Call, FuseRequestMeter, FuseRequestTimer};
+use crate::stats::{FuseRequestMeter, FuseRequestTimer, RequestKind};
 use crate::versions::KernelFileVersionTable;
 use ebb_client::{FileSystem, InodeId, TakeoverNote};
 use futures::FutureExt;
@@ -105,7 +105,7 @@ impl MountState {
     /// request.
     pub(crate) fn start_request<F: RequestFuture>(
         self: &Arc<Self>,
-        call: Call,
+        call: RequestKind,
         reply: Reply,
         f: impl FnOnce(Arc<Self>, Reply) -> F,
     ) {

@@ -31,8 +31,8 @@ macro_rules! calls {
     ($($call:ident)*) => {
         /// A kind of request of the kernel.
         #[derive(Clone, Copy, Debug)]
-        pub(crate) enum Call { $($call),* }
-        const CALLS: &[Call] = &[$(Call::$call),*];
+        pub(crate) enum RequestKind { $($call),* }
+        const REQUEST_KINDS: &[RequestKind] = &[$(RequestKind::$call),*];
     };
 }
 
@@ -135,7 +135,7 @@ struct FuseRequestCounters {
 #[derive(Debug)]
 pub struct FuseRequestMeter {
     mounted_at: Instant,
-    counters_by_kind: [FuseRequestCounters; CALLS.len()],
+    counters_by_kind: [FuseRequestCounters; REQUEST_KINDS.len()],
 }
 
 impl Default for FuseRequestMeter {
@@ -150,12 +150,12 @@ impl Default for FuseRequestMeter {
 /// A call in progress.
 #[derive(Debug)]
 #[must_use]
-pub(crate) struct FuseRequestTimer(Call, Instant);
+pub(crate) struct FuseRequestTimer(RequestKind, Instant);
 
 impl FuseRequestMeter {
     /// Counts a kernel request when it starts. So a program that reads the stats right after its
     /// call has returned always finds that call counted.
-    pub(crate) fn begin_request(&self, call: Call) -> FuseRequestTimer {
+    pub(crate) fn begin_request(&self, call: RequestKind) -> FuseRequestTimer {
         self.counters_by_kind[call as usize].started_count.fetch_add(1, Relaxed);
         FuseRequestTimer(call, Instant::now())
     }
@@ -171,7 +171,7 @@ impl FuseRequestMeter {
 
     /// The stats since the mount began.
     pub fn mount_stats(&self, fs: &FileSystem) -> MountStats {
-        let used = CALLS
+        let used = REQUEST_KINDS
             .iter()
             .zip(&self.counters_by_kind)
             .filter(|(_, c)| c.started_count.load(Relaxed) > 0);

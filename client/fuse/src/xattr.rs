@@ -5,7 +5,7 @@
 use crate::connection::Reply;
 use crate::kernel::ReplyBody;
 use crate::shim::MountState;
-use crate::stats::{self, Call};
+use crate::stats::{self, RequestKind};
 use ebb_client::{HEADERS_XATTR, InodeId, Result, XattrMode};
 use std::sync::Arc;
 
@@ -24,7 +24,7 @@ fn xattr_mode_of_flags(flags: i32) -> Option<XattrMode> {
 fn reply_with_value_or_size(what: &str, bytes: Result<Vec<u8>>, size: u32, reply: Reply) {
     match bytes {
         Ok(bytes) if size == 0 => {
-            drop(reply.try_send_ok(&ReplyBody::from_byte_count(bytes.len() as u32)))
+            reply.try_send_ok(&ReplyBody::from_byte_count(bytes.len() as u32));
         }
         Ok(bytes) if bytes.len() > size as usize => reply.send_errno(libc::ERANGE),
         bytes => reply.send_result(what, bytes),
@@ -42,7 +42,7 @@ impl MountState {
     ) {
         let Some(how) = xattr_mode_of_flags(flags) else { return reply.send_errno(libc::EINVAL) };
         let (name, value) = (name.to_vec(), value.to_vec());
-        self.start_request(Call::Setxattr, reply, async move |s, reply| {
+        self.start_request(RequestKind::Setxattr, reply, async move |s, reply| {
             let changed = s.fs.set_xattr(inode, &name, &value, how).await;
             match changed {
                 Err(e) if s.removed_dir_attr(inode, &e).await.is_some() => {
@@ -55,7 +55,7 @@ impl MountState {
 
     pub(crate) fn remove_xattr(self: &Arc<Self>, inode: InodeId, name: &[u8], reply: Reply) {
         let name = name.to_vec();
-        self.start_request(Call::Removexattr, reply, async move |s, reply| {
+        self.start_request(RequestKind::Removexattr, reply, async move |s, reply| {
             let changed = s.fs.remove_xattr(inode, &name).await;
             match changed {
                 Err(e) if s.removed_dir_attr(inode, &e).await.is_some() => {
@@ -81,7 +81,7 @@ impl MountState {
             return reply_with_value_or_size("getxattr", Ok(digit.to_vec()), size, reply);
         }
         let name = name.to_vec();
-        self.start_request(Call::Getxattr, reply, async move |s, reply| {
+        self.start_request(RequestKind::Getxattr, reply, async move |s, reply| {
             match s.fs.xattr(inode, &name).await {
                 Err(e) if s.removed_dir_attr(inode, &e).await.is_some() => {
                     reply.send_errno(libc::ENODATA)
@@ -98,7 +98,7 @@ impl MountState {
         size: u32,
         reply: Reply,
     ) {
-        self.start_request(Call::Listxattr, reply, async move |s, reply| {
+        self.start_request(RequestKind::Listxattr, reply, async move |s, reply| {
             let names = s.fs.xattrs(inode).await.map(|xattrs| {
                 // The attribute with an S3 object's HTTP headers is not listed, so that `cp -a`
                 // doesn't copy it.

@@ -49,7 +49,13 @@ macro_rules! read_request {
         };
         let (range, part, wants_checksum) =
             (input.range, input.part_number, input.checksum_mode.is_some());
-        ReadRequest { conditions, range, part, wants_checksum, headers: &$request.headers }
+        ReadRequest {
+            preconditions: conditions,
+            range,
+            part_number: part,
+            wants_checksum,
+            headers: &$request.headers,
+        }
     }};
 }
 

@@ -66,11 +66,11 @@ impl OptionalUrlEncoder {
 /// Makes a [`ListQuery`] from the input of any of the three requests that list objects.
 macro_rules! query {
     ($input:expr) => {
-        Query {
+        ListQuery {
             prefix: $input.prefix.as_deref().unwrap_or_default(),
             delimiter: $input.delimiter.as_deref().unwrap_or_default(),
             start_after: Vec::new(),
-            max: page_size($input.max_keys)?,
+            max_keys: page_size($input.max_keys)?,
         }
     };
 }

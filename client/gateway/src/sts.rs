@@ -175,8 +175,8 @@ pub(crate) async fn handle_sts_request(
             let (session, user) = (hex::encode(token.server_public_key()), &token.claims().user);
             let text = format!(
                 "<AssumeRoleWithWebIdentityResponse xmlns=\"https://sts.amazonaws.com/doc/2011-06-15/\">\
-                 <AssumeRoleWithWebIdentityResult><Credentials><AccessKeyId>{access}</AccessKeyId>\
-                 <SecretAccessKey>{secret}</SecretAccessKey><SessionToken>{session}</SessionToken>\
+                 <AssumeRoleWithWebIdentityResult><Credentials><AccessKeyId>{access_key_id}</AccessKeyId>\
+                 <SecretAccessKey>{secret_access_key}</SecretAccessKey><SessionToken>{session}</SessionToken>\
                  <Expiration>{end}</Expiration></Credentials><AssumedRoleUser>\
                  <Arn>arn:aws:sts::0:assumed-role/ebb/{user}</Arn><AssumedRoleId>{user}</AssumedRoleId>\
                  </AssumedRoleUser></AssumeRoleWithWebIdentityResult></AssumeRoleWithWebIdentityResponse>"

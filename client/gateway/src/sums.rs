@@ -184,7 +184,7 @@ macro_rules! with_checksum {
     ($value:expr, $sum:expr) => {{
         let mut value = $value;
         if let Some(sum) = $sum {
-            *$crate::sums::field!(value, sum.algorithm) = Some(sum.text.clone());
+            *$crate::sums::field!(value, sum.algorithm) = Some(sum.base64_value.clone());
         }
         value
     }};

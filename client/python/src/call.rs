@@ -33,7 +33,7 @@ pub(crate) trait IntoPythonResult: Send + 'static {
 macro_rules! plain_outputs {
     ($($type:ty),*) => {$(
         impl IntoPythonResult for $type {
-            fn object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
+            fn into_python_object(self: Box<Self>, py: Python<'_>) -> PyResult<Py<PyAny>> {
                 (*self).into_py_any(py)
             }
         }

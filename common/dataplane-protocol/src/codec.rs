@@ -9,7 +9,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// Bytes that are not a valid archive of the expected type.
 #[derive(Debug, thiserror::Error)]
-#[error("malformed {what}: {reason}")]
+#[error("malformed {expected_type_name}: {reason}")]
 pub struct Malformed {
     /// The type that was expected.
     pub expected_type_name: &'static str,

@@ -219,7 +219,10 @@ mod tests {
                 let token = after.to_token().expect("a token");
                 query.start_after = ListingStart::from_token(&token).expect("our own token");
             }
-            assert_eq!(got, wanted, "seed {seed} prefix {prefix:?} delimiter {delimiter:?} {max}");
+            assert_eq!(
+                got, wanted,
+                "seed {seed} prefix {prefix:?} delimiter {delimiter:?} {entries_max}"
+            );
         }
     }
 

@@ -67,22 +67,24 @@ impl ReactorConfig {
     pub(crate) fn validate(&self) -> Result<(), &'static str> {
         let sum = |p: &[u8]| p.iter().map(|&x| u32::from(x)).sum::<u32>();
         if !(8..=4096).contains(&self.submission_queue_entries) {
-            return Err("entries must be between 8 and 4096");
+            return Err("submission_queue_entries must be between 8 and 4096");
         }
         if sum(&self.arena_percent_by_size_class) > 100 || sum(&self.buffer_percent_by_pool) > 100 {
-            return Err("class_percent and pool_percent must each sum to at most 100");
+            return Err(
+                "the percentages of size classes and of pools must each sum to at most 100",
+            );
         }
         if sum(&self.arena_percent_by_size_class) == 0 || sum(&self.buffer_percent_by_pool) == 0 {
-            return Err("class_percent and pool_percent must not be all zero");
+            return Err("the percentages of size classes and of pools must not be all zero");
         }
         if self.conns_max > 60_000 || self.device_files_max > 1024 || self.listeners_max > 64 {
-            return Err("conns_max <= 60000, files_max <= 1024, listeners_max <= 64");
+            return Err("conns_max <= 60000, device_files_max <= 1024, listeners_max <= 64");
         }
         if self.disk_ops_in_flight_max == 0 || self.disk_ops_in_flight_max > 65_536 {
-            return Err("disk_ops_max must be between 1 and 65536");
+            return Err("disk_ops_in_flight_max must be between 1 and 65536");
         }
         if self.send_queue_messages_max == 0 || self.send_queue_messages_max > 65_536 {
-            return Err("send_queue_max must be between 1 and 65536");
+            return Err("send_queue_messages_max must be between 1 and 65536");
         }
         if self.arena_bytes > 1 << 40 {
             return Err("arena_bytes must be at most 1 TiB");

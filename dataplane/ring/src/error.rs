@@ -220,7 +220,7 @@ pub enum OpRejectReason {
 
 /// A refused operation, with the buffers that were passed in.
 #[derive(Debug, thiserror::Error)]
-#[error("{why}")]
+#[error("{reason}")]
 pub struct RejectedOp<T> {
     /// Why the operation was refused.
     pub reason: OpRejectReason,

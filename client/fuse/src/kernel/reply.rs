@@ -117,9 +117,9 @@ fn type_bits(kind: FileKind) -> u32 {
 }
 
 impl ReplyBody {
-    fn bytes(mut self, put_bytes: &[u8]) -> Self {
+    fn bytes(mut self, bytes: &[u8]) -> Self {
         self.0.reserve(FUSE_ENTRY_OUT_BYTES.saturating_sub(self.0.len()));
-        self.0.extend_from_slice(put_bytes);
+        self.0.extend_from_slice(bytes);
         self
     }
 

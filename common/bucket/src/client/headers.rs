@@ -76,7 +76,7 @@ pub(super) fn copy_request_header_setter(
     metadata: &Metadata,
 ) -> impl Fn(&mut HttpRequest) + Send + Sync + 'static + use<> {
     let mut metadata = metadata.clone();
-    metadata.remove(&format!(":{TAGGING}"));
+    metadata.remove(&format!(":{TAGGING_HEADER}"));
     request_header_setter(&metadata)
 }
 
@@ -175,7 +175,7 @@ impl Bucket {
             };
             let tags: Vec<String> = reply.tag_set().iter().map(pair).collect();
             if !tags.is_empty() {
-                headers.insert(format!(":{TAGGING}"), tags.join("&"));
+                headers.insert(format!(":{TAGGING_HEADER}"), tags.join("&"));
             }
         }
         if let Some((reply, _)) = none_if_unsupported(grants)? {

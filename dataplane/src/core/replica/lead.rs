@@ -403,7 +403,10 @@ impl<B> ReplicationState<B> {
                 return term.unreplicated_mutations.newest_sequence_up_to(newest);
             }
             ReplicationBarrier::Since(newest) => {
-                return term.unreplicated_mutations.newest_sequence_up_to(newest).filter(|n| *n > 0);
+                return term
+                    .unreplicated_mutations
+                    .newest_sequence_up_to(newest)
+                    .filter(|n| *n > 0);
             }
             ReplicationBarrier::Inode(newest, inode) => (newest, inode),
         };

@@ -37,7 +37,7 @@ impl World {
             b.truncated_to_bytes = b.truncated_to_bytes.min(new_size_bytes);
         }
         self.tally.truncates += 1;
-        self.trace(|| format!("file {file} is truncated at {at}"));
+        self.trace(|| format!("file {file} is truncated at {new_size_bytes}"));
         // Several clients may present the new layout at once.
         for session in 1..=self.rng.random_range(0..=SESSIONS as u64) {
             for stripe in 0..STRIPES {

@@ -95,7 +95,7 @@ impl NamespaceChecker {
                             inline_data_bytes,
                         }| {
                 format!(
-                    "{names} names and {bytes} bytes ({unlinked_bytes} in {unlinked_files} unlinked files, {inline_bytes} inline)"
+                    "{dir_entry_count} names and {file_bytes} bytes ({unlinked_bytes} in {unlinked_file_count} unlinked files, {inline_data_bytes} inline)"
                 )
             };
             let what = format!("volume {volume}: {}, but has {}", text(account.used), text(right));

@@ -1,6 +1,6 @@
 //! Answers "is my data safe?" from the status, in one sentence.
 
-use super::{disk_loss, embedded_s3_disk_loss_warning, format_count_with_noun};
+use super::{describe_disk_loss_risk, embedded_s3_disk_loss_warning, format_count_with_noun};
 use crate::cluster::local::dead_controller_warning_for_dir;
 use ebb_cli::output;
 use ebb_controller::ClusterDir;

@@ -193,7 +193,7 @@ fn write_batch(
         batch.add_job(job);
         taken += 1;
     }
-    let close = batch.close.take();
+    let close = batch.close_reply_sender.take();
     let mut held = writer.lock().unwrap_or_else(PoisonError::into_inner);
     held.write_batch_and_notify_waiters(batch, simulated_write_time);
     if let Some(done) = close {
