@@ -9,7 +9,8 @@ use ebb_dataplane_protocol::disk::disk_bytes_to_keep_free;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
-/// Memory that data nodes leave to the metadata server, the mounts and their users.
+/// Bytes of this machine's memory that data nodes must leave free for the metadata server, the
+/// mounts, and the programs that use the mounts.
 const MEMORY_RESERVE_BYTES: u64 = 256 << 20;
 
 /// The disk space and memory that are available to data nodes on this machine.
@@ -70,13 +71,14 @@ impl MachineCapacity {
             u32::try_from(usable.saturating_sub(reserve) / each.max(1)).unwrap_or(u32::MAX)
         };
         let on_disk = |reserve| fit(self.disk_usable_bytes, reserve, device_bytes);
-        // A new node may start only if 1.25 times the disk's reserve stays free, so that the
-        // metadata can grow. An existing node is removed only if less than the reserve itself is
-        // free. The last node always stays.
+        // `reserve` is the disk space that is kept free for the metadata server. A new node may
+        // start only if 1.25 times that space stays free, so that the metadata can grow. An
+        // existing node is removed only if less than `reserve` is free. The last node always stays.
         let reserve = disk_bytes_to_keep_free(self.disk_bytes);
         let disk = on_disk(reserve + reserve / 4)
             .max(on_disk(reserve).max(1).min(self.existing_node_count));
-        // Free memory changes from second to second, so a lack of it never removes a node.
+        // Low memory only prevents new nodes. The limit never falls below the number of existing
+        // nodes, because free memory changes from second to second.
         let memory = fit(self.memory_usable_bytes, MEMORY_RESERVE_BYTES, memory_bytes);
         let memory = memory.max(self.existing_node_count).max(1);
         if disk <= memory { (disk, NodeLimitCause::Disk) } else { (memory, NodeLimitCause::Memory) }

@@ -2,7 +2,7 @@
 
 use std::path::PathBuf;
 
-/// A failed step of the controller.
+/// An error of the controller while it sets up, runs or resizes a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum ControllerError {
     /// A file or directory could not be used.

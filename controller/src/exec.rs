@@ -15,13 +15,15 @@ use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-/// Timeout of one run of the operator's program, to start or stop a machine.
+/// Timeout of one run of the provisioning program: the operator's script that starts or stops a
+/// data node's machine.
 const MACHINE_COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for stopping all machines when the cluster shuts down. `ebb down` waits longer than
 /// this.
 const STOP_ALL_TIMEOUT: Duration = Duration::from_secs(30);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum number of characters that a warning quotes from the error of the operator's program.
+/// Maximum number of characters that a warning quotes from the error output of the provisioning
+/// program, which starts and stops machines.
 const ERROR_CHARS_MAX: usize = 300;
 
 /// A run of the operator's program, to start or stop a machine, that hasn't exited yet.
@@ -32,12 +34,14 @@ struct RunningMachineCommand {
     started_at: Instant,
 }
 
-/// The operator's program, its running calls, and the machines that it was asked to start.
+/// Runs the provisioning program, which the operator supplies to start and stop machines for data
+/// nodes. Tracks the program's child processes, and the machines that it was asked to start.
 #[derive(Debug)]
 pub struct MachineCommandRunner {
     cluster_dir: ClusterDir,
     provisioning_program: PathBuf,
-    /// Decides which calls of the program are due.
+    /// The state of the remote machines. It decides when the provisioning program must be run to
+    /// start or stop a machine.
     pub machines: RemoteMachineFleet,
     running_commands: Vec<RunningMachineCommand>,
     command_timeout: Duration,
@@ -58,8 +62,9 @@ pub fn load_machines_file(layout: &ClusterDir) -> Result<RemoteMachineFleet, Err
 }
 
 impl MachineCommandRunner {
-    /// Loads the list of machines that the previous controller has started. Kills any runs of the
-    /// operator's program that it left behind.
+    /// Creates the runner when the controller starts. Loads the list of machines that the previous
+    /// controller started. Kills any processes of `provisioning_program` that the previous
+    /// controller left running.
     pub fn recover_after_restart(
         cluster_dir: ClusterDir,
         provisioning_program: PathBuf,
@@ -84,9 +89,9 @@ impl MachineCommandRunner {
         })
     }
 
-    /// Collects the results of finished calls, kills calls that have timed out, and starts the
-    /// calls that are due. `meta`: the metadata servers' addresses, which the program gets in
-    /// `EBB_CLUSTER`.
+    /// Advances the runs of the provisioning program, which starts and stops machines. Collects the
+    /// results of finished runs, kills runs that have timed out, and starts the runs that are due.
+    /// The program gets `meta_addresses` in the environment variable `EBB_CLUSTER`.
     pub fn reap_and_start_commands(
         &mut self,
         meta_addresses: &[String],
@@ -116,7 +121,8 @@ impl MachineCommandRunner {
             self.record_command_result(&running.command, ended, now_ms);
         }
         let calls = self.machines.take_due_commands(now_ms);
-        // Save before starting a machine: after a crash the next controller must know of it.
+        // Save the list of machines before starting a new machine. After a crash, the next
+        // controller must know that this machine may be running.
         let saved = self.save_machines_file();
         for call in calls {
             if let (MachineAction::Start, Err(error)) = (call.action, &saved) {
@@ -185,8 +191,8 @@ impl MachineCommandRunner {
             .process_group(0)
             .spawn()
             .map_err(Error::wrap_io_error("run", &self.provisioning_program))?;
-        // Ignore a failed write. Without the pid file a later controller can't kill this run of the
-        // program, but it still stops the machine.
+        // Ignore a failure to write the pid file. A later controller then can't kill this child
+        // process, but can still stop the machine, which is listed in `machines.json`.
         let _ = process::write_pid(&self.cluster_dir, name, Pid::from_raw(child.id() as i32));
         Ok(child)
     }
@@ -201,8 +207,9 @@ impl MachineCommandRunner {
         Ok(())
     }
 
-    /// Stops all machines that the operator's program has started. Call this only when S3 has all
-    /// data. If some can't be stopped, the next controller tries again.
+    /// Stops all remote machines of data nodes, by running the provisioning program with `stop` for
+    /// each machine. Call this only when S3 has all data. If some machines can't be stopped, the
+    /// next controller tries again.
     pub async fn stop_all_machines(
         &mut self,
         meta_addresses: &[String],
@@ -211,8 +218,8 @@ impl MachineCommandRunner {
         self.machines.request_stop_all();
         let deadline = Instant::now() + STOP_ALL_TIMEOUT;
         while !self.machines.names().is_empty() && Instant::now() < deadline {
-            // Ignore the error: it can only be that `machines.json` wasn't saved, which the `save_machines_file`
-            // below reports.
+            // Ignore the error: it can only be that `machines.json` wasn't saved, which the
+            // `save_machines_file` below reports.
             let _ =
                 self.reap_and_start_commands(meta_addresses, started.elapsed().as_millis() as u64);
             tokio::time::sleep(STOP_POLL_INTERVAL).await;

@@ -37,13 +37,15 @@ pub struct ClusterConfig {
     pub endpoint: Option<String>,
     /// The cluster uses the embedded S3 server.
     pub embedded_s3: bool,
-    /// Access key of the embedded server.
+    /// The access key for the embedded S3 server, which the cluster runs when it has no external
+    /// bucket.
     pub embedded_access_key: String,
-    /// Secret key of the embedded server.
+    /// The secret key for the embedded S3 server, which the cluster runs when it has no external
+    /// bucket.
     pub embedded_secret_key: String,
     /// Number of data nodes that a new cluster starts with.
     pub nodes: u32,
-    /// Automatic sizing: after the start, the load decides the number of nodes
+    /// Whether autoscaling is on: after the start, the load decides the number of data nodes
     /// (docs/run/SIZING.md).
     #[serde(default)]
     pub automatic: bool,
@@ -78,10 +80,12 @@ pub struct ClusterConfig {
     /// The encryption and storage class of objects that the cluster uploads.
     #[serde(default)]
     pub new_objects: S3UploadSettings,
-    /// The attributes of objects from other writers, which have no owner and mode of their own.
+    /// The owner and permissions that files get if their S3 objects don't record any, because
+    /// another program wrote the objects.
     #[serde(default)]
     pub foreign_objects: ForeignObjectDefaultAttrs,
-    /// The settings of the file that `--config` names.
+    /// The tuning settings, such as flush delays and buffer sizes, from the TOML file given to `ebb
+    /// up --config`.
     #[serde(flatten)]
     pub tuning: ClusterTuning,
     /// The voters, read from `voters.json`; empty: one voter, at `meta_port`.
@@ -101,17 +105,17 @@ pub struct S3UploadSettings {
     pub storage_class: Option<String>,
 }
 
-/// The attributes of objects from other writers, which have no owner and mode of their own. A field
-/// that is `None` means the servers' default.
+/// The owner and permissions that files get if their S3 objects don't record any, because another
+/// program wrote the objects. A field that is `None` means the servers' default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ForeignObjectDefaultAttrs {
-    /// The user id that owns such files and directories.
+    /// The owner's user id for files and directories whose S3 objects record no owner.
     pub uid: u32,
-    /// The group id of such files and directories.
+    /// The group id for files and directories whose S3 objects record no group.
     pub gid: u32,
-    /// The permission bits of files.
+    /// The permission bits for files whose S3 objects record no mode.
     pub file_mode: Option<u32>,
-    /// The permission bits of directories.
+    /// The permission bits for directories that have no mode recorded in S3.
     pub dir_mode: Option<u32>,
 }
 
@@ -182,7 +186,8 @@ pub(crate) const fn node_name_prefix(medium: StorageMedium) -> &'static str {
     }
 }
 
-/// The medium of the data node with this name; `None` if the name is not that of a data node.
+/// Tells from a data node's name whether the node keeps its data on a storage device (`node-N`) or
+/// in RAM (`memory-N`). Returns `None` if the name is not that of a data node.
 pub fn medium_of_node_name(name: &str) -> Option<StorageMedium> {
     [StorageMedium::Device, StorageMedium::Memory]
         .into_iter()
@@ -196,7 +201,7 @@ pub struct ClusterDir {
 }
 
 impl ClusterDir {
-    /// The layout of `dir`, which need not exist.
+    /// Wraps the path of a cluster's directory. The directory need not exist.
     pub fn new(dir: impl Into<PathBuf>) -> Self {
         Self { dir: dir.into() }
     }
@@ -264,8 +269,9 @@ impl ClusterDir {
         self.config_path().exists()
     }
 
-    /// Makes the directories, the key and the configuration. Refuses a directory with other files
-    /// in it. An existing `s3/` is kept and used: everything else may have been deleted.
+    /// Sets up the directory of a new cluster: creates the subdirectories and the cluster key, and
+    /// saves `config`. Refuses a directory that contains unrelated files. An existing `s3/` is
+    /// kept, so a cluster can be recreated from the embedded S3 server's data alone.
     pub fn create_with_config(&self, config: &ClusterConfig) -> Result<(), Error> {
         if let Ok(entries) = std::fs::read_dir(&self.dir) {
             let known = [

@@ -4,21 +4,21 @@
 //! map and the list of dirty files are in the metadata plane; processes are found by their pid
 //! files. So a controller can die at any time, and the next one continues.
 //!
-//! The path of a resize, in one turn of the loop in [`mod@run`]:
+//! The path of a resize, in one iteration of the loop in [`mod@run`]:
 //!
 //! 1. [`local`] restarts the servers that have died. Each server is a [`process`], which runs the
 //!    cluster's [`program`] file. [`voters`] lists the metadata servers.
 //! 2. The loop reads the cluster's status from the metadata leader.
-//! 3. With automatic sizing, [`sizer`] makes a sample of the load, and [`size`] recommends a number
-//!    of nodes. [`capacity`] limits it to what this machine's disk and memory hold.
+//! 3. With autoscaling, [`sizer`] takes a sample of the load, and [`size`] recommends a number of
+//!    nodes. [`capacity`] limits that number to what this machine's disk and memory hold.
 //! 4. [`plan`] compares the desired number with the status, and returns actions. A node is stopped
 //!    only when no data depends on it (I8).
-//! 5. [`local`] starts and stops nodes on this machine, including the [`memory`] node. For nodes on
-//!    other machines, [`machines`] decides and [`exec`] calls the operator's program. In
-//!    Kubernetes, [`pods`] decides.
+//! 5. [`local`] starts and stops nodes on this machine, including the RAM-backed [`memory`] node.
+//!    For nodes on other machines, [`machines`] decides and [`exec`] runs the operator's
+//!    provisioning program. In Kubernetes, [`pods`] decides.
 //!
-//! [`layout`] has the directory of a local cluster, and [`tuning`] the settings of
-//! `ebb up --config`.
+//! [`layout`] has the directory of a local cluster, and [`tuning`] the settings of `ebb up
+//! --config`.
 
 pub mod capacity;
 pub mod error;

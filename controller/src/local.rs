@@ -39,10 +39,12 @@ impl ServerRole {
     }
 }
 
-/// Writes a role's configuration and returns the command that runs it. The program `ebb` implements
-/// this trait, so this crate needs no server's code.
+/// Prepares the start of a server process, such as a metadata server or a data node: writes its
+/// configuration file, and returns its command line. The program `ebb` implements this trait, so
+/// this crate needn't depend on the servers' code.
 pub trait ServerLauncher: Send + Sync {
-    /// The command of a role. Called before each start, with the ports that are known by then.
+    /// Returns the command line that starts the server `role`, after writing the server's
+    /// configuration. Called before each start, so `config` has the ports that are known by then.
     fn prepare_start_command(
         &self,
         role: &ServerRole,
@@ -51,15 +53,16 @@ pub trait ServerLauncher: Send + Sync {
     ) -> Result<CommandSpec, Error>;
 }
 
-/// Maximum number of node ids that are remembered for one data node process, which gets a new id
-/// whenever it loses its store.
+/// Maximum number of node ids that are remembered for one data node process. The process gets a new
+/// id whenever its device files are lost. The old ids tell the planner which nodes won't return,
+/// and can be removed from the cluster map.
 const REMEMBERED_NODE_IDS_MAX: usize = 16;
 /// How long a server has to exit after SIGTERM, before it gets SIGKILL.
 const STOP_GRACE: Duration = Duration::from_secs(10);
 
 /// All processes of a local cluster.
 pub struct LocalCluster<L> {
-    /// The cluster's directory.
+    /// The directory with the cluster's configuration, data, logs and pid files.
     pub cluster_dir: ClusterDir,
     /// The cluster's configuration. Ports are filled in when they are known.
     pub config: ClusterConfig,
@@ -149,8 +152,9 @@ impl<L: ServerLauncher> LocalCluster<L> {
             self.config.meta_port = port;
         }
         if self.voters.values().all(|p| p.read_ready_file(&self.cluster_dir).is_some()) {
-            // All metadata servers are running, so this cluster now owns the bucket. Clear the
-            // flag, so that later starts don't take the bucket from another cluster.
+            // All metadata servers are running, so this cluster now owns the S3 bucket.
+            // `steal_bucket` allowed it to take the bucket from another cluster. Clear that
+            // permission, so that later starts don't use it again.
             self.config.steal_bucket = false;
         }
         if !self.config.tuning.gateway.is_empty() && !self.config.meta_addresses().is_empty() {
@@ -275,8 +279,9 @@ impl<L: ServerLauncher> LocalCluster<L> {
             .collect()
     }
 
-    /// The desired number of memory nodes, given the number of latency-sensitive `jobs`. The error
-    /// is a warning for the operator, and says why this machine can't have a memory node.
+    /// Returns how many RAM-backed data nodes this machine should run: 0 or 1. `jobs` is the number
+    /// of jobs that asked to keep their temporary files in RAM. The error is a warning for the
+    /// operator, and says why this machine can't run such a node.
     pub fn desired_memory_node_count(&mut self, jobs: u32, now_ms: u64) -> Result<usize, String> {
         let bytes = self.config.tuning.memory_bytes;
         let mut nodes = self
@@ -318,7 +323,8 @@ impl<L: ServerLauncher> LocalCluster<L> {
         Ok(())
     }
 
-    /// Stops a data node for good and deletes its store. Only for nodes in the state `Gone` (I8).
+    /// Stops a data node for good, and deletes its device files. Call this only for a node in the
+    /// state `Gone`, because any other node may have the last copy of dirty data (I8).
     pub async fn retire_node(&mut self, name: &str) -> Result<(), Error> {
         if let Some(mut process) = self.data_nodes_by_name.remove(name) {
             process.stop(&self.cluster_dir, STOP_GRACE).await;
@@ -443,8 +449,9 @@ impl NodeRegistration {
         serde_json::from_str(&std::fs::read_to_string(Self::file_path(layout, name)).ok()?).ok()
     }
 
-    /// Copies a running data node's id and ports from its ready file into its directory, if they
-    /// have changed.
+    /// Saves a running data node's id and ports to `registered.json` in the node's directory, if
+    /// they have changed. The values come from the file that the node writes once it is ready to
+    /// serve.
     fn save_if_changed(layout: &ClusterDir, process: &SupervisedProcess) -> Result<(), Error> {
         let Some(ready) = process.read_ready_file(layout) else { return Ok(()) };
         let Ok(reported) = serde_json::from_value::<Self>(ready) else { return Ok(()) };

@@ -1,18 +1,17 @@
-//! Data nodes on other machines, which a program of the operator starts and stops (`exec` in
-//! docs/run/CONFIG.md).
+//! Data nodes on other machines. The operator supplies a *provisioning program* that starts and
+//! stops these machines (`exec` in docs/run/CONFIG.md).
 //!
-//! This module decides which calls the program gets, and does no I/O; [`crate::exec`] makes the
-//! calls. The program may fail, hang, or report something that isn't true. These rules keep the
-//! cluster safe:
+//! This module decides when to run the program, and does no I/O; [`crate::exec`] runs it. The
+//! program may fail, hang, or report something that isn't true. These rules keep the cluster safe:
 //!
-//! - A node joins only if the program printed its address. So the `request_stop` after a failed start never
+//! - A node joins only if the program printed its address. So the `stop` after a failed start never
 //!   hits a node with data (I8). If one start makes two nodes, the second doesn't join.
 //! - If a start fails, or its node doesn't register in time, its machine is stopped. Another start
 //!   follows after a backoff, which doubles with each failure.
 //! - A stop is repeated until it succeeds, with the same backoff. While several stops keep failing,
 //!   no machine is started.
 //! - Each start has a new name, so that a late effect of an old start isn't attributed to a new
-//!   one.
+//!   start.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -26,10 +25,11 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum number of concurrent runs of the operator's program that starts and stops machines.
 const CONCURRENT_MACHINE_COMMANDS_MAX: usize = 16;
-/// No machine is started while this many machines can't be stopped.
+/// If the attempts to stop this many machines are failing, the controller starts no new machine
+/// until one of the stops succeeds.
 const MACHINES_FAILING_TO_STOP_MAX: usize = 3;
-/// Maximum time from calling the operator's program with `request_new_machine` until the new data node has
-/// registered. After that, the machine is stopped.
+/// Maximum time in ms from asking the provisioning program to start a machine until the machine's
+/// data node has registered. After that, the machine is stopped.
 const NODE_REGISTRATION_TIMEOUT_MS: u64 = 600_000;
 /// Pause after the first failure to start or stop a machine. It doubles with each further failure.
 const BACKOFF_MS_MIN: u64 = 5_000;
@@ -37,10 +37,12 @@ const BACKOFF_MS_MAX: u64 = 300_000;
 /// A data node that has been unreachable for this long is replaced by a new machine. Most reboots
 /// take less time.
 const REPLACE_SILENT_NODE_AFTER_MS: u64 = 120_000;
-/// The assumed start time of a node, until a real start has been measured.
+/// How long a data node on a new machine is assumed to take to start, in ms. Used until a real
+/// start has been measured.
 const ASSUMED_NODE_START_MS: u64 = 60_000;
 
-/// What the operator's program is asked to do with a machine.
+/// What the controller asks of the provisioning program: the operator's script that starts and
+/// stops machines for data nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MachineAction {
     /// Start a data node, and print its address.
@@ -52,9 +54,11 @@ pub enum MachineAction {
 /// One call of the operator's program, to start or stop the machine of a data node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MachineCommand {
-    /// The program's first argument: `request_new_machine` or `request_stop`.
+    /// Whether to start or stop the machine. The operator's provisioning program gets this as its
+    /// first argument: `start` or `stop`.
     pub action: MachineAction,
-    /// The program's second argument: the machine's name.
+    /// The name of the machine to start or stop. The operator's provisioning program gets it as its
+    /// second argument.
     pub machine_name: String,
 }
 
@@ -62,7 +66,8 @@ pub struct MachineCommand {
 #[derive(Clone, Debug, Default)]
 struct FailureBackoff {
     consecutive_failures: u32,
-    /// The end of the backoff, on the controller's clock. The call isn't repeated before then.
+    /// The earliest time at which the failed start or stop of a machine may be tried again, in ms
+    /// on the controller's clock.
     retry_at_ms: u64,
     /// The error of the last failure.
     last_error: String,
@@ -83,13 +88,14 @@ impl FailureBackoff {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct Machine {
     name: String,
-    /// HOST:PORT of the data node. `None`: `request_new_machine` has not succeeded.
+    /// HOST:PORT of the machine's data node, as the provisioning program printed it. `None`: the
+    /// machine hasn't been started successfully yet.
     address: Option<String>,
     /// The id of the machine's data node, once that node has joined the cluster.
     node: Option<u32>,
     /// The machine is to be stopped.
     leaves: bool,
-    /// A call of the program for this machine is running.
+    /// Whether the provisioning program is running right now to start or stop this machine.
     #[serde(skip)]
     has_running_call: bool,
     /// When the machine's start began, on the controller's clock.
@@ -118,13 +124,14 @@ impl Machine {
     }
 }
 
-/// The remote machines that the operator's program was asked to start for data nodes. Stored in
-/// `machines.json`.
+/// The remote machines that the controller has requested for data nodes, through the operator's
+/// provisioning program. Stored in `machines.json`.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct RemoteMachineFleet {
-    /// The number in the newest machine's name.
+    /// The counter from which machines get their names: the newest machine is `machine-<last>`.
     last: u32,
-    /// Time from the call of `request_new_machine` until the node served, in ms, as measured last.
+    /// How long the most recent machine took from being requested until its data node served, in
+    /// ms.
     start_ms: Option<u64>,
     machines: Vec<Machine>,
     /// The consecutive failures to start a machine, with their backoff.
@@ -142,8 +149,9 @@ impl RemoteMachineFleet {
         }
     }
 
-    /// Records which machines' nodes have joined, and returns the next steps towards the desired
-    /// cluster.
+    /// Updates which machines' data nodes have joined the cluster, and marks a machine to be
+    /// stopped if its node didn't register in time. Then returns the actions that bring the cluster
+    /// to its desired number of data nodes.
     pub fn plan_scaling_actions(
         &mut self,
         status: &ClusterStatus,
@@ -187,16 +195,18 @@ impl RemoteMachineFleet {
         self.machines.iter().filter(|m| !m.leaves)
     }
 
-    /// Whether a data node is waiting to join, although the operator's program hasn't printed its
-    /// address for any machine.
+    /// Whether `node` waits to join the cluster, but belongs to none of the machines that this
+    /// controller has started. Machines are matched by the address that the provisioning program
+    /// printed when it started them.
     fn is_unknown_joining_node(&self, status: &ClusterStatus, node: NodeId) -> bool {
         status.map.node(node).is_some_and(|n| n.state == NodeState::Joining)
             && !status.map.is_memory_node(node)
             && self.machines_not_stopping().all(|m| m.registered_node_id(status) != Some(node))
     }
 
-    /// Lists the data nodes for the planner: those that the operator's program has started, and
-    /// those that were in the cluster before that program was configured. Lost nodes are left out.
+    /// Lists the data nodes that count for scaling decisions. These are the nodes on machines that
+    /// this controller has started, and nodes that were in the cluster before it managed machines.
+    /// Nodes that have been unreachable for long are left out, so that they get replaced.
     fn node_processes_for_planner(&self, status: &ClusterStatus) -> Vec<NodeProcess> {
         let is_lost = |node: &NodeId| {
             status
@@ -204,8 +214,9 @@ impl RemoteMachineFleet {
                 .iter()
                 .any(|c| c.node == *node && c.since_ms >= REPLACE_SILENT_NODE_AFTER_MS)
         };
-        // Pass lost nodes to the planner as `former` ids. The planner then removes each from the
-        // cluster map once it has no placement group, and after that its machine is stopped.
+        // Report long-unreachable nodes in `former_node_ids`, as if they had been replaced already.
+        // `plan_scaling_actions` then removes each such node from the cluster map once it has no
+        // placement group. After that, the node's machine is stopped.
         let lost: Vec<NodeId> = self
             .machines_not_stopping()
             .filter_map(|m| m.registered_node_id(status))
@@ -231,7 +242,8 @@ impl RemoteMachineFleet {
         all.filter(|p| p.node.is_none_or(|node| !lost.contains(&node))).collect()
     }
 
-    /// Requests one more machine, unless starts are backing off or too many stops are failing.
+    /// Adds a machine to be started. Does nothing during the pause after a failed start, or while
+    /// [`MACHINES_FAILING_TO_STOP_MAX`] machines have failed to stop.
     pub fn request_new_machine(&mut self, now_ms: u64) {
         let stuck = self.machines.iter().filter(|m| m.failures.consecutive_failures > 0).count();
         if now_ms < self.failures.retry_at_ms || stuck >= MACHINES_FAILING_TO_STOP_MAX {
@@ -248,13 +260,15 @@ impl RemoteMachineFleet {
         self.machines.iter_mut().filter(|m| m.name == name).for_each(|m| m.leaves = true);
     }
 
-    /// Marks all machines to be stopped. S3 must have all data (I8).
+    /// Marks all machines to be stopped. Call this only after all data is flushed to S3, because
+    /// the data on the nodes is lost with the machines (I8).
     pub fn request_stop_all(&mut self) {
         self.machines.iter_mut().for_each(|m| m.leaves = true);
     }
 
-    /// Returns the calls of the operator's program that are due now, and marks them as running. The
-    /// caller must report the result of each call to [`Self::ended`].
+    /// Returns the starts and stops of machines that are due now, and marks them as running. The
+    /// caller must run the operator's provisioning program for each, and report the result to
+    /// [`Self::record_command_result`].
     pub fn take_due_commands(&mut self, now_ms: u64) -> Vec<MachineCommand> {
         let running = self.machines.iter().filter(|m| m.has_running_call).count();
         let is_due = |m: &&mut Machine| {
@@ -270,8 +284,9 @@ impl RemoteMachineFleet {
         due.take(CONCURRENT_MACHINE_COMMANDS_MAX.saturating_sub(running)).map(call).collect()
     }
 
-    /// Records the result of a call: the last line that the program printed, or why the call
-    /// failed.
+    /// Records how a start or stop of a machine has ended. `result` is the last line that the
+    /// provisioning program printed, or why the program failed. After a start, that line must be
+    /// the new data node's address.
     pub fn record_command_result(
         &mut self,
         call: &MachineCommand,
@@ -295,8 +310,9 @@ impl RemoteMachineFleet {
                 self.machines.remove(at);
             }
             (MachineAction::Start, Ok(_), Some(other)) => {
-                // The program printed the address of another machine. Forget this machine without
-                // calling `request_stop`, which might stop the other machine and lose its data.
+                // The provisioning program reported a successful start, but printed the address of
+                // a machine that we already have. Forget the new machine without stopping it: the
+                // stop might hit the existing machine, and lose its data.
                 self.machines.remove(at);
                 let why = format!("{name}: it printed the address of {other}");
                 self.failures.record_failure(why, now_ms);
@@ -337,8 +353,9 @@ impl RemoteMachineFleet {
                 "{name} could not be stopped, and its machine may still run; trying again. {why}"
             ));
         }
-        // Warn about unknown nodes only while no start is running: a new node may register before
-        // the program has printed its address.
+        // Warn about unknown nodes only while no machine is being started. A new node may register
+        // before the provisioning program has printed its address, and would look unknown until
+        // then.
         if self.machines_not_stopping().all(|m| m.address.is_some()) {
             for n in status.map.nodes.iter().filter(|n| self.is_unknown_joining_node(status, n.id))
             {

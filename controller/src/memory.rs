@@ -1,7 +1,9 @@
-//! The memory node of this machine (docs/use/JOBS.md): when it should run, and its directory.
+//! This machine's *memory node*: a data node that keeps the temporary files of latency-sensitive
+//! jobs in RAM (docs/use/JOBS.md). This module decides when the node is needed, and creates its
+//! directory. [`crate::plan`] starts and stops the node.
 //!
-//! The node's directory in the cluster is a symbolic link to a directory on tmpfs. So its data
-//! survives a restart of its process, but not a reboot. The planner starts and stops the node.
+//! The node's directory in the cluster is a symbolic link to a directory on tmpfs. So the node's
+//! data survives a restart of its process, but not a reboot.
 
 use crate::error::ControllerError as Error;
 use nix::libc::{O_DIRECT, O_TMPFILE};
@@ -9,18 +11,21 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 const TMPFS: &str = "/dev/shm";
-/// The node keeps running for this long after the last latency-sensitive job, in case another job
-/// follows.
+/// How long the RAM-backed data node keeps running after the last latency-sensitive job has ended,
+/// in ms, in case another such job follows.
 const MEMORY_NODE_IDLE_TIMEOUT_MS: u64 = 60_000;
 
-/// Remembers when a job last wanted the memory node.
+/// Tracks until when the RAM-backed data node should keep running, after a workload last asked to
+/// keep its temporary files in RAM.
 #[derive(Debug, Default)]
 pub struct MemoryNodeDemand {
     keep_running_until_ms: u64,
 }
 
 impl MemoryNodeDemand {
-    /// Whether the node should run. `jobs`: the number of latency-sensitive jobs.
+    /// Whether this machine's RAM-backed data node should run now. `jobs` is the number of jobs
+    /// that asked to keep their temporary files in RAM. After the last such job, a running node
+    /// stays for [`MEMORY_NODE_IDLE_TIMEOUT_MS`].
     pub fn is_memory_node_needed(&mut self, jobs: u32, is_running: bool, now_ms: u64) -> bool {
         if jobs > 0 {
             self.keep_running_until_ms = now_ms + MEMORY_NODE_IDLE_TIMEOUT_MS;
@@ -29,8 +34,9 @@ impl MemoryNodeDemand {
     }
 }
 
-/// Checks that this machine can run a memory node with a store of `bytes`, whose process needs
-/// `process_bytes` more. The error is a warning for the operator.
+/// Checks that this machine can run a data node that keeps its data on tmpfs. The node needs
+/// `bytes` bytes on tmpfs, and its process needs another `process_bytes` bytes of memory. The error
+/// is a warning for the operator.
 pub fn check_host_supports_memory_node(bytes: u64, process_bytes: u64) -> Result<(), String> {
     let refused = |why: String| Err(format!("latency-sensitive jobs use devices, because {why}"));
     if let Err(e) =
@@ -55,8 +61,9 @@ pub fn check_host_supports_memory_node(bytes: u64, process_bytes: u64) -> Result
     Ok(())
 }
 
-/// The directory that `link` points to, if this user owns it. After a reboot another user may have
-/// created a directory of that name.
+/// Returns the tmpfs directory that the symlink `link` points to, if it exists and this process's
+/// user owns it. A reboot empties tmpfs but leaves the symlink. Another user could then create a
+/// directory at the symlink's target.
 pub(crate) fn tmpfs_dir_if_owned_by_euid(link: &Path) -> Option<PathBuf> {
     let target = link.read_link().ok()?;
     let found = target.symlink_metadata().ok()?;
@@ -70,7 +77,8 @@ pub(crate) fn ensure_tmpfs_dir_and_symlink(link: &Path) -> Result<(), Error> {
     }
     let random = getrandom::u64().map_err(|e| Error::wrap_io_error("create", link)(e.into()))?;
     let target = Path::new(TMPFS).join(format!("ebb-{random:016x}"));
-    // Create the link first: a crash in between must not leave an orphaned directory.
+    // Create the symlink before its target directory. In the other order, a crash between the two
+    // steps would leave a directory on tmpfs that nothing refers to.
     let _ = std::fs::remove_file(link);
     std::os::unix::fs::symlink(&target, link).map_err(Error::wrap_io_error("create", link))?;
     std::fs::DirBuilder::new()

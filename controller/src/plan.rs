@@ -25,8 +25,8 @@ use ebb_metaplane_protocol::job::JOB_FILE_ABANDON_DELAY_MS;
 use ebb_metaplane_protocol::{AdminCall, ClusterStatus};
 use std::cmp::Reverse;
 
-/// Maximum age of a data node's last heartbeat for the node to count as alive. Only live nodes are
-/// activated.
+/// Maximum age in ms of a data node's last heartbeat for the node to count as alive. Only a live
+/// node is set to `Active`, the state in which it gets placement groups.
 pub const HEARTBEAT_AGE_MS_MAX: u64 = 5_000;
 /// A spare (a data node that an operator started, and that is still `Joining`) is removed from the
 /// cluster map when it has been unreachable for this long.
@@ -39,18 +39,21 @@ pub struct NodeProcess {
     pub name: String,
     /// The id under which the node registered; `None` before that.
     pub node: Option<NodeId>,
-    /// Ids that the node had with earlier stores, which are lost.
+    /// The ids that this process had before it lost its device files and registered as a new node.
+    /// The nodes with these ids won't return.
     pub former_node_ids: Vec<NodeId>,
     /// The process has been restarted before, and is not running now.
     pub has_failed: bool,
-    /// The node's priority: nodes of a lower rank are activated first, and drained last. In
-    /// Kubernetes it is the pod's ordinal.
+    /// The node's position in the scaling order: nodes with a lower value are activated first, and
+    /// drained last. In Kubernetes it is the pod's ordinal.
     pub scale_up_order: u32,
 }
 
-/// Lists the registered data nodes of a medium for the planner, when their processes run on other
-/// machines. Unreachable active nodes are left out: they may be lost for good, and must not make
-/// their replacements look like a surplus.
+/// Builds the list of data node processes from the cluster map, for nodes that run on other
+/// machines. Lists only nodes with the storage `medium`: devices or RAM.
+///
+/// Active nodes that are unreachable are left out, because they may be gone for good. If they
+/// counted, their replacements would look like surplus nodes.
 pub fn registered_nodes(status: &ClusterStatus, medium: StorageMedium) -> Vec<NodeProcess> {
     let process = |n: &NodeInfo| NodeProcess {
         name: format!("{}:{}", n.host, n.id),
@@ -102,8 +105,9 @@ pub fn plan_for_remote_nodes(status: &ClusterStatus) -> Vec<AdminCall> {
     calls.collect()
 }
 
-/// Returns the next actions for a cluster whose memory nodes are started by operators. All
-/// registered memory nodes count as desired.
+/// Returns the next actions that bring the cluster to its desired number of data nodes with storage
+/// devices. RAM-backed data nodes are left to the operator: each of them that has registered is
+/// kept.
 pub fn plan_scaling_actions(
     status: &ClusterStatus,
     device_node_processes: &[NodeProcess],
@@ -116,8 +120,11 @@ pub fn plan_scaling_actions(
     actions
 }
 
-/// If the action drains a node that was never active, returns that node. Callers drop such an
-/// action for a node that an operator started, because its service manager would only restart it.
+/// Returns the node that `action` would drain, if that node is still `Joining` and so has never
+/// served.
+///
+/// Callers skip this action if an operator started the node. Draining would make the process exit,
+/// and the operator's service manager would only restart it.
 pub(crate) fn joining_node_to_drain(
     status: &ClusterStatus,
     action: &ScalingAction,
@@ -129,7 +136,8 @@ pub(crate) fn joining_node_to_drain(
     status.map.node(*node).filter(|n| n.state == NodeState::Joining).map(|n| n.id)
 }
 
-/// Removes all but the first `max` actions that start a device node. Returns whether any were
+/// Limits how many data nodes with storage devices are started: keeps only the first `max` such
+/// starts in `actions`. Starts of RAM-backed nodes aren't limited. Returns whether any action was
 /// removed.
 pub fn limit_node_starts(actions: &mut Vec<ScalingAction>, max: usize) -> bool {
     let mut starts = 0;
@@ -141,7 +149,9 @@ pub fn limit_node_starts(actions: &mut Vec<ScalingAction>, max: usize) -> bool {
     starts > max
 }
 
-/// Returns the next actions. A cluster with zero device nodes gets no memory nodes either.
+/// Returns the next actions, such as starts and drains, that bring both kinds of data node to their
+/// desired numbers: nodes with storage devices, and RAM-backed nodes. A cluster that is scaled to
+/// zero runs no RAM-backed nodes either.
 pub fn plan_nodes_of_all_media(
     status: &ClusterStatus,
     device_node_processes: &[NodeProcess],
@@ -191,7 +201,8 @@ pub(crate) fn is_node_alive(status: &ClusterStatus, node: NodeId) -> bool {
         && find_unreachable_node(status, node).is_none()
 }
 
-/// Starts, activates, drains and retires the nodes of one medium.
+/// Returns the actions that start, activate, drain and remove data nodes until there are `desired`
+/// nodes. Handles only nodes with the storage `medium`: devices or RAM.
 fn plan_nodes_of_medium(
     status: &ClusterStatus,
     medium: StorageMedium,
@@ -206,8 +217,9 @@ fn plan_nodes_of_medium(
         |node: NodeId| processes.iter().find(|p| p.node == Some(node)).map(|p| p.scale_up_order);
     let is_cut_off = |node: NodeId| find_unreachable_node(status, node).is_some();
 
-    // Unreachable nodes don't count towards the desired number (R100). If active nodes are missing,
-    // reactivate draining nodes first, because they still have data. Then activate new nodes.
+    // Unreachable nodes don't count towards the desired number, because they can't serve and may
+    // never return (R100). If active nodes are missing, reactivate draining nodes first, because
+    // they still have data. Then activate new nodes.
     let mut active = nodes_in_state(status, NodeState::Active);
     let is_replaced =
         |node| processes.iter().any(|p| p.node.is_some() && p.former_node_ids.contains(&node));
@@ -227,8 +239,9 @@ fn plan_nodes_of_medium(
     // needs some seconds to find that out.
     let is_known = |node: &NodeId| is_node_alive(status, *node) || is_cut_off(*node);
     if active.iter().all(is_known) {
-        // Drain dead nodes first, then those of a higher rank, then those without placement groups.
-        // Among the rest, drain the youngest, which have the least data.
+        // Choose which surplus nodes to drain. Dead nodes go first, then those with a higher
+        // `scale_up_order`, then those without placement groups. Among the rest the youngest go
+        // first, because they have the least data.
         let has_groups = |node| status.map.pgs_of_node(node).next().is_some();
         active.sort_by_key(|&n| {
             (is_node_alive(status, n), Reverse(rank(n)), has_groups(n), Reverse(n))
@@ -238,8 +251,10 @@ fn plan_nodes_of_medium(
         actions.extend(surplus.chain(needless).map(|node| set(*node, NodeState::Draining)));
     }
 
-    // A process that hasn't registered yet may turn out to be any node in the cluster map that has
-    // no known process, and may have data. So stop such a process only if the map has no such node.
+    // Decide whether it is safe to stop processes that haven't registered yet. An unregistered
+    // process may be a restarting node that has data. That is ruled out only if every node in the
+    // cluster map is accounted for: it has a known process, or it is dead and was replaced or never
+    // served.
     let is_accounted_for = |n: &NodeInfo| {
         has_process(n.id)
             || !is_node_alive(status, n.id)
@@ -247,13 +262,14 @@ fn plan_nodes_of_medium(
                     || processes.iter().any(|p| p.former_node_ids.contains(&n.id)))
     };
     let is_needless = missing == 0 && status.map.nodes.iter().all(is_accounted_for);
-    // Count the processes that count towards the desired number of nodes: those that are running or
-    // starting, except draining ones.
+    // `staying` is the number of processes that are running or starting, and aren't being drained.
+    // If there are fewer than `desired`, new nodes are started below.
     let mut staying = 0;
     for p in processes {
         let stop = || ScalingAction::StopNode(p.name.clone());
         match p.node.map(|node| (node, state(node))) {
-            // A surplus node that never came up must not be restarted for ever.
+            // This process fails before it can register, and the cluster has enough nodes without
+            // it. Stop it, or it would be restarted for ever.
             None if is_needless && p.has_failed && p.former_node_ids.is_empty() => {
                 actions.push(stop())
             }
@@ -288,18 +304,19 @@ fn plan_nodes_of_medium(
     actions
 }
 
-/// Whether a cut-off node can be removed from the map. It must have no group, and one of these must
-/// hold:
+/// Whether an unreachable data node can be removed from the cluster map. The node must have no
+/// placement group, and one of these must hold:
 ///
-/// - It was draining or leaving.
-/// - Its process has registered as another node, because its store was deleted.
-/// - It never became active, and no process has its id. This happens if a `Gone` node is restarted
-///   before its process is stopped for good.
+/// - The node was being drained, or was leaving by itself.
+/// - The node's process has registered under a new id, because its device files were deleted.
+/// - The node never became active, and no process has its id. This happens if a node that was
+///   removed from the cluster is restarted before its process is stopped for good.
 fn can_remove_lost_node(status: &ClusterStatus, processes: &[NodeProcess], node: NodeId) -> bool {
     let is = |state| status.map.node(node).is_some_and(|n| n.state == state);
     let draining = is(NodeState::Draining) || is(NodeState::Leaving);
-    // A joining node is orphaned only if all processes have registered under other ids: an
-    // unregistered process may still turn out to be this node.
+    // `orphaned`: the node never became active, and no process belongs to it. That is certain only
+    // if every process has registered under another id, because an unregistered process may still
+    // turn out to be this node.
     let orphaned = is(NodeState::Joining)
         && processes.iter().all(|p| p.node.is_some_and(|registered| registered != node));
     let replaced = processes.iter().any(|p| p.former_node_ids.contains(&node))
@@ -307,9 +324,10 @@ fn can_remove_lost_node(status: &ClusterStatus, processes: &[NodeProcess], node:
     status.map.pgs_of_node(node).next().is_none() && (draining || replaced || orphaned)
 }
 
-/// Whether a draining data node can be removed: it has no placement group, has acknowledged the
-/// cluster map that says so, and reports no dirty data and no pins (I8). The metadata plane checks
-/// this again.
+/// Whether a draining data node can be removed without losing data (I8). The node must have no
+/// placement group, and must have acknowledged the cluster map that says so. It must also report no
+/// dirty data, and no blocks that a running flush to S3 still needs. The metadata plane checks this
+/// again.
 fn is_fully_drained(status: &ClusterStatus, node: NodeId) -> bool {
     let empty = status.map.pgs_of_node(node).next().is_none();
     let report = status.nodes.iter().find(|n| n.node == node);

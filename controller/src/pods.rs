@@ -1,11 +1,14 @@
-//! Data nodes that are the pods of a StatefulSet (docs/change/PROTOCOL.md, R138). This module
-//! decides, and does no I/O; the program `ebb-kubernetes` reads the StatefulSet and carries the
-//! steps out.
+//! Decides how to scale data nodes that are the pods of a Kubernetes StatefulSet
+//! (docs/change/PROTOCOL.md, R138). This module does no I/O; the program `ebb-kubernetes` reads the
+//! StatefulSet and carries the steps out.
 //!
 //! A StatefulSet has the pods `NAME-0` to `NAME-(replicas - 1)`, and each node has its pod's name.
-//! So the nodes of the lowest ordinals serve, and [`plan`](crate::plan::plan) drains the others.
-//! `replicas` is lowered only after the nodes of the removed pods have left. A volume is deleted
-//! only if no group needs it (I8).
+//! Kubernetes always removes the highest pods first. So the nodes with the lowest ordinals serve,
+//! and [`crate::plan`] drains the others.
+//!
+//! To keep dirty data safe (I8), `replicas` is lowered only after the nodes of the removed pods
+//! have left the cluster. A pod's volume is deleted only if no placement group needs the data on
+//! it.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -19,8 +22,9 @@ use std::collections::BTreeMap;
 
 /// An extra pod is started to replace a data node that has been unreachable for this long.
 const POD_REPLACEMENT_DELAY_MS: u64 = 30_000;
-/// A pod that was removed by scaling down is recreated if its data node still has placement groups,
-/// and has been unreachable for this long.
+/// How long to wait, in ms, before recreating a pod that was removed by scaling down although its
+/// data node still has placement groups. The time counts from when the node became unreachable. The
+/// pod must come back because its volume may have the only copy of dirty data.
 const REMOVED_POD_RECREATE_DELAY_MS: u64 = 3_000;
 /// A pod that can't be scheduled for this long gets a new volume, because its old volume may bind
 /// it to a machine that is gone or full.
@@ -40,28 +44,32 @@ pub struct PodState {
 /// The state of a pod's PersistentVolumeClaim.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PvcState {
-    /// The claim has no volume yet, or was created together with its pod.
+    /// The PersistentVolumeClaim holds no data of an earlier pod: either it isn't bound to a volume
+    /// yet, or it was created together with the current pod.
     New,
-    /// The claim has the volume of an earlier pod.
+    /// The PersistentVolumeClaim is older than the current pod, and is bound to the volume that an
+    /// earlier pod with this ordinal used.
     Old,
-    /// The claim is being deleted. It disappears, with its volume, when its pod has ended.
+    /// The PersistentVolumeClaim is being deleted. It disappears, with its volume, when its pod has
+    /// ended.
     Deleted,
 }
 
-/// A snapshot of the data nodes' StatefulSet. It must be read before the cluster status that is
-/// passed to [`Set::plan`].
+/// The state of the data nodes' StatefulSet, with its pods and PersistentVolumeClaims. Read it
+/// before the cluster status that is passed to [`Self::plan`]. With an older status, the plan could
+/// delete a volume that a placement group has come to need since.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct StatefulSetState {
     /// The StatefulSet's name.
     pub name: String,
     /// `spec.replicas`: the desired number of pods.
     pub replicas: u32,
-    /// The value that a controller last wrote to `replicas`. If the two differ, a person has scaled
-    /// the StatefulSet.
+    /// The pod count that a controller last wrote to the StatefulSet. If `replicas` differs from
+    /// this value, a person has scaled the StatefulSet.
     pub replicas_last_written: Option<u32>,
     /// The pods, by ordinal.
     pub pods_by_ordinal: BTreeMap<u32, PodState>,
-    /// The pods' claims, by ordinal.
+    /// The state of each pod's PersistentVolumeClaim, by the pod's ordinal.
     pub pvcs_by_ordinal: BTreeMap<u32, PvcState>,
 }
 
@@ -71,7 +79,8 @@ pub struct StatefulSetState {
 pub enum ReconcileStep {
     /// Call the metadata plane.
     Admin(AdminCall),
-    /// Set `replicas` and `written`, unless the StatefulSet has changed since it was read.
+    /// Set the StatefulSet's `spec.replicas` to this number, and record the number in an annotation
+    /// as the controller's own value. Fails if the StatefulSet has changed since it was read.
     Scale(u32),
     /// Delete the PersistentVolumeClaim of the pod with this ordinal.
     DeleteClaim(u32),
@@ -156,9 +165,10 @@ impl StatefulSetState {
             };
             processes.iter().filter(move |p| p.node.is_some_and(is)).map(|p| p.scale_up_order)
         };
-        // Replace an active node by a joining node with a lower ordinal, because a StatefulSet can
-        // only remove its highest pods. To do so, plan for one more node: the joining node is
-        // activated, and a later iteration drains the other as surplus.
+        // A StatefulSet can only remove its highest pods. So if a joining node has a lower ordinal
+        // than an active node, the joining node should take over. To achieve that, plan for one
+        // extra node now, which activates the joining node. A later iteration drains the active
+        // node with the highest ordinal as surplus.
         let is_full = ranks(NodeState::Active).count() == status.desired_nodes as usize;
         let swaps =
             is_full && ranks(NodeState::Active).any(|a| ranks(NodeState::Joining).any(|j| j < a));
@@ -175,12 +185,14 @@ impl StatefulSetState {
         actions.into_iter().filter_map(call).collect()
     }
 
-    /// The desired number of pods. `nodes`: each node of the map, with its pod's ordinal.
+    /// Returns the number of pods that the StatefulSet should have. `nodes` has the pod ordinal and
+    /// the id of each data node in the cluster map.
     fn desired_replicas(&self, status: &ClusterStatus, nodes: &[(u32, NodeId)]) -> u32 {
         let silent_ms = |node| find_unreachable_node(status, node).map(|c| c.since_ms);
         let newest = |ordinal: u32| nodes.iter().filter(|n| n.0 == ordinal).map(|n| n.1).max();
-        // A leaving node keeps its placement groups if too few other nodes can hold their copies
-        // (R48). It then needs an extra pod, like a lost node.
+        // A node can't leave while fewer than `min_in_sync` other nodes are active, because its
+        // placement groups would have too few replicas (R48). Treat such a node like a lost node,
+        // so that an extra pod is started to take its groups.
         let copies = status.map.pgs_in_use().map(|(_, g)| g.min_in_sync).max().unwrap_or(0);
         let is = |node, state| status.map.node(node).is_some_and(|n| n.state == state);
         let active = nodes.iter().filter(|n| is(n.1, NodeState::Active)).count();
@@ -194,8 +206,8 @@ impl StatefulSetState {
             .filter(|ordinal| !is_lost(ordinal))
             .take(desired as usize);
         let is_needed = |&&(ordinal, node): &&(u32, NodeId)| match silent_ms(node) {
-            // The pod has since registered as another node, with a new store that lacks this node's
-            // data. So keeping the pod wouldn't bring this node back.
+            // This unreachable node has been superseded: its pod has registered again under a newer
+            // node id, with an empty volume. So the old node's data is no reason to keep the pod.
             Some(_) if newest(ordinal) != Some(node) => false,
             Some(ms) => {
                 has_placement_groups(status, node)

@@ -106,7 +106,7 @@ impl SupervisedProcess {
     pub fn pid(&self) -> Option<Pid> {
         self.pid
     }
-    /// How often this controller has restarted the process.
+    /// The number of times that this controller has restarted the process.
     pub fn restart_count(&self) -> u64 {
         self.restart_count
     }

@@ -1,9 +1,9 @@
-//! The program file that a cluster on this machine runs.
+//! Keeps a local cluster on the executable that it was started with, even across an upgrade.
 //!
-//! A cluster runs the same program file until it is stopped. An upgrade replaces the file at the
-//! program's path, and the new file may have another wire version or format. So servers are started
-//! from `/proc/PID/exe`, which names the file that a process runs, even if that file was unlinked
-//! (proc(5)).
+//! An upgrade replaces the file at the program's path. The new version may use another wire
+//! protocol or on-disk format, so it must not mix with running servers. Servers are therefore
+//! started from `/proc/PID/exe`, which refers to the file that a running process uses, even if that
+//! file was unlinked (proc(5)).
 
 use crate::layout::ClusterDir;
 use crate::process::running_pid;

@@ -33,15 +33,16 @@ const MIGRATION_POLL_INTERVAL_MAX: Duration = Duration::from_millis(50);
 /// Timeout of a call to the metadata plane.
 const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The default maximum of automatic sizing for nodes on other machines. It is low, because these
-/// may cost money.
+/// The default for the maximum number of data nodes that autoscaling starts on other machines. The
+/// number is low, because these machines may cost money.
 const DEFAULT_REMOTE_NODES_MAX: u32 = 8;
-/// Maximum number of data nodes that start on this host at the same time, so that a mistakenly
-/// large `ebb scale` can still be corrected.
+/// Maximum number of data nodes that may be starting on this host at the same time. The limit slows
+/// a large scale-up, so an operator who mistypes `ebb scale` has time to correct the number.
 const CONCURRENT_NODE_STARTS_MAX: usize = 8;
 
-/// `ebb down` creates this file before its shutdown becomes final. It tells the controller to exit
-/// once the shutdown is final.
+/// The name of the file in `run/` by which `ebb down` asks the controller to exit. The controller
+/// exits only once the metadata leader reports that the shutdown is confirmed, and can no longer be
+/// cancelled.
 pub const SHUTDOWN_REQUEST_FILE: &str = "down";
 
 /// Locks the cluster's directory for as long as the returned value lives. If the former controller
@@ -69,9 +70,11 @@ async fn lock_cluster_dir(layout: &ClusterDir) -> Result<Flock<File>, Error> {
     }
 }
 
-/// Runs the cluster of `layout` until `stop` resolves, or until `ebb down` has shut it down. Then
-/// stops its servers. After `ebb down` the bucket has everything, so this also stops the machines
-/// of `exec`, and deletes the directories of nodes and voters.
+/// Runs the controller for the cluster in the directory `layout`, until `stop` resolves or `ebb
+/// down` has shut the cluster down. Then stops the cluster's servers.
+///
+/// After `ebb down`, all data is in S3. In that case the controller also stops the remote machines
+/// that it started for data nodes, and deletes the data of local nodes and metadata servers.
 pub async fn run(
     layout: ClusterDir,
     launch: impl ServerLauncher,
@@ -162,8 +165,11 @@ pub async fn run(
     Ok(())
 }
 
-/// Whether `ebb down` has asked the controller to exit, and has confirmed the shutdown (R102). If
-/// that command was killed and the cluster has resumed, removes the command's [`SHUTDOWN_REQUEST_FILE`].
+/// Whether the controller should exit because of `ebb down`. That command must have created
+/// [`SHUTDOWN_REQUEST_FILE`], and the metadata leader must report the shutdown as final (R102).
+///
+/// If `ebb down` was killed midway, the leader cancels the shutdown. This function then removes the
+/// leftover file.
 async fn is_cluster_shutdown_confirmed(layout: &ClusterDir, meta: &MetaClient) -> bool {
     let file = layout.run_file_path(SHUTDOWN_REQUEST_FILE);
     if !file.exists() {
@@ -181,7 +187,8 @@ async fn is_cluster_shutdown_confirmed(layout: &ClusterDir, meta: &MetaClient) -
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct ReconcileSummary {
     cluster_map_version: MapVersion,
-    /// The number of moving placement groups plus the number of starting data nodes.
+    /// The number of placement groups that are migrating, plus the number of data nodes that are
+    /// starting. While it isn't 0, the controller polls more often.
     in_progress_change_count: usize,
     actions: Vec<ScalingAction>,
 }
@@ -194,7 +201,8 @@ struct LoopPacer {
 }
 
 impl Default for LoopPacer {
-    /// Begins with a short pause, because the servers are just starting.
+    /// Starts with a short pause between the controller's iterations, because the servers are just
+    /// starting.
     fn default() -> Self {
         Self {
             next_iteration_delay: MIGRATION_POLL_INTERVAL_MAX,
@@ -275,8 +283,9 @@ async fn reconcile_once<L: ServerLauncher>(
                 has_machine_per_node: true,
             },
         };
-        // The nodes' counters keep rising while this process is stalled, so the sizer's clock must
-        // include the stalls.
+        // The autoscaler computes rates from the data nodes' request counters, which keep rising
+        // while this process is stalled. `now_ms` excludes such stalls, so add them back. Otherwise
+        // the rates would look too high.
         let machine_ms = now_ms + ebb_rpc::awake::total_stall_time().as_millis() as u64;
         if let Some(desired) = sizer.recommend_node_count(&status, supply, machine_ms) {
             submit_node_count_recommendation(meta, &status, desired).await?;
@@ -301,7 +310,8 @@ async fn reconcile_once<L: ServerLauncher>(
         let mut warnings = cluster.node_failure_warnings();
         warnings.extend(desired.clone().err());
         let mut actions = plan_nodes_of_all_media(&status, &devices, &memory, desired.unwrap_or(0));
-        // The limits of disk and memory also apply to a number that was set by hand.
+        // Start no more nodes than fit into this machine's disk and memory, even if an operator has
+        // set a higher node count with `ebb scale`.
         let (most, limit) = machine_max;
         if limit_node_starts(&mut actions, (most as usize).saturating_sub(devices.len())) {
             let wanted = status.desired_nodes;
@@ -334,8 +344,8 @@ async fn reconcile_once<L: ServerLauncher>(
     Ok(summary)
 }
 
-/// Runs one iteration of the controller's loop for data nodes on other machines, which the
-/// operator's program (`exec`) starts and stops.
+/// Runs one iteration of the controller's loop for data nodes on other machines. `exec` starts and
+/// stops these machines by running a provisioning program that the operator supplies.
 async fn reconcile_remote_machines_once(
     exec: &mut MachineCommandRunner,
     addresses: Vec<String>,
@@ -368,8 +378,9 @@ async fn reconcile_remote_machines_once(
     })
 }
 
-/// Sends a recommendation of automatic sizing, with its reason, to the metadata plane. The next
-/// status shows it, unless a person has set a number in the meantime.
+/// Sends the autoscaler's recommended node count, with its reason, to the metadata leader. The
+/// recommendation has no effect if an operator has set a fixed node count in the meantime. A
+/// refusal by the leader isn't an error.
 pub async fn submit_node_count_recommendation(
     meta: &MetaClient,
     status: &ClusterStatus,
@@ -411,7 +422,7 @@ pub async fn send_admin_call(meta: &MetaClient, call: AdminCall) -> Result<Admin
     admin_call_with_timeout(meta, call, ADMIN_CALL_TIMEOUT).await
 }
 
-/// Like [`admin`], with the given timeout.
+/// Like [`send_admin_call`], with the given timeout.
 pub async fn admin_call_with_timeout(
     meta: &MetaClient,
     call: AdminCall,

@@ -1,132 +1,165 @@
-//! The rule of automatic sizing: takes samples of the last minutes, and recommends a number of data
-//! nodes, with a reason. It does no I/O, so that every decision can be tested.
+//! The autoscaling algorithm: recommends a number of data nodes, with a reason, from load
+//! measurements of the last minutes. It does no I/O, so that every decision can be tested.
 //!
 //! - **Scaling up** happens at once: for dirty data, for load, or for a cache that is too small.
-//! - **Scaling down** happens when fewer nodes would have been enough during the whole *scale-down
-//!   window*.
-//! - **Which** node leaves, and when it may stop (I8), is decided by [`crate::plan`].
+//! - **Scaling down** happens only when fewer nodes would have been enough for some time, the
+//!   *scale-down window*.
+//! - **Which** node leaves is decided by [`crate::plan`], which never stops a node with the last
+//!   copy of dirty data (I8).
 //!
-//! docs/run/SIZING.md explains the rule to operators. The numbers in the comments below come from
-//! the simulations in `tests/sizing`. There, the *oracle* is a rule that knows the future load, and
-//! *sort-video-sort* is a workload of three jobs in a row.
+//! docs/run/SIZING.md explains the algorithm to operators. The numbers in the comments below come
+//! from the simulations in `tests/sizing`. There, *cost* is the total running time of all nodes.
+//! The *optimum* is the cost with an autoscaler that knows the future load.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
 use std::fmt;
 
-/// Scale up if the nodes' utilization is above this. The ratio to [`SCALE_DOWN_UTILIZATION`] must
-/// be larger than the ratio of a noisy load's peaks to its valleys (1.2 to 0.8). With 0.75 and
-/// 0.60, 14 of 20 simulations changed direction more than once in ten minutes.
+/// The autoscaler adds nodes when their utilization is above this fraction.
+///
+/// The gap to [`SCALE_DOWN_UTILIZATION`] must be wide, or a noisy load makes the node count
+/// oscillate. Such a load swings between 0.8 and 1.2 times its mean. With thresholds of 0.75 (up)
+/// and 0.60 (down), 14 of 20 simulations changed direction more than once in ten minutes.
 const SCALE_UP_UTILIZATION: f64 = 0.80;
-/// Scale down if the remaining nodes would stay below this utilization, of both throughput and
-/// space. See [`SCALE_UP_UTILIZATION`].
+/// The autoscaler removes nodes only if the nodes that stay would then be below this utilization,
+/// in both throughput and space. The value is well below [`SCALE_UP_UTILIZATION`], so that the node
+/// count doesn't oscillate.
 const SCALE_DOWN_UTILIZATION: f64 = 0.55;
 /// The share of a node's space that unevictable data may fill before a node is added. Writers fill
 /// the rest while that node starts.
 const UNEVICTABLE_SPACE_FRACTION_MAX: f64 = 0.80;
-/// Nodes are saturated above this utilization. It isn't 1, because the measured load of a saturated
-/// node is off by some percent. Between 0.85 and 0.99 the results hardly differ.
+/// Data nodes count as saturated above this utilization. The value isn't 1, because the measured
+/// load of a saturated node is off by some percent. In simulations, any value from 0.85 to 0.99
+/// worked about equally well.
 const SATURATED_UTILIZATION: f64 = 0.93;
-/// Nodes are also saturated if the queueing time of requests is above this share of their service
-/// time. This detects saturated nodes whose throughput is overestimated. Between 0.2 and 1.5 the
-/// costs differ by a sixth at most.
+/// Data nodes count as saturated if requests wait in queues for more than this fraction of their
+/// service time. This test catches saturated nodes whose measured utilization looks too low,
+/// because their throughput is overestimated. In simulations with values from 0.2 to 1.5, the
+/// nodes' total running time differed by a sixth at most.
 const QUEUE_TO_SERVICE_TIME_RATIO_MAX: f64 = 0.5;
-/// If the nodes are saturated, their number is multiplied by this factor, because the controller
-/// can't see how much more the clients want. It is `4 * SCALE_UP_UTILIZATION`, so that a fourfold
-/// load needs only one round of starts. In simulations with nodes that start in 60 s, a factor of 2
-/// took 96 s instead of 58 s to catch up.
+/// When the data nodes are saturated, the autoscaler multiplies their number by this factor,
+/// because it can't see how much more the clients want. The factor is `4 * SCALE_UP_UTILIZATION`,
+/// so a single scale-up is enough for a fourfold load.
+///
+/// In simulations with nodes that start in 60 s, the cluster caught up with the load in 58 s. With
+/// a factor of 2 it took 96 s.
 const SCALE_UP_FACTOR_WHEN_SATURATED: f64 = 3.2;
-/// [`LoadSample::wait`] is ignored until new nodes have served for this long. It is a mean over 3 s,
-/// and arrives a second late, so before that it describes the time without the new nodes. Without
-/// this delay the number of nodes was multiplied repeatedly: 1, 4, 13 and 42 nodes for a load of
-/// 2.8.
+/// After nodes were added, the autoscaler ignores [`LoadSample::queue_to_service_time_ratio`] for
+/// this many ms. That metric is a mean over 3 s and arrives a second late, so at first it still
+/// shows the overload from before.
+///
+/// Without this delay, a load that needed 2.8 nodes made the cluster grow from 1 to 4, 13 and 42
+/// nodes.
 const QUEUE_TIME_METRIC_WARMUP_MS: u64 = 5_000;
-/// How long to wait for a starting node, in multiples of the usual start time. The slowest start
-/// takes 1.2 times as long as usual. With a value of 1, saturation would add more nodes before the
-/// slowest have arrived.
+/// How long the autoscaler waits for requested nodes before it may add more, as a multiple of a
+/// node's usual startup duration. The slowest starts take 1.2 times as long as usual, so the value
+/// must be well above 1. Otherwise the still saturated cluster would request more nodes while the
+/// slowest are on their way.
 const STARTUP_TIMEOUT_IN_STARTUP_TIMES: u64 = 3;
 
-/// For how long fewer nodes must have been enough before the cluster scales down, in multiples of a
-/// node's start time. Keeping an idle node should cost about as much as starting it again. With a
-/// fixed 300 s, a simulated sequence of three jobs cost 8.2 instead of 2.8 times the optimum.
-const SCALE_DOWN_DELAY_IN_STARTUP_TIMES: u64 = 10;
-/// Minimum time for which fewer nodes must have been enough before the cluster scales down. With 60
-/// s, a simulated sequence of three jobs cost 4.6 times the optimum.
-const SCALE_DOWN_DELAY_MIN_MS: u64 = 20_000;
-/// Maximum time for which fewer nodes must have been enough before the cluster scales down. In
-/// simulations with 60 s starts and wrong job hints, 100 s left too few nodes for 8 % instead of 4
-/// % of the time, and 600 s cost a fifth more.
-const SCALE_DOWN_DELAY_MAX_MS: u64 = 300_000;
-/// For how long the last data node must have been unneeded before it is stopped. The time is long,
-/// because the whole cache is lost with that node. With 20 s, many small jobs on nodes that start
-/// in 60 s had too few nodes for 17 % instead of 3 % of the simulated time.
-const SCALE_TO_ZERO_DELAY_MS: u64 = 300_000;
-/// Prevents flapping between one node and two. If the second node was removed, and was needed again
-/// within this time, it stays until it has been unneeded for this long. Otherwise a light load in
-/// bursts would start and stop it every minute.
+/// The autoscaler removes nodes only after they have been unneeded for this multiple of a node's
+/// startup duration. The delay scales with that duration so that keeping an idle node costs about
+/// as much as starting it again.
 ///
-/// The rule doesn't apply after bursts that needed more than two nodes. If it did, many small jobs
-/// would cost 2.6 instead of 2.2 times as much as with the oracle.
+/// In a simulation of three jobs in a row, nodes ran 2.8 times as long as ideally needed. With a
+/// fixed delay of 300 s, they ran 8.2 times as long.
+const SCALE_DOWN_DELAY_IN_STARTUP_TIMES: u64 = 10;
+/// Lower limit, in ms, of the time for which nodes must have been unneeded before the autoscaler
+/// removes them. A higher limit wastes nodes between short workloads. With 60 s, the nodes in one
+/// simulation ran 4.6 times as long as ideally needed.
+const SCALE_DOWN_DELAY_MIN_MS: u64 = 20_000;
+/// Upper limit, in ms, of the time for which nodes must have been unneeded before the autoscaler
+/// removes them.
+///
+/// The value comes from simulations with nodes that start in 60 s, and jobs that announce a wrong
+/// load. With a limit of 100 s, the cluster was short of nodes for 8 % of the time, instead of 4 %.
+/// With 600 s, nodes ran a fifth longer.
+const SCALE_DOWN_DELAY_MAX_MS: u64 = 300_000;
+/// How long the last data node must have been unneeded before it is stopped, in ms. The delay is
+/// long, because the whole cache is lost with that node.
+///
+/// In a simulation of many small jobs, with nodes that start in 60 s, the cluster was short of
+/// nodes for 3 % of the time. With a delay of only 20 s, it was 17 %.
+const SCALE_TO_ZERO_DELAY_MS: u64 = 300_000;
+/// Prevents flapping between one data node and two, in ms. If the second node is needed again
+/// within this time after its removal, it then stays until it has been unneeded for this long.
+/// Otherwise a light load in bursts would start and stop that node every minute.
+///
+/// The rule doesn't apply after bursts that needed more than two nodes, because it would waste
+/// nodes there. In a simulation of many small jobs, it raised the nodes' running time from 2.2 to
+/// 2.6 times the ideal.
 const ANTI_FLAPPING_WINDOW_MS: u64 = 300_000;
 
-/// For how long after a job began its announced throughput and capacity count, in multiples of a
-/// node's start time. By then the new nodes have arrived, and the job's real load shows.
+/// A job can announce the throughput and space that it will need. This constant says how long the
+/// autoscaler trusts these hints after the job began, as a multiple of a node's startup duration.
+/// By then the new nodes have arrived, and the job's real load can be measured.
 const JOB_HINT_TTL_IN_STARTUP_TIMES: f64 = 1.5;
-/// The throughput and capacity that jobs announce are used only if a node takes longer than this to
-/// start. With starts of 2 s these hints gain nothing, and wrong hints are expensive.
+/// The autoscaler adds nodes in advance, for the load that a new job announces, only if nodes take
+/// longer than this many ms to start. Nodes that start in 2 s can be added when the load appears.
+/// The announcements then gain nothing, and wrong announcements waste nodes.
 const SLOW_NODE_STARTUP_THRESHOLD_MS: u64 = 10_000;
 
-/// A node is added for the cache if the reads that it would turn from misses into hits (*ghost
-/// hits*) exceed this share of a node's throughput. In simulations of a growing working set, this
-/// and [`SCALE_DOWN_HIT_LOSS_FRACTION_MAX`] raised the hits among repeated reads from 61 % to 88 %, for 2.2 times
-/// the nodes.
+/// The autoscaler adds a node to enlarge the cache if that would turn enough S3 reads into cache
+/// hits. The bytes/s of those reads must exceed this fraction of one node's throughput.
+///
+/// In simulations of a growing working set, this rule and [`SCALE_DOWN_HIT_LOSS_FRACTION_MAX`]
+/// raised the hit rate of repeated reads from 61 % to 88 %. They used 2.2 times as many nodes.
 const SCALE_UP_HIT_GAIN_FRACTION_MIN: f64 = 0.10;
-/// A node is added for the cache only after it would have gained enough hits for this long, so that
-/// a short job doesn't start nodes for its files. Between 10 s and 300 s the simulated results
-/// hardly differ.
+/// How long the cache must have been too small before the autoscaler adds a node to enlarge it, in
+/// ms. The delay keeps a short workload from starting nodes just to cache its files. In
+/// simulations, any value from 10 s to 300 s worked about equally well.
 const SCALE_UP_FOR_CACHE_DELAY_MS: u64 = 60_000;
-/// A node is added for the cache only if more than this share of the nodes' space is used. An
-/// emptier cache is still warming up. Without this limit, a simulated growing working set got 17
-/// times as many nodes.
+/// The autoscaler adds a node to enlarge the cache only if more than this fraction of the nodes'
+/// space is used. An emptier cache is still warming up, so its misses don't show that it is too
+/// small. Without this condition, one simulation started 17 times as many nodes.
 const CACHE_FULL_THRESHOLD: f64 = 0.90;
-/// Scaling down may lose at most this many cache hits, as a share of a node's throughput. It is
-/// half of [`SCALE_UP_HIT_GAIN_FRACTION_MIN`], so that a node that was added for the cache isn't removed at
-/// once.
+/// Limits how much a scale-down may hurt the cache. The reads that would go to S3 instead of the
+/// cache, in bytes/s, may be at most this fraction of one node's throughput. The value is half of
+/// [`SCALE_UP_HIT_GAIN_FRACTION_MIN`], so a node that was added to enlarge the cache isn't removed
+/// again at once.
 const SCALE_DOWN_HIT_LOSS_FRACTION_MAX: f64 = 0.05;
-/// Scale down only if S3 can take the dirty data of the leaving nodes within this many seconds.
-/// Until then these nodes cost as much as before, and their groups are moving.
+/// The autoscaler removes nodes only if their dirty data can be flushed to S3 within this many
+/// seconds. A slow drain saves nothing: the nodes keep running until it ends, and their placement
+/// groups are migrating all that time.
 const SCALE_DOWN_DRAIN_TIME_MAX_S: f64 = 60.0;
 
 /// After this long without a sample the load counts as unknown: the gap could hide a peak.
 const SAMPLE_GAP_MAX_MS: u64 = 5_000;
-/// Lower bound of a node's start time. Samples come once a second, and can't show shorter times.
+/// Lower bound, in ms, of the startup duration that the autoscaler assumes for a node. Samples come
+/// once a second, and can't show shorter times.
 const NODE_STARTUP_DURATION_MIN_MS: u64 = 1_000;
-/// Upper bound of a node's start time. It bounds the length of the [`LoadHistory`].
+/// Upper bound, in ms, of the startup duration that the autoscaler assumes for a node. The
+/// autoscaler looks back over a multiple of that duration, so this bound limits how many samples a
+/// [`LoadHistory`] must keep.
 const NODE_STARTUP_DURATION_MAX_MS: u64 = 600_000;
-/// Maximum age of the load samples in a [`LoadHistory`]. It is [`STARTUP_TIMEOUT_IN_STARTUP_TIMES`] times
-/// the longest start time of a node, and so longer than any scale-down window.
+/// Maximum age in ms of the load samples in a [`LoadHistory`]. It covers the longest period that
+/// the autoscaler looks back: the wait for starting nodes, which is up to
+/// [`STARTUP_TIMEOUT_IN_STARTUP_TIMES`] times [`NODE_STARTUP_DURATION_MAX_MS`]. All delays before a
+/// scale-down are shorter.
 const SAMPLE_AGE_MAX_MS: u64 = 1_800_000;
 /// Number of expired load samples at which a [`LoadHistory`] drops them, all at once.
 const LOAD_HISTORY_PRUNE_BATCH_SIZE: usize = 100;
 
-/// The load to report when no node serves and a client needs one (`wake_wanted`). Any load above
-/// zero starts one node.
+/// A tiny made-up load, as a fraction of one node's capacity. It is reported when no data node is
+/// running and a client asks for one. Any load above zero makes the autoscaler start a node.
 pub const SCALE_FROM_ZERO_UTILIZATION: f64 = 0.001;
 
-/// The cluster's load and data in one second. All sums are over all nodes.
+/// One measurement of the cluster's load and stored data, as input to autoscaling. Samples are
+/// taken once a second. Byte counts and rates are totals over all data nodes.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct LoadSample {
     /// The time of the sample, by a monotonic clock.
     pub sampled_at_ms: u64,
-    /// Load, in nodes: three nodes at 50 % are 1.5. A node's load is the highest utilization among
-    /// bytes/s, requests/s, processor and device; a mean over 3 s.
+    /// The sum of all data nodes' utilizations: three nodes at 50 % give 1.5. Each node counts with
+    /// its busiest resource (bytes/s, requests/s, processor or device), averaged over 3 s.
     pub summed_node_utilization: f64,
     /// The time that requests queue for a node's processor or device, divided by their service
     /// time; 0 without requests. Waiting for S3, or for a moving group, doesn't count, because more
     /// nodes wouldn't shorten it.
     pub queue_to_service_time_ratio: f64,
-    /// Bytes that can't be evicted: dirty data, pinned data, and the ephemeral data of jobs. At
-    /// least `pressure_permille` of the capacity.
+    /// Bytes that data nodes can't evict: dirty data, blocks kept for a running flush, and the
+    /// temporary files of jobs. The value is raised if nodes report that they are fuller than that
+    /// ([`ebb_dataplane_protocol::control::CoreStats::pressure_permille`]).
     pub unevictable_bytes: u64,
     /// Bytes of dirty data, which S3 doesn't have yet.
     pub dirty_bytes: u64,
@@ -136,30 +169,34 @@ pub struct LoadSample {
     pub cache_hit_bytes_per_s: u64,
     /// Throughput of the reads that went to S3, but would have been cache hits with one more node.
     pub ghost_hit_bytes_per_s: u64,
-    /// The rate at which S3 takes dirty data; while nothing is flushed, that of the last flush. 0:
-    /// S3 is unreachable.
+    /// How fast dirty data can be flushed to S3, in bytes/s. While no flush is running, this is the
+    /// rate that was last measured. 0: S3 is unreachable.
     pub s3_flush_capacity_bytes_per_s: u64,
-    /// The desired number of nodes at that time.
+    /// The desired number of data nodes when this sample was taken.
     pub desired_node_count: u32,
     /// Number of active data nodes.
     pub active_node_count: u32,
-    /// Number of data nodes that are draining or leaving.
+    /// Number of data nodes that are on their way out of the cluster. Counts both nodes that the
+    /// controller drains, and nodes that leave by themselves, for example after SIGTERM.
     pub leaving_node_count: u32,
 }
 
-/// A running job, with the load that it has announced (its *hints*) and its real load. A hint that
-/// it didn't give is 0.
+/// The announced and the measured load of one running job, which is a workload with a temporary
+/// directory of its own. A job announces its expected needs as *hints* when it begins. A hint that
+/// the job didn't give is 0.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JobLoad {
-    /// Time since the job began.
+    /// How long the workload has been running, in ms.
     pub running_time_ms: u64,
-    /// The throughput that the job announced.
+    /// The peak throughput in bytes/s that the workload announced when it began; 0 if it gave no
+    /// hint.
     pub hinted_bytes_per_s: u64,
-    /// The space that the job announced.
+    /// The space in bytes that the workload announced for its temporary files when it began; 0 if
+    /// it gave no hint.
     pub hinted_capacity_bytes: u64,
     /// The job's current throughput.
     pub measured_bytes_per_s: u64,
-    /// The space that the job uses now.
+    /// The space in bytes that the workload's files are estimated to use now.
     pub used_bytes: u64,
 }
 
@@ -172,33 +209,38 @@ pub struct AutoscalePolicy {
     pub node_peak_bytes_per_s: u64,
     /// Time from requesting a node until it serves, as last measured.
     pub node_startup_duration_ms: u64,
-    /// Number of copies of dirty data. The cluster has at least this many nodes, or none at all. 0
-    /// counts as 1.
+    /// Number of replicas of dirty data; 0 is treated as 1. Each replica needs a node of its own.
+    /// So the autoscaler recommends either at least this many nodes, or zero nodes.
     pub replica_count: u32,
-    /// The minimum number of nodes. A lower `max` overrides it.
+    /// The minimum number of nodes. A lower `nodes_max` overrides it.
     pub nodes_min: u32,
     /// The maximum number of nodes. If dirty data needs more, writers wait for S3.
     pub nodes_max: u32,
-    /// The setting or resource that determines `max`.
+    /// The setting or resource from which `nodes_max` comes. It is shown to the operator when the
+    /// maximum prevents a scale-up.
     pub nodes_max_cause: NodeLimitCause,
 }
 
-/// The source of the maximum number of nodes.
+/// What limits the number of data nodes: a setting, or a resource of this machine.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum NodeLimitCause {
-    /// `--max`, or its default for nodes on other machines.
+    /// The limit is the autoscaling maximum that the operator set with `--max`, or the default
+    /// maximum for nodes on other machines.
     #[default]
     Max,
-    /// The default of `--max` on one machine.
+    /// The limit is this machine's number of processors. That is the default maximum for nodes on
+    /// one machine, if the operator gave no `--max`.
     Processors,
-    /// The free space of the disk, without the metadata's reserve.
+    /// The limit is this machine's disk: no further node fits without using the space that is kept
+    /// free for the metadata server.
     Disk,
-    /// The free memory.
+    /// The limit is this machine's memory: too little is free for a further node.
     Memory,
 }
 
 impl NodeLimitCause {
-    /// A clause that says why there are at most `max` nodes.
+    /// Returns the end of a message for the operator that explains why there can be at most `max`
+    /// nodes, such as "the disk has room for 4".
     pub fn explain_limit(self, max: u32) -> String {
         match self {
             Self::Max => format!("the maximum is {max}"),
@@ -214,7 +256,7 @@ impl NodeLimitCause {
 pub struct NodeCountRecommendation {
     /// The recommended number of nodes.
     pub node_count: u32,
-    /// The reason, for `ebb status`.
+    /// Why the autoscaler recommends this number of nodes. `ebb status` shows the reason.
     pub reason: AutoscaleReason,
 }
 
@@ -225,22 +267,22 @@ impl NodeCountRecommendation {
     }
 }
 
-/// Decides how many nodes there should be. `samples` are those of a [`LoadHistory`]: oldest first,
-/// about one a second, without gaps. Push a sample before the first call, because the samples carry
-/// the currently desired number.
+/// Decides how many nodes there should be. `load_samples` are those of a [`LoadHistory`]: oldest
+/// first, about one a second, without gaps. Push a sample before the first call, because the
+/// samples carry the currently desired number.
 ///
 /// Missing or invalid input has these results:
 ///
 /// | input | result |
 /// |---|---|
-/// | no samples: the desired number is unknown | `min`, or one node for a job |
+/// | no samples: the desired number is unknown | `nodes_min`, or one node for a job |
 /// | the last sample is older than 5 s | the desired number, or what data needs |
-/// | a load or wait that is infinite or not a number | adds no node, and no node leaves |
+/// | a load or queueing time that is infinite or not a number | adds no node, and no node leaves |
 /// | a node's space or throughput is 0 | load and jobs get nodes, and no node leaves |
-/// | `max` below `min` or `copies`, or below what data needs | `max` |
+/// | `nodes_max` below `nodes_min` or `replica_count`, or below what data needs | `nodes_max` |
 ///
-/// A lowered `max` applies at once, even if the surplus nodes have dirty data and S3 is
-/// unreachable. They drain until their data is safe.
+/// A lowered `nodes_max` applies at once, even if the surplus nodes have dirty data and S3 is
+/// unreachable. These nodes drain until their data is safe.
 pub fn recommend_node_count(
     load_samples: &[LoadSample],
     jobs: &[JobLoad],
@@ -306,8 +348,9 @@ pub fn recommend_node_count(
     desired
 }
 
-/// Returns the throughput or space that new jobs have announced but don't use yet, expressed as a
-/// number of nodes.
+/// Returns how many nodes to add in advance for workloads that have just begun. Each workload in
+/// `jobs` may have declared its expected throughput and space. Only the part that it doesn't use
+/// yet counts.
 fn node_demand_from_job_hints(jobs: &[JobLoad], policy: &AutoscalePolicy, start_ms: u64) -> f64 {
     if start_ms <= SLOW_NODE_STARTUP_THRESHOLD_MS {
         return 0.0;
@@ -344,10 +387,12 @@ struct AutoscaleInputs<'a> {
     desired_node_count: u32,
     /// Number of copies of dirty data, at least 1. See [`AutoscalePolicy::replica_count`].
     replica_count: u32,
-    /// The lower bound of the recommendation: from the minimum, jobs and dirty data.
+    /// The fewest nodes that the autoscaler may recommend, whatever the load. It is the largest of
+    /// three numbers: the configured minimum, the nodes that any running job needs, and the nodes
+    /// that hold the unevictable data.
     lower_bound: NodeCountRecommendation,
-    /// The number of nodes for the load that new jobs have announced but not reached yet. See
-    /// [`node_demand_from_job_hints`].
+    /// The number of nodes to add in advance, because workloads that have just begun declared more
+    /// load than they cause so far. See [`node_demand_from_job_hints`].
     node_demand_from_job_hints: f64,
 }
 
@@ -365,8 +410,9 @@ impl AutoscaleInputs<'_> {
         }
     }
 
-    /// Whether nodes are starting: fewer nodes serve than are desired, and the wait for them hasn't
-    /// timed out. Either the desired number rose, or a lost node is being replaced.
+    /// Whether the autoscaler is still waiting for requested nodes to start. That is the case while
+    /// fewer nodes are active than desired, until a timeout. Nodes may be missing because the
+    /// desired number rose, or because a lost node is being replaced.
     fn are_nodes_starting(&self) -> bool {
         let missing = |s: &&LoadSample| {
             s.desired_node_count >= self.desired_node_count
@@ -379,9 +425,12 @@ impl AutoscaleInputs<'_> {
         })
     }
 
-    /// Whether the load comes in bursts (see [`ANTI_FLAPPING_WINDOW_MS`]): the second node was added again
-    /// soon after its removal, and was needed recently. With several copies, this is about the
-    /// first node beyond their number.
+    /// Whether the load comes in bursts that would start and stop one extra node again and again.
+    /// The extra node is the first beyond `replica_count`, so without replication it is the second
+    /// node.
+    ///
+    /// Returns true if that node was added again soon after its removal, and was needed within the
+    /// last [`ANTI_FLAPPING_WINDOW_MS`].
     fn is_bursty(&self) -> bool {
         let is_few = |s: &LoadSample| s.desired_node_count <= self.replica_count;
         let mut back = self.load_samples.iter().rev();
@@ -448,7 +497,8 @@ impl AutoscaleInputs<'_> {
         (need.node_count > self.desired_node_count).then_some(need)
     }
 
-    /// Recommends one more node for the cache, the same number, or fewer nodes.
+    /// Makes the recommendation when neither load nor dirty data needs more nodes. Adds one node if
+    /// the read cache is too small. Otherwise keeps the node count, or scales down.
     fn recommend_when_not_overloaded(&self) -> NodeCountRecommendation {
         let (s, current) = (self.latest_sample, self.desired_node_count);
         let age_ms = self.now_ms.saturating_sub(s.sampled_at_ms);
@@ -489,15 +539,16 @@ impl AutoscaleInputs<'_> {
         self.recommend_scale_down(node_bytes, node_bytes_per_s)
     }
 
-    /// Recommends fewer nodes, if they would have been enough during the whole scale-down window.
+    /// Recommends fewer nodes, if the smaller cluster could have handled the load at every moment
+    /// of a recent period. That period, the *scale-down window*, is longer if nodes start slowly.
     fn recommend_scale_down(
         &self,
         node_bytes: f64,
         node_bytes_per_s: f64,
     ) -> NodeCountRecommendation {
         let (s, current) = (self.latest_sample, self.desired_node_count);
-        // The last nodes (as many as there are copies of dirty data) can only leave together, and
-        // must have been unneeded for longer.
+        // A cluster with only `replica_count` nodes can shrink only to zero, because each replica
+        // needs a node. That step loses the whole cache, so it has its own long delay.
         let are_last = current <= self.replica_count;
         let window_ms = match are_last {
             true => SCALE_TO_ZERO_DELAY_MS,
@@ -537,8 +588,9 @@ impl AutoscaleInputs<'_> {
         if enough >= current {
             return self.keep_current_node_count(AutoscaleReason::Bursts { nodes: current });
         }
-        // Estimates the cache hits (bytes/s) that `m` nodes would miss: hits on data that would no
-        // longer fit, plus the reads that already miss for lack of one more node.
+        // `lost(m)` estimates the reads, in bytes/s, that would go to S3 if only `m` nodes
+        // remained. It adds two parts: today's cache hits on data that would no longer fit, and
+        // today's misses that one more node would have turned into hits.
         let lost = |m: u32| {
             let space = f64::from(m) * node_bytes - s.unevictable_bytes as f64;
             hits as f64 * (1.0 - space / s.clean_cached_bytes.max(1) as f64).max(0.0) + ghost as f64
@@ -574,41 +626,56 @@ pub enum AutoscaleReason {
     Stale { age_ms: u64 },
     /// A measurement that scaling down needs is missing or invalid.
     Unknown,
-    /// The configured minimum ([`AutoscalePolicy::nodes_min`]) requires this many nodes.
+    /// The recommendation is `nodes`, because the operator configured that as the minimum
+    /// ([`AutoscalePolicy::nodes_min`]).
     Minimum { nodes: u32 },
-    /// More nodes would be better, but the maximum ([`AutoscalePolicy::nodes_max`]) forbids them.
+    /// The load or the data calls for `wanted` nodes, but the recommendation is capped at `max`
+    /// ([`AutoscalePolicy::nodes_max`]). `limit` says where that maximum comes from.
     Limit { wanted: u32, max: u32, limit: NodeLimitCause },
-    /// A running job requires at least one node, or one for each copy of dirty data.
+    /// The cluster doesn't scale to zero, because a job (a workload with a temporary directory) is
+    /// running. It keeps one node, or as many nodes as dirty data has replicas.
     Job,
-    /// Each copy of dirty data is on a node of its own.
+    /// The recommendation was raised to `copies` nodes, because each replica of dirty data needs a
+    /// node of its own.
     Copies { copies: u32 },
-    /// Dirty or otherwise unevictable data needs the space of this many nodes.
+    /// The recommendation is `nodes`, because that many nodes are needed to hold the data that
+    /// can't be evicted. `bytes` is the dirty part of that data.
     Data { bytes: u64, nodes: u32 },
-    /// A client needs a node, and there is none.
+    /// The cluster scales up from zero nodes, because a client needs to read or write data.
     Wake,
-    /// The load needs more nodes.
+    /// The cluster scales up to `nodes`, because of the clients' reads and writes. `speed` is the
+    /// sum of the nodes' utilizations.
     Load { speed: f64, nodes: u32 },
-    /// New jobs announced more load or data than they have so far.
+    /// The cluster scales up to `nodes` in advance, because workloads that have just begun declared
+    /// that they will need more throughput or space.
     Hints { nodes: u32 },
-    /// All nodes are saturated, judged by their utilization.
+    /// The cluster scales up from `active` to `nodes` nodes, because the active nodes are almost
+    /// fully utilized. `speed` is the sum of their utilizations.
     Busy { active: u32, speed: f64, nodes: u32 },
-    /// All nodes are saturated, judged by the queueing time of requests.
+    /// The cluster scales up from `active` to `nodes` nodes, because requests wait too long in the
+    /// nodes' queues.
     Waits { active: u32, nodes: u32 },
     /// The cache is too small: one more node would turn this many bytes/s of S3 reads into hits.
     Cache { bytes_per_s: u64 },
-    /// The number stays unchanged until this many starting nodes have arrived.
+    /// The autoscaler keeps the node count, because it is waiting for `nodes` nodes to finish
+    /// starting.
     Starting { nodes: u32 },
-    /// The number stays unchanged until this many draining nodes have left.
+    /// The autoscaler keeps the node count, because it is waiting for `nodes` nodes to finish
+    /// draining.
     Leaving { nodes: u32 },
-    /// No node leaves yet, because the load has been observed for less than the scale-down window.
+    /// The autoscaler doesn't scale down yet. It first needs load samples for the last `window_ms`,
+    /// and its history is shorter.
     Watching { window_ms: u64 },
-    /// Requests queued for too long during the scale-down window.
+    /// The autoscaler doesn't scale down, because requests had to wait too long in the nodes'
+    /// queues at some point in the last `window_ms`.
     Waited { window_ms: u64 },
     /// No node leaves, because the load comes in bursts that need this many nodes.
     Bursts { nodes: u32 },
-    /// No node leaves, because the cache of only `nodes` nodes would miss this many bytes/s more.
+    /// The autoscaler doesn't scale down, because the cache would become too small. With only
+    /// `nodes` nodes, another `bytes_per_s` of reads would go to S3.
     Hits { bytes_per_s: u64, nodes: u32 },
-    /// S3 is too slow for the dirty data of leaving nodes, or unreachable.
+    /// The autoscaler doesn't scale down, because the removed nodes couldn't flush their dirty data
+    /// in time: S3 is too slow or unreachable.
     Flush { dirty_bytes: u64 },
     /// The load needs as many nodes as there are.
     RightSize { nodes: u32 },
@@ -742,19 +809,22 @@ impl fmt::Display for DisplayBytes {
     }
 }
 
-/// The recent load samples that [`recommend_node_count`] decides on: one a second, up to `SAMPLE_AGE_MAX_MS`
-/// old.
+/// The recent load samples that [`recommend_node_count`] decides on: one a second, up to
+/// `SAMPLE_AGE_MAX_MS` old.
 #[derive(Clone, Debug, Default)]
 pub struct LoadHistory {
     samples: Vec<LoadSample>,
 }
 
 impl LoadHistory {
-    /// Adds the newest sample, and drops those that no decision needs.
+    /// Adds the newest load sample, and drops samples that are too old for any decision.
     ///
-    /// A second sample within the same second replaces the first and keeps its peaks. After a gap
-    /// the history starts over, as after a restart of the controller: the cluster can grow at once,
-    /// and shrink after a scale-down window.
+    /// If the previous sample is from the same second, the two are merged, with the higher
+    /// utilization and queueing time.
+    ///
+    /// If more than [`SAMPLE_GAP_MAX_MS`] passed since the previous sample, the history is cleared,
+    /// as after a restart of the controller. The cluster can then grow at once, but shrinks only
+    /// when enough new samples have been collected.
     pub fn push(&mut self, mut sample: LoadSample) {
         if let Some(last) = self.samples.last().copied() {
             if sample.sampled_at_ms < last.sampled_at_ms
@@ -780,7 +850,7 @@ impl LoadHistory {
         self.samples.push(sample);
     }
 
-    /// The samples, oldest first.
+    /// Returns the recent measurements of the cluster's load, oldest first.
     pub fn samples(&self) -> &[LoadSample] {
         &self.samples
     }

@@ -1,5 +1,5 @@
-//! Automatic sizing: turns the cluster's status into a sample once a second, and asks
-//! [`crate::size`] how many data nodes there should be.
+//! Feeds the autoscaler. Once a second, this module computes the cluster's load from the counters
+//! in its status, and asks [`crate::size`] how many data nodes there should be.
 
 use crate::size::{
     AutoscalePolicy, JobLoad, LoadHistory, LoadSample, NodeCountRecommendation, NodeLimitCause,
@@ -29,8 +29,8 @@ const ASSUMED_NODE_START_MS: u64 = 2_000;
 /// A node's counters may have been read up to this long before or after its heartbeat's time.
 const HEARTBEAT_STATS_SKEW_MS_MAX: u64 = 500;
 
-/// Maximum number of jobs whose announced throughput and capacity are remembered. The oldest are
-/// dropped first.
+/// Maximum number of recently begun jobs (workloads with a temporary directory) for which the
+/// autoscaler remembers the declared throughput and space. The oldest are dropped first.
 const TRACKED_JOBS_MAX: usize = 64;
 
 /// Number of consecutive samples with the same active nodes, after which every node's stats are
@@ -47,25 +47,27 @@ struct CoreStatsSnapshot {
     flushed_bytes: u64,
 }
 
-/// The size, start time and maximum number of the data nodes that the controller can start, as
-/// input to automatic sizing.
+/// What the autoscaler needs to know about the data nodes that the controller can start: their
+/// size, how long they take to start, and how many there may be.
 #[derive(Clone, Copy, Debug)]
 pub struct NodeProvisioningLimits {
     /// Size of a data node's store, in bytes.
     pub node_capacity_bytes: u64,
-    /// The maximum number of nodes if the operator has set none.
+    /// The maximum number of nodes if the operator has set none, and where that number comes from,
+    /// such as the machine's processor count.
     pub default_node_limit: (u32, NodeLimitCause),
     /// The maximum number of nodes that the machine holds. It overrides the operator's maximum.
     pub hard_node_limit: (u32, NodeLimitCause),
-    /// Time that a node takes to start, in ms. `None`: the sizer measures it.
+    /// Time that a node takes to start, in ms. `None`: the autoscaler measures it.
     pub node_startup_duration_ms: Option<u64>,
-    /// Each node has a machine of its own. If nodes share a machine, another node doesn't help with
-    /// a saturated device, or with processors that other programs use.
+    /// Whether each data node runs on a machine of its own. If nodes share a machine, they also
+    /// share its device and processors. The autoscaler then doesn't add nodes because the device is
+    /// saturated, or because other programs keep the processors busy.
     pub has_machine_per_node: bool,
 }
 
-/// The state of automatic sizing. A new controller has no history: it may add nodes at once, but
-/// removes nodes only after it has watched the load for a scale-down window.
+/// The state of autoscaling. A newly started controller has no load history. It may add nodes at
+/// once, but removes nodes only after it has seen a low load for long enough.
 #[derive(Debug)]
 pub struct Autoscaler {
     load_history: LoadHistory,
@@ -73,13 +75,13 @@ pub struct Autoscaler {
     /// newest reading before that.
     stats_snapshots: VecDeque<CoreStatsSnapshot>,
     node_peak_bytes_per_s: u64,
-    /// The current throughput of clients' reads and writes.
+    /// The current throughput of all clients' reads and writes together, in bytes/s.
     client_io_bytes_per_s: u64,
     s3_flush_capacity_bytes_per_s: u64,
     node_startup_duration_ms: u64,
     job_load_tracker: JobLoadTracker,
-    /// A scale-up in progress: when it began, and the desired number of nodes. It is used to
-    /// measure the start time.
+    /// The scale-up in progress: when it began, in ms, and the number of nodes to reach. When that
+    /// number is reached, the elapsed time gives `node_startup_duration_ms`.
     pending_scale_up: Option<(u64, u32)>,
 }
 
@@ -99,9 +101,12 @@ impl Default for Autoscaler {
 }
 
 impl Autoscaler {
-    /// Recommends a number of data nodes, once a second. Returns `None` if automatic sizing is off,
-    /// if less than a second has passed, or while the last nodes are leaving. `now_ms`: a monotonic
-    /// clock.
+    /// Recommends a number of data nodes, at most once a second. `now_ms` comes from a monotonic
+    /// clock. Returns `None`:
+    ///
+    /// - if autoscaling is off
+    /// - if less than a second has passed since the last sample
+    /// - while the cluster is scaling to zero and nothing needs a node
     pub fn recommend_node_count(
         &mut self,
         status: &ClusterStatus,
@@ -146,7 +151,9 @@ impl Autoscaler {
             sample.unevictable_bytes,
             now_ms,
         );
-        // After `ebb scale 0` the nodes leave, whatever data or load they still have.
+        // The cluster is scaling to zero, for example after `ebb scale 0`. Don't let the departing
+        // nodes' remaining load or dirty data cause a scale-up. Only a waiting client, a running
+        // job or a configured minimum does.
         let is_needed = status.wake_wanted || !jobs.is_empty() || sizing.min > 0;
         if sample.desired_node_count == 0
             && sample.active_node_count + sample.leaving_node_count > 0
@@ -215,20 +222,22 @@ impl Autoscaler {
             }
             let (busy_ms, ms) = (delta(|c| c.busy_ms), beat_ms(node).saturating_sub(*then_ms));
             if busy_ms > ms + HEARTBEAT_STATS_SKEW_MS_MAX {
-                // Skip a core that reports more busy time than has elapsed: the controller's host
-                // was suspended, and its clock stood still.
+                // Skip a core that reports more busy time than has elapsed here. That happens if
+                // the controller's host was suspended, so that the controller's clock stood still.
                 continue;
             }
             let (busy_ms, part) = (busy_ms as f64, 1.0 / node.cores.len() as f64);
             let device_ms = if own_machines { delta(|c| c.device_ms) as f64 } else { 0.0 };
             utilization += part * (busy_ms.max(device_ms) / ms.max(1) as f64).min(1.0);
             busy += part * busy_ms;
-            // On a busy host a few requests can queue much longer than they are served, although
-            // the core is nearly idle. A lower bound on the service time keeps that from looking
-            // like saturation.
+            // Compute how long requests wait, relative to how long they are served. On a busy host,
+            // a nearly idle core can have a high ratio from just a few delayed requests. So the
+            // service time counts as at least `serving_ms`, which keeps such a core from looking
+            // saturated.
             let serving_ms = UTILIZATION_TO_TRUST_STATS_MIN * ms.max(1) as f64;
             if own_machines || busy_ms >= serving_ms {
-                // Cap each core at 1, so that one saturated core doesn't dominate the mean.
+                // Cap each core's ratio of queueing time to service time at 1, so that one
+                // saturated core doesn't dominate the mean.
                 wait += part * (delta(|c| c.wait_ms) as f64 / busy_ms.max(serving_ms)).min(1.0);
             }
             bytes += delta(|c| c.read_bytes + c.write_bytes);
@@ -243,8 +252,8 @@ impl Autoscaler {
         }
         let stored = per_s(reading.flushed_bytes.saturating_sub(past.flushed_bytes));
         if stored > 0 {
-            // Let the estimate fall slowly: a low rate may only mean that there was little to
-            // flush.
+            // Update the estimate of how fast S3 accepts flushes. The estimate falls by at most
+            // half per sample, because a low rate may only mean that there was little to flush.
             self.s3_flush_capacity_bytes_per_s = stored.max(self.s3_flush_capacity_bytes_per_s / 2);
         }
         let errors = status.nodes.iter().map(|n| &n.s3_error).chain([&status.s3_error]);
@@ -252,10 +261,13 @@ impl Autoscaler {
 
         let sum = |of: fn(&CoreStats) -> u64| cores().map(|(_, core)| of(core)).sum();
         let dirty: u64 = sum(|c| c.dirty_bytes);
-        // Files aren't spread evenly, and a write to a full node waits, or fails without S3. So
-        // count all cores as being as full as the fullest one. Don't do that while placement groups
-        // move: a full core would then add more and more nodes, until it reports that its groups
-        // have moved away.
+        // Estimate how much space the unevictable data needs. Files aren't spread evenly, and a
+        // write to a full core waits, or fails without S3. So count every core as being as full as
+        // the fullest core.
+        //
+        // Do that only if the set of nodes is stable and no placement group is migrating. After a
+        // scale-up, the full core stays full until its groups have moved, and would otherwise
+        // trigger one scale-up after another.
         let past_samples = self.load_history.samples();
         let is_same = |s: &LoadSample| s.active_node_count == active && s.leaving_node_count == 0;
         let is_settled = past_samples.len() >= SAMPLES_UNTIL_NODE_SET_STABLE
@@ -264,8 +276,9 @@ impl Autoscaler {
             && status.count_misplaced_pgs() == 0;
         let pressure_bytes = if is_settled {
             let fullest = cores().map(|(_, core)| core.pressure_permille).max().unwrap_or(0);
-            // If the fullest core makes jobs wait for space, their further demand is unknown.
-            // Assume that they need the space of one more node.
+            // When a core is nearly full, it delays writes to the temporary files of jobs. The
+            // counters then can't show how much more space these jobs want, so assume the capacity
+            // of one more node.
             let jobs_wait = status.jobs.jobs > 0 && fullest >= JOB_WRITE_SPACE_PRESSURE_MAX;
             let unseen = mean_node_capacity_bytes(status).filter(|_| jobs_wait).unwrap_or(0);
             sum(|c| c.capacity_bytes) / 1000 * u64::from(fullest) + unseen
@@ -308,8 +321,10 @@ fn mean_node_capacity_bytes(status: &ClusterStatus) -> Option<u64> {
     each.iter().sum::<u64>().checked_div(each.len() as u64)
 }
 
-/// Returns the minimum number of nodes that can hold dirty data: one for each copy. A directory may
-/// ask for more copies than the cluster's default, and writes need `min_in_sync` copies.
+/// Returns the minimum number of data nodes that the cluster needs to accept writes, at one node
+/// per replica. The result is the largest of: the cluster's default replica count, the replica
+/// count of any placement group in use, and `min_in_sync`. A group has its own count if a directory
+/// asks for more replicas.
 fn nodes_needed_for_replicas(status: &ClusterStatus) -> u32 {
     let of_groups = status
         .map
@@ -318,19 +333,25 @@ fn nodes_needed_for_replicas(status: &ClusterStatus) -> u32 {
     of_groups.chain([status.replicas, status.min_in_sync]).max().unwrap_or(1).into()
 }
 
-/// Reconstructs the throughput and capacity that single jobs have announced. The cluster's status
-/// has only sums over all jobs, so each rise of a sum is taken as a new job.
+/// Estimates the load of each new job (a workload with a temporary directory). A job declares its
+/// expected throughput and space, but the cluster's status has only the sums over all jobs. So each
+/// rise of a sum is taken as one new job's declaration.
 #[derive(Debug, Default)]
 struct JobLoadTracker {
     previous_totals: Option<JobTotals>,
-    /// Each new job, with the time when it began. Its `bytes_per_s` and `bytes` are those of the
-    /// whole cluster at that time; the growth since then is attributed to the job.
+    /// The recently begun jobs, each with its start time in ms. Here `measured_bytes_per_s` and
+    /// `used_bytes` are baselines: the whole cluster's values when the job began. Any growth beyond
+    /// the baseline is attributed to the job.
     new: VecDeque<(JobLoad, u64)>,
 }
 
 impl JobLoadTracker {
-    /// The running jobs. `used_bytes_per_s`, `used_bytes`: the cluster's current throughput and
-    /// unevictable data.
+    /// Returns the declared and the estimated real load of each recently begun job (a workload with
+    /// a temporary directory). While any job runs, one more entry without load stands for the older
+    /// jobs.
+    ///
+    /// `now` has the current totals over all jobs. `used_bytes_per_s` is the cluster's current
+    /// throughput, and `used_bytes` its unevictable data.
     fn estimate_job_loads(
         &mut self,
         now: &JobTotals,
@@ -354,8 +375,8 @@ impl JobLoadTracker {
         }
         let sum = |of: fn(&JobLoad) -> u64| self.new.iter().map(|(job, _)| of(job)).sum::<u64>();
         let (speeds, spaces) = (sum(|j| j.hinted_bytes_per_s), sum(|j| j.hinted_capacity_bytes));
-        // If the tracked hints exceed the current sums, a job has ended. The sums don't show which
-        // one, so drop the oldest.
+        // If the remembered jobs declared more in total than the cluster now reports for all jobs,
+        // some job has ended. The cluster's totals don't show which job, so forget the oldest.
         let has_ended = speeds > now.peak_bytes_per_s || spaces > now.capacity_bytes;
         if has_ended || self.new.len() > TRACKED_JOBS_MAX {
             self.new.pop_front();

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
-/// The minimum store size of each core of a memory node.
+/// Minimum storage in bytes for each core of a RAM-backed data node. A small node gets fewer cores,
+/// so that each core has this much.
 const MEMORY_NODE_BYTES_PER_CORE_MIN: u64 = 64 << 20;
 /// The memory that a data node needs besides its configured buffers, indexes and cache: mostly for
 /// the request bodies of uploads.
@@ -26,13 +27,16 @@ pub struct ClusterTuning {
     pub min_in_sync: u8,
     /// Cores of each data node. Fixed when the cluster is made.
     pub cores_per_node: u16,
-    /// Bytes of buffers for each core.
+    /// Bytes of I/O buffers for each core (thread) of a data node. File data passes through these
+    /// buffers between the network and the device.
     pub arena_bytes: u64,
     /// Bytes of RAM for the indexes of each data node.
     pub index_bytes: u64,
     /// Bytes of RAM of each data node for copies of blocks that are read often; 0: none.
     pub dram_bytes: u64,
-    /// Bytes of the memory node that latency-sensitive jobs get; 0: they use devices.
+    /// Size in bytes of the RAM-backed data node, which holds the temporary files of
+    /// latency-sensitive jobs. With 0 there is no such node, and those files go to ordinary data
+    /// nodes.
     pub memory_bytes: u64,
     /// Data nodes run on other machines. `ebb up` starts none.
     pub nodes_elsewhere: bool,
@@ -45,19 +49,22 @@ pub struct ClusterTuning {
     pub meta_voters: u8,
     /// If true, `stat` and reads use the size and time from S3's listing, and send no HEAD request.
     pub listing_is_enough: bool,
-    /// Metadata that clients use is compared with the bucket after this many milliseconds, to
-    /// notice changes by other programs.
+    /// How long the cluster trusts its metadata about an S3 object, in ms. If a client uses older
+    /// metadata, the leader revalidates it against the bucket, to notice changes by other programs.
     pub outside_ms: u64,
     /// Interval between two usage scans of the data nodes, for the bill.
     pub usage_scan_ms: u64,
     /// Address of the S3 gateway, with or without a port. Empty: no gateway.
     pub gateway: String,
-    /// Address on which metrics and health checks are served. A port in it applies only to the
-    /// controller. Empty: they aren't served.
+    /// The address for metrics and health checks: an IP address, with or without a port. The
+    /// controller uses the given port; the other servers each choose a free port at the same IP.
+    /// Empty: no metrics or health checks are served.
     pub metrics: String,
-    /// Address of the web page, with or without a port. Empty: no page. The gateway serves it.
+    /// The address at which the S3 gateway process serves the cluster's web page: an IP address,
+    /// with or without a port. Empty: there is no web page.
     pub page: String,
-    /// Host names by which browsers reach the page. Addresses and `localhost` need no entry.
+    /// The host names under which browsers may open the cluster's web page. IP addresses and
+    /// `localhost` are always allowed.
     pub page_hosts: Vec<String>,
 }
 
@@ -104,8 +111,8 @@ impl ClusterTuning {
         Ok(tuning)
     }
 
-    /// Returns the number of cores of the memory node: as many as other data nodes have, but at
-    /// most one per 64 MiB of its store.
+    /// Returns the number of cores for the RAM-backed data node. It gets as many cores as other
+    /// data nodes, but at most one per 64 MiB of `memory_bytes`.
     pub fn memory_node_core_count(&self) -> u16 {
         (self.memory_bytes / MEMORY_NODE_BYTES_PER_CORE_MIN).clamp(1, self.cores_per_node.into())
             as u16
@@ -122,7 +129,9 @@ impl ClusterTuning {
         parse_socket_address(&self.gateway, port)
     }
 
-    /// Where the web page is served; at `port` if the setting names none. `None` without a gateway.
+    /// Returns the address of the cluster's web page, from the setting `page`. Uses `port` if that
+    /// setting has only an IP. Returns `None` if the page is turned off, or if the S3 gateway that
+    /// serves it is.
     pub fn web_page_address(&self, port: u16) -> Option<SocketAddr> {
         self.gateway_address(0).and(parse_socket_address(&self.page, port))
     }

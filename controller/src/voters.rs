@@ -1,7 +1,9 @@
-//! The metadata servers that the controller runs on this machine (`voters.json`). The Raft group
-//! decides which servers vote; this file only says which processes run, and where. `ebb up` writes
-//! it, `ebb meta` changes it, and the controller reads it in each turn. Without the file there is
-//! one voter, number 1.
+//! The list of metadata servers that the controller runs on this machine, stored in `voters.json`.
+//! The list only says which processes run, and on which ports; the Raft group itself decides which
+//! servers vote.
+//!
+//! `ebb up` writes `voters.json`, `ebb meta` changes it, and the controller reads it in each
+//! iteration of its loop. Without that file there is one voter, number 1.
 
 use crate::error::ControllerError as Error;
 use crate::layout::{ClusterDir, write_atomically};
@@ -62,8 +64,8 @@ impl LocalVoters {
         write_atomically(&layout.voters_file_path(), &json)
     }
 
-    /// Adds a voter with a new id, and returns it. `used` is the highest voter id that the Raft
-    /// group knows.
+    /// Adds a voter with a new id, and returns the voter. `highest_known_id` is the highest voter
+    /// id that the Raft group knows.
     pub fn add_with_id_above(&mut self, port: u16, highest_known_id: u64) -> LocalVoter {
         let id = self.next.max(highest_known_id + 1);
         self.next = id + 1;

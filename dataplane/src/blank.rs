@@ -11,10 +11,12 @@ use std::io;
 const BLANK_CHECK_BYTES_PER_END: u64 = 4 << 20;
 const BLANK_CHECK_READ_BYTES: usize = 1 << 20;
 
-/// The first data that was found on a device that should be blank.
+/// Describes data that was found on a device that should be blank: where the data starts, and what
+/// it looks like.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ExistingDeviceData {
-    /// Byte offset of the first byte that is not zero.
+    /// The offset in bytes, from the start of the device, of the first non-zero byte that the check
+    /// found.
     pub first_nonzero_offset: u64,
     /// The name of the format, if its signature is known.
     pub detected_format: Option<&'static str>,

@@ -1,5 +1,6 @@
-//! The clock of a data node: CLOCK_BOOTTIME, which also counts while the machine sleeps, so that no
-//! lease outlives a pause (I5).
+//! The clock by which a data node times its lease: CLOCK_BOOTTIME. This clock also counts while the
+//! machine is suspended, so a node that resumes doesn't go on serving under a lease that has
+//! expired meanwhile (I5).
 
 use ebb_metaplane_protocol::UnixNanos;
 use nix::time::{ClockId, clock_gettime};
@@ -8,8 +9,9 @@ use nix::time::{ClockId, clock_gettime};
 pub(crate) fn now_ms() -> u64 {
     match clock_gettime(ClockId::CLOCK_BOOTTIME) {
         Ok(t) => t.tv_sec() as u64 * 1000 + t.tv_nsec() as u64 / 1_000_000,
-        // This error can't happen: every kernel with io_uring has this clock. If it does, returning
-        // the maximum time makes every lease count as expired.
+        // `clock_gettime` should never fail here, because every kernel with io_uring has
+        // CLOCK_BOOTTIME. If it fails anyway, return the maximum time, so that every lease counts
+        // as expired.
         Err(_) => u64::MAX,
     }
 }

@@ -10,14 +10,15 @@ use std::path::PathBuf;
 pub const CORES_MAX: u16 = 256;
 /// The minimum RAM for the indexes of a node.
 pub const STORE_INDEX_MEMORY_BYTES_MIN: u64 = 16 << 20;
-/// The minimum buffer memory of a core, in bytes: one buffer for each size class and pool, plus a
-/// few spare buffers.
+/// The minimum memory for the I/O buffers of one data node core, in bytes. It gives each buffer
+/// pool (clients, replication, background) one buffer of each size, plus a few spare buffers.
 pub const ARENA_BYTES_MIN: u64 = 48 << 20;
 
 /// Bytes of memory for the bodies of uploads to S3, divided among all cores of a node.
 pub(crate) const UPLOAD_MEMORY_BYTES: u64 = 48 << 20;
-/// Minimum number of bytes that one core gets of the upload memory, and likewise of the index
-/// memory.
+/// The minimum share of one core, in bytes, of each of two memory budgets that a node divides among
+/// its cores: `UPLOAD_MEMORY_BYTES` for the bodies of S3 uploads, and `index_bytes` for the block
+/// indexes.
 pub(crate) const PER_CORE_MEMORY_BUDGET_BYTES_MIN: u64 = 16 << 20;
 /// Bytes of memory that a busy node needs on top of its configured budgets: for the program,
 /// connections and replies of S3.
@@ -42,12 +43,13 @@ pub struct NodeConfig {
     /// core, in order. A new device must be blank.
     #[serde(default)]
     pub devices: Vec<PathBuf>,
-    /// Set this if `dir` is on tmpfs. The node may then hold only files of latency-sensitive jobs.
-    /// The setting is read only when the device files are created.
+    /// Set this if `dir` is on tmpfs. A reboot then loses the node's data, so the node gets only
+    /// the temporary files of jobs (`ebb job run`) that are marked as latency-sensitive. The
+    /// setting is read only when the device files are created.
     #[serde(default)]
     pub memory: bool,
-    /// The node's name, at most 253 bytes; by default its address. A node with an empty directory
-    /// replaces the one that had its name.
+    /// The node's name, at most 253 bytes; by default its address. A node that starts with an empty
+    /// `dir`, under the name of an earlier node, replaces that earlier node in the cluster.
     #[serde(default)]
     pub name: Option<String>,
     /// How long a node that is told to stop may take to hand its placement groups over, in seconds.
@@ -64,19 +66,21 @@ pub struct NodeConfig {
     /// port.
     #[serde(default)]
     pub ports: Vec<u16>,
-    /// Whether file data from and to other machines is encrypted. Set it to `false` if the network
-    /// encrypts already. The handshake and the metadata plane's requests are encrypted in any case
-    /// (R112).
+    /// Whether file data is encrypted on connections to other machines. Set it to `false` if the
+    /// network already encrypts all traffic. Handshakes and the metadata plane's requests always
+    /// use TLS, whatever this setting says (R112).
     #[serde(default = "default_encrypt")]
     pub encrypt: bool,
-    /// Number of cores; each has a ring, a port and a device file.
+    /// Number of cores, the threads that serve requests. Each core has its own io_uring, TCP port
+    /// and device file.
     #[serde(default = "default_core_count")]
     pub cores: u16,
     /// The CPUs to pin the cores' threads to, in the order of the cores. If empty, no thread is
     /// pinned.
     #[serde(default)]
     pub cpus: Vec<usize>,
-    /// Bytes of all device files together. Used only when the files are made, not with `devices`.
+    /// The total size in bytes of the device files in `dir`. It is read only when these files are
+    /// created. It is ignored if the node uses whole block devices (the setting `devices`).
     #[serde(default = "default_device_capacity_bytes")]
     pub capacity_bytes: u64,
     /// Bytes of buffers for each core.
@@ -86,11 +90,13 @@ pub struct NodeConfig {
     /// is allocated as needed, in addition to buffers and indexes.
     #[serde(default = "default_dram_cache_bytes")]
     pub dram_bytes: u64,
-    /// RAM for the indexes of all cores: about 400 bytes for a small file, 1.1 KiB for each MiB of
-    /// large ones. When it is full, clean data is evicted, and dirty data is flushed first.
+    /// Bytes of RAM for the block indexes of all cores together. A small file needs about 400
+    /// bytes, and a large file 1.1 KiB for each MiB. When this RAM is used up, the node evicts
+    /// clean data. Dirty data must be flushed to S3 before it can be evicted.
     #[serde(default = "default_index_memory_bytes")]
     pub index_bytes: u64,
-    /// The cluster's id, 32 hexadecimal digits; empty: the id in the key.
+    /// The cluster's id, as 32 hexadecimal digits. If empty, the id is taken from the cluster key
+    /// in `key_file`.
     #[serde(default)]
     pub cluster: String,
     /// File of the cluster key.
@@ -171,7 +177,8 @@ pub enum ConfigError {
     Memory {
         /// The cgroup's memory limit, in bytes.
         limit: u64,
-        /// The memory that the node needs with the smallest budgets, in bytes.
+        /// The memory in bytes that the node needs even with the smallest allowed I/O buffers and
+        /// indexes, and without a RAM cache.
         least: u64,
     },
     /// The key file holds no key.

@@ -1,10 +1,15 @@
-//! The device files of a node: regular files or block devices. They are made once. A device file of
-//! another node or cluster is refused (I5), always with the reason and what to do about it.
+//! Creates and opens the device files of a data node: regular files or block devices, one per core.
+//! Each is formatted only once. A device file of another node or cluster is refused, so that its
+//! data is never served as this node's (I5). The error always gives the reason, and says what to
+//! do.
 //!
-//! A new file is formatted and synced under a temporary name and then renamed, so a file with the
-//! final name is complete. While it already serves, a thread fills it with zeros ([`ZeroFillProgress`]):
-//! so a node joins at once, however large its device. A block device is formatted in place, only if
-//! it is blank, and needs no zeros. Data of others, or a damaged device file, is never overwritten.
+//! A new regular file is formatted and synced under a temporary name and then renamed, so a file
+//! with the final name is complete. A background thread then fills the file with zeros
+//! ([`ZeroFillProgress`]) while the node already serves. So a node joins at once, however large its
+//! device.
+//!
+//! A block device is formatted in place, and needs no zeros. It is formatted only if it is blank.
+//! So neither another program's data nor a damaged store is ever overwritten.
 
 use crate::blank::{self, ExistingDeviceData};
 use ebb_dataplane_protocol::disk::disk_bytes_to_keep_free;
@@ -25,8 +30,8 @@ use std::time::{Duration, Instant};
 const BOUNCE_BUFFER_BYTES: usize = 1 << 20;
 /// How long to wait for a device file that another process has locked.
 const FILE_LOCK_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long [`verify_checksums`] waits for a locked device file: long enough for the lock of a process that
-/// has just ended to be released.
+/// How long [`verify_checksums`] waits for a locked device file: long enough for the lock of a
+/// process that has just ended to be released.
 const FILE_LOCK_TIMEOUT_FOR_VERIFY: Duration = Duration::from_secs(2);
 const FILE_LOCK_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Number of bytes at the start of a new device file's data area that are filled with zeros before
@@ -41,7 +46,7 @@ pub enum DeviceFileError {
     Directory {
         /// The path of the node's directory.
         dir: PathBuf,
-        /// The system's error.
+        /// The error of the system call that failed on the directory.
         source: io::Error,
     },
     /// The file cannot be opened.
@@ -93,7 +98,8 @@ pub enum DeviceFileError {
         /// The path that the configuration gives.
         path: PathBuf,
     },
-    /// A block device that should be formatted holds other data.
+    /// A configured block device has no Ebbtide store yet, but is not blank either. The node
+    /// refuses to format it, because the device seems to hold other data.
     #[error(
         "{path}: the device is not blank: {found}. It is left as it is: correct the path, or, if nothing \
          on it is needed any more, empty it yourself (`blkdiscard -z {path}`) and start again"
@@ -172,8 +178,8 @@ fn open_device(path: &Path, timeout: Duration) -> Result<DeviceFile, FileError> 
     }
 }
 
-/// Compares every block of an unused device file with its checksum, without changing anything.
-/// Returns the same errors as opening the device file.
+/// Compares every block of a device file with its checksum, without changing anything. No running
+/// node may have the file open. Returns the same errors as opening the device file.
 pub fn verify_checksums(path: &Path) -> Result<ebb_store::DeviceCheckReport, DeviceFileError> {
     let file = open_device(path, FILE_LOCK_TIMEOUT_FOR_VERIFY)?;
     ebb_store::verify(&mut BlockingDevice(&file))
@@ -226,9 +232,10 @@ impl BlockingDeviceIo for BlockingDevice<'_> {
     }
 }
 
-/// Writes zeros to the regions of a new device file that the store does not use yet, until none is
-/// left or the store is dropped. Writes for a quarter of the time, and for far less while the store
-/// is busy.
+/// Writes zeros to the regions of a new device file that the store doesn't use yet, until no region
+/// is left or the store is dropped. To leave the device to real requests, it pauses after each
+/// write for three times as long as the write took. While the store is busy, it pauses thirty times
+/// as long.
 fn zero_fill_unwritten_regions(filler: &ZeroFiller, unwritten: &Arc<ZeroFillProgress>) {
     let (began, left) = (Instant::now(), unwritten.remaining_bytes_to_zero());
     let mut last = began;
@@ -249,8 +256,9 @@ fn zero_fill_unwritten_regions(filler: &ZeroFiller, unwritten: &Arc<ZeroFillProg
             let filled = filler.fill(at..(at + ZERO_FILL_BYTES_PER_WRITE as u64).min(range.end));
             if let Err(error) = filled {
                 unwritten.finish_zeroing_range();
-                // Just stop. The core will run into a real device error itself, and space without
-                // zeros is only slower to write.
+                // Give up on zero-filling, without failing the node. If the device is really
+                // broken, the core's own I/O will fail too. Otherwise the only harm is that the
+                // first write to each remaining region is slower.
                 tracing::warn!(%error, "stopped filling a new device file with zeros");
                 return;
             }
@@ -276,13 +284,14 @@ fn zero_fill_unwritten_regions(filler: &ZeroFiller, unwritten: &Arc<ZeroFillProg
 const ZERO_FILL_BYTES_PER_WRITE: usize = 128 << 10;
 /// The pause after each write of zeros, as a multiple of the time that the write took.
 const ZERO_FILL_PAUSE_PER_WRITE_TIME: u32 = 3;
-/// The pause after each write of zeros while the store is busy, as a multiple of the time that the
-/// write took.
+/// Slows down the background zero-filling of a new device file while the store is busy with writes.
+/// After each write of zeros, the thread then pauses this many times as long as that write took.
 const ZERO_FILL_BUSY_PAUSE_PER_WRITE_TIME: u32 = 30;
 /// The longest pause between two writes of zeros, however slow the last write was.
 const ZERO_FILL_PAUSE_MAX: Duration = Duration::from_secs(2);
-/// The store counts as busy if it writes journal batches at shorter intervals than this. An idle
-/// store writes a few batches per second.
+/// If the store writes journal batches at shorter average intervals than this, it counts as busy,
+/// and the background zero-filling of its device file slows down. An idle store writes a few
+/// batches per second.
 const JOURNAL_BUSY_THRESHOLD_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The temporary name of a new device file. The file is removed when this is dropped, so that a
@@ -296,8 +305,9 @@ impl Drop for TemporaryPath {
     }
 }
 
-/// Checks that a new device file of `bytes` leaves a reserve free on its disk, which may hold the
-/// metadata too. Relying on `fallocate` to fail would fill the disk for a moment.
+/// Checks that the disk has room for a new device file of `bytes` bytes, plus a reserve. The
+/// reserve matters because a metadata server may use the same disk. The check is done in advance,
+/// because a failing `fallocate` would fill the disk for a moment.
 fn check_free_disk_space(
     path: &Path,
     bytes: u64,
@@ -316,8 +326,8 @@ fn check_free_disk_space(
 
 /// A device file that is open and locked, but that no core uses yet.
 pub(crate) enum PreparedDeviceFile {
-    /// The device file already existed. Its store is recovered, and its superblock has this node
-    /// id.
+    /// The device file already existed. The fields are the open file, the on-device store that was
+    /// recovered from it, and the node id that was found in its superblock.
     Existing(DeviceFile, Box<Store>, NodeId),
     /// A new file under its temporary name. It is formatted when the node's id is known.
     Fresh(DeviceFile, Geometry, TemporaryPath),
@@ -373,7 +383,8 @@ impl PreparedDeviceFile {
         Ok(Self::Fresh(file, geometry, temporary))
     }
 
-    /// Opens a core's block device as a whole; a new one must be blank.
+    /// Opens the whole block device at `path` for the data node core with index `core`. Recovers
+    /// the store if the device has one. A device without a store is accepted only if it is blank.
     pub(crate) fn prepare_block_device(
         path: &Path,
         core: u16,

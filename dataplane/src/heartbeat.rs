@@ -1,8 +1,12 @@
-//! Registration, heartbeats, leases (PROTOCOL §6, I5).
+//! Registers a data node with the metadata plane, and sends its heartbeats. Each reply renews the
+//! node's lease. The node serves only while that lease is valid, so a node that is cut off can't
+//! serve stale data (PROTOCOL §6, I5).
 //!
 //! A lease counts from when its heartbeat was *sent*, on a clock that also runs while the machine
-//! sleeps. So a node that was paused finds that its lease is over before it answers anything. All
-//! cores get each new cluster map. A heartbeat acks the oldest map that any core still uses.
+//! sleeps. So a node that was paused finds that its lease is over before it answers anything.
+//!
+//! Each new cluster map is passed to all cores. A heartbeat reports the lowest map version among
+//! the cores, so the metadata plane knows that every core has at least that map.
 
 use crate::clock;
 use crate::core::CoreHeartbeatReport;
@@ -28,8 +32,9 @@ use tokio::sync::Notify;
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// The minimum pause between two heartbeats.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(10);
-/// How long to wait for the reply to a heartbeat. After that, a new heartbeat is sent, whose lease
-/// counts from its own sending time.
+/// How long to wait for the reply to a heartbeat before sending a new one. Waiting longer gains
+/// little: a lease counts from when its heartbeat was sent, so a late reply brings a lease that is
+/// partly used up.
 const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The timeout of one attempt to register.
 const REGISTER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -66,15 +71,18 @@ pub enum HeartbeatError {
     /// cluster key, or gave an unexpected answer.
     #[error("the metadata plane refuses this node: {0}")]
     Refused(String),
-    /// The node's store is no part of the cluster any more.
+    /// The metadata plane has removed this node from the cluster, so the data on the node's devices
+    /// no longer belongs to the cluster.
     #[error("the metadata plane refuses this node: {why}")]
     Removed {
-        /// The reason, and what to do.
+        /// A message for the operator: why the metadata plane refuses the node, and what to do.
         why: String,
-        /// Whether the store's dirty data may exist nowhere else, so that it must not be erased.
+        /// Whether this node's devices may hold the only copy of some dirty data. If so, the node
+        /// erases its devices only if it finds no dirty data on them.
         may_be_needed: bool,
     },
-    /// Another process serves this store, or the node was removed from the cluster.
+    /// The metadata plane has told this process to stop. Either another process has registered as
+    /// the same data node, or the node was removed from the cluster.
     #[error(
         "this node was superseded or removed: another process serves its store, or it left the cluster"
     )]
@@ -129,8 +137,9 @@ pub(crate) async fn register(
     }
 }
 
-/// Asks the leader to move the node's placement groups away and to remove the node (R136). Returns
-/// after `seconds` at the latest. The node then keeps its remaining groups, as after a crash.
+/// Asks the metadata leader to move the node's placement groups to other nodes, and then to remove
+/// the node (R136). Gives up after `seconds`. Placement groups that have not moved by then stay
+/// assigned to the stopping node, and the cluster handles them as if the node had crashed.
 pub(crate) async fn leave_cluster(
     meta: MetaClient,
     node: NodeId,

@@ -1,4 +1,4 @@
-//! The data node: serves chunks over io_uring, with one thread (core) per device file.
+//! The data node: serves chunks of files over io_uring, with one thread (core) per device file.
 //!
 //! [`node`] starts and stops the process, and `device_files.rs` opens its stores. A read that
 //! misses the cache takes this path:
@@ -6,12 +6,12 @@
 //! 1. `reactor_glue/` runs one io_uring per core. It receives the frame, and passes it to the core.
 //! 2. [`core`] decides what happens, without any I/O. It serves only under a lease and a cluster
 //!    map, which `heartbeat.rs` renews.
-//! 3. `ebb-store` says that the blocks are not on the device, so the core asks for a fetch.
-//! 4. `mover/` runs the GET on a tokio thread, and returns the bytes by the core's mailbox.
+//! 3. `ebb-store` says that the blocks are not on the device, so the core asks for a fetch from S3.
+//! 4. `mover/` runs the GET on a tokio thread, and returns the bytes through the core's mailbox.
 //! 5. The core replies and caches the blocks. `reactor_glue/` sends the reply and writes to the
 //!    device.
 //!
-//! Links to other nodes get their addresses from `resolve.rs`, which has threads of its own.
+//! For connections to other nodes, `resolve.rs` looks up host names, on threads of its own.
 
 mod blank;
 mod clock;

@@ -10,7 +10,7 @@ use std::sync::{Arc, OnceLock};
 /// A message to a core.
 #[derive(Debug)]
 pub(crate) enum CoreMessage {
-    /// An S3 job ended.
+    /// An S3 request that this core had issued has ended, with this result.
     Job(S3Completion<Buf>),
     /// A heartbeat brought a new cluster map, or renewed the node's lease.
     Placement {
@@ -18,7 +18,9 @@ pub(crate) enum CoreMessage {
         me: CoreRef,
         /// The newest cluster map.
         map: Arc<ClusterMap>,
-        /// Which sessions of access tokens were still live when the lease was granted.
+        /// The list of token users' sessions that have not ended, as the metadata plane last sent
+        /// it in a heartbeat reply. The core disconnects token users whose session has ended.
+        /// `None` until the first list arrives.
         sessions: Option<Arc<LiveSessions>>,
         /// When the node's lease expires, on the clock of [`crate::clock::now_ms`].
         lease_until_ms: u64,
@@ -30,7 +32,8 @@ pub(crate) enum CoreMessage {
         /// The host's IP address; `None` if the lookup failed.
         ip: Option<IpAddr>,
     },
-    /// Tells the core to take no new requests, finish those in progress, and then stop.
+    /// Tells the receiving data node thread to shut down gracefully: take no new requests, finish
+    /// those in progress, and then exit.
     Drain,
     /// Tells the core to stop at once.
     Stop,

@@ -1,9 +1,12 @@
-//! A data node's process: its start, its parts, and its end.
+//! Starts, runs and stops a data node's process.
 //!
-//! The start: try a ring, open the stores, bind ports, register with the metadata plane, format new
-//! files, start the cores. So a node that can't serve doesn't register (R100). Nothing is served
-//! before the first lease. The end: hand the placement groups over (R136), take no new frames,
-//! finish the requests in progress, stop the rings.
+//! At the start, the node checks that it can create an io_uring, opens its existing device files,
+//! and binds its ports. Only then does it register with the metadata plane, so that a node that
+//! can't serve doesn't register (R100). Afterwards it formats any new device files and starts its
+//! cores' threads. Nothing is served before the first lease.
+//!
+//! At shutdown, the node hands its placement groups over to other nodes (R136). Then it takes no
+//! new requests, finishes the requests in progress, and stops its cores' threads.
 
 use crate::clock;
 use crate::config::{
@@ -112,8 +115,9 @@ fn random_id() -> Result<u128, NodeError> {
     Ok(u128::from_le_bytes(bytes))
 }
 
-/// A future on the heap. The node's future is made in this crate, so its code is compiled here
-/// once, and not again in each program and test that runs a node.
+/// A future on the heap. `run` returns the node's future in this form to save compile time. The
+/// code of an unboxed future would be compiled again in each program and test that runs a node,
+/// instead of once in this crate.
 type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// Runs a node until `shutdown` completes, another process takes the node's place, or a core fails.
@@ -195,7 +199,9 @@ async fn run_node(config: NodeConfig, shutdown: BoxedFuture<()>) -> Result<(), N
         files.iter().map(|_| Arc::default()).collect();
     let (ended_tx, mut ended) = mpsc::unbounded_channel();
 
-    // Opens all stores before the first core starts: if one is refused, no other is in use yet.
+    // Open the stores of all device files before the first core starts. Opening can fail, for
+    // example for another node's device file. The start can then simply return the error, because
+    // no core's thread is using a store yet.
     let mut opened = Vec::with_capacity(files.len());
     for (i, file) in files.into_iter().enumerate() {
         let core = i as u16;
@@ -378,7 +384,8 @@ struct CoreThread {
     thread: JoinHandle<()>,
 }
 
-/// Starts a core's thread and waits until its ring runs.
+/// Starts the thread of a data node core, and waits until that thread has set up its io_uring and
+/// event loop.
 fn start_core(
     start: CoreStartOptions,
     mut setup: CoreEventLoopParams,
@@ -387,8 +394,9 @@ fn start_core(
     let core = start.core_index;
     let failed = |reason: String| NodeError::Thread { core, reason };
     if setup.store.identity().node_id != start.node {
-        // Journal the node id without waiting: the record becomes durable with the core's first
-        // batch. If the process dies first, the next start writes the id again.
+        // Append the node id to the store's journal, without waiting for the record. The record
+        // becomes durable with the first journal write of the running core. If the process dies
+        // before that, the next start appends the id again.
         setup.store.persist_node_id(start.node).map_err(|e| failed(e.to_string()))?;
     }
     let (up_tx, up) = std::sync::mpsc::sync_channel(1);
@@ -447,10 +455,12 @@ fn pin_thread_to_cpu(core: u16, cpu: Option<usize>) {
     }
 }
 
-/// Returns the configuration of a core's io_uring reactor. Replication gets a buffer pool of its
-/// own: clients' writes hold their buffers while they wait for another core's ack, so with one pool
-/// two cores could deadlock. An eighth of the buffer memory keeps a device busy. Each pool has at
-/// least one buffer of each size.
+/// Returns the configuration of a core's io_uring reactor, including how its buffer memory is
+/// divided into pools. Each pool has at least one buffer of each size.
+///
+/// Replication gets a pool of its own. A client's write holds its buffer while it waits for another
+/// core's ack, so with a shared pool two cores could deadlock. The replication pool has about an
+/// eighth of the memory, which is enough to keep a device busy.
 fn ring_config(config: &NodeConfig) -> ebb_ring::ReactorConfig {
     ebb_ring::ReactorConfig {
         arena_bytes: usize::try_from(config.arena_bytes).unwrap_or(usize::MAX),
@@ -493,8 +503,9 @@ fn bind_core_listeners(config: &NodeConfig) -> Result<(Vec<TcpListener>, Vec<u16
     Ok((listeners, ports))
 }
 
-/// Binds a port. The ring of an earlier process may hold a fixed port for a moment, so this
-/// retries.
+/// Binds a listening socket, and retries while the port is in use. After a restart, the previous
+/// process's socket may stay open for a moment, because the kernel closes that process's io_uring
+/// in the background.
 fn bind_with_retries(address: &str) -> std::io::Result<TcpListener> {
     let mut tries = 0;
     loop {

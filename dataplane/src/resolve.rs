@@ -1,8 +1,9 @@
-//! Looks up the addresses of nodes that have a host name, outside the rings' threads.
+//! Resolves the host names of other data nodes on separate threads, so that a DNS lookup never
+//! blocks a core's event loop.
 //!
-//! A look-up may block in the system's resolver for long. Only a few threads do so at once, and a
-//! core's request is refused when the queue is full (I9). No result is cached: each new link asks
-//! again, so a name may get another address.
+//! A lookup may block for a long time. Only a few lookups run at once. The queue is bounded, and a
+//! core's request is refused when the queue is full (I9). No result is cached: each new connection
+//! looks the name up again, so a node's address may change.
 
 use crate::mail::{CoreMailboxes, CoreMessage};
 use ebb_ring::MailboxSendError;
@@ -45,7 +46,8 @@ pub(crate) fn new_dns_lookup_channel(cores: usize) -> (Vec<DnsLookupSender>, Dns
     (senders, rx)
 }
 
-/// Looks up names until every core has ended.
+/// Resolves the host names that the data node's threads (cores) put into `names`, and sends each
+/// address to the mailbox of the thread that asked. Runs until all these threads have ended.
 pub(crate) async fn run_dns_resolver(mut names: DnsLookupReceiver, mailboxes: CoreMailboxes) {
     let slots = Arc::new(Semaphore::new(CONCURRENT_LOOKUPS_MAX));
     while let Some((core, host)) = names.recv().await {

@@ -1,8 +1,9 @@
-//! Work that no client waits for: automatic flushes, deletes of objects, and scans of the bucket.
-//! This work runs on threads of its own with low priority.
+//! Low-priority threads for work that no client waits for: automatic flushes, deletes of S3
+//! objects, and scans of the bucket.
 //!
-//! Signing an S3 request costs the leader ten times the processor time of a create. After a burst
-//! of small files there are minutes of such work, which would delay requests of clients.
+//! Signing one S3 request takes the leader ten times as much CPU time as creating one file. A burst
+//! of small files leaves minutes of such work, which would delay clients' requests at normal
+//! priority.
 
 use rustix::process::nice;
 use std::future::Future;

@@ -17,7 +17,9 @@ use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-/// The name under which the cluster status reports the counter [`ShardEventCounters::upload_progress_count`].
+/// The name of [`ShardEventCounters::upload_progress_count`] in the cluster status. That counter
+/// keeps rising while uploads to S3 make progress, so readers can tell a slow flush from a stalled
+/// one.
 pub(crate) const UPLOAD_PROGRESS_COUNTER_NAME: &str = "upload_steps";
 
 /// The event counters of one metadata shard in this process, for the cluster status and metrics.
@@ -87,13 +89,14 @@ impl ShardEventCounters {
 pub(crate) struct LeaderLoopWakeups {
     pub(crate) flush_due: Notify,
     pub(crate) notifications_to_nodes_pending: Notify,
-    /// Signalled when every primary has acknowledged more notices (the leader's instructions to
-    /// data nodes, such as to truncate a file). Wakes all tasks that wait for acknowledgements.
+    /// Signalled when the primaries have acknowledged more of the leader's notifications, such as
+    /// of a truncate or a delete. Wakes all tasks that wait for these acknowledgements.
     pub(crate) notifications_to_nodes_acked: Notify,
     pub(crate) s3_key_ops_due: Notify,
     pub(crate) tree_walk_due: Notify,
     pub(crate) former_pg_member_cleanup_due: Notify,
-    /// Signalled when a primary asks to change the members of its placement group.
+    /// Wakes the loop that changes the members of placement groups. Signalled when a primary or an
+    /// operator asks for a change, or when a step of a change has ended.
     pub(crate) pg_membership_change_requested: Notify,
     pub(crate) bucket_ownership_check_due: Notify,
     /// Signalled when the user table has changed.
@@ -101,12 +104,13 @@ pub(crate) struct LeaderLoopWakeups {
     /// Signalled when a user may have lost an access right.
     pub(crate) user_access_revoked: Notify,
     /// Signalled when a Raft command was applied, which may have made work for the leader's
-    /// background loops. `run_background_loop_waker` finds out which loops have work, and wakes them.
+    /// background loops. `run_background_loop_waker` finds out which loops have work, and wakes
+    /// them.
     pub(crate) command_applied: Notify,
     /// Signalled when a file lock was released. Wakes all tasks that wait for a file lock.
     pub(crate) file_lock_released: Notify,
-    /// Signalled when a file lost its last name while a session may have the file open under a
-    /// lease (R59).
+    /// Signalled when a file loses its last name while a client may have it open for reading under
+    /// a lease. Such an open is recorded only in the leader's memory, not in the Raft log (R59).
     pub(crate) leased_file_unlinked: Notify,
     /// Signalled when a message waits to be sent to another metadata shard.
     pub(crate) shard_message_send_due: Notify,
@@ -162,8 +166,9 @@ pub(crate) fn unexpected_reply_error(reply: &CommandReply) -> FsError {
     }
 }
 
-/// The state of one metadata shard that `Service`, `Flusher`, `Objects` and `Nodes` share. Each of
-/// those four types dereferences to this struct.
+/// The state that all components of one metadata shard share: `MetadataShardService` (requests),
+/// `Flusher` (uploads to S3), `BucketManager` (reads of the bucket) and `DataNodeManager` (calls to
+/// data nodes). Each of them dereferences to this struct.
 pub(crate) struct ShardContext {
     pub(crate) config: MetaConfig,
     pub(crate) cluster_id: ClusterId,

@@ -44,8 +44,8 @@ pub struct MetaConfig {
     #[serde(default)]
     pub join: bool,
     /// The host:port of all metadata servers, in the same order on every server. This is an
-    /// alternative to `node_id`, `members` and `join`. A server with an empty directory then
-    /// replaces the voter at its address.
+    /// alternative to `node_id`, `members` and `join`. With this setting, a server that restarts
+    /// with an empty data directory replaces its former self in the Raft group.
     #[serde(default)]
     pub servers: Vec<String>,
     /// The cluster's id, 32 hexadecimal digits. If empty, the id is derived from the cluster key.
@@ -75,8 +75,9 @@ pub struct MetaConfig {
     /// A placement group with fewer in-sync members than this refuses writes.
     #[serde(default = "replica_count_default")]
     pub min_in_sync: u8,
-    /// The number of data nodes of a new cluster that runs without a controller. The leader itself
-    /// then adds and removes the nodes that register. With 0, a controller does that (`ebb up`).
+    /// The number of data nodes that a new cluster should have, if it runs without a controller.
+    /// The metadata leader then activates and removes the registered nodes itself. 0 means that a
+    /// controller, such as `ebb up`, manages the nodes.
     #[serde(default)]
     pub nodes: u32,
     /// The function with which the leader decides to add or remove data nodes, in a cluster without
@@ -118,19 +119,20 @@ pub struct MetaConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct MetaServerTimings {
-    /// A dirty inode is flushed after this time.
+    /// An inode is flushed to S3 this many ms after it became dirty.
     pub flush_after_ms: u64,
     /// A file that is still open for writing, or keeps changing, is flushed after this time at the
     /// latest.
     pub flush_after_max_ms: u64,
-    /// Maximum age of the last check for other programs' changes in the bucket, for metadata that
-    /// clients use. The cache of a mount adds up to 1 s.
+    /// How outdated, in ms, the metadata that clients get may be, with regard to changes that other
+    /// programs make in the S3 bucket. A mount's own cache can add up to one more second.
     pub outside_ms: u64,
     /// Time between two scans of the data nodes' storage usage, which is the basis for billing.
     pub usage_scan_ms: u64,
     /// The duration of a data node's lease, counted from when the node sent its heartbeat.
     pub lease_ms: u64,
-    /// Pause of the leader's loops when nothing wakes them.
+    /// How long the leader's background loops, such as the flush loop, sleep when no event wakes
+    /// them, in ms.
     pub tick_ms: u64,
     /// If an S3 request got no reply, its key is checked again after this time.
     pub resolve_after_ms: u64,

@@ -1,10 +1,11 @@
 //! Watches the free space on the disk that has the Raft log and the state store.
 //!
 //! A voter that can't write its log stops. If a majority stops, the whole cluster does, not only
-//! the client that filled the disk. So the leader keeps a reserve of free space. While less than
-//! the reserve is free, new names are refused (ENOSPC, in `prepare` and where the bucket is
-//! listed). All else continues: writes to existing files, removals, renames, flushes. Each voter
-//! meanwhile gives back the space that its log, snapshot and state don't need
+//! the client that filled the disk. So the leader keeps a reserve of free space.
+//!
+//! While less than the reserve is free, operations that add names fail with ENOSPC, including
+//! imports from S3 listings. All else continues: writes to existing files, removals, renames,
+//! flushes. Each voter meanwhile frees the space that its log, snapshot and state don't need
 //! (`ebb_voter::raft::compaction`).
 
 use crate::base::ShardContext;
@@ -19,8 +20,8 @@ use tokio_util::sync::CancellationToken;
 /// Maximum time between two checks of the free disk space.
 const FREE_SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// A request checks the free disk space at once if the Raft log has grown by this many bytes since
-/// the last check. Otherwise clients with small files could fill the whole reserve between two
-/// periodic checks.
+/// the last check. Otherwise a burst of small files could use up the disk's safety margin between
+/// two periodic checks.
 const LOG_BYTES_BETWEEN_SPACE_CHECKS: u64 = 4 << 20;
 
 /// The free space on the disk, as of the last check.

@@ -100,11 +100,13 @@ pub enum MetaError {
         bucket: String,
         /// The id of the cluster that owns the bucket.
         owner: String,
-        /// How long ago, and on which host, the owning cluster last renewed its ownership.
+        /// Text for the message that says when and where the owning cluster was last seen: the age
+        /// in seconds, and its leader's host and data directory.
         age: String,
     },
-    /// This cluster owns the bucket, but another Raft group took it: this server lacks that group's
-    /// state.
+    /// The bucket belongs to this cluster, but this server's metadata state is missing, for example
+    /// because its data directory was emptied. The server has founded a new Raft group, which isn't
+    /// the group that owns the bucket.
     #[error(
         "the bucket '{bucket}' belongs to this cluster, but {} lacks the metadata servers' state: was the \
          directory emptied? If other metadata servers still run, replace this one (`ebb meta replace`). If all are lost, \
@@ -122,9 +124,10 @@ pub enum MetaError {
     OtherCluster {
         /// This server's data directory.
         dir: PathBuf,
-        /// The cluster whose state is in the directory.
+        /// The id of the cluster whose state is in the data directory `dir`.
         found: String,
-        /// The configured cluster.
+        /// The id of the expected cluster, as text for the message: the configured cluster, or the
+        /// one that owned the bucket last.
         wanted: String,
     },
     /// The voter didn't start, or failed.

@@ -9,7 +9,8 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 pub(crate) struct ServerMetrics {
-    /// The service of each metadata shard, indexed by the shard's number, as `leaders` is.
+    /// The service of each metadata shard, indexed by the shard's number. `leaders` has the same
+    /// order.
     shards: Vec<Arc<MetadataShardService>>,
     leaders: Vec<LeaderClient>,
 }

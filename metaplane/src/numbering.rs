@@ -1,9 +1,12 @@
-//! Lets a voter choose its own id (`servers` in the configuration, PROTOCOL R137).
+//! Lets a metadata server choose its own Raft voter id (`servers` in the configuration, PROTOCOL
+//! R137).
 //!
-//! An initial voter's id is its position in `servers`. A server whose data directory the Raft group
-//! doesn't know takes a higher id with the same last digit, and has the leader replace the old
-//! voter at its address. The Raft group's safety depends only on the directory's random name
-//! (`ebb_voter::raft::identity`), so a wrong guess here costs no more than a restart.
+//! An initial voter's id is its position in `servers`, from 1 to 9. A server that has lost its data
+//! directory must join as a new voter. It adds 10 to the last id at its position (2, 12, 22, …),
+//! and has the leader remove the old voter at its address.
+//!
+//! Raft's safety doesn't depend on this choice, only on the random name of the data directory
+//! (`ebb_voter::raft::identity`). So a wrongly chosen id costs no more than a restart.
 
 use crate::config::MetaConfig;
 use crate::error::MetaError;
@@ -78,8 +81,9 @@ pub(crate) async fn choose_voter_id(
     Ok(())
 }
 
-/// Asks the leader to remove older voters at this server's address, and to add this server to the
-/// Raft group. Returns when this server is the only voter at its address.
+/// Asks the Raft leader to add this server as a voter. A server that has lost its data directory
+/// rejoins under a new id, so its earlier ids are removed from the Raft group first. Returns when
+/// this server is the only voter at its address.
 pub(crate) async fn join_raft_group(leader: LeaderClient, id: u64, address: String) {
     loop {
         if let Some(voters) = fetch_voters(&leader).await {

@@ -18,8 +18,9 @@ const CROSS_SHARD_RENAME_PREPARE_TIMEOUT: Duration = Duration::from_secs(15);
 /// a new voter.
 const LONG_RUNNING_CALL_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The timeout of a call that a client waits for. It is short, because the client can ask other
-/// servers itself.
+/// The timeout of the call that finds a metadata shard's leader on behalf of a waiting client. The
+/// timeout is short, because a client that gets no address can try the other metadata servers
+/// itself.
 const LEADER_DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// An RPC client for the leader of each metadata shard, indexed by the shard's number.
@@ -53,8 +54,8 @@ impl ShardLeaderClients {
         self.0.get(usize::from(shard)).map(LeaderClient::known_addresses).unwrap_or_default()
     }
 
-    /// Finds the address of a metadata shard's leader by calling it. Returns `None` if no leader
-    /// answers in time.
+    /// Returns the address of a metadata shard's leader. Sends a trivial request to the shard, and
+    /// notes which server answers as the leader. Returns `None` if no leader answers in time.
     pub(crate) async fn find_leader_address(&self, shard: u8) -> Option<String> {
         let peer = self.0.get(usize::from(shard))?;
         peer.call(&Request::Shard(ShardCall::Sequence), LEADER_DISCOVERY_TIMEOUT).await.ok()?;

@@ -1,8 +1,9 @@
-//! A circuit breaker for S3 calls that a request can do without.
+//! A circuit breaker for nonessential S3 calls: the checks whether known files and listings still
+//! match the bucket.
 //!
-//! After a few failures in a row, or one call that took too long, no request waits for optional
-//! calls (comparisons with the bucket). So an unavailable S3 doesn't slow down cached data. Opening
-//! and closing are logged, single calls aren't.
+//! The breaker opens after a few failures in a row, or after one call that took too long. While it
+//! is open, no client request waits for these checks. So an S3 outage doesn't slow down access to
+//! cached data. Only the opening and closing of the breaker are logged, not single calls.
 
 use ebb_bucket::S3Error;
 use std::sync::{Mutex, PoisonError};
@@ -36,7 +37,8 @@ impl S3Health {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether an optional call is worth trying. While S3 fails, allows one call after each pause.
+    /// Whether a nonessential S3 call, such as a check for changes in the bucket, should be made
+    /// now. While the circuit breaker is open, allows one trial call per `BREAKER_OPEN_DURATION`.
     pub(crate) fn admit_nonessential_s3_call(&self) -> bool {
         let mut s = self.state();
         match s.open_until {
@@ -49,8 +51,8 @@ impl S3Health {
         }
     }
 
-    /// Whether a client may be made to wait for an optional S3 call. That is so while the circuit
-    /// breaker is closed.
+    /// Whether the circuit breaker is closed, that is, S3 seems to work. Only then may a client
+    /// request wait for a nonessential S3 call, such as a check for changes in the bucket.
     pub(crate) fn is_breaker_closed(&self) -> bool {
         self.state().open_until.is_none()
     }
@@ -91,8 +93,9 @@ impl S3Health {
         (s.consecutive_failures, s.last_reply_at) = (0, Some(Instant::now()));
     }
 
-    /// Waits for a periodic call, however long it takes. Records a failure if it takes longer than
-    /// [`NO_REPLY_TIMEOUT`].
+    /// Awaits the S3 request `call`, however long it takes. Records a failure in the circuit
+    /// breaker if there is no reply after [`NO_REPLY_TIMEOUT`]. Used for the periodic check that
+    /// this cluster still owns the bucket.
     pub(crate) async fn await_s3_call_noting_stall<T>(
         &self,
         what: &str,

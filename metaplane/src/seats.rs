@@ -1,10 +1,10 @@
-//! Plans which metadata servers vote and lead in which metadata shards. Pure: gets the current
-//! state and returns one step.
+//! Plans which metadata servers vote and lead in which metadata shards. The planner does no I/O: it
+//! takes the current state and returns one change.
 //!
-//! A cluster may have more servers than a shard has voters. Then each server votes in some of the
-//! shards (it has a *seat* there), and more servers can apply more changes in total. A new server
-//! takes over its share while the shards serve. If the leader stops after any step, the next one
-//! plans from there.
+//! A cluster may have more servers than a shard has voters. Then each server votes in only some of
+//! the shards (it has a *seat* there), so more servers can apply more commands in total. A new
+//! server takes over its share while the shards serve. If the leader stops after any change, the
+//! next leader plans on from the resulting state.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -38,9 +38,9 @@ fn count_shards_with_voter(voters_by_shard: &VotersByShard, id: u64) -> usize {
     voters_by_shard.iter().filter(|s| s.contains(&id)).count()
 }
 
-/// The next step towards `voters` voters in each shard, spread evenly over `servers`. Voters that
-/// aren't in `servers` are removed. A shard loses a voter only when it has more than it needs.
-/// `None`: there is nothing to do.
+/// Returns the next change that leads towards `voters` voters in each metadata shard, spread evenly
+/// over `servers`. Voters that aren't in `servers` are removed. A shard loses a voter only when it
+/// has more than it needs. Returns `None` if there is nothing to do.
 pub(crate) fn next_voter_change(
     voters_by_shard: &VotersByShard,
     servers: &BTreeSet<u64>,
@@ -81,9 +81,9 @@ pub(crate) fn next_voter_change(
     Some(ShardVoterChange::Add { shard, id: *least })
 }
 
-/// Returns the next leadership transfer, as metadata shard and new leader, that evens out how many
-/// shards each server leads. `leaders` has the leader of each shard, and `able` has the servers
-/// that could lead each shard.
+/// Returns the next leadership transfer that evens out how many metadata shards each server leads,
+/// as the shard and its new leader. `leaders` has the leader of each shard. `candidates_by_shard`
+/// has the servers that could lead each shard.
 pub(crate) fn next_leadership_transfer(
     leaders: &[u64],
     candidates_by_shard: &VotersByShard,
@@ -93,16 +93,18 @@ pub(crate) fn next_leadership_transfer(
         .find_map(|busy| next_leadership_transfer_from(*busy, leaders, candidates_by_shard))
 }
 
-/// Returns the next leadership transfer in a chain of transfers after which the server `busiest`
-/// leads one metadata shard less.
+/// Returns the next Raft leadership transfer, as metadata shard and new leader, that helps
+/// `overloaded_server` to lead one shard less. Several transfers may be needed: A gives a shard to
+/// B, and B gives another shard to C.
 fn next_leadership_transfer_from(
     overloaded_server: u64,
     leaders: &[u64],
     candidates_by_shard: &VotersByShard,
 ) -> Option<(usize, u64)> {
     let leads = |id: u64| leaders.iter().filter(|l| **l == id).count();
-    // A breadth-first search finds a chain of transfers to a server that leads at least two shards
-    // fewer. The chain's last transfer is returned, to be done first.
+    // Searches breadth first for a server that leads at least two shards fewer than
+    // `overloaded_server`. An edge from A to B means that B could lead a shard that A leads now.
+    // The last leadership transfer on the path is done first, so that transfer is returned.
     let mut transfer_to: BTreeMap<u64, Option<(usize, u64)>> =
         BTreeMap::from([(overloaded_server, None)]);
     let mut queue = VecDeque::from([overloaded_server]);

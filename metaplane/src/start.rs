@@ -44,14 +44,15 @@ use tokio_util::sync::CancellationToken;
 
 /// How long the stopping server waits for its loops, and for requests in progress, to end.
 const STOP_DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
-/// Pause between two checks whether a metadata shard is formatted.
+/// Pause between two checks whether a new metadata shard's state machine has been initialized.
 const SHARD_INIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// How long a starting server waits for a Raft leader. A sole voter elects itself well within this
 /// time.
 const STARTUP_LEADER_WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A future on the heap. The server's future is made in this crate, so that its code is compiled
-/// once here and not again in every program and test that runs a server.
+/// A future on the heap. An async function's code is compiled in the crate that polls it. Boxing
+/// the server's future in this crate has its code compiled once, and not again in every program and
+/// test that runs a server.
 type BoxedFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
 /// Runs a metadata server until `shutdown` completes.
@@ -80,8 +81,9 @@ async fn run_server_until_shutdown(
     let _lock = lock_data_dir(&config.dir)?;
     let rpc_identity =
         CallerIdentity { cluster, ..CallerIdentity::new(key.clone(), CallerRole::Meta) };
-    // The voter id is chosen before the port is bound, so that other servers' connections fail at
-    // once meanwhile. Otherwise servers that start together would wait for each other's replies.
+    // Choosing the voter id queries the other servers, and must happen before this server binds its
+    // port. A query to an unbound port fails at once. A bound port that isn't served yet would make
+    // servers that start together wait for each other.
     numbering::choose_voter_id(&mut config, &rpc_identity).await?;
     let listener = TcpListener::bind(&config.listen)
         .await
@@ -329,8 +331,9 @@ async fn start_all_shards(
     Ok(are_new)
 }
 
-/// Waits until the further metadata shards of which this server is an initial voter have been
-/// formatted, by any leader.
+/// Waits until the state machines of all metadata shards after the first have been initialized, by
+/// whichever server leads them. Shards that this server only joins later, not as an initial voter,
+/// are skipped.
 async fn wait_until_other_shards_formatted(shards: &[Arc<MetadataShardService>]) {
     for service in shards[1..].iter().filter(|s| !s.config.join) {
         while !matches!(service.voter.read_local_state(|_, r| r.is_formatted()), Ok(Ok(true))) {
@@ -347,8 +350,9 @@ async fn start_first_shard(
 ) -> Result<(), MetaError> {
     let config = &service.config;
     let is_new = service.bootstrap_raft_group().await?;
-    // A Raft group that has never served may be configured with a wrong bucket. So its servers
-    // probe S3 first, and exit if that fails.
+    // On a cluster's first start, the bucket may be misconfigured. So the server probes S3 before
+    // it goes on, and exits if that fails. An initialized state machine shows that the cluster has
+    // run before.
     let has_served =
         matches!(service.voter.read_local_state(|_, r| r.is_formatted()), Ok(Ok(true)));
     let is_first_start = !config.servers.is_empty() && !config.join && !has_served;
@@ -371,12 +375,13 @@ async fn start_first_shard(
         return Ok(());
     }
     if !service.voter.is_elected() {
-        // Another voter leads and owns the bucket. This one takes over when it is elected.
+        // Another server is the Raft leader, and takes ownership of the S3 bucket for the cluster.
+        // This server does so only if it is elected later.
         return Ok(());
     }
     match service.bucket_manager.acquire_bucket_and_format_shard(true).await {
-        // This voter lost the leadership while it was taking the bucket. That is no error: the new
-        // leader does that work.
+        // This server lost the leadership while it was recording in S3 that this cluster owns the
+        // bucket. That is no error, because the new leader does the same work.
         Err(MetaError::Voter(VoterError::Raft(e))) if !service.voter.is_elected() => {
             tracing::info!(error = e, "another voter leads");
             Ok(())
@@ -425,9 +430,9 @@ async fn probe_s3_capabilities_with_retries(
     let begun = Instant::now();
     let mut pause = Duration::from_millis(100);
     loop {
-        // The first check has a timeout, so that an S3 server that accepts connections but never
-        // replies counts as unavailable. The probe after it has none: it sends many requests, which
-        // take long on a slow server.
+        // `check_access` has a timeout, so that an S3 server that accepts connections but never
+        // replies counts as unavailable. The test of S3's capabilities that follows has no timeout:
+        // it sends many requests, which take long on a slow server.
         let left = timeout.saturating_sub(begun.elapsed());
         let error = match ebb_rpc::awake::timeout_excluding_stalls(
             left,
@@ -435,8 +440,8 @@ async fn probe_s3_capabilities_with_retries(
         )
         .await
         {
-            // A read-only cluster skips the probe. Only writes need conditional requests; a read
-            // checks the etag of its reply instead.
+            // A read-only cluster doesn't test whether S3 supports conditional requests. Only
+            // writes need them; a read checks the etag in S3's reply instead.
             Ok(Ok(())) if service.config.bucket.read_only => return Ok(S3Capabilities::default()),
             Ok(Ok(())) => {
                 match ebb_bucket::probe::probe_s3_capabilities(&service.bucket_manager.bucket, &who)

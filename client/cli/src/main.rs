@@ -1,14 +1,17 @@
 //! The program `ebb`: all commands and all servers of Ebbtide.
 //!
-//! The path of `ebb ls /data`: `args.rs` lists the commands, and `help.rs` puts them under
-//! headings. [`main`] parses the command line. [`execute`] sets up the umask, the log and the
-//! handling of signals, and [`dispatch`] calls the command's function, `files::commands::ls_command`. That
-//! function gets the global options and its own arguments, which are defined beside it. It finds
-//! the cluster with [`ebb_cli::find`], and prints with [`ebb_cli::output`]. An error becomes one
-//! line that says what to do, and an exit code ([`ebb_cli::exit`]).
+//! `ebb ls /data`, for example, takes these steps:
 //!
-//! Each folder imports only the folders before it: `base` (the library `ebb_cli`), `files`,
-//! `users`, `jobs`, `mount`, `cluster`, `observe`, `page`, `serve`.
+//! 1. [`main`] parses the command line. `args.rs` lists the commands, and `help.rs` puts them under
+//!    headings.
+//! 2. [`execute`] sets up the umask, the log and the handling of signals.
+//! 3. [`dispatch`] calls the command's function, `files::commands::ls_command`. That function gets
+//!    the global options and its own arguments, which are defined beside it.
+//! 4. The function finds the cluster with [`ebb_cli::find`], and prints with [`ebb_cli::output`].
+//! 5. An error becomes one line that says what to do, and an exit code ([`ebb_cli::exit`]).
+//!
+//! Each folder imports only the folders before it in this list: `base` (the library `ebb_cli`),
+//! `files`, `users`, `jobs`, `mount`, `cluster`, `observe`, `page`, `serve`.
 
 mod args;
 mod bench;

@@ -1,5 +1,6 @@
-//! The CSI service `CsiControllerService`: creates an Ebbtide volume for each PersistentVolumeClaim, with the
-//! claim's capacity as its quota. The volume's path is its CSI id, so the driver has no state.
+//! The CSI `Controller` service: creates an Ebbtide volume for each PersistentVolumeClaim (PVC),
+//! with the PVC's capacity as the quota. The volume's path is its CSI id, so the driver has no
+//! state.
 
 use crate::cluster::{ClusterAdminClient, to_grpc_status};
 use crate::grpc::{Result, VolumePathLocks, require_field};
@@ -25,7 +26,7 @@ pub(crate) struct CsiControllerService {
     path_locks: VolumePathLocks,
 }
 
-/// Returns the volume quota in bytes for the capacity that a claim requests. `u64::MAX` means no
+/// Returns the volume quota in bytes for the capacity that a PVC requests. `u64::MAX` means no
 /// quota.
 fn quota_bytes_for_capacity(range: &CapacityRange) -> Result<u64> {
     match (u64::try_from(range.required_bytes), u64::try_from(range.limit_bytes)) {
@@ -206,7 +207,9 @@ async fn create_volume_directory(
     Ok(())
 }
 
-/// Removes a directory tree. If the directory is still a volume, it is only emptied.
+/// Removes the directory tree at `path`. While the cluster's user table lists `path` as a volume,
+/// the top directory itself can't be removed (`Busy`). In that case the directory is only emptied,
+/// which is no error.
 async fn remove_tree(fs: &FileSystem, path: &str) -> Result<()> {
     let removed = match fs.resolve_parent(path.as_bytes()).await {
         Ok((parent, name)) => fs.remove_tree(parent.inode, &name).await,

@@ -1,15 +1,22 @@
-//! `ebb-csi`: the driver that gives pods their volumes (docs/adr/0020-kubernetes.md). It runs in
-//! three roles: the controller, and on each machine the privileged *plugin* and the unprivileged
-//! *mounter*.
+//! `ebb-csi`: the CSI driver that gives Kubernetes pods their volumes
+//! (docs/adr/0020-kubernetes.md). It runs in three roles:
 //!
-//! The path of a volume, from its claim to a pod:
+//! - The *controller* creates, expands and deletes volumes.
+//! - The privileged *node plugin* on each machine makes the mounts.
+//! - The unprivileged *mounter* on each machine runs the mounts' FUSE servers.
 //!
-//! 1. [`grpc`] decodes each call ([`messages`]) and routes it. [`settings`] validates its options.
+//! A volume gets from its PVC to a pod in these steps:
+//!
+//! 1. [`grpc`] decodes each call ([`messages`]) and routes it. [`settings`] validates the call's
+//!    options.
 //! 2. The provisioner sidecar calls [`controller`], which creates the volume through [`cluster`].
-//! 3. The kubelet calls [`node`], the plugin. [`rights`] checks that the pod may use the volume.
+//! 3. The kubelet calls [`node`], the node plugin. [`rights`] checks that the pod may use the
+//!    volume.
 //! 4. [`node`] makes a FUSE mount, or reuses one, and bind-mounts the volume into the pod.
-//! 5. [`supervisor`] holds the mount's descriptors, and sends them to [`mounter`] with a token.
-//! 6. [`mounter`], which doesn't have the cluster's key, runs `ebb mount` for them ([`servers`]).
+//! 5. [`supervisor`] keeps the mount's file descriptors open, and sends them to [`mounter`] with an
+//!    access token.
+//! 6. [`mounter`] starts an `ebb mount` process that serves the mount ([`servers`]). The mounter
+//!    doesn't have the cluster key.
 
 mod cluster;
 mod controller;

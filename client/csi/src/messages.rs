@@ -29,8 +29,9 @@ messages! {
         service: Option<EnumMessage> = (message, optional, tag = "1"),
         expansion: Option<EnumMessage> = (message, optional, tag = "2"),
     }
-    /// Stands for each CSI message whose only field is an enum, such as a capability's type or a
-    /// volume's access mode.
+    /// A protobuf message whose only field is an enum value. CSI defines several messages of this
+    /// shape, such as a capability's type and a volume's access mode. They have the same encoding,
+    /// so this one type is used for all of them.
     EnumMessage {
         number: i32 = (int32, tag = "1"),
     }
@@ -108,10 +109,12 @@ messages! {
     }
 }
 
-/// The numbers in `csi.proto` of the capabilities that `GetPluginCapabilities` reports.
+/// This constant and the next are the enum values in `csi.proto` of the capabilities that
+/// `GetPluginCapabilities` reports.
 pub(crate) const CAPABILITY_CONTROLLER_SERVICE: i32 = 1;
 pub(crate) const CAPABILITY_ONLINE_EXPANSION: i32 = 1;
-/// The numbers in `csi.proto` of the capabilities that `ControllerGetCapabilities` reports.
+/// This constant and the next are the enum values in `csi.proto` of the capabilities that
+/// `ControllerGetCapabilities` reports.
 pub(crate) const CAPABILITY_CREATE_DELETE_VOLUME: i32 = 1;
 pub(crate) const CAPABILITY_EXPAND_VOLUME: i32 = 9;
 /// The number in `csi.proto` of the capability that `NodeGetCapabilities` reports.
@@ -119,6 +122,7 @@ pub(crate) const CAPABILITY_GET_VOLUME_STATS: i32 = 2;
 /// The numbers in `csi.proto` of the read-only access modes: SINGLE_NODE_READER_ONLY and
 /// MULTI_NODE_READER_ONLY.
 pub(crate) const READ_ONLY_ACCESS_MODES: [i32; 2] = [2, 3];
-/// The numbers in `csi.proto` of the units in which a volume's usage is reported.
+/// This constant and the next are the enum values in `csi.proto` of the units in which a volume's
+/// usage is reported.
 pub(crate) const USAGE_UNIT_CODE_BYTES: i32 = 1;
 pub(crate) const USAGE_UNIT_CODE_INODES: i32 = 2;

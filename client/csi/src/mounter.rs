@@ -12,8 +12,12 @@ use std::io;
 use std::path::Path;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-/// Serves FUSE mounts until a stop signal arrives. After the signal, returns as soon as there are
-/// no mounts, or the node plugin has agreed to take the mounts over.
+/// Runs the main loop of the CSI mounter process, which starts a FUSE server for each mount that
+/// the CSI node plugin sends.
+///
+/// After a stop signal (`is_stopping`), the loop returns only when no mount would be left without a
+/// server. Either the mounter has no mounts, or the node plugin has replied that it will run the
+/// FUSE servers itself.
 pub(crate) fn run_mounter(
     directory: &Path,
     secret: &str,

@@ -1,7 +1,8 @@
-//! The CSI service `CsiNodeService`: gives a pod its volume, as a bind mount of a directory in a FUSE mount.
+//! The CSI `Node` service: gives a pod its volume, as a bind mount of a directory in a FUSE mount.
 //!
-//! Pods of one user share a volume's FUSE mount, and so its page cache. The kernel's mount table is
-//! the only state: it shows which pods use a mount, and which jobs they have.
+//! Pods of one user share a volume's FUSE mount, and so its page cache. The service keeps no state
+//! of its own. The kernel's mount table shows which pods use a FUSE mount, and which temporary
+//! directory (job) backs each pod's ephemeral volume.
 
 use crate::cluster::{ClusterAdminClient, to_grpc_status};
 use crate::grpc::{Result, VolumePathLocks, require_field};
@@ -29,13 +30,15 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 use tonic::Status;
 
-/// Lifetime of a pod's job (its scratch directory) after each renewal. The job expires if the pod's
-/// machine stops renewing it.
+/// Time for which each renewal keeps a job alive, where the job is the temporary directory behind a
+/// pod's ephemeral volume. The job expires if the pod's machine stops renewing it.
 const SCRATCH_JOB_HOLD_DURATION: Duration = Duration::from_secs(3_600);
-/// Lifetime of a newly created job, which covers the time until the job is mounted into its pod and
-/// first renewed.
+/// Initial lifetime of the temporary directory (a job) that is created for a pod's ephemeral
+/// volume. The lifetime covers the time until the directory is mounted into the pod and first
+/// renewed.
 const NEW_SCRATCH_JOB_HOLD_DURATION: Duration = Duration::from_secs(300);
-/// Interval for renewing the jobs, and for removing unused mounts.
+/// Interval at which the node plugin extends the lifetime of its pods' temporary directories
+/// (jobs), and removes FUSE mounts that no pod uses.
 const SCRATCH_JOB_RENEWAL_INTERVAL: Duration = Duration::from_secs(60);
 /// The size in bytes that is reported to Kubernetes for a volume without a quota.
 const UNLIMITED_CAPACITY_BYTES: u64 = 1 << 50;
@@ -62,11 +65,13 @@ fn find_mount_at(path: &Path) -> Option<MountTableEntry> {
     mount_table().into_iter().rfind(|(at, _)| at == path).map(|(_, mounted)| mounted)
 }
 
-/// Returns the number of the job whose directory a bind mount shows. `root` is the bind mount's
-/// source directory, from the mount table.
+/// Returns the job id if a bind mount shows the temporary directory of a job, and else `None`.
+/// `root` is the bind mount's source directory from the mount table. A job's directory has the form
+/// `/.ebb/jobs/LABEL-ID`.
 fn job_id_of_mount_source(root: &str) -> Option<u64> {
-    // Use only the first component below the jobs directory. With a Kubernetes `subPath`, `root`
-    // has further components, whose names the pod chooses and could make look like another job.
+    // Parse the id from the first component below `/.ebb/jobs` only. With a Kubernetes `subPath`,
+    // `root` has further components. The pod chooses their names, so it could make them end in
+    // another job's id.
     let below = root.strip_prefix('/')?.strip_prefix(JOBS_PATH)?.strip_prefix('/')?;
     below.split('/').next()?.rsplit_once('-')?.1.parse().ok()
 }
@@ -171,8 +176,9 @@ impl CsiNodeService {
         let token =
             self.cluster.token_for_volume(&access.user, &access.volume, options.read_only).await?;
         let source = self.find_or_create_fuse_mount(&access, token.to_text(), options)?;
-        // If the target still has a mount, that mount is dead: its descriptors were lost. A
-        // container sees the new mount when it restarts.
+        // A mount that is still at the target is dead: no process has its `/dev/fuse` descriptor
+        // any more. Detach the dead mount to make room for the new one. A running container sees
+        // the new mount only after the container restarts.
         unmount_lazily(&target)?;
         if let Some((dead, pod)) = existing.zip(target.ancestors().nth(4)) {
             // Also detach the `subPath` bind mounts of the dead mount, because the kubelet
@@ -206,8 +212,9 @@ impl CsiNodeService {
         self.cluster.add_user(&user).await?;
         let token = self.cluster.token_for_volume(&user, JOBS_PATH, false).await?;
         let session = self.cluster.open_session(Some(token)).await?;
-        // The job's label includes a hash of the volume id, which differs for each pod and survives
-        // a reboot. So a repeated call finds the same job.
+        // The temporary directory (job) is looked up by its label, which is a part of its name. The
+        // label includes a hash of the volume id, and that id is unique to the pod and survives a
+        // reboot. So a repeated call finds the same directory.
         let (pod, id) = (
             kubernetes_injected_parameter(&request.context, "pod.name").unwrap_or_default(),
             short_sha256_hex(&request.volume_id),
@@ -271,9 +278,10 @@ impl CsiNodeService {
     fn remove_unused_mounts(&self) {
         let mut reserved_mount_points = self.lock_mount_points_being_published();
         reserved_mount_points.retain(|point| point.strong_count() > 0);
-        // Read `reserved_mount_points` before the mount table. A publish call that ends between the
-        // two reads has made its bind mount by then, so a mount in use always appears in one of the
-        // two.
+        // The order matters: read `reserved_mount_points` first, and then the mount table. A
+        // `publish_volume` call drops its reservation only after it has made its bind mount. So a
+        // FUSE mount that is in use is either still reserved, or already has a bind mount in the
+        // table.
         let (pinned, table) =
             (Vec::from_iter(reserved_mount_points.iter().filter_map(Weak::upgrade)), mount_table());
         for point in std::fs::read_dir(&self.mount_points_dir)
@@ -315,8 +323,9 @@ impl CsiNodeService {
         Ok(())
     }
 
-    /// Renews the jobs of this machine's pods. It uses the operator's session, because the jobs
-    /// belong to different users.
+    /// Extends the lifetime of the temporary directories (jobs) that back the ephemeral volumes of
+    /// this machine's pods. The directories belong to different users, so the calls are
+    /// authenticated with the cluster key.
     async fn renew_jobs(&self) {
         let table = mount_table();
         let own = table.iter().filter(|(at, _)| at.starts_with(&self.mount_points_dir));

@@ -51,8 +51,11 @@ pub(crate) struct PodVolumeAccess {
     pub(crate) folder: String,
 }
 
-/// Checks that a pod may use a PersistentVolume, and shares the volume with the pod's user if
-/// necessary. A folder that is not in a volume yet becomes a volume.
+/// Checks that a pod may use a PersistentVolume, which names a directory in the file system.
+///
+/// If the PersistentVolume allows the pod's namespace but the pod's Ebbtide user lacks the `needed`
+/// right, gives the user that right. Rights exist only on Ebbtide volumes, so a directory that is
+/// in no volume is first registered as a volume.
 pub(crate) async fn authorize_pod(
     cluster: &ClusterAdminClient,
     id: &str,

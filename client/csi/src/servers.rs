@@ -1,6 +1,10 @@
 //! The table of one machine's FUSE mounts: their descriptors, and the `ebb mount` processes that
-//! serve them (docs/change/PROTOCOL-CLIENTS.md, R139). The CSI node plugin and the mounter process
-//! each have such a table.
+//! serve them.
+//!
+//! Two CSI processes on each machine have such a table: the privileged node plugin, which makes the
+//! mounts, and the unprivileged mounter, which normally runs the FUSE servers. Both keep the
+//! descriptors open, so that the mounts survive a restart of either process
+//! (docs/change/PROTOCOL-CLIENTS.md, R139).
 
 use ebb_fuse::driver::{PREVIOUS_SERVER_KILLED_ENV_VAR, SeqpacketSocket, is_fuse_device_mounted};
 use nix::sys::signal::{Signal, killpg};
@@ -14,10 +18,12 @@ use std::os::unix::process::CommandExt;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// Interval in milliseconds for polling the socket between node plugin and mounter, and for
-/// checking whether FUSE servers have exited.
+/// Interval in milliseconds for polling the socket between the CSI node plugin and the mounter, the
+/// process that runs the FUSE servers. At the same interval, both processes check whether a FUSE
+/// server has exited.
 pub(crate) const MOUNTER_SOCKET_POLL_INTERVAL_MS: u8 = 50;
-/// The name of the emptyDir volume of the mounter's pod. The mounter's socket is in that volume.
+/// The name of the emptyDir volume in the pod of the CSI mounter process, which runs the FUSE
+/// servers. The mounter's socket is in that volume.
 pub(crate) const MOUNTER_VOLUME_NAME: &str = "ebb-mounter";
 pub(crate) const MOUNTER_SOCKET_NAME: &str = "socket";
 /// The uid and gid (nobody) under which a FUSE server runs if the root user starts it.
@@ -43,24 +49,32 @@ pub(crate) struct FuseMountSpec {
     pub(crate) options: String,
 }
 
-/// A message between the CSI node plugin and the mounter process. An upgrade replaces one process
-/// after the other, so later versions must still understand these messages.
+/// A message between the CSI node plugin and the mounter, the process that runs the FUSE servers.
+/// An upgrade replaces one process after the other, so later versions must still understand these
+/// messages.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum PluginMounterMessage {
-    /// The mounter's first message, with the shared secret that authenticates the mounter to the
-    /// plugin.
+    /// The first message that the mounter (the process that runs the FUSE servers) sends to the CSI
+    /// node plugin. It carries the shared secret that authenticates the mounter.
     Hello(String),
-    /// Passes a mount, along with the descriptors of its FUSE device and its journal file. The
-    /// mounter serves each mount that it receives.
+    /// Passes a FUSE mount to the other process, along with the descriptors of the mount's
+    /// `/dev/fuse` and journal file. The CSI node plugin sends this message to have the mounter
+    /// process run a FUSE server for the mount. The mounter sends it after `Hello`, to report the
+    /// mounts that it already has.
     Mount(FuseMountSpec),
-    /// Ends the list of mounts that the mounter sends after `Hello`.
+    /// Tells the CSI node plugin that the list of existing mounts is complete. The mounter process,
+    /// which runs the FUSE servers, begins each connection with `Hello`, one `Mount` for each of
+    /// its mounts, and then this message.
     Listed,
-    /// The mounter has aborted the mount with this id, because its FUSE server kept failing.
+    /// Tells the CSI node plugin that the mount with this id was aborted, because its FUSE server
+    /// kept failing. The sender is the mounter process, which runs the FUSE servers.
     Failed(String),
-    /// The mounter has got a stop signal, and asks whether it may exit.
+    /// Asks the CSI node plugin for permission to exit. The mounter process, which runs the FUSE
+    /// servers, sends this message after a stop signal.
     MayIGo,
-    /// The plugin's reply to `MayIGo`: the mounter may exit. The plugin keeps running until it has
-    /// passed the mounts to the next mounter.
+    /// The CSI node plugin's permission to exit, for the mounter process that runs the FUSE servers
+    /// and has asked with `MayIGo`. The plugin then serves the mounts itself, and keeps running
+    /// until it has passed them to a new mounter.
     Go,
 }
 
@@ -69,7 +83,8 @@ struct ServedMount {
     spec: FuseMountSpec,
     fuse_device_fd: OwnedFd,
     takeover_journal_fd: OwnedFd,
-    /// The process group of `ebb mount`.
+    /// The pid of the `ebb mount` process that serves this mount, if one runs. The process leads
+    /// its own process group, so the pid is also the group id for `killpg`.
     server_pid: Option<Pid>,
     server_started_at: Instant,
     consecutive_failure_count: u32,
@@ -97,8 +112,9 @@ impl MountServerTable {
         });
     }
 
-    /// Closes a mount's descriptors. When both plugin and mounter have done so, the kernel aborts
-    /// the mount.
+    /// Removes a mount from the table, which closes this process's descriptors of the mount. The
+    /// CSI node plugin and the CSI mounter process each have a copy of the `/dev/fuse` descriptor.
+    /// The kernel aborts the mount when both copies are closed.
     pub(crate) fn remove(&mut self, id: &str) {
         self.0.remove(id);
     }
@@ -129,9 +145,9 @@ impl MountServerTable {
         }
     }
 
-    /// Reaps FUSE servers that have exited, and drops the mounts that were unmounted. If `serves`
-    /// is set, starts a server for each mount that has none. Returns the ids of the mounts that
-    /// were given up after too many failures.
+    /// Reaps FUSE servers that have exited, and drops the mounts that were unmounted. If
+    /// `should_start_servers` is set, starts a server for each mount that has none. Returns the ids
+    /// of the mounts that were aborted after too many failures.
     pub(crate) fn reap_and_restart_servers(&mut self, should_start_servers: bool) -> Vec<String> {
         // Wait for any child, not only for FUSE servers: this process is pid 1 of its container, so
         // it must reap orphans, too.

@@ -11,8 +11,9 @@ use tonic::Status;
 /// Kubernetes adds entries with these prefixes itself.
 const KUBERNETES_KEY_PREFIXES: [&str; 2] = ["csi.storage.k8s.io/", "storage.kubernetes.io/"];
 
-/// The values of the `known` names, in that order. Fails if `given` has any other name, except
-/// those that Kubernetes adds. `what` names the kind of setting in the error.
+/// Looks up each name of `known` in the settings `given`, and returns an array with one optional
+/// value for each name. Fails if `given` has a name that is not in `known`, unless Kubernetes
+/// itself adds that name. `what` names the kind of setting in the error message.
 pub(crate) fn extract_known_settings<'a, const N: usize>(
     what: &str,
     given: &'a StringMap,
@@ -90,8 +91,9 @@ impl MountOptions {
     }
 }
 
-/// Parses the attributes of a pod's ephemeral inline volume into the resource hints of the job that
-/// backs the volume.
+/// Parses the attributes of a pod's ephemeral inline volume: expected capacity, throughput,
+/// concurrency and latency sensitivity. Ebbtide implements such a volume as a temporary directory
+/// (a job), and takes the values as hints about that directory's needs.
 pub(crate) fn parse_job_hints(given: &StringMap) -> Result<JobHints> {
     let known = ["capacity", "peak", "concurrency", "latencySensitive"];
     let [capacity, peak, concurrency, latency] =

@@ -1,8 +1,12 @@
-//! Supervises the FUSE mounts in the CSI node plugin: holds their descriptors, passes them to the
-//! mounter process, and runs the FUSE servers itself while there is no mounter (R139).
+//! Supervises the FUSE mounts in the CSI node plugin.
 //!
-//! The plugin can't just wait for the next mounter. The kubelet may wait minutes before it restarts
-//! a container, and never restarts a container whose last thread is blocked in a FUSE request.
+//! The FUSE servers normally run in a separate, unprivileged process: the mounter. The plugin keeps
+//! each mount's descriptors open, and passes copies to the mounter. While no mounter is connected,
+//! the plugin runs the FUSE servers itself (R139).
+//!
+//! The plugin can't just wait for a new mounter, for two reasons. The kubelet may wait minutes
+//! before it restarts a container. And the kubelet never restarts a container whose last thread is
+//! blocked in a FUSE request.
 
 use crate::servers::{
     FuseMountSpec, MOUNTER_SOCKET_NAME, MOUNTER_SOCKET_POLL_INTERVAL_MS, MOUNTER_VOLUME_NAME,
@@ -20,18 +24,21 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
-/// Timeout for the first message on a socket that may be the mounter's. That message must carry the
-/// shared secret.
+/// Timeout for the `Hello` message after the CSI node plugin has connected to a socket in some
+/// pod's volume. The shared secret in that message proves that the peer is Ebbtide's mounter, the
+/// process that runs the FUSE servers.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(1);
-/// Pause between two searches for the mounter's socket in the pods' volumes.
+/// Pause between two searches of the pods' volumes for the socket of the CSI mounter, the process
+/// that runs this machine's FUSE servers.
 const SOCKET_DISCOVERY_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 #[derive(Default)]
 struct MountsState {
     servers: MountServerTable,
     mounter_connection: Option<Arc<SeqpacketSocket>>,
-    /// Whether a mounter has sent its list of mounts. Only then does `servers` have all mounts of
-    /// this machine.
+    /// Whether the CSI mounter process, which runs the FUSE servers, has reported its existing
+    /// mounts since this node plugin started. Until then, `servers` may lack mounts that were made
+    /// before the plugin's restart.
     has_received_mount_list: bool,
 }
 
@@ -43,13 +50,17 @@ impl Supervisor {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The ids of the mounts that are connected. `None` until a mounter has listed its mounts.
+    /// Returns the ids of this machine's FUSE mounts that are still connected to the kernel.
+    /// Returns `None` while the list may be incomplete: after its start, the node plugin must first
+    /// learn the existing mounts from the process that runs the FUSE servers.
     pub(crate) fn connected_mount_ids(&self) -> Option<Vec<String>> {
         let state = self.state();
         state.has_received_mount_list.then(|| state.servers.connected_mount_ids())
     }
 
-    /// Adds a new mount, and sends it to the mounter if there is one.
+    /// Adds a new FUSE mount to the table. If the CSI mounter process is connected, also sends it
+    /// the mount, so that it starts a FUSE server. Otherwise `run` starts the server in the node
+    /// plugin.
     pub(crate) fn add(&self, mount: FuseMountSpec, device: OwnedFd, journal: OwnedFd) {
         let (mut state, ids) = (self.state(), [mount.id.clone()]);
         state.servers.add(mount, vec![device, journal]);
@@ -59,8 +70,11 @@ impl Supervisor {
             .for_each(|link| state.servers.send_mounts_to_peer(&ids, link));
     }
 
-    /// Supervises the mounts for ever. After a stop signal it exits the process, but only when
-    /// there are no mounts, or when a mounter that is not stopping holds them all.
+    /// Runs the node plugin's loop that supervises the FUSE mounts. Never returns.
+    ///
+    /// After a stop signal, exits the process as soon as no mount would be lost. That is the case
+    /// if there are no mounts. It is also the case if the CSI mounter process, which runs the FUSE
+    /// servers, is connected and is not stopping itself.
     pub(crate) fn run(&self, pods: &Path, secret: &str, is_stopping: &AtomicBool) -> ! {
         let mut search = MounterConnector {
             connect_threads_by_volume_dir: HashMap::new(),
@@ -73,7 +87,8 @@ impl Supervisor {
             state.servers.reap_and_restart_servers(link.is_none());
             let may_exit = state.servers.is_empty() || link.is_some() && !is_mounter_stopping;
             if is_stopping.load(Ordering::Relaxed) && may_exit {
-                // Exit while holding the lock, so that no call can add a mount in between.
+                // Exit while holding the `state` lock, so that no gRPC call can add a mount between
+                // the `may_exit` check and the exit.
                 std::process::exit(0);
             }
             drop(state);
@@ -102,8 +117,12 @@ impl Supervisor {
         }
     }
 
-    /// Exchanges mounts with a newly connected mounter: receives the mounts that the mounter
-    /// already has, stops this process's FUSE servers, and sends the mounter all other mounts.
+    /// Synchronises the mounts with a newly connected CSI mounter, the process that should run the
+    /// FUSE servers:
+    ///
+    /// 1. Receives the mounts that the mounter already has.
+    /// 2. Kills the FUSE servers that the node plugin ran in the meantime.
+    /// 3. Sends the mounter the mounts that it lacks.
     fn exchange_mounts_with_mounter(&self, link: SeqpacketSocket) {
         let mut theirs = Vec::new();
         loop {
@@ -126,20 +145,24 @@ impl Supervisor {
     }
 }
 
-/// The state of the search for the mounter's socket. The mounter may not use the host's
-/// directories, so its socket is in a volume of its pod. Any other pod can have a volume of the
-/// same name, and can make a connect to a socket there hang. So each candidate is tried in a
-/// separate thread.
+/// Searches for the Unix socket of the CSI mounter, the process that runs the FUSE servers.
+///
+/// The mounter's pod may not use the host's directories, so the socket is in an emptyDir volume of
+/// that pod. Any other pod can have a volume of the same name, with a socket on which `connect`
+/// blocks. So each socket is tried in its own thread.
 struct MounterConnector {
     connect_threads_by_volume_dir: HashMap<PathBuf, JoinHandle<Option<SeqpacketSocket>>>,
-    /// The hash of the secret that the mounter must send. Hashes are compared, so that the
-    /// comparison's timing reveals nothing about the secret.
+    /// The hash of the shared secret by which the CSI mounter process authenticates itself to the
+    /// node plugin. Hashes are compared, so that the comparison's timing reveals nothing about the
+    /// secret.
     expected_secret_hash: String,
 }
 
 impl MounterConnector {
-    /// Returns a link to a process that has sent the secret, if a thread has found one. Otherwise
-    /// starts threads for new candidates.
+    /// Polls the search for the CSI mounter process, without blocking. Returns the connection if
+    /// one of the background threads has reached a peer that knows the shared secret. Otherwise
+    /// starts a thread for each pod below `pods` that has a volume named `MOUNTER_VOLUME_NAME` and
+    /// no thread yet.
     fn try_connect(&mut self, pods: &Path) -> Option<SeqpacketSocket> {
         let ended = self.connect_threads_by_volume_dir.extract_if(|_, thread| thread.is_finished());
         if let Some(link) = ended.into_iter().find_map(|(_, thread)| thread.join().ok()?) {

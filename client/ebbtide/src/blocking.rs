@@ -43,7 +43,8 @@ impl Client {
         Ok(Self { client, runtime: Arc::new(runtime) })
     }
 
-    /// The async client and its runtime, for several calls at a time.
+    /// Returns the underlying async client and its tokio runtime. Use them to run several calls
+    /// concurrently.
     pub fn as_async(&self) -> (&crate::Client, &Runtime) {
         (&self.client, &self.runtime)
     }
@@ -53,7 +54,8 @@ impl Client {
         self.runtime.block_on(self.client.put(path, data))
     }
 
-    /// Creates or replaces a file, with the options of [`WriteOptions`]. See [`crate::Client::put_with`].
+    /// Creates or replaces a file, with the options of [`WriteOptions`]. See
+    /// [`crate::Client::put_with`].
     pub fn put_with(&self, path: &str, data: impl Into<Bytes>, how: WriteOptions) -> Result<Meta> {
         self.runtime.block_on(self.client.put_with(path, data, how))
     }
@@ -145,7 +147,8 @@ impl Client {
         self.writer_with(path, WriteOptions::default())
     }
 
-    /// Starts writing a new file, with the options of [`WriteOptions`]. See [`crate::Client::writer_with`].
+    /// Starts writing a new file, with the options of [`WriteOptions`]. See
+    /// [`crate::Client::writer_with`].
     pub fn writer_with(&self, path: &str, how: WriteOptions) -> Result<Writer> {
         let writer = self.runtime.block_on(self.client.writer_with(path, how))?;
         Ok(Writer { writer, runtime: Arc::clone(&self.runtime) })
@@ -162,7 +165,9 @@ impl Client {
         self.runtime.block_on(self.client.sync())
     }
 
-    /// Syncs, ends this client's jobs, and disconnects. See [`crate::Client::close`].
+    /// Waits until all files that this client has written are durable in the cluster, and
+    /// disconnects. Also removes the temporary directories that this client created with
+    /// [`Self::begin_job`]. See [`crate::Client::close`].
     pub fn close(&self) -> Result<()> {
         self.runtime.block_on(self.client.close())
     }
@@ -208,7 +213,7 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Completes the file, and makes it appear at its path. See [`crate::Writer::finish_with_md5_and_checksums`].
+    /// Completes the file, and makes it appear at its path. See [`crate::Writer::finish`].
     pub fn finish(self) -> Result<Meta> {
         self.runtime.block_on(self.writer.finish())
     }
@@ -225,7 +230,8 @@ impl io::Write for Writer {
     }
 }
 
-/// A temporary directory that workers share. See [`crate::Job`].
+/// A job: a directory for temporary files, which all processes of one computation can use. The
+/// directory is removed when the job ends. See [`crate::Job`].
 #[derive(Debug)]
 pub struct Job {
     job: crate::Job,
@@ -238,7 +244,8 @@ impl Job {
         self.job.dir()
     }
 
-    /// Copies a file or directory out of the job. See [`crate::Job::keep`].
+    /// Copies a file or directory from this job's temporary directory to a permanent path, so that
+    /// the copy outlives the job. See [`crate::Job::keep`].
     pub fn keep(&self, from: &str, to: &str) -> Result<u64> {
         self.runtime.block_on(self.job.keep(from, to))
     }

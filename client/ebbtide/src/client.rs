@@ -27,8 +27,9 @@ const DIR_ENTRIES_PER_REQUEST: u32 = 1_000;
 const CONCURRENT_RANGE_READS_MAX: usize = 16;
 /// Maximum number of attempts of a put, if the client's session expires during each attempt.
 const PUT_ATTEMPTS_MAX: usize = 3;
-/// Maximum size of a put whose bytes are sent to the metadata servers together with the file's
-/// name. Larger files go to the data nodes, whose number can grow with the load.
+/// Maximum size in bytes of a file that a put sends to the metadata servers as inline data, in the
+/// same request as the file's name. Larger files go to the data nodes, because the cluster can add
+/// data nodes when the load grows.
 const INLINE_PUT_BYTES_MAX: usize = 32 << 10;
 /// The first pause between the polls of [`Client::wait_for`]. It doubles up to the maximum below.
 /// Polling is cheap, because this client's cache answers most look-ups.
@@ -165,8 +166,9 @@ impl Client {
         self.put_parts(path, &[&data.into()], how, |_| ()).await
     }
 
-    /// Like [`Self::put_with`], for content in several parts. `progress` gets the number of bytes
-    /// that this client has taken so far.
+    /// Like [`Self::put_with`], but the file's content is the concatenation of `parts`. `progress`
+    /// is called repeatedly with the number of bytes written so far. These bytes may still be in
+    /// the client's buffer.
     pub async fn put_parts(
         &self,
         path: &str,
@@ -202,8 +204,9 @@ impl Client {
                 writer.finish().await
             };
             match put.await {
-                // ESTALE: the session expired before the new file got its name, so the file is
-                // gone. The put starts again.
+                // ESTALE means that the client's session expired while the file was being written.
+                // The file had no name yet, so the cluster has removed it. Write the whole file
+                // again.
                 Err(e) if e.errno() == ESTALE && how.if_version.is_none() => {
                     if attempt == PUT_ATTEMPTS_MAX {
                         return Err(e);
@@ -245,7 +248,7 @@ impl Client {
     /// Waits until a file or directory exists. Fails with [`ErrorKind::NotFound`] after `timeout`.
     ///
     /// The parent directory need not exist yet. Waiting costs few requests. While servers don't
-    /// reply, the call may take longer: see [`Config::call_timeout`]. A file that is written through a
+    /// reply, the call may take longer: see [`Config::timeout`]. A file that is written through a
     /// mount exists before it is complete.
     pub async fn wait_for(&self, path: &str, timeout: Duration) -> Result<Meta> {
         let (begun, mut pause) = (Instant::now(), PATH_WAIT_POLL_INTERVAL_MIN);
@@ -304,8 +307,8 @@ impl Client {
         let all = stream::try_unfold((self.clone(), open), async |(client, mut open)| {
             while let Some(last) = open.last_mut() {
                 let next = match last.try_next().await {
-                    // Another client has removed or replaced this subdirectory during the
-                    // traversal. It is treated as empty.
+                    // Another client has removed or replaced this subdirectory during the tree
+                    // walk. The subdirectory is treated as empty.
                     Err(e) if open.len() > 1 && matches!(e.errno(), ENOENT | ENOTDIR | ESTALE) => {
                         None
                     }
@@ -369,8 +372,9 @@ impl Client {
                 let dir = String::from_utf8_lossy(&parts.join(&b'/')).into_owned();
                 match self.ensure_dir(&dir).await {
                     Ok(dir) => Ok((dir, name)),
-                    // EPERM comes from a mkdir directly in `.ebb/jobs`. So the missing directory
-                    // was that of a job, which has ended.
+                    // A mkdir fails with EPERM directly in `.ebb/jobs`, where only the cluster
+                    // creates the temporary directories of jobs. So `path` is below such a
+                    // directory, and that directory is missing because its job has ended.
                     Err(mkdir_error) if mkdir_error.errno() == EPERM => {
                         Err(Error::new(ErrorKind::NotFound, format!("{path}: its job has ended")))
                     }
@@ -417,8 +421,8 @@ impl Client {
 
     /// Renames a file or directory. Replaces a file at `to`, and creates missing directories.
     ///
-    /// A rename into or out of a job fails with [`ErrorKind::Other`] (`EXDEV`). Use [`Self::copy`]
-    /// or [`crate::Job::keep`] instead.
+    /// A rename into or out of a temporary directory from [`Self::begin_job`] fails with
+    /// [`ErrorKind::Other`] (`EXDEV`). Use [`Self::copy`] or [`crate::Job::keep`] instead.
     pub async fn rename(&self, from: &str, to: &str) -> Result<()> {
         self.rename_with(from, to, false).await
     }
@@ -441,14 +445,14 @@ impl Client {
         Reader::open(self, path).await
     }
 
-    /// Starts writing a file. [`Writer::finish_with_md5_and_checksums`] makes it appear at `path`, replacing any file
-    /// there.
+    /// Starts writing a file. [`Writer::finish`] makes the file appear at `path`, replacing any
+    /// file there.
     pub async fn writer(&self, path: &str) -> Result<Writer> {
         self.writer_with(path, WriteOptions::default()).await
     }
 
-    /// Like [`Self::writer`], with the options of [`WriteOptions`]. [`Writer::finish_with_md5_and_checksums`] checks the
-    /// conditions.
+    /// Like [`Self::writer`], with the options of [`WriteOptions`]. The conditions `if_absent` and
+    /// `if_version` are checked in [`Writer::finish`].
     pub async fn writer_with(&self, path: &str, how: WriteOptions) -> Result<Writer> {
         Writer::create_unnamed_file(self, path, how).await
     }
@@ -459,7 +463,9 @@ impl Client {
         self.fs()?.sync_all().await.map_err(Error::map_client_error("sync"))
     }
 
-    /// Syncs, ends this client's jobs, and disconnects. Later calls fail, on all clones.
+    /// Waits until all files that this client has written are durable in the cluster, and
+    /// disconnects. Also removes the temporary directories that this client created with
+    /// [`Self::begin_job`]. Later calls fail, on all clones.
     ///
     /// Dropping a client does not sync, so its last puts may be lost. The cluster notices after 30
     /// to 40 s that the client is gone.

@@ -15,13 +15,14 @@ pub struct Error {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum ErrorKind {
-    /// There is no such file or directory, or its job has ended. Also the timeout of
-    /// [`crate::Client::wait_for`].
+    /// There is no such file or directory. That includes a path in the temporary directory of a
+    /// [`crate::Job`] that has ended. [`crate::Client::wait_for`] also returns this kind when it
+    /// times out.
     NotFound,
     /// The file exists, and the call's options forbid replacing it.
     AlreadyExists,
-    /// The file isn't the version in [`crate::Put::if_version`], or an open file is no longer
-    /// valid.
+    /// The file isn't the version in [`crate::WriteOptions::if_version`], or an open file is no
+    /// longer valid.
     Changed,
     /// The path is a directory, and must be a file.
     IsDirectory,

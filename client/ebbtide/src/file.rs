@@ -1,4 +1,4 @@
-//! Files that are read or written piece by piece.
+//! Streaming access to files: [`Reader`] and [`Writer`].
 
 use crate::client::{Client, WriteOptions};
 use crate::meta::Meta;
@@ -44,8 +44,9 @@ impl Drop for HandleGuard {
     fn drop(&mut self) {
         let Ok(fs) = self.client.fs().cloned() else { return };
         let (handle, path) = (self.handle, std::mem::take(&mut self.path));
-        // `begin` runs the release on this thread, and spawns a task only if it has to wait. Most
-        // releases need no request.
+        // `drop` can't await, so start closing the file on this thread, and continue in a spawned
+        // task only if the close has to wait. Most closes need no request to a server, and finish
+        // at once.
         ebb_client::poll_inline_then_spawn(&self.client.0.runtime, async move {
             match fs.release(handle).await {
                 // `BadHandle` is no error here: the client was closed, which has closed all its
@@ -96,7 +97,7 @@ impl Reader {
         read_range(self.file.client.clone(), self.file.handle, self.meta.path.clone(), range).await
     }
 
-    /// Like [`Self::read_at`], without a buffer for the whole range: `take` gets the bytes in
+    /// Like [`Self::read_at`], without a buffer for the whole range: `on_segment` gets the bytes in
     /// order, at most 1 MiB at a time.
     pub async fn read_pieces(
         &self,
@@ -220,8 +221,9 @@ impl Writer {
         })
     }
 
-    /// Writes all of `data` at the current position, and moves past it. Returns when this client
-    /// has buffered the data, so a later call may report the error.
+    /// Writes all of `data` at the current position, and moves the position past it. Returns as
+    /// soon as the data is in this client's write buffer. If sending the data to a data node fails
+    /// afterwards, a later call reports that failure.
     pub async fn write(&mut self, data: &[u8]) -> Result<()> {
         self.write_at(self.write_offset, data).await?;
         self.write_offset += data.len() as u64;
@@ -235,8 +237,8 @@ impl Writer {
         written.map_err(Error::map_client_error(&self.file.path))
     }
 
-    /// Waits until a data node has all bytes, then makes the file appear at its path. See [`WriteOptions`]
-    /// for conditions and durability.
+    /// Waits until a data node has all bytes, then makes the file appear at its path. See
+    /// [`WriteOptions`] for conditions and durability.
     pub async fn finish(mut self) -> Result<Meta> {
         if let Some(pending_write) = self.pending_write.take() {
             pending_write.await?;
@@ -266,8 +268,8 @@ impl Client {
     }
 }
 
-/// `flush` waits until a data node has the bytes; `shutdown` doesn't give the file its name, only
-/// [`Writer::finish_with_md5_and_checksums`] does.
+/// `flush` waits until a data node has the bytes. `shutdown` doesn't make the file appear at its
+/// path; only [`Writer::finish`] does.
 impl AsyncWrite for Writer {
     fn poll_write(
         self: Pin<&mut Self>,

@@ -34,12 +34,15 @@ pub struct Job {
 }
 
 impl Client {
-    /// Begins a job, with a new directory. A cluster has at most 1,024 jobs at a time.
+    /// Begins a [`Job`]: creates a directory for temporary files, which is removed when the job
+    /// ends. A cluster has at most 1,024 jobs at a time.
     ///
-    /// The label has 1 to 64 ASCII letters, digits, `.`, `_` or `-`, and need not be unique. Hints
-    /// limit nothing; pass `JobHints::default()` if you have none. With
-    /// [`JobHints::latency_sensitive`], files are in memory if they fit: puts are faster, and
-    /// a reboot of the data node loses them.
+    /// `label` becomes a part of the directory's name. It has 1 to 64 ASCII letters, digits, `.`,
+    /// `_` or `-`, and need not be unique.
+    ///
+    /// `hints` describes the expected load, and imposes no limits; pass `JobHints::default()` if
+    /// the load is unknown. With [`JobHints::latency_sensitive`], the job's files stay in memory if
+    /// they fit: puts are faster, but a reboot of the data node loses the files.
     pub async fn begin_job(&self, label: &str, hints: JobHints) -> Result<Job> {
         let begun = self.fs()?.cluster().begin_job(label, hints, Duration::ZERO).await;
         let info = begun.map_err(Error::map_client_error(label))?;
@@ -47,9 +50,11 @@ impl Client {
         Ok(Job { client: self.clone(), job_id: info.id, dir })
     }
 
-    /// Returns the existing job whose directory is `dir`, for use in a worker. Sends no request,
-    /// and the job's lifetime stays tied to the client that holds it. Fails with
-    /// [`ErrorKind::Invalid`] if `dir` doesn't have the form of [`Job::dir`].
+    /// Returns a [`Job`] for the existing temporary directory `dir`, so that a worker process can
+    /// use a job that another process began.
+    ///
+    /// Sends no request, and doesn't keep the job alive: the job still ends with the client that
+    /// began it. Fails with [`ErrorKind::Invalid`] if `dir` doesn't have the form of [`Job::dir`].
     pub fn job_at(&self, dir: &str) -> Result<Job> {
         let dir = dir.trim_matches('/');
         let name = dir.strip_prefix(".ebb/jobs/").filter(|name| !name.contains('/'));
@@ -83,13 +88,17 @@ impl Job {
             .map_err(Error::map_client_error(&format!("{from} to {to}")))
     }
 
-    /// Ends the job. When this returns, its path is gone; its files are removed in the background.
+    /// Ends the job, and removes its temporary directory. When this call returns, the directory is
+    /// no longer visible. The cluster deletes the files in the background.
     pub async fn end(self) -> Result<()> {
-        // Checks that the job's directory exists. The job is ended by its number alone, and that
-        // number may belong to another job: after the cluster was restarted, or if `Client::job_at`
-        // got a wrong path.
+        // Check that this job's directory exists, so that the wrong job isn't ended. `end_job`
+        // takes only the job's id, and that id may belong to another job: after a restart of the
+        // cluster, or if `Client::job_at` got a wrong path. The directory's name also contains the
+        // label.
         self.client.stat(&self.dir).await?;
-        // Queued puts are sent first. After the job's end they would be refused, and count as lost.
+        // First send the changes, such as small puts, that this client has queued but not sent yet.
+        // Once the job has ended, the cluster would refuse the changes in its directory, and the
+        // client would report them as lost.
         let _ = self.client.fs()?.sync_queued_changes().await;
         let ended = self.client.fs()?.cluster().end_job(self.job_id).await;
         ended.map_err(Error::map_client_error(&self.dir))

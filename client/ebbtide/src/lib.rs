@@ -25,21 +25,27 @@
 //!   missing directories.
 //! - **A file is there completely, or not at all.** [`Client::put`] and [`Client::writer`] replace
 //!   a file in one step. A reader of the old file can still read it to its end.
-//! - **The bytes are on a data node** when [`Client::put`] or [`Writer::finish_with_md5_and_checksums`] returns, and in S3
+//! - **The bytes are on a data node** when [`Client::put`] or [`Writer::finish`] returns, and in S3
 //!   some seconds later ([`Meta::in_s3`]). Until then they have one copy by default: they survive a
 //!   restart of that node, but not the loss of its disk.
 //! - **Call [`Client::close`] before the process exits**, or the last puts may be lost. To make
 //!   them durable earlier, use [`WriteOptions::sync`] or [`Client::sync`].
 //! - **Temporary data** belongs in a [`Job`]: a directory that is removed when the work is done.
-//! - **Calls wait** while servers restart or elect a leader. After [`Config::call_timeout`] (60 s by
+//! - **Calls wait** while servers restart or elect a leader. After [`Config::timeout`] (60 s by
 //!   default) they fail with [`ErrorKind::Unavailable`].
 //! - A process needs one [`Client`]. Its clones share connections, caches and buffers, which take
 //!   less than 200 MiB. After a fork, the child must connect again.
 
-// A put takes this path through the files: `config.rs` finds the cluster, and `client.rs` connects
-// to it. `client.rs` creates missing directories, and sends a small file with its name. A larger
-// file goes through the `Writer` of `file.rs`. The result is a `Meta` (`meta.rs`) or an `Error`
-// (`error.rs`). `job.rs` and `take.rs` build on these calls, and `blocking.rs` wraps them all.
+// The modules of this crate, in the order in which `Client::put` uses them:
+//
+// - `config.rs` finds the cluster.
+// - `client.rs` connects, creates missing directories, and sends a small file in one request with
+//   its name.
+// - `file.rs` has the `Writer` through which a larger file is written.
+// - `meta.rs` and `error.rs` have the result: a `Meta` or an `Error`.
+//
+// `job.rs` and `take.rs` build on these calls, and `blocking.rs` wraps them all for code that isn't
+// async.
 
 pub mod blocking;
 mod client;

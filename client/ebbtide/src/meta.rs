@@ -18,8 +18,8 @@ pub struct Meta {
     /// Identifies this version of the file. It changes whenever the file's content or attributes
     /// change.
     pub version: Version,
-    /// Whether S3 has the whole file. Otherwise only the cluster has its latest changes.
-    /// Always false in a job.
+    /// Whether S3 has the whole file. If not, only the cluster has the file's latest changes.
+    /// Always false for a file in the temporary directory of a [`crate::Job`].
     pub in_s3: bool,
 }
 
@@ -34,7 +34,7 @@ pub enum Kind {
     Other,
 }
 
-/// Identifies one version of one file, like an ETag. See [`crate::Put::if_version`].
+/// Identifies one version of one file, like an ETag. See [`crate::WriteOptions::if_version`].
 ///
 /// `to_string` and `parse` convert it to text and back. After `ebb down` and `ebb up`, an unchanged
 /// file may have a different version.

@@ -75,8 +75,9 @@ impl Client {
             Err(e) => e,
         };
         let back = match fs.rename(dir, &taken, dir, &name, RENAME_NOREPLACE).await {
-            // The file can't get its name back, because a new file has that name. The new file
-            // would have replaced it anyway, so it is deleted.
+            // The call was cancelled, but the renamed file can't get its old name back, because a
+            // new file has that name now. Delete the renamed file: without this call, the new file
+            // would have replaced it anyway.
             Err(ClientError::Fs(FsError::Exists)) if matches!(error, ClientError::Interrupted) => {
                 fs.unlink(dir, &taken).await
             }

@@ -1,5 +1,5 @@
 //! Builds the replies that give the kernel an inode or an open file, and records what the kernel
-//! caches from them ([`crate::kernel_file_versions`], [`crate::kernel_cache`]).
+//! caches from them ([`crate::versions`], [`crate::kernel_cache`]).
 
 use crate::connection::Reply;
 use crate::convert::{kernel_open_flags, open_flags};
@@ -122,14 +122,15 @@ impl MountState {
     ) {
         if !is_taken {
             self.preloader.record_close(inode, file).await;
-            // No program has written through this handle, so an error of the release doesn't
-            // matter.
+            // Ignore an error from closing the file: no program has written through this handle, so
+            // no data can be lost.
             let _ = self.fs.release(file).await;
         }
     }
 
-    /// Completes an open. With `clears_setid_bits`, also removes the set-user-ID and set-group-ID
-    /// bits: the open has truncated the file for a user who may not keep them.
+    /// Clears the set-user-ID and set-group-ID bits of a file that was just opened, if
+    /// `clears_setid_bits` is set. The kernel asks for that when an unprivileged user opens an
+    /// existing file with O_TRUNC. Returns the open's result with the updated attributes.
     pub(crate) async fn clear_setid_bits_after_open(
         &self,
         file: Result<OpenResult>,
@@ -143,8 +144,8 @@ impl MountState {
         match self.fs.clear_setid_bits(file.attr).await {
             Ok(attr) => file.attr = attr,
             Err(e) => {
-                // The caller gets this error, and no handle. An error of the release doesn't
-                // matter.
+                // The open fails, so close the handle again. Ignore an error from closing: the
+                // caller gets `e`, and never sees the handle.
                 let _ = self.fs.release(file.handle).await;
                 return Err(e);
             }

@@ -1,9 +1,13 @@
-//! The requests that have no reply yet, and the signals that end them (docs/change/PROTOCOL.md,
-//! R131).
+//! Tracks the FUSE requests that have no reply yet, and fails a request early if its calling thread
+//! gets a signal (docs/change/PROTOCOL.md, R131).
 //!
-//! The kernel's interrupt doesn't say which signal has come, and only the first signal is reported.
-//! Few programs expect EINTR from a call on a file, and many get SIGCHLD or SIGURG all the time. So
-//! the mount polls the caller's pending signals in /proc, until the request has its reply.
+//! Not every signal should fail a request: few programs expect EINTR from a call on a file, and
+//! many get SIGCHLD or SIGURG all the time. As a rule, a request fails only for a fatal signal, or
+//! for SIGINT, SIGTERM, SIGHUP, SIGQUIT, SIGALRM, SIGUSR1 or SIGUSR2.
+//!
+//! But the kernel's FUSE_INTERRUPT doesn't say which signal has come, and is sent only for the
+//! first signal. So after an interrupt, the mount polls the thread's pending signals in /proc until
+//! the request has its reply.
 
 use crate::convert::{kernel_open_flags, log_and_get_errno};
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};
@@ -18,32 +22,40 @@ const SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which the threads that wait in O_DIRECT reads and writes are checked for signals.
 /// The kernel sends no interrupt for such requests.
 const DIRECT_IO_SIGNAL_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Minimum age of a call before SIGINT, SIGTERM, SIGHUP or SIGQUIT makes it fail. Faster calls
-/// complete normally.
+/// SIGINT, SIGTERM, SIGHUP or SIGQUIT makes a system call fail only after the call has run for this
+/// long. Faster calls complete normally.
 const STOP_SIGNAL_GRACE_PERIOD: Duration = Duration::from_millis(100);
-/// Minimum age of a call before SIGALRM, SIGUSR1 or SIGUSR2 makes it fail. Also the minimum age
-/// before any signal ends a close, so that a killed program's writes are usually committed when its
-/// parent learns of its exit.
+/// SIGALRM, SIGUSR1 or SIGUSR2 makes a system call fail only after the call has run for this long.
+///
+/// A close(2) gets the same time, even after a fatal signal. So a killed program's writes are
+/// usually committed by the time that its parent learns of the exit.
 const SIGALRM_SIGUSR_GRACE_PERIOD: Duration = Duration::from_secs(1);
-/// Minimum age of an interrupted call before it fails, if the caller's signals can't be read
-/// because it is in another PID namespace, such as a pod. The signal may be harmless, so this delay
-/// covers a failover and the start of a data node.
+/// How long a system call may run before an unknown signal makes it fail. The signal is unknown if
+/// the calling thread is in another PID namespace, such as a pod, where the mount can't read its
+/// pending signals.
+///
+/// The signal may be a harmless one. So this time is long enough for a call to complete even if it
+/// waits for a failover, or for the start of a data node.
 const UNKNOWN_SIGNAL_GRACE_PERIOD: Duration = Duration::from_secs(20);
-/// How long an interrupted call waits to learn whether its change was made. Then it gets EIO.
+/// How long the mount waits for the outcome of a metadata change that was already under way when a
+/// signal interrupted the system call. If the outcome is still unknown after this time, the system
+/// call gets EIO.
 const INTERRUPTED_SYSCALL_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The kind of wait that a kernel request is in. It decides which signals interrupt the request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum SyscallKind {
-    /// A blocking request for a file lock. After EINTR, the kernel restarts the call if the program
-    /// wants that.
+    /// A request that waits for a file lock, such as `F_SETLKW`. Any signal interrupts the wait at
+    /// once. That is safe, because the kernel restarts the call after EINTR if the program wants
+    /// that.
     Lock,
     Close,
     /// A read that fills the page cache. Only a fatal signal interrupts it, because a failure would
     /// give a program that maps the file a memory fault.
     PageCacheRead,
-    /// A read or write with O_DIRECT. The kernel reports no signal, and not even SIGKILL ends its
-    /// wait.
+    /// A read or write with O_DIRECT. The kernel sends no FUSE interrupt for such a request, and
+    /// the calling thread waits for the reply even after SIGKILL. So the mount itself polls the
+    /// thread for signals.
     DirectIo,
     Other,
 }
@@ -149,9 +161,12 @@ impl Connection {
         }
     }
 
-    /// Handles the interrupt of a request. Returns a future that ends the request if the signal
-    /// calls for that. `None`: the request has its reply, or another thread has not recorded it
-    /// yet.
+    /// Handles the kernel's interrupt of the request with the id `unique`. Returns a future that
+    /// watches the calling thread's signals, and fails the request if one of them should end the
+    /// system call.
+    ///
+    /// Returns `None` if the request is unknown: either it was already answered, or another thread
+    /// has not registered it yet.
     pub(crate) fn interrupt(
         self: &Arc<Self>,
         unique: u64,
@@ -174,9 +189,13 @@ impl Connection {
                 return;
             };
             if !had_no_effect {
-                // A change is under way, so this waits briefly to learn whether it was made or
-                // cancelled. A request for a file lock keeps waiting unless the signal would also
-                // end other calls, because the kernel would restart that request anyway.
+                // The system call may already have changed something, so EINTR could be wrong. Wait
+                // up to `INTERRUPTED_SYSCALL_WAIT_MAX` for the request's own reply, which says
+                // whether the change was made or cancelled.
+                //
+                // A request for a file lock is interrupted by any signal, even a harmless one after
+                // which the kernel would only restart it. So a lock request keeps waiting, until a
+                // signal is pending that would end an ordinary system call, too.
                 while is_pending() && {
                     tokio::time::sleep(INTERRUPTED_SYSCALL_WAIT_MAX).await;
                     syscall_kind == SyscallKind::Lock
@@ -206,8 +225,11 @@ fn pending_signals(thread: u32) -> Option<u64> {
     Some((mask("SigPnd:")? | mask("ShdPnd:")?) & !mask("SigBlk:")?)
 }
 
-/// The minimum age at which a call is interrupted, given its thread's pending `signals`. `None`:
-/// these signals never interrupt it. The kernel shows any fatal signal as a pending SIGKILL.
+/// Returns how long a system call must have run before the pending `signals` of its thread make it
+/// fail. Returns `None` if these signals never make the call fail.
+///
+/// `signals` is a bit mask, or `None` if the mask can't be read. The kernel shows any fatal signal
+/// as a pending SIGKILL.
 fn grace_period_before_interrupt(
     signals: Option<u64>,
     syscall_kind: SyscallKind,
@@ -245,7 +267,8 @@ impl Reply {
         self.send_errno(log_and_get_errno(what, e));
     }
 
-    /// Replies with a body, or with an error.
+    /// Sends `result` to the kernel as the reply to the FUSE request: the bytes on success, or else
+    /// the errno. An error is also logged, with `what` as the request's name.
     pub(crate) fn send_result(
         self,
         what: &str,
@@ -257,7 +280,8 @@ impl Reply {
         }
     }
 
-    /// Replies without a body, or with an error.
+    /// Replies to a FUSE request that returns no data: with an empty reply on success, or else with
+    /// the errno. An error is also logged, with `what` as the request's name.
     pub(crate) fn send_empty_result(self, what: &str, result: ebb_client::Result<()>) {
         self.send_result(what, result.map(|()| Vec::new()));
     }

@@ -19,21 +19,26 @@ const FIRST_ENTRY_OFFSET: u64 = 2;
 
 #[derive(Default)]
 pub(crate) struct DirStream {
-    /// For each page of entries that was read so far: the directory offset of its first entry, and
-    /// the name before that entry. A seek backwards restarts from one of these.
+    /// The positions from which the listing can be read again after a seek backwards: one for each
+    /// page of entries that was fetched so far. Each pair has the directory offset of the page's
+    /// first entry, and the last name of the previous page. The metadata server continues a listing
+    /// after a given name.
     page_seek_points: Vec<(u64, Vec<u8>)>,
     /// The directory offset of the first entry of `page`. `None`: no page was read yet.
     page_start_offset: Option<u64>,
     page: Vec<DirEntry>,
     is_last_page: bool,
-    /// The journal's copy of the names in `page`. With it, the mount's next server process
-    /// continues the listing after the last name that the kernel has received.
+    /// The record in the mount's crash-recovery journal that has the names in `page`. If this FUSE
+    /// server process dies, its replacement uses the record to continue the listing after the last
+    /// name that the kernel received.
     takeover_note: Option<TakeoverNote>,
 }
 
 impl DirStream {
-    /// Restores an open directory of the mount's previous server process from its journaled
-    /// `names`, so that the listing can continue after any of them.
+    /// Restores an open directory after the mount's FUSE server process was replaced. `names` has
+    /// the NUL-terminated names that the previous process saved in the mount's journal, and the
+    /// entry at `start_offset` follows the first of them. Each name becomes a seek point, because
+    /// the kernel may continue the listing at any of these entries.
     pub(crate) fn from_takeover_note(start_offset: u64, names: &[u8], note: TakeoverNote) -> Self {
         let names = names.split_inclusive(|b| *b == 0).map(|name| name[..name.len() - 1].to_vec());
         Self {
@@ -43,7 +48,9 @@ impl DirStream {
         }
     }
 
-    /// The entries from a position to the end of its page; empty at the end of the directory.
+    /// Returns directory entries, starting at the directory offset `position`. Entries are fetched
+    /// from the metadata server in pages, and the result ends with the page that contains
+    /// `position`. The result is empty at the end of the directory.
     async fn entries_from(
         &mut self,
         s: &MountState,
@@ -74,8 +81,9 @@ impl DirStream {
         Ok(&self.page[(position - first) as usize..])
     }
 
-    /// Reads the page after the name `after`, whose first entry has the position `first`. Returns
-    /// `first`.
+    /// Fetches one page of directory entries from the metadata server: the entries that sort after
+    /// the name `after`. `first` is the directory offset of the page's first entry, and is also the
+    /// return value.
     async fn load_page(
         &mut self,
         s: &MountState,
@@ -110,7 +118,9 @@ impl MountState {
         }
     }
 
-    /// Replies with the entries from `offset` on, from one page, in at most `size` bytes.
+    /// Handles READDIR, or READDIRPLUS if `is_plus` is set. Replies with the entries from the
+    /// directory offset `offset` on, in at most `size` bytes. A reply has only entries that one
+    /// request to the metadata server has fetched, so it may be shorter.
     pub(crate) fn readdir(
         self: &Arc<Self>,
         node: u64,
@@ -166,8 +176,9 @@ impl MountState {
             Some(parent) => parent,
             None => match self.fs.parent(dir).await {
                 Ok(parent) => parent.inode,
-                // A client with a token may not ask for the parent of its volume. Then `..` is the
-                // directory itself.
+                // A mount that uses a user's access token gets EACCES for the parent of the user's
+                // volume, because that directory is outside the volume. In that case report the
+                // directory itself as `..`.
                 Err(e) if e.errno() == libc::EACCES => dir,
                 Err(e) => return Err(e),
             },
@@ -184,8 +195,9 @@ impl MountState {
         mut listing: ReaddirReply,
         reply: Reply,
     ) {
-        // The guard delays cache invalidations until the kernel has this reply, so that the reply
-        // can't bring back outdated attributes.
+        // `reply_guard` delays invalidations of the kernel's cache until the kernel has this reply.
+        // Otherwise the reply could arrive after an invalidation, and bring outdated attributes
+        // back.
         let (reply_guard, dir, mut next) =
             (self.kernel_cache.begin_cacheable_reply(), InodeId::from_st_ino(node), offset + 1..);
         let mut after = || next.next().unwrap_or_default();

@@ -26,9 +26,9 @@ impl MountState {
                             &SetAttr::default(),
                         )
                         .await;
-                    // If the open file's S3 object was replaced, reads of that file must fail with
-                    // ESTALE. If the kernel got the new object's size, it might report the end of the
-                    // file instead.
+                    // Fail with ESTALE if another S3 writer has replaced the open file's object, as
+                    // reads of that file must. Replying with the new object's size would be wrong:
+                    // the kernel could then report the end of the file without sending a read.
                     let found = found.and_then(|attr| match file {
                         Some(file) if s.fs.is_s3_object_replaced(file, &attr) => {
                             Err(ClientError::Stale)
@@ -183,9 +183,9 @@ impl MountState {
                 let (0, Some(end)) = (mode, offset.checked_add(length)) else {
                     return reply.send_errno(libc::EOPNOTSUPP);
                 };
-                // The kernel says whether set-user-ID bits must be removed only in write requests,
-                // not for fallocate. So they are removed unless the caller is root, which is taken
-                // to have CAP_FSETID.
+                // Clear the set-user-ID and set-group-ID bits unless the caller is root, which is
+                // assumed to have CAP_FSETID. The mount must decide this itself, because FALLOCATE,
+                // unlike WRITE, has no flag with which the kernel asks for it.
                 self.start_request(Call::Fallocate, reply, async move |s, reply| {
                     reply.send_empty_result(
                         "fallocate",
@@ -270,8 +270,8 @@ impl MountState {
         });
     }
 
-    /// Handles chmod, chown, utimes and truncate. `by_path` is the calling thread's id if the call
-    /// names a path, and `None` if it uses an open file.
+    /// Handles chmod, chown, utimes and truncate. `path_caller_thread_id` is the calling thread's
+    /// id if the system call names a path, and `None` if the call uses an open file.
     fn setattr(
         self: &Arc<Self>,
         inode: InodeId,
@@ -367,17 +367,23 @@ impl MountState {
         });
     }
 
-    /// Looks `name` up again if its rmdir or rename has failed with ENOTEMPTY. The client has
-    /// dropped the name from its cache, but the kernel keeps it. Without this look-up, the next
-    /// change of the name would have to wait for a recall (R84).
+    /// Puts `name` back into the client's metadata cache if an rmdir or rename has failed with
+    /// ENOTEMPTY.
+    ///
+    /// The client dropped the name from its cache before that operation. The kernel still has the
+    /// dentry, so it sends no LOOKUP before the next change of the name. The client would then not
+    /// know the name's inode, and couldn't give up its lease on that inode in advance. The change
+    /// would have to wait for the leader to recall the lease (R84).
     async fn recache_name_after_enotempty(&self, result: &Result<()>, dir: InodeId, name: &[u8]) {
         if result.as_ref().is_err_and(|e| e.errno() == libc::ENOTEMPTY) {
             let _ = self.fs.lookup(dir, name).await;
         }
     }
 
-    /// Records the new parent of a renamed directory. After a rename the kernel moves its own entry
-    /// from the directory node `from` to `to`, and the mount's table of nodes must match.
+    /// Updates the mount's table of FUSE nodes after a rename, if the renamed inode is a directory.
+    /// `from` and `to` are the FUSE node ids of the old and the new parent, and `name` is the new
+    /// name. The kernel moves its dentry to the new parent, and the table must match the kernel's
+    /// view.
     async fn update_parent_after_rename(&self, from: u64, to: u64, name: &[u8]) {
         let parent = InodeId::from_st_ino(to);
         if let Ok(attr) = self.fs.lookup(parent, name).await
@@ -387,9 +393,12 @@ impl MountState {
         }
     }
 
-    /// Handles a write: copies the data into the client's buffer, and for O_SYNC also syncs it if
-    /// the kernel will send no FSYNC. For an append, `io.offset` is the file size that the kernel
-    /// knows, which may be out of date.
+    /// Handles a FUSE write: copies the data into the client's write buffer.
+    ///
+    /// For an O_SYNC write, the kernel usually sends a separate FSYNC. In the cases where the
+    /// kernel doesn't, this function syncs the file before it replies.
+    ///
+    /// For an append, `io.offset` is the file size that the kernel knows, which may be out of date.
     fn write(self: &Arc<Self>, inode: InodeId, io: ReadWriteArgs, data: &[u8], reply: Reply) {
         let call = self.request_meter.begin_request(Call::Write);
         // The writeback of a mapping's pages must go to the given offset, even if the file is open
@@ -407,7 +416,8 @@ impl MountState {
                 .try_write(io.file_handle, io.offset, data)?
                 .map(|unsent| (io.offset, unsent))),
         };
-        // If the buffer has space, this thread copies the data and replies itself.
+        // Fast path: if the client's write buffer has space, this FUSE thread copies the data into
+        // that buffer and replies, without a tokio task.
         let copied: Option<Result<_>> = Arc::clone(&reply.syscall).sync_scope(copy).transpose();
         if let Some(copied) = copied {
             reply.send_result(
@@ -418,9 +428,12 @@ impl MountState {
                     .map_err(Clone::clone),
             );
             self.request_meter.end_request(call);
-            // Dropping `_unsent` sends the bytes, after the caller has its reply. If an append has
-            // landed at another offset than the kernel assumed, the kernel's cached pages are
-            // dropped.
+            // `_unsent` starts sending the buffered bytes to the data nodes when it is dropped.
+            // That happens here, after the kernel has got its reply, so that the program doesn't
+            // wait for the send.
+            //
+            // If an append has landed at another offset than the kernel assumed, also invalidate
+            // the kernel's cached pages of the file.
             if copied.is_ok_and(|(at, _unsent)| at != io.offset) {
                 self.spawn_background_task(async move |s| {
                     s.kernel_cache.invalidate_pages(inode).await

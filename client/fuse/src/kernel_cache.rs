@@ -1,12 +1,17 @@
-//! Decides how long the kernel may cache the attributes and names in replies
+//! Decides how long the kernel may cache the attributes and names in FUSE replies
 //! (docs/change/PROTOCOL.md, R52 to R54).
 //!
-//! The kernel may cache attributes for a short time, or until the leader recalls them; then the
-//! mount tells the kernel to drop them. Names can't be recalled that way: to drop a name, the
-//! kernel locks the directory, and the process that holds that lock may be waiting for this very
-//! recall. So the kernel may cache a name only for [`DENTRY_TTL`], and the client confirms the recall
-//! of a directory only after its last cached name has expired. In a directory that other clients
-//! change, names are not cached at all, so each use is a look-up.
+//! The client has this metadata under a lease. The metadata leader recalls the lease when another
+//! client changes the inode, and the kernel must then stop using its copy.
+//!
+//! - **Attributes** are cached for a short time. At a recall, the mount tells the kernel to drop
+//!   them.
+//! - **Names** (dentries) can't be dropped that way. The kernel would have to lock the directory,
+//!   and the process that holds that lock may be waiting for this very recall. So the kernel may
+//!   cache a name only for [`DENTRY_TTL`], and the recall of a directory completes only after all
+//!   its cached names have expired.
+//!
+//! In a directory that other clients change, names are not cached at all, so each use is a look-up.
 
 use crate::connection::Connection;
 use crate::nodes::{FuseNodeTable, current_fuse_node_id, node_ids_up_to_lineage};
@@ -15,20 +20,24 @@ use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::{Duration, Instant};
 
-/// The margin for the kernel's rounding of cache lifetimes up to a tick of its clock. A tick is 10
-/// ms at most.
+/// Safety margin between the end of the kernel's cache timeout for attributes and the end of the
+/// client's lease on them. The kernel rounds a timeout up to a tick of its clock, which is at most
+/// 10 ms; the margin covers two such ticks.
 const TTL_ROUNDING_MARGIN: Duration = Duration::from_millis(20);
-/// Lifetime of a name in the kernel.
+/// How long the kernel may keep a name in its dentry cache (the FUSE entry timeout).
 const DENTRY_TTL: Duration = Duration::from_millis(20);
-/// Maximum assumed delay between a reply and the start of its cache lifetime. The kernel starts the
-/// lifetime only when the calling thread runs again.
+/// Assumed upper bound on the delay from sending a FUSE reply until the kernel starts counting the
+/// cache timeouts in that reply. The kernel starts counting only when the calling thread is
+/// scheduled again.
 const KERNEL_TTL_START_DELAY_MAX: Duration = Duration::from_millis(30);
 /// After another client has changed a directory, the kernel may not cache that directory's names
 /// for this long.
 const DENTRY_CACHING_COOLDOWN: Duration = Duration::from_secs(5);
-/// How long the kernel may cache attributes. A longer time would save little, because the names of
-/// a path are looked up more often anyway. After a crash, the mount's next server process waits
-/// this long, because it doesn't know what the kernel has cached.
+/// Longest time for which the kernel may cache an inode's attributes (the FUSE attribute timeout).
+///
+/// A longer time would save few requests: names expire even sooner (`DENTRY_TTL`), so an access by
+/// path needs a LOOKUP anyway. It would also delay recovery from a crash: the mount's next server
+/// process doesn't know what the kernel has cached, and waits until the attributes have expired.
 const ATTR_TTL: Duration = Duration::from_millis(30);
 /// The longest time after a reply for which the kernel may use the names and attributes in that
 /// reply.
@@ -41,14 +50,16 @@ const DENTRY_TRACKED_DIRS_MAX: usize = 100_000;
 /// more.
 #[derive(Default)]
 struct DirDentryCacheState {
-    /// When the kernel last got a name of this directory with permission to cache it.
+    /// When the mount last sent the kernel an entry of this directory with a non-zero dentry cache
+    /// timeout. `None`: never.
     last_dentry_cached_at: Option<Instant>,
     /// When another client last changed the directory.
     last_remote_change_at: Option<Instant>,
 }
 
 impl DirDentryCacheState {
-    /// The time at which the last name that the kernel has cached from this directory expires.
+    /// Returns the time by which all of this directory's entries have expired from the kernel's
+    /// dentry cache. `None`: the kernel was never allowed to cache an entry.
     fn expires_at(&self) -> Option<Instant> {
         self.last_dentry_cached_at.map(|at| at + DENTRY_TTL + KERNEL_TTL_START_DELAY_MAX)
     }
@@ -66,8 +77,11 @@ impl DentryCacheStateByDir {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the kernel may cache a name of `dir` that it gets now. If so, records that the
-    /// kernel has one.
+    /// Returns whether the kernel may cache an entry of `dir` that is about to be sent in a reply.
+    /// If so, records the time, so that a later lease recall can wait until the dentry has expired.
+    ///
+    /// Returns `false` if another client has changed `dir` recently, or if too many directories are
+    /// tracked already.
     fn try_allow_caching(&self, dir: InodeId, now: Instant) -> bool {
         let mut all = self.lock();
         if all.len() >= DENTRY_TRACKED_DIRS_MAX && !all.contains_key(&dir) {
@@ -86,9 +100,11 @@ impl DentryCacheStateByDir {
         true
     }
 
-    /// Handles the invalidation of `inodes`: returns when the last name that the kernel has cached
-    /// from these directories expires, or `None` if it has none. With `by_others`, also records
-    /// that another client has changed them.
+    /// Handles the invalidation of `inodes`. Returns the time by which the kernel's cached dentries
+    /// in these directories will all have expired, or `None` if the kernel has no such dentries.
+    /// Does not wait.
+    ///
+    /// With `is_remote_change`, also records that another client has changed the directories.
     fn record_invalidation(
         &self,
         inodes: &[InodeId],
@@ -127,10 +143,11 @@ pub(crate) struct CacheableReplyGuard<'a> {
     _barrier_guard: RwLockReadGuard<'a, ()>,
 }
 
-/// A guard that is held while a reply with attributes is sent. It has the time for which the kernel
-/// may cache them.
+/// A guard that blocks invalidations of the kernel's cache while a FUSE reply with an inode's
+/// attributes is built and sent. It also carries the cache timeout to put into that reply.
 pub(crate) struct AttrReplyGuard<'a> {
-    /// Lifetime of the attributes.
+    /// How long the kernel may cache the inode's attributes that this FUSE reply carries. Zero: not
+    /// at all.
     pub(crate) ttl: Duration,
     expires_at: Option<Instant>,
     reply_guard: CacheableReplyGuard<'a>,
@@ -149,8 +166,9 @@ impl KernelCache {
             Arc::clone(&dentry_state_by_dir),
             Arc::clone(nodes),
         );
-        // The callback holds only a weak reference: the file system outlives the mount, and must
-        // not keep /dev/fuse open.
+        // The invalidation callback holds only a weak reference to the FUSE connection. The client
+        // (`fs`) keeps the callback, and may still exist after the unmount. A strong reference
+        // would then keep /dev/fuse open.
         let to_kernel = Arc::downgrade(connection);
         fs.set_invalidation_callback(Box::new(move |inodes, why| {
             if why == CacheInvalidationCause::Own {
@@ -158,7 +176,9 @@ impl KernelCache {
                 // learns the result from the reply.
                 return None;
             }
-            // Waits until running replies have reached the kernel.
+            // Take and release the write lock, to wait until all FUSE replies that are being sent
+            // have reached the kernel. Such a reply may carry old attributes, so it must not arrive
+            // after the invalidation.
             drop(replies.write().unwrap_or_else(PoisonError::into_inner));
             let connection = to_kernel.upgrade()?;
             for inode in inodes {
@@ -188,7 +208,9 @@ impl KernelCache {
         }
     }
 
-    /// Begins a reply with these attributes. Call [`Self::finish_attr_reply`] when it was sent.
+    /// Prepares a FUSE reply that carries the attributes `a`: computes how long the kernel may
+    /// cache them, and blocks invalidations of the kernel's cache. After sending the reply, pass
+    /// the returned guard to [`Self::finish_attr_reply`].
     pub(crate) fn begin_attr_reply(&self, a: &Attr) -> AttrReplyGuard<'_> {
         let reply_guard = self.begin_cacheable_reply();
         let (now, ttl) = (Instant::now(), reply_guard.attr_ttl(a));
@@ -199,9 +221,11 @@ impl KernelCache {
         }
     }
 
-    /// Ends a reply with attributes. If sending took longer than their lifetime, for example
-    /// because this process was stopped, their lease may have ended, so the kernel is told to drop
-    /// them.
+    /// Releases the guard from [`Self::begin_attr_reply`] after the FUSE reply was sent.
+    ///
+    /// Sending may have taken longer than the cache timeout in the reply, for example because this
+    /// process was stopped. The client's lease on the attributes may then have ended, so in that
+    /// case the kernel is told to drop the attributes.
     pub(crate) fn finish_attr_reply(&self, reply: AttrReplyGuard<'_>, inode: InodeId) {
         let is_late = reply.expires_at.is_some_and(|expires_at| expires_at <= Instant::now());
         drop(reply);
@@ -228,10 +252,12 @@ impl KernelCache {
 }
 
 impl CacheableReplyGuard<'_> {
-    /// Lifetime of attributes that the kernel gets now.
+    /// Returns the cache timeout for the attributes `a` in the FUSE reply that is being built. The
+    /// timeout ends before the client's lease on the attributes does, and is at most `ATTR_TTL`.
     pub(crate) fn attr_ttl(&self, a: &Attr) -> Duration {
-        // An inode with an additional FUSE node id gets no cache lifetime, because an invalidation
-        // or a change reaches only one of its node ids.
+        // The kernel may know one inode under several FUSE node ids: a directory that was moved, or
+        // a file whose S3 object was replaced. Don't let the kernel cache the attributes of such an
+        // inode, because an invalidation or a change reaches only one of the node ids.
         let has_one_node = match a.kind {
             FileKind::Directory => !self.kernel_cache.fuse_node_table.has_several_node_ids(a.inode),
             _ => current_fuse_node_id(a) == a.inode.to_st_ino(),
@@ -242,7 +268,8 @@ impl CacheableReplyGuard<'_> {
             .min(ATTR_TTL)
     }
 
-    /// Lifetime of a name that the kernel gets now.
+    /// Returns the dentry cache timeout for the entry `name` of `dir` in the FUSE reply that is
+    /// being built: `DENTRY_TTL`, or zero if the kernel must not cache the entry.
     pub(crate) fn name_ttl(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Duration {
         let left = self.kernel_cache.fs.entry_cache_ttl(dir, name, inode);
         let is_leased = left.is_some_and(|left| left > DENTRY_TTL + KERNEL_TTL_START_DELAY_MAX);
@@ -254,14 +281,15 @@ impl CacheableReplyGuard<'_> {
 }
 
 impl AttrReplyGuard<'_> {
-    /// How long the kernel may cache the name that is sent in the same reply as the attributes.
+    /// Returns how long the kernel may cache the dentry `name` of `dir`. For FUSE replies that
+    /// carry a name as well as attributes, such as the reply to LOOKUP.
     pub(crate) fn name_ttl(&self, dir: InodeId, name: &[u8], inode: InodeId) -> Duration {
         self.reply_guard.name_ttl(dir, name, inode)
     }
 }
 
-/// Makes the kernel drop an inode's attributes. This takes no page lock, so it can't wait for a
-/// read that this process serves.
+/// Makes the kernel drop an inode's cached attributes, but not its pages. The kernel takes no page
+/// lock for that. So this call never blocks on a read that this process has yet to answer.
 fn invalidate_kernel_attrs(connection: &Connection, nodes: &FuseNodeTable, inode: InodeId) {
     nodes
         .node_ids_of(inode)

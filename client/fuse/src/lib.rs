@@ -4,15 +4,15 @@
 //! results into replies. It has no file-system logic. Its state mirrors the kernel's: open
 //! directory streams, and the attributes that the kernel got last.
 //!
-//! A look-up takes this path:
+//! A look-up takes these steps:
 //!
 //! 1. A thread of `session.rs` reads the request, and `kernel/` parses it.
 //! 2. `connection.rs` records the request, so that a signal can interrupt it.
-//! 3. `filesystem.rs` picks the library's call, and `shim.rs` starts it and counts it in
+//! 3. `filesystem.rs` picks the library's call. `shim.rs` starts the call, and counts it in
 //!    `stats.rs`.
-//! 4. `answer.rs` builds the reply. `nodes.rs` gives the inode its node, `versions.rs` records
-//!    which version the kernel gets, and `kernel_cache.rs` decides how long the kernel may cache
-//!    it.
+//! 4. `answer.rs` builds the reply. `nodes.rs` gives the inode its FUSE node id, `versions.rs`
+//!    records which version of the file the kernel gets, and `kernel_cache.rs` decides how long the
+//!    kernel may cache the reply.
 //!
 //! The FUSE thread that reads a request also starts it. If the result isn't ready at once, a tokio
 //! task continues and replies later. So a read that waits for S3 blocks no other request.

@@ -17,17 +17,21 @@ use std::time::Duration;
 /// Maximum size of one message on the socket.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
-/// Who has opened the descriptors that the supervisor holds (/dev/fuse and the journal), and who
-/// else has copies.
+/// Says where a mount's two descriptors came from: /dev/fuse, and the journal file for crash
+/// recovery. The origin decides which process mounts and unmounts, and whether any process besides
+/// the mount's supervisor keeps copies of the descriptors.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum MountFdOrigin {
-    /// A server process has opened the descriptors, and mounted the file system.
+    /// The default: the mount's own FUSE server process has opened /dev/fuse and the mount's
+    /// journal file, and has mounted the file system.
     #[default]
     Server,
-    /// A server process has opened the descriptors, and systemd's file descriptor store has copies.
+    /// The mount's own FUSE server process has opened /dev/fuse and the mount's journal file. In
+    /// addition, systemd keeps copies of both descriptors in the service's file descriptor store.
     Systemd,
-    /// The program that started `ebb mount --fd` has passed the descriptors, and does the mounting
-    /// and unmounting. `has_journal`: that program also keeps the journal.
+    /// Another program, such as the CSI driver, has opened /dev/fuse and passed the descriptor with
+    /// `ebb mount --fd`. That program does the mounting and unmounting. `has_journal`: the program
+    /// has also passed the mount's journal file for crash recovery, and keeps that file open.
     Caller { has_journal: bool },
 }
 
@@ -36,18 +40,28 @@ pub(crate) enum SupervisorMessage {
     /// A server process asks the supervisor for the mount's descriptors. `format` is the journal
     /// format that the server can read.
     Take { format: String },
-    /// The supervisor's reply to `Take`. It comes with the descriptors of /dev/fuse and the
-    /// journal, if they exist yet.
+    /// The supervisor's reply to a FUSE server process that has asked for the mount (`Take`). The
+    /// descriptors of /dev/fuse and of the mount's journal file come with the message, if they
+    /// exist yet.
+    ///
+    /// `origin` says who opened the descriptors, `memo` has the settings that an earlier server
+    /// saved, and `place` identifies the kernel's mount.
     Taken { origin: MountFdOrigin, memo: Option<String>, place: Option<MountIdentity> },
-    /// A server process passes /dev/fuse and the journal to the supervisor, which holds them open.
-    /// The supervisor passes the text `memo` on to later servers.
+    /// A FUSE server process asks the supervisor to keep two descriptors open, so that the mount
+    /// survives a crash of the server: /dev/fuse, and the journal file with the server's recovery
+    /// state.
+    ///
+    /// `format` is the journal's format, and `place` identifies the kernel's mount. `memo` has the
+    /// mount's settings as text, which the supervisor passes on to later servers.
     Keep { format: String, place: MountIdentity, memo: String },
-    /// The server process has answered the requests that its predecessor left unanswered. The
-    /// supervisor also sends this to report a successful upgrade.
+    /// Reports that the mount is being served. A FUSE server process sends this message to the
+    /// supervisor once it has answered the requests that its predecessor left unanswered. The
+    /// supervisor sends the same message to `ebb mount --upgrade`, to report success.
     Serving,
     /// The server process is exiting on purpose, so the supervisor must not start another.
     Ending,
-    /// An upgrade has failed, for this reason.
+    /// Reports that `ebb mount --upgrade` could not replace the mount's FUSE server by a new
+    /// executable. The text is the reason.
     Failed(String),
     /// Asks the supervisor to replace the server by the program whose descriptor comes with this
     /// message.
@@ -69,7 +83,7 @@ impl SeqpacketSocket {
         Ok((Self(a), Self(b)))
     }
 
-    /// A link that is not connected yet.
+    /// Creates a Unix `SEQPACKET` socket that is neither bound nor connected yet.
     fn new_unconnected() -> io::Result<Self> {
         Ok(Self(net::socket_with(
             AddressFamily::UNIX,
@@ -119,13 +133,15 @@ impl SeqpacketSocket {
         send_with_fds(self.0.as_fd(), &serde_json::to_vec(message)?, descriptors)
     }
 
-    /// The next message. `None`: the other end is closed, or has sent something else.
+    /// Waits for the next message, and returns it with the descriptors that came with it. Returns
+    /// `None` if the peer has closed the socket, the receive has failed or timed out, or the
+    /// message is not valid JSON for the type `M`.
     pub fn receive<M: DeserializeOwned>(&self) -> Option<(M, Vec<OwnedFd>)> {
         let (bytes, descriptors) = receive_with_fds(self.0.as_fd()).ok()?;
         Some((serde_json::from_slice(&bytes).ok()?, descriptors))
     }
 
-    /// From now on [`Self::receive_with_fds`] gives up after this time.
+    /// Sets the time after which [`Self::receive`] gives up. `None`: no timeout.
     pub fn set_timeout(&self, timeout: Option<Duration>) -> io::Result<()> {
         Ok(net::sockopt::set_socket_timeout(&self.0, net::sockopt::Timeout::Recv, timeout)?)
     }
@@ -171,12 +187,15 @@ pub(crate) fn receive_with_fds(socket: BorrowedFd<'_>) -> io::Result<(Vec<u8>, V
     Ok((bytes, descriptors.flatten().collect()))
 }
 
-/// Takes ownership of a descriptor that this process was started with. The descriptor is passed
-/// through a socket, because only `unsafe` code can own a bare number.
+/// Takes ownership of a file descriptor that this process inherited at its start.
+///
+/// Turning a raw descriptor number into an `OwnedFd` needs `unsafe` code. To avoid that, the
+/// process sends the descriptor to itself over a socket pair, receives an owned duplicate, and
+/// closes the original.
 pub(crate) fn take_inherited_fd(number: RawFd) -> io::Result<OwnedFd> {
     use nix::sys::socket::{ControlMessage, MsgFlags, sendmsg};
-    // Fails if the descriptor isn't open. Otherwise one of the sockets that are created below could
-    // get its number, and be taken for it.
+    // First check that the descriptor `number` is open. If it weren't, one of the two new sockets
+    // could get that number, and this function would return that socket by mistake.
     std::fs::read_link(format!("/proc/self/fd/{number}"))?;
     let (a, b) = SeqpacketSocket::pair()?;
     let rights = [ControlMessage::ScmRights(&[number])];
@@ -186,7 +205,8 @@ pub(crate) fn take_inherited_fd(number: RawFd) -> io::Result<OwnedFd> {
     Ok(copy)
 }
 
-/// The socket on which systemd takes messages of this process (sd_notify(3)).
+/// The name of the environment variable in which systemd passes the address of its notification
+/// socket (sd_notify(3)).
 pub(crate) const NOTIFY_SOCKET_ENV_VAR: &str = "NOTIFY_SOCKET";
 
 /// Sends an sd_notify(3) message, with optional descriptors, to systemd. Does nothing if systemd

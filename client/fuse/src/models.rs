@@ -1,11 +1,16 @@
 //! Preloads machine-learning model files, whole and in order, into the kernel's page cache
 //! (docs/change/PROTOCOL.md, R135).
 //!
-//! A model's loader maps its file and touches it out of order. The kernel then asks for one piece
-//! at a time, and each piece waits for a node or for S3. So a *stream* fetches all blocks of such a
-//! file over many connections, and stores them in the kernel. A read that is ahead of the stream
-//! gets its bytes from the stream, so each block is fetched once. Afterwards the nodes prefetch the
-//! model's next shard.
+//! A model's loader maps its file, and touches the pages out of order. The kernel then sends one
+//! small read at a time, and each read waits for a data node or for S3. To avoid these waits, a
+//! *preload* fetches all blocks of such a file over many connections, and writes them into the page
+//! cache.
+//!
+//! If the kernel reads a block that the preload has not stored yet, the read and the preload share
+//! one fetch. So each block is fetched once.
+//!
+//! If the model is split into several files, the data nodes afterwards prefetch the next file from
+//! S3.
 
 use crate::connection::Connection;
 use crate::nodes::current_fuse_node_id;
@@ -19,35 +24,45 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit, RwLock, Semaphore};
 
-/// Minimum size of a file that is preloaded into the page cache as a model.
+/// Minimum size in bytes of a file that the mount may preload whole into the kernel's page cache.
+/// The preload is meant for large machine-learning model files.
 const PRELOADED_FILE_BYTES_MIN: u64 = 16 << 20;
 const PRELOAD_BLOCK_BYTES: u64 = 1 << 20;
-/// Maximum number of blocks that all model preloads together have in flight. Each block may take a
-/// connection to S3.
+/// Maximum number of 1 MiB blocks that a mount fetches at the same time to preload large files into
+/// the kernel's page cache, summed over all files. Each block may take a connection to S3.
 const PRELOAD_BLOCKS_IN_FLIGHT_MAX: usize = 48;
-/// A mapped file of another format gets a stream after so many large reads out of order.
+/// Number of large out-of-order reads after which the mount preloads a whole memory-mapped file
+/// into the kernel's page cache. A file with the header of a known machine-learning model format is
+/// preloaded without this wait.
 const RANDOM_READS_TO_START_PRELOAD: u32 = 8;
-/// The kernel reads at least so much around a touched page, unless the program says that its
-/// accesses are random, as databases do.
+/// Minimum size in bytes of an out-of-order read that counts toward
+/// `RANDOM_READS_TO_START_PRELOAD`.
+///
+/// At a page fault in a mapped file, the kernel normally reads at least this many bytes around the
+/// page. It reads less if the program has declared random access, as databases do. So their files
+/// are not preloaded whole.
 const LARGE_RANDOM_READ_BYTES_MIN: u32 = 64 << 10;
-/// Maximum number of model files for which the name of the model's next file (its next "shard") is
-/// remembered.
+/// Maximum number of entries in `next_split_model_file_by_inode`. A large machine-learning model is
+/// often split into numbered files (`model-00001-of-00004…`). For each such file, that map
+/// remembers the name of the next one, for prefetching.
 const SPLIT_MODEL_FILES_TRACKED_MAX: usize = 4_096;
 
 /// A large file that is open for reading.
 struct PreloadCandidateFile {
     size: u64,
     handles: Vec<FileHandle>,
-    /// The end of the last read, and the number of large reads out of order so far.
+    /// The file offset at which the kernel's last read of this file ended. A read that starts far
+    /// from this offset counts as out of order.
     last_read_end_offset: u64,
     random_read_count: u32,
-    /// Whether a preload of this file was already tried. There is no second try until an open finds
-    /// that the file has changed.
+    /// Whether the mount has already tried to preload this whole file into the kernel's page cache.
+    /// There is no second try until an open finds that the file has changed.
     was_preload_tried: bool,
     preload: Option<Arc<FilePreload>>,
 }
 
-/// The state of a mount's preloads ("streams") of model files into the kernel's page cache.
+/// The state of a mount's preloads, which fetch whole machine-learning model files into the
+/// kernel's page cache.
 pub(crate) struct PageCachePreloader {
     candidates: Mutex<HashMap<InodeId, PreloadCandidateFile>>,
     /// For each file of a model that is split into several files: the directory and the name of the
@@ -59,14 +74,20 @@ pub(crate) struct PageCachePreloader {
     page_cache_write_locks: Arc<PageCacheWriteLocks>,
 }
 
-/// Tracks the writes into the kernel's page cache (FUSE_NOTIFY_STORE) that are in flight. Each file
-/// with such a write has a lock, which the write holds for reading.
+/// Tracks the mount's writes into the kernel's page cache (FUSE_NOTIFY_STORE) that are in flight.
+///
+/// Each file with such a write has an `RwLock`. A write holds the lock in shared mode, so that
+/// several writes can run concurrently. Taking the lock in exclusive mode waits until all of them
+/// have ended.
 #[derive(Default)]
 struct PageCacheWriteLocks(Mutex<HashMap<InodeId, Weak<RwLock<()>>>>);
 
 impl PageCacheWriteLocks {
-    /// Marks a write into the file's page cache as in flight, until the guard is dropped. The
-    /// caller must check afterwards that its bytes are still current.
+    /// Registers a write into the file's page cache (FUSE_NOTIFY_STORE) as in flight, until the
+    /// returned guard is dropped.
+    ///
+    /// Once the caller has the guard, and before it writes, it must check that the data to write is
+    /// not outdated. An earlier `wait_for_writes` has not waited for this write.
     async fn begin_write(&self, inode: InodeId) -> OwnedRwLockReadGuard<()> {
         let of_file = {
             let mut all = lock(&self.0);
@@ -78,7 +99,8 @@ impl PageCacheWriteLocks {
         of_file.read_owned().await
     }
 
-    /// Waits until the writes into the file's page cache that are in flight have ended.
+    /// Waits until the mount has finished all FUSE_NOTIFY_STORE writes into this file's page cache
+    /// that were registered with `begin_write`.
     async fn wait_for_writes(&self, inode: InodeId) {
         let Some(of_file) = lock(&self.0).get(&inode).and_then(Weak::upgrade) else { return };
         drop(of_file.write().await);
@@ -87,22 +109,25 @@ impl PageCacheWriteLocks {
 
 struct PreloadBlock {
     fetch_future: SharedFuture<BoxFuture<'static, Result<Bytes>>>,
-    /// The ranges of this block that the kernel is reading itself. The kernel has their pages
-    /// locked, so the preload must not write them.
+    /// The byte ranges in this 1 MiB block for which the kernel has sent a FUSE read. The kernel
+    /// keeps these pages locked until the read's reply fills them. So the mount must skip these
+    /// ranges when it stores the fetched block in the page cache.
     ranges_kernel_is_reading: Vec<Range<u64>>,
 }
 
 #[derive(Default)]
 struct PreloadProgress {
     in_flight_by_block: BTreeMap<u64, PreloadBlock>,
-    /// The next block that the preload fetches in order. All lower blocks were already requested,
-    /// and so were the higher blocks in `blocks_requested_out_of_order`.
+    /// The index of the next 1 MiB block to fetch, while the whole file is loaded into the page
+    /// cache from start to end. All lower blocks were already requested, and so were the higher
+    /// blocks in `blocks_requested_out_of_order`.
     next_sequential_block: u64,
     blocks_requested_out_of_order: BTreeSet<u64>,
 }
 
 struct FilePreload {
-    /// The FUSE node id whose page cache is filled.
+    /// The FUSE node id of the file. The fetched blocks are written into the kernel's page cache of
+    /// this node.
     fuse_node_id: u64,
     file_size: u64,
     reader: NoReadaheadReader,
@@ -150,8 +175,11 @@ impl PageCachePreloader {
         }
     }
 
-    /// Records an open of a file; must be called before the reply to the open. Stops a running
-    /// preload if the open is for writing, or if the kernel drops the file's pages (`!is_same`).
+    /// Records an open of a file, so that a large file can later be preloaded whole into the
+    /// kernel's page cache. Must be called before the reply to the open.
+    ///
+    /// If the file is being preloaded already, stops that in two cases: the open is for writing, or
+    /// it makes the kernel drop the file's pages (`!keeps_page_cache`).
     pub(crate) async fn record_open(
         &self,
         a: &Attr,
@@ -210,8 +238,9 @@ impl PageCachePreloader {
 }
 
 impl MountState {
-    /// Answers a read request of the kernel. Starts to preload the whole file into the page cache
-    /// if the file looks like a model.
+    /// Answers a FUSE read. Also starts to preload the whole file into the kernel's page cache, if
+    /// the file seems to be a large machine-learning model: it has a known model header, or a
+    /// program maps it and reads it out of order.
     pub(crate) async fn read_file(
         self: &Arc<Self>,
         node: u64,
@@ -220,7 +249,8 @@ impl MountState {
     ) -> Result<Bytes> {
         let inode = InodeId::from_st_ino(node);
         let range = io.offset..io.offset.saturating_add(io.size_bytes.into());
-        // O_DIRECT reads bypass the page cache, so they neither start a preload nor read from one.
+        // O_DIRECT reads bypass the page cache. So they don't start loading the whole file into the
+        // page cache, and don't use the blocks that such a load is fetching.
         let is_direct = io.open_flags & libc::O_DIRECT != 0;
         let (mut stream, mut is_candidate, mut has_enough_random_reads) = (None, false, false);
         if let Some(large_file) =
@@ -269,12 +299,13 @@ impl MountState {
             return;
         };
         large_file.was_preload_tried = true;
-        // All running preloads together must fit into 80 % of the available memory. Otherwise a
-        // preload would evict its own first pages.
+        // All files that are being loaded whole into the page cache must together fit into 80 % of
+        // the available memory. Otherwise a file's later pages would evict its first pages.
         let size = large_file.size;
         let fits = |streamed: u64| streamed.checked_add(size).filter(|all| *all <= bytes_max);
-        // This check runs under the lock of the file table, so a later open for writing is sure to
-        // find the preload, and stops it.
+        // Check that the file is unmodified while holding the `candidates` lock, and register the
+        // new `FilePreload` under the same lock. So an open for writing that comes after the check
+        // is sure to find the `FilePreload`, and stops it.
         if !reader.is_unmodified_at_size(size)
             || self.preloader.active_preload_bytes.fetch_update(SeqCst, SeqCst, fits).is_err()
         {
@@ -306,18 +337,21 @@ impl MountState {
         });
     }
 
-    /// Makes the kernel raise its size of a file that another client has made longer, by writing
-    /// the file's last byte into the page cache (the kernel ignores an empty write). A page fault
-    /// doesn't refresh the attributes, so a mapping would otherwise get SIGBUS in the new bytes.
+    /// Tells the kernel the new size of a file that another client has made longer. Without this, a
+    /// program that maps the file would get SIGBUS in the new bytes, because a page fault doesn't
+    /// refresh the attributes.
     ///
-    /// Does nothing if the file is open for writing: a mapping may have changed that byte.
+    /// The kernel grows its cached file size to cover any data that is stored in the page cache. So
+    /// this function stores the file's last byte; an empty store would be ignored.
+    ///
+    /// Does nothing if the file is open for writing, because a mapping may have changed that byte.
     pub(crate) async fn extend_kernel_file_size(&self, file: &Attr, last_byte: u8) {
         let _storing = self.preloader.page_cache_write_locks.begin_write(file.inode).await;
         if !self.fs.has_writer(file.inode) {
             let connection = Arc::clone(&self.kernel_cache.connection);
             let (node, at) = (current_fuse_node_id(file), file.size - 1);
-            // This runs in a blocking thread, because the kernel may wait for a read that this
-            // process must serve first.
+            // The store runs in a blocking thread, because it can block. If a FUSE read of the same
+            // page is pending, the kernel waits until this process has answered that read.
             let store = move || connection.device.try_store_in_page_cache(node, at, &[last_byte]);
             let _ = tokio::task::spawn_blocking(store).await;
         }
@@ -340,8 +374,9 @@ impl MountState {
 }
 
 impl FilePreload {
-    /// Starts to fetch each block of the file in order, as `block_fetch_permits` allows. Returns when the
-    /// last fetch has started, or the preload was stopped.
+    /// Starts to fetch each 1 MiB block of the file in order, to fill the kernel's page cache.
+    /// `block_permits` limits the number of fetches in flight. Returns when the last fetch has
+    /// started, or when `is_stopped` is set.
     async fn fetch_blocks_in_order(self: &Arc<Self>, block_permits: &Arc<Semaphore>) {
         for number in 0..self.file_size.div_ceil(PRELOAD_BLOCK_BYTES) {
             let Ok(permit) = Arc::clone(block_permits).acquire_owned().await else { return };
@@ -360,8 +395,9 @@ impl FilePreload {
         number * PRELOAD_BLOCK_BYTES..self.file_size.min((number + 1) * PRELOAD_BLOCK_BYTES)
     }
 
-    /// Starts to fetch one block, and then writes into the page cache those parts that the kernel
-    /// isn't reading itself.
+    /// Starts to fetch the file's 1 MiB block with the index `number`. A background task then
+    /// writes the block into the kernel's page cache. The task skips the ranges for which the
+    /// kernel has sent a FUSE read meanwhile, because that read's reply fills those pages.
     fn start_block_fetch(
         self: &Arc<Self>,
         blocks: &mut PreloadProgress,
@@ -385,8 +421,8 @@ impl FilePreload {
                 .page_cache_write_locks
                 .begin_write(InodeId::from_st_ino(stream.fuse_node_id))
                 .await;
-            // This runs in a blocking thread, because the kernel may wait for a read that this
-            // process must serve first.
+            // The store runs in a blocking thread, because it can block. If a FUSE read of the same
+            // pages is pending, the kernel waits until this process has answered that read.
             tokio::task::spawn_blocking(move || {
                 let kernel_read_ranges = lock(&stream.progress)
                     .in_flight_by_block
@@ -414,8 +450,11 @@ impl FilePreload {
         });
     }
 
-    /// Answers a read of the kernel from the preload's blocks, so that no block is fetched twice.
-    /// `None`: the preload has stopped or failed, or doesn't cover the range.
+    /// Answers a FUSE read of a file that is being loaded whole into the page cache. The read
+    /// shares the block fetches of that load, so that no block is fetched twice.
+    ///
+    /// Returns `None` if the load has stopped or failed, or doesn't cover `range`. The caller then
+    /// does an ordinary read.
     async fn read(self: &Arc<Self>, range: Range<u64>) -> Option<Bytes> {
         if self.is_stopped.load(SeqCst)
             || range.end > self.file_size.next_multiple_of(PRELOAD_BLOCK_BYTES)

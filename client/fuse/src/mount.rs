@@ -35,7 +35,7 @@ pub struct MountConfig {
     pub local_locks: bool,
     /// Number of threads that read requests from the kernel.
     pub request_thread_count: usize,
-    /// Counts the kernel's calls.
+    /// Counts and times the kernel's FUSE requests to this mount.
     pub request_meter: Arc<FuseRequestMeter>,
 }
 
@@ -139,10 +139,11 @@ const READAHEAD_KIB: u32 = 1024;
 /// A mount's server process that is alive returns its stats within this time, even if the cluster
 /// doesn't answer. A mount that takes longer may be stuck.
 const STATS_REPLY_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time limit for calls in flight when the mount stops.
+/// How long the mount's server process waits, after it has unmounted, for programs to close their
+/// remaining files.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the server keeps sending queued changes after an unmount, while the cluster is
-/// unreachable.
+/// How long the mount's server process keeps trying to send its queued metadata changes after an
+/// unmount, while the cluster is unreachable.
 const QUEUED_CHANGES_DRAIN_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// Returns a future that resolves at the first SIGTERM or SIGINT after this call. Pass it as
@@ -161,8 +162,9 @@ pub fn stop_signal() -> impl Future<Output = ()> {
     }
 }
 
-/// Mounts and serves until `shutdown` resolves or the mount is removed. Then flushes everything
-/// that was written, and logs a failure of that. The file system can still be used afterwards.
+/// Mounts the file system, and serves it until `shutdown` resolves or the mount is removed. Then
+/// syncs all written data to the cluster; a failed sync is only logged. The client `fs` is not
+/// closed, so the caller can keep using a clone of it.
 pub async fn mount(
     fs: FileSystem,
     config: MountConfig,
@@ -198,8 +200,9 @@ pub(crate) async fn serve_until_unmounted(
     tokio::select! {
         end = session.wait_for_unmount() => {
             sync(fs).await;
-            // Keeps sending queued changes for a long time, even through an outage. Programs have
-            // already closed these files, so no call is left that could report their loss.
+            // The client may still have queued changes, such as newly created small files. Keep
+            // sending them for a long time, even through an outage: programs have already closed
+            // their files, so no system call is left that could report a loss.
             let sent = async {
                 while fs.stats().queued_batches > 0 {
                     tokio::time::sleep(Duration::from_millis(200)).await;
@@ -246,7 +249,8 @@ pub fn mounts() -> Vec<PathBuf> {
     mount_table().into_iter().map(|(path, _)| path).collect()
 }
 
-/// Like [`mounts`], with each entry of the kernel's mount table. Sends no request to a mount.
+/// Returns the mount point of each Ebbtide file system, together with its entry in the kernel's
+/// mount table. Sends no request to a mount.
 pub fn mount_table() -> Vec<(PathBuf, MountTableEntry)> {
     mountinfo::mounts_of_fs_type(FS_TYPE)
 }
@@ -292,10 +296,12 @@ pub fn prepare_mount_point(point: &Path) -> Result<PathBuf, MountError> {
     check_dev_fuse_access().map(|()| path)
 }
 
-/// Whether calls on a mount hang, because its server process is dead and has no supervisor. A
-/// thread of the dead server may still wait in the kernel, and so keep the FUSE connection open. A
-/// missing answer alone proves nothing: the supervisor may be in another namespace, and its server
-/// may be waiting for the cluster.
+/// Whether system calls on a mount hang because its server process is dead, and no supervisor will
+/// start another. A thread of the dead server may still be blocked in the kernel, which keeps the
+/// FUSE connection open.
+///
+/// A request for the mount's stats must time out, but a timeout alone proves nothing. The
+/// supervisor may be in another namespace, and its server may be waiting for the cluster.
 fn is_hung_on_dead_server(path: &Path) -> bool {
     let ((answer, answered), own) = (std::sync::mpsc::channel(), path.to_owned());
     find_supervisor(path).is_none() && has_dead_unsupervised_server() && {
@@ -312,8 +318,9 @@ pub(crate) fn abort_fuse_connection(place: &MountIdentity) {
         && place.is_still_mounted()
         && mountinfo::find_mount_at(path).is_some_and(|mounted| mounted.fs_type == FS_TYPE)
     {
-        // A forced unmount aborts the connection. The open directory keeps the mount in place, so
-        // that programs get errors instead of writing to the local directory beneath it.
+        // A forced unmount aborts the FUSE connection. Open the mount point first, which makes the
+        // mount busy and so keeps it in place. Programs then get errors, instead of writing to the
+        // local directory beneath the mount.
         let _open = rustix::fs::open(path, rustix::fs::OFlags::PATH, rustix::fs::Mode::empty());
         let _ = nix::mount::umount2(path, MntFlags::MNT_FORCE);
     }
@@ -340,7 +347,8 @@ pub fn mount_dev_fuse(config: &MountConfig, path: &Path) -> Result<OwnedFd, Moun
     mounted.map_err(|error| MountError::Mount { path: path.to_owned(), error })
 }
 
-/// Has fusermount3 call mount(2). It sends the device over the socket that `_FUSE_COMMFD` names.
+/// Mounts without root privileges, by running the helper fusermount3. The helper calls mount(2),
+/// and sends the descriptor of /dev/fuse back over the socket named in `_FUSE_COMMFD`.
 fn mount_as_user(config: &MountConfig, path: &Path) -> io::Result<OwnedFd> {
     let (own, other) = std::os::unix::net::UnixStream::pair()?;
     let source = config.source.replace('\\', "\\\\").replace(',', "\\,");

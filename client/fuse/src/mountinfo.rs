@@ -65,7 +65,8 @@ fn find_topmost_mount(text: &[u8], path: &[u8]) -> Option<MountTableEntry> {
     parse_mounts(text).into_iter().rfind(|(point, _)| point == path).map(|(_, mounted)| mounted)
 }
 
-/// All mounts with their paths, later ones on top of earlier ones.
+/// Parses the text of /proc/self/mountinfo into mount points and their entries. If several mounts
+/// have the same mount point, the last one in the list hides the others.
 fn parse_mounts(text: &[u8]) -> Vec<(Vec<u8>, MountTableEntry)> {
     let mut found = Vec::new();
     for line in text.split(|b| *b == b'\n') {

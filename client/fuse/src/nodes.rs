@@ -1,14 +1,13 @@
-//! FUSE node ids ("nodes"): the numbers by which the kernel refers to directories and files
-//! (docs/change/PROTOCOL.md, R134).
+//! Assigns FUSE node ids: the numbers by which the kernel refers to directories and files. One
+//! inode can have several node ids, for two reasons (docs/change/PROTOCOL-CLIENTS.md, R134).
 //!
-//! The kernel has one name for each node of a directory. If a look-up finds the node in another
-//! parent, the kernel moves it there, but only if no rename runs; otherwise the call fails with
-//! ESTALE. So a directory that another client has moved gets an additional node. Programs see the
-//! same inode number, and files that are open below the old node stay valid.
-//!
-//! The kernel has one page cache for each node id. So a file whose S3 object was replaced gets an
-//! additional node id, too. That id is computed from the file's lineage (its count of objects), and
-//! needs no record.
+//! 1. The kernel allows a directory's node only one parent. If a look-up finds the node under
+//!    another parent, the kernel must move the node. While a rename runs, that move fails with
+//!    ESTALE. So a directory that another client has moved gets an additional node id. Programs see
+//!    the same inode number, and files that are open below the old node stay valid.
+//! 2. The kernel has one page cache for each node id. So a file gets an additional node id when
+//!    another writer replaces its S3 object. This id needs no record: it is computed from the
+//!    object lineage, a number that rises with each such replacement.
 
 use crate::notes::{FuseDirNode, MountJournalRecord, MountJournalWriter};
 use ebb_client::{Attr, DelegatedInodeAttrs, FileKind, InodeId, TakeoverNote};
@@ -16,11 +15,11 @@ use ebb_dataplane_protocol::Lineage;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The tracked directories are hashed into 2^11 = 2,048 groups. Each group is saved as one record
-/// in the journal.
+/// The table of the directories' FUSE node ids has 2^11 = 2,048 hash buckets. Each hash bucket is
+/// saved as one record in the mount's journal.
 const HASH_BUCKET_BITS: u32 = 11;
-/// Maximum number of FUSE node ids in one hash group. When it is reached, the oldest directory that
-/// has no additional node id is no longer tracked.
+/// Maximum number of directories' FUSE node ids in one hash bucket. A full hash bucket evicts its
+/// oldest directory whose only node id is the inode number.
 const NODES_PER_HASH_BUCKET_MAX: usize = 50;
 /// Maximum number of FUSE node ids for one inode. When it is reached, the inode's oldest node id is
 /// reused.
@@ -28,7 +27,7 @@ const FUSE_NODE_IDS_PER_INODE_MAX: usize = 32;
 
 #[derive(Debug, Default)]
 struct DirNodeHashBucket {
-    /// The FUSE nodes of the directories in this hash group, oldest first.
+    /// The FUSE nodes of the directories whose inode numbers hash to this bucket, oldest first.
     fuse_nodes: Vec<FuseDirNode>,
     takeover_note: Option<TakeoverNote>,
 }
@@ -40,13 +39,16 @@ pub(crate) struct FuseNodeTable {
     mount_journal: MountJournalWriter,
 }
 
-/// All FUSE node ids that an inode can have. The first is the inode's own number.
+/// Returns all FUSE node ids that an inode can have: first its inode number, then aliases of that
+/// number. An alias is needed when another client moves a directory, or another writer replaces a
+/// file's S3 object.
 fn possible_node_ids(inode: InodeId) -> impl Iterator<Item = u64> {
     [inode.to_st_ino()].into_iter().chain(inode.st_ino_aliases()).take(FUSE_NODE_IDS_PER_INODE_MAX)
 }
 
-/// The FUSE node id of an inode that is not a directory. The id changes each time the file's S3
-/// object is replaced, so that the kernel doesn't mix their pages.
+/// Returns the FUSE node id of an inode that is not a directory. The id changes each time another
+/// writer replaces the file's S3 object, so that the kernel doesn't mix cached pages of the old and
+/// the new object.
 pub(crate) fn current_fuse_node_id(a: &Attr) -> u64 {
     let replaced = a.object_lineage.0.saturating_sub(1) as usize;
     possible_node_ids(a.inode)
@@ -54,8 +56,9 @@ pub(crate) fn current_fuse_node_id(a: &Attr) -> u64 {
         .unwrap_or(a.inode.to_st_ino())
 }
 
-/// The FUSE node ids that a file has had, one for each of its S3 objects up to `lineage`. For
-/// `None`: all node ids that the file can have.
+/// Returns the FUSE node ids that a file has had so far. The file gets a new id each time another
+/// writer replaces its S3 object, and `lineage` counts these objects. If `lineage` is `None`,
+/// returns all node ids that the file can have.
 pub(crate) fn node_ids_up_to_lineage(
     inode: InodeId,
     lineage: Option<Lineage>,
@@ -64,8 +67,9 @@ pub(crate) fn node_ids_up_to_lineage(
         .take(lineage.map_or(FUSE_NODE_IDS_PER_INODE_MAX, |lineage| lineage.0.max(1) as usize))
 }
 
-/// The hash group in which a directory's nodes are tracked. The hash isn't random, because the
-/// mount's next server process must compute the same group.
+/// Returns the index of the hash bucket that holds a directory's FUSE node ids. The hash has no
+/// random seed, because the mount's next server process restores the buckets after a crash, and
+/// must compute the same index.
 fn hash_bucket_index(inode: InodeId) -> u64 {
     inode.to_st_ino().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> (u64::BITS - HASH_BUCKET_BITS)
 }
@@ -100,8 +104,8 @@ impl FuseNodeTable {
         self.hash_buckets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Restores one hash group of directory nodes from the journal of the mount's previous server
-    /// process.
+    /// Restores one hash bucket of the table of directories' FUSE node ids. `nodes` comes from a
+    /// record that the mount's previous server process wrote to the journal.
     pub(crate) fn restore_hash_bucket(&self, nodes: &[FuseDirNode], note: TakeoverNote) {
         let nodes: Vec<_> =
             nodes.iter().map(|node| FuseDirNode { lookup_count: 1, ..*node }).collect();
@@ -197,16 +201,18 @@ impl FuseNodeTable {
         only.map(InodeId::from_st_ino)
     }
 
-    /// Records the attributes that the kernel gets of a directory.
+    /// Records the attributes of a directory that are being sent to the kernel, so that an `fstat`
+    /// can still be answered after the directory is removed.
     pub(crate) fn record_dir_attr(&self, a: &Attr) {
         let (mut all, mut is_due) = (self.lock_hash_buckets(), a.nlink == 0);
         let Some(group) = all.get_mut(&hash_bucket_index(a.inode)) else { return };
-        // Moves the directory to the end of its hash group, so that a directory in use is the last
-        // to be evicted.
+        // Move the directory to the end of its hash bucket. A full bucket evicts from the front, so
+        // a directory in use is evicted last.
         group.fuse_nodes.sort_by_key(|node| node.inode == a.inode);
         for node in group.fuse_nodes.iter_mut().filter(|node| node.inode == a.inode) {
-            // Only a change of mode, owner or volume is journaled at once. The times change with
-            // each new entry, which is not worth a journal write.
+            // Only a change of mode, owner or volume is written to the journal at once. A
+            // directory's timestamps change with each file created in it, which is not worth a
+            // journal write.
             let DelegatedInodeAttrs { mode, uid, gid, .. } = node.last_known_attrs;
             is_due |= (mode, uid, gid, node.volume) != (a.mode, a.uid, a.gid, a.volume);
             (node.last_known_attrs, node.volume) = (a.into(), a.volume);

@@ -1,5 +1,6 @@
-//! What the mount itself keeps in the journal, for the next server. A change of the encoding needs
-//! a new [`ebb_client::JOURNAL_FORMAT_MAGIC`].
+//! The records that the FUSE layer writes to the mount's journal. If the mount's server process
+//! dies, the process that replaces it restores its state from these records. A change of their
+//! encoding needs a new [`ebb_client::JOURNAL_FORMAT_MAGIC`].
 
 use ebb_client::{DelegatedInodeAttrs, InodeId, Journal, TakeoverNote};
 use ebb_dataplane_protocol::{VolumeId, codec};
@@ -11,7 +12,8 @@ use std::sync::Arc;
 pub(crate) struct FuseDirNode {
     pub(crate) inode: InodeId,
     pub(crate) node_id: u64,
-    /// The FUSE node id of the parent directory. 0 if a rename has replaced this entry.
+    /// The FUSE node id of the parent directory. 0 if this node no longer has a parent, because a
+    /// rename has moved another node of the same directory into that parent.
     pub(crate) parent_node_id: u64,
     /// The kernel's look-up count for this node id: replies that carried the id, minus those that
     /// the kernel has forgotten.
@@ -24,24 +26,28 @@ pub(crate) struct FuseDirNode {
 
 #[derive(Debug, Archive, Serialize, Deserialize)]
 pub(crate) enum MountJournalRecord {
-    /// The current page of an open directory. `first` is the position of its first entry. `names`
-    /// has the name before the page, and then the page's names. Each name ends with a NUL.
+    /// The page of entries that a program is currently reading from the open directory `stream`.
+    /// `first` is the readdir offset of the page's first entry. `names` is a list of NUL-terminated
+    /// names: the last name of the previous page, followed by the names of this page.
     Page { stream: u64, first: u64, names: Vec<u8> },
-    /// The FUSE node ids of the directories in one hash group.
+    /// One hash bucket of the table that tracks the directories' FUSE node ids.
     Nodes(Vec<FuseDirNode>),
-    /// Written only if the kernel can't resend requests: the unique id of a recent request, and the
-    /// ids of the earlier requests that had no reply at that time. The next server process answers
-    /// those with EIO.
+    /// A checkpoint of the unanswered FUSE requests, written only if the kernel can't resend
+    /// requests. `recent` is the id of the request that caused the checkpoint. `unanswered` has the
+    /// ids of the earlier requests that had no reply yet. After a crash, the mount's next server
+    /// process fails these requests with EIO.
     Requests { recent: u64, unanswered: Vec<u64> },
 }
 
-/// Writes the mount's own records to the journal. Does nothing if the mount has no journal.
+/// Writes the FUSE layer's records to the mount's journal, which survives a crash of the mount's
+/// server process. Does nothing if the mount has no journal.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct MountJournalWriter(pub(crate) Option<Arc<Journal>>);
 
 impl MountJournalWriter {
-    /// Writes the record that `mount_records` builds to the journal. If `note` already holds a
-    /// journal entry, its content is replaced.
+    /// Writes the record that `build_record` returns to the mount's journal. `note` is the caller's
+    /// handle to its record there. If `note` is `Some`, that record is overwritten. Otherwise a new
+    /// record is added, and its handle is stored in `note`.
     pub(crate) fn write_record(
         &self,
         note: &mut Option<TakeoverNote>,

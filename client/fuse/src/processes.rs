@@ -8,9 +8,9 @@ use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::path::Path;
 
-/// Whether a process has exited, or will never run code again. One thread of a killed process may
-/// still wait in the kernel, for a FUSE request that only the mount's next server can answer. Its
-/// descriptors then stay open.
+/// Whether a process has exited, or will never run code again. The second case is a killed process
+/// with a thread that is still blocked in the kernel, on a FUSE request that only the mount's next
+/// server can answer. The file descriptors of such a process stay open.
 pub(crate) fn has_died(pid: Pid) -> bool {
     let state = |dir: &Path| {
         let stat = std::fs::read_to_string(dir.join("stat")).unwrap_or_default();
@@ -21,8 +21,8 @@ pub(crate) fn has_died(pid: Pid) -> bool {
     "ZX".contains(state(&dir)) && threads().all(|thread| "ZXD".contains(state(&thread.path())))
 }
 
-/// Whether /proc shows a mount's server process that has died, still has a thread in the kernel,
-/// and has no supervisor.
+/// Whether /proc shows a mount's server process that is dead and has no supervisor, but can't
+/// finish exiting because one of its threads is blocked in the kernel.
 pub(crate) fn has_dead_unsupervised_server() -> bool {
     let field = |pid: &str, name: &str| {
         let status = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
@@ -54,7 +54,8 @@ pub(crate) fn bind_supervisor_socket(device: &str) -> io::Result<SeqpacketSocket
     SeqpacketSocket::listen(&SocketAddrUnix::new_abstract_name(name.as_bytes())?)
 }
 
-/// A link to the supervisor of the mount at an absolute path, if it is in this network namespace.
+/// Connects to the supervisor process of the mount at the absolute path `path`, and returns the
+/// socket. Returns `None` if the mount has no supervisor in this network namespace.
 pub(crate) fn find_supervisor(path: &Path) -> Option<SeqpacketSocket> {
     let (mounted, sockets) =
         (mountinfo::find_mount_at(path)?, std::fs::read("/proc/net/unix").ok()?);

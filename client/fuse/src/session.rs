@@ -1,8 +1,10 @@
-//! Reads the kernel's requests, also before the cluster has answered.
+//! Reads and dispatches the kernel's FUSE requests. Reading can begin before this process is
+//! connected to the cluster.
 //!
-//! When a new server process takes over a mount, it first has the kernel resend the requests that
-//! the previous server had read. These requests, and new ones, wait until the session at the
-//! metadata plane is taken over. Meanwhile they can be interrupted, and have the usual timeout.
+//! When a new server process takes over a mount, it first asks the kernel to resend the requests
+//! that the previous server had read. Resent and new requests wait until the new process has taken
+//! over the client's session at the metadata plane. Meanwhile the requests can be interrupted, and
+//! have the usual timeout.
 
 use crate::connection::{Connection, Reply};
 use crate::kernel::{Device, Operation, RESENT_BIT, Request};
@@ -18,20 +20,23 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::sync::{SetOnce, mpsc};
 
-/// If the kernel can't resend requests, the ids of the unanswered requests are written to the
-/// journal each time the request ids have grown by this much.
+/// The distance, in FUSE request ids, between two checkpoints of the unanswered requests in the
+/// mount's journal. Checkpoints are written only if the kernel can't resend requests after a crash
+/// of the mount's server process.
 const REQUEST_IDS_PER_CHECKPOINT: u64 = 1 << 14;
 /// The environment variable with which tests make the mount behave as if the kernel couldn't resend
 /// requests.
 const NO_RESEND_ENV_VAR: &str = "EBB_FUSE_NO_RESEND";
 
-/// The mount's own journal records, as the previous server process has left them.
+/// The FUSE layer's state that a mount's previous server process has left in the journal, for the
+/// process that replaces it.
 #[derive(Default)]
 pub(crate) struct PreviousServerState {
     pub(crate) mount_journal: MountJournalWriter,
     pub(crate) takeover_notes: Vec<(MountJournalRecord, TakeoverNote)>,
-    /// Whether the journal has the previous process's session, and so tells which resent requests
-    /// have already had their effects.
+    /// Whether the journal contains the cluster session of the mount's previous server process.
+    /// Only then can this process tell whether a request that the kernel resends has already been
+    /// carried out.
     pub(crate) has_journaled_client_session: bool,
 }
 
@@ -51,15 +56,16 @@ struct RequestDispatcher {
     mount_journal: MountJournalWriter,
     has_journaled_client_session: bool,
     can_kernel_resend_requests: AtomicBool,
-    /// The unique id of the kernel request at which the unanswered requests were last written to
-    /// the journal.
+    /// The id of the FUSE request that caused the latest checkpoint of the unanswered requests in
+    /// the mount's journal.
     last_journaled_request_id: AtomicU64,
     unanswered_requests_note: Mutex<Option<TakeoverNote>>,
 }
 
 impl FuseSession {
-    /// Starts the threads that read the kernel's requests. When this returns, the requests that the
-    /// previous server process left unanswered have been read again.
+    /// Starts the threads that read the kernel's FUSE requests. If the mount's previous server
+    /// process left requests unanswered, the kernel resends them, and this function reads them all
+    /// before it returns.
     pub(crate) fn start_request_threads(
         device: OwnedFd,
         config: &MountConfig,
@@ -130,10 +136,12 @@ impl FuseSession {
     }
 }
 
-/// Answers with EIO each request that the previous server process may have read, for a kernel that
-/// can't resend them. The exact ids are unknown, so all ids near the last journaled id are tried.
-/// The kernel's request ids go up in steps of two, and it ignores a reply to an id that isn't
-/// waiting.
+/// Fails with EIO each FUSE request that the mount's previous server process may have read and not
+/// answered. This is the fallback for a kernel that can't resend requests.
+///
+/// The exact request ids are unknown, so a reply is sent to every id near the last id in the
+/// journal. That is harmless, because the kernel ignores a reply to an id that isn't waiting.
+/// Request ids go up in steps of two.
 fn fail_unanswered_requests(device: &Device, requests: Option<MountJournalRecord>) {
     let (recent, unanswered) = match requests {
         Some(MountJournalRecord::Requests { recent, unanswered }) => (recent, unanswered),
@@ -182,16 +190,17 @@ impl RequestDispatcher {
             Operation::Destroy => drop(device.try_reply(request.unique, Ok(&[]))),
             Operation::Interrupt(unique) => match self.connection.interrupt(*unique) {
                 Some(watch) => drop(self.runtime.spawn(watch)),
-                // The interrupted request is unknown here: it is answered, or not recorded yet.
-                // After EAGAIN the kernel repeats the interrupt if that request still waits.
+                // The request to interrupt is not among the pending requests: either it was already
+                // answered, or another thread has read it and not yet registered it. EAGAIN makes
+                // the kernel repeat the interrupt if the request still waits.
                 None => drop(device.try_reply(request.unique, Err(libc::EAGAIN))),
             },
             Operation::Forget(nodes) => {
                 self.mount_state.get().inspect(|shared| shared.forget_lookups(nodes));
             }
-            // Without a journal, there is no telling whether the previous server process has
-            // already carried out this resent change. So it fails instead of possibly being applied
-            // twice.
+            // The kernel has resent a request that must not run twice. The journal has no session,
+            // so it is unknown whether the mount's previous server process carried the request out.
+            // Fail the request with EIO.
             operation
                 if request.is_resent()
                     && !self.has_journaled_client_session
@@ -236,8 +245,9 @@ impl RequestDispatcher {
         }
     }
 
-    /// Answers a request that must wait: until the session of the previous server process is taken
-    /// over, or until the request's file is opened again.
+    /// Answers a FUSE request that can't be handled yet, because the mount's server process has
+    /// just been replaced. Waits until this process has taken over the cluster session. Then
+    /// reopens the request's file, if the journal has no record of its handle.
     async fn answer_later(self: Arc<Self>, bytes: Vec<u8>, mut reply: Reply) {
         let Some(request) = Request::parse(&bytes) else { return };
         // Resent requests, closes and releases are carried out even after an interrupt or a
@@ -277,8 +287,8 @@ impl RequestDispatcher {
     }
 }
 
-/// Waits until all `calls` are answered, but at most for a second, because a call may wait long for
-/// a file lock.
+/// Waits until all `calls` are answered, or one second has passed. The time limit is needed because
+/// a call that waits for a file lock can block indefinitely.
 pub(crate) async fn wait_until_answered(calls: Vec<std::sync::Weak<Syscall>>) {
     for _ in 0..200 {
         if calls.iter().all(|call| call.strong_count() == 0) {

@@ -1,4 +1,5 @@
-//! The state of a mount, and how the work for a call of the kernel starts.
+//! The state that all FUSE requests of a mount share, and the functions that start a request's
+//! async handler.
 
 use crate::connection::{Connection, Reply};
 use crate::directory::DirStream;
@@ -28,8 +29,9 @@ pub(crate) struct MountState {
     pub(crate) kernel_file_versions: KernelFileVersionTable,
     pub(crate) preloader: PageCachePreloader,
     pub(crate) fuse_nodes: Arc<FuseNodeTable>,
-    /// For each thread whose last open or truncate got ESTALE to force a new path look-up (R72):
-    /// the inode of that call. The thread's retry on the same inode is allowed.
+    /// For each thread id, the inode on which the thread's last open or truncate was failed with
+    /// ESTALE. The mount returns that error on purpose, to make the kernel look the path up again.
+    /// If the retry reaches the same inode, the mount allows it (R72).
     pub(crate) estale_inode_by_thread: Mutex<HashMap<u32, InodeId>>,
     dir_streams: Mutex<DirStreamsByHandle>,
     pub(crate) next_dir_handle: AtomicU64,
@@ -67,8 +69,8 @@ impl MountState {
         }
     }
 
-    /// Restores the directory nodes and the open directories from the journal records of the
-    /// mount's previous server process.
+    /// Restores the directories' FUSE node ids, and the read positions of open directories, from
+    /// the records that the mount's previous server process wrote to the journal.
     pub(crate) fn restore_from_journal(
         &self,
         mount_records: Vec<(MountJournalRecord, TakeoverNote)>,
@@ -112,8 +114,8 @@ impl MountState {
         self.continue_request_async(self.request_meter.begin_request(call), reply, f);
     }
 
-    /// Runs `f` to answer a kernel request that is already counted in the stats, but could not be
-    /// answered at once.
+    /// Runs the async handler `f` for a FUSE request that could not be answered synchronously.
+    /// `call` is the request's latency timer, which is already running, and stops when `f` ends.
     pub(crate) fn continue_request_async<F: RequestFuture>(
         self: &Arc<Self>,
         call: FuseRequestTimer,
@@ -128,7 +130,8 @@ impl MountState {
         });
     }
 
-    /// Starts background work, which is not counted as a call.
+    /// Runs the future that `f` returns in the background. Unlike `start_request`, this adds
+    /// nothing to the mount's statistics of FUSE requests.
     pub(crate) fn spawn_background_task<F: RequestFuture>(
         self: &Arc<Self>,
         f: impl FnOnce(Arc<Self>) -> F,

@@ -39,9 +39,11 @@ impl MountState {
         }));
     }
 
-    /// Opens a file. If the file's S3 object was replaced since the kernel got this FUSE node id,
-    /// the open first fails with ESTALE. The kernel then looks the path up again, and gets a node
-    /// id without the old pages (R134).
+    /// Opens the file with the FUSE node id `node`.
+    ///
+    /// If another writer has replaced the file's S3 object, the kernel may have pages of the old
+    /// object cached under this node id. The open then fails once with ESTALE. That makes the
+    /// kernel look the path up again, and get a new node id with an empty page cache (R134).
     pub(crate) async fn open_file(
         &self,
         node: u64,
@@ -65,7 +67,9 @@ impl MountState {
         Err(self.force_relookup_with_estale(inode, thread))
     }
 
-    /// Handles truncate(2), which finds the file by its path, like an open.
+    /// Handles truncate(2). The kernel may have resolved the path from a cached name that another
+    /// client has removed. So if the file is unlinked, the call fails once with ESTALE, which makes
+    /// the kernel look the path up again.
     pub(crate) async fn truncate(&self, inode: InodeId, thread: u32, set: SetAttr) -> Result<Attr> {
         if !self.take_is_estale_retry(inode, thread) {
             self.force_relookup_if_unlinked(inode, thread).await?;
@@ -74,8 +78,8 @@ impl MountState {
     }
 
     /// Fails with ESTALE if the file has been unlinked, because data written to it would be lost
-    /// (docs/change/PROTOCOL.md, R72). The kernel may have found the file by a cached name that
-    /// another client has just removed.
+    /// (docs/change/PROTOCOL-CLIENTS.md, R72). The kernel may have found the file by a cached name
+    /// that another client has just removed.
     async fn force_relookup_if_unlinked(&self, inode: InodeId, thread: u32) -> Result<()> {
         match self.fs.getattr(inode).await?.nlink {
             0 => Err(self.force_relookup_with_estale(inode, thread)),
@@ -83,9 +87,10 @@ impl MountState {
         }
     }
 
-    /// Returns ESTALE, after which the kernel looks up the whole path again, and records that
-    /// `thread` got this error. If the same thread then asks for the same inode again, it reaches
-    /// the file through a descriptor (`/proc/self/fd`), and that call is allowed.
+    /// Returns ESTALE, which makes the kernel look up the whole path again and retry the call.
+    ///
+    /// Also records `thread` and `inode`, so that a retry on the same inode is allowed. A fresh
+    /// look-up leads to the same inode only if the path names an open descriptor (`/proc/self/fd`).
     fn force_relookup_with_estale(&self, inode: InodeId, thread: u32) -> ClientError {
         let mut refused_inode_by_thread = self.lock_estale_inode_by_thread();
         if refused_inode_by_thread.len() >= ESTALE_RETRY_THREADS_MAX {
@@ -95,8 +100,8 @@ impl MountState {
         ClientError::Stale
     }
 
-    /// Whether the last open or truncate of `thread` got ESTALE for this inode, so that this call
-    /// is the kernel's retry. Clears that record.
+    /// Whether this open or truncate is the kernel's retry after the mount returned ESTALE to
+    /// `thread` for the same inode. Removes the thread's entry from `estale_inode_by_thread`.
     fn take_is_estale_retry(&self, inode: InodeId, thread: u32) -> bool {
         self.lock_estale_inode_by_thread().remove(&thread) == Some(inode)
     }
@@ -105,16 +110,21 @@ impl MountState {
         self.estale_inode_by_thread.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// If the error `e` means that the directory `inode` was removed while a process has it open,
-    /// returns the directory's last attributes. Returns `None` if the client has only lost access
-    /// to the directory: it must not appear empty then, because a backup of it would be empty, too.
+    /// Returns the last known attributes of the directory `inode`, if the error `e` means that the
+    /// directory was removed while a process has it open.
+    ///
+    /// Returns `None` if the client has only lost access to the directory. Treating such a
+    /// directory as removed would show it as empty, and a backup program would then save an empty
+    /// directory.
     pub(crate) async fn removed_dir_attr(&self, inode: InodeId, e: &ClientError) -> Option<Attr> {
         let last = self.fuse_nodes.removed_dir_attr(inode).filter(|_| is_missing_inode_error(e))?;
         self.fs.is_stale_due_to_removal(inode, last.volume).await.ok()?.then_some(last)
     }
 
-    /// Returns `found`, unless it is the error for a removed directory that a process still has
-    /// open. Then returns that directory's last attributes, with `set` applied.
+    /// Lets a getattr or setattr succeed on a directory that was removed while a process has it
+    /// open. `found` is the result of the call. If `found` is the error for such a directory,
+    /// returns the directory's last known attributes, with the changes in `set` applied. Otherwise
+    /// returns `found` unchanged.
     pub(crate) async fn recover_attr_if_dir_removed(
         &self,
         inode: InodeId,

@@ -1,8 +1,9 @@
-//! Counts and times the kernel's calls, and gives a mount's stats to `ebb stats`.
+//! Counts and times the kernel's FUSE requests, and gives a mount's stats to `ebb stats`.
 //!
-//! The stats are the value of an extended attribute that no listing shows. Its name is in
-//! `system.`, for which the kernel checks no permission, and so asks for no attributes. Reading it
-//! at the mount point changes no counter, and works while the cluster doesn't answer.
+//! The stats are the value of an extended attribute that listxattr(2) doesn't show. The attribute
+//! is in the `system.` namespace, where the kernel checks no permission, and therefore sends no
+//! getattr request first. So reading the stats at the mount point changes no counter, and works
+//! while the cluster doesn't answer.
 
 use ebb_client::{ClientStats, FileSystem};
 use serde::{Deserialize, Serialize};
@@ -29,7 +30,7 @@ const LATENCY_BUCKET_COUNT: usize = LATENCY_BUCKET_BOUNDS_US.len() + 1;
 
 macro_rules! calls {
     ($($call:ident)*) => {
-        /// A kind of request of the kernel.
+        /// A kind of FUSE request, as counted in the mount's stats.
         #[derive(Clone, Copy, Debug)]
         pub(crate) enum Call { $($call),* }
         const CALLS: &[Call] = &[$(Call::$call),*];
@@ -147,7 +148,7 @@ impl Default for FuseRequestMeter {
     }
 }
 
-/// A call in progress.
+/// The kind and the start time of a FUSE request in progress, for measuring its latency.
 #[derive(Debug)]
 #[must_use]
 pub(crate) struct FuseRequestTimer(Call, Instant);
@@ -160,7 +161,7 @@ impl FuseRequestMeter {
         FuseRequestTimer(call, Instant::now())
     }
 
-    /// Records the time of a call.
+    /// Records the latency of a FUSE request that has just ended.
     pub(crate) fn end_request(&self, FuseRequestTimer(call, at): FuseRequestTimer) {
         let (counter, took) = (&self.counters_by_kind[call as usize], at.elapsed());
         let bucket = LATENCY_BUCKET_BOUNDS_US

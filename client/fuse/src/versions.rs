@@ -9,16 +9,21 @@ use ebb_metaplane_protocol::object::Etag;
 use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Maximum number of files whose cached versions are recorded. When it is reached, all records are
-/// dropped, which costs a few cache misses.
+/// Maximum number of files for which the mount records which version of the file the kernel has
+/// cached. When the limit is reached, all records are dropped, which costs a few misses in the
+/// kernel's page cache.
 const VERSION_TRACKED_FILES_MAX: usize = 100_000;
-/// Maximum number of recorded opens of one file that are waiting for their first read. Beyond it
-/// the oldest open is dropped, and its reads no longer confirm that the old pages are gone.
+/// Maximum number of handles of one file that are kept in `pending_pages_version`. The first read
+/// through such a handle proves that the kernel has dropped its cached pages of the file's previous
+/// version. Beyond the limit, the oldest handle is forgotten.
 const RECORDED_OPENS_PER_FILE_MAX: usize = 16;
 
-/// Identifies a version of a file's bytes by lineage, etag and ctime: equal keys mean equal bytes.
-/// Each commit, truncate and change by another tool changes the etag or the lineage. The ctime is
-/// included because it changes earlier: a commit may report a write before that write's bytes.
+/// Identifies a version of a file's content: equal values mean equal bytes. The parts are:
+///
+/// - the object lineage, which rises when another writer replaces the file's S3 object;
+/// - the etag, which changes with each commit of written bytes, and each truncate;
+/// - the ctime, which can change before the etag does, because a commit may report a write before
+///   that write's bytes.
 type FileVersion = (u64, Etag, UnixNanos);
 
 fn file_version(a: &Attr) -> FileVersion {
@@ -32,9 +37,10 @@ struct KernelCachedVersions {
     /// The file version that the kernel's cached pages belong to. `None` if that is unknown, for
     /// example after a write by this client.
     cached_pages_version: Option<FileVersion>,
-    /// The file version that the cached pages will have once the kernel has dropped the old pages,
-    /// and the opens that make the kernel drop them. The kernel does that only after the reply to
-    /// such an open. Until then, no other open may tell the kernel to keep its pages.
+    /// A change of `cached_pages_version` that is not confirmed yet: the file's new version, and
+    /// the handles whose open told the kernel to drop its outdated pages. The kernel drops the
+    /// pages only after it gets the reply to such an open. Until then, no other open may tell the
+    /// kernel to keep its pages.
     pending_pages_version: Option<(FileVersion, Vec<FileHandle>)>,
 }
 
@@ -44,7 +50,8 @@ struct KernelCachedVersions {
 pub(crate) struct KernelCacheValidity {
     /// The kernel's pages are still valid.
     pub(crate) keep_cache: bool,
-    /// The kernel's attributes are old.
+    /// The file has changed since the mount last sent its attributes to the kernel, so the kernel
+    /// must drop its cached attributes.
     pub(crate) are_attrs_outdated: bool,
 }
 
@@ -70,7 +77,8 @@ impl KernelFileVersionTable {
         f(entries.entry(inode).or_default())
     }
 
-    /// Records the version of attributes that the kernel gets.
+    /// Records that the attributes `a` are being sent to the kernel, so that a later open can tell
+    /// whether the kernel's cached attributes are outdated.
     pub(crate) fn record_sent_attrs(&self, a: &Attr) {
         self.with_inode_entry(a.inode, |e| e.cached_attrs_version = Some(file_version(a)));
     }
@@ -82,9 +90,11 @@ impl KernelFileVersionTable {
         });
     }
 
-    /// Records an open of a file with the attributes `a`, and returns whether the kernel's caches
-    /// of the file are still valid. For a new file lock, `file` is `None`, and the caller drops the
-    /// pages itself.
+    /// Records an open of a file that has the attributes `a`. Returns whether the kernel's cached
+    /// pages and attributes of the file are still valid.
+    ///
+    /// Taking a file lock needs the same check, so it also calls this function, with `None` for
+    /// `file`. That caller must invalidate outdated pages itself.
     pub(crate) fn record_open(
         &self,
         a: &Attr,
@@ -107,14 +117,15 @@ impl KernelFileVersionTable {
         })
     }
 
-    /// Records a read through the handle `file`. A read proves that the kernel has completed that
-    /// handle's open, and so has dropped the outdated pages.
+    /// Records a read through the handle `file`. The read proves that the kernel has finished
+    /// opening the handle. If the reply to that open told the kernel to drop the file's cached
+    /// pages, they are now known to be gone.
     pub(crate) fn record_read(&self, inode: InodeId, file: FileHandle) {
         self.confirm_pending_pages_version(inode, |(_, opens)| opens.contains(&file));
     }
 
-    /// Records that the kernel has dropped a file's outdated pages after a file lock, at which the
-    /// file had the attributes `a`.
+    /// Records that the kernel has dropped a file's outdated cached pages, because a program has
+    /// taken a lock on the file. `a` has the file's attributes at the time of the lock.
     pub(crate) fn record_pages_dropped(&self, a: &Attr) {
         self.confirm_pending_pages_version(a.inode, |(next, _)| *next == file_version(a));
     }

@@ -117,7 +117,7 @@ impl Caller {
         self.limits.listing_permits.acquire().await.ok()
     }
 
-    /// Returns the user's quota of the gateway's write buffer. `None` for the operator, who may use
+    /// Returns the user's part of the gateway's write buffer. `None` for the operator, who may use
     /// the whole buffer.
     pub(crate) fn user_write_budget(&self) -> Option<&Arc<UserWriteBudget>> {
         self.token_claims_and_rights.as_ref().map(|_| &self.limits.user_write_budget)
@@ -133,8 +133,9 @@ impl Caller {
         }
     }
 
-    /// Fails unless the caller has the `wanted` right on an inode. Records that the request uses
-    /// this right.
+    /// Fails unless the caller has the `wanted` right on an inode. Also records that the request
+    /// relies on this right, so that the request is aborted if the caller's token loses the right
+    /// later.
     pub(crate) fn check_right(&self, attr: &Attr, wanted: AccessRight) -> S3Result<()> {
         let Some(token) = &self.token_claims_and_rights else { return Ok(()) };
         let mut rights_in_use = lock(&token.1);
@@ -156,8 +157,11 @@ impl Caller {
         Self::require_right(own.max(rights.cluster_wide_right), wanted)
     }
 
-    /// Returns the entries that the caller may see in a folder above the caller's volumes: only the
-    /// names that lead to those volumes. Returns `None` if the caller may read the whole folder.
+    /// Returns the names that the caller may see in the folder at the path `names`, or `None` if
+    /// the caller may read the whole folder.
+    ///
+    /// A token gives access only to certain volumes, which are directory trees. In an ancestor
+    /// folder of these volumes, the caller sees only the names on the paths to them.
     pub(crate) fn visible_names_above_volumes(&self, names: &[String]) -> Option<Vec<String>> {
         let rights = self
             .rights()

@@ -19,7 +19,8 @@ pub(crate) struct Certificate {
 
 struct LoadedCertificate {
     read_at: Instant,
-    /// The contents of the files as last read, even if they are not valid.
+    /// The contents of the certificate chain file and the private key file as last read, even if
+    /// they are not valid.
     pem_contents: Result<[Vec<u8>; 2], String>,
     config: Arc<ServerConfig>,
 }

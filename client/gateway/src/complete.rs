@@ -1,5 +1,8 @@
-//! Completes a multipart upload (R129): checks the list of parts, stops all writers, copies the
-//! parts that are not at their final offsets, and links the file into the tree.
+//! Handles CompleteMultipartUpload. The parts were written into an unnamed temporary file, each at
+//! its expected offset in the object if possible (R129).
+//!
+//! This module validates the client's list of parts, stops all writes to the upload, and copies
+//! each misplaced part to its correct offset. Then it links the file into the directory tree.
 
 use crate::access::AccessRight;
 use crate::error::from_client_error;
@@ -82,8 +85,8 @@ fn validate_parts(
         .iter()
         .map(|part| Some((part.content_summary.checksum.as_ref()?, part.content_summary.size)));
     let sums: Option<Vec<_>> = sums.collect();
-    // A client may name the checksum's algorithm only in Complete, and not when it creates the
-    // upload.
+    // Some clients don't name a checksum algorithm in CreateMultipartUpload. Then use the algorithm
+    // of the checksum in this CompleteMultipartUpload request.
     let late =
         declared.checksum.as_ref().map(|sum| (sum.algorithm, !sum.base64_value.contains('-')));
     let sum = upload.checksum_algorithm_and_type.or(late).zip(sums).and_then(
@@ -180,8 +183,9 @@ impl S3RequestHandler {
             }
             None => {
                 let assembled = self.assemble_parts_into_file(&upload, &parts).await;
-                // If assembling fails, mark the upload as broken: the partial copy may have
-                // overwritten parts that this request didn't list, and a retry might list them.
+                // If copying the parts to their offsets in the object fails, mark the upload as
+                // broken. The copying may already have overwritten parts that this request didn't
+                // list, and a retry might list those parts.
                 assembled.inspect_err(|_| lock(&upload.state).has_failed_write = true)?
             }
         };

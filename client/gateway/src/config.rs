@@ -41,7 +41,8 @@ pub struct GatewayConfig {
     /// The address of the web page, which `ebb serve gateway` serves, too. `None`: no page.
     #[serde(default)]
     pub page: Option<SocketAddr>,
-    /// Host names by which browsers reach the page. Addresses and `localhost` need no entry.
+    /// The host names by which browsers may reach the cluster's web page (see `page`). IP addresses
+    /// and `localhost` are always accepted.
     #[serde(default)]
     pub page_hosts: Vec<String>,
     /// The gateway writes this file when it serves: `{"address": "host:port"}`.
@@ -58,7 +59,8 @@ pub struct GatewayConfig {
 pub struct OidcIssuerConfig {
     /// The `iss` claim of the provider's JWTs.
     pub issuer: String,
-    /// The value that the `aud` claim of these JWTs must contain.
+    /// The gateway accepts a JWT from this OIDC provider only if the JWT's `aud` claim contains
+    /// this value.
     pub audience: String,
     /// File with the provider's public keys, as a JSON Web Key Set. It is read again when it
     /// changes.

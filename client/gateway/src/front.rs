@@ -63,8 +63,9 @@ struct RequestState {
     was_body_polled: bool,
     /// Number of the request body's bytes that the S3 library s3s currently buffers.
     buffered_bytes: usize,
-    /// The request's reservation of gateway memory, for the buffered bytes above
-    /// [`BUFFER_BYTES_WITHOUT_RESERVATION`].
+    /// The request's reservation in the gateway's limit on buffer memory. It covers
+    /// `buffered_bytes`, except for the first [`BUFFER_BYTES_WITHOUT_RESERVATION`] bytes, which
+    /// need no reservation.
     buffer_reservation: Option<FairShareReservation>,
     body_error: Option<S3Error>,
     /// The user's semaphore that lets only one large XML body be parsed at a time. `None` if the
@@ -78,7 +79,7 @@ fn too_many_requests_error() -> S3Error {
 
 impl RequestContext {
     /// Records the user who has signed the request, and the request's action and path for the audit
-    /// log. If `audited_action_and_path` is `None`, as for the operator, the request is not audited.
+    /// log. If `action_and_path` is `None`, as for the operator, the request is not audited.
     pub(crate) fn set_user_and_audit_info(
         &self,
         user: Arc<str>,
@@ -112,8 +113,9 @@ impl RequestContext {
         Ok(())
     }
 
-    /// Writes a line to the audit log, unless the operator has signed the request. If `path` is
-    /// given, it is logged instead of the request's own path.
+    /// Writes the request's user, action, path and `result` to the audit log. `path`, if given,
+    /// replaces the request's own path, and `source` is the source of a copy. Requests that use the
+    /// cluster operator's credentials are not logged.
     pub(crate) fn audit(&self, path: Option<&str>, source: Option<&str>, result: &str) {
         let state = lock(&self.0);
         if state.user.is_none() || state.audited_action_and_path.is_some() {
@@ -126,15 +128,18 @@ impl RequestContext {
         }
     }
 
-    /// Records that the request's body, if any, is XML, so that a large body is parsed only while
-    /// holding the semaphore `permit`.
+    /// Marks the request's body, if any, as XML. `permit` is the user's semaphore, which lets the
+    /// gateway parse only one large XML body of that user at a time.
     pub(crate) fn set_xml_parse_semaphore(&self, permit: Arc<Semaphore>) {
         lock(&self.0).xml_parse_permits = Some(permit);
     }
 
-    /// Drives `work`, the request's future in the S3 library s3s. s3s parses a whole XML body in
-    /// one poll, which blocks the thread. So a user's requests with large XML bodies are polled one
-    /// at a time, while another thread takes over the runtime's other tasks.
+    /// Runs `work`, the future in which the S3 library s3s handles the request, and keeps XML
+    /// parsing from stalling other requests.
+    ///
+    /// s3s parses a whole XML body in one poll, which blocks the thread. So for a large XML body,
+    /// each poll first takes the user's semaphore, which has one permit. The poll then runs in
+    /// `block_in_place`, so that tokio moves its other tasks to another thread.
     async fn run_with_xml_parse_limit<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = std::pin::pin!(work);
         loop {
@@ -166,8 +171,9 @@ impl RequestContext {
     /// no longer buffers them.
     pub(crate) fn release_buffered_bytes(&self, bytes: usize) {
         let mut state = lock(&self.0);
-        // Subtract 1 KiB more for the framing of an `aws-chunked` chunk, which was counted on
-        // arrival but never reaches the handler.
+        // Subtract an extra 1,024 bytes for the header of an `aws-chunked` chunk. The header was
+        // added to `buffered_bytes` when it arrived, but s3s strips it, so it is never part of
+        // `bytes`.
         state.buffered_bytes = state.buffered_bytes.saturating_sub(bytes + 1_024);
         state.try_resize_buffer_reservation();
     }
@@ -205,8 +211,9 @@ struct LimitedBody {
     context: RequestContext,
     idle_timer: Pin<Box<Sleep>>,
     is_idle_timer_running: bool,
-    /// Completes when the caller's token loses a right that the request needs. The handler can't
-    /// detect that itself while the S3 library s3s is still collecting a chunk.
+    /// Completes when the caller's token loses a right that the request needs. The body must watch
+    /// for this itself: the S3 operation's code, which normally rechecks rights, doesn't run while
+    /// the library s3s waits for the rest of an `aws-chunked` chunk.
     access_revocation_future: Mutex<Fuse<BoxFuture<'static, S3Error>>>,
     /// Whether the client has sent `Expect: 100-continue`, and has not yet been told to send the
     /// body.
@@ -275,7 +282,8 @@ impl Future for RunToCompletion {
     type Output = Result<HttpResponse, HttpError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        // Take the future out while it is polled, so that `drop` doesn't spawn it after a panic.
+        // Take the future out of `self` while it is polled. This type's `Drop` spawns any future
+        // that is still in `self`, and must not spawn a future that has panicked.
         let Some(mut work) = self.0.take() else { return Poll::Pending };
         let polled = work.as_mut().poll(cx);
         self.0 = polled.is_pending().then_some(work);
@@ -325,9 +333,9 @@ impl HttpFrontend {
         Arc::new(Self { gateway, service: builder.build(), next_request_id })
     }
 
-    /// Returns the HTTP request handler for one of the gateway's ports. `may_forward` is true for
-    /// the port of S3 clients, whose requests may be forwarded to another gateway. It is false for
-    /// the port on which other gateways connect.
+    /// Returns the HTTP request handler for one of the gateway's ports. `can_forward_to_peer` is
+    /// true for the port of S3 clients, whose requests may be forwarded to another gateway. It is
+    /// false for the port on which other gateways connect.
     pub(crate) fn request_handler(self: &Arc<Self>, can_forward_to_peer: bool) -> RequestHandler {
         let front = Arc::clone(self);
         Box::new(move |request| {

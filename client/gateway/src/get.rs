@@ -142,8 +142,8 @@ impl S3RequestHandler {
             let object = self.lookup_object(&path, true).await?;
             let (range, headers) =
                 select_range_and_reply_headers(&object, &input.key, &read_request)?;
-            // Read the first piece before sending the status, so that a failure can still be an
-            // error reply.
+            // Read the object's first bytes before sending the HTTP status, so that a failed read
+            // can still become an error reply.
             let mut pieces = self.stream_object_range(&object, range.clone());
             match pieces.next().await.transpose() {
                 // Another program has replaced the object in the S3 bucket. Look the object up

@@ -92,8 +92,8 @@ pub(crate) fn headers_to_store(request: &HeaderMap) -> S3Result<S3ObjectHeaders>
 }
 
 /// Builds the metadata to store with a new object: etag, headers, checksum, and the list of parts.
-/// If the extended attribute has too little space, the parts' checksums are left out first, and
-/// then the parts' sizes.
+/// The headers, checksum and list share one extended attribute of the file, which has a size limit.
+/// If they don't fit, the parts' checksums are left out first, and then the parts' sizes.
 pub(crate) fn build_object_metadata(
     mut headers: S3ObjectHeaders,
     etag: Etag,
@@ -112,8 +112,9 @@ pub(crate) fn build_object_metadata(
     {
         let mut more = headers.clone();
         more.0.insert(name.to_owned(), text);
-        // The list of parts may fill only half of the space: the rest stays for extended attributes
-        // that a mount may set.
+        // A file's extended attributes have a common size limit. Store the list of parts only if
+        // the headers then use at most half of that limit, to leave room for attributes that
+        // programs set through a mount.
         let bytes_max = XATTRS_TEXT_BYTES_MAX / if name == PARTS_HEADER { 2 } else { 1 };
         if stored_size_bytes(&more, etag) <= bytes_max {
             headers = more;
@@ -165,8 +166,9 @@ pub(crate) fn to_reply_headers(headers: &S3ObjectHeaders, key: &str) -> HeaderMa
     reply
 }
 
-/// A cache of the headers of recently read files, because the client library doesn't cache extended
-/// attributes. The key includes the ctime, which each change of an attribute raises.
+/// A cache of the HTTP headers of recently read objects. The headers are stored in an extended
+/// attribute, and the client library doesn't cache extended attributes. Changing an extended
+/// attribute raises the file's ctime, so a cache key with the ctime never finds outdated headers.
 #[derive(Default)]
 pub(crate) struct ObjectHeaderCache(
     Mutex<HashMap<(InodeId, UnixNanos, Etag), Arc<S3ObjectHeaders>>>,

@@ -36,8 +36,9 @@ pub(crate) trait FolderReader {
         limit: usize,
     ) -> impl Future<Output = S3Result<EntriesAndNextCursor>> + Send;
 
-    /// Returns the attributes of the folder `dir` if it has a marker (an empty object `folder/`).
-    /// Call this only after `entries` for the same folder, which may discover the marker.
+    /// Returns the attributes of the folder `dir` if it has a directory marker object (the empty
+    /// object `folder/`). Call this only after `list_entries` for the same folder, which may
+    /// discover the marker object.
     fn dir_marker_attr(&self, dir: &Attr) -> impl Future<Output = S3Result<Option<Attr>>> + Send;
 }
 
@@ -87,13 +88,14 @@ struct FolderCursor {
     /// The name after which the folder's next batch of entries is fetched. `None`: all entries were
     /// fetched.
     next_fetch_after_name: Option<Vec<u8>>,
-    /// Subfolders that were seen but not yet entered, because their keys (`name/…`) sort after
-    /// later names. Each name has a trailing slash. The last element sorts first.
+    /// Subfolders that were seen, but must be listed later to keep S3's key order. For example, the
+    /// folder `a` is seen before the file `a-b`, but the keys `a/…` sort after `a-b`. Each name
+    /// here has a trailing slash. The last element is the next to list.
     deferred_subfolders: Vec<(String, Attr)>,
 }
 
-/// Returns a byte string that sorts just before `name`: after every name that is smaller than
-/// `name`.
+/// Returns the position after which a directory listing must start in order to include `name`. The
+/// returned bytes sort before `name`, and no other valid name sorts between the two.
 fn name_just_before(name: &[u8]) -> Vec<u8> {
     match name.split_last() {
         Some((0, rest)) => rest.to_vec(),
@@ -135,8 +137,8 @@ impl<F: FolderReader + Sync> PageBuilder<'_, F> {
 
     fn entries_to_fetch(&self) -> usize {
         // Request two entries more than the page has space for. The first extra entry shows whether
-        // this page is the last. The second shows whether a folder must be deferred behind a later
-        // name.
+        // this page is the last. The second shows whether a folder, such as `a`, is followed by a
+        // name that S3 lists before the folder's keys, such as `a-b`.
         (self.query.max_keys + 2 - self.page.objects.len() - self.page.common_prefixes.len())
             .min(ENTRIES_PER_FETCH_MAX)
     }
@@ -157,9 +159,10 @@ impl<F: FolderReader + Sync> PageBuilder<'_, F> {
         let from = within.unwrap_or_default().max(name_prefix);
         let first = from.split(|byte| *byte == b'/').next().unwrap_or_default();
         let mut deferred_subfolders = Vec::new();
-        // Find the folders that an earlier page saw but didn't list yet: a folder `a` if this page
-        // starts at `a-b`. Each candidate costs a query, and the client chooses the length of
-        // `start_after`, so only candidates up to the maximum length of a name are tried.
+        // A page that starts at `a-b` must still list the folder `a`, because the keys `a/…` sort
+        // after `a-b`. So look up each prefix of the start name that could be such a folder. Each
+        // lookup costs a query, and the client chooses the length of `start_after`, so try only
+        // prefixes up to the maximum length of a name.
         let ends = name_prefix.len().max(1)..first.len().min(NAME_BYTES_MAX + 1);
         for end in ends.filter(|end| first[*end] < b'/') {
             let (found, _) = self
@@ -234,9 +237,11 @@ impl<F: FolderReader + Sync> PageBuilder<'_, F> {
     }
 }
 
-/// Lists one page of the keys below the folder `dir`, whose own key is `key`. The part of the
-/// query's prefix beyond `key` must have no slash. `is_bucket` says that `dir` is the bucket's top
-/// folder, which is not listed as an object itself.
+/// Lists one page of the objects below the folder `dir`.
+///
+/// `key` is the folder's path as an S3 key prefix, such as `a/b/`. If `query.prefix` is longer than
+/// `key`, the rest must contain no slash. `is_bucket` says that `dir` is the bucket's top folder,
+/// which is not listed as an object itself.
 pub(crate) async fn list_page(
     folders: &(impl FolderReader + Sync),
     key: String,

@@ -63,7 +63,7 @@ impl OptionalUrlEncoder {
     }
 }
 
-/// Makes a [`ListQuery`] from the input of any of the three requests that list objects.
+/// Makes a [`ListQuery`] from the input of ListObjects, ListObjectsV2 or ListObjectVersions.
 macro_rules! query {
     ($input:expr) => {
         Query {
@@ -100,8 +100,10 @@ impl FolderReader for CallerBucketReader<'_> {
         if !dir.is_dir_without_s3_marker {
             return Ok(Some(dir.clone()));
         }
-        // Fetch the folder's attributes again: the cluster's first listing of this folder in the S3
-        // bucket may have just found a marker (an empty object `folder/`).
+        // `dir` says that the folder has no directory marker object (the empty object `folder/`),
+        // but `dir` may be outdated. Reading the folder's entries may just have made the cluster
+        // list the folder in S3 for the first time, and find a marker object. So fetch the
+        // attributes again.
         match tree.getattr(dir.inode).await {
             Err(e) if is_not_found(&e) => Ok(None),
             dir => {

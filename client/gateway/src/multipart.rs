@@ -42,9 +42,12 @@ fn parse_copy_source_range(text: Option<&str>, size: u64) -> S3Result<std::ops::
 }
 
 impl Upload {
-    /// Runs `write`, a write to one of the upload's files, unless the upload is being completed or
-    /// aborted. A failure marks the whole upload as broken, because the client library reports a
-    /// failed write to only one caller, who may be writing another part.
+    /// Runs `write`, a write to one of the multipart upload's files, unless the upload is being
+    /// completed or aborted.
+    ///
+    /// A failure marks the whole upload as broken, because the lost bytes may belong to any part.
+    /// Parts share a file, and the client library reports a failed buffered write only once,
+    /// possibly to the writer of another part.
     async fn run_write_if_upload_is_open(
         &self,
         write: impl Future<Output = ebb_client::Result<()>>,
@@ -59,9 +62,12 @@ impl Upload {
         })
     }
 
-    /// Returns the stride: the distance in bytes between the offsets of consecutive parts, normally
-    /// the length of part 1. If part 1 is late, the `length` of this part is used, unless this part
-    /// is so small that it may be the last.
+    /// Returns the stride: the distance in bytes between the file offsets of consecutive parts of
+    /// the multipart upload. Returns `None` if the stride is not known yet.
+    ///
+    /// The stride is normally the length of part 1, so other parts wait briefly for part 1 to
+    /// begin. After that wait, this part's `length` becomes the stride, unless the part is so small
+    /// that it must be the last.
     async fn part_stride_bytes(&self, number: u16, length: u64) -> Option<u64> {
         if number > 1 {
             let mut stride = self.part_stride_bytes.subscribe();
@@ -178,9 +184,9 @@ impl S3RequestHandler {
             false => &upload.in_place_parts_file,
         };
         while let Some((at, piece)) = source.next_offset_and_bytes().await? {
-            // Check the rights outside of `run_write_if_upload_is_open`, where any failure would mark
-            // the upload as broken. After a token expires, the user may continue the upload with a
-            // new token.
+            // Check the rights outside of `run_write_if_upload_is_open`, where any failure would
+            // mark the upload as broken. After a token expires, the user may continue the upload
+            // with a new token.
             self.recheck_rights().await.map_err(from_client_error)?;
             upload
                 .run_write_if_upload_is_open(self.fs.write(

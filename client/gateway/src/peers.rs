@@ -26,8 +26,8 @@ use tokio::net::TcpStream;
 /// Timeout for connecting to another gateway.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const UPLOAD_ID_MAC_CONTEXT: &[u8] = b"ebb-gateway-upload";
-/// The fixed parts of the label of a gateway's session. The first is followed by the gateway's
-/// address for clients, the second by its address for other gateways.
+/// The text before the first address in the label of a gateway's cluster session. The whole label
+/// is `gateway at <address for S3 clients>, for gateways at <address for other gateways>`.
 const SESSION_LABEL_PREFIX: &str = "gateway at ";
 const SESSION_LABEL_PEER_SEPARATOR: &str = ", for gateways at ";
 
@@ -103,7 +103,8 @@ pub(crate) async fn forward_to_upload_owner(
     }
 }
 
-/// Sends a request to another gateway, within the cluster's TLS.
+/// Sends an HTTP request to another gateway. The connection uses TLS, and the other gateway must
+/// present the server key that is derived from the cluster key.
 pub(crate) async fn send_to_peer_gateway<B>(
     key: &ClusterKey,
     peer: SocketAddr,

@@ -31,9 +31,11 @@ pub(crate) struct WritePreconditions {
 }
 
 impl WritePreconditions {
-    /// Checks the preconditions against `found`, the object that currently has the key. Returns
-    /// what the later link operation must still find under that key, so that check and replacement
-    /// are atomic.
+    /// Checks the preconditions against `found`, the object that currently has the key.
+    ///
+    /// The new object gets its name in a later step, and another request may change the key in
+    /// between. So this returns a condition for that step, which makes the step fail unless the key
+    /// is still in the state that was checked here.
     pub(crate) fn check_and_get_replace_condition(
         &self,
         found: Option<&Attr>,
@@ -137,8 +139,9 @@ impl S3RequestHandler {
                 // Another request has changed the object, or removed the parent folder, since the
                 // lookup: try again.
                 Err(ClientError::Fs(FsError::Exists | FsError::NotFound)) => {}
-                // A folder has the object's name. If that folder is empty and has no marker object
-                // (`folder/`), S3 clients can't see it, so remove it and try again.
+                // A folder exists at the path where the object should go. If that folder is empty
+                // and has no directory marker object (`folder/`), S3 clients can't see it. So
+                // remove it, and try again.
                 Err(ClientError::Fs(FsError::IsDirectory)) => {
                     match self
                         .call_within_user_limit(self.fs.delete(
@@ -158,8 +161,8 @@ impl S3RequestHandler {
         Err(too_many_conflicts_error())
     }
 
-    /// Handles the PUT of a folder marker (an empty object `folder/`): creates the folder if
-    /// necessary, and marks it as an object of its own.
+    /// Handles the PUT of a directory marker object: an empty object whose key ends in `/`. Creates
+    /// the folder if necessary. From then on, S3 clients see the folder as an object with that key.
     pub(crate) async fn put_dir_marker(
         &self,
         path: &ObjectPath,
@@ -175,9 +178,10 @@ impl S3RequestHandler {
             if let Some(marker) = found {
                 return Ok(marker);
             }
-            // Create the folders without marker objects, and then set the last folder's mtime,
-            // which gives only that folder a marker. A mkdir would give the parent folder a marker,
-            // too.
+            // Only the last folder of the path may get a directory marker object (`folder/`). A
+            // folder gets a marker object when its attributes change, and a mkdir would change the
+            // parent's, too. So create all folders without marker objects, and then set the last
+            // folder's mtime.
             let dir = self.make_folders(&path.components, path.bucket_root_depth).await?;
             let set = SetAttr { mtime: Some(TimeChange::Now), ..SetAttr::default() };
             let made = self.call_within_user_limit(self.fs.setattr(dir.inode, set)).await;

@@ -1,8 +1,9 @@
-//! Reads an object as a stream of pieces (byte buffers), for a GET and for a copy.
+//! Reads an object as a stream of byte buffers, for a GET or a copy.
 //!
-//! A large piece, and each piece that is read ahead, is charged to the gateway's readahead memory
-//! until it is sent. When that memory is used up, a stream continues with one small piece at a
-//! time. So slow clients can slow others down, but never block them.
+//! The streams share a limited amount of readahead memory. Each read reserves a part of it until
+//! the read's bytes are sent. When the memory is used up, a stream continues with one small read at
+//! a time, which needs no reservation. So a slow S3 client can slow other clients down, but never
+//! block them.
 
 use crate::access::AccessRight;
 use crate::error::{from_client_error, is_not_found, too_many_conflicts_error};
@@ -51,8 +52,8 @@ pub(crate) fn object_size_bytes(attr: &Attr) -> u64 {
 }
 
 impl S3RequestHandler {
-    /// Looks up the object at `path`. If `opens` is set, also opens the object's file, so that the
-    /// content stays readable even if the object is replaced.
+    /// Looks up the object at `path`. If `opens_file` is set, also opens the object's file, so that
+    /// the content stays readable even if the object is replaced.
     pub(crate) async fn lookup_object(
         &self,
         path: &ObjectPath,

@@ -1,6 +1,6 @@
 //! Receives the bytes of a request, or of a copy's source, and verifies their declared length and
-//! checksums (R128). This module buffers nothing: each piece goes into the client library's write
-//! buffer, which is bounded.
+//! checksums (R128). This module buffers nothing: the bytes go straight into the client library's
+//! write buffer, which is bounded.
 
 use crate::error::from_client_error;
 use crate::front::RequestContext;

@@ -28,8 +28,8 @@ use tokio::task::JoinSet;
 /// Maximum number of connections on each of the two ports (for clients, and for other gateways). It
 /// is also the maximum number of requests in progress.
 const CONNECTIONS_MAX: usize = 1_536;
-/// Maximum number of bytes that the S3 library s3s buffers for all requests together, not counting
-/// a small free amount for each request.
+/// Maximum number of bytes that the S3 library s3s buffers for all requests together. The first 128
+/// KiB of each request don't count toward this limit.
 const BUFFERED_BYTES_MAX: usize = 192 << 20;
 /// Maximum number of connections that wait to be accepted (the backlog of `listen`).
 const LISTEN_BACKLOG: u32 = 4_096;

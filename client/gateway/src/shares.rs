@@ -34,7 +34,8 @@ impl FairShareLimit {
         Self { capacity, usage: Arc::default() }
     }
 
-    /// Returns a reservation of zero units for `user`, which can grow later.
+    /// Returns an empty reservation for `user` in this shared limit. The reservation can grow later
+    /// with `try_resize`.
     pub(crate) fn new_empty_reservation(&self, user: &Arc<str>) -> FairShareReservation {
         FairShareReservation { limit: self.clone(), user_name: Arc::clone(user), amount: 0 }
     }

@@ -159,8 +159,9 @@ pub(crate) async fn handle_sts_request(
         Some(OidcIdentity { issuer, subject }) => {
             tracing::info!(target: ebb_rpc::ADMIN_AUDIT_LOG_TARGET, user, action = "login", issuer, subject, result, from);
         }
-        // A login without a valid JWT goes to the ordinary audit log, so that unauthenticated peers
-        // can't push real logins out of the administrators' log.
+        // A login attempt without a valid JWT goes to the audit log of ordinary requests, not to
+        // the administrators' audit log. Otherwise anyone could flood the administrators' log, and
+        // push out the records of authenticated logins.
         None => {
             tracing::info!(target: ebb_rpc::AUDIT_LOG_TARGET, user, action = "login", result, from)
         }
@@ -169,9 +170,10 @@ pub(crate) async fn handle_sts_request(
         Ok((token, end)) => {
             let S3Credentials { access_key_id, secret_access_key } =
                 S3Credentials::from_token(&token);
-            // S3 clients send the AWS session token with each request, so it must contain no
-            // secret. It carries the only part of an Ebbtide token that the two keys lack: the
-            // servers' public key.
+            // An Ebbtide token is returned as the three AWS credentials. The access key id has the
+            // token's claims, and the secret access key has its secret. The AWS session token has
+            // the remaining part, the servers' public key. S3 clients send the session token with
+            // each request, so it must contain no secret.
             let (session, user) = (hex::encode(token.server_public_key()), &token.claims().user);
             let text = format!(
                 "<AssumeRoleWithWebIdentityResponse xmlns=\"https://sts.amazonaws.com/doc/2011-06-15/\">\

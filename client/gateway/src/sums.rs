@@ -60,8 +60,9 @@ impl ChecksumAlgorithm {
         Ok(found)
     }
 
-    /// The CRC algorithm, and its length in bytes; `None` for SHA. Only CRCs of parts can be
-    /// combined into the checksum of the whole object.
+    /// Returns the CRC variant and its width in bytes, or `None` if this algorithm is a SHA. The
+    /// difference matters for multipart uploads: the parts' CRCs can be combined into the CRC of
+    /// the whole object, but SHA hashes can't.
     pub(crate) fn crc_and_width_bytes(self) -> Option<(CrcAlgorithm, usize)> {
         match self {
             Self::Crc32 => Some((CrcAlgorithm::Crc32IsoHdlc, 4)),
@@ -178,8 +179,9 @@ macro_rules! field {
     };
 }
 
-/// Returns `$value`, a reply type of the S3 library s3s, with the matching `checksum_*` field set
-/// to `$sum`, if `$sum` is `Some`.
+/// Adds a checksum to an S3 reply, and returns the reply. `$value` is a reply struct of the S3
+/// library s3s, which has one `checksum_*` field for each algorithm. `$sum` is the optional
+/// checksum, and its algorithm selects the field.
 macro_rules! with_checksum {
     ($value:expr, $sum:expr) => {{
         let mut value = $value;

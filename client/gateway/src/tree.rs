@@ -20,8 +20,9 @@ use std::time::Duration;
 /// Maximum number of attempts of an operation that can conflict with concurrent requests.
 pub(crate) const CONFLICT_ATTEMPTS_MAX: u32 = 32;
 
-/// Sleeps before each attempt but the first, because the change that caused the conflict may not
-/// have reached this gateway's metadata cache yet.
+/// Sleeps before an operation is retried after a conflict with a concurrent request on the same
+/// path. The pause gives the other request's change time to reach this gateway's metadata cache.
+/// Attempt 0 doesn't sleep.
 pub(crate) async fn pause_before_retry(attempt: u32) {
     if attempt > 0 {
         tokio::time::sleep(Duration::from_millis(attempt.into())).await;
@@ -60,9 +61,10 @@ impl Drop for OpenFile {
 
 /// The result of resolving a path's folders, as far as they exist.
 pub(crate) struct ResolvedFolders {
-    /// The deepest folder that exists.
+    /// The deepest folder on the requested path that exists. This is the root directory if no
+    /// component of the path exists.
     pub(crate) deepest_existing_dir: Attr,
-    /// The inodes of the ancestors of `dir`, beginning with the root directory.
+    /// The inodes of the ancestors of `deepest_existing_dir`, beginning with the root directory.
     pub(crate) ancestor_inodes: Vec<InodeId>,
     /// Whether resolution stopped at a path component that exists, but is not a folder.
     pub(crate) is_blocked_by_file: bool,
@@ -75,7 +77,8 @@ pub(crate) struct S3RequestHandler {
     pub(crate) gateway: Arc<Gateway>,
     pub(crate) fs: FileSystem,
     pub(crate) caller: Caller,
-    /// Keeps the request counted against its user's limits for as long as its work goes on.
+    /// The request's context, which holds the request's reservations in the per-user limits. So the
+    /// request counts against these limits for as long as any clone of this handler exists.
     pub(crate) context: RequestContext,
 }
 
@@ -116,9 +119,12 @@ impl S3RequestHandler {
         self.fs.write(file.handle, at, piece).await
     }
 
-    /// Resolves the folders of the path `names` from the root directory, as far as they exist. The
-    /// caller needs `right` at that path, and in the deepest folder that exists. Fails with
-    /// `NoSuchBucket` unless the first `bucket_root_depth` components exist.
+    /// Looks up the folders of the path `names`, starting at the root directory, until a folder is
+    /// missing.
+    ///
+    /// Fails unless the request's caller has `right` both for the full path and for the deepest
+    /// folder that exists. Fails with `NoSuchBucket` unless the first `bucket_depth` components,
+    /// which stand for the bucket, exist.
     pub(crate) async fn resolve_folders(
         &self,
         names: &[String],
@@ -225,8 +231,8 @@ impl S3RequestHandler {
             {
                 return;
             }
-            // Check that the folder is empty before trying to delete it. A failed delete would cost
-            // a Raft log entry for each DELETE but the folder's last.
+            // Check with a read that the folder is empty, before trying to delete it. Even a failed
+            // delete costs a Raft log entry, and most S3 DELETEs leave other objects in the folder.
             let first = self.call_within_user_limit(self.fs.read_names(inode, b"", 1)).await;
             let name = dirs[ancestor_inodes.len()].as_bytes();
             if !first.is_ok_and(|(entries, _)| entries.is_empty())

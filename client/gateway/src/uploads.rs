@@ -1,9 +1,12 @@
 //! The table of this gateway's multipart uploads, and the file offsets of their parts (R129).
 //!
-//! An upload has one main tmpfile (a file without a name), in which part n begins at n − 1 times
-//! the length of the first part. A part that is too long for its slot, or whose part number was
-//! uploaded before, is appended to a second tmpfile, the *overflow file*. So no two requests write
-//! the same bytes.
+//! An upload stores its parts in up to two unnamed temporary files, so that no two requests write
+//! the same bytes:
+//!
+//! - The *in-place file* has part n at n − 1 times the length of the first part. That is normally
+//!   the part's offset in the finished object.
+//! - The *overflow file* gets each part that is too long for its place in the in-place file, or
+//!   whose part number was uploaded before. These parts are appended.
 
 use crate::access::Caller;
 use crate::keys::ObjectPath;
@@ -31,12 +34,14 @@ const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 /// Maximum number of completed uploads whose results are remembered, so that a retried
 /// CompleteMultipartUpload gets the same reply.
 const REMEMBERED_COMPLETED_UPLOADS_MAX: usize = 4_096;
-/// Parts in an upload's overflow file begin at multiples of this number of bytes, so that no two
-/// parts share a block.
+/// The alignment in bytes of the parts in a multipart upload's overflow file, so that no two parts
+/// share a block. The overflow file is a temporary file for the parts that can't be written at
+/// their offset in the object.
 const OVERFLOW_PART_ALIGNMENT_BYTES: u64 = 4_096;
 
-/// The location of an uploaded part: in the upload's main file or overflow file, and at which
-/// offset.
+/// Where a part of a multipart upload is stored: in which of the upload's two temporary files, and
+/// at which offset. The in-place file has parts at their expected offsets in the object. The
+/// overflow file has the parts that were too long for that place, or were sent again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct PartLocation {
     pub(crate) is_in_overflow_file: bool,
@@ -50,23 +55,30 @@ pub(crate) struct UploadedPart {
     pub(crate) uploaded_at: SystemTime,
 }
 
-/// Assigns each part of a multipart upload a byte range, in the upload's main file or in its
-/// overflow file. No I/O.
+/// Assigns each part of a multipart upload a byte range in one of the upload's two temporary files.
+/// A part goes into the in-place file, at its expected offset in the object, if possible. Otherwise
+/// the part is appended to the overflow file. No I/O.
 #[derive(Debug, Default)]
 pub(crate) struct PartAllocator {
-    /// The part numbers that already have a byte range in the main file. A repeated upload of such
-    /// a part goes to the overflow file.
+    /// The numbers of the parts that were already given their expected offset in the object. If a
+    /// client sends such a part again, the new copy goes to a second temporary file, so that two
+    /// requests never write the same bytes.
     in_place_part_numbers: BTreeSet<u16>,
-    /// The end offset of the last byte range that was assigned in the main file.
+    /// The highest end offset assigned so far in the multipart upload's in-place file: the
+    /// temporary file that has parts at their expected offsets in the object.
     pub(crate) in_place_parts_end_offset: u64,
-    /// The offset at which the next part in the overflow file begins.
+    /// The next free offset in the multipart upload's overflow file: the temporary file for the
+    /// parts that can't be written at their offset in the object.
     overflow_parts_end_offset: u64,
 }
 
 impl PartAllocator {
-    /// Assigns a byte range to a part. The part begins at `(number - 1) * stride` in the main file
-    /// if it fits there and that range is unused. Otherwise the part is appended to the overflow
-    /// file.
+    /// Chooses where to store part `number` of a multipart upload. `stride` is the expected size of
+    /// each part in bytes, if it is known.
+    ///
+    /// The part goes to the offset `(number - 1) * stride` of the upload's first temporary file, if
+    /// it fits there and that range is unused. Otherwise the part is appended to a second temporary
+    /// file, the overflow file.
     pub(crate) fn allocate_location(
         &mut self,
         number: u16,
@@ -124,8 +136,8 @@ pub(crate) struct Upload {
     pub(crate) initiated_at: SystemTime,
     pub(crate) in_place_parts_file: Arc<OpenFile>,
     pub(crate) overflow_parts_file: OnceCell<Arc<OpenFile>>,
-    /// The distance in bytes between the offsets of consecutive parts in `in_place_parts_file`. `None` until a
-    /// part's length has determined it.
+    /// The distance in bytes between the offsets of consecutive parts in `in_place_parts_file`.
+    /// `None` until a part's length has determined it.
     pub(crate) part_stride_bytes: watch::Sender<Option<u64>>,
     /// Whether parts may still be written. Each write holds a read lock.
     pub(crate) is_open: RwLock<bool>,
@@ -203,8 +215,9 @@ impl Uploads {
         Ok(Arc::clone(&entry.upload))
     }
 
-    /// Counts an attempt to write a part against the limit on parts. Fails with `SlowDown` if the
-    /// limit is reached.
+    /// Counts one more part of the multipart upload `id` against the gateway's limit on the parts
+    /// of all unfinished uploads. A part that is sent again counts again. Fails with `SlowDown` if
+    /// the limit is reached.
     pub(crate) fn reserve_part_slot(&self, id: &str) -> S3Result<()> {
         let mut table = lock(&self.table);
         let entry = table.open_uploads.get_mut(id).ok_or_else(no_such_upload)?;

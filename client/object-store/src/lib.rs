@@ -86,8 +86,9 @@ impl EbbtideStore {
         match call().await {
             Err(e) if matches!(e.kind(), ErrorKind::IsDirectory | ErrorKind::AlreadyExists) => {
                 let was_cleared = self.try_remove_empty_dir_tree(location).await?;
-                // After `IsDirectory` the call is repeated even if nothing was removed here,
-                // because another put may have removed the directory meanwhile.
+                // Retry if the directory that blocked the path is gone now. After `IsDirectory`,
+                // retry even if `was_cleared` is false, because a concurrent put may have removed
+                // the directory meanwhile.
                 if was_cleared || e.kind() == ErrorKind::IsDirectory {
                     call().await
                 } else {
@@ -106,8 +107,9 @@ impl EbbtideStore {
             let mut below = std::pin::pin!(self.client.walk(location.as_ref()));
             while let Some(meta) = below.try_next().await? {
                 if meta.kind != Kind::Directory {
-                    // The tree has a file, so it stays. Only the top directory's removal is tried,
-                    // which fails with the right error.
+                    // The directory tree contains a file, so no directory may be removed. Keep only
+                    // the top directory in the list: the attempt to delete it then fails with
+                    // "directory not empty", which is the error that the caller should get.
                     dirs.truncate(1);
                     break;
                 }
@@ -140,8 +142,8 @@ impl EbbtideStore {
     }
 }
 
-/// Converts the error of a put, like [`error_mapper`]. But a file or directory that blocks the object's
-/// path gives `Error::Generic`, not `Error::NotFound`.
+/// Converts the error of a put, like [`error_mapper`]. But a file or directory that blocks the
+/// object's path gives `Error::Generic`, not `Error::NotFound`.
 fn put_error_mapper(location: &Path) -> impl Fn(ebbtide::Error) -> Error + '_ {
     move |e| match e.kind() {
         ErrorKind::IsDirectory | ErrorKind::NotDirectory => {

@@ -104,7 +104,7 @@ impl IntoPythonResult for Box<dyn IntoPythonResult> {
 enum CallState {
     Running(BoxFuture<'static, Result<Box<dyn IntoPythonResult>>>),
     Done(Result<Box<dyn IntoPythonResult>>),
-    /// The call was cancelled, or its result was taken.
+    /// The call was cancelled, or `Call::result` has already passed its result to Python.
     Empty,
 }
 
@@ -226,8 +226,9 @@ impl Call {
         }
     }
 
-    /// Starts the call on the tokio runtime. When the call ends, `number` is added to `notifier`,
-    /// whose descriptor becomes readable.
+    /// Starts the call on the tokio runtime, for an asyncio event loop. `number` is an id that
+    /// Python has chosen for this call. When the call ends, the id is queued in `notifier`, and the
+    /// notifier's descriptor becomes readable.
     fn start(&self, py: Python<'_>, notifier: &Notifier, number: u64) -> PyResult<()> {
         park_thread_if_terminating(py);
         let (state, notifier) =
@@ -328,7 +329,8 @@ impl Notifier {
         Ok(self.completion_queue()?.event_fd.as_raw_fd())
     }
 
-    /// The numbers of the calls that have ended since the last `take`.
+    /// Returns the ids of the calls that have ended since the last `take`. Each id is the `number`
+    /// that Python passed to `Call::start`.
     fn take(&self) -> PyResult<Vec<u64>> {
         let notifier = self.completion_queue()?;
         // Resets the eventfd. EAGAIN is harmless: no call has signalled since the last `take`.

@@ -29,7 +29,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The addresses of a cluster's metadata servers, and the credential for the cluster. Mirrors the
-/// Python class `ClusterAddressesAndSecret` in `_types.py`.
+/// Python class `ClusterAccess` in `_types.py`.
 #[derive(FromPyObject)]
 struct ClusterAddressesAndSecret {
     servers: String,
@@ -56,8 +56,9 @@ struct JobResourceHints {
     peak_bytes_per_s: u64,
 }
 
-/// Finds the cluster and the secret, and returns the fields of [`ClusterAddressesAndSecret`]. The environment
-/// supplies the arguments that are `None`.
+/// Determines the addresses of the cluster's metadata servers, and the cluster key or token to
+/// authenticate with. Arguments that are `None` are taken from the environment, such as
+/// `EBB_CLUSTER` and `EBB_DIR`. Returns the fields of [`ClusterAddressesAndSecret`] as a tuple.
 #[pyfunction]
 pub(crate) fn find(
     cluster: Option<String>,
@@ -107,14 +108,15 @@ impl Session {
         self.client.get_or_try_init(connect).await.cloned()
     }
 
-    /// Makes all puts durable, and ends the session. The work runs in one task of the runtime, for
-    /// which all callers wait. It can't run on the first caller's thread, because SIGTERM may park
-    /// that thread for good.
+    /// Makes all puts durable, and ends the session with the cluster. The work runs in one tokio
+    /// task, and all callers wait for that task. The work can't run on a caller's Python thread,
+    /// because after SIGTERM this module blocks such threads until the process exits.
     pub(crate) async fn close(self: &Arc<Self>) -> Result<()> {
         let session = Arc::clone(self);
         let close = async move {
-            // Wait for a connect that another thread has begun. The initializer fails on purpose,
-            // so that a session that never connected doesn't connect now.
+            // Get the client, and wait if another thread is still connecting it. `get_or_try_init`
+            // does this waiting. The closure always fails, so that a session that never connected
+            // doesn't connect just to be closed.
             let connected = session.client.get_or_try_init(async || Err(()));
             let Ok(Ok(client)) = tokio::time::timeout(CLOSE_TIMEOUT, connected).await else {
                 return Ok(());
@@ -246,7 +248,8 @@ impl Connection {
         self.new_call_with_client(py, async |_| Ok(()))
     }
 
-    /// Returns a call that closes the session, or `None` if this process has had no session.
+    /// Returns a `Call`, an operation that Python can wait for, which closes the session with the
+    /// cluster. Returns `None` if this process has had no session.
     fn close(&self, py: Python<'_>) -> PyResult<Option<Call>> {
         let session = lock(&self.session).as_ref().and_then(ProcessLocal::get).cloned();
         let Some(session) = session else { return Ok(None) };
@@ -275,7 +278,8 @@ impl Connection {
         Ok(call?.with_borrowed_buffers(buffers, transferred))
     }
 
-    /// Returns a call that writes several files, and then makes them all durable with one sync.
+    /// Returns a `Call`, an operation that Python can wait for, which writes several files and then
+    /// makes them all durable with one sync.
     fn put_many(&self, py: Python<'_>, files: Vec<(String, PyBuffer<u8>)>) -> PyResult<Call> {
         let (mut buffers, transferred) = (BorrowedPythonBuffers::default(), ByteCounter::default());
         let files =
@@ -310,8 +314,8 @@ impl Connection {
         self.new_call_with_client(py, async move |client| get(&client, &path, span, process).await)
     }
 
-    /// Returns a call that reads several byte ranges. The call's result is a list with a `bytes` or
-    /// an exception object for each range.
+    /// Returns a `Call`, an operation that Python can wait for, which reads several byte ranges.
+    /// Its result is a list with a `bytes` or an exception object for each range.
     fn get_many(
         &self,
         py: Python<'_>,
@@ -419,7 +423,9 @@ impl Connection {
         })
     }
 
-    /// Returns a call that begins a job. The call's result is the path of the job's directory.
+    /// Returns a `Call`, an operation that Python can wait for, which begins a job. A job is a
+    /// directory of temporary files that is removed when its program ends. The result is the path
+    /// of that directory.
     fn begin_job(&self, py: Python<'_>, label: String, hints: JobResourceHints) -> PyResult<Call> {
         let JobResourceHints { latency_sensitive, concurrency, capacity_bytes, peak_bytes_per_s } =
             hints;

@@ -138,8 +138,9 @@ pub(crate) fn park_thread_if_terminating(py: Python<'_>) {
     }
 }
 
-/// Returns a call that closes all sessions of this process, or `None` if the process has had no
-/// session. A client that is used afterwards connects again.
+/// Returns a `Call`, an operation that Python can wait for, which closes all cluster sessions of
+/// this process. Returns `None` if the process has had no session. A client that is used afterwards
+/// connects again.
 #[pyfunction]
 pub(crate) fn disconnect_all() -> Option<Call> {
     let process = lock(&MODULE_STATE).process()?;

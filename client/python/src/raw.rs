@@ -11,9 +11,11 @@ use std::any::Any;
 use std::os::fd::{IntoRawFd, OwnedFd};
 use std::sync::atomic::{AtomicI32, AtomicU32, Ordering::SeqCst};
 
-/// Keeps alive the Python objects whose memory a call uses. Each [`PythonInputBuffer`] and
-/// [`PythonOutputBuffer`] of these objects may go only into the future of the call that owns this
-/// value. The call drops its future first, so no pointer outlives its memory.
+/// Keeps Python objects alive while an asynchronous `Call` accesses their memory through raw
+/// pointers ([`PythonInputBuffer`] and [`PythonOutputBuffer`]).
+///
+/// Only the future of the `Call` that owns this value may hold these pointers. A `Call` drops its
+/// future before it drops this value, so no pointer outlives its memory.
 #[derive(Default)]
 pub(crate) struct BorrowedPythonBuffers(Vec<Box<dyn Any + Send + Sync>>);
 
@@ -62,8 +64,8 @@ impl BorrowedPythonBuffers {
     }
 
     /// Allocates an uninitialised Python `bytes` of `len` bytes, and returns it with a
-    /// [`PythonOutputBuffer`] that fills it. Python code may be given only the part that the sink
-    /// has filled.
+    /// [`PythonOutputBuffer`] for writing into it. Python code must only ever see the part that has
+    /// been written.
     pub(crate) fn allocate_output_bytes(
         &mut self,
         py: Python<'_>,
@@ -90,8 +92,9 @@ impl BorrowedPythonBuffers {
     }
 }
 
-/// Returns the first `filled_bytes` bytes of an object from [`BorrowedPythonBuffers::allocate_output_bytes`]: the object
-/// itself if it is completely filled, and else a copy.
+/// Returns the first `filled_bytes` bytes of an object from
+/// [`BorrowedPythonBuffers::allocate_output_bytes`]: the object itself if it is completely filled,
+/// and else a copy.
 pub(crate) fn truncate_py_bytes(
     bytes: Bound<'_, PyBytes>,
     filled_bytes: usize,
@@ -99,7 +102,8 @@ pub(crate) fn truncate_py_bytes(
     if bytes.len().is_ok_and(|len| len == filled_bytes) {
         return bytes;
     }
-    // SAFETY: a sink has written these bytes, and `bytes` lives until the copy is made.
+    // SAFETY: a `PythonOutputBuffer` has initialised the first `filled_bytes` bytes, and `bytes`
+    // lives until the copy is made.
     let part = unsafe {
         std::slice::from_raw_parts(pyo3::ffi::PyBytes_AsString(bytes.as_ptr()).cast(), filled_bytes)
     };
@@ -130,8 +134,8 @@ impl PythonOutputBuffer {
     pub(crate) fn push(&mut self, piece: &[u8]) {
         let len = piece.len().min(self.capacity - self.filled_bytes);
         if len > 0 {
-            // SAFETY: the range is inside the sink's memory. `piece` is owned by Rust, not by
-            // Python, so the two don't overlap.
+            // SAFETY: the target range is inside this buffer's memory. `piece` is owned by Rust,
+            // not by Python, so the two don't overlap.
             unsafe {
                 self.start.add(self.filled_bytes).copy_from_nonoverlapping(piece.as_ptr(), len)
             };
@@ -162,8 +166,8 @@ pub(crate) fn track_pid_across_forks() -> std::io::Result<()> {
     }
 }
 
-/// The id of the process that installed the SIGTERM handler. `SIGTERM_PIPE_FD` is the descriptor
-/// through which the handler wakes that process's SIGTERM thread.
+/// The id of the process that installed the SIGTERM handler. A forked child inherits the handler,
+/// and recognises by this id that the handler isn't its own.
 static SIGTERM_HANDLER_PID: AtomicU32 = AtomicU32::new(0);
 static SIGTERM_PIPE_FD: AtomicI32 = AtomicI32::new(-1);
 /// The id of the process that has received SIGTERM, or 0. A forked child inherits the value, but
@@ -187,12 +191,15 @@ pub(crate) fn raise_default_sigterm() {
 
 extern "C" fn on_sigterm(_: libc::c_int) {
     let pid = std::process::id();
-    // A forked child inherits the handler, but not the thread, so it ends at once. A second signal
-    // also ends the process at once.
+    // Normally the thread `ebb-sigterm` closes the cluster sessions before the process ends. A
+    // forked child inherits this handler but not that thread, so the child ends at once. A second
+    // SIGTERM also ends the process at once.
     if SIGTERM_HANDLER_PID.load(SeqCst) != pid || TERMINATING_PID.swap(pid, SeqCst) == pid {
         return raise_default_sigterm();
     }
-    // The handler must return: its thread may hold a lock that the end of a session needs.
+    // Only wake the thread that closes the cluster sessions, and don't wait for it. The thread that
+    // this signal has interrupted may hold a lock that the closing needs.
+    //
     // SAFETY: `write` is async-signal-safe, and the byte is a constant.
     unsafe { libc::write(SIGTERM_PIPE_FD.load(SeqCst), b"!".as_ptr().cast(), 1) };
 }

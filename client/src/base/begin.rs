@@ -1,8 +1,9 @@
-//! Work that starts on the calling thread, and continues as a task of the runtime.
+//! Runs a future's first poll on the calling thread, and spawns the future as a tokio task only
+//! when it is woken.
 //!
-//! A FUSE thread is not a worker of the runtime. If that thread spawned a task for each request, a
-//! worker would wake up only to wait for a reply. So the work is parked until its first wake. The
-//! wake comes from the worker that has read the reply, and the work continues on that worker.
+//! The threads that read FUSE requests are not tokio workers. If they spawned a task for each
+//! request, a worker would wake up only to wait for a server's reply. Here the future is spawned by
+//! the worker that has read the reply, and continues on that worker.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -13,18 +14,21 @@ use tokio::runtime::Handle;
 type BoxedTaskFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 enum InlinePollState {
-    /// The calling thread is polling the work.
+    /// The thread that called `poll_inline_then_spawn` is polling the future for the first time.
     Polling,
-    /// The work's waker was called while the calling thread was still polling the work.
+    /// The future's waker was called during the first poll. If that poll returns `Pending`, the
+    /// future must be spawned at once.
     WokenDuringPoll,
-    /// The work has returned `Pending`, and is stored here until its waker is called.
+    /// The future's first poll has returned `Pending`. The future is stored here until its waker is
+    /// called.
     Parked(BoxedTaskFuture),
-    /// The work has finished, or was spawned as a task of the runtime, which has its own wakers.
+    /// The future has finished, or was spawned as a tokio task. Further calls of the first poll's
+    /// waker do nothing.
     DoneOrSpawned,
 }
 
-/// The waker that [`poll_inline_then_spawn`] uses for the first poll of the work. The waker owns the work while the
-/// work is parked.
+/// The waker for the first poll of a future in [`poll_inline_then_spawn`]. If that poll returns
+/// `Pending`, this waker stores the future, and spawns it as a tokio task when woken.
 struct SpawnOnWake {
     runtime: Handle,
     state: Mutex<InlinePollState>,
@@ -57,15 +61,15 @@ impl Wake for SpawnOnWake {
             }
         });
         if let InlinePollState::Parked(work) = was {
-            // The runtime polls the new task at once, which registers the task's own waker in place
-            // of this waker.
+            // tokio polls a new task at once, and the future then registers the task's waker. So
+            // `SpawnOnWake` needn't forward any later wake-ups.
             self.runtime.spawn(work);
         }
     }
 }
 
-/// Polls `work` on this thread. If it has to wait, it continues as a task of the runtime after its
-/// first wake.
+/// Polls the future `work` once on this thread. If the future isn't finished then, it is spawned as
+/// a tokio task as soon as its waker is called.
 pub fn poll_inline_then_spawn(runtime: &Handle, work: impl Future<Output = ()> + Send + 'static) {
     let _entered = runtime.enter();
     let mut work: BoxedTaskFuture = Box::pin(work);

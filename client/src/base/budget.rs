@@ -1,5 +1,5 @@
-//! A limit on the bytes that buffers hold in memory (I9). Tasks that wait for space are woken when
-//! bytes are given back.
+//! A limit on the bytes that the client's buffers hold in memory. Tasks that wait for space are
+//! woken when bytes are released. This keeps the client's memory use bounded (invariant I9).
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::sync::Notify;

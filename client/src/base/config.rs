@@ -1,4 +1,5 @@
-//! Limits and timeouts of a client (I9).
+//! The limits and timeouts of a client. Every buffer and cache has a limit, so that memory use
+//! stays bounded (invariant I9).
 
 use std::time::Duration;
 
@@ -18,11 +19,11 @@ pub(crate) const NO_SPACE_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum age of readahead data. Older data is dropped, and fetched again if it is needed.
 pub(crate) const READAHEAD_AGE_MAX: Duration = Duration::from_secs(2);
-/// While this client writes a file, the client answers `stat` without a request, as long as its
-/// copy of the file's attributes is younger than this.
+/// Maximum age of the cached attributes with which the client answers `stat` for a file that it is
+/// writing. Older attributes are fetched from the metadata leader again.
 pub(crate) const ATTR_AGE_MAX: Duration = Duration::from_secs(1);
-/// Number of connections ("lanes") to each core of a data node for writes and large reads. Small
-/// reads use one more connection.
+/// Number of connections for writes and large reads to each data node core (a thread with its own
+/// port). Small reads use one additional connection.
 pub(crate) const BULK_CONNECTIONS_PER_CORE: u32 = 2;
 
 /// Limits of one [`crate::FileSystem`]. The defaults keep a mount well under 512 MiB.
@@ -32,7 +33,7 @@ pub struct Config {
     /// writer waits when the limit is reached.
     pub write_buffer_bytes: usize,
     /// Size in bytes at which a buffered range of written data (a segment) is sent to a data node.
-    /// Must divide the size of a chunk.
+    /// Must divide 4 MiB, the size of the chunks into which files are split.
     pub write_segment_bytes: usize,
     /// Maximum number of write requests in flight to data nodes, over all files.
     pub writes_in_flight_max: usize,
@@ -42,25 +43,30 @@ pub struct Config {
     pub read_cache_bytes: usize,
     /// Maximum number of bytes that readahead fetches beyond the current read, in one file.
     pub readahead_window_bytes: u64,
-    /// Size in bytes of one readahead request. Must divide the size of a chunk.
+    /// Size in bytes of one readahead request. Must divide 4 MiB, the size of the chunks into which
+    /// files are split.
     pub readahead_request_bytes: u64,
     /// How long a call waits for servers before it fails with EIO. Must be longer than a leader
     /// election and a data node's restart.
     pub call_timeout: Duration,
-    /// Whether system calls in a delegated directory may return before their changes are durable.
-    /// This applies to creates, closes of small new files, removals and changes of attributes
-    /// (docs/change/PROTOCOL.md, R143). A mount turns this on.
+    /// Whether the client may queue metadata changes, so that their system calls return before the
+    /// changes are durable. FUSE mounts set this to `true`.
+    ///
+    /// Changes are queued only in a delegated directory, which the metadata leader has given to
+    /// this client for exclusive use. They are creates, closes of small new files, removals and
+    /// changes of attributes (docs/change/PROTOCOL-CLIENTS.md, R143).
     pub queues_metadata_changes: bool,
-    /// Maximum age of the leader's last comparison of a file with its S3 object, for an open that
-    /// uses a cached lease. After that, the open sends a request, so that changes by other S3 tools
-    /// are noticed.
+    /// How long the client may open a file from its metadata cache alone, counted from when the
+    /// metadata leader last revalidated the file against S3. A later open sends a request to the
+    /// leader, so that a change by another S3 writer is noticed.
     pub s3_revalidation_interval: Duration,
-    /// Whether the client caches the bytes of small files after their close, while their leases
-    /// last. A mount turns this off, because the kernel's page cache has the bytes.
+    /// Whether the client keeps the content of a small file cached after the file is closed, for as
+    /// long as it has a lease on the file. FUSE mounts set this to `false`, because the kernel's
+    /// page cache has the content.
     pub caches_closed_small_files: bool,
-    /// Whether the client is in the process-wide list that [`crate::Cluster::close_all_sessions_in_process`] closes. A
-    /// program that forks should turn this off: the child could inherit the list's lock while it is
-    /// held.
+    /// Whether to register the client in a process-wide list, so that
+    /// [`crate::Cluster::close_all_sessions_in_process`] closes its session. A program that forks
+    /// should set this to `false`: a child could inherit the list's mutex in the locked state.
     pub is_in_global_client_list: bool,
 }
 

@@ -34,8 +34,9 @@ pub enum ClientError {
         /// The error message of the last attempt.
         why: String,
     },
-    /// The session expired, or the node was lost, before a write's result was known. The write is
-    /// not repeated, because another client may have written there since (PROTOCOL §5, R27).
+    /// It is unknown whether a write was applied, because the session expired or the data node was
+    /// lost before the reply came. The write is not repeated, because that could overwrite what
+    /// another client has since written to the same bytes (docs/change/PROTOCOL.md, R27).
     #[error(
         "a write to inode {inode} has no known result, because its session expired or its node was lost: it may be missing (request {request})"
     )]

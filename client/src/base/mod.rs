@@ -1,9 +1,12 @@
-//! Errors, limits, counters, and small tools for tasks.
+//! The client's basic tools: errors, limits, counters, and helpers for async tasks.
 //!
-//! A call gets its timeout from `config.rs`. On a FUSE thread, `begin.rs` polls the call once
-//! before it becomes a task. The call takes buffer space from a `budget.rs`, and waits for locks no
-//! longer than `deadline.rs` allows. Each request that it sends is counted in `stats.rs`. If the
-//! call fails, `error.rs` says why, and with which errno.
+//! - `config.rs`: the limits and timeouts.
+//! - `begin.rs`: polls a future once on the calling FUSE thread, before the future becomes a tokio
+//!   task.
+//! - `budget.rs`: a limit on the memory of buffers.
+//! - `deadline.rs`: locks a mutex with a deadline.
+//! - `stats.rs`: counts the requests that the client sends.
+//! - `error.rs`: the errors of the client's calls, each with its errno.
 
 pub(crate) mod begin;
 pub(crate) mod budget;

@@ -43,7 +43,8 @@ pub struct ClientStats {
     /// Reads that missed the data node's cache. The node fetched the data from S3, or from the node
     /// that held the data before the cluster was resized.
     pub s3_reads: ClientRequestStats,
-    /// Waits for the flush of a write-through file to S3.
+    /// Requests that make the metadata leader flush a file to S3, and wait for the upload. The
+    /// client sends them at the fsync or close of a file in a write-through directory.
     pub s3_stores: ClientRequestStats,
     /// Look-ups that the cache of names and attributes answered.
     pub metadata_hits: u64,
@@ -59,7 +60,8 @@ pub struct ClientStats {
     /// system calls that made these changes have already returned.
     #[serde(default)]
     pub queued_batches: u64,
-    /// Whether queued changes were lost, so that later changes and syncs fail.
+    /// Whether the client has lost metadata changes, such as creates, that it had queued locally
+    /// and already reported as successful. If so, later changes and syncs fail.
     #[serde(default)]
     pub has_lost_changes: bool,
     /// Bytes of readahead data that are in memory now.

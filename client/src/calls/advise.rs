@@ -14,8 +14,8 @@ use futures::{StreamExt, TryStreamExt, stream};
 use std::ops::Range;
 use std::sync::{Arc, PoisonError, Weak};
 
-/// Maximum number of prefetch requests in flight for one byte range. A core of a data node runs
-/// eight prefetches at a time, for all clients together, so more would only wait.
+/// Maximum number of prefetch requests in flight for one byte range. Each thread of a data node
+/// runs eight prefetches at a time, for all clients together, so more requests would only wait.
 const PREFETCH_REQUESTS_IN_FLIGHT_MAX: usize = 8;
 
 /// A hint about how a file will be read, as for `posix_fadvise(2)`.
@@ -29,8 +29,8 @@ pub enum Advice {
     /// This handle reads at random offsets. The client and the nodes fetch only the requested data
     /// (the nodes in pieces of 256 KiB).
     Random,
-    /// The caller will read exactly this range, with several calls at a time of its own. So the
-    /// client does no readahead.
+    /// The caller will read exactly this range, and issues concurrent reads itself. So the client
+    /// does no readahead.
     Exactly,
     /// The range will be read soon, so the data nodes fetch its missing parts from S3. The call
     /// doesn't wait for that, and only the later read reports errors.
@@ -41,7 +41,8 @@ pub enum Advice {
 }
 
 impl FileSystem {
-    /// Creates a [`NoReadaheadReader`] for an open file, which reads without the client's readahead.
+    /// Creates a [`NoReadaheadReader`] for an open file, which reads without the client's
+    /// readahead.
     pub fn reader_without_readahead(&self, handle: FileHandle) -> Result<NoReadaheadReader> {
         Ok(NoReadaheadReader(Arc::clone(&self.file(handle)?.inode)))
     }

@@ -1,4 +1,5 @@
-//! Calls that write at the current end of a file ([`crate::open::append_returning_offset`]).
+//! Calls that write at the current end of a file, as for O_APPEND. The logic is in
+//! [`crate::open::append`].
 
 use crate::Result;
 use crate::calls::fs::FileSystem;
@@ -6,8 +7,9 @@ use crate::open::append::AppendResult;
 use crate::open::file::FileHandle;
 
 impl FileSystem {
-    /// Copies a write to the end of a file into the buffer, if that needs no waiting. `Ok(None)`:
-    /// nothing was copied, use [`Self::append_returning_offset`]. Never blocks.
+    /// Appends `data` to a file by copying it into the write buffer. Never blocks. If the append
+    /// would have to wait, copies nothing and returns `Ok(None)`; the caller must then use
+    /// [`Self::append_returning_offset`].
     pub fn try_append(&self, handle: FileHandle, data: &[u8]) -> Result<Option<AppendResult>> {
         self.writable_file(handle)?.inode.try_append(data)
     }

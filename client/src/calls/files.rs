@@ -118,8 +118,9 @@ impl FileSystem {
         opened
     }
 
-    /// The file that the mount's previous server process had already opened for the current system
-    /// call, if the kernel is repeating that call after a crash.
+    /// Returns the file that is already open for the current system call, if there is one. That
+    /// happens after a crash of the mount's server process: the dead process opened the file but
+    /// didn't reply, so the kernel has resent the call.
     pub(crate) fn take_file_of_resent_syscall(&self) -> Option<OpenResult> {
         let (id, created) = Syscall::current()?
             .with_already_applied_effects(|earlier| earlier.opened_file.take())?;
@@ -132,7 +133,7 @@ impl FileSystem {
         self.open_idempotently(inode, flags, false).await
     }
 
-    /// Opens a file for writes at its end only ([`Self::append`]).
+    /// Opens a file for writes at its end only ([`Self::append_returning_offset`]).
     pub async fn open_to_append(&self, inode: InodeId) -> Result<OpenResult> {
         let flags = OpenFlags { write: true, ..OpenFlags::default() };
         self.open_idempotently(inode, flags, true).await
@@ -167,8 +168,9 @@ impl FileSystem {
     ) -> Result<OpenResult> {
         let reads = !flags.write && !flags.truncate;
         let OpenFlags { write, truncate, exclusive: _ } = flags;
-        // An append needs the exclusive claim to the file's end. The lock waits for an earlier
-        // close that may still be returning that claim.
+        // An open for appending also acquires the file's append lock, the cluster-wide exclusive
+        // right to append. Take the inode's local mutex first, to wait for an earlier close that
+        // may still be releasing the append lock.
         let ending = append.then(|| self.state.append_mutex(inode));
         let ending = match &ending {
             Some(ending) => {
@@ -214,8 +216,9 @@ impl FileSystem {
         result
     }
 
-    /// Registers an open file from the leader's reply to an open or a create. `epoch` identifies
-    /// the session in which the request was made.
+    /// Registers an open file from the metadata leader's reply to an open or a create. `epoch` is
+    /// the session epoch at the time of the request: a counter that rises each time the client
+    /// replaces an expired session.
     pub(crate) fn register_file_from_reply(
         &self,
         reply: OpReply,
@@ -225,7 +228,8 @@ impl FileSystem {
         self.register_file_with_handle(self.state.allocate_file_handle(flags.write), reply, epoch)
     }
 
-    /// Like [`Self::register_file_from_reply`], but the open file gets the handle `file` instead of a new handle.
+    /// Registers an open file from the metadata leader's reply to an open or a create. The caller
+    /// chooses the file's local handle, `file`.
     pub(crate) fn register_file_with_handle(
         &self,
         file: FileHandle,
@@ -236,13 +240,15 @@ impl FileSystem {
             return Err(ClientError::Metadata("no handle in the reply".into()));
         };
         let inode = self.acquire_open_inode(&opened.attr, opened.object_lineage);
-        // If the reply's grant is malformed, the open fails. The leader's handle is not released
-        // then: it ends with the session.
+        // If the signed access grant in the reply is malformed, the open fails. The handle that the
+        // metadata leader created for this open is not released then; it ends with the session.
         inode
             .apply_open_reply(&opened, session_epoch)
             .inspect_err(|_| self.release_open_inode(&inode))?;
-        // Marks the file as new, which defers its attribute changes to the first commit. That is
-        // allowed only for a writer, because only a writer's close commits.
+        // Mark a newly created file, so that a chmod, chown or utimes needs no request of its own.
+        // Such changes are then sent along with the file's first size update to the metadata
+        // leader. This is allowed only for a handle that can write, because only the close of such
+        // a handle sends that update.
         inode.state().is_create_uncommitted |= opened.is_newly_created && file.is_for_writing();
         let remote = RemoteFileHandle {
             handle: opened.handle,
@@ -279,8 +285,9 @@ impl FileSystem {
         (FileHandle(id), attr)
     }
 
-    /// Returns the shared state of an open inode, and counts one more open in it. Creates new state
-    /// if the inode isn't open yet, or if its S3 object was replaced (another `lineage`).
+    /// Returns the state that all opens of an inode share, and counts one more open in it. Creates
+    /// new state if the inode isn't open yet, or if another writer has replaced its S3 object. A
+    /// replacement shows as a different `lineage`, a number that rises with each replacement.
     pub(crate) fn acquire_open_inode(&self, attr: &Attr, lineage: Lineage) -> Arc<OpenInode> {
         let mut inodes = self.state.open_inodes();
         let same = |i: &&Arc<OpenInode>, lineage: Lineage| {
@@ -379,9 +386,12 @@ impl FileSystem {
         self.setattr(attr.inode, SetAttr { mode: Some(mode), ..SetAttr::default() }).await
     }
 
-    /// Handles the close of a descriptor: waits until all written data is acknowledged and
-    /// committed, or is queued as inline data. The next open on any client sees the data. The
-    /// handle can still be used afterwards (dup'd descriptors, mmap).
+    /// Handles the close of a descriptor (FUSE flush), so that the next open on any client sees the
+    /// written data. The handle can still be used afterwards (dup'd descriptors, mmap).
+    ///
+    /// Waits until the data nodes have acknowledged all writes, and the metadata plane has the
+    /// file's new size and times. For a small new file, the bytes may instead just be queued for
+    /// the metadata plane, as inline data.
     pub async fn flush(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         if !file.is_open_for_write || file.inode.try_queue_inline_data(false).await.unwrap_or(false)
@@ -393,27 +403,30 @@ impl FileSystem {
         committed
     }
 
-    /// Waits until everything written through any handle of the file is durable and committed.
+    /// Waits until everything written through any handle of the file is durable, and the metadata
+    /// plane has recorded the file's new size and times.
     pub async fn fsync(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         file.inode.try_queue_inline_data(false).await?;
         file.inode.sync_inline_data().await?;
         let mut committed = Self::sync_file(&file).await;
         if committed.is_ok() && file.inode.state().inline_data_batch_number.is_some() {
-            // The close of another descriptor may have queued the file's inline data meanwhile.
-            // That batch must be durable, too, before the fsync returns.
+            // A concurrent close of another descriptor may have put this small file's bytes into
+            // the client's queue of metadata changes, as inline data. The fsync must wait until
+            // these bytes are durable, too.
             committed = file.inode.sync_inline_data().await;
         }
-        // A write error is reported only once per handle. An interrupted fsync must not consume the
-        // error, because its caller would never see it.
+        // A failed write is reported only once per handle. So before taking the error, make sure
+        // that this system call is not interrupted and can no longer be. Otherwise the program
+        // would get EINTR, and never see the write error.
         if file.peek_write_failure().is_err() {
             try_mark_syscall_side_effect()?;
             file.take_write_failure()?;
         }
         committed?;
-        // `sync FILE` opens the file for reading, and the reply to such an open doesn't say whether
-        // the file is write-through. So the client asks now, or the fsync would return before S3
-        // has the file.
+        // The fsync of a file in a write-through directory must wait until S3 has the file. `sync
+        // FILE` uses a read-only handle, and the reply to a read-only open doesn't say whether the
+        // file is write-through. So ask the metadata leader now.
         let must_ask = !file.is_open_for_write && !file.inode.state().is_write_through;
         if must_ask && self.is_write_through(file.inode.id).await? {
             file.inode.state().is_write_through = true;
@@ -422,21 +435,25 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Waits until everything written through any handle of the file is durable on the nodes,
-    /// without a commit. The times and a new length follow with the next commit.
+    /// Waits until everything written through any handle of the file is durable on the data nodes.
+    /// Unlike [`Self::fsync`], this doesn't send the file's new size and timestamps to the metadata
+    /// plane; they are sent later.
     pub async fn sync_data(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         file.inode.drain_write_buffer().await;
         file.take_write_failure()
     }
 
-    /// Sends and commits all writes. For a write-through file, also waits for the flush to S3.
+    /// Sends all buffered writes to the data nodes, and then the file's new size and times to the
+    /// metadata plane. If the file is in a write-through directory, also waits until the file is
+    /// flushed to S3.
     #[boxed]
     async fn sync_file(file: &OpenFile) -> Result<()> {
         file.inode.drain_write_buffer().await;
-        // A file in a job may be lost with its data node even after a commit (R91). A commit would
-        // report that loss. If there is nothing to commit, a query checks instead that the file
-        // still exists.
+        // A temporary file in a job directory is abandoned if its only data node is lost, even
+        // after an fsync (R91). This sync must report such a loss. Sending the file's new size and
+        // times to the metadata leader would reveal it. If there is nothing to send, ask the leader
+        // instead whether the file still exists.
         let must_ask = {
             let state = file.inode.state();
             state.last_known_attr().is_in_job_dir && !state.has_uncommitted_changes()
@@ -451,15 +468,17 @@ impl FileSystem {
         file.inode.flush_if_write_through().await
     }
 
-    /// Closes a handle, after its last descriptor. Returns an error that no fsync has reported.
+    /// Closes a file handle, after the last descriptor that refers to it was closed (FUSE release).
+    /// Fails if a write has failed and no fsync has reported that yet.
     #[boxed]
     pub async fn release(&self, handle: FileHandle) -> Result<()> {
         let file =
             self.state.open_files_by_handle().remove(&handle.0).ok_or(ClientError::BadHandle)?;
         let inode = &file.inode;
         if !inode.try_queue_inline_data(true).await.unwrap_or(false) && inode.state().can_inline() {
-            // The file's bytes could not be queued as inline data. Opening a handle tells the
-            // metadata plane that no inline data will follow, so that it flushes the file to S3.
+            // The metadata plane delays the flush of a new small file to S3, because the file's
+            // bytes may still arrive as inline data. These bytes could not be queued as inline
+            // data. So open the file at the metadata leader, which ends that delay.
             let _ = inode.acquire_remote_handles(self.state.cluster.new_call_deadline()).await;
         }
         inode.drain_write_buffer().await;
@@ -476,8 +495,8 @@ impl FileSystem {
         let stored = if must_flush { Self::sync_file(&file).await } else { Ok(()) };
         let mut committed = Ok(());
         if self.state.locks.has_locks_via_handle(inode.id, file.id) {
-            // Commits before the file's locks are released, because the next owner of a lock must
-            // see what was written under that lock.
+            // Send the file's new size and times to the metadata plane before releasing the locks.
+            // The next owner of a lock must see what was written under that lock.
             committed = inode.commit_size_and_attrs().await;
             self.release_locks(&file).await;
         }
@@ -506,22 +525,24 @@ impl FileSystem {
         result.and(stored)
     }
 
-    /// Commits the file's remaining changes, and then releases the file's handle at the metadata
-    /// plane.
+    /// Sends the file's remaining changes of size and attributes to the metadata plane, and then
+    /// releases the file's handle there.
     async fn release_handle(&self, file: &OpenFile) -> Result<()> {
         let (inode, deadline) = (&file.inode, self.state.cluster.new_call_deadline());
         if matches!(
             inode.state().registrations_by_open_file.get(&file.id),
             Some(RegistrationAtLeader::Leased(_))
         ) {
-            // An open lease is only for reading, so there is nothing to commit.
+            // The file is open only for reading, under a lease instead of a handle at the metadata
+            // plane. So there is no new size or attribute to send.
             return Ok(());
         }
         let _guard = lock_with_deadline(&inode.commit_lock, deadline).await?;
         let phase = loop {
             inode.commit_size_and_attrs_locked(deadline).await?;
-            // The loop commits until no deferred attribute change is left, because no commit
-            // follows after the last close.
+            // A chmod, chown or utimes on a file that is being written is held back, and sent along
+            // with the file's size. Another such change may have come during the request above.
+            // Repeat until none is left, because nothing is sent after the last close.
             let mut state = inode.state();
             if state.is_stale || state.deferred_setattr == SetAttr::default() {
                 break state.registrations_by_open_file.remove(&file.id);
@@ -543,8 +564,8 @@ impl FileSystem {
             return Err(ClientError::BadHandle);
         }
         // The cached size may be out of date, so the metadata plane decides whether the file must
-        // grow. This client's earlier writes are committed first, so that the metadata plane knows
-        // the true size.
+        // grow. First send this client's earlier writes and the size that they result in, so that
+        // the metadata plane knows the true size.
         file.inode.drain_write_buffer().await;
         if file.inode.state().has_uncommitted_changes() {
             file.inode.commit_size_and_attrs().await?;

@@ -1,5 +1,5 @@
-//! The file system by inode: names, attributes, directories. Open files are in
-//! [`crate::calls::open_files_by_handle`].
+//! The [`FileSystem`] type, and its calls on names, attributes and directories. These calls take
+//! inode numbers, not paths. The calls on open files are in [`crate::calls::files`].
 
 use crate::Result;
 use crate::base::config::ATTR_AGE_MAX;
@@ -45,7 +45,9 @@ impl FileSystem {
         Cluster { state: Arc::clone(&self.state.cluster) }
     }
 
-    /// Makes everything that was written durable and committed. Returns the first error.
+    /// Syncs the whole file system. Sends each open file's buffered data to the data nodes, and its
+    /// new size and times to the metadata plane. Then waits until all queued metadata changes are
+    /// durable. Returns the first error.
     pub async fn sync_all(&self) -> Result<()> {
         let open: Vec<_> = self.state.open_inodes().values().cloned().collect();
         let mut first = Ok(());
@@ -90,8 +92,8 @@ impl FileSystem {
         self.state.query_attr(query).await
     }
 
-    /// Returns the attributes of an inode, including the effect of this client's uncommitted
-    /// writes.
+    /// Returns the attributes of an inode. They include the effect of this client's writes that the
+    /// metadata plane doesn't know of yet.
     pub async fn getattr(&self, inode: InodeId) -> Result<Attr> {
         if let Some(open) = self.state.inode(inode) {
             let own = {
@@ -114,7 +116,8 @@ impl FileSystem {
 
     /// How long a cache such as the kernel's may keep `attr`. `None` if the client has no lease on
     /// the attributes, or if the file is open here and other clients may change it. If the
-    /// attributes become invalid earlier, the callback of [`Self::set_invalidation_callback`] is called.
+    /// attributes become invalid earlier, the callback of [`Self::set_invalidation_callback`] is
+    /// called.
     pub fn attr_cache_ttl(&self, attr: &Attr) -> Option<Duration> {
         let (cluster, inode) = (&self.state.cluster, attr.inode);
         if cluster.synthetic_dir_path(inode).is_some() {
@@ -149,17 +152,23 @@ impl FileSystem {
         }
     }
 
-    /// Registers a callback that invalidates another cache, such as the kernel's, when the lease on
-    /// inodes ends ([`Self::attr_cache_ttl`]). The callback runs before any client learns of the change,
-    /// and must drop the inodes' attributes before it returns. It returns the time until which its
-    /// cache may still use directory entries of these inodes. The callback must not call this file
-    /// system.
+    /// Registers a callback that invalidates an outer cache, such as the kernel's, when the
+    /// client's lease on some inodes ends (see [`Self::attr_cache_ttl`]). The callback runs before
+    /// any client can see the change that ended the lease.
+    ///
+    /// The callback:
+    ///
+    /// - must drop the inodes' attributes from the outer cache before it returns;
+    /// - returns the time until which the outer cache may still use directory entries of these
+    ///   inodes;
+    /// - must not call this file system.
     pub fn set_invalidation_callback(&self, forget: crate::known::leased::InvalidationCallback) {
         self.state.cluster.metadata_cache.on_invalidation(forget);
     }
 
-    /// Sets a function that is called when another client or tool has changed the bytes of an open
-    /// file. Reads that begin after the call return the new bytes, or ESTALE.
+    /// Adds a callback that runs when another client or another S3 writer has changed the bytes of
+    /// an open file. Reads that begin after the callback was invoked return the new bytes, or
+    /// ESTALE.
     pub fn add_data_change_callback(
         &self,
         drop_bytes: crate::open::refresh::DataInvalidationCallback,
@@ -181,8 +190,8 @@ impl FileSystem {
             .any(|file| file.is_open_for_write && file.inode.id == inode)
     }
 
-    /// The lineage of an open file, which changes whenever another tool replaces the file's S3
-    /// object. `None` if this client doesn't have the file open.
+    /// Returns the object lineage of an open file: a number that rises whenever another writer
+    /// replaces the file's S3 object. `None` if this client doesn't have the file open.
     pub fn object_lineage_of_open_file(&self, inode: InodeId) -> Option<Lineage> {
         self.state.inode(inode).map(|open| open.state().object_lineage)
     }
@@ -228,8 +237,8 @@ impl FileSystem {
     }
 
     /// Like [`Self::readdir`], but cheaper: the leader doesn't ask S3 for the attributes of each
-    /// object that another program has written. [`DirEntry::attr_completeness`] says which attributes of an
-    /// entry are certain.
+    /// object that another program has written. [`DirEntry::attr_completeness`] says which
+    /// attributes of an entry are certain.
     pub async fn read_names(
         &self,
         inode: InodeId,
@@ -326,13 +335,15 @@ impl FileSystem {
         self.state.mutate_returning_attr(op).await
     }
 
-    /// Gives a file or a symbolic link another name (a hard link), or a file of
-    /// [`Self::create_tmpfile`] its first one. Returns the file's attributes. EPERM for
-    /// directories, EMLINK past [`LINKS_MAX`](ebb_metaplane_protocol::attr::LINKS_MAX) names. In
-    /// the bucket each name is a separate object.
+    /// Creates a hard link to a file or a symbolic link, and returns the inode's attributes. This
+    /// also gives a name to an unnamed file from [`Self::create_tmpfile`]. In the S3 bucket, each
+    /// name is a separate object.
+    ///
+    /// Fails with EPERM for a directory, and with EMLINK beyond
+    /// [`LINKS_MAX`](ebb_metaplane_protocol::attr::LINKS_MAX) names.
     pub async fn link(&self, inode: InodeId, parent: InodeId, name: &[u8]) -> Result<Attr> {
-        // A tmpfile that gets its first name is committed first, so that other clients find it
-        // complete under that name.
+        // Before an O_TMPFILE file gets its first name, send its size and times to the metadata
+        // plane, so that other clients find the file complete under that name.
         let is_new = |open: &Arc<OpenInode>| open.state().last_known_attr().nlink == 0;
         if let Some(open) = self.state.inode(inode).filter(is_new) {
             open.commit_size_and_attrs().await?;

@@ -1,5 +1,7 @@
-//! Opens files for reading under a lease ([`crate::open::open_lease`]). Such an open needs no entry
-//! in the metadata plane's log, and mostly no request (docs/change/PROTOCOL.md, R59 and R169).
+//! Opens files for reading under an open lease ([`crate::open::open_lease`]): the metadata leader
+//! records the open only in its memory, not in the Raft log (R59). If the client has the lease
+//! cached, the open needs no request at all (R169). The rules are in
+//! docs/change/PROTOCOL-CLIENTS.md.
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -22,14 +24,16 @@ use std::sync::atomic::Ordering::Relaxed;
 const UNREAD_OPENS_TO_STOP_PREFETCH: u32 = 4;
 
 impl FileSystem {
-    /// Opens a file for reading under an open lease, which needs no entry in the metadata log.
-    /// `None`: that isn't possible, and the caller must open the file with a handle.
+    /// Opens a file for reading under an open lease, which the metadata leader records only in
+    /// memory. Returns `None` if no lease is available. The caller must then do an ordinary open,
+    /// which costs a Raft log entry.
     pub(crate) async fn open_with_open_lease(&self, inode: InodeId) -> Result<Option<OpenResult>> {
         let cluster = &self.state.cluster;
         let (session, epoch) = cluster.session.id_and_epoch();
-        // If the file is in a delegated directory, drops what the delegation knows of the file, so
-        // that the leader is asked from now on. Only the leader's grant has the file's inline data,
-        // and the open may find that the S3 object was replaced.
+        // If the file's directory is delegated to this client, drop the file from the delegation's
+        // cache, so that the metadata leader is asked about the file from now on. Only the leader's
+        // reply has the bytes of a small new file (its inline data). The open may also find that
+        // the file's S3 object was replaced.
         cluster.lock_change_queue().delegations.invalidate_cached_inode(inode);
         let unread = self.state.opens_since_last_read.fetch_add(1, Relaxed);
         let (ticket, ahead) = match cluster
@@ -58,8 +62,9 @@ impl FileSystem {
         Ok(leased_open.and_then(|leased_open| self.register_file_with_open_lease(leased_open)))
     }
 
-    /// Looks a name up and opens its file under a lease, with one request. `None`: the caller must
-    /// look the name up and open the file in the usual way. The name may be cached by now.
+    /// Looks up a name and opens its file for reading under a lease, with one request to the
+    /// metadata leader. Returns `None` if the caller must look the name up and open the file
+    /// separately. If this function got a lookup result, it has cached the result for that purpose.
     pub(crate) async fn open_name_with_open_lease(
         &self,
         dir: InodeId,
@@ -98,8 +103,9 @@ impl FileSystem {
         Some(bytes)
     }
 
-    /// Registers an open file that uses an open lease instead of a handle. `None`: the lease was
-    /// recalled meanwhile, or there is a new leader.
+    /// Adds a file that was opened under an open lease to the table of open files. An open lease is
+    /// an open for reading that the metadata leader records only in memory. Returns `None` if the
+    /// lease was recalled meanwhile, or there is a new leader.
     fn register_file_with_open_lease(
         &self,
         FileOpenedUnderLease { attr_and_grant: file, lease, request_start }: FileOpenedUnderLease,
@@ -141,16 +147,18 @@ impl FileSystem {
             Arc::clone(&inode),
             RegistrationAtLeader::Leased(open_lease),
         );
-        // The open lease is checked only after the file is registered. So a recall either is seen
-        // by this check, or finds the open file.
+        // Check the lease only after adding the file to the table of open files, so that no
+        // concurrent recall of the lease is missed. This check sees an earlier recall, and a later
+        // recall finds the file in the table.
         if cluster.session.id_and_epoch().1 == epoch
             && cluster.metadata_cache.is_open_lease_valid(&open_lease, id)
         {
             return Some(OpenResult { handle, attr, created: false });
         }
         let file = self.state.open_files_by_handle().remove(&handle.0);
-        // Ending the phase releases the open lease, or the handle that a recall may have given the
-        // file meanwhile.
+        // The lease is no longer valid, so undo the open. This releases the lease at the metadata
+        // leader. If a recall has replaced the lease by an ordinary handle meanwhile, that handle
+        // is released instead.
         if let Some(file) = file {
             self.state.unregister_open_file(&file);
         }

@@ -1,9 +1,11 @@
-//! Advisory locks on ranges of open files, shared by all clients (docs/change/PROTOCOL.md, R57).
+//! Advisory locks on ranges of open files, shared by all clients (docs/change/PROTOCOL-CLIENTS.md,
+//! R57).
 //!
-//! Locks also order data: what was written under a lock is committed before the lock is released,
-//! and a new owner reads the file's attributes and data again. Locks end with the session. If a
-//! client loses locks like that, all later calls on the file fail with ESTALE, until the file is
-//! closed and opened again.
+//! Locks also order data. What was written under a lock is made visible to all clients before the
+//! lock is released, and a new owner reads the file's attributes and data again.
+//!
+//! Locks end with the session. If a client loses locks like that, all later calls on the file fail
+//! with ESTALE, until the file is closed and opened again.
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -20,8 +22,9 @@ use ebb_metaplane_protocol::{FsError, Op, Query, QueryReply};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Pause before a lock request is repeated, if the request can't wait at the leader or the cluster
-/// is unreachable.
+/// Pause before a request for a file lock, or for its release, is repeated. A blocking lock request
+/// normally waits at the metadata leader, but polls at this interval if this client has too many
+/// waiting there already. A release is repeated while the cluster is unreachable.
 const LOCK_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Builds the lock request that releases all of `owner`'s locks on a file.
@@ -49,17 +52,18 @@ impl FileSystem {
         }
         let mut committed = Ok(());
         if has_some {
-            // Commits first, because the next owner of the lock must see what was written while
-            // this owner held it.
+            // First send the buffered writes, and the file's new size and times. The next owner of
+            // the lock must see what was written while this owner held it.
             inode.drain_write_buffer().await;
             committed = inode.commit_size_and_attrs().await;
         }
         if lock.mode != LockMode::Unlock {
             committed.clone()?;
         }
-        // The kernel repeats this call after the mount's previous server died, and that server may
-        // already have got the lock. An interrupt must not fail a call whose lock is held, so the
-        // first attempt runs as a separate call that can't be interrupted.
+        // If the kernel has resent this system call after a crash of the mount's server process,
+        // the dead process may already have acquired the lock. Returning EINTR would then leave the
+        // lock held without the program's knowledge. So first make one non-blocking attempt that
+        // can't be interrupted.
         let mut is_held = false;
         if let Some(call) = Syscall::current().filter(|call| call.is_resent_by_kernel) {
             let once = Box::pin(self.try_lock(&file, lock, false));
@@ -89,8 +93,9 @@ impl FileSystem {
         let locker = LockHolder { owner: lock.owner, file_handle: file.id };
         let permit = if wait { locks.blocking_request_permits.try_acquire().ok() } else { None };
         let deadline = self.state.cluster.new_call_deadline();
-        // The metadata plane ends a session's locks on a file when the session's last handle of the
-        // file is released. So each open of the file first gets a real handle.
+        // The metadata plane ends a session's locks on a file when the session releases its last
+        // handle of the file there. Some opens have no such handle yet, for example a read-only
+        // open under a lease. So first get a handle for each of this client's opens of the file.
         inode.acquire_remote_handles(deadline).await?;
         let remote = inode.get_or_open_remote_handle(false, deadline).await?;
         let op = Op::Lock { inode: inode.id, file: file.id, lock, wait: permit.is_some() };
@@ -123,8 +128,8 @@ impl FileSystem {
         let note = self.record_lock_holder(file, locker);
         let answer = send().await;
         match &answer {
-            // These errors prove that the lock was not granted, so a record that was made only for
-            // this request is removed.
+            // These errors prove that the lock was not granted. If this request added the owner to
+            // the client's table of possible lock holders, remove the owner again.
             Err(ClientError::Fs(
                 FsError::Locked | FsError::NoLocks | FsError::Deadlock | FsError::Invalid(_),
             )) => {
@@ -135,23 +140,25 @@ impl FileSystem {
                 }
             }
             Err(ClientError::Fs(FsError::SessionExpired)) => {
-                // The session has expired, and all its locks are lost. The caller tries again; that
-                // attempt fails with ESTALE if the file had locks.
+                // The session has expired, and all its locks are lost. `Again` makes the loop in
+                // `FileSystem::lock` retry. If this client had locks on the file, the retry fails
+                // with ESTALE.
                 return Err(FsError::Again {
                     retry_after_ms: 0,
                     why: RETRY_REASON_LOCKED.to_owned(),
                 }
                 .into());
             }
-            // Records the lock again, because another thread of the same owner may have unlocked
-            // everything, and removed the record, while this request waited.
+            // The lock may have been granted, so add the owner to the table of possible lock
+            // holders a second time. While this request waited, another thread of the same owner
+            // may have unlocked the whole file, which removes the owner from the table.
             _ => _ = self.record_lock_holder(file, locker),
         }
         if answer.is_ok() {
             inode.state().session_epoch_of_file_locks = Some(remote.session_epoch);
         }
-        // A killed program doesn't wait for this request, so its file may have been closed already.
-        // Then no later close would release the new lock, so it is released here.
+        // The file may have been closed while this request was in flight, for example because the
+        // program was killed. No later close would release the new lock then, so release it here.
         if self.file(FileHandle(file.id)).is_err() {
             self.release_locks(file).await;
             return Err(ClientError::BadHandle);
@@ -159,7 +166,10 @@ impl FileSystem {
         answer.map(drop)
     }
 
-    /// Records, in memory and in the journal, that `locker` may hold a lock on the file.
+    /// Records, in memory and in the mount's journal, that `locker` may hold a lock on the file.
+    /// The record is made before the lock request is sent, so that a close releases the lock even
+    /// if the reply is lost. The result says whether the record is new, so that the caller can
+    /// remove it after a refusal.
     fn record_lock_holder(&self, file: &OpenFile, locker: LockHolder) -> LockHolderUpdate {
         let record = ClientJournalRecord::Locker { file: locker.file_handle, owner: locker.owner };
         let entry = || Some(self.state.cluster.journal.as_ref()?.add_record(&record));
@@ -184,10 +194,13 @@ impl FileSystem {
         self.lock(handle, whole_file_unlock(owner), false).await.map(drop)
     }
 
-    /// Tells the leader that a descriptor of a file with locks was closed, and may have been the
-    /// last one (R74). The last close ends the locks that belong to the open file (flock,
-    /// F_OFD_SETLK), but the kernel reports that close late. So until [`Self::release`], another
-    /// client's attempt to lock the file waits for a moment instead of failing.
+    /// Tells the metadata leader that a descriptor of a file with locks was closed, and may have
+    /// been the last descriptor.
+    ///
+    /// The last close releases the open file's flock and F_OFD_SETLK locks. But the kernel reports
+    /// that close ([`Self::release`]) only after close(2) has returned, when another program may
+    /// already try to lock the file. After this notification, the leader lets such an attempt wait
+    /// briefly for the release, instead of refusing it (R74).
     pub async fn notify_leader_of_close(&self, handle: FileHandle) -> Result<()> {
         let file = self.file(handle)?;
         let inode = file.inode.id;
@@ -197,16 +210,17 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Releases all locks that were taken through an open file. Called at the file's last close
-    /// (R74).
+    /// Releases all locks that were taken through this open file, after its last descriptor was
+    /// closed. Locks that the same owner took through another open file stay (R74).
     pub(crate) async fn release_locks(&self, file: &OpenFile) {
         let inode = file.inode.id;
         let op = Op::ReleaseLocks { inode, file: file.id };
         let (cluster, (_, epoch)) =
             (&self.state.cluster, self.state.cluster.session.id_and_epoch());
         if cluster.mutate_metadata(op.clone(), None).await.is_err_and(|error| error.is_outage()) {
-            // Retries in the background. The session may outlive the outage, and the locks would
-            // stay as long as the file has other handles.
+            // The metadata plane is unavailable, so keep retrying the release of the locks in the
+            // background. Otherwise, if the session survives the outage, the locks would stay for
+            // as long as the file has other handles.
             let cluster = Arc::downgrade(cluster);
             tokio::spawn(async move {
                 while let Some(cluster) = cluster.upgrade().filter(|c| !c.session.is_closed())

@@ -1,14 +1,17 @@
 //! The calls of [`crate::FileSystem`], by inode and by handle.
 //!
-//! A create begins in `files.rs`. In a delegated directory, `queued.rs` decides it without a
-//! request; elsewhere it is sent to the leader. Either way `files.rs` registers the open file, and
-//! passes its writes and its close on to [`crate::open`].
+//! A create begins in `files.rs`, and is normally sent to the metadata leader. If the leader has
+//! delegated the directory to this client for exclusive use, `queued.rs` makes the change locally
+//! and queues it instead. Either way `files.rs` registers the open file, and passes its writes and
+//! its close on to [`crate::open`].
 //!
 //! - `fs.rs`: look-ups, attributes and directories. `xattr.rs`: extended attributes.
-//! - `leased_open.rs`: opens for reading that need no handle. `advise.rs`: hints about reads.
+//! - `leased_open.rs`: opens for reading that need no Raft log entry. `advise.rs`: hints about
+//!   reads.
 //! - `append.rs` and `locks.rs`: O_APPEND and file locks.
-//! - `tmpfile.rs`, `put.rs` and `object.rs`: files that appear complete, in one step.
-//! - `takeover.rs`: restores the open files of a mount's server that has died.
+//! - `tmpfile.rs`, `put.rs` and `object.rs`: files that get their name atomically, with all their
+//!   content.
+//! - `takeover.rs`: restores the open files after a crash of a mount's server process.
 
 pub(crate) mod advise;
 pub(crate) mod append;

@@ -1,5 +1,8 @@
-//! Calls for the S3 gateway. They request no delegation, and create no marker object for a
-//! directory (docs/change/PROTOCOL-GATEWAY.md, R126 and R127).
+//! File system calls for the S3 gateway (docs/change/PROTOCOL-GATEWAY.md).
+//!
+//! These calls never ask for a directory delegation, so that several gateways can work in one
+//! directory (R126). They also create no directory marker object (`dir/`), so that the bucket gets
+//! no key that nobody has put (R127).
 
 use crate::Result;
 use crate::calls::fs::FileSystem;
@@ -13,8 +16,9 @@ use ebb_metaplane_protocol::object::{DeleteTarget, GatewayPutMetadata};
 use std::sync::Arc;
 
 impl FileSystem {
-    /// Makes the writes to a file from [`Self::begin_file`] count against `share`, the part of the
-    /// write buffer that one user may fill. Call this before the first write.
+    /// Limits the buffered writes to a file from [`Self::create_tmpfile_to_publish`] by `share`:
+    /// the part of the client's write buffer that one user may fill. Call this before the first
+    /// write.
     pub fn set_user_write_budget(
         &self,
         handle: FileHandle,
@@ -24,9 +28,10 @@ impl FileSystem {
         Ok(())
     }
 
-    /// Gives a file from [`Self::begin_file`] its name, like [`Self::name_file`], and stores the
-    /// etag and HTTP headers of an S3 PUT with it. The name is durable when this returns. After the
-    /// errors `Exists` and `NotFound`, the caller may try again with the same handle.
+    /// Atomically gives an unnamed temporary file its name, and stores the etag and HTTP headers of
+    /// an S3 PUT with the file. `handle` must come from [`Self::create_tmpfile_to_publish`]. The
+    /// name is durable when this returns. After the errors `Exists` and `NotFound`, the caller may
+    /// try again with the same handle.
     pub async fn publish_tmpfile_as_s3_object(
         &self,
         handle: FileHandle,
@@ -38,8 +43,9 @@ impl FileSystem {
         self.publish_tmpfile_across_shards(handle, parent, name, new, Some(object)).await
     }
 
-    /// Creates an implied directory: one that exists only because S3 keys have it as a prefix.
-    /// Unlike [`Self::mkdir`], this puts no marker object into the bucket.
+    /// Creates a directory that exists in S3 only as a prefix of other keys. Unlike
+    /// [`Self::mkdir`], this puts no directory marker object (the empty object `dir/`) into the
+    /// bucket.
     pub async fn mkdir_without_s3_marker(
         &self,
         parent: InodeId,
@@ -57,7 +63,9 @@ impl FileSystem {
         self.state.mutate_returning_attr(op).await
     }
 
-    /// Handles an S3 DELETE: removes a file's name, or a directory's marker object, as `what` says.
+    /// Removes the entry `name` of `parent` for an S3 DELETE. `what` says what the caller expects
+    /// there: a file, a directory's marker object (the empty object `dir/`), or an empty directory
+    /// without a marker object.
     pub async fn delete(&self, parent: InodeId, name: &[u8], what: DeleteTarget) -> Result<()> {
         let removed = self.state.op(Op::Delete { parent, name: name.to_vec(), what }).await;
         self.state.record_local_unlink();

@@ -1,5 +1,8 @@
-//! Puts of small whole files. The bytes are sent with the name, as inline data
-//! (docs/change/PROTOCOL.md, R142). In a delegated directory the put only joins the queue (R143).
+//! Creates a small file with all its content in one step. The bytes go to the metadata plane
+//! together with the name, as inline data, instead of to the data nodes (R142).
+//!
+//! If the directory is delegated to this client, the put can be queued locally, and sent later in a
+//! change batch (R143). The rules are in docs/change/PROTOCOL-CLIENTS.md.
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -18,13 +21,19 @@ use std::time::{Duration, Instant};
 const INLINE_TABLE_FULL_BACKOFF: Duration = Duration::from_secs(1);
 
 impl FileSystem {
-    /// Creates a file of at most [`InlineData::BYTES_MAX`] bytes in one step, in the place of an
-    /// existing one if `new_file.replace` allows it. Returns the file's attributes.
+    /// Atomically creates a file with the content `data`, of at most [`InlineData::BYTES_MAX`]
+    /// bytes. Replaces an existing file if `new_file.replace_condition` allows it. Returns the
+    /// file's attributes.
     ///
-    /// With `wait`, the file is durable when this returns. Without `wait`, a put in a delegated
-    /// directory is queued, and becomes durable within 0.2 s. Other clients that look the name up
-    /// wait for that. If this client dies first, neither the file nor any later change exists. If
-    /// the queued put fails, each later change and sync fails with [`ClientError::ChangesLost`].
+    /// With `wait`, the file is durable when this returns.
+    ///
+    /// Without `wait`, a put in a directory that is delegated to this client is only queued, and
+    /// becomes durable within 0.2 s. In that case:
+    ///
+    /// - Another client's lookup of the name waits until the file is durable.
+    /// - If this client dies first, the file and all later queued changes are lost.
+    /// - If the queued put fails, each later change and sync fails with
+    ///   [`ClientError::ChangesLost`].
     #[boxed]
     pub async fn put_small_file(
         &self,
@@ -38,8 +47,9 @@ impl FileSystem {
         if data.len() > InlineData::BYTES_MAX {
             return Err(FsError::TooLarge.into());
         }
-        // Only a put of a new name can be queued. A conditional put on a version needs an existing
-        // file, so it always goes to the leader.
+        // The client can queue a put locally, instead of asking the metadata leader, only if the
+        // name is new. A put with the condition `Version` replaces an existing file, so it always
+        // goes to the leader.
         if !wait && !matches!(replace_condition, ReplaceCondition::Version(..)) {
             let new =
                 NewInodeSpec { kind: FileKind::File, mode, uid, gid, inline_data: Some(&data) };
@@ -82,8 +92,8 @@ impl FileSystem {
             self.publish_file(handle, dir.inode, name, NewFile { mode, ..new_file }).await
         };
         let named = Box::pin(named).await;
-        // An error of the release can be ignored: either `publish_file` has committed the file, or the
-        // caller gets the error in `named`.
+        // An error from closing the temporary file can be ignored. Either the file was published
+        // with all its data, or the caller gets the error of the write or the publish.
         let _ = self.release(handle).await;
         named
     }

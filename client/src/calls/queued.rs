@@ -1,6 +1,9 @@
-//! Changes in delegated directories. The client decides such a change locally, and queues it for a
-//! later batch instead of sending a request (docs/change/PROTOCOL.md, R143). Each function returns
-//! `None` or `false` if its change needs a request after all.
+//! Metadata changes in delegated directories, which the metadata leader has given to this client
+//! for exclusive use.
+//!
+//! The client checks and applies such a change locally, and queues it for a later change batch,
+//! instead of waiting for the leader (docs/change/PROTOCOL-CLIENTS.md, R143). Each function returns
+//! `None` or `false` if its change can't be queued, and must be sent to the leader directly.
 
 use crate::Result;
 use crate::calls::fs::FileSystem;
@@ -13,8 +16,10 @@ use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::attr::{Attr, FileKind, SetAttr};
 
 impl FileSystem {
-    /// Runs `decide`, which tries to queue a change of a name in the directory `dir`. May ask the
-    /// leader for the directory's delegation first. `None`: the change needs a request.
+    /// Tries to make a change to the entries of `dir` locally, and to queue it for the metadata
+    /// leader. That needs a delegation of `dir`, which this function may request first. The closure
+    /// `decide` checks and queues the change. Returns `None` if the caller must send the change to
+    /// the leader directly.
     pub(crate) async fn queue_change_in_dir(
         &self,
         dir: InodeId,
@@ -37,8 +42,9 @@ impl FileSystem {
         self.state.cluster.config.queues_metadata_changes
     }
 
-    /// Creates a directory or a symbolic link in a delegated directory, without a request. `None`:
-    /// the caller must send a request.
+    /// Creates a directory or a symbolic link locally, and queues the change for the metadata
+    /// leader. That works only if `parent` is delegated to this client for exclusive use. Returns
+    /// `None` if the caller must send the change to the leader directly.
     pub(crate) async fn queue_mkdir_or_symlink(
         &self,
         parent: InodeId,
@@ -57,8 +63,9 @@ impl FileSystem {
         }
     }
 
-    /// Creates a file in a delegated directory without a request, and opens it for writing. `None`:
-    /// the caller must send a request.
+    /// Creates a file locally, opens it for writing, and queues the create for the metadata leader.
+    /// That works only if `parent` is delegated to this client for exclusive use. Returns `None` if
+    /// the caller must send the create to the leader directly.
     pub(crate) async fn queue_create(
         &self,
         parent: InodeId,
@@ -78,8 +85,10 @@ impl FileSystem {
             (NewInodeSpec { kind: FileKind::File, mode, uid, gid, inline_data: None }, None);
         let made = self.queue_change_in_dir(parent, |core, now| {
             let decided = core.try_queue_create(parent, name, new, now);
-            // The open file is registered under the queue's lock. Otherwise the directory's
-            // delegation could be returned before the file is known to need a handle.
+            // Register the open file while the change queue is still locked. Before the client
+            // returns a directory's delegation, it must open each file that is open there at the
+            // metadata leader, too. Without the lock, a concurrent return of the delegation could
+            // miss this file.
             if let QueueChangeOutcome::Made(attr) = &decided {
                 let inode = self.acquire_open_inode(attr, attr.object_lineage);
                 {
@@ -99,8 +108,9 @@ impl FileSystem {
         Ok(file.map(|file| self.record_open_file_in_journal(file)))
     }
 
-    /// Removes an entry of a delegated directory without a request: an empty directory if `is_dir`,
-    /// otherwise any other inode. `false`: the caller must send a request.
+    /// Removes an entry of a delegated directory locally, and queues the removal for the metadata
+    /// leader. `is_dir` selects rmdir instead of unlink. Returns `false` if the removal can't be
+    /// queued, so that the caller must send it to the leader directly.
     pub(crate) async fn queue_unlink_or_rmdir(
         &self,
         parent: InodeId,
@@ -115,8 +125,9 @@ impl FileSystem {
             || self.queues_changes() && self.queue_change_in_dir(parent, remove).await?.is_some())
     }
 
-    /// Changes the mode, owner or times of an inode in a delegated directory, without a request.
-    /// `None`: the caller must send a request.
+    /// Changes the mode, owner or times of an inode in a delegated directory locally, and queues
+    /// the change for the metadata leader. Returns `None` if the change can't be queued, so that
+    /// the caller must send it to the leader directly.
     pub(crate) async fn queue_setattr(
         &self,
         inode: InodeId,
@@ -126,9 +137,10 @@ impl FileSystem {
             return Ok(None);
         }
         let decide = |core: &mut ClientDelegationTable, now: ClockReadings| {
-            // A new file may still count as open here, because the kernel reports its last close
-            // only after close(2) has returned. Such a file can still take a queued change, as long
-            // as it has no handle and nothing to commit.
+            // A new file that its program has closed may still count as open here, because the
+            // kernel reports the last close only after close(2) has returned. The attribute change
+            // can still be queued for such a file, on two conditions: the metadata leader knows of
+            // no open, and no update of the file's size and times is pending.
             let open = self.state.inode(inode);
             let state = open.as_ref().map(|open| open.state());
             let is_busy = state
@@ -155,25 +167,28 @@ impl FileSystem {
         self.state.cluster.sync_queue(self.state.cluster.new_call_deadline()).await
     }
 
-    /// Handles the fsync of a directory: like [`Self::sync_queued_changes`], but also fails if queued
-    /// changes in `dir` were lost earlier.
+    /// Handles the fsync of a directory: waits until all metadata changes that this client has
+    /// queued locally are durable. Also fails if the client has earlier lost a queued change in
+    /// `dir`, whose system call had already returned success.
     pub async fn sync_dir(&self, dir: InodeId) -> Result<()> {
         self.state.cluster.lock_change_queue().raise_error_if_dir_lost_changes(dir);
         self.sync_queued_changes().await
     }
 
-    /// Stops queueing changes in delegated directories: from now on each change is sent as a
-    /// request. Call this before the final sync if other calls may still run.
+    /// From now on, sends each metadata change directly to the leader, instead of queueing it
+    /// locally. Call this at shutdown, before the last [`Self::sync_all`], so that a concurrent
+    /// call can't queue a change after that sync.
     pub fn stop_queueing_changes(&self) {
         self.state.cluster.lock_change_queue().is_stopping = true;
     }
 
-    /// Number of directories in which this client may make changes without a request.
+    /// Returns the number of directories that the metadata leader has delegated to this client.
     pub fn delegated_dir_count(&self) -> usize {
         self.state.cluster.lock_change_queue().delegations.delegated_dir_count()
     }
 
-    /// Whether this client may make changes in a directory without a request.
+    /// Whether the metadata leader has delegated `dir` to this client, so that the client may
+    /// change the directory without asking the leader first.
     pub fn is_delegated(&self, dir: InodeId) -> bool {
         self.state.cluster.lock_change_queue().delegations.is_dir_delegated(dir)
     }

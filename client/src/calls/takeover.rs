@@ -1,10 +1,14 @@
-//! A mount's next server takes over the session and the open files of a dead server
-//! (docs/change/PROTOCOL.md, R132 and R133).
+//! Crash recovery of a FUSE mount. When the mount's server process dies, its replacement takes over
+//! the cluster session and the open files. The dead process has left their state in the mount's
+//! journal (docs/change/PROTOCOL-CLIENTS.md, R132 and R133).
 //!
-//! The takeover has two steps. First the server sends the queue again, and asks the leader which
-//! changes were made, which handles the session has, and for the attributes of the open files. This
-//! step can be repeated, by this process or by the next one. Then the server restores the files,
-//! without a request. Their records stay where they are in the journal.
+//! The takeover has two steps:
+//!
+//! 1. The new process resends the queued metadata changes from the journal. It asks the metadata
+//!    leader which requests were applied, which handles the session has, and for the attributes of
+//!    the open files. This step can be repeated, also after another crash.
+//! 2. The new process restores the open files in its memory, without a request. Their records stay
+//!    in the journal.
 
 use crate::Result;
 use crate::base::config::Config;
@@ -48,26 +52,28 @@ const TAKEOVER_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// [`FileSystem::connect_and_take_over_session`].
 #[derive(Debug)]
 pub struct SessionTakeoverInput {
-    /// The journal, with the records that the previous server process has left. If there are none,
-    /// the client opens a new session.
+    /// The mount's journal, with the client state that the mount's previous server process wrote
+    /// before it died. If the journal is empty, the client opens a new session.
     pub inherited_journal: InheritedJournal,
-    /// The system calls that the previous server process had not answered, and that the kernel has
-    /// sent again. They must not run before the takeover is done.
+    /// The system calls that the mount's previous server process had not answered when it died, and
+    /// that the kernel has resent. They must not run before this process has restored the session
+    /// and the open files.
     pub resent_syscalls: Vec<Arc<Syscall>>,
     /// Until this time the kernel may still use attributes and names that it got from the previous
     /// server process.
     pub kernel_cache_expires_at: Instant,
 }
 
-/// The journal records that belong to one open inode: its open files, its state and its buffered
-/// segments.
+/// The records in the mount's journal that belong to one open inode: its open files, its state, and
+/// its buffered ranges of written data (segments).
 #[derive(Default)]
 struct InodeJournalRecords {
     open_file_records: Vec<(OpenFileRecord, JournalRecordGuard)>,
     inode_record: Option<(OpenInodeRecord, JournalRecordGuard)>,
     segments: Vec<JournaledSegment>,
-    /// Set if the leader has applied a commit that the inode's journal record still shows as
-    /// pending: the number of changes in that commit.
+    /// Set if the metadata leader has applied an update of the file's size and attributes that the
+    /// inode's journal record still shows as unsent. The value is the number of the last local
+    /// change that this update included.
     committed_up_to_change_number: Option<u64>,
 }
 
@@ -77,7 +83,8 @@ struct JournalRecordsByKind {
     session_record: Option<(SessionRecord, JournalRecordGuard)>,
     meta_addresses: Vec<String>,
     unanswered_request_records: Vec<(Sequence, MutationPurpose, JournalRecordGuard)>,
-    /// The journaled batches of queued changes, by batch number.
+    /// The batches of metadata changes that the dead server process had queued for the metadata
+    /// leader, by batch number.
     batches_by_number: BTreeMap<u64, JournaledBatch>,
     lost_changes_records_by_batch: BTreeMap<u64, JournalRecordGuard>,
     records_by_open_inode_number: BTreeMap<u64, InodeJournalRecords>,
@@ -85,10 +92,12 @@ struct JournalRecordsByKind {
     lock_owners_by_file_handle: HashMap<u64, Vec<(u64, JournalRecordGuard)>>,
 }
 
-/// What the metadata plane knows of the session and its files.
+/// What the metadata leader knows of the session that a mount's dead server process has left, and
+/// of that session's open files.
 struct SessionStateAtLeader {
-    /// For the sequence number of each journaled request: the leader's reply, if the change was
-    /// made. The whole map is `None` if the session has expired.
+    /// The outcome of each request that the journal lists as unanswered, by request sequence
+    /// number: the metadata leader's reply if the request was applied, and `None` if it never will
+    /// be. The whole map is `None` if the session has expired, so that the outcomes are unknown.
     replies_by_sequence: Option<HashMap<Sequence, Option<OpReply>>>,
     handles: BTreeMap<(InodeId, HandleId), OpenHandle>,
     /// The attributes of the open files that still exist.
@@ -137,8 +146,8 @@ impl JournalRecordsByKind {
                 ClientJournalRecord::Note(_) | ClientJournalRecord::LongNote { .. } => {}
             }
         }
-        // Drops the records of inodes without an open file: the file was closed, or its open had
-        // not returned yet.
+        // Drop the journal records of inodes that have no open file. Either the file was closed, or
+        // its open had not returned yet when the previous server process died.
         all.records_by_open_inode_number.retain(|_, records| !records.open_file_records.is_empty());
         all
     }
@@ -149,14 +158,16 @@ impl JournalRecordsByKind {
 }
 
 impl FileSystem {
-    /// Like [`Cluster::connect`] and [`Self::new`], for a client that keeps a journal.
+    /// Connects to the cluster and creates a file system, for a mount that keeps a crash recovery
+    /// journal. With an empty journal, this works like [`Cluster::connect`] and [`Self::new`].
     ///
-    /// If the journal has a session, this client continues it, with its open files, locks and
-    /// unsynced writes. In that case the call retries until the cluster accepts it. It fails only
-    /// for a wrong key, and for a refused token that is not from a file (a token file may be
-    /// renewed).
+    /// If the journal has the session of a dead server process, this client continues that session,
+    /// with its open files, locks and unsynced writes. In that case this function retries until it
+    /// succeeds. It fails only for a wrong cluster key, and for a refused token that is not from a
+    /// file (a token file may be renewed).
     ///
-    /// The caller must freeze the journal before it drops this future, and after an error.
+    /// The caller must call [`crate::Journal::set_read_only`] before it drops this future, and
+    /// after an error. Otherwise the records that the next server process needs are erased.
     #[boxed]
     pub async fn connect_and_take_over_session(
         addresses: Vec<String>,
@@ -261,9 +272,10 @@ impl FileSystem {
                 copy.retain_until_syscall_reply(call);
             }
         }
-        // The tickets (sequence numbers in use) of commits are kept until the inodes' journal
-        // records show the commits' results. If this process died earlier, the next one would need
-        // the tickets to learn those results.
+        // The metadata leader may have applied updates of a file's size and attributes that the
+        // inode's journal record doesn't show yet. Keep the sequence numbers of these requests
+        // marked as unanswered until the records are rewritten. If this process crashes before
+        // that, the next process needs the numbers to ask for the results again.
         let mut tickets: Vec<UnansweredSequenceGuard> = Vec::new();
         for (sequence, purpose, entry) in sorted.unanswered_request_records {
             let ticket =
@@ -281,8 +293,10 @@ impl FileSystem {
                 (MutationPurpose::Syscall(id, effect), made @ (None | Some(Some(_)))) => {
                     let Some(call) = resent_syscalls_by_id.get(&id) else { continue };
                     call.with_already_applied_effects(|earlier| {
-                        // The handle is not released as unused: the repeated system call will get
-                        // it with the reply that the leader remembers.
+                        // The dead server process had opened this handle at the metadata leader,
+                        // but had not answered the system call. Take the handle off the list of
+                        // unused handles, which are released below. The resent system call will get
+                        // the handle from the reply that the leader remembers.
                         if let (Some(Some(OpReply::Opened(opened))), None) =
                             (&made, earlier.opened_file)
                         {
@@ -320,21 +334,23 @@ impl FileSystem {
                 is_open_for_write: has_had_write_grant,
             });
         }
-        // The restored writes are sent only after all inodes are restored. Each write tells the
-        // data node that all lower sequence numbers are answered, which is wrong until all restored
-        // numbers are registered.
+        // Resend the restored writes only now, after all inodes are restored. Each write carries
+        // the client's lowest unanswered sequence number, and the data node may forget all writes
+        // below that number. The number would be too high while some restored writes are still
+        // unknown to the client.
         for (inode, ready) in restored {
             inode.send_segments(ready);
-            // The claim to append at the file's end is returned at once. If server processes kept
-            // dying, each would restore the claim as new, and it would never get old enough to be
-            // returned.
+            // Release the file's append lock, the cluster-wide exclusive right to append, at once
+            // instead of after the usual delay. Each new server process restarts that delay, so a
+            // mount in a crash loop would otherwise never release the lock.
             inode.spawn_append_lock_release();
         }
         cluster.metadata_cache.finish_restoring_open_files();
     }
 
-    /// Restores one open inode with its files. Returns the inode, and its segments that were in
-    /// flight.
+    /// Restores one open inode, with its file handles and buffered writes, from the mount's
+    /// journal. Returns the inode, and the writes that were in flight to data nodes and must be
+    /// sent again.
     fn restore_inode(
         &self,
         number: u64,
@@ -359,8 +375,9 @@ impl FileSystem {
         }
         saved.is_stale |= found.is_none();
         let attr = found.cloned().unwrap_or_else(|| Attr::blank(id, FileKind::File));
-        // If the session has expired, no data node can say whether a write that was already sent
-        // was applied (R20). Such a write counts as lost.
+        // Data nodes recognise a repeated write by its session and sequence number. If the session
+        // has expired, a write that was already sent can't be repeated safely, because it might be
+        // applied twice. Such a write counts as lost (R20).
         let is_unknown = |copy: &JournaledSegment| {
             leader.replies_by_sequence.is_none() && copy.record.request_sequence.is_some()
         };
@@ -399,8 +416,9 @@ impl FileSystem {
         };
         let handles = &mut leader.handles;
         let of_inode = (id, HandleId(0))..=(id, HandleId(u64::MAX));
-        // The previous process may have claimed the file's end for appending. The client assumes
-        // so, in order to return the claim, which would otherwise block other writers.
+        // The dead server process may have held the file's append lock, the cluster-wide exclusive
+        // right to append. The journal doesn't say. So assume that the lock is held, which makes
+        // this client release it. Otherwise it could block other writers.
         if handles.range(of_inode.clone()).any(|(_, handle)| handle.has_had_write_grant) {
             inode.state().append_lock = Some(AppendLock::from_open_reply(session_epoch, true));
         }
@@ -452,10 +470,12 @@ impl FileSystem {
         file.0 < self.state.first_file_handle && self.file(file).is_err()
     }
 
-    /// Opens a file again under its old handle, if the previous server process has left no journal
-    /// record of it ([`Self::is_unjournaled_handle`]). The file's locks are lost. If the handle
-    /// is for writing, its next write or fsync reports that unsynced writes were lost. Two calls of
-    /// this function must not run at the same time.
+    /// Reopens a file under its old handle after a crash of the mount's server process, if the
+    /// mount's journal has no record of that handle ([`Self::is_unjournaled_handle`]).
+    ///
+    /// The file's locks are lost. If the handle is for writing, the next write or fsync through it
+    /// reports that unsynced writes were lost. Two calls of this function must not run at the same
+    /// time.
     pub async fn reopen_unjournaled_handle(&self, file: FileHandle, inode: InodeId) -> Result<()> {
         if !self.is_unjournaled_handle(file) {
             return Ok(());
@@ -473,8 +493,10 @@ impl FileSystem {
 }
 
 impl OpenInodeRecord {
-    /// Clears the times and attributes that a successful commit of the first `changes` changes has
-    /// included. The end offsets of writes stay, because committing them twice does no harm.
+    /// Clears the pending times and attributes that the metadata leader already has. The client
+    /// numbers its local changes to a file, and the leader has all of them up to
+    /// `last_committed_change`. The pending end offsets of writes stay, because sending them twice
+    /// does no harm.
     fn clear_committed_attr_changes(&mut self, last_committed_change: u64) {
         if self.change_count_at_last_setattr <= last_committed_change {
             self.deferred_setattr = Default::default();
@@ -520,8 +542,9 @@ impl InodeState {
     }
 }
 
-/// Sends the batches of queued changes that the previous server process has left in the journal.
-/// The metadata log applies each batch at most once.
+/// Resends the batches of metadata changes that were still queued when the mount's previous server
+/// process died. The batches come from the mount's crash recovery journal. Resending is safe,
+/// because the metadata plane applies each batch at most once.
 async fn resend_journaled_batches(cluster: &Cluster, sorted: &JournalRecordsByKind) -> Result<()> {
     let (shared, (session, _)) = (&cluster.state, cluster.state.session.id_and_epoch());
     let ended = sorted.lost_changes_records_by_batch.keys().next_back();
@@ -530,8 +553,9 @@ async fn resend_journaled_batches(cluster: &Cluster, sorted: &JournalRecordsByKi
     {
         let sent = match copy.read_batch_with_syscall_ids() {
             Ok((batch, _)) => match shared.send_batch(&Op::Batch(batch), Vec::new()).await? {
-                // If the batch's session is still alive, changes are dropped only because their job
-                // has ended. That is not reported as a loss.
+                // The batch belongs to the current session. The metadata leader then drops a change
+                // only if it is in a job's temporary directory, and that job has ended. Such a drop
+                // doesn't count as lost data.
                 _ if copy.record.session == session => Ok(()),
                 done => check_no_changes_dropped(&done, &Default::default()),
             },
@@ -548,8 +572,10 @@ async fn resend_journaled_batches(cluster: &Cluster, sorted: &JournalRecordsByKi
     Ok(())
 }
 
-/// Sends the journaled batches again, and asks the leader for the session's replies, handles and
-/// file attributes. Changes nothing in the journal, so it can be repeated.
+/// The first step of a session takeover after a crash of the mount's server process. Resends the
+/// change batches from the mount's journal. Asks the metadata leader for the outcome of each
+/// unanswered request, the session's open handles, and the attributes of the open files. Changes
+/// nothing in the journal, so it can be repeated.
 async fn fetch_session_state_from_leader(
     cluster: &Cluster,
     sorted: &JournalRecordsByKind,
@@ -562,7 +588,8 @@ async fn fetch_session_state_from_leader(
         attrs: HashMap::new(),
     };
     if sorted.session_record.as_ref().is_some_and(|(saved, _)| saved.session_epoch == epoch) {
-        // The tickets mark these sequence numbers as unanswered, so that the metadata plane keeps
+        // Mark the sequence numbers of the dead process's requests as unanswered until the end of
+        // this block. Otherwise the requests below would tell the metadata plane that it may forget
         // their replies.
         let sequences: Vec<Sequence> =
             sorted.unanswered_request_records.iter().map(|ticket| ticket.0).collect();
@@ -584,8 +611,8 @@ async fn fetch_session_state_from_leader(
                 .await?,
         );
         resend_journaled_batches(cluster, sorted).await?;
-        // All requests of the previous process are now applied or cancelled, so the list of the
-        // session's handles can't change while it is read.
+        // Each request of the mount's dead server process is now either applied or cancelled. So
+        // the session's list of open handles can't change while it is read page by page.
         for shard in 0..shared.meta.shard_count() {
             let mut after = None;
             loop {
@@ -601,8 +628,10 @@ async fn fetch_session_state_from_leader(
                 }
             }
         }
-        // A file that was created in a delegated directory has no handle at the leader. It gets one
-        // now, because the delegation that protected the open file will be returned.
+        // The metadata leader doesn't know that a file is open if this client created the file
+        // locally, in a delegated directory. Only the delegation kept other clients from deleting
+        // the file's data, and the delegation will be returned. So open each such file at the
+        // leader now.
         for (saved, _) in sorted
             .records_by_open_inode_number
             .values()
@@ -640,8 +669,8 @@ async fn fetch_session_state_from_leader(
         .buffer_unordered(SESSION_TAKEOVER_CONCURRENCY_MAX);
     leader.attrs = attrs.try_collect::<Vec<_>>().await?.into_iter().flatten().collect();
     if shared.synthetic_dirs.is_some() {
-        // Fails if the token has expired meanwhile. The refusals above would then be caused by the
-        // token, and would not mean that the files are gone.
+        // Check that the client's token is still valid. The attribute queries above treat a refusal
+        // as "the file is gone", which would be wrong if the token had expired meanwhile.
         shared.query_in_session(session, Query::Rights(None)).await?;
     }
     match shared.session.id_and_epoch().1 == epoch {

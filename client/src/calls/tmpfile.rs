@@ -1,5 +1,5 @@
-//! Tmpfiles: files that are written first, and get their name afterwards (docs/change/PROTOCOL.md,
-//! R50).
+//! Tmpfiles: files that are written first, and get their name afterwards
+//! (docs/change/PROTOCOL-CLIENTS.md, R50).
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -17,7 +17,8 @@ use ebb_metaplane_protocol::{FsError, Op};
 /// directory keeps moving between shards.
 const CROSS_SHARD_COPY_ATTEMPTS_MAX: usize = 8;
 
-/// The options for a file that appears complete in one step: mode, owner, and what it may replace.
+/// The options for publishing a new file, which means giving it its name atomically, with all its
+/// content: the file's mode and owner, and which existing file it may replace.
 #[derive(Clone, Copy, Debug)]
 pub struct NewFile {
     /// Permission bits.
@@ -29,18 +30,23 @@ pub struct NewFile {
 }
 
 impl FileSystem {
-    /// Creates a tmpfile for [`Self::publish_file`], and opens it for writing. Until it has a name, no
-    /// other client can see it. If the handle is released before that, the file is removed.
+    /// Creates an unnamed temporary file, and opens it for writing. No other client can see the
+    /// file until [`Self::publish_file`] gives it a name. If the handle is released before that,
+    /// the file is removed.
     ///
-    /// `dir` and `name` choose the file's metadata shard. They should be where the file will get
-    /// its name, or the name of a directory that is created later and will contain the file.
+    /// `dir` and `name` only select the metadata shard in which the file is created. Pass the
+    /// file's future parent and name. If that parent doesn't exist yet, pass the deepest existing
+    /// directory of the path, and the next name on the path.
     pub async fn create_tmpfile_to_publish(&self, dir: &Attr, name: &[u8]) -> Result<OpenResult> {
         self.create_tmpfile_at_leader(TmpfileDestination::from_dir_attr(dir), dir.inode, name).await
     }
 
-    /// Gives a file of [`Self::create_tmpfile_to_publish`] its name, after everything written is durable. Other
-    /// clients see the complete file at once, in the place of an existing one if `new.replace`
-    /// allows it. Returns the file's attributes. The name is durable when this returns.
+    /// Waits until all writes to an unnamed temporary file are durable, and then gives the file its
+    /// name. Returns the file's attributes. `handle` must come from
+    /// [`Self::create_tmpfile_to_publish`].
+    ///
+    /// Other clients see the complete file at once, and the name is durable when this returns. An
+    /// existing file of that name is replaced if `new.replace_condition` allows it.
     pub async fn publish_file(
         &self,
         handle: FileHandle,
@@ -51,8 +57,9 @@ impl FileSystem {
         self.publish_tmpfile_across_shards(handle, parent, name, new, None).await
     }
 
-    /// Like [`Self::publish_file`]. `object` has the etag and the headers of a PUT through the
-    /// gateway.
+    /// Gives an unnamed temporary file its name atomically. If the target directory is in another
+    /// metadata shard, copies the file to that shard first. `object` has the etag and the HTTP
+    /// headers to store, if the file comes from a PUT at the S3 gateway.
     pub(crate) async fn publish_tmpfile_across_shards(
         &self,
         handle: FileHandle,
@@ -81,8 +88,9 @@ impl FileSystem {
                     Err(e) => Err(e),
                 };
             }
-            // An error of the release can be ignored: either the copy is committed, or `named` has
-            // the error.
+            // An error from closing the temporary copy can be ignored. Either the copy was
+            // published with all its data, or the error of copying or publishing is already in this
+            // function's result.
             let _ = self.release(copy.handle).await;
             if !has_moved {
                 break;

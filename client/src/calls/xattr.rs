@@ -1,7 +1,8 @@
 //! Extended attributes of files, directories and symbolic links.
 //!
-//! Most files have none, but the kernel asks for them before a write, and `ls` for every file. If
-//! the known attributes of a file say that it has none, no request is sent. Values are not cached.
+//! Most files have no extended attributes, but they are queried often: by the kernel before a
+//! write, and by `ls` for each file that it lists. So the client sends no request if a file's
+//! cached attributes say that the file has none. The values of extended attributes are not cached.
 
 use crate::Result;
 use crate::base::config::ATTR_AGE_MAX;
@@ -75,8 +76,8 @@ impl FileSystem {
         let cluster = &self.state.cluster;
         if let Some(open) = self.state.inode(inode) {
             let state = open.state();
-            // While this client writes the file, the open inode's attributes are trusted for a
-            // short time, even without a lease.
+            // While this client writes the file, it trusts its cached attributes of the file for
+            // `ATTR_AGE_MAX`, even without a lease on them from the metadata leader.
             let own = state.can_defer_setattr_to_commit()
                 && !state.is_attr_outdated
                 && state.attr_fetched_at.elapsed() < ATTR_AGE_MAX;

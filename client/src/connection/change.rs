@@ -17,18 +17,26 @@ use ebb_rpc::awake::Instant;
 use std::time::Duration;
 use tracing::Instrument;
 
-/// Timeout for the flush of a write-through file. The leader gives up much earlier, unless the
-/// upload makes progress.
+/// The client's timeout for flushing a file of a write-through directory to S3. It is 7 days, so
+/// that it never cuts off a large upload that is still progressing. If the upload stalls, the
+/// metadata leader fails the request much earlier.
 const WRITE_THROUGH_FLUSH_TIMEOUT: Duration = Duration::from_secs(7 * 86_400);
 /// While the client waits for the S3 flush of a write-through file, it checks at this interval that
 /// the metadata plane still answers.
 const WRITE_THROUGH_POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Pause before the request to flush a write-through file is repeated, for example while the file
-/// moves between metadata shards.
+/// Pause before the client repeats its request to flush a file to S3 at an fsync or close in a
+/// write-through directory. A retry is needed, for example, while the file moves between metadata
+/// shards.
 const WRITE_THROUGH_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// The options for sending one change to the metadata plane. See
-/// [`ClusterClientState::mutate_metadata_no_retry_on`] for the fields.
+/// The options for sending one metadata mutation to the leader:
+///
+/// - `mutation_purpose`: what the mount's journal records about the request, for crash recovery.
+/// - `required_session_epoch`: if set, fail when this session has expired, instead of retrying in a
+///   new session.
+/// - `deadline`: when to stop retrying.
+/// - `no_retry_reason`: an `Again` (retry later) reply with this text is returned instead of
+///   retried.
 #[derive(Clone, Copy)]
 pub(crate) struct SendOptions {
     pub(crate) mutation_purpose: MutationPurpose,
@@ -38,11 +46,16 @@ pub(crate) struct SendOptions {
 }
 
 impl ClusterClientState {
-    /// Sends a change to the metadata plane, exactly once (I7). Returns the reply, and the epoch of
-    /// the session in which the change was made. After the reply `Again`, the change is sent again
-    /// with the same sequence number: either it was not made, or its reply is still held back (a
-    /// truncate, R14). If the session has expired, the change is sent in a new session, unless
-    /// `required_session_epoch` is set because the change names a handle of the old session.
+    /// Sends a metadata mutation to the leader, with retries, so that it is applied exactly once
+    /// (I7). Returns the reply, and the epoch of the session in which the mutation was applied.
+    ///
+    /// After the reply `Again` (retry later), the mutation is resent with the same sequence number,
+    /// because it may already be applied. For example, the leader delays its reply to a truncate
+    /// until the data nodes have applied the truncate (R14).
+    ///
+    /// If the session has expired, the mutation is resent in a new session. A caller whose mutation
+    /// names a handle of the current session sets `required_session_epoch`, to get an error
+    /// instead.
     pub(crate) async fn mutate_metadata(
         &self,
         op: Op,
@@ -52,7 +65,8 @@ impl ClusterClientState {
             .await
     }
 
-    /// Like [`Self::mutate_metadata`], with a deadline that the caller shares among several calls.
+    /// Sends a metadata mutation to the leader exactly once, and retries only until `deadline`. Use
+    /// this instead of [`Self::mutate_metadata`] if several requests share one deadline.
     pub(crate) async fn mutate_metadata_with_deadline(
         &self,
         op: Op,
@@ -62,8 +76,9 @@ impl ClusterClientState {
         self.mutate_metadata_no_retry_on(op, required_session_epoch, deadline, None).await
     }
 
-    /// Like [`Self::mutate_metadata_with_deadline`], but if the leader replies `Again` (retry later) with
-    /// the text `reason`, that reply is returned as an error instead of being retried.
+    /// Sends a metadata mutation to the leader exactly once, and retries until `deadline`. If the
+    /// leader replies `Again` (retry later) with the text `no_retry_reason`, that reply is returned
+    /// as an error instead of being retried.
     #[boxed]
     pub(crate) async fn mutate_metadata_no_retry_on(
         &self,
@@ -119,8 +134,10 @@ impl ClusterClientState {
         result
     }
 
-    /// Waits until the bucket has all committed data of a write-through file. The wait lasts as
-    /// long as the upload, provided that the metadata plane keeps answering.
+    /// Asks the metadata leader to flush a file to S3, and waits until the bucket has all writes
+    /// that were reported to the leader. This is for the fsync or close of a file in a
+    /// write-through directory. The wait lasts as long as the upload, provided that the metadata
+    /// plane keeps answering.
     pub(crate) async fn flush_to_s3_and_wait(&self, inode: InodeId) -> Result<()> {
         let request = Request::Admin(AdminCall::Store { inode });
         let watch = async {
@@ -149,8 +166,8 @@ impl ClusterClientState {
         .await
     }
 
-    /// Allocates the sequence number for a new change, and records it in the journal if there is
-    /// one.
+    /// Allocates the request sequence number for a new metadata mutation. If the client has a crash
+    /// recovery journal, also writes the number to the journal.
     pub(crate) fn allocate_request_sequence(
         &self,
         purpose: MutationPurpose,
@@ -158,9 +175,11 @@ impl ClusterClientState {
         self.metadata_request_sequences.allocate_journaled(purpose, self.journal.as_ref())
     }
 
-    /// Cancels the change with this sequence number (R131). Returns `None` if the change was not
-    /// made, and never will be. Otherwise returns the change's reply. That reply may arrive before
-    /// other clients can see the change, so it must not be passed to a program.
+    /// Cancels the metadata mutation with this sequence number (R131). Returns `None` if the
+    /// mutation was not applied, and never will be. Otherwise returns the mutation's reply.
+    ///
+    /// Don't answer a system call with that reply: it may arrive while other clients still have the
+    /// old state cached. Resend the mutation instead, which waits for those clients.
     #[boxed]
     pub(crate) async fn cancel_mutation(
         &self,
@@ -199,8 +218,8 @@ impl ClusterClientState {
         Ok(made)
     }
 
-    /// Sends a change, with retries, until the leader has made or refused it. A retry may replace
-    /// `ticket` by a new sequence number.
+    /// Sends a metadata mutation, with retries, until the leader has applied or refused it.
+    /// `ticket` holds the request's sequence number. A retry may replace it by a new number.
     pub(crate) async fn send_mutation(
         &self,
         ticket: &mut UnansweredSequenceGuard,
@@ -243,11 +262,14 @@ impl ClusterClientState {
             deadline,
             no_retry_reason: reason,
         } = how;
-        // The request's start time is taken before the wait for queued changes. If more changes are
-        // queued during that wait, the cache then refuses the reply, which may lack them.
+        // Take the request's start time before waiting for the client's queued changes. The
+        // metadata cache doesn't store a reply if the client has made a change since the start
+        // time. So a reply that lacks a change queued during the wait is never cached.
         let asked = self.metadata_cache.mark_request_start();
-        // Waits for queued changes only once, before the first attempt. A retry must not wait
-        // again: a later batch may itself be waiting for this change's reply (R19).
+        // Send the client's queued changes first, so that the leader applies all changes in order.
+        // Wait for them only here, not before each retry. A change batch that was queued later may
+        // be blocked until this mutation has its reply, so a retry that waited for the batch would
+        // deadlock (R19).
         match op.effects().is_invisible_to_other_sessions || matches!(op, Op::Batch(_)) {
             true => {
                 self.wait_for_queued_batches(
@@ -299,24 +321,27 @@ impl ClusterClientState {
                 Err(FsError::Again { retry_after_ms, why }) if reason == Some(&why) => {
                     return Err(FsError::Again { retry_after_ms, why }.into());
                 }
-                // `ShuttingDown` is retried, too, because the cluster's shutdown may be cancelled
-                // (R38).
+                // `ShuttingDown` is retried, too. The leader refuses changes while `ebb down`
+                // flushes everything to S3, but that shutdown may still be cancelled (R38).
                 Err(
                     e @ (FsError::Again { .. } | FsError::S3Unavailable(_) | FsError::ShuttingDown),
                 ) => {
-                    // A change that waits for another client's delegation was not made, and may
-                    // wait long, so the retry takes a new sequence number. The leader keeps all
-                    // replies after the oldest unanswered sequence number, and refuses changes when
-                    // it has too many. A rename keeps its number, because it may have begun in
-                    // another metadata shard.
+                    // A mutation that is blocked by another client's delegation was not applied,
+                    // and may be blocked for long. So retry it under a new sequence number. The old
+                    // number would make the leader keep all later replies, and the leader refuses
+                    // mutations when it keeps too many.
+                    //
+                    // A rename keeps its number, because it may already have begun in another
+                    // metadata shard.
                     let waits_for_delegation = matches!(&e, FsError::Again { why, .. } if why == RETRY_REASON_DIR_DELEGATED);
                     if waits_for_delegation && in_doubt.is_none() && !op.effects().is_rename() {
                         *ticket = self.allocate_request_sequence(purpose);
                     }
                     pause_before_retry(deadline, e).await.map_err(|e| e.with_request_id(id))?;
                 }
-                // The inode kept moving between metadata shards, and no shard has made the change.
-                // So it is safe to retry with a new sequence number.
+                // Each metadata shard that was asked has replied that the inode is in another
+                // shard, because the inode is moving between shards. So no shard has applied the
+                // mutation, and a retry under a new sequence number can't apply it twice.
                 Err(FsError::Elsewhere { .. }) if Instant::now() < deadline => {
                     *ticket = self.allocate_request_sequence(purpose);
                 }

@@ -1,4 +1,5 @@
-//! A client's connection to a cluster: its session, its map, its data connections.
+//! A client's connection to a cluster: the session with the metadata plane, the cached cluster map,
+//! and the connections to the data nodes.
 
 use crate::Result;
 use crate::base::config::Config;
@@ -38,8 +39,8 @@ pub struct Cluster {
 
 /// The state that all clones of a [`Cluster`] share.
 pub(crate) struct ClusterClientState {
-    /// A weak reference to this struct, from which the background tasks of the change queue are
-    /// started.
+    /// A weak reference to this struct itself. Methods that have only `&self` use it to spawn
+    /// background tasks, such as the task that sends queued metadata changes.
     pub(crate) weak_self: Weak<Self>,
     pub(crate) runtime: Handle,
     pub(crate) config: Config,
@@ -62,8 +63,9 @@ pub(crate) struct ClusterClientState {
     watch_task: OnceLock<JoinHandle<()>>,
 }
 
-/// The extra arguments for connecting a mount's client, which keeps a journal and may continue a
-/// dead process's session.
+/// The extra arguments for connecting a FUSE mount to the cluster. A mount keeps a crash recovery
+/// journal. If the mount's previous server process has died, the new process uses the journal to
+/// take over the old session.
 #[derive(Clone)]
 pub(crate) struct JournalSetup {
     pub(crate) mount_journal: Arc<Journal>,
@@ -74,7 +76,8 @@ pub(crate) struct JournalSetup {
     pub(crate) kernel_cache_expires_at: std::time::Instant,
 }
 
-/// All connected clients of this process, so that [`Cluster::close_all_sessions_in_process`] can close them.
+/// All connected clients of this process, so that [`Cluster::close_all_sessions_in_process`] can
+/// close them.
 static PROCESS_CLIENTS: std::sync::Mutex<Vec<Weak<ClusterClientState>>> =
     std::sync::Mutex::new(Vec::new());
 
@@ -102,7 +105,7 @@ impl std::fmt::Debug for Cluster {
 impl Cluster {
     /// Opens a session at one of the metadata servers `addresses` (host:port). `ebb status` shows
     /// `label`. A wrong key, token or wire version fails at once, other errors after
-    /// `config.timeout`.
+    /// `config.call_timeout`.
     pub async fn connect(
         addresses: Vec<String>,
         credential: impl Into<Credential>,
@@ -171,8 +174,9 @@ impl Cluster {
         Ok(Self { state: shared })
     }
 
-    /// Ends all sessions of this process, without a flush. For a program that ends at a signal:
-    /// otherwise other clients wait for its directories and locks until the sessions expire.
+    /// Ends the cluster sessions of all clients in this process, without sending their buffered
+    /// writes. A program should call this before it exits at a signal. Otherwise its directory
+    /// delegations and file locks block other clients until the sessions expire.
     #[boxed]
     pub async fn close_all_sessions_in_process() {
         let all =
@@ -183,8 +187,9 @@ impl Cluster {
         futures::future::join_all(all.iter().map(Self::close).collect::<Vec<_>>()).await;
     }
 
-    /// Ends the session: its handles are released, and its grants become invalid. The caller must
-    /// flush before that.
+    /// Ends the session. The metadata plane releases the session's open handles, and the session
+    /// loses its access to the data nodes. Buffered writes are not sent, so the caller must sync
+    /// its files first.
     pub async fn close(&self) -> Result<()> {
         self.state.stop_watch_task();
         self.state.metadata_cache.reset();
@@ -238,8 +243,9 @@ impl Cluster {
 /// Maximum pause before a retry after the reply `Again`. Also the pause before a retry while S3 is
 /// unavailable.
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
-/// How long the leader may need to find that S3 is still unavailable. No retry starts with less
-/// time left before the deadline, because its timeout error would blame the leader instead of S3.
+/// How long the metadata leader may take to find out that S3 is still unavailable. The client
+/// starts no retry if less than this time is left before its deadline. Such a retry would time out,
+/// and the error would wrongly blame the leader instead of S3.
 const S3_ATTEMPT_DURATION_MAX: Duration = Duration::from_secs(14);
 
 impl ClusterClientState {
@@ -259,13 +265,16 @@ impl ClusterClientState {
         self.query_leader(query).await
     }
 
-    /// The path of `inode`, if it is a directory above the token's volumes that exists only in this
-    /// client. `None` for a real inode.
+    /// Returns the path of `inode` if it is a synthetic directory, and `None` for a real inode. A
+    /// token gives access only to certain directory trees (volumes), so the client makes up their
+    /// ancestor directories locally.
     pub(crate) fn synthetic_dir_path(&self, inode: InodeId) -> Option<String> {
         self.synthetic_dirs.as_ref()?.path_of_inode(inode)
     }
 
-    /// Like [`Self::query`], for a query that isn't about a synthetic directory.
+    /// Answers a metadata query from the client's cache, or else sends it to the leader, with
+    /// retries. Unlike [`Self::query`], this doesn't handle the ancestor directories that the
+    /// client makes up locally for a token user.
     pub(crate) async fn query_leader(&self, query: Query) -> Result<QueryReply> {
         if let Some(known) = self.cached_reply(&query) {
             return known;
@@ -313,9 +322,9 @@ impl ClusterClientState {
         deadline: Instant,
     ) -> Result<Option<QueryReply>> {
         let request = Request::Query { session, query: query.clone() };
-        // A query first waits for the queued changes, so that its reply includes them. `Resolve`,
-        // `Rights` and `StatFs` needn't wait: they show no name in a delegated directory, and their
-        // replies aren't cached.
+        // Wait until the leader has this client's queued changes, so that the reply reflects them.
+        // `Resolve`, `Rights` and `StatFs` needn't wait. Their replies contain no entry of a
+        // delegated directory, where all queued changes are, and are not cached.
         if !matches!(query, Query::Resolve { .. } | Query::Rights(_) | Query::StatFs) {
             self.wait_for_queued_batches(
                 Some(shard_of_request(&request, self.meta.shard_count())),
@@ -355,8 +364,9 @@ impl ClusterClientState {
         Ok(())
     }
 
-    /// The identity that the client presents when it connects to a data node. If `session` was just
-    /// replaced, the credential belongs to the new session, and the node refuses the connection.
+    /// Returns the identity that the client presents when it connects to a data node. The
+    /// credential in it is always that of the current session. So if `session` has just been
+    /// replaced by a new session, the two don't match, and the data node refuses the connection.
     pub(crate) fn identity_for_data_node(
         &self,
         cluster: ClusterId,

@@ -1,5 +1,5 @@
-//! Jobs: directories for temporary data, which are removed when no client holds them any more
-//! (docs/use/JOBS.md).
+//! Begins, lists and ends jobs. A job is a directory for a program's temporary files. The directory
+//! is removed when no client keeps the job alive any more (docs/use/JOBS.md).
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -8,9 +8,12 @@ use ebb_metaplane_protocol::{JobHints, JobInfo, Op, OpReply, Query, QueryReply};
 use std::time::Duration;
 
 impl Cluster {
-    /// Begins a job and makes its directory, [`JobInfo::path`]. The job lives as long as this
-    /// client's session, and at least for `hold` (30 days at most). If the client is cut off for
-    /// longer than both, the job ends. EINVAL for a bad label, EPERM if there are 1,024 jobs.
+    /// Begins a job: a directory for temporary files, at [`JobInfo::path`], that is removed when
+    /// the job ends.
+    ///
+    /// The job ends by itself when this client's session has ended and `min_hold_time` (30 days at
+    /// most) has passed. Fails with EINVAL for a bad label, and with EPERM if there are already
+    /// 1,024 jobs.
     pub async fn begin_job(
         &self,
         label: &str,
@@ -25,17 +28,18 @@ impl Cluster {
         .await
     }
 
-    /// Makes this client the holder of a running job, in place of the previous holder. From now on
-    /// the job lives as long as this client's session, and at least for `hold`. Fails with ENOENT
-    /// if the job has ended.
+    /// Makes this client the one that keeps a job, a directory of temporary files, alive. From now
+    /// on the job lasts as long as this client's session, instead of the previous client's, and at
+    /// least for `min_hold_time`. Fails with ENOENT if the job has ended.
     pub async fn hold_job(&self, job_number: u64, min_hold_time: Duration) -> Result<JobInfo> {
         self.send_job_op(Op::HoldJob { job: job_number, hold_ms: saturating_millis(min_hold_time) })
             .await
     }
 
-    /// Ends a job, even if another session holds it. When this returns, the job's directory is
-    /// gone, and its files are removed in the background. Open files stay until they are closed.
-    /// Fails with ENOENT if the job has already ended.
+    /// Ends a job, and so removes its directory of temporary files, even if another client's
+    /// session keeps the job alive. The directory is gone when this returns, and its files are
+    /// removed in the background. Open files stay until they are closed. Fails with ENOENT if the
+    /// job has already ended.
     pub async fn end_job(&self, job_number: u64) -> Result<()> {
         self.state.mutate_metadata(Op::EndJob { job: job_number }, None).await.map(drop)
     }
@@ -48,7 +52,8 @@ impl Cluster {
         }
     }
 
-    /// Sends an operation that begins or holds a job, and returns the job from its reply.
+    /// Sends `Op::BeginJob` or `Op::HoldJob` to the metadata leader, and returns the job's
+    /// description from the reply.
     async fn send_job_op(&self, op: Op) -> Result<JobInfo> {
         match self.state.mutate_metadata(op, None).await? {
             (OpReply::Job(job), _) => Ok(*job),

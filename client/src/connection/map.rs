@@ -1,4 +1,6 @@
-//! The last known cluster map. It is fetched again when a node or a grant has a newer version.
+//! The client's copy of the cluster map, which says which data nodes serve each placement group.
+//! The map is fetched again when a data node's reply, or a signed access grant for a file, names a
+//! newer version.
 
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
@@ -10,7 +12,8 @@ use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use std::sync::{Arc, PoisonError, RwLock};
 
-/// The newest map that this client has seen.
+/// The newest cluster map that this client has seen. The map says which data nodes serve each
+/// placement group.
 #[derive(Default)]
 pub(crate) struct MapCache {
     map: RwLock<Arc<ClusterMap>>,

@@ -1,15 +1,22 @@
-//! The session with the metadata plane, the cluster map, and the connections to the data nodes.
+//! The client's session with the metadata plane, its copy of the cluster map, and its connections
+//! to the data nodes.
 //!
-//! `cluster.rs` connects, and sends queries. A change, such as an unlink, takes this path:
+//! `cluster.rs` connects, and sends queries. A metadata change, such as an unlink, takes one of two
+//! paths:
 //!
-//! 1. In a delegated directory it joins the queue (`queue.rs`), and `sender.rs` sends it later in a
-//!    batch.
-//! 2. Otherwise `change.rs` waits for the queue, and sends the change exactly once, under the
-//!    session of `session.rs`. It is refused here if its directory is synthetic
-//!    (`synthetic_dirs.rs`).
+//! 1. If the directory is delegated to this client, the change is queued locally (`queue.rs`).
+//!    `sender.rs` sends it later in a change batch.
+//! 2. Otherwise `change.rs` waits until the queue is sent, and then sends the change exactly once,
+//!    in the session of `session.rs`.
 //!
-//! Meanwhile `watch.rs` renews the session and the leases, and receives recalls. A read or write
-//! finds its core in `map.rs`, and its connection in `pool.rs`. `job.rs` begins and ends jobs.
+//! The other modules:
+//!
+//! - `watch.rs` renews the session and the leases, and receives recalls.
+//! - `map.rs` finds the data node for a read or write, and `pool.rs` has the connection to that
+//!   node.
+//! - `synthetic_dirs.rs` makes up the read-only ancestors of the directories that a user's token
+//!   may access.
+//! - `job.rs` begins and ends jobs, which are directories of temporary files.
 
 pub(crate) mod change;
 pub(crate) mod cluster;

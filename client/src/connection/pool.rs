@@ -1,5 +1,8 @@
-//! The pool of connections to the data nodes. There is one connection for each core of a node and
-//! each lane (a class of requests). Each connection remembers which grants were sent on it.
+//! The pool of connections to the data nodes. Each data node core (a thread with its own port) gets
+//! several connections, for different kinds of requests.
+//!
+//! A read or write needs a signed access grant for its file. The client sends each grant only once
+//! per connection, so each connection remembers which grants were sent on it.
 
 use async_recursion::async_recursion as boxed;
 use ebb_dataplane_protocol::hash::HashMap;
@@ -9,8 +12,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-/// Maximum number of grants that are remembered as sent on one connection. Beyond it the client
-/// forgets them all, and sends each again at its next use.
+/// Maximum number of files for which a connection to a data node remembers that it has already sent
+/// the file's signed access grant. At the limit the connection forgets them all, and sends each
+/// grant again at the file's next read or write.
 const SENT_GRANTS_PER_CONNECTION_MAX: usize = 8192;
 /// Timeout of a connect with its handshake.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -22,7 +26,8 @@ pub(crate) struct DataNodeCoreAddress<'a> {
     pub(crate) port: u16,
 }
 
-/// A connection to one core of a data node, with the grants that were already sent on it.
+/// A connection to one core (thread) of a data node. It remembers which files' signed access grants
+/// were already sent on it.
 pub(crate) struct DataNodeConnection {
     pub(crate) rpc_connection: Connection,
     session_epoch: u64,
@@ -40,8 +45,8 @@ impl DataNodeConnection {
         lock(&self.sent_grant_versions).get(&inode) == Some(&grant_version)
     }
 
-    /// Records that the grant with `tag` was sent on this connection. With `None`, records that the
-    /// data node's core has no grant for the inode.
+    /// Records which version of the signed access grant for `inode` was sent on this connection, so
+    /// that it isn't sent again. `None` records that the data node has no grant for the inode.
     pub(crate) fn set_sent_grant_version(
         &self,
         inode: InodeId,
@@ -61,8 +66,9 @@ impl DataNodeConnection {
         }
     }
 
-    /// Sends a grant to the data node's core, immediately followed by a request that needs the
-    /// grant. Returns the replies to both.
+    /// Sends a signed access grant, the permission to read or write a file, to the data node. Sends
+    /// `request`, which needs that permission, right behind it without waiting for a reply. Returns
+    /// the replies to both.
     #[boxed]
     pub(crate) async fn send_grant_and_request(
         &self,
@@ -86,8 +92,8 @@ impl DataNodeConnection {
     }
 }
 
-/// Identifies a connection in the pool: the data node's core, and the lane (which of the
-/// connections to that core).
+/// Identifies a connection in the pool: the data node's core (thread), and the index among the
+/// client's several connections to that core.
 type CoreAndConnectionIndex = (CoreRef, u32);
 /// The state of the attempts to connect to one core, shared by all callers. Callers that waited for
 /// an attempt share its error. If each made its own attempt in turn, they would notice late that
@@ -127,8 +133,9 @@ impl DataNodeConnectionPool {
         (same && !link.rpc_connection.is_closed()).then(|| Arc::clone(link))
     }
 
-    /// Returns the connection to a data node's core on `lane`. If the session with this `epoch` has
-    /// no such connection yet, connects with `identity`.
+    /// Returns the connection number `connection_index` to a data node's core (thread). Connects
+    /// with `identity` if there is no such connection, or if the existing connection belongs to
+    /// another session than `session_epoch` says.
     pub(crate) async fn get_or_connect(
         &self,
         map: &ClusterMap,

@@ -1,8 +1,14 @@
-//! The queue of changes in delegated directories (docs/change/PROTOCOL.md, R49 and R143).
-//! [`DelegationTable`] makes the decisions, without I/O. This module adds the lock, the clocks, and the
-//! calls that wait for the queue. [`crate::connection::sender`] has the background tasks.
+//! The client's queue of metadata changes in delegated directories. A delegation gives this client
+//! a directory for exclusive use (R49). The client makes changes there locally, and sends them to
+//! the metadata leader later, in change batches (R143). The rules are in
+//! docs/change/PROTOCOL-CLIENTS.md.
 //!
-//! Lock order: the queue's lock is taken before the locks of open inodes and of the cache.
+//! [`DelegationTable`] has the logic, without I/O. This module puts the table behind a mutex,
+//! passes it the current time, and lets callers wait for the queue. [`crate::connection::sender`]
+//! has the background tasks.
+//!
+//! Lock order: the queue's mutex is taken before the locks of open inodes and of the metadata
+//! cache.
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -35,48 +41,55 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
-/// If the batch in flight has had no reply for this long, new changes block instead of being
-/// queued.
+/// If the metadata leader hasn't answered the change batch in flight for this long, new metadata
+/// changes block instead of being queued.
 const BLOCK_CHANGES_AFTER_NO_REPLY: Duration = Duration::from_millis(100);
-/// If the batch in flight has had no reply for this long, requests that don't depend on its changes
-/// stop waiting for it.
+/// Requests to the metadata leader normally wait until the client's queued changes are applied. If
+/// a change batch has been unanswered for this long, the requests that don't depend on the queued
+/// changes stop waiting.
 const BYPASS_QUEUE_AFTER_NO_REPLY: Duration = Duration::from_secs(1);
-/// After queued changes were lost, a mount fails further changes and syncs for this long, counted
-/// from the first call that got the error.
+/// How long a mount keeps failing metadata changes and syncs after it has lost queued changes. The
+/// period begins when the first system call gets the error.
 const LOST_CHANGES_REPORT_PERIOD: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
-    /// Marks the task that sends the batches of queued changes. That task's requests must not wait
-    /// for the queue, or the task would wait for itself.
+    /// This task-local value is set only in the background task that sends the client's queued
+    /// metadata changes to the leader. Other tasks' requests wait until the queue is sent. This
+    /// task's requests must not wait, or the task would wait for itself.
     pub(crate) static IS_BATCH_SENDER_TASK: ();
 }
 
 pub(crate) type ClientDelegationTable = DelegationTable<ChangeQueueObserver>;
 
-/// What the client tracks about a batch of queued changes until the batch has its reply, or is
-/// lost.
+/// The client's bookkeeping for one batch of queued metadata changes. It exists from the batch's
+/// first change until the metadata leader has answered the batch, or the client has given up
+/// sending it.
 pub(crate) struct PendingChangeBatch {
     /// The times at which the batch's first change and its last change were queued.
     pub(crate) first_and_last_queued_at: (Instant, Instant),
-    /// The leases (inode and lease number) that the client has given up because of the batch's
-    /// changes. The batch's request reports them to the leader.
+    /// The cache leases that the client has dropped because this batch changes their inodes, as
+    /// pairs of inode and lease number. The list is sent with the batch, so that the metadata
+    /// leader needn't recall these leases.
     pub(crate) dropped_lease_numbers: Vec<(InodeId, u64)>,
-    /// The directories of this batch that belong to jobs. The leader drops changes in them if the
-    /// job has ended, which is not an error (R87).
+    /// The directories that this batch changes inside a job, a temporary directory tree that ends
+    /// with its program. If the job has ended, the metadata leader drops the changes in them, and
+    /// the client doesn't report that as a loss (R87).
     pub(crate) changed_job_dirs: BTreeSet<InodeId>,
     shard: u8,
-    /// Whether the batch has a real change, as opposed to only returns of delegations.
+    /// Whether the batch changes the file system. `false` if it only gives directory delegations
+    /// back to the metadata leader.
     has_changes: bool,
     last_changed_dir: InodeId,
     journal_copy: Option<JournaledBatch>,
 }
 
-/// Observes each change that is queued: invalidates the affected entries of the metadata cache, and
-/// appends the change to the journal.
+/// The hook that runs for each metadata change that the client queues for the leader. It
+/// invalidates the affected entries of the metadata cache. In a mount, it also copies the change to
+/// the crash recovery journal.
 pub(crate) struct ChangeQueueObserver {
     metadata_cache: Arc<MetadataCache>,
     journal: Option<Arc<Journal>>,
-    /// The batches that have no reply yet, by batch number.
+    /// The change batches that the metadata leader has not answered yet, by batch number.
     pub(crate) pending_batches_by_number: BTreeMap<u64, PendingChangeBatch>,
 }
 
@@ -109,24 +122,27 @@ impl QueuedChangeObserver for ChangeQueueObserver {
 /// The record that queued changes were lost, after their system calls had already returned success.
 struct LostQueuedChanges {
     error: ClientError,
-    /// When a system call first received the error about the lost changes.
+    /// When a system call first failed with `error`. `None` if no call has been told of the loss
+    /// yet.
     first_reported_at: Option<Instant>,
     _journal_record: Option<JournalRecordGuard>,
 }
 
 pub(crate) struct ChangeQueueState {
     pub(crate) delegations: ClientDelegationTable,
-    /// Whether the background task that sends batches is running.
+    /// Whether the background task that sends change batches to the metadata leader is running.
     pub(crate) is_sender_task_running: bool,
-    /// Whether the background task that returns delegations is running.
+    /// Whether the background task is running that gives idle and recalled directory delegations
+    /// back to the metadata leader.
     pub(crate) is_delegation_return_task_running: bool,
-    /// The highest batch number for which a call is waiting. Batches up to this number are sent
-    /// without the usual delay.
+    /// The highest number of a change batch for whose reply a caller is waiting. Batches up to this
+    /// number are sent to the metadata leader at once, instead of first collecting more changes.
     pub(crate) highest_awaited_batch_number: u64,
-    /// When the batch in flight was sent.
+    /// When the change batch that is now in flight was sent to the metadata leader.
     pub(crate) in_flight_batch_sent_at: Option<Instant>,
-    /// After the metadata plane has refused inline data for lack of space, small files go to the
-    /// data nodes until this time. Index 0 is for files outside of jobs, index 1 for files in jobs.
+    /// Until this time, the bytes of small new files go to the data nodes, because the metadata
+    /// plane had no space to store them as inline data. Index 1 is for temporary files in job
+    /// directories, and index 0 for all other files.
     pub(crate) inline_data_backoff_until: [Option<Instant>; 2],
     /// Whether the leader has recalled a delegation that is not returned yet. Another client may be
     /// waiting, so the return is sent without delay.
@@ -135,21 +151,26 @@ pub(crate) struct ChangeQueueState {
     /// Directories in which queued changes were lost, and in which no call has reported that loss
     /// yet.
     pub(crate) dirs_with_lost_changes: BTreeSet<InodeId>,
-    /// The error with which the leader refuses the batch in flight, such as an expired token. The
-    /// batch is sent again until the token is valid.
+    /// Set while the metadata leader refuses the change batch in flight because it doesn't accept
+    /// the client, for example because the client's token has expired. The client keeps resending
+    /// the batch, and callers that wait for it get this error.
     pub(crate) batch_auth_error: Option<ClientError>,
-    /// The range of batch numbers from the first lost batch to the last lost batch.
+    /// The numbers of the change batches that were lost, from the first to the last. A batch is
+    /// lost if the metadata leader has not applied all its changes, or if it was queued behind such
+    /// a batch.
     pub(crate) lost_batch_numbers: Option<RangeInclusive<u64>>,
-    /// Whether a request was sent without waiting for the queued changes. The cache may then hold a
-    /// reply that lacks a queued change, and is reset after the batch.
+    /// Whether a request has gone to the metadata leader ahead of the client's queued changes. Its
+    /// cached reply may then lack a queued change. So while this is set, the metadata cache is
+    /// cleared each time a change batch ends.
     pub(crate) was_queue_bypassed: bool,
     /// The client is about to end, and queues no more changes.
     pub(crate) is_stopping: bool,
 }
 
 impl ChangeQueueState {
-    /// Records that queued changes were lost, so that later changes and syncs fail. Call this
-    /// before the lost batches are erased from the journal.
+    /// Records that queued metadata changes will never be applied, so that later changes and syncs
+    /// fail. Call this before the changes are erased from the mount's journal, so that a crash in
+    /// between can't hide the loss.
     pub(crate) fn record_lost_changes(&mut self, error: &ClientError) {
         tracing::error!(%error, "the last changes of this client may be lost");
         let record = ClientJournalRecord::ChangesLost(
@@ -167,17 +188,20 @@ impl ChangeQueueState {
         });
     }
 
-    /// If queued changes in `dir` were lost, makes the next change or sync fail. The error is
-    /// raised once for each such directory, because the first report may have gone to another
-    /// program.
+    /// If queued metadata changes in `dir` were lost, makes the next change or sync fail. This
+    /// happens once for each affected directory. A single error for the whole mount would not be
+    /// enough, because an unrelated program might get it.
     pub(crate) fn raise_error_if_dir_lost_changes(&mut self, dir: InodeId) {
         if self.dirs_with_lost_changes.remove(&dir) {
             self.record_lost_changes(&ClientError::UnsyncedLost);
         }
     }
 
-    /// Returns the number of unconfirmed batches that have changes, and whether calls currently
-    /// fail because queued changes were lost.
+    /// Returns two values for the client's stats:
+    ///
+    /// 1. the number of change batches that the metadata leader has not answered yet, not counting
+    ///    batches that only give back delegations;
+    /// 2. whether calls currently fail because earlier metadata changes were lost.
     pub(crate) fn batch_count_and_has_lost_changes(&self) -> (u64, bool) {
         let batches = self
             .delegations
@@ -188,7 +212,7 @@ impl ChangeQueueState {
         (batches.count() as u64, self.lost_changes.is_some())
     }
 
-    /// Whether the batch in flight has had no reply for `time`.
+    /// Whether a change batch is in flight, and has had no reply for longer than `time`.
     fn is_batch_unanswered_longer_than(&self, time: Duration) -> bool {
         self.in_flight_batch_sent_at.is_some_and(|sent| sent.elapsed() > time)
     }
@@ -198,11 +222,13 @@ impl ChangeQueueState {
 /// queue's background tasks.
 pub(crate) struct MetadataChangeQueue {
     state: Mutex<ChangeQueueState>,
-    /// Wakes the task that sends batches.
+    /// Wakes the background task that sends change batches to the metadata leader.
     pub(crate) sender_wakeup: Notify,
-    /// Wakes the task that returns delegations.
+    /// Wakes the background task that gives idle and recalled directory delegations back to the
+    /// metadata leader.
     pub(crate) delegation_return_wakeup: Notify,
-    /// Wakes waiting callers when a batch has its reply, or was given up.
+    /// Wakes waiting callers when the metadata leader has answered a change batch, or the client
+    /// has given up sending the batch.
     pub(crate) batch_ended_notify: Notify,
 }
 
@@ -265,13 +291,15 @@ impl MetadataChangeQueue {
     }
 }
 
-/// A guard for a change that is being sent as a request of its own, not in a batch. When it is
-/// dropped, the affected inodes may be cached again.
+/// A guard for a metadata mutation that is being sent directly to the leader, instead of being
+/// queued. While the guard exists, the client doesn't cache the affected inodes, because they may
+/// change at any moment.
 pub(crate) struct PendingMutationGuard<'a> {
     cluster: &'a ClusterClientState,
     mutation_number: u64,
     pub(crate) cache_invalidations: InvalidatedForMutation,
-    /// Whether the change's result is known: the leader has made the change, or has answered every
+    /// Whether the client knows if the mutation was applied. `false` if the mutation has not
+    /// succeeded and one of its attempts got no reply, because the leader may still apply that
     /// attempt.
     pub(crate) is_outcome_known: bool,
 }
@@ -281,9 +309,10 @@ impl Drop for PendingMutationGuard<'_> {
         self.cluster.lock_change_queue().delegations.end_mutation(self.mutation_number);
         if !self.cache_invalidations.recall_exemptions.is_empty() {
             if !self.is_outcome_known {
-                // The change may still be applied later, and the request told the leader not to
-                // recall this client's leases on its inodes (R84). So the cache could become stale
-                // unnoticed. A reset begins a new lease epoch, which ends that exemption.
+                // The metadata leader may still apply the mutation later. It would do so without
+                // recalling this client's leases on the affected inodes, because the request asked
+                // it not to (R84). The cache would then be stale. A reset prevents that: it begins
+                // a new cache epoch, and the leader skips the recalls only in the old epoch.
                 self.cluster.metadata_cache.reset();
             }
             self.cluster.metadata_cache.end_local_mutation(&mut self.cache_invalidations, |_| {});
@@ -298,9 +327,12 @@ impl ClusterClientState {
         state
     }
 
-    /// How long the client may still use its delegations: the remaining time of its lease in their
-    /// metadata shard. `None` if it has no delegation or no lease. Also refreshes the delegation's
-    /// copy of the attributes of `inode` from the metadata cache.
+    /// Returns how long the client may still use its directory delegations. That is the remaining
+    /// time of its cache lease at the metadata shard that gave the delegations. `None` if the
+    /// client has no delegation or no lease.
+    ///
+    /// As a side effect, if `inode` is a delegated directory with outdated attributes, refreshes
+    /// them from the metadata cache.
     fn delegation_time_left(
         &self,
         state: &mut ChangeQueueState,
@@ -311,8 +343,9 @@ impl ClusterClientState {
         self.metadata_cache.lease_remaining(shard)
     }
 
-    /// Answers a query without a request, from a delegated directory or from the metadata cache.
-    /// `None`: the leader must be asked.
+    /// Answers a metadata query locally, from the contents of the directories that are delegated to
+    /// this client, or from the metadata cache. Returns `None` if the metadata leader must be
+    /// asked.
     pub(crate) fn cached_reply(&self, query: &Query) -> Option<Result<QueryReply>> {
         self.answer_from_delegated_dirs(query).or_else(|| self.metadata_cache.cached_reply(query))
     }
@@ -346,8 +379,9 @@ impl ClusterClientState {
         state.delegations.attr(inode, now).cloned().map(QueryReply::Attr).map(Ok)
     }
 
-    /// How long the kernel may cache an inode's attributes or names that come from a delegation.
-    /// `is_known` says whether the delegation has them.
+    /// Returns how long the kernel may cache the attributes or directory entries of `inode`, if a
+    /// directory delegation of this client covers them. `is_known` checks that the delegation table
+    /// has the data in question. `None` means that no delegation allows the caching.
     pub(crate) fn kernel_ttl_under_delegation(
         &self,
         inode: InodeId,
@@ -359,8 +393,12 @@ impl ClusterClientState {
             .then_some(left.min(KERNEL_CACHE_TTL))
     }
 
-    /// Runs `request`, which may queue a request for delegations. If `request` returns a batch
-    /// number, waits for the reply to that batch.
+    /// Asks the metadata leader for directory delegations if they are needed, and waits for the
+    /// answer.
+    ///
+    /// The closure `request` decides. If it wants delegations, it adds them to a change batch in
+    /// the queue, and returns the number of that batch. This function then waits for the leader's
+    /// reply to the batch.
     pub(crate) async fn request_delegation(
         &self,
         request: impl FnOnce(&mut ClientDelegationTable, Instant) -> Option<u64>,
@@ -383,16 +421,20 @@ impl ClusterClientState {
         .await
     }
 
-    /// Runs `decide`, which tries to queue a change of `inode` or of a name in it. Waits and
-    /// retries while the queue is full. Returns the inode's attributes, or `None` if the change
-    /// needs a request of its own.
+    /// Tries to make a metadata change to `inode`, or to one of its directory entries, locally, and
+    /// to queue the change for the leader. The closure `decide` checks and queues the change. It is
+    /// retried after a wait while the queue is full.
+    ///
+    /// Returns the attributes of the affected inode, or `None` if the caller must send the change
+    /// to the leader directly.
     pub(crate) async fn try_queue_change(
         &self,
         inode: InodeId,
         mut decide: impl FnMut(&mut ClientDelegationTable, ClockReadings) -> QueueChangeOutcome,
     ) -> Result<Option<Attr>> {
-        // The kernel repeats this call after the mount's previous server died, and that server may
-        // already have sent it as a request. Queueing it could apply the change twice.
+        // Don't queue the change of a system call that the kernel has resent after a crash of the
+        // mount's server process. The dead process may already have sent the change to the metadata
+        // leader directly, so queueing it could apply it twice.
         if Syscall::current().is_some_and(|call| call.is_resent_by_kernel) {
             return Ok(None);
         }
@@ -443,9 +485,9 @@ impl ClusterClientState {
         decided
     }
 
-    /// Prepares for a change that is sent as a request; call this before sending. Gives up the
-    /// leases and delegations that the leader would otherwise have to recall from this client
-    /// (R84).
+    /// Must be called before the mutation `op` is sent directly to the metadata leader, instead of
+    /// being queued. Gives up the cache leases and directory delegations that conflict with `op`,
+    /// so that the leader needn't recall them from this client (R84).
     pub(crate) async fn begin_mutation(
         &self,
         op: &Op,
@@ -533,9 +575,11 @@ impl ClusterClientState {
         }
     }
 
-    /// Waits until all batches that are queued now have their replies. If the batch in flight has
-    /// had no reply for a second, keeps waiting only if the queue has changes for the metadata
-    /// shard `shard` (for `None`: for any shard).
+    /// Waits until the metadata leader has answered all change batches that are queued now.
+    ///
+    /// The wait ends early if the queue is stuck, but has no change that matters to the caller.
+    /// Stuck means that a batch has been unanswered for one second. The changes that matter are
+    /// those for the metadata shard `shard`, or all changes if `shard` is `None`.
     pub(crate) async fn wait_for_queued_batches(
         &self,
         shard: Option<u8>,
@@ -567,9 +611,10 @@ impl ClusterClientState {
     pub(crate) async fn sync_queue(&self, deadline: awake::Instant) -> Result<()> {
         self.wait_for_queued_batches(None, deadline).await?;
         let failure = &mut self.lock_change_queue().lost_changes;
-        // For a program that uses the library, a loss of changes fails all later calls. For a
-        // mount, the error ends after a few seconds, because the mount also serves other programs,
-        // and can't reconnect.
+        // After queued changes were lost, a program that uses the client library gets the error
+        // until it reconnects. A mount can't reconnect, and also serves unrelated programs. So a
+        // mount, recognised by its current system call, clears the error after
+        // `LOST_CHANGES_REPORT_PERIOD`.
         failure.take_if(|failure| {
             Syscall::current().is_some()
                 && failure.first_reported_at.get_or_insert(Instant::now()).elapsed()
@@ -578,8 +623,9 @@ impl ClusterClientState {
         failure.as_ref().map_or(Ok(()), |failure| Err(failure.error.clone()))
     }
 
-    /// Waits until the batch with the number `batch` has its reply. If the batch in flight has had
-    /// no reply for a second, keeps waiting only while `must_wait` returns true.
+    /// Waits until the metadata leader has answered the change batch with the number `batch`. If
+    /// the batch in flight has been unanswered for one second, keeps waiting only while `must_wait`
+    /// returns true.
     async fn wait_for_batch_reply(
         &self,
         batch: u64,

@@ -1,5 +1,7 @@
-//! The two tasks of the queue ([`crate::connection::queue`]). One sends the batches, and the other
-//! returns delegations. Each runs only while it has work.
+//! The two background tasks of the client's queue of metadata changes
+//! ([`crate::connection::queue`]). One task sends the change batches to the metadata leader. The
+//! other gives idle and recalled directory delegations back to the leader. Each task runs only
+//! while it has work.
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -17,21 +19,21 @@ use std::mem::take;
 use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
-/// A batch is sent after this time without a new change. It is sent earlier if it is full or a call
-/// waits for it.
+/// A batch of queued metadata changes is sent to the leader after this time without a new change.
+/// The batch is sent earlier if it is full, or if a caller waits for it.
 const BATCH_SEND_AFTER_IDLE: Duration = Duration::from_millis(30);
-/// Maximum time from a batch's first change until the batch is sent. It is long enough for a slow
-/// machine to collect many changes.
+/// Maximum time from the first change in a batch of queued metadata changes until the batch is
+/// sent. It is long enough for a slow machine to collect many changes.
 const BATCH_SEND_DELAY_MAX: Duration = Duration::from_millis(200);
 /// Interval at which the client checks whether a delegation is idle or recalled, and so must be
 /// returned.
 const DELEGATION_RETURN_POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Pause before a batch of queued changes is sent again, or before the next batch after a failed
-/// one.
+/// Pause before a batch of queued metadata changes is resent, and before the next batch after a
+/// batch has failed.
 const BATCH_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 impl ChangeQueueState {
-    /// When the next batch is sent. `None`: now.
+    /// Returns when the next change batch should be sent to the metadata leader. `None` means now.
     fn next_batch_send_at(&self) -> Option<Instant> {
         let queue = &self.delegations.batch_queue;
         let (first, last) = self
@@ -52,8 +54,8 @@ fn changed_dirs(batch: &ChangeBatch) -> impl Iterator<Item = InodeId> {
 }
 
 impl ClusterClientState {
-    /// Starts the task that sends batches and the task that returns delegations, each if it has
-    /// work and isn't running yet.
+    /// Starts the task that sends change batches, and the task that gives directory delegations
+    /// back to the leader. Each is started only if it has work and isn't running yet.
     pub(crate) fn start_change_queue_tasks(&self, state: &mut ChangeQueueState) {
         let queue = &state.delegations.batch_queue;
         if queue.last_created_batch_number() > queue.last_finished_batch_number()
@@ -74,7 +76,8 @@ impl ClusterClientState {
         }
     }
 
-    /// Makes the sender task send all queued batches without the usual delay.
+    /// Makes the sender task send all queued change batches at once, instead of first collecting
+    /// more changes.
     fn expedite_queued_batches(&self, state: &mut ChangeQueueState) {
         state.highest_awaited_batch_number =
             state.delegations.batch_queue.last_created_batch_number();
@@ -94,7 +97,7 @@ impl ClusterClientState {
         }
     }
 
-    /// Sends batches until the queue is empty.
+    /// Sends change batches to the metadata leader until the queue is empty.
     async fn run_batch_sender(self: Arc<Self>) {
         loop {
             while let Some(at) = { self.lock_change_queue().next_batch_send_at() } {
@@ -147,8 +150,8 @@ impl ClusterClientState {
         (state.in_flight_batch_sent_at, state.batch_auth_error) = (None, None);
         state.delegations.handle_batch_reply(taken, reply, sent, now);
         if let Err(error) = result {
-            // All later batches are dropped, too, because no later change may exist without these
-            // (R165).
+            // The change batch has failed. Drop all batches that are queued behind it, too, because
+            // a later change must never be applied without the earlier ones (R165).
             let mut dirs = BTreeSet::from_iter(changed_dirs(taken));
             while let Some(later) = state.delegations.batch_queue.take_next_batch() {
                 dirs.extend(changed_dirs(&later));
@@ -232,8 +235,11 @@ impl ClusterClientState {
     }
 }
 
-/// Fails if the leader has dropped changes of a batch, unless they were in the directory of a job
-/// that has ended (R87).
+/// Fails if the metadata leader's reply to a change batch says that some changes were not applied.
+///
+/// Changes in `changed_job_dirs` are an exception. These directories belong to jobs, which are
+/// temporary directory trees. The leader drops changes there once the job has ended, and its files
+/// are removed anyway (R87).
 pub(crate) fn check_no_changes_dropped(
     done: &BatchReply,
     changed_job_dirs: &BTreeSet<InodeId>,
@@ -249,7 +255,9 @@ pub(crate) fn check_no_changes_dropped(
     }
 }
 
-/// Returns recalled and idle delegations, until the client has none (R161, R162).
+/// The background task that gives directory delegations back to the metadata leader when they are
+/// recalled or idle (R161). A delegation is given back through the change queue, behind the changes
+/// in its directory (R162). The task ends when the client has no delegation left.
 async fn return_delegations(shared: Weak<ClusterClientState>) {
     while let Some(shared) = shared.upgrade() {
         let open = {
@@ -263,8 +271,9 @@ async fn return_delegations(shared: Weak<ClusterClientState>) {
                 state.delegations.delegated_dir_count(),
                 state.delegations.return_due_delegations(Instant::now()),
             );
-            // Sends the returns at once only if no delegation is left, or if a recall waits.
-            // Otherwise the returns of idle delegations go with the client's next batch.
+            // Giving a delegation back is an entry in the change queue. Send the queue at once if
+            // no delegation is left, or if the leader has recalled a delegation and may be waiting.
+            // Otherwise the entry goes out with the client's next change batch.
             let left = state.delegations.delegated_dir_count();
             if left == 0 || left < held && state.has_pending_delegation_recall {
                 shared.expedite_queued_batches(&mut state);
@@ -283,7 +292,9 @@ async fn return_delegations(shared: Weak<ClusterClientState>) {
         };
         let taken = futures::future::join_all(Vec::from_iter(open.into_iter().map(take))).await;
         if taken.contains(&true) {
-            // A directory may have waited only for these handles.
+            // A delegation can be given back only when all open files in its directory have handles
+            // at the metadata leader. Some files have just got their handles, so check again
+            // without a pause.
             continue;
         }
         let _ = tokio::time::timeout(

@@ -16,13 +16,14 @@ use std::time::Duration;
 /// Maximum number of bytes for the metadata servers' addresses in the session's journal record.
 const SAVED_META_ADDRESSES_BYTES_MAX: usize = 800;
 
-/// The client's current session with the metadata plane. Its *epoch* counts the sessions that this
-/// client has had. Handles, grants and connections carry the epoch, so that those of an expired
-/// session are recognised.
+/// The client's current session with the metadata plane. The *session epoch* counts the sessions
+/// that this client has had. Handles, signed access grants and connections carry the session epoch,
+/// so that those of an expired session are recognised.
 pub(crate) struct Session {
     state: Mutex<SessionState>,
-    /// Whether the client was closed, and must not open a new session. The mutex is also held while
-    /// an expired session is replaced.
+    /// Whether the client was closed, and must not open a new session. This mutex is held while an
+    /// expired session is replaced, so that neither a close nor a second replacement can run at the
+    /// same time.
     is_closed: tokio::sync::Mutex<bool>,
     journal_record: OnceLock<Mutex<JournalRecordGuard>>,
 }
@@ -70,8 +71,9 @@ async fn request_session(
 }
 
 impl Session {
-    /// Opens a session. If the session of the mount's previous process (`earlier`) is still alive,
-    /// continues that session, with the same epoch.
+    /// Opens a session with the metadata plane. `earlier` is the session of the mount's dead server
+    /// process, if there was one. If that session is still alive, the client continues it, and
+    /// keeps its session epoch (the count of the client's sessions).
     pub(crate) async fn open(
         meta: &MetaClient,
         earlier: Option<SessionRecord>,
@@ -80,7 +82,8 @@ impl Session {
     ) -> Result<Self> {
         let mut state =
             match request_session(meta, earlier.map(|e| e.client_id), label, timeout).await {
-                // The previous process's session belongs to another token, so a new session is opened
+                // The leader refuses to continue the session of the mount's dead server process,
+                // because that session was opened with another user token. Open a new session
                 // instead.
                 Err(ClientError::Fs(FsError::Denied(_))) if earlier.is_some() => {
                     request_session(meta, None, label, timeout).await?
@@ -109,8 +112,8 @@ impl Session {
         ClientJournalRecord::Session(SessionRecord { client_id, id, session_epoch }, addresses)
     }
 
-    /// Writes the session to this journal entry, and keeps the entry, so that [`Self::save_to_journal`]
-    /// updates it later.
+    /// Makes `entry` the record in the mount's journal that describes the current cluster session,
+    /// and writes the session into it. [`Self::save_to_journal`] overwrites the same record later.
     pub(crate) fn attach_journal_record(&self, entry: JournalRecordGuard, meta: &MetaClient) {
         self.journal_record.get_or_init(|| Mutex::new(entry));
         self.save_to_journal(meta);
@@ -118,8 +121,9 @@ impl Session {
 
     pub(crate) fn save_to_journal(&self, meta: &MetaClient) {
         if let Some(entry) = self.journal_record.get() {
-            // The record is built while the entry is locked, so that a concurrent save can't
-            // overwrite it with older state.
+            // Read the session's state only after locking its journal record. Otherwise two
+            // concurrent saves could write in the wrong order, and leave the older state in the
+            // journal.
             let entry = entry.lock().unwrap_or_else(PoisonError::into_inner);
             entry.overwrite(&self.to_journal_record(meta));
         }
@@ -150,8 +154,9 @@ impl Session {
         self.state().data_node_credential
     }
 
-    /// Opens a new session in place of the expired session with this `epoch`. Returns `false` if
-    /// another task has already done so.
+    /// Replaces an expired session by a new session. `epoch` is the expired session's number in
+    /// this client's count of its sessions. Returns `false` if another task has already replaced
+    /// that session.
     pub(crate) async fn reopen(
         &self,
         meta: &MetaClient,

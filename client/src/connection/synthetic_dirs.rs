@@ -1,10 +1,12 @@
-//! Synthetic directories: those above a token's volumes, which exist only in the client
-//! (docs/change/PROTOCOL.md, R116).
+//! Synthetic directories: read-only directories that the client makes up locally if it uses a
+//! user's token (docs/change/PROTOCOL-USERS.md, R116).
 //!
-//! The leader shows a token nothing outside of its volumes. So the client itself answers for the
-//! root, and for each directory on the path to a volume or to its user's jobs. These directories
-//! show only the names on those paths, and can't be changed. This way no token has a lease on a
-//! directory that all users share.
+//! A token gives access only to certain directory trees, called volumes, and the metadata leader
+//! shows the client nothing outside of them. So the client itself answers for the root directory,
+//! and for each directory on the path to a volume or to the user's job directories. These
+//! directories show only the names on those paths.
+//!
+//! As a result, no user's client holds a cache lease on a directory that all users share.
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -25,26 +27,33 @@ pub(crate) const TOKEN_RIGHTS_CACHE_TTL: Duration = Duration::from_secs(1);
 /// Maximum number of cached root directories of volumes and jobs. When it is reached, all cached
 /// entries are dropped.
 const VOLUME_ROOTS_MAX: usize = 16_384;
-/// The times of all synthetic directories are in the first second of 2026.
+/// The base timestamp of the directories that the client makes up above a token's volumes:
+/// 2026-01-01 00:00:00 UTC. `synthetic_dir_attr` adds a fraction of a second that encodes the
+/// cluster's id.
 const SYNTHETIC_DIR_TIMESTAMP: UnixNanos = UnixNanos(1_767_225_600_000_000_000);
 
 struct SyntheticDirsState {
     token_rights: Arc<TokenRights>,
     token_rights_fetched_at: Instant,
-    /// The path of each synthetic directory.
+    /// The path of each synthetic directory: an ancestor of the user's volumes that the client
+    /// makes up locally.
     dir_paths_by_inode: HashMap<InodeId, String>,
     /// The root directories of volumes and jobs, by path.
     volume_roots_by_path: HashMap<String, InodeId>,
-    /// For the root directory of each cached volume or job: the synthetic directory that contains
-    /// it.
+    /// The parent of each cached root directory of a volume or of a job's temporary tree. The
+    /// metadata leader doesn't show these parents to a token user, so the values are inodes that
+    /// the client has made up.
     parent_dir_by_volume_root: HashMap<InodeId, InodeId>,
 }
 
-/// What a client with a token knows of the directories above its volumes.
+/// The directories that the client makes up locally if it uses a user's token. The token gives
+/// access only to certain directory trees (volumes), and these directories stand in for the
+/// ancestors of those trees.
 pub(crate) struct SyntheticDirs(Mutex<SyntheticDirsState>);
 
-/// Whether an inode number can be that of a synthetic directory. All real inodes except the root
-/// have an incarnation in their upper bits.
+/// Whether an inode number can belong to a directory that the client has made up locally. Such
+/// numbers have zero upper bits. In each real inode except the root, the upper bits hold the
+/// cluster incarnation, a counter that is never zero.
 fn is_in_synthetic_inode_range(inode: InodeId) -> bool {
     inode.0 >> InodeId::INODE_COUNTER_BITS == 0
 }
@@ -71,8 +80,9 @@ impl SyntheticDirs {
             parent_dir_by_volume_root,
         };
         let synthetic = Self(Mutex::new(state));
-        // All synthetic directories get their inode numbers now, not at their first look-up: the
-        // kernel may still use numbers that it got from the mount's previous server process.
+        // Assign inode numbers to all the made-up ancestor directories of the token's volumes now,
+        // not at their first look-up. After a crash of the mount's server process, the kernel may
+        // use these numbers without a new look-up.
         let mut paths = vec![String::new(), ".ebb".into(), JOBS_PATH.into()];
         while let Some(path) = paths.pop() {
             if is_synthetic_dir_path(&rights, &path) {
@@ -89,7 +99,8 @@ impl SyntheticDirs {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The path of a synthetic directory.
+    /// Returns the path of `inode` if it is a directory that the client has made up, as an ancestor
+    /// of the token's volumes. Returns `None` for a real inode.
     pub(crate) fn path_of_inode(&self, inode: InodeId) -> Option<String> {
         let state = is_in_synthetic_inode_range(inode).then(|| self.lock_state())?;
         state
@@ -125,8 +136,8 @@ impl SyntheticDirs {
         Some((*state.volume_roots_by_path.get(volume)?, volume.split('/').count()))
     }
 
-    /// The error for an operation that would change a synthetic directory, which is read-only.
-    /// `None` for all other operations.
+    /// Returns the error for an operation that would change one of the read-only directories that
+    /// the client makes up above the token's volumes. Returns `None` for all other operations.
     pub(crate) fn read_only_error_for(&self, op: &Op) -> Option<FsError> {
         let touches = op.effects();
         let dirs = touches.affected_names().map(|place| place.dir).chain(touches.target_inode);
@@ -170,7 +181,8 @@ impl ClusterClientState {
         Ok(Arc::clone(&synthetic.lock_state().token_rights))
     }
 
-    /// The attributes of a synthetic directory.
+    /// Builds the attributes of the directory at `path`, an ancestor of the token's volumes that
+    /// the client makes up locally.
     fn synthetic_dir_attr(&self, synthetic: &SyntheticDirs, path: &str) -> Attr {
         // The directory's times encode the cluster's id, so that `ebb job` can tell the mounts of
         // two clusters apart.
@@ -182,7 +194,9 @@ impl ClusterClientState {
         Attr { mode: 0o555, nlink: 1, atime: time, mtime: time, ctime: time, ..blank }
     }
 
-    /// Answers a query about a synthetic directory. `None`: the query is for the leader.
+    /// Answers a query about a directory that the client makes up locally, as an ancestor of the
+    /// token's volumes. Returns `None` if the query is about a real inode, and must go to the
+    /// metadata leader.
     #[boxed]
     pub(crate) async fn query_synthetic_dir(
         &self,
@@ -236,7 +250,9 @@ impl ClusterClientState {
         }))
     }
 
-    /// Looks up an entry of a synthetic directory.
+    /// Looks up `name` in `dir`, a directory that the client makes up locally above the token's
+    /// volumes. The entry is either another made-up directory, or the real root directory of a
+    /// volume or a job.
     async fn lookup_in_synthetic_dir(
         &self,
         synthetic: &SyntheticDirs,
@@ -251,8 +267,9 @@ impl ClusterClientState {
         if dir != JOBS_PATH && rights.volume_at(&path).is_none() {
             return Err(FsError::NotFound.into());
         }
-        // The root directory of a volume never changes its name, so its cached inode can be used. A
-        // job's directory may disappear, so its path is resolved each time.
+        // The root directory of a volume is never renamed, so its cached inode can be used. The
+        // temporary directory of a job disappears when the job ends, so its path is resolved each
+        // time.
         let known = synthetic
             .lock_state()
             .volume_roots_by_path
@@ -308,8 +325,9 @@ impl ClusterClientState {
                         attr_completeness: AttrCompleteness::Attrs,
                     });
                 }
-                // The token may just have lost its last volume below this directory. The rights are
-                // fetched again, to tell whether the directory itself is gone.
+                // The entry was not found, so the token may just have lost access to that volume.
+                // This made-up directory exists only while it leads to an accessible volume. Fetch
+                // the token's rights again, to check that it still does.
                 Err(ClientError::Fs(FsError::NotFound)) => {
                     if !is_synthetic_dir_path(
                         &*self.cached_or_fetched_token_rights(synthetic, Duration::ZERO).await?,

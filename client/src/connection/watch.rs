@@ -1,5 +1,6 @@
 //! The watch call, a long poll at the metadata leader. The call renews the client's session and
-//! leases, and its reply tells the client which leases are recalled (docs/change/PROTOCOL.md, R52).
+//! leases, and its reply tells the client which leases are recalled
+//! (docs/change/PROTOCOL-CLIENTS.md, R52).
 
 use crate::connection::cluster::ClusterClientState;
 use ebb_metaplane_protocol::lease::{CACHE_LEASE_DURATION, WatchReply};
@@ -10,7 +11,8 @@ use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
-/// Pause before the next watch call, if the last one has not renewed the lease.
+/// Pause before the next watch call, the client's long poll at the metadata leader, if the last
+/// call has not renewed the client's cache lease.
 const WATCH_RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Pause after the server has refused the client's key or wire version. A handshake is expensive
 /// for the server, so it is not repeated quickly.
@@ -32,8 +34,9 @@ pub(crate) async fn run_watch_loop(shared: Weak<ClusterClientState>) {
         watched_shards = watched_shards.max(shards);
         let addresses = strong.meta.known_addresses();
         if addresses != saved {
-            // Saves the metadata servers' new addresses in the journal, so that the mount's next
-            // server process can reach the current voters.
+            // The list of metadata servers has changed. Save it in the mount's crash recovery
+            // journal, so that a process that replaces this one after a crash can reach the current
+            // servers.
             strong.session.save_to_journal(&strong.meta);
             saved = addresses;
         }
@@ -58,7 +61,9 @@ async fn run_watch_loop_for_shard(shared: Weak<ClusterClientState>, shard: u8) {
     }
 }
 
-/// Makes one watch call. `answered` is the time of the last reply. `false`: the reply had no lease.
+/// Makes one watch call: a long poll at the leader of the metadata shard `shard`, which renews the
+/// client's session and cache lease, and brings recalls. Updates `last_reply_at` if the leader
+/// answers. Returns whether the cache lease was renewed.
 async fn try_send_watch_call(
     shared: &Arc<ClusterClientState>,
     shard: u8,
@@ -66,7 +71,8 @@ async fn try_send_watch_call(
 ) -> bool {
     let (session, epoch, sent, watch) = loop {
         let (session, epoch) = shared.session.id_and_epoch();
-        // The lease starts before the call is sent.
+        // Count the renewed cache lease from before the request is sent. The leader counts from a
+        // later moment, so the client never trusts the lease for longer than the leader honours it.
         let sent = Instant::now();
         match shared.metadata_cache.build_watch_call(shard) {
             Ok(watch) => break (session, epoch, sent, watch),
@@ -74,9 +80,9 @@ async fn try_send_watch_call(
         }
     };
     let request = Request::Session(SessionCall::Watch(session, watch.clone()));
-    // A reply that takes longer than the lease can't renew the lease, so the timeout is usually one
-    // lease. After a long time without a reply the timeout is raised, so that the session is still
-    // renewed over a slow network.
+    // The timeout is normally the duration of the cache lease, because a later reply would bring a
+    // lease that has already expired. If there has been no reply for a third of the session's TTL,
+    // the timeout rises to that third, so that at least the session is renewed over a slow network.
     let third = shared.session.ttl() / 3;
     let timeout = if last_reply_at.elapsed() < third { CACHE_LEASE_DURATION } else { third };
     let answer = shared.meta.shard(shard).call(&request, timeout).await;

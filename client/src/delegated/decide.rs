@@ -1,5 +1,8 @@
-//! The changes that the holder of a delegation makes without a request. The holder never refuses a
-//! change: if the change might fail, the caller sends it to the leader as a request.
+//! Checks and applies creates, removals and attribute changes in a delegated directory locally,
+//! without asking the metadata leader.
+//!
+//! This code makes only changes that are certain to succeed, and never returns a file system error.
+//! If a change might fail, the caller is told to send it to the leader, which decides.
 
 use super::{
     CachedInode, ClockReadings, DelegatedDir, DelegationTable, QueuedChangeObserver,
@@ -23,21 +26,25 @@ const DELEGATED_NAMES_TOTAL_MAX: usize = 1_000_000;
 /// Maximum number of inodes with cached attributes. At the limit, the attributes of closed files
 /// are dropped.
 const CACHED_INODES_MAX: usize = 65_536;
-/// Maximum number of files in one delegated directory that are open without a handle at the leader.
+/// Maximum number of files in one delegated directory that this client has created locally and
+/// still has open. The metadata leader doesn't know of these opens, and must be told of each before
+/// the delegation is given back.
 const HANDLELESS_OPENS_PER_DIR_MAX: usize = 64;
-/// Maximum length of the target of a symbolic link that is created without a request. A link with a
-/// longer target needs a request.
+/// Maximum length in bytes of the target of a symbolic link that the client creates locally in a
+/// delegated directory. A link with a longer target is created by the metadata leader.
 const SYMLINK_TARGET_BYTES_MAX: usize = 1_024;
 
-/// The result of an attempt to make a change without a request.
+/// The result of an attempt to make a metadata change locally in a delegated directory, and to
+/// queue it. A queued change saves the wait for a round trip to the metadata leader.
 #[derive(Debug, PartialEq, Eq)]
 pub enum QueueChangeOutcome {
-    /// The change was queued. The value has the attributes of the inode that was created, changed
-    /// or removed.
+    /// The metadata change was made locally, and is queued for the leader. The `Attr` belongs to
+    /// the inode that was created, changed or removed.
     Made(Attr),
-    /// The change can't be queued yet. Try again when the batch with this number has its reply.
+    /// The change can't be queued yet. Try again when the metadata leader has answered the change
+    /// batch with this number.
     After(u64),
-    /// The change needs a request.
+    /// The change can't be queued. The caller must send it to the metadata leader directly.
     Ask,
 }
 
@@ -126,8 +133,10 @@ impl DelegatedDir {
 }
 
 impl<O: QueuedChangeObserver> DelegationTable<O> {
-    /// The timestamp for a queued change: the client's wall-clock time, clamped to the range that
-    /// the leader's clock can have now.
+    /// Returns the timestamp for a change that the client makes locally. This is the client's
+    /// wall-clock time, corrected if it differs from the metadata leader's clock. The client
+    /// estimates an earliest and a latest value for the leader's clock from the last reply, and
+    /// clamps its own time to that range.
     fn timestamp_for_change(&self, now: ClockReadings) -> UnixNanos {
         let Some((leader, sent, received)) = self.leader_clock_sample else {
             return now.wall_clock;
@@ -142,15 +151,17 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             && self.total_dir_entry_count < DELEGATED_NAMES_TOTAL_MAX
     }
 
-    /// Checks whether a change can be queued in `dir` now. If not, returns what the caller must do
-    /// instead: wait, or send a request.
+    /// Returns `None` if the client can now make a change in the delegated directory `dir` locally,
+    /// and queue it. Otherwise returns what the caller must do instead: wait for a change batch, or
+    /// send the change to the metadata leader directly.
     fn outcome_if_cannot_queue(&self, dir: InodeId) -> Option<QueueChangeOutcome> {
         match (self.delegated_dirs.get(&dir), self.delegation_request_batch_number) {
             (None | Some(DelegatedDir { is_being_returned: true, .. }), _) => {
                 Some(QueueChangeOutcome::Ask)
             }
-            // A request for delegations is in flight. Its reply may bring this directory's listing
-            // again, which would lack a change that is queued now. So the change waits.
+            // The client is waiting for the leader's reply to a request for delegations. That reply
+            // may contain a new listing of this directory, which replaces the local entries, and
+            // would lack a change made now. So the change must wait for the reply.
             (_, Some(batch)) => Some(QueueChangeOutcome::After(batch)),
             _ => self.batch_queue.is_full().then(|| {
                 QueueChangeOutcome::After(self.batch_queue.last_finished_batch_number() + 1)
@@ -161,8 +172,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     fn queue_change(&mut self, change: DelegatedChange, now: Instant) {
         self.last_unlink_dir_and_time =
             matches!(change.kind, DelegatedChangeKind::Remove { .. }).then_some((change.dir, now));
-        // Marks the delegated ancestors as used, too, so that they aren't returned as idle: a
-        // program that works through a tree comes back to them.
+        // Mark the directory and its delegated ancestors as used. An unused delegation is soon
+        // given back to the leader, but a program that works through a tree will come back to the
+        // ancestors.
         let mut next = Some(change.dir);
         while let Some(held) = next.and_then(|dir| self.delegated_dirs.get_mut(&dir)) {
             held.last_used_at = now;
@@ -172,8 +184,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         self.enqueue_in_delegation_shard(change);
     }
 
-    /// Tries to create a file, a directory or a symbolic link in a delegated directory, without a
-    /// request.
+    /// Tries to create a file, a directory or a symbolic link locally in the delegated directory
+    /// `dir`, and to queue the change instead of waiting for the metadata leader.
     pub fn try_queue_create(
         &mut self,
         dir: InodeId,
@@ -218,9 +230,10 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         );
         let awaits_inline_data = kind == FileKind::File && new.inline_data.is_none();
         held.entries.insert(name.to_vec(), Some(inode));
-        // The leader compares a directory with the S3 bucket whenever a batch creates a name in it,
-        // but the batch's reply doesn't wait for that. So a create only prolongs the validity of a
-        // recent comparison; it can't make an old comparison valid again.
+        // The client may answer "no such name" by itself only shortly after the directory was
+        // revalidated against S3. This create will make the leader revalidate the directory, but in
+        // the background, so the client doesn't learn when that is done. Therefore the create
+        // extends a recent revalidation, but can't renew an expired one.
         if now.monotonic
             < held.revalidated_at.max(held.last_negative_lookup_at) + S3_REVALIDATION_INTERVAL
         {
@@ -266,7 +279,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         self.cached_inodes.insert(node.attr.inode, node);
     }
 
-    /// Changes the mode, the owner or the times of an inode.
+    /// Tries to change the mode, owner or times of an inode in a delegated directory locally, and
+    /// to queue the change for the metadata leader.
     pub fn set(
         &mut self,
         inode: InodeId,
@@ -290,14 +304,19 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         self.try_queue_attr_change(inode, stat, || None, now)
     }
 
-    /// Whether a file was created without inline data, and can still get it.
+    /// Whether `file` was just created locally in a delegated directory, and its content can still
+    /// be queued as inline data. Inline data is a small file's bytes, sent to the metadata plane
+    /// instead of to the data nodes.
     pub fn awaits_inline_data(&self, file: InodeId) -> bool {
         self.cached_inodes.get(&file).is_some_and(|node| node.awaits_inline_data)
     }
 
-    /// Queues the attributes and the content of a new file that [`Self::awaits_inline_data`]. The
-    /// content has at most [`InlineData::BYTES_MAX`] bytes. If `inline_data` returns `None`, only
-    /// the attributes are queued, and the file can still get its content later.
+    /// Adds the attributes and the content of a small new file to the queue of changes for the
+    /// metadata leader. This is possible only while [`Self::awaits_inline_data`] is true for the
+    /// file.
+    ///
+    /// The closure `inline_data` returns the content, at most [`InlineData::BYTES_MAX`] bytes. If
+    /// it returns `None`, only the attributes are queued, and the content can follow later.
     pub fn try_queue_inline_data(
         &mut self,
         file: InodeId,
@@ -336,8 +355,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         (attr.mode, attr.uid, attr.gid) = (stat.mode, stat.uid, stat.gid);
         (attr.atime, attr.mtime, attr.is_dirty) = (stat.atime, stat.mtime, true);
         attr.is_dir_without_s3_marker = false;
-        // The ctime stays if a new file is closed empty and unchanged, because a program may have
-        // read that ctime already.
+        // Advance the ctime, except when a new file is closed empty and unchanged. A program may
+        // already have read that file's ctime, and would take a newer value for a modification.
         if inline_data.as_ref().is_none_or(|inline_data| !inline_data.0.is_empty())
             || stat.ctime > attr.ctime
         {
@@ -358,9 +377,11 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         QueueChangeOutcome::Made(attr)
     }
 
-    /// Tries to remove an entry of a delegated directory without a request: an empty directory if
-    /// `is_dir`, otherwise any other inode. `is_open` says whether this client has an inode open;
-    /// removing an open file needs a request.
+    /// Tries to remove an entry of a delegated directory locally, and to queue the removal for the
+    /// metadata leader. `is_dir` selects rmdir instead of unlink.
+    ///
+    /// `is_open` is called with the entry's inode, and says whether this client has that file open.
+    /// The removal of an open file is never queued.
     pub fn try_queue_remove(
         &mut self,
         dir: InodeId,

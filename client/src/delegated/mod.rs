@@ -1,14 +1,19 @@
-//! The client's part of delegations (docs/change/PROTOCOL.md, R49 and R143). No I/O and no clock.
+//! The client's part of directory delegations (docs/change/PROTOCOL-CLIENTS.md, R49 and R143). No
+//! I/O and no clock.
 //!
-//! A *delegation* lets one client change a directory without asking the leader. The holder knows
-//! all names in the directory. It creates, changes and removes them locally (`decide`), and sends
-//! the changes in batches (`queue`). `policy` says when the client asks for a delegation, and when
-//! it returns one.
+//! A *delegation* lets one client change a directory without asking the metadata leader. That
+//! client knows all names in the directory. The client creates, changes and removes names locally
+//! (`decide`), and sends the changes to the leader later, in change batches (`queue`). `policy`
+//! says when the client asks for a delegation, and when it gives one back.
 //!
-//! The caller has three duties. It sends each request after the queued batches, and announces each
-//! request that changes something with [`DelegationTable::begin_mutation`]. It drops from its cache
-//! whatever a queued change touches. And it uses this type only while it has a lease (R52), because
-//! otherwise its session may have ended.
+//! The user of [`DelegationTable`] must:
+//!
+//! - send the queued change batches before any other request, so that the leader sees everything in
+//!   order;
+//! - call [`DelegationTable::begin_mutation`] before it sends a mutation directly;
+//! - drop from its own metadata cache whatever a queued change affects;
+//! - use the table only while the client has a cache lease (R52), because otherwise the session may
+//!   have ended.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -34,8 +39,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
-/// How long a listing, the absence of a name and the attributes of a file stay valid. Other tools
-/// may change the bucket, and the leader checks the bucket only when it gets a request.
+/// How long the client trusts what it knows of a delegated directory: the listing, the absence of a
+/// name, and the attributes of a file.
+///
+/// A delegation keeps out other clients, but not other S3 writers. The metadata leader looks for
+/// their changes only when it gets a request, so the client must ask again after this time.
 const S3_REVALIDATION_INTERVAL: Duration = Duration::from_secs(1);
 /// How long the kernel may cache the names and attributes that come from a delegated directory.
 pub const KERNEL_CACHE_TTL: Duration = KERNEL_CACHE_GRACE_PERIOD_MAX;
@@ -43,7 +51,7 @@ pub const KERNEL_CACHE_TTL: Duration = KERNEL_CACHE_GRACE_PERIOD_MAX;
 /// The current time on both clocks of the client: the monotonic clock and the wall clock.
 #[derive(Clone, Copy, Debug)]
 pub struct ClockReadings {
-    /// The monotonic clock.
+    /// The current time on the monotonic clock.
     pub monotonic: Instant,
     /// The wall-clock time.
     pub wall_clock: UnixNanos,
@@ -51,7 +59,8 @@ pub struct ClockReadings {
 
 /// A hook that is called for each queued change, just before the change is added to its batch.
 pub trait QueuedChangeObserver {
-    /// Called with a change that is about to be added to `batch`.
+    /// Lets the observer react to a metadata change that the client is queueing, for example by
+    /// invalidating its cache. `batch` is the change batch to which `change` is about to be added.
     fn on_change_queued(&mut self, batch: &ChangeBatch, change: &DelegatedChange);
 }
 
@@ -59,74 +68,90 @@ impl QueuedChangeObserver for () {
     fn on_change_queued(&mut self, _: &ChangeBatch, _: &DelegatedChange) {}
 }
 
-/// The cached attributes of an inode whose only name is in a delegated directory. The entry is
-/// dropped when a request touches the inode.
+/// The cached attributes of an inode that is in a delegated directory, and has no other hard link.
+/// The client drops this entry when it sends a mutation of the inode directly to the metadata
+/// leader, instead of queueing it.
 #[derive(Debug)]
 struct CachedInode {
     parent_dir: InodeId,
     attr: Attr,
     valid_attr_fields: AttrCompleteness,
-    /// When the inode was listed or created.
+    /// When the client got these attributes: from the metadata leader's listing of the directory,
+    /// or by creating the inode or its content locally.
     cached_at: Instant,
-    /// Whether the inode is a new file that is still open, and whose content has not been queued as
-    /// inline data yet.
+    /// Whether the inode is a new file that is still open, and whose content has not been sent yet.
+    /// If the file stays small, its content will be queued for the metadata plane, as inline data.
     awaits_inline_data: bool,
 }
 
-/// A delegated directory.
+/// The client's local copy of a delegated directory. The metadata leader has given the directory to
+/// this client for exclusive use, so the client can change it without asking.
 #[derive(Debug)]
 struct DelegatedDir {
     attr: Attr,
-    /// Whether `attr` is known to be current. After a change in the directory was sent as a
-    /// request, only the leader knows the directory's times and link count.
+    /// Whether `attr` is known to be current. It isn't after the client has sent a change of the
+    /// directory directly to the metadata leader, instead of making it locally. Then only the
+    /// leader knows the new times and link count.
     is_attr_current: bool,
-    /// All names that may exist in the directory, each with its inode. `None`: only the leader
-    /// knows whether the name exists, and what it points to.
+    /// The directory's entries, from name to inode. A name that is missing here doesn't exist. A
+    /// name with the value `None` is uncertain: the metadata leader must be asked whether it
+    /// exists, and what it points to.
     entries: BTreeMap<EntryName, Option<InodeId>>,
-    /// The files that were created in this directory without a request and are still open, with
-    /// their names. They may have no handle at the leader yet.
+    /// The files that this client has created locally in this directory and still has open, with
+    /// their names. The metadata leader may not know of these opens, so each file needs a handle
+    /// there before the delegation is given back.
     handleless_open_files: BTreeMap<InodeId, EntryName>,
-    /// Maximum number of bytes that a path below this directory may add to the directory's S3 key
-    /// prefix.
+    /// How many bytes a path below this directory may have, relative to the directory, if the
+    /// client creates it locally. A file's path is its S3 key, and S3 limits the length of keys.
     s3_key_headroom_bytes: usize,
     listed_at: Instant,
     /// When the client last asked the leader for this directory's listing.
     listing_requested_at: Instant,
-    /// When the leader was last prompted to compare all names of this directory with the S3 bucket.
+    /// When the metadata leader was last made to revalidate this whole directory against S3, by a
+    /// listing or by a queued create. For `S3_REVALIDATION_INTERVAL` afterwards, the client answers
+    /// by itself that a name doesn't exist.
     revalidated_at: Instant,
-    /// When the leader last compared a single name of the directory with the bucket.
+    /// When the client last sent a look-up in this directory that the metadata leader answered with
+    /// "not found". For such a look-up, the leader has revalidated that one name against S3.
     last_negative_lookup_at: Instant,
     last_used_at: Instant,
-    /// The inodes whose attributes or names the kernel has got, each after the time at which they
-    /// expire there. The oldest come first.
+    /// What the kernel has cached of this directory, as pairs of expiry time and inode, oldest
+    /// first. The kernel may use the inode's attributes, or its directory entries, until that time.
     kernel_cache_expiries: VecDeque<(Instant, InodeId)>,
-    /// The number of subdirectories that the program is expected to remove next.
+    /// The number of this directory's subdirectories that a running `rm -r` is expected to remove
+    /// next. The client asks for up to that many delegations in advance.
     expected_rmdir_count: usize,
-    /// Whether the delegation is about to be returned. The directory then accepts no more queued
-    /// changes.
+    /// Whether the client is about to give this directory's delegation back to the metadata leader.
+    /// From then on, the client makes no more local changes in the directory.
     is_being_returned: bool,
-    /// A call waits for the return.
+    /// Whether the metadata leader has recalled this delegation, because another request is blocked
+    /// until the client gives the delegation back.
     is_recalled: bool,
 }
 
-/// The session's delegation state in one metadata shard. A session has delegations in only one
-/// shard at a time, so a batch for an unreachable shard never delays a return in another shard.
+/// The session's state of directory delegations in one metadata shard.
+///
+/// A session has delegations in only one shard at a time, because the client has a single ordered
+/// queue for its changes and for giving delegations back. Otherwise changes for an unreachable
+/// shard could delay giving back a delegation in another shard.
 #[derive(Debug, Default)]
 struct ShardDelegationState {
     shard: u8,
     reserved_inodes: ReservedInodeRanges,
     /// The lowest inode number that this client has not yet used for a new inode.
     next_inode_number: u64,
-    /// Whether the metadata log may still record delegations of this session, which must then be
-    /// returned.
+    /// Whether the metadata plane may still list this session as the holder of delegations, even if
+    /// the client has none in its table. If so, the client must still send the message that gives
+    /// all delegations back.
     may_hold_delegations: bool,
     /// The leader has recalled all delegations. The client must return them before it asks for
     /// more.
     are_all_delegations_recalled: bool,
 }
 
-/// A change that was sent as a request instead of being queued, with the names and the inode that
-/// it affects.
+/// A metadata mutation that the client has sent directly to the leader, instead of making it
+/// locally in a delegated directory. Lists the names and the inode that the mutation affects, whose
+/// local copies are no longer reliable.
 #[derive(Debug)]
 struct PendingMutation {
     affected_dir_entries: Vec<(InodeId, EntryName)>,
@@ -135,7 +160,8 @@ struct PendingMutation {
     has_ended: bool,
 }
 
-/// A client's delegated directories, and its queue of changes in them.
+/// The directories that the metadata leader has delegated to this client for exclusive use, and the
+/// queue of the changes that the client has made in them locally.
 #[derive(Debug)]
 pub struct DelegationTable<O = ()> {
     /// The batches of changes that the leader has not confirmed yet.
@@ -149,28 +175,38 @@ pub struct DelegationTable<O = ()> {
     /// Number of names in all delegated directories.
     total_dir_entry_count: usize,
     shard_state: ShardDelegationState,
-    /// This client's changes that are in flight as requests, by number. A finished request stays
-    /// while a listing is in flight, because that listing may lack its effect.
+    /// The mutations that this client is sending directly to the metadata leader, by number. While
+    /// the client waits for the listing of a newly delegated directory, finished mutations stay
+    /// here, too, because the listing may predate them.
     pending_mutations_by_number: BTreeMap<u64, PendingMutation>,
     last_mutation_number: u64,
-    /// The number of the batch that asks the leader for delegations, until that batch has its
-    /// reply.
+    /// While the client waits for the metadata leader to grant directory delegations: the number of
+    /// the change batch that carries this request.
     delegation_request_batch_number: Option<u64>,
-    /// Whether the return of a delegation waits for the reply to the batch that asks for
-    /// delegations. Until the return is queued, no other batch may ask for delegations.
+    /// Whether a delegation is due to be given back, but must wait because the client's request for
+    /// more delegations is still unanswered. While this is set, the client makes no further request
+    /// for delegations, so that the wait ends.
     has_deferred_delegation_return: bool,
-    /// For each directory that isn't delegated: the number of consecutive changes there, and the
-    /// time of the last one.
+    /// For each directory that is not delegated to this client: how many changes this client has
+    /// made there in a row, and the time of the last change. After enough changes, the client asks
+    /// for the directory's delegation.
     change_streak_by_dir: HashMap<InodeId, (u32, Instant)>,
     /// The directory and the time of the last queued change, if that change was a removal. Used to
     /// recognise `rm -r`.
     last_unlink_dir_and_time: Option<(InodeId, Instant)>,
-    /// Two times for the idle timer of delegations: when the client last queued a change or got a
-    /// delegation, and up to when waits for the leader were already excluded from idle time.
+    /// The state for pausing the idle timers of delegations while the client waits for the leader.
+    /// The two instants are:
+    ///
+    /// 1. when the client last queued a change or got a delegation, which limits how long the pause
+    ///    can last;
+    /// 2. when `pause_idle_timers_while_waiting` last ran.
     idle_timer_instants: Option<(Instant, Instant)>,
-    /// When the client last saw that one of its changes was in flight as a request.
+    /// The last time at which the periodic maintenance found this client waiting for the metadata
+    /// leader's reply to a mutation.
     pending_mutation_seen_at: Option<Instant>,
-    /// A reading of the leader's clock, and the two local instants between which it was taken.
+    /// The metadata leader's wall-clock time from its last reply to a change batch, followed by the
+    /// local instants at which the batch was sent and the reply arrived. The leader read its clock
+    /// between these two instants, which lets the client estimate the leader's current time.
     leader_clock_sample: Option<(UnixNanos, Instant, Instant)>,
     is_s3_delete_denied: bool,
     is_memory_node_space_low: bool,
@@ -211,12 +247,14 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         }
     }
 
-    /// Whether a directory is delegated to this client.
+    /// Whether the metadata leader has delegated `dir` to this client, so that the client may
+    /// change the directory without asking.
     pub fn is_dir_delegated(&self, dir: InodeId) -> bool {
         self.delegated_dirs.contains_key(&dir)
     }
 
-    /// Whether an inode is a delegated directory, or is known to be in one.
+    /// Whether `inode` is a directory that the metadata leader has given to this client for
+    /// exclusive use, or a cached entry of such a directory.
     pub fn is_under_delegation(&self, inode: InodeId) -> bool {
         self.is_dir_delegated(inode) || self.cached_inodes.contains_key(&inode)
     }
@@ -248,8 +286,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
             return held.is_attr_current.then_some(&held.attr);
         }
         let node = self.cached_inodes.get(&inode)?;
-        // A subdirectory that isn't delegated itself may be changed by other clients, so its cached
-        // attributes are not used.
+        // A delegation covers the files in a directory, but not the contents of its subdirectories.
+        // If this inode is a directory, it has no delegation of its own (checked above). Other
+        // clients can change it, so don't use its cached attributes.
         let is_attr_exact = node.valid_attr_fields == AttrCompleteness::Attrs
             && node.attr.kind != FileKind::Directory;
         (is_attr_exact
@@ -277,8 +316,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         }
     }
 
-    /// Handles the leader's reply to a lookup that was sent at `sent`. If the name exists but was
-    /// unknown here, another tool has created it.
+    /// Updates a delegated directory with the metadata leader's answer to a look-up that was sent
+    /// at `sent`. If the name exists but is missing from the client's copy of the directory,
+    /// another S3 writer has created it, and the name is added.
     pub fn record_lookup_reply(&mut self, place: NameInDir<'_>, exists: bool, sent: Instant) {
         let Some(held) = self.delegated_dirs.get_mut(&place.dir) else { return };
         if !exists {
@@ -289,14 +329,16 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         }
     }
 
-    /// The inode that a name in a delegated directory last pointed to, even if that knowledge is
-    /// too old to answer a look-up.
+    /// Returns the inode that the client's local copy of a delegated directory has for the name at
+    /// `place`. Unlike [`Self::lookup_if_known`], this ignores the entry's age, so the result may
+    /// be outdated.
     pub fn last_known_inode(&self, place: NameInDir<'_>) -> Option<InodeId> {
         *self.delegated_dirs.get(&place.dir)?.entries.get(place.name)?
     }
 
-    /// The number of the unanswered batch that asks the leader for delegations, if any. No
-    /// delegation is returned before that batch has its reply.
+    /// If the client is waiting for the metadata leader to grant directory delegations, returns the
+    /// number of the change batch that carries this request. The client gives no delegation back
+    /// until that batch is answered.
     pub fn delegation_request_batch_number(&self) -> Option<u64> {
         self.delegation_request_batch_number
     }
@@ -329,8 +371,10 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         Some((entries, rest.next().is_none()))
     }
 
-    /// Lets the kernel cache the attributes of an inode, and the names in it, for
-    /// [`KERNEL_CACHE_TTL`]. Returns `false` if the delegation that covers them may end sooner.
+    /// Records that the kernel will cache the attributes of `inode` for [`KERNEL_CACHE_TTL`], or
+    /// its entries if `inode` is a directory. Returns `false`, so that the kernel must not cache
+    /// them, if `inode` is not covered by a delegation, or the delegation is about to be given
+    /// back.
     pub fn allow_kernel_cache(&mut self, inode: InodeId, now: Instant) -> bool {
         let parent = self
             .cached_inodes
@@ -347,10 +391,15 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         true
     }
 
-    /// Announces a change that is sent as a request instead of being queued. Returns a number for
-    /// [`Self::end_mutation`], and the open files that must get handles before the request is sent.
-    /// `ends` is an inode whose delegation must be returned first, such as the directory that the
-    /// request removes, if the cache knows that inode.
+    /// Must be called before the client sends a mutation directly to the metadata leader, instead
+    /// of queueing it. Invalidates the local copies of what the mutation affects (`touches`).
+    ///
+    /// `ends` is a directory whose delegation conflicts with the mutation, such as the target of an
+    /// rmdir, if the caller knows its inode. That delegation is given back first if the directory
+    /// is empty.
+    ///
+    /// Returns a number for [`Self::end_mutation`], and the open files that must get handles at the
+    /// leader before the mutation is sent.
     pub fn begin_mutation(
         &mut self,
         touches: &OpEffects<'_>,
@@ -369,8 +418,10 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
                 .get(dir)
                 .into_iter()
                 .flat_map(|held| &held.handleless_open_files);
-            // The leader may have renamed any of the open files to a `.conflict-` name. So a
-            // request for such a name may affect all of them, and all get handles.
+            // If another S3 writer has created the same name as a locally created file, the leader
+            // renames the local file to `name.conflict-<id>`. The client doesn't know which file
+            // that was. So a mutation of such a name may affect any of the directory's open files,
+            // and all of them need handles at the leader.
             let is_conflict = str::from_utf8(name).is_ok_and(|name| name.contains(".conflict-"));
             open.extend(
                 files.filter(|(_, called)| is_conflict || *called == name).map(|(file, _)| *file),
@@ -385,7 +436,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         (self.last_mutation_number, open)
     }
 
-    /// Notes that a request has its reply, or was given up.
+    /// Ends the tracking that [`Self::begin_mutation`] started. Call this when the metadata leader
+    /// has answered the mutation, or the client has stopped waiting for the answer.
     pub fn end_mutation(&mut self, mutation_number: u64) {
         match self.pending_mutations_by_number.get_mut(&mutation_number) {
             Some(mutation) if self.delegation_request_batch_number.is_some() => {
@@ -395,7 +447,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         }
     }
 
-    /// Forgets the names and attributes that a request may change.
+    /// Invalidates the names and attributes, in the local copies of delegated directories, that
+    /// `mutation` may change at the metadata leader.
     fn invalidate_affected_entries(&mut self, mutation: &PendingMutation) {
         for (dir, name) in &mutation.affected_dir_entries {
             let Some(held) = self.delegated_dirs.get_mut(dir) else { continue };
@@ -409,17 +462,22 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         }
         mutation.affected_inode.into_iter().for_each(|inode| self.invalidate_cached_inode(inode));
         if mutation.is_rename {
-            // A rename may move a delegated directory whose parent isn't delegated, without this
-            // client noticing. So the attributes of those directories count as uncertain.
+            // If a delegated directory's parent isn't delegated, the client doesn't know the
+            // directory's name, and can't tell whether this rename moves it. So mark the attributes
+            // of each such directory as outdated.
             for (dir, held) in &mut self.delegated_dirs {
                 held.is_attr_current &= self.cached_inodes.contains_key(dir);
             }
         }
     }
 
-    /// Drops the cached state of an inode, so that its further changes go to the leader as
-    /// requests. A file can no longer get inline data. A directory takes no more queued changes,
-    /// because the group id of a new inode may depend on the directory's attributes.
+    /// Drops an inode from the local copy of its delegated directory, so that further changes of
+    /// the inode go directly to the metadata leader. For a file, the content can then no longer be
+    /// queued as inline data.
+    ///
+    /// If the inode is itself a delegated directory, the client stops making changes in it, and
+    /// gives the delegation back. The client could not create inodes there correctly, because their
+    /// group id may depend on the directory's attributes.
     pub fn invalidate_cached_inode(&mut self, inode: InodeId) {
         self.cached_inodes.remove(&inode);
         if let Some(held) = self.delegated_dirs.get_mut(&inode) {
@@ -427,8 +485,10 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         }
     }
 
-    /// Refreshes the attributes of a delegated directory from the metadata cache (`cached`), if an
-    /// earlier request has made the delegation's own copy uncertain.
+    /// Replaces the outdated attributes of the delegated directory `dir` by those that `cached`
+    /// returns from the metadata cache. The attributes become outdated when the client sends a
+    /// change of the directory directly to the leader. Does nothing while such a mutation is still
+    /// pending.
     pub fn refresh_dir_attr_if_stale(
         &mut self,
         dir: InodeId,
@@ -451,8 +511,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         }
     }
 
-    /// Records that a file that was created in the delegated directory `dir` has got a handle, or
-    /// was closed. The file then no longer delays the return of the delegation.
+    /// Records that a file that was created locally in the delegated directory `dir` is now either
+    /// closed, or registered as open at the metadata leader. The file then no longer keeps the
+    /// client from giving the delegation back.
     pub fn untrack_handleless_file(&mut self, dir: InodeId, file: InodeId) {
         self.delegated_dirs.get_mut(&dir).and_then(|held| held.handleless_open_files.remove(&file));
     }

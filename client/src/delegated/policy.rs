@@ -1,5 +1,8 @@
-//! Decides when a client asks for a delegation, and when it returns one. Both go through the queue,
-//! so a late reply can't bring back a delegation that has ended.
+//! Decides when a client asks the metadata leader for a directory delegation, and when it gives a
+//! delegation back.
+//!
+//! Both kinds of message go through the client's ordered queue of change batches. So a late reply
+//! can't bring back a delegation that has already ended.
 
 use super::{
     CachedInode, DelegatedDir, DelegationTable, QueuedChangeObserver, S3_REVALIDATION_INTERVAL,
@@ -16,21 +19,24 @@ use ebb_metaplane_protocol::shards::shard_of_inode;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-/// A delegation is returned after this time without a change.
+/// The client gives a directory's delegation back to the metadata leader after this time without a
+/// create, removal or attribute change in the directory or below it.
 pub const DELEGATION_IDLE_TIMEOUT: Duration = Duration::from_millis(250);
-/// Maximum time spent waiting for a server, or for the bytes of a new file, that is not counted as
-/// idle time of a delegation.
+/// The idle timers of directory delegations pause while the client waits for the metadata leader,
+/// or for a program to close a new file. This is the maximum length of such a pause.
 pub const IDLE_TIMER_PAUSE_MAX: Duration = Duration::from_secs(3);
-/// A client asks for a delegation after this many consecutive changes in a directory, and again
-/// each time their number has doubled.
+/// The client asks for a directory's delegation at this many consecutive changes in the directory.
+/// If the metadata leader refuses, the client asks again at 8, 16, 32, … changes.
 const CHANGE_STREAK_TO_DELEGATE_MIN: u32 = 4;
-/// Once a directory has had this many consecutive changes, the client asks for its delegation again
-/// at each multiple of this number.
+/// While a busy directory is not delegated, the client repeats its request for the delegation at
+/// least once in this many consecutive changes.
 const CHANGE_STREAK_RETRY_STEP: u32 = 256;
-/// For each consecutive change in a directory, the client accepts a delegation whose listing has
-/// this many more names. So a large directory is delegated only after many changes.
+/// A delegation comes with the directory's whole listing, so a large directory is worth delegating
+/// only after many changes. The client accepts a listing of at most this many entries times the
+/// number of its consecutive changes in the directory.
 const LISTING_LIMIT_GROWTH_PER_CHANGE: u32 = 64;
-/// Maximum number of directories for which consecutive changes are counted.
+/// Maximum number of directories for which the client counts its consecutive changes, in order to
+/// decide when to ask for a delegation. At the limit, all counts are dropped.
 const DIRS_WITH_CHANGE_STREAK_MAX: usize = 4_096;
 
 impl DelegatedDir {
@@ -61,12 +67,19 @@ impl DelegatedDir {
         (self.is_being_returned, self.is_recalled) = (true, true);
     }
 
-    /// The inodes that the directory's return has to list. `None`: the return waits until they have
-    /// expired in the kernel, because no request of this client can be waiting for it, or because
-    /// they are too many.
+    /// Decides whether this directory's delegation can be given back now, although the kernel may
+    /// still have cached some of its inodes. Returns those inodes, for the message to the metadata
+    /// leader. The leader then briefly delays other clients' changes to them.
+    ///
+    /// Returns `None` if the client must first let the kernel's cache entries expire. That is the
+    /// rule, unless the delegation is recalled while this client has a mutation pending, which may
+    /// be blocked by the delegation. The client also waits if the inodes are too many for one
+    /// message.
     fn kernel_cached_inodes_for_return(&self, has_pending_mutation: bool) -> Option<Vec<InodeId>> {
-        // The leader may have changed these inodes by itself, and reads of other clients don't wait
-        // for a grace period. So another client's recall is no reason to return early.
+        // Give the delegation back before the kernel's cache has expired only if this client's own
+        // mutation may be blocked by it. An early return has a risk: the leader itself may have
+        // changed these inodes, and another client could read such a change while this kernel still
+        // shows the old state. A recall for another client doesn't justify that.
         if !(self.is_recalled && has_pending_mutation) {
             return self.kernel_cache_expiries.is_empty().then(Vec::new);
         }
@@ -77,9 +90,9 @@ impl DelegatedDir {
 }
 
 impl<O: QueuedChangeObserver> DelegationTable<O> {
-    /// Counts a change of names in `dir` that is about to be made, and asks for the directory's
-    /// delegation if there were enough changes. Returns the number of the batch to wait for, whose
-    /// reply may bring the delegation.
+    /// Counts a create or removal that this client is about to make in `dir`. After enough changes
+    /// in a row, queues a request for the directory's delegation. Returns the number of the change
+    /// batch that carries this request, so that the caller can wait for the leader's answer.
     pub fn request_delegation_if_busy_dir(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
         if self.is_dir_delegated(dir) {
             return self.prefetch_delegations_for_rm_tree(dir, now);
@@ -100,7 +113,8 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         let total_dir_entries_max = streak
             .saturating_mul(LISTING_LIMIT_GROWTH_PER_CHANGE)
             .min(DELEGATED_ENTRIES_PER_BATCH_MAX);
-        // A program that descends from a delegated directory is likely to descend further.
+        // If the parent of `dir` is already delegated, the program is probably working its way down
+        // a tree. So ask for the delegations of the subdirectories of `dir`, too.
         let includes_subdirs = self.cached_inodes.contains_key(&dir);
         self.queue_delegation_request(DelegationRequest {
             dirs: vec![dir],
@@ -110,8 +124,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
     }
 
     fn dir_change_streak(&self, dir: InodeId) -> u32 {
-        // A subdirectory of a delegated directory starts just below the threshold, so that its
-        // first change asks for its delegation.
+        // For a subdirectory of a delegated directory, the count of changes starts just below
+        // `CHANGE_STREAK_TO_DELEGATE_MIN`. So the first change in the subdirectory makes the client
+        // ask for its delegation.
         let inherited = if self.cached_inodes.contains_key(&dir) {
             CHANGE_STREAK_TO_DELEGATE_MIN - 1
         } else {
@@ -127,8 +142,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         self.change_streak_by_dir.insert(dir, (streak, now));
     }
 
-    /// Records that `dir` was created in `parent` by a request. The new directory inherits its
-    /// parent's count of consecutive changes, so that it is delegated sooner.
+    /// Records that this client has created `dir` in `parent` through the metadata leader. The
+    /// client asks for a directory's delegation after several consecutive changes there. The new
+    /// directory inherits its parent's count of changes, so that the client asks sooner.
     pub fn inherit_parent_change_streak(&mut self, parent: InodeId, dir: InodeId, now: Instant) {
         let streak = if self.is_dir_delegated(parent) {
             CHANGE_STREAK_TO_DELEGATE_MIN
@@ -138,9 +154,11 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         self.set_dir_change_streak(dir, streak.min(CHANGE_STREAK_TO_DELEGATE_MIN - 1), now);
     }
 
-    /// Asks in advance for the delegations that a recursive removal will need next, if a program is
-    /// removing a tree. Returns the number of the batch to wait for. Must be called before a
-    /// listing, and before a lookup in a delegated directory.
+    /// If a program is removing a tree, queues a request for the delegations of the directories
+    /// that it will probably visit next. Returns the number of the change batch that carries this
+    /// request, so that the caller can wait for the leader's answer.
+    ///
+    /// Must be called before a listing, and before a lookup in a delegated directory.
     pub fn prefetch_delegations_for_rm_tree(&mut self, dir: InodeId, now: Instant) -> Option<u64> {
         let (last, _) =
             self.last_unlink_dir_and_time.filter(|(_, at)| now < *at + DELEGATION_IDLE_TIMEOUT)?;
@@ -166,8 +184,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         })
     }
 
-    /// The directories that a recursive removal will probably visit next, depth first. `first` is a
-    /// subdirectory of a delegated directory, and begins the list.
+    /// Predicts the directories that a running `rm -r` will visit next, in depth-first order,
+    /// starting with `first`. Returns `None` unless the parent of `first` is delegated to this
+    /// client.
     fn predict_next_dirs_to_remove(&self, first: InodeId) -> Option<Vec<InodeId>> {
         self.delegated_dirs
             .get(&self.cached_inodes.get(&first)?.parent_dir)
@@ -190,8 +209,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         Some(dirs)
     }
 
-    /// Selects the metadata shard for the next batches. Returns `false` if the client still has
-    /// delegations or batches in another shard.
+    /// Tries to make `shard` the one metadata shard in which this client has directory delegations.
+    /// Returns `false` if the client can't switch, because it still has delegations or unanswered
+    /// change batches in another shard.
     fn try_select_delegation_shard(&mut self, shard: u8) -> bool {
         let is_free = !self.shard_state.may_hold_delegations
             && self.batch_queue.last_finished_batch_number()
@@ -216,8 +236,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         self.delegation_request_batch_number
     }
 
-    /// Handles the reply to the batch in flight, which was first sent at `sent`. If `reply` is
-    /// `None`, the batch is lost, and the client gives up all delegations.
+    /// Handles the metadata leader's reply to the change batch in flight, which was first sent at
+    /// `sent`. `reply` is `None` if sending has failed for good. The batch's changes then count as
+    /// lost, and the client gives up all its delegations.
     pub fn handle_batch_reply(
         &mut self,
         batch: &ChangeBatch,
@@ -331,12 +352,16 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         Some(held)
     }
 
-    /// Handles the leader's recall of the delegation of `dir`, or with [`ALL_DELEGATED_DIRS_WILDCARD`] of all
-    /// delegations in the metadata shard. The caller must call [`Self::return_due_delegations`] afterwards.
+    /// Handles the metadata leader's recall of the delegation of `dir`. If `dir` is
+    /// [`ALL_DELEGATED_DIRS_WILDCARD`], all delegations in `shard` are recalled.
+    ///
+    /// Recalled directories are only marked here. The caller must then call
+    /// [`Self::return_due_delegations`], which gives them back.
     pub fn handle_recall(&mut self, shard: u8, dir: InodeId) {
         if !self.try_select_delegation_shard(shard) {
-            // This client has no delegations in that metadata shard, but the mount's previous
-            // server process may have had some. All are returned.
+            // This process has no delegations in that metadata shard. But it may have taken over
+            // the session of a crashed mount server process that had some. So tell the shard's
+            // leader that the session gives back all its delegations.
             self.enqueue_in_shard(
                 shard,
                 DelegatedChange::delegation_return(ALL_DELEGATED_DIRS_WILDCARD),
@@ -350,9 +375,12 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         } else if let Some(held) = self.delegated_dirs.get_mut(&dir) {
             held.recall();
         } else if self.delegation_request_batch_number.is_none() {
-            // The client doesn't hold the directory, so it confirms the return at once. While a
-            // request for delegations is in flight, the recall may have overtaken its reply; then
-            // it is ignored, and the leader repeats it.
+            // The client doesn't have this delegation, so tell the leader at once that the
+            // delegation is given back.
+            //
+            // This branch is skipped while the client's own request for delegations is unanswered,
+            // because the recall may have overtaken the reply that grants the delegation. The
+            // leader repeats a recall that was ignored.
             self.enqueue_in_delegation_shard(DelegatedChange::delegation_return(dir));
         }
     }
@@ -362,16 +390,18 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         self.delegated_dirs.values().any(|held| held.is_being_returned)
     }
 
-    /// Starts to return all delegations, and drops their cached attributes. Queued changes were
-    /// lost, so only the leader knows what exists.
+    /// Starts to give back all delegations, and drops their cached attributes. This is called when
+    /// queued changes were not applied, so that the client's local copies of the directories no
+    /// longer match the metadata leader's state.
     fn abandon_all_delegations(&mut self) {
         self.handle_recall(self.shard_state.shard, ALL_DELEGATED_DIRS_WILDCARD);
         self.cached_inodes.clear();
         self.delegated_dirs.values_mut().for_each(|held| held.is_attr_current = false);
     }
 
-    /// Gives back the delegation of a directory that a request is about to remove, provided that
-    /// the kernel can't have cached a name in it.
+    /// Gives back the delegation of `dir` at once if the directory has no known entries, so that
+    /// the leader needn't recall the delegation for the rmdir that follows. A directory with
+    /// entries is kept, because the kernel may still have their names cached.
     pub(super) fn return_delegation_if_empty(&mut self, dir: InodeId) {
         let is_empty = |held: &DelegatedDir| {
             held.entries.values().all(Option::is_none) && held.handleless_open_files.is_empty()
@@ -384,14 +414,16 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         }
     }
 
-    /// Whether [`Self::return_due_delegations`] must still be called: the client may have delegations to return, or
-    /// counts of changes to expire.
+    /// Whether [`Self::return_due_delegations`] must still be called periodically. That is so while
+    /// the client may hold delegations. It is also so while the client counts its recent changes in
+    /// other directories, because that function expires these counts.
     pub fn needs_periodic_maintenance(&self) -> bool {
         !self.change_streak_by_dir.is_empty() || self.shard_state.may_hold_delegations
     }
 
-    /// While the client waits for the leader or for a new file's bytes, its delegations must not
-    /// become idle. This subtracts the time since the previous call from their idle times.
+    /// Keeps delegations from being given back as idle while the client is only waiting: for the
+    /// metadata leader, or for a program to close a new file. In that case, advances each
+    /// delegation's time of last use by the time since this function last ran.
     fn pause_idle_timers_while_waiting(&mut self, now: Instant) {
         let Some((worked, accounted)) = &mut self.idle_timer_instants else { return };
         let end = now.min(*worked + IDLE_TIMER_PAUSE_MAX);
@@ -406,9 +438,12 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         }
     }
 
-    /// Forgets the counts of changes in idle directories. The directory of the latest change isn't
-    /// idle while requests follow each other: on a slow link, the requests for one file take longer
-    /// than [`DELEGATION_IDLE_TIMEOUT`].
+    /// Drops the count of consecutive changes for each directory that has had no change for
+    /// [`DELEGATION_IDLE_TIMEOUT`].
+    ///
+    /// The most recently changed directory gets more time while the client keeps sending mutations
+    /// to the leader. On a slow link, the requests for a single file can take longer than that
+    /// timeout.
     fn expire_idle_change_streaks(&mut self, now: Instant) {
         if !self.pending_mutations_by_number.is_empty() {
             self.pending_mutation_seen_at = Some(now);
@@ -423,9 +458,12 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         self.change_streak_by_dir.retain(|_, (_, last)| now < *last + limit(*last));
     }
 
-    /// Returns the recalled and the idle delegations to the leader. A directory with open files
-    /// must wait until those files have handles ([`Self::untrack_handleless_file`]). The result lists these
-    /// files, as pairs of directory and file.
+    /// Gives the recalled and the idle delegations back to the metadata leader, through the change
+    /// queue.
+    ///
+    /// A delegation must wait while its directory has open files that the leader doesn't know to be
+    /// open. The result lists these files, as pairs of directory and file. The caller must open
+    /// each file at the leader, and then call [`Self::untrack_handleless_file`].
     pub fn return_due_delegations(&mut self, now: Instant) -> Vec<(InodeId, InodeId)> {
         self.pause_idle_timers_while_waiting(now);
         self.expire_idle_change_streaks(now);
@@ -449,7 +487,9 @@ impl<O: QueuedChangeObserver> DelegationTable<O> {
         }
         due.iter().for_each(|(dir, _)| _ = self.remove_delegated_dir(*dir));
         for (dir, in_kernel) in due {
-            // The return of all directories follows, but it lists no inodes.
+            // If no delegation is left, a single message below gives back all of them. That message
+            // can't list the inodes that the kernel still has cached, so a directory with such
+            // inodes needs a message of its own anyway.
             if !self.delegated_dirs.is_empty() || !in_kernel.is_empty() {
                 self.enqueue_in_delegation_shard(DelegatedChange::early_delegation_return(
                     dir, in_kernel,

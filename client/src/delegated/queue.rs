@@ -7,7 +7,8 @@ use ebb_metaplane_protocol::batch::{
 };
 use std::collections::VecDeque;
 
-/// When the queue has this many batches, including the one in flight, new changes wait.
+/// Maximum number of batches of metadata changes in the client's queue, including the batch in
+/// flight. At the limit, new changes wait.
 const QUEUED_BATCHES_MAX: usize = 3;
 
 /// The batches of changes in delegated directories that wait to be sent, and the number of the
@@ -15,11 +16,12 @@ const QUEUED_BATCHES_MAX: usize = 3;
 #[derive(Debug)]
 pub struct ChangeBatchQueue {
     unsent_batches: VecDeque<ChangeBatch>,
-    /// Size in bytes of the last waiting batch, counted as if no changes had been merged.
+    /// The size in bytes of the newest batch in `unsent_batches`, as the sum over all changes added
+    /// to it. This is an upper bound, because the batch may combine several changes of one inode.
     last_batch_bytes: usize,
     batch_bytes_max: usize,
-    /// The number of the newest batch that was created. `last_sent_batch_number` is the last batch that was handed
-    /// to the sender, and `last_finished_batch_number` the last batch that has its reply.
+    /// The number of the newest batch of metadata changes that this queue has created. Batches are
+    /// numbered consecutively, so this number is never below the next two fields.
     last_created_batch_number: u64,
     last_sent_batch_number: u64,
     last_finished_batch_number: u64,
@@ -40,7 +42,7 @@ impl ChangeBatchQueue {
         }
     }
 
-    /// Returns the batch to which a change of `bytes` bytes is to be added: the last waiting batch
+    /// Returns the batch to which a change of `bytes` bytes is to be added: the newest unsent batch
     /// if the change fits, otherwise a new batch.
     fn batch_with_room_for(
         &mut self,
@@ -69,8 +71,9 @@ impl ChangeBatchQueue {
         self.unsent_batches.back_mut().expect("a batch waits")
     }
 
-    /// Adds a change to the last waiting batch, or to a new batch. Just before that, calls `note`
-    /// with the batch and the change.
+    /// Adds a metadata change to the newest unsent batch, or to a new batch if it doesn't fit.
+    /// First calls the hook `note` with the chosen batch and the change, so that the caller can
+    /// update its cache and its journal.
     pub(super) fn push_change(
         &mut self,
         session: SessionId,
@@ -83,7 +86,8 @@ impl ChangeBatchQueue {
         batch.push(change);
     }
 
-    /// Adds a request for the delegations in `wanted` to the last waiting batch, or to a new batch.
+    /// Attaches `wanted`, a request for directory delegations, to the newest unsent change batch,
+    /// or to a new batch. The metadata leader answers the request in its reply to that batch.
     pub(super) fn request_delegations(
         &mut self,
         session: SessionId,
@@ -93,8 +97,8 @@ impl ChangeBatchQueue {
         self.batch_with_room_for(session, shard, 0).delegation_request = wanted;
     }
 
-    /// Takes the next batch for sending. `None`: no batch waits, or the previous batch has no reply
-    /// yet.
+    /// Takes the next change batch for sending. Returns `None` if there is no unsent batch, or the
+    /// previous batch has no reply yet.
     pub fn take_next_batch(&mut self) -> Option<ChangeBatch> {
         let next = self
             .unsent_batches
@@ -103,22 +107,25 @@ impl ChangeBatchQueue {
         Some(next)
     }
 
-    /// Records that the batch in flight has its reply, or was given up.
+    /// Records that the metadata leader has answered the change batch in flight, or that the client
+    /// has given up sending it.
     pub(super) fn finish_batch_in_flight(&mut self) {
         self.last_finished_batch_number = self.last_sent_batch_number;
     }
 
-    /// The number of the newest batch that was created.
+    /// Returns the number of the newest batch of metadata changes that this queue has created.
     pub fn last_created_batch_number(&self) -> u64 {
         self.last_created_batch_number
     }
 
-    /// The number of the last batch that has its reply, or was given up.
+    /// Returns the number of the last change batch that the metadata leader has answered, or that
+    /// the client has given up sending.
     pub fn last_finished_batch_number(&self) -> u64 {
         self.last_finished_batch_number
     }
 
-    /// Whether a waiting batch can take no more changes, because a later batch was already created.
+    /// Whether the oldest unsent change batch is complete, so that there is no reason to delay it.
+    /// A batch takes no more changes once a later batch exists.
     pub fn has_full_batch(&self) -> bool {
         self.unsent_batches.len() > 1
     }

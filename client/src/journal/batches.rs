@@ -1,6 +1,9 @@
-//! The journal's copy of the queued changes (docs/change/PROTOCOL.md, R132). Each batch has one
-//! journal record, and an extent (a data area) to which its changes are appended. If this process
-//! dies, the mount's next server process sends the batch again.
+//! Copies the client's queued metadata changes to the mount's crash recovery journal. If this
+//! process dies, the process that replaces it resends the changes to the metadata leader
+//! (docs/change/PROTOCOL-CLIENTS.md, R132).
+//!
+//! Each change batch has one journal record, and one payload slot: a 1 MiB area of the journal to
+//! which the batch's changes are appended.
 
 use crate::journal::call::Syscall;
 use crate::journal::file::{Journal, JournalPayloadSlot, JournalRecordGuard, PAYLOAD_SLOT_BYTES};
@@ -12,7 +15,8 @@ use std::sync::Arc;
 
 const _: () = assert!(CHANGE_BATCH_BYTES_MAX <= PAYLOAD_SLOT_BYTES);
 
-/// The journal's copy of one batch of queued changes.
+/// The copy, in the mount's crash recovery journal, of one batch of metadata changes that the
+/// client has made locally and not yet got confirmed by the leader.
 #[derive(Debug)]
 pub(crate) struct JournaledBatch {
     pub(crate) record: ChangeBatchRecord,
@@ -46,8 +50,9 @@ impl JournaledBatch {
     }
 
     pub(crate) fn append_change(&mut self, change: &DelegatedChange) {
-        // The call's id is saved, so that a name is not made or removed again if the kernel repeats
-        // the call.
+        // For a create or a removal, store the system call's id in the journal with the change. If
+        // this process crashes, the kernel resends its unanswered calls. The next process
+        // recognises the call by the id, and doesn't make the change twice.
         let call = change.entry_name().and_then(|_| Syscall::current());
         let saved = QueuedChangeRecord {
             syscall_id: call.as_ref().map(|c| c.id()),
@@ -61,13 +66,16 @@ impl JournaledBatch {
         call.inspect(|call| self.retain_until_syscall_reply(call));
     }
 
-    /// Keeps the batch in the journal until `call` has its reply.
+    /// Keeps this batch of metadata changes in the mount's journal until the system call `call` is
+    /// answered. After a crash, the next server process can then see that the call's change was
+    /// already made.
     pub(crate) fn retain_until_syscall_reply(&self, call: &Syscall) {
         call.retain_journal_batch(Arc::clone(&self.record_and_payload_slot));
     }
 
-    /// Reads the batch back from the journal. Also returns, for each name that the batch creates or
-    /// removes, the id of the system call and the inode.
+    /// Reads this batch of metadata changes back from the mount's crash recovery journal. Also
+    /// returns a pair for each create or removal in the batch: the id of the system call that made
+    /// it, and the affected inode.
     pub(crate) fn read_batch_with_syscall_ids(
         &self,
     ) -> io::Result<(ChangeBatch, Vec<(u64, InodeId)>)> {

@@ -1,9 +1,12 @@
-//! Tracks the system call on whose behalf a task runs (docs/change/PROTOCOL.md, R131 and R133). A
-//! mount creates a [`Syscall`] for each request of the kernel. Other users of the library create
-//! none.
+//! Tracks the system call on whose behalf a task runs (docs/change/PROTOCOL-CLIENTS.md, R131 and
+//! R133). A mount creates a [`Syscall`] for each request of the kernel. Other users of the library
+//! create none.
 //!
-//! A [`Syscall`] makes each effect happen at most once. No effect begins after an interrupt has
-//! ended the call. No effect is repeated when the kernel sends the call again to the next server.
+//! A [`Syscall`] makes sure that the call changes the file system at most once:
+//!
+//! - No change begins after an interrupt has ended the call.
+//! - No change is repeated if the mount's server process crashes, and the kernel resends the call
+//!   to the process that replaces it.
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -32,13 +35,16 @@ pub struct Syscall {
 #[derive(Debug, Default)]
 struct SyscallState {
     is_interrupted: bool,
-    /// Whether the call may have changed something already, in this process or in the mount's
-    /// previous server process.
+    /// Whether this system call may already have changed the file system, either in this process,
+    /// or in a mount server process that crashed before it could reply.
     may_have_side_effects: bool,
-    /// The sequence numbers of the changes that this call has sent. The metadata plane remembers
-    /// their replies as long as these tickets exist.
+    /// Guards for the sequence numbers of the metadata mutations that this system call has sent.
+    /// While a guard exists, its request counts as unanswered, so the metadata plane keeps the
+    /// reply.
     retained_request_sequences: Vec<UnansweredSequenceGuard>,
-    /// The journal keeps the batch with this call's queued change while this reference exists.
+    /// A reference to the batch of queued metadata changes, in the mount's journal, that contains
+    /// this system call's change. The reference keeps the batch in the journal until the call is
+    /// answered.
     retained_journal_batch: Option<Arc<(JournalRecordGuard, JournalPayloadSlot)>>,
     already_applied_effects: AlreadyAppliedEffects,
 }
@@ -47,16 +53,19 @@ struct SyscallState {
 /// that the kernel now repeats.
 #[derive(Debug, Default)]
 pub(crate) struct AlreadyAppliedEffects {
-    /// The changes that were already made for the call, each with the ticket of its sequence
-    /// number. A ticket of `None`: the session has expired, so the change's result is unknown.
+    /// The metadata mutations that a crashed server process had already made for this system call.
+    /// Each comes with a guard for its request sequence number, under which the mutation is resent
+    /// to get the same reply. The guard is `None` if the session has expired, so that the
+    /// mutation's outcome is unknown.
     pub(crate) mutations: Vec<(SyscallEffectKind, Option<UnansweredSequenceGuard>)>,
     /// The handle number of the file that the call has already opened, and whether the call created
     /// the file.
     pub(crate) opened_file: Option<(u64, bool)>,
-    /// The file offset at which the previous process has already written the call's data.
+    /// For a resent write: the file offset at which the mount's crashed server process had already
+    /// written the data.
     pub(crate) write_offset: Option<u64>,
-    /// The inode that the call has already created or removed, with a change that was queued in a
-    /// delegated directory.
+    /// For a resent create or removal: the inode that the mount's crashed server process had
+    /// already created or removed locally, in a delegated directory.
     pub(crate) created_or_removed_inode: Option<InodeId>,
 }
 
@@ -111,8 +120,9 @@ impl Syscall {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Gives `with` access to the effects that the mount's previous server process had already
-    /// carried out for this call.
+    /// Runs the closure `with` on the record of what was already done for this system call. The
+    /// record is empty, unless the mount's server process crashed during the call, and the kernel
+    /// has resent it.
     pub(crate) fn with_already_applied_effects<T>(
         &self,
         with: impl FnOnce(&mut AlreadyAppliedEffects) -> T,
@@ -127,8 +137,9 @@ impl Syscall {
         self.state().retained_journal_batch = Some(batch);
     }
 
-    /// Keeps the sequence number of a change in use until this system call has its reply, so that
-    /// the change can be recognised if the call is repeated.
+    /// Keeps the sequence number of a metadata mutation in use until this system call is answered.
+    /// If this process crashes before that, the kernel resends the call, and the next process can
+    /// find out by the number that the mutation was already made.
     pub(crate) fn retain_request_sequence(&self, sequence_guard: UnansweredSequenceGuard) {
         self.state().retained_request_sequences.push(sequence_guard);
     }
@@ -145,16 +156,18 @@ pub(crate) fn try_mark_syscall_side_effect() -> Result<()> {
     CURRENT_SYSCALL.try_with(begin).unwrap_or(Ok(()))
 }
 
-/// The file offset at which the mount's previous server process has already written the current
-/// system call's data. `None` if the data was not written yet.
+/// Returns the file offset at which the data of the current write call is already stored, or `None`
+/// if it isn't. The data can already be stored if the mount's server process crashed during the
+/// write, and the kernel has resent the call.
 pub(crate) fn already_written_offset() -> Option<u64> {
     CURRENT_SYSCALL
         .try_with(|call| call.with_already_applied_effects(|earlier| earlier.write_offset))
         .ok()?
 }
 
-/// The inode that the mount's previous server process has already created or removed for the
-/// current system call, with a queued change.
+/// Returns the inode that the current system call has already created or removed locally, in a
+/// delegated directory. This is `Some` only if the mount's server process crashed during the call,
+/// and the kernel has resent it.
 pub(crate) fn already_created_or_removed_inode() -> Option<InodeId> {
     CURRENT_SYSCALL
         .try_with(|call| {
@@ -163,8 +176,11 @@ pub(crate) fn already_created_or_removed_inode() -> Option<InodeId> {
         .ok()?
 }
 
-/// Runs `work`, a wait that comes before the system call's change. An interrupt ends the wait,
-/// unless the kernel is repeating the call, whose change may then exist already.
+/// Runs `work`, and fails with `Interrupted` if a signal interrupts the current system call
+/// meanwhile. Use this only for a wait before the call changes anything.
+///
+/// A call that the kernel has resent after a crash is not interrupted, because the crashed process
+/// may already have made the change.
 pub(crate) async fn run_interruptible<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let Some(call) = Syscall::current().filter(|call| !call.is_resent_by_kernel) else {
         return work.await;
@@ -176,8 +192,9 @@ pub(crate) async fn run_interruptible<T>(work: impl Future<Output = Result<T>>) 
     }
 }
 
-/// Waits for `work`, which must be safe to drop at any time. An interrupt ends the wait if the call
-/// has had no effect.
+/// Runs `work`, which must be safe to drop at any time. Fails with `Interrupted` if a signal
+/// interrupts the current system call meanwhile, unless that call may already have changed the file
+/// system.
 pub(crate) async fn run_interruptible_until_side_effect<T>(
     work: impl Future<Output = Result<T>>,
 ) -> Result<T> {
@@ -197,8 +214,12 @@ pub(crate) async fn run_interruptible_until_side_effect<T>(
     }
 }
 
-/// Classifies what `op` changes for its system call: names, the size, or attributes. `None`: the
-/// operation may safely be repeated, or it only commits the work of earlier calls.
+/// Classifies what the metadata mutation `op` changes: names, a file's size, or attributes. After a
+/// crash of the mount's server process, this class matches a resent system call with the mutations
+/// that were already made for it.
+///
+/// Returns `None` if `op` may safely be repeated, or only reports the result of earlier writes to
+/// the metadata plane.
 pub(crate) fn syscall_effect_of(op: &Op) -> Option<SyscallEffectKind> {
     let touches = op.effects();
     match op {

@@ -1,10 +1,12 @@
-//! The journal: a file in memory with all that the next server needs to continue where this process
-//! died (docs/change/PROTOCOL.md, R132). The supervisor holds it open. It doesn't survive a reboot.
+//! A mount's crash recovery journal: a file in memory with the client state that must survive a
+//! crash of the mount's server process (docs/change/PROTOCOL-CLIENTS.md, R132). A separate
+//! supervisor process holds the file open, and passes it to the server process that it starts next.
+//! The journal doesn't survive a reboot.
 //!
-//! The journal is a set of records, not a log. Each record has a slot inside one memory page, so it
-//! is written whole or not at all, even if the process is killed. Longer data is in an *extent*, a
-//! 1 MiB area that is written before the record that refers to it. Dropping an [`JournalRecordGuard`] erases its
-//! record.
+//! The journal is a set of records, not a log. Each record has a *record slot* inside one memory
+//! page, so it is written whole or not at all, even if the process is killed. Longer data is in a
+//! *payload slot*, a 1 MiB area that is written before the record that refers to it. Dropping a
+//! [`JournalRecordGuard`] erases its record.
 
 use crate::journal::saved::ClientJournalRecord;
 use ebb_dataplane_protocol::codec;
@@ -24,20 +26,23 @@ use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
 pub const JOURNAL_FORMAT_MAGIC: &str = "ebb-journal-5";
 /// Size of the slot that holds one journal record: the record's length (4 bytes), then the record.
 const RECORD_SLOT_BYTES: usize = 1 << 10;
-/// Size of an extent, an area of the journal for data that doesn't fit into a record. Only the
-/// pages that were written take memory.
+/// Size in bytes of a payload slot, an area of the journal for data that doesn't fit into a record.
+/// Only the pages that were written take memory.
 pub(crate) const PAYLOAD_SLOT_BYTES: usize = 1 << 20;
-/// The offset in the journal file at which the record slots end and the data extents begin.
+/// The offset that divides the journal file. Below it are the 1 KiB slots for records. From it on
+/// are the 1 MiB payload slots, for data that doesn't fit into a record.
 const PAYLOAD_SLOTS_START_OFFSET: u64 = 1 << 30;
-/// Number of extents, at the start of the data area, that are reserved for sequential writes
-/// ("streams"). These extents keep their memory pages between uses, until the client is idle.
+/// Number of the journal's 1 MiB payload slots that keep their memory pages between uses, until the
+/// client is idle. They are the lowest-numbered slots, and are used for sequential writes and
+/// change batches, to avoid allocating pages again and again.
 const RESIDENT_PAYLOAD_SLOT_COUNT: u32 = 32;
-/// Maximum size of a note (bytes that the mount stores for its next server) that fits into a record
-/// slot. A longer note goes into an extent.
+/// Maximum size in bytes of a takeover note that is stored directly in a journal record. A takeover
+/// note is state that the FUSE layer saves in order to survive a crash. A longer note goes into a
+/// separate 1 MiB payload slot.
 const TAKEOVER_NOTE_IN_RECORD_BYTES_MAX: usize = 900;
 
-/// Allocates the numbers of the journal's record slots or data extents. The lowest free number is
-/// taken first.
+/// Allocates the numbers of fixed-size slots in the journal file, lowest free number first. The
+/// journal has one allocator for its 1 KiB record slots, and one for its 1 MiB payload slots.
 struct SlotAllocator {
     next_unused_slot: u32,
     free_slots: BTreeSet<u32>,
@@ -63,21 +68,23 @@ impl SlotAllocator {
 struct FreeSpace {
     record_slot_allocator: SlotAllocator,
     payload_slot_allocator: SlotAllocator,
-    /// The numbers of the free extents that are reserved for sequential writes. The most recently
-    /// used extent is last.
+    /// The numbers of the free 1 MiB payload slots among those that keep their memory pages between
+    /// uses. The most recently used slot is last.
     free_resident_payload_slots: Vec<u32>,
-    /// Number of maintenance ticks since an extent for sequential writes was last allocated.
-    /// `None`: the memory pages of those extents were freed.
+    /// Number of calls of `free_idle_pages` since the last allocation of a resident payload slot, a
+    /// 1 MiB area that keeps its memory pages between uses. `None` if the pages of these slots have
+    /// been freed.
     resident_slots_idle_tick_count: Option<u32>,
 }
 
-/// The journal of a mount: a file in memory from which the next server process continues if this
-/// process dies. The module's comment describes the layout.
+/// A mount's crash recovery journal: a file in memory with the client's session, open files,
+/// buffered writes and queued metadata changes. If the mount's server process dies, the process
+/// that replaces it restores this state from the journal.
 pub struct Journal {
     file: File,
     space: Mutex<FreeSpace>,
-    /// Number of further writes that reach the journal file; 0 if the journal is frozen. Tests set
-    /// this to simulate a crash at any write.
+    /// Number of further writes that reach the journal file; 0 if the journal is read-only. Tests
+    /// set this to simulate a crash at any write.
     writes_until_read_only: AtomicU64,
     rejected_write_hook: OnceLock<Box<dyn Fn() + Send + Sync>>,
 }
@@ -146,24 +153,26 @@ impl Journal {
         Ok(InheritedJournal { journal, records_with_guards: records })
     }
 
-    /// Stops all writes, so that the next server finds the journal as it is now. Call this before
-    /// the process exits, because dropped values erase their records.
+    /// Makes the journal ignore all further writes, so that the mount's next server process finds
+    /// it as it is now. Call this before the process exits. Otherwise the destructors of the record
+    /// guards would erase their records from the journal.
     pub fn set_read_only(&self) {
         self.set_read_only_after_writes(0);
     }
 
-    /// Freezes the journal ([`Self::set_read_only`]) after `writes` more writes.
+    /// Lets `write_count` more writes reach the journal file, and ignores all later writes. Tests
+    /// use this to simulate a crash at a given write.
     pub fn set_read_only_after_writes(&self, write_count: u64) {
         self.writes_until_read_only.store(write_count, Ordering::SeqCst);
     }
 
-    /// Sets a function that is called in place of each write to a frozen journal. Tests pass a
-    /// function that never returns, to simulate a crash at that write.
+    /// Sets a function that is called in place of each write after the journal has become
+    /// read-only. Tests pass a function that never returns, to simulate a crash at that write.
     pub fn set_rejected_write_hook(&self, die: impl Fn() + Send + Sync + 'static) {
         let _ = self.rejected_write_hook.set(Box::new(die));
     }
 
-    /// Whether the journal is frozen, so that it may lack later writes.
+    /// Whether the journal ignores writes, so that it may no longer match the client's state.
     pub fn is_read_only(&self) -> bool {
         self.writes_until_read_only.load(Ordering::SeqCst) == 0
     }
@@ -205,14 +214,16 @@ impl Journal {
             payload_slots.len() * PAYLOAD_SLOT_BYTES,
         );
         if self.count_write_unless_read_only() {
-            // An error is ignored: the pages then stay allocated, and are used again with their
-            // extent.
+            // An error from punching the hole is harmless: the memory pages stay allocated, and are
+            // reused the next time that this area of the journal is written.
             let _ = fallocate(&self.file, how, at as i64, bytes as i64);
         }
     }
 
-    /// Frees the memory of the extents for sequential writes, if none of them was used during the
-    /// last eight calls. Called at each maintenance tick.
+    /// Frees the memory pages of the journal's resident payload slots, the 1 MiB areas that
+    /// normally keep their pages between uses. This happens only if all of them are free, and none
+    /// was allocated during the last eight calls of this function. The client's periodic
+    /// maintenance calls it.
     pub(crate) fn free_idle_pages(&self) {
         let mut space = self.space();
         space.resident_slots_idle_tick_count = match space.resident_slots_idle_tick_count {
@@ -231,7 +242,8 @@ impl Journal {
         };
     }
 
-    /// Writes a new record.
+    /// Writes `record` into a free slot of the mount's journal. The record stays there until the
+    /// returned guard is dropped.
     pub(crate) fn add_record(self: &Arc<Self>, record: &ClientJournalRecord) -> JournalRecordGuard {
         let entry = JournalRecordGuard {
             journal: Arc::clone(self),
@@ -241,8 +253,11 @@ impl Journal {
         entry
     }
 
-    /// Allocates an extent for data. With `is_for_stream`, prefers an extent that is reserved for
-    /// sequential writes, whose memory pages are still allocated if the client wrote recently.
+    /// Allocates a payload slot: a 1 MiB area of the journal for data that doesn't fit into a
+    /// record.
+    ///
+    /// With `prefers_resident`, takes one of the slots that keep their memory pages between uses,
+    /// if one is free. That saves allocating pages for sequential writes.
     pub(crate) fn allocate_payload_slot(
         self: &Arc<Self>,
         prefers_resident: bool,
@@ -257,14 +272,15 @@ impl Journal {
         self.restore_payload_slot(number)
     }
 
-    /// Takes ownership of the extent with this number, to which a record of the previous process
-    /// refers. Call this only once for each record, because a dropped extent is freed.
+    /// Takes ownership of a 1 MiB payload slot that the mount's previous server process has left in
+    /// the journal. `slot_index` comes from the journal record that refers to the slot. Call this
+    /// only once for each slot, because dropping the result frees the slot.
     pub(crate) fn restore_payload_slot(self: &Arc<Self>, slot_index: u32) -> JournalPayloadSlot {
         JournalPayloadSlot { journal: Arc::clone(self), slot_index }
     }
 
-    /// Stores up to 1 MiB of the caller's own bytes in the journal, for the mount's next server
-    /// process. They stay until the returned [`Note`] is dropped.
+    /// Stores up to 1 MiB of the caller's own bytes in the journal, for the process that takes over
+    /// the mount after a crash. The bytes stay until the returned [`TakeoverNote`] is dropped.
     pub fn add_takeover_note(self: &Arc<Self>, bytes: &[u8]) -> TakeoverNote {
         let (record, payload_slot) = self.build_takeover_note_record(bytes);
         TakeoverNote { record_guard: self.add_record(&record), overflow_payload_slot: payload_slot }
@@ -295,8 +311,9 @@ fn read_records_with_slots(file: &File) -> io::Result<Option<Vec<(ClientJournalR
     if file.metadata()?.len() == 0 {
         return Ok(None);
     }
-    // Finds the end of the last written slot. The search skips holes, because a slot may have been
-    // allocated and never written while a higher slot was.
+    // Find the end of the last record that was written to the journal file. The first hole isn't
+    // necessarily the end: space for a record may have been allocated and never written, while a
+    // record behind it was written.
     let (mut end, mut from) = (0, 0);
     while let Some(data) = lseek(file, from, Whence::SeekData)
         .ok()
@@ -345,8 +362,9 @@ impl InheritedJournal {
             .any(|(record, _)| matches!(record, ClientJournalRecord::Session(..)))
     }
 
-    /// Removes and returns the byte strings that the previous server process has stored with
-    /// [`Journal::add_takeover_note`].
+    /// Removes and returns the takeover notes: the state, such as FUSE node ids, that the mount's
+    /// dead server process had saved with [`Journal::add_takeover_note`]. Each note's bytes come
+    /// with the guard that keeps them in the journal.
     pub fn remove_takeover_notes(&mut self) -> io::Result<Vec<(Vec<u8>, TakeoverNote)>> {
         let is_note = |(r, _): &mut (ClientJournalRecord, _)| {
             matches!(r, ClientJournalRecord::Note(_) | ClientJournalRecord::LongNote { .. })
@@ -368,7 +386,7 @@ impl InheritedJournal {
     }
 }
 
-/// Owns one record in the journal. Dropping the entry erases the record.
+/// A guard that owns one record in the mount's journal. Dropping the guard erases the record.
 #[derive(Debug)]
 pub(crate) struct JournalRecordGuard {
     journal: Arc<Journal>,
@@ -380,7 +398,7 @@ impl JournalRecordGuard {
         u64::from(self.slot_index) * RECORD_SLOT_BYTES as u64
     }
 
-    /// Replaces the record.
+    /// Replaces the content of this guard's slot in the mount's journal by `record`.
     pub(crate) fn overwrite(&self, record: &ClientJournalRecord) {
         let bytes = codec::encode(record);
         let slot = [&(bytes.len() as u32).to_le_bytes(), &bytes[..]].concat();
@@ -400,8 +418,9 @@ impl Drop for JournalRecordGuard {
     }
 }
 
-/// A 1 MiB area of the journal, for data that doesn't fit into a record. Must be dropped after the
-/// record that refers to it.
+/// A 1 MiB area of the mount's journal, for data that is too large for a 1 KiB journal record. A
+/// journal record refers to the area by `slot_index`. Dropping this value frees the area, so drop
+/// that record's guard first.
 #[derive(Debug)]
 pub(crate) struct JournalPayloadSlot {
     journal: Arc<Journal>,
@@ -435,8 +454,8 @@ impl Drop for JournalPayloadSlot {
     }
 }
 
-/// Owns a byte string that the mount has stored in the journal for its next server process.
-/// Dropping the note erases the bytes.
+/// A guard for a byte string in the mount's journal. The FUSE layer saves its own state this way,
+/// for the process that takes over the mount after a crash. Dropping the guard erases the bytes.
 #[derive(Debug)]
 pub struct TakeoverNote {
     record_guard: JournalRecordGuard,
@@ -444,7 +463,8 @@ pub struct TakeoverNote {
 }
 
 impl TakeoverNote {
-    /// Replaces the bytes atomically: the next server finds either the old or the new ones.
+    /// Replaces this note's content in the journal by `bytes`, atomically. After a crash, the
+    /// process that takes over the mount finds either the old or the new content.
     pub fn overwrite(&mut self, bytes: &[u8]) {
         let (record, payload_slot) = self.record_guard.journal.build_takeover_note_record(bytes);
         self.record_guard.overwrite(&record);

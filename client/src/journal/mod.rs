@@ -1,11 +1,14 @@
-//! What a mount's next server needs if this process dies (docs/change/PROTOCOL.md, R131 to R133).
+//! The mount's in-memory journal. If the mount's server process dies, the supervisor starts another
+//! one, which continues from this journal (docs/change/PROTOCOL.md, R131 to R133).
 //!
-//! Take a `mkdir`. It runs as a system call (`call.rs`), which tracks whether its effect has begun.
-//! Before its request is sent, `sequence.rs` gives it a number, and writes a record (`saved.rs`)
-//! into the journal (`file.rs`). In a delegated directory there is no request, and `batches.rs`
-//! appends the change to the queue's copy instead. Either record stays until the kernel has the
-//! reply. If the process dies before that, the kernel repeats the call, and the record tells the
-//! next server whether the directory was made.
+//! Take a `mkdir` as an example:
+//!
+//! 1. `call.rs` tracks the system call, and whether the call has begun to take effect.
+//! 2. Before the request is sent, `sequence.rs` gives it a sequence number, and writes a record
+//!    (`saved.rs`) into the journal (`file.rs`). In a delegated directory there is no request:
+//!    `batches.rs` journals the queued change instead.
+//! 3. The record stays until the kernel has the reply. If the process dies earlier, the kernel
+//!    repeats the call, and the record tells the new process whether the directory was made.
 
 pub(crate) mod batches;
 pub(crate) mod call;

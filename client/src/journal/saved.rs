@@ -1,5 +1,5 @@
-//! The records of the journal ([`crate::journal::file_handle`]). A change of their encoding needs a new
-//! [`crate::JOURNAL_FORMAT_MAGIC`].
+//! The records of the mount's journal ([`crate::journal::file`]). A change of their encoding needs
+//! a new [`crate::JOURNAL_FORMAT_MAGIC`].
 
 use ebb_dataplane_protocol::{Generation, InodeId, Lineage, Sequence, SessionId};
 use ebb_metaplane_protocol::attr::{SetAttr, UnixNanos};
@@ -8,10 +8,11 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) enum ClientJournalRecord {
-    /// The session, and the addresses of metadata servers that the client has learned.
+    /// Records the client's session with the metadata plane, and the metadata servers' addresses
+    /// that the client has learned.
     Session(SessionRecord, Vec<String>),
-    /// The sequence number of a change that may be on its way to the metadata plane, or whose reply
-    /// is still needed.
+    /// Records the request sequence number of a metadata mutation. The record exists while the
+    /// request may be in flight, and for as long as the reply is still needed.
     RequestSequence(Sequence, MutationPurpose),
     File(OpenFileRecord),
     /// A lock owner that may hold file locks through the open file `file`.
@@ -27,13 +28,14 @@ pub(crate) enum ClientJournalRecord {
         len: u32,
     },
     Batch(ChangeBatchRecord),
-    /// Queued changes were lost, and no program has been told yet. The batches up to this number
-    /// must not be sent again.
+    /// Records that queued changes were lost, and that no program has been told yet. The value is a
+    /// change batch's number: that batch and all earlier batches must not be sent again.
     ChangesLost(u64),
 }
 
 impl ClientJournalRecord {
-    /// The number of the journal extent that holds this record's data, if the record has one.
+    /// Returns the index of the journal slot that holds this record's payload bytes. `None` for
+    /// records without a separate payload.
     pub(crate) fn payload_slot_index(&self) -> Option<u32> {
         match self {
             Self::Segment(WriteSegmentRecord { payload_slot_index, .. })
@@ -52,21 +54,22 @@ pub(crate) struct SessionRecord {
     pub(crate) session_epoch: u64,
 }
 
-/// Why a change is sent to the metadata plane. The mount's next server process uses this to match
-/// the change's result with its origin.
+/// Why a metadata mutation was sent. If the mount's server process dies, its successor uses this to
+/// match the mutation's result with the system call or the file that caused the mutation.
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) enum MutationPurpose {
-    /// The change may safely be made twice.
+    /// The metadata mutation may safely be applied twice.
     Repeatable,
-    /// The change is an effect of the system call with this id.
+    /// The metadata mutation was sent on behalf of the system call with this id.
     Syscall(u64, SyscallEffectKind),
-    /// The change is a commit of the first `change_count` writes and attribute changes of an open inode.
-    /// `inode` is that open inode's number in the journal.
+    /// The mutation reports an open file's new size and attributes to the metadata plane. It covers
+    /// the first `change_count` writes and attribute changes. `inode` is the `journal_key` of the
+    /// file's [`OpenInodeRecord`].
     Commit { inode: u64, change_count: u64 },
 }
 
-/// What a change modifies: names, the size, or other attributes. One system call makes at most one
-/// change of each kind.
+/// What a metadata mutation modifies: names, the size, or other attributes. One system call makes
+/// at most one mutation of each kind.
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) enum SyscallEffectKind {
     Names,
@@ -78,16 +81,17 @@ pub(crate) enum SyscallEffectKind {
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) struct OpenFileRecord {
     pub(crate) file_handle: u64,
-    /// The number that identifies the file's open inode in the journal.
+    /// The `journal_key` of the [`OpenInodeRecord`] that all opens of this file share.
     pub(crate) inode_journal_key: u64,
     pub(crate) inode: InodeId,
     pub(crate) object_lineage: Lineage,
-    /// The id of the system call that opened the file.
+    /// The id of the system call that opened the file. A mount identifies each system call by its
+    /// FUSE request.
     pub(crate) open_syscall_id: Option<u64>,
     pub(crate) is_created_by_open: bool,
-    /// The inode's count of failed writes when the file was opened. The mount's next server process
-    /// reports all later failures again, because the fsync reply that reported a failure may never
-    /// have been sent.
+    /// How many writes to the inode had failed when the file was opened. If the mount's server
+    /// process dies, its successor reports all later failures again: the fsync reply that reported
+    /// a failure may never have been sent.
     pub(crate) write_failure_count_at_open: u64,
 }
 
@@ -96,11 +100,12 @@ pub(crate) struct OpenFileRecord {
 #[derive(Clone, Debug, Default, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) struct OpenInodeRecord {
     pub(crate) journal_key: u64,
-    /// End offset of the buffered data. Segments are journaled before this record, so any bytes
-    /// beyond this offset belong to a write call that had not returned.
+    /// The file offset at which the data in the write buffer ends. A write journals its bytes
+    /// before it updates this offset. So journaled bytes beyond this offset belong to a write call
+    /// that had not returned.
     pub(crate) write_buffer_end_offset: u64,
-    /// The write calls whose data is buffered, and whose reply may not have reached the kernel:
-    /// each call's id and file offset.
+    /// The system call id and file offset of each write whose data is already buffered, but whose
+    /// reply may not have reached the kernel.
     pub(crate) write_offsets_by_syscall_id: Vec<(u64, u64)>,
     pub(crate) uncommitted_end_offsets: Vec<(Generation, u64)>,
     pub(crate) mtime: Option<UnixNanos>,
@@ -114,8 +119,8 @@ pub(crate) struct OpenInodeRecord {
     pub(crate) is_write_through: bool,
 }
 
-/// The journal record of a batch of queued changes. Its extent holds each [`QueuedChangeRecord`], preceded
-/// by its length (4 bytes).
+/// The journal record of a batch of queued changes. Its payload slot holds each
+/// [`QueuedChangeRecord`], preceded by the record's length (4 bytes).
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) struct ChangeBatchRecord {
     pub(crate) session: SessionId,
@@ -136,14 +141,14 @@ pub(crate) struct QueuedChangeRecord {
 /// buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub(crate) struct WriteSegmentRecord {
-    /// The number that identifies the segment's open inode in the journal.
+    /// The `journal_key` of the [`OpenInodeRecord`] of the file to which these bytes were written.
     pub(crate) inode_journal_key: u64,
     pub(crate) file_offset: u64,
     pub(crate) len: u32,
     pub(crate) payload_slot_index: u32,
     pub(crate) is_in_flight: bool,
-    /// The sequence number of the write request that carries the segment. It is journaled before
-    /// the request is sent.
+    /// The sequence number of the write request that carries these bytes to a data node. The number
+    /// is journaled before the request is sent.
     pub(crate) request_sequence: Option<Sequence>,
 }
 

@@ -19,7 +19,7 @@ struct RequestSequenceState {
     unanswered_sequences: BTreeSet<u64>,
 }
 
-/// Marks the sequence number of a request as unanswered. Drop the ticket when the request has its
+/// Marks the sequence number of a request as unanswered. Drop the guard when the request has its
 /// reply, or will never be sent again.
 #[derive(Debug)]
 pub(crate) struct UnansweredSequenceGuard {
@@ -32,16 +32,16 @@ fn lock(state: &Mutex<RequestSequenceState>) -> MutexGuard<'_, RequestSequenceSt
     state.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Returns a number that is higher than any that earlier processes on this machine have used for
-/// requests, calls or files: the µs since the machine booted. That works because no client uses
-/// more than one number of a kind per µs.
+/// Returns the µs since the machine booted, as the starting value for a counter of requests, calls
+/// or files. No counter of a client advances faster than once per µs. So the value is higher than
+/// any id that an earlier process on this machine has used.
 pub fn first_id_from_boot_clock() -> u64 {
     let since = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME);
     since.map_or(0, |t| std::time::Duration::from(t).as_micros() as u64)
 }
 
 impl RequestSequenceAllocator {
-    /// Creates an allocator whose first sequence number is `last_allocated + 1`.
+    /// Creates an allocator whose first sequence number is `last_allocated_sequence + 1`.
     pub(crate) fn starting_after(last_allocated_sequence: u64) -> Self {
         Self {
             state: Arc::new(Mutex::new(RequestSequenceState {
@@ -51,7 +51,8 @@ impl RequestSequenceAllocator {
         }
     }
 
-    /// Allocates the next sequence number, which counts as unanswered until the ticket is dropped.
+    /// Allocates the next request sequence number. The number counts as unanswered until the
+    /// returned guard is dropped.
     pub(crate) fn allocate(&self) -> UnansweredSequenceGuard {
         let mut s = lock(&self.state);
         s.last_allocated_sequence += 1;
@@ -64,8 +65,8 @@ impl RequestSequenceAllocator {
         }
     }
 
-    /// Allocates the next sequence number, and records it with its `purpose` in the journal, if
-    /// there is one.
+    /// Allocates the next request sequence number. If `journal` is given, records the number and
+    /// its `purpose` there.
     pub(crate) fn allocate_journaled(
         &self,
         purpose: MutationPurpose,
@@ -78,8 +79,9 @@ impl RequestSequenceAllocator {
         guard
     }
 
-    /// Marks a sequence number of the mount's previous server process as unanswered, and returns
-    /// its ticket. Call this before this process sends its first request.
+    /// Takes over a request sequence number from the mount's previous server process. The number
+    /// counts as still awaiting a reply until the returned guard is dropped. Call this before this
+    /// process sends its first request.
     pub(crate) fn restore_unanswered(
         &self,
         sequence: Sequence,
@@ -102,7 +104,7 @@ impl RequestSequenceAllocator {
 }
 
 impl UnansweredSequenceGuard {
-    /// The ticket's sequence number.
+    /// Returns the request sequence number that this guard marks as unanswered.
     pub(crate) fn sequence(&self) -> Sequence {
         Sequence(self.sequence)
     }
@@ -110,8 +112,9 @@ impl UnansweredSequenceGuard {
 
 impl Drop for UnansweredSequenceGuard {
     fn drop(&mut self) {
-        // The journal record is erased before the sequence number counts as answered. As long as
-        // the next server process could find the record, the metadata plane must keep the reply.
+        // Erase the journal record first, because the metadata plane may forget its reply once the
+        // number counts as answered. If this process died in between, its successor would find the
+        // record and still need that reply.
         self.journal_record = None;
         lock(&self.allocator_state).unanswered_sequences.remove(&self.sequence);
     }

@@ -1,8 +1,9 @@
-//! A cache for the bytes of small files that were opened under a lease (docs/change/PROTOCOL.md,
-//! R170).
+//! A cache for the bytes of small files that were opened under a lease.
 //!
-//! A [`CachedFileContent`] holds the bytes of one version of a file, read under the grant that came with that
-//! version. The bytes are used only while the metadata cache has that same version under a lease.
+//! A [`CachedFileContent`] holds the bytes of one version of a file. They were read with the signed
+//! access grant that came with that version's attributes. To rule out stale reads, the bytes are
+//! used only while the metadata cache has the same version under a lease (docs/change/PROTOCOL.md,
+//! R170).
 
 use crate::base::config::READAHEAD_AGE_MAX;
 use crate::lease::TwoGenerationCache;
@@ -35,16 +36,19 @@ pub(crate) struct CachedFileContent {
 }
 
 impl CachedFileContent {
-    /// The content of a file whose grant has all its bytes as inline data.
+    /// Creates a cache entry that already holds the whole file. `data` is the file's inline data: a
+    /// small file's bytes, which the metadata plane has sent with the reply to an open.
     pub(crate) fn from_inline_data(version: &Attr, data: &[u8]) -> Self {
         let bytes = Arc::new(Some(Bytes::copy_from_slice(data)).into());
         Self { file_attr: version.clone(), created_at: Instant::now(), bytes }
     }
 
-    /// Whether these cached bytes are valid for a file with the attributes `attr`. Each commit,
-    /// truncate and change by another tool changes the etag or the lineage, but a writer that dies
-    /// makes no commit. So the bytes of a clean file also become invalid when its write generation
-    /// changes, and those of a dirty file after [`READAHEAD_AGE_MAX`].
+    /// Returns whether these cached bytes are still valid for a file with the attributes `attr`.
+    ///
+    /// A writer's close or fsync, a truncate, and a change by another S3 writer all change the etag
+    /// or the object lineage. A writer that dies changes neither. So the bytes of a clean file also
+    /// become invalid when its write generation changes, and those of a dirty file after
+    /// [`READAHEAD_AGE_MAX`].
     pub(crate) fn matches_version(&self, attr: &Attr) -> bool {
         let version = |a: &Attr| (a.inode, a.object_lineage, a.write_generation, a.etag, a.ctime);
         version(&self.file_attr) == version(attr)
@@ -81,7 +85,7 @@ impl SmallFileCache {
         Some(content)
     }
 
-    /// Inserts `content` into the cache, replacing any earlier entry of the same file.
+    /// Inserts a small file's bytes into the cache, replacing any earlier entry of the same file.
     pub(crate) fn insert(&self, content: &CachedFileContent) {
         let (mut all, Attr { inode, size, .. }) = (self.lock_entries(), &content.file_attr);
         // The old entry is removed first. Otherwise the cache would keep counting the old version's
@@ -102,14 +106,15 @@ impl SmallFileCache {
             .clone()
     }
 
-    /// Removes the file's entry from the cache. Returns the entry if it belongs to the version in
-    /// `attr`.
+    /// Removes the file's entry from the cache. Returns the entry only if its bytes are still valid
+    /// for a file with the attributes `attr`.
     pub(crate) fn remove(&self, attr: &Attr) -> Option<CachedFileContent> {
         self.lock_entries().remove(attr.inode).filter(|content| content.matches_version(attr))
     }
 
-    /// Locks the content of this version for a fetch. `None`: the bytes are cached, another task
-    /// fetches them, or the file is empty or too large.
+    /// Locks the file's cache entry, so that the caller can fetch the bytes while other readers
+    /// wait. Returns `None` if the bytes are cached, another task is fetching them, or the file is
+    /// empty or too large.
     pub(crate) fn try_lock_for_fetch(&self, attr: &Attr) -> Option<ContentFetchGuard> {
         self.get_or_insert(attr)?.bytes.try_lock_owned().ok().filter(|bytes| bytes.is_none())
     }

@@ -1,5 +1,6 @@
-//! The cache of names and attributes (docs/change/PROTOCOL.md, R52 to R55), and the open leases
-//! (R59).
+//! The client's thread-safe cache of names and attributes, which are valid under leases from the
+//! metadata leader (docs/change/PROTOCOL.md, R52 to R55). It also tracks open leases: opens for
+//! reading that are only in the leader's memory, not in the Raft log (R59).
 
 use crate::Result;
 use crate::known::contents::{CachedFileContent, SmallFileCache};
@@ -22,16 +23,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, Weak};
 use std::time::{Duration, Instant};
 
-/// A callback that invalidates inodes in another cache, such as the kernel's. It must drop the
-/// inodes' attributes before it returns. Its result is the time until which that cache may still
-/// use directory entries of these inodes.
+/// A callback that invalidates inodes in another cache, such as the kernel's. The callback must
+/// drop the inodes' attributes before it returns. Directory entries may linger: the callback
+/// returns the time until which the other cache may still use them.
 pub type InvalidationCallback =
     Box<dyn Fn(&[InodeId], CacheInvalidationCause) -> Option<Instant> + Send + Sync>;
 
 /// The reason why cached inodes are invalidated.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CacheInvalidationCause {
-    /// An operation of this client is about to change the inodes.
+    /// This client is about to change the invalidated inodes itself.
     Own,
     /// The leader has recalled the leases, because another client changes the inodes.
     Others,
@@ -39,63 +40,70 @@ pub enum CacheInvalidationCause {
     All,
 }
 
-/// A placeholder for an open lease that the mount's previous server process had. No leader has this
-/// epoch, so the lease is always replaced by a handle.
+/// Stands in for an open lease (the leader's in-memory record of an open for reading) of the
+/// mount's previous server process. No leader ever issues this cache epoch. So the lease always
+/// counts as outdated, and the client replaces it by a handle in the Raft log.
 pub(crate) const PLACEHOLDER_OPEN_LEASE: CacheLease =
     CacheLease { cache_epoch: u64::MAX, lease_number: 0 };
 
-/// The lease under which a file is open without a handle.
+/// The lease under which a file is open for reading. Such an open is only in the metadata leader's
+/// memory, and has no handle in the Raft log.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct OpenFileLease {
     pub(crate) lease: CacheLease,
-    /// Marks the moment just before the lease was requested, so that a later recall can be
-    /// detected.
+    /// The cache's logical time just before the lease was requested. It lets the cache detect that
+    /// the lease was recalled since.
     pub(crate) request_start: RequestStart,
 }
 
 /// The next step of an open for reading.
 pub(crate) enum ReadOpenPlan {
-    /// The cache has an open lease, so no request is needed.
+    /// The cache already has a lease that allows opening the file, so no request is needed.
     Cached(Box<FileOpenedUnderLease>),
-    /// The caller must ask the leader for an open lease, and may prefetch the listed files with the
-    /// same request.
+    /// The caller must ask the leader for a lease to open the file. The same request may prefetch
+    /// the files in the `PrefetchRequest`.
     Fetch(RequestStart, PrefetchRequest),
     /// The client has no valid metadata lease now, so the file must be opened with a handle.
     NoLease,
 }
 
-/// Lets the metadata cache reach a file system's open files, which must get handles before their
-/// open leases or delegations are returned.
+/// Lets the metadata cache reach a file system's open files. A file can be open under just an open
+/// lease or a delegation. Before the client gives either back, the file needs a handle in the Raft
+/// log, so that the leader still knows of the open.
 pub(crate) trait OpenFileTable: Send + Sync {
-    /// Gives back the open leases on the `wanted` inodes. Also gives back all open leases that the
-    /// metadata shard of `epoch` granted in other epochs. Files that are still open get handles
-    /// first.
+    /// Gives the leader back the open leases on the `recalled` inodes. Also gives back the open
+    /// leases that the same metadata shard granted in cache epochs other than `epoch`. For files
+    /// that are still open, first gets handles in the Raft log to replace the leases.
     fn return_recalled_open_leases(
         self: Arc<Self>,
         recalled: &HashSet<InodeId>,
         epoch: u64,
     ) -> BoxFuture<'_, Result<()>>;
 
-    /// Gets a handle from the leader for each open of `file` that has none. Does nothing if the
-    /// file isn't open.
+    /// Registers each open of `file` in the leader's Raft log, unless that open already has a
+    /// handle there. Does nothing if the file isn't open.
     fn acquire_remote_handles(self: Arc<Self>, file: InodeId) -> BoxFuture<'static, Result<()>>;
 }
 
-/// The cache entries that this client drops before one of its own operations. The request lists
-/// them, so that the leader needn't recall them.
+/// The cache entries that this client has dropped before sending a metadata mutation. The
+/// mutation's request lists them, so that the leader needn't recall their leases from this client.
 #[derive(Clone, Default)]
 pub(crate) struct InvalidatedForMutation {
-    /// The inodes of which the client no longer caches anything, each with the number of its lease.
+    /// The inodes of which the client no longer caches anything, each with the serial number of the
+    /// lease under which it was cached.
     pub(crate) dropped_leases: Vec<(InodeId, u64)>,
-    /// All inodes that the operation changes, each with the lease epoch in which the leader needn't
-    /// recall it. These inodes are not cached again until [`MetadataCache::end_local_mutation`].
+    /// All inodes that the mutation changes, each with this client's cache epoch. While that epoch
+    /// is current, the leader needn't recall the inode from this client. These inodes are not
+    /// cached again until [`MetadataCache::end_local_mutation`].
     pub(crate) recall_exemptions: Vec<(InodeId, u64)>,
 }
 
-/// The inodes that the names in an operation point to, as far as this client's caches know them.
+/// The inodes behind the directory entries that a metadata mutation, such as a rename, removes or
+/// adds. Only inodes known from this client's caches are included.
 #[derive(Clone, Copy)]
 pub(crate) struct OpTargetInodes {
-    /// The inode whose name the operation removes or replaces.
+    /// The inode that loses a link, because the metadata mutation removes or replaces its directory
+    /// entry.
     pub(crate) unlinked_inode: Option<InodeId>,
     removed_and_added_inodes: [Option<InodeId>; 2],
 }
@@ -115,26 +123,33 @@ impl OpTargetInodes {
 #[derive(Default)]
 pub(crate) struct MetadataCache {
     cache: Mutex<LeasedMetadataCache>,
-    /// The callbacks that invalidate caches that were filled from this cache, such as the kernel's.
+    /// The callbacks that invalidate dependent caches, such as the kernel's inode and dentry
+    /// caches.
     invalidation_callbacks: RwLock<Vec<InvalidationCallback>>,
-    /// Until when the kernel may still use directory entries that this cache has dropped. The mutex
-    /// is held while entries are dropped, so that no watch call confirms their removal to the
-    /// leader too early.
+    /// The time until which the kernel may still use directory entries that this cache has dropped.
+    /// The mutex is held while entries are dropped. Otherwise a watch call (the long poll that
+    /// renews the cache lease) could confirm their removal to the leader too early.
     kernel_cache_expires_at: Mutex<Option<Instant>>,
     pub(crate) small_file_cache: SmallFileCache,
-    /// File systems that may have files open without handles.
+    /// The file systems of this client. They may have files open under leases, which a recall must
+    /// reach.
     open_file_tables: Mutex<Vec<Weak<dyn OpenFileTable>>>,
-    /// Held by the task that returns recalled open leases, so that only one such task runs.
+    /// Held by the task that gives recalled leases on open files back to the leader, so that only
+    /// one such task runs.
     lease_return_lock: Arc<tokio::sync::Mutex<()>>,
-    /// Set until the open files of the mount's previous server process are restored. Meanwhile the
-    /// client returns no open lease and no delegation; the leader repeats its recalls later.
+    /// True until the open files of the mount's previous server process are restored. Meanwhile the
+    /// client gives back no delegation and no lease on an open file. The leader repeats its recalls
+    /// later.
     is_restoring_open_files: AtomicBool,
 }
 
 impl MetadataCache {
-    /// Creates an empty cache. `earlier` is set if this process takes over from a dead server
-    /// process. It holds the highest watch call number which that process may have used, and the
-    /// time until which the kernel may use what that process gave it.
+    /// Creates an empty cache. `earlier` is set if this process replaces a mount's server process
+    /// that has died, and holds two values:
+    ///
+    /// - the highest number that the dead process may have given to a watch call (the long poll
+    ///   that renews the cache lease);
+    /// - the time until which the kernel may use names and attributes from the dead process.
     pub(crate) fn new(earlier: Option<(u64, Instant)>) -> Self {
         let (call, until) = earlier.unzip();
         Self {
@@ -147,8 +162,9 @@ impl MetadataCache {
         }
     }
 
-    /// Records that the open files of the mount's previous server process are restored, so that
-    /// recalls are handled from now on.
+    /// Records that this process has restored the files that were open when the mount's previous
+    /// server process died. From now on the client obeys the leader's recalls of leases on open
+    /// files and of delegations.
     pub(crate) fn finish_restoring_open_files(&self) {
         self.is_restoring_open_files.store(false, Ordering::SeqCst);
     }
@@ -157,8 +173,8 @@ impl MetadataCache {
         self.is_restoring_open_files.load(Ordering::SeqCst)
     }
 
-    /// Registers a placeholder open lease for a file that the mount's previous server process had
-    /// open without a handle.
+    /// Registers a placeholder lease for a file that the mount's previous server process had open
+    /// under a lease alone, without a handle in the Raft log.
     pub(crate) fn restore_open_lease(&self, inode: InodeId) -> OpenFileLease {
         let mut cache = self.cache();
         cache.retain_open_lease(inode, 0);
@@ -170,7 +186,7 @@ impl MetadataCache {
         self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// How long the lease of a metadata shard still lasts.
+    /// Returns the time left on this client's cache lease from the metadata shard `shard`.
     pub(crate) fn lease_remaining(&self, shard: u8) -> Option<Duration> {
         self.cache().lease_expires_at(shard)?.checked_duration_since(Instant::now())
     }
@@ -185,7 +201,7 @@ impl MetadataCache {
         self.cache().last_known_inode(place.dir, place.name)
     }
 
-    /// The reply to a query from the cache, if it has one.
+    /// Answers a metadata query from the cache. Returns `None` on a cache miss.
     pub(crate) fn cached_reply(&self, query: &Query) -> Option<Result<QueryReply>> {
         let mut cache = self.cache();
         let now = Instant::now();
@@ -206,17 +222,19 @@ impl MetadataCache {
         Some(attr.map(QueryReply::Attr).ok_or_else(|| FsError::NotFound.into()))
     }
 
-    /// The number of following directory entries that the next look-up request should prefetch.
+    /// Returns how many directory entries after the looked-up name the next lookup request should
+    /// prefetch.
     pub(crate) fn dir_entries_to_prefetch(&self) -> u32 {
         self.cache().dir_entries_to_prefetch(Instant::now())
     }
 
-    /// Notes the time of a query, for [`Self::store_query_reply`]. Must be called before the query is sent.
+    /// Notes the time of a query, for [`Self::store_query_reply`]. Must be called before the query
+    /// is sent.
     pub(crate) fn mark_request_start(&self) -> RequestStart {
         self.cache().mark_request_start(Instant::now())
     }
 
-    /// Stores the reply to a query in the cache, and returns it without its lease.
+    /// Caches the leader's reply to a query. Returns the same reply without the lease information.
     pub(crate) fn store_query_reply(
         &self,
         request_start: RequestStart,
@@ -262,9 +280,9 @@ impl MetadataCache {
         attr.map(QueryReply::Attr).ok_or_else(|| FsError::NotFound.into())
     }
 
-    /// Ends an operation that [`Self::begin_local_mutation`] has announced, so that its inodes may be
-    /// cached again. `store` caches the operation's reply. Must be called once for each announced
-    /// operation.
+    /// Ends a metadata mutation of this client, so that the inodes in `invalidated` may be cached
+    /// again. `store_reply` caches the mutation's reply. Call this once for each
+    /// [`Self::begin_local_mutation`].
     pub(crate) fn end_local_mutation(
         &self,
         invalidated: &mut InvalidatedForMutation,
@@ -275,7 +293,8 @@ impl MetadataCache {
         self.cache().end_local_mutation(&inodes, store_reply);
     }
 
-    /// Ends an operation, and stores the changed attributes from its reply.
+    /// Caches the changed attributes from the reply to this client's mutation `op`. Also calls
+    /// [`Self::end_local_mutation`], so that the mutation's inodes may be cached again.
     pub(crate) fn store_mutation_reply(
         &self,
         invalidated: &mut InvalidatedForMutation,
@@ -299,8 +318,8 @@ impl MetadataCache {
         });
     }
 
-    /// Begins an open for reading, and says whether it needs a request. A cached open lease is used
-    /// only if the leader has compared the file with its S3 object within `age_max`.
+    /// Begins an open for reading, and says whether the open needs a request. A cached lease saves
+    /// the request only if the leader has revalidated the file against S3 within `age_max`.
     pub(crate) fn plan_read_open(&self, inode: InodeId, age_max: Duration) -> ReadOpenPlan {
         let mut cache = self.cache();
         if cache.cache_epoch(0) == 0 {
@@ -317,8 +336,8 @@ impl MetadataCache {
         }
     }
 
-    /// Caches the reply to an open, and returns the open lease. Leaves in `fetched.ahead` only the
-    /// files whose leases may be used.
+    /// Caches the leader's reply to an open for reading, and opens the file under the lease from
+    /// that reply. Removes from `fetched.prefetched_files` the files whose leases may not be used.
     pub(crate) fn store_open_reply(
         &self,
         request_start: RequestStart,
@@ -335,8 +354,8 @@ impl MetadataCache {
         cache.open_under_new_lease(own?, Instant::now())
     }
 
-    /// Like [`Self::store_open_reply`], for the reply to an open by name. Also caches the directory
-    /// entry.
+    /// Caches the leader's reply to an open by name, including the directory entry. Then opens the
+    /// file under the lease from that reply, as [`Self::store_open_reply`] does.
     pub(crate) fn store_open_by_name_reply(
         &self,
         request_start: RequestStart,
@@ -360,14 +379,15 @@ impl MetadataCache {
         self.store_open_reply(request_start, fetched)
     }
 
-    /// All bytes of a file, if an open and a read would need no request.
+    /// Returns all bytes of a small file from the cache. Returns `None` if opening or reading the
+    /// file would need a request.
     pub(crate) fn small_file_content(&self, inode: InodeId, age_max: Duration) -> Option<Bytes> {
         let attr = self.cache().open_and_close_from_cache(inode, Instant::now(), age_max)?.clone();
         self.small_file_cache.bytes_of(&attr)
     }
 
-    /// Whether the cached bytes in `content` belong to the file's current version, according to
-    /// attributes that are under a valid lease.
+    /// Returns whether `content` holds the file's current bytes, judging by the cached attributes.
+    /// Returns `false` if the lease on those attributes has expired.
     pub(crate) fn is_current(&self, content: &CachedFileContent) -> bool {
         let cache = self.cache();
         cache
@@ -375,37 +395,40 @@ impl MetadataCache {
             .is_some_and(|a| content.matches_version(a))
     }
 
-    /// Drops a file's cached open lease and its cached bytes. Its next open and read send requests.
+    /// Drops a file's cached bytes, and the cached lease that allows opening the file. The file's
+    /// next open and read then send requests.
     pub(crate) fn drop_open_lease_and_content(&self, attr: &Attr) {
         self.cache().drop_cached_open_lease(attr.inode);
         self.small_file_cache.remove(attr);
     }
 
-    /// Whether an open lease is still valid: it was not recalled since the request, and the leader
-    /// has not changed.
+    /// Returns whether the lease under which a file is open is still valid: the lease was not
+    /// recalled since the client asked for it, and the leader has not changed.
     pub(crate) fn is_open_lease_valid(&self, open_lease: &OpenFileLease, inode: InodeId) -> bool {
         self.cache().is_open_lease_valid(open_lease.request_start, open_lease.lease, inode)
     }
 
-    /// Records that one open file no longer uses the inode's open lease. The lease is returned
-    /// after its last use.
+    /// Records that one open file no longer uses the inode's open lease (the leader's in-memory
+    /// record of an open for reading). After the last use, the client gives the lease back.
     pub(crate) fn end_open_lease(&self, inode: InodeId) {
         self.cache().release_open_lease(inode);
     }
 
-    /// Records that a watch call got no reply. The open leases that it was to return are reported
-    /// again by the next watch call.
+    /// Handles a watch call (the long poll that renews the cache lease) that got no reply. The call
+    /// listed leases on files that the client gives back, so the next watch call must list them
+    /// again.
     pub(crate) fn requeue_returned_open_leases(&self, watch: &WatchRequest) {
         self.cache().requeue_returned_open_leases(watch);
     }
 
-    /// Registers a file system, so that recalls reach its open files.
+    /// Registers a file system, so that the leader's recalls of leases and delegations reach the
+    /// files that are open in it.
     pub(crate) fn add_open_file_table(&self, files: Weak<dyn OpenFileTable>) {
         self.open_file_tables.lock().unwrap_or_else(PoisonError::into_inner).push(files);
     }
 
-    /// Starts a task that returns the open leases on the recalled inodes (`wanted`), and those that
-    /// an earlier leader epoch has granted.
+    /// Starts a task that gives open leases (the leader's in-memory record of an open for reading)
+    /// back to the leader: the `recalled` leases, and those from before the current `cache_epoch`.
     pub(crate) fn spawn_open_lease_return(
         self: &Arc<Self>,
         recalled: &[(InodeId, u64)],
@@ -419,8 +442,8 @@ impl MetadataCache {
             return;
         }
         drop(cache);
-        // If another task is already returning open leases, this recall is skipped. The leader
-        // repeats it.
+        // If another task is already giving leases back, skip the leases in `recalled`. The leader
+        // will recall them again.
         let Ok(guard) = Arc::clone(&self.lease_return_lock).try_lock_owned() else { return };
         let files = self.open_file_tables();
         let recalled: HashSet<InodeId> = recalled.iter().map(|w| w.0).collect();
@@ -443,8 +466,8 @@ impl MetadataCache {
         all.clone()
     }
 
-    /// Gets a handle from the leader for each open of `file` that has none, in all file systems of
-    /// this client.
+    /// Registers each open of `file` in the leader's Raft log, unless that open already has a
+    /// handle there. Covers every `FileSystem` that shares this cache.
     pub(crate) async fn acquire_remote_handles(&self, file: InodeId) -> Result<()> {
         for files in self.open_file_tables() {
             if let Some(files) = files.upgrade() {
@@ -459,8 +482,8 @@ impl MetadataCache {
         self.invalidation_callbacks.write().unwrap_or_else(PoisonError::into_inner).push(forget);
     }
 
-    /// Calls the invalidation callbacks of other caches for `inodes`. Returns the latest time until
-    /// which one of those caches may still use directory entries of the inodes.
+    /// Invalidates `inodes` in the dependent caches, such as the kernel's. Returns the latest time
+    /// until which any of those caches may still use directory entries of the inodes.
     fn run_invalidation_callbacks(
         &self,
         inodes: &[InodeId],
@@ -480,8 +503,8 @@ impl MetadataCache {
         self.cache().attr_lease_remaining(attr, Instant::now())
     }
 
-    /// How long another cache, such as the kernel's, may keep the entry `name` of `dir`. `None`
-    /// unless this cache has that entry under a lease, and it points to `inode`.
+    /// Returns how long another cache, such as the kernel's, may keep the entry `name` of `dir`.
+    /// Returns `None` unless this cache maps `name` to `inode` under a valid lease.
     pub(crate) fn name_lease_remaining(
         &self,
         dir: InodeId,
@@ -500,9 +523,12 @@ impl MetadataCache {
         })
     }
 
-    /// Drops the cache entries that an operation is certain to change, and returns them, so that
-    /// the request can list them (R84). Must be called before the operation is sent. `shard` is the
-    /// metadata shard that gets the operation, unless its inodes have moved.
+    /// Drops the cache entries that a metadata mutation is certain to change. Call this before the
+    /// mutation is sent. Returns the dropped entries: the request lists them, so that the leader
+    /// needn't recall them (R84).
+    ///
+    /// `shard` is the metadata shard that is expected to get the mutation. Another shard gets it if
+    /// the inodes have moved there.
     pub(crate) fn begin_local_mutation(
         &self,
         touches: &OpEffects<'_>,
@@ -511,8 +537,9 @@ impl MetadataCache {
     ) -> InvalidatedForMutation {
         let mut invalidated = InvalidatedForMutation::default();
         let mut cache = self.cache();
-        // A directory that still has entries stays cached: its removal will fail, and the kernel
-        // may go on using those entries.
+        // If the mutation removes a directory that still has cached entries, keep the directory
+        // cached. Removing a non-empty directory will fail, and the kernel may go on using the
+        // entries.
         let ends = named.unlinked_inode.filter(|inode| !cache.has_cached_children(*inode));
         let stay = named
             .removed_and_added_inodes
@@ -534,13 +561,15 @@ impl MetadataCache {
             if let Some((number, false)) = lease {
                 invalidated.dropped_leases.push((*inode, *number));
             }
-            // The root directory has a lease from every metadata shard, so its lease number doesn't
-            // tell the shard. The operation's own shard is used for it.
+            // A lease number encodes the metadata shard that issued the lease. But the root
+            // directory has a lease from every shard, so for the root use the shard that gets the
+            // mutation.
             let lease = lease.filter(|_| *inode != InodeId::ROOT);
             let shard = lease.map_or(shard, |(number, _)| issuing_shard_of(number));
             invalidated.recall_exemptions.push(cache.begin_local_mutation(*inode, shard));
         }
-        // The operation may reach any shard. Each knows it as this client's own by an epoch (R171).
+        // The mutation may reach any metadata shard. A shard recognises a mutation as this client's
+        // own by the client's cache epoch at that shard, so list the epochs of all shards (R171).
         if let Some(first) = leases.keys().next() {
             for other in cache.shards_with_cache_epoch() {
                 if invalidated
@@ -558,8 +587,9 @@ impl MetadataCache {
         invalidated
     }
 
-    /// Drops the cache entries that a queued change modifies, as [`Self::begin_local_mutation`] does for a
-    /// request. Adds the leases that end with this to `dropped`.
+    /// Drops the cache entries that a queued change in a delegated directory modifies, as
+    /// [`Self::begin_local_mutation`] does for a request. If nothing of an inode stays cached, adds
+    /// the inode and its lease number to `dropped_leases`.
     pub(crate) fn invalidate_for_queued_change(
         &self,
         change: &DelegatedChange,
@@ -580,8 +610,8 @@ impl MetadataCache {
         }
     }
 
-    /// Drops the whole cache, and invalidates the caches that were filled from it. Used when the
-    /// session was replaced, or when the cache is full.
+    /// Drops the whole cache, and invalidates the dependent caches, such as the kernel's. Used when
+    /// the session was replaced, or when the cache is full.
     pub(crate) fn reset(&self) {
         let mut kernel_cache_expiry = self.lock_kernel_cache_expiry();
         let had = self.cache().reset();
@@ -594,8 +624,12 @@ impl MetadataCache {
         self.kernel_cache_expires_at.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The next watch call to a metadata shard's leader. The call says what was dropped from the
-    /// cache, and how long the kernel may still use it. `Err`: the call must wait until then.
+    /// Builds the next watch call (the long poll that renews the cache lease) to a metadata shard's
+    /// leader. The call confirms what the cache has dropped, and says how long the kernel may still
+    /// use the dropped entries.
+    ///
+    /// `Err(time)`: the kernel keeps those entries for too long, so the caller must wait until
+    /// `time`.
     pub(crate) fn build_watch_call(&self, shard: u8) -> std::result::Result<WatchRequest, Instant> {
         let kernel_cache_expiry = self.lock_kernel_cache_expiry();
         self.small_file_cache.evict_expired();
@@ -604,8 +638,8 @@ impl MetadataCache {
         cache.try_build_watch_call(shard, *kernel_cache_expiry, now)
     }
 
-    /// Handles the reply to a watch call: extends the lease, and drops the recalled entries from
-    /// this cache and from the kernel's.
+    /// Handles the reply to a watch call, the client's long poll at the metadata leader. Extends
+    /// the cache lease, and drops the recalled entries from this cache and from the kernel's.
     pub(crate) fn handle_watch_reply(
         &self,
         shard: u8,
@@ -621,7 +655,8 @@ impl MetadataCache {
         *kernel_cache_expiry = self
             .run_invalidation_callbacks(&cleared, CacheInvalidationCause::All)
             .max(*kernel_cache_expiry);
-        // A callback for a recall takes locks of open files.
+        // Release this mutex before running the invalidation callbacks for the recalled inodes,
+        // because those callbacks take the locks of open files.
         drop(kernel_cache_expiry);
         let used = self
             .run_invalidation_callbacks(&answer.recalled_inodes, CacheInvalidationCause::Others);

@@ -18,18 +18,20 @@ use ebb_metaplane_protocol::query::{DirEntry, PREFETCH_FILES_MAX, PrefetchReques
 use std::ops::Bound::{Excluded, Unbounded};
 use std::time::{Duration, Instant};
 
-/// A gap of this length between two opens or lookups ends a streak (a series in directory order).
+/// Opens or lookups count as one sequential scan of a directory only while the pauses between them
+/// are shorter than this.
 const SEQUENTIAL_ACCESS_GAP_MAX: Duration = Duration::from_secs(1);
 /// Minimum number of consecutive opens in listing order, before an open prefetches further files.
 const OPENS_BEFORE_PREFETCH_MIN: u32 = 2;
 /// Minimum number of consecutive lookups in name order, before a lookup prefetches further entries.
-/// It is higher than for opens, because resolving any path takes a few lookups.
+/// It is higher than [`OPENS_BEFORE_PREFETCH_MIN`], because resolving any path takes a few lookups.
 const LOOKUPS_BEFORE_PREFETCH_MIN: u32 = 8;
 /// Maximum number of cached directory entries that one open examines to choose files for
 /// prefetching.
 const ENTRIES_SCANNED_PER_OPEN_MAX: usize = 512;
 
-/// Counts consecutive opens in the order of listings, or consecutive lookups in the order of names.
+/// Detects a program that scans a directory, for prefetching. Counts how many opens in a row
+/// followed the order of the directory's listing, or how many lookups in a row came in name order.
 #[derive(Default)]
 pub(super) struct SequentialAccessCounter {
     access_count: u32,
@@ -69,8 +71,8 @@ impl LeasedMetadataCache {
             .unwrap_or(0)
     }
 
-    /// Counts an open for reading, to detect opens in listing order. Must be called before
-    /// [`Self::open_cached`].
+    /// Counts an open for reading, to detect a program that opens files in the order in which their
+    /// directory lists them. Must be called before [`Self::open_cached`].
     pub fn record_read_open(&mut self, inode: InodeId, now: Instant) {
         let is_recent = |at: Instant| now.saturating_duration_since(at) < SEQUENTIAL_ACCESS_GAP_MAX;
         let opened =
@@ -111,9 +113,11 @@ impl LeasedMetadataCache {
         before.find(|(_, kind)| *kind == FileKind::File).map(|(file, _)| file)
     }
 
-    /// Chooses what the request to open `inode` prefetches: the next files without a cached open
-    /// lease, and the next directories without a cached listing. `age_max` is as in
-    /// [`Self::open_cached`].
+    /// Chooses what the request to open `inode` should prefetch. Walks the cached listings depth
+    /// first, starting after `inode`. Picks the files whose open would need a request, and the
+    /// directories without a cached listing.
+    ///
+    /// A cached file needs a request if it was not revalidated against S3 within `age_max`.
     pub fn plan_open_prefetch(
         &self,
         inode: InodeId,
@@ -148,7 +152,8 @@ impl LeasedMetadataCache {
         PrefetchRequest { candidate_inodes: next, files_max }
     }
 
-    /// Caches the complete directory listings that the reply to an open has prefetched.
+    /// Caches the complete directory listings that the leader has sent along with its reply to an
+    /// open.
     pub fn store_listings(
         &mut self,
         request_start: RequestStart,

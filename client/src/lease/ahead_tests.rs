@@ -1,5 +1,5 @@
-//! Programs read random trees through a [`LeasedMetadataCache`]. The tests count their requests, and the files
-//! that were fetched in vain.
+//! Programs read random trees through a [`LeasedMetadataCache`]. The tests count their requests,
+//! and the files that were fetched in vain.
 
 #![expect(clippy::disallowed_methods, reason = "only the clock makes a first `Instant`")]
 

@@ -1,4 +1,5 @@
-//! The client's cache of attributes, names, listings and open leases.
+//! The client's cache of attributes, names and directory listings, and of the leases that allow
+//! opening a file without a request.
 
 use super::ahead::SequentialAccessCounter;
 use super::open_leases::OpenLeases;
@@ -14,23 +15,24 @@ use ebb_metaplane_protocol::query::{AttrCompleteness, DirEntry, LeasedDirPage};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Maximum number of inodes with cached attributes. `CACHED_DIR_ENTRIES_MAX` is the same for directory entries.
-/// A client whose cache is full clears it.
+/// Maximum number of inodes with cached attributes. At this limit, or at `CACHED_DIR_ENTRIES_MAX`,
+/// the client clears its whole cache.
 const CACHED_ATTRS_MAX: usize = 100_000;
 const CACHED_DIR_ENTRIES_MAX: usize = 100_000;
-/// How long cached attributes are used without a request. The leader compares an inode with the S3
-/// bucket only if a client has asked for it within the last minute, so clients must keep asking for
-/// the inodes in use.
+/// How long cached attributes are used without a request. Clients must keep asking for the inodes
+/// that they use, because the leader revalidates an inode against S3 only if a client has asked for
+/// it within the last minute.
 const ATTRS_TTL: Duration = Duration::from_secs(30);
 /// How long the cached attributes of a dirty file (one that is not in S3 yet) are used without a
-/// request. The file may be flushed at any moment, and the leader checks the new object only after
-/// the next request.
+/// request. This time is short, because the file may be flushed at any moment. The leader starts to
+/// revalidate the new S3 object only after a client's next request.
 const DIRTY_ATTRS_TTL: Duration = Duration::from_secs(4);
-/// How long the absence of a name is cached, and therefore also a complete listing. The name may
-/// appear in the bucket meanwhile, and the leader checks the bucket only when it gets a request.
+/// How long the cache trusts that a name doesn't exist, or that a directory listing is complete.
+/// Another S3 writer may create the name meanwhile, and the leader checks the bucket only when it
+/// gets a request.
 const NEGATIVE_ENTRY_TTL: Duration = Duration::from_millis(1_000);
-/// Maximum number of inodes for which the cache remembers when it last dropped them. That record
-/// lets the cache refuse late replies.
+/// Maximum number of inodes for which the cache remembers the time of their last invalidation. A
+/// reply to a request from before that time may be stale, and is not cached.
 const INVALIDATION_RECORDS_MAX: usize = 65_536;
 
 pub(super) enum CachedDirEntry {
@@ -41,15 +43,15 @@ pub(super) enum CachedDirEntry {
 /// A directory in the cache.
 #[derive(Default)]
 pub(super) struct CachedDir {
-    /// The cached entries, each with the metadata shard that reported it. The shards differ only in
-    /// the root directory, which has entries of all shards.
+    /// The cached entries, each with the metadata shard that reported it. Only the root directory
+    /// has entries from several shards.
     pub(super) entry_and_shard_by_name: BTreeMap<EntryName, (CachedDirEntry, u8)>,
     /// The number of the latest lease on this directory's entries.
     latest_lease_number: u64,
     /// Whether some of the cached entries came from a directory listing, not from single lookups.
     pub(super) has_entries_from_listing: bool,
-    /// When `names` last held all entries of the directory, as confirmed by a comparison with the
-    /// S3 bucket.
+    /// When the cache last had all entries of the directory, from a listing that the leader had
+    /// just revalidated against S3.
     fully_listed_at: Option<Instant>,
 }
 
@@ -68,9 +70,11 @@ pub(super) struct CachedAttr {
 #[derive(Default)]
 struct ShardLeaseState {
     cache_epoch: u64,
-    /// The number of the last watch call to this metadata shard.
+    /// The number of the last watch call (the long poll that renews the cache lease) to this
+    /// metadata shard.
     last_watch_call_number: u64,
-    /// Replies to watch calls with a lower number are ignored, because the cache was reset since.
+    /// The lowest number of a watch call (the long poll that renews the cache lease) whose reply is
+    /// still accepted. Earlier calls were sent before the cache was last reset.
     accepted_watch_call_number_min: u64,
     last_completed_recall_number: u64,
     expires_at: Option<Instant>,
@@ -86,7 +90,7 @@ pub struct RequestStart {
 }
 
 impl RequestStart {
-    /// The moment before the request was sent.
+    /// Returns the time at which this value was created, just before its metadata request was sent.
     pub fn started_at(self) -> Instant {
         self.started_at
     }
@@ -99,7 +103,7 @@ pub struct MetadataCacheStats {
     pub hit_count: u64,
     /// Lookups that needed a request.
     pub miss_count: u64,
-    /// Inodes recalled by the leader.
+    /// Number of inodes whose leases the metadata leader has recalled from this client.
     pub recall_count: u64,
     /// How often the cache was cleared.
     pub reset_count: u64,
@@ -116,38 +120,43 @@ pub struct LeasedMetadataCache {
     pub(super) sequential_open_counter: SequentialAccessCounter,
     pub(super) sequential_lookup_counter: SequentialAccessCounter,
     dir_entry_count: usize,
-    /// Number of metadata shards whose leases the root directory's cached attributes depend on. 0
-    /// if the shards have not reported those attributes together.
+    /// Number of metadata shards whose leases must all be valid for the root directory's cached
+    /// attributes to be used. 0 until a reply has brought those attributes with a lease from every
+    /// shard.
     root_dir_shard_count: u8,
     is_full: bool,
-    /// A logical clock that advances each time an inode is dropped from the cache. Comparing it
-    /// with a request's [`RequestStart`] shows whether the reply is outdated.
+    /// A logical clock that advances each time an inode is dropped from the cache. Each request
+    /// notes this value in its [`RequestStart`]. A reply is outdated if its inode was dropped after
+    /// the noted value.
     last_invalidation_number: u64,
     invalidation_number_by_inode: HashMap<InodeId, u64>,
-    /// For some inodes in `invalidation_number_by_inode`: the number of the latest lease whose reply came too late to be
-    /// cached. The leader still has that lease on record, and forgets it only if this client
-    /// reports the number (R84).
+    /// For recently invalidated inodes: the number of the latest lease that arrived in a reply too
+    /// late to be cached. The leader keeps that lease on record until this client reports the
+    /// number (R84).
     unused_lease_number_by_inode: HashMap<InodeId, u64>,
     /// For each inode, the number of this client's operations in flight that change it. Replies
     /// about such an inode are not cached.
     local_mutations_in_flight: HashMap<InodeId, u32>,
-    /// Replies are not cached if their request began before the logical `last_invalidation_number` had this value.
+    /// The value of the logical clock `last_invalidation_number` when all inodes were last
+    /// invalidated at once. Replies to requests that began earlier are not cached.
     last_full_invalidation_number: u64,
     stats: MetadataCacheStats,
-    /// The highest [`WatchRequest`] call number that an earlier process of this session may have used.
-    /// This cache numbers its calls above it.
+    /// The highest number that the mount's previous server process may have given to a watch call
+    /// (the long poll that renews the cache lease). The session is the same, so this cache uses
+    /// higher numbers.
     initial_watch_call_number: u64,
 }
 
 impl LeasedMetadataCache {
-    /// Creates an empty cache for a session in which an earlier process has used watch call numbers
-    /// up to `call`.
+    /// Creates an empty cache for a session that is taken over from an earlier process. That
+    /// process has numbered its watch calls (the long polls that renew the cache lease) up to
+    /// `call`.
     pub fn with_initial_watch_call_number(call: u64) -> Self {
         Self { initial_watch_call_number: call, ..Self::default() }
     }
 
-    /// Builds the next [`WatchRequest`] call to a metadata shard. Only one call per shard may be in
-    /// flight. Pass its reply to [`Self::handle_watch_reply`].
+    /// Builds the next watch call (the long poll that renews the cache lease) to a metadata shard.
+    /// Only one call per shard may be in flight. Pass the reply to [`Self::handle_watch_reply`].
     pub fn build_watch_call(&mut self, shard: u8) -> WatchRequest {
         let of = self.leases_by_shard.entry(shard).or_default();
         of.last_watch_call_number =
@@ -164,9 +173,13 @@ impl LeasedMetadataCache {
         watch
     }
 
-    /// Like [`Self::build_watch_call`], while the kernel may use dropped names until `used_until` (R171).
-    /// `Err`: the call must wait until then. A call without an epoch ends all leases at once, so it
-    /// has to wait for the kernel.
+    /// Builds the next watch call (the long poll that renews the cache lease), and tells the leader
+    /// in it that the kernel may use dropped names until `used_until`. The leader delays other
+    /// clients' changes for that long, up to a limit (R171).
+    ///
+    /// `Err(time)`: `used_until` is beyond that limit, so the caller must wait until `time`. While
+    /// the client has no cache epoch at this shard, the limit is zero, because such a call ends all
+    /// leases at once.
     pub fn try_build_watch_call(
         &mut self,
         shard: u8,
@@ -188,7 +201,8 @@ impl LeasedMetadataCache {
         })
     }
 
-    /// The metadata shards in which the client has an epoch.
+    /// Returns the metadata shards that have given this client a cache epoch, so that the client
+    /// may cache their data.
     pub fn shards_with_cache_epoch(&self) -> Vec<u8> {
         self.leases_by_shard
             .iter()
@@ -197,8 +211,9 @@ impl LeasedMetadataCache {
             .collect()
     }
 
-    /// The directories whose names [`Self::handle_watch_reply`] will drop, because the reply has a new epoch.
-    /// The kernel may still use them under the lease of another shard.
+    /// Returns the directories whose entries [`Self::handle_watch_reply`] will drop for `answer`:
+    /// all cached directories if the reply begins a new cache epoch, else none. The kernel must be
+    /// told, because it may still use entries under another metadata shard's lease.
     pub fn dirs_invalidated_by_reply(&self, shard: u8, answer: &WatchReply) -> Vec<InodeId> {
         match answer.cache_epoch == self.cache_epoch(shard) {
             true => Vec::new(),
@@ -206,8 +221,8 @@ impl LeasedMetadataCache {
         }
     }
 
-    /// Takes the reply to a call that was sent at `sent`. Removes recalled inodes from the cache
-    /// before it returns.
+    /// Handles the reply to the watch call (the long poll that renews the cache lease) that was
+    /// sent at `sent`. Extends the lease, and removes the recalled inodes from the cache.
     pub fn handle_watch_reply(
         &mut self,
         shard: u8,
@@ -228,8 +243,8 @@ impl LeasedMetadataCache {
                 accepted_watch_call_number_min,
                 ..ShardLeaseState::default()
             };
-            // The shard has a new lease epoch, so all its cached data is invalid. For simplicity
-            // the data of other shards is cleared, too; this happens rarely.
+            // The shard has begun a new cache epoch, so all data cached from that shard is invalid.
+            // For simplicity the data of other shards is cleared, too; this happens rarely.
             self.clear();
         }
         if answer.cache_epoch == 0 {
@@ -267,7 +282,8 @@ impl LeasedMetadataCache {
         had
     }
 
-    /// Whether the cache had no room for a reply.
+    /// Returns whether the cache has reached a size limit, and so had to skip an entry since it was
+    /// last cleared.
     pub fn is_full(&self) -> bool {
         self.is_full
     }
@@ -323,13 +339,15 @@ impl LeasedMetadataCache {
         self.count_hit_or_miss(known)
     }
 
-    /// How long these attributes are valid, if the cache has the same.
+    /// Returns how much longer `attr` is valid. Returns `None` unless the cache has identical
+    /// attributes for that inode.
     pub fn attr_lease_remaining(&self, attr: &Attr, now: Instant) -> Option<Duration> {
         let (known, until) = self.attr_with_expiry(attr.inode)?;
         if known == attr { until.checked_duration_since(now) } else { None }
     }
 
-    /// How long a cached name is valid, if it belongs to that inode.
+    /// Returns how much longer the entry `name` of `dir` is valid. Returns `None` unless the cache
+    /// maps `name` to `inode`.
     pub fn name_lease_remaining(
         &self,
         dir: InodeId,
@@ -373,8 +391,8 @@ impl LeasedMetadataCache {
         known
     }
 
-    /// Returns a [`RequestStart`] that marks the start of a request, for storing its reply later. Must be
-    /// called before the request is sent.
+    /// Returns a [`RequestStart`] that marks the start of a request, for storing its reply later.
+    /// Must be called before the request is sent.
     pub fn mark_request_start(&self, now: Instant) -> RequestStart {
         RequestStart { last_invalidation_number: self.last_invalidation_number, started_at: now }
     }
@@ -399,8 +417,9 @@ impl LeasedMetadataCache {
             && !self.local_mutations_in_flight.contains_key(&inode)
     }
 
-    /// Whether a reply may be cached, as in [`Self::can_cache_reply`]. If not, records the reply's
-    /// lease number, so that the client can later tell the leader that this lease is unused.
+    /// Returns whether a reply about `inode` is fresh enough to be cached
+    /// ([`Self::can_cache_reply`]). If not, records the number of the lease in the reply. The
+    /// client later tells the leader that it caches nothing under that lease.
     fn can_cache_or_record_unused_lease(
         &mut self,
         request_start: RequestStart,
@@ -418,8 +437,9 @@ impl LeasedMetadataCache {
         may_cache_reply
     }
 
-    /// The epoch of the client's lease in a metadata shard. New open leases belong to this epoch.
-    /// 0: the client has no lease in that shard.
+    /// Returns the client's cache epoch at a metadata shard, or 0 if the client has no lease there.
+    /// Each lease belongs to the epoch in which it was granted, and a new epoch voids the older
+    /// leases.
     pub fn cache_epoch(&self, shard: u8) -> u64 {
         self.leases_by_shard.get(&shard).map_or(0, |of| of.cache_epoch)
     }
@@ -433,9 +453,9 @@ impl LeasedMetadataCache {
             self.is_full = true;
             return;
         }
-        // If two metadata shards have reported the inode, the later reply wins, because the inode
-        // has moved and the former shard has recalled it. Within one shard, the higher lease number
-        // wins.
+        // Decide whether this reply is newer than the cached attributes. Within one metadata shard,
+        // the higher lease number is newer. A reply from another shard always wins: the inode has
+        // moved to that shard, and the former shard has recalled its lease.
         let is_newer = |known: u64| {
             issuing_shard_of(known) != issuing_shard_of(lease.lease_number)
                 || known < lease.lease_number
@@ -457,7 +477,7 @@ impl LeasedMetadataCache {
     }
 
     /// Caches the attributes of the root directory, which all metadata shards share. The attributes
-    /// are valid only while the lease from every shard is.
+    /// expire as soon as the lease from any shard expires.
     pub fn store_root_dir_attr(
         &mut self,
         request_start: RequestStart,
@@ -516,9 +536,9 @@ impl LeasedMetadataCache {
             usize::from(entry_and_shard_by_name.insert(name.to_vec(), entry).is_none());
     }
 
-    /// Caches the entries of one page of a directory listing, as far as the leases allow. `is_all`:
-    /// the page has all entries of the directory, and the leader has just compared them with the S3
-    /// bucket.
+    /// Caches the entries of one page of a directory listing, except those that were invalidated
+    /// since the request. `is_all` means that the page is the whole directory, and that the leader
+    /// has just revalidated the directory against S3.
     pub(super) fn store_listing_entries(
         &mut self,
         request_start: RequestStart,
@@ -551,7 +571,7 @@ impl LeasedMetadataCache {
         }
     }
 
-    /// Caches the reply to a request for the page of `dir`'s listing that follows the name `after`.
+    /// Caches one page of the listing of `dir`. The page begins after the name `after`.
     pub fn store_readdir_reply(
         &mut self,
         request_start: RequestStart,
@@ -608,8 +628,8 @@ impl LeasedMetadataCache {
         self.invalidation_number_by_inode.insert(inode, self.last_invalidation_number);
     }
 
-    /// Removes an inode's attributes, directory entries and cached open lease from the cache.
-    /// Returns the number of the latest lease on the inode.
+    /// Removes all that is cached for an inode: its attributes, its directory entries, and the
+    /// lease that allows opening it. Returns the serial number of the latest lease on the inode.
     fn invalidate_inode(&mut self, inode: InodeId) -> Option<u64> {
         self.record_invalidation(inode);
         self.drop_cached_open_lease(inode);
@@ -617,7 +637,8 @@ impl LeasedMetadataCache {
         self.invalidate_attr(inode).max(names)
     }
 
-    /// Removes attributes. Returns the number of the latest lease on them.
+    /// Removes an inode's attributes from the cache. Returns the serial number of the latest lease
+    /// on the attributes.
     fn invalidate_attr(&mut self, inode: InodeId) -> Option<u64> {
         self.attrs
             .remove(&inode)
@@ -625,7 +646,8 @@ impl LeasedMetadataCache {
             .max(self.unused_lease_number_by_inode.remove(&inode))
     }
 
-    /// Removes the names in a directory. Returns the number of the latest lease on them.
+    /// Removes all entries of a directory from the cache. Returns the serial number of the latest
+    /// lease on the entries.
     fn invalidate_dir_entries(&mut self, dir: InodeId) -> Option<u64> {
         let dir = self.dirs.remove(&dir)?;
         self.dir_entry_count -=
@@ -641,24 +663,26 @@ impl LeasedMetadataCache {
         }
     }
 
-    /// Whether the cache has at least one existing entry of the directory, even under a lease that
-    /// has ended.
+    /// Returns whether the cache has at least one positive entry in the directory. Entries with
+    /// expired leases count, too.
     pub fn has_cached_children(&self, dir: InodeId) -> bool {
         let exists =
             |(entry, _): &(CachedDirEntry, u8)| matches!(entry, CachedDirEntry::Present(_));
         self.dirs.get(&dir).is_some_and(|dir| dir.entry_and_shard_by_name.values().any(exists))
     }
 
-    /// Removes from the cache the inodes that an operation is about to change. Returns the inodes
-    /// that were cached, with their lease numbers. The operation's request lists them, so that the
-    /// leader needn't recall them.
+    /// Removes from the cache the inodes that a metadata mutation is about to change. Returns the
+    /// inodes that were cached, each with the serial number of its lease. The mutation's request
+    /// includes this list, so that the leader needn't recall those leases.
     pub fn invalidate_inodes(&mut self, inodes: &[InodeId]) -> Vec<(InodeId, u64)> {
         inodes.iter().filter_map(|i| Some((*i, self.invalidate_inode(*i)?))).collect()
     }
 
-    /// Removes one name of a directory, and the directory's attributes, before an operation that
-    /// changes them. An empty name stands for the attributes alone. Returns the number of the
-    /// latest lease on the directory, and whether other names stay cached.
+    /// Removes the entry `name` and the attributes of `dir` from the cache, before a mutation
+    /// changes both. With an empty `name`, removes only the attributes.
+    ///
+    /// Returns the serial number of the latest lease on `dir`, and whether other entries of `dir`
+    /// stay cached.
     pub fn invalidate_dir_entry(&mut self, dir: InodeId, name: &[u8]) -> Option<(u64, bool)> {
         self.record_invalidation(dir);
         self.drop_cached_open_lease(dir);
@@ -682,18 +706,21 @@ impl LeasedMetadataCache {
         Some((latest, keeps))
     }
 
-    /// Stops caching an inode until [`Self::end_local_mutation`], because an operation of this client is
-    /// about to change it. The inode's entries must have been removed already. Returns the entry
-    /// for the request's `recall_exempt` list, which tells the leader that no recall is needed in
-    /// the current epoch of `shard`.
+    /// Stops caching an inode until [`Self::end_local_mutation`], because this client is about to
+    /// change the inode. The caller must already have invalidated what was cached for it.
+    ///
+    /// Returns the inode with the client's cache epoch at `shard`. The request carries this pair,
+    /// so that the leader doesn't recall the inode from this client.
     pub fn begin_local_mutation(&mut self, inode: InodeId, shard: u8) -> (InodeId, u64) {
         *self.local_mutations_in_flight.entry(inode).or_default() += 1;
         (inode, self.cache_epoch(shard))
     }
 
-    /// Lets the inodes of a finished operation be cached again, after [`Self::begin_local_mutation`].
-    /// `store` caches the operation's reply. If the operation got no reply and may still be
-    /// applied, [`Self::reset`] must be called first.
+    /// Lets `inodes` be cached again, after this client's mutation of them has finished.
+    /// Counterpart of [`Self::begin_local_mutation`]. `store_reply` caches the mutation's reply.
+    ///
+    /// If the mutation got no reply and may still be applied, the caller must first clear the cache
+    /// with [`Self::reset`].
     pub fn end_local_mutation(&mut self, inodes: &[InodeId], store_reply: impl FnOnce(&mut Self)) {
         for inode in inodes {
             if let Some(others @ 1..) =

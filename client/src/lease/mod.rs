@@ -1,13 +1,17 @@
-//! The client's cache of metadata, which it may use while it has a lease (docs/change/PROTOCOL.md,
-//! R52 to R55 and R59). No I/O and no clock. The messages are in [`ebb_metaplane_protocol::lease`].
+//! The client's cache of metadata, which the client may use while it has a lease
+//! (docs/change/PROTOCOL.md, R52 to R55 and R59). No I/O and no clock. The messages are in
+//! [`ebb_metaplane_protocol::lease`].
 //!
-//! A lookup first asks the [`LeasedMetadataCache`] (`cache`). On a miss the caller takes a [`RequestStart`], sends the
-//! request, and stores the reply with the ticket; the cache refuses a reply that a recall may have
-//! overtaken. Replies to the client's watch calls extend the lease, and name the inodes to drop.
+//! The client keeps a long poll, the *watch call*, open at the leader. Each reply extends the
+//! lease, and names the inodes that the leader recalls.
 //!
-//! An open for reading asks `open_leases` for a cached open lease, with which it needs no request.
-//! If there is none, `ahead` decides which other files the request fetches, too. `recent` is the
-//! table in which unused open leases expire.
+//! A lookup first asks the [`LeasedMetadataCache`] (`cache`). On a miss the caller takes a
+//! [`RequestStart`], sends the request, and stores the reply together with that value. If the inode
+//! was recalled in between, the reply may be stale, and the cache refuses it.
+//!
+//! An open for reading needs no request if `open_leases` has a cached lease on the file. Otherwise
+//! `ahead` decides which other files the request prefetches. `recent` is the table in which the
+//! unused leases on files expire.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 

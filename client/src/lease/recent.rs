@@ -1,19 +1,20 @@
-//! A cache by inode whose total weight (such as bytes) and whose entries' age are bounded. It needs
-//! no LRU list: new entries go into a young half, and the old half is dropped at once when the
-//! young half is full.
+//! A cache by inode that bounds its total weight (such as bytes) and the age of its entries,
+//! without an LRU list. The cache has two maps, and new entries go into the young map. When the
+//! young map is full, the whole old map is dropped, and the young map takes its place.
 
 use ebb_dataplane_protocol::InodeId;
 use ebb_dataplane_protocol::hash::HashMap;
 use std::time::{Duration, Instant};
 
-/// A table of recently inserted values.
+/// A cache by inode that evicts the values that were inserted longest ago, in bulk. See
+/// [`Self::rotate_if_due`].
 pub struct TwoGenerationCache<V> {
     young_entries: HashMap<InodeId, V>,
     old_entries: HashMap<InodeId, V>,
-    /// The total weight, in the caller's unit, of the values that were inserted into the `young`
-    /// map.
+    /// The total weight of the values that were inserted into `young_entries`. The caller chooses
+    /// the unit, such as bytes.
     young_total_weight: usize,
-    /// When the `young` map was last emptied.
+    /// When `young_entries` last replaced `old_entries`, and started empty again.
     last_rotated_at: Option<Instant>,
 }
 
@@ -29,12 +30,13 @@ impl<V> Default for TwoGenerationCache<V> {
 }
 
 impl<V> TwoGenerationCache<V> {
-    /// The value of an inode.
+    /// Returns the value that is cached for `inode`.
     pub fn get(&self, inode: InodeId) -> Option<&V> {
         self.young_entries.get(&inode).or_else(|| self.old_entries.get(&inode))
     }
 
-    /// The value of an inode, for a change that doesn't reset its age.
+    /// Returns the value that is cached for `inode`, for modification. The access doesn't postpone
+    /// the value's eviction.
     pub fn get_mut(&mut self, inode: InodeId) -> Option<&mut V> {
         self.young_entries.get_mut(&inode).or_else(|| self.old_entries.get_mut(&inode))
     }
@@ -44,8 +46,8 @@ impl<V> TwoGenerationCache<V> {
         self.young_entries.remove(&inode).or_else(|| self.old_entries.remove(&inode))
     }
 
-    /// Inserts a value, and returns the value that it replaces. The caller must call [`Self::rotate_if_due`]
-    /// afterwards.
+    /// Inserts a value, and returns the value that it replaces. The caller must call
+    /// [`Self::rotate_if_due`] afterwards.
     pub fn insert(&mut self, inode: InodeId, value: V, weight: usize) -> Option<V> {
         let earlier = self.young_entries.insert(inode, value);
         if earlier.is_none() {
@@ -54,8 +56,9 @@ impl<V> TwoGenerationCache<V> {
         earlier.or_else(|| self.old_entries.remove(&inode))
     }
 
-    /// Evicts the `old` map, if the `young` map has reached half of `weight_max` or half of
-    /// `age_max`. The young entries then become the old ones. Returns the evicted inodes.
+    /// Evicts the older of the cache's two maps, if the younger map has reached half of
+    /// `weight_max` or half of `age_max`. The young entries then become the old ones. Returns the
+    /// evicted inodes.
     pub fn rotate_if_due(
         &mut self,
         now: Instant,

@@ -1,10 +1,10 @@
 //! Writes at the current end of a file (O_APPEND, docs/change/PROTOCOL.md, R71).
 //!
-//! To append, the client first *claims the end* of the file at the leader. While the client has
-//! this claim, no other client appends, truncates, or opens the file for writing, so the client
-//! knows the file's end offset. The client keeps the claim while it appends, so only the first
-//! write needs a request. If other clients have the file open for writing, too, the claim is
-//! returned after each write.
+//! To append, the client first takes the file's *append lock* at the leader. While the client has
+//! this lock, no other client appends, truncates, or opens the file for writing, so the client
+//! knows the file's end offset. The client keeps the lock while it appends, so only the first write
+//! needs a request. If other clients have the file open for writing, too, the lock is released
+//! after each write.
 
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
@@ -19,7 +19,8 @@ use std::time::{Duration, Instant};
 
 /// The exclusive right to append to a file, which the leader has given to this client.
 pub(crate) struct AppendLock {
-    /// Epoch of the session that has the claim.
+    /// Identifies the client session that holds the append lock. The epoch changes when an expired
+    /// session is replaced.
     session_epoch: u64,
     acquired_at: Instant,
     last_used_at: Instant,
@@ -42,9 +43,9 @@ impl AppendLock {
         }
     }
 
-    /// Creates the append claim that comes with the reply to an open. If other clients write the
-    /// file, they may change its size before the first append, so that append asks for the size
-    /// again (R71).
+    /// Creates the append lock that the leader has granted with its reply to an open. `is_shared`
+    /// means that other clients write the file, and so may change its size before the first append.
+    /// That append then asks for the size again (R71).
     pub(crate) fn from_open_reply(epoch: u64, is_shared: bool) -> Self {
         Self { is_end_offset_outdated: is_shared, ..Self::new(epoch, is_shared) }
     }
@@ -55,21 +56,22 @@ impl AppendLock {
 pub struct AppendResult {
     /// The file offset at which the appended data begins.
     pub offset: u64,
-    /// The buffered segments that this append has made ready. Dropping the value sends them.
+    /// The buffered byte ranges that are ready to be sent to the data nodes after this append.
+    /// Dropping this field sends them.
     pub unsent_segments: UnsentSegments,
 }
 
 impl InodeState {
-    /// Whether this client has a current claim to append in the session of `epoch`: it knows the
-    /// file's end offset, and no other client can change that.
+    /// Returns whether this client holds the append lock in the session with this `epoch`, and
+    /// knows the file's end offset. No other client can then move the end of the file.
     fn has_current_append_lock(&self, epoch: u64) -> bool {
         self.append_lock
             .as_ref()
             .is_some_and(|c| c.session_epoch == epoch && !c.is_end_offset_outdated)
     }
 
-    /// Whether the claim to append should be returned to the leader: the claim is older than `age`,
-    /// or was not used for `idle`.
+    /// Returns whether the append lock should be released: the lock has been held for `age`, or has
+    /// been unused for `idle`.
     pub(crate) fn is_append_lock_due_for_release(&self, age: Duration, idle: Duration) -> bool {
         self.append_lock
             .as_ref()
@@ -114,8 +116,8 @@ impl OpenInode {
         Ok(Some(AppendResult { offset, unsent_segments: UnsentSegments::new(self, ready) }))
     }
 
-    /// Asks the leader for the exclusive right to append to the file, unless this client already
-    /// has that claim.
+    /// Asks the leader for the append lock, the exclusive right to append to the file. Does nothing
+    /// if this client has the lock and knows the file's end offset.
     pub(crate) async fn acquire_append_lock(self: &Arc<Self>) -> Result<()> {
         let deadline = self.fs_state.cluster.new_call_deadline();
         let append_mutex = self.fs_state.append_mutex(self.id);
@@ -124,8 +126,8 @@ impl OpenInode {
         if self.state().has_current_append_lock(epoch) {
             return Ok(());
         }
-        // The leader's reply has the file's true size only if this client's earlier writes are
-        // committed.
+        // The leader's reply must have the file's true size. So first finish this client's earlier
+        // writes, and report the resulting size to the leader.
         self.drain_write_buffer().await;
         self.commit_size_and_attrs().await?;
         let (opened, epoch) = self
@@ -139,7 +141,8 @@ impl OpenInode {
         Ok(())
     }
 
-    /// Commits all writes, and then gives the exclusive right to append back to the leader.
+    /// Finishes all buffered writes, and reports the file's size to the metadata leader. Then
+    /// releases the append lock there.
     pub(crate) async fn release_append_lock(self: &Arc<Self>) -> Result<()> {
         let deadline = self.fs_state.cluster.new_call_deadline();
         let append_mutex = self.fs_state.append_mutex(self.id);
@@ -149,8 +152,8 @@ impl OpenInode {
         let committed = self.commit_size_and_attrs().await;
         let current = self.fs_state.inode(self.id);
         if current.is_some_and(|i| !Arc::ptr_eq(&i, self) && i.state().append_lock.is_some()) {
-            // The file's S3 object was replaced, and the file was opened again. The claim to append
-            // now belongs to that newer open inode, so it is not returned.
+            // The file's S3 object was replaced, and the file was opened again. The append lock now
+            // belongs to that newer `OpenInode`, so it must not be released.
             return committed;
         }
         let op = Op::Lock {
@@ -165,14 +168,15 @@ impl OpenInode {
             .mutate_metadata_with_deadline(op, Some(append_lock.session_epoch), deadline)
             .await
         {
-            // These errors count as success: the claim to append has already ended, with the
-            // session or with the file's last handle.
+            // These errors count as success: the append lock has already ended, with the session or
+            // with the file's last handle.
             Ok(_) | Err(ClientError::Fs(FsError::SessionExpired | FsError::Stale)) => committed,
             Err(e) => committed.and(Err(e)),
         }
     }
 
-    /// Runs [`Self::release_append_lock`] in the background.
+    /// Spawns a task that finishes the buffered writes, and then releases the file's append lock at
+    /// the leader.
     pub(crate) fn spawn_append_lock_release(self: &Arc<Self>) {
         let inode = Arc::clone(self);
         self.fs_state.runtime.spawn(async move {
@@ -184,8 +188,9 @@ impl OpenInode {
 }
 
 impl FileSystemState {
-    /// Returns the inode's claim to append if the claim is old, or was not used for one `tick`.
-    /// Other clients may be waiting for it.
+    /// Releases the inode's append lock in the background, if the lock is older than
+    /// `write_back_delay` or has been unused for `idle_max`. Other clients may be waiting for the
+    /// lock.
     pub(crate) fn release_append_lock_if_due(&self, inode: &Arc<OpenInode>, idle_max: Duration) {
         if inode
             .state()

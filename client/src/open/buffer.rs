@@ -1,10 +1,11 @@
 //! The write buffer of one file: written data that no data node has acknowledged yet. This module
-//! reads no clock, and does no I/O except for its copy in the journal.
+//! reads no clock. Its only I/O is to copy the buffered data into the mount's journal.
 //!
-//! There are two sets of ranges. *Dirty* segments collect writes. They are disjoint, none crosses a
-//! multiple of the segment size, and contiguous writes are merged. Segments *in flight* are being
-//! sent. They never change and never overlap, because a dirty segment is not sent while an
-//! overlapping segment is in flight. So writes to one byte keep their order, even after retries.
+//! The buffer consists of *segments*, which are contiguous byte ranges, in two sets. *Dirty*
+//! segments collect writes. They are disjoint, none crosses a multiple of the segment size, and
+//! contiguous writes are merged. Segments *in flight* are being sent. They never change and never
+//! overlap, because a dirty segment is not sent while an overlapping segment is in flight. So
+//! writes to one byte keep their order, even after retries.
 
 use crate::journal::file::{Journal, JournalPayloadSlot, JournalRecordGuard};
 use crate::journal::saved::{ClientJournalRecord, WriteSegmentRecord};
@@ -36,13 +37,14 @@ struct InFlightSegment {
     id: SegmentId,
     data: Bytes,
     journal_copy: Option<JournaledSegment>,
-    /// The sequence number under which the mount's previous server process may already have sent
-    /// this segment. The segment is sent again under the same number.
+    /// The request sequence number under which the mount's server may already have sent these bytes
+    /// before it died. This process resends them under the same number, so that the write is
+    /// applied only once.
     restored_request_sequence: Option<UnansweredSequenceGuard>,
 }
 
-/// The journal's copy of one segment of the write buffer: its record, and the extent with its
-/// bytes.
+/// A copy of one contiguous range of buffered bytes in the mount's journal, where the bytes survive
+/// a crash of this process. `record` describes the range, and `payload_slot` holds the bytes.
 pub(crate) struct JournaledSegment {
     pub(crate) record: WriteSegmentRecord,
     pub(crate) record_guard: JournalRecordGuard,
@@ -66,10 +68,12 @@ pub(crate) struct WriteBuffer {
     dirty_by_offset: BTreeMap<u64, DirtySegment>,
     in_flight_by_offset: BTreeMap<u64, InFlightSegment>,
     next_id: SegmentId,
-    /// Unsent segments up to this number are sent as soon as possible, even if they are not full.
+    /// Buffered byte ranges with an id up to this one are sent as soon as possible, even if they
+    /// have not reached `segment_bytes_max`.
     last_segment_to_force_send: SegmentId,
-    /// Whether the file's first short write stays in the buffer instead of being sent at once,
-    /// because it may become inline data.
+    /// Turns off [`Self::send_first_write_early`], which sends a file's first short write to a data
+    /// node at once. Set for a new file whose bytes may go to the metadata plane instead, as inline
+    /// data.
     is_early_first_send_disabled: bool,
     /// The mount's journal, and the number that identifies this open inode in the journal.
     journal_and_key: Option<(Arc<Journal>, u64)>,
@@ -88,7 +92,8 @@ impl WriteBuffer {
         }
     }
 
-    /// Copies a write. Returns the bytes by which the buffer grew; overwritten bytes don't count.
+    /// Copies `data` into the write buffer, at the file offset `offset`. Returns the number of
+    /// bytes by which the buffer grew; overwritten bytes don't count.
     pub(crate) fn write(&mut self, offset: u64, data: &[u8], now: Instant) -> usize {
         let mut grown = 0;
         let mut at = 0usize;
@@ -105,8 +110,9 @@ impl WriteBuffer {
         grown
     }
 
-    /// Copies a write that lies within one segment-sized block of the file. `boundary` is the end
-    /// offset of that block. Returns the bytes by which the buffer grew.
+    /// Copies into the buffer a write that crosses no multiple of `segment_bytes_max`. `boundary`
+    /// is the first such multiple after `start`. Returns the number of bytes by which the buffer
+    /// grew.
     fn write_within_segment(
         &mut self,
         start: u64,
@@ -115,8 +121,8 @@ impl WriteBuffer {
         now: Instant,
     ) -> usize {
         let end = start + data.len() as u64;
-        // Finds the unsent segment that starts at or before this write, and that the write overlaps
-        // or continues.
+        // Look for an unsent buffered range that this write can be merged into. The range must
+        // start at or before the write, and overlap or adjoin it.
         let before = self
             .dirty_by_offset
             .range_mut(..=start)
@@ -154,7 +160,8 @@ impl WriteBuffer {
                 self.insert(start, held, now);
                 data.len()
             }
-            // The write touches several segments. They are merged into one; this is rare.
+            // The write can't simply extend one buffered range. Merge it with all ranges that it
+            // touches into one new range. This is rare.
             _ => {
                 let first = before.unwrap_or(start).min(start);
                 let keys: Vec<u64> = before
@@ -220,10 +227,12 @@ impl WriteBuffer {
         self.next_id - 1
     }
 
-    /// Restores the journaled segments of the mount's previous server process into an empty buffer.
-    /// Bytes from the offset `end` on belong to a write call that had not returned, and are
-    /// dropped. Returns the segments that must be sent now, and the total size of all restored
-    /// segments.
+    /// Refills an empty write buffer from the journal, after the mount's previous server process
+    /// has died. Bytes from the file offset `end` on are dropped, because their write call had not
+    /// returned.
+    ///
+    /// Returns the ranges (offset and data) that were in flight and must be sent again, and the
+    /// total number of restored bytes.
     pub(crate) fn restore_from_journal(
         &mut self,
         mut copies: Vec<JournaledSegment>,
@@ -232,8 +241,9 @@ impl WriteBuffer {
         now: Instant,
     ) -> std::io::Result<(Vec<(u64, Bytes)>, usize)> {
         let (mut ready, mut bytes) = (Vec::new(), 0);
-        // If the process died during a merge, the journal has the merged segment and its parts. The
-        // merged segment is the longest, so it comes first, and the parts are skipped.
+        // If the process died while it merged buffered ranges, the journal has both the merged
+        // range and its parts. Sort the longest first, so that the merged range is restored and the
+        // parts are skipped.
         copies.sort_by_key(|copy| std::cmp::Reverse(copy.record.len));
         let mut restored: Vec<JournaledSegment> = Vec::new();
         for copy in copies {
@@ -275,15 +285,16 @@ impl WriteBuffer {
                 );
             }
         }
-        // Segments that already have a sequence number are sent first. A data node remembers only a
-        // limited range of sequence numbers, so it may hold back newer writes until these have
-        // arrived.
+        // Resend the writes that already have a sequence number first. A data node remembers only a
+        // limited range of sequence numbers, so it may hold back newer writes until the older ones
+        // have arrived.
         ready.sort_by_key(|(is_new, ..)| *is_new);
         Ok((ready.into_iter().map(|(_, start, data)| (start, data)).collect(), bytes))
     }
 
-    /// Returns the sequence number for sending the in-flight segment at the offset `start`, and
-    /// records the number in the journal. The ticket must live until [`Self::remove_in_flight_segment`].
+    /// Assigns a request sequence number to the in-flight write at the file offset `start`, and
+    /// records the number in the journal. Keep the returned guard until
+    /// [`Self::remove_in_flight_segment`].
     pub(crate) fn assign_request_sequence(
         &mut self,
         start: u64,
@@ -300,9 +311,9 @@ impl WriteBuffer {
         sequence_guard
     }
 
-    /// Marks the file's very first segment for sending at once, if the segment is short. Most new
-    /// files are written in one call and then closed. This way their data is sent while the program
-    /// still sets times and modes. Later writes are collected as usual.
+    /// Marks the file's very first write for sending at once, if the write is short. Most new files
+    /// are written in one call and then closed. This way their data travels while the program still
+    /// sets times and modes. Later writes are buffered as usual.
     pub(crate) fn send_first_write_early(&mut self) {
         let first = self.next_id == 2
             && self.last_segment_to_force_send == 0
@@ -313,8 +324,9 @@ impl WriteBuffer {
         }
     }
 
-    /// Turns [`Self::send_first_write_early`] off. Used for a new file whose bytes may be sent as
-    /// inline data instead.
+    /// Keeps the file's first short write in the buffer, instead of sending it to a data node at
+    /// once. Used for a new file whose bytes may go to the metadata plane at the close, as inline
+    /// data.
     pub(crate) fn disable_early_first_send(&mut self) {
         self.is_early_first_send_disabled = true;
     }
@@ -326,8 +338,8 @@ impl WriteBuffer {
         self.last_segment_to_force_send
     }
 
-    /// Marks all buffered segments for sending, if any unsent segment was created at or before
-    /// `limit`. Returns whether that was so.
+    /// Marks all buffered data for sending, if any unsent data has been in the buffer since `limit`
+    /// or earlier. Returns whether the buffer had data that old.
     pub(crate) fn force_send_all_if_any_older(&mut self, limit: Instant) -> bool {
         let old = self.dirty_by_offset.values().any(|d| d.created_at <= limit);
         if old {
@@ -381,24 +393,26 @@ impl WriteBuffer {
             .is_some_and(|(s, f)| s + f.data.len() as u64 > start)
     }
 
-    /// Removes an in-flight segment that was acknowledged or has failed. Returns its length.
+    /// Removes the in-flight write at `file_offset` from the buffer, after the write was
+    /// acknowledged or has failed. Returns its length in bytes.
     pub(crate) fn remove_in_flight_segment(&mut self, file_offset: u64) -> usize {
         self.in_flight_by_offset.remove(&file_offset).map_or(0, |f| f.data.len())
     }
 
-    /// Whether a segment with a number up to `mark` is still unsent or in flight.
+    /// Returns whether any buffered byte range with an id up to `last_segment` is still unsent or
+    /// in flight.
     pub(crate) fn has_segments_up_to(&self, last_segment: SegmentId) -> bool {
         self.dirty_by_offset.values().any(|d| d.id <= last_segment)
             || self.in_flight_by_offset.values().any(|f| f.id <= last_segment)
     }
 
-    /// Whether no segment is being sent.
+    /// Returns `true` if none of the buffered data is currently being sent to a data node.
     pub(crate) fn has_nothing_in_flight(&self) -> bool {
         self.in_flight_by_offset.is_empty()
     }
 
-    /// The file's content according to the unsent segments: their bytes from offset 0 on, with
-    /// zeros in the gaps.
+    /// Returns the buffer's unsent data as one byte vector that starts at file offset 0. Gaps are
+    /// filled with zeros.
     pub(crate) fn contiguous_bytes(&self) -> Vec<u8> {
         let mut all = Vec::with_capacity(self.end_offset() as usize);
         for (start, segment) in &self.dirty_by_offset {
@@ -408,7 +422,7 @@ impl WriteBuffer {
         all
     }
 
-    /// Drops the dirty segments. Returns their total size.
+    /// Drops all buffered data that has not been sent yet. Returns the number of dropped bytes.
     pub(crate) fn discard_dirty_segments(&mut self) -> usize {
         std::mem::take(&mut self.dirty_by_offset).values().map(|segment| segment.data.len()).sum()
     }

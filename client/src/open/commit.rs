@@ -18,16 +18,19 @@ use std::sync::Arc;
 use std::time::Instant;
 
 impl OpenInode {
-    /// Builds the commit of the inode's uncommitted changes. Also returns the inode's change count,
-    /// up to which this commit covers. `None`: nothing to commit.
+    /// Builds the request that reports the file's new size, times and attributes to the metadata
+    /// plane. Also returns the count of local changes that the request covers. Returns `None` if
+    /// there is nothing to report.
     fn build_pending_commit(&self) -> Option<(WriteCommitRequest, u64)> {
         self.state().build_pending_commit()
     }
 
-    /// Sends `op`, which commits the inode's first `changes` changes, in the session of `epoch`.
-    /// The returned ticket (the request's sequence number) must live until the result is stored in
-    /// the inode's state. If this process dies before that, the mount's next server process uses
-    /// the ticket to learn whether the commit was made.
+    /// Sends `op`, which reports the file's first `change_count` local changes to the metadata
+    /// plane. Uses only the session with this `epoch`.
+    ///
+    /// The returned guard keeps the request's sequence number in the journal. Hold the guard until
+    /// the result is stored in the inode's state. If this process dies earlier, the mount's next
+    /// server process uses the number to learn whether `op` was applied.
     async fn send_commit(
         &self,
         op: &Op,
@@ -49,29 +52,31 @@ impl OpenInode {
         (cluster.send_mutation(&mut sequence_guard, op, how).await, sequence_guard)
     }
 
-    /// Records a successful commit of the first `changes` changes.
+    /// Records that the metadata plane has applied `done`, which covered the file's first
+    /// `change_count` writes and attribute changes.
     fn record_successful_commit(&self, done: &WriteCommitRequest, change_count: u64) {
         self.clear_committed_changes(done, change_count);
         let mut state = self.state();
         state.committed_change_count = state.committed_change_count.max(change_count);
     }
 
-    /// Records that a commit has failed because the file's S3 object was replaced. The uncommitted
-    /// changes are lost, and each handle reports that once.
+    /// Records that the metadata plane has refused the file's new size and attributes, because the
+    /// file's S3 object was replaced. These changes are lost, so each open handle of the file
+    /// reports the error once.
     fn record_lost_commit(&self, commit: &WriteCommitRequest) {
         self.mark_stale();
         self.clear_committed_changes(commit, u64::MAX);
         self.state().record_write_failure(ClientError::Stale);
     }
 
-    /// Removes what the commit `done` has included from the inode's uncommitted changes. Values
-    /// that have changed again since stay. `changes` is the inode's change count when the commit
-    /// was built.
+    /// Clears the pending size and attribute changes that the request `done` has reported to the
+    /// metadata plane. A value stays pending if it has changed again since `done` was built.
+    /// `change_count` is the inode's count of local changes at that time.
     fn clear_committed_changes(&self, done: &WriteCommitRequest, change_count: u64) {
         let mut state = self.state();
-        // If a write was acknowledged after this commit began, the newest end offset stays
-        // uncommitted. The next commit must carry an end offset, because only that tells readers
-        // that the bytes have changed (R153).
+        // If a data node has acknowledged another write since `done` was built, keep the newest end
+        // offset pending, even if the file has not grown. The next commit must carry an end offset,
+        // because only that tells other clients that the file's bytes have changed (R153).
         let still_pending = state
             .uncommitted_end_offsets
             .keys()
@@ -112,17 +117,19 @@ impl OpenInode {
         state.oldest_uncommitted_change_at = state.has_uncommitted_changes().then(Instant::now);
     }
 
-    /// Commits all changes that were recorded before this call: the end offsets and times of
-    /// acknowledged writes, and deferred attribute changes. Concurrent callers share one commit, if
-    /// that commit began after all of them had arrived.
+    /// Reports the file's pending changes to the metadata plane: the size and times that result
+    /// from acknowledged writes, and deferred attribute changes. Covers all changes that were
+    /// recorded before this call. Concurrent callers share one request, if it began after all of
+    /// them had arrived.
     pub(crate) async fn commit_size_and_attrs(self: &Arc<Self>) -> Result<()> {
         let wanted = self.state().local_change_count;
         let deadline = self.fs_state.cluster.new_call_deadline();
         let _guard = lock_with_deadline(&self.commit_lock, deadline).await?;
         let covered = {
             let state = self.state();
-            // A new file's first commit runs even without changes, because it clears `is_create_uncommitted`.
-            // Otherwise attribute changes would still be deferred after the close.
+            // A new file's first fsync or close goes on even without changes, in order to clear
+            // `is_create_uncommitted`. While that flag is set, the client holds back attribute
+            // changes such as chmod, and that must end with the close.
             !state.is_create_uncommitted && state.committed_change_count >= wanted
         };
         if covered { Ok(()) } else { self.commit_size_and_attrs_locked(deadline).await }
@@ -136,8 +143,9 @@ impl OpenInode {
         self.commit_size_and_attrs_with_op(&|commit, _| Op::Commit(commit), deadline).await
     }
 
-    /// Like [`Self::commit_size_and_attrs_locked`], but `op_of` builds the operation from the commit and a handle
-    /// of the file.
+    /// Reports the file's pending size and attribute changes to the metadata plane, inside an
+    /// operation of the caller's choice. `op_of` builds that operation from the changes and a
+    /// handle of the file. The caller must hold `commit_lock`.
     #[boxed]
     pub(crate) async fn commit_size_and_attrs_with_op(
         &self,
@@ -168,16 +176,17 @@ impl OpenInode {
                     _,
                 )) => {
                     self.state().is_write_through |= matches!(reply, OpReply::WriteThrough(_));
-                    // The reply's attributes are stored before the uncommitted changes are cleared.
-                    // In the other order, a `stat` in between would see neither.
+                    // Store the reply's attributes before clearing the local pending changes. In
+                    // the other order, a `stat` in between would return the old size and times.
                     self.state().update_attr(attr);
                     self.record_successful_commit(&commit, change_count);
                     return Ok(());
                 }
                 Ok(_) => return Err(ClientError::Metadata("no attributes in the reply".into())),
                 Err(ClientError::Fs(FsError::SessionExpired)) => {}
-                // For a publish, `NotFound` is about the target name or its directory. The file
-                // itself is still valid, so it is not marked as stale.
+                // `Op::Publish` gives a complete file its name, so its `NotFound` is about the
+                // target name or directory. The file itself is still valid, and is not marked as
+                // stale.
                 Err(e @ ClientError::Fs(FsError::NotFound)) if matches!(op, Op::Publish(_)) => {
                     return Err(e);
                 }
@@ -203,15 +212,18 @@ impl OpenInode {
         self.fs_state.cluster.flush_to_s3_and_wait(self.id).await
     }
 
-    /// Defers attribute changes to the next commit, if this client is writing the file. `false`:
-    /// the changes can't be deferred, and the caller must send them now.
+    /// Holds back the attribute changes in `set`, if this client is writing the file. They are
+    /// later sent together with the file's size, at fsync or close. Returns `false` if the changes
+    /// can't be deferred, and the caller must send them now.
     ///
-    /// If modes and times of a new file are set, its writer is usually done (tar, cp -p, rsync). So
-    /// the buffered data is sent now, and the close has less to wait for.
+    /// For a new file, this also starts sending the buffered data, so that the close has less to
+    /// wait for. A program that sets a new file's mode or times has usually finished writing (tar,
+    /// cp -p, rsync).
     pub(crate) fn try_defer_setattr(self: &Arc<Self>, set: SetAttr) -> bool {
         let mut state = self.state();
-        // If the file is open only under leases, no commit follows at the close, so deferred
-        // changes would never be sent.
+        // If the file is open only for reading under leases, its close sends no request to the
+        // metadata plane. Attribute changes that were held back until the close would then never be
+        // sent.
         if !state.can_defer_setattr_to_commit()
             || state.registrations_by_open_file.values().all(RegistrationAtLeader::is_leased)
         {
@@ -247,8 +259,9 @@ impl OpenInode {
         true
     }
 
-    /// Waits for a running commit, which may carry deferred attribute changes. Otherwise a later
-    /// attribute change could overtake them, and be overwritten.
+    /// Waits for a running request that may carry this file's earlier, deferred attribute changes
+    /// to the metadata plane. Without this wait, a newer attribute change could arrive first, and
+    /// be overwritten by the older values.
     pub(crate) async fn wait_for_deferred_attrs(&self) -> Result<()> {
         if self.state().has_uncommitted_changes() {
             drop(
@@ -273,13 +286,15 @@ impl OpenInode {
         result.map(|_| ())
     }
 
-    /// Records that the file was truncated or extended to `attr.size`. Earlier writes of this
-    /// client are included in that size, or gone. The old grant and the readahead data are invalid.
+    /// Updates the inode's state after the file was truncated or extended to `attr.size`. That size
+    /// supersedes the end offsets of this client's earlier writes. Also drops the signed access
+    /// grant and the readahead data, which are now invalid.
     pub(crate) fn record_truncate(&self, attr: &ebb_metaplane_protocol::Attr) {
         let mut state = self.state();
         state.uncommitted_end_offsets.clear();
         state.change_count_at_last_flush = None;
-        // The truncate is later than the uncommitted writes, so its times replace theirs.
+        // The truncate is later than any write whose times the client has not yet reported. So the
+        // truncate's mtime and ctime replace those pending times.
         (state.mtime, state.ctime) = (None, None);
         state.deferred_setattr.mtime = None;
         state.update_attr(attr);

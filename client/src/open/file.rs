@@ -22,8 +22,8 @@ pub struct FileOwner {
 pub struct FileHandle(pub u64);
 
 impl FileHandle {
-    /// Whether the file was opened for writing. The handle's lowest bit stores this, so that the
-    /// mount's next server process knows it even without a journal.
+    /// Returns whether the file was opened for writing. This is stored in the handle's lowest bit,
+    /// so that it survives a restart of the mount's server process even without a journal.
     pub(crate) fn is_for_writing(self) -> bool {
         self.0 & 1 == 1
     }
@@ -32,8 +32,8 @@ impl FileHandle {
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct OpenFlags {
-    /// Open for writing (O_WRONLY, O_RDWR). The reply to the open then includes the grant for
-    /// writes to the data nodes.
+    /// Open for writing (O_WRONLY, O_RDWR). The reply to the open then includes the signed
+    /// permission to write the file on the data nodes.
     pub write: bool,
     /// Truncate the file to size 0 (O_TRUNC).
     pub truncate: bool,
@@ -46,7 +46,8 @@ pub struct OpenFlags {
 pub struct OpenResult {
     /// Identifies the open file in later calls.
     pub handle: FileHandle,
-    /// Attributes as of the open, with this client's own unflushed writes.
+    /// The file's attributes at the time of the open. They include the effects of this client's own
+    /// writes, even those that the metadata plane doesn't know yet.
     pub attr: Attr,
     /// Whether the call created the file.
     pub created: bool,
@@ -59,8 +60,9 @@ pub(crate) struct OpenFile {
     pub(crate) inode: Arc<OpenInode>,
     pub(crate) is_open_for_write: bool,
     pub(crate) read_pattern_detector: Mutex<ReadPatternDetector>,
-    /// The number of the inode's failed background writes that this handle needn't report: they
-    /// were reported already, or happened before the open.
+    /// The value of the inode's `write_failure_count` when this handle was opened, or last reported
+    /// an error. If the inode's count is higher, a background write has failed since, and the
+    /// handle must report that.
     pub(crate) reported_write_failure_count: AtomicU64,
     /// The file's record in the journal.
     pub(crate) journal_record: OnceLock<JournalRecordGuard>,
@@ -79,9 +81,9 @@ impl OpenFile {
         }
     }
 
-    /// Like [`Self::take_write_failure`], but the error still counts as not reported. Writes and closes
-    /// use this. A close isn't enough as a report, because a child process also closes its parent's
-    /// descriptors, and no program reads that result.
+    /// Returns the error of a failed background write, but leaves it pending for the next fsync,
+    /// unlike [`Self::take_write_failure`]. Used by write and close. A close must not consume the
+    /// error: a child process also closes inherited descriptors, and no program checks that result.
     pub(crate) fn peek_write_failure(&self) -> Result<()> {
         let state = self.inode.state();
         match &state.last_write_error {

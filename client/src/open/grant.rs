@@ -1,4 +1,5 @@
-//! The grant under which a file's chunks are read and written, and how the client gets a new one.
+//! Caches and renews a file's signed access grant: the metadata plane's permission to read or write
+//! the file on the data nodes.
 
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
@@ -17,7 +18,8 @@ use std::sync::Arc;
 pub(crate) struct CachedAccessGrant {
     pub(crate) signed_grant: SignedGrant,
     pub(crate) decoded_grant: FileAccessGrant,
-    /// The epoch of the client's session for which the grant was issued.
+    /// Identifies the client session for which this access grant was issued. The epoch changes when
+    /// an expired session is replaced, and the grant is then no longer used.
     pub(crate) session_epoch: u64,
 }
 
@@ -40,7 +42,8 @@ impl CachedAccessGrant {
         }
     }
 
-    /// Whether this grant is at least as new as `other`.
+    /// Returns whether this signed access grant is at least as new as `other`. Compares the session
+    /// epochs first, then the grants' versions.
     pub(crate) fn is_at_least_as_new_as(&self, other: &Self) -> bool {
         (self.session_epoch, self.decoded_grant.version())
             >= (other.session_epoch, other.decoded_grant.version())
@@ -75,8 +78,8 @@ impl OpenInode {
             return Ok(grant);
         }
         let write = write_end.is_some();
-        // If this has to open a new handle, the reply brings a grant, too, and no further request
-        // is needed.
+        // Make sure that the file has a handle at the leader. If a new handle must be opened, the
+        // reply also brings a signed access grant, and no further request is needed.
         self.get_or_open_remote_handle(write, deadline).await?;
         if let Some(grant) = self.usable_cached_grant(write_end, refused)? {
             return Ok(grant);
@@ -93,8 +96,9 @@ impl OpenInode {
         Ok(grant)
     }
 
-    /// Sends the operation that `op` builds from a valid handle of this file, and returns its
-    /// reply, which has a grant. Retries if the session expires.
+    /// Sends a metadata operation that needs an open handle of this file, and whose reply has a
+    /// signed access grant. `op` builds the operation for the given handle. Retries if the session
+    /// expires. Returns the reply and the session's epoch.
     pub(crate) async fn send_op_with_handle(
         &self,
         write: bool,
@@ -128,8 +132,9 @@ impl OpenInode {
         Err(FsError::SessionExpired.into())
     }
 
-    /// Whether this client has closed the handle meanwhile. Then an error for the handle doesn't
-    /// mean that the file is gone.
+    /// Returns whether this client no longer has the handle `remote`, because it was released while
+    /// a request that used it was in flight. An error from that request then doesn't mean that the
+    /// file is gone.
     fn is_handle_released(&self, remote: &RemoteFileHandle) -> bool {
         let state = self.state();
         let mut handles = state
@@ -162,9 +167,10 @@ impl OpenInode {
             .cloned())
     }
 
-    /// Returns a handle for this file that is valid in the current session. If the inode has none,
-    /// for example after the session has expired, opens a new handle. Fails with ESTALE if the
-    /// file's S3 object was replaced meanwhile (PROTOCOL §5).
+    /// Returns a handle under which the metadata leader knows this file as open in the current
+    /// session. Opens a new handle if there is none, for example after the session has expired.
+    /// Fails with ESTALE if the file's S3 object was replaced since the file was opened (PROTOCOL
+    /// §5).
     pub(crate) async fn get_or_open_remote_handle(
         &self,
         write: bool,
@@ -178,8 +184,8 @@ impl OpenInode {
                 .registrations_by_open_file
                 .values()
                 .filter_map(RegistrationAtLeader::remote_handle);
-            // A handle for writing is preferred. A write grant on a reader's handle would delay the
-            // file's flush to S3 (R107).
+            // Prefer a handle that is open for writing. If a read-only handle were used to get
+            // permission to write, the file's flush to S3 would be delayed (R107).
             if let Some(r) =
                 handles.filter(|r| r.session_epoch == epoch).min_by_key(|r| !r.is_open_for_write)
             {
@@ -191,9 +197,9 @@ impl OpenInode {
         let remote = self.open_new_handle(write, deadline).await?.ok_or(ClientError::Stale)?;
         let old = {
             let mut state = self.state();
-            // The new handle must belong to an open file, so that it is released later. If the
-            // chosen open file was closed meanwhile, another open file of the inode gets the
-            // handle.
+            // Attach the new handle to one of the inode's open files, so that a later close
+            // releases the handle. Prefer `file_handle`. If that file was closed during the
+            // request, use another open file.
             let owner =
                 state.registrations_by_open_file.contains_key(&file_handle).then_some(file_handle);
             let owner =
@@ -242,17 +248,18 @@ impl OpenInode {
         }
     }
 
-    /// Stores the attributes and the grant from the leader's reply to an open. If the file's S3
-    /// object was replaced (a new lineage), the inode's handles become stale instead, so that data
-    /// of two objects is never mixed (PROTOCOL §9).
+    /// Stores the attributes and the signed access grant from the leader's reply to an open. If
+    /// another writer has replaced the file's S3 object, marks the inode as stale and fails
+    /// instead. So data of two objects is never mixed (PROTOCOL §9).
     pub(crate) fn apply_open_reply(
         &self,
         opened: &OpenFileReply,
         epoch: u64,
     ) -> Result<Arc<CachedAccessGrant>> {
         let grant = Arc::new(CachedAccessGrant::new(opened.grant.clone(), epoch)?);
-        // The cached bytes of a small file must not be used from now on. This reply may precede a
-        // lock, after which the file must be read again, or it may bring a newer grant.
+        // Stop using the cached bytes of a small file. The request may have been made for a file
+        // lock, after which the file must be read again. Or the reply may bring a newer access
+        // grant than the cached bytes were read with.
         self.fs_state.cluster.metadata_cache.drop_open_lease_and_content(&opened.attr);
         let mut state = self.state();
         state.cached_content = None;

@@ -1,8 +1,9 @@
-//! Closes a file that was created without a request. Its buffered bytes become its inline data, and
-//! join the queue (docs/change/PROTOCOL.md, R142).
+//! Closes a small file that the client has created by itself, in a directory that is delegated to
+//! it. The file's bytes go to no data node. They join the client's queue of changes as *inline
+//! data*, which the metadata plane keeps until the flush to S3 (docs/change/PROTOCOL.md, R142).
 //!
-//! A file that was created without a request has no handle in the metadata plane's log. If the file
-//! needs a data node or a lock, it gets a handle, and is then treated like any other file.
+//! Such a file has no handle in the metadata plane's log. If the file needs a data node or a lock,
+//! it gets a handle, and is then treated like any other file.
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -14,8 +15,11 @@ use ebb_dataplane_protocol::InlineData;
 use ebb_metaplane_protocol::batch::DelegatedInodeAttrs;
 
 impl InodeState {
-    /// Whether the metadata plane doesn't know that the file is open: it is open at most once,
-    /// without a handle and without a grant. Also `false` during a truncate, and for a stale inode.
+    /// Returns whether only this client knows that the file is open. All of these must hold:
+    ///
+    /// - the file is open at most once;
+    /// - it has no handle at the leader, and no signed access grant;
+    /// - no truncate is running, and the inode isn't stale.
     pub(crate) fn has_only_local_opens(&self) -> bool {
         let is_unknown = self
             .registrations_by_open_file
@@ -28,7 +32,9 @@ impl InodeState {
             && !self.is_stale
     }
 
-    /// Whether all written bytes can still become the file's inline data.
+    /// Returns whether the file's bytes can be sent to the metadata plane as inline data, instead
+    /// of to a data node. That needs a small, locally created file, none of whose bytes have been
+    /// sent yet.
     pub(crate) fn can_inline(&self) -> bool {
         self.registrations_by_open_file.values().any(RegistrationAtLeader::awaits_inline_data)
             && self.has_only_local_opens()
@@ -39,8 +45,9 @@ impl InodeState {
 }
 
 impl OpenInode {
-    /// Waits until all queued changes are durable. If the batch with this file's inline data was
-    /// lost, records a failed write, which each handle reports once.
+    /// Waits until all of the client's queued metadata changes are durable. A small new file's
+    /// bytes travel with those changes. If the change batch with this file's bytes could not be
+    /// made durable, records a write failure, which each handle reports once.
     pub(crate) async fn sync_inline_data(&self) -> Result<()> {
         let cluster = &self.fs_state.cluster;
         let synced =
@@ -55,11 +62,13 @@ impl OpenInode {
         synced
     }
 
-    /// Queues the file's attributes, and its bytes as inline data. `false`: that is not possible,
-    /// so the caller must send the bytes to the nodes and commit.
+    /// Adds a small new file's attributes and bytes to the queue of changes for the metadata plane.
+    /// Returns `false` if that is not possible. The caller must then write the bytes to the data
+    /// nodes, and commit the size.
     ///
-    /// `is_last` is set for the file's last close. After an earlier close, an empty file can still
-    /// get inline data, because a shell closes one descriptor before it writes through another.
+    /// `is_last_close` says that the file has no other descriptor. If it has, and is still empty,
+    /// its bytes may be queued at a later close: a shell closes one descriptor before it writes
+    /// through another.
     pub(crate) async fn try_queue_inline_data(&self, is_last_close: bool) -> Result<bool> {
         {
             let mut state = self.state();
@@ -84,11 +93,12 @@ impl OpenInode {
                 now,
             );
             if let QueueChangeOutcome::Made(attr) = &decided {
-                // The journal now has the bytes as part of the queued batch, so the buffer's
-                // segments and their journal copies can be dropped.
+                // The file's bytes are now journaled as part of a queued change batch. So the write
+                // buffer can drop its own copies, in memory and in the journal.
                 self.release_buffer(state.buffer.discard_dirty_segments());
-                // Records whether inline data can still follow. The loop changes one entry:
-                // `can_inline` has shown that the inode has only one open file.
+                // If no bytes were queued now, note that a later close may still queue them. The
+                // loop changes at most one entry, because only a file that is open just once gets
+                // here.
                 for registration in state.registrations_by_open_file.values_mut() {
                     if let RegistrationAtLeader::Queued { awaits_inline_data } = registration {
                         *awaits_inline_data = !has_data;

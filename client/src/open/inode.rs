@@ -1,8 +1,9 @@
-//! An open inode: its attributes, and what this client has not committed yet.
+//! The client's state for an open inode: the attributes, and the local changes that the metadata
+//! plane doesn't have yet.
 //!
-//! All handles of a file share it. One lock guards its state, and is never held during I/O. An
-//! inode belongs to one lineage: if another tool replaces the object, a later open gets a new
-//! `OpenInode`, and the old handles return ESTALE (PROTOCOL §9).
+//! All handles of a file share one `OpenInode`. One lock guards its state, and is never held during
+//! I/O. If another writer replaces the file's S3 object, a later open gets a new `OpenInode`, and
+//! the old handles return ESTALE (PROTOCOL §9).
 
 use crate::Result;
 use crate::base::error::ClientError;
@@ -40,10 +41,12 @@ pub(crate) struct RemoteFileHandle {
     pub(crate) is_open_for_write: bool,
 }
 
-/// Maximum number of write calls in [`InodeState::write_offsets_by_syscall`], so that the inode's record fits into a
-/// journal slot. After a crash, the mount's next server process repeats the writes that were
-/// dropped from that list. That does no harm, because those writes have fixed offsets. An append is
-/// never dropped: the kernel begins no other write to the file while an append waits for its reply.
+/// Maximum number of write calls in [`InodeState::write_offsets_by_syscall`], so that the inode's
+/// journal record fits into its fixed-size slot.
+///
+/// Beyond this, the oldest call is forgotten, and may be executed again after a crash of the
+/// mount's server. That does no harm, because the write has a fixed offset. An append is never
+/// forgotten: the kernel begins no other write to the file while an append waits for its reply.
 const JOURNALED_WRITE_SYSCALLS_MAX: usize = 32;
 
 /// A shared future for the bytes of one readahead block, which may still be in flight.
@@ -52,16 +55,19 @@ pub(crate) type ReadaheadFuture = SharedFuture<BoxFuture<'static, Result<Bytes>>
 /// The state that all open files of one inode share.
 pub(crate) struct OpenInode {
     pub(crate) id: InodeId,
-    /// Identifies this open inode in the journal. The inode number isn't enough: after its S3
-    /// object was replaced, one file can have several open inodes.
+    /// Identifies this `OpenInode` in the mount's journal. The inode number isn't enough: after
+    /// another writer has replaced a file's S3 object, the file can have an old and a new
+    /// `OpenInode`.
     pub(crate) journal_key: u64,
     pub(crate) fs_state: Arc<FileSystemState>,
     state: Mutex<InodeState>,
     /// Notified when a write was acknowledged or has failed, or a truncate has ended.
     pub(crate) write_or_truncate_finished: Notify,
-    /// Held while a task asks the leader for a grant, so that only one such request is in flight.
+    /// Held while a task asks the leader for a signed access grant to this file, so that only one
+    /// such request is in flight.
     pub(crate) grant_request_lock: tokio::sync::Mutex<()>,
-    /// Held during a commit, so that only one commit of this inode runs at a time.
+    /// Held while the file's new size and attributes are reported to the metadata plane, so that
+    /// only one such request runs at a time.
     pub(crate) commit_lock: tokio::sync::Mutex<()>,
     /// The per-user limit on buffered writes that this file's writes also count against, if any.
     /// Set before the first write.
@@ -77,54 +83,65 @@ pub(crate) struct InodeState {
     pub(crate) is_attr_outdated: bool,
     pub(crate) refresh_state: FileRefreshState,
     pub(crate) object_lineage: Lineage,
-    /// The cached bytes of a small file, from its last open under a lease.
+    /// The cached bytes of a small file. Set when the file is opened for reading under a lease from
+    /// the metadata leader.
     pub(crate) cached_content: Option<CachedFileContent>,
-    /// The epoch of the session in which this client last took a file lock on the inode. If the
-    /// session has changed since, the locks are lost.
+    /// Identifies the session in which this client last took a file lock on the inode. If that
+    /// session has expired since, the client's session epoch differs, and the locks are lost.
     pub(crate) session_epoch_of_file_locks: Option<u64>,
-    /// For each open file of this inode, by handle number: what keeps it open at the metadata plane
-    /// (a handle, a lease or a delegation).
+    /// How the metadata leader knows of each open of this inode: by a handle in its log, a lease or
+    /// a delegation. The key is the number of the client's own `FileHandle`.
     pub(crate) registrations_by_open_file: BTreeMap<u64, RegistrationAtLeader>,
-    /// Number of open files.
+    /// Number of `FileHandle`s through which this client has the inode open.
     pub(crate) open_file_count: usize,
     pub(crate) access_grant: Option<Arc<CachedAccessGrant>>,
-    /// The file was replaced or removed, or its locks were lost. Calls fail with ESTALE.
+    /// Whether calls on this inode fail with ESTALE. Set when the file was replaced or removed.
+    /// Also set when the session expired while it held file locks, so that a program doesn't go on
+    /// as if it still had them.
     pub(crate) is_stale: bool,
-    /// The delegated directory in which the file was created without a request. This stays set
-    /// after the file has got a handle, because the close must tell the delegation that it needn't
-    /// wait for the file any more.
+    /// The parent directory, if the client has created this file by itself while the directory was
+    /// delegated to it. The delegation tracks such a file until the close. The close needs this
+    /// field to report that, so the field stays set even after the file has got a handle at the
+    /// leader.
     pub(crate) delegated_parent_dir: Option<InodeId>,
-    /// The number of the queued batch that carries the file's inline data. This stays set after the
-    /// file has got a handle, because an fsync through any handle must report a loss of that batch.
+    /// The number of the change batch that carries this small new file's bytes to the metadata
+    /// plane. Every fsync of the file must report a loss of that batch, so the field stays set even
+    /// after the file has got a handle at the leader.
     pub(crate) inline_data_batch_number: Option<u64>,
     pub(crate) buffer: WriteBuffer,
-    /// The end offsets of writes that are acknowledged but not committed: for each write generation
-    /// of the file, the highest end offset.
+    /// The highest end offset of the writes that data nodes have acknowledged, but that the
+    /// metadata plane doesn't know yet. There is one entry for each write generation (the number of
+    /// the flush to S3 that a write belongs to).
     pub(crate) uncommitted_end_offsets: BTreeMap<Generation, u64>,
     /// Time of the last uncommitted write.
     pub(crate) mtime: Option<UnixNanos>,
     /// Time of the last uncommitted change of any kind.
     pub(crate) ctime: Option<UnixNanos>,
-    /// Deferred attribute changes, which the next commit includes.
+    /// Attribute changes (chmod, chown, utimes) that the client holds back, to send them to the
+    /// metadata plane together with the file's new size.
     pub(crate) deferred_setattr: SetAttr,
     /// When the oldest uncommitted change was made.
     pub(crate) oldest_uncommitted_change_at: Option<Instant>,
     /// Number of local changes to this open inode so far. Each write, each acknowledgement of a
     /// write, and each attribute change counts as one.
     pub(crate) local_change_count: u64,
-    /// The value of `local_change_count` after the last write.
+    /// The position of the program's last write among this inode's local changes, as counted by
+    /// `local_change_count`.
     pub(crate) change_count_at_last_write: u64,
-    /// The value of `local_change_count` after a data node last acknowledged a write.
+    /// The position of the last write acknowledgement from a data node among this inode's local
+    /// changes, as counted by `local_change_count`.
     pub(crate) change_count_at_last_write_ack: u64,
-    /// The value of `local_change_count` after the last deferred attribute change.
+    /// The position of the last held-back chmod, chown or utimes among this inode's local changes,
+    /// as counted by `local_change_count`.
     pub(crate) change_count_at_last_setattr: u64,
-    /// How many of the `local_change_count` are committed. A caller whose changes are among them needs no
-    /// commit.
+    /// How many of this inode's local changes (`local_change_count`) have been reported to the
+    /// metadata plane. An fsync whose changes are all among them needs no request.
     pub(crate) committed_change_count: u64,
     /// This client's exclusive right to append to the file, if it has it ([`crate::open::append`]).
     pub(crate) append_lock: Option<AppendLock>,
-    /// Whether this client has created the file, and not committed it yet. Meanwhile attribute
-    /// changes are deferred to the first commit.
+    /// Whether this client has created the file, and has not yet reported its size and times to the
+    /// metadata plane. Until that first report, attribute changes are held back, and are then sent
+    /// with it.
     pub(crate) is_create_uncommitted: bool,
     /// The error of the last failed background write.
     pub(crate) last_write_error: Option<ClientError>,
@@ -135,16 +152,19 @@ pub(crate) struct InodeState {
     /// Whether a reply of the leader has said that the file is write-through: fsync and close must
     /// wait until S3 has the data (PROTOCOL R109).
     pub(crate) is_write_through: bool,
-    /// The value of `committed_change_count` when a flush of this write-through file to S3 was last
-    /// requested. If nothing has changed since, the close needs no flush. `None` after a truncate.
+    /// For a write-through file: how many local changes the metadata plane had when this client
+    /// last asked for a flush to S3. If nothing has changed since, the close needs no flush. `None`
+    /// after a truncate.
     pub(crate) change_count_at_last_flush: Option<u64>,
     /// Whether a truncate of this file is running. Writes wait until it has ended.
     pub(crate) is_truncating: bool,
     /// The blocks that were read ahead, or are being read ahead.
     pub(crate) readahead_blocks: ReadaheadBlocks<ReadaheadFuture>,
-    /// The write calls whose data is buffered, and whose reply may not have reached the kernel: the
-    /// call, its id, and the file offset. They are journaled, so that a repeated call doesn't write
-    /// twice.
+    /// The write calls whose data is buffered, but whose reply may not have reached the kernel.
+    /// Each entry is (system call, its id, file offset).
+    ///
+    /// The list is journaled. After a crash of the mount's server the kernel repeats unanswered
+    /// calls, and their data must not be written twice.
     pub(crate) write_offsets_by_syscall: Vec<(Weak<Syscall>, u64, u64)>,
     /// The mount's journal, and the number that identifies this open inode in the journal.
     journal_and_key: Option<(Arc<Journal>, u64)>,
@@ -316,8 +336,9 @@ impl InodeState {
         }
     }
 
-    /// Records that the current system call has written its data at `offset`, so that the data
-    /// isn't written twice if the kernel repeats the call after a crash.
+    /// Records that the current system call has buffered its data at `offset`. If the mount's
+    /// server dies before it replies, the kernel sends the call to the next server. This record
+    /// keeps that server from writing the data again.
     pub(crate) fn record_write_syscall(&mut self, offset: u64) {
         if let Some(call) = self.journal_and_key.as_ref().and_then(|_| Syscall::current()) {
             self.write_offsets_by_syscall.retain(|(call, ..)| call.strong_count() > 0);
@@ -356,8 +377,9 @@ impl InodeState {
         &self.attr
     }
 
-    /// Stores the attributes that result from a queued change. The queued change includes all
-    /// uncommitted changes of the inode, so these are cleared.
+    /// Stores the attributes that result from a change which the client has queued in a delegated
+    /// directory. That change also carries the inode's pending times and attribute changes to the
+    /// metadata plane, so they are cleared here.
     pub(crate) fn set_attr_after_queued_change(&mut self, attr: &Attr) {
         (self.attr, self.attr_fetched_at, self.is_create_uncommitted) =
             (attr.clone(), Instant::now(), false);
@@ -366,20 +388,22 @@ impl InodeState {
         self.committed_change_count = self.local_change_count;
     }
 
-    /// The attributes with this client's uncommitted changes.
+    /// Returns the attributes as `stat` should show them: the last known attributes, plus the local
+    /// changes that the metadata plane doesn't have yet.
     pub(crate) fn effective_attr(&self) -> Attr {
         let mut a = self.attr.clone();
         self.apply_uncommitted_changes(&mut a);
         a
     }
 
-    /// Applies the uncommitted changes to attributes from the metadata plane.
+    /// Updates `a`, which came from the metadata plane, with the local size, times and attribute
+    /// changes that this client has not reported yet.
     pub(crate) fn apply_uncommitted_changes(&self, a: &mut Attr) {
         a.size = a.size.max(self.local_end_offset());
         a.mtime = self.mtime.unwrap_or(a.mtime);
         if let Some(t) = self.ctime {
-            // The ctime never goes backwards. The metadata plane applies the same rule at the
-            // commit, so `stat` shows the same ctime before and after.
+            // The ctime never goes backwards. The metadata plane uses the same rule when it
+            // receives these changes, so the ctime that `stat` shows doesn't jump then.
             a.ctime = if t < a.ctime { UnixNanos(a.ctime.0.saturating_add(1)) } else { t };
         }
         let at = |c: TimeChange| match c {
@@ -399,23 +423,26 @@ impl InodeState {
         self.deferred_setattr.mode_after_change(self.attr.mode, self.attr.kind)
     }
 
-    /// Whether there is something to commit.
+    /// Returns whether the inode has a new size, mtime or other attribute that must still be
+    /// reported to the metadata plane.
     pub(crate) fn has_uncommitted_changes(&self) -> bool {
         !self.uncommitted_end_offsets.is_empty()
             || self.mtime.is_some()
             || self.deferred_setattr != SetAttr::default()
     }
 
-    /// Builds the commit of the inode's uncommitted changes. Also returns the inode's change count,
-    /// up to which this commit covers. `None`: nothing to commit, or the inode is stale.
+    /// Builds the request that reports the file's new size, times and attributes to the metadata
+    /// plane. Also returns the count of local changes that the request covers. Returns `None` if
+    /// there is nothing to report, or if the inode is stale.
     pub(crate) fn build_pending_commit(&self) -> Option<(WriteCommitRequest, u64)> {
-        // A stale inode gets no commit: its writes went to an S3 object that was replaced, and must
-        // not change the size of the new object.
+        // Nothing is reported for a stale inode. Its writes belong to an S3 object that was
+        // replaced, and must not change the size of the new object.
         let pending = || {
             let mut set = self.deferred_setattr;
             if self.ctime != self.mtime {
-                // A program that changes attributes of a new file may have read its mtime, so the
-                // commit must not change the mtime.
+                // The last local change was to an attribute, and the program that made it may have
+                // read the file's mtime. So set that mtime explicitly, or the metadata plane would
+                // change it when it applies this request.
                 let written = self.mtime.or(self.is_create_uncommitted.then_some(self.attr.mtime));
                 set.mtime = set.mtime.or(written.map(TimeChange::At));
             }
@@ -434,8 +461,9 @@ impl InodeState {
             .then(|| (pending(), self.local_change_count))
     }
 
-    /// Whether attribute changes may be deferred to a commit, because this client is writing the
-    /// file.
+    /// Returns whether attribute changes may be held back instead of being sent at once. They may
+    /// while this client is writing the file, because a request with the file's new size will
+    /// follow anyway.
     pub(crate) fn can_defer_setattr_to_commit(&self) -> bool {
         !self.is_stale
             && (self.is_create_uncommitted

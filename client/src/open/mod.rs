@@ -1,12 +1,13 @@
-//! Open files and their bytes: buffers, grants, transfers and commits.
+//! Open files and their bytes: buffers, signed access grants, transfers and commits.
 //!
 //! A write comes through an open file (`file.rs`) to its inode (`inode.rs`). `shared.rs` has the
 //! tables of both, and `phase.rs` says what keeps a file open at the metadata plane. Then:
 //!
 //! 1. `writer.rs` copies the bytes into the inode's `buffer.rs`. For O_APPEND, `append.rs` first
-//!    claims the end of the file.
-//! 2. `grant.rs` gets a grant that allows the write.
-//! 3. `transfer.rs` sends each segment to its primary, and `status.rs` decides about retries.
+//!    takes the file's append lock.
+//! 2. `grant.rs` gets the leader's signed permission for the write.
+//! 3. `transfer.rs` sends each buffered range to its primary, and `status.rs` decides about
+//!    retries.
 //! 4. At close or fsync, `commit.rs` reports the new size and times to the metadata plane.
 //!
 //! A small new file skips steps 2 to 4: `inline_data.rs` queues its bytes with its metadata.

@@ -1,8 +1,11 @@
 //! Files that are open for reading under a lease (docs/change/PROTOCOL.md, R59 and R167).
 //!
-//! A file that is open under a lease has no handle in the metadata plane's log. Only the leader's
-//! memory has a record of the open: the *open lease*. If the file is still open, it gets a handle
-//! when the leader recalls the lease to remove the unlinked file, and when a new leader is elected.
+//! Such a file has no handle in the metadata plane's log. Only the leader's memory has a record of
+//! the open: the *open lease*. In two cases, the client must replace the lease of a file that is
+//! still open by a handle:
+//!
+//! - the leader recalls the lease, because it wants to delete the unlinked file;
+//! - a new leader was elected, which doesn't know the lease.
 
 use crate::Result;
 use crate::base::deadline::lock_with_deadline;
@@ -17,8 +20,8 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 impl FileSystemState {
-    /// Releases whatever keeps an open file open at the metadata plane: its handle or its open
-    /// lease.
+    /// Ends the registration of `file` at the metadata leader, by releasing the handle or the lease
+    /// under which the file was open.
     pub(crate) fn unregister_open_file(self: &Arc<Self>, file: &OpenFile) {
         let registration = file.inode.state().registrations_by_open_file.remove(&file.id);
         if let Some(registration) = registration {
@@ -26,7 +29,8 @@ impl FileSystemState {
         }
     }
 
-    /// Releases the handle or the open lease in `phase`, which no open file uses any more.
+    /// Releases `registration`, the handle or lease by which the metadata leader knows that `inode`
+    /// is open. No open file may use the registration any more.
     pub(crate) fn release_handle_or_lease(
         self: &Arc<Self>,
         inode: InodeId,
@@ -39,7 +43,8 @@ impl FileSystemState {
         }
     }
 
-    /// The files that are open under a lease for which `matches` is true.
+    /// Returns the files that are open under a lease, filtered by `matches`, which gets each file's
+    /// inode and lease.
     fn files_under_lease(
         &self,
         matches: impl Fn(InodeId, &OpenFileLease) -> bool,
@@ -56,9 +61,13 @@ impl FileSystemState {
         self.open_files_by_handle().values().filter(has).cloned().collect()
     }
 
-    /// Gives back the open leases on the `wanted` inodes. Also gives back all open leases that the
-    /// metadata shard of `epoch` granted in other epochs, and those of the mount's previous server
-    /// process. Files that are still open get a handle first.
+    /// Replaces open leases (the leader's in-memory record of an open for reading) by handles in
+    /// the Raft log, so that the leases can be given back. Affects:
+    ///
+    /// - leases on the `recalled` inodes;
+    /// - leases from a cache epoch other than `epoch`, if the same metadata shard issued both
+    ///   epochs;
+    /// - leases of the mount's previous server process.
     pub(crate) async fn return_open_leases(
         self: &Arc<Self>,
         recalled: &HashSet<InodeId>,
@@ -80,7 +89,8 @@ impl FileSystemState {
 }
 
 impl OpenInode {
-    /// Gets a handle for each open file of this inode that has none.
+    /// Registers each open of this inode in the metadata leader's Raft log, unless that open
+    /// already has a handle there.
     pub(crate) async fn acquire_remote_handles(
         &self,
         deadline: ebb_rpc::awake::Instant,
@@ -100,15 +110,16 @@ impl OpenInode {
         Ok(())
     }
 
-    /// Gets a handle for one open file that has none. If the file no longer exists, the inode
-    /// becomes stale.
+    /// Asks the metadata leader for a handle for the open file `file_handle`, unless it already has
+    /// one. If the file no longer exists, later calls on the inode fail with ESTALE.
     async fn acquire_remote_handle(
         &self,
         file_handle: u64,
         deadline: ebb_rpc::awake::Instant,
     ) -> Result<()> {
-        // A file that was created without a request doesn't wait for the grant lock. A write may
-        // hold that lock for long, and other clients are blocked until this file has its handle.
+        // If the leader doesn't know of this open yet, don't wait for `grant_request_lock`. A write
+        // may hold that lock for a long time, and other clients are blocked until this file has its
+        // handle at the leader.
         let is_local = self
             .state()
             .registrations_by_open_file
@@ -142,8 +153,8 @@ impl OpenInode {
                 (Some(RegistrationAtLeader::Leased(_)), None) => {
                     state.registrations_by_open_file.remove(&file_handle)
                 }
-                // The file was closed meanwhile, or got another handle. So the new handle isn't
-                // needed, and is released.
+                // While the request to the leader was in flight, the file was closed or got another
+                // handle. So release the handle that the request has just opened.
                 (_, Some(remote)) => Some(RegistrationAtLeader::Handle(*remote)),
                 (_, None) => None,
             }

@@ -11,8 +11,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::Semaphore;
 
-/// Maximum number of blocking lock requests that wait at the leader, because they share connections
-/// with all other requests. Further callers poll instead.
+/// Maximum number of this client's blocking file lock requests that wait at the leader. Further
+/// callers poll instead. The limit exists because waiting requests use the same connections as all
+/// other requests.
 const WAITING_LOCK_REQUESTS_MAX: usize = 32;
 
 /// A lock owner (a process or an open file description), and the open file through which that owner
@@ -23,33 +24,37 @@ pub(crate) struct LockHolder {
     pub(crate) file_handle: u64,
 }
 
-/// The record that a lock owner may hold locks on a file.
+/// A table entry which says that one lock owner may hold file locks on one file.
 struct LockHolderRecord {
-    /// A number that is renewed before and after each lock request of this owner. The threads of a
-    /// process are one owner, so another thread may take a lock while an unlock is in flight. The
-    /// unlock's reply proves that the owner has no locks only if this number is older than that
-    /// request.
+    /// A logical timestamp of this lock owner's latest lock request. It gets a new value before and
+    /// after each request.
+    ///
+    /// All threads of a process are one owner, so one thread may take a lock while another's unlock
+    /// is in flight. The unlock's reply proves that the owner has no locks only if this timestamp
+    /// is older than the unlock request.
     lock_request_number: u64,
     journal_record: Option<JournalRecordGuard>,
 }
 
-/// The result of recording a possible lock with [`FileLockTracker::record_possible_lock_holder`]: the record's number, and whether
-/// the record is new.
+/// The result of [`FileLockTracker::record_possible_lock_holder`]: the logical timestamp of the
+/// lock owner's table entry, and whether that entry is new.
 #[derive(Clone, Copy)]
 pub(crate) struct LockHolderUpdate {
     pub(crate) lock_request_number: u64,
-    /// Whether the lock owner had no record for this open file before.
+    /// Whether the table of possible lock holders had no entry for this lock owner and open file
+    /// before.
     pub(crate) is_new_holder: bool,
 }
 
 type LockHoldersByInode = HashMap<InodeId, BTreeMap<LockHolder, LockHolderRecord>>;
 
-/// The lock owners of this client that may hold file locks, by inode. The locked ranges are only in
-/// the metadata plane's log. This table lets a close skip the unlock request if there can be no
-/// lock.
+/// Tracks which of this client's lock owners may hold file locks, by inode. A close uses it to skip
+/// the unlock request if the owner can't have a lock. The locked ranges are not stored here: only
+/// the metadata plane has them.
 pub(crate) struct FileLockTracker {
     holders_by_inode: Mutex<LockHoldersByInode>,
-    /// The next number for a record of a possible lock. No number is used twice.
+    /// The counter that supplies logical timestamps, by which this client orders its file lock and
+    /// unlock requests. No value is used twice.
     next_lock_request_number: AtomicU64,
     /// Limits the lock requests that wait at the leader.
     pub(crate) blocking_request_permits: Semaphore,
@@ -85,13 +90,14 @@ impl FileLockTracker {
             .is_some_and(|all| all.keys().any(|locker| locker.file_handle == file_handle))
     }
 
-    /// Allocates a number that is higher than those of all lock records so far.
+    /// Returns a new logical timestamp, higher than all earlier ones. Comparing timestamps shows
+    /// whether a lock request was made after an unlock request.
     pub(crate) fn allocate_lock_request_number(&self) -> u64 {
         self.next_lock_request_number.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Records that a lock owner may hold locks on `inode`. If there was no such record yet,
-    /// `entry` is called to write one to the journal.
+    /// Records that the lock owner `locker` may hold file locks on `inode`. If the owner wasn't in
+    /// the table yet, calls `entry`, which must store the same fact in the mount's crash journal.
     pub(crate) fn record_possible_lock_holder(
         &self,
         inode: InodeId,
@@ -113,8 +119,8 @@ impl FileLockTracker {
         LockHolderUpdate { lock_request_number, is_new_holder }
     }
 
-    /// Removes the records of the lock owners that are known to hold no locks on `inode`.
-    /// `has_none` decides that, from the owner and the number of its record.
+    /// Forgets the lock owners that are known to hold no file locks on `inode`. `has_no_locks`
+    /// decides that for each owner, given the logical timestamp of the owner's latest lock request.
     pub(crate) fn remove_holders_without_locks(
         &self,
         inode: &OpenInode,
@@ -125,8 +131,9 @@ impl FileLockTracker {
         all.retain(|locker, noted| !has_no_locks(*locker, noted.lock_request_number));
         if all.is_empty() {
             lock_holders.remove(&inode.id);
-            // The inode has no locks left, so an expired session no longer makes it stale. The
-            // table's mutex is still held, so no new lock can be recorded in between.
+            // The inode has no file locks left, so a session's expiry no longer needs to make its
+            // calls fail with ESTALE. `lock_holders` is still locked, so no new file lock can be
+            // recorded in between.
             inode.state().session_epoch_of_file_locks = None;
         }
     }

@@ -1,8 +1,9 @@
-//! Prefetches the bytes of small files whose open leases came with the open of another file
-//! (docs/change/PROTOCOL.md, R169).
+//! Prefetches the bytes of small files that a program will probably open next. When a program opens
+//! files in listing order, the leader's reply to one open also has leases and access grants for the
+//! following files (docs/change/PROTOCOL.md, R169).
 //!
-//! All requests to one core are sent together, and none is retried. If a prefetch fails, the file's
-//! first read sends its own request, and reports any error.
+//! All requests to one data node core are sent together, and none is retried. If a prefetch fails,
+//! the file's first read sends its own request, and reports any error.
 
 use crate::connection::cluster::ClusterClientState;
 use crate::connection::pool::DataNodeCoreAddress;
@@ -33,8 +34,8 @@ struct SmallFilePrefetch {
     cache_entry_guard: ContentFetchGuard,
 }
 
-/// Starts to prefetch the bytes of each of `files` that is small and not cached yet. `epoch`
-/// identifies the session that has their open leases.
+/// Starts to prefetch the bytes of each of `files` that is small and not cached yet. `epoch` is the
+/// epoch of the client session to which the leader has granted access to the files.
 pub(crate) fn prefetch_small_files(
     shared: &crate::open::shared::FileSystemState,
     files: &[FileWithOpenLease],
@@ -69,8 +70,8 @@ fn plan_prefetch(
     let grant = grant.filter(|grant| grant.decoded_grant.unmodified_inline_data().is_none())?;
     let cache_entry_guard =
         cluster.metadata_cache.small_file_cache.try_lock_for_fetch(&file.attr)?;
-    // A cluster map older than the grant's minimum version may name the wrong primary, so then
-    // nothing is prefetched (R22).
+    // The file's signed access grant names the oldest cluster map version that may be used. An
+    // older map may name the wrong primary, so then nothing is prefetched (R22).
     let (pg, entry) =
         map.pg_of(inode, chunk).filter(|_| map.version >= grant.decoded_grant.min_map_version)?;
     let length_in_chunk = file.attr.size as u32;

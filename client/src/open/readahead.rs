@@ -1,8 +1,8 @@
 //! Decides when and how far to read ahead, and caches the blocks that were read. Does no I/O.
 //!
 //! Each open file has a [`ReadPatternDetector`], which sees all its reads. After
-//! [`READAHEAD_TRIGGER_BYTES`] bytes in a row, the detector opens a *window*: the number of bytes to
-//! fetch beyond the current read. The window doubles with each read that advances, up to the
+//! [`READAHEAD_TRIGGER_BYTES`] bytes in a row, the detector opens a *window*: the number of bytes
+//! to fetch beyond the current read. The window doubles with each read that advances, up to the
 //! configured limit. A seek closes it. Advice from the program overrides the detection.
 //!
 //! [`crate::open::reader`] fetches the window in aligned blocks, and puts them into the inode's
@@ -51,7 +51,8 @@ pub(crate) struct ReadPatternDetector {
 }
 
 impl ReadPatternDetector {
-    /// Creates a detector for a reader that has announced `pattern`.
+    /// Creates a detector of sequential reads for a file whose reader has announced the access
+    /// pattern `pattern`.
     pub(crate) fn with_advised_pattern(pattern: ReadPattern) -> Self {
         Self { pattern, ..Self::default() }
     }
@@ -112,7 +113,7 @@ impl ReadPatternDetector {
 pub(crate) struct ReadaheadBlock<F> {
     /// The range of the file that the block covers.
     pub(crate) range: Range<u64>,
-    /// Resolves to the bytes of that range.
+    /// A future that resolves to the block's bytes, once they have been read from a data node.
     pub(crate) data_future: F,
     /// Bytes of the block that were not returned to a reader yet.
     unread_bytes: u64,
@@ -136,10 +137,13 @@ impl<F> Default for ReadaheadBlocks<F> {
 }
 
 impl<F: Clone> ReadaheadBlocks<F> {
-    /// Returns the readahead block that starts at the offset `start`, if it reaches to the offset
-    /// `end` and was created no earlier than `oldest`. `take` is the number of bytes that the
-    /// caller will pass to its reader. A block that was read completely is dropped, because the
-    /// kernel's page cache has its bytes. The second result is the number of freed bytes.
+    /// Looks up the readahead block that starts at the file offset `start`, and counts `take` of
+    /// its bytes as read. Returns the future for the block's data, and the number of bytes of
+    /// memory that this call has freed.
+    ///
+    /// A block that ends before `end`, or was created before `oldest`, is dropped and not returned.
+    /// A block whose bytes have now all been read is returned and dropped, because the kernel's
+    /// page cache will have them.
     pub(crate) fn get(
         &mut self,
         start: u64,

@@ -1,4 +1,5 @@
-//! Reads: the nodes' bytes, with readahead, and this client's unacknowledged writes on top.
+//! The read path: reads bytes from the data nodes, with readahead, and overlays them with this
+//! client's buffered writes.
 //!
 //! A read collects buffered writes and readahead blocks under the inode's lock. When a write leaves
 //! the buffer, older readahead blocks of its range are dropped under the same lock. So a read
@@ -29,8 +30,8 @@ enum ReadSegmentSource {
         skip: usize,
         len: usize,
     },
-    /// A byte range that must be read from a data node. `hint` has the header flags that announce
-    /// the access pattern.
+    /// A byte range that must be read from a data node. `hint_flags` are the header flags that
+    /// announce the access pattern.
     Request {
         start: u64,
         end: u64,
@@ -148,8 +149,9 @@ impl OpenInode {
         }
     }
 
-    /// Splits the read `offset..end` into parts of readahead blocks. Starts to fetch the missing
-    /// blocks, and the blocks of the following `ahead` bytes.
+    /// Plans a read of `offset..end` with readahead. Splits the range at the boundaries of
+    /// readahead blocks, and returns where each piece will come from. Starts to fetch the missing
+    /// blocks, and the blocks for the `ahead` bytes after `end`.
     fn plan_read_with_readahead(
         self: &Arc<Self>,
         state: &mut InodeState,

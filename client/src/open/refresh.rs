@@ -1,9 +1,11 @@
-//! Keeps the cached bytes of open files current (docs/change/PROTOCOL.md, R153).
+//! Detects that another client has changed an open file, and drops the outdated cached bytes
+//! (docs/change/PROTOCOL.md, R153).
 //!
-//! A program that reads cached pages, or a mapping, sends no request. So the client keeps a lease
-//! on each open file, and asks again when the lease ends. Each change of the bytes gives the file a
-//! new etag. The client can compute the etag after its own change. Any other etag means that the
-//! cached bytes are old.
+//! A program that reads from the kernel's page cache, or from a mapping, sends this client no
+//! request. So the client keeps a lease on each open file's attributes, and fetches the attributes
+//! again when the lease ends. Each change of the bytes gives the file a new etag. The client can
+//! predict the etag that its own change produces. Any other new etag means that the cached bytes
+//! are outdated.
 
 use crate::Result;
 use crate::open::inode::{InodeState, OpenInode};
@@ -23,17 +25,21 @@ const CONCURRENT_FILE_REFRESHES_MAX: usize = 16;
 /// Timeout of one request during a file's refresh, so that one slow file doesn't hold up the
 /// refreshes of other files.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// When another client has made a file longer, its new last byte is read before the old cached
-/// bytes are dropped. This is how long the drop waits for that read.
+/// How long the invalidation of a file's cached pages waits for a read of the file's last byte.
+/// That byte is needed when another client has made the file longer: storing it in the page cache
+/// makes the kernel raise the file's size.
 const LAST_BYTE_READ_WAIT_MAX: Duration = Duration::from_millis(100);
-/// Pause before an open file's version is requested again, if the last reply came without a lease.
+/// Pause before the client again asks the leader whether an open file has changed. Applies if the
+/// last reply brought no lease, so that no recall would announce a change.
 const REFRESH_INTERVAL_WITHOUT_LEASE: Duration = Duration::from_millis(750);
-/// The longest time that a restart of the mount's server is assumed to take. After a restart, the
-/// kernel's pages of open files that changed within this time are dropped.
+/// The longest time that a restart of the mount's server is assumed to take. A new server drops the
+/// kernel's pages of each open file whose ctime is less than this long ago, because the change may
+/// have gone unnoticed.
 const MOUNT_RESTART_DURATION_MAX: Duration = Duration::from_secs(3_600);
 
 /// A callback that drops the cached bytes of an open file. If the file has grown, the callback also
-/// gets the new attributes and the last byte.
+/// gets the new attributes and the file's last byte. A mount stores that byte in the page cache,
+/// which makes the kernel raise the file's size.
 pub type DataInvalidationCallback =
     Box<dyn Fn(InodeId, Option<(Attr, u8)>) -> BoxFuture<'static, ()> + Send + Sync>;
 
@@ -64,11 +70,12 @@ impl OpenFileRefresher {
 /// that is running.
 #[derive(Default)]
 pub(crate) struct FileRefreshState {
-    /// The etag that the file will have after this client's own change in flight. Any other new
-    /// etag means that another client has changed the file.
+    /// The etag that the file will have once the metadata plane has applied this client's pending
+    /// write or size change. Any other new etag means that another client has changed the file.
     predicted_etag: Option<Etag>,
     is_cached_data_outdated: bool,
-    /// Whether another client has made the file longer since its cached bytes were last dropped.
+    /// Whether another client has made the file longer since this client last dropped the file's
+    /// cached bytes.
     has_file_grown_remotely: bool,
     is_running: bool,
     /// Whether the file's S3 object was replaced or deleted. Then the file needs no more refreshes.
@@ -88,16 +95,16 @@ impl FileRefreshState {
     }
 }
 
-/// A guard for a change of the file's bytes that this client has in flight. While it lives, the
-/// resulting etag isn't taken for another client's change. Keep it until the reply's attributes are
-/// stored.
+/// Keeps the prediction of a file's next etag in force, while this client's own change of the file
+/// is in flight. When the predicted etag arrives, the client then doesn't drop its cached bytes.
+/// Hold the guard until the reply's attributes are stored.
 #[must_use]
 pub(crate) struct PredictedEtagGuard<'a>(&'a OpenInode);
 
 impl Drop for PredictedEtagGuard<'_> {
     fn drop(&mut self) {
-        // The expected etag is cleared. If this client's change has failed, another client's change
-        // could produce the same etag, and must be noticed.
+        // Forget the predicted etag. If this client's change has failed, another client's change
+        // could produce that same etag, and must not be mistaken for this client's own.
         self.0.state().refresh_state.predicted_etag = None;
     }
 }
@@ -113,9 +120,11 @@ impl InodeState {
         (attr.object_lineage, attr.etag) == (self.object_lineage, self.last_known_attr().etag)
     }
 
-    /// Whether the metadata plane may have another version of the file than the known one.
+    /// Returns whether the client should ask the leader if this open file has changed. `leased` has
+    /// the file's attributes from the metadata cache, if their lease is still valid.
     fn may_be_outdated(&self, leased: Option<&Attr>) -> bool {
-        // The file was created in a delegated directory, so no other client can have changed it.
+        // Whether this client has created the file in a directory delegated to it, and the leader
+        // doesn't know of the open yet. No other client can have changed such a file.
         let is_queued = self.delegated_parent_dir.is_some() && self.has_only_local_opens();
         !leased.is_some_and(|attr| self.is_same_version_as(attr))
             && !is_queued
@@ -129,8 +138,9 @@ impl InodeState {
 }
 
 impl OpenInode {
-    /// Records the etag that the file will have after a change by this client. `renewals` computes
-    /// how many times that change advances the etag.
+    /// Predicts and records the etag that the file will have after a change by this client. The
+    /// metadata plane derives each new etag from the previous one. `etag_change_count` computes how
+    /// many such derivations the change causes.
     fn predict_etag_after_local_change(
         &self,
         etag_change_count: impl FnOnce(&Attr) -> usize,
@@ -143,8 +153,9 @@ impl OpenInode {
         PredictedEtagGuard(self)
     }
 
-    /// Records the etag that the file will have after `commit`. A commit advances the etag once for
-    /// each end offset that makes the file longer, and once more if it has any end offset.
+    /// Predicts the file's etag after the metadata plane has applied `commit`, the report of this
+    /// client's writes. The metadata plane derives a new etag for each reported end offset that
+    /// makes the file longer. It derives one more if `commit` has any end offset.
     pub(crate) fn predict_etag_after_commit(
         &self,
         commit: &WriteCommitRequest,
@@ -160,15 +171,17 @@ impl OpenInode {
         })
     }
 
-    /// Records the etag that the file will have after this client extends it to `end` bytes. A
-    /// truncate needs no such call, because it drops all cached bytes anyway.
+    /// Predicts and records the etag that the file will have after this client extends it to `end`
+    /// bytes. A truncate needs no prediction, because it drops all cached bytes anyway.
     pub(crate) fn predict_etag_after_extend(&self, end: u64) -> PredictedEtagGuard<'_> {
         self.predict_etag_after_local_change(|known| usize::from(end > known.size))
     }
 
-    /// Fetches the file's attributes. Returns `None` instead if the file's version is unchanged and
-    /// the leader gives no lease: the directory may then be delegated to another client, and a
-    /// request for all attributes would recall that delegation.
+    /// Fetches the file's attributes, unless that could needlessly recall a delegation.
+    ///
+    /// First asks only for the file's version, which recalls nothing. If that reply has no lease,
+    /// the file's directory may be delegated to another client. If the version is also unchanged,
+    /// returns `None` without asking for the full attributes.
     async fn fetch_attr_avoiding_recall(&self) -> Result<Option<Attr>> {
         let cluster = &self.fs_state.cluster;
         if cluster.metadata_cache.attr(self.id).is_none()
@@ -218,8 +231,9 @@ impl OpenInode {
             if !std::mem::take(&mut state.refresh_state.is_cached_data_outdated) {
                 return;
             }
-            // A read grant from before a truncate is dropped, too. A truncate doesn't wait for
-            // readers, so a data node may still accept that grant, and return the old bytes (R14).
+            // Drop the signed access grant for reading, if it was issued before a truncate. A
+            // truncate doesn't wait for readers, so a data node may still accept that grant, and
+            // return the old bytes (R14).
             let generation = state.last_known_attr().write_generation;
             state.access_grant.take_if(|old| {
                 old.decoded_grant.mode == GrantMode::Read
@@ -231,9 +245,10 @@ impl OpenInode {
         let attr_and_last_byte =
             match tokio::time::timeout(LAST_BYTE_READ_WAIT_MAX, &mut attr_and_last_byte).await {
                 Ok(attr_and_last_byte) => attr_and_last_byte,
-                // If the last byte takes too long, the old bytes are dropped without it, so that a slow
-                // data node doesn't keep them in use. The read must go on meanwhile: the drop may wait
-                // for a page, whose read needs a lock that this read holds.
+                // The read of the grown file's last byte is slow. Invalidate the cached pages now,
+                // so that a slow data node doesn't keep outdated data in use. Keep polling that
+                // read meanwhile, to avoid a deadlock: the invalidation may wait for a page whose
+                // read needs a lock that the last byte's read holds.
                 Err(_) => {
                     futures::join!(self.run_data_invalidation_callbacks(None), attr_and_last_byte).1
                 }
@@ -277,20 +292,23 @@ impl OpenInode {
 }
 
 impl FileSystemState {
-    /// Checks each open file for changes by other clients, if its lease has ended. The maintenance
-    /// task calls this periodically.
+    /// Checks for changes by other clients in each open file whose cached attributes have no valid
+    /// lease any more. The maintenance task calls this periodically.
     pub(crate) fn refresh_open_files(&self) {
-        // Goes through the open files, not the table of open inodes: that table lacks the inodes
-        // whose S3 object was replaced.
+        // Iterate over the open files, not over `open_inodes`. That table has one entry per inode
+        // number, so it can lack an older `OpenInode` whose S3 object was replaced but which is
+        // still open.
         let open = Vec::from_iter(
             self.open_files_by_handle().values().map(|file| Arc::clone(&file.inode)),
         );
         open.into_iter().for_each(OpenInode::refresh_if_due);
     }
 
-    /// Registers the callback of another cache of file data, such as the kernel's page cache. That
-    /// cache may hold outdated bytes from the mount's previous server process, so the bytes of
-    /// recently changed open files are marked for dropping.
+    /// Registers a callback that invalidates another cache of file data, such as the kernel's page
+    /// cache.
+    ///
+    /// That cache may have missed invalidations while the mount's server was restarting. So this
+    /// also marks the cached bytes of all dirty or recently changed open files as outdated.
     pub(crate) fn add_data_invalidation_callback(&self, drop_bytes: DataInvalidationCallback) {
         self.refresher.data_invalidation_callbacks().push(drop_bytes);
         let since =

@@ -27,7 +27,8 @@ use tokio::sync::Semaphore;
 /// Maximum number of byte ranges that are prefetched into the data nodes' caches at the same time.
 /// Further `WillNeed` advice is ignored.
 const CONCURRENT_PREFETCH_RANGES_MAX: usize = 64;
-/// Interval of the background work, such as the check of buffers for old data.
+/// Interval of the file system's background task, which for example sends writes that have been
+/// buffered for too long.
 pub(crate) const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(250);
 
 fn lock<T>(m: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -47,7 +48,8 @@ pub(crate) struct FileSystemState {
     pub(crate) write_request_permits: Semaphore,
     open_inodes: Mutex<HashMap<InodeId, Arc<OpenInode>>>,
     open_files_by_handle: Mutex<HashMap<u64, Arc<OpenFile>>>,
-    /// The next number for an open file or an open inode.
+    /// The counter from which `FileHandle` numbers and the journal keys of open inodes are
+    /// allocated.
     next_handle_or_journal_key: AtomicU64,
     /// The first handle number of this process. Files with lower numbers were opened by earlier
     /// server processes of the mount.
@@ -55,8 +57,9 @@ pub(crate) struct FileSystemState {
     /// Handles that were closed here, but not yet released at the metadata plane. The maintenance
     /// task sends them in one request; they are sent earlier if there are many.
     handles_to_release: Mutex<Vec<RemoteFileHandle>>,
-    /// Number of opens for reading since the last read. If it is high, the kernel serves the reads
-    /// from its page cache, and prefetching is useless.
+    /// Number of opens for reading since this client last got a read call. Many opens without a
+    /// read mean that the kernel serves the reads from its page cache. Prefetching files is then
+    /// useless.
     pub(crate) opens_since_last_read: AtomicU32,
     pub(crate) locks: FileLockTracker,
     pub(crate) refresher: OpenFileRefresher,
@@ -113,8 +116,9 @@ impl FileSystemState {
         shared
     }
 
-    /// Allocates a number for an open file or an open inode, which no earlier server process has
-    /// used. The number is even, because a handle's lowest bit marks a writer.
+    /// Allocates a number for a `FileHandle`, or for an open inode's journal key. No earlier server
+    /// process of the mount has used the number. It is even, because bit 0 of a handle is reserved
+    /// to mean "open for writing".
     pub(crate) fn allocate_handle_or_journal_key(&self) -> u64 {
         self.next_handle_or_journal_key.fetch_add(2, Ordering::Relaxed)
     }
@@ -171,7 +175,8 @@ impl FileSystemState {
         self.query_attr(Query::GetAttr(inode)).await
     }
 
-    /// Whether this client has removed no name since `seen`.
+    /// Returns whether `instant` is later than this client's last removal or replacement of a name.
+    /// If so, a link count that was fetched at `instant` already reflects that removal.
     pub(crate) fn is_after_last_local_unlink(&self, instant: Instant) -> bool {
         lock(&self.last_local_unlink_at).is_none_or(|unlinked_at| unlinked_at < instant)
     }
@@ -209,8 +214,9 @@ impl FileSystemState {
         }
     }
 
-    /// Queues a closed handle for release at the metadata plane, in a later request with others.
-    /// The handle must have nothing left to commit.
+    /// Queues the handle of a closed file for release at the metadata plane. Releases are sent
+    /// later, many in one request. The file's new size and attributes must already have been
+    /// reported.
     pub(crate) fn queue_handle_release(self: &Arc<Self>, remote: RemoteFileHandle) {
         let many = {
             let mut pending_releases = lock(&self.handles_to_release);
@@ -222,8 +228,9 @@ impl FileSystemState {
         }
     }
 
-    /// Sends closed handles to the metadata plane. Handles of an expired session are already gone;
-    /// handles that can't be sent end with the session.
+    /// Asks the metadata plane, in the background, to release the queued handles of closed files.
+    /// Skips the handles of an expired session, which are already gone. If the request fails, its
+    /// handles stay until the session ends.
     fn send_handle_releases(self: &Arc<Self>) {
         let closed = std::mem::take(&mut *lock(&self.handles_to_release));
         let (_, epoch) = self.cluster.session.id_and_epoch();
@@ -275,8 +282,9 @@ async fn run_maintenance(shared: Weak<FileSystemState>) {
                 let freed = inode.state().readahead_blocks.evict_older_than(limit);
                 shared.read_budget.release(freed as usize);
             }
-            // If a commit is running, none is started: that commit includes the old changes. If it
-            // fails, the next tick tries again.
+            // Report changes of size and attributes that have been pending for too long to the
+            // metadata plane. Skip that if such a request is already running, because it includes
+            // them. If it fails, the next tick tries again.
             if commit_due && inode.commit_lock.try_lock().is_ok() {
                 let inode = Arc::clone(&inode);
                 tokio::spawn(async move {

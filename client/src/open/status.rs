@@ -6,12 +6,14 @@ use std::time::Duration;
 /// What to do after a data request whose reply was not `Ok`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RetryAction {
-    /// Send the grant to the data node's core, which doesn't have it, and then send the request
-    /// again.
+    /// The data node's core doesn't have the file's signed access grant. Send the grant, and then
+    /// send the request again.
     Present,
-    /// Get a new grant from the leader, then send the request again.
+    /// Get a new signed access grant for the file from the metadata leader, then send the request
+    /// again.
     Regrant,
-    /// Fetch the cluster map and a new grant, then send the request again.
+    /// Fetch a newer cluster map and a new signed access grant for the file, then send the request
+    /// again.
     MapAndRegrant,
     /// Wait for this time, then send the request again.
     Wait(Duration),
@@ -19,9 +21,11 @@ pub(crate) enum RetryAction {
     WaitThenMap(Duration),
     /// The data nodes are full. Retry after this pause, as long as flushes to S3 make progress.
     WaitForSpace(Duration),
-    /// The file's object was changed in S3. Have the metadata plane compare the file with the
-    /// object, then get a new grant. That fails with ESTALE if another tool changed the object.
-    /// Retries are limited, and end in EIO.
+    /// The file's backing S3 object has changed. Ask the metadata plane to revalidate the file
+    /// against S3, then get a new signed access grant and retry.
+    ///
+    /// If another S3 writer changed the object, the request for the grant fails with ESTALE. After
+    /// a limited number of retries, the transfer fails with EIO.
     BackingChanged,
     /// The payload was damaged on the network: send it again.
     SendAgain,
@@ -32,7 +36,8 @@ pub(crate) enum RetryAction {
     RetryLimited,
     /// Fail with EIO now.
     Fail,
-    /// S3 refuses the object, for this reason: fail with EACCES now.
+    /// S3 refuses to let the data node read the file's object. Fail with EACCES now. The string is
+    /// the explanation for the user.
     Refused(&'static str),
 }
 
@@ -48,7 +53,8 @@ fn retry_delay(retry_after_ms: u32) -> Duration {
     }
 }
 
-/// Returns the action for a status, or `None` for `Ok`.
+/// Decides what the client does after a data node has answered a read or write with `status`.
+/// Returns `None` for `Ok`.
 pub(crate) fn retry_action_for_status(
     status: ReplyStatus,
     retry_after_ms: u32,

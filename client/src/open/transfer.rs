@@ -1,11 +1,11 @@
-//! Reads or writes one byte range within one chunk, at the primary of the chunk's placement group.
-//! Handles all retries.
+//! Reads or writes one byte range within one 4 MiB chunk, at the primary of the chunk's placement
+//! group. Handles all retries.
 //!
 //! A read or a write is repeated until the reply is `Ok`, the reply is a final error, or the
 //! timeout is over. All attempts of a write have the same session and sequence number. While a
-//! write's result is unknown (the connection broke), the write is repeated under the same grant, so
-//! that the data node can recognise the duplicate. Only after a definite refusal may the write
-//! continue under a new grant (I5, I7).
+//! write's result is unknown (the connection broke), the write is repeated under the same signed
+//! access grant, so that the data node can recognise the duplicate. Only after a definite refusal
+//! may the write continue under a new grant (I5, I7).
 
 use crate::Result;
 use crate::base::config::{BULK_CONNECTIONS_PER_CORE, NO_SPACE_TIMEOUT, REQUEST_TIMEOUT};
@@ -36,8 +36,8 @@ use tracing::Instrument;
 /// Reads of up to this many bytes use a separate connection, so that they don't wait behind large
 /// transfers.
 const SMALL_READ_BYTES: u64 = 64 << 10;
-/// The index, among the connections to one core of a data node, of the connection that is reserved
-/// for small reads.
+/// The client has several connections to each data node core. The connection with this index is
+/// reserved for small reads.
 pub(crate) const SMALL_READ_CONNECTION_INDEX: u32 = BULK_CONNECTIONS_PER_CORE;
 /// Maximum number of attempts of a request that gets `BackingChanged`, `Forbidden`, `Internal` or
 /// `Corrupt`. Then the request fails with EIO.
@@ -46,8 +46,9 @@ const RETRIES_MAX: u32 = 6;
 /// to the maximum below.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(500);
-/// Maximum pause between retries while the cluster starts data nodes from zero. It can be short,
-/// because all waiting requests of a client share one request for the cluster map.
+/// Maximum pause between retries while a cluster that was scaled to zero starts its data nodes.
+/// Each retry fetches the cluster map. Frequent retries are cheap, because all waiting transfers of
+/// a client share one such fetch.
 const SCALE_FROM_ZERO_RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
 /// After this time without a reply, the client checks the cluster map. A data node that hangs keeps
 /// its connections open, and another node may have taken over its placement groups.
@@ -55,8 +56,9 @@ const PRIMARY_CHANGE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which a write that waits for space checks whether flushes make progress.
 const FLUSH_PROGRESS_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Reads `start..end`, which lies in one chunk. The result has exactly that length, and its
-/// checksums were compared. `hint`: header flags that tell the node of the reads that will follow.
+/// Reads the file range `start..end`, which must lie in one 4 MiB chunk, from a data node. Verifies
+/// the checksums, and returns exactly that range. `hint_flags` tell the node whether the reader is
+/// sequential or random.
 pub(crate) async fn read_chunk_range(
     inode: &OpenInode,
     start: u64,
@@ -109,10 +111,13 @@ pub(crate) async fn write_chunk_range(
         let span = tracing::debug_span!(target: RequestId::LOG_TARGET, "write", request = %t.id());
         tracing::debug!(target: RequestId::LOG_TARGET, parent: &span, inode = inode.id.0, start, end, "sent");
         let (frame, grant) = t.send_with_retries().instrument(span).await?;
-        // Returns the write generation from the reply, not from the grant: a repeated write belongs
-        // to the generation of its first attempt. The write's end offset must be committed under
-        // that generation (R19), or the commit would undo a truncate that came between the
-        // attempts.
+        // Return the write generation (the number of the flush that the write belongs to) from the
+        // node's reply. The current access grant may name a later generation, but a retried write
+        // belongs to that of its first attempt.
+        //
+        // The write's end offset must be reported to the metadata plane under the reply's
+        // generation. Otherwise the report could undo a truncate that came between the attempts
+        // (R19).
         if let Some(reply) = WriteReply::decode(&frame.body) {
             return Ok(reply.write_generation);
         }
@@ -165,8 +170,9 @@ pub(crate) fn data_request_context(
     }
 }
 
-/// Sends a request, and returns the status, the reply and its `retry_after_ms`. If the connection
-/// has not carried the grant yet, the grant goes first, without a wait in between.
+/// Sends a read or write to a data node, and returns the status, the reply and its
+/// `retry_after_ms`. If the file's signed access grant has not been sent on this connection yet,
+/// pipelines the grant ahead of the request.
 pub(crate) async fn send_request_with_grant(
     link: &DataNodeConnection,
     grant: &CachedAccessGrant,
@@ -179,8 +185,8 @@ pub(crate) async fn send_request_with_grant(
         let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
         return Ok((status, frame, retry));
     }
-    // The grant is marked as sent before the reply arrives, so that other requests on this
-    // connection needn't send it again.
+    // Mark the signed access grant as sent before the reply arrives, so that concurrent requests on
+    // this connection needn't send it again.
     link.set_sent_grant_version(inode, Some(tag));
     let [presented, frame] = link.send_grant_and_request(&grant.signed_grant, request).await?;
     let (status, retry) = (frame.header.status, frame.header.retry_after_ms);
@@ -213,15 +219,17 @@ struct ChunkTransfer<'a> {
     /// The state of the wait for free space on the data nodes. `None` until the first `NoSpace`
     /// reply.
     free_space_wait_state: Option<FreeSpaceWaitState>,
-    /// The grant that a data node has last refused. The next attempt needs another grant.
+    /// The signed access grant that a data node has last refused. The next attempt must get another
+    /// grant from the leader.
     grant_refused_by_node: Option<Arc<CachedAccessGrant>>,
-    /// The grant of an attempt that got no reply. The write must be repeated under the same grant.
+    /// The signed access grant of a write attempt that got no reply. The write must be repeated
+    /// under the same grant, so that the data node can recognise a duplicate.
     grant_of_unanswered_write: Option<Arc<CachedAccessGrant>>,
     /// The placement group's epoch at the last attempt.
     pg_epoch_of_last_attempt: PgEpoch,
-    /// The placement group's epoch at the first attempt that got no reply. If the placement group
-    /// has lost its record of applied writes since that epoch, the primary can't know whether this
-    /// write was applied (R27).
+    /// The placement group's epoch at the first attempt that got no reply. A primary recognises
+    /// retries by remembering which writes it has applied. If the placement group has lost that
+    /// memory since this epoch, a retry could apply the write twice, so the write fails (R27).
     pg_epoch_of_first_lost_reply: Option<PgEpoch>,
     failed_attempts: u32,
     grant_refusal_count: u32,
@@ -230,11 +238,12 @@ struct ChunkTransfer<'a> {
 
 /// The state of a write that waits for free space on the data nodes.
 struct FreeSpaceWaitState {
-    /// When the write fails with ENOSPC, unless flushes make progress.
+    /// The time at which the waiting write gives up with ENOSPC. Postponed whenever flushes to S3
+    /// make progress.
     deadline: Instant,
     flush_progress_polled_at: Instant,
-    /// The cluster's dirty bytes and its count of upload steps at the last poll. A change in either
-    /// shows that flushes to S3 make progress.
+    /// The cluster's dirty bytes and its upload progress count at the last poll. The count rises
+    /// while uploads send bytes to S3. A change in either value shows that flushes make progress.
     last_flush_progress: Option<(u64, u64)>,
 }
 
@@ -265,14 +274,15 @@ impl<'a> ChunkTransfer<'a> {
         }
     }
 
-    /// Records that the last attempt of a write got no reply, and so may have been applied. This
-    /// stays true even if later attempts are refused.
+    /// Records that the last attempt of a write got no reply, and so may have been applied. The
+    /// record is never cleared, because a refusal of a later attempt doesn't rule that out.
     fn record_unanswered_attempt(&mut self) {
         self.pg_epoch_of_first_lost_reply.get_or_insert(self.pg_epoch_of_last_attempt);
     }
 
-    /// The request's id for logs and errors. A write that got no reply keeps the id of the session
-    /// in which it was sent.
+    /// Returns the id of this request, for logs and error messages. The id includes the client's
+    /// session. For a write that got no reply, that is the session in which it was sent, even if
+    /// the client has a new session by now.
     fn id(&self) -> RequestId {
         let sent_by =
             self.grant_of_unanswered_write.as_ref().map(|grant| grant.decoded_grant.session);
@@ -340,8 +350,10 @@ impl<'a> ChunkTransfer<'a> {
         if small { SMALL_READ_CONNECTION_INDEX } else { chunk.0 % BULK_CONNECTIONS_PER_CORE }
     }
 
-    /// Sends the request until the reply is `Ok`. Each request allocates and copies this future, so
-    /// rare steps are boxed to keep it small.
+    /// Sends the request, and retries until the reply is `Ok` or a final error.
+    ///
+    /// Every read and write allocates this function's future on the heap, so its size matters. The
+    /// futures of rarely needed steps are therefore boxed separately.
     #[boxed]
     async fn send_with_retries(&mut self) -> Result<(Frame, Arc<CachedAccessGrant>)> {
         loop {
@@ -466,9 +478,11 @@ impl<'a> ChunkTransfer<'a> {
         }
     }
 
-    /// Returns the error with which a pending attempt is given up: when the attempt has timed out,
-    /// or when the placement group has got another primary. An attempt with a quick reply costs
-    /// only one timer.
+    /// Resolves when the caller should stop waiting for a data node's reply: the attempt has timed
+    /// out, or the placement group has got another primary. Returns the error for that attempt.
+    ///
+    /// The function sleeps before it first polls the cluster map, so a quickly answered attempt
+    /// costs only one timer.
     async fn wait_for_timeout_or_new_primary(
         &self,
         link: &DataNodeConnection,
@@ -544,8 +558,9 @@ impl<'a> ChunkTransfer<'a> {
         send_request_with_grant(link, grant, Frame::new(header, body, payload)).await
     }
 
-    /// Handles a refused attempt by carrying out `action` (see `status.rs`), so that the next
-    /// attempt may succeed.
+    /// Prepares the next attempt after a data node has answered with the error `status`. Carries
+    /// out `action`, for example by waiting or by fetching the cluster map. Returns an error if the
+    /// request must not be retried.
     #[boxed]
     async fn handle_refusal(
         &mut self,
@@ -563,8 +578,9 @@ impl<'a> ChunkTransfer<'a> {
         match action {
             RetryAction::Present => {
                 link.set_sent_grant_version(self.inode.id, None);
-                // If the data node asks for the grant a second time, it already holds a different
-                // grant for the file, which only a newer grant replaces. So a new grant is fetched.
+                // The data node has asked for the file's signed access grant. If it asks a second
+                // time, it holds a different grant for the file, which only a newer grant replaces.
+                // So get a new grant from the leader.
                 if self.grant_refusal_count > 0 {
                     self.grant_refused_by_node = Some(grant);
                 }
@@ -586,9 +602,10 @@ impl<'a> ChunkTransfer<'a> {
             }
             RetryAction::WaitForSpace(pause) => self.wait_for_space(pause).await?,
             RetryAction::BackingChanged => {
-                // Has the leader compare the file with its S3 object. If another tool has changed
-                // the object, the request for the next grant fails with `Stale`. If this cluster
-                // changed it, by a flush or a rename, the next grant has the new layout.
+                // Ask the leader to revalidate the file against S3. If another S3 writer has
+                // changed the object, the next request for an access grant fails with `Stale`. If
+                // this cluster changed the object, by a flush or a rename, the next grant names the
+                // new object.
                 let _ = self.cluster.query(Query::CompareWithS3(self.inode.id)).await;
                 self.grant_refused_by_node = Some(grant);
                 self.back_off_with_retry_limit(why).await?;
@@ -612,9 +629,10 @@ impl<'a> ChunkTransfer<'a> {
         Ok(())
     }
 
-    /// Counts a refused grant, and pauses before the next attempt. One or two refusals are normal,
-    /// and get no pause. More refusals come from a race with seals or truncates by other clients;
-    /// then each pause is longer.
+    /// Counts that a data node has refused the signed access grant, and pauses before the next
+    /// attempt. The first two refusals are normal, and get no pause. Further refusals mean that
+    /// flushes, or other clients' truncates, keep making each new grant obsolete. Each pause is
+    /// then longer than the last.
     async fn back_off_after_grant_refusal(&mut self, why: String) -> Result<()> {
         self.grant_refusal_count += 1;
         match self.grant_refusal_count {
@@ -647,8 +665,9 @@ impl<'a> ChunkTransfer<'a> {
         {
             space_wait.flush_progress_polled_at = Instant::now();
             if let Ok(QueryReply::StatFs(s)) = self.cluster.query(Query::StatFs).await {
-                // Full data nodes take no new data, so any change in these counters means that
-                // flushes to S3 make progress. Then the timeout starts again.
+                // Full data nodes take no new data. So any change in the cluster's dirty bytes or
+                // upload progress count means that flushes to S3 make progress. In that case,
+                // postpone the deadline for ENOSPC.
                 let flush_progress = (s.dirty_bytes, s.upload_progress_count);
                 if space_wait
                     .last_flush_progress

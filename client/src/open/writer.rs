@@ -19,16 +19,16 @@ use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::Semaphore;
 
-/// Maximum size of a segment that the writing thread begins to send itself. For a larger segment a
-/// task is spawned.
+/// A buffered write of up to this many bytes starts its transfer on the calling thread. For a
+/// larger write, a task is spawned at once.
 const SEND_WITHOUT_TASK_BYTES_MAX: usize = 64 << 10;
 
 /// Segments of the write buffer that are ready to be sent, as pairs of file offset and data.
 pub(crate) type SendableWriteSegments = Vec<(u64, Bytes)>;
 
-/// A per-user limit on a client's write buffer and on its writes in flight. It protects other users
-/// of the same client, because a user can make their own writes wait for a grant indefinitely
-/// (R126).
+/// Limits one user's part of a client's write buffer and of its writes in flight. A user can make
+/// their own writes wait indefinitely for the leader's permission. Without this limit, those writes
+/// could block all other users of the same client (R126).
 #[derive(Debug)]
 pub struct UserWriteBudget {
     buffer_budget: MemoryBudget,
@@ -36,8 +36,8 @@ pub struct UserWriteBudget {
 }
 
 impl UserWriteBudget {
-    /// Creates a per-user limit of three quarters of the write buffer and of the writes in flight
-    /// that `config` allows.
+    /// Creates the limits for one user. The user may take three quarters of
+    /// `config.write_buffer_bytes`, and three quarters of `config.writes_in_flight_max`.
     pub fn from_config(config: &Config) -> Self {
         let part = |all: usize| (all - all / 4).max(1);
         let write_request_permits = Semaphore::new(part(config.writes_in_flight_max));
@@ -48,8 +48,8 @@ impl UserWriteBudget {
     }
 }
 
-/// The buffered segments that a write has made ready for sending. They are sent when this value is
-/// dropped, so the caller can reply to the writing program first.
+/// The buffered byte ranges that are ready to be sent to the data nodes after a write. They are
+/// sent when this value is dropped, so the caller can reply to the writing program first.
 #[must_use]
 pub struct UnsentSegments {
     inode: Arc<OpenInode>,
@@ -93,7 +93,9 @@ impl OpenInode {
     /// Waits for space in the write buffer, and reserves it.
     pub(crate) async fn reserve_buffer(&self, bytes: usize) -> Result<()> {
         let own = self.user_write_budget.get().map(|share| &share.buffer_budget);
-        // No space is reserved during the wait, so that an interrupted caller leaks no reservation.
+        // Wait until both the user's and the client's buffer budget have room, then try again.
+        // Nothing is reserved while waiting, so a caller that a signal interrupts leaks no
+        // reservation.
         while !self.try_reserve_buffer(bytes) {
             for budget in own.into_iter().chain([&self.fs_state.write_budget]) {
                 run_interruptible_until_side_effect(
@@ -185,7 +187,8 @@ impl OpenInode {
         state.record_write_syscall(offset);
         let grown = state.buffer.write(offset, data, Instant::now());
         state.record_write(crate::base::now());
-        // A write sets the mtime to now, so it cancels a deferred mtime from an earlier utimes.
+        // A write sets the mtime to now. So discard the mtime from an earlier `utimes` that has not
+        // been sent to the metadata plane yet.
         state.deferred_setattr.mtime = None;
         if state.is_create_uncommitted {
             state.buffer.send_first_write_early();
@@ -211,8 +214,8 @@ impl OpenInode {
     async fn send_segment_to_node(self: Arc<Self>, start: u64, data: Bytes) {
         let end = start + data.len() as u64;
         let (result, sequence_guard) = {
-            // The results can be ignored: `acquire` fails only on a closed semaphore, and these are
-            // never closed.
+            // The results of `acquire` can be ignored: it fails only on a closed semaphore, and
+            // neither of the two semaphores is ever closed.
             let _own = match self.user_write_budget.get() {
                 Some(share) => Some(share.write_request_permits.acquire().await),
                 None => None,
@@ -244,8 +247,9 @@ impl OpenInode {
                     state.record_write_failure(e);
                 }
             }
-            // The write's end offset or failure must be in the journal before the segment is erased
-            // from it. Otherwise a crash in between would lose the write unnoticed.
+            // Journal the write's result (its end offset, or its failure) before the written bytes
+            // are erased from the journal. Otherwise a crash in between would lose the write
+            // unnoticed.
             state.save_to_journal();
             (
                 state.buffer.remove_in_flight_segment(start),

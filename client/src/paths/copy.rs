@@ -38,9 +38,11 @@ impl Drop for PartialCopyGuard {
 }
 
 impl FileSystem {
-    /// Copies a file, or a directory with everything below it, also into or out of a job. The copy
-    /// gets its name last: before that, no client sees a part of it, and an existing file of that
-    /// name stays. EINVAL for a copy of a directory into itself.
+    /// Copies a file, or a directory with everything below it. Also works into and out of a job's
+    /// directory of temporary files.
+    ///
+    /// The copy appears at `to` atomically, when it is complete. Until then, an existing file at
+    /// `to` stays unchanged. Fails with EINVAL for a copy of a directory into itself.
     ///
     /// If this process dies while it copies a directory, a partial copy may stay beside the target,
     /// as `.ebb-copy-…`. The copy of a single file leaves nothing behind.

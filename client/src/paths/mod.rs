@@ -1,8 +1,9 @@
 //! Calls by path, built on the calls by inode.
 //!
 //! For `ebb cat`, `path.rs` splits the path into names and looks each one up, from the cache if it
-//! can. It opens the last name, reads the file, and releases it. `copy.rs` resolves two paths in
-//! the same way, writes the copy, and gives it its name last.
+//! can. It opens the last name, reads the file, and releases it. `copy.rs` resolves the source and
+//! target paths in the same way. It writes the whole copy first, and only then gives the copy the
+//! target's name.
 
 pub(crate) mod copy;
 pub mod path;

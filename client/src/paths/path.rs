@@ -66,17 +66,17 @@ fn none_if_not_found<T>(result: Result<T>) -> Result<Option<T>> {
 }
 
 impl FileSystem {
-    /// Returns `result`, the result of a call on names in the directories `dirs`. If the call
-    /// failed with ESTALE because one of those directories was removed, returns ENOENT instead, as
-    /// Linux does.
+    /// Corrects the error of a call, such as a lookup or an unlink, that ran in the directories
+    /// `dirs`. If `result` is ESTALE because one of those directories was removed, returns ENOENT
+    /// instead, as Linux does. Otherwise returns `result` unchanged.
     pub async fn enoent_if_dir_removed<T>(&self, dirs: &[InodeId], result: Result<T>) -> Result<T> {
         if result.as_ref().is_err_and(|e| e.errno() == nix::libc::ESTALE) {
             for dir in
                 dirs.iter().filter(|dir| self.state.cluster.synthetic_dir_path(**dir).is_none())
             {
-                // Asks the leader, not the cache: the directory's removal may still be waiting for
-                // the recall of this client's lease, and the cache would show the directory as
-                // existing.
+                // Check at the leader whether `dir` still exists. The cache may still have `dir`
+                // after another client has removed it, because the recall of this client's lease
+                // may not have arrived yet.
                 let cluster = &self.state.cluster;
                 let found = cluster
                     .query_in_session(cluster.session.id_and_epoch().0, Query::GetAttr(*dir))
@@ -91,13 +91,18 @@ impl FileSystem {
         result
     }
 
-    /// Whether an ESTALE for `inode` means that the inode was removed. `false`: the file may still
-    /// exist, because the inode number is from before an `ebb down`, or because the token has lost
-    /// access to `volume`. Pass [`VolumeId::NONE`] if the volume is unknown. Sends up to two
-    /// requests.
+    /// Returns whether an ESTALE for `inode` means that the inode was removed. Returns `false` if
+    /// the file may still exist, for one of two reasons:
+    ///
+    /// - the inode number dates from before an `ebb down`, and the cluster has since given its
+    ///   files new numbers;
+    /// - the client's token has lost access to `volume`.
+    ///
+    /// Pass [`VolumeId::NONE`] if the volume is unknown. Sends up to two requests.
     #[async_recursion::async_recursion]
     pub async fn is_stale_due_to_removal(&self, inode: InodeId, volume: VolumeId) -> Result<bool> {
-        // The leader is asked, because the cached map and rights may be out of date.
+        // Fetch the token's rights and the cluster map from the leader, because the client's cached
+        // copies may be out of date.
         let ask = |query| self.state.cluster.query_in_session(SessionId(0), query);
         if self.state.cluster.synthetic_dirs.is_some()
             && volume != VolumeId::NONE
@@ -243,8 +248,9 @@ impl FileSystem {
             return Ok(bytes);
         }
         match self.read_all_and_close(self.open_path(path).await?).await {
-            // Another S3 tool has replaced the file, or the file was lost with its data node. A
-            // second open by path finds the new file, or fails.
+            // The open file has become stale: another S3 writer has replaced it, or its unflushed
+            // data was lost with a data node. Open the path once more, which finds the new file or
+            // fails.
             Err(ClientError::Stale) => self.read_all_and_close(self.open_path(path).await?).await,
             result => result,
         }
@@ -303,15 +309,16 @@ impl FileSystem {
             take(&piece);
             at += piece.len() as u64;
             if at < end {
-                // Yields to other tasks. If readahead is faster than `take`, no read ever waits,
-                // and this loop would block the thread.
+                // Yield to other tasks. If readahead fetches bytes faster than the caller's
+                // callback consumes them, no read ever waits, and this loop would block the thread.
                 tokio::task::yield_now().await;
             }
         }
         Ok(())
     }
 
-    /// Creates a file, or replaces its content. When this returns, it is durable and committed.
+    /// Creates a file, or replaces its content. When this returns, the bytes are durable in the
+    /// cluster, and the metadata plane has the file's new size and times.
     pub async fn write_file(
         &self,
         path: &[u8],
@@ -388,8 +395,9 @@ impl FileSystem {
             .map(drop)
     }
 
-    /// Visits a subtree: each directory before its entries, names in order. Memory is limited to
-    /// one page per level. Stops at the first error of `visit`.
+    /// Visits a subtree: each directory before its entries, and names in order. Keeps only one page
+    /// of a directory listing in memory for each level of depth. Stops at the first error of
+    /// `visit`.
     pub async fn walk(
         &self,
         root: &[u8],

@@ -1,8 +1,9 @@
-//! File attributes and the ebb tag, as object metadata.
+//! Stores file attributes in an S3 object's metadata. Also defines the [`ObjectOriginTag`], the
+//! metadata entry that marks an object as written by Ebbtide.
 //!
-//! The names and formats are those of AWS's file services (FSx for Lustre, File Gateway, DataSync),
-//! so they can use the same bucket: `file-permissions` "0100644" (octal, with type bits),
-//! `file-owner` and `file-group` (decimal), `file-mtime` and `file-atime`
+//! The attributes' names and formats are those of AWS's file services (FSx for Lustre, File
+//! Gateway, DataSync), so those services can use the same bucket: `file-permissions` "0100644"
+//! (octal, with type bits), `file-owner` and `file-group` (decimal), `file-mtime` and `file-atime`
 //! ("1595002920000000000ns"). A symbolic link has mode S_IFLNK and the target as body. A
 //! directory's key ends in `/`. Named pipes and sockets are empty objects with their mode; a
 //! device's body is its number.
@@ -23,7 +24,8 @@ const ATIME_METADATA_KEY: &str = "file-atime";
 /// The name of the object metadata entry that says which program wrote the object.
 pub const USER_AGENT_METADATA_KEY: &str = "user-agent";
 const EBB_USER_AGENT: &str = "ebbtide";
-/// The name of the object metadata entry that holds the [`ObjectOriginTag`].
+/// The name of the object metadata entry that says which Ebbtide cluster, and which of its
+/// requests, wrote the object ([`ObjectOriginTag`]).
 pub const ORIGIN_TAG_METADATA_KEY: &str = "ebb";
 /// The name of the object metadata entry that marks the objects of a hard-linked file as one file
 /// (docs/change/PROTOCOL.md, R58).
@@ -32,9 +34,11 @@ pub const HARD_LINK_METADATA_KEY: &str = "ebb-link";
 /// (docs/use/SEMANTICS.md).
 pub const XATTRS_METADATA_KEY: &str = "ebb-xattrs";
 
-/// The names of the object metadata entries that Ebbtide writes, in the order in which they are
-/// dropped if they don't all fit. The [`ObjectOriginTag`] is dropped last: without the tag, a lost reply can
-/// make Ebbtide take its own object for another writer's.
+/// The names of the object metadata entries that Ebbtide writes. If they exceed S3's size limit for
+/// metadata, they are dropped in this order.
+///
+/// The entry that identifies the writing request ([`ObjectOriginTag`]) is dropped last. Without it,
+/// after a lost reply Ebbtide could mistake its own object for another writer's.
 pub const EBBTIDE_METADATA_KEYS: [&str; 10] = [
     CHECKSUMS_METADATA_KEY,
     USER_AGENT_METADATA_KEY,
@@ -236,10 +240,11 @@ fn parse_time(text: &str) -> Option<TimestampNanos> {
     i64::try_from(nanos).ok().map(TimestampNanos)
 }
 
-/// Marks an object as written by Ebbtide, and identifies the attempt that wrote the object
-/// (docs/change/PROTOCOL.md, section
-/// 8). If a HEAD after a lost reply returns the nonce of a logged
-/// attempt, that attempt succeeded.
+/// An entry in an object's metadata that marks the object as written by Ebbtide, and identifies the
+/// S3 request that wrote it (docs/change/PROTOCOL.md, section 8).
+///
+/// `nonce` is a random number that the metadata plane logs before the request is sent. If the
+/// request's reply is lost and a HEAD returns this nonce, the request has succeeded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct ObjectOriginTag {
     pub cluster: u128,
@@ -249,11 +254,11 @@ pub struct ObjectOriginTag {
 }
 
 impl ObjectOriginTag {
-    /// Version of the tag's text format.
+    /// Version of the text format in which an `ObjectOriginTag` is stored in object metadata.
     const VERSION: &'static str = "1";
 
-    /// Reads the tag from an object's metadata. `None` if the tag is missing or damaged: the object
-    /// then counts as another program's.
+    /// Reads the metadata entry that marks an object as written by Ebbtide. Returns `None` if the
+    /// entry is missing or damaged. The object then counts as another writer's.
     pub fn from_metadata(metadata: &Metadata) -> Option<Self> {
         Self::parse(metadata.get(ORIGIN_TAG_METADATA_KEY)?)
     }

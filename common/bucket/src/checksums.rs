@@ -1,12 +1,15 @@
-//! The CRC-32C of each 256 KiB of an object, stored in the object's metadata so that a read of any
-//! range can be verified (I10).
+//! Stores a CRC-32C for each 256 KiB of an object in the object's metadata, so that ranged reads
+//! can be verified (I10). S3's own checksums don't help there, because they cover only whole
+//! objects or parts.
 //!
-//! S3's own checksums cover whole objects or parts, but data nodes fetch ranges. So an object from
-//! a single PUT has the checksum of each 256 KiB in `x-amz-meta-ebb-crc`, which comes with every
-//! reply to a GET: `1.MD5.CRCS`, both in base64. The MD5 is that of the whole object. If it equals
-//! the etag, as on most servers, the checksums certainly belong to these bytes. Otherwise another
-//! tool may have replaced the bytes and kept the metadata, as s3fs does. Then a mismatch is
-//! inconclusive, and the bytes are accepted if a second reply has the same ones.
+//! An object from a single PUT has the checksums in the header `x-amz-meta-ebb-crc`, which comes
+//! with every reply to a GET. The value has three fields, separated by dots: the format version
+//! `1`, the MD5 of the whole object in base64, and the CRCs in base64.
+//!
+//! The MD5 shows whether the CRCs are current. If it equals the etag, as on most servers, they
+//! certainly belong to the object's bytes. Otherwise another tool may have replaced the bytes and
+//! kept the metadata, as s3fs does. A CRC mismatch is then inconclusive, and the bytes are accepted
+//! if a second GET returns the same bytes.
 
 use std::ops::Range;
 
@@ -55,7 +58,8 @@ impl Checksums {
         fits.then_some(Self { md5, crcs })
     }
 
-    /// Adds the checksums to an object's metadata, unless they do not fit or the object is empty.
+    /// Adds the checksums to an object's metadata. Leaves them out if the object is empty, or if
+    /// the metadata would exceed S3's size limit.
     pub fn write_to_metadata(&self, metadata: &mut Metadata) {
         metadata.remove(CHECKSUMS_METADATA_KEY);
         if self.crcs.is_empty() {
@@ -94,7 +98,8 @@ impl Checksums {
 pub(crate) struct CrcListHasher {
     finished_crcs: Vec<u32>,
     unfinished_crc: u32,
-    /// Number of bytes in the current, incomplete unit of 256 KiB.
+    /// Number of bytes that `unfinished_crc` covers so far. At 256 KiB that CRC is complete, and
+    /// the next one begins.
     bytes_in_unfinished_crc: u64,
 }
 
@@ -127,7 +132,8 @@ impl CrcListHasher {
 pub(crate) enum ChecksumVerdict {
     /// The bytes match all known checksums.
     Right,
-    /// The bytes don't match checksums that certainly belong to this object.
+    /// The bytes don't match the checksums, and the checksums are known to be for this version of
+    /// the object. So the bytes are corrupt.
     Wrong,
     /// The bytes don't match the recorded checksums, but those checksums may be from an earlier
     /// version of the object. The number is a fingerprint of the received bytes: if two replies
@@ -135,17 +141,20 @@ pub(crate) enum ChecksumVerdict {
     Inconclusive(u32),
 }
 
-/// Compares the bytes of a reply with what is known about the object.
+/// Verifies the body of a GET while it arrives: against the object's CRC-32C list or its etag, or
+/// not at all if neither is usable.
 #[derive(Debug)]
 pub(crate) enum ChecksumVerifier {
     Nothing,
-    /// Compares the MD5 of the whole object with the etag, which may or may not be an MD5.
+    /// Compares the MD5 of the whole object with the etag. A mismatch is only inconclusive, because
+    /// an etag can look like an MD5 without being one.
     Whole {
         md5: Md5,
         etag: Etag,
     },
-    /// Compares the CRC-32C of each whole unit of 256 KiB, from the first unit that begins in the
-    /// range.
+    /// Computes a CRC-32C for each 256 KiB-aligned piece of the object that lies fully within the
+    /// GET's range, and compares it with the stored CRC in `known`. The `skip` bytes before the
+    /// first such piece are not verified.
     Units {
         skip: u64,
         found: CrcListHasher,
@@ -164,9 +173,10 @@ impl ChecksumVerifier {
         Self::from_crc_list(from_first.map(Some), is_certain, range, size)
     }
 
-    /// Starts to verify a range of an object of `size` bytes. `known` has the checksum of each 256
-    /// KiB, from the first unit that begins in the range. `is_certain` says that these checksums
-    /// certainly belong to this version of the object.
+    /// Creates a verifier for the byte range `range` of an object of `size` bytes. `known` yields
+    /// one CRC-32C for each 256 KiB, starting at the first multiple of 256 KiB at or after
+    /// `range.start`. `is_certain` means that these CRCs are known to be for this version of the
+    /// object.
     pub(crate) fn from_crc_list(
         known: impl Iterator<Item = Option<u32>>,
         is_certain: bool,

@@ -73,8 +73,8 @@ pub struct BucketConfig {
     /// Maximum number of parts in a multipart upload. Some servers allow fewer than AWS's 10,000.
     #[serde(default = "parts_max_default")]
     pub parts_max: u32,
-    /// Whether etags in `If-Match` are quoted, until a probe has found the form that the server
-    /// accepts.
+    /// The form (quoted or bare) in which etags are sent in `If-Match`. Used only until this
+    /// process has tested which form the S3 server accepts.
     #[serde(default)]
     pub etag_form: EtagForm,
 }
@@ -88,14 +88,16 @@ pub enum EtagForm {
     Quoted,
     /// The etag is sent without quotes. Some versions of Ceph match no other form.
     Bare,
-    /// The etag is sent in quotes until the data node has tested the server. The metadata leader
-    /// sends this value to a node that registers before the leader's own test has ended.
+    /// It is not yet known which form the S3 server accepts. A data node sends quoted etags until
+    /// it has tested the server itself. The metadata leader gives this value to a node that
+    /// registers before the leader's own test has ended.
     Untested,
 }
 
 /// The values of [`BucketConfig::sse`]: SSE-S3, SSE-KMS, and SSE-KMS with two layers.
 pub const ENCRYPTIONS: [&str; 3] = ["AES256", "aws:kms", "aws:kms:dsse"];
-/// Storage classes whose objects cannot be read immediately; new objects must be readable.
+/// The S3 storage classes whose objects can't be read without a restore. Ebbtide never writes
+/// objects in these classes, because it must be able to read them back.
 pub(crate) const ARCHIVE_STORAGE_CLASSES: [&str; 2] = ["GLACIER", "DEEP_ARCHIVE"];
 
 /// Timeouts of a call, in ms.

@@ -1,8 +1,10 @@
 //! The error of the S3 client: what went wrong, in which operation, on which key.
 //!
-//! The error's kind keeps I3: after a 5xx or a lost reply, a mutation is `Ambiguous`. The object
-//! may or may not have changed, so the caller must check it. No code turns such an error into
-//! success. `client::classify` chooses the kind; callers match on `kind`, never on the text.
+//! After a 5xx or a lost reply, a mutation's error kind is `Ambiguous`. The object may or may not
+//! have changed, so the caller must check it. No code turns such an error into success, because a
+//! file is clean only when S3 has confirmed its object (I3).
+//!
+//! `client::classify` chooses the kind; callers match on `kind`, never on the text.
 //! [`ErrorKind::retry_advice`] is the one place that sorts the kinds into "try again" and "never".
 
 use crate::operation::Operation;
@@ -32,15 +34,18 @@ pub enum ErrorKind {
     Throttled,
     /// The server answered a read with a 5xx status.
     Server,
-    /// A read timed out.
+    /// A GET, HEAD or LIST got no reply in time. Also used if S3 has rejected any request as too
+    /// slow or too old, without executing it. A mutation without a reply is `Ambiguous` instead.
     Timeout,
-    /// A short-lived request waited until it was about to expire, so it was not sent.
+    /// A PUT was not sent, because it had waited behind other requests until its backdated
+    /// signature was about to expire.
     Late,
     /// There was no connection, so nothing was sent.
     Connect,
     /// A mutation was sent and its outcome is unknown: connection lost, timeout, or 5xx.
     Ambiguous,
-    /// The body has a wrong length, the reply is of another etag, or the server refused a checksum.
+    /// The reply is inconsistent with the request, for example in its length or its etag. Or the
+    /// server has refused an upload because a checksum didn't match.
     Integrity,
     /// The bytes of a read do not match the object's checksums.
     Corrupt,
@@ -55,7 +60,8 @@ pub enum RetryAdvice {
     TryAgain,
     /// S3 will give the same answer until a person changes something.
     Never,
-    /// The failure depends on the object's state: check the object before deciding.
+    /// Whether a retry makes sense depends on the object's current state. Look the object up in S3
+    /// first.
     CheckObject,
 }
 
@@ -97,8 +103,9 @@ impl S3Error {
         Self { kind, op, key: key.into(), message: message.into() }
     }
 
-    /// Whether the mutation may have taken effect despite the error. The caller must then send a
-    /// HEAD and compare the object's nonce.
+    /// Returns whether the mutation may have taken effect despite the error. To find out, the
+    /// caller must send a HEAD, and look in the object's metadata for the random number (nonce)
+    /// that the request carried.
     pub fn is_ambiguous(&self) -> bool {
         self.kind == ErrorKind::Ambiguous
     }

@@ -1,7 +1,7 @@
-//! The S3 operations of this crate, with their names in errors, fault switches and logs.
+//! The S3 operations of this crate, with their names for errors, logs and fault injection.
 //!
-//! I3 depends on `is_mutation`: if the reply to a mutation is lost, the mutation counts neither as
-//! done nor as failed.
+//! `is_mutation` decides how a lost reply is treated: a mutation then counts neither as done nor as
+//! failed. So a file never counts as clean without S3's confirmation (I3).
 
 use std::fmt;
 

@@ -1,4 +1,6 @@
-//! Translates between S3 and the planes' protocol, for data nodes and the metadata leader (I3).
+//! Converts between this crate's S3 types and those in the messages between the metadata leader and
+//! the data nodes: preconditions, and the outcomes of failed uploads. An unknown outcome stays
+//! unknown, so that no file counts as clean without S3's confirmation (I3).
 
 use crate::error::{ErrorKind, S3Error};
 use crate::types::{Etag, WritePrecondition};

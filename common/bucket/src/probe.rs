@@ -1,12 +1,12 @@
-//! Tests which conditions a server really supports.
+//! Tests which preconditions (If-Match, If-None-Match) an S3 server really supports.
 //!
-//! S3 servers accept headers that they do not know, so an unsupported condition looks like success.
-//! Therefore each test sends a request whose condition is false. The server must refuse it *and*
-//! leave the object unchanged. The test objects are under `.ebb/probe/<random>/` and are deleted
-//! afterwards. PROTOCOL §8 says what happens without a condition.
+//! S3 servers accept headers that they do not know, so an unsupported precondition looks like
+//! success. Therefore each test sends a request whose precondition is false. The server must refuse
+//! the request *and* leave the object unchanged. The test objects are under `.ebb/probe/<random>/`
+//! and are deleted afterwards. PROTOCOL §8 says how Ebbtide copes with an unsupported precondition.
 //!
 //! The probe also finds out which optional permissions are missing. Without the permission to
-//! delete, each server reuses one folder, so that its test objects don't pile up.
+//! delete, each Ebbtide server reuses one folder, so that its test objects don't pile up.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -27,9 +27,11 @@ use crate::{
 /// counts as not supporting the request.
 const PART_COPY_ATTEMPTS: usize = 3;
 
-/// The conditional requests and other features that an S3 server supports, and the optional
-/// permissions that are missing. A condition is also `false` if the server refuses the whole
-/// request.
+/// What an S3 server supports, and which optional permissions the credentials lack.
+///
+/// A field such as `put_if_match` is `true` if the server enforces that precondition on that
+/// operation. The field is `false` if the server ignores the precondition, or rejects such requests
+/// as unsupported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 pub struct S3Capabilities {
     pub put_if_absent: bool,
@@ -53,17 +55,19 @@ pub struct S3Capabilities {
     pub abort_denied: bool,
     /// The credentials lack s3:GetObjectTagging.
     pub tags_denied: bool,
-    /// Whether the server accepts the backdated requests of [`Bucket::with_short_lived_signatures`], and refuses
-    /// them once they have expired.
+    /// Whether Ebbtide can make a request expire within seconds by backdating its signature
+    /// ([`Bucket::with_short_lived_signatures`]). The server must accept a signature that is almost
+    /// 15 minutes old, and refuse an older one.
     pub short_lived_requests: bool,
-    /// Whether the server has real folders, as SeaweedFS does. On such a server a key that ends in
-    /// '/' keeps no metadata, can't be copied, and exists for If-None-Match as soon as a key below
-    /// it exists.
+    /// Whether the server has real folders, as SeaweedFS does. A directory marker object (a key
+    /// that ends in `/`) then keeps no metadata, and can't be copied. A PUT of the marker with
+    /// If-None-Match fails as soon as any key below it exists.
     pub bare_markers: bool,
 }
 
 impl S3Capabilities {
-    /// All conditions, as the embedded server and AWS support them.
+    /// The capabilities of a server that supports every precondition and feature, with all
+    /// permissions granted. AWS S3 and Ebbtide's own local S3 server are such servers.
     pub const FULL_SUPPORT: Self = Self {
         put_if_absent: true,
         put_if_match: true,
@@ -83,7 +87,8 @@ impl S3Capabilities {
         bare_markers: false,
     };
 
-    /// Returns the names of the unsupported conditions that have no workaround, for warnings.
+    /// Returns the names of the preconditions (If-Match, If-None-Match) that the S3 server doesn't
+    /// support, and for which Ebbtide has no workaround. Used for warnings.
     pub fn unsupported_precondition_names(&self) -> Vec<&'static str> {
         let all = [
             ("put_if_absent", self.put_if_absent),
@@ -120,7 +125,8 @@ pub async fn probe_s3_capabilities(bucket: &Bucket, who: &str) -> Result<S3Capab
     Ok(found)
 }
 
-/// Tests every condition with one form of `If-Match`.
+/// Runs all tests of the S3 server's capabilities once, and sends the etags in `If-Match` quoted or
+/// bare, as `form` says.
 async fn test_with_etag_form(
     bucket: &Bucket,
     who: &str,
@@ -212,8 +218,9 @@ impl S3CapabilityProbe<'_> {
         }
     }
 
-    /// Tests a condition of PUT: the server must refuse a PUT with the false condition `bad`. If
-    /// `good` is set, the server must also accept a PUT with a true If-Match.
+    /// Tests whether the server enforces a precondition on PUT. The server must refuse a PUT with
+    /// `false_precondition`, and leave the object unchanged. If `tests_true_if_match` is set, it
+    /// must also accept a PUT whose If-Match has the right etag.
     async fn supports_conditional_put(
         &self,
         name: &str,
@@ -279,8 +286,9 @@ impl S3CapabilityProbe<'_> {
             self.abort_or_complete_upload(&key, &upload, &parts).await?;
         }
         if honoured && tests_true_if_match {
-            // Stores the test object anew, because `end` has replaced it if the credentials may not
-            // abort uploads.
+            // Store the test object again to get its current etag. Without the permission to abort
+            // uploads, the cleanup above has completed the upload, and so has overwritten the
+            // object.
             let etag = self.put_test_object(name).await?;
             let (upload, parts) = self.start_upload(name).await?;
             let condition = WritePrecondition::IfMatch(etag);
@@ -393,8 +401,8 @@ impl S3CapabilityProbe<'_> {
         let key = self.key("get");
         let bad = self.bucket.get(&key, Some(&etag_of_no_object()), None).await;
         if bad.as_ref().is_err_and(|e| e.kind == ErrorKind::Integrity) {
-            // The server ignored If-Match and sent the object. Only the client's own comparison of
-            // etags caused the error.
+            // The server has ignored the false If-Match, and sent the object. The `Integrity` error
+            // comes from this client, which has noticed that the reply has another etag.
             return Ok(false);
         }
         let good = self.bucket.get(&key, Some(&etag), None).await.map(drop);
@@ -412,7 +420,8 @@ impl S3CapabilityProbe<'_> {
         was_request_accepted(self.bucket.delete(&key, Some(&etag)).await)
     }
 
-    /// Copies one part into a new upload, and ends the upload. Returns the reply to the copy.
+    /// Starts a multipart upload, and sends one UploadPartCopy for it. Then aborts the upload, or
+    /// completes it if aborting is denied. Returns the result of the UploadPartCopy.
     async fn copy_part(
         &self,
         name: &str,
@@ -465,8 +474,9 @@ impl S3CapabilityProbe<'_> {
             Err(e) if e.kind == ErrorKind::Timeout || e.is_permanent() => true,
             Err(e) => return Err(e),
         };
-        // Tries up to three times, because a new leader relies on getting the same result as the
-        // previous leader, and one slow reply must not change the result.
+        // Try the copy with a short-lived signature up to three times, so that one slow request
+        // doesn't make the feature look unsupported. The result must be stable, because a new
+        // metadata leader relies on getting the same result as its predecessor.
         let mut works = copy(short_lived).await.is_ok();
         for _ in 0..2 {
             let Some(short_lived) = self.bucket.with_short_lived_signatures().filter(|_| !works)

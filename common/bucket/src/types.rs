@@ -25,7 +25,8 @@ pub fn metadata_bytes(metadata: &Metadata) -> usize {
     user.map(|(name, value)| "x-amz-meta-".len() + name.len() + value.len()).sum()
 }
 
-/// An entity tag, without quotes. Equal tags mean equal content of the object, and nothing else.
+/// An entity tag, without quotes. Equal etags mean that the object's bytes are the same. They say
+/// nothing about its metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Etag(String);
@@ -58,7 +59,8 @@ impl Etag {
         Some(Self(format!("{}-{}", hex::encode(md5.finalize()), parts.len())))
     }
 
-    /// The quoted form, for headers and for the XML of CompleteMultipartUpload.
+    /// Returns the etag in double quotes, as needed in HTTP headers and in the XML of
+    /// CompleteMultipartUpload.
     pub fn quoted(&self) -> String {
         format!("\"{}\"", self.0)
     }
@@ -93,8 +95,8 @@ impl fmt::Display for UploadId {
 
 /// Minimum size in bytes of each part of a multipart upload, except the last part.
 pub const PART_BYTES_MIN: u64 = 5 * 1024 * 1024;
-/// Maximum size in bytes of a PUT that counts as small. A small PUT never waits for a multipart
-/// part or a larger PUT (R146).
+/// Maximum size in bytes of a PUT that counts as small. Small PUTs get reserved capacity, so that
+/// the flush of a small file never waits behind multipart parts or larger PUTs (R146).
 pub const SMALL_PUT_BYTES_MAX: u64 = 1 << 20;
 /// Highest part number, S3's own limit.
 pub const PART_NUMBER_MAX: u32 = 10_000;
@@ -145,7 +147,8 @@ pub struct ObjectInfo {
 pub struct ListRequest {
     pub prefix: String,
     pub delimiter: Option<String>,
-    /// Lists only keys after this key. Servers ignore this field when `continuation_token` is given.
+    /// Lists only keys after this key. Servers ignore this field when `continuation_token` is
+    /// given.
     pub start_after: Option<String>,
     /// The continuation token from the previous page ([`ListPage::next_continuation_token`]).
     pub continuation_token: Option<String>,

@@ -1,7 +1,9 @@
-//! The cluster key, and the two messages that follow TLS on every port (I12; R110, R112).
+//! Authentication of connections: the cluster key, and the two hello messages that follow the TLS
+//! handshake on every port. A server speaks only to peers that prove that they have the key or a
+//! token (I12; R110, R112).
 //!
-//! The caller sends [`HelloRequest`], and the server replies with [`HelloReply`]. No other request is served
-//! before that. TLS and the order of the steps are in ebb-rpc.
+//! The caller sends [`HelloRequest`], and the server replies with [`HelloReply`]. No other request
+//! is served before that. TLS and the order of the steps are in ebb-rpc.
 
 use crate::ids::{ClusterId, NodeId, SessionId, UserId};
 use crate::map::CoreRef;
@@ -62,8 +64,8 @@ impl ClusterKey {
         self.sign(&[b"ebb-tls-server"])
     }
 
-    /// Derives the *pass* of a session: the secret with which a user's client authenticates to data
-    /// nodes (R117).
+    /// Derives the secret with which one session of a user authenticates to data nodes. The user's
+    /// client has only a token, not the cluster key (R117).
     pub fn derive_data_node_credential(&self, session: SessionId, user: UserId) -> [u8; MAC_BYTES] {
         self.sign(&[b"ebb-pass", &session.0.to_le_bytes(), &user.0.to_le_bytes()])
     }
@@ -93,11 +95,11 @@ impl ClusterKey {
 pub enum CallerRole {
     /// A client (library, mount, command).
     Client,
-    /// The metadata plane; may send `Control`.
+    /// A metadata server. It may send control requests, such as those for a flush, to data nodes.
     Meta,
     /// A data node.
     Data,
-    /// The controller, and operators' tools; may ask a core for its counters.
+    /// The controller, or an operator's tool. It may ask a data node for its statistics.
     Controller,
     /// A core of a data node that calls a core of another node. The caller identifies itself in
     /// [`PeerHello`].
@@ -109,13 +111,13 @@ pub enum CallerRole {
 /// those of the intended node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PeerHello {
-    /// The caller.
+    /// The data node, and the core (thread) on that node, that opens the connection.
     pub caller_core: CoreRef,
-    /// Identity of the caller's store.
+    /// The random id of the calling node's on-device store. A wiped disk gets a new id.
     pub caller_store_id: u128,
     /// Random identity of the caller's process.
     pub caller_boot_id: u128,
-    /// The called core.
+    /// The data node, and the core (thread) on that node, that the caller wants to reach.
     pub callee_core: CoreRef,
     /// The identity of the called node's store, according to the caller's cluster map.
     pub callee_store_id: u128,
@@ -125,13 +127,15 @@ pub struct PeerHello {
 /// secret that TLS gives to both ends. So the proof can't be replayed on another connection.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum AuthProof {
-    /// Proves the cluster key: the MAC is computed with that key.
+    /// Proves that the caller has the cluster key. The MAC is computed with that key.
     Key([u8; MAC_BYTES]),
-    /// Proves a token with these claims ([`Claims::to_text`]): the MAC is computed with the token's
-    /// secret. Metadata servers accept this proof.
+    /// Proves that the caller has a user's token. The string is the token's public part, its claims
+    /// ([`Claims::to_text`]). The MAC is computed with the token's secret. Metadata servers accept
+    /// this proof.
     Token(String, [u8; MAC_BYTES]),
-    /// Proves a session of this user: the MAC is computed with the secret that the metadata server
-    /// issued for [`HelloRequest::session`] ([`ClusterKey::derive_data_node_credential`]). Data nodes accept this proof.
+    /// Proves to a data node that the caller owns the session [`HelloRequest::session`] of this
+    /// user. The MAC is computed with a secret that the metadata server has issued for that session
+    /// ([`ClusterKey::derive_data_node_credential`]).
     Pass(UserId, [u8; MAC_BYTES]),
 }
 
@@ -143,16 +147,17 @@ impl AuthProof {
     }
 }
 
-/// The sessions that were opened with a token and have not ended (R118).
+/// The client sessions that were opened with a user's token and have not ended. Data nodes get this
+/// list with their heartbeats, and stop serving the token sessions that have ended (R118).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct LiveSessions {
-    /// The version of this list. It changes when a token's session ends, and when the user table
-    /// changes.
+    /// The version of this list of live sessions. It changes when a session that was opened with a
+    /// user's token ends, and when the user table changes.
     pub list_version: u64,
-    /// The number of the newest session at this version. The list says nothing about later
-    /// sessions.
+    /// The number of the newest session that existed when `live` was compiled. A session with a
+    /// higher number may be alive, although `live` doesn't have it.
     pub newest_session_number: u64,
-    /// The live sessions, sorted.
+    /// The token-authenticated sessions that the metadata plane has not ended, sorted by id.
     pub live: Vec<SessionId>,
 }
 
@@ -170,8 +175,9 @@ impl LiveSessions {
 pub struct ConnectionAddresses {
     caller: SocketAddr,
     server: SocketAddr,
-    /// Identifies the kernel and the network namespace of the side that saw these addresses, if
-    /// known.
+    /// Identifies the kernel and the network namespace of the process that has recorded these
+    /// addresses, if known. Equal values on both sides show that a loopback connection is really
+    /// local.
     network_namespace: Option<String>,
 }
 
@@ -192,20 +198,23 @@ pub struct HelloRequest {
     pub cluster: ClusterId,
     /// The caller's role.
     pub caller_role: CallerRole,
-    /// The caller's session, or 0. A core keeps one live connection per session and lane: when a
-    /// newer connection is authenticated, the core closes the older connection before it accepts a
-    /// write (PROTOCOL §5).
+    /// The caller's session, or 0. A data node core keeps only one connection for each pair of
+    /// session and `connection_index`. When a newer one is authenticated, the core closes the older
+    /// connection before it accepts a write (PROTOCOL §5).
     pub session: SessionId,
     /// The caller's node id if it is a data node.
     pub node: NodeId,
     /// The index of this connection among the session's parallel connections to this core.
     pub connection_index: u32,
-    /// Identifies the calling core; set only for [`CallerRole::Node`]. A core keeps one live connection
-    /// per calling core and lane: when a newer connection is authenticated, the core closes the
-    /// older connection before it accepts a request.
+    /// Identifies the calling data node core. Set only for [`CallerRole::Node`].
+    ///
+    /// The called core keeps only one connection for each pair of calling core and
+    /// `connection_index`. When a newer one is authenticated, it closes the older connection before
+    /// it accepts a request.
     pub peer: Option<PeerHello>,
-    /// If set, the caller proposes to continue without TLS. The value is the connection's two
-    /// addresses as the caller sees them.
+    /// If set, the caller proposes to continue without TLS. The value has the connection's two
+    /// addresses as the caller sees them. The server compares them with its own view, to detect a
+    /// proxy in between.
     pub addresses_for_skipping_tls: Option<ConnectionAddresses>,
 }
 
@@ -225,9 +234,12 @@ impl HelloRequest {
         }
     }
 
-    /// Whether a data node agrees to continue without TLS (R112). `here` is the connection as the
-    /// node sees it, and `encrypt` is the node's setting. The node never agrees behind a relay,
-    /// which it detects because the two sides see different addresses.
+    /// Returns whether a data node agrees to continue this connection without TLS. `seen_by_node`
+    /// has the connection's addresses as the node sees them.
+    ///
+    /// The node agrees only for file data, and only on loopback or if its setting `encrypt` is off
+    /// (R112). It never agrees if the two sides see different addresses, because a proxy or a
+    /// tunnel is then in between.
     pub fn can_skip_tls(&self, seen_by_node: &ConnectionAddresses, encrypt: bool) -> bool {
         let Some(seen_by_caller) = &self.addresses_for_skipping_tls else { return false };
         let is_for_data = matches!(self.caller_role, CallerRole::Client | CallerRole::Node);

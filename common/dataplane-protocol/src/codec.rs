@@ -13,7 +13,7 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub struct Malformed {
     /// The type that was expected.
     pub expected_type_name: &'static str,
-    /// The validator's message.
+    /// The error message from rkyv's validation of the bytes.
     pub reason: String,
 }
 

@@ -1,6 +1,9 @@
-//! Requests of the metadata plane to a core, over the core's own port, for role `Meta` only.
-//! [`ControlRequest::Stats`] is also allowed for role `Controller`, for operators' tools. Every request is
-//! idempotent: the leader repeats it until it gets a reply, also after a crash of either side.
+//! Control requests, which the metadata leader sends to a data node core (one thread with its own
+//! port and device file).
+//!
+//! Only a metadata server may send them, with one exception: the controller and operators' tools
+//! may send [`ControlRequest::Stats`]. Every request is idempotent: the leader repeats it until it
+//! gets a reply, also after a crash of either side.
 
 use crate::grant::{ByteRange, SignedGrant};
 use crate::ids::*;
@@ -8,12 +11,12 @@ use rkyv::{Archive, Deserialize, Serialize};
 
 /// Maximum number of inodes in one control request or reply.
 pub const INODES_PER_REQUEST_MAX: usize = 1000;
-/// Maximum number of files that a core reports in a usage scan. A core with more files reports a
-/// sample of this size.
+/// Maximum number of files that a data node core lists when the leader asks how much space each
+/// file takes there. A core with more files reports a sample of this size.
 pub const USAGE_SCAN_FILES_MAX: usize = 4_096;
-/// Writes to files of jobs wait while a core's space for dirty data is fuller than this, in
-/// thousandths ([`CoreStats::pressure_permille`]). The remaining space is reserved for other files,
-/// even while S3 is unavailable (R90).
+/// Writes to jobs' temporary files wait while a core has used more than this share of its space for
+/// dirty data, in thousandths ([`CoreStats::pressure_permille`]). So jobs can't take the remaining
+/// space from ordinary files, even while S3 is unavailable (R90).
 pub const JOB_WRITE_SPACE_PRESSURE_MAX: u16 = 900;
 
 /// Maximum number of write deduplication entries in one message, when a placement group moves to
@@ -23,111 +26,148 @@ pub const DEDUP_ENTRIES_PER_PAGE_MAX: usize = 1024;
 /// A request of the metadata leader to one core of a data node.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum ControlRequest {
-    /// Seals a generation of each inode for a flush (PROTOCOL §3). The core journals the next
-    /// generation as the minimum, refuses writes of the sealed and older generations, and pins
-    /// their blocks. A repeated seal returns the same pins. Applies to each placement group below
-    /// the inode's allocation limit that the core leads in this cluster map or a newer one. Reply
-    /// [`ControlReply::Sealed`].
+    /// Starts the flush of these files to S3, by sealing a write generation of each file (PROTOCOL
+    /// §3). For each file, the core:
+    ///
+    /// 1. durably records that it refuses further writes of that generation and older ones;
+    /// 2. pins the blocks written so far, so that they stay unchanged until they are uploaded.
+    ///
+    /// A repeated request returns the same pinned ranges. The request applies to each placement
+    /// group that may have data of the file, if the core is its primary in the given cluster map
+    /// version or a newer one. Reply [`ControlReply::Sealed`].
     Seal(MapVersion, Vec<InodeSealRequest>),
-    /// Uploads whole files to S3, each as one object. Each file has at most one stripe, which is on
-    /// this core. Reply [`ControlReply::Stored`], with one result per file.
+    /// Uploads whole files to S3, each with a single PUT. Each file has at most 16 MiB (one
+    /// stripe), so all its data is on this core. Reply [`ControlReply::Stored`], with one result
+    /// per file.
     PutObjects(Vec<PutObject>),
-    /// Uploads one stripe of a sealed generation as one multipart part. Reply
-    /// [`ControlReply::Part`].
+    /// Uploads one 16 MiB stripe of a file that is being flushed, as one part of an S3 multipart
+    /// upload. Reply [`ControlReply::Part`].
     UploadPart(UploadPart),
-    /// Reports committed flushes (I3). Dirty extents up to the flushed generation become clean
-    /// under the new content id. So do clean extents of the old content, truncated at
-    /// `new_object_valid_bytes`. Pins up to that generation are dropped. Applies to the placement groups that
-    /// the core leads in this cluster map or a newer one. If a group has changed its primary since
-    /// that map, the reply is `Refused`, and the sender must find the new primaries. Otherwise
-    /// reply [`ControlReply::Done`].
+    /// Tells the core that these files' flushes are complete: S3 has confirmed the new objects, so
+    /// their data may count as clean (I3). For each file, the core:
+    ///
+    /// - marks the dirty data up to the flushed write generation as clean data of the new object;
+    /// - keeps its cached data of the old object for the new one, truncated at
+    ///   `new_object_valid_bytes`;
+    /// - unpins the blocks that it has kept unchanged for flushes up to that generation.
+    ///
+    /// Applies to the placement groups whose primary the core is in the given cluster map version
+    /// or a newer one. Reply [`ControlReply::Done`]. If a group has changed its primary since that
+    /// version, the reply is `Refused`, and the sender must find the new primaries.
     FlushDone(MapVersion, Vec<FlushCommitNotification>),
-    /// Reports aborted flushes: the core drops each inode's pins up to the given generation. The
-    /// extents stay dirty, and the minimum generation doesn't change. The cluster map version means
-    /// the same as in [`ControlRequest::FlushDone`]. Reply `Done`.
+    /// Tells the core that these files' flushes to S3 were aborted. The core unpins the blocks that
+    /// it has kept unchanged for flushes up to the given write generation. The data stays dirty,
+    /// and writes of that generation stay refused.
+    ///
+    /// Reply `Done`, or `Refused` if a placement group has changed its primary since the given
+    /// cluster map version.
     FlushAborted(MapVersion, Vec<(InodeId, Generation)>),
-    /// Installs the newer file layouts in these read grants: the core journals the pending
-    /// truncates and drops the truncated data. Reply `Done`.
+    /// Makes the core apply pending truncates. Each signed access grant is a read grant that
+    /// carries a file's newer layout, which lists the truncates. The core journals them, and drops
+    /// the truncated data. Reply `Done`.
     ApplyLayouts(Vec<SignedGrant>),
-    /// Drops all data and state of deleted inodes. The cluster map version means the same as in
-    /// [`ControlRequest::FlushDone`]. Reply `Done`.
+    /// Makes the core drop all data and state of deleted inodes. Reply `Done`, or `Refused` if a
+    /// placement group has changed its primary since the given cluster map version.
     DropInodes(MapVersion, Vec<InodeId>),
     /// Drops clean chunks of these inodes, or of all inodes if the list is empty. Reply `Done`.
     EvictClean(Vec<InodeId>),
     /// Freezes a placement group durably: the core refuses writes to the group with `Frozen` until
     /// the group's epoch changes. Reply `Done`.
     Freeze(PgId, PgEpoch),
-    /// Stops serving the placement group in this epoch, even reads, because another member takes
-    /// over (PROTOCOL R44). Sent after `Freeze`. The core forgets this when its process restarts,
-    /// but a restart also starts a new epoch (R45). Reply `Done`.
+    /// Makes the primary stop serving the placement group in this epoch, even for reads, because
+    /// another member takes over (PROTOCOL R44). Sent after `Freeze`, which stops only writes.
+    /// Reply `Done`.
+    ///
+    /// The core doesn't store this order durably. That is safe, because a restart of its process
+    /// starts a new epoch (R45).
     Yield(PgId, PgEpoch),
-    /// Asks for a page of a frozen placement group's write deduplication entries, starting after
-    /// the given session and sequence number (PROTOCOL R27). Reply [`ControlReply::Windows`]; the
-    /// last page has fewer than [`DEDUP_ENTRIES_PER_PAGE_MAX`] entries.
+    /// Asks the old primary of a migrating placement group for its write deduplication entries, by
+    /// which a primary recognises retried writes (PROTOCOL R27). The group must already refuse
+    /// writes (`Freeze`).
+    ///
+    /// Reply [`ControlReply::Windows`], with the page of entries after the given session and
+    /// sequence number. The last page has fewer than [`DEDUP_ENTRIES_PER_PAGE_MAX`] entries.
     Windows(PgId, PgEpoch, Option<(SessionId, Sequence)>),
-    /// Gives the core up to [`DEDUP_ENTRIES_PER_PAGE_MAX`] write deduplication entries of a
-    /// placement group that moves to the core in this epoch. The core journals the entries before
-    /// the epoch is committed, and a late `ReleasePg` of an older epoch doesn't remove them. Reply
-    /// `Done` or `Refused`.
+    /// Gives the new primary of a migrating placement group up to [`DEDUP_ENTRIES_PER_PAGE_MAX`]
+    /// write deduplication entries, so that it recognises retries of writes that the old primary
+    /// has applied. Reply `Done` or `Refused`.
+    ///
+    /// The epoch is the one in which the group moves to this core. The core journals the entries
+    /// before that epoch is committed. A late `ReleasePg` of an older epoch doesn't remove them.
     TakeWindows(PgId, PgEpoch, Vec<DedupEntry>),
-    /// Asks what the core holds of a placement group. Reply [`ControlReply::Pg`].
+    /// Asks how much unflushed data the core has in a placement group, and whether the group
+    /// refuses writes. Reply [`ControlReply::Pg`].
     PgStatus(PgId),
-    /// Tells the core that other cores hold a placement group as of this epoch. Refused if this
-    /// core has dirty data or pins of the group. Otherwise the group's clean data goes to the
-    /// handover cache, from which the new members may read it for a while. Reply `Done` or
-    /// `Refused`.
+    /// Tells the core that a placement group has migrated to other cores, as of the given epoch.
+    /// The core keeps the group's clean data for a while, so that the new members can read it from
+    /// there instead of from S3.
+    ///
+    /// Reply `Done`, or `Refused` if the core still has dirty data of the group, or blocks pinned
+    /// for a flush.
     ReleasePg(PgId, PgEpoch),
-    /// Makes the core drop all data of a placement group, even dirty data and pins. Other cores
-    /// hold the group as of this epoch, perhaps without this node's acknowledgement (R24). The flag
-    /// says that this core was in sync until that epoch, so the new members may read its clean data
-    /// for a while. Refused if the core's own cluster map lists it as a member in this epoch or a
-    /// later one. Reply `Done` or `Refused`.
+    /// Makes the core drop a placement group, even its dirty data and its blocks pinned for a
+    /// flush. Other cores have had the group since the given epoch, perhaps without this node's
+    /// acknowledgement, because it was unreachable (R24).
+    ///
+    /// The `bool` is true if this core was in sync until that epoch. The new members may then read
+    /// its clean data for a while.
+    ///
+    /// Reply `Done`, or `Refused` if the core's own cluster map lists it as a member in that epoch
+    /// or a later one.
     DiscardPg(PgId, PgEpoch, bool),
-    /// Fetches chunks of a file into the cache. The grant has mode `Read`. Reply `Done`.
+    /// Makes the core fetch a byte range of a file into its cache. The signed access grant has mode
+    /// `Read`, and names the file and its S3 object. Reply `Done`.
     Warm(SignedGrant, ByteRange),
-    /// Asks for a page of the usage scan: the files that the core holds, with their bytes. Reply
-    /// [`ControlReply::UsageScan`].
+    /// Asks which files have data on this core, and how many bytes each. The list comes in pages,
+    /// and is used to charge cache usage to the files' owners. Reply [`ControlReply::UsageScan`].
     UsageScan(UsageScanCursor),
     /// Asks for the core's counters. Reply [`ControlReply::Stats`].
     Stats,
-    /// Asks how many bytes of a file the core has as a primary, from this chunk on. Clean data with
-    /// another content id doesn't count. Reply [`ControlReply::FileUsage`].
+    /// Asks how many bytes of a file are on this core, from the given chunk on. Counts only the
+    /// placement groups whose primary the core is. Clean data counts only if it is of the file
+    /// version that the content id names. Reply [`ControlReply::FileUsage`].
     FileUsage(InodeId, ContentId, ChunkIndex),
     /// Makes the node fetch this version of the cluster map, if the node's map is older. Reply
     /// `Done`, once the node has that version.
     AwaitMap(MapVersion),
 }
 
-/// One inode of a [`ControlRequest::Seal`].
+/// Asks a data node core to prepare one file for a flush to S3, by refusing further writes of its
+/// current write generation. Part of [`ControlRequest::Seal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct InodeSealRequest {
-    /// The inode.
+    /// The file that is about to be flushed to S3.
     pub inode: InodeId,
-    /// The generation to seal: later writes of this generation are refused.
+    /// The file's write generation (the number of the flush that a write belongs to) that will be
+    /// flushed. From now on the core refuses writes of this generation.
     pub generation_to_seal: Generation,
-    /// The inode's allocation limit in bytes: no grant ever allowed a write past it.
+    /// The file offset beyond which no client was ever allowed to write. It tells the core which
+    /// placement groups may have data of the file.
     pub write_offset_limit: u64,
 }
 
-/// What a core holds of a sealed inode.
+/// A data node core's reply to the start of a file's flush: which unflushed data of the file the
+/// core has, and now keeps unchanged for the upload.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct InodeSealReply {
-    /// The inode.
+    /// The file that is being flushed, as named in the request.
     pub inode: InodeId,
-    /// The sealed generation.
+    /// The file's write generation (the number of the flush that a write belongs to) whose writes
+    /// the core now refuses, as named in the request.
     pub sealed_generation: Generation,
-    /// The file's byte ranges that are dirty on this core in the sealed generation or an older one.
-    /// Adjacent ranges are merged.
+    /// The file's byte ranges that are dirty on this core, and that this flush must upload: those
+    /// written in `sealed_generation` or earlier. Adjacent ranges are merged.
     pub dirty_ranges: Vec<ByteRange>,
-    /// The highest end offset that was written on this core up to the sealed generation, and not
-    /// truncated since. 0 if nothing was written.
+    /// The highest end offset among the writes that this flush covers, as far as this data node
+    /// core has received them. A later truncate lowers the value. 0 if nothing was written.
     pub written_end_offset: u64,
 }
 
 /// The precondition of an S3 request that writes or deletes an object.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum PutPrecondition {
-    /// No precondition: the S3 server supports none, or the key was looked up just before.
+    /// The request has no precondition. Used if the S3 server supports none, or if a lookup of the
+    /// key just before the request takes the precondition's place.
     None,
     /// The key must not exist.
     IfAbsent,
@@ -139,42 +179,48 @@ pub enum PutPrecondition {
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PutObject {
     /// When the PUT's signature expires, in seconds since 1970 by S3's clock. S3 refuses the
-    /// request afterwards (R32).
+    /// request afterwards. So if the reply is lost, the leader knows from when on the PUT can no
+    /// longer take effect (R32).
     pub signature_expires_at_unix_s: Option<u64>,
     /// The file to upload.
     pub inode: InodeId,
-    /// The sealed generation.
+    /// The write generation (the number of the flush that a write belongs to) to upload. The core
+    /// has kept that generation's blocks unchanged since the flush began.
     pub sealed_generation: Generation,
-    /// A grant with mode `Read`. Its layout names the existing object, which has the clean ranges.
+    /// A signed access grant for reading the file. It names the file's existing S3 object, which
+    /// has the bytes that were not rewritten since the last flush.
     pub grant: SignedGrant,
     /// The S3 key to write.
     pub key: String,
-    /// Bytes of the file; at most [`STRIPE_BYTES`].
+    /// The size of the file, and so of the new object, in bytes. At most 16 MiB ([`STRIPE_BYTES`]).
     pub size: u64,
-    /// The object's metadata, including the nonce that identifies this attempt.
+    /// The S3 metadata of the new object. It includes the request nonce, a random number by which
+    /// the leader recognises this PUT's object if the reply is lost.
     pub metadata: Vec<(String, String)>,
     /// Condition of the PUT.
     pub precondition: PutPrecondition,
 }
 
-/// Uploads one stripe as a part of a multipart upload.
+/// The arguments for uploading one 16 MiB stripe of a file as one part of an S3 multipart upload.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct UploadPart {
     /// The inode.
     pub inode: InodeId,
-    /// The sealed generation.
+    /// The write generation (the number of the flush that a write belongs to) to upload. The core
+    /// has kept that generation's blocks unchanged since the flush began.
     pub sealed_generation: Generation,
-    /// A grant with mode `Read`. Its layout names the existing object, which has the clean ranges.
+    /// A signed access grant for reading the file. It names the file's existing S3 object, which
+    /// has the bytes that were not rewritten since the last flush.
     pub grant: SignedGrant,
-    /// Key of the upload.
+    /// The S3 key of the object that the multipart upload creates.
     pub key: String,
     /// S3's upload id.
     pub upload_id: String,
     /// S3's part number: the stripe's index plus one.
     pub part_number: u32,
-    /// The stripe to upload.
+    /// The index of the 16 MiB stripe of the file that this part consists of.
     pub stripe: StripeIndex,
-    /// Length of the part in bytes. Only the last part is shorter than a stripe.
+    /// Length of the part in bytes: 16 MiB, or less for the file's last part.
     pub length: u32,
 }
 
@@ -192,12 +238,15 @@ pub enum S3UploadOutcome {
     ConditionFailed,
     /// The reply was lost, so the mutation may have happened. The caller looks the object up.
     Ambiguous,
-    /// The mutation certainly did not happen; try later.
+    /// The S3 request has failed, and certainly had no effect. A later retry may succeed. The
+    /// string is the error message.
     Failed(String),
-    /// The file's existing object is no longer the one that the layout names.
+    /// The upload needs unchanged bytes from the file's existing S3 object, but that object was
+    /// deleted or replaced.
     BaseGone,
-    /// This core doesn't have the sealed generation, because the placement group has moved or the
-    /// core restarted without data. The leader must seal again.
+    /// This core doesn't have the blocks that were pinned for this flush, because the placement
+    /// group has moved or the core has restarted without its data. The leader must repeat the
+    /// flush's `Seal` request.
     NotSealed,
     /// A device error, or a checksum mismatch that could not be repaired.
     Damaged(String),
@@ -205,45 +254,53 @@ pub enum S3UploadOutcome {
     Refused(String),
 }
 
-/// A report to a core that a flush is committed, so that S3 has the file up to a generation.
+/// Tells a data node core that a file's flush is complete. S3 now has all writes up to
+/// `flushed_generation`, so the core may treat them as clean.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct FlushCommitNotification {
     /// The inode.
     pub inode: InodeId,
-    /// The flushed generation.
+    /// The file's write generation (the number of the flush that a write belongs to) that S3 now
+    /// has, together with all earlier generations.
     pub flushed_generation: Generation,
-    /// The new content id of the object.
+    /// The id of the file's content in the new S3 object. The core labels the file's clean data
+    /// with this id, to tell it from cached data of other versions.
     pub new_content_id: ContentId,
-    /// The content id before the flush. Clean chunks with any other content id are dropped.
+    /// The id of the file's content before the flush. Cached data with this id stays valid for the
+    /// new object. Cached data of any other version is dropped.
     pub old_content_id: ContentId,
     /// Number of bytes of the new S3 object that belong to the file. Clean data past this offset is
     /// dropped.
     pub new_object_valid_bytes: u64,
-    /// Number of bytes of the old content that belonged to the file when the new object was
-    /// written.
+    /// How many leading bytes of the old S3 object were still part of the file, after truncates,
+    /// when the upload was planned. The core drops its cached data of the old object beyond this
+    /// offset.
     pub old_object_valid_bytes: u64,
 }
 
-/// An entry of a session's deduplication window: a write that was applied, and that the client may
-/// send again.
+/// A data node's record of one write that it has applied. If the client retries the write, the node
+/// finds this entry by session and sequence number, and doesn't apply the write again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct DedupEntry {
-    /// The session that wrote.
+    /// The client session that sent the write.
     pub session: SessionId,
     /// The client has the replies to all its writes with a lower sequence number than this.
     pub lowest_unanswered_sequence: Sequence,
     /// Sequence number of the write.
     pub request_sequence: Sequence,
-    /// The generation under which the write was applied.
+    /// The file's write generation (the number of the flush that a write belongs to) under which
+    /// the write was applied. The reply to a retry reports this generation again.
     pub write_generation: Generation,
     /// The inode that was written.
     pub inode: InodeId,
-    /// The chunk that was written. When a placement group is copied, the entry goes with this
-    /// chunk, so that no member has the entry without its data (R46).
+    /// The 4 MiB chunk that was written. During a backfill, this deduplication entry is stored
+    /// together with that chunk's data. So no member treats a write as applied without having its
+    /// bytes (R46).
     pub chunk: ChunkIndex,
 }
 
-/// What a core holds of a placement group.
+/// How much unflushed data a data node core has in one placement group, and whether the group
+/// refuses writes there.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PgDirtyState {
     /// Bytes of dirty data.
@@ -273,11 +330,11 @@ pub struct PgDirtyState {
 pub struct CoreStats {
     /// Bytes of the core's device file that are available for file data.
     pub capacity_bytes: u64,
-    /// Dirty bytes (not yet in S3), pinned ones included.
+    /// Number of bytes on this core that are not in S3 yet, including those that are being flushed.
     pub dirty_bytes: u64,
     /// Clean bytes (cache).
     pub clean_bytes: u64,
-    /// Number of inodes with blocks that are pinned for a flush.
+    /// Number of files whose blocks the core keeps unchanged, because a flush to S3 is in progress.
     pub pins: u64,
     /// Read requests answered.
     pub reads: u64,
@@ -292,46 +349,49 @@ pub struct CoreStats {
     /// Journal batches that became durable since the store was opened. The mutations of a batch
     /// share one sync.
     pub journal_batches: u64,
-    /// Number of mutations in all journal batches, including those for the metadata plane and for
-    /// the cache.
+    /// Number of records that the core has written to its journal. Includes client writes, and the
+    /// records for control requests and for cached data.
     pub journal_records: u64,
     /// Syncs of the device whose duration was measured.
     pub syncs: u64,
-    /// The total duration of the measured syncs, in ms.
+    /// Total duration of the device syncs that `syncs` counts, in ms.
     pub sync_ms: u64,
-    /// The duration of recent syncs, in ms ([`crate::stats::DiskSyncLatency::recent_sync_latency_ms`]).
+    /// The duration of recent syncs, in ms
+    /// ([`crate::stats::DiskSyncLatency::recent_sync_latency_ms`]).
     pub recent_sync_ms: u64,
     /// Number of reads that were answered from the cache on the device.
     pub hits: u64,
     /// Reads that were answered entirely from the cache in RAM.
     pub dram_hits: u64,
-    /// Bytes of the cache in RAM.
+    /// Number of bytes that are in use in the core's RAM cache for file data.
     pub dram_bytes: u64,
     /// Number of reads that had to fetch their data from S3.
     pub misses: u64,
-    /// An estimate of the missed bytes that would have been cache hits if the cluster had one more
-    /// node of this size.
+    /// An estimate of how many of the bytes that missed the cache would have been hits, if the
+    /// cluster had one more data node with the same capacity as this one.
     pub ghost_bytes: u64,
-    /// Total time that requests waited for the core, in ms. It is counted only while the core is
-    /// saturated: a core with idle time keeps no request waiting for long.
+    /// Total time that requests have waited for this data node thread (core), in ms. It is counted
+    /// only while the thread is saturated: a thread with idle time keeps no request waiting for
+    /// long.
     pub wait_ms: u64,
     /// Time in which the core's device was saturated, in ms: 16 or more reads and writes waited for
     /// it.
     pub device_ms: u64,
-    /// Refused frames: malformed, wrong keys, forged or stale grants (I12).
+    /// Number of messages that the core has refused: malformed, from a peer with a wrong cluster
+    /// key, or with a forged or stale access grant (I12).
     pub refused_frames: u64,
     /// Handshakes that failed.
     pub refused_handshakes: u64,
-    /// Forged or stale grants.
+    /// Number of signed access grants that the core has refused as forged or stale.
     pub refused_grants: u64,
-    /// Checksum mismatches found (I10).
+    /// Number of times that the core has found file data that didn't match its checksum (I10).
     pub checksum_errors: u64,
-    /// Mismatches repaired from S3.
+    /// Number of checksum errors that the core has repaired by fetching the data from S3 again.
     pub checksum_repairs: u64,
-    /// Clean bytes evicted.
+    /// Total bytes of clean data that the core has evicted from its cache on the device.
     pub evicted_bytes: u64,
-    /// Reads into the cache whose data came from the placement group's former primary instead of
-    /// S3.
+    /// Number of cache fills that got their data from the placement group's former primary, instead
+    /// of from S3.
     pub peer_reads: u64,
     /// Live connections.
     pub connections: u64,
@@ -344,27 +404,29 @@ pub struct CoreStats {
     pub replicated: u64,
     /// Mutations that this core, as a backup, received from primaries.
     pub followed: u64,
-    /// Replies that had to wait for another member after the mutation was durable here.
+    /// Number of replies that this core, as a primary, had to hold back for a backup's
+    /// acknowledgement, after the mutation was already durable on its own device.
     pub replication_waits: u64,
     /// Bytes that the background scrub compared with their checksums.
     pub scrubbed_bytes: u64,
     /// Number of completed scrubs of the whole device.
     pub scrub_passes: u64,
-    /// Damaged blocks that S3 doesn't have, found by the last scrub and by the current one so far.
+    /// Number of dirty blocks with a wrong checksum, which can't be repaired from S3. Counts those
+    /// that the last scrub has found, and the current scrub so far.
     pub damaged_blocks: u64,
-    /// How much of the capacity for dirty data is used, in thousandths: blocks of the device, the
-    /// index on it, or RAM, whichever is scarcest. 1000: a write was just refused for lack of
-    /// space.
+    /// How full of dirty data the core is, in thousandths. Three resources limit dirty data: blocks
+    /// on the device, space for the on-device index, and RAM. The value is for the fullest of them.
+    /// 1000 means that a write was just refused for lack of space.
     pub pressure_permille: u16,
 }
 
-/// A reply to [`ControlRequest`].
+/// A data node core's reply to a [`ControlRequest`] from the metadata leader.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 #[expect(clippy::large_enum_variant, reason = "short-lived; one at a time")]
 pub enum ControlReply {
     /// The request succeeded, and has no further result.
     Done,
-    /// Not done, with the reason.
+    /// The core has not carried out the control request. The string says why.
     Refused(String),
     /// Reply to `Seal`.
     Sealed(Vec<InodeSealReply>),
@@ -372,32 +434,39 @@ pub enum ControlReply {
     Stored(Vec<S3UploadOutcome>),
     /// Reply to `UploadPart`.
     Part(S3UploadOutcome),
-    /// Reply to `Windows`.
+    /// One page of a placement group's write deduplication entries, in reply to
+    /// [`ControlRequest::Windows`].
     Windows(Vec<DedupEntry>),
     /// Reply to `PgStatus`.
     Pg(PgDirtyState),
-    /// A page of a usage scan.
+    /// One page of the list of files on this core, with the space that each takes. Reply to
+    /// [`ControlRequest::UsageScan`].
     UsageScan(FileUsageScanPage),
     /// Reply to `Stats`.
     Stats(CoreStats),
-    /// A file's usage, and the chunk at which the next request begins (`None` at the file's end).
+    /// The space that one file takes on this core, in reply to [`ControlRequest::FileUsage`]. If
+    /// the count is incomplete, the second value is the chunk from which the caller should ask
+    /// again.
     FileUsage(FileUsage, Option<ChunkIndex>),
 }
 
-/// The position at which a usage scan continues.
+/// The position in a paged listing of the files on a data node core, and of the space that each
+/// takes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct UsageScanCursor {
-    /// The first inode that the next page covers.
+    /// The inode at which the next page of the core's file list begins.
     pub first_inode: InodeId,
-    /// Selects which small files are in the sample. The caller chooses a random value for the first
-    /// page.
+    /// A core with many files reports only a sample of its small files. This byte offset determines
+    /// which of them are picked. The caller starts a scan with a random value, and each reply has
+    /// the value for the next page.
     pub sampling_phase_bytes: u64,
 }
 
-/// The space that a file takes on a core. In a sample, one entry also represents other small files.
+/// The space that a file takes on a data node core. A core with many files reports only some of its
+/// small files. Such an entry then also counts the bytes of small files that were left out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct FileUsage {
-    /// The file.
+    /// The file whose space this entry reports.
     pub inode: InodeId,
     /// Bytes of the file's blocks on this core.
     pub bytes: u64,
@@ -405,7 +474,8 @@ pub struct FileUsage {
     pub dirty_bytes: u64,
 }
 
-/// A page of a usage scan: files that a core holds (docs/change/PROTOCOL.md, R124).
+/// One page of the list of files that have data on a core. The leader collects these lists each
+/// minute, to charge cache usage to the files' owners (docs/change/PROTOCOL.md, R124).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct FileUsageScanPage {
     /// The space that each reported file takes.

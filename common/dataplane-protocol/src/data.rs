@@ -1,32 +1,40 @@
-//! Bodies of the frequent requests, fixed little-endian.
+//! The bodies of read and write requests to data nodes, in a fixed little-endian format.
 //!
-//! **Read**: the header names inode, chunk, offset, length (any bytes); the body is a
-//! [`DataRequestContext`]. The reply's header names the *block-aligned range* that it carries; its body is
-//! one CRC-32C per block (from the index, I10), its payload the blocks. Holes and bytes past the
-//! backing object are zeros (I4). The caller truncates the data at the file's size.
+//! **Read**: the header names inode, chunk, offset and length, which need no alignment. The body is
+//! a [`DataRequestContext`]. The reply's header names the *block-aligned range* that it carries,
+//! and its payload has those blocks. Its body has each block's stored CRC-32C, so that the client
+//! can verify the data (I10). Known holes, and bytes past the end of the file's S3 object, are
+//! zeros. Missing data is an error, never zeros (I4). The caller truncates the data at the file's
+//! size.
 //!
-//! **Write**: the header names the exact byte range; the body is a [`DataRequestContext`] followed by one
-//! CRC-32C per piece of [`crate::checksum::split_at_block_boundaries`]; the payload is the bytes. `Ok` means
-//! durable on every in-sync replica (I1); the reply's body is a [`WriteReply`].
+//! **Write**: the header names the exact byte range, and the payload has the bytes. The body is a
+//! [`DataRequestContext`], followed by one CRC-32C per piece of
+//! [`crate::checksum::split_at_block_boundaries`]. `Ok` means that the write is durable on every
+//! in-sync replica (I1). The reply's body is a [`WriteReply`].
 
 use crate::ids::*;
 
 /// Bytes of an encoded [`DataRequestContext`].
 pub const DATA_REQUEST_CONTEXT_BYTES: usize = 64;
 
-/// The part of a read or write request that lets the core detect a stale caller and a repeated
-/// write (PROTOCOL §2, §4–6, §9).
+/// The fixed fields at the start of a read or write request's body. The versions let the data node
+/// detect a client with an outdated cluster map or access grant. The session and sequence number
+/// let it detect a retried write (PROTOCOL §2, §4–6, §9).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DataRequestContext {
-    /// Generation of the caller's grant. A write is stored under this generation.
+    /// The file's write generation (the number of the flush that a write belongs to), copied from
+    /// the caller's signed access grant. The data node stores a write under this generation.
     pub write_generation: Generation,
-    /// Version of the file layout in the caller's grant.
+    /// The version of the file's layout (its backing S3 object and pending truncates), copied from
+    /// the caller's signed access grant.
     pub layout_version: LayoutVersion,
-    /// Version of the caller's cluster map; never older than its grant's.
+    /// The version of the caller's cluster map. It is at least the `min_map_version` of the
+    /// caller's signed access grant.
     pub cluster_map_version: MapVersion,
     /// The placement group's epoch in the caller's cluster map.
     pub pg_epoch: PgEpoch,
-    /// The content id of the clean data that the caller expects. Used only for reads.
+    /// Identifies the version of the file's S3 content that the caller expects, so that cached data
+    /// of another version isn't served. Used only for reads.
     pub content_id: ContentId,
     /// The caller's session.
     pub session: SessionId,
@@ -39,7 +47,7 @@ pub struct DataRequestContext {
 }
 
 impl DataRequestContext {
-    /// Encodes the context.
+    /// Encodes these fields as the first 64 bytes of a read or write request's body.
     pub fn encode(&self) -> [u8; DATA_REQUEST_CONTEXT_BYTES] {
         let mut b = [0u8; DATA_REQUEST_CONTEXT_BYTES];
         let fields = [
@@ -58,7 +66,8 @@ impl DataRequestContext {
         b
     }
 
-    /// Parses a context and returns it with the rest of the body. `None` if the body is too short.
+    /// Parses the first 64 bytes of a read or write request's body. Also returns the rest of the
+    /// body. Returns `None` if the body is too short.
     pub fn decode(body: &[u8]) -> Option<(Self, &[u8])> {
         let (head, rest) = body.split_at_checked(DATA_REQUEST_CONTEXT_BYTES)?;
         let v = |i: usize| u64::from_le_bytes(head[i * 8..i * 8 + 8].try_into().expect("8 bytes"));
@@ -81,9 +90,11 @@ impl DataRequestContext {
 /// The body of a write's reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WriteReply {
-    /// The generation under which the write was applied; for a repeated write, the generation of
-    /// the first attempt. The client commits the write's end offset under this generation (R15,
-    /// R19).
+    /// The write generation (the number of the flush that a write belongs to) under which the write
+    /// was applied. For a retried write, this is the generation of the first attempt.
+    ///
+    /// The client names this generation when it reports the file's new size, so that the metadata
+    /// plane can order the write against truncates (R15, R19).
     pub write_generation: Generation,
 }
 
@@ -98,18 +109,21 @@ impl WriteReply {
     }
 }
 
-/// The body of a [`crate::Opcode::PeerRead`]. The header names the chunk and whole blocks.
+/// The body of a [`crate::Opcode::PeerRead`], with which a data node reads clean data from a
+/// placement group's former node. The frame's header names the chunk and a block-aligned range in
+/// it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PeerRead {
-    /// The content id in the caller's layout.
+    /// Identifies the version of the file's S3 content that the calling node needs. Cached data of
+    /// another version must not be returned.
     pub content_id: ContentId,
-    /// Number of bytes of the S3 object that belong to the file, by the caller's layout. Later
-    /// bytes read as zeros.
+    /// How many leading bytes of the S3 object are still part of the file after truncates, as far
+    /// as the calling node knows. Later bytes read as zeros.
     pub object_valid_bytes: u64,
 }
 
 impl PeerRead {
-    /// The body's bytes.
+    /// Encodes the request's body: the two fields as little-endian `u64`s.
     pub fn encode(&self) -> [u8; 16] {
         let mut b = [0u8; 16];
         b[..8].copy_from_slice(&self.content_id.0.to_le_bytes());

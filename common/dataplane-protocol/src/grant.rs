@@ -1,12 +1,16 @@
-//! Grants and file layouts (PROTOCOL §2, §4, §9): what a node needs to serve a file, signed by the
-//! metadata plane. A node never takes a key, length or permission from a client's request.
+//! Signed access grants and file layouts (PROTOCOL §2, §4, §9).
+//!
+//! A *grant* is the metadata plane's signed permission to read or write one file on the data nodes.
+//! It contains the file's *layout*: its backing S3 object and pending truncates. A data node takes
+//! S3 keys, lengths and permissions only from a grant, never from a client's unsigned request.
 
 use crate::auth::{ClusterKey, MAC_BYTES};
 use crate::codec::{self, Malformed};
 use crate::ids::*;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Maximum number of pending truncates in a file's layout. A further truncate waits.
+/// Maximum number of truncates of one file that the data nodes have not all applied yet. A further
+/// truncate waits.
 pub const PENDING_TRUNCATES_MAX: usize = 8;
 
 /// Where the clean bytes of a file are in S3.
@@ -16,22 +20,24 @@ pub struct BackingObject {
     pub key: String,
     /// Etag that the object must have (If-Match), with quotes as S3 sends it.
     pub etag: String,
-    /// Bytes of the object.
+    /// The object's size in bytes.
     pub length: u64,
-    /// The offset from which a truncate has removed the object's bytes from the file. No read and
-    /// no part copy goes past min(length, limit).
+    /// The smallest size to which the file was truncated since the object was written. The object's
+    /// bytes from this offset on are no longer part of the file. No read and no part copy goes past
+    /// [`Self::valid_bytes`].
     pub truncated_to_bytes: u64,
 }
 
 impl BackingObject {
-    /// Bytes of the object that are part of the file.
+    /// Returns how many leading bytes of the S3 object are still part of the file: the object's
+    /// length, or less if the file was truncated.
     pub fn valid_bytes(&self) -> u64 {
         self.length.min(self.truncated_to_bytes)
     }
 }
 
-/// Inline data: the first content of a small file. The metadata plane stores it until the file has
-/// an object (docs/change/PROTOCOL.md, R142).
+/// Inline data: the bytes with which a small file was created. They go to no data node. The
+/// metadata plane stores them until the file is flushed to S3 (docs/change/PROTOCOL.md, R142).
 #[derive(Clone, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct InlineData(pub Vec<u8>);
 
@@ -47,13 +53,15 @@ impl std::fmt::Debug for InlineData {
     }
 }
 
-/// A truncate that nodes have yet to apply. It removes the bytes from `new_size_bytes` on that were written
-/// under generations up to `generation`.
+/// A truncate that the data nodes have yet to apply. It removes the bytes from `new_size_bytes` on,
+/// but only those that were written before the truncate: in write generations up to
+/// `last_affected_generation`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Archive, Serialize, Deserialize)]
 pub struct PendingTruncate {
-    /// The highest generation that the truncate affects.
+    /// The file's last write generation before the truncate. Writes of higher generations came
+    /// after the truncate, and are kept.
     pub last_affected_generation: Generation,
-    /// The first byte of the file that is removed.
+    /// The file's size after the truncate, in bytes.
     pub new_size_bytes: u64,
 }
 
@@ -66,104 +74,128 @@ pub struct ByteRange {
     pub end: u64,
 }
 
-/// Where a file's clean bytes are, and which truncates are pending: everything that a node needs to
-/// serve the file.
+/// A file's *layout*: all that a data node must know to serve the file. It says which S3 object has
+/// the flushed bytes, and which truncates the node must still apply.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct FileLayout {
-    /// The layout's version, which grows with every change. Each read and write names the version
-    /// that it uses.
+    /// A counter that rises whenever this file's backing S3 object or list of truncates changes.
+    /// Each read and write request names the version that the client knows, so that a node can
+    /// detect an outdated client.
     pub version: LayoutVersion,
-    /// Identifies the clean content. A clean chunk with another content id is stale.
+    /// Names the current version of the file's bytes in S3. Data nodes label cached data with this
+    /// id, and treat cached data with another id as stale.
     pub content_id: ContentId,
-    /// Increases when another writer replaces the object in S3.
+    /// A counter of how often another S3 writer has replaced the file's object. Handles that were
+    /// opened at a lower value get ESTALE.
     pub object_lineage: Lineage,
-    /// The newest generation whose writes are in the S3 object.
+    /// The newest write generation (the number of the flush that a write belongs to) whose writes
+    /// are in the S3 object.
     pub last_flushed_generation: Generation,
     /// The S3 object with the file's clean bytes, if the file has an object.
     pub backing_object: Option<BackingObject>,
-    /// Truncates that not every primary has journaled yet, oldest first.
+    /// The file's truncates that some primary data node with data of the file may not have
+    /// journaled yet, oldest first.
     pub truncates: Vec<PendingTruncate>,
     /// Length of the inline data, which takes the place of an object. 0 if the file has none.
     pub inline_data_bytes: u32,
-    /// The file's inline data. The metadata state machine and its log store layouts with this field
-    /// empty, and a data node refuses a layout in which it wasn't filled in.
+    /// The bytes of a small new file that the metadata plane keeps until the flush. In the metadata
+    /// state machine and its log, this field is empty. It must be filled in before the layout goes
+    /// to a data node, or the node refuses the layout.
     pub inline_data: InlineData,
 }
 
 impl FileLayout {
-    /// Bytes of the file that are in its object or its inline data.
+    /// Returns how many leading bytes of the file are stored in its S3 object. For a small new file
+    /// without an object, returns the length of its inline data at the metadata plane.
     pub fn object_or_inline_valid_bytes(&self) -> u64 {
         self.backing_object
             .as_ref()
             .map_or(self.inline_data_bytes.into(), BackingObject::valid_bytes)
     }
 
-    /// Whether the file has inline data, but this copy of the layout doesn't contain the bytes.
+    /// Returns whether the `inline_data` field was left empty, although `inline_data_bytes` says
+    /// that the metadata plane has bytes for this file.
     pub fn is_inline_data_omitted(&self) -> bool {
         self.inline_data.0.len() != self.inline_data_bytes as usize
     }
 }
 
-/// What a grant allows.
+/// What a signed access grant allows a client to do with a file on the data nodes.
 #[derive(
     Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Archive, Serialize, Deserialize,
 )]
 pub enum GrantMode {
-    /// Reads only.
+    /// The client may read the file, but not write it.
     Read,
-    /// Reads, and writes tagged with the grant's generation.
+    /// The client may read and write the file. Each write must carry the grant's
+    /// `write_generation`.
     Write,
 }
 
 /// Permission to read or write an inode on the data nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct FileAccessGrant {
-    /// The cluster in which the grant is valid.
+    /// The id of the cluster whose data nodes accept this access grant.
     pub cluster: ClusterId,
-    /// The inode.
+    /// The file to which this grant gives access.
     pub inode: InodeId,
-    /// Whether the grant allows only reads, or also writes.
+    /// Whether the client may only read the file, or also write it.
     pub mode: GrantMode,
-    /// Writes carry this generation; reads may return dirty data of any generation.
+    /// The file's current write generation (the number of the flush that a write belongs to).
+    /// Writes under this grant carry that number. Reads are not limited by it: they may return
+    /// dirty data of any generation.
     pub write_generation: Generation,
-    /// The session that the grant is for.
+    /// The client session that may use this permission.
     pub session: SessionId,
-    /// The file's layout when the grant was issued.
+    /// The file's backing S3 object and pending truncates, at the time when the metadata plane
+    /// signed this permission.
     pub layout: FileLayout,
-    /// The cluster map's version when the grant was issued. A node refuses the grant in a placement
-    /// group whose primary took over later (`since_map_version`). So a generation that the old
-    /// primary sealed stays sealed at the new primary.
+    /// The cluster map's version when this grant was issued. A primary that took over its placement
+    /// group at a later version (`since_map_version`) refuses the grant.
+    ///
+    /// The new primary may not know which write generations the old one has closed for a flush.
+    /// Refusing old grants keeps such writes out.
     pub min_map_version: MapVersion,
-    /// The file offset at or below which all writes must end. The limit grows by doubling. Seals
-    /// and truncates go only to the placement groups of the stripes below the limit.
+    /// The file offset at or below which all writes under this grant must end. The limit grows by
+    /// doubling. It tells the leader which placement groups may have data of the file, so that
+    /// flushes and truncates need to contact only those.
     pub write_offset_limit: u64,
 }
 
-/// The fields of a grant that requests are checked against, ordered by age. Core and client each
-/// keep only the grant with the greatest tag for each inode and session. That is the grant issued
-/// last, or the write grant if two grants have the same limits.
+/// The fields of a signed access grant that a data node checks requests against. A newer grant
+/// compares as greater.
+///
+/// Data node and client each keep only the greatest grant for an inode and session. If two grants
+/// differ only in their mode, the write grant is the greater.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct GrantVersion {
-    /// The version of the grant's file layout ([`FileAccessGrant::layout`]).
+    /// The version of the file's backing S3 object and pending truncates that the access grant
+    /// names ([`FileAccessGrant::layout`]).
     pub layout_version: LayoutVersion,
-    /// The generation that writes carry ([`FileAccessGrant::write_generation`]).
+    /// The write generation (the number of the flush that a write belongs to) that the access grant
+    /// allows writing in ([`FileAccessGrant::write_generation`]).
     pub write_generation: Generation,
-    /// The file offset at or below which writes must end ([`FileAccessGrant::write_offset_limit`]).
+    /// The file offset beyond which the access grant doesn't allow the client to write
+    /// ([`FileAccessGrant::write_offset_limit`]).
     pub write_offset_limit: u64,
-    /// The cluster map's version when the grant was issued ([`FileAccessGrant::min_map_version`]).
+    /// The cluster map's version when the metadata plane issued the access grant
+    /// ([`FileAccessGrant::min_map_version`]).
     pub min_map_version: MapVersion,
-    /// Whether the grant allows writes ([`FileAccessGrant::mode`]).
+    /// The access that the client is permitted: read only, or read and write
+    /// ([`FileAccessGrant::mode`]).
     pub mode: GrantMode,
 }
 
 impl FileAccessGrant {
-    /// All bytes of the file, if it has inline data and was neither written nor truncated since.
+    /// Returns the whole content of a small file, if the grant carries it as inline data. Returns
+    /// `None` if the file was written or truncated after it was created with those bytes.
     pub fn unmodified_inline_data(&self) -> Option<&[u8]> {
         Some(self.layout.inline_data.0.as_slice())
             .filter(|data| !data.is_empty() && self.write_offset_limit == 0)
     }
 
-    /// Returns the fields of the grant that requests are checked against.
+    /// Returns the fields by which two access grants for the same file are compared, to find the
+    /// newer one.
     pub fn version(&self) -> GrantVersion {
         GrantVersion {
             layout_version: self.layout.version,
@@ -175,7 +207,8 @@ impl FileAccessGrant {
     }
 }
 
-/// A grant and the metadata plane's MAC over its bytes.
+/// A [`FileAccessGrant`], the permission to read or write a file on the data nodes, with the
+/// metadata plane's signature. The signature lets a node trust a grant that a client presents.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct SignedGrant {
     /// The encoded [`FileAccessGrant`].
@@ -184,7 +217,7 @@ pub struct SignedGrant {
     pub mac: [u8; MAC_BYTES],
 }
 
-/// Why a grant was refused.
+/// Why a data node can't accept the signed access grant that a client has presented.
 #[derive(Debug, thiserror::Error)]
 pub enum BadGrant {
     /// Not signed with the cluster key.
@@ -197,7 +230,8 @@ pub enum BadGrant {
 }
 
 impl SignedGrant {
-    /// Signs a grant.
+    /// Encodes a permission to access a file, and signs it with the cluster key, so that data nodes
+    /// can verify it.
     pub fn sign(grant: &FileAccessGrant, key: &ClusterKey) -> Self {
         let encoded_grant = codec::encode(grant);
         let mac = key.sign(&[b"ebb-grant", &encoded_grant]);

@@ -8,15 +8,15 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 static PROCESS_HASH_SEED: AtomicU64 = AtomicU64::new(0);
 
-/// Sets the seed of all tables that this process makes from now on. A server calls it at its start
-/// with a random value: users choose offsets and numbers, and must not be able to make them
-/// collide.
+/// Sets the seed of all hash tables that this process creates from now on. A server calls this at
+/// its start with a random value. Users influence the tables' keys, such as file offsets and
+/// sequence numbers, and must not be able to cause hash collisions.
 pub fn set_process_hash_seed(seed: u64) {
     PROCESS_HASH_SEED.store(seed, Ordering::Relaxed);
 }
 
-/// A fast hasher with the seed of [`set_process_hash_seed`]. Simulations never set that seed, so tables iterate
-/// in the same order in every run.
+/// A fast hasher, seeded with the process-wide value from [`set_process_hash_seed`]. Simulations
+/// leave that seed at 0, so their hash tables iterate in the same order in every run.
 #[derive(Clone, Debug)]
 pub struct ProcessSeededBuildHasher(FixedState);
 
@@ -39,7 +39,7 @@ impl BuildHasher for ProcessSeededBuildHasher {
 /// much.
 pub type HashMap<K, V> = std::collections::HashMap<K, V, ProcessSeededBuildHasher>;
 
-/// A set with the hasher of [`HashMap`].
+/// A hash set for small keys such as ids, with the fast [`ProcessSeededBuildHasher`].
 pub type HashSet<K> = std::collections::HashSet<K, ProcessSeededBuildHasher>;
 
 /// A hash map for keys that contain file names, which users choose. Each table has its own random

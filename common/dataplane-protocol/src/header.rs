@@ -33,16 +33,16 @@ pub const METADATA_SERVER_BODY_BYTES_MAX: u32 = 4 << 20;
 pub const PAYLOAD_BYTES_MAX: u32 = crate::ids::CHUNK_BYTES;
 /// Flag: this frame answers a request.
 pub const FLAG_REPLY: u16 = 1;
-/// Flag of a read: the caller will read the following bytes next. This is a hint, like the next
-/// two: a server that doesn't know it may ignore it.
+/// Flag of a read: the caller reads the file sequentially. Like `FLAG_RANDOM_READ` and
+/// `FLAG_PREFETCH`, this is only a hint, which a server may ignore.
 pub const FLAG_SEQUENTIAL_READ: u16 = 2;
-/// Flag of a read: the caller will not read the following bytes next.
+/// Flag of a read: the caller's access pattern is random, so readahead would be wasted.
 pub const FLAG_RANDOM_READ: u16 = 4;
-/// Flag of a read: fetch the range into the cache. The reply has no data; it means that the whole
-/// range was processed.
+/// Flag of a read: the data node should only fetch the range into its cache. The node replies,
+/// without data, when it has finished with the whole range.
 pub const FLAG_PREFETCH: u16 = 8;
-/// Flag of a write: the file belongs to a job, so the write must not use the space that is reserved
-/// for other files (R90).
+/// Flag of a write: the file is one of a job's temporary files. Such a write must not use the part
+/// of the data node's space that is reserved for ordinary files (R90).
 pub const FLAG_WRITE_TO_JOB_FILE: u16 = 16;
 /// Flag of a read's reply: the node's cache lacked some of the data. Only for statistics.
 pub const FLAG_CACHE_MISS: u16 = 32;
@@ -58,11 +58,12 @@ pub enum Opcode {
     // --- data ports, clients -----------------------------------------------
     /// Presents a signed grant: body is a [`crate::grant::SignedGrant`] encoded by `codec`.
     PresentGrant = 0x10,
-    /// Reads a range: body [`crate::data::DataRequestContext`]; reply: the blocks' checksums in the body,
-    /// the blocks in the payload.
+    /// Reads a range: body [`crate::data::DataRequestContext`]; reply: the blocks' checksums in the
+    /// body, the blocks in the payload.
     Read = 0x11,
-    /// Writes a range: body [`crate::data::DataRequestContext`] + piece checksums, payload the bytes;
-    /// reply [`crate::data::WriteReply`].
+    /// Writes a byte range. The body is a [`crate::data::DataRequestContext`], followed by one
+    /// CRC-32C for each 4 KiB block that the write touches. The payload has the bytes. The reply's
+    /// body is a [`crate::data::WriteReply`].
     Write = 0x12,
     // --- data ports, metadata plane: bodies are `control::Control` ---------
     /// A [`crate::control::Control`] request; reply [`crate::control::ControlReply`].
@@ -102,7 +103,8 @@ impl Opcode {
     }
 }
 
-/// Why a header was refused; the connection closes (I12).
+/// Why a received frame header is invalid. The receiver closes the connection, because it speaks
+/// only to peers that follow the protocol (I12).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadHeader {
     /// Wrong magic: another protocol, or garbage.
@@ -117,7 +119,8 @@ pub enum BadHeader {
     /// Unknown opcode.
     #[error("unknown opcode {0:#04x}")]
     Opcode(u8),
-    /// The body is longer than this port allows.
+    /// The frame's body is longer than the receiving server allows. Data nodes and metadata servers
+    /// have different limits.
     #[error("body of {0} bytes is too long")]
     BodyTooLong(u32),
     /// The payload is longer than a chunk.
@@ -136,27 +139,32 @@ pub enum BadHeader {
 pub struct Header {
     /// The kind of request.
     pub opcode: Opcode,
-    /// [`FLAG_REPLY`], [`FLAG_WRITE_TO_JOB_FILE`] and the hints of reads; other bits are ignored.
+    /// A bit set of this module's `FLAG_*` constants, such as [`FLAG_REPLY`]. Unknown bits are
+    /// ignored.
     pub flags: u16,
     /// Chosen by the caller, echoed in the reply.
     pub request_id: u64,
-    /// Bytes of the body.
+    /// Length in bytes of the body, which follows the header and has the request's arguments or the
+    /// reply's result. Bulk file data comes after the body, as the payload.
     pub body_bytes: u32,
     /// Bytes of the payload.
     pub payload_bytes: u32,
-    /// Outcome (replies; `Ok` in requests).
+    /// In a reply: whether the request has succeeded, or why it has failed. In a request: always
+    /// `Ok`.
     pub status: ReplyStatus,
     /// Placement group of the chunk.
     pub pg: PgId,
     /// Bits for optional protocol features that this frame uses. Always 0 in this version.
     pub features: u32,
-    /// The inode.
+    /// The file that a read or write is for. A metadata server's reply uses this field for
+    /// [`Self::membership_log_index`] instead.
     pub inode: InodeId,
-    /// The chunk.
+    /// The index of the file's 4 MiB chunk that a read or write is for.
     pub chunk: ChunkIndex,
-    /// First byte in the chunk.
+    /// The offset, within the 4 MiB chunk, of the first byte to read or write.
     pub offset_in_chunk: u32,
-    /// Bytes requested or carried.
+    /// The number of bytes to read or write. In a read's reply: the length of the range that the
+    /// payload has.
     pub length_in_chunk: u32,
     /// The delay before a retry, in ms. Set in replies with status `Busy`, `Frozen` or `NoLease`.
     pub retry_after_ms: u32,
@@ -165,7 +173,8 @@ pub struct Header {
 }
 
 impl Header {
-    /// A request header without a range.
+    /// Creates the header of a request. The fields that address file data (inode, chunk, offset and
+    /// length) are zero.
     pub const fn request(opcode: Opcode, request_id: u64) -> Self {
         Self {
             opcode,
@@ -199,8 +208,9 @@ impl Header {
         }
     }
 
-    /// Stores in a metadata server's reply the Raft log index of the last membership change that
-    /// the server knows. The index takes the place of the inode field.
+    /// Returns this reply header with `index` in the inode field, which metadata servers don't
+    /// otherwise use. `index` is the Raft log index of the last membership change that the replying
+    /// server knows.
     pub const fn with_membership_log_index(mut self, index: u64) -> Self {
         self.inode = InodeId(index);
         self
@@ -270,7 +280,8 @@ impl Header {
         b
     }
 
-    /// Parses and checks a header; `body_bytes_max` is the port's limit.
+    /// Parses and validates a frame header. Fails if the header announces a body of more than
+    /// `body_bytes_max` bytes, the receiver's limit.
     pub fn decode(b: &[u8; HEADER_BYTES], body_bytes_max: u32) -> Result<Self, BadHeader> {
         let u16_at = |i: usize| u16::from_le_bytes([b[i], b[i + 1]]);
         let u32_at = |i: usize| u32::from_le_bytes([b[i], b[i + 1], b[i + 2], b[i + 3]]);

@@ -41,8 +41,8 @@ macro_rules! id {
 }
 
 id!(
-    /// An inode: 4 bits of pool, 8 bits of metadata shard, 16 bits of the cluster's incarnation, 36
-    /// bits of a persisted counter. Never reused.
+    /// An inode number: 4 bits for the pool of placement groups, 8 bits for the metadata shard, 16
+    /// bits for the cluster incarnation, and 36 bits of a persisted counter. Never reused.
     InodeId(u64)
 );
 id!(/// The generation of an inode: fences writes against flushes and truncates.
@@ -138,7 +138,8 @@ impl VolumeId {
     const JOB_VOLUME_FLAG: u64 = 1 << 63;
     const JOB_NUMBER_BITS: u32 = 40;
 
-    /// Builds the volume id of a job from the job's owner and number.
+    /// Returns the volume id for a job's directory of temporary files. Each job counts as a volume
+    /// of its own, whose id encodes the job's owner and number.
     pub const fn for_job(owner: UserId, job: u64) -> Self {
         Self(
             Self::JOB_VOLUME_FLAG
@@ -146,16 +147,18 @@ impl VolumeId {
                 | job & ((1 << Self::JOB_NUMBER_BITS) - 1),
         )
     }
-    /// A pseudo volume for all jobs of a user together. No inode is in it.
+    /// Returns the volume id that stands for all of one user's jobs (directories of temporary
+    /// files) together, for their shared quota. No inode has this volume id.
     pub const fn all_jobs_pseudo_volume(owner: UserId) -> Self {
         Self::for_job(owner, 0)
     }
-    /// Whether this is the volume of a single job.
+    /// Returns whether this id stands for one job's directory of temporary files. Returns `false`
+    /// for ordinary volumes, and for [`Self::all_jobs_pseudo_volume`].
     pub fn is_job_volume(self) -> bool {
         self.owner_if_job_volume().is_some_and(|owner| self != Self::all_jobs_pseudo_volume(owner))
     }
-    /// Returns the owner of the job that this volume id stands for. `None`: the volume belongs to
-    /// no job.
+    /// If this id belongs to a job's directory of temporary files, returns the user who owns the
+    /// job. Returns `None` for an ordinary volume.
     pub fn owner_if_job_volume(self) -> Option<UserId> {
         (self.0 & Self::JOB_VOLUME_FLAG != 0)
             .then_some(UserId(((self.0 ^ Self::JOB_VOLUME_FLAG) >> Self::JOB_NUMBER_BITS) as u32))
@@ -165,17 +168,22 @@ impl VolumeId {
 impl InodeId {
     /// The root directory of the name space.
     pub const ROOT: InodeId = InodeId(1);
-    /// Number of bits of an inode id that hold the counter.
+    /// Number of low bits of an inode id that hold its serial number, which counts up with each new
+    /// inode.
     pub const INODE_COUNTER_BITS: u32 = 36;
-    /// Number of bits of an inode id that hold the cluster's incarnation.
+    /// Number of bits of an inode id that hold the cluster incarnation, which rises each time that
+    /// a cluster is started on the bucket.
     pub const CLUSTER_INCARNATION_BITS: u32 = 16;
-    /// Number of bits of an inode id that hold the pool and the metadata shard ([`Self::pool_and_shard`]).
+    /// Number of high bits of an inode id that name the file's pool of placement groups (4 bits)
+    /// and its metadata shard (8 bits). See [`Self::pool_and_shard`].
     const POOL_AND_SHARD_BITS: u32 = 12;
-    /// Number of bits at fixed positions in `st_ino` ([`Self::to_st_ino`]): the pool, the metadata
-    /// shard, and the bit length of the incarnation.
+    /// Number of low bits of `st_ino` that have a fixed meaning ([`Self::to_st_ino`]). 12 bits name
+    /// the pool of placement groups and the metadata shard. 4 bits give the width of the next
+    /// field, the cluster incarnation, which has a variable length.
     const ST_INO_LOW_FIELDS_BITS: u32 = Self::POOL_AND_SHARD_BITS + 4;
 
-    /// Builds an id; `origin` is taken modulo 4096, `counter` must fit 36 bits.
+    /// Builds an inode id from its fields. Only the low 12 bits of `pool_and_shard` are used.
+    /// Panics unless `counter` fits into 36 bits.
     pub const fn new(pool_and_shard: u16, incarnation: Incarnation, counter: u64) -> Self {
         assert!(counter < 1 << Self::INODE_COUNTER_BITS, "inode counter exhausted");
         Self(
@@ -190,38 +198,46 @@ impl InodeId {
     pub const fn pool_and_shard(self) -> u16 {
         (self.0 >> (Self::INODE_COUNTER_BITS + Self::CLUSTER_INCARNATION_BITS)) as u16
     }
-    /// Returns the same inode id with other upper 12 bits, which name the pool and the metadata
-    /// shard.
+    /// Returns this inode id with its upper 12 bits replaced by `pool_and_shard`. Those bits name
+    /// the pool of placement groups and the metadata shard.
     #[must_use]
     pub const fn with_pool_and_shard(self, pool_and_shard: u16) -> Self {
         let shift = Self::INODE_COUNTER_BITS + Self::CLUSTER_INCARNATION_BITS;
         Self((pool_and_shard as u64 & 0xfff) << shift | self.0 & ((1 << shift) - 1))
     }
-    /// The pool in which the file was created: the upper four bits. Only valid if the cluster has
-    /// pools ([`PgCount::has_multiple_pg_pools`]).
+    /// Returns the pool of placement groups in which the file was created, which is stored in the
+    /// top four bits of the inode id. Only valid if the cluster has several pools
+    /// ([`PgCount::has_multiple_pg_pools`]).
     pub const fn pg_pool_index(self) -> u16 {
         self.pool_and_shard() >> 8
     }
-    /// The incarnation of the cluster that created the inode; 0 for the root directory.
+    /// Returns the cluster incarnation in which the inode was created. That number rises each time
+    /// that a cluster is started on the bucket. 0 for the root directory.
     pub const fn cluster_incarnation(self) -> u64 {
         self.0 >> Self::INODE_COUNTER_BITS & ((1 << Self::CLUSTER_INCARNATION_BITS) - 1)
     }
 
-    /// Returns the exclusive upper limit of the inode counter in this incarnation. Below the limit,
-    /// [`Self::to_st_ino`] fits into 64 bits.
+    /// Returns the exclusive upper limit for the serial numbers of new inodes, so that their
+    /// `st_ino` fits into 64 bits ([`Self::to_st_ino`]).
+    ///
+    /// `st_ino` also contains `incarnation`, the count of the cluster's starts. So a high
+    /// `incarnation` leaves fewer bits for the serial number.
     pub const fn inode_counter_limit(incarnation: Incarnation) -> u64 {
         let free_bits =
             u64::BITS - Self::ST_INO_LOW_FIELDS_BITS - significant_bits(incarnation.0 as u64);
         1 << if free_bits < Self::INODE_COUNTER_BITS { free_bits } else { Self::INODE_COUNTER_BITS }
     }
 
-    /// The inode number that programs see (`st_ino`). JavaScript and others store it in a double,
-    /// which is exact below 2^53. An id is larger, because it has zeros in its middle. So the
-    /// number stores the incarnation in as few bits as possible, with the counter above it. That is
-    /// below 2^53 for the first 2^36 files of a cluster's first incarnation, and for 2^27 files of
-    /// its thousandth.
+    /// Returns the inode number that programs see (`st_ino`). Each id has its own number, which is
+    /// the same on every mount.
     ///
-    /// Each id has its own number, which is the same on every mount.
+    /// JavaScript and others store `st_ino` in a double, which is exact only below 2^53. An
+    /// `InodeId` can exceed that, because its fields have fixed widths, although their values are
+    /// mostly small. So `st_ino` packs the fields: the cluster incarnation (the count of cluster
+    /// starts) takes only the bits that it needs, and the inode's serial number follows above it.
+    ///
+    /// The result is below 2^53 for the first 2^36 files of a cluster's first incarnation, and for
+    /// 2^27 files of its thousandth.
     pub const fn to_st_ino(self) -> u64 {
         if self.0 == Self::ROOT.0 {
             return Self::ROOT.0;
@@ -232,9 +248,12 @@ impl InodeId {
         upper << Self::POOL_AND_SHARD_BITS | self.pool_and_shard() as u64
     }
 
-    /// The other inode numbers that [`Self::from_st_ino`] maps to this id. They store the
-    /// incarnation in more bits than it needs, or have bits above the counter. The root directory
-    /// has no other numbers.
+    /// Returns the non-canonical `st_ino` values that [`Self::from_st_ino`] also decodes to this
+    /// id.
+    ///
+    /// The encoding of [`Self::to_st_ino`] has a variable-length field, the cluster incarnation. An
+    /// alias stores that field in more bits than needed, or sets unused high bits. The root
+    /// directory has no aliases.
     pub fn st_ino_aliases(self) -> impl Iterator<Item = u64> {
         let counter = self.0 & ((1 << Self::INODE_COUNTER_BITS) - 1);
         let lengths = significant_bits(self.cluster_incarnation())..=Self::CLUSTER_INCARNATION_BITS;
@@ -289,7 +308,7 @@ impl ChunkIndex {
     pub const fn start_offset(self) -> u64 {
         self.0 as u64 * CHUNK_BYTES as u64
     }
-    /// The stripe that this chunk belongs to.
+    /// Returns the index of the file's 16 MiB stripe that contains this 4 MiB chunk.
     pub const fn stripe(self) -> StripeIndex {
         StripeIndex(self.0 / CHUNKS_PER_STRIPE)
     }
@@ -317,35 +336,41 @@ const fn splitmix64(mut z: u64) -> u64 {
     z ^ (z >> 31)
 }
 
-/// How many placement groups a cluster has: the same number in each of its pools. A file's pool is
-/// the upper four bits of its inode id. [`ReplicationPolicy::of_pool`] says how many copies each pool has.
+/// The number of placement groups in each of a cluster's pools, and whether there are several
+/// pools.
 ///
-/// Clusters from before pools existed, and those with more than [`PgCount::PER_POOL_MAX`] groups,
-/// have one pool. Stored in 16 bits (superblock, cluster map): the groups of a pool, and the
-/// highest bit, which is set if the cluster has several pools.
+/// A *pool* is a set of placement groups with one replication setting
+/// ([`ReplicationPolicy::of_pool`]). The top four bits of a file's inode id select its pool. A
+/// cluster has just one pool if it dates from before pools existed, or has more than
+/// [`PgCount::PER_POOL_MAX`] groups.
+///
+/// The superblock and the cluster map store this value in 16 bits. The highest bit is set if there
+/// are several pools, and the others are the number of groups per pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct PgCount(u16);
 
 impl PgCount {
-    /// Number of pools in a cluster that has several pools.
+    /// Number of pools of placement groups, in a cluster that has more than one. Each pool has its
+    /// own replication setting.
     pub const PG_POOL_COUNT: u16 = 16;
-    /// The pool of placement groups for latency-sensitive jobs. Memory nodes hold groups of no
-    /// other pool (PROTOCOL R92).
+    /// The index of the pool of placement groups for the temporary files of latency-sensitive jobs.
+    /// Data nodes that keep their data in RAM hold only groups of this pool (PROTOCOL R92).
     pub const MEMORY_POOL_INDEX: u16 = Self::PG_POOL_COUNT - 1;
     /// Maximum number of placement groups per pool, in a cluster with several pools.
     pub const PER_POOL_MAX: u16 = 256;
     const HAS_POOLS_FLAG: u16 = 1 << 15;
 
-    /// The count for a new cluster with `groups` per pool. The cluster gets several pools if
-    /// `groups` is at most [`Self::PER_POOL_MAX`], and otherwise one pool.
+    /// Returns the placement group count for a new cluster with `groups` placement groups per pool.
+    /// If `groups` is at most [`Self::PER_POOL_MAX`], the cluster gets one pool for each
+    /// replication setting. Otherwise it gets a single pool.
     pub const fn new(groups: u16) -> Self {
         match groups {
             1..=Self::PER_POOL_MAX => Self(groups | Self::HAS_POOLS_FLAG),
             _ => Self(groups & !Self::HAS_POOLS_FLAG),
         }
     }
-    /// Decodes the 16 bits that the superblock and the cluster map store. `None`: the value is
-    /// invalid.
+    /// Decodes a placement group count from the 16-bit form in which the superblock and the cluster
+    /// map store it. Returns `None` if the value is invalid.
     pub const fn of_raw(raw: u16) -> Option<Self> {
         match raw & !Self::HAS_POOLS_FLAG {
             1..=Self::PER_POOL_MAX => Some(Self(raw)),
@@ -353,15 +378,18 @@ impl PgCount {
             _ => None,
         }
     }
-    /// Returns the 16 bits that the superblock and the cluster map store.
+    /// Returns the placement group count in the 16-bit form in which the superblock and the cluster
+    /// map store it.
     pub const fn raw(self) -> u16 {
         self.0
     }
-    /// Whether the cluster has several pools, and inode ids name them.
+    /// Returns whether the cluster has several pools of placement groups. If so, the top four bits
+    /// of an inode id select the file's pool.
     pub const fn has_multiple_pg_pools(self) -> bool {
         self.0 & Self::HAS_POOLS_FLAG != 0
     }
-    /// Number of placement groups in each pool.
+    /// Returns the number of placement groups in each pool. A pool is the set of groups with one
+    /// replication setting.
     pub const fn per_pool(self) -> u16 {
         self.0 & !Self::HAS_POOLS_FLAG
     }
@@ -370,20 +398,23 @@ impl PgCount {
         let pools = if self.has_multiple_pg_pools() { Self::PG_POOL_COUNT } else { 1 };
         self.per_pool().saturating_mul(pools)
     }
-    /// The pool of an inode's data.
+    /// Returns the index of the pool of placement groups that stores the inode's data. Always 0 in
+    /// a cluster with a single pool.
     pub const fn pg_pool_index_of(self, inode: InodeId) -> u16 {
         if self.has_multiple_pg_pools() { inode.pg_pool_index() } else { 0 }
     }
 }
 
-/// Builds the count for a cluster with a single pool of this many placement groups, at most 32,767.
+/// Converts a plain number of placement groups into the `PgCount` of a cluster that doesn't divide
+/// its groups into pools. The number is capped at 32,767.
 impl From<u16> for PgCount {
     fn from(groups: u16) -> Self {
         Self(groups.min(!Self::HAS_POOLS_FLAG))
     }
 }
 
-/// How many copies a pool's data has, and how many of them a write needs.
+/// The replication setting of a pool of placement groups: how many replicas each group has, and how
+/// many of them must be in sync for a write.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ReplicationPolicy {
     /// In-sync members that a placement group should have.
@@ -393,12 +424,16 @@ pub struct ReplicationPolicy {
 }
 
 impl ReplicationPolicy {
-    /// Maximum number of copies that a pool's data can have.
+    /// Maximum number of replicas of a placement group, including the primary.
     pub const REPLICA_COUNT_MAX: u8 = 5;
 
-    /// Returns the pool for files with this replication setting. Each valid setting has its own
-    /// fixed pool, so that no table is needed. `None`: `min_in_sync` is zero, above `replicas` or
-    /// above four, or `replicas` is above [`Self::REPLICA_COUNT_MAX`].
+    /// Returns the index of the pool of placement groups that has this replication setting. The
+    /// index is computed from the setting, so no table is needed.
+    ///
+    /// Returns `None` unless both of these hold:
+    ///
+    /// - `replica_count` is at most [`Self::REPLICA_COUNT_MAX`];
+    /// - `min_in_sync` is from 1 to 4, and at most `replica_count`.
     pub const fn pg_pool_index(self) -> Option<u16> {
         let (replicas, least) = (self.replica_count as u16, self.min_in_sync as u16);
         if least == 0 || least > replicas || self.replica_count > Self::REPLICA_COUNT_MAX {
@@ -445,7 +480,8 @@ impl PgId {
 pub struct RequestId(pub SessionId, pub Sequence);
 
 impl RequestId {
-    /// The target of the log lines that follow each request: `EBB_LOG=request=debug`.
+    /// The `tracing` target of the log lines that show each client request's path through the
+    /// system. Enable them with `EBB_LOG=request=debug`.
     pub const LOG_TARGET: &str = "request";
 
     /// Returns the request id of a read or a query. These have no sequence number, so the id is

@@ -1,12 +1,16 @@
-//! The types that all planes share: ids, the 64-byte frame header, grants, the cluster map and the
-//! requests to data nodes. No I/O, no clock, no randomness.
+//! The types that all planes share: ids, the 64-byte frame header, signed access grants, the
+//! cluster map and the requests to data nodes. No I/O, no clock, no randomness.
 //!
-//! A write uses the files in this order. The client connects with a handshake ([`auth`]), and
-//! proves the cluster key or a pass that it got for its [`token`]. It finds the chunk's placement
-//! group ([`ids`]) and the group's primary ([`map`]). It presents a signed [`grant`]. Then it sends
-//! a [`header`], a body from [`data`] with a [`checksum`] for each block, and the bytes. The
-//! primary forwards the write to the backups ([`replica`]), and replies with a [`status`]. Later
-//! the metadata leader seals and uploads the file with the requests in [`control`].
+//! A write uses the modules in this order:
+//!
+//! 1. The client connects with a handshake ([`auth`]). It proves that it has the cluster key, or a
+//!    session secret that it got for its [`token`].
+//! 2. It finds the chunk's placement group ([`ids`]) and the group's primary ([`map`]).
+//! 3. It presents a signed [`grant`], the metadata plane's permission to write the file.
+//! 4. It sends a [`header`], a body from [`data`] with a [`checksum`] for each block, and the
+//!    bytes.
+//! 5. The primary forwards the write to the backups ([`replica`]), and replies with a [`status`].
+//! 6. Later the metadata leader flushes the file to S3 with the requests in [`control`].
 //!
 //! Every message on a socket is one *frame* (see [`header`]): a fixed 64-byte header, a small
 //! `body`, and for bulk data a `payload`, which is received directly into an aligned buffer.

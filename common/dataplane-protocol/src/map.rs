@@ -23,15 +23,16 @@ use rkyv::{Archive, Deserialize, Serialize};
 pub enum NodeState {
     /// Registered, holds no placement group yet.
     Joining,
-    /// May hold placement groups.
+    /// The data node is in normal service, and may be assigned placement groups.
     Active,
     /// The node's placement groups are being moved away.
     Draining,
     /// The node has left the cluster for good. Before that, it acknowledged a cluster map in which
-    /// it has no placement group, and reported no dirty data and no pins.
+    /// it has no placement group. It also reported that it has no dirty data, and no blocks kept
+    /// for a running flush.
     Gone,
-    /// The node was told to stop. Its placement groups are moved away, even if the cluster then has
-    /// too few nodes (PROTOCOL R136).
+    /// The node's process was told to stop, for example by SIGTERM. It will go anyway, so its
+    /// placement groups are moved away even if the cluster then has too few nodes (PROTOCOL R136).
     Leaving,
 }
 
@@ -75,17 +76,18 @@ pub struct NodeInfo {
 pub enum StorageMedium {
     /// The node stores data on a device, so the data survives a reboot.
     Device,
-    /// The node keeps data in memory, so a reboot loses the data. A memory node holds only files of
-    /// jobs (PROTOCOL R92).
+    /// The node keeps data in RAM, so a reboot loses the data. Therefore such a node holds only
+    /// jobs' temporary files (PROTOCOL R92).
     Memory,
 }
 
 impl StorageMedium {
-    /// The upper 64 bits of the identity of every store in memory. They distinguish memory nodes
-    /// from nodes with devices.
+    /// The upper 64 bits of the store id of every data node that keeps its data in RAM. The cluster
+    /// map tells such nodes from nodes with devices by this prefix.
     const MEMORY_STORE_ID_PREFIX: u128 = u64::from_be_bytes(*b"inmemory") as u128;
 
-    /// Builds the identity of a new store on this medium from 128 random bits.
+    /// Builds the id of a new data node's store from 128 random bits. For a node that keeps its
+    /// data in RAM, the upper 64 bits are replaced by a fixed prefix, so that the id shows this.
     pub const fn new_store_id(self, random: u128) -> u128 {
         match self {
             Self::Device => random,
@@ -122,7 +124,7 @@ impl NodeInfo {
     serde::Deserialize,
 )]
 pub struct CoreRef {
-    /// The data node.
+    /// The data node on which the core's thread runs.
     pub node: NodeId,
     /// The core's index on the node.
     pub core: CoreId,
@@ -151,16 +153,21 @@ pub struct PgEntry {
     /// (R47).
     pub syncing: Vec<CoreRef>,
     /// The version of the cluster map in which the current primary took over. The primary refuses
-    /// grants that were issued under an older version.
+    /// signed access grants that were issued under an older version, so clients must get new grants
+    /// from the metadata leader.
     pub since_map_version: MapVersion,
     /// The placement group is moving to other members: its primary refuses writes.
     pub moving: bool,
-    /// The last epoch in which the placement group got a primary that lacks the earlier write
-    /// deduplication entries (PROTOCOL R24, R27). That primary can't tell whether an unanswered
-    /// write of an older epoch was applied.
+    /// The epoch since which the placement group's primaries have an unbroken record of applied
+    /// writes, by which they recognise retries. The record breaks when an unreachable primary is
+    /// replaced by an empty node (PROTOCOL R24, R27).
+    ///
+    /// A client must not retry a write that got no reply in an older epoch, because the write might
+    /// be applied twice.
     pub windows_since: PgEpoch,
-    /// Minimum number of in-sync members for writes. With fewer members, writes are refused with
-    /// `Busy` (R42). The values 0 and 1 have no effect.
+    /// Minimum number of in-sync members for writes. With fewer members, the primary refuses writes
+    /// with `Busy`, so that an acknowledged write always has this many replicas (R42). The values 0
+    /// and 1 impose no limit, because the primary itself counts.
     pub min_in_sync: u8,
 }
 
@@ -179,7 +186,8 @@ impl PgEntry {
     }
 }
 
-/// The cluster map.
+/// The cluster map: all data nodes, and the members of each placement group. Clients and nodes use
+/// it to find the primary for a piece of a file.
 #[derive(
     Clone,
     Debug,
@@ -197,30 +205,35 @@ pub struct ClusterMap {
     pub version: MapVersion,
     /// The cluster's id.
     pub cluster: ClusterId,
-    /// How often the cluster was started.
+    /// The cluster incarnation: a counter that rises each time that a cluster is started on this
+    /// bucket.
     pub incarnation: Incarnation,
     /// All data nodes of the cluster, without those that have left for good.
     pub nodes: Vec<NodeInfo>,
     /// Number of placement groups in each pool, fixed when the cluster is formatted. 0: one pool
     /// has all groups.
     pub per_pool: u16,
-    /// The placement groups, pool by pool, up to the last pool that a directory asked for. Unused
-    /// pools in between have groups without members, which [`Self::pgs_in_use`] skips.
+    /// The placement groups, indexed by `PgId`, one pool after the other. A pool comes into use
+    /// when a directory is given that pool's replication setting. The list ends with the last pool
+    /// in use. Unused pools before it have groups without members, which [`Self::pgs_in_use`]
+    /// skips.
     pub pgs: Vec<PgEntry>,
 }
 
 impl ClusterMap {
-    /// Returns the number of placement groups and pools, which determines the group of each stripe.
+    /// Returns the cluster's number of placement groups per pool, and whether it has several pools.
+    /// [`PgId::of_stripe`] needs this to hash a file's data to a placement group.
     pub fn pg_count(&self) -> PgCount {
         match self.per_pool {
             1..=PgCount::PER_POOL_MAX => PgCount::new(self.per_pool),
-            // Limits the count if a peer sends a cluster map with more placement groups than ids
-            // exist.
+            // The cluster has a single pool, so count all placement groups. Saturate the count,
+            // because a peer could send a map with more entries than a 16-bit `PgId` can address.
             _ => PgCount::from(u16::try_from(self.pgs.len()).unwrap_or(u16::MAX)),
         }
     }
-    /// The placement group of a chunk. `None` before the cluster is formatted, and if the cluster
-    /// map is older than the chunk's pool.
+    /// Returns the placement group that stores a chunk of a file. Returns `None` before the cluster
+    /// is formatted. Also returns `None` if the file's pool of placement groups came into use only
+    /// after this version of the map.
     pub fn pg_of(&self, inode: InodeId, chunk: ChunkIndex) -> Option<(PgId, &PgEntry)> {
         if self.pgs.is_empty() {
             return None;
@@ -228,7 +241,8 @@ impl ClusterMap {
         let id = PgId::of_chunk(inode, chunk, self.pg_count());
         Some((id, self.pgs.get(usize::from(id.0))?))
     }
-    /// The placement group with this id, if its pool is in use.
+    /// Returns the entry of the placement group `pg`. Returns `None` if the group doesn't exist, or
+    /// belongs to a pool whose replication setting no directory has asked for yet.
     pub fn pg(&self, pg: PgId) -> Option<&PgEntry> {
         self.pgs.get(usize::from(pg.0)).filter(|_| self.is_pg_pool_in_use(pg))
     }
@@ -241,15 +255,17 @@ impl ClusterMap {
     /// applies.
     pub fn replication_policy(&self, pg: PgId) -> Option<ReplicationPolicy> {
         match (pg.0.checked_div(self.per_pool)?, self.pg(pg).map(|e| e.min_in_sync)) {
-            // Before wire version 21, the number of today's memory pool meant five copies. A
-            // cluster from that time keeps its five copies.
+            // Before wire version 21, the pool with the index `MEMORY_POOL_INDEX` was not for nodes
+            // in RAM, but had five replicas. A cluster from that time shows this by a `min_in_sync`
+            // of 5, and keeps its five replicas.
             (PgCount::MEMORY_POOL_INDEX, Some(5)) => {
                 Some(ReplicationPolicy { replica_count: 5, min_in_sync: 5 })
             }
             (pool, _) => ReplicationPolicy::of_pool(pool),
         }
     }
-    /// Whether a memory node may hold the placement group. Other nodes may hold any group.
+    /// Returns whether the placement group may be assigned to a data node that keeps its data in
+    /// RAM. Nodes with devices may be assigned any group.
     pub fn is_memory_pool_pg(&self, pg: PgId) -> bool {
         pg.0.checked_div(self.per_pool) == Some(PgCount::MEMORY_POOL_INDEX)
             && self.replica_count_or_default(pg, 0) == 1
@@ -259,12 +275,13 @@ impl ClusterMap {
         self.node(node).is_some_and(|n| n.storage_medium() == StorageMedium::Memory)
     }
     /// Returns the number of in-sync members that a placement group should have: the setting of the
-    /// group's pool, or else the cluster's default `own`.
+    /// group's pool, or `default_count` if the pool uses the cluster's default.
     pub fn replica_count_or_default(&self, pg: PgId, default_count: u8) -> u8 {
         self.replication_policy(pg).map_or(default_count, |copies| copies.replica_count)
     }
-    /// Whether the placement group's pool is in use. Groups of a pool that was opened have
-    /// `min_in_sync` set.
+    /// Returns whether `pg` belongs to a pool of placement groups that is in use. The first pool
+    /// always is. Another pool comes into use when a directory asks for its replication setting,
+    /// and its groups then have a `min_in_sync` above 0.
     fn is_pg_pool_in_use(&self, pg: PgId) -> bool {
         let asked = |e: &PgEntry| e.min_in_sync > 0;
         self.per_pool == 0

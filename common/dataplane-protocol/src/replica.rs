@@ -3,9 +3,9 @@
 //!
 //! Each request is one mutation of the group, in the order in which the primary journaled them. The
 //! reply means that the mutation is durable at the member. All requests of a group use one
-//! connection. When it closes, the stream ends, and the next stream starts with a copy of the group
-//! ([`ReplicationOp::Begin`] to [`ReplicationOp::End`]). Blocks are sent as the payload, their
-//! checksums in the body.
+//! connection. When it closes, the stream ends. The next stream starts with a *backfill*, which
+//! copies the group's unflushed data to the member ([`ReplicationOp::Begin`] to
+//! [`ReplicationOp::End`]). Blocks are sent as the payload, their checksums in the body.
 
 use crate::control::{DedupEntry, FlushCommitNotification};
 use crate::grant::PendingTruncate;
@@ -13,7 +13,8 @@ use crate::ids::*;
 use crate::map::CoreRef;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Maximum number of blocks in one [`ReplicationOp::Stage`] message.
+/// Maximum number of 4 KiB data blocks that a primary sends in one backfill message
+/// ([`ReplicationOp::Stage`]).
 pub const BLOCKS_PER_BACKFILL_MESSAGE_MAX: usize = 256;
 /// Maximum number of chunks that one [`ReplicationOp::Inode`] message lists.
 pub const CHUNKS_PER_BACKFILL_MESSAGE_MAX: usize = 16_384;
@@ -21,7 +22,7 @@ pub const CHUNKS_PER_BACKFILL_MESSAGE_MAX: usize = 16_384;
 /// One message of the replication stream from a placement group's primary to another member.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct ReplicationMessage {
-    /// The placement group.
+    /// The placement group to which the replicated mutation belongs.
     pub pg: PgId,
     /// Epoch of the placement group at the primary.
     pub epoch: PgEpoch,
@@ -32,84 +33,108 @@ pub struct ReplicationMessage {
     pub stream_id: u64,
     /// The message's position in the replication stream, from 0.
     pub position_in_stream: u64,
-    /// The mutation.
+    /// What the receiving member must do: apply a mutation, or carry out a step of a backfill.
     pub op: ReplicationOp,
 }
 
-/// The content of a replication message: a mutation, or a step in copying a whole placement group
-/// to a member.
+/// The content of a replication message: a mutation, or a step of a backfill, which copies a
+/// placement group's unflushed data to a member.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum ReplicationOp {
-    /// Starts a copy of the placement group. From here on the member records which inodes and
-    /// chunks the copy includes.
+    /// Starts a backfill, which copies the placement group's unflushed data to the receiving
+    /// member. The member notes which inodes and chunks arrive, so that it can drop all others at
+    /// [`ReplicationOp::End`].
     Begin,
-    /// A page of write deduplication entries. During the copy of a placement group, the member
-    /// keeps each entry in memory until it gets the last extent list of the entry's chunk, a
-    /// [`ReplicationOp::Inode`] that omits the chunk, or [`ReplicationOp::End`]. Outside of a copy,
-    /// the message replicates `Control::TakeWindows`.
+    /// A page of write deduplication entries, by which a member recognises retried writes.
+    ///
+    /// During a backfill, the member must not store an entry before the data of that write. So it
+    /// keeps each entry in memory until one of these arrives:
+    ///
+    /// - the last extent list of the entry's chunk;
+    /// - a [`ReplicationOp::Inode`] that omits the chunk;
+    /// - [`ReplicationOp::End`].
+    ///
+    /// Outside of a backfill, the message replicates `ControlRequest::TakeWindows`.
     Windows(Vec<DedupEntry>),
-    /// Starts the copy of an inode, and lists the inode's chunks in this placement group that have
-    /// dirty or pinned data. In the inode's other chunks, the member drops dirty and pinned data,
-    /// and replaces its write deduplication entries by those that it was sent. The flag says that
-    /// another `Inode` message with more chunks of this inode follows.
+    /// Starts the backfill of one inode. Lists the inode's chunks in this placement group that have
+    /// unflushed data at the primary: dirty blocks, or blocks pinned for a flush.
+    ///
+    /// For each chunk that is not listed, the member drops its own unflushed data. It also replaces
+    /// that chunk's write deduplication entries by those from the primary.
+    ///
+    /// The `bool` is true if the list continues in another `Inode` message.
     Inode(InodeId, Vec<ChunkIndex>, bool),
-    /// Transfers data blocks of a chunk. The member stages the blocks until the next
-    /// [`ReplicationOp::Chunk`] of this chunk says where they belong.
+    /// Sends data blocks of a chunk during a backfill. The receiving replica sets the blocks aside,
+    /// until the next [`ReplicationOp::Chunk`] for this chunk says where in the chunk they belong.
     Stage {
-        /// The inode.
+        /// The file to which the transferred blocks belong.
         inode: InodeId,
-        /// The chunk.
+        /// The index of the file's 4 MiB chunk to which the transferred blocks belong.
         chunk: ChunkIndex,
-        /// One CRC-32C per block.
+        /// The CRC-32C of each 4 KiB block in the message's payload.
         crcs: Vec<u32>,
     },
-    /// One extent list of a chunk at the primary. It replaces the member's list.
+    /// Tells the receiving replica, during a backfill, where in a chunk the transferred blocks
+    /// belong. The list replaces the replica's own. A chunk has one such list for its current data,
+    /// and one for each running flush that has pinned blocks in it.
     Chunk(BackfillExtentList),
-    /// The inode's state in this placement group that belongs to no chunk. Sent after the chunks,
-    /// and ends the copy of the inode.
+    /// Sends the per-file state, such as the lowest writable generation, that the primary has for
+    /// an inode in this placement group. Follows the inode's chunks, and ends the inode's backfill.
     InodeState(BackfillInodeState),
-    /// Ends the copy: the member drops everything that the copy did not include.
+    /// Ends the backfill. The receiving replica drops everything of the placement group that the
+    /// primary has not sent since [`ReplicationOp::Begin`].
     End,
     /// A client's write, which the primary has extended to whole blocks.
     Write(ReplicatedWrite),
-    /// Seals a generation of an inode, as `Control::Seal` does.
+    /// Replicates the start of a file's flush to S3 (`ControlRequest::Seal`). The replica accepts
+    /// no more writes of the given write generation, and keeps the blocks written so far unchanged
+    /// for the upload.
     Seal(InodeId, Generation),
-    /// Reports a committed flush, as `Control::FlushDone` does.
+    /// Replicates the completion of a file's flush to S3 (`ControlRequest::FlushDone`). The replica
+    /// marks the flushed data as clean.
     FlushDone(FlushCommitNotification),
-    /// Reports an aborted flush, as `Control::FlushAborted` does.
+    /// Replicates the abort of a file's flush to S3 (`ControlRequest::FlushAborted`). The replica
+    /// unpins the blocks that it kept for flushes up to the given write generation. The data stays
+    /// dirty.
     FlushAborted(InodeId, Generation),
-    /// Installs a newer layout of a file.
+    /// Replicates a change of a file's layout: the file has a new version of its content in S3, or
+    /// truncates that the replica must apply.
     Layout {
-        /// The inode.
+        /// The file whose backing S3 object or truncates have changed.
         inode: InodeId,
-        /// Version of the layout.
+        /// The new version of the file's layout (its backing S3 object and pending truncates). The
+        /// number rises with each change.
         version: LayoutVersion,
-        /// The content id in the new layout.
+        /// Names the current version of the file's bytes in S3. Cached data with another id is
+        /// stale.
         content_id: ContentId,
         /// Number of bytes of the S3 object that belong to the file.
         object_valid_bytes: u64,
-        /// The layout's pending truncates.
+        /// The file's truncates that data nodes may not have applied yet. The replica drops the
+        /// data that they remove.
         truncates: Vec<PendingTruncate>,
     },
-    /// The inode was deleted.
+    /// Makes the replica drop all its data and state of this inode, because the inode was deleted.
     Drop(InodeId),
-    /// Makes the placement group refuse writes in this epoch, as `Control::Freeze` does.
+    /// Makes the replica record that the placement group refuses writes until the given epoch ends,
+    /// because it is about to migrate or change its primary. Replicates `ControlRequest::Freeze`.
     Freeze(PgEpoch),
 }
 
 /// A write as the primary journaled it.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ReplicatedWrite {
-    /// The inode.
+    /// The file that the client wrote.
     pub inode: InodeId,
-    /// The chunk.
+    /// The index of the file's 4 MiB chunk that contains the written range.
     pub chunk: ChunkIndex,
     /// The offset in the chunk of the first byte that the client wrote. The payload starts at the
     /// block that contains this byte.
     pub offset_in_chunk: u32,
     /// Bytes that the client wrote.
     pub len: u32,
-    /// The generation under which the write was applied.
+    /// The file's write generation (the number of the flush that a write belongs to) under which
+    /// the primary has applied the write.
     pub write_generation: Generation,
     /// The writer's session.
     pub session: SessionId,
@@ -117,12 +142,13 @@ pub struct ReplicatedWrite {
     pub request_sequence: Sequence,
     /// The client has the replies to all its writes with a lower sequence number than this.
     pub lowest_unanswered_sequence: Sequence,
-    /// One CRC-32C per block.
+    /// The CRC-32C of each 4 KiB block in the message's payload.
     pub crcs: Vec<u32>,
 }
 
 impl ReplicatedWrite {
-    /// Builds the deduplication entry by which a member recognises a retry of this write.
+    /// Builds the deduplication entry for this write. With it, a replica that later becomes the
+    /// primary recognises the client's retry, and doesn't apply the write twice.
     pub fn to_dedup_entry(&self) -> DedupEntry {
         DedupEntry {
             session: self.session,
@@ -135,63 +161,76 @@ impl ReplicatedWrite {
     }
 }
 
-/// An extent list of a chunk that is copied to another member: the chunk's dirty blocks, or the
-/// blocks pinned for a sealed generation.
+/// Describes to a replica, during a backfill, which block ranges of one chunk have unflushed data.
+/// The list has either the chunk's current dirty blocks, or the blocks that are kept unchanged for
+/// one running flush to S3.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct BackfillExtentList {
     /// The inode.
     pub inode: InodeId,
-    /// The chunk.
+    /// The index of the file's 4 MiB chunk that this list describes.
     pub chunk: ChunkIndex,
-    /// The sealed generation for which the blocks are pinned. `None`: the list has the chunk's
-    /// current data.
+    /// If set, the list has the blocks that are kept unchanged for a running flush to S3, and this
+    /// is the write generation being flushed. `None`: the list has the chunk's current data.
     pub sealed_generation: Option<Generation>,
-    /// The extents, sorted and without overlaps.
+    /// The ranges of blocks in the chunk, sorted and without overlaps.
     pub extents: Vec<BackfillExtent>,
-    /// This is the last list of the chunk. The member frees staged blocks that no list uses, and
-    /// drops pins of generations that were not named.
+    /// Whether this is the last extent list that the backfill sends for this chunk. If so, the
+    /// receiving replica:
     ///
-    /// The window entries sent before for this chunk go into the same record: a member never has
-    /// them without the data (R46).
+    /// - frees the transferred blocks that none of the chunk's lists uses;
+    /// - unpins the blocks that it kept for any flush that none of the lists has named;
+    /// - journals the chunk's write deduplication entries in the same record as this list, so that
+    ///   it never has the entries without the data (R46).
     pub is_last_list: bool,
 }
 
-/// A range of blocks in a chunk, and where its data is among the blocks that
-/// [`ReplicationOp::Stage`] transferred.
+/// A run of consecutive blocks in a chunk, as described to a replica during a backfill. The blocks'
+/// data was sent earlier, with [`ReplicationOp::Stage`], and the extent refers to that data by
+/// index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct BackfillExtent {
     /// The index of the extent's first block within the chunk.
     pub first_block_index: u16,
     /// Number of blocks in the extent.
     pub block_count: u16,
-    /// Valid bytes of the last block.
+    /// Number of valid bytes in the extent's last 4 KiB block, which may be only partly filled.
     pub last_block_bytes: u16,
-    /// The generation under which the blocks were written.
+    /// The file's write generation (the number of the flush that a write belongs to) under which
+    /// the blocks were written.
     pub write_generation: Generation,
-    /// The index of the extent's first block among those that [`ReplicationOp::Stage`] transferred.
+    /// Where this extent's data begins: an index into the data blocks that the primary has sent for
+    /// this chunk before ([`ReplicationOp::Stage`]).
     pub index_in_transferred_blocks: u16,
 }
 
-/// The state of an inode in one placement group: minimum generation, layout version, seals and
-/// high-water marks.
+/// The per-file state that a primary sends to a replica during a backfill, for one placement group.
+/// It says which writes are still accepted, which version of the S3 content is current, which
+/// flushes are running, and how far the file was written.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct BackfillInodeState {
-    /// The inode.
+    /// The file whose state this is.
     pub inode: InodeId,
-    /// The lowest generation that may write, as raised by seals, truncates and fences.
+    /// The lowest write generation in which clients may still write the file. It rises when a flush
+    /// begins, when the file is truncated, and when its writers are fenced.
     pub min_writable_generation: Generation,
-    /// Version of the newest layout.
+    /// The newest version of the file's layout (its backing S3 object and pending truncates) that
+    /// the primary has applied.
     pub layout_version: LayoutVersion,
-    /// The newest content id.
+    /// Names the newest version of the file's bytes in S3 that the primary knows. Cached data with
+    /// another id is stale.
     pub content_id: ContentId,
-    /// Each sealed generation, with the highest end offset written up to that generation.
+    /// One entry for each running flush of the file: the write generation being flushed, and the
+    /// highest end offset written in that generation or earlier.
     pub end_offset_by_sealed_generation: Vec<(Generation, u64)>,
-    /// Each unflushed generation, with the highest end offset written in that generation.
+    /// For each write generation (the number of the flush that a write belongs to) that is not in
+    /// S3 yet: the highest end offset of its writes.
     pub written_end_offsets: Vec<(Generation, u64)>,
 }
 
-/// Maximum number of membership requests of each kind in one heartbeat. Further requests follow in
-/// later heartbeats.
+/// Maximum number of requests to change placement groups' members that a data node sends with one
+/// heartbeat. The limit applies to each list in [`PgMembershipRequests`]. Further requests follow
+/// in later heartbeats.
 pub const MEMBERSHIP_REQUESTS_PER_HEARTBEAT_MAX: usize = 1024;
 
 /// Membership changes that a node's cores request, as primaries of their placement groups. Each
@@ -200,28 +239,36 @@ pub const MEMBERSHIP_REQUESTS_PER_HEARTBEAT_MAX: usize = 1024;
 /// the request's epoch (R43).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PgMembershipRequests {
-    /// Syncing members that should become in-sync, last in the member order (R47). They have
-    /// acknowledged the end of the copy and every mutation since, and the primary already waits for
-    /// their acknowledgements.
+    /// Replicas that have caught up, and should be added to the end of their placement group's list
+    /// of in-sync members (R47). Each has acknowledged the end of its backfill, and every mutation
+    /// since. The primary already waits for their acknowledgements.
     pub members_to_mark_in_sync: Vec<PgMembershipRequest>,
-    /// Members that should be removed: the primary needs their acknowledgements but can't reach
-    /// them, or they have long lacked space and the placement group can do without them (R56). The
-    /// metadata plane removes these members, unless it finds that the primary itself is cut off.
+    /// Replicas that the primary wants removed from their placement groups, for one of two reasons
+    /// (R56):
+    ///
+    /// - the primary needs the replica's acknowledgements, but can't reach it;
+    /// - the replica has long lacked space, and the group has enough other members.
+    ///
+    /// The metadata plane removes the replica, unless it finds that the primary itself is cut off.
     /// Until that decision, the primary acknowledges no write.
     pub members_to_remove: Vec<PgMembershipRequest>,
-    /// Cores that request a new primary term in all their placement groups, so that they can forget
-    /// the minimum generations of files without data (R96). Each request is valid for the cluster
-    /// map version that the core has.
+    /// Cores that ask to begin a new term as the primary of all their placement groups, each with
+    /// the cluster map version for which the request is valid.
+    ///
+    /// A core remembers each file's lowest writable generation, to refuse outdated writes, even
+    /// after the file's data is evicted. A new term voids all older access grants, so the core can
+    /// then free those entries (R96).
     pub primary_term_requests: Vec<(CoreRef, MapVersion)>,
 }
 
 /// A request to change the state of one member of a placement group.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize)]
 pub struct PgMembershipRequest {
-    /// The placement group.
+    /// The placement group whose list of members should change.
     pub pg: PgId,
     /// The epoch in which the request is valid.
     pub epoch: PgEpoch,
-    /// The member whose state should change.
+    /// The replica that should be marked as in sync or be removed, depending on which list of
+    /// [`PgMembershipRequests`] has this request.
     pub member: CoreRef,
 }

@@ -1,8 +1,9 @@
-//! The fair-share rule for all bounded tables that several users fill (R122).
+//! The fair-share rule for bounded tables that several users fill: one user alone can take at most
+//! three quarters of a table, so that other users can still add entries (R122).
 
-/// Whether a user who has `own` entries may add one to a table in which `used` of `size` entries
-/// are taken. The last quarter of the table is reserved for users who have less than a quarter. So
-/// one user alone can take three quarters, and no more.
+/// Returns whether a user who has `user_entries` may add one more to a table in which
+/// `total_entries` of `table_capacity` are taken. The last quarter of the table is reserved for
+/// users who have less than a quarter. So one user alone can take three quarters, and no more.
 pub const fn fair_share_allows_entry(
     table_capacity: usize,
     total_entries: usize,

@@ -9,9 +9,11 @@ const RECENT_SYNCS_MAX: usize = 9;
 /// Minimum number of recent syncs for a meaningful median. With fewer syncs, the median is reported
 /// as 0.
 const MEDIAN_SAMPLE_COUNT_MIN: usize = 3;
-/// Maximum age of a sync that counts for the median, in ms.
+/// Only disk syncs that ended less than this many ms ago count for the median sync latency.
 const RECENT_SYNC_AGE_MAX_MS: u64 = 30_000;
-/// A sync that is still running after this time is reported instead of the median.
+/// A disk sync that has been running for this many ms counts as stuck.
+/// [`DiskSyncLatency::recent_sync_latency_ms`] then returns its age, if that exceeds the median of
+/// the completed syncs.
 const STUCK_SYNC_MS: u64 = 5_000;
 
 /// Requests to S3, by the kinds that S3 bills. Each attempt counts.
@@ -19,19 +21,19 @@ const STUCK_SYNC_MS: u64 = 5_000;
     Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
 pub struct S3Requests {
-    /// Reads of objects.
+    /// Number of GET requests.
     pub get: u64,
-    /// Look-ups of objects.
+    /// Number of HEAD requests.
     pub head: u64,
-    /// Pages of listings.
+    /// Number of LIST requests. Each page of a listing is one request.
     pub list: u64,
-    /// Uploads of objects and parts.
+    /// Number of uploads of objects and parts.
     pub put: u64,
-    /// Copies of objects and parts.
+    /// Number of server-side copies of objects and parts.
     pub copy: u64,
-    /// Requests that start or complete a multipart upload.
+    /// Number of requests that start or complete a multipart upload.
     pub post: u64,
-    /// Deletes, and aborts of multipart uploads.
+    /// Number of deletes, and of aborts of multipart uploads.
     pub delete: u64,
     /// Requests that failed. A missing key or a failed condition is an answer, not an error.
     pub errors: u64,
@@ -98,9 +100,11 @@ impl DiskSyncLatency {
         self.total_ms += took_ms;
     }
 
-    /// The median duration of recent syncs, or the age of a stuck sync if that is longer. The
-    /// median is 0 if there were too few recent syncs. So neither one slow sync nor idleness makes
-    /// a disk count as slow.
+    /// Returns the disk's current sync latency in ms: the median duration of its recent syncs, or 0
+    /// if there were too few. With a median, one slow sync doesn't make the disk count as slow, and
+    /// neither do old syncs of an idle disk.
+    ///
+    /// If a sync is stuck, and has run for longer than the median, returns that sync's age instead.
     pub fn recent_sync_latency_ms(&self, now_ms: u64) -> u64 {
         let is_recent = |(end_ms, _): &&(u64, u64)| now_ms < end_ms + RECENT_SYNC_AGE_MAX_MS;
         let mut times: Vec<u64> =

@@ -4,18 +4,22 @@
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u16)]
 pub enum ReplyStatus {
-    /// Done; a write is durable.
+    /// The request has succeeded. For a write, this means that the data is on stable storage at
+    /// every in-sync replica.
     Ok = 0,
     /// Malformed request; the connection closes.
     BadRequest = 1,
     /// The peer didn't prove that it has the key, or the grant is forged. Refused and counted.
     Forbidden = 2,
-    /// The core has no grant that matches the request's inode, session, generation and layout. The
-    /// client sends its grant, and retries.
+    /// The data node doesn't have the signed access grant that the request refers to. The client
+    /// sends its grant for the file, and retries.
     NeedGrant = 3,
-    /// The core knows a newer layout of the inode: fetch a fresh grant from the metadata plane.
+    /// The client's signed access grant is outdated: the data node knows of a newer backing S3
+    /// object or truncate of the file. The client gets a new grant from the metadata plane.
     StaleLayout = 4,
-    /// A flush or a truncate has ended the write's generation. The client fetches a new grant.
+    /// The write was refused, because a flush or a truncate of the file has begun since the
+    /// client's signed access grant was issued. The client gets a new grant, with the next write
+    /// generation.
     StaleGeneration = 5,
     /// The placement group has another epoch or another primary than the request assumes. The
     /// client fetches the cluster map.
@@ -29,9 +33,12 @@ pub enum ReplyStatus {
     Busy = 9,
     /// No space, and no clean data to evict: wait while flushes make progress, else ENOSPC.
     NoSpace = 10,
-    /// A device error or a checksum that could not be repaired (I10).
+    /// The data node had a device error. Or it has found data that doesn't match its checksum, and
+    /// could not get a good copy (I10).
     Io = 11,
-    /// The object in S3 is gone or was replaced (404, 412): fetch a fresh layout, retry, else EIO.
+    /// The file's backing object in S3 was deleted or replaced (404, 412). The client asks the
+    /// metadata plane for the file's current object, and retries. If that doesn't help, the call
+    /// fails with EIO.
     BackingChanged = 12,
     /// S3 does not answer; retry later.
     S3Unavailable = 13,
@@ -45,8 +52,8 @@ pub enum ReplyStatus {
     NotLeader = 16,
     /// The checksum of a received payload does not match: send again.
     Corrupt = 17,
-    /// The write is a late duplicate, and is refused: the client has already confirmed that it got
-    /// the reply. No caller should be waiting for this status.
+    /// The write is refused as a delayed duplicate: the client has already confirmed that it got
+    /// the reply for this sequence number. So no client is expected to see this status.
     Answered = 18,
     /// This core doesn't have the clean data that another node's core asked for. The caller reads
     /// the data from S3.

@@ -1,9 +1,10 @@
 //! Tokens: what a user has in place of the cluster key (R115). No I/O.
 //!
-//! A token is a macaroon (Birgisson et al., NDSS 2014). Its *claims* are a user, that user's epoch,
-//! and caveats. Its *secret* is the end of a chain of HMACs: the cluster key signs user and epoch,
-//! and each MAC is the key for the next caveat. So a holder can add a caveat, and can't remove one.
-//! Servers store no token: they compute the secret from the claims.
+//! A token is a macaroon (Birgisson et al., NDSS 2014). Its *claims* are a user, a revocation
+//! epoch, and caveats. The epoch is a per-user number that changes when the user's tokens are
+//! revoked. The token's *secret* is the end of a chain of HMACs: the cluster key signs user and
+//! epoch, and each MAC is the key for the next caveat. So a holder can add a caveat, and can't
+//! remove one. Servers store no token: they compute the secret from the claims.
 
 use crate::auth::{ClusterKey, MAC_BYTES};
 use base64::Engine as _;
@@ -41,7 +42,9 @@ pub fn is_user_name(name: &str) -> bool {
     (1..=USER_NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_plain)
 }
 
-/// Whether a volume may have this path. It has no slash at either end.
+/// Returns whether `path` is valid as the path of a volume. A valid path has no leading or trailing
+/// slash, and no control character. Its components have 1 to 255 bytes, and are neither `.` nor
+/// `..`.
 pub fn is_volume_path(path: &str) -> bool {
     let is_name = |name: &str| !matches!(name, "" | "." | "..") && name.len() <= 255;
     path.split('/').all(is_name) && !path.contains(char::is_control)
@@ -84,7 +87,8 @@ impl Caveat {
     }
 }
 
-/// The public part of a token: user, epoch and caveats. Without the secret, claims prove nothing.
+/// The public part of a token: the user, the restrictions (caveats), and the number by which the
+/// user's tokens can be revoked. Without the token's secret, claims prove nothing.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Claims {
     /// The user's name.
@@ -123,7 +127,8 @@ impl Claims {
         Self::parse(str::from_utf8(&bytes).map_err(|_| BadToken::Form)?)
     }
 
-    /// The claims as an access key of S3: letters, digits, `-` and `_`.
+    /// Encodes the token's public part (user, revocation epoch and caveats) as an S3 access key id.
+    /// The result has only letters, digits, `-` and `_`.
     pub fn access_key(&self) -> String {
         format!("{ACCESS_KEY_PREFIX}{}", BASE64.encode(self.to_text()))
     }
@@ -170,7 +175,8 @@ impl std::fmt::Debug for Token {
 }
 
 impl Token {
-    /// A token without caveats. `server` is the public key that the cluster's servers show in TLS.
+    /// Creates a token without caveats. `server_public_key` is the key that the cluster's servers
+    /// show in TLS.
     pub fn new(
         key: &ClusterKey,
         server_public_key: [u8; 32],

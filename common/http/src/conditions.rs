@@ -1,7 +1,11 @@
-//! Checks a request's conditions against the current object. Callers hold the key's lock.
+//! Checks an S3 request's preconditions against the current object. Callers hold the lock of the
+//! object's key.
 //!
-//! The replies are those of AWS. A mutation under If-Match gets 404 without the key, and 412 with
-//! another etag; under `If-None-Match: *` 412 if the key exists. An unchanged read gets 304.
+//! The replies are those of AWS:
+//!
+//! - A mutation with If-Match gets 404 if the object doesn't exist, and 412 if its etag differs.
+//! - A mutation with `If-None-Match: *` gets 412 if the object exists.
+//! - A conditional read of an unchanged object gets 304.
 
 use s3s::{
     S3ErrorCode, S3Result,
@@ -41,7 +45,8 @@ pub fn check_write_preconditions(
     Ok(())
 }
 
-/// The four conditions of a read, or of a copy's source.
+/// The HTTP preconditions of a read, or of a copy's source: If-Match, If-None-Match,
+/// If-Modified-Since and If-Unmodified-Since.
 #[derive(Default)]
 pub struct ReadPreconditions<'a> {
     pub if_match: Option<&'a ETagCondition>,
@@ -51,9 +56,9 @@ pub struct ReadPreconditions<'a> {
 }
 
 impl ReadPreconditions<'_> {
-    /// Checks the conditions against an object's etag and modification time, in the order of
-    /// RFC 9110. `stale` is the error for a failed If-None-Match or If-Modified-Since: 304 for a
-    /// read, 412 for a copy.
+    /// Checks the preconditions against an object's etag and modification time, in the order of
+    /// RFC 9110. `not_modified_code` is the error for a failed If-None-Match or If-Modified-Since:
+    /// 304 for a read, 412 for a copy.
     pub fn check_against_object(
         &self,
         etag: &str,

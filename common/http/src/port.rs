@@ -1,10 +1,12 @@
-//! Accepts and limits the connections of an HTTP port.
+//! An HTTP listener that limits its number of connections.
 //!
-//! A port has a maximum number of connections. To admit another, the port closes the oldest
-//! connection that has sent no correctly signed request (R83). If such connections are fewer than a
-//! quarter of the maximum, the port closes the longest idle connection instead, because a new
-//! connection needs time for its first request. If all connections are busy, the new connection
-//! waits.
+//! At the limit, the listener closes another connection to admit a new one (R83):
+//!
+//! 1. Normally it closes the oldest unauthenticated connection, which has sent no correctly signed
+//!    request yet.
+//! 2. If less than a quarter of the limit is unauthenticated, it closes the longest idle connection
+//!    instead. That gives new connections time for their first request.
+//! 3. If all connections are busy, the new connection waits.
 
 use std::{
     collections::BTreeMap,
@@ -52,8 +54,9 @@ const STALLED_REPLY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time that a connection gets to finish its last reply, when it is closed to admit a new
 /// connection.
 const CONNECTION_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of evicted connections that may be finishing their last reply at the same time.
-/// Each of them delays the next accept.
+/// Maximum number of connections that may finish their last reply, after they were chosen to be
+/// closed to make room for new ones. Further connections are closed at once. Until a connection has
+/// ended, the new connection must wait for its slot.
 const DRAINING_CONNECTIONS_MAX: usize = 4;
 /// How long a shutdown waits for requests in progress.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
@@ -78,20 +81,22 @@ pub struct HttpListenerConfig {
     pub tls: Option<Box<dyn Fn() -> Arc<rustls::ServerConfig> + Send + Sync>>,
 }
 
-/// The connections that the port may close to admit a new connection.
+/// The connections that the HTTP listener may close to admit a new connection.
 #[derive(Default)]
 struct EvictableConnections {
     last_enqueue_number: u64,
     /// Two queues, oldest first: unauthenticated connections, and authenticated connections that
     /// are idle. Notifying an entry closes its connection.
     queues_by_auth_state: [BTreeMap<u64, Arc<Notify>>; 2],
-    /// Counts, by its clones, the evicted connections that are still finishing a reply.
+    /// Counts the connections that were told to close, but are still finishing a reply. Each of
+    /// them holds a clone of this `Arc`, so its strong count gives their number.
     draining_connection_counter: Arc<()>,
 }
 
 impl EvictableConnections {
-    /// Picks the connection to close in a port with at most `size` connections, and removes it from
-    /// its queue.
+    /// Picks the connection to close when the listener has reached `connections_max`, and removes
+    /// it from its queue. Picks the oldest unauthenticated connection if those take a quarter of
+    /// the limit, or if no other connection is idle. Otherwise picks the longest idle one.
     fn pop_eviction_candidate(&mut self, connections_max: usize) -> Option<Arc<Notify>> {
         let [unauthenticated, idle] = &mut self.queues_by_auth_state;
         let queue = if unauthenticated.len() * 4 >= connections_max || idle.is_empty() {
@@ -103,12 +108,15 @@ impl EvictableConnections {
     }
 }
 
-/// One connection's entry in the queues of connections that the port may close.
+/// One connection's handle on [`EvictableConnections`], the queues from which the HTTP listener
+/// picks a connection to close when it is at its limit.
 struct ConnectionEvictionEntry {
     eviction_queues: Arc<Mutex<EvictableConnections>>,
     eviction_signal: Arc<Notify>,
-    /// Whether the connection has sent a signed request, and its key in a queue of
-    /// [`EvictableConnections`] while it is queued.
+    /// The connection's state, as a pair:
+    ///
+    /// - whether the connection has sent a correctly signed request;
+    /// - its position in one of the [`EvictableConnections`] queues, or `None` while it is busy.
     state: Mutex<(bool, Option<u64>)>,
 }
 
@@ -117,8 +125,8 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 }
 
 impl ConnectionEvictionEntry {
-    /// Marks the connection as authenticated and busy, so that the port won't close it until
-    /// [`Self::mark_idle`] is called.
+    /// Marks the connection as authenticated and busy. Until [`Self::mark_idle`] is called, the
+    /// HTTP listener won't close the connection to make room for another.
     fn mark_authenticated_and_busy(&self) {
         let mut state = lock(&self.state);
         if let (was_authenticated, Some(number)) = std::mem::replace(&mut *state, (true, None)) {

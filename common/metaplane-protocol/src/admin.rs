@@ -16,20 +16,24 @@ use ebb_dataplane_protocol::{
 use rkyv::{Archive, Deserialize, Serialize};
 use std::time::Duration;
 
-/// The leader undoes a shutdown that isn't final if `ebb down` makes no call for this long
-/// (PROTOCOL R102).
+/// While `ebb down` shuts the cluster down, it must keep calling the leader until it sends
+/// `ConfirmShutdown`. After this long without a call, the leader cancels the shutdown, and serves
+/// clients again (PROTOCOL R102).
 pub const SHUTDOWN_CONFIRM_CALL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A request of an operator or the controller.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum AdminCall {
-    /// Takes back the renames, deletes and changes of attributes that S3 refuses. Reply `Flushed`.
+    /// Gives up the pending renames, deletes and attribute changes that S3 refuses, so that the
+    /// namespace shows the bucket's objects again as they are. Reply `Flushed`.
     Revert,
-    /// Stores one write-through file in S3, without waiting for other files (PROTOCOL R109). Reply
-    /// `Done`. The call fails if S3 refuses the file, if S3 accepts no bytes for 60 s, or if the
-    /// file was renamed because another program wrote its key.
+    /// Flushes one file to S3 at once, without waiting for other files. Used in write-through
+    /// directories, where a close waits until S3 has the file (PROTOCOL R109). Reply `Done`.
+    ///
+    /// The call fails if S3 refuses the file, or accepts no bytes for 60 s. It also fails if
+    /// another S3 writer has taken the file's key, so that Ebbtide had to rename the file.
     Store {
-        /// The file.
+        /// The file to flush to S3.
         inode: InodeId,
     },
     /// Asks for the status of the cluster. Reply [`AdminReply::Status`].
@@ -43,21 +47,25 @@ pub enum AdminCall {
     /// From now on the controller chooses the number of data nodes (`ebb scale auto`); persisted.
     /// Reply `Done`.
     EnableAutoSizing(AutoscaleLimits),
-    /// Sets the number of data nodes to the controller's choice. Refused unless automatic sizing
-    /// (`EnableAutoSizing`) is on, because an operator may just have set a number by hand. Reply
-    /// `Done`.
+    /// Sets the wanted number of data nodes on behalf of the autoscaler. Reply `Done`.
+    ///
+    /// Refused unless autoscaling (`EnableAutoSizing`) is on. So a late request of the autoscaler
+    /// can't overwrite a number that an operator has just set by hand.
     Resize {
         /// The wanted number of data nodes.
         nodes: u32,
-        /// The reason for the new number, as a text for operators.
+        /// Why the autoscaler has chosen this number of nodes, as a text for operators.
         reason: String,
     },
     /// Replaces the list of warnings that the controller shows to operators. Reply `Done`.
     SetWarnings(Vec<String>),
-    /// Sets a data node's state. `Gone` is refused unless the node is in no placement group, and
-    /// has since reported that it has no dirty data and no pins (I8). Reply `Done`.
+    /// Sets a data node's state. Reply `Done`.
+    ///
+    /// The state `Gone` is refused while the node may have unflushed data (I8). The node must have
+    /// left all placement groups. After that, it must have reported that it has no dirty data, and
+    /// no blocks kept for a running flush.
     SetNodeState {
-        /// The data node.
+        /// The data node whose state is set.
         node: NodeId,
         /// The node's new state.
         state: NodeState,
@@ -66,7 +74,7 @@ pub enum AdminCall {
     /// isn't zero, the leader may move the group again afterwards. The reply comes when the move
     /// has begun; the cluster status shows the progress. Reply `Done`.
     MovePg {
-        /// The placement group.
+        /// The placement group to move.
         pg: PgId,
         /// The placement group's new members, primary first. An empty list leaves it without
         /// members.
@@ -90,15 +98,20 @@ pub enum AdminCall {
         /// The inode at the top of the subtree.
         inode: InodeId,
     },
-    /// `ebb down`: refuses new grants, creates and joins, then flushes everything. Reply
-    /// [`AdminReply::Flushed`]. When nothing remains dirty, the caller sends `ConfirmShutdown`. The
-    /// leader undoes a shutdown after [`SHUTDOWN_CONFIRM_CALL_TIMEOUT`] without either call.
+    /// Begins a shutdown (`ebb down`). The leader stops issuing access grants for file data, and
+    /// refuses new files and joining nodes. Then it flushes everything to S3. Reply
+    /// [`AdminReply::Flushed`].
+    ///
+    /// The caller repeats this call until nothing remains dirty, and then sends `ConfirmShutdown`.
+    /// If neither call comes for [`SHUTDOWN_CONFIRM_CALL_TIMEOUT`], the leader cancels the
+    /// shutdown.
     Shutdown {
         /// Whether to discard dirty data instead of flushing it.
         abandon: bool,
     },
-    /// Makes a shutdown final, so that the servers can be stopped safely. Refused if the leader has
-    /// undone the shutdown meanwhile. Reply `Done`.
+    /// Makes the shutdown that `Shutdown` has begun final, so that the servers can be stopped
+    /// safely. Refused if the leader has already cancelled that shutdown, for example because the
+    /// caller was silent for too long. Reply `Done`.
     ConfirmShutdown,
     /// Cancels `Shutdown`. Reply `Done`.
     Resume,
@@ -108,19 +121,21 @@ pub enum AdminCall {
     Abandon {
         /// The data node.
         node: NodeId,
-        /// Whether to discard the data. If false, the call only reports what would be lost.
+        /// Whether to really give up the unflushed data that only this node has. If false, the call
+        /// only reports what would be lost.
         yes: bool,
     },
     /// Removes a data node whose store was wiped from the cluster map. The node must have no lease
     /// and be in no placement group. Reply `Done`.
     ForgetNode {
-        /// The data node.
+        /// The data node to remove from the cluster map.
         node: NodeId,
     },
-    /// Reports that the store of an unreachable data node no longer exists, so that files of jobs
-    /// stop waiting for that node (PROTOCOL R91). Reply `Done`.
+    /// Reports that the data of an unreachable data node is gone for good. Jobs' temporary files
+    /// with data on that node are then given up, instead of waiting for the node to return
+    /// (PROTOCOL R91). Reply `Done`.
     StoreLost {
-        /// The data node.
+        /// The data node whose data is gone.
         node: NodeId,
     },
     /// Starts a consistency check of the namespace (`None`), or continues the check with this
@@ -130,12 +145,15 @@ pub enum AdminCall {
     /// Applies repairs that a consistency check proposed, at most
     /// [`crate::check::FINDINGS_PER_CALL_MAX`]. Reply `Done`.
     Repair(Vec<Repair>),
-    /// Finds dirty data on data nodes that the namespace doesn't know of (I2). Data that is just
-    /// being deleted shows up, too. Reply [`AdminReply::StrayData`].
+    /// Finds dirty data on the data nodes whose file the metadata plane doesn't list as dirty. Such
+    /// data would never be flushed, and must not exist (I2). The data of a file whose deletion is
+    /// still in progress is reported, too. Reply [`AdminReply::StrayData`].
     StrayData,
-    /// Starts a dump of the namespace and returns its first page (`None`), or returns the next page
-    /// of the dump with this number and position. Only one dump runs at a time, and its snapshot is
-    /// deleted if no call continues it. Reply [`AdminReply::Dump`].
+    /// Fetches a page of a dump of the namespace. The argument `None` starts a new dump, and asks
+    /// for its first page. `Some((dump number, position))` asks for the next page. Reply
+    /// [`AdminReply::Dump`].
+    ///
+    /// Only one dump runs at a time. Its snapshot is deleted if no call continues the dump.
     Dump(Option<(u64, Vec<u8>)>),
     /// Loads part of a dump, in order; at most [`crate::dump::RECORDS_PER_PAGE_MAX`] records. Reply
     /// `Done`.
@@ -161,13 +179,15 @@ pub enum AdminCall {
     /// Asks for the number of metadata shards. Tools need it because a check, repair, dump or load
     /// covers only the shard that gets the call. Reply [`AdminReply::Shards`].
     Shards,
-    /// Changes users or volumes. The reply comes when the bucket has the change. Reply `Done`.
+    /// Changes users or volumes. The reply, `Done`, comes only after the updated user table has
+    /// also been saved in the S3 bucket.
     Change(UserTableChange),
     /// Lists all users. Reply [`AdminReply::Users`].
     Users,
     /// Lists the volumes that the caller may use. Reply [`AdminReply::Volumes`].
     Volumes,
-    /// Creates an unrestricted token for the user with this name. Reply [`AdminReply::Token`].
+    /// Creates a token for the user with this name. The token has no caveats, so it has all of the
+    /// user's rights, and doesn't expire. Reply [`AdminReply::Token`].
     Token(String),
     /// Asks for the bill: the storage used over time, by volume and job. A user gets only their own
     /// lines. Reply [`AdminReply::Usage`].
@@ -186,8 +206,9 @@ pub enum AdminCall {
     /// Asks for the cluster's load and sizing decisions of the last hour, as far as this leader has
     /// seen them. Reply [`AdminReply::History`].
     History,
-    /// Lists the session labels that begin with this prefix, of the sessions that were opened with
-    /// the cluster key. S3 gateways use this call to find each other. Reply [`AdminReply::Labels`].
+    /// Lists the labels (descriptions that clients give their sessions) that begin with this
+    /// prefix. Only sessions that were opened with the cluster key are included. S3 gateways use
+    /// this call to find each other. Reply [`AdminReply::Labels`].
     Labels(String),
 }
 
@@ -240,9 +261,11 @@ pub struct VoterStatus {
 /// Outcome of a flush.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct FlushReport {
-    /// Whether uploads to S3 made progress during this call. Only a shutdown sets this flag.
+    /// Whether uploads to S3 made progress while the leader handled the request. Set only in the
+    /// reply to [`AdminCall::Shutdown`].
     pub is_uploading: bool,
-    /// S3 refuses one of the remaining files for a permanent reason.
+    /// Whether S3 refuses one of the files that are still dirty, for a reason that a retry won't
+    /// fix.
     pub is_refused_by_s3: bool,
     /// Number of inodes that were stored in S3.
     pub flushed_inode_count: u64,
@@ -281,7 +304,8 @@ pub struct FileAtRiskOfLoss {
     Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
 pub struct NodeAbandonReport {
-    /// Whether the data was given up.
+    /// Whether the node's unflushed data was really given up. `false`: this report only shows what
+    /// would be lost.
     pub done: bool,
     /// Number of placement groups that the node holds.
     pub groups: u32,
@@ -289,7 +313,8 @@ pub struct NodeAbandonReport {
     pub reverted: u64,
     /// Number of files that are lost completely, because S3 never had them.
     pub lost: u64,
-    /// Up to 1000 of the reverted and lost files.
+    /// Up to 1000 of the affected files: those that fall back to their last version in S3, and
+    /// those that are lost completely.
     pub files: Vec<FileAtRiskOfLoss>,
 }
 
@@ -305,7 +330,7 @@ impl NodeAbandonReport {
 /// A data node whose lease has expired, so that it serves no requests.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
 pub struct UnreachableNode {
-    /// The data node.
+    /// The id of the data node that has stopped sending heartbeats.
     pub node: NodeId,
     /// Time since the node's lease expired, in ms.
     pub since_ms: u64,
@@ -316,7 +341,7 @@ pub struct UnreachableNode {
 /// Status of a node.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
 pub struct NodeStatus {
-    /// The data node.
+    /// The id of the data node that this status describes.
     pub node: NodeId,
     /// The node's name. A node that registers later under the same name replaces this node
     /// (PROTOCOL R100).
@@ -356,7 +381,8 @@ impl AutoscaleLimits {
         1 << 63 | u64::from(self.dry_run) << 62 | limits
     }
 
-    /// Unpacks the result of [`Self::to_bits`]. `None` for 0.
+    /// Unpacks the minimum and maximum node counts and the dry-run flag from a number that
+    /// [`Self::to_bits`] has made. Returns `None` for 0, which encodes no limits.
     pub fn from_bits(bits: u64) -> Option<Self> {
         let nodes = |bits: u64| bits as u32 & Self::NODES_MAX;
         (bits != 0).then(|| Self {
@@ -376,7 +402,8 @@ pub struct PgStateCounts {
     pub in_sync: u32,
     /// Placement groups that lack in-sync members, and are copying data to a new member.
     pub syncing: u32,
-    /// Placement groups that lack in-sync members, and are not adding any.
+    /// Number of placement groups that have too few in-sync members, and no new member that is
+    /// being backfilled.
     pub degraded: u32,
     /// Placement groups without any member.
     pub unheld: u32,
@@ -420,13 +447,14 @@ impl ClusterStatus {
         self.map.pgs_in_use().filter(|g| is_held(g.1)).filter(away).count()
     }
 
-    /// Counts the placement groups of `node` in which a member lacks a complete copy. This includes
-    /// replicated groups that the node has yet to join.
+    /// Counts the placement groups that involve `node` and are not fully replicated. A group
+    /// involves the node if the node is a member, or is meant to become one of a replicated group.
     pub fn count_unsynced_pgs_of_node(&self, node: NodeId) -> usize {
         let active: Vec<&NodeInfo> =
             self.map.nodes.iter().filter(|n| n.state == NodeState::Active).collect();
-        // A backup that has restarted stays a member while it catches up, so the cluster map
-        // doesn't show that its copy is incomplete. Only the primary's counters do.
+        // Returns whether a primary is still backfilling a replica. The cluster map doesn't always
+        // show that: a replica that has restarted stays listed as a member while it catches up.
+        // Only the primary's counters show it.
         let is_copying = |primary: CoreRef| {
             let report = self.nodes.iter().find(|n| n.node == primary.node);
             let core = report.and_then(|n| n.cores.get(usize::from(primary.core.0)));
@@ -491,8 +519,8 @@ pub struct ClusterStatus {
     /// The last wanted number of data nodes that was above zero. A cluster without nodes starts
     /// this many when a client needs data.
     pub wake_nodes: u32,
-    /// Whether nodes must be started, because a client needs data of a placement group without
-    /// members.
+    /// Whether data nodes must be started: the cluster was scaled to zero, so that placement groups
+    /// have no members, and now a client needs file data.
     pub wake_wanted: bool,
     /// The limits of automatic sizing, and the reason for the wanted number of nodes. `None`: an
     /// operator set the number by hand.
@@ -515,15 +543,16 @@ pub struct ClusterStatus {
     pub inodes: u64,
     /// A description of each live client session.
     pub sessions: Vec<String>,
-    /// The bucket, as text.
+    /// The URL of the cluster's bucket, as `s3://BUCKET/PREFIX`.
     pub bucket: String,
     /// Warnings, such as features that the S3 server lacks.
     pub warnings: Vec<String>,
-    /// The part of `warnings` that came with [`AdminCall::SetWarnings`].
+    /// The warnings that the controller has set with [`AdminCall::SetWarnings`]. They are also in
+    /// the `warnings` field, which has all of the cluster's warnings.
     #[serde(skip)]
     pub controller_warnings: Vec<String>,
-    /// Changes that are overdue for S3, and conflicts with other writers of the bucket. Some of
-    /// `warnings` are made from this field.
+    /// Changes that should have been flushed to S3 by now but haven't, and conflicts with other
+    /// writers of the bucket. The `warnings` field has messages about these, too.
     #[serde(skip)]
     pub unstored: WriteBackProblems,
     /// Last S3 error and its age in ms.
@@ -534,16 +563,19 @@ pub struct ClusterStatus {
     pub meta_sync_ms: u64,
     /// Request counters of the whole cluster.
     pub totals: RequestTotals,
-    /// Sums over all jobs.
+    /// The number of jobs (directories of temporary files), and the total capacity and bandwidth
+    /// that they have asked for.
     pub jobs: JobTotals,
     /// Whether the cluster is shutting down.
     pub shutting_down: bool,
-    /// Whether the cluster is read-only: only files of jobs can be changed, and nothing is written
-    /// to the bucket.
+    /// Whether the cluster is read-only. Then nothing is written to the bucket, and only jobs'
+    /// temporary files can be changed.
     pub read_only: bool,
-    /// Whether the shutdown is final, so that the servers may stop.
+    /// Whether `ebb down` has confirmed the shutdown ([`AdminCall::ConfirmShutdown`]). The leader
+    /// then no longer cancels it on a timeout, so the servers may stop.
     pub is_down: bool,
-    /// Counters of the leader.
+    /// The metadata leader's statistics as (name, value) pairs, such as the numbers of queries and
+    /// of flushed files.
     pub counters: Vec<(String, u64)>,
 }
 
@@ -599,12 +631,15 @@ impl RequestTotals {
     }
 }
 
-/// Changes that are overdue for S3, and conflicts with other writers of the bucket.
+/// Problems with flushing to S3: changes that should be in the bucket by now but aren't, and
+/// conflicts with other writers of the bucket.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct WriteBackProblems {
-    /// One message for operators about each of the oldest files and keys that are overdue for S3.
+    /// Messages for operators about files and S3 keys whose changes should have reached S3 by now.
+    /// Only the oldest are listed, with one message each.
     pub overdue_flush_warnings: Vec<String>,
-    /// Whether S3 refuses a change until a person fixes the cause.
+    /// Whether S3 refuses any pending upload or delete for a reason that only a person can fix,
+    /// such as a missing permission.
     pub is_refused_by_s3: bool,
     /// The most recent conflicts with other programs that write to the bucket.
     pub key_conflicts: Vec<S3KeyConflict>,
@@ -613,15 +648,15 @@ pub struct WriteBackProblems {
 /// A file that was renamed, because another program put an object at the file's S3 key.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct S3KeyConflict {
-    /// What happened, with the paths.
+    /// A message for operators that describes the conflict, with the paths of the files involved.
     pub description: String,
-    /// Whether the file's data is lost: the file was renamed, and another program replaced its
-    /// object before S3 had copied the object to the new key.
+    /// Whether the file's data is lost. That happens if a user renames a file, and another program
+    /// overwrites the object at the old key before Ebbtide has copied it to the new key.
     pub is_data_lost: bool,
 }
 
 impl WriteBackProblems {
-    /// Adds the overdue changes and conflicts of another metadata shard.
+    /// Adds the flush problems and key conflicts that another metadata shard has reported.
     pub fn merge(&mut self, other: Self) {
         self.overdue_flush_warnings.extend(other.overdue_flush_warnings);
         self.is_refused_by_s3 |= other.is_refused_by_s3;
@@ -640,13 +675,15 @@ pub enum AdminReply {
     Flushed(FlushReport),
     /// What was lost by giving up a data node, or what would be lost.
     Abandoned(NodeAbandonReport),
-    /// The voters.
+    /// The status of each Raft voter of the metadata shard. Reply to [`AdminCall::Voters`].
     Voters(Vec<VoterStatus>),
-    /// Progress of a check.
+    /// The progress and findings of a consistency check of the namespace. Reply to
+    /// [`AdminCall::Check`].
     Check(CheckProgress),
     /// A page of a dump.
     Dump(DumpPage),
-    /// Dirty data that the namespace doesn't know of, and the nodes that didn't answer.
+    /// The result of searching the data nodes for dirty data that the namespace doesn't know of.
+    /// The report also names the nodes that didn't answer, and so weren't searched.
     StrayData(StrayDataReport),
     /// All users of the cluster.
     Users(Vec<User>),
@@ -654,9 +691,10 @@ pub enum AdminReply {
     Volumes(Vec<VolumeStatus>),
     /// The lines of the bill, sorted by user and path.
     Usage(Vec<BillLine>),
-    /// The text of a token.
+    /// The text of the user's new token, including its secret. Reply to [`AdminCall::Token`].
     Token(String),
-    /// The number of metadata shards, and of renames between them.
+    /// The reply to [`AdminCall::Shards`]: how many metadata shards there are, and a counter of the
+    /// renames between them.
     Shards {
         /// Number of metadata shards.
         count: u8,
@@ -666,6 +704,7 @@ pub enum AdminReply {
     },
     /// The cluster's load and sizing decisions of the last hour.
     History(ClusterLoadHistory),
-    /// Labels of sessions.
+    /// The labels (client descriptions) of the sessions that match the requested prefix. Reply to
+    /// [`AdminCall::Labels`].
     Labels(Vec<String>),
 }

@@ -68,14 +68,17 @@ impl FileKind {
         matches!(self, Self::Fifo | Self::Socket | Self::CharDevice | Self::BlockDevice)
     }
 
-    /// Whether the content is a short text in the inode: the target of a symbolic link, the number
-    /// of a device ([`format_device_number`]), or nothing. The object in the bucket has the same text. Data
-    /// nodes store nothing of such an inode.
+    /// Whether inodes of this kind keep their content in the inode itself, as a short text, and not
+    /// on data nodes. The text is a symlink's target or a device's number
+    /// ([`format_device_number`]), and is empty for a pipe or a socket. The inode's S3 object has
+    /// the same text.
     pub const fn has_content_in_inode(self) -> bool {
         self.is_special() || matches!(self, Self::Symlink)
     }
 
-    /// [`Attr::size`] of an inode of this kind with the content `text`.
+    /// Returns the value of [`Attr::size`] for an inode of this kind with the content `text`. That
+    /// value is the text's length in bytes. For a device, the size field carries the device number
+    /// instead.
     pub fn stat_size_from_content(self, text: &[u8]) -> u64 {
         match self {
             Self::CharDevice | Self::BlockDevice => parse_device_number(text).map_or(0, u64::from),
@@ -118,7 +121,7 @@ pub fn parse_device_number(text: &[u8]) -> Option<u32> {
 /// The attributes that `stat` shows, and some that a client needs for its cache.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct Attr {
-    /// The inode.
+    /// The id of the inode that these attributes describe.
     pub inode: InodeId,
     /// The kind of inode.
     pub kind: FileKind,
@@ -130,8 +133,8 @@ pub struct Attr {
     pub gid: u32,
     /// Number of names; 0: unlinked but open.
     pub nlink: u32,
-    /// Bytes (for a symlink the length of its target); for a device its number
-    /// ([`parse_device_number`]).
+    /// The size in bytes; for a symlink, the length of its target. For a device, this field carries
+    /// the device number instead ([`parse_device_number`]).
     pub size: u64,
     /// Last access, as a client set it explicitly (reads don't update it).
     pub atime: UnixNanos,
@@ -144,23 +147,25 @@ pub struct Attr {
     /// Whether the inode is a directory without a marker object in S3, which exists only because
     /// there are keys below it.
     pub is_dir_without_s3_marker: bool,
-    /// The inode's current generation, which orders writes against flushes and truncates.
+    /// The inode's current write generation: the number of the flush to S3 that new writes belong
+    /// to. The number shows whether a write came before or after a flush or a truncate.
     pub write_generation: Generation,
     /// Identifies the version of the file's content that S3 has. Data nodes tag cached chunks with
     /// this id.
     pub content_id: ContentId,
-    /// Changes when another program replaces the file's object in S3.
+    /// A counter that rises each time that another S3 writer replaces the file's object. Handles
+    /// that were opened before then get ESTALE.
     pub object_lineage: Lineage,
-    /// Whether S3 lacks the inode's latest data, attributes or name. A client's cache
-    /// (docs/change/PROTOCOL.md, R52) keeps the value from the time of its request, which may be
-    /// outdated.
+    /// Whether S3 lacks the inode's latest data, attributes or name. In a client's cache this flag
+    /// may be outdated: it keeps the value from when the client fetched the attributes
+    /// (docs/change/PROTOCOL.md, R52).
     pub is_dirty: bool,
     /// Whether the inode has extended attributes ([`crate::xattr`]).
     pub has_xattrs: bool,
     /// Whether the inode is in a job's directory (docs/use/JOBS.md).
     pub is_in_job_dir: bool,
-    /// The volume that contains the inode. Just after a volume was created, this may still be the
-    /// previous volume.
+    /// The volume that contains the inode. When an existing directory becomes a volume, the inodes
+    /// below it are updated in the background, and show their old volume id until then.
     pub volume: VolumeId,
 }
 
@@ -220,8 +225,11 @@ pub struct SetAttr {
 }
 
 impl SetAttr {
-    /// Permission bits after this change of a file with `mode`. As in Linux, a new owner or group
-    /// clears set-user-ID and set-group-ID, except for directories, or if `mode` is set.
+    /// Returns the permission bits that an inode has after this change. `mode` is the inode's bits
+    /// before the change.
+    ///
+    /// As in Linux, a new owner or group clears set-user-ID and set-group-ID. That doesn't apply to
+    /// directories, or if the change also sets new permission bits.
     pub fn mode_after_change(&self, mode: u32, kind: FileKind) -> u32 {
         let owned_anew = self.uid.is_some() || self.gid.is_some();
         match self.mode {
@@ -232,9 +240,9 @@ impl SetAttr {
     }
 }
 
-/// Permission bits and group of a new inode that is requested with `mode` and `gid`, in a directory
-/// with `dir_mode` and `dir_gid`. As in Linux, a set-group-ID directory passes its group on, and to
-/// directories also the bit.
+/// Returns the permission bits and group for a new inode. The caller asks for `mode` and `gid`; the
+/// parent directory has `dir_mode` and `dir_gid`. As in Linux, if the parent has the set-group-ID
+/// bit, the new inode gets the parent's group. A new subdirectory then also gets that bit.
 pub fn inherited_mode_and_gid(
     dir_mode: u32,
     dir_gid: u32,
@@ -250,8 +258,8 @@ pub fn inherited_mode_and_gid(
     }
 }
 
-/// Permission bits without set-user-ID, and without set-group-ID if the group may execute the file
-/// (else that bit means mandatory locking).
+/// Clears the set-user-ID and set-group-ID bits of `mode`. The set-group-ID bit stays if the group
+/// may not execute the file, because the bit then means mandatory locking.
 pub fn without_setid_bits(mode: u32) -> u32 {
     const SET_UID: u32 = 0o4000;
     const SET_GID: u32 = 0o2000;

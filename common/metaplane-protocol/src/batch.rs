@@ -1,6 +1,6 @@
-//! Batches of changes that a client has made locally in directories delegated to it, and sends to
-//! the leader
-//! later (docs/change/PROTOCOL.md, R143). `client/src/delegated` makes them.
+//! Change batches: a client makes changes locally in directories that are delegated to it, and
+//! later sends them to the metadata leader in batches (docs/change/PROTOCOL.md, R143).
+//! `client/src/delegated` builds the batches.
 
 use crate::attr::{Attr, FileKind, UnixNanos};
 use crate::op::EntryName;
@@ -9,36 +9,43 @@ use ebb_dataplane_protocol::{InlineData, InodeId, Lineage, PgCount, SessionId};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Maximum number of changes in one batch.
+/// Maximum number of changes in one [`ChangeBatch`].
 pub const CHANGES_PER_BATCH_MAX: usize = 512;
-/// Maximum size of a batch in bytes ([`DelegatedChange::encoded_bytes_max`]).
+/// Maximum size of a [`ChangeBatch`] in bytes, as [`DelegatedChange::encoded_bytes_max`] counts
+/// them.
 pub const CHANGE_BATCH_BYTES_MAX: usize = 768 << 10;
-/// Maximum size in bytes of a batch from a client with a token. Such clients have a lower limit for
-/// all requests.
+/// Maximum size in bytes of a [`ChangeBatch`] from a client that authenticates with a user's token,
+/// not with the cluster key. All requests of these clients have a lower size limit.
 pub const TOKEN_USER_BATCH_BYTES_MAX: usize = 160 << 10;
-/// Maximum number of directories whose delegation one batch can request.
+/// Maximum number of directories whose delegation a client can request with one [`ChangeBatch`].
 pub const DELEGATION_REQUEST_DIRS_MAX: usize = 32;
-/// Maximum total number of entries in the directories that are delegated in reply to one batch.
+/// Limits how much one [`ChangeBatch`] request can get delegated: the newly delegated directories
+/// have at most this many entries in total.
 pub const DELEGATED_ENTRIES_PER_BATCH_MAX: u32 = 4_096;
-/// Maximum number of bytes by which the S3 key of a locally created file may be longer than the key
-/// prefix of the delegated directory.
+/// Limits the S3 key of a file that a client creates in a delegated directory without asking the
+/// leader. The key may be at most this many bytes longer than the directory's key prefix.
 pub const DELEGATED_S3_KEY_HEADROOM_BYTES: usize = 400;
 /// A placeholder for a directory id that means all delegations of a session in a metadata shard.
 /// The root directory's id is free for this purpose, because the root is never delegated.
 pub const ALL_DELEGATED_DIRS_WILDCARD: InodeId = InodeId::ROOT;
 /// The text of an `Again` error when the directory is delegated to another session.
 pub const RETRY_REASON_DIR_DELEGATED: &str = "delegated";
-/// Size of a change in bytes, without its name and its inline data.
+/// The bytes that each [`DelegatedChange`] counts towards the size limit of a request, in addition
+/// to its entry name and any file content.
 const CHANGE_OVERHEAD_BYTES: usize = 160;
-/// Maximum number of inodes that one [`DelegatedChangeKind::Return`] lists.
+/// Maximum number of inodes that a client can report as still cached by its kernel when it gives
+/// back one delegation ([`DelegatedChangeKind::Return`]).
 pub const DELEGATION_RETURN_INODES_MAX: usize = 1_000;
-/// Maximum number of inodes that all returns of a batch can list within [`CHANGE_BATCH_BYTES_MAX`].
+/// Maximum number of inodes that one [`ChangeBatch`] can report as still cached by the client's
+/// kernel, over all delegations that the batch gives back. More wouldn't fit into
+/// [`CHANGE_BATCH_BYTES_MAX`].
 pub const RETURNED_INODES_PER_BATCH_MAX: usize = CHANGE_BATCH_BYTES_MAX / CHANGE_OVERHEAD_BYTES;
 const _: () = assert!(
     (1 + DELEGATION_RETURN_INODES_MAX) * CHANGE_OVERHEAD_BYTES <= TOKEN_USER_BATCH_BYTES_MAX
 );
 
-/// The attributes of an inode that a client sets locally while it holds the directory's delegation.
+/// The inode attributes that a client may set locally, without asking the leader, while it holds
+/// the delegation of the inode's directory.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct DelegatedInodeAttrs {
     /// Permission bits.
@@ -72,12 +79,13 @@ pub struct DelegatedChange {
     pub kind: DelegatedChangeKind,
 }
 
-/// What a [`DelegatedChange`] does.
+/// The kinds of change that a client can queue in a delegated directory, each with its arguments.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum DelegatedChangeKind {
-    /// Creates the inode. The client builds the inode id from a number reserved for its session
-    /// ([`ReservedInodeRanges`]) and the directory's [`InodeId::pool_and_shard`]. A new directory is
-    /// delegated to the session.
+    /// Creates a file, directory or symbolic link. The client chooses the inode id: the lower bits
+    /// are a number reserved for its session ([`ReservedInodeRanges`]), and the upper bits come
+    /// from the parent directory ([`InodeId::pool_and_shard`]). A new directory is delegated to the
+    /// session, too.
     Make {
         /// The name of the new inode.
         name: EntryName,
@@ -87,55 +95,59 @@ pub enum DelegatedChangeKind {
         kind: FileKind,
         /// The attributes of the new inode.
         stat: DelegatedInodeAttrs,
-        /// The inline data of a file, or the target of a link. `None`: the file is still open, and
-        /// a later `Set` may bring its inline data.
+        /// The content of a small file, or the target of a symbolic link. `None`: the file is still
+        /// open, and a later [`DelegatedChangeKind::Set`] may bring its content.
         inline_data: Option<InlineData>,
     },
     /// Sets the inode's attributes, unless another program has replaced its object in S3.
     Set {
-        /// The inode's lineage as the client knows it. Another value means that the object was
-        /// replaced.
+        /// The inode's object lineage as the client knows it. This counter rises when another S3
+        /// writer replaces the inode's object, so a mismatch makes the state machine skip the
+        /// change.
         lineage: Lineage,
         /// The new attributes.
         stat: DelegatedInodeAttrs,
-        /// The content of a small file that an earlier change created while the file was still
-        /// open.
+        /// The content of a small new file. It is sent here if the file was still open when the
+        /// client queued the change that creates it.
         inline_data: Option<InlineData>,
     },
-    /// Removes a name, unless another program has replaced its object in S3, or has added an object
-    /// below the name.
+    /// Removes a directory entry. Does nothing if another S3 writer has meanwhile replaced the
+    /// inode's S3 object or, for a directory, has added an object inside it.
     Remove {
-        /// The name.
+        /// The name of the directory entry to remove.
         name: EntryName,
         /// The new mtime and ctime of the directory.
         at: UnixNanos,
-        /// The inode's lineage as the client knows it. Another value means that the object was
-        /// replaced.
+        /// The inode's object lineage as the client knows it. This counter rises when another S3
+        /// writer replaces the inode's object, so a mismatch makes the state machine skip the
+        /// change.
         lineage: Lineage,
     },
-    /// Returns the delegation of the directory. If the directory is [`ALL_DELEGATED_DIRS_WILDCARD`], returns
-    /// all delegations.
+    /// Gives the directory's delegation back to the leader. With [`ALL_DELEGATED_DIRS_WILDCARD`] as
+    /// the directory, gives back all delegations of the session.
     Return {
-        /// The inodes that the holder's kernel may still have cached: the directory, and files in
-        /// it. At most [`DELEGATION_RETURN_INODES_MAX`]. The leader gives them a grace period (R171), and leaves
-        /// them out of the log.
+        /// The inodes that the client's kernel may still have cached: the directory, and files in
+        /// it. At most [`DELEGATION_RETURN_INODES_MAX`]. The leader briefly delays other clients'
+        /// changes to these inodes, until the kernel's cache has expired (R171). The list isn't
+        /// written to the Raft log.
         kernel_cached_inodes: Vec<InodeId>,
     },
 }
 
 impl DelegatedChange {
-    /// Builds the change that returns the delegation of `dir`, or all delegations if `dir` is
-    /// [`ALL_DELEGATED_DIRS_WILDCARD`].
+    /// Builds a change that gives the delegation of `dir` back to the leader. If `dir` is
+    /// [`ALL_DELEGATED_DIRS_WILDCARD`], the change gives back all delegations.
     pub fn delegation_return(dir: InodeId) -> Self {
         Self::early_delegation_return(dir, Vec::new())
     }
 
-    /// The return of a delegation, while the holder's kernel may still use these inodes.
+    /// Builds a change that gives the delegation of `dir` back to the leader, although the client's
+    /// kernel may still have `kernel_cached_inodes` in its cache.
     pub fn early_delegation_return(dir: InodeId, kernel_cached_inodes: Vec<InodeId>) -> Self {
         Self { dir, inode: dir, kind: DelegatedChangeKind::Return { kernel_cached_inodes } }
     }
 
-    /// Whether the change returns a delegation.
+    /// Whether the change gives a delegation back to the leader.
     pub fn is_delegation_return(&self) -> bool {
         matches!(self.kind, DelegatedChangeKind::Return { .. })
     }
@@ -150,7 +162,8 @@ impl DelegatedChange {
         }
     }
 
-    /// The inline data of the change's file, or the target of its link.
+    /// Returns the content that this change carries, if any: the bytes of a small file, or the
+    /// target of a symbolic link.
     pub fn inline_data(&self) -> Option<&InlineData> {
         match &self.kind {
             DelegatedChangeKind::Make { inline_data, .. }
@@ -159,10 +172,12 @@ impl DelegatedChange {
         }
     }
 
-    /// An upper bound on the size of the change in a request.
+    /// Returns an upper bound on the bytes that this queued change takes up in a request to the
+    /// leader.
     pub fn encoded_bytes_max(&self) -> usize {
         if let DelegatedChangeKind::Return { kernel_cached_inodes } = &self.kind {
-            // The leader checks each of these inodes, so each counts as a change.
+            // The leader has to check each inode in `kernel_cached_inodes`. So each inode counts as
+            // much towards the size limit as a whole change.
             return CHANGE_OVERHEAD_BYTES * (1 + kernel_cached_inodes.len());
         }
         CHANGE_OVERHEAD_BYTES
@@ -174,44 +189,50 @@ impl DelegatedChange {
 /// The directories that a client asks to have delegated.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct DelegationRequest {
-    /// The directories, at most [`DELEGATION_REQUEST_DIRS_MAX`]. A file system call of the client is waiting
-    /// for the first directory.
+    /// The directories that the client wants delegated, at most [`DELEGATION_REQUEST_DIRS_MAX`]. A
+    /// system call on the client is waiting for the first directory.
     pub dirs: Vec<InodeId>,
     /// Whether the leader should also delegate the subdirectories, depth first.
     pub includes_subdirs: bool,
-    /// Maximum total number of entries in the delegated directories; at most
-    /// [`DELEGATED_ENTRIES_PER_BATCH_MAX`].
+    /// Maximum number of entries that the directories delegated for this request may have in total.
+    /// At most [`DELEGATED_ENTRIES_PER_BATCH_MAX`].
     pub total_dir_entries_max: u32,
 }
 
-/// A client's local changes for one metadata shard, in the order in which the client made them.
+/// The changes that a client has made in its delegated directories without asking the leader, in
+/// their original order. All changes of a batch belong to one metadata shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ChangeBatch {
-    /// The session in which the changes were made. 0: the session that sends the request.
+    /// The session in which the client made the batch's changes. That session may have ended since.
+    /// 0 stands for the current session, which sends the batch.
     pub session: SessionId,
-    /// The metadata shard.
+    /// The number of the metadata shard that has the directories of this batch.
     pub shard: u8,
     /// The batch's number, which rises within a session. The state machine uses it to ignore a
     /// batch that is sent again.
     pub batch_number: u64,
-    /// The changes: at most [`CHANGES_PER_BATCH_MAX`], with at most [`CHANGE_BATCH_BYTES_MAX`] bytes in
-    /// total.
+    /// The changes: at most [`CHANGES_PER_BATCH_MAX`], with at most [`CHANGE_BATCH_BYTES_MAX`]
+    /// bytes in total.
     pub changes: Vec<DelegatedChange>,
-    /// The directories to delegate to the session after the changes are applied.
+    /// The directories that the client wants delegated to its session, once this batch has been
+    /// applied.
     pub delegation_request: DelegationRequest,
-    /// The leader sets this flag when it accepts no new names. The state machine then recalls all
-    /// delegations of the session.
+    /// Tells the state machine to recall all delegations of the session, so that the client stops
+    /// creating files locally. The leader sets this flag when its disk is nearly full, or when the
+    /// cluster no longer owns the bucket.
     pub must_recall_all_delegations: bool,
 }
 
 impl ChangeBatch {
-    /// Whether the batch is late: its changes were made in an earlier session than `sender`.
+    /// Whether the batch's changes were made in an earlier session than `sender`, the session that
+    /// sends the batch. A session id of 0 in the batch stands for `sender`.
     pub fn is_from_ended_session(&self, sender: SessionId) -> bool {
         ![SessionId(0), sender].contains(&self.session)
     }
 
-    /// The inodes that its returns list, without duplicates. Those that don't fit into a batch of
-    /// `bytes_max` are left out.
+    /// Returns the inodes that the client's kernel may still have cached, from all changes that
+    /// give back a delegation. Ignores inodes beyond the number that fits into a batch of
+    /// `bytes_max` bytes.
     pub fn kernel_cached_inodes(&self, bytes_max: usize) -> BTreeSet<InodeId> {
         let lists = self.changes.iter().filter_map(|change| match &change.kind {
             DelegatedChangeKind::Return { kernel_cached_inodes } => Some(kernel_cached_inodes),
@@ -220,21 +241,23 @@ impl ChangeBatch {
         lists.flatten().copied().take(bytes_max / CHANGE_OVERHEAD_BYTES).collect()
     }
 
-    /// Splits the changes into slices. A slice is either one return, or consecutive other changes
-    /// in the same directory.
+    /// Splits the changes into slices of consecutive changes in the same directory. A change that
+    /// gives back a delegation always gets a slice of its own.
     pub fn split_by_directory(&self) -> impl Iterator<Item = &[DelegatedChange]> {
         self.changes.chunk_by(|a, b| {
             a.dir == b.dir && !a.is_delegation_return() && !b.is_delegation_return()
         })
     }
 
-    /// Adds a change. If it sets attributes or inline data of the same inode as the last change,
-    /// the two are merged where possible.
+    /// Appends `change` to the batch. A `Set` of the same inode as the batch's last change may be
+    /// merged into that last change instead. The last change must be a `Set` or a file's `Make`,
+    /// and carry no file content yet.
     pub fn push(&mut self, mut change: DelegatedChange) {
         if let DelegatedChangeKind::Set { stat: new, inline_data: given, .. } = &mut change.kind
             && let Some(last) = self.changes.last_mut().filter(|last| last.inode == change.inode)
-            // The etag is derived from the ctime of a `Make`, or of the change that brings inline
-            // data. So only such a change may be merged into a `Make`.
+            // A file's etag is derived from the ctime of the change that creates the file or brings
+            // its content. Merging a `Set` without content into a `Make` would alter that ctime,
+            // and so the etag.
             && (given.is_some() || matches!(last.kind, DelegatedChangeKind::Set { .. }))
             && matches!(last.kind, DelegatedChangeKind::Make { kind: FileKind::File, .. } | DelegatedChangeKind::Set { .. })
             && let DelegatedChangeKind::Make { stat, inline_data, .. } | DelegatedChangeKind::Set { stat, inline_data, .. } = &mut last.kind
@@ -247,28 +270,29 @@ impl ChangeBatch {
     }
 }
 
-/// Inode numbers that are reserved for one session, as ascending, half-open ranges. The numbers
-/// lack the upper bits of an inode id ([`InodeId::pool_and_shard`]).
+/// Inode numbers that are reserved for one session, so that its client can create files locally.
+/// The ranges are ascending and half-open. A number becomes a full inode id when
+/// [`InodeId::pool_and_shard`] is added as the upper bits.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ReservedInodeRanges(pub Vec<(u64, u64)>);
 
 impl ReservedInodeRanges {
-    /// The lowest number.
+    /// Returns the lowest reserved inode number.
     pub fn first(&self) -> Option<u64> {
         self.0.first().map(|(start, _)| *start)
     }
 
-    /// The count of numbers in all ranges.
+    /// Returns how many inode numbers are reserved.
     pub fn count(&self) -> u64 {
         self.0.iter().map(|(start, end)| end - start).sum()
     }
 
-    /// Whether `number` is in one of the ranges.
+    /// Whether `number` is one of the reserved inode numbers.
     pub fn contains(&self, number: u64) -> bool {
         self.0.iter().any(|(start, end)| (*start..*end).contains(&number))
     }
 
-    /// Drops the numbers below `next`.
+    /// Removes all reserved inode numbers below `next`.
     pub fn discard_numbers_below(&mut self, next: u64) {
         self.0.retain(|(_, end)| *end > next);
         if let Some((start, _)) = self.0.first_mut() {
@@ -276,7 +300,8 @@ impl ReservedInodeRanges {
         }
     }
 
-    /// Removes `number` and all lower numbers. Returns whether `number` was in one of the ranges.
+    /// Uses up the inode number `number`, and all lower reserved numbers. Returns whether `number`
+    /// was reserved.
     pub fn try_take_number(&mut self, number: u64) -> bool {
         self.discard_numbers_below(number);
         let is_there = self.first() == Some(number);
@@ -285,7 +310,7 @@ impl ReservedInodeRanges {
     }
 }
 
-/// What the state machine has done with a batch.
+/// What the state machine has done with a [`ChangeBatch`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct BatchOutcome {
     /// All inode numbers that are now reserved for the session.
@@ -294,11 +319,13 @@ pub struct BatchOutcome {
     pub delegated_dirs: Vec<InodeId>,
     /// The session has to return all delegations.
     pub are_delegations_recalled: bool,
-    /// The directories in which changes were dropped, because the directory's job has ended or the
-    /// change was invalid.
+    /// The directories in which the state machine dropped changes of the batch. A change is dropped
+    /// if it is invalid, or if its directory belongs to a job (a temporary directory) that has
+    /// ended.
     pub dirs_with_dropped_changes: Vec<InodeId>,
-    /// Whether changes were lost: the batch comes from an earlier session, and changes were dropped
-    /// for a reason other than the end of a job.
+    /// Whether the client has lost changes: the batch comes from a session that has ended, and the
+    /// state machine dropped some of its changes. Changes in the temporary directory of an ended
+    /// job don't count as lost.
     pub has_lost_changes: bool,
 }
 
@@ -311,25 +338,28 @@ pub struct DelegatedDirListing {
     pub entries: Vec<DirEntry>,
 }
 
-/// Reply to a batch.
+/// The leader's reply to a [`ChangeBatch`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct BatchReply {
-    /// The state machine's result, which it remembers for retries.
+    /// The result of applying the change batch. The state machine remembers this result, so that a
+    /// retry gets the same result.
     pub outcome: BatchOutcome,
-    /// The contents of the newly delegated directories.
+    /// The attributes and entries of each directory that this reply newly delegates to the client.
     pub listings: Vec<DelegatedDirListing>,
     /// The leader's time.
     pub leader_time: UnixNanos,
-    /// Whether S3 refuses deletes. The client must then send each removal as a request of its own
+    /// Whether S3 refuses the cluster's deletes. The client must then not queue removals in a
+    /// change batch, but ask the leader for each removal, so that the leader can refuse it
     /// (docs/change/PROTOCOL.md, R106).
     pub is_s3_delete_denied: bool,
-    /// Whether a memory node is half full. The client then places new files on nodes with devices
-    /// ([`non_memory_pool_and_shard`]).
+    /// Whether a memory node (a data node that keeps its data in RAM) is half full. The client then
+    /// places new files on nodes with storage devices ([`non_memory_pool_and_shard`]).
     pub is_memory_node_space_low: bool,
 }
 
-/// The upper bits of the inode id ([`InodeId::pool_and_shard`]) for a new file in `dir` that must not be
-/// placed on a memory node.
+/// Returns the upper bits of the inode id for a new file in `dir` that must be stored on devices,
+/// not in a data node's RAM. These bits select the pool of placement groups and the metadata shard
+/// ([`InodeId::pool_and_shard`]).
 pub fn non_memory_pool_and_shard(dir: InodeId) -> u16 {
     if dir.pg_pool_index() == PgCount::MEMORY_POOL_INDEX {
         dir.pool_and_shard() & 0xFF

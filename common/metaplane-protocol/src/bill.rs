@@ -4,7 +4,9 @@ use crate::attr::UnixNanos;
 use ebb_dataplane_protocol::{UserId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Maximum number of lines in one reply. In a longer bill, the smallest jobs are summed up by user.
+/// Maximum number of lines of the bill in one reply. Each volume and each job (a temporary
+/// directory) has a line. If there are too many, the lines of the smallest jobs are merged into one
+/// line per user.
 pub const BILL_LINES_MAX: usize = 10_000;
 
 /// Converts a time to whole hours since 1970.
@@ -27,12 +29,14 @@ pub fn hours_since_epoch(time: UnixNanos) -> u64 {
     serde::Deserialize,
 )]
 pub struct ByteMillisUsage {
-    /// The exact size of the volume's files, wherever their bytes are, in byte-milliseconds.
+    /// The total size of the volume's files multiplied by time, in byte-milliseconds. The value is
+    /// exact, and doesn't depend on where the bytes are stored.
     pub stored: u128,
-    /// The volume's blocks on devices of data nodes, with all copies, in byte-milliseconds.
-    /// Estimated from samples.
+    /// The space that the volume takes on data nodes' devices multiplied by time, in
+    /// byte-milliseconds. Includes all replicas. Estimated from samples.
     pub device: u128,
-    /// The volume's blocks in memory nodes, in byte-milliseconds. Estimated from samples.
+    /// The space that the volume takes on RAM-backed data nodes multiplied by time, in
+    /// byte-milliseconds. Estimated from samples.
     pub memory: u128,
 }
 
@@ -58,9 +62,9 @@ impl ByteMillisUsage {
 /// The bytes of a volume that data nodes hold now.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct VolumeCachedBytes {
-    /// Bytes on the devices of data nodes.
+    /// The bytes of the volume that are now on the storage devices of data nodes.
     pub device_bytes: u64,
-    /// Bytes in memory nodes.
+    /// The bytes of the volume that are now on RAM-backed data nodes.
     pub memory_bytes: u64,
 }
 
@@ -83,12 +87,12 @@ pub struct BillLine {
     pub user: String,
     /// The path of the volume or the job, with a slash at its start.
     pub path: String,
-    /// The storage that the volume or job has used.
+    /// The storage that the volume or job has used, in byte-milliseconds.
     pub used: ByteMillisUsage,
 }
 
-/// A metadata shard's lines of the bill that may not be stored in the bucket yet, grouped by hour
-/// since 1970.
+/// The lines of a metadata shard's storage bill that are possibly not yet saved in the S3 bucket.
+/// The lines are grouped by hour, counted from 1970.
 pub type BillLinesByHour = Vec<(u64, Vec<BillLine>)>;
 
 /// The result of a usage scan: the bytes that data nodes hold of each volume.

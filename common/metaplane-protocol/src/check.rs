@@ -29,67 +29,80 @@ pub const FINDINGS_PER_CALL_MAX: usize = 1_000;
 )]
 #[serde(rename_all = "kebab-case")]
 pub enum Invariant {
-    /// Each record can be read, and belongs to a known table.
+    /// Invariant: each record in the metadata database can be decoded, and belongs to a known
+    /// table.
     Readable,
-    /// Each directory entry refers to an existing inode, and that inode records the same name and
-    /// directory.
+    /// Invariant: each directory entry refers to an existing inode, and that inode records the same
+    /// name and directory.
     Name,
-    /// Each inode that has a name is listed in its parent directory.
-    Orphan,
-    /// Each directory is reachable from the root directory.
-    Loop,
-    /// An inode without a name is open, or is being deleted.
-    Unnamed,
-    /// The link count of a directory is two plus the number of its subdirectories, and the link
-    /// count of a file is the number of its names. The hard links of a file refer to each other.
-    Links,
-    /// Each directory has the right count of the directories in its subtree that aren't completely
-    /// listed from S3.
-    Listed,
-    /// Each directory records the maximum length of the S3 keys below it.
-    Depth,
-    /// The dirty queue has exactly the inodes that S3 doesn't have yet (I2).
-    Queue,
-    /// Each placement group lists exactly the files of which the group may have the only copy
-    /// (R23).
-    Held,
-    /// Each S3 key is owned by the inode whose bytes its object holds, and by no other inode.
-    Owner,
-    /// Each clean inode is stored in S3 under the key that matches its path (I3).
-    Clean,
-    /// Each counter that allocates ids is above all ids in use.
-    Numbers,
-    /// Each running flush has a record of its attempt to write the S3 object.
-    Flush,
-    /// Each handle belongs to a live session and an existing inode, and is in all tables that index
-    /// handles.
-    Handle,
-    /// Each session has the right counts of its handles and remembered replies.
-    Session,
-    /// Each reply that is remembered for retries belongs to a live session.
-    Reply,
-    /// Each attempt to change an S3 key can be found by the attempt's nonce.
-    Attempt,
-    /// Each object that this cluster wrote and no longer needs is scheduled for deletion (I6).
-    Garbage,
-    /// Each tombstone (the record of a deleted S3 key) is in both tables of tombstones.
-    Tombstone,
-    /// Each pending truncate has a queued message that tells the file's primaries about the
-    /// truncate.
-    Truncate,
-    /// The cluster map has all placement groups, and their members are on known nodes.
-    Map,
-    /// The stored counters match the records that they count.
-    Count,
-    /// An inode's flag for extended attributes is set exactly if the inode has any.
-    Xattrs,
-    /// Each inode is in the volume that its path implies, and the usage totals of each volume are
-    /// right.
-    Volume,
-    /// Exactly the inodes below `.ebb` are marked as belonging to a job, and each job has its
+    /// Invariant: no inode is an orphan. Each inode that has a name is listed in its parent
     /// directory.
+    Orphan,
+    /// Invariant: directories form no loop. Each directory is reachable from the root directory.
+    Loop,
+    /// Invariant: an inode without a name exists only while it is open or is being deleted.
+    Unnamed,
+    /// Invariant: link counts are right. A directory counts two plus its subdirectories, and a file
+    /// counts its names. The hard links of a file refer to each other.
+    Links,
+    /// Invariant: each directory correctly counts how many directories in its subtree aren't yet
+    /// fully listed from S3.
+    Listed,
+    /// Invariant: each directory records the length of the longest S3 key below it.
+    Depth,
+    /// Invariant: the queue of inodes that wait for a flush to S3 has all dirty inodes, and no
+    /// others (I2).
+    Queue,
+    /// Invariant: each placement group has a correct list of the files whose dirty data may exist
+    /// only in that group. The list decides whether a lost member can be replaced (R23).
+    Held,
+    /// Invariant: if an S3 object holds an inode's bytes, then that inode, and no other, is
+    /// recorded as the owner of the object's key.
+    Owner,
+    /// Invariant: each clean inode is stored in S3 under the key that matches its path (I3).
+    Clean,
+    /// Invariant: each counter that allocates ids is higher than all ids in use, so no id is given
+    /// out twice.
+    Numbers,
+    /// Invariant: for each flush in progress, the state machine has a record of the flush's S3
+    /// request.
+    Flush,
+    /// Invariant: each handle belongs to a live session and an existing inode, and is in all tables
+    /// that index handles.
+    Handle,
+    /// Invariant: each session has the right counts of its handles and of the replies that are
+    /// remembered for its retries.
+    Session,
+    /// Invariant: each reply that the state machine remembers for a client's retries belongs to a
+    /// live session.
+    Reply,
+    /// Invariant: each recorded S3 request that changes a key is also in the index by request nonce
+    /// (the request's random id).
+    Attempt,
+    /// Invariant: each S3 object that this cluster wrote and no longer needs is scheduled for
+    /// deletion (I6).
+    Garbage,
+    /// Invariant: the tombstone of each deleted S3 key is both in the table by key and in the table
+    /// by age.
+    Tombstone,
+    /// Invariant: for each truncate that data nodes have yet to apply, a notification to the file's
+    /// primaries is queued.
+    Truncate,
+    /// Invariant: the cluster map has all placement groups, and their members are on known nodes.
+    Map,
+    /// Invariant: each stored counter equals the number of records that it counts.
+    Count,
+    /// Invariant: an inode's flag for extended attributes is set if the inode has any, and is clear
+    /// otherwise.
+    Xattrs,
+    /// Invariant: each inode is in the volume that its path implies, and the usage totals of each
+    /// volume are right.
+    Volume,
+    /// Invariant: each job (a temporary directory below `.ebb`) has its directory. All inodes below
+    /// `.ebb`, and no others, are marked as belonging to a job.
     Job,
-    /// The table of inline data has a record exactly for the inodes that say they have inline data.
+    /// Invariant: an inode is marked as having inline data (a small file's bytes, kept in the
+    /// metadata) if and only if the table of inline data has a record for it.
     InlineData,
 }
 
@@ -107,55 +120,69 @@ pub struct Finding {
 /// A change of the metadata that fixes one [`Finding`].
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Repair {
-    /// Rebuilds what follows from the inode's record: its entry in the dirty queue, its entries in
-    /// placement groups, the ownership of its S3 key, and a directory's counts.
+    /// Rebuilds the records that are derived from this inode:
+    ///
+    /// - its entry in the queue of dirty inodes
+    /// - its entries in the placement groups' lists of dirty files
+    /// - the ownership of its S3 key
+    /// - for a directory, its counts
     Derive(InodeId),
-    /// Fixes a directory entry: deletes the entry if it has no inode, or makes it the inode's name
-    /// if the inode has no other name.
+    /// Fixes the entry with this name in this directory. Deletes the entry if its inode doesn't
+    /// exist. If no other entry leads to the inode, updates the inode to record this name and
+    /// directory.
     Name(InodeId, EntryName),
-    /// Restores an inode's name, or names it `lost+found-<id>` in the root directory if that name
-    /// is taken. Deletes an inode without name and handle.
+    /// Puts an orphaned inode back into its parent directory. If another inode has taken the name
+    /// there, the orphan becomes `lost+found-<id>` in the root directory. Deletes an inode that has
+    /// neither a name nor an open handle.
     Orphan(InodeId),
-    /// Rewrites a handle's records in all tables, or deletes the handle if its session or inode is
-    /// gone.
+    /// Rewrites the records of an open file handle in each table that indexes handles. Deletes the
+    /// handle instead if its session or inode is gone.
     Handle(HandleId),
-    /// Counts a session's handles and replies again.
+    /// Corrects a session's stored counts, by recounting its open handles and the replies that are
+    /// remembered for its retries.
     Session(SessionId),
-    /// Marks a clean inode that S3 doesn't have as dirty, so that it is stored again.
+    /// Marks an inode as dirty, so that it is flushed again. Repairs an inode that is recorded as
+    /// clean although S3 doesn't have it.
     Dirty(InodeId),
-    /// Aborts a flush that has no record of its attempt to write the S3 object.
+    /// Aborts the inode's flush to S3, if the state machine has no record of the flush's S3
+    /// request.
     Flush(InodeId),
-    /// Restores the index from nonce to attempt for this S3 key, and decides again whether the
-    /// key's object must be deleted.
+    /// Repairs the state of this S3 key. Restores the index that finds the key's S3 requests by
+    /// their random ids (nonces). Also decides again whether the key's object must be deleted.
     Key(String),
-    /// Deletes the derived record with this database key, because it contradicts the record that it
-    /// was derived from.
+    /// Deletes the record with this database key. The record is derived data, such as an index
+    /// entry, and contradicts the record that it was derived from.
     Record(Vec<u8>),
-    /// Writes the tombstone of this deleted S3 key into both tables of tombstones.
+    /// Writes the tombstone of this deleted S3 key both into the table by key and into the table by
+    /// age.
     Tombstone(String),
-    /// Raises a counter that allocates ids to a minimum value: (counter, minimum).
+    /// Raises an id counter, so that it allocates no id that is in use. The fields are the
+    /// counter's id and its new minimum value.
     AtLeast(u8, u64),
-    /// Corrects a counter by a difference. The repair applies only while the number of repairs is
-    /// still `repairs`, so it can't be applied twice.
+    /// Corrects a stored counter by adding a difference. The repair is skipped if any repair was
+    /// applied since the check, so the difference can't be added twice.
     Count {
-        /// The counter's number.
+        /// The id of the state machine's counter to correct.
         counter: u8,
-        /// The correction: the right value minus the value that was found.
+        /// The amount to add to the counter: the right value minus the stored value.
         by: i64,
-        /// The number of repairs that had been applied when the check found the wrong value.
+        /// The state machine's count of applied repairs at the time of the check. If that count has
+        /// changed, this repair is skipped, so it can't be applied twice.
         repairs: u64,
     },
-    /// Rebuilds the records that are derived from the user table and the jobs, and checks each
-    /// inode's volume.
+    /// Rebuilds the state machine's volume records from the user table and the list of jobs
+    /// (temporary directories). Also checks each inode's volume id.
     Volumes,
     /// Corrects the usage totals of a volume.
     Usage {
-        /// The volume.
+        /// The volume whose usage totals are wrong.
         volume: VolumeId,
-        /// The corrections (right value minus found value) of: names, bytes, bytes of unlinked
-        /// files, unlinked files, and bytes of inline data.
+        /// The amounts to add to the volume's usage totals (right value minus stored value). In
+        /// order: directory entries, bytes, bytes of unlinked files, number of unlinked files, and
+        /// bytes of inline data.
         by: [i64; 5],
-        /// The number of repairs that had been applied when the check found the wrong totals.
+        /// The state machine's count of applied repairs at the time of the check. If that count has
+        /// changed, this repair is skipped, so it can't be applied twice.
         repairs: u64,
     },
 }
@@ -165,15 +192,15 @@ pub enum Repair {
     Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
 pub struct FsckScanCounts {
-    /// Records of any table.
+    /// Number of database records that `ebb fsck` has read, from all tables.
     pub records: u64,
     /// Number of inodes read.
     pub inodes: u64,
     /// Number of directory entries read.
     pub names: u64,
-    /// Total size of the files read, in bytes.
+    /// Total size in bytes of the files whose inodes `ebb fsck` has read.
     pub bytes: u64,
-    /// Inodes that S3 does not hold yet.
+    /// Number of checked inodes that are dirty, so S3 doesn't have their latest state.
     pub dirty: u64,
 }
 
@@ -188,18 +215,20 @@ impl FsckScanCounts {
     }
 }
 
-/// Dirty data on a core that the namespace doesn't know of.
+/// Dirty data that a data node core holds, although the namespace doesn't list the inode as dirty
+/// there.
 #[derive(
     Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Archive, Serialize, Deserialize, serde::Serialize,
 )]
 pub struct StrayDirtyData {
     /// The core that has the dirty data.
     pub core: CoreRef,
-    /// The placement group.
+    /// The placement group in which the core holds the dirty data.
     pub pg: PgId,
-    /// The inode.
+    /// The inode that the stray dirty data belongs to.
     pub inode: InodeId,
-    /// Whether the namespace has the inode, as a clean inode. If false, the inode doesn't exist.
+    /// Whether the inode exists in the namespace. If true, the namespace wrongly considers the
+    /// inode clean.
     pub known: bool,
 }
 
@@ -208,15 +237,15 @@ pub struct StrayDirtyData {
     Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
 pub struct StrayDataReport {
-    /// Number of dirty inodes that were compared.
+    /// Number of inodes with dirty data on data nodes that were checked against the namespace.
     pub compared: u64,
-    /// The dirty data that the namespace doesn't know of, sorted.
+    /// The dirty data on data nodes that the namespace doesn't list as dirty, sorted.
     pub strays: Vec<StrayDirtyData>,
     /// One message for each core that didn't answer, with the reason.
     pub silent: Vec<String>,
 }
 
-/// Progress of a check.
+/// Progress of a running consistency check of the namespace (`ebb fsck`).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct CheckProgress {
     /// The number that identifies this check. The caller passes it in its next call to continue.

@@ -1,5 +1,5 @@
-//! The commands of the Raft log, and the replies of the state machine. Deterministic: the leader
-//! puts time and random numbers into the entry.
+//! The commands of the Raft log, and the replies of the state machine. Applying a command is
+//! deterministic, because the leader puts the time and any random numbers into the log entry.
 
 use crate::admin::AutoscaleLimits;
 use crate::attr::{Attr, UnixNanos};
@@ -29,7 +29,8 @@ pub struct LogEntry {
 /// The settings of a cluster that say what clients may do.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct FsAccessSettings {
-    /// Only files of jobs can be changed (PROTOCOL R105).
+    /// Whether the file system is read-only. Clients can then change only the temporary files of
+    /// jobs (PROTOCOL R105).
     pub is_read_only: bool,
     /// Permission bits, uid and gid of the root directory, which has no object in S3 to store them.
     pub root_mode_uid_gid: (u32, u32, u32),
@@ -51,7 +52,8 @@ pub enum Command {
         cluster: ClusterId,
         /// Number of placement groups in each pool.
         pg_count: u16,
-        /// How often a cluster was started on this bucket. Part of every inode id.
+        /// The cluster incarnation: a number that rises each time that a cluster takes this bucket.
+        /// Part of every inode id.
         incarnation: Incarnation,
         /// Whether the root directory's entries must be listed from S3.
         lists_root_from_s3: bool,
@@ -67,7 +69,7 @@ pub enum Command {
         /// The client has the replies to all its requests with a lower sequence number, so the
         /// state machine may delete its copies of those replies.
         lowest_unanswered_sequence: Sequence,
-        /// The operation.
+        /// The change to the namespace that the client requests.
         op: Op,
     },
     /// Opens a session for a client. If the client already has a session, returns that session.
@@ -76,7 +78,8 @@ pub enum Command {
         client: u128,
         /// A description of the client, shown in `ebb status`.
         label: String,
-        /// The token that the client authenticated with. `None`: the client has the cluster key.
+        /// The user, expiry and identity of the token that the client authenticated with. `None`:
+        /// the client has the cluster key.
         holder: Option<SessionTokenInfo>,
     },
     /// Ends sessions that were closed or have expired: deletes their handles, and fences the files
@@ -91,161 +94,180 @@ pub enum Command {
     /// Records that a placement group begins to move to other cores, so that `ebb status` shows the
     /// move. The cluster map's version doesn't change.
     PgMoving(PgId),
-    /// Saves the write deduplication entries of a placement group that is about to have no member,
-    /// until the group has a member again (PROTOCOL R27). The leader sends the entries of live
-    /// sessions page by page, before `SetPg`.
+    /// Saves a placement group's write deduplication entries in the state machine, because the
+    /// group is about to have no member. The entries let the group's next primary recognise retried
+    /// writes (PROTOCOL R27). The leader sends the entries of live sessions page by page, and then
+    /// removes the last member with `SetPg`.
     SaveDedupWindows {
-        /// The placement group.
+        /// The placement group that is about to have no member.
         pg: PgId,
-        /// The epoch in which the placement group's last primary was frozen.
+        /// The placement group's epoch in which its last primary stopped accepting writes.
         from: PgEpoch,
-        /// One deduplication entry for each write that was applied in the epoch `from`.
+        /// One deduplication entry for each write that the placement group's last primary applied
+        /// in its final epoch.
         entries: Vec<DedupEntry>,
     },
     /// Sets the members of a placement group. Increments the group's epoch and the cluster map's
     /// version, and sets `since_map_version` to the new version. Refused if the group's epoch isn't
     /// `from`.
     SetPg {
-        /// The placement group.
+        /// The placement group whose members are set.
         pg: PgId,
         /// The placement group's epoch when the leader decided on this command.
         from: PgEpoch,
         /// The placement group's new members, primary first.
         members: Vec<CoreRef>,
     },
-    /// Replaces the lost member of a placement group by a core that lacks the group's write
-    /// deduplication entries. Works like `SetPg`, but is refused if the lost node may have the only
-    /// copy of any data (PROTOCOL R23, R24).
+    /// Replaces the lost member of a placement group, and begins a new epoch as `SetPg` does.
+    /// Refused if the lost node may have the only copy of any data (PROTOCOL R23, R24). The new
+    /// member doesn't get the deduplication entries by which the group recognised retried writes.
     ReplaceMember {
-        /// The placement group.
+        /// The placement group that has lost its member.
         pg: PgId,
         /// The placement group's epoch when the leader decided on this command.
         from: PgEpoch,
         /// The placement group's new members, primary first.
         members: Vec<CoreRef>,
-        /// The state machine's count of applied commands after the lost node's lease had ended.
+        /// The number of commands that the state machine had applied when the lease of the member
+        /// being replaced had ended. That member can't have data of writes that were granted later.
         command_sequence_at_lease_end: u64,
     },
-    /// Gives up the dirty data of those listed inodes of which an unreachable node may have the
-    /// only copy. Skips the other listed inodes.
+    /// Abandons dirty data that may exist only on an unreachable data node, so that data is lost.
+    /// Applies only to the listed inodes, and skips those that can't have such data.
     AbandonInodes {
-        /// The data node.
+        /// The unreachable data node whose dirty data is abandoned.
         node: NodeId,
-        /// The state machine's count of applied commands after the node's lease had ended.
+        /// The number of commands that the state machine had applied when the node's lease had
+        /// ended. The node can't have data of writes that were granted later.
         command_sequence_at_lease_end: u64,
-        /// The inodes whose dirty data may be given up.
+        /// The inodes that lose their unflushed writes, if the unreachable node may have the only
+        /// copy.
         inodes: Vec<InodeId>,
     },
     /// Removes an unreachable data node from the cluster map. Refused while the node may have the
     /// only copy of any data. Afterwards the node's store can't register again.
     RemoveNode {
-        /// The data node.
+        /// The unreachable data node to remove.
         node: NodeId,
-        /// The state machine's count of applied commands after the node's lease had ended.
+        /// The number of commands that the state machine had applied when the node's lease had
+        /// ended. The node can't have data of writes that were granted later.
         command_sequence_at_lease_end: u64,
     },
-    /// Sets the cluster's default replication of dirty data (R42). `min_in_sync` is also written
-    /// into the cluster map.
+    /// Sets the cluster's default replication of dirty data (R42). The state machine stores both
+    /// numbers, and also copies `min_in_sync` into the cluster map, which data nodes receive.
     SetReplication {
         /// The number of members that each placement group should have, including the primary.
         replicas: u8,
         /// Minimum number of in-sync members that a placement group needs to accept writes.
         min_in_sync: u8,
     },
-    /// Adds a core to a placement group as a syncing member, in a new epoch (PROTOCOL R43). Like
-    /// the next three commands, does nothing if the group's epoch isn't `from`.
+    /// Adds a core to a placement group, in a new epoch (PROTOCOL R43). The new member isn't in
+    /// sync until it has received the group's dirty data. Like `MemberInSync`, `DropMember` and
+    /// `TakeOver`, does nothing if the group's epoch isn't `from`.
     AddMember {
-        /// The placement group.
+        /// The placement group that gets the new member.
         pg: PgId,
         /// The placement group's epoch when the leader decided on this command.
         from: PgEpoch,
-        /// The new member.
+        /// The data node core that joins the placement group.
         member: CoreRef,
     },
-    /// Promotes a syncing member of a placement group to the last in-sync member, after the primary
-    /// has reported that the member has all data (R47).
+    /// Marks a new member of a placement group as in sync, after the primary has reported that the
+    /// member has all data (R47). The member goes to the end of the list of in-sync members.
     MemberInSync {
-        /// The placement group.
+        /// The placement group whose new member is now in sync.
         pg: PgId,
         /// The placement group's epoch when the leader decided on this command.
         from: PgEpoch,
-        /// The syncing member.
+        /// The data node core that has caught up with the primary.
         member: CoreRef,
     },
     /// Removes a backup from a placement group (R43).
     DropMember {
-        /// The placement group.
+        /// The placement group that loses a backup.
         pg: PgId,
         /// The placement group's epoch when the leader decided on this command.
         from: PgEpoch,
-        /// The backup.
+        /// The backup core to remove from the placement group.
         member: CoreRef,
-        /// Whether the backup is healthy and is removed by plan. The command is then refused if too
-        /// few in-sync members would remain (R48).
+        /// Whether the leader removes a healthy member on purpose, and not because of a failure.
+        /// The command is then refused if too few in-sync members would remain (R48).
         is_planned: bool,
     },
-    /// Makes an in-sync member the primary, in a new epoch and a new primary term (R44). The leader
-    /// first makes sure that the old primary has stopped serving.
+    /// Promotes an in-sync backup to primary of its placement group (R44). This begins a new epoch,
+    /// as each change of members does, and also a new primary term (the time for which one core is
+    /// primary). The metadata leader first makes sure that the old primary has stopped serving.
     TakeOver {
-        /// The placement group.
+        /// The placement group that gets a new primary.
         pg: PgId,
         /// The placement group's epoch when the leader decided on this command.
         from: PgEpoch,
         /// The new primary.
         to: CoreRef,
-        /// Whether the old primary stays an in-sync member, because it has journaled that it
-        /// stopped accepting writes. If false, the old primary leaves the placement group.
+        /// Whether the old primary stays in the placement group as an in-sync backup. That is safe
+        /// only if the old primary has stopped accepting writes, and has recorded this in its
+        /// journal. If false, the old primary leaves the group.
         keeps_old_primary: bool,
     },
-    /// Starts (`true`) or cancels a shutdown. During a shutdown, new grants, file creates and joins
-    /// of nodes are refused.
+    /// Starts (`true`) or cancels a shutdown of the cluster. During a shutdown, the state machine
+    /// issues no new access grants for file data, creates no files, and lets no nodes join.
     SetShutdown(bool),
-    /// Begins to flush inodes to S3 (PROTOCOL §2): each dirty inode goes from state Dirty to
-    /// Sealing, in the same generation. Other inodes are skipped. Reply [`CommandReply::Tickets`].
+    /// Begins to flush inodes to S3 (PROTOCOL §2). Each dirty inode enters the phase Sealing, in
+    /// which the leader tells the primaries to refuse further writes for this flush. The inode's
+    /// write generation doesn't change yet. Other inodes are skipped. Reply
+    /// [`CommandReply::Tickets`].
     FlushBegin {
         /// The inodes to flush.
         inodes: Vec<InodeId>,
-        /// Whether to store the inodes under temporary S3 keys. That is needed if renames form a
-        /// cycle, or if an unlinked open file still uses the final key.
+        /// Whether to upload the inodes to temporary S3 keys, because the keys that match their
+        /// paths are occupied. That happens if renames form a cycle, as when two files swap names,
+        /// or if an unlinked open file still uses the key.
         via_temporary_key: bool,
     },
-    /// Records that all primaries have sealed the generation being flushed. Each inode goes from
-    /// state Sealing to Flushing, and the next generation may be granted to writers. Plans the S3
-    /// requests and logs their nonces. Reply [`CommandReply::Plans`].
+    /// The second step of a flush: records that all primaries now refuse further writes of the
+    /// write generation being flushed. Each inode goes from the phase Sealing to Flushing, and
+    /// writers may go on in the next generation. Also plans the S3 requests, and logs a random id
+    /// (nonce) for each. Reply [`CommandReply::Plans`].
     FlushSealed(Vec<InodeSealResult>),
-    /// Aborts flushes whose seals failed or took too long. Each inode is dirty again, in the next
-    /// generation.
+    /// Aborts flushes to S3 in their first phase, because stopping writes at the primaries failed
+    /// or took too long. Each inode is dirty again, and gets a new write generation.
     FlushAbort(Vec<InodeId>),
-    /// Records the results of the S3 requests of flushes (PROTOCOL §2, §9, §10). An inode becomes
-    /// clean only if no generation after the flushed one was granted.
+    /// The last step of a flush: records the results of the uploads to S3 (PROTOCOL §2, §9, §10).
+    /// An inode becomes clean only if no client was granted write access since the flush began.
     FlushCommit(Vec<FlushOutcome>),
-    /// Reports the highest written end offset of each file that was fenced because its writer's
-    /// session ended (PROTOCOL §4). The file grows to that offset, unless a later truncate clips
-    /// it.
+    /// Reports how far each file was written, after the primaries have fenced a writer whose
+    /// session ended (PROTOCOL §4). The file grows to the highest written end offset, unless a
+    /// later truncate has cut those writes off.
     Fenced(Vec<InodeSealResult>),
-    /// Deletes queued messages to primaries ([`crate::flush::NotificationToPrimary`]) that every primary
-    /// has acknowledged. The numbers are their keys in the queue.
+    /// Deletes queued messages to primaries ([`crate::flush::NotificationToPrimary`]) that every
+    /// primary has acknowledged. The numbers are their keys in the queue.
     NoticesDone(Vec<u64>),
-    /// Begins to delete S3 objects, given as (key, nonce): logs each nonce, and marks the key as
-    /// having a request in flight. A mere lookup of a key doesn't need this command, and reports
-    /// its result with `KeyDone`. Reply [`CommandReply::Keys`]: the keys whose DELETE may be sent.
+    /// Begins to delete S3 objects, given as (S3 key, random request id). Records each id, and
+    /// marks the key as having a request in flight. Reply [`CommandReply::Keys`]: the keys whose
+    /// DELETE the leader may send.
+    ///
+    /// A HEAD of a key needs no such first step. Only its result is recorded, with `KeyDone`.
     KeyBegin(Vec<(String, u128)>),
-    /// Begins the final check of S3 keys whose unanswered requests have expired, to see whether a
-    /// request took effect after all (R32). Works like `KeyBegin`.
+    /// Begins a last lookup of S3 keys to which the leader sent requests that got no reply. The
+    /// signatures of these requests have expired by now, so the lookup shows for certain whether a
+    /// request took effect (R32). The arguments and the reply are those of `KeyBegin`.
     FinalCheckBegin(Vec<(String, u128)>),
-    /// Records the results of deletes and lookups of S3 keys, each with the nonce of its request.
+    /// Records the results of the leader's DELETE and HEAD requests to S3. Each result comes with
+    /// the random id (nonce) of the request that it belongs to.
     KeyDone(Vec<(u128, S3MutationResult)>),
-    /// Adds the objects that an S3 LIST or HEAD found to a directory (PROTOCOL §10).
+    /// Imports S3 objects into a directory of the namespace. The leader found the objects with a
+    /// LIST or HEAD request (PROTOCOL §10).
     Ingest {
-        /// The directory.
+        /// The directory into which the S3 objects are imported.
         dir: InodeId,
-        /// The state machine's count of applied commands when the S3 request began. Entries whose
-        /// key this cluster has changed since then are outdated, and are skipped.
+        /// The number of commands that the state machine had applied when the leader sent the LIST
+        /// or HEAD. If this cluster has changed an S3 key since then, the listed object is outdated
+        /// and isn't imported.
         command_sequence_at_listing: u64,
-        /// The entries that S3 returned.
+        /// The directory entries to import, as S3's LIST or HEAD showed them.
         entries: Vec<DirEntryFromS3>,
-        /// The range of the listing that the entries cover. `None`: the entries come from single
-        /// HEADs.
+        /// The part of the directory's S3 listing that this command imports. `None`: the leader
+        /// didn't list the directory, but looked up individual names with HEAD.
         page: Option<S3ListingPageRange>,
     },
     /// Completes the attributes of inodes that were known only from an S3 listing, with the results
@@ -254,45 +276,53 @@ pub enum Command {
     /// Applies changes that other programs made to objects in the bucket, which the leader found by
     /// comparing files with S3.
     Adopt(Vec<OutsideS3Change>),
-    /// Records that flushes found a file's existing S3 object replaced or deleted, so that its
-    /// clean bytes are not where they should be.
+    /// Records that flushes found a file's backing S3 object replaced or deleted. The flush needed
+    /// that object for the parts of the file that weren't rewritten.
     BaseChanged(Vec<BackingObjectChange>),
-    /// Records that the dirty ranges of a file were saved as separate S3 objects, because the
-    /// object with the file's clean bytes is lost.
+    /// Records that a file's dirty ranges were uploaded as separate S3 objects. The file can't be
+    /// uploaded whole, because the S3 object that held the rest of its bytes is lost.
     Rescued(RescuedDirtyRanges),
-    /// Continues pending directory renames: marks up to this many inodes below the renamed
-    /// directories, so that their objects get moved to the new S3 keys.
+    /// Continues pending directory renames. Marks up to this many inodes below the renamed
+    /// directories as dirty, so that flushes move their objects to the new S3 keys.
     ContinueDirRenames(u32),
-    /// Records that the replies to these S3 mutations were lost. Comes before the `FlushCommit` or
-    /// `KeyDone` that reports the lookup. Unless the lookup finds its object, a request may still
-    /// take effect later. While the leader waits for that, it repeats the command with the
-    /// remaining time, so the next leader needn't start the wait anew.
+    /// Records that the leader got no reply to these S3 mutations. The leader then looks each key
+    /// up in S3, and reports the result with `FlushCommit` or `KeyDone`.
+    ///
+    /// If the lookup doesn't find the request's object, S3 may still execute the request until its
+    /// signature expires. While the leader waits for that expiry, it repeats this command with the
+    /// remaining time. So a new leader needn't start the wait anew.
     RecordLostReplies(Vec<LostS3ReplyRecord>),
     /// Applies repairs that `ebb fsck` proposed. Skips those that are no longer needed.
     Repair(Vec<Repair>),
     /// Loads a part of a dump.
     Load(DumpLoadStep, Vec<DumpRecord>),
-    /// Allows this session to open files under a lease ([`crate::query::Query::Fetch`]). From then
-    /// on, a file that loses its last name stays until `DeleteUnlinked`.
+    /// Allows this session to use open leases: opens for reading that only the leader's memory
+    /// records ([`crate::query::Query::Fetch`]). The state machine can't see these opens. So from
+    /// then on it keeps each unlinked file until the leader sends the command `DeleteUnlinked`.
     AllowOpenLeases(SessionId),
-    /// Deletes unlinked files on which no session has an open lease. A file with handles stays
-    /// until they are closed.
+    /// Deletes unlinked files, after the leader has made sure that no session has an open lease on
+    /// them (an open for reading that isn't in the Raft log). A file with open handles stays until
+    /// the handles are closed.
     DeleteUnlinked(Vec<InodeId>),
-    /// Corrects the volume ids of up to this many more inodes, after a volume was created or
-    /// removed.
+    /// Continues to correct the volume ids of inodes, after a volume was created or removed. The
+    /// number limits how many inodes this command handles.
     UpdateVolumeIds(u32),
-    /// Reports the bytes of each volume that data nodes hold, and brings the bill up to date.
+    /// Records the result of the leader's usage scan: how many bytes of each volume the data nodes
+    /// hold. Also adds the usage so far to the users' storage bill.
     UsageScan(crate::bill::CachedBytesByVolume),
-    /// Ends the write grants of these files. The files may be deleted already (PROTOCOL R123).
+    /// Revokes the clients' permission to write these files on data nodes. The files may be deleted
+    /// already (PROTOCOL R123).
     EndGrants(Vec<InodeId>),
-    /// Deletes the bill's lines of this hour, because the bucket has them now.
+    /// Deletes one hour's lines of the storage bill from the state machine, because they are now
+    /// saved in the S3 bucket. The argument is the hour, counted from 1970.
     ForgetBillHour(u64),
     /// Replaces the user table, unless the stored table has the same or a higher version.
     SetUserTable {
         /// The new user table.
         user_table: Box<UserTable>,
-        /// The version that the new table was derived from. The command is refused if the stored
-        /// table has another version. `None`: the new table is a copy, and needs no such check.
+        /// The version of the user table that the change is based on. The command is refused if the
+        /// stored table has another version. `None` skips this check, for a table that is only
+        /// copied from elsewhere.
         after: Option<u64>,
     },
     /// A command that coordinates the metadata shards of a cluster that has several.
@@ -301,39 +331,46 @@ pub enum Command {
     /// accepts writes again (PROTOCOL R25). Late requests of the cancelled move name the old epoch,
     /// and are refused.
     CancelPgMove {
-        /// The placement group.
+        /// The placement group whose migration is cancelled.
         pg: PgId,
         /// The placement group's epoch when the leader decided on this command.
         from: PgEpoch,
     },
-    /// Forgets S3 keys that can't be mapped to a path, because their objects are no longer in the
-    /// bucket (PROTOCOL R77).
+    /// Forgets S3 keys that were recorded as being no valid path (PROTOCOL R77). The leader has
+    /// found that their objects are no longer in the bucket.
     UnmappableGone(Vec<String>),
-    /// Records that a flush has started this multipart upload in S3 (R97).
+    /// Records that a flush has started this multipart upload in S3. A leader aborts only recorded
+    /// uploads, so it never aborts the upload of another S3 writer (R97).
     UploadBegun(crate::flush::MultipartUploadRef),
     /// Records that this multipart upload was completed or aborted.
     UploadEnded(crate::flush::MultipartUploadRef),
-    /// Takes back the changes of these inodes, and the deletes of these keys (R98).
+    /// Undoes changes that S3 keeps refusing, so that the namespace matches the bucket again (R98).
+    /// Forgets the unflushed changes of `inodes`, and cancels the pending `deletes`.
     Revert {
-        /// The inodes. An inode is reverted only if S3 has all its bytes.
+        /// The inodes whose unflushed changes are undone. An inode is skipped unless S3 has all its
+        /// bytes.
         inodes: Vec<InodeId>,
-        /// The keys. Their objects stay in the bucket.
+        /// The S3 keys whose pending deletes are cancelled. Their objects stay in the bucket.
         deletes: Vec<String>,
     },
-    /// Turns automatic sizing on, or off.
+    /// Turns autoscaling of the data nodes on, with these limits, or off (`None`).
     SetSizing(Option<AutoscaleLimits>),
-    /// Sets the wanted number of nodes. Refused unless automatic sizing is on.
+    /// Sets the wanted number of data nodes. Refused unless autoscaling is on.
     Resize(u32),
-    /// Ends the jobs that are no longer held. Then removes up to this many directory entries of
-    /// ended jobs.
+    /// Ends each job (a temporary directory) that neither a session nor a time limit keeps alive
+    /// any longer. Then removes files of ended jobs. The argument is the maximum number of
+    /// directory entries to remove.
     CleanUpJobs(u32),
-    /// Begins a new epoch and a new primary term in each placement group of which this core is the
-    /// primary (PROTOCOL R96). Refused unless the cluster map has this version.
+    /// Treats this core as newly promoted in each placement group of which it is the primary:
+    /// begins a new epoch and a new primary term there (PROTOCOL R96). Refused unless the second
+    /// argument is the cluster map's current version.
     NewPrimaryTerm(CoreRef, MapVersion),
     /// Extends the lifetime of all jobs by this many milliseconds. The leader has stalled, so the
     /// clients that hold the jobs couldn't renew them (PROTOCOL R101).
     ExtendHolds(u64),
-    /// Makes a shutdown final (PROTOCOL R102). Refused if no shutdown is in progress.
+    /// Confirms the cluster's shutdown, so that the leader no longer undoes it when `ebb down`
+    /// stops calling (PROTOCOL R102). Only then may servers be stopped. Refused if no shutdown is
+    /// in progress.
     ConfirmShutdown,
 }
 
@@ -342,9 +379,10 @@ pub enum Command {
 pub enum ShardCommand {
     /// Sets which metadata shard this is. Comes before `Format`, and can't be changed.
     SetShardIdentity(ShardIdentity),
-    /// Copies the cluster map and the wanted number of nodes from the first metadata shard.
+    /// Updates this metadata shard's copy of the cluster map and of the wanted number of nodes. The
+    /// first metadata shard has the originals.
     CopyClusterState {
-        /// The cluster map; `None`: no newer one.
+        /// The first metadata shard's cluster map. `None`: this shard's copy is up to date.
         map: Option<ClusterMap>,
         /// The wanted number of data nodes, and the last wanted number that was above zero.
         nodes: (u32, u32),
@@ -353,14 +391,16 @@ pub enum ShardCommand {
     AdmitSession {
         /// The client's session.
         session: SessionId,
-        /// The random identity of the session's client.
+        /// The random id that the session's client chose for itself when it opened the session.
         client: u128,
         /// A description of the client, shown in `ebb status`.
         label: String,
-        /// The token that the client authenticated with. `None`: the client has the cluster key.
+        /// The user, expiry and identity of the token that the client authenticated with. `None`:
+        /// the client has the cluster key.
         holder: Option<SessionTokenInfo>,
     },
-    /// Creates the placement groups of this pool, because another metadata shard needs them.
+    /// Creates the pool of placement groups with this index, because another metadata shard needs
+    /// it. A pool is a set of groups with the same replica count and storage medium.
     OpenPool(u16),
     /// Registers the Raft group with this name as the metadata shard with this number, unless
     /// another Raft group is registered for that shard (PROTOCOL R68).
@@ -368,11 +408,13 @@ pub enum ShardCommand {
     /// Prepares a rename from this metadata shard to another: the first phase of a two-phase commit
     /// (PROTOCOL R64).
     Prepare(PrepareCrossShardRename),
-    /// Commits, in the destination shard, a rename that the source shard has prepared. The commit
-    /// counts as the client's operation. Reply [`CommandReply::Committed`].
+    /// Commits a rename between metadata shards in the destination shard, after the source shard
+    /// has prepared it. The command carries the client's session and sequence number, so a retry of
+    /// the client gets the same result. Reply [`CommandReply::Committed`].
     Commit {
-        /// The transaction's id, and this state machine's count of applied commands when the
-        /// transaction began.
+        /// The id of the rename transaction, and the number of commands that this shard had applied
+        /// when the transaction began. That number lets the shard refuse a transaction that
+        /// `Decide` may have reported as aborted.
         tx: (u128, u64),
         /// The encoded records of the inodes that move, as the source shard prepared them.
         payload: Vec<u8>,
@@ -383,7 +425,7 @@ pub enum ShardCommand {
         /// The client has the replies to all its requests with a lower sequence number, so the
         /// state machine may delete its copies of those replies.
         lowest_unanswered_sequence: Sequence,
-        /// The new directory and name.
+        /// The destination of the rename: the directory, and the name in that directory.
         place: (InodeId, EntryName),
         /// The rename's flags, as in [`Op::Rename`].
         flags: u32,
@@ -391,19 +433,21 @@ pub enum ShardCommand {
     /// Ends a rename transaction that this metadata shard has prepared: committed (`true`) or
     /// aborted.
     Finish(u128, bool),
-    /// Asks whether this metadata shard has committed a rename transaction. If not, the shard will
-    /// never commit it. Reply [`CommandReply::Decided`].
+    /// Settles the outcome of a rename transaction between metadata shards. If this shard hasn't
+    /// committed the transaction yet, the command aborts it for good. Reply
+    /// [`CommandReply::Decided`].
     Decide(u128),
     /// Forgets committed rename transactions, because the metadata shard that prepared them now
     /// knows the outcome.
     Forget(Vec<u128>),
-    /// Applies messages from the outbox of the metadata shard with this number.
+    /// Applies messages that another metadata shard has sent to this shard. The first argument is
+    /// the number of the sending shard.
     TakeMessages(u8, Vec<ShardMessage>),
-    /// Deletes the messages with these numbers from this metadata shard's outbox, because their
-    /// receivers have applied them.
+    /// Deletes the messages with these numbers from this metadata shard's queue of outgoing
+    /// messages, because the receiving shards have applied them.
     MessagesTaken(Vec<u64>),
-    /// Records `error` as the reply to a client's request that the leader refuses without applying
-    /// it, so that a retry gets the same reply. If an earlier attempt of the request already has a
+    /// Records that the leader refuses a client's request with `error`, so that a retry gets the
+    /// same reply. The request isn't applied. If an earlier attempt of the request already has a
     /// recorded reply, that reply stays (PROTOCOL R70). Reply [`CommandReply::Op`].
     Refuse {
         /// The client's session.
@@ -418,25 +462,27 @@ pub enum ShardCommand {
     },
 }
 
-/// The rename that [`ShardCommand::Prepare`] prepares.
+/// A rename from one metadata shard to another, as the source shard gets it in the first phase of
+/// the two-phase commit ([`ShardCommand::Prepare`]).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PrepareCrossShardRename {
     /// Random id of the transaction.
     pub transaction_id: u128,
     /// The destination metadata shard, which commits or aborts the transaction.
     pub destination_shard: u8,
-    /// The old directory.
+    /// The directory that contains the entry before the rename.
     pub source_dir: InodeId,
-    /// The old name.
+    /// The entry's name before the rename.
     pub source_name: EntryName,
 }
 
-/// Progress of a directory's listing.
+/// The range of a directory's S3 listing that one page of LIST results covers.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct S3ListingPageRange {
     /// The position in the S3 listing at which this page starts; empty for the first page.
     pub start_cursor: String,
-    /// Start of the next page; `None`: the directory is complete.
+    /// The position in the S3 listing at which the next page starts. `None`: this page is the last
+    /// of the directory's listing.
     pub next_cursor: Option<String>,
 }
 
@@ -446,20 +492,23 @@ pub struct S3ListingPageRange {
 pub enum OpOutcome {
     /// The request succeeded, and has no further result.
     Done,
-    /// The inode after the change.
+    /// The attributes of the inode that the operation created or changed.
     Attr(Attr),
-    /// A file was opened. The grant is not signed yet.
+    /// The operation opened a file. The server has yet to sign the access grant, which lets the
+    /// client read or write the file on data nodes.
     Opened {
         /// The inode's attributes.
         attr: Attr,
         /// The handle of the open file.
         handle: HandleId,
-        /// The grant to sign.
+        /// The client's permission to read or write the file on data nodes. The server signs it
+        /// before replying.
         grant: FileAccessGrant,
         /// Whether Create made the file.
         created: bool,
     },
-    /// The job that the session now holds.
+    /// The job (a temporary directory) that the operation created or took over. The client's
+    /// session now keeps the job alive.
     Job(JobInfo),
     /// The result of a batch of changes in delegated directories.
     Applied(crate::batch::BatchOutcome),
@@ -476,17 +525,22 @@ pub enum CommandReply {
     Session(FsResult<SessionId>),
     /// The id of the data node that has registered.
     Node(FsResult<NodeId>),
-    /// An internal command was refused; the text has the reason.
+    /// The state machine refused a command that the leader itself issued, not a client. The text
+    /// has the reason.
     Refused(String),
-    /// Flushes that have begun.
+    /// The reply to [`Command::FlushBegin`]: one entry for each inode whose flush to S3 has begun.
     Tickets(Vec<StartedFlush>),
-    /// The plan for each sealed inode's flush, in the order of the command's inodes.
+    /// The reply to [`Command::FlushSealed`]: how the leader should continue each inode's flush to
+    /// S3, in the order of the command's inodes.
     Plans(Vec<FlushPlan>),
-    /// The S3 keys whose request the leader may now send.
+    /// The reply to [`Command::KeyBegin`] and [`Command::FinalCheckBegin`]: the S3 keys that the
+    /// leader may now delete or look up.
     Keys(Vec<String>),
-    /// Whether a transaction was committed.
+    /// The reply to [`ShardCommand::Decide`]: whether the rename between metadata shards was
+    /// committed.
     Decided(bool),
-    /// The outcome of a client's rename from another metadata shard, and whether this transaction
-    /// performed the rename. If not, the outcome is the recorded reply of an earlier attempt.
+    /// The reply to [`ShardCommand::Commit`], for a rename between metadata shards. The first field
+    /// is the result for the client. The flag says whether this transaction performed the rename.
+    /// If not, the result is an error, or the recorded reply of an earlier attempt.
     Committed(FsResult<OpOutcome>, bool),
 }

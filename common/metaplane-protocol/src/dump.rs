@@ -1,18 +1,22 @@
-//! A namespace outside of a cluster: `ebb meta dump` and `ebb meta load`.
+//! The file format in which `ebb meta dump` exports a namespace, and `ebb meta load` imports it.
 //!
-//! A dump is text, one JSON document per line: a [`DumpHeader`], a [`DumpRecord`] per name with directories
-//! before their entries, and an [`End`] with the CRC-32C of all bytes before its line. It describes
-//! names and their objects in the bucket, not the tables of the state machine, so it stays valid
-//! when these change. It has no data that only data nodes had, but marks such files
-//! ([`DumpRecord::unstored`]).
+//! A dump is text with one JSON document per line:
+//!
+//! 1. a [`DumpHeader`]
+//! 2. a [`DumpRecord`] for each path, with directories before their entries
+//! 3. a [`DumpTrailer`] with the CRC-32C of all bytes before its line
+//!
+//! A dump describes paths and their S3 objects, not the state machine's tables. So a dump stays
+//! valid when the tables change. Data that isn't flushed to S3 yet is missing from a dump, but the
+//! affected files are marked ([`DumpRecord::unstored`]).
 
 use crate::attr::{FileKind, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Version of the dump format. A reader refuses a dump with a higher version.
 pub const DUMP_VERSION: u32 = 1;
-/// Maximum number of records in one page or call. Chosen so that this many of the longest records
-/// fit into a frame.
+/// Maximum number of records that one request or reply carries while a namespace is dumped or
+/// loaded. Chosen so that this many of the longest records fit into one network frame.
 pub const RECORDS_PER_PAGE_MAX: usize = 500;
 /// Maximum size of a record's line in bytes: enough for a path, an S3 key and a symlink target, all
 /// escaped.
@@ -41,7 +45,8 @@ pub struct DumpHeader {
 /// The last line of a dump, which proves that the dump is complete.
 #[derive(Clone, Debug, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
 pub struct DumpTrailer {
-    /// Number of records in the dump.
+    /// Number of records in the dump. The field is named `end`, so that this JSON key marks the
+    /// dump's last line.
     pub end: u64,
     /// Number of files whose latest data was only on data nodes ([`DumpRecord::unstored`]).
     pub unstored: u64,
@@ -49,7 +54,7 @@ pub struct DumpTrailer {
     pub crc32c: u32,
 }
 
-/// An object of the bucket.
+/// The S3 object that backs a file or directory in a dump of the namespace.
 #[derive(
     Clone,
     Debug,
@@ -111,14 +116,16 @@ pub struct DumpRecord {
     /// Target of a symbolic link.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub target: Vec<u8>,
-    /// The S3 object with the file's bytes, or the directory's marker object.
+    /// The S3 object with the file's bytes. For a directory: the object `dir/` that marks the
+    /// directory in S3.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub object: Option<DumpedS3Object>,
     /// Whether the file is known only from an S3 listing, so that its attributes must still be read
     /// from the object.
     #[serde(default, skip_serializing_if = "is_false")]
     pub unseen: bool,
-    /// Whether the object is at another key than the path implies, or lacks these attributes.
+    /// Whether the inode's S3 object is outdated: its key doesn't match the path, or its metadata
+    /// lacks the inode's current attributes.
     #[serde(default, skip_serializing_if = "is_false")]
     pub dirty: bool,
     /// Whether data nodes had bytes of the file that the bucket didn't have.
@@ -127,10 +134,10 @@ pub struct DumpRecord {
     /// Whether the file's data was lost with a data node.
     #[serde(default, skip_serializing_if = "is_false")]
     pub lost: bool,
-    /// Whether the inode is a directory whose keys in S3 are all known.
+    /// Whether the inode is a directory that the cluster has fully listed from S3.
     #[serde(default, skip_serializing_if = "is_false")]
     pub listed: bool,
-    /// The object has metadata of other programs
+    /// Whether the S3 object has metadata that Ebbtide didn't write
     /// ([`crate::flush::AttrsFromS3Object::has_foreign_metadata`]).
     #[serde(default, skip_serializing_if = "is_false")]
     pub foreign: bool,
@@ -139,7 +146,7 @@ pub struct DumpRecord {
     pub xattrs: String,
 }
 
-/// A page of a dump.
+/// One reply of the leader to `ebb meta dump`, with the next records of the namespace.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct DumpPage {
     /// The number that identifies this dump. The caller passes it to get the next page.
@@ -159,11 +166,11 @@ pub struct DumpPage {
 /// The steps of loading a dump into an empty namespace.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum DumpLoadStep {
-    /// Begins the load: from now on only load commands are accepted. Refused unless the namespace
-    /// is empty and has no session. If a load is unfinished, this step continues it.
+    /// Begins to load a dump, or resumes an unfinished load. From now on the state machine accepts
+    /// only load commands. A new load is refused unless the namespace is empty and has no session.
     Begin,
-    /// Loads records; skips those whose name exists already.
+    /// Adds the next records of the dump to the namespace. Skips records whose path exists already.
     Records,
-    /// Ends the load: clients may connect.
+    /// Ends the loading of the dump, so that clients may connect.
     End,
 }

@@ -8,55 +8,56 @@ pub type FsResult<T> = Result<T, FsError>;
 /// Why a request was refused. Nothing has changed, unless the variant says otherwise.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, thiserror::Error)]
 pub enum FsError {
-    /// ENOENT.
+    /// ENOENT: the name doesn't exist.
     #[error("no such file or directory")]
     NotFound,
-    /// EEXIST.
+    /// EEXIST: the name, or the extended attribute, exists already.
     #[error("file exists")]
     Exists,
-    /// ENOTDIR.
+    /// ENOTDIR: the request needs a directory, but the inode is of another kind.
     #[error("not a directory")]
     NotDirectory,
-    /// EISDIR.
+    /// EISDIR: the request doesn't apply to a directory.
     #[error("is a directory")]
     IsDirectory,
-    /// ENOTEMPTY.
+    /// ENOTEMPTY: the directory still has entries.
     #[error("directory not empty")]
     NotEmpty,
-    /// EINVAL.
+    /// EINVAL: an argument of the request is invalid. The text says why.
     #[error("invalid argument: {0}")]
     Invalid(String),
-    /// ENAMETOOLONG.
+    /// ENAMETOOLONG: a name or path exceeds its length limit.
     #[error("name too long")]
     NameTooLong,
-    /// EFBIG.
+    /// EFBIG: the file, or the content sent with the request, exceeds its size limit.
     #[error("file too large")]
     TooLarge,
-    /// EPERM.
+    /// EPERM: the operation isn't permitted. The text says why.
     #[error("operation not permitted: {0}")]
     NotPermitted(String),
-    /// EXDEV.
+    /// EXDEV: the move can't be done atomically, so the caller must copy and delete.
     #[error("can't be moved in one step: copy and delete instead")]
     CrossDevice,
     /// ESTALE: the inode no longer exists, or another program has replaced its object in S3.
     #[error("stale file handle")]
     Stale,
-    /// ENOSPC.
+    /// ENOSPC: there is no space for the change.
     #[error("no space left")]
     NoSpace,
     /// EIO, with a text that gives the cause.
     #[error("input/output error: {0}")]
     Io(String),
-    /// EOPNOTSUPP.
+    /// EOPNOTSUPP: Ebbtide doesn't support the request. The text says why.
     #[error("not supported: {0}")]
     NotSupported(String),
-    /// A seal, a listing or an S3 mutation is in progress: try again after this many ms. The client
-    /// library retries; its user sees only a delay, then EAGAIN.
+    /// The request must wait for work in progress, such as the start of a flush, an S3 listing or
+    /// an S3 mutation. The client library retries after `retry_after_ms`. The application sees only
+    /// a delay, and EAGAIN if the library gives up.
     #[error("try again in {retry_after_ms} ms: {why}")]
     Again {
-        /// Delay in ms.
+        /// How long the client should wait before it sends the request again, in ms.
         retry_after_ms: u32,
-        /// The reason.
+        /// What the request has to wait for, as a short text.
         why: String,
     },
     /// The session has expired or never existed: open a new one (PROTOCOL §5).
@@ -69,7 +70,8 @@ pub enum FsError {
     /// This metadata server isn't the leader. Contains the leader's address, if known.
     #[error("not the leader")]
     NotLeader(Option<String>),
-    /// S3 does not answer now. The client library retries; its user sees a delay, then EIO.
+    /// S3 does not answer now. The client library retries. The application sees a delay, and EIO if
+    /// the library gives up.
     #[error("S3 is unavailable: {0}")]
     S3Unavailable(String),
     /// The cluster is being taken down.
@@ -78,25 +80,25 @@ pub enum FsError {
     /// EAGAIN: a lock of another owner conflicts.
     #[error("locked by another process")]
     Locked,
-    /// ENOLCK.
+    /// ENOLCK: the file has reached the maximum number of locks.
     #[error("too many locks on one file")]
     NoLocks,
-    /// EMLINK.
+    /// EMLINK: the file has reached the maximum number of hard links.
     #[error("the file has as many names as one can have")]
     TooManyLinks,
-    /// ENODATA.
+    /// ENODATA: the extended attribute doesn't exist.
     #[error("no such extended attribute")]
     NoAttribute,
-    /// ERANGE.
+    /// ERANGE: the name of an extended attribute is longer than 255 bytes.
     #[error("the name of an extended attribute has 255 bytes at most")]
     AttributeNameTooLong,
-    /// E2BIG.
+    /// E2BIG: the value of an extended attribute is larger than 64 KiB.
     #[error("the value of an extended attribute has 64 KiB at most")]
     AttributeTooLarge,
-    /// EDEADLK.
+    /// EDEADLK: waiting for the lock would be a deadlock.
     #[error("deadlock: the owner of this lock waits for one of yours")]
     Deadlock,
-    /// EDQUOT.
+    /// EDQUOT: the change would exceed a quota.
     #[error("quota exceeded")]
     QuotaExceeded,
     /// The request belongs to another metadata shard ([`crate::shards`]). The client sends it
@@ -111,17 +113,17 @@ pub enum FsError {
     /// ENOENT: no live job has this number.
     #[error("job {0} has ended, or never existed")]
     NoJob(u64),
-    /// EROFS.
+    /// EROFS: the cluster is read-only, so only the temporary files of jobs can be changed.
     #[error("the cluster is read-only: only files of jobs can be changed")]
     ReadOnly,
-    /// EACCES: S3 refuses the request, and will until an operator fixes the cause. The text gives
-    /// the cause.
+    /// EACCES: S3 refuses the request. Retries won't help until an operator fixes the cause, which
+    /// the text gives.
     #[error("{0}")]
     S3Refused(String),
     /// EACCES: the caller's token doesn't allow the request. The text gives the reason.
     #[error("permission denied: {0}")]
     Denied(String),
-    /// EBUSY.
+    /// EBUSY: a volume's directory, and the directories above it, can't be renamed or removed.
     #[error("a volume's directory and those above it keep their names: see `ebb volume list`")]
     Busy,
 }

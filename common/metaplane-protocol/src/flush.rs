@@ -7,70 +7,84 @@ use ebb_dataplane_protocol::control::{PutPrecondition, S3UploadOutcome};
 use ebb_dataplane_protocol::{ContentId, FileLayout, Generation, InodeId, Lineage, STRIPE_BYTES};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// An inode whose flush began.
+/// An inode whose flush to S3 has begun. Has all that the leader needs for the next step: to stop
+/// further writes for this flush at the primaries.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct StartedFlush {
-    /// The inode.
+    /// The inode that is being flushed to S3.
     pub inode: InodeId,
     /// The kind of inode.
     pub kind: FileKind,
-    /// The generation that the flush stores (files only). If `may_have_dirty_data`, the leader seals it at
-    /// the primary of every stripe below `write_offset_limit`.
+    /// The write generation whose writes this flush uploads (files only). If `may_have_dirty_data`
+    /// is set, the leader tells the file's primaries to refuse further writes of this generation.
+    /// That concerns the primary of every stripe below `write_offset_limit`.
     pub write_generation: Generation,
-    /// Whether nodes may have dirty data. False: only attributes or the name changed.
+    /// Whether data nodes may have dirty data of the inode. If false, only the attributes or the
+    /// name changed, so the leader needn't stop writes at the primaries.
     pub may_have_dirty_data: bool,
-    /// The file offset below which writes may have been granted. The primaries of all stripes below
-    /// it must seal.
+    /// An upper bound on the file offsets that clients were allowed to write, in bytes. Any primary
+    /// that stores a part of the file below this offset may have dirty data, and must stop
+    /// accepting writes for this flush.
     pub write_offset_limit: u64,
 }
 
 /// Validity of the signature of a small object's PUT, in seconds. S3 refuses the PUT afterwards,
 /// which bounds how late a lost request can take effect (R32).
 pub const SHORT_LIVED_PUT_SIGNATURE_TTL_S: u64 = 40;
-/// Maximum size of a PUT that counts as short-lived. S3 checks a signature before it reads the
-/// request's body. So a larger PUT may take effect long after it has expired, unless its sender is
-/// known to have stopped.
+/// Maximum size in bytes of a PUT for which the expiry of its signature limits how late it can take
+/// effect. S3 checks the signature before it reads the request's body. So a larger PUT may complete
+/// long after its signature has expired, unless the sender is known to have stopped.
 pub const SHORT_LIVED_PUT_BYTES_MAX: u64 = 1 << 20;
-/// A short-lived PUT takes effect within this many ms, or never: [`SHORT_LIVED_PUT_SIGNATURE_TTL_S`], plus 10 s
-/// for S3's work on a request that it has accepted.
+/// The time in ms within which a PUT with a short-lived signature takes effect, if it ever does.
+/// That is the signature's validity ([`SHORT_LIVED_PUT_SIGNATURE_TTL_S`]), plus 10 s for S3's work
+/// on a request that it has accepted.
 pub const SHORT_LIVED_PUT_DELAY_MAX_MS: u64 = (SHORT_LIVED_PUT_SIGNATURE_TTL_S + 10) * 1_000;
 
-/// The combined replies of all primaries that sealed an inode.
+/// The combined replies of a file's primaries after a seal. A seal makes the primaries refuse
+/// further writes of one write generation, for example before a flush to S3.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct InodeSealResult {
-    /// The inode.
+    /// The file whose primaries have replied to the seal request.
     pub inode: InodeId,
-    /// The sealed generation.
+    /// The write generation (the number of a flush) for which the primaries now refuse further
+    /// writes.
     pub sealed_generation: Generation,
-    /// Whether a primary has dirty extents of the generation.
+    /// Whether any primary of the file has dirty data of the write generation that was sealed.
     pub has_dirty_data: bool,
-    /// The highest end offset of a write at any primary. Gives the file's size if a writer's
-    /// session expired before it committed.
+    /// The highest end offset of a write at any primary, in bytes. This offset gives the file's
+    /// size if a writer's session expired before the writer reported its writes to the leader.
     pub written_end_offset: u64,
     /// 128 random bits from the leader, which identify this attempt to write the S3 object.
     pub request_nonce: u128,
-    /// When the PUT expires: [`SHORT_LIVED_PUT_SIGNATURE_TTL_S`] from now, in seconds since 1970 by S3's clock.
-    /// `None`: S3 doesn't support short-lived requests.
+    /// When the signature of the flush's PUT expires, in seconds since 1970 by S3's clock. That is
+    /// [`SHORT_LIVED_PUT_SIGNATURE_TTL_S`] from now. `None`: the S3 server doesn't support
+    /// signatures that expire so soon.
     pub signature_expires_at_unix_s: Option<u64>,
 }
 
-/// The leader's task for a sealed inode. It is logged with its nonce before any S3 call.
+/// What the leader must do next to flush an inode, once the primaries refuse further writes for
+/// this flush. The Raft log has the plan, and the random id of its S3 request, before the leader
+/// calls S3.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum FlushPlan {
     /// No S3 request is needed: S3 already has the whole inode, and the state machine has marked it
     /// clean.
     Clean,
-    /// The target S3 key has a request in flight, or holds the clean bytes of another inode. The
-    /// inode is dirty again. The leader flushes `blocker` first (to a temporary key if `blocker` is
-    /// blocked too), and then starts over.
+    /// The flush can't write its target S3 key yet, so the inode is dirty again. Either another
+    /// request to that key is in flight, or the inode `blocker` still needs the object at that key.
+    /// The leader flushes `blocker` first, to a temporary key if `blocker` is blocked too, and then
+    /// starts over.
     Blocked {
-        /// The inode to flush first; `None`: an S3 mutation of the key is in flight.
+        /// The inode whose object still occupies the target S3 key. Flushing that inode frees the
+        /// key. `None`: the flush is blocked by an S3 request to the key that is still in flight.
         blocker: Option<InodeId>,
     },
     /// Write or copy the object.
     Store(Box<ObjectUploadPlan>),
-    /// Clean bytes of the file are lost (R36): store its dirty ranges as separate objects below the
-    /// key. Ends with `Rescued` or `FlushAbort`.
+    /// The file can't be uploaded whole, because the S3 object with its unmodified bytes is lost
+    /// (R36). The leader uploads each dirty range as a separate object, `<key of the
+    /// file>/<offset>-<length>`. The leader then submits the command `Rescued`, or `FlushAbort` on
+    /// a failure.
     Rescue(Box<ObjectUploadPlan>),
     /// No S3 request is needed: the inode was unlinked meanwhile, or its flush was aborted.
     Gone,
@@ -79,77 +93,89 @@ pub enum FlushPlan {
 /// All that the leader needs to write one inode's object to S3.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ObjectUploadPlan {
-    /// The inode.
+    /// The inode whose object is written to S3.
     pub inode: InodeId,
-    /// The generation that the flush stores.
+    /// The file's write generation that is uploaded. Each write carries such a number, which says
+    /// which flush the write belongs to.
     pub write_generation: Generation,
     /// Attributes that go into the object's metadata, and the size of the object.
     pub attr: Attr,
-    /// Target key, relative to the prefix.
+    /// The S3 key to write, relative to the cluster's key prefix in the bucket.
     pub key: String,
     /// The precondition of the S3 request, derived from what the key is known to hold.
     pub precondition: PutPrecondition,
-    /// The random id of this attempt, by which the leader can recognise the object if S3's reply is
-    /// lost.
+    /// The random id of this upload, which goes into the object's metadata. If S3's reply is lost,
+    /// the leader looks for this id to learn whether the upload succeeded.
     pub request_nonce: u128,
-    /// The file's layout before this flush, which says where the clean bytes are.
+    /// The file's backing S3 object and pending truncates before this flush. The upload takes the
+    /// bytes that weren't rewritten from that object.
     pub layout_before_flush: FileLayout,
-    /// Whether the object's bytes are written anew, because data is dirty or the size has changed;
-    /// clean stripes may still be copied. False: a server-side copy with new metadata is enough.
+    /// Whether the file's data or size has changed, so that the object's bytes must be uploaded. S3
+    /// may still copy unchanged parts from the old object. If false, a server-side copy with new
+    /// metadata is enough.
     pub has_changed_data: bool,
-    /// All bytes of the object, if the state machine has them: for a symbolic link or a special
-    /// file ([`FileKind::has_content_in_inode`]), and for a file that consists only of its inline data.
+    /// The whole body of the S3 object, if the metadata plane has it, so that no data node is
+    /// needed. That is the case for a symbolic link or a special file
+    /// ([`FileKind::has_content_in_inode`]), and for a small new file whose bytes are all in the
+    /// metadata.
     pub inline_body: Option<Vec<u8>>,
     /// Extended attributes, for the object's metadata.
     pub xattrs: Xattrs,
-    /// Identifies a file with hard links in the metadata of its objects. `None` for a file with one
+    /// Identifies a file with hard links. Each name of the file has an S3 object of its own, and a
+    /// mark in each object's metadata shows that they are one file. `None` for a file with one
     /// name.
     pub hard_link_version: Option<HardLinkVersion>,
     /// Whether the old object has headers or metadata from other programs, or is a directory marker
     /// with content. The new object keeps all of these (R76).
     pub has_foreign_metadata: bool,
-    /// Whether to use a multipart upload even for a small object. A plain PUT could produce the
-    /// etag that an earlier, unanswered request has as its If-Match condition, and so let that
-    /// request take effect (docs/change/PROTOCOL.md, R79).
+    /// Whether to use a multipart upload even for a small object, so that the object gets a
+    /// different form of etag. An earlier request that got no reply may still reach S3. If a plain
+    /// PUT produced the etag in that request's If-Match, the stale request would succeed
+    /// (docs/change/PROTOCOL.md, R79).
     pub forces_multipart: bool,
-    /// When the PUT's signature expires, in seconds since 1970 by S3's clock. `None`: the PUT is
-    /// not short-lived.
+    /// When the PUT's signature expires, in seconds since 1970 by S3's clock. An early expiry
+    /// limits how late a lost request can take effect. `None`: the PUT gets an ordinary signature.
     pub signature_expires_at_unix_s: Option<u64>,
 }
 
-/// The kind of S3 request that writes the object of a [`ObjectUploadPlan`].
+/// The kind of S3 request that writes the object of an [`ObjectUploadPlan`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum UploadMethod {
     /// A PUT by the leader: of a directory marker, a symlink, an empty file, or a file with only
     /// inline data.
     LeaderPut,
-    /// A server-side copy with new metadata.
+    /// S3 copies the inode's existing object on the server side, with new metadata. No bytes are
+    /// uploaded.
     Copy,
-    /// One PUT by the node that holds the file's only stripe.
+    /// One PUT by a data node. The file is at most one 16 MiB stripe long, so a single node has all
+    /// its dirty data.
     Put,
-    /// A multipart upload.
+    /// A multipart upload, for example of a file that is larger than one 16 MiB stripe.
     Multipart,
 }
 
 impl ObjectUploadPlan {
-    /// Whether the object's bytes are on data nodes or in S3. Otherwise the leader has them.
+    /// Whether the inode is a regular, non-empty file whose bytes the plan doesn't contain. The
+    /// bytes must then come from data nodes or from S3. For all other inodes, the leader has the
+    /// object's body itself.
     pub fn is_nonempty_non_inline_file(&self) -> bool {
         self.attr.kind == FileKind::File && self.attr.size > 0 && self.inline_body.is_none()
     }
 
-    /// Chooses how to execute the plan.
+    /// Chooses the kind of S3 request that writes the inode's object.
     pub fn upload_method(&self) -> UploadMethod {
         let size = self.attr.size;
         if self.attr.kind == FileKind::Directory && self.has_foreign_metadata {
-            // Another program's marker may have content, which a copy keeps.
+            // If another S3 writer made the directory's object (`dir/`), that object may not be
+            // empty. A server-side copy keeps its content.
             UploadMethod::Copy
         } else if self.forces_multipart {
             UploadMethod::Multipart
         } else if !self.is_nonempty_non_inline_file() {
             UploadMethod::LeaderPut
         } else if size > STRIPE_BYTES {
-            // An object larger than a stripe is always uploaded in parts, so that readers know
-            // where to find its checksums.
+            // An object larger than one 16 MiB stripe is always uploaded in parts. Readers rely on
+            // this rule: from the object's size they know where to find its checksums.
             UploadMethod::Multipart
         } else if !self.has_changed_data && self.layout_before_flush.backing_object.is_some() {
             UploadMethod::Copy
@@ -171,22 +197,24 @@ pub struct MultipartUploadRef {
 /// Result of a flush's S3 request.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct FlushOutcome {
-    /// The inode.
+    /// The inode that the flush tried to write to S3.
     pub inode: InodeId,
-    /// The generation that the flush stores.
+    /// The file's write generation that the flush uploaded. Each write carries such a number, which
+    /// says which flush the write belongs to.
     pub write_generation: Generation,
-    /// Nonce of the request.
+    /// The random id that identifies the flush's S3 request.
     pub request_nonce: u128,
-    /// The request's result. If S3's reply left the result unknown, the leader has looked the key
-    /// up first (I3).
+    /// The result of the S3 request. If S3's reply was lost or unclear, the leader has checked the
+    /// key with a HEAD, because a file may become clean only when S3 has confirmed its object (I3).
     pub result: S3MutationResult,
 }
 
-/// The result of an S3 PUT, copy or delete, after a lookup of the key if the reply left doubt.
+/// The result of an S3 PUT, copy or delete. If S3's reply was lost or unclear, the leader finds the
+/// result by looking the key up.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum S3MutationResult {
-    /// This cluster's object is at the key: S3 confirmed the request, or a lookup found the
-    /// request's nonce.
+    /// The upload succeeded. Either S3 confirmed the request, or a HEAD found the request's random
+    /// id in the object's metadata.
     Stored {
         /// The stored object's etag.
         etag: String,
@@ -195,23 +223,27 @@ pub enum S3MutationResult {
     },
     /// The request had no effect, for this reason. The inode is dirty again and retried later.
     Failed(String),
-    /// Another writer's object is at the key and keeps the name (PROTOCOL §9).
+    /// Another writer's object is at the target S3 key. That object isn't overwritten, and the
+    /// file's path now refers to it (PROTOCOL §9).
     Foreign(ForeignObject),
-    /// The key should hold this cluster's object, but another program has deleted the object. The
-    /// key's state becomes Absent; the inode stays dirty and is flushed again.
+    /// The request expected this cluster's earlier object at the S3 key, but another program has
+    /// deleted that object. The state machine records the key as empty. The inode stays dirty, and
+    /// is flushed again.
     Missing,
-    /// The key holds the object of an earlier request that the leader had given up, and that took
-    /// effect late (R33).
+    /// The S3 key holds the object of an earlier request of this cluster. The leader had stopped
+    /// waiting for that request, but S3 executed it later (R33).
     LateObject(LateS3Object),
-    /// Even a lookup didn't show whether the request took effect. The key is looked up again later.
+    /// It is unknown whether the S3 mutation took effect: S3's reply didn't say, and neither did a
+    /// HEAD of the key. The leader looks the key up again later.
     Ambiguous,
     /// A delete happened (or the key was already absent).
     Deleted,
 }
 
 impl S3MutationResult {
-    /// Converts the outcome of an S3 request into a final result. `None`: the key must be looked up
-    /// first.
+    /// Converts the outcome of an upload to S3 into the result for the state machine. Returns
+    /// `None` if the outcome doesn't show which object the S3 key now holds, so the caller must
+    /// look the key up.
     pub fn from_upload_outcome(outcome: &S3UploadOutcome, length: u64) -> Option<Self> {
         match outcome {
             S3UploadOutcome::Stored { etag, .. } => {
@@ -227,10 +259,12 @@ impl S3MutationResult {
     }
 }
 
-/// An object from an S3 request that the leader had given up, and that took effect late.
+/// An object that this cluster wrote unexpectedly: the leader got no reply to an S3 request and
+/// stopped waiting, but S3 executed the request later.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct LateS3Object {
-    /// Nonce of the request.
+    /// The random id in the object's metadata, which identifies the S3 request that wrote the
+    /// object.
     pub request_nonce: u128,
     /// The object's etag.
     pub etag: String,
@@ -238,23 +272,25 @@ pub struct LateS3Object {
     pub size: u64,
 }
 
-/// A flush's report that the S3 object with a file's clean bytes was replaced or deleted.
+/// A flush's report that a file's backing S3 object was replaced or deleted. That object held the
+/// parts of the file that weren't rewritten.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct BackingObjectChange {
-    /// The inode.
+    /// The file whose backing S3 object was replaced or deleted.
     pub inode: InodeId,
-    /// The S3 key of the expected object.
+    /// The S3 key of the file's backing object, as the metadata records it.
     pub expected_key: String,
-    /// The etag of the expected object.
+    /// The etag of the file's backing S3 object, as the metadata records it.
     pub expected_etag: String,
-    /// What the key holds instead of the expected object.
+    /// What the flush found in S3 in place of the file's backing object.
     pub actual_content: UnexpectedS3KeyContent,
 }
 
 /// What an S3 key holds in place of the object that a file expects there.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum UnexpectedS3KeyContent {
-    /// An object of one of our own requests, which took effect late.
+    /// An object from an earlier request of this cluster. The leader had stopped waiting for that
+    /// request, but S3 executed it later.
     LateObject(LateS3Object),
     /// An object of another program.
     Foreign(ForeignObject),
@@ -262,15 +298,15 @@ pub enum UnexpectedS3KeyContent {
     Gone,
 }
 
-/// A report that a file's dirty ranges were saved as separate S3 objects, because the object with
-/// the file's clean bytes is lost.
+/// A report that a file's dirty ranges were uploaded as separate S3 objects. The file can't be
+/// uploaded whole, because the S3 object that held the rest of its bytes is lost.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct RescuedDirtyRanges {
-    /// The inode.
+    /// The file whose dirty ranges were uploaded as separate S3 objects.
     pub inode: InodeId,
-    /// The generation that was sealed.
+    /// The write generation (the number of the flush) whose dirty ranges were uploaded.
     pub sealed_generation: Generation,
-    /// The dirty ranges that were saved.
+    /// The file's dirty byte ranges, each of which is now a separate S3 object.
     pub ranges: Vec<RescuedDirtyRange>,
 }
 
@@ -281,7 +317,7 @@ pub struct RescuedDirtyRange {
     pub file_offset: u64,
     /// The range's length in bytes.
     pub length: u64,
-    /// The etag of the object that holds the range.
+    /// The etag of the S3 object that holds this dirty range of the file.
     pub object_etag: String,
 }
 
@@ -299,7 +335,7 @@ pub struct ForeignObject {
 /// Attributes from an object's metadata.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct AttrsFromS3Object {
-    /// Kind of the inode. The leader fetches the target of a symlink.
+    /// The kind of inode that the S3 object represents.
     pub kind: FileKind,
     /// Permission bits.
     pub mode: u32,
@@ -309,7 +345,8 @@ pub struct AttrsFromS3Object {
     pub gid: u32,
     /// Modification time (from the metadata, else Last-Modified).
     pub mtime: crate::attr::UnixNanos,
-    /// Symlink target, extended attributes and hard link tag, which few objects have.
+    /// The attributes that few objects have: a symlink target, extended attributes, and the tag
+    /// that identifies a file with hard links.
     pub extra_attrs: ExtraObjectAttrs,
     /// Whether the attributes come from a HEAD. If false they come from a LIST, and a HEAD must
     /// complete them before a client sees them.
@@ -318,21 +355,26 @@ pub struct AttrsFromS3Object {
     pub has_foreign_metadata: bool,
 }
 
-/// Attributes that few objects have. They share one field of [`AttrsFromS3Object`] so that old log
-/// entries stay readable: in those, the field is an `Option` with only the target.
+/// The attributes that few S3 objects have: a symlink target, extended attributes, or a hard link
+/// tag.
+///
+/// They share one field of [`AttrsFromS3Object`] so that old Raft log entries stay readable. In
+/// those entries the field was an `Option` with only the symlink target.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum ExtraObjectAttrs {
-    /// The object has no such attributes.
+    /// The S3 object has no symlink target, no extended attributes and no hard link tag.
     None,
-    /// Target of a symlink.
+    /// The S3 object is a symlink with this target, and has no other extra attributes.
     Target(Vec<u8>),
-    /// Extended attributes.
+    /// The S3 object has these extended attributes, and is neither a symlink nor a hard link.
     Xattrs(Xattrs),
-    /// More than one of the above, or the object is one of several names of a file.
+    /// The S3 object has both a symlink target and extended attributes, or is one of several hard
+    /// links of a file.
     CombinedExtraAttrs(Box<CombinedExtraAttrs>),
 }
 
-/// The rare attributes of an object that has more than one of them, or is a hard link
+/// The symlink target, extended attributes and hard link tag of an S3 object. Used if the object is
+/// a hard link, or has both a target and extended attributes
 /// ([`ExtraObjectAttrs::CombinedExtraAttrs`]).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct CombinedExtraAttrs {
@@ -340,17 +382,20 @@ pub struct CombinedExtraAttrs {
     pub symlink_target: Option<Vec<u8>>,
     /// Extended attributes.
     pub xattrs: Xattrs,
-    /// Identifies the file, if the object is one of its hard links.
+    /// Set if the S3 object belongs to a file with several hard links. The objects of all names of
+    /// that file have the same tag.
     pub hard_link_tag: Option<HardLinkTag>,
 }
 
-/// A stored version of a file with hard links. From it the leader derives the marks that identify
-/// their objects as one file (docs/change/PROTOCOL.md, R58).
+/// Identifies one flushed version of a file with hard links. Each name of the file has an S3 object
+/// of its own. From this version the leader derives a signed mark for each object's metadata, which
+/// shows that the objects are one file (docs/change/PROTOCOL.md, R58).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct HardLinkVersion {
     /// The file's inode.
     pub inode_id: u64,
-    /// The file's [`ContentId`](ebb_dataplane_protocol::ContentId).
+    /// Identifies the version of the file's bytes (a
+    /// [`ContentId`](ebb_dataplane_protocol::ContentId)).
     pub content_id: u64,
     /// The version of the file's attributes.
     pub attr_version: u64,
@@ -362,8 +407,8 @@ pub struct HardLinkVersion {
 pub struct HardLinkTag(pub [u8; 32]);
 
 impl ExtraObjectAttrs {
-    /// Picks the smallest variant that holds a symlink's `target`, the extended attributes, and the
-    /// `link` tag of a hard-linked file.
+    /// Combines an S3 object's symlink `target`, extended attributes and hard link tag `link`. Uses
+    /// the boxed variant only if no simpler variant of this enum can hold the values.
     pub fn new(target: Option<Vec<u8>>, xattrs: Xattrs, link: Option<HardLinkTag>) -> Self {
         match (target, xattrs.is_empty(), link) {
             (None, true, None) => Self::None,
@@ -397,7 +442,8 @@ impl ExtraObjectAttrs {
         }
     }
 
-    /// Identifies the file, if the object is one of its hard links.
+    /// Returns the tag that the S3 objects of all hard links of a file share. `None`: this object
+    /// isn't marked as a hard link.
     pub fn hard_link_tag(&self) -> Option<HardLinkTag> {
         match self {
             Self::CombinedExtraAttrs(several) => several.hard_link_tag,
@@ -411,9 +457,9 @@ impl ExtraObjectAttrs {
 pub struct DirEntryFromS3 {
     /// Name in the directory.
     pub name: Vec<u8>,
-    /// The entry's S3 object. A directory without a marker object has either `None`, or the key
-    /// that its marker would have, with an empty etag. The key records where the directory was
-    /// found, because a parent directory may have been renamed since.
+    /// The entry's S3 object. A directory may have no object `dir/` of its own. The field is then
+    /// either `None`, or the key `dir/` with an empty etag. That key records where the directory
+    /// was found, because a parent directory may have been renamed since.
     pub object: Option<ListedS3Object>,
     /// The inode's attributes.
     pub attrs: AttrsFromS3Object,
@@ -432,7 +478,8 @@ pub struct ListedS3Object {
 }
 
 impl ListedS3Object {
-    /// Returns the placeholder for a directory that was found at `key` and has no marker object.
+    /// Describes a directory that has no object `dir/` of its own in S3. The result has an empty
+    /// etag, and only records the `key` at which the directory was found.
     pub fn for_dir_without_s3_marker(key: String) -> Self {
         Self { key, etag: String::new(), size: 0 }
     }
@@ -444,68 +491,72 @@ impl ListedS3Object {
 pub enum NotificationToPrimary {
     /// A flush was committed, so the primaries may mark the flushed data clean.
     FlushDone {
-        /// The inode.
+        /// The file that was flushed to S3.
         inode: InodeId,
-        /// The file's generation that the message is about.
+        /// The write generation (the number of the flush) whose data S3 now has.
         generation: Generation,
-        /// The file's content id after the flush.
+        /// The id of the file's version in S3 after the flush. Data nodes tag cached chunks with
+        /// this id.
         content: ContentId,
-        /// The file's content id before the flush.
+        /// The id of the file's version in S3 before the flush. Chunks that data nodes cached
+        /// earlier are tagged with this id.
         old_content: ContentId,
         /// Number of bytes of the new S3 object that belong to the file.
         valid_bytes: u64,
-        /// Number of bytes of the old content that belonged to the file when the new object was
-        /// written.
+        /// How many bytes of the file's previous S3 object or inline data were still valid when the
+        /// upload was planned. A truncate had cut off the rest.
         old_valid_bytes: u64,
-        /// The file offset below which writes may have been granted. The primaries of all stripes
-        /// below it get this message.
+        /// An upper bound on the file offsets that clients were allowed to write, in bytes. The
+        /// notification goes to each primary that stores a part of the file below this offset.
         write_offset_limit: u64,
     },
-    /// A flush was given up.
+    /// A flush to S3 was aborted.
     FlushAborted {
-        /// The inode.
+        /// The file whose flush to S3 was aborted.
         inode: InodeId,
-        /// The file's generation that the message is about.
+        /// The write generation (the number of the flush) that the aborted flush was to upload.
         generation: Generation,
-        /// The file offset below which writes may have been granted. The primaries of all stripes
-        /// below it get this message.
+        /// An upper bound on the file offsets that clients were allowed to write, in bytes. The
+        /// notification goes to each primary that stores a part of the file below this offset.
         write_offset_limit: u64,
     },
-    /// A truncate has changed the layout. When every primary has journaled the new layout, the
-    /// pending truncate is removed.
+    /// Tells the primaries to apply a truncate of the file. The state machine keeps the truncate as
+    /// pending until every primary has recorded it in its journal.
     ApplyLayout {
-        /// The inode.
+        /// The file that was truncated.
         inode: InodeId,
-        /// Once all primaries have acknowledged this message, the pending truncates up to this
-        /// generation count as applied.
+        /// The write generation of the truncate. Once all primaries have acknowledged the
+        /// notification, the file's pending truncates up to this generation count as applied.
         generation: Generation,
-        /// The file offset below which writes may have been granted. The primaries of all stripes
-        /// below it get this message.
+        /// An upper bound on the file offsets that clients were allowed to write, in bytes. The
+        /// notification goes to each primary that stores a part of the file below this offset.
         write_offset_limit: u64,
     },
-    /// The inode was deleted.
+    /// Tells the primaries to discard all data of a file that was deleted.
     Drop {
-        /// The inode.
+        /// The deleted file.
         inode: InodeId,
-        /// The file offset below which writes may have been granted. The primaries of all stripes
-        /// below it get this message.
+        /// An upper bound on the file offsets that clients were allowed to write, in bytes. The
+        /// notification goes to each primary that stores a part of the file below this offset.
         write_offset_limit: u64,
     },
-    /// A session with a write grant has expired. The primaries seal this generation to refuse late
-    /// writes, and their replies give the file's size.
+    /// Fences a writer whose session has expired: tells the primaries to refuse further writes of
+    /// the writer's write generation. The primaries reply how far the file was written, which gives
+    /// the file's size.
     Fence {
-        /// The inode.
+        /// The file that the expired session had open for writing.
         inode: InodeId,
-        /// The file's generation that the message is about.
+        /// The write generation in which the expired session was allowed to write. The primaries
+        /// must refuse further writes with this number.
         generation: Generation,
-        /// The file offset below which writes may have been granted. The primaries of all stripes
-        /// below it get this message.
+        /// An upper bound on the file offsets that clients were allowed to write, in bytes. The
+        /// notification goes to each primary that stores a part of the file below this offset.
         write_offset_limit: u64,
     },
 }
 
 impl NotificationToPrimary {
-    /// Returns the inode whose primaries get this message.
+    /// Returns the file that this notification is about.
     pub const fn inode(&self) -> InodeId {
         match self {
             Self::FlushDone { inode, .. }
@@ -517,41 +568,50 @@ impl NotificationToPrimary {
     }
 }
 
-/// A delete or lookup that the leader has yet to do for an S3 key.
+/// Work that the leader has yet to do for an S3 key: either delete the object, or look the key up
+/// to learn the outcome of a request that got no reply.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PendingS3KeyOp {
-    /// The key, relative to the prefix.
+    /// The S3 key to delete or look up, relative to the cluster's key prefix in the bucket.
     pub key: String,
-    /// The kind of work.
+    /// Whether the leader must delete the S3 object or look the key up.
     pub kind: PendingS3KeyOpKind,
-    /// The precondition of the S3 request, derived from what the key is known to hold.
+    /// The If-Match or If-None-Match precondition for the S3 request. It names the object that this
+    /// cluster expects at the key.
     pub precondition: PutPrecondition,
 }
 
-/// Kind of the work on a key.
+/// What the leader has yet to do for an S3 key: a delete, or one of two kinds of lookup.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum PendingS3KeyOpKind {
-    /// Delete the object.
+    /// The leader must delete the S3 object at the key.
     Delete,
-    /// Looks the key up a last time, after all requests that the leader gave up have expired. The
-    /// worker begins with `FinalCheckBegin`, and reports `LateObject` if such a request took
-    /// effect, `Failed` if the lookup failed, and else `Deleted`.
+    /// The leader must look the S3 key up a last time. Earlier requests to the key got no reply,
+    /// and their signatures have now expired.
+    ///
+    /// The leader first submits the command `FinalCheckBegin`. It then reports `LateObject` if one
+    /// of the requests took effect, `Failed` if the lookup failed, and otherwise `Deleted`.
     FinalCheck,
-    /// Finds out whether a request took effect after its reply was lost or the leader died. The
-    /// worker sends a HEAD, compares the object's nonce, and reports the result.
+    /// The leader must find out whether an S3 request took effect, because the reply was lost or
+    /// the previous leader died. The leader sends a HEAD, looks for the request's random id in the
+    /// object's metadata, and reports the result.
     Resolve {
-        /// The nonces of this cluster's requests that may have written the key, newest last.
+        /// The random ids of this cluster's S3 requests that may have written the object being
+        /// looked up, newest last.
         nonces: Vec<u128>,
-        /// The flushed inode, if the request belonged to a flush.
+        /// The inode that the unanswered S3 request was to upload. `None`: the request didn't
+        /// belong to a flush.
         inode: Option<InodeId>,
-        /// The generation that the flush stored.
+        /// The write generation (the number of the flush) that the unanswered S3 request was to
+        /// upload.
         generation: Generation,
-        /// The length the object would have.
+        /// The object's length in bytes, if the unanswered S3 request has succeeded.
         length: u64,
         /// The kind of S3 request that wrote the object. `None`: the request was a delete.
         method: Option<UploadMethod>,
-        /// For how many more ms S3 may apply the request, as last logged ([`LostS3ReplyRecord::remaining_signature_ttl_ms`]).
-        /// `None`: no lost reply was logged yet.
+        /// For how many more ms S3 may execute the unanswered request. This is the last value that
+        /// a leader wrote to the Raft log ([`LostS3ReplyRecord::remaining_signature_ttl_ms`]).
+        /// `None`: no leader has logged a value yet.
         remaining_signature_ttl_ms: Option<u64>,
     },
 }
@@ -569,12 +629,13 @@ pub struct LostS3ReplyRecord {
 /// over.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct OutsideS3Change {
-    /// The inode.
+    /// The file whose S3 object another writer has replaced or deleted.
     pub inode: InodeId,
-    /// Lineage of the inode when the leader checked the bucket. If the lineage has changed since,
-    /// the command does nothing.
+    /// The file's object lineage when the leader checked the bucket. This counter rises with each
+    /// replacement of the object by another S3 writer. If the counter has risen since the check,
+    /// this report is outdated and is ignored.
     pub object_lineage: Lineage,
-    /// The etag of the file's object before the other program's change.
+    /// The etag that the file's S3 object had before another writer replaced or deleted the object.
     pub old_etag: Option<String>,
     /// The object at the key now; `None`: the object is gone.
     pub new_object: Option<ForeignObject>,

@@ -1,24 +1,26 @@
-//! The last hour of a cluster: its load, nodes and dirty data, and each decision about its size.
-//! No I/O.
+//! The history of a cluster's last hour: its load, node count and dirty data, and each autoscaling
+//! decision. No I/O.
 //!
-//! The leader keeps it in memory, for the page and for `ebb top`. Samples have running totals, so
-//! old ones are thinned out without a loss of bytes or requests.
+//! The metadata leader keeps the history in memory, for the web page and for `ebb top`. Samples
+//! contain running totals, so merging old samples loses no counted bytes or requests.
 
 use crate::admin::RequestTotals;
 use rkyv::{Archive, Deserialize, Serialize};
 
 /// Time between two samples of the cluster's load, in ms.
 pub const SAMPLE_INTERVAL_MS: u64 = 2_000;
-/// Maximum age of the load samples and sizing decisions that are kept, in ms.
+/// Maximum age of the load samples and autoscaling decisions that are kept, in ms.
 pub const HISTORY_RETENTION_MS: u64 = 3_600_000;
 /// Age in ms from which samples are merged, to one per [`MERGED_SAMPLE_INTERVAL_MS`].
 const MERGE_SAMPLES_AFTER_MS: u64 = 300_000;
 const MERGED_SAMPLE_INTERVAL_MS: u64 = 10_000;
-/// Maximum number of samples. An hour has fewer, unless the clock is wrong.
+/// Maximum number of load samples that are kept. One hour produces fewer samples, so the limit
+/// matters only if the clock is wrong.
 const LOAD_SAMPLES_MAX: usize = 600;
-/// Maximum number of sizing decisions that are kept. Beyond it, the oldest are dropped.
+/// Maximum number of autoscaling decisions that are kept. Beyond it, the oldest are dropped.
 const AUTOSCALE_DECISIONS_MAX: usize = 256;
-/// Maximum number of characters in the reason of a sizing decision. A longer reason is truncated.
+/// Maximum number of characters in the reason of an autoscaling decision. A longer reason is
+/// truncated.
 const AUTOSCALE_REASON_CHARS_MAX: usize = 200;
 
 /// The cluster's size, dirty data and request counters at one moment.
@@ -39,7 +41,7 @@ pub struct ClusterLoadSample {
 /// A change of the wanted number of data nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize)]
 pub struct AutoscaleDecision {
-    /// The time of the decision, in ms since 1970.
+    /// When the wanted number of data nodes was changed, in ms since 1970.
     pub at_ms: u64,
     /// The wanted number of data nodes before the decision.
     pub from: u32,
@@ -51,10 +53,11 @@ pub struct AutoscaleDecision {
     pub dry_run: bool,
 }
 
-/// The load samples and sizing decisions of the last hour, oldest first.
+/// The load samples and autoscaling decisions of the last hour, oldest first.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ClusterLoadHistory {
-    /// The time of the reply, in ms since 1970, by the clock that dated the samples.
+    /// The leader's time when it sent this history, in ms since 1970. The samples' timestamps come
+    /// from the same clock.
     pub now_ms: u64,
     /// The samples of the cluster's load, oldest first.
     pub samples: Vec<ClusterLoadSample>,
@@ -87,8 +90,8 @@ impl ClusterLoadHistory {
         self.samples.drain(..self.samples.len().saturating_sub(LOAD_SAMPLES_MAX));
     }
 
-    /// Adds a sizing decision. Ignores a decision that leaves the number of nodes unchanged, and a
-    /// dry run with the same result as the previous dry run.
+    /// Adds an autoscaling decision. Ignores a decision that leaves the number of nodes unchanged,
+    /// and a dry run with the same result as the previous dry run.
     pub fn record_autoscale_decision(&mut self, mut decision: AutoscaleDecision) {
         let repeats =
             |last: &AutoscaleDecision| last.dry_run && decision.dry_run && last.to == decision.to;

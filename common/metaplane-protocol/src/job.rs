@@ -7,37 +7,44 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// The name in the root directory that Ebbtide reserves for itself. Lookups find it, and listings
 /// don't show it.
 pub const RESERVED_DIR_NAME: &[u8] = b".ebb";
-/// The name below [`RESERVED_DIR_NAME`] of the directory with all live jobs.
+/// The name of the directory that contains the temporary directories of all live jobs. Its parent
+/// is [`RESERVED_DIR_NAME`].
 pub const JOBS_DIR_NAME: &[u8] = b"jobs";
-/// The S3 key prefix under which files of jobs are stored when data nodes can't keep them. The
-/// cluster's incarnation and a slash follow.
+/// The S3 key prefix for the temporary files of jobs, which are uploaded only when data nodes can't
+/// keep them. The prefix is followed by the cluster's incarnation number and a slash.
 pub const SPILL_S3_KEY_PREFIX: &str = ".ebb/jobs/";
 /// Maximum number of jobs, including those whose files are being removed.
 pub const JOBS_MAX: usize = 1_024;
-/// Time in ms from the end of an unreachable node's lease until the job files on that node are
-/// given up. With the lease, that makes 10 s of silence.
+/// How long the leader waits after an unreachable node's lease has ended, in ms. The leader then
+/// declares the temporary files of jobs on that node lost. The lease is over 3.5 s after the last
+/// heartbeat, so the total is 10 s.
 pub const JOB_FILE_ABANDON_DELAY_MS: u64 = 6_500;
 /// Maximum length of a job's label in bytes. A label has letters, digits, `.`, `_` and `-`.
 pub const JOB_LABEL_BYTES_MAX: usize = 64;
-/// The prefix of the label of a job that backs a Kubernetes pod's inline volume.
+/// Marks a job (a temporary directory) that serves as the inline volume of a Kubernetes pod: the
+/// job's label begins with this prefix.
 pub const POD_LABEL_PREFIX: &str = "pod.";
-/// Maximum time for which a job lives without its holder, in ms: 30 days.
+/// Maximum time in ms for which a client can ask to keep a job's temporary directory even without a
+/// session: 30 days.
 pub const JOB_HOLD_MS_MAX: u64 = 30 * 24 * 3_600 * 1_000;
 
-/// The kind of directory that a tmpfile is meant for. The limits and placement of jobs apply to the
-/// file even before it has a name.
+/// The kind of directory in which a tmpfile will get its name. The leader needs to know this from
+/// the start: a file meant for a job (a temporary directory) has the job's limits and placement
+/// even while it has no name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum TmpfileDestination {
-    /// A directory outside of jobs.
+    /// The tmpfile is meant for an ordinary directory, whose files are flushed to the S3 bucket.
     Bucket,
-    /// A directory of a job.
+    /// The tmpfile is meant for a job: a temporary directory whose files are deleted when the job
+    /// ends.
     Job,
-    /// A directory of a latency-sensitive job (PROTOCOL R92).
+    /// The tmpfile is meant for the temporary directory of a latency-sensitive job, whose files are
+    /// kept on RAM-backed data nodes (PROTOCOL R92).
     JobInMemory,
 }
 
 impl TmpfileDestination {
-    /// Returns the kind of directory that `dir` is, for the files created in it.
+    /// Returns the destination for a tmpfile that will get its name in the directory `dir`.
     pub fn from_dir_attr(dir: &Attr) -> Self {
         match (dir.is_in_job_dir, dir.inode.pg_pool_index()) {
             (false, _) => Self::Bucket,
@@ -47,15 +54,15 @@ impl TmpfileDestination {
     }
 }
 
-/// The probable needs of a job. Leave a number at 0 if you don't know it. Hints promise nothing
-/// and limit nothing.
+/// The resources that a job (a temporary directory for one run of a program) will probably need.
+/// Leave a number at 0 if you don't know it. Hints promise nothing and limit nothing.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
 pub struct JobHints {
-    /// Whether the job depends on the latency of single requests, more than on throughput. The
-    /// job's files then have one copy, in the memory of a data node if there is space, and are lost
-    /// if that node's machine reboots.
+    /// Whether the job's program needs low latency more than throughput. The job's temporary files
+    /// are then not replicated, and are kept in a data node's RAM if there is space. Files in RAM
+    /// are lost if that node's machine reboots.
     pub latency_sensitive: bool,
     /// Expected number of the job's parallel workers.
     pub concurrency: u32,
@@ -65,7 +72,8 @@ pub struct JobHints {
     pub peak_bytes_per_s: u64,
 }
 
-/// The state of a job: a temporary directory that exists as long as a client holds it.
+/// The state of a job: a temporary directory that exists as long as a client's session, or a time
+/// limit, keeps it alive.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct JobInfo {
     /// The job's number, which is never reused.
@@ -76,19 +84,21 @@ pub struct JobInfo {
     pub dir: InodeId,
     /// The job's volume id, which also encodes the job's owner.
     pub volume: VolumeId,
-    /// Label of the session that holds the job; `None`: that session has ended.
+    /// The label of the client session that keeps this job alive. `None`: that session has ended.
     pub holding_session_label: Option<String>,
-    /// The time until which the job lives even if its holder's session has ended.
+    /// The time until which the job and its temporary files stay, even if the client's session has
+    /// ended.
     pub hold_expires_at: UnixNanos,
     /// When the job began.
     pub started_at: UnixNanos,
     /// The job's expected needs, as its creator gave them.
     pub hints: JobHints,
-    /// The storage that the job has used so far, for the bill.
+    /// The storage that the job's files have used so far, in byte-milliseconds, for the user's
+    /// bill.
     pub billed_usage: crate::bill::ByteMillisUsage,
     /// The peak total size of the job's files, in bytes.
     pub peak_total_file_bytes: u64,
-    /// The job has ended, and its files are being removed.
+    /// Whether the job has ended, so that its temporary directory and files are being removed.
     pub has_ended: bool,
 }
 
@@ -104,14 +114,15 @@ impl JobInfo {
     }
 }
 
-/// Sums over all jobs.
+/// The number of jobs (temporary directories), and the totals of their resource hints.
 #[derive(
     Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize, serde::Serialize,
 )]
 pub struct JobTotals {
     /// Number of jobs, including those whose files are being removed.
     pub jobs: u32,
-    /// Number of live jobs with [`JobHints::latency_sensitive`].
+    /// Number of live jobs that asked to keep their temporary files in RAM
+    /// ([`JobHints::latency_sensitive`]).
     pub latency_sensitive: u32,
     /// Sum of [`JobHints::capacity_bytes`] of the live jobs.
     pub capacity_bytes: u64,

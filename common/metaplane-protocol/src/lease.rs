@@ -1,58 +1,68 @@
-//! Leases on the inodes in clients' caches (docs/change/PROTOCOL.md, R52 to R55): the messages and
-//! the times on which clients and the leader agree.
+//! Leases on the inodes in clients' caches (docs/change/PROTOCOL.md, R52 to R55): the messages, and
+//! the time limits on which clients and the leader agree.
 //!
-//! A client answers from its cache (`client/src/lease`) without a request, and never with old data.
-//! The leader (`metaplane/voter/src/leases`) notes the data that each client got, and recalls it
-//! when a command changes it. No reply shows the change before every client has removed the old
-//! data, or can't use it any longer: a client's cache expires [`CACHE_LEASE_DURATION`] after its
-//! last answered [`WatchRequest`] call. After Gray and Cheriton, "Leases: an efficient fault-tolerant
-//! mechanism for distributed file cache consistency" (1989), with the callbacks of AFS: leases are
-//! per client, callbacks per inode.
+//! A client answers from its cache (`client/src/lease`) without a request, and never with outdated
+//! data. The leader (`metaplane/voter/src/leases`) records which inodes each client has cached.
+//! When a command changes such an inode, the leader recalls the inode from these clients.
+//!
+//! No reply shows the change until each of these clients has dropped the inode, or the client's
+//! whole cache has expired. A cache expires [`CACHE_LEASE_DURATION`] after the client's last
+//! answered [`WatchRequest`].
+//!
+//! The design follows Gray and Cheriton, "Leases: an efficient fault-tolerant mechanism for
+//! distributed file cache consistency" (1989), with the callbacks of AFS: leases are per client,
+//! callbacks per inode.
 
 use crate::attr::Attr;
 use ebb_dataplane_protocol::InodeId;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::time::Duration;
 
-/// How long a client's cache is valid after the client's last [`WatchRequest`] call. If a client
-/// disappears, other clients wait at most this long, once. A new leader waits equally long before
-/// it serves.
+/// How long a client's cache stays valid after the client last renewed its lease with a
+/// [`WatchRequest`]. If a client disappears, other clients' changes are delayed once, for at most
+/// this long. A new leader also waits this long before it serves.
 pub const CACHE_LEASE_DURATION: Duration = Duration::from_millis(1_000);
-/// How much a client's clock may fall behind the leader's within a lease.
+/// How far a client's clock may fall behind the leader's clock during one [`CACHE_LEASE_DURATION`].
 pub const CLOCK_DRIFT_MAX: Duration = Duration::from_millis(50);
 /// How long a leader delays its reply to a [`WatchRequest`] call while it has nothing to report.
 pub const WATCH_REPLY_DELAY_MAX: Duration = Duration::from_millis(300);
-/// The longest time for which a client's kernel may use names and attributes that the client has
-/// given up (R171). Changes of other clients wait for the end of this grace period.
+/// The longest time for which a client's kernel may still have names and attributes cached after
+/// the client has confirmed their recall (R171). Changes by other clients wait until this grace
+/// period is over.
 pub const KERNEL_CACHE_GRACE_PERIOD_MAX: Duration = Duration::from_millis(60);
 /// Maximum number of recalled inodes in one reply to a [`WatchRequest`] call.
 pub const RECALLS_PER_REPLY_MAX: usize = 1_000;
 
-/// Maximum number of open leases of one session.
+/// Maximum number of files on which one session can have an open lease: an open for reading that
+/// only the leader's memory records.
 pub const OPEN_LEASES_PER_SESSION_MAX: usize = 65_536;
-/// Maximum number of open leases that a client returns in one [`WatchRequest`] call.
+/// Maximum number of open leases (opens for reading that aren't in the Raft log) that a client
+/// gives back in one [`WatchRequest`].
 pub const RETURNED_LEASES_PER_WATCH_MAX: usize = 8_192;
 
-/// The bit position of the metadata shard's number within cache epochs and lease numbers. A client
-/// needs that number because its cache has data from several shards.
+/// The bit position at which lease numbers, and the epochs of clients' caches, contain the index of
+/// the metadata shard that issued them. A client needs the shard's index because its cache has data
+/// from several shards.
 pub const LEASE_NUMBER_SHARD_SHIFT: u32 = 56;
-/// The bit position of the leader's Raft term within cache epochs and lease numbers. The term makes
-/// successive leaders use different numbers.
+/// The bit position at which lease numbers, and the epochs of clients' caches, contain the leader's
+/// Raft term. Including the term ensures that successive leaders issue different numbers.
 pub const LEASE_NUMBER_RAFT_TERM_SHIFT: u32 = 32;
 
-/// Returns the metadata shard that issued a cache epoch or a lease number.
+/// Returns the metadata shard that issued `number`, which is a lease number or the epoch of a
+/// client's cache.
 pub fn issuing_shard_of(number: u64) -> u8 {
     number.to_be_bytes()[0]
 }
 
-/// Maximum number of inodes in each of the lists `dropped` and `kept` of a
-/// [`crate::Request::Mutate`].
+/// Maximum length of each of the two inode lists in a [`crate::Request::Mutate`]: the inodes that
+/// the client has dropped from its cache, and the inodes that it keeps without a recall.
 pub const DROPPED_INODES_PER_MUTATION_MAX: usize = crate::batch::CHANGES_PER_BATCH_MAX;
 
 /// Permission to keep the contents of a reply in a cache.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct CacheLease {
-    /// Epoch of the client's cache. If the client has another epoch by now, the lease is void.
+    /// The epoch of the client's cache in which the lease was issued. A new epoch voids all leases
+    /// of the client at this metadata shard.
     pub cache_epoch: u64,
     /// The lease's number. Later leases have higher numbers.
     pub lease_number: u64,
@@ -74,39 +84,47 @@ pub struct CacheUpdate {
 /// carried out, waits for new recalls, and renews the lease of the client's cache.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct WatchRequest {
-    /// The cache epoch from the previous reply; 0: the cache is empty.
+    /// The epoch of the client's cache, from the leader's previous reply. A new epoch voids all of
+    /// the client's leases. 0: the cache is empty.
     pub cache_epoch: u64,
-    /// The number of this call in the session, from 1, by which the leader recognises late calls.
-    /// 0: the client has no cache.
+    /// Counts the session's watch calls, from 1, so that the leader can recognise a delayed older
+    /// call. A client without a cache always sends 0.
     pub watch_call_number: u64,
     /// Number of the last recall that the client has carried out.
     pub completed_recall_number: u64,
-    /// How long the client's kernel may still use names in the recalled directories; ms, at most
-    /// [`KERNEL_CACHE_GRACE_PERIOD_MAX`]. Must be 0 in a call without an epoch.
+    /// For how many more ms the client's kernel may use cached names of the directories that the
+    /// leader has recalled. At most [`KERNEL_CACHE_GRACE_PERIOD_MAX`]. Must be 0 if `cache_epoch`
+    /// is 0.
     pub kernel_cache_grace_ms: u32,
-    /// Files whose open leases are returned, up to and including the given number; at
-    /// most [`RETURNED_LEASES_PER_WATCH_MAX`].
+    /// The open leases (opens for reading that aren't in the Raft log) that the client gives back.
+    /// Each pair is a file and a lease number, and covers the file's leases up to and including
+    /// that number. At most [`RETURNED_LEASES_PER_WATCH_MAX`] pairs.
     pub returned_open_leases: Vec<(InodeId, u64)>,
-    /// The cache epoch in which all open leases that the client still uses were granted. 0: not
-    /// known.
+    /// Tells the leader that all open leases (opens for reading that aren't in the Raft log) that
+    /// the client still uses date from this epoch of the client's cache. 0: the client doesn't know
+    /// of such an epoch.
     pub cache_epoch_of_open_leases: u64,
 }
 
-/// The answer to [`WatchRequest`].
+/// The leader's reply to a client's long poll ([`WatchRequest`]). Renews the lease of the client's
+/// cache, and lists what the client must drop or give back.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct WatchReply {
     /// The current epoch of the client's cache. If the client had another epoch, it must drop its
     /// whole cache.
     pub cache_epoch: u64,
-    /// How long the cache is valid, in ms from the moment when the client sent the call.
+    /// How long the client's metadata cache stays valid, in ms from the moment when the client sent
+    /// its [`WatchRequest`].
     pub cache_lease_ms: u32,
     /// Inodes that the client must remove from its cache. For a directory that includes the
     /// entries.
     pub recalled_inodes: Vec<InodeId>,
-    /// The number of the last recall in this reply. The client's next call reports it as
+    /// The leader numbers its recalls of cached inodes; this is the highest number in this reply.
+    /// The client confirms the recalls by sending the number back in
     /// [`WatchRequest::completed_recall_number`].
     pub last_recall_number: u64,
-    /// Recalled open leases: the files to return, each with the number of its lease.
+    /// The open leases (opens for reading that aren't in the Raft log) that the client must give
+    /// back. Each pair is a file and the number of its lease.
     pub recalled_open_leases: Vec<(InodeId, u64)>,
     /// The directories whose delegations the session has to return (docs/change/PROTOCOL.md, R49).
     /// [`crate::batch::ALL_DELEGATED_DIRS_WILDCARD`] means all.

@@ -56,7 +56,8 @@ pub use query::{Query, QueryReply};
 use ebb_dataplane_protocol::{InodeId, Sequence, SessionId, UserId};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// A request on a metadata port.
+/// A request to a metadata server, from a client, a data node, an operator or another metadata
+/// shard.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum Request {
     /// A change of the namespace, which takes effect exactly once even if the client retries.
@@ -68,21 +69,23 @@ pub enum Request {
         /// The client has the replies to all its requests with a lower sequence number, so the
         /// server may delete its copies of those replies.
         lowest_unanswered_sequence: Sequence,
-        /// The operation.
+        /// The change to the namespace that the client requests.
         op: Op,
-        /// Inodes that the client removed from its cache before this operation, each with the
-        /// number of its lease ([`lease`]); at most [`lease::DROPPED_INODES_MAX`].
+        /// Inodes that the client removed from its cache before this operation. Each inode comes
+        /// with the id of the lease under which it was cached ([`lease`]). At most
+        /// [`lease::DROPPED_INODES_PER_MUTATION_MAX`] inodes.
         dropped_from_cache: Vec<(InodeId, u64)>,
-        /// Inodes that stay in the client's cache, and that the operation needn't recall from this
-        /// client. Each comes with the client's cache epoch; at most [`lease::DROPPED_INODES_MAX`].
+        /// Inodes that stay in the client's cache: the leader needn't recall them from this client
+        /// because of this operation. Each inode comes with the current epoch of the client's
+        /// cache. At most [`lease::DROPPED_INODES_PER_MUTATION_MAX`] inodes.
         recall_exempt: Vec<(InodeId, u64)>,
     },
     /// A linearizable read.
     Query {
-        /// The caller's session. The query waits for names that are delegated to another session.
-        /// 0: no session.
+        /// The caller's session, or 0 if the caller has none. If the query reads a directory that
+        /// is delegated to another session, the query waits until the delegation is given back.
         session: SessionId,
-        /// The query.
+        /// The metadata that the caller wants to read.
         query: Query,
     },
     /// Opens, renews and closes sessions.
@@ -98,19 +101,20 @@ pub enum Request {
 /// The answer to a [`Request`].
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum Response {
-    /// Answers `Mutate`.
+    /// The reply to a client's mutation ([`Request::Mutate`]).
     Op(FsResult<OpReply>),
-    /// Answers a successful `Mutate`, with data and a lease for the client's cache.
+    /// The reply to a successful mutation ([`Request::Mutate`]), with attributes and a lease for
+    /// the client's cache.
     Leased(OpReply, Box<lease::CacheUpdate>),
-    /// Answers `Query`.
+    /// The reply to a read of metadata ([`Request::Query`]).
     Query(FsResult<QueryReply>),
-    /// Answers `Session`.
+    /// The reply to a request that opens, renews or closes a session ([`Request::Session`]).
     Session(FsResult<SessionReply>),
-    /// Answers `Node`.
+    /// The reply to a data node's registration or heartbeat ([`Request::Node`]).
     Node(FsResult<NodeReply>),
-    /// Answers `Admin`.
+    /// The reply to a request of the controller or an operator ([`Request::Admin`]).
     Admin(FsResult<AdminReply>),
-    /// Answers `Shard`.
+    /// The reply to a request from another metadata shard ([`Request::Shard`]).
     Shard(FsResult<shards::ShardReply>),
 }
 
@@ -134,23 +138,24 @@ impl Response {
 pub enum SessionCall {
     /// Opens a session. `client` is 128 random bits, so that a retry finds the session it opened.
     Open {
-        /// The client's identity.
+        /// A random 128-bit id that the client has chosen for itself.
         client: u128,
         /// Shown in `ebb status` (host name, mount point).
         label: String,
     },
-    /// Ends the session: releases its handles, and fences its write grants so that late writes are
-    /// refused.
+    /// Ends the session. Closes its handles, and fences the files that it was allowed to write, so
+    /// that data nodes refuse its late writes.
     Close(SessionId),
-    /// Says what the client removed from its cache, and asks what to remove next ([`lease`]). The
-    /// reply may take up to [`lease::WATCH_REPLY_DELAY_MAX`]. It renews the session, and must come
-    /// well within `ttl_ms`.
+    /// The client's long poll: reports which inodes the client has removed from its cache, and asks
+    /// which to remove next ([`lease`]). The reply may take up to [`lease::WATCH_REPLY_DELAY_MAX`].
+    /// Each call also renews the session, so the client must call again well before the session
+    /// expires.
     Watch(SessionId, lease::WatchRequest),
 }
 
 impl SessionCall {
-    /// Builds the call that renews the session of a tool without a cache. The call gets no lease,
-    /// and is answered at once.
+    /// Builds a call that only keeps `session` alive, for a tool that caches no metadata. The
+    /// leader answers this call at once, and gives no cache lease.
     pub fn renewal(session: SessionId) -> Self {
         Self::Watch(session, lease::WatchRequest::default())
     }
@@ -173,6 +178,7 @@ pub enum SessionReply {
     },
     /// The session is closed.
     Done,
-    /// Answers `Watch`.
+    /// The reply to the client's long poll ([`SessionCall::Watch`]), with the cache's renewed lease
+    /// and any recalls.
     Watch(lease::WatchReply),
 }

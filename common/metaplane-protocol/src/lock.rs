@@ -28,7 +28,8 @@ pub struct RangeLockRequest {
     pub last_byte: u64,
     /// The kind of lock.
     pub mode: LockMode,
-    /// The id of the locking process, which other processes on the same client can see.
+    /// The id of the process that takes the lock. F_GETLK shows this id only to processes on the
+    /// same client.
     pub pid: u32,
 }
 
@@ -36,16 +37,18 @@ pub struct RangeLockRequest {
 /// file ([`crate::op::Op::Append`]). Append locks conflict only with each other.
 pub const APPEND_LOCK_OWNER: u64 = u64::MAX;
 
-/// The open file number of an append lock. It names no open file, because an append lock belongs to
-/// the whole session.
+/// The placeholder id of the open file description in an append lock, which gives one session the
+/// sole right to append to a file. An append lock belongs to the whole session, so it has no real
+/// open file description.
 pub const APPEND_LOCK_DUMMY_FILE_ID: u64 = 0;
 
-/// Builds the request that takes a file's append lock for a session, or releases that lock.
+/// Builds the request that takes or releases a file's append lock, depending on `mode`. The append
+/// lock gives one session the sole right to append to the file.
 pub const fn new_append_lock_request(mode: LockMode) -> RangeLockRequest {
     RangeLockRequest { owner: APPEND_LOCK_OWNER, first_byte: 0, last_byte: u64::MAX, mode, pid: 0 }
 }
 
-/// A conflicting lock.
+/// An existing lock of another owner that prevents a requested lock, as F_GETLK reports it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ConflictingLock {
     /// The offset of the first locked byte.

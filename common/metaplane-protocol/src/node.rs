@@ -16,16 +16,18 @@ pub enum NodeCall {
     Register {
         /// The random identity of the node's store, chosen when the store was formatted.
         store: u128,
-        /// The node id that is recorded in the store; `None` for a new store. The call fails with
-        /// `NotPermitted` if the cluster map disagrees, and with `Stale` if the node was removed
-        /// and the cluster needs nothing from the store.
+        /// The node id that is recorded on the node's device; `None` for a newly formatted device.
+        ///
+        /// The registration fails with `NotPermitted` if the cluster map disagrees with this id. It
+        /// fails with `Stale` if the node was removed and the cluster needs no data from the
+        /// device.
         stored_node_id: Option<NodeId>,
         /// The name that the deployment platform gave the node. The name stays when the node's
         /// store or address changes.
         name: String,
         /// Host that clients connect to.
         host: String,
-        /// One port per core.
+        /// The TCP ports on which the node serves file data: one port for each of its cores.
         ports: Vec<u16>,
         /// The node's space for chunks, in bytes.
         capacity_bytes: u64,
@@ -33,9 +35,10 @@ pub enum NodeCall {
         /// process of the same node.
         boot: u128,
     },
-    /// Renews the leases of all placement groups of the node. Reply `Lease`.
+    /// A data node's periodic heartbeat. Renews the lease that allows the node to serve its
+    /// placement groups. Reply `Lease`.
     Heartbeat {
-        /// The data node.
+        /// The data node that sends the heartbeat.
         node: NodeId,
         /// The random id of the node's process, as in `Register`.
         boot: u128,
@@ -43,7 +46,8 @@ pub enum NodeCall {
         map_version: MapVersion,
         /// The counters of each core of the node.
         stats: Vec<CoreStats>,
-        /// The placement groups in which the node has dirty data or pins.
+        /// The placement groups in which the node has dirty data, or blocks that it keeps unchanged
+        /// for a running flush to S3.
         dirty_groups: Vec<PgId>,
         /// Membership changes that the node's cores request for the placement groups of which they
         /// are primary.
@@ -72,14 +76,14 @@ pub enum NodeReply {
         node: NodeId,
         /// The cluster map.
         map: ClusterMap,
-        /// JSON of the S3 configuration, so that only the metadata plane has to be configured.
-        /// It may have credentials.
+        /// The S3 configuration as JSON, which may contain credentials. Data nodes get it from the
+        /// leader, so operators have to configure S3 only on the metadata servers.
         bucket_config: String,
     },
     /// Answers `Heartbeat` with the node's lease, which is valid for `lease_ms` from the moment the
     /// heartbeat was *sent*.
     Lease {
-        /// Duration in ms.
+        /// How long the data node's lease lasts, in ms from when the node sent the heartbeat.
         lease_ms: u64,
         /// The cluster map, if newer than the node's.
         map: Option<ClusterMap>,

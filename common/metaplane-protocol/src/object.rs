@@ -10,21 +10,23 @@ use ebb_dataplane_protocol::InodeId;
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The extended attribute with a file's [`S3ObjectHeaders`]. Mounts don't list it.
+/// The extended attribute that stores a file's S3 object headers, such as the content type and user
+/// metadata ([`S3ObjectHeaders`]). Mounts don't list this attribute.
 pub const HEADERS_XATTR: &[u8] = b"trusted.ebb.s3";
-/// The header that records the etag of the content that the [`HEADERS_CLEARED_ON_WRITE`] headers
-/// describe.
+/// The name of a stored header that holds the file's etag from when the headers were saved. If the
+/// etag has changed since, the headers in [`HEADERS_CLEARED_ON_WRITE`] are outdated.
 const CONTENT_ETAG_HEADER: &str = "ebb-of";
 /// The name of the stored header with the checksum that an S3 client sent with its upload.
 pub const CHECKSUM_HEADER: &str = "ebb-sum";
 /// Header with the sizes and checksums of an upload's parts.
 pub const PARTS_HEADER: &str = "ebb-parts";
-/// The headers that describe an object's content or its modification, from Ebbtide and from other
-/// tools. They are dropped when the content changes.
+/// The stored S3 headers that are dropped when a file's content changes, because they hold
+/// checksums or modification times. Ebbtide writes the first two, and other S3 tools write the
+/// rest.
 pub const HEADERS_CLEARED_ON_WRITE: [&str; 5] =
     [CHECKSUM_HEADER, PARTS_HEADER, "md5chksum", "mtime", "s3cmd-attrs"];
-/// The standard HTTP headers that are stored with an object. In [`S3ObjectHeaders`] their names have a
-/// leading colon.
+/// The standard HTTP headers that are stored with an object. In [`S3ObjectHeaders`] their names
+/// have a leading colon.
 pub const STORED_HTTP_HEADERS: [&str; 6] = [
     "cache-control",
     "content-disposition",
@@ -34,13 +36,15 @@ pub const STORED_HTTP_HEADERS: [&str; 6] = [
     "expires",
 ];
 
-/// Identifies the bytes of a file. A flush doesn't change it.
+/// The etag that S3 clients see for a file. It changes when the file's bytes change, but not when
+/// the file is flushed to the bucket.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Archive, Serialize, Deserialize)]
 pub struct Etag {
     /// The MD5 of the file's bytes if `parts` is 0. Otherwise an opaque hash.
     pub hash: [u8; 16],
-    /// Number of parts of the upload; 0: none. A synthetic etag has 1, so that no client takes it
-    /// for an MD5.
+    /// The number after the dash in the etag of a multipart upload; 0 for an etag without a dash.
+    /// An etag that Ebbtide makes up without knowing the MD5 has 1 here, so that no client mistakes
+    /// the hash for an MD5.
     pub part_count: u16,
 }
 
@@ -84,14 +88,15 @@ impl std::fmt::Display for Etag {
     }
 }
 
-/// The headers of an object. User metadata has its name without `x-amz-meta-`. Names that begin
-/// with `ebb-` are the gateway's own.
+/// The HTTP headers of an S3 object, by name. The names of user metadata are stored without the
+/// prefix `x-amz-meta-`. Names that begin with `ebb-` are reserved for the S3 gateway.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct S3ObjectHeaders(pub BTreeMap<String, String>);
 
 impl S3ObjectHeaders {
-    /// Reads the headers from a file's extended attributes. Omits headers that describe other
-    /// content than the content with this etag.
+    /// Reads the S3 headers from a file's extended attributes. `etag` is the file's current etag.
+    /// If the file was written since the headers were saved, omits the outdated headers
+    /// ([`HEADERS_CLEARED_ON_WRITE`]).
     pub fn from_xattrs(xattrs: &Xattrs, etag: Etag) -> Self {
         let record = xattrs.iter().find(|(name, _)| name == HEADERS_XATTR);
         let text = record.and_then(|(_, value)| str::from_utf8(value).ok()).unwrap_or_default();
@@ -106,8 +111,9 @@ impl S3ObjectHeaders {
         Self(headers)
     }
 
-    /// Encodes the headers as the value of the extended attribute [`HEADERS_XATTR`], for the
-    /// content with this etag. `None`: there are no headers.
+    /// Encodes the headers as the value of the extended attribute [`HEADERS_XATTR`]. Headers that
+    /// depend on the content are saved together with `etag`, so that a later write can be detected.
+    /// Returns `None` if there are no headers.
     pub fn to_xattr_value(&self, etag: Etag) -> Option<Vec<u8>> {
         let of = HEADERS_CLEARED_ON_WRITE
             .iter()
@@ -125,20 +131,22 @@ impl S3ObjectHeaders {
 pub struct GatewayPutMetadata {
     /// The new file's etag.
     pub etag: Etag,
-    /// The new file's headers, encoded by [`S3ObjectHeaders::to_xattr_value`].
+    /// The HTTP headers of the S3 PUT that are kept with the new file, encoded by
+    /// [`S3ObjectHeaders::to_xattr_value`].
     pub encoded_headers: Option<Vec<u8>>,
 }
 
 /// What [`Op::Delete`](crate::Op::Delete) removes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum DeleteTarget {
-    /// Any inode but a directory. If an etag is given and the file has a different etag, the delete
-    /// fails with `Exists`.
+    /// Deletes a file, or any other inode that isn't a directory. If an etag is given and the file
+    /// has a different etag, the delete fails with `Exists`.
     File(Option<Etag>),
-    /// The marker object of a directory. The directory itself stays while it has entries.
+    /// Deletes only the S3 object `dir/` that marks a directory. The directory itself stays while
+    /// it has entries.
     Marker,
-    /// A directory that has neither entries nor a marker object. For any other directory the delete
-    /// fails with `NotEmpty`.
+    /// Deletes a directory that is empty and has no object `dir/` of its own in S3. For any other
+    /// directory, the operation fails with `NotEmpty`.
     Implied,
 }
 

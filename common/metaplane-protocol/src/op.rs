@@ -20,19 +20,22 @@ pub type EntryName = Vec<u8>;
 /// How a file is opened.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct OpenMode {
-    /// Asks for a write grant: the file becomes dirty in the same log entry (I2).
+    /// Whether the file is opened for writing. The same log entry then marks the file dirty, so
+    /// that the metadata plane knows this before a data node gets any bytes (I2).
     pub write: bool,
-    /// Truncates the file to size zero, which also starts a new generation of the file.
+    /// Whether to truncate the file to size zero (O_TRUNC). The truncate also raises the file's
+    /// write generation, which tells earlier writes from later writes.
     pub truncate: bool,
 }
 
 /// A client's operation that changes the namespace or its open files.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum Op {
-    /// Creates a regular file and opens it for writing. If it exists: `Exists` when `exclusive`,
-    /// else it is opened with `mode`. Reply [`OpReply::Opened`].
+    /// Creates a regular file and opens it for writing. If the file exists already, the operation
+    /// fails with `Exists` when `exclusive` is set, and otherwise opens the existing file as `open`
+    /// says. Reply [`OpReply::Opened`].
     Create {
-        /// The directory.
+        /// The directory in which the file is created.
         parent: InodeId,
         /// The name in the directory.
         name: EntryName,
@@ -49,37 +52,43 @@ pub enum Op {
     },
     /// Opens an existing file. Reply [`OpReply::Opened`].
     Open {
-        /// The file.
+        /// The inode of the file to open.
         inode: InodeId,
         /// How the file is opened.
         open: OpenMode,
     },
-    /// Asks for a new grant for an open handle. The client needs one after a data node's
-    /// `NeedGrant`, `StaleLayout` or `StaleGeneration`, after a new cluster map, and for the first
-    /// write through a handle that was opened for reading. Fails with `Stale` if another program
-    /// has replaced the file's object. Reply [`OpReply::Opened`].
+    /// Asks for a new signed access grant for an open handle. The grant lets the client read or
+    /// write the file on data nodes. The client needs a new grant:
+    ///
+    /// - after a data node has replied `NeedGrant`, `StaleLayout` or `StaleGeneration`
+    /// - after a change of the cluster map
+    /// - for the first write through a handle that was opened for reading
+    ///
+    /// Fails with `Stale` if another S3 writer has replaced the file's object. Reply
+    /// [`OpReply::Opened`].
     Regrant {
-        /// The handle.
+        /// The handle of the open file for which the client needs a new access grant.
         handle: HandleId,
-        /// Asks for a write grant.
+        /// Whether the client also needs permission to write the file on data nodes, not only to
+        /// read it.
         write: bool,
-        /// The end offset of the highest write that the client plans, or 0. The grant's
-        /// `alloc_limit` is raised to cover this offset.
+        /// The file offset in bytes up to which the client plans to write, or 0. The new access
+        /// grant allows writes at least up to this offset.
         write_end: u64,
     },
-    /// Reports the end offsets and the time of the client's writes, on close or fsync. Reply
-    /// [`OpReply::Attr`].
+    /// Tells the leader how far and when the client has written a file, so that the file's size and
+    /// times are updated. Sent on close or fsync. Reply [`OpReply::Attr`].
     Commit(WriteCommitRequest),
     /// Changes attributes, for chmod, chown, utimens and truncate. Reply [`OpReply::Attr`].
     SetAttr {
-        /// The inode.
+        /// The inode whose attributes are changed.
         inode: InodeId,
         /// The attributes to change.
         set: SetAttr,
     },
     /// Creates a directory. Reply [`OpReply::Attr`].
     Mkdir {
-        /// The directory.
+        /// The directory in which the new directory is created.
         parent: InodeId,
         /// The name in the directory.
         name: EntryName,
@@ -93,102 +102,110 @@ pub enum Op {
     /// Removes a file or symbolic link; an open file stays until it is closed. Reply
     /// [`OpReply::Done`].
     Unlink {
-        /// The directory.
+        /// The directory that contains the entry to remove.
         parent: InodeId,
         /// The name in the directory.
         name: EntryName,
     },
     /// Removes an empty directory. Reply [`OpReply::Done`].
     Rmdir {
-        /// The directory.
+        /// The directory that contains the directory to remove.
         parent: InodeId,
         /// The name in the directory.
         name: EntryName,
     },
-    /// Renames a file or directory. An existing target is removed in the same log entry, which also
-    /// takes care of the target's S3 key and dirty data (I6). Reply [`OpReply::Done`].
+    /// Renames a file or directory. If the new name exists, the same log entry removes that target,
+    /// and arranges the cleanup of its S3 object and dirty data. So the cleanup can't hit the
+    /// renamed file (I6). Reply [`OpReply::Done`].
     Rename {
-        /// Old directory.
+        /// The directory that contains the entry before the rename.
         parent: InodeId,
-        /// Old name.
+        /// The entry's name before the rename.
         name: EntryName,
-        /// New directory.
+        /// The directory that contains the entry after the rename.
         new_parent: InodeId,
-        /// New name.
+        /// The entry's name after the rename.
         new_name: EntryName,
         /// A combination of [`RENAME_NOREPLACE`] and [`RENAME_EXCHANGE`].
         flags: u32,
     },
-    /// Closes up to [`HANDLES_PER_RELEASE_MAX`] handles that have no writes to commit. No caller
-    /// waits for a release, so many handles can share one log entry. Unknown handles were closed
-    /// before, and are ignored. Reply [`OpReply::Done`].
+    /// Closes up to [`HANDLES_PER_RELEASE_MAX`] file handles that have no unreported writes. No
+    /// system call waits for this operation, so the client can collect many handles for one log
+    /// entry. Unknown handles were closed before, and are ignored. Reply [`OpReply::Done`].
     Release {
         /// The handles to close.
         handles: Vec<HandleId>,
     },
-    /// Creates a tmpfile, as O_TMPFILE does. The file is open for writing, and so already dirty
-    /// (I2). It is deleted with its last handle, unless [`Op::Publish`] or [`Op::Link`] gives it a
-    /// name. Reply [`OpReply::Opened`].
+    /// Creates a file without a name and opens it for writing, as O_TMPFILE does. The file is
+    /// marked dirty at once, before a data node gets any bytes (I2). The file is deleted when its
+    /// last handle is closed, unless [`Op::Publish`] or [`Op::Link`] gives it a name. Reply
+    /// [`OpReply::Opened`].
     CreateTmpfile {
-        /// Whether the file is meant for a job's directory.
+        /// The kind of directory in which the file will get its name: an ordinary directory, or the
+        /// temporary directory of a job.
         purpose: TmpfileDestination,
-        /// The metadata shard that is asked first. A file gets its name in the shard that made it.
+        /// The metadata shard to which the client sends this operation first. The file can later be
+        /// linked only into a directory of the shard that created it.
         shard: u8,
-        /// The directory that the file is for. The file belongs to the directory's volume, and gets
-        /// the directory's number of copies. If the directory has moved to another metadata shard,
-        /// that shard creates the file.
+        /// The directory in which the tmpfile will later get its name. The file inherits the
+        /// directory's volume and number of replicas. If the directory has moved to another
+        /// metadata shard, that shard creates the file.
         dir: InodeId,
     },
     /// Gives a name to a complete file, so that the file appears atomically with all its bytes.
     /// Reply [`OpReply::Attr`].
     Publish(PublishFileRequest),
-    /// Locks or unlocks a range of a file that the session has open. If another owner's lock
-    /// conflicts: `Again` with `wait`, else [`FsError::Locked`](crate::FsError::Locked). Reply
-    /// [`OpReply::Done`].
+    /// Locks or unlocks a byte range of a file that the session has open. If another owner's lock
+    /// conflicts, the operation fails with [`FsError::Locked`](crate::FsError::Locked). With `wait`
+    /// set, the error is `Again` instead, so that the request is retried. Reply [`OpReply::Done`].
     Lock {
-        /// The file.
+        /// The inode of the file to lock or unlock.
         inode: InodeId,
-        /// The client's number for the open file description through which the owner locks. A
-        /// session never reuses such a number.
+        /// The client's id for the open file description on which the program called `fcntl` or
+        /// `flock`. A session never reuses such an id.
         file: u64,
         /// The range, and the kind of lock.
         lock: RangeLockRequest,
         /// Whether to wait on a conflict. The leader then replies when the lock is free.
         wait: bool,
     },
-    /// Gives a file or a symbolic link another name, at most [`LINKS_MAX`](crate::attr::LINKS_MAX)
-    /// in all. A file of [`Op::CreateTmpfile`] gets its first name. Reply [`OpReply::Attr`].
+    /// Creates a hard link to a file or a symbolic link. An inode can have at most
+    /// [`LINKS_MAX`](crate::attr::LINKS_MAX) names. Also gives a tmpfile ([`Op::CreateTmpfile`])
+    /// its first name. Reply [`OpReply::Attr`].
     Link {
-        /// The file.
+        /// The file that gets another name.
         inode: InodeId,
         /// Directory of the new name.
         parent: InodeId,
-        /// The new name.
+        /// The name of the new hard link.
         name: EntryName,
     },
     /// Sets or removes an extended attribute ([`crate::xattr`]). `Exists` or `NoAttribute` if `how`
     /// doesn't allow it; `NoSpace` if the inode's attributes would not fit into an object's
     /// metadata. Reply [`OpReply::Attr`].
     SetXattr {
-        /// The inode.
+        /// The inode whose extended attribute is set or removed.
         inode: InodeId,
         /// The name of the extended attribute.
         name: EntryName,
         /// The attribute's new value; `None` removes the attribute.
         value: Option<Vec<u8>>,
-        /// Whether the attribute must exist, or must not. To be removed, it must exist.
+        /// Whether setting the attribute requires that it exists already, or that it doesn't (the
+        /// flags of `setxattr`). A removal always fails if the attribute doesn't exist.
         how: XattrMode,
     },
-    /// Makes a symbolic link, a named pipe, a socket or a device ([`FileKind::has_content_in_inode`]). Reply
-    /// [`OpReply::Attr`].
+    /// Makes a symbolic link, a named pipe, a socket or a device
+    /// ([`FileKind::has_content_in_inode`]). Reply [`OpReply::Attr`].
     Mknod {
-        /// The directory.
+        /// The directory in which the new inode is created.
         parent: InodeId,
         /// The name in the directory.
         name: EntryName,
         /// The kind of inode to create.
         kind: FileKind,
-        /// The target of a link, or a [`format_device_number`](crate::attr::device_text); else empty.
+        /// The content of the new inode: the target of a symbolic link, or a device's number as
+        /// "MAJOR:MINOR" ([`format_device_number`](crate::attr::format_device_number)). Empty for a
+        /// pipe or a socket.
         content: Vec<u8>,
         /// Permission bits.
         mode: u32,
@@ -198,30 +215,34 @@ pub enum Op {
         gid: u32,
     },
     /// Takes a file's append lock, so that only this session appends (docs/change/PROTOCOL.md,
-    /// R71). Until the session releases the lock ([`crate::lock::end`]) or closes the file, no
-    /// other session can open the file for writing or set its size. Reply [`OpReply::Opened`].
+    /// R71). While the session has the lock, no other session can open the file for writing or set
+    /// its size. The lock ends when the session closes the file or unlocks it
+    /// ([`crate::lock::new_append_lock_request`]). Reply [`OpReply::Opened`].
     Append {
-        /// The file.
+        /// The file to which the session wants to append.
         inode: InodeId,
-        /// The session's handle of the file. With `None`, the operation also opens the file for
-        /// writing.
+        /// The session's open handle of the file. `None`: the session has no handle yet, so the
+        /// append operation also opens the file for writing.
         handle: Option<HandleId>,
     },
-    /// Creates a job ([`crate::job`]) with its directory, and makes the session the job's holder.
-    /// Reply [`OpReply::Job`].
+    /// Creates a job: a temporary directory that exists as long as this session keeps it alive
+    /// ([`crate::job`]). Reply [`OpReply::Job`].
     BeginJob {
         /// The job's label.
         label: String,
-        /// The job's expected needs.
+        /// The capacity, throughput and latency that the job will probably need.
         hints: JobHints,
-        /// For how long from now the job lives even if the session ends, in ms.
+        /// For how many ms from now the job's temporary directory stays, even if the calling
+        /// client's session ends.
         hold_ms: u64,
     },
-    /// Makes the session the holder of a live job. Reply [`OpReply::Job`].
+    /// Makes this session the one that keeps an existing job (a temporary directory) alive. Reply
+    /// [`OpReply::Job`].
     HoldJob {
         /// The job's number.
         job: u64,
-        /// For how long from now the job lives even if the session ends, in ms.
+        /// For how many ms from now the job's temporary directory stays, even if the calling
+        /// client's session ends.
         hold_ms: u64,
     },
     /// Ends a job. From now on no session can add a name in the job's directory, and the job's
@@ -233,16 +254,15 @@ pub enum Op {
     /// Grows a file to at least `size` bytes, as fallocate does. Unlike a truncate, it keeps all
     /// writes of other clients. Reply [`OpReply::Attr`].
     Extend {
-        /// The file.
+        /// The file to grow.
         inode: InodeId,
         /// The file's minimum size, in bytes.
         size: u64,
     },
-    /// Creates a directory like [`Op::Mkdir`], but without a marker object in S3
-    /// (docs/change/PROTOCOL-GATEWAY.md,
-    /// R127).
+    /// Creates a directory like [`Op::Mkdir`], but writes no marker object `dir/` to S3
+    /// (docs/change/PROTOCOL-GATEWAY.md, R127).
     MkdirWithoutMarker {
-        /// The directory.
+        /// The directory in which the new directory is created.
         parent: InodeId,
         /// The name in the directory.
         name: EntryName,
@@ -253,30 +273,32 @@ pub enum Op {
         /// The owning group's id.
         gid: u32,
     },
-    /// Removes a name as S3's DELETE does: the parent directory gets no marker object in S3. Reply
-    /// [`OpReply::Done`].
+    /// Removes a directory entry with the semantics of S3's DELETE. Unlike an unlink, the operation
+    /// writes no object `dir/` to S3 to preserve the parent directory. Reply [`OpReply::Done`].
     Delete {
-        /// The directory.
+        /// The directory that contains the entry to delete.
         parent: InodeId,
         /// The name in the directory.
         name: EntryName,
         /// The kind of inode that the name must refer to.
         what: DeleteTarget,
     },
-    /// Cancels the operation with the same sequence number (docs/change/PROTOCOL.md, R131). If this
-    /// metadata shard has already decided that operation, the reply is the operation's. Otherwise
-    /// the reply is `Invalid`, and the shard will never carry the operation out.
+    /// Cancels an earlier operation of the session. The client sends the cancel under that
+    /// operation's sequence number (docs/change/PROTOCOL.md, R131).
+    ///
+    /// If this metadata shard has already decided the operation, the client gets the operation's
+    /// reply. Otherwise the reply is `Invalid`, and the shard will never carry the operation out.
     Cancel {
-        /// The metadata shard.
+        /// The metadata shard in which the earlier operation is to be cancelled.
         shard: u8,
     },
     /// Applies the changes that the client made locally in its delegated directories, and requests
     /// more delegations (R143). Reply [`OpReply::Batched`].
     Batch(ChangeBatch),
-    /// Unlocks the ranges that the session's owners have locked through an open file (R74). Reply
-    /// [`OpReply::Done`].
+    /// Releases all byte-range locks that the session took through one open file description,
+    /// whichever lock owner took them (R74). Reply [`OpReply::Done`].
     ReleaseLocks {
-        /// The file.
+        /// The inode of the file whose locks are released.
         inode: InodeId,
         /// The client's number for the open file description, as in [`Op::Lock`].
         file: u64,
@@ -286,7 +308,7 @@ pub enum Op {
 /// Which existing file a new file may replace. Any other existing file gives `Exists`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum ReplaceCondition {
-    /// The new file may replace no file.
+    /// The name must not exist yet: the new file never replaces an existing file.
     Nothing,
     /// The new file may replace any file, as in a rename.
     Any,
@@ -299,9 +321,9 @@ pub enum ReplaceCondition {
 /// (docs/change/PROTOCOL.md, R50).
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PublishFileRequest {
-    /// What the file may replace.
+    /// Whether the published file may replace an existing file of the same name, and which.
     pub replace_condition: ReplaceCondition,
-    /// The directory.
+    /// The directory in which the published file appears.
     pub parent_dir: InodeId,
     /// The name in the directory.
     pub name: EntryName,
@@ -315,26 +337,31 @@ pub struct PublishFileRequest {
     pub content_source: NewFileContentSource,
 }
 
-/// Where the bytes of a [`Publish`] are.
+/// Where the bytes of a new file are when [`Op::Publish`] gives the file its name: in the request
+/// itself, or on data nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum NewFileContentSource {
-    /// The bytes are in the request, as inline data (R142). Fails with `TooLarge` above
-    /// [`InlineData::BYTES_MAX`], or if the table of inline data is full.
+    /// The request itself carries the bytes of a small file. The metadata plane keeps them until
+    /// the flush to S3 (R142). Fails with `TooLarge` above [`InlineData::BYTES_MAX`], or if the
+    /// metadata plane has no room for more file content.
     InlineData(InlineData),
-    /// The bytes are on data nodes, in a tmpfile that [`Op::CreateTmpfile`] created.
+    /// The client has already written the new file's bytes to data nodes, into a file without a
+    /// name that [`Op::CreateTmpfile`] created.
     Reserved {
-        /// A handle of the tmpfile.
+        /// The client's handle of the nameless file that holds the bytes.
         handle: HandleId,
-        /// The end offsets and the time of the writes to the tmpfile.
+        /// How far and when the client has written the nameless file. This gives the file's size
+        /// and times.
         commit: WriteCommitRequest,
-        /// The etag and headers, if the file comes from a PUT through the S3 gateway. The parent
-        /// directory then gets no marker object.
+        /// The etag and HTTP headers, if the file comes from a PUT through the S3 gateway. As with
+        /// a PUT to S3 itself, no object `dir/` is then written for the parent directory.
         object: Option<Box<GatewayPutMetadata>>,
     },
 }
 
 impl Op {
-    /// The inline data of the file that the operation publishes, if any.
+    /// Returns the bytes of a small new file, if this operation is an [`Op::Publish`] that carries
+    /// them in the request.
     pub fn inline_data(&self) -> Option<&InlineData> {
         match self {
             Self::Publish(PublishFileRequest {
@@ -349,19 +376,22 @@ impl Op {
 /// Maximum number of handles in one [`Op::Release`].
 pub const HANDLES_PER_RELEASE_MAX: usize = 256;
 
-/// A client's report of its writes to a file (PROTOCOL §4). The file grows to the highest end
-/// offset, after later truncates have clipped each offset. So a close never regrows a file that
-/// another client has truncated.
+/// A client's report of how far and when it has written a file (PROTOCOL §4). The file grows to the
+/// end of the highest write, but bytes that a later truncate has cut off don't count. So a close
+/// never regrows a file that another client has truncated.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct WriteCommitRequest {
-    /// The inode.
+    /// The file that the client has written.
     pub inode: InodeId,
-    /// For each generation in which the client wrote, the highest end offset of its acknowledged
-    /// writes.
+    /// The highest end offset of the client's acknowledged writes, for each write generation in
+    /// which the client wrote. The generation shows whether the writes came before or after a
+    /// truncate.
     pub end_offsets_by_generation: Vec<(Generation, u64)>,
-    /// Time of the last change. It becomes the ctime, and also the mtime unless `set` has one.
+    /// The time of the client's last change to the file. It becomes the file's ctime. It also
+    /// becomes the mtime, unless `attr_changes` sets an mtime.
     pub mtime: Option<UnixNanos>,
-    /// Attribute changes sent with this commit (never a size).
+    /// Attribute changes that the client sends together with the report of its writes. Never
+    /// contains a size.
     pub attr_changes: SetAttr,
 }
 
@@ -370,25 +400,26 @@ pub struct WriteCommitRequest {
 pub struct OpenFileReply {
     /// The file's attributes after the open.
     pub attr: Attr,
-    /// The handle.
+    /// The handle that identifies this open file in the client's later requests.
     pub handle: HandleId,
-    /// The grant to read or write the file on data nodes, as the client asked.
+    /// The signed access grant that the client shows to data nodes. It allows reads, and also
+    /// writes if the client asked for write access.
     pub grant: SignedGrant,
     /// Whether Create made the file.
     pub is_newly_created: bool,
-    /// The file's lineage at the open. The handle becomes stale when the lineage changes, because
-    /// another program has replaced the object.
+    /// The file's object lineage at the time of the open. This counter rises when another S3 writer
+    /// replaces the file's object, and the handle is then stale.
     pub object_lineage: Lineage,
     /// Whether other sessions have the file open for writing. Set only in the reply to
     /// [`Op::Append`].
     pub has_other_writers: bool,
-    /// Whether the file is write-through ([`OpReply::WriteThrough`]). Set only if the file is new
-    /// or open for writing.
+    /// Whether the file is write-through: fsync and close must wait until S3 has the data
+    /// ([`OpReply::WriteThrough`]). Set only if the file is new or open for writing.
     pub is_write_through: bool,
 }
 
-/// Replies to mutations. The state machine returns [`crate::command::OpOutcome`]; the server signs
-/// the grants in it and makes this reply.
+/// The leader's reply to a client's mutation. The server builds it from the state machine's
+/// [`crate::command::OpOutcome`], and signs any permission to access a file on data nodes.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum OpReply {
     /// The request succeeded, and has no further result.
@@ -397,10 +428,12 @@ pub enum OpReply {
     Attr(Attr),
     /// An opened file.
     Opened(Box<OpenFileReply>),
-    /// A job that the session holds.
+    /// The job (a temporary directory) that the operation created or took over. The client's
+    /// session now keeps the job alive.
     Job(Box<JobInfo>),
-    /// The attributes of a write-through file after a commit or a put. The client has to end each
-    /// fsync and close of the file with [`AdminCall::Store`](crate::AdminCall::Store).
+    /// The file's attributes after [`Op::Commit`] or [`Op::Publish`], if the file is write-through.
+    /// Each fsync and close of this file must wait for S3, so the client has to end them with
+    /// [`AdminCall::Store`](crate::AdminCall::Store).
     WriteThrough(Attr),
     /// The reply to [`Op::Batch`]: the batch is in the Raft log.
     Batched(Box<BatchReply>),

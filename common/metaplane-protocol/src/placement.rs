@@ -3,9 +3,9 @@
 //! * Groups with one copy: [`assign_unreplicated_pgs`] gives each core its exact share, and
 //!   moves as few groups as that takes. The fullest core decides when the cluster must grow, so an
 //!   uneven spread costs nodes.
-//! * Groups with several copies: [`choose_replica_cores`] uses weighted rendezvous hashing. Its result
-//!   doesn't depend on the present members, which change many times during one move.
-//! * Memory nodes get the groups of latency-sensitive jobs, and no others (PROTOCOL R92).
+//! * Groups with several copies: [`choose_replica_cores`] uses weighted rendezvous hashing. Its
+//! result doesn't depend on the present members, which change many times during one move. * Memory
+//! nodes get the groups of latency-sensitive jobs, and no others (PROTOCOL R92).
 //!
 //! In this crate because two others use it: the controller plans the primaries, and the leader the
 //! members. The state machine doesn't use it, because scores are floating-point numbers.
@@ -17,10 +17,13 @@
 use ebb_dataplane_protocol::{ClusterMap, CoreId, CoreRef, NodeInfo, PgId, StorageMedium};
 use std::collections::BTreeMap;
 
-/// Assigns each unreplicated placement group to a core. The result is empty if there are no nodes.
+/// Assigns each unreplicated placement group to a data node core. The result is empty if there are
+/// no nodes.
 ///
-/// In each pool, a core keeps its first groups up to its share. The other groups go to cores that
-/// have less than their share. The result stays the same while these moves are carried out.
+/// Each pool of placement groups is balanced separately, and each core has a target number of
+/// groups in the pool. A core keeps its lowest-numbered groups, up to that target. The other groups
+/// go to cores that are below their target. The result stays the same while these migrations are
+/// carried out.
 pub fn assign_unreplicated_pgs(map: &ClusterMap, nodes: &[&NodeInfo]) -> BTreeMap<PgId, CoreRef> {
     let per_pool = usize::from(map.pg_count().per_pool().max(1));
     let groups: Vec<_> = map.pgs_in_use().map(|(pg, entry)| (pg, entry.primary())).collect();
@@ -44,16 +47,18 @@ pub fn assign_unreplicated_pgs(map: &ClusterMap, nodes: &[&NodeInfo]) -> BTreeMa
             .into_iter()
             .flat_map(|(core, vacancies)| std::iter::repeat_n(core, vacancies));
         for ((pg, now), to) in surplus.into_iter().zip(free) {
-            // Within one node the placement group stays on its core, because a move between the
-            // node's cores would need a flush.
+            // If the chosen core is on the placement group's current node, the group stays on its
+            // current core. A node can't have two members of one group, so the group's dirty data
+            // would have to be flushed to S3 first.
             placed.insert(pg, now.filter(|now| now.node == to.node).unwrap_or(to));
         }
     }
     placed
 }
 
-/// How many of `groups` each core should have. Nodes count by capacity. With this method
-/// (Sainte-Laguë, 1910) no share grows when a node joins, and none shrinks when a node leaves.
+/// Divides `groups` placement groups among the nodes in proportion to their capacity, and returns
+/// the count for each core. With the Sainte-Laguë method (1910), no node's count grows when another
+/// node joins, or shrinks when another node leaves.
 fn pg_counts_per_core(groups: usize, nodes: &[&NodeInfo]) -> BTreeMap<CoreRef, usize> {
     let mut counts: Vec<_> = nodes.iter().map(|node| (*node, 0_usize)).collect();
     let claim =
@@ -94,8 +99,8 @@ fn rendezvous_score(pg: PgId, member: CoreRef, weight: f64) -> f64 {
     -weight / u.ln()
 }
 
-/// The core with the best score for a placement group; `None` without nodes. Nodes count by
-/// capacity.
+/// Chooses a core for a placement group by rendezvous hashing, with each node weighted by its
+/// capacity. Returns `None` if there are no nodes.
 fn best_core_for_pg(pg: PgId, nodes: &[&NodeInfo]) -> Option<CoreRef> {
     let mut best: Option<(f64, CoreRef)> = None;
     for node in nodes {
@@ -111,8 +116,8 @@ fn best_core_for_pg(pg: PgId, nodes: &[&NodeInfo]) -> Option<CoreRef> {
     best.map(|(_, member)| member)
 }
 
-/// Returns the `count` cores with the best scores for a placement group, each on a different node.
-/// The first core should be the group's primary.
+/// Chooses `count` cores for a placement group by rendezvous hashing, each on a different node. The
+/// first core should be the group's primary.
 pub fn choose_replica_cores(pg: PgId, nodes: &[&NodeInfo], count: usize) -> Vec<CoreRef> {
     let mut best: Vec<(f64, CoreRef)> = Vec::with_capacity(nodes.len());
     for node in nodes.iter().filter(|node| node.storage_medium() == StorageMedium::Device) {

@@ -13,7 +13,8 @@ use rkyv::{Archive, Deserialize, Serialize};
 /// Maximum number of entries in one page of a directory.
 pub const DIR_PAGE_ENTRIES_MAX: u32 = 1000;
 
-/// Maximum number of files that are prefetched with another file.
+/// Maximum number of further files that a client can prefetch in the request that looks up or opens
+/// one file.
 pub const PREFETCH_FILES_MAX: u32 = 64;
 
 /// A linearizable read of the metadata.
@@ -22,7 +23,7 @@ pub enum Query {
     /// Looks up a name in a directory. If the directory isn't completely listed, the leader asks S3
     /// first. Reply [`QueryReply::Attr`].
     Lookup {
-        /// The directory.
+        /// The directory in which the name is looked up.
         parent: InodeId,
         /// The name in the directory.
         name: EntryName,
@@ -41,7 +42,7 @@ pub enum Query {
     /// Reads a page of a directory's entries in name order, with their attributes. Reply
     /// [`QueryReply::Page`].
     ReadDir {
-        /// The directory.
+        /// The directory to list.
         inode: InodeId,
         /// The page starts after this name. An empty name gives the first page.
         after: EntryName,
@@ -68,37 +69,37 @@ pub enum Query {
     /// Finds a lock on the file that conflicts with the given lock, as F_GETLK does. Reply
     /// [`QueryReply::Locked`].
     Locked(InodeId, RangeLockRequest),
-    /// Announces that the client closed a descriptor of a file with locks, so that a release of the
-    /// locks may follow. For a moment, the leader doesn't refuse other clients because of this
-    /// session's locks on the file (docs/change/PROTOCOL.md, R74). Reply [`QueryReply::Locked`]
-    /// with `None`.
+    /// Announces that the client has closed a descriptor of a locked file, so its request to
+    /// release the locks may be on the way. For a moment, another client's conflicting lock request
+    /// isn't refused because of this session's locks (docs/change/PROTOCOL.md, R74). Reply
+    /// [`QueryReply::Locked`] with `None`.
     AnnounceClose(InodeId),
     /// Reads an inode's extended attributes. Reply [`QueryReply::Xattrs`].
     Xattrs(InodeId),
     /// Whether an inode is write-through (docs/change/PROTOCOL.md, R109). Reply
     /// [`QueryReply::IsWriteThrough`].
     IsWriteThrough(InodeId),
-    /// Opens a file for reading under an open lease. Unlike a handle, an open lease is kept in the
-    /// leader's memory and needs no log entry (docs/change/PROTOCOL.md, R59). Also grants open
-    /// leases on files that may be
-    /// opened next. Only for sessions with a cache. Reply
-    /// [`QueryReply::Fetched`].
+    /// Opens a file for reading without a Raft log entry. Instead of a handle the client gets an
+    /// *open lease*, which only the leader's memory records (docs/change/PROTOCOL.md, R59). The
+    /// reply may also have open leases on files that the client is likely to open next. Only for
+    /// sessions with a cache. Reply [`QueryReply::Fetched`].
     Fetch(InodeId, PrefetchRequest),
-    /// Looks up a name and opens its file like [`Query::Fetch`]. The lease also covers the
-    /// directory entry. If the file can't be opened under a lease, the reply is that of
-    /// [`Query::Lookup`].
+    /// Looks up a name, and opens its file for reading without a Raft log entry, as
+    /// [`Query::Fetch`] does. The client may also cache the directory entry, under the reply's
+    /// lease. If the file can't be opened in this way, the reply is that of [`Query::Lookup`].
     FetchName {
-        /// The directory.
+        /// The directory in which the name is looked up.
         parent: InodeId,
         /// The name in the directory.
         name: EntryName,
     },
-    /// All jobs, oldest first ([`crate::job`]). Reply [`QueryReply::Jobs`].
+    /// Lists all jobs, oldest first. A job is a temporary directory for one run of a program
+    /// ([`crate::job`]). Reply [`QueryReply::Jobs`].
     Jobs,
     /// Reads a page of a directory like [`Query::ReadDir`], but sends no HEAD requests to S3. So
     /// entries may lack attributes ([`AttrCompleteness`]).
     ReadNames {
-        /// The directory.
+        /// The directory to list.
         inode: InodeId,
         /// The page starts after this name. An empty name gives the first page.
         after: EntryName,
@@ -106,8 +107,8 @@ pub enum Query {
         limit: u32,
     },
     /// Asks what the caller's token allows now. An operator may instead pass the claims of another
-    /// token ([`Claims::to_text`](ebb_dataplane_protocol::token::Claims::text)). Fails with `Denied`
-    /// if the token was revoked or has expired. Reply [`QueryReply::Rights`].
+    /// token ([`Claims::to_text`](ebb_dataplane_protocol::token::Claims::to_text)). Fails with
+    /// `Denied` if the token was revoked or has expired. Reply [`QueryReply::Rights`].
     Rights(Option<String>),
     /// Asks how many bytes of a file the data nodes hold. Starts no data node, and sends no request
     /// to S3. Reply [`QueryReply::BytesOnNodes`].
@@ -115,38 +116,42 @@ pub enum Query {
     /// A page of the session's handles in one metadata shard, by inode and handle. Reply
     /// [`QueryReply::Handles`].
     Handles {
-        /// The metadata shard.
+        /// The metadata shard whose open handles are listed.
         shard: u8,
         /// The last handle of the previous page.
         after: Option<(InodeId, HandleId)>,
     },
-    /// Reads a file's attributes like [`Query::GetAttr`], but recalls no delegation. If the reply
-    /// has no lease, only the lineage and the etag are certain, because the delegation holder's
-    /// queued changes can't alter these two (docs/change/PROTOCOL.md, R153).
+    /// Reads a file's attributes like [`Query::GetAttr`], but recalls no delegation. So a reply
+    /// without a lease may lack changes that the delegation's holder has queued. Only `etag` and
+    /// `object_lineage` are reliable then, because queued changes can't alter these two
+    /// (docs/change/PROTOCOL.md, R153).
     Version(InodeId),
 }
 
-/// What a [`Query::Fetch`] prefetches. The leader may send less.
+/// The further files and directories that a client asks for when it opens a file with
+/// [`Query::Fetch`], to save later requests. The leader may send fewer.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct PrefetchRequest {
-    /// Files to get open leases on, and directories to list and descend into, depth first. Only the
-    /// first [`PREFETCH_FILES_MAX`] count.
-    pub candidate_inodes: Vec<InodeId>,
-    /// Maximum number of files to prefetch, and also of directories to list. Capped at
+    /// The files that the client expects to open next, and the directories that the leader should
+    /// list and descend into, depth first. The leader ignores all after the first
     /// [`PREFETCH_FILES_MAX`].
+    pub candidate_inodes: Vec<InodeId>,
+    /// Maximum number of files to prefetch. The same limit applies separately to the number of
+    /// directories that are listed. Capped at [`PREFETCH_FILES_MAX`].
     pub files_max: u32,
 }
 
-/// A handle of a session.
+/// A file that a session has open, as listed in the reply to [`Query::Handles`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct OpenHandle {
-    /// The file.
+    /// The inode of the open file.
     pub inode: InodeId,
-    /// The handle.
+    /// The id of the handle that the session got when it opened the file.
     pub handle: HandleId,
-    /// The file's lineage when the handle was opened.
+    /// The file's object lineage when the handle was opened. This counter rises when another S3
+    /// writer replaces the file's object, and the handle is then stale.
     pub object_lineage: Lineage,
-    /// Whether the handle has ever had a write grant.
+    /// Whether the client was ever granted write access to the file's data through this handle.
     pub has_had_write_grant: bool,
 }
 
@@ -154,11 +159,13 @@ pub struct OpenHandle {
 /// other attributes are defaults until a HEAD has shown them (docs/change/PROTOCOL.md, R108).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum AttrCompleteness {
-    /// Only the name is certain: the object may be a file, a symbolic link or a special file.
+    /// Only the entry's name is known, from an S3 listing. The S3 object may be a file, a symbolic
+    /// link or a special file.
     Name,
-    /// The name and the kind of inode are certain.
+    /// The entry's name and kind of inode are known. Other attributes may still be defaults,
+    /// because no HEAD has read them from S3.
     Kind,
-    /// All attributes that `stat` shows are certain.
+    /// All attributes that `stat` shows have their real values, not defaults.
     Attrs,
 }
 
@@ -169,7 +176,8 @@ pub struct DirEntry {
     pub name: EntryName,
     /// The inode's attributes.
     pub attr: Attr,
-    /// Which of the attributes are certain, and not just defaults.
+    /// Which fields of `attr` have their real values. For an entry that is known only from an S3
+    /// listing, the other fields are defaults.
     pub attr_completeness: AttrCompleteness,
 }
 
@@ -178,11 +186,12 @@ pub struct DirEntry {
 pub enum QueryReply {
     /// The inode's attributes.
     Attr(Attr),
-    /// Attributes with a lease for the client's cache. After [`Query::Lookup`] the lease also
-    /// covers the entry; `None`: no such entry.
+    /// An inode's attributes, with a lease that lets the client cache them. In the reply to
+    /// [`Query::Lookup`], the client may also cache the directory entry. Attributes of `None` mean
+    /// that the name doesn't exist.
     Leased(Option<Attr>, CacheLease),
-    /// The attributes of the root directory, whose entries are spread over several metadata shards,
-    /// with a lease from each shard.
+    /// The attributes of the root directory, and one cache lease from each metadata shard. The
+    /// client needs all these leases because the root's entries are spread over the shards.
     LeasedRoot(Attr, Vec<CacheLease>),
     /// A page of a directory.
     Page {
@@ -191,28 +200,29 @@ pub enum QueryReply {
         /// Whether this is the last page.
         end: bool,
     },
-    /// A page, with a lease for the client's cache.
+    /// A page of a directory's entries, with a lease that lets the client cache them.
     LeasedPage(LeasedDirPage),
-    /// Target of a link.
+    /// The target of a symbolic link.
     Link(Vec<u8>),
     /// The cluster map; `None`: the caller's version is current.
     Map(Option<ClusterMap>),
-    /// Space and counts.
+    /// The file system's capacity and usage, for statfs.
     StatFs(StatFs),
-    /// The conflicting lock.
+    /// The existing lock that conflicts with the lock in the query. `None`: there is no conflict.
     Locked(Option<ConflictingLock>),
     /// Extended attributes, at most [`XATTRS_TEXT_BYTES_MAX`](crate::xattr::XATTRS_TEXT_BYTES_MAX).
     Xattrs(Xattrs),
-    /// Whether the inode is write-through.
+    /// Whether the inode is write-through: fsync and close wait until S3 has the data.
     IsWriteThrough(bool),
-    /// The file that was opened under a lease. `None`: the client must open the file with a handle
-    /// instead.
+    /// The file that [`Query::Fetch`] has opened for reading without a Raft log entry. `None`: that
+    /// wasn't possible, and the client must send an ordinary `Op::Open`.
     Fetched(Option<Box<OpenWithLeaseReply>>),
     /// All jobs, at most [`JOBS_MAX`](crate::job::JOBS_MAX).
     Jobs(Vec<JobInfo>),
     /// What a token allows.
     Rights(TokenRights),
-    /// Attributes, and the bytes of the file that data nodes have. `None`: a node doesn't answer.
+    /// The file's attributes, and how many bytes of the file the data nodes hold. The count is
+    /// `None` if a node doesn't answer.
     BytesOnNodes(Attr, Option<u64>),
     /// A page of the session's handles. A page with fewer than [`DIR_PAGE_ENTRIES_MAX`] is the last
     /// page.
@@ -238,18 +248,19 @@ pub struct LeasedDirPage {
 pub struct FileWithOpenLease {
     /// The inode's attributes.
     pub attr: Attr,
-    /// The grant to read the file from data nodes.
+    /// The signed access grant that lets the client read the file from data nodes.
     pub grant: SignedGrant,
 }
 
-/// The reply to [`Query::Fetch`]. All files and listings in it come from one state of the
-/// namespace, and were compared with S3 so recently that an open needs no further check.
+/// The reply to [`Query::Fetch`]: the opened file, and prefetched files and listings. All of them
+/// come from one consistent snapshot of the namespace. All were recently revalidated against S3, so
+/// the client can open the files without a further check.
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub struct OpenWithLeaseReply {
-    /// The lease under which the client may cache the whole reply. The open leases in the reply
-    /// have the same number.
+    /// The lease under which the client may cache the whole reply. Its lease number also identifies
+    /// the open lease (the permission to read without a handle) on each file in the reply.
     pub cache_lease: CacheLease,
-    /// The file of the query.
+    /// The file that the client asked to open.
     pub opened_file: FileWithOpenLease,
     /// Prefetched files, which the client may open next without a request.
     pub prefetched_files: Vec<FileWithOpenLease>,
@@ -262,9 +273,10 @@ pub struct OpenWithLeaseReply {
 pub struct StatFs {
     /// Number of inodes in the metadata.
     pub used_inode_count: u64,
-    /// Bytes of all known files.
+    /// Total size in bytes of all files in the metadata. S3 objects that haven't been imported yet
+    /// don't count.
     pub used_bytes: u64,
-    /// Bytes of the nodes' devices.
+    /// Total capacity of the data nodes' devices, in bytes.
     pub capacity_bytes: u64,
     /// Bytes not yet in S3.
     pub dirty_bytes: u64,

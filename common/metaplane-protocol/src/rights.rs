@@ -1,7 +1,9 @@
-//! What a token allows, and what each request needs (R116, R120). No I/O.
+//! Authorisation of users' tokens: the rights that a token gives, and the rights that each request
+//! needs (R116, R120). No I/O.
 //!
-//! The leader and the gateway both ask [`Rights`]. No match here has a wildcard, so a new request
-//! can't be added without saying what it needs.
+//! The metadata leader and the S3 gateway both check access with [`TokenRights`]. The `match`
+//! expressions that list the required rights have no `_` arm. So a new request doesn't compile
+//! until its rights are stated.
 
 use crate::admin::AdminCall;
 use crate::lock::{APPEND_LOCK_OWNER, LockMode, new_append_lock_request};
@@ -13,7 +15,8 @@ use ebb_dataplane_protocol::token::{Caveat, Claims};
 use ebb_dataplane_protocol::{HandleId, InodeId, UserId, VolumeId};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// The path that stands for all jobs of the token's user, in a token's list of allowed volumes.
+/// A special entry for a token's list of allowed volume paths. It allows access to all jobs
+/// (temporary directories) that the token's user owns.
 pub const JOBS_PATH: &str = ".ebb/jobs";
 
 /// A volume that a token may use.
@@ -30,13 +33,14 @@ pub struct AllowedVolume {
 /// What a token allows: its user's rights in the user table, restricted by the token's caveats.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct TokenRights {
-    /// The user's number.
+    /// The id of the user that the token belongs to.
     pub user: UserId,
     /// The version of the user table.
     pub user_table_version: u64,
     /// What the token may do in the whole file system. Only an admin's token has such a right.
     pub cluster_wide_right: Option<AccessRight>,
-    /// What the token may do with its user's jobs.
+    /// What the token may do in the jobs (temporary directories) that its user owns. `None`: no
+    /// access.
     pub own_jobs_right: Option<AccessRight>,
     /// The volumes that the token may use, in the order of their numbers.
     pub volumes: Vec<AllowedVolume>,
@@ -51,7 +55,8 @@ impl UserTable {
     /// Computes the rights of a token whose secret the caller has verified. Doesn't check the
     /// expiry: the caller checks [`Claims::expires_at_unix_s`].
     pub fn rights(&self, claims: &Claims) -> FsResult<TokenRights> {
-        // No user has epoch 0. That epoch marks a token that only opens the web page.
+        // No user has the revocation epoch 0. That value marks a token that only opens the
+        // cluster's web page.
         if claims.revocation_epoch == 0 {
             let why = "this token opens only the web page: `ebb token create` makes one for files";
             return Err(FsError::Denied(why.into()));
@@ -97,16 +102,17 @@ impl UserTable {
         })
     }
 
-    /// Whether a session's user has lost a right since the session was opened. The session must
-    /// then end (R118).
+    /// Whether any access right of the session's user was revoked or reduced since the session was
+    /// opened. The session must then end, because its open files and caches may still rely on that
+    /// right (R118).
     pub fn has_user_lost_rights_since(&self, session_token: &SessionTokenInfo) -> bool {
         self.user_by_id(session_token.user)
             .is_none_or(|user| session_token.user_table_version < user.lost_at)
     }
 
-    /// Whether a token without an operator's rights may make this change. The owner of a volume may
-    /// grant rights in it. The owner may not revoke a right, because that would end the other
-    /// user's sessions (R118).
+    /// Whether a token without an operator's rights may make `change` to the user table. The only
+    /// such change is that a volume's owner gives another user more access to the volume. Reducing
+    /// access needs an operator, because a user who loses a right also loses all sessions (R118).
     pub fn is_allowed_for_volume_owner(
         &self,
         rights: &TokenRights,
@@ -154,8 +160,9 @@ impl TokenRights {
         self.volumes.iter().find(|volume| is_path_within(path, &volume.path))
     }
 
-    /// Returns the sorted names in `dir` that lead down to the token's volumes. `dir` is a
-    /// directory outside of all volumes.
+    /// Returns the sorted names that the token may see in `dir`, a directory outside of all
+    /// volumes. A name is visible if it is a volume that the token may use, or an ancestor of such
+    /// a volume.
     pub fn visible_names_in_dir(&self, dir: &str) -> Vec<&str> {
         let below = self.volumes.iter().filter(|v| v.path != dir && is_path_within(&v.path, dir));
         let rests = below.map(|volume| volume.path[dir.len()..].trim_start_matches('/'));
@@ -166,7 +173,8 @@ impl TokenRights {
     }
 }
 
-/// The token with which a session was opened.
+/// What a session records about the token that its client authenticated with: the user, the token's
+/// identity and its expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct SessionTokenInfo {
     /// The token's user.
@@ -184,19 +192,20 @@ pub struct SessionTokenInfo {
 pub enum RequiredRight {
     /// A right in an inode's volume.
     Inode(InodeId, AccessRight),
-    /// A right in the volume of the file that one of the session's handles has open.
+    /// The token needs this right for an open file, which is given by a handle of the session. The
+    /// right is checked in the file's volume.
     Handle(HandleId, AccessRight),
-    /// The right to hold or end the job with this number.
+    /// The token needs the right to keep alive or end the job (a temporary directory) with this id.
     Job(u64),
     /// The right to begin a job.
     NewJob,
-    /// The rights of an operator. The text names the action, for the error message.
+    /// The token needs an operator's rights. The text names the action, for the error message.
     Operator(&'static str),
 }
 
 impl Op {
-    /// Returns the permissions that a token needs for this operation. The first inode in the list
-    /// selects the metadata shard.
+    /// Returns the permissions that a token needs for this operation. The order matters: the first
+    /// inode in the returned list decides which metadata shard checks the request.
     pub fn required_rights(&self) -> Vec<RequiredRight> {
         let write = |inode: &InodeId| RequiredRight::Inode(*inode, AccessRight::Write);
         let right = |writes| if writes { AccessRight::Write } else { AccessRight::Read };
@@ -209,9 +218,9 @@ impl Op {
             | Self::MkdirWithoutMarker { parent, .. }
             | Self::Delete { parent, .. }
             | Self::CreateTmpfile { dir: parent, .. } => vec![write(parent)],
-            // A batch needs no check here. The leader never delegates a directory that the token
-            // may not write, and the state machine drops changes in directories that aren't
-            // delegated.
+            // A batch of changes in delegated directories needs no check here. The leader never
+            // delegates a directory that the token may not write, and the state machine drops
+            // changes in directories that aren't delegated.
             Self::Batch(_) => Vec::new(),
             Self::Rename { parent, new_parent, .. } => vec![write(new_parent), write(parent)],
             Self::Link { inode, parent, .. } => vec![write(parent), write(inode)],
@@ -245,8 +254,9 @@ impl Op {
             Self::SetAttr { inode, .. }
             | Self::SetXattr { inode, .. }
             | Self::Extend { inode, .. } => vec![write(inode)],
-            // The append lock stops all other writers, so a token may take it only through
-            // `Append`, which needs the right to write.
+            // A lock with the owner `APPEND_LOCK_OWNER` stops all other writers of the file. So a
+            // user's token may only release that lock here. Taking the lock goes through
+            // `Op::Append`, which needs the right to write.
             Self::Lock { lock, .. }
                 if lock.owner == APPEND_LOCK_OWNER
                     && *lock != new_append_lock_request(LockMode::Unlock) =>
@@ -258,13 +268,13 @@ impl Op {
             }
             Self::BeginJob { .. } => vec![RequiredRight::NewJob],
             Self::HoldJob { job, .. } | Self::EndJob { job } => vec![RequiredRight::Job(*job)],
-            // These operations need no right, because they only give up what the session already
-            // has.
+            // These operations need no permission, because they only close the session's own
+            // handles or cancel its own request.
             Self::Release { .. } | Self::Cancel { .. } => Vec::new(),
         }
     }
 
-    /// Whether the operation may give its session a handle.
+    /// Whether the operation can result in a new open file handle for its session.
     pub fn may_open_handle(&self) -> bool {
         use Op::*;
         matches!(

@@ -1,12 +1,13 @@
-//! Several metadata shards (docs/adr/0016-shards.md). Each is a Raft group with its own log and
-//! state. A hash assigns each name of the root to a shard, with all that is below it. So nearly
-//! every operation concerns one shard, and paths, keys of S3 and hard links stay within one.
+//! Splitting the namespace over several metadata shards (docs/adr/0016-shards.md). Each shard is a
+//! Raft group with its own log and state. A hash assigns each entry of the root directory to a
+//! shard, together with its whole subtree. So nearly every operation concerns one shard, and no
+//! path, S3 key or hard link spans two shards.
 //!
-//! The first shard also has what exists once in a cluster: sessions, the cluster map, the bucket's
-//! ownership. The other shards copy it.
+//! The first shard also owns the cluster-wide state: sessions, the cluster map, and the ownership
+//! of the bucket. The other shards keep copies of that state.
 //!
-//! Callers needn't know how many shards there are: a server that isn't responsible replies
-//! [`FsError::Elsewhere`], which names the shard and their number.
+//! Callers needn't know how many shards there are. A server that isn't responsible replies
+//! [`FsError::Elsewhere`], with the responsible shard and the shard count.
 
 use crate::admin::{NodeAbandonReport, VoterStatus, WriteBackProblems};
 use crate::attr::{Attr, UnixNanos};
@@ -35,7 +36,7 @@ pub const HANDLE_SHARD_SHIFT: u32 = 56;
 /// A metadata shard's number, and how many shards there are.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ShardIdentity {
-    /// This metadata shard's number, below `count`.
+    /// This metadata shard's number, below `shard_count`.
     pub index: u8,
     /// Number of metadata shards.
     pub shard_count: u8,
@@ -82,8 +83,8 @@ pub fn shard_of_root_name(name: &[u8], count: u8) -> u8 {
 /// The metadata shard in which an inode was made.
 pub const fn shard_of_inode(inode: InodeId, count: u8) -> u8 {
     let shard = (inode.pool_and_shard() & 0xff) as u8;
-    // In a cluster with one metadata shard these bits may hold any value, so a value out of range
-    // means shard 0.
+    // In a cluster with one metadata shard, the shard bits of an inode id may hold any value. So a
+    // shard number that is out of range means shard 0.
     if inode.0 == InodeId::ROOT.0 || shard >= count { 0 } else { shard }
 }
 
@@ -93,7 +94,8 @@ pub const fn shard_of_handle(handle: HandleId, count: u8) -> u8 {
     if shard >= count { 0 } else { shard }
 }
 
-/// The only metadata shard that may change the object at a key of the bucket.
+/// Returns the metadata shard that is responsible for an S3 key. Only that shard may write or
+/// delete the key's object.
 pub fn shard_of_s3_key(key: &str, count: u8) -> u8 {
     match key.strip_prefix(".ebb/") {
         Some(own) => {
@@ -112,7 +114,8 @@ pub fn shard_of_dir_entry(dir: InodeId, name: &[u8], count: u8) -> u8 {
 /// The metadata shard that an operation is sent to first.
 pub fn shard_of_op(op: &Op, count: u8) -> u8 {
     let t = op.effects();
-    // The added name comes first, because the metadata shard of the new name carries out a rename.
+    // A rename both adds and removes a name. It is routed by the added name, because the
+    // destination's metadata shard carries out a rename.
     match (t.added_name.or(t.removed_name), t.target_handle, t.target_inode) {
         (Some(place), ..) => shard_of_dir_entry(place.dir, place.name, count),
         (None, Some(handle), _) => shard_of_handle(handle, count),
@@ -143,8 +146,9 @@ pub fn split_op_by_shard(op: &Op, count: u8) -> Option<Vec<Op>> {
             |h| shard_of_handle(h, count),
             |handles| Op::Release { handles },
         )),
-        // No wildcard: a new operation with a list must not go to the metadata shard of its first
-        // item.
+        // This `match` has no `_` arm, so that the author of a new operation must decide whether to
+        // split it. Unsplit, an operation on several handles would go only to the metadata shard of
+        // its first handle.
         Op::Create { .. } | Op::Mkdir { .. } | Op::Mknod { .. } => None,
         Op::Link { .. } | Op::Unlink { .. } | Op::Rmdir { .. } | Op::Rename { .. } => None,
         Op::Open { .. } | Op::Append { .. } | Op::Regrant { .. } => None,
@@ -153,13 +157,14 @@ pub fn split_op_by_shard(op: &Op, count: u8) -> Option<Vec<Op>> {
         Op::ReleaseLocks { .. } => None,
         Op::MkdirWithoutMarker { .. } | Op::Delete { .. } | Op::Cancel { .. } => None,
         Op::BeginJob { .. } | Op::HoldJob { .. } | Op::EndJob { .. } => None,
-        // The client has put the changes of only one metadata shard into a batch.
+        // A change batch needs no splitting: the client builds a separate batch for each metadata
+        // shard.
         Op::Batch(_) => None,
     }
 }
 
-/// Returns the metadata shard to send a request to first. An operation on a list must be [`split`]
-/// before.
+/// Returns the metadata shard to send a request to first. The caller must already have split an
+/// operation on several handles, with [`split_op_by_shard`].
 pub fn shard_of_request(request: &Request, count: u8) -> u8 {
     match request {
         _ if count <= 1 => 0,
@@ -206,37 +211,44 @@ pub const fn redirect_shard_and_count(response: &Response) -> Option<(u8, u8)> {
 /// The client whose request moves a name to another shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct RenamingClient {
-    /// Its session.
+    /// The session of the client that requests the rename.
     pub session: SessionId,
-    /// The epoch that its cache had in the old shard when it sent the request; 0: none.
+    /// The epoch of the client's cache at the rename's source shard, from when the client sent the
+    /// rename. 0: the client had no cache there.
     pub cache_epoch: u64,
 }
 
-/// Requests of metadata servers to other metadata shards; role `Meta` only.
+/// Requests from one metadata shard to another. They are accepted only on connections whose peer
+/// has authenticated as a metadata server (role `Meta`).
 #[derive(Clone, Debug, PartialEq, Archive, Serialize, Deserialize)]
 pub enum ShardCall {
-    /// Asks the first shard for the state that the other shards copy. The arguments are the
-    /// caller's versions of the cluster map and the user table. If both are current, the reply is
-    /// delayed for a while. Reply `FirstShardState`.
+    /// Polls the first metadata shard for the cluster-wide state, such as the cluster map and the
+    /// user table. The arguments are the caller's versions of these two. If both are current, the
+    /// reply is delayed for a while. Reply `FirstShardState`.
     Follow(MapVersion, u64),
-    /// Asks for the bytes and names of each volume in the metadata shard. Reply `VolumeUsage`.
+    /// Asks how much each volume uses in the metadata shard: the total size of its files, and the
+    /// number of its directory entries. Reply `VolumeUsage`.
     VolumeUsage,
-    /// Asks for the metadata shard's lines of the bill that may not be stored in the bucket yet.
-    /// Reply `Hours`.
+    /// Asks for the metadata shard's lines of the hourly storage bill that are possibly not yet
+    /// saved in the S3 bucket. Reply `Hours`.
     Hours,
-    /// Stores the metadata shard's part of the bill in the bucket. Reply `Done`.
+    /// Tells the metadata shard to save its part of the hourly storage bill in the S3 bucket. Reply
+    /// `Done`.
     StoreHours,
     /// Checks that no file has hard links both inside and outside of the directory with this path,
     /// and fails otherwise. Reply `Done`.
     CheckNoHardLinksCross(String),
-    /// Asks the first shard for the client of a session. Reply `Session`.
+    /// Asks which client a session belongs to. The call goes to the first metadata shard, in which
+    /// all sessions are opened. Reply `Session`.
     Session(SessionId),
     /// Asks the first shard which of these sessions have ended. Reply `Sessions`.
     Ended(Vec<SessionId>),
-    /// Asks the first shard to create the placement groups of this pool. Reply `Done`.
+    /// Asks the first metadata shard to create the pool of placement groups with this index. A pool
+    /// is a set of groups with the same replica count and storage medium. Reply `Done`.
     OpenPool(u16),
-    /// Asks the first shard to register the still empty Raft group with this name as the shard with
-    /// this number (PROTOCOL R68). Reply `Done`.
+    /// Asks the first metadata shard to register a new, still empty Raft group as a shard. The
+    /// arguments are the shard's number and the group's name. Only one group can be registered for
+    /// each shard (PROTOCOL R68). Reply `Done`.
     RegisterShard(u8, String),
     /// Lists the Raft voters of the metadata shard. Reply `Voters`.
     Voters,
@@ -248,68 +260,83 @@ pub enum ShardCall {
     /// Asks the voter with this id to become the metadata shard's leader. Reply `Done`, whether or
     /// not it becomes the leader.
     TransferLeadership(u64),
-    /// Asks for the number of commands that the metadata shard's state machine has applied,
-    /// including all requests answered so far. Reply `Number`.
+    /// Asks how many commands the metadata shard's state machine has applied. The count is up to
+    /// date: it covers every command whose reply was sent before this call. Reply `Number`.
     Sequence,
-    /// Asks which of these placement groups must wait for a lost member, because the member may
-    /// have the only copy of data. Each group comes with the metadata shard's count of applied
-    /// commands when the member's lease ended. Reply `Groups`.
+    /// Asks which of these placement groups can't replace their lost member, because that member
+    /// may have the only copy of dirty data. The number beside each group is how many commands the
+    /// asked shard had applied when the member's lease ended. Reply `Groups`.
     GroupsAwaitingLostMember(Vec<(PgId, u64)>),
-    /// Stores inodes in S3. Reply `Number`: how many failed.
+    /// Flushes these inodes to S3. Reply `Number`: how many failed.
     Flush(Vec<InodeId>),
-    /// Copies those listed inodes to S3 that have no key of their own, such as files of jobs (R89).
-    /// Reply `Number`: how many failed.
+    /// Uploads inodes to temporary S3 keys, so that their data nodes can drop the data (R89).
+    /// Applies only to listed inodes that normally have no S3 object, such as the temporary files
+    /// of jobs. Reply `Number`: how many failed.
     Spill(Vec<InodeId>),
-    /// Gives up the files of jobs that only a lost node had (R91). The arguments are the node, the
-    /// metadata shard's count of applied commands when the node's lease ended, and the version of
-    /// the cluster map that lists the node's placement groups. Reply `Done`.
+    /// Declares temporary files of jobs lost, if only an unreachable node had their data (R91). The
+    /// arguments are:
+    ///
+    /// 1. the unreachable node
+    /// 2. how many commands the asked shard had applied when the node's lease ended
+    /// 3. the version of the cluster map that lists the node's placement groups
+    ///
+    /// Reply `Done`.
     GiveUpJobFiles(NodeId, u64, MapVersion),
-    /// Flushes an inode whose old object occupies an S3 key that another inode needs. With `true`,
-    /// stores the inode under a temporary key. Reply `Number`: 0 if the inode was stored.
+    /// Flushes an inode in order to free the S3 key of its old object, because another inode needs
+    /// that key. If the flag is `true`, the inode is uploaded to a temporary key. Reply `Number`: 0
+    /// if the flush succeeded.
     UnblockKey(InodeId, bool),
     /// Asks for each pair whether the inode is dirty in the placement group. Reply `Dirty`.
     Dirty(Vec<(PgId, InodeId)>),
     /// Reports the data that would be lost with an unreachable node. With `yes`, gives that data
     /// up. Reply `Abandoned`.
     Abandon {
-        /// The data node.
+        /// The unreachable data node.
         node: NodeId,
-        /// The metadata shard's count of applied commands when the node's lease ended.
+        /// How many commands the asked shard had applied when the unreachable node's lease ended.
+        /// The node can't have data of writes that were granted later.
         command_sequence_at_lease_end: u64,
-        /// The version of the cluster map that shows which placement groups only this node has. The
-        /// call waits until the metadata shard has this version.
+        /// The version of the cluster map from which the caller knows the unreachable node's
+        /// placement groups. The call waits until the asked shard has this version.
         map: MapVersion,
-        /// Whether to discard the data. If false, the call only reports what would be lost.
+        /// Whether to really discard the dirty data that only the unreachable node has. If false,
+        /// this is a dry run that only reports what would be lost.
         yes: bool,
     },
     /// Asks for the metadata shard's statistics. Reply `Counts`.
     Counts,
     /// Starts (`true`) or cancels the shutdown of the cluster. Reply `Done`.
     ShutDown(bool),
-    /// Stores everything that is dirty. Reply `Number`: how much is left to do.
+    /// Tells the metadata shard to flush all dirty inodes to S3, for a shutdown. Reply `Number`:
+    /// how many work items, such as dirty inodes, are left.
     Drain,
-    /// Prepares a rename to another metadata shard: the first phase of a two-phase commit. Reply
-    /// `Payload`.
+    /// Asks the source shard to prepare a rename to another metadata shard: the first phase of a
+    /// two-phase commit. The arguments are the rename and the client that requested it. The reply,
+    /// [`ShardReply::Payload`], has the records of the inodes that move.
     Prepare(PrepareCrossShardRename, RenamingClient),
-    /// Ends a prepared transaction: committed (`true`) or aborted. The client is named if its
-    /// request has just committed the transaction. Reply `Done`.
+    /// Tells the source shard how a prepared rename between metadata shards has ended. The
+    /// arguments are the transaction's id, whether it was committed, and the renaming client. The
+    /// client is given only if its request has just committed the transaction. Reply `Done`.
     Finish(u128, bool, Option<RenamingClient>),
     /// Asks whether the metadata shard has committed a rename transaction. If not, the shard will
     /// never commit it. Reply `Decided`.
     Decide(u128),
-    /// Delivers messages from the outbox of the metadata shard with this number. Reply `Done`.
+    /// Delivers another metadata shard's queued messages about renamed inodes. The first argument
+    /// is the number of the sending shard. Reply `Done`.
     Messages(u8, Vec<ShardMessage>),
-    /// Recalls the open leases on files that have left this metadata shard and were unlinked since
-    /// (R95). Reply `Inodes`: the files on which a session may still have an open lease.
+    /// Recalls the open leases (opens for reading that aren't in the Raft log) on these files. The
+    /// files were renamed from the asked shard into another metadata shard, and have been unlinked
+    /// there (R95). Reply `Inodes`: the files that a session may still have open.
     RecallOpenLeases(Vec<InodeId>),
-    /// Asks for the root directory's attributes, as they follow from this metadata shard's entries
-    /// in it, on behalf of a client with a cache. Reply `Root`.
+    /// Asks for the metadata shard's own view of the root directory's attributes, which reflects
+    /// only the root's entries in that shard. The argument is the session of the client that will
+    /// cache the attributes. Reply `Root`.
     Root(SessionId),
     /// Reads a page of the root directory's entries that this metadata shard has. Reply `Names`.
     Names {
         /// The page starts after this name. An empty name gives the first page.
         after: EntryName,
-        /// Maximum number of names.
+        /// Maximum number of directory entries in the reply.
         limit: u32,
         /// Whether to fetch the attributes that S3's listing lacks.
         with_attrs: bool,
@@ -322,28 +349,31 @@ pub enum ShardCall {
 pub struct ShardMessage {
     /// The message's number, which rises with each message of the sending metadata shard.
     pub message_sequence: u64,
-    /// The receiving metadata shard.
+    /// The metadata shard to which this message is addressed.
     pub destination_shard: u8,
     /// The event that the message reports.
     pub event: ShardMessageEvent,
 }
 
-/// The event that an [`ShardMessage`] reports to another metadata shard.
+/// The event that a [`ShardMessage`] reports to another metadata shard.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum ShardMessageEvent {
     /// The inode was deleted.
     Ended(InodeId),
-    /// The sender no longer needs the inode's object at this key.
+    /// The sending shard no longer needs the S3 object at `key`. That object belongs to an inode
+    /// that was renamed between the two metadata shards.
     Released {
-        /// The key.
+        /// The S3 key of the object that the sending shard no longer needs.
         key: String,
-        /// The inode's number at the receiver.
+        /// The id of the renamed inode in the metadata shard that receives this message.
         inode: InodeId,
-        /// The transaction that moved the inode away. Since then the inode may have come back, been
-        /// stored at the key again, and left again.
+        /// The id of the rename transaction that moved the inode away. The id tells this move from
+        /// later moves: the inode may since have come back, been flushed to the same S3 key, and
+        /// left again.
         tx: u128,
     },
-    /// The session has closed a handle of a file that moved to the receiver.
+    /// A session has closed its handle of a file. The file was renamed into the metadata shard that
+    /// receives this message.
     Closed(SessionId, HandleId),
 }
 
@@ -364,13 +394,15 @@ pub struct ClusterWideState {
     pub map: Option<ClusterMap>,
     /// The user table, if it is newer than the caller's.
     pub user_table: Option<UserTable>,
-    /// Incarnation of the cluster.
+    /// The cluster's incarnation number, which rises each time that a cluster takes the bucket. It
+    /// is part of every new inode id.
     pub cluster_incarnation: Incarnation,
     /// Whether this cluster may change the bucket.
     pub owns_bucket: bool,
     /// Whether a node is nearly full of dirty data.
     pub has_space_pressure: bool,
-    /// Whether new files of latency-sensitive jobs should go to devices.
+    /// Whether a RAM-backed data node is half full. New files that would be kept in RAM for low
+    /// latency then go to nodes with storage devices.
     pub is_memory_node_space_low: bool,
     /// The wanted number of data nodes, and the last wanted number that was above zero.
     pub desired_and_last_nonzero_nodes: (u32, u32),
@@ -379,34 +411,38 @@ pub struct ClusterWideState {
 /// Statistics of a metadata shard: its data and its pending work.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub struct ShardStats {
-    /// Known inodes, the metadata shard's own root included.
+    /// Number of inodes in the metadata shard, including the shard's own copy of the root
+    /// directory.
     pub inode_count: u64,
     /// Total size of the metadata shard's files, in bytes.
     pub used_bytes: u64,
-    /// Inodes that S3 does not hold yet.
+    /// Number of inodes with changes that aren't flushed to S3 yet.
     pub dirty_inode_count: u64,
     /// When the oldest dirty inode became dirty.
     pub oldest_dirtied_at: Option<UnixNanos>,
     /// Number of S3 keys with a pending delete or lookup.
     pub pending_s3_key_op_count: u64,
-    /// Files whose data was lost with an abandoned node.
+    /// Number of files that lost unflushed data because the cluster gave up on an unreachable data
+    /// node.
     pub lost_file_count: u64,
-    /// Number of renames from other metadata shards into this shard.
+    /// Total number of renames so far from other metadata shards into this shard.
     pub incoming_cross_shard_rename_count: u64,
     /// The counters of the metadata shard's leader, by name.
     pub counters: Vec<(String, u64)>,
     /// The voter id and the process id of the metadata shard's leader.
     pub leader_id_and_pid: (u64, u32),
-    /// Counters of the S3 requests of the leader's process, for all metadata shards in that
-    /// process.
+    /// Counters of the S3 requests of the process that leads this metadata shard. The counters are
+    /// per process, so they include requests for other shards that run there.
     pub s3_requests: ebb_dataplane_protocol::stats::S3Requests,
     /// Recent duration of a sync of the leader's log, in ms.
     pub recent_sync_latency_ms: u64,
     /// Totals over the metadata shard's jobs.
     pub jobs: JobTotals,
-    /// A flush of this metadata shard needs data nodes, and there are none.
+    /// Whether this metadata shard has a flush to S3 that can't proceed because no data node is
+    /// running.
     pub needs_data_nodes: bool,
-    /// The metadata shard's changes that are overdue for S3, and its conflicts with other writers.
+    /// The metadata shard's problems with flushing to S3: changes that should have been flushed by
+    /// now, and conflicts with other programs that write to the bucket.
     pub write_back_problems: WriteBackProblems,
     /// The metadata shard's warnings for operators.
     pub warnings: Vec<String>,
@@ -417,38 +453,46 @@ pub struct ShardStats {
 pub enum ShardReply {
     /// The request succeeded, and has no further result.
     Done,
-    /// A number, whose meaning the call's documentation gives.
+    /// The numeric result of a call, for example how many flushes failed. Each [`ShardCall`] with
+    /// this reply documents the meaning.
     Number(u64),
-    /// The state of the first shard.
+    /// The reply to [`ShardCall::Follow`]: the cluster-wide state that the first metadata shard
+    /// owns, such as the cluster map and the user table.
     FirstShardState(Box<ClusterWideState>),
-    /// A session's client, label and token; `None`: the session has ended.
+    /// The reply to [`ShardCall::Session`]: the client's random id, the session's label, and the
+    /// client's token if it has one. `None`: the session has ended.
     Session(Option<(u128, String, Option<SessionTokenInfo>)>),
-    /// A part of the bill.
+    /// The metadata shard's lines of the hourly storage bill that are possibly not yet saved in the
+    /// S3 bucket.
     Hours(crate::bill::BillLinesByHour),
     /// The usage of each volume in the metadata shard.
     VolumeUsage(Vec<VolumeUsageInShard>),
     /// The sessions that have ended.
     Sessions(Vec<SessionId>),
-    /// The files on which a session may still have an open lease.
+    /// The reply to [`ShardCall::RecallOpenLeases`]: the files that a session may still have open
+    /// for reading.
     Inodes(Vec<InodeId>),
-    /// Voters, as their leader sees them.
+    /// The status of each Raft voter of the metadata shard, as the shard's leader sees it.
     Voters(Vec<VoterStatus>),
-    /// The placement groups that must wait for a lost member.
+    /// The placement groups that must wait for an unreachable member to return, because that member
+    /// may have the only copy of dirty data.
     Groups(Vec<PgId>),
-    /// For each pair in the call: whether the inode is dirty in the placement group, and whether
-    /// the metadata shard knows the inode at all.
+    /// The reply to [`ShardCall::Dirty`], with two flags for each queried (placement group, inode).
+    /// The first flag says whether the inode is dirty in that group. The second says whether the
+    /// metadata shard has the inode at all.
     Dirty(Vec<(bool, bool)>),
     /// What was lost by giving up a data node, or what would be lost.
     Abandoned(NodeAbandonReport),
     /// The metadata shard's statistics.
     Counts(ShardStats),
-    /// The encoded records of all inodes that a prepared rename moves to the other metadata shard.
-    /// Also those of its inodes on which the [`RenamingClient`] has a grace period in the old shard
-    /// (R171).
+    /// The source shard's reply to [`ShardCall::Prepare`], for a rename between metadata shards.
+    /// The first field has the encoded records of all inodes that move. The second field lists the
+    /// moving inodes that the renaming client's kernel may still have cached (R171).
     Payload(Vec<u8>, Vec<InodeId>),
     /// Whether the transaction was committed.
     Decided(bool),
-    /// The root directory's attributes.
+    /// The metadata shard's own view of the root directory's attributes. With a lease, the client
+    /// may cache the attributes.
     Root(Attr, Option<CacheLease>),
     /// A page of the root directory's names.
     Names {

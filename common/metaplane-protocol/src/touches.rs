@@ -1,5 +1,6 @@
-//! The names, inodes and handles that each operation touches, in one place. Checks of names,
-//! lookups in S3, recalls and caches all use this table, so a new operation is covered everywhere.
+//! Describes in one place which names, inodes and handles each client operation touches
+//! ([`OpEffects`]). Name validation, lookups in S3, lease recalls and client caches all use this
+//! description. So a new operation that is described here is covered in all of them.
 
 use crate::job::RESERVED_DIR_NAME;
 use crate::op::{NewFileContentSource, Op, RENAME_EXCHANGE, ReplaceCondition};
@@ -8,9 +9,9 @@ use ebb_dataplane_protocol::{HandleId, InodeId};
 /// A name in a directory.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NameInDir<'a> {
-    /// The directory.
+    /// The inode of the directory that contains the entry.
     pub dir: InodeId,
-    /// The name.
+    /// The entry's name within the directory: one path component.
     pub name: &'a [u8],
 }
 
@@ -24,28 +25,29 @@ pub struct OpEffects<'a> {
     /// The name that the operation adds. If the name exists, a create opens its file and a rename
     /// replaces it.
     pub added_name: Option<NameInDir<'a>>,
-    /// Whether an existing file with the name `added_name` is deleted.
+    /// Whether the operation deletes an existing file that already has the name being added.
     pub replaces_file: bool,
     /// The name that the operation removes.
     pub removed_name: Option<NameInDir<'a>>,
-    /// Whether the operation exchanges the inodes of the names `removed_name` and `added_name`.
+    /// Whether the operation is a rename that swaps its source and destination (RENAME_EXCHANGE).
     pub exchanges_names: bool,
     /// The inode in the operation's arguments.
     pub target_inode: Option<InodeId>,
     /// The handle in the operation's arguments, or the first handle of a list.
     pub target_handle: Option<HandleId>,
-    /// Whether the operation may change attributes of `inode`.
+    /// Whether the operation may change attributes of `target_inode`.
     pub may_change_attrs: bool,
-    /// Whether the file's attributes must be compared with S3 first. The file is `inode`, else the
-    /// one with the name `added_name`.
+    /// Whether the leader must revalidate the operation's file against S3 first. That file is
+    /// `target_inode` if set, and otherwise the existing file at `added_name`.
     pub needs_s3_revalidation: bool,
     /// Whether the operation may make a file shorter.
     pub may_truncate: bool,
-    /// Whether the operation makes the metadata grow. If the Raft log is nearly full, such an
-    /// operation is refused, unless the name `added_name` exists already.
+    /// Whether the operation makes the metadata grow, so that the leader refuses it while the Raft
+    /// log is nearly full. The leader makes an exception if the name that the operation adds exists
+    /// already.
     pub grows_metadata: bool,
-    /// Whether the operation changes nothing that other sessions see. If its reply was lost
-    /// together with the session, the client may repeat it.
+    /// Whether the operation changes nothing that other sessions see. If the session ends before
+    /// the reply arrives, the client may safely repeat the operation in a new session.
     pub is_invisible_to_other_sessions: bool,
 }
 
@@ -55,14 +57,16 @@ impl<'a> OpEffects<'a> {
         [self.removed_name, self.added_name].into_iter().flatten()
     }
 
-    /// The inodes in the operation's arguments whose attributes it may change.
+    /// Returns the inodes whose attributes the operation may change: the directories in which it
+    /// adds or removes a name, and its target inode if `may_change_attrs` is set.
     pub fn changed_inodes(&self) -> impl Iterator<Item = InodeId> + use<'a> {
         self.affected_names()
             .map(|place| place.dir)
             .chain(self.target_inode.filter(|_| self.may_change_attrs))
     }
 
-    /// The name whose inode may be deleted, because the name is removed or replaced.
+    /// Returns the name that the operation removes or replaces, if any. The inode that has this
+    /// name may get deleted as a result.
     pub fn unlinked_name(&self) -> Option<NameInDir<'a>> {
         let replaced =
             self.added_name.filter(|_| self.replaces_file || self.removed_name.is_some());
@@ -127,8 +131,8 @@ impl Op {
                 grows_metadata: true,
                 ..none
             },
-            // A batch lists no names here, because the checks for its changes were made when its
-            // directories were delegated.
+            // A batch of changes in delegated directories reports no effects. The leader already
+            // checked and recalled what was needed when it delegated these directories.
             Self::Batch(_) => none,
             Self::Open { inode, open } => OpEffects {
                 target_inode: Some(*inode),
@@ -183,8 +187,9 @@ impl Op {
                 OpEffects { grows_metadata: true, is_invisible_to_other_sessions: true, ..none }
             }
             Self::Cancel { .. } => OpEffects { is_invisible_to_other_sessions: true, ..none },
-            // With `hold_ms` 0 the operation is safe to repeat in a new session, because a job from
-            // the first attempt ended with the old session.
+            // With `hold_ms` 0, the job's temporary directory ends with the session that created
+            // it. So a first attempt in an expired session has left nothing behind, and the
+            // operation is safe to repeat.
             Self::BeginJob { hold_ms, .. } => OpEffects {
                 added_name: name_in_dir(InodeId::ROOT, RESERVED_DIR_NAME),
                 grows_metadata: true,

@@ -1,8 +1,8 @@
 //! The user table: all users and volumes of a cluster, and the changes that operators make (R113,
 //! R119).
 //!
-//! The first metadata shard decides each change. The other shards copy the whole user table, and so
-//! does the bucket.
+//! The first metadata shard decides each change. The other shards keep a copy of the whole table.
+//! Another copy is saved in the S3 bucket.
 
 use crate::job::RESERVED_DIR_NAME;
 use crate::{FsError, FsResult};
@@ -18,7 +18,8 @@ pub const USER_TABLE_BYTES_MAX: usize = 512 << 10;
 /// Maximum length of a volume's path, in bytes. It leaves half of an S3 key for the names below.
 const VOLUME_PATH_BYTES_MAX: usize = 512;
 
-/// Limits of a volume; `u64::MAX`: none.
+/// A quota: the maximum bytes and directory entries of a volume, or of all jobs of a user.
+/// `u64::MAX` means unlimited.
 #[derive(
     Clone,
     Copy,
@@ -34,7 +35,7 @@ const VOLUME_PATH_BYTES_MAX: usize = 512;
 pub struct QuotaLimits {
     /// Maximum total size of the files, in bytes.
     pub bytes: u64,
-    /// Maximum number of directory entries.
+    /// Maximum total number of directory entries, in all directories under the quota.
     pub names: u64,
 }
 
@@ -63,7 +64,8 @@ impl Default for QuotaLimits {
 pub enum AccessRight {
     /// The user may list, read and lock files.
     Read,
-    /// The user may also change every file, whatever the file's owner and mode are.
+    /// The user may read and change every file in the volume, whatever the file's owner and mode
+    /// are.
     Write,
 }
 
@@ -107,8 +109,9 @@ pub struct User {
     /// The epoch that the user's tokens must have to be valid. It is the version of the user table
     /// at which the user was added or last revoked.
     pub epoch: u64,
-    /// The version of the user table in which the user last lost a right. Sessions opened under an
-    /// older version are ended (R118).
+    /// The user table's version when an access right of this user was last revoked or reduced. The
+    /// user's sessions from before that version are ended, because they may still rely on that
+    /// right (R118).
     pub lost_at: u64,
     /// Whether the user may do all that a client with the cluster key may.
     pub is_admin: bool,
@@ -140,7 +143,7 @@ pub struct Volume {
     /// The user who pays for the volume, and may write in it. [`UserId::OPERATOR`]: no user owns
     /// the volume.
     pub owner: UserId,
-    /// The rights of other users.
+    /// The users other than the owner who have access to the volume, and their rights.
     pub shares: Vec<(UserId, AccessRight)>,
     /// The volume's quota.
     pub limits: QuotaLimits,
@@ -176,10 +179,11 @@ pub fn is_path_within(path: &str, dir: &str) -> bool {
     serde::Deserialize,
 )]
 pub struct UserTable {
-    /// The table's version. Each change raises it to at least the time in ms since 1970, so even a
-    /// table that starts anew repeats no user's epoch. 0: there was no change yet.
+    /// The table's version; 0 before the first change. Each change raises the version to at least
+    /// the current time in ms since 1970. Users' token epochs are taken from the version, so even a
+    /// table that is created anew never reuses an epoch.
     pub version: u64,
-    /// The number of the newest volume.
+    /// The id of the most recently created volume.
     pub last_volume: VolumeId,
     /// All users, in the order of their ids, which have no gaps.
     pub users: Vec<User>,
@@ -190,16 +194,18 @@ pub struct UserTable {
 /// A change of the user table. Each change is safe to repeat.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum UserTableChange {
-    /// Adds a user, or changes one. A revoked user may get tokens again.
+    /// Adds a user, or changes an existing user. If the user was revoked, this change reinstates
+    /// the user, who can then get new tokens.
     AddUser {
         /// The user's name.
         name: String,
-        /// Whether the user is an admin. `None` keeps the setting; a new user is then no admin.
+        /// Whether the user is an admin. With `None`, an existing user keeps the current setting,
+        /// and a new user is no admin.
         is_admin: Option<bool>,
         /// OpenID Connect identities to add to the user.
         logins: Vec<OidcIdentity>,
-        /// The quota for all of the user's jobs. `None` keeps the quota; a new user then has no
-        /// limits.
+        /// The quota for all of the user's jobs (temporary directories) together. With `None`, an
+        /// existing user keeps the current quota, and a new user has no limits.
         job_limits: Option<QuotaLimits>,
     },
     /// Ends all tokens, logins and sessions of the user with this name. The user's files stay.
@@ -213,10 +219,11 @@ pub enum UserTableChange {
         /// The volume's quota.
         limits: QuotaLimits,
     },
-    /// Makes the volume of this path an ordinary directory. Its files stay.
+    /// Turns the volume at the given path back into an ordinary directory. Its files stay.
     RemoveVolume(String),
-    /// Removes a volume whose files the caller deletes. Unlike `RemoveVolume`, ends no session of
-    /// the volume's users (R118).
+    /// Removes the volume at the given path, for a caller that deletes the volume's files too.
+    /// `RemoveVolume` ends the sessions of the volume's users, because they lose a right (R118).
+    /// This change lets their sessions continue.
     DeleteVolume(String),
     /// Sets what a user may do in a volume.
     Share {
@@ -452,6 +459,7 @@ pub struct VolumeUsageInShard {
     pub used_bytes: u64,
     /// Number of the volume's directory entries in this metadata shard.
     pub dir_entry_count: u64,
-    /// Whether `bytes` and `names` are final. If false, the volume's files are still being counted.
+    /// Whether `used_bytes` and `dir_entry_count` are final. If false, the volume's files are still
+    /// being counted.
     pub is_usage_count_complete: bool,
 }

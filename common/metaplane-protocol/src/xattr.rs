@@ -20,8 +20,9 @@ pub const XATTR_NAME_BYTES_MAX: usize = 255;
 /// Maximum length of an extended attribute's value in bytes, as in Linux. The limit for all
 /// attributes of a file together is lower: [`XATTRS_TEXT_BYTES_MAX`].
 pub const XATTR_VALUE_BYTES_MAX: usize = 64 << 10;
-/// Maximum length of the text of a file's attributes. The longest metadata of an object, with this
-/// text and the names of the headers, stays below S3's limit of 2,048 bytes.
+/// Maximum length in bytes of all extended attributes of a file, encoded as text for the S3
+/// object's metadata. The limit ensures that an object's whole metadata, including the header
+/// names, stays below S3's limit of 2,048 bytes.
 pub const XATTRS_TEXT_BYTES_MAX: usize = 1_500;
 
 /// The directory attribute that sets the number of copies for the data of files created in the
@@ -29,8 +30,9 @@ pub const XATTRS_TEXT_BYTES_MAX: usize = 1_500;
 /// of the three copies in sync.
 pub const REPLICAS_XATTR: &[u8] = b"user.ebb.replicas";
 
-/// Parses a value of [`REPLICAS_XATTR`]: one to five copies, and how many copies must be in sync.
-/// `None`: the value is invalid.
+/// Parses a value of [`REPLICAS_XATTR`], which has the form `N` or `N/M`. N is the number of
+/// replicas, 1 to 5. M is how many replicas must be in sync for writes, by default 1. Returns
+/// `None` if the value is invalid.
 pub fn parse_replicas_xattr(value: &[u8]) -> Option<ReplicationPolicy> {
     let (replicas, least) = match value {
         [replicas] => (replicas, &b'1'),
@@ -55,7 +57,8 @@ pub fn format_replicas_xattr(copies: ReplicationPolicy) -> String {
 /// Returns the number of copies that a directory's attribute [`REPLICAS_XATTR`] sets for new files.
 pub fn replicas_setting(xattrs: &Xattrs) -> Option<ReplicationPolicy> {
     let (_, value) = xattrs.iter().find(|(name, _)| name == REPLICAS_XATTR)?;
-    // An earlier version allowed `5/5`, so a bucket may still have that value. It is read as `5/4`.
+    // An earlier version allowed `5/5` (five replicas, all required for writes), so a bucket may
+    // still have that value. Writes can now require at most four replicas, so it is read as `5/4`.
     parse_replicas_xattr(if value == b"5/5" { b"5/4" } else { value })
 }
 
@@ -64,8 +67,8 @@ pub fn replicas_setting(xattrs: &Xattrs) -> Option<ReplicationPolicy> {
 const OBSOLETE_QUOTA_XATTR: &[u8] = b"trusted.ebb.quota";
 
 /// Whether a token needs an operator's rights to change this attribute (docs/change/PROTOCOL.md,
-/// R120). [`REPLICAS_XATTR`] and [`S3_REVALIDATION_INTERVAL_XATTR`] need them because they consume shared
-/// resources: space on nodes, and requests to S3.
+/// R120). [`REPLICAS_XATTR`] and [`S3_REVALIDATION_INTERVAL_XATTR`] need them because they consume
+/// shared resources: space on nodes, and requests to S3.
 pub fn is_operator_only_xattr(name: &[u8]) -> bool {
     name.starts_with(b"trusted.")
         || name == REPLICAS_XATTR
@@ -77,8 +80,9 @@ pub fn is_operator_only_xattr(name: &[u8]) -> bool {
 /// S3), or `never` (S3 isn't asked again).
 pub const S3_REVALIDATION_INTERVAL_XATTR: &[u8] = b"user.ebb.outside";
 
-/// Parses a value of [`S3_REVALIDATION_INTERVAL_XATTR`] into milliseconds: 0 for `open`, `u64::MAX` for
-/// `never`. `None`: the value is invalid.
+/// Parses a value of [`S3_REVALIDATION_INTERVAL_XATTR`], such as `30s`, into milliseconds. The
+/// value `open` (ask S3 at each open) gives 0, and `never` (don't ask S3 again) gives `u64::MAX`.
+/// Returns `None` if the value is invalid.
 pub fn parse_revalidation_interval_ms(value: &[u8]) -> Option<u64> {
     match value {
         b"open" => Some(0),
@@ -90,29 +94,32 @@ pub fn parse_revalidation_interval_ms(value: &[u8]) -> Option<u64> {
     }
 }
 
-/// Returns the value of [`S3_REVALIDATION_INTERVAL_XATTR`] in a directory's attributes, in milliseconds.
+/// Returns the interval in ms after which a directory's files are revalidated against S3, if the
+/// directory's extended attributes set [`S3_REVALIDATION_INTERVAL_XATTR`].
 pub fn revalidation_interval_setting_ms(xattrs: &Xattrs) -> Option<u64> {
     let (_, value) = xattrs.iter().find(|(name, _)| name == S3_REVALIDATION_INTERVAL_XATTR)?;
     parse_revalidation_interval_ms(value)
 }
 
-/// The directory attribute that says whether the size and time in S3's listing are enough for all
-/// files below the directory. If it is `true`, `stat` and an open for reading send no HEAD.
+/// The directory attribute that saves HEAD requests to S3. If it is `true`, `stat` and opens for
+/// reading use the size and time from S3's listing, and send no HEAD. It applies to all files below
+/// the directory.
 pub const LISTING_IS_ENOUGH_XATTR: &[u8] = b"user.ebb.listing_is_enough";
 
 fn parse_bool_xattr(value: &[u8]) -> Option<bool> {
     std::str::from_utf8(value).ok()?.parse().ok()
 }
 
-/// The value of [`LISTING_IS_ENOUGH_XATTR`] that a directory's attributes set.
+/// Returns whether a directory's extended attributes allow using S3's listing in place of HEAD
+/// requests ([`LISTING_IS_ENOUGH_XATTR`]). `None`: the directory doesn't set that attribute.
 pub fn listing_is_enough_setting(xattrs: &Xattrs) -> Option<bool> {
     let (_, value) = xattrs.iter().find(|(name, _)| name == LISTING_IS_ENOUGH_XATTR)?;
     parse_bool_xattr(value)
 }
 
-/// The directory attribute that selects write-through. With `through`, calls that change files
-/// below the directory return only when the bucket has the change. `back` on a subdirectory
-/// restores write-back there.
+/// The directory attribute that selects write-through or write-back. With the value `through`, a
+/// call that changes a file below the directory returns only when S3 has the change. A subdirectory
+/// can set the value `back` to restore write-back for its own files.
 pub const DURABILITY_XATTR: &[u8] = b"user.ebb.durability";
 
 fn parse_write_through_xattr(value: &[u8]) -> Option<bool> {

@@ -2,8 +2,8 @@
 //!
 //! A process that was stopped, swapped out or frozen with its machine has received nothing
 //! meanwhile. By the machine's clock all its peers would have timed out. So a thread ticks, and
-//! this clock never gets more than [`CLOCK_ADVANCE_PER_TICK_MAX`] ahead of the last tick. The time is thus
-//! correct right after a stall, even before the next tick.
+//! this clock never gets more than [`CLOCK_ADVANCE_PER_TICK_MAX`] ahead of the last tick. The time
+//! is thus correct right after a stall, even before the next tick.
 //!
 //! An overloaded server also reads its peers' messages too late, or not at all. So in a server the
 //! tokio runtime ticks instead of the thread, and only while its tasks run without much delay.
@@ -23,32 +23,39 @@ use std::time::Duration;
 /// Interval at which a thread or a runtime task ticks the clock, which proves that the process is
 /// running.
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum time by which the clock may run ahead of its last tick. So a stall of the process counts
-/// against timeouts for at most this time.
+/// Maximum time for which one stall of the process counts against timeouts. While the process runs,
+/// it regularly confirms that with a *tick*. The timeout clock stops this long after the last tick.
 const CLOCK_ADVANCE_PER_TICK_MAX: Duration = Duration::from_secs(1);
 
-/// Maximum time that a task may need to be scheduled [`TASK_YIELDS_PER_OVERLOAD_CHECK`] times. Beyond it,
-/// the tokio runtime counts as overloaded. Connecting and sending a heartbeat needs as many
-/// schedulings, and a data node has twice this time to do so.
+/// The threshold for detecting an overloaded tokio runtime. A probe task goes through the scheduler
+/// [`TASK_YIELDS_PER_OVERLOAD_CHECK`] times; if that takes longer than this delay, the runtime is
+/// overloaded.
+///
+/// The probe imitates a data node's heartbeat. Connecting and sending a heartbeat takes as many
+/// trips through the scheduler, and must finish within twice this delay.
 const SCHEDULING_DELAY_MAX: Duration = Duration::from_millis(500);
 const TASK_YIELDS_PER_OVERLOAD_CHECK: usize = 5;
 /// Number of consecutive late ticks after which the server logs that it is overloaded. A single
 /// stall causes only one late tick.
 const LATE_TICKS_BEFORE_WARNING: u64 = 3;
-/// While the runtime is overloaded, only one tick in this many advances the clock, which leaves
-/// enough time to hear from a live peer. The clock must not stop for good, because a dead peer must
-/// be noticed eventually: the retries of that peer's clients may be the cause of the overload.
+/// Slows the timeout clock while the tokio runtime is overloaded: only one in this many periodic
+/// ticks lets the clock advance. That leaves enough time to hear from a live peer.
+///
+/// The clock must not stop for good, because a dead peer must be noticed eventually. The retries of
+/// that peer's clients may be the cause of the overload.
 const LATE_TICKS_PER_CLOCK_ADVANCE: u64 = 8;
-/// Minimum pause between two checks of a deadline. It prevents a busy loop while the clock is
-/// stopped.
+/// Minimum pause between two checks whether a deadline has passed. The timeout clock stands still
+/// while the process is overloaded, so without this pause a nearly expired timeout would spin.
 const DEADLINE_RECHECK_PAUSE_MIN: Duration = Duration::from_millis(50);
 
 /// A clock that excludes the time in which the process was stalled. Callers pass in the system's
 /// monotonic time, in ns.
 struct StallExcludingClock {
-    /// Total duration of all stalls before the last tick, in ns.
+    /// Total time in ns that this clock has excluded because the process wasn't running. Updated by
+    /// each call of `tick`.
     total_stalled_ns: AtomicU64,
-    /// The reading at which the clock stops unless another tick comes first, in ns.
+    /// The highest time in ns that this clock can show. Each call of `tick` moves this limit
+    /// forward, so the clock stops when the process stalls and the ticks cease.
     stops_at_ns: AtomicU64,
 }
 
@@ -60,9 +67,11 @@ impl StallExcludingClock {
         }
     }
 
-    /// Returns the time that the process has run, and the total time of its stalls, in ns. The
-    /// order of the loads keeps the clock from going back, wherever the calling thread is
-    /// suspended.
+    /// Returns how long the process has been running, and how long it has been stalled, both in ns.
+    ///
+    /// The order of the reads matters: first the limit, then the stall total, then the system time.
+    /// With this order the running time never goes back, even if the calling thread is suspended
+    /// between two reads.
     fn running_and_stalled_ns(&self, monotonic_ns: impl FnOnce() -> u64) -> (u64, u64) {
         let (limit, stalled) = (self.stops_at_ns.load(SeqCst), self.total_stalled_ns.load(SeqCst));
         let machine = monotonic_ns();
@@ -70,8 +79,8 @@ impl StallExcludingClock {
         (awake, machine - awake)
     }
 
-    /// Records that the process is running, which lets the clock advance further. Only one thread
-    /// at a time may call this.
+    /// Records that the process is running now. The clock may then advance for another
+    /// [`CLOCK_ADVANCE_PER_TICK_MAX`] before it stops. Only one thread at a time may call this.
     fn tick(&self, monotonic_ns: impl FnOnce() -> u64) {
         let (awake, stalled) = self.running_and_stalled_ns(monotonic_ns);
         self.total_stalled_ns.store(stalled, SeqCst);
@@ -79,17 +88,21 @@ impl StallExcludingClock {
     }
 }
 
-/// The process-wide clock, and the state of the thread or task that ticks it.
+/// The process-wide clock for timeouts, which excludes stalls of the process. Also has the state of
+/// the thread or task that regularly *ticks* the clock to show that the process is running.
 struct ProcessClock {
     started_at: std::time::Instant,
     clock: StallExcludingClock,
-    /// Whether a tokio task ticks the clock, in place of the dedicated thread.
+    /// Whether a tokio task keeps the timeout clock running by calling `tick`. If false, a
+    /// dedicated thread does that.
     is_driven_by_tokio_task: AtomicBool,
-    /// The id of the process that has started the ticking thread. A forked child sees another id
-    /// than its own, and starts a new thread.
+    /// The id of the process that started the background thread that keeps this clock running. A
+    /// forked child doesn't inherit the thread; it finds its parent's id here, and starts its own
+    /// thread.
     tick_thread_pid: AtomicU32,
-    /// The id of the process while one of its threads is ticking the clock, and otherwise 0. Serves
-    /// as a lock that a forked child can ignore.
+    /// A lock that lets only one thread at a time run `tick`: the process id while locked, and
+    /// otherwise 0. A child that is forked while the lock is held finds its parent's id here, and
+    /// so treats the lock as free.
     tick_in_progress_pid: AtomicU32,
 }
 
@@ -132,7 +145,8 @@ impl ProcessClock {
         }
     }
 
-    /// Ticks the clock, unless another thread of this process is doing so right now.
+    /// Records that the process is running, so that the timeout clock keeps advancing. Does nothing
+    /// if another thread of this process is doing the same right now.
     fn tick(&self) {
         let pid = std::process::id();
         if self.tick_in_progress_pid.swap(pid, SeqCst) != pid {
@@ -142,9 +156,12 @@ impl ProcessClock {
     }
 }
 
-/// Makes the caller's tokio runtime tick the clock. From now on, time in which that runtime is
-/// blocked or overloaded doesn't count against timeouts either. Typical causes are logging to a
-/// disk that hangs, and too many clients. The runtime must live as long as the process.
+/// Spawns a task that keeps the process-wide timeout clock running, in place of the dedicated
+/// thread. Timeouts then exclude not only stalls of the process, but also time in which the
+/// caller's tokio runtime is blocked or overloaded. Typical causes are logging to a disk that
+/// hangs, and too many clients.
+///
+/// The runtime must live as long as the process.
 pub fn spawn_clock_tick_task() {
     tokio::spawn(async {
         PROCESS_CLOCK.is_driven_by_tokio_task.store(true, SeqCst);
@@ -166,7 +183,8 @@ pub fn spawn_clock_tick_task() {
     });
 }
 
-/// Returns the total time for which this process has been stalled so far.
+/// Returns the total time so far that didn't count against timeouts, because this process was
+/// stopped, swapped out or overloaded.
 pub fn total_stall_time() -> Duration {
     Duration::from_nanos(PROCESS_CLOCK.running_and_stalled_ns().1)
 }
@@ -200,11 +218,11 @@ impl Add<Duration> for Instant {
     }
 }
 
-/// The error of [`timeout`].
+/// The error that [`timeout_excluding_stalls`] returns when the time is up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TimeoutExpiredError;
 
-/// Like [`tokio::time::timeout_excluding_stalls`], but time in which this process is stalled doesn't count.
+/// Like [`tokio::time::timeout`], but time in which this process is stalled doesn't count.
 pub fn timeout_excluding_stalls<F: Future>(
     limit: Duration,
     work: F,
@@ -212,7 +230,7 @@ pub fn timeout_excluding_stalls<F: Future>(
     timeout_at_excluding_stalls(Instant::now() + limit, work)
 }
 
-/// Like [`tokio::time::timeout_at_excluding_stalls`], but time in which this process is stalled doesn't count.
+/// Like [`tokio::time::timeout_at`], but time in which this process is stalled doesn't count.
 pub async fn timeout_at_excluding_stalls<F: Future>(
     deadline: Instant,
     work: F,

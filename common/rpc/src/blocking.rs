@@ -48,8 +48,8 @@ impl Stream {
         }
     }
 
-    /// Runs the server's side of the handshake. With `clear` it always agrees to continue without
-    /// TLS.
+    /// Runs the server's side of the handshake. If `skips_tls` is set and the caller offers to drop
+    /// TLS after the handshake, the connection continues unencrypted.
     pub fn accept(
         mut socket: TcpStream,
         port: &ListenerAuth,

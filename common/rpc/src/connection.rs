@@ -27,12 +27,12 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum number of calls in flight on one connection. Further calls wait (I9).
 const CALLS_IN_FLIGHT_MAX: usize = 256;
-/// Number of a connection's calls in flight that are reserved for lease renewals, so that other
-/// metadata requests can't block those (R150).
+/// How many of a connection's slots for calls in flight are reserved for lease renewals. So a flood
+/// of other metadata requests can't delay a renewal until the lease expires (R150).
 const CALLS_RESERVED_FOR_LEASE_RENEWAL: usize = 16;
 
-/// Number of calls in flight from which a new request is queued, so that it shares a system call
-/// with the requests of other callers.
+/// If at least this many calls are already in flight, a new request is queued and not written at
+/// once. Requests of several callers can then share one system call.
 const CALLS_IN_FLIGHT_TO_BATCH_MIN: usize = 2;
 
 /// Number of times within a ping's timeout that the connection checks whether any bytes have
@@ -65,8 +65,8 @@ struct ConnectionState {
     received_bytes: Arc<AtomicU64>,
     is_closed: AtomicBool,
     call_permits: Semaphore,
-    /// Limits metadata requests other than lease renewals to fewer calls than `call_permits`
-    /// allows, so that a renewal can always be sent.
+    /// The permits for metadata requests other than lease renewals. There are fewer of them than
+    /// `call_permits`, so some call slots always stay free for renewals.
     non_renewal_call_permits: Semaphore,
     stop: CancellationToken,
 }
@@ -183,7 +183,8 @@ impl Connection {
         self.inner.cluster
     }
 
-    /// Whether frames are encrypted. Only a connection for file data can be unencrypted (R112).
+    /// Whether the connection's frames are encrypted with TLS. Only a connection for file data may
+    /// drop TLS after the handshake: on loopback, or if encryption is turned off (R112).
     pub fn is_encrypted(&self) -> bool {
         self.inner.is_encrypted
     }
@@ -308,7 +309,8 @@ impl Connection {
         Err(self.timeout_error(timeout))
     }
 
-    /// Sends a control request to a core (role `Meta`).
+    /// Sends a control request to a data node core. The core accepts the request only if this
+    /// connection has authenticated as a metadata server (role `Meta`).
     pub async fn send_control_request(
         &self,
         control: &ControlRequest,
@@ -329,8 +331,8 @@ impl Connection {
         self.call_and_get_membership_log_index(request, timeout).await.map(|(response, _)| response)
     }
 
-    /// Sends a metadata request like [`Self::call_metadata_server`]. Also returns the Raft log index of the last
-    /// membership change that the server knows.
+    /// Sends a metadata request like [`Self::call_metadata_server`]. Also returns the Raft log
+    /// index of the last membership change that the server knows.
     pub(crate) async fn call_and_get_membership_log_index(
         &self,
         request: &Request,
@@ -370,7 +372,9 @@ fn require_ok(reply: Frame) -> Result<Frame, RpcError> {
     }
 }
 
-/// Whether a request keeps a session, a data node or a metadata shard in service.
+/// Whether a request is a periodic call that must not wait behind other requests: a client's
+/// session renewal, a data node's heartbeat or registration, or a shard's poll of the first
+/// metadata shard.
 fn is_lease_renewal(request: &Request) -> bool {
     matches!(
         request,

@@ -1,5 +1,5 @@
-//! The secret with which a caller authenticates: the cluster key, a token, or a session's pass
-//! (R115, R117).
+//! The secret with which a caller authenticates: the cluster key, a user's token, or the
+//! per-session secret that a token's user shows to data nodes (R115, R117).
 
 use ebb_dataplane_protocol::UserId;
 use ebb_dataplane_protocol::auth::{AuthProof, ClusterKey};
@@ -19,13 +19,15 @@ pub enum Credential {
         /// file.
         file: Option<PathBuf>,
     },
-    /// The secret of a user's session, which data nodes accept in place of the user's token.
+    /// A per-session secret for connections to data nodes. A client with a user's token shows this
+    /// secret to data nodes, instead of the token.
     Pass {
         /// The session's user.
         user: UserId,
         /// The secret that the metadata server issued for the session.
         pass: ClusterKey,
-        /// The servers' public key.
+        /// The public TLS key that all servers of the cluster share. The client uses it to verify
+        /// the data node.
         server: [u8; 32],
     },
 }
@@ -80,8 +82,8 @@ impl Credential {
         }
     }
 
-    /// Returns the credential to use with data nodes: the session's secret `pass` for a caller with
-    /// a token, and otherwise the same credential.
+    /// Returns the credential to use with data nodes. A caller with a token gets a credential made
+    /// from `session_secret`. Any other credential is returned unchanged.
     #[must_use]
     pub fn for_data_nodes(&self, user: UserId, session_secret: [u8; 32]) -> Self {
         match self.token() {

@@ -12,7 +12,7 @@ pub enum RpcError {
     Connect {
         /// The server's address, as host:port.
         address: String,
-        /// The cause.
+        /// The I/O error with which the name lookup or the TCP connect failed.
         source: std::io::Error,
     },
     /// No connection was attempted, because another task has just failed to connect to the same
@@ -21,7 +21,8 @@ pub enum RpcError {
     Unreachable {
         /// The server's address, as host:port.
         address: String,
-        /// The error with which the other task's attempt failed.
+        /// The error text from another task, whose attempt to connect to this address has just
+        /// failed.
         why: String,
     },
     /// The peer uses another protocol, or belongs to another cluster.
@@ -44,7 +45,8 @@ pub enum RpcError {
         /// The peer's wire version.
         theirs: u8,
     },
-    /// The peer has another cluster key (I12).
+    /// The server's cluster key isn't the key that this caller has, or that its token was made for.
+    /// So the two can't authenticate each other (I12).
     #[error("{address} has another cluster key: check --key-file, or the token")]
     WrongKey {
         /// The server's address, as host:port.

@@ -6,26 +6,29 @@ use ebb_dataplane_protocol::{BLOCK_BYTES, Header, Opcode, ReplyStatus, crc32c};
 use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt};
 
-/// Size of a client connection's read buffer, in bytes. With the buffer, a small frame costs one
-/// system call instead of three, and so do many frames that arrive together. Larger payloads are
-/// read directly into their own buffer.
+/// Size of a client connection's read buffer, in bytes. With the buffer, one system call reads a
+/// small frame's header, body and payload, or even several frames. Larger payloads are read
+/// directly into their own buffer.
 pub(crate) const CLIENT_READ_BUFFER_BYTES: usize = 64 << 10;
 /// Size of the read buffer of a server's connection, in bytes. Smaller than
 /// [`CLIENT_READ_BUFFER_BYTES`], because a server has many connections.
 pub(crate) const SERVER_READ_BUFFER_BYTES: usize = 16 << 10;
 
-/// Maximum length in bytes of a request's body from a client with a token. The largest valid
-/// request returns 8,192 open leases.
+/// Maximum length in bytes of a request's body from a client that authenticates with a user's
+/// token. The limit has room for the largest valid request: a watch call that gives back the leases
+/// of 8,192 open files.
 const TOKEN_USER_BODY_BYTES_MAX: u32 = 192 << 10;
-/// A connection with a token is closed if the transfer of one request or reply takes this long
-/// (R122).
+/// Maximum time for transferring one request or reply, on the connection of a client that
+/// authenticates with a user's token. The server then closes the connection, so that a slow client
+/// can't tie up its memory (R122).
 pub(crate) const TOKEN_USER_FRAME_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum number of payload bytes that are read at a time when checksums are needed. This many
 /// bytes are still in the CPU's cache when they are checksummed.
 const READ_AND_CHECKSUM_STEP_BYTES: usize = 128 << 10;
 
-/// A frame: header, body, payload.
+/// One message on a connection. It has a fixed-size header, a *body* with the encoded request or
+/// reply, and a *payload* with any file data.
 #[derive(Clone, Debug)]
 pub struct Frame {
     /// The frame's header, whose lengths and checksum match `body` and `payload`.
@@ -123,7 +126,7 @@ impl Frame {
 }
 
 /// Reads exactly `len` bytes, without zeroing the buffer first. Stores the checksum of each block
-/// in `block_crcs`.
+/// in `sums`, if given.
 async fn read_exact(
     from: &mut (impl AsyncRead + Unpin),
     len: usize,

@@ -1,13 +1,17 @@
-//! Both sides of the handshake of every port (I12; R110, R112). No I/O: tokio's sockets, blocking
-//! ones and the ring pass in the bytes that they receive, and send the `output`.
+//! The client's and the server's side of the handshake with which every connection begins. Both
+//! sides authenticate in it (I12; R110, R112).
+//!
+//! This module does no I/O, so it serves tokio sockets, blocking sockets and the data node's
+//! io_uring reactor alike. They pass in received bytes, and send what `take_outgoing_bytes`
+//! returns.
 //!
 //! ```text
-//! caller ⇄ server  TLS 1.3; the server shows the key of `tls`
-//! caller → server  Hello{proof, role, session, …}
-//! server → caller  Welcome{cluster, clear}, or a refusal with its reason
+//! caller ⇄ server   TLS 1.3; the server proves that it has the cluster's TLS key
+//! caller → server   HelloRequest{auth_proof, caller_role, session, …}
+//! server → caller   HelloReply{cluster, skips_tls}, or a refusal with its reason
 //! ```
-//! The caller sends nothing between `Hello` and its reply. So both ends leave TLS at the same byte
-//! if the reply says `clear`.
+//! If the reply sets `skips_tls`, the connection continues unencrypted. The caller sends nothing
+//! while it waits for the reply, so both ends leave TLS at the same byte.
 
 use crate::credential::Credential;
 use crate::tls::{self, Tls, TlsError};
@@ -57,9 +61,9 @@ pub struct CallerIdentity {
 }
 
 impl CallerIdentity {
-    /// Builds an identity without session, node or lane, for any cluster with this key. Connections
-    /// with this identity stay encrypted. A credential other than the cluster key always gets the
-    /// role `Client`.
+    /// Builds a minimal identity: no session, no node id, connection index 0, and any cluster that
+    /// accepts `credential`. Connections with this identity stay encrypted. `role` applies only
+    /// with the cluster key; any other credential gets the role `Client`.
     pub fn new(credential: impl Into<Credential>, role: CallerRole) -> Self {
         let credential = credential.into();
         let role = if matches!(credential, Credential::Key(_)) { role } else { CallerRole::Client };
@@ -305,15 +309,16 @@ impl ListenerAuth {
         }
     }
 
-    /// Makes the port also accept callers with a token. The server must then authorize each request
-    /// of those callers (R116).
+    /// Makes the listener also accept callers that authenticate with a user's token, not only with
+    /// the cluster key. The server must then authorize each request of those callers (R116).
     #[must_use]
     pub fn with_user_tokens(self) -> Self {
         Self { accepts_user_tokens: true, ..self }
     }
 
-    /// Makes the port also accept callers with the secret of a user's session. The server must then
-    /// disconnect sessions that have ended (R118).
+    /// Makes a data node's listener also accept users who authenticate with the secret that the
+    /// metadata server issued for their session. The node must then disconnect sessions that have
+    /// ended (R118).
     #[must_use]
     pub fn with_data_node_credentials(self) -> Self {
         Self { accepts_data_node_credentials: true, ..self }
@@ -337,21 +342,24 @@ impl ListenerAuth {
 pub struct ServerHandshake {
     transport: HandshakeTransport,
     listener_auth: ListenerAuth,
-    /// The header of the caller's hello.
+    /// The header of the caller's handshake request (`HelloRequest`). Kept to build the header of
+    /// the reply.
     caller_hello_header: Header,
     /// The first bytes of a caller that doesn't speak TLS.
     non_tls_bytes: Vec<u8>,
 }
 
 impl ServerHandshake {
-    /// Takes the bytes that must be sent to the caller next. After an error, these bytes tell an
-    /// ebb program why it was refused. Other programs get no bytes.
+    /// Returns the bytes that must be sent to the caller next, and removes them from the buffer.
+    /// After an error, the bytes explain the refusal, if the caller is an ebb program. Other
+    /// programs get no bytes.
     pub fn take_outgoing_bytes(&mut self) -> Vec<u8> {
         std::mem::take(&mut self.transport.outgoing_bytes)
     }
 
-    /// Takes received bytes; an empty slice means that the connection has ended. Returns the hello
-    /// once the caller is authenticated. [`Self::accept_hello`] or [`Self::refuse_hello`] must follow.
+    /// Processes bytes received from the caller; an empty slice means that the connection has
+    /// ended. Once the caller is authenticated, returns its handshake request, with its role and
+    /// session. The server must then call [`Self::accept_hello`] or [`Self::refuse_hello`].
     pub fn receive(&mut self, bytes: &[u8]) -> Result<Option<HelloRequest>, HandshakeError> {
         let Some(&first) = bytes.first() else {
             let is_junk = !self.non_tls_bytes.is_empty();
@@ -420,8 +428,8 @@ impl ServerHandshake {
         Err(HandshakeError::Version(theirs))
     }
 
-    /// Queues a refusal of the caller's hello. The server must send [`Self::output`], and then
-    /// close the connection.
+    /// Queues a refusal of the caller's handshake request. The server must send the bytes from
+    /// [`Self::take_outgoing_bytes`], and then close the connection.
     pub fn refuse_hello(&mut self, why: &str) {
         let header =
             self.caller_hello_header.reply(ReplyStatus::Forbidden).with_body(why.as_bytes());
@@ -429,8 +437,9 @@ impl ServerHandshake {
         let _ = self.transport.send(&header.encode(), why.as_bytes());
     }
 
-    /// Accepts the hello. Returns the last bytes to send, and the TLS state for the rest of the
-    /// connection. With `clear` the connection continues without TLS, and there is no such state.
+    /// Accepts the caller, and ends the handshake. Returns the last bytes to send, and the TLS
+    /// state for the rest of the connection. If `skips_tls` is set, the connection continues
+    /// unencrypted, and the TLS state is `None`.
     pub fn accept_hello(
         mut self,
         skips_tls: bool,
@@ -454,9 +463,9 @@ fn version_refusal(theirs: u8, request_id: u64) -> ([u8; HEADER_BYTES], String) 
     (header.with_body(text.as_bytes()).encode_with_wire_version(theirs), text)
 }
 
-/// Extracts the server's wire version from the text that [`version_refusal`] makes. The header of
-/// such a refusal has the caller's version, so only the text names the server's version. Later
-/// versions must keep the text's first words.
+/// Parses the server's wire version out of a refusal text from [`version_refusal`]. The refusal's
+/// header can't supply it, because the server writes that header in the caller's version. So future
+/// versions must keep the first words of the text unchanged.
 fn wire_version_in_refusal(refusal: &str) -> Option<u8> {
     refusal.strip_prefix("it speaks wire version ")?.split_once(',')?.0.parse().ok()
 }

@@ -23,8 +23,8 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct KeepaliveSender<'w> {
     received_bytes: Arc<AtomicU64>,
     writer: &'w FrameWriter,
-    /// When the last keepalive was sent or, before the first keepalive, when a frame was first seen
-    /// incomplete.
+    /// When the last keepalive was sent. Until the first keepalive, this is when a partly received
+    /// frame was first noticed, so the first keepalive also waits a full interval.
     last_sent_at: Option<Instant>,
 }
 

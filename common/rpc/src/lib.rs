@@ -1,5 +1,6 @@
-//! Frames and calls over tokio sockets. This is the client side of every port, and the server side
-//! of the metadata plane's port. [`handshake`] and [`tls`] do no I/O, and serve the ring, too.
+//! Frames and calls over tokio sockets. This is the client side of every connection, and the server
+//! side of the metadata server. [`handshake`] and [`tls`] do no I/O, so the data node's io_uring
+//! reactor uses them, too.
 //!
 //! A [`Connection`] carries many calls at once. A call returns the reply, or an [`RpcError`] that
 //! says whether the request may have taken effect. Only [`MetaClient`] retries: its requests are
@@ -13,10 +14,11 @@
 //! 3. `writer.rs` sends the request as a frame (`frame.rs`). Its timeout runs on the clock of
 //!    [`awake`].
 //! 4. [`server`] reads the frame, and `keepalive.rs` sends keepalives if that takes long.
-//!    `users.rs` limits each user's share, and the server's handler makes the reply.
+//!    `users.rs` limits the resources of each user, and the server's handler makes the reply.
 //! 5. `connection.rs` matches the reply to its call by the request id.
 //!
-//! What the calls mean, and how grants, maps and sessions are used, is in ebb-client.
+//! What the calls mean, and how access grants, cluster maps and sessions are used, is in
+//! ebb-client.
 
 pub mod awake;
 pub mod blocking;
@@ -46,5 +48,5 @@ pub use shards::MetaClient;
 
 /// The target of `tracing` events for the audit trail (docs/change/PROTOCOL.md, R125).
 pub const AUDIT_LOG_TARGET: &str = "ebb::audit";
-/// The target of audit events for logins and for operators' calls.
+/// The `tracing` log target of the audit events that record logins and operators' calls.
 pub const ADMIN_AUDIT_LOG_TARGET: &str = "ebb::audit::admin";

@@ -28,12 +28,13 @@ const CALL_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 const FAILOVER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval between pings to a metadata server while calls wait for that server. A ping without a
 /// timely reply closes the connection. If there are other servers to try, the ping's timeout is
-/// shorter than a data node's lease.
+/// short, so that a data node can switch to another server before its lease expires.
 const PING_INTERVAL: Duration = Duration::from_millis(500);
 const PING_TIMEOUT: Duration = Duration::from_secs(10);
 const FAILOVER_PING_TIMEOUT: Duration = Duration::from_secs(1);
-/// An idle connection sends a ping only once in this many ping intervals. That is often enough to
-/// learn the addresses of new voters before the old voters are gone.
+/// An idle connection sends a ping only once in this many ping intervals. The reply to a ping lists
+/// the Raft voters' addresses. This rate is enough to learn of new voters before the old voters are
+/// gone.
 const PING_INTERVALS_PER_IDLE_PING: u32 = 10;
 /// Maximum number of metadata server addresses that a client remembers (I9).
 const KNOWN_ADDRESSES_MAX: usize = 64;
@@ -43,8 +44,9 @@ const IMMEDIATE_REDIRECTS_MAX: u32 = 2;
 const BACKOFF_MIN: Duration = Duration::from_millis(10);
 const BACKOFF_MAX: Duration = Duration::from_millis(250);
 
-/// A client that finds and calls the leader of one metadata shard's Raft group. The identity's
-/// `lane` selects the shard. Clones are cheap, and share the connection.
+/// A client that finds and calls the leader of one metadata shard's Raft group. The
+/// `connection_index` of its [`CallerIdentity`] is the number of that shard. Clones are cheap, and
+/// share the connection.
 #[derive(Clone)]
 pub struct LeaderClient {
     inner: Arc<LeaderClientState>,
@@ -69,8 +71,9 @@ struct CurrentConnection {
     credential: Option<Credential>,
 }
 
-/// The servers that have failed since a call last got any reply. A single voter of another wire
-/// version must not fail a call that the other voters would serve.
+/// The metadata servers that one call has failed to use since it last got any reply. The call
+/// reports a wire version mismatch only when all known servers are in this set. So a single server
+/// of another version can't fail a call that the others would serve.
 #[derive(Default)]
 struct UnusableServers {
     addresses: BTreeSet<String>,
@@ -105,7 +108,8 @@ impl UnusableServers {
 /// Addresses of present and former voters.
 struct KnownServers {
     addresses: Vec<String>,
-    /// The present voters, from the last ping.
+    /// The addresses of the current Raft voters, as a metadata server listed them in its last reply
+    /// to a ping.
     voters: Vec<String>,
     /// The Raft log index of the newest membership change that `voters` reflects.
     membership_log_index: u64,
@@ -175,12 +179,14 @@ impl LeaderClient {
         }
     }
 
-    /// The addresses from [`Self::new`].
+    /// Returns the metadata servers' addresses that the client was created with, without any that
+    /// it has learned since.
     pub fn addresses(&self) -> &[String] {
         &self.inner.addresses
     }
 
-    /// The addresses that the client would try now: first the known voters, then earlier addresses.
+    /// Returns the metadata servers' addresses that the client would try now. The current Raft
+    /// voters come first, followed by former voters and the configured addresses.
     pub fn known_addresses(&self) -> Vec<String> {
         self.inner.lock_known_servers().addresses.clone()
     }
@@ -198,8 +204,8 @@ impl LeaderClient {
     }
 
     /// Sends a request to the leader, with retries for at most `timeout`, and returns the reply. A
-    /// wrong cluster key fails at once. So does another wire version, unless a server of this
-    /// version can be reached.
+    /// wrong cluster key fails the call at once. A wire version mismatch fails the call as soon as
+    /// all known servers were tried without finding a compatible server.
     #[boxed]
     pub async fn call(&self, request: &Request, timeout: Duration) -> Result<Response, RpcError> {
         self.call_and_detect_lost_reply(request, timeout).await.map(|(response, _)| response)
@@ -314,9 +320,10 @@ impl LeaderClient {
                     self.inner.membership_changed.notify_one();
                 }
             }
-            // A timeout closes the connection only if the attempt had its full time. The server may
-            // be busy with a long listing, and other calls share the connection. Pings notice a
-            // dead server.
+            // After a timeout, close the connection only if the attempt waited the whole
+            // `CALL_ATTEMPT_TIMEOUT`. A shorter wait proves nothing: the server may be busy with a
+            // long listing. Other calls share the connection, and pings detect a dead server
+            // anyway.
             Err(RpcError::Timeout { .. }) if left >= CALL_ATTEMPT_TIMEOUT => connection.close(),
             _ => {}
         }
@@ -366,15 +373,18 @@ impl LeaderClient {
     }
 }
 
-/// Connects to another known metadata server, so that the new connection fetches the current
-/// voters. This is needed when the server that reported a membership change has gone. Otherwise an
-/// idle client would learn of the change only at its next call, when perhaps no known server is
-/// left. The future is boxed because it is recursive with [`ping_and_track_voters`].
+/// Connects to another known metadata server, so that the new connection fetches the current list
+/// of Raft voters. This is needed when a server reports a membership change and then goes away.
+/// Otherwise an idle client wouldn't learn the new addresses until its next call, and by then all
+/// old servers might be gone.
+///
+/// The future is boxed because it is recursive with [`ping_and_track_voters`].
 fn fetch_voters_from_another_server(
     inner: &Weak<LeaderClientState>,
 ) -> Pin<Box<dyn Future<Output = ()> + Send + '_>> {
     Box::pin(async {
-        // The pause prevents a busy loop if every connection breaks at once.
+        // The pause prevents a busy loop if each new connection breaks immediately after it is
+        // made.
         tokio::time::sleep(BACKOFF_MAX).await;
         let Some(client) = inner.upgrade().map(|inner| LeaderClient { inner }) else { return };
         for _ in client.known_addresses() {
@@ -390,8 +400,10 @@ fn is_redirect(status: ReplyStatus) -> bool {
     matches!(status, ReplyStatus::NotLeader | ReplyStatus::Superseded)
 }
 
-/// Fetches the voters' addresses, at once and after each membership change. Closes the connection
-/// if the server doesn't reply to a ping. Ends with the connection, or with the client.
+/// The background task of one connection to a metadata server. Pings the server, and closes the
+/// connection if the server doesn't reply. The replies list the Raft voters' addresses, so the task
+/// also pings at the start and after each membership change. Returns when the connection is closed
+/// or the client is dropped.
 async fn ping_and_track_voters(
     inner: Weak<LeaderClientState>,
     connection: WeakConnection,
@@ -402,8 +414,9 @@ async fn ping_and_track_voters(
             tokio::time::timeout(PING_INTERVAL, membership_changed.notified()).await.is_ok();
         let Some(connection) = connection.upgrade().filter(|c| !c.is_closed()) else {
             if changed_now {
-                // This connection is closed, so pass the notification of the membership change on
-                // to the next connection.
+                // This task has consumed the notification of a membership change, but its
+                // connection is closed. Notify again, so that the ping task of the replacement
+                // connection fetches the new voters.
                 membership_changed.notify_one();
                 fetch_voters_from_another_server(&inner).await;
             }

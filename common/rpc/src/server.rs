@@ -1,9 +1,13 @@
-//! The server side of a tokio port (the metadata plane's).
+//! The metadata server's RPC listener, on tokio.
 //!
-//! Every connection starts with the handshake (I12). Garbage, a wrong length or a wrong key only
-//! closes that connection and raises a counter. If the limit of connections is reached, a new one
-//! replaces the oldest without a finished handshake (R83). Clients can't take all connections
-//! (R150). Requests of one connection run concurrently up to a limit. Above it the port stops
+//! Every connection starts with a handshake that authenticates the caller (I12). Garbage, a wrong
+//! length or a wrong key only closes that connection and raises a counter.
+//!
+//! If the limit of connections is reached, a new connection replaces the oldest unauthenticated
+//! connection (R83). Some connections are reserved for servers and operators, so that clients can't
+//! take them all (R150).
+//!
+//! Requests of one connection run concurrently up to a limit. Above that limit the server stops
 //! reading from the connection, which slows the sender.
 
 use crate::frame::{Frame, SERVER_READ_BUFFER_BYTES, TOKEN_USER_FRAME_TIMEOUT};
@@ -28,8 +32,8 @@ use tokio::sync::Semaphore;
 use tokio::task::AbortHandle;
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of connections to the port (I9). If that many are authenticated, a further
-/// connection is closed at once.
+/// Maximum number of connections to the metadata server, so that its memory is bounded (I9). If
+/// that many connections are authenticated, a further connection is closed at once.
 const CONNECTIONS_MAX: usize = 5120;
 /// Maximum number of connections from clients. The rest of [`CONNECTIONS_MAX`] is reserved for
 /// servers, operators' commands and handshakes.
@@ -42,10 +46,12 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The client at the other end of a connection.
 #[derive(Clone, Debug)]
 pub struct Peer {
-    /// The client's hello, whose proof the handshake has verified.
+    /// The client's handshake request, with its role and session. The handshake has verified the
+    /// credential in it.
     pub hello: Arc<HelloRequest>,
-    /// The claims of the client's token, and their [`Claims::token_identity_hash`]. `None`: the client has
-    /// the cluster key.
+    /// The claims of the client's token, such as user and expiry, and a hash that identifies the
+    /// token across renewals ([`Claims::token_identity_hash`]). `None`: the client has the cluster
+    /// key.
     pub token_claims_and_hash: Option<Arc<(Claims, u128)>>,
     /// The client's IP address and port.
     pub address: SocketAddr,
@@ -53,7 +59,7 @@ pub struct Peer {
     pub connection_id: u64,
 }
 
-/// Counters of a port.
+/// Counters of the connections and requests that an RPC listener has accepted or refused.
 #[derive(Debug, Default)]
 pub struct RpcServerCounters {
     /// Connections accepted.
@@ -72,7 +78,8 @@ pub struct RpcServerCounters {
 /// The tasks of unauthenticated connections, by connection number. So the oldest comes first.
 type UnauthenticatedTasksByConnection = Mutex<BTreeMap<u64, AbortHandle>>;
 
-/// The server's logic behind a port: answers requests, and says whether tokens are valid.
+/// The application logic that an RPC listener calls: it answers requests, and says whether users'
+/// tokens are valid.
 pub trait RpcRequestHandler: Send + Sync + 'static {
     /// Handles one request. The reply's header must be `request.header.reply(status)`.
     fn handle(&self, peer: Peer, frame: Frame) -> impl Future<Output = Frame> + Send;
@@ -121,8 +128,8 @@ pub async fn serve<H: RpcRequestHandler>(
             let Some((_, oldest)) = oldest else { continue };
             oldest.abort();
         }
-        // This wait is short: a connection slot is free, or will be as soon as the aborted task has
-        // ended.
+        // This wait is short. Either a connection slot is free, or the oldest unauthenticated
+        // connection was just aborted, and its slot is about to be released.
         let Ok(slot) = Arc::clone(&slots).acquire_owned().await else { return };
         connection += 1;
         let (port, handler, counters) = (port.clone(), Arc::clone(&handler), Arc::clone(&counters));
@@ -192,8 +199,8 @@ impl<H: RpcRequestHandler> ConnectionContext<H> {
                 let principal = claims.token_identity_hash();
                 Some(Arc::new((claims, principal)))
             }
-            // Can't happen: the handshake has already refused malformed claims, and session
-            // secrets, which only data nodes accept.
+            // Unreachable, because the handshake has refused both cases: a token with malformed
+            // claims, and a session's secret for data nodes.
             AuthProof::Token(..) | AuthProof::Pass(..) => return,
         };
         let mut user = None;
@@ -201,8 +208,9 @@ impl<H: RpcRequestHandler> ConnectionContext<H> {
             .as_deref()
             .is_none_or(|(claims, _)| self.handler.is_token_valid(claims));
         if let Some((claims, _)) = token_claims_and_hash.as_deref() {
-            // All connections with invalid tokens together get the quota of one user. At the
-            // connection limit they are closed first, like unauthenticated peers.
+            // Apply the per-user connection limit. All connections with invalid tokens count as one
+            // user. When the server reaches its total connection limit, it closes connections with
+            // invalid tokens first, like unauthenticated connections.
             user = match is_valid {
                 true => {
                     let used =
@@ -320,9 +328,9 @@ impl<H: RpcRequestHandler> ConnectionContext<H> {
                 Some(part) => part.run_and_charge_cpu_time(|| work.as_mut().poll(cx)),
                 None => work.as_mut().poll(cx),
             });
-            // Polls the handler once, so that a request that needn't wait is answered without a
-            // task. Other requests continue as tasks. These are never cancelled, so that work on a
-            // log entry is always completed.
+            // Poll the handler once, so that a request that needn't wait is answered without
+            // spawning a task. Otherwise the handler continues in a task. That task is never
+            // cancelled, so a handler that has submitted a Raft log entry always finishes its work.
             if (&mut handling).now_or_never().is_none() {
                 tokio::spawn(handling);
             }

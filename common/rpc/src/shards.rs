@@ -1,8 +1,9 @@
-//! Calls to a metadata plane with any number of shards (`ebb_metaplane_protocol::shard_count`).
+//! Routes calls to the right metadata shard (`ebb_metaplane_protocol::shards`).
 //!
-//! A client doesn't need to know the number of shards. It sends everything to the first one, until
-//! it opens a session, or a reply is `Elsewhere`. From then on the inode or the name in a request
-//! selects the shard, and an `Elsewhere` in the reply names the next one.
+//! A client needn't be told the number of shards. At first it sends every request to the first
+//! shard. It learns the shard count when it opens a session, or gets a redirect (the error
+//! `Elsewhere`). From then on the inode or name in a request selects the shard. If that shard isn't
+//! responsible, its redirect names the shard to ask next.
 
 use crate::awake::Instant;
 use crate::error::RpcError;
@@ -18,8 +19,8 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-/// Maximum number of redirects between metadata shards that one request follows. A mutation is also
-/// sent to each shard only once.
+/// Maximum number of redirects between metadata shards that one request follows. A mutation stops
+/// earlier if it is redirected to a shard that it has already visited.
 const SHARD_REDIRECTS_MAX: usize = 64;
 
 /// A client of the metadata plane. Clones are cheap, and share the connections.
@@ -48,12 +49,14 @@ impl MetaClient {
         Self { first_shard, other_shards: Arc::new(other_shards) }
     }
 
-    /// The addresses from [`Self::new`].
+    /// Returns the metadata servers' addresses that the client was created with, without any that
+    /// it has learned since.
     pub fn addresses(&self) -> &[String] {
         self.first_shard.addresses()
     }
 
-    /// The addresses that the client would try now: first the known voters, then earlier addresses.
+    /// Returns the metadata servers' addresses that the client would try now. The current Raft
+    /// voters come first, followed by former voters and the configured addresses.
     pub fn known_addresses(&self) -> Vec<String> {
         self.first_shard.known_addresses()
     }
@@ -68,8 +71,9 @@ impl MetaClient {
         self.other_shards.total_shard_count.store(count.max(1), Ordering::Relaxed);
     }
 
-    /// Makes the client accept the next list of voters in each shard, even from a lower log index.
-    /// Must be called when a new cluster may run at the same addresses.
+    /// Makes the client accept the next list of Raft voters from each metadata shard. Normally it
+    /// ignores a list with a lower Raft log index than the last list. Must be called when a new
+    /// cluster may run at the same addresses, because that cluster starts a new log.
     pub fn reset_membership_log_index(&self) {
         self.first_shard.reset_membership_log_index();
         let clients =
@@ -103,10 +107,10 @@ impl MetaClient {
     /// Sends a request like [`Self::call`]. Also returns whether an earlier attempt may have taken
     /// effect, because that attempt was sent and not refused.
     ///
-    /// A mutation can return `Elsewhere`. Then it was redirected from shard to shard, because its
-    /// inode kept moving, until a redirect named a shard that it had already visited. No shard has
-    /// applied the mutation, or will under this sequence number (docs/change/PROTOCOL.md, R70). The
-    /// caller must retry with a new number.
+    /// For a mutation, the response can be the error `Elsewhere`. That happens if the inode keeps
+    /// moving between shards, so that the redirects lead in a circle. No shard has applied the
+    /// mutation then, and no shard will apply it under this sequence number
+    /// (docs/change/PROTOCOL.md, R70). The caller must retry with a new sequence number.
     #[boxed]
     pub async fn call_and_detect_lost_reply(
         &self,
@@ -136,7 +140,8 @@ impl MetaClient {
         }
     }
 
-    /// Sends the request to the last shard of `path`, and then to each shard that a reply names.
+    /// Follows redirects between metadata shards until a shard answers the request. `path` has the
+    /// numbers of the shards asked so far, followed by the shard to ask next.
     async fn follow_redirects(
         &self,
         request: &Request,
@@ -151,8 +156,9 @@ impl MetaClient {
                 self.shard(*shard).call_and_detect_lost_reply(request, left).await?;
             has_lost_reply |= doubted;
             match redirect_shard_and_count(&response) {
-                // The redirect names a shard that has already refused this mutation, and would
-                // repeat its remembered `Elsewhere`. So the caller gets the error.
+                // The redirects lead in a circle: `next` has already redirected this mutation. That
+                // shard has stored its redirect as the reply to this sequence number, and would
+                // only repeat it. So return the redirect error to the caller.
                 Some((next, _)) if is_mutation && path.contains(&next) => {
                     return Ok((response, false));
                 }
@@ -167,7 +173,8 @@ impl MetaClient {
         })
     }
 
-    /// Sends each part of an operation to its own shard.
+    /// Sends an operation that was split by metadata shard. `parts` has one operation for each
+    /// shard, and they are sent one after another. Stops at the first error.
     async fn call_each_shard(
         &self,
         request: &Request,

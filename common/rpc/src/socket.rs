@@ -1,6 +1,8 @@
-//! A tokio socket: its handshake, and then its two halves, which encrypt if the handshake says so.
+//! A tokio TCP socket that runs the handshake, and is then split into a read half and a write half.
+//! The halves use TLS unless the handshake agreed to drop it.
 //!
-//! The halves share the state of TLS. Neither holds its lock during a system call.
+//! Both halves share the TLS state behind a mutex. Neither half holds that mutex during a system
+//! call.
 
 use crate::handshake::{
     CallerIdentity, ClientHandshake, HANDSHAKE_BYTES_MAX, HandshakeError, ListenerAuth,
@@ -39,7 +41,8 @@ async fn send_then_receive(stream: &mut TcpStream, output: &[u8]) -> Vec<u8> {
 }
 
 impl Socket {
-    /// Runs the caller's side of the handshake. Also returns the server's cluster.
+    /// Runs the caller's side of the handshake. Returns the socket, and the id of the cluster that
+    /// the server belongs to.
     pub(crate) async fn connect(
         mut stream: TcpStream,
         identity: &CallerIdentity,
@@ -92,8 +95,8 @@ impl Socket {
         self.tls.is_some()
     }
 
-    /// Splits the socket into its receiving and its sending half. `read_ahead_bytes` is the size of
-    /// the read buffer.
+    /// Splits the socket into its receiving and its sending half. The receiving half gets a buffer
+    /// of `read_buffer_bytes`.
     pub(crate) fn split(self, read_buffer_bytes: usize) -> (ReadHalf, WriteHalf) {
         let (read, socket) = self.stream.into_split();
         let tls = self.tls.map(|tls| Arc::new(Mutex::new(tls)));
@@ -198,8 +201,9 @@ fn try_write_all(half: &OwnedWriteHalf, pieces: &mut VecDeque<Bytes>) -> io::Res
     Ok(true)
 }
 
-/// Passes up to `bytes_max` from the front of `pieces` to `take`, and removes as many bytes as
-/// `take` returns.
+/// Calls `take` with the first bytes of the buffer queue `pieces`, at most `bytes_max` bytes.
+/// `take` returns how many bytes it has used. Removes those bytes from the queue, and returns their
+/// count.
 fn consume_front_bytes(
     pieces: &mut VecDeque<Bytes>,
     mut bytes_max: usize,

@@ -1,4 +1,5 @@
-//! Limits each user's share of a tokio port: connections, memory for requests, and CPU time (R122).
+//! Per-user limits in the metadata server's RPC listener, so that one user can't starve the others:
+//! connections, memory for requests, and CPU time (R122).
 
 use ebb_dataplane_protocol::share::fair_share_allows_entry;
 use std::collections::HashMap;
@@ -14,20 +15,23 @@ const REQUESTS_PER_USER_MAX: usize = 16_384;
 /// request first yields to all other tasks.
 const USER_TIME_SLICE_US: u64 = 2_000;
 
-/// One user's share of a port. Requests hold a reference too, because they can outlast their
-/// connections.
+/// Limits one user's requests in progress and CPU time in the RPC server. The user's connections
+/// share this limiter. Requests hold a reference too, because they can outlast their connections.
 pub(crate) struct UserLimiter {
     request_permits: Arc<Semaphore>,
     cpu_time_since_yield_us: AtomicU64,
-    /// Locked while the user yields to other tasks.
+    /// Held while a request yields to the tokio scheduler because its user has used up a CPU time
+    /// slice. The user's other new requests wait for this lock meanwhile.
     throttle_lock: tokio::sync::Mutex<()>,
 }
 
-/// A connection's reference to its user's share of the port. Each connection holds one clone, so
-/// the outer reference count is the number of the user's connections.
+/// A connection's reference to the [`UserLimiter`] of its user. Only connections clone the outer
+/// `Arc`, so its strong count is the number of the user's connections. Requests clone the inner
+/// `Arc`.
 pub(crate) type PerConnectionUserLimiter = Arc<Arc<UserLimiter>>;
 
-/// Weak references to a user's connections, and to the user's share.
+/// Two weak references to one user's [`UserLimiter`]. The first counts the user's connections. The
+/// second stays valid as long as the user has connections or running requests.
 type WeakUserLimiterRefs = (Weak<Arc<UserLimiter>>, Weak<UserLimiter>);
 
 /// The users that have connections or requests, by name.
@@ -35,8 +39,9 @@ type WeakUserLimiterRefs = (Weak<Arc<UserLimiter>>, Weak<UserLimiter>);
 pub(crate) struct UserLimiters(Mutex<HashMap<String, WeakUserLimiterRefs>>);
 
 impl UserLimiters {
-    /// Admits a connection to a port on which `used` of `size` connections are taken. `None`: the
-    /// user has too many.
+    /// Admits a new connection of the user `name`, and returns the user's limiter. Returns `None`
+    /// if the user already has more than a fair share of the `connections_max` connections, of
+    /// which `connections_in_use` are taken.
     pub(crate) fn try_admit_connection(
         &self,
         name: &str,
@@ -68,10 +73,12 @@ impl UserLimiter {
         })
     }
 
-    /// Waits until the user may begin a request, and yields first if the user's time slice is used
-    /// up. Tokio is fair to tasks, not to users, and a user can have thousands of tasks: one for
-    /// each connection. Most requests never wait, so a limit on their number alone would not slow
-    /// that user.
+    /// Waits until the user may begin another request. If the user has used up a CPU time slice,
+    /// first yields to all other tasks.
+    ///
+    /// The yield is needed because tokio is fair to tasks, not to users, and a user has one task
+    /// for each of perhaps thousands of connections. Limiting the requests in progress wouldn't
+    /// slow that user, because most requests complete without waiting.
     pub(crate) async fn acquire_permits(&self, body_bytes: usize) -> Option<OwnedSemaphorePermit> {
         if self.cpu_time_since_yield_us.load(Relaxed) >= USER_TIME_SLICE_US {
             let _alone = self.throttle_lock.lock().await;
@@ -86,7 +93,9 @@ impl UserLimiter {
             .ok()
     }
 
-    /// Runs one poll of a request's handler, and charges the elapsed time to the user's time slice.
+    /// Runs `step`, one poll of a request's handler, and adds the elapsed time to the user's CPU
+    /// time. Once that time reaches [`USER_TIME_SLICE_US`], the user's next request must yield to
+    /// other tasks.
     pub(crate) fn run_and_charge_cpu_time<T>(&self, step: impl FnOnce() -> T) -> T {
         let (begun, done) = (Instant::now(), step());
         self.cpu_time_since_yield_us.fetch_add(begun.elapsed().as_micros() as u64, Relaxed);

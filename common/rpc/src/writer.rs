@@ -1,14 +1,14 @@
 //! The sending side of a connection. Any task can send whole frames.
 //!
-//! The caller writes what the socket accepts at once, without another task. A separate task writes
-//! the rest, and keeps the lock. So a cancelled caller can't leave half a frame behind. Memory is
-//! limited, because each caller waits until its frame is being written, or is in a queue of limited
-//! length (I9).
+//! A caller locks the socket, and itself writes as much as the socket accepts at once. If bytes
+//! remain, a spawned task takes over the socket's lock and writes the rest. So a cancelled caller
+//! can't leave half a frame behind. Memory is bounded (I9), because each caller waits until its
+//! frame is being written, or is in a queue of limited length.
 //!
 //! **Many callers share system calls.** If many callers are about to send small frames, each adds
-//! its frame to a queue. The first one lets the other ready tasks run, and then writes the whole
-//! queue in one call. A frame in the queue is as safe as one in the socket's buffer: if it can't be
-//! sent, the connection ends, and all calls in flight fail.
+//! its frame to a queue. The first caller lets the other ready tasks run, and then writes the whole
+//! queue in one system call. A queued frame is as safe as a frame in the socket's buffer: if it
+//! can't be sent, the connection ends, and all calls in flight fail.
 
 use crate::frame::Frame;
 use crate::socket::WriteHalf;
@@ -42,7 +42,8 @@ struct WriterState {
 struct SendQueue {
     frame_buffers: VecDeque<Bytes>,
     queued_bytes: usize,
-    /// Whether a caller or a task is responsible for writing the queued frames to the socket.
+    /// Whether some task has already taken on writing the queued frames to the socket. If false,
+    /// the next caller that queues a frame must write the queue.
     has_writer: bool,
 }
 
@@ -69,15 +70,16 @@ impl WriterState {
         Some(std::mem::replace(&mut queue.has_writer, true))
     }
 
-    /// Takes the queued pieces.
+    /// Empties the send queue, and returns the buffers of its frames in order.
     fn take_queued(&self) -> VecDeque<Bytes> {
         let mut queue = self.lock_queue();
         queue.queued_bytes = 0;
         std::mem::take(&mut queue.frame_buffers)
     }
 
-    /// Takes the queued buffers, for the caller that writes them to the socket. If the queue is
-    /// empty, returns `None` and relieves the caller of that duty.
+    /// Returns the next queued buffers to the task that is writing the send queue to the socket. If
+    /// the queue is empty, returns `None` and clears `has_writer`, so that the next sender becomes
+    /// the writer.
     fn take_next_write_batch(&self) -> Option<VecDeque<Bytes>> {
         let mut queue = self.lock_queue();
         queue.has_writer = !queue.frame_buffers.is_empty();
@@ -95,7 +97,8 @@ impl WriterState {
         self.connection_ended.run_until_cancelled(lock).await.ok_or_else(connection_reset_error)
     }
 
-    /// Writes all pieces, and waits for the socket if necessary.
+    /// Writes all the frame buffers in `pieces` to the socket, and waits whenever the socket is
+    /// full. An error ends the connection.
     async fn write(&self, half: &mut LockedWriteHalf, pieces: &mut VecDeque<Bytes>) -> Result<()> {
         let all = async {
             while !half.try_write_all(pieces)? {
@@ -155,8 +158,9 @@ impl QueueWriter {
 
 impl Drop for QueueWriter {
     fn drop(&mut self) {
-        // The caller was cancelled, but other callers rely on the queue being written, so a task
-        // takes over. Without a runtime, those callers have ended too.
+        // The caller that had to write the send queue was cancelled. Other callers have frames in
+        // the queue, so spawn a task to write them. If there is no tokio runtime any more, those
+        // callers have ended too, and nothing needs to be sent.
         if let Some(shared) = self.0.take()
             && let Ok(runtime) = tokio::runtime::Handle::try_current()
         {

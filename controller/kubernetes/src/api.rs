@@ -104,7 +104,8 @@ impl KubernetesApi {
         kube::Api::default_namespaced(self.client.clone())
     }
 
-    /// Reads the StatefulSet, its pods and its claims.
+    /// Reads the data nodes' StatefulSet, with its pods and PersistentVolumeClaims, from the
+    /// Kubernetes API server.
     pub(crate) async fn read_stateful_set(&self) -> Result<StatefulSetSnapshot> {
         let StatefulSet { metadata: stateful_set_metadata, spec, .. } =
             with_timeout(self.namespaced_api().get(&self.stateful_set_name)).await?;
@@ -241,9 +242,9 @@ impl KubernetesApi {
         with_timeout(self.namespaced_api().create(&PostParams::default(), &event)).await.map(drop)
     }
 
-    /// Acquires or renews the Lease; with `keep` false, releases it. Returns `false` if another
-    /// controller holds the Lease. If two controllers both believe that they hold it, they may
-    /// resize back and forth, but no data is lost.
+    /// Acquires or renews the leader-election Lease; with `should_hold` false, releases it. Returns
+    /// `false` if another controller holds the Lease. If two controllers both believe that they
+    /// hold it, they may resize back and forth, but no data is lost.
     pub(crate) async fn try_update_leader_lease(&mut self, should_hold: bool) -> Result<bool> {
         let leases = self.namespaced_api::<Lease>();
         let Lease { metadata, spec } = with_timeout(leases.get(&self.stateful_set_name)).await?;

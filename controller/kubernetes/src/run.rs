@@ -23,9 +23,11 @@ use tokio::signal::unix::{SignalKind, signal};
 
 /// Pause between two iterations of the controller's loop.
 const RECONCILE_INTERVAL_IDLE: Duration = Duration::from_millis(200);
-/// Shorter pause after an iteration that had steps to carry out, because more steps often follow.
+/// Pause after an iteration of the controller's loop that had changes to make to nodes or pods. It
+/// is shorter than [`RECONCILE_INTERVAL_IDLE`], because more changes often follow.
 const RECONCILE_INTERVAL_ACTIVE: Duration = Duration::from_millis(50);
-/// Interval between two polls of the API server. A step that needs a fresh snapshot polls earlier.
+/// Interval at which the controller reads the StatefulSet from the Kubernetes API server. The
+/// controller reads it earlier when a planned change needs the StatefulSet's current state.
 const API_SERVER_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Interval after which a persisting warning is reported in another Kubernetes event. Kubernetes
 /// keeps events for an hour.
@@ -58,11 +60,13 @@ struct Controller {
     settings: Settings,
     autoscaler: Autoscaler,
     started_at: Instant,
-    /// The last snapshot of the StatefulSet. `None` unless this controller holds the Lease.
+    /// The state of the data nodes' StatefulSet, its pods and PVCs, as last read from the
+    /// Kubernetes API server. `None` unless this controller holds the leader-election Lease.
     stateful_set_snapshot: Option<StatefulSetSnapshot>,
     next_poll_at: Instant,
-    /// The last poll of the Kubernetes API server has failed. Steps that need a fresh snapshot of
-    /// the StatefulSet then wait for the next regular poll.
+    /// Whether the last poll of the Kubernetes API server failed. A planned change that needs the
+    /// StatefulSet's current state then waits for the next regular poll, and doesn't trigger an
+    /// early poll.
     is_api_unreachable: bool,
     holds_lease: bool,
     /// This controller has read the cluster's status once, and resumed the cluster if it was down.
@@ -104,8 +108,11 @@ pub(crate) async fn run(api: KubernetesApi, meta: MetaClient, settings: Settings
 }
 
 impl Controller {
-    /// Renews the Lease, and reads the StatefulSet again. If the API server is unreachable, this
-    /// fails, and a controller that held the Lease goes on as its holder, with the old snapshot.
+    /// Renews the leader-election Lease. If this controller holds the Lease, also reads the
+    /// StatefulSet's current state.
+    ///
+    /// Returns an error if the API server is unreachable. A controller that held the Lease then
+    /// keeps acting as its holder, with the state that it read last.
     async fn renew_lease_and_read_snapshot(&mut self) -> Result<()> {
         let holds_lease = self.api.try_update_leader_lease(true).await?;
         if holds_lease != std::mem::replace(&mut self.holds_lease, holds_lease) {
@@ -138,8 +145,9 @@ impl Controller {
             }
         };
         if !self.has_checked_for_down_cluster && status.is_down {
-            // Read the annotation after the status, because the uninstall hook sets it before it
-            // shuts the cluster down.
+            // Resume the shut-down cluster, unless Helm is uninstalling it. The uninstall hook sets
+            // `UNINSTALLING_ANNOTATION` before it shuts the cluster down. So the annotation must be
+            // read afresh here, after the cluster was seen to be down.
             if self.api.read_stateful_set().await?.annotation(UNINSTALLING_ANNOTATION).is_none() {
                 send_admin_call(&self.meta, AdminCall::Resume).await?;
             }
@@ -155,8 +163,8 @@ impl Controller {
         self.reconcile_nodes_and_pods(&status, is_fresh).await
     }
 
-    /// Sends the chart's values to the metadata plane, if they have changed or the cluster is new.
-    /// Returns whether they were applied now.
+    /// Sends the Helm chart's node count settings to the metadata plane, if they have changed or
+    /// the cluster is new. Returns whether they were applied now.
     async fn apply_settings(&mut self, status: &ClusterStatus) -> Result<bool> {
         let Settings { nodes, min, max, .. } = self.settings;
         let text = nodes.map_or(format!("auto {min} {max}"), |nodes| nodes.to_string());
@@ -172,8 +180,9 @@ impl Controller {
         }
         let copies = u32::from(status.replicas);
         let calls = match nodes {
-            // A cluster at zero nodes wakes up with its last nonzero number of nodes, so set a
-            // nonzero number first.
+            // Set a nonzero node count before setting 0. When a client needs data, a cluster
+            // without nodes starts as many nodes as its last nonzero count, so that count must
+            // exist.
             Some(0) => {
                 vec![
                     AdminCall::SetDesiredNodes { nodes: copies },
@@ -204,7 +213,7 @@ impl Controller {
         Ok(true)
     }
 
-    /// Lets automatic sizing choose the number of nodes.
+    /// Lets the autoscaler choose the number of data nodes.
     async fn run_autoscaler(&mut self, status: &ClusterStatus) -> Result<()> {
         let supply = NodeProvisioningLimits {
             node_capacity_bytes: self.settings.node_bytes,
@@ -224,9 +233,11 @@ impl Controller {
         Ok(submit_node_count_recommendation(&self.meta, status, desired).await?)
     }
 
-    /// Plans the next changes to data nodes and pods, and carries them out. `is_fresh`: the
-    /// StatefulSet was read in this iteration; otherwise only node states are changed. Returns the
-    /// pause before the next iteration.
+    /// Plans the next changes to data nodes and pods, and carries them out. Returns the pause
+    /// before the next iteration.
+    ///
+    /// `is_fresh` says whether the StatefulSet was read in this iteration. If not, the function
+    /// only changes node states at the metadata leader, and postpones all other changes.
     async fn reconcile_nodes_and_pods(
         &mut self,
         status: &ClusterStatus,
@@ -254,9 +265,9 @@ impl Controller {
             match step {
                 ReconcileStep::Admin(call @ AdminCall::SetDesiredNodes { .. }) => {
                     match send_admin_call(&self.meta, call).await {
-                        // The cluster has refused the number from `kubectl scale`. Report that and
-                        // go on: a later iteration scales the StatefulSet back to the cluster's
-                        // number.
+                        // The metadata leader has refused the node count that an operator set with
+                        // `kubectl scale`. Report that and go on. A later iteration scales the
+                        // StatefulSet back to the cluster's node count.
                         Err(ControllerError::Refused(FsError::Invalid(why))) => {
                             self.api
                                 .create_event(snapshot, true, &format!("cannot scale: {why}"))

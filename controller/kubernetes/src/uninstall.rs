@@ -9,7 +9,8 @@ use ebb_metaplane_protocol::job::POD_LABEL_PREFIX;
 use ebb_rpc::MetaClient;
 use std::time::{Duration, Instant};
 
-/// How long the hook waits for the mounts of pods that have just ended to disappear.
+/// How long Helm's uninstall hook waits for recently ended pods to unmount the file system. If
+/// mounts remain after this time, the uninstall fails.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Args)]
@@ -30,8 +31,8 @@ pub(crate) async fn uninstall(
     meta: &MetaClient,
     settings: &Settings,
 ) -> Result<()> {
-    // This annotation keeps controllers from resuming the cluster after the shutdown, when its
-    // persistent volumes are about to be deleted.
+    // Mark the StatefulSet as being uninstalled. Otherwise a controller could resume the cluster
+    // after the shutdown, just when the servers' persistent volumes are about to be deleted.
     api.annotate_stateful_set(UNINSTALLING_ANNOTATION, Some("true")).await?;
     let deadline = Duration::from_secs(settings.deadline);
     let late = "the flush takes longer than uninstall.deadlineSeconds: run `helm uninstall` again";
@@ -78,8 +79,8 @@ async fn shut_down(meta: &MetaClient, timeout_s: u64) -> Result<()> {
             ebb_command()?.args(["job", "end", name]).status().await?;
         }
     }
-    // It is safe if the deadline kills `ebb down` midway: the leader then cancels the shutdown
-    // (R102).
+    // The uninstall deadline may kill `ebb down` midway. That does no harm: when `ebb down` stops
+    // calling, the metadata leader cancels the shutdown, and the cluster keeps running (R102).
     let mut down = ebb_command()?;
     down.args(["down", "--timeout", &timeout_s.to_string()]);
     match down.status().await?.success() {

@@ -1,6 +1,6 @@
-//! The body of a GET, read from an open file in pieces on blocking threads.
+//! The body of a GET, read from an open file in segments on blocking threads.
 //!
-//! Each reply reads one piece at a time and never ahead, so a slow client costs one buffer and no
+//! Each reply reads one segment at a time and never ahead, so a slow client costs one buffer and no
 //! thread. If a read fails, the connection is closed: the client gets a short body, never wrong
 //! bytes.
 
@@ -36,7 +36,8 @@ enum ReadState {
 }
 
 impl FileBody {
-    /// Creates a response body that streams the bytes `at..end` of the file.
+    /// Creates a response body that streams the bytes `read_offset..end_offset_exclusive` of the
+    /// file.
     pub(super) fn new(file: File, read_offset: u64, end_offset_exclusive: u64) -> Self {
         Self { state: ReadState::Idle(file), read_offset, end_offset_exclusive }
     }

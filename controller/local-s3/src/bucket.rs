@@ -314,7 +314,8 @@ impl BucketStore {
             })
             .await
             .map_err(|e| logged_internal_error("delete an object", e))?;
-            // Syncs also if there was no object: an earlier unlink may have failed to sync.
+            // Sync the directory even if the object's file didn't exist. An earlier delete may have
+            // unlinked the file and then failed to sync.
             this.subdir_syncers[place.subdir_index]
                 .sync()
                 .await

@@ -1,9 +1,9 @@
-//! Durable changes: file work on blocking threads, and shared syncs of directories.
+//! Helpers for durable changes: file I/O on blocking threads, and batched syncs of directories.
 //!
 //! A rename or unlink is durable after the next sync of its directory. Many small PUTs into one
-//! folder share syncs: those that come during one wait for the next and share it. After a failed
-//! sync, the state on disk is unknown, so nothing more is acknowledged in that folder until a
-//! restart.
+//! directory share syncs: all PUTs that arrive while a sync is running wait for the next sync.
+//! After a failed sync the state on disk is unknown, so nothing more is acknowledged in that
+//! directory until a restart.
 
 use std::{
     fs::File,
@@ -32,7 +32,8 @@ pub(super) fn sync_dir(path: &Path) -> io::Result<()> {
 pub(super) struct SharedDirSync {
     path: PathBuf,
     syncs_requested: AtomicU64,
-    /// The highest value of `syncs_requested` that a finished fsync covers.
+    /// Each caller of `sync` draws a rising request number. This is the highest request number that
+    /// a finished fsync covers, so callers up to that number need no further fsync.
     last_synced_request_number: Arc<Mutex<u64>>,
     has_failed: Arc<AtomicBool>,
 }

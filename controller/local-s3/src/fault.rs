@@ -1,9 +1,9 @@
-//! Fault injection for the embedded S3 server. A *fault switch* ([`FaultRule`]) says which fault
-//! occurs, for which requests, and how often.
+//! Fault injection for the embedded S3 server. A [`FaultRule`] says which fault occurs, for which
+//! requests, and how often.
 //!
-//! Tests use it to check that no file counts as clean before S3 has it (I3). A switch can lose a
+//! Tests use faults to check that no file counts as clean before S3 has it (I3). A rule can lose a
 //! reply *after* the request was executed, fail the request, delay it, or cut a body short. Tests
-//! set switches through [`FaultInjector`]; by default none is set. This module only chooses the fault;
+//! set rules through [`FaultInjector`]; by default none is set. This module only chooses the fault;
 //! `http` carries it out.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -20,11 +20,13 @@ pub enum FaultKind {
     LostReply,
     /// Close the connection without doing the request.
     LostRequest,
-    /// Close the connection now and do the request later, as if it had been delayed in the network.
+    /// Simulates a request that is delayed in the network: the server closes the connection without
+    /// a reply, and executes the request `ms` milliseconds later.
     Late { ms: u64 },
     /// Reply 500 without doing the request.
     InternalError,
-    /// Do the request, then reply 500.
+    /// Simulates an error after success: the server executes the request, but replies with HTTP
+    /// 500.
     InternalErrorAfter,
     /// Reply 503 SlowDown without doing the request.
     SlowDown,
@@ -69,7 +71,8 @@ impl FaultRule {
         }
     }
 
-    /// A fault for every request of `op` until it is cleared.
+    /// Builds a rule that injects the fault `kind` into every request of the S3 operation `op`. The
+    /// rule stays in effect until [`FaultInjector::clear`] is called.
     pub fn for_every_request(op: Operation, kind: FaultKind) -> Self {
         Self {
             kind,
@@ -135,7 +138,7 @@ impl FaultInjector {
     }
 
     /// Returns the fault to inject into this request, if any. Only the first matching rule applies,
-    /// and the request is deducted from that rule's `requests_to_skip` or `count`.
+    /// and the request is deducted from that rule's `requests_to_skip` or `remaining_injections`.
     pub(crate) fn take_fault_for_request(&self, op: Operation, key: &str) -> Option<FaultKind> {
         let mut state = self.state();
         let at = state.rules.iter().position(|f| f.matches(op, key))?;

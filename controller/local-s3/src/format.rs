@@ -11,8 +11,8 @@
 //!      body            `size` bytes, to the end of the file
 //! ```
 //! The header comes first, so one read gets it. But etag and size are known only after the body:
-//! `body_offset_for_header` leaves room for them, and `encode_header` fills it in before the file is synced. A file with
-//! an invalid header or a wrong length is never served (I10).
+//! `body_offset_for_header` leaves room for them, and `encode_header` fills it in before the file
+//! is synced. A file with an invalid header or a wrong length is never served (I10).
 
 use std::{collections::BTreeMap, fs::File, io, os::unix::fs::FileExt};
 

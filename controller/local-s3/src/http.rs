@@ -147,8 +147,9 @@ fn truncate_body(body: Body, bytes: u64) -> Body {
     use futures::{StreamExt, stream};
     let pieces = stream::unfold((body, bytes, false), |(mut body, left, cut)| async move {
         if cut {
-            // hyper sends its buffer when the body is not ready, and drops it when the body fails.
-            // Without this yield the reply's headers could be lost too.
+            // Yield before failing the body, so that hyper first sends what it has buffered. When a
+            // body fails, hyper discards its buffer, so the client might not even get the reply's
+            // headers.
             tokio::task::yield_now().await;
             return Some((Err("cut short by a fault switch".into()), (body, 0, true)));
         }

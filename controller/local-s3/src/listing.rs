@@ -1,9 +1,9 @@
 //! Computes one page of an S3 listing from an ordered index. No I/O.
 //!
 //! Keys are ordered by bytes. With a delimiter, keys with the same text up to the first delimiter
-//! after the prefix form one entry: a common prefix, here called a *group*. The scan skips the
-//! other keys of a group, so its cost depends on the length of the page and not on that of the
-//! group.
+//! after the prefix form one entry: a *common prefix*. The scan skips the other keys with that
+//! common prefix. So its cost depends on the length of the page, not on the number of keys that are
+//! rolled up.
 
 use std::{
     collections::BTreeMap,

@@ -46,11 +46,11 @@ const QUEUED_BODY_SEGMENTS_MAX: usize = 8;
 const STREAMED_BODIES_MAX: usize = 64;
 /// How long the server waits for the next piece of a request body before it fails the request.
 const BODY_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Objects up to this size are written even if the disk's free space is below the reserve, so that
-/// a cluster can still renew the small object that marks the bucket as its own.
+/// Objects up to this size in bytes are written even if the disk is nearly full. So a cluster can
+/// still renew its owner object, the small S3 object that says which cluster owns the bucket.
 const DISK_RESERVE_EXEMPT_BYTES_MAX: u64 = 4096;
 const COPY_BUFFER_BYTES: usize = 256 * 1024;
-/// S3's own limit for one PUT or part.
+/// Maximum size in bytes of the body of one PUT or one multipart part: 5 GiB, as in AWS S3.
 pub(super) const BODY_BYTES_MAX: u64 = 5 * 1024 * 1024 * 1024;
 
 /// A complete and synced file without its final name. Deleted when dropped without a commit.
@@ -172,9 +172,12 @@ impl StagedFileWriter {
         Ok(())
     }
 
-    /// Fails if writing `bytes` would leave less than half of the disk's reserve free, because the
-    /// metadata server may need this disk. The other half lets flushes go on while the leader
-    /// already refuses new files.
+    /// Fails if writing `bytes` would leave the disk too full, because the metadata server may
+    /// share this disk.
+    ///
+    /// The metadata leader refuses new files when the free space falls below a reserve
+    /// (`disk_bytes_to_keep_free`). This server fails only below half of that reserve, so flushes
+    /// of existing files can still finish.
     fn check_free_space(&self, bytes: u64) -> io::Result<()> {
         if self.written_body_bytes + bytes <= DISK_RESERVE_EXEMPT_BYTES_MAX {
             return Ok(());

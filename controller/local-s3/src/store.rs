@@ -1,10 +1,13 @@
-//! The directory of an embedded server: its lock, its format file, its buckets.
+//! The directory of an embedded S3 server: its lock, its format file, and its buckets.
 //!
 //! ```text
-//! DIR/LOCK          held while a server runs here: two would not see each other's key locks
-//! DIR/FORMAT        "ebb-s3 1"
-//! DIR/<bucket>/…    bucket.rs
+//! DIR/LOCK        locked while a server runs here
+//! DIR/FORMAT      "ebb-s3 1"
+//! DIR/<bucket>/…  one bucket (see bucket.rs)
 //! ```
+//!
+//! Only one server may use the directory at a time, because the locks of the S3 keys are in that
+//! server's memory.
 
 use std::{
     collections::BTreeMap,
@@ -57,7 +60,8 @@ fn lock_server_dir(dir: &Path) -> Result<File, ServerError> {
 }
 
 impl Store {
-    /// Opens or creates the directory, and reads everything in it. Blocks the thread.
+    /// Opens or creates the embedded S3 server's directory `dir`, and loads the index of each
+    /// bucket in it. Also creates the buckets in `wanted` that don't exist yet. Blocks the thread.
     pub(super) fn open_and_create_buckets(
         dir: &Path,
         wanted: &[String],

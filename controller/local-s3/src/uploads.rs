@@ -1,13 +1,18 @@
-//! Multipart uploads on disk: a folder each, with a file per part, durable before the reply.
+//! Multipart uploads on disk. Each upload is a directory with one file per part. Every change is
+//! durable before the reply.
 //!
 //! ```text
-//! uploads/<id>/upload    key, metadata, start time (a header without body, format.rs)
-//! uploads/<id>/<n>       part n
+//! uploads/<id>/upload   key, metadata, start time (a header without body, format.rs)
+//! uploads/<id>/<n>      part n
 //! ```
 //!
-//! Every change of an upload takes its lock, so a part, a Complete and an Abort never overlap. The
-//! start removes a folder without its `upload` file, which was never acknowledged, and one whose
-//! object is already complete.
+//! Every change of an upload takes that upload's lock, so a part, a Complete and an Abort never
+//! overlap.
+//!
+//! At startup the server removes two kinds of leftover directories:
+//!
+//! - those without an `upload` file, because the upload was never acknowledged or was aborted
+//! - those of uploads whose object is already complete
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -47,7 +52,8 @@ pub(super) struct MultipartUploads {
 
 pub(super) struct OpenMultipartUpload {
     pub(super) id: String,
-    /// The header for the final object; `modified_ns` is the start of the upload.
+    /// The key, metadata and HTTP headers that the S3 object will get when this upload is
+    /// completed. Its `modified_ns` is the time when the upload began.
     pub(super) object_header: ObjectFileHeader,
     dir: PathBuf,
     dir_syncer: SharedDirSync,
@@ -280,8 +286,8 @@ impl BucketStore {
         .await
     }
 
-    /// Assembles the object from the named parts, if the condition holds. After a refusal the
-    /// upload stays open.
+    /// Completes a multipart upload: concatenates the parts in `named` into the object, if the
+    /// request's If-Match and If-None-Match hold. After a refusal the upload stays open.
     pub(super) async fn complete_upload(
         self: &Arc<Self>,
         upload: Arc<OpenMultipartUpload>,

@@ -1,7 +1,9 @@
-//! Listening sockets. Each has one multishot accept, which is restarted when the kernel ends it.
+//! Listening sockets. Each has one io_uring multishot accept, which is restarted when the kernel
+//! ends it.
 //!
-//! A connection past `conns_max` is closed when it is accepted (I9). After a failure such as
-//! EMFILE, accepting pauses for a moment instead of spinning.
+//! The number of connections is bounded (I9): if `conns_max` connections are open, a further
+//! connection is accepted and closed at once. After a failure such as EMFILE, accepting pauses for
+//! a moment instead of spinning.
 
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
@@ -17,7 +19,7 @@ use crate::slab::SlabKey;
 
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A listening socket of this reactor.
+/// Identifies one of the reactor's listening sockets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ListenerId(pub(crate) SlabKey);
 

@@ -1,9 +1,13 @@
-//! The buffer arena of a core, and the owned handles to its slots.
+//! The buffer arena of a data node core: one memory mapping, divided into I/O buffers.
 //!
-//! A [`Buf`] is exclusive: each slot has one handle, which moves into an operation and comes back
-//! in its completion event. So safe code can reach the memory only while the kernel doesn't use it.
-//! A `Buf` may be sent to another thread (a tokio thread fills it on a miss) and dropped there. Its
-//! slot returns to the free list of its class and pool, a bounded lock-free queue.
+//! Each buffer has exactly one owned handle, a [`Buf`]. The handle moves into an io_uring
+//! operation, and comes back in the completion event. So safe code can reach the memory only while
+//! the kernel doesn't use it.
+//!
+//! A `Buf` may be sent to another thread and dropped there. For example, a tokio thread fills it
+//! from S3 after a cache miss. A dropped buffer returns to a free list, which is a bounded
+//! lock-free queue. There is a free list for each combination of buffer size ([`BufferSizeClass`])
+//! and kind of work ([`BufferPool`]).
 
 use std::alloc::{Layout, alloc_zeroed, dealloc, handle_alloc_error};
 use std::ops::{Deref, DerefMut};
@@ -61,9 +65,9 @@ impl Arena {
         })
     }
 
-    /// Creates an arena of `bytes` bytes with only 4 KiB buffers, all in [`BufferPool::Clients`], on huge
-    /// pages if available. It is not registered with io_uring. Memory that was never used isn't
-    /// resident.
+    /// Creates an arena of `bytes` bytes with only 4 KiB buffers, all in [`BufferPool::Clients`],
+    /// on huge pages if available. It is not registered with io_uring. Memory that was never used
+    /// isn't resident.
     pub fn with_4k_buffers(bytes: usize) -> Result<Arena, Errno> {
         let slots = (0..bytes / IO_BLOCK_BYTES).map(|n| {
             let (size_class, pool) = (BufferSizeClass::Block4K, BufferPool::Clients);
@@ -75,8 +79,9 @@ impl Arena {
         })
     }
 
-    /// A free buffer of `class` reserved for `pool`. `None`: the caller has to wait until one of
-    /// its buffers is returned. The content is what the last user left (zeros at first).
+    /// Allocates a buffer of the size `class`, from the buffers reserved for the kind of work
+    /// `pool`. Returns `None` if all these buffers are in use; the caller must then wait until one
+    /// is dropped. The buffer isn't cleared: it has what its last user left, or zeros at first.
     pub fn alloc(&self, class: BufferSizeClass, pool: BufferPool) -> Option<Buf> {
         let index = self.shared.free_slots[class.index()][pool.index()].pop()?;
         let slot = self.shared.slots[index as usize];
@@ -90,17 +95,19 @@ impl Arena {
         })
     }
 
-    /// A free buffer of the smallest class that holds `len` bytes.
+    /// Allocates a buffer from `pool`, of the smallest buffer size that holds `len` bytes. Returns
+    /// `None` if no such buffer is free, or if `len` exceeds the largest size.
     pub fn alloc_for_len(&self, len: usize, pool: BufferPool) -> Option<Buf> {
         self.alloc(BufferSizeClass::for_len(len)?, pool)
     }
 
-    /// Free buffers of `class` in `pool`.
+    /// Returns how many buffers of the size `class` are free in the buffer pool `pool`.
     pub fn free_buffer_count(&self, class: BufferSizeClass, pool: BufferPool) -> usize {
         self.shared.free_slots[class.index()][pool.index()].len()
     }
 
-    /// All buffers of `class` in `pool`, free or in use.
+    /// Returns how many buffers of the size `class` the buffer pool `pool` has in total, free or in
+    /// use.
     pub fn total_buffer_count(&self, class: BufferSizeClass, pool: BufferPool) -> usize {
         self.shared.slots.iter().filter(|s| s.size_class == class && s.pool == pool).count()
     }
@@ -168,7 +175,8 @@ impl Buf {
         }
     }
 
-    /// The pool, if the buffer belongs to an arena.
+    /// Returns the buffer pool that this buffer was allocated from, which says what kind of work it
+    /// is reserved for. `None` for a heap buffer outside any arena.
     pub fn pool(&self) -> Option<BufferPool> {
         match &self.owner {
             BufOwner::Arena { shared, index } => Some(shared.slots[*index as usize].pool),

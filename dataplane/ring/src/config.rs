@@ -1,6 +1,7 @@
 //! The configuration of a reactor, checked once in [`crate::Reactor::new`].
 
-/// The default for the maximum number of device operations in flight ([`ReactorConfig::disk_ops_in_flight_max`]).
+/// The default for the maximum number of device operations in flight
+/// ([`ReactorConfig::disk_ops_in_flight_max`]).
 const DISK_OPS_IN_FLIGHT_MAX_DEFAULT: u32 = 2048;
 
 /// Limits and sizes of one core's reactor.
@@ -9,12 +10,14 @@ pub struct ReactorConfig {
     /// Submission queue entries; the completion queue has four times as many. At most 4096, so that
     /// the reactor starts with the default memlock limit of 8 MiB.
     pub submission_queue_entries: u32,
-    /// Bytes of buffer memory. All of it is resident once registered.
+    /// Total size of the core's I/O buffers, in bytes. Registering the buffers with io_uring makes
+    /// all of this memory resident.
     pub arena_bytes: usize,
-    /// Share of `arena_bytes` for each [`crate::BufferSizeClass`], smallest first, in percent; 0: the class
-    /// has no buffers. The sum must not exceed 100.
+    /// Share of `arena_bytes` for each [`crate::BufferSizeClass`], smallest first, in percent; 0:
+    /// the class has no buffers. The sum must not exceed 100.
     pub arena_percent_by_size_class: [u8; 4],
-    /// Share of each class for each [`crate::Pool`], in percent. The sum must not exceed 100.
+    /// How the buffers of each size are divided among the buffer pools ([`crate::BufferPool`]), in
+    /// percent: clients, replication, background work. The sum must not exceed 100.
     pub buffer_percent_by_pool: [u8; 3],
     /// Register the arena with the ring, for ReadFixed and WriteFixed. Without it, or when the
     /// memlock limit forbids it, plain reads and writes are used.

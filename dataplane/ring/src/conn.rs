@@ -19,7 +19,7 @@ use crate::reactor::Reactor;
 use crate::send::SendState;
 use crate::slab::SlabKey;
 
-/// A connection of this reactor.
+/// Identifies one of the reactor's TCP connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnId(pub(crate) SlabKey);
 
@@ -237,10 +237,14 @@ impl Reactor {
         self.begin_close(conn.0, CloseReason::Asked);
     }
 
-    /// Closes a connection after all queued messages were handed to the network; refuses further
-    /// sends. If the peer is still sending, a reset can destroy data that it hasn't received yet.
-    /// If that matters, read to the end first. A peer that never reads blocks this for ever: use a
-    /// deadline, and then call [`Reactor::close`].
+    /// Closes a connection once all queued messages have been handed to the kernel. Further sends
+    /// are refused.
+    ///
+    /// If the peer is still sending, the close can cause a TCP reset, and the peer may lose our
+    /// last messages. To avoid that, read to the end of the stream first.
+    ///
+    /// If the peer never reads, the connection never closes. So set a deadline, and then call
+    /// [`Reactor::close`].
     pub fn close_when_sent(&mut self, conn: ConnId) {
         let Some(c) = self.conns.get_mut(conn.0) else { return };
         if c.close_reason.is_some() {
@@ -269,9 +273,9 @@ impl Reactor {
             self.free_conn(key);
             return;
         }
-        // Also cancel the connection's operations, because shutdown(2) doesn't reach one that waits
-        // on a kernel worker. If the table of operations has no room for the cancel, the shutdown
-        // still ends the other operations.
+        // Also cancel the connection's io_uring operations, because shutdown(2) doesn't end an
+        // operation that is waiting on a kernel worker thread. If there is no room to queue the
+        // cancel, go on without it: the shutdown still ends all other operations.
         if self.start_op(Op::Cancel(CancelTarget::Conn(key))).is_ok()
             && let Some(c) = self.conns.get_mut(key)
         {
@@ -283,7 +287,9 @@ impl Reactor {
         self.conns.get(key).is_none_or(|c| c.close_reason.is_some())
     }
 
-    /// The error for a negative result on this connection.
+    /// Converts `res`, the negative errno of a failed io_uring operation on connection `key`, into
+    /// a [`NetError`]. Returns `Closed` if the operation was cancelled or this side is closing the
+    /// connection.
     pub(crate) fn net_error(&self, key: SlabKey, res: i32) -> NetError {
         match Errno::from_raw(-res) {
             Errno::ECANCELED => NetError::Closed,

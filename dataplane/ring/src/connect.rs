@@ -1,8 +1,10 @@
-//! Outgoing connections. The socket belongs to the ring as soon as it is created.
+//! Outgoing TCP connections of the reactor. A socket is registered with io_uring as soon as it is
+//! created.
 //!
-//! A connecting socket has an id and a slot in the table of connections, like an accepted one. So
-//! closing, cancelling, generations and the final drain use the same code. Sends and receives are
-//! refused until it is connected. A linked timeout limits the time of the connect.
+//! A socket that is still connecting has an id and a slot in the table of connections, like an
+//! accepted socket. So both kinds share the code that closes, cancels, detects stale ids, and waits
+//! for the last completions at shutdown. Sends and receives are refused until the socket is
+//! connected. An io_uring linked timeout limits how long the connect may take.
 
 use std::net::{SocketAddr, TcpStream};
 use std::os::fd::AsRawFd;
@@ -83,7 +85,7 @@ impl Reactor {
     }
 
     /// Starts the connect operation and its linked timeout. Returns `None` if the table of
-    /// operations is full, which its size should prevent.
+    /// operations is full. The table is sized so that this should never happen.
     fn start_connect(
         &mut self,
         conn: SlabKey,
@@ -112,8 +114,8 @@ impl Reactor {
         let key = op.conn;
         let result = match res {
             0.. => Ok(()),
-            // The connect was cancelled although nobody closed the connection, so its timeout
-            // expired.
+            // Nobody closed the connection, so only the linked timeout can have cancelled this
+            // connect. Report ETIMEDOUT.
             res if -res == libc::ECANCELED && !self.is_conn_closing(key) => {
                 Err(NetError::Os(Errno::ETIMEDOUT))
             }

@@ -1,12 +1,13 @@
-//! Device operations: reads, writes, durable writes and syncs on fixed files.
+//! Device operations of the reactor: reads, writes, durable writes and syncs on io_uring fixed
+//! files.
 //!
-//! Short transfers are continued here. A read that ends at an unaligned position, or with zero
-//! bytes, has reached the end of the file. A write that can't continue is an error. This module
-//! never retries a failed device operation: after a failed write or sync, the contents of the
-//! device are unknown, so the core has to fail.
+//! This module continues a short read or write. A read that ends at an unaligned position, or with
+//! zero bytes, has reached the end of the file. A write that can't continue is an error. A failed
+//! device operation is never retried: after a failed write or sync, the contents of the device are
+//! unknown, so the data node thread that uses the device must stop with an error.
 //!
-//! Operations on a file on tmpfs are plain system calls. The ring would hand each one to a worker
-//! thread of the kernel, which takes longer than the copy itself.
+//! Operations on a tmpfs file are plain system calls. io_uring would hand each such operation to a
+//! kernel worker thread, and that takes longer than copying the bytes.
 
 use std::ops::Range;
 use std::os::fd::AsRawFd;
@@ -27,8 +28,9 @@ use crate::slab::SlabKey;
 /// Maximum number of bytes in one device read or write. The kernel's own limit is a page below 2
 /// GiB.
 const DISK_OP_BYTES_MAX: usize = 1 << 30;
-/// Reads of at least this size start before replies are sent (see `Reactor::run_event_loop_turn`). The additional
-/// system call is cheap compared with such a read.
+/// A device read of at least this many bytes is submitted in an extra `io_uring_enter`, so that it
+/// needn't wait for the queued network sends (see `Reactor::run_event_loop_turn`). The extra system
+/// call is cheap compared with a read of this size.
 const EARLY_SUBMIT_READ_BYTES_MIN: usize = 64 << 10;
 
 /// The device counts as saturated while this many operations or more are in flight: then each one
@@ -55,7 +57,8 @@ pub(crate) struct FileSlot {
 }
 
 impl Reactor {
-    /// Takes over an open device file.
+    /// Takes ownership of an open device file and registers it with io_uring. Returns the id by
+    /// which reads, writes and syncs name the file.
     pub fn add_file(&mut self, file: DeviceFile) -> Result<FileId, RejectedOp<DeviceFile>> {
         if self.is_stopping {
             return Err(RejectedOp { reason: OpRejectReason::ShuttingDown, returned_input: file });
@@ -173,8 +176,9 @@ impl Reactor {
         }
     }
 
-    /// Makes every write durable whose completion event was returned before (fdatasync); completes
-    /// as [`Event::Synced`]. Runs on a kernel worker thread: use one per batch, not per write.
+    /// Starts an fdatasync of `file`, which completes as [`Event::Synced`]. The sync covers each
+    /// write whose `Written` event the caller received before this call. A sync runs on a kernel
+    /// worker thread, so use one sync for many writes, not one per write.
     pub fn sync(&mut self, file: FileId, token: CompletionToken) -> Result<OpId, OpRejectReason> {
         if self.is_stopping {
             return Err(OpRejectReason::ShuttingDown);
@@ -253,7 +257,8 @@ impl Reactor {
         }
     }
 
-    /// Whether a transfer that stopped after `done` bytes can continue at an aligned position.
+    /// Whether a read or write that stopped after `done` bytes can be continued. That needs a
+    /// position that is aligned for direct I/O, and a reactor that is not shutting down.
     fn can_continue_transfer(&self, file: SlabKey, done: usize) -> bool {
         let step = self.files.get(file).map_or(1, |slot| {
             let align = slot.file.alignment();

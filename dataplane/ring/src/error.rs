@@ -5,12 +5,12 @@ use std::path::PathBuf;
 
 use nix::errno::Errno;
 
-/// The memlock limit in force.
+/// The process's limit on locked memory (RLIMIT_MEMLOCK).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MemlockLimit {
     /// No limit.
     Unlimited,
-    /// At most this many bytes.
+    /// The process may lock at most this many bytes of memory.
     Bytes(u64),
 }
 
@@ -29,7 +29,8 @@ pub enum SetupError {
     /// A setting of the reactor's configuration is out of range; the text says which.
     #[error("the reactor's configuration is not usable: {0}")]
     Config(&'static str),
-    /// The arena is smaller than one buffer of each kind.
+    /// The buffer arena (the memory for all I/O buffers) is too small to give each buffer pool one
+    /// buffer of each size class.
     #[error(
         "the buffer arena of {have} bytes is too small: one buffer per class and pool needs {need}"
     )]
@@ -92,7 +93,8 @@ pub enum SetupError {
         /// RLIMIT_NOFILE after raising it as far as allowed.
         limit: u64,
     },
-    /// A setup step failed with an error that has no specific advice.
+    /// A step of the io_uring setup failed, and no more specific variant of `SetupError` describes
+    /// the error.
     #[error("{what}: {source}")]
     Os {
         /// The step that failed.
@@ -102,16 +104,18 @@ pub enum SetupError {
     },
 }
 
-/// The state of `kernel.io_uring_disabled`, as a sentence.
+/// The value of the sysctl `kernel.io_uring_disabled`. `Display` prints it as a sentence for an
+/// error message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IoUringSysctl {
-    /// The sysctl is 0, so it is not what forbids io_uring.
+    /// The sysctl `kernel.io_uring_disabled` is 0, so something else forbids io_uring.
     Allowed,
-    /// The sysctl is 1: io_uring is allowed only for members of `kernel.io_uring_group`.
+    /// The sysctl `kernel.io_uring_disabled` is 1: io_uring is allowed only for members of
+    /// `kernel.io_uring_group`.
     GroupOnly,
-    /// The sysctl is 2: io_uring is forbidden for all processes.
+    /// The sysctl `kernel.io_uring_disabled` is 2: io_uring is forbidden for all processes.
     Disabled,
-    /// The sysctl's file in /proc is missing or not readable.
+    /// The file of the sysctl `kernel.io_uring_disabled` in /proc is missing or not readable.
     Unknown,
 }
 
@@ -136,21 +140,23 @@ impl std::fmt::Display for IoUringSysctl {
 /// A feature that is missing on this machine. The reactor works, but less efficiently.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum SetupWarning {
-    /// The arena is not registered: each direct I/O pins and unpins its pages.
+    /// The memory of the I/O buffers (the arena) could not be registered with io_uring. So the
+    /// kernel pins and unpins the pages for each direct I/O.
     #[error(
         "the buffer arena of {bytes} bytes could not be registered ({errno}); direct I/O costs more \
          CPU. The memlock limit is {limit}: raise it with `ulimit -l unlimited` or \
          LimitMEMLOCK=infinity; a pod has the limit of its container runtime's unit"
     )]
     ArenaUnregistered {
-        /// Bytes that were to be registered.
+        /// The size in bytes of the buffer memory that could not be registered with io_uring.
         bytes: usize,
         /// The process's limit on locked memory (RLIMIT_MEMLOCK).
         limit: MemlockLimit,
         /// The kernel's error.
         errno: Errno,
     },
-    /// The kernel refused some of the ring flags.
+    /// The kernel is too old for some io_uring setup flags, such as `DEFER_TASKRUN`. The reactor
+    /// runs without these flags, and completions cost more CPU time.
     #[error("this kernel lacks {lost}; completions cost more CPU")]
     FewerFlags {
         /// The names of the io_uring setup flags that the kernel lacks.
@@ -159,7 +165,9 @@ pub enum SetupWarning {
     /// The buffer arena got neither reserved nor transparent huge pages.
     #[error("no huge pages for the arena; address translation costs more CPU")]
     NoHugePages,
-    /// An optional registration failed.
+    /// An optional `io_uring_register` call failed: the one that registers the ring's own
+    /// descriptor, or the one that limits the kernel's worker threads. The reactor runs without
+    /// that feature.
     #[error("{what} failed ({errno}); continuing without")]
     Optional {
         /// The setup step that failed.
@@ -169,7 +177,8 @@ pub enum SetupWarning {
     },
 }
 
-/// Why [`crate::Reactor::run_event_loop_turn`] failed. The reactor can't be used afterwards; drop it.
+/// Why [`crate::Reactor::run_event_loop_turn`] failed. The reactor can't be used afterwards; drop
+/// it.
 #[derive(Debug, thiserror::Error)]
 pub enum EventLoopError {
     /// `io_uring_enter` failed in a way that cannot be retried.
@@ -224,7 +233,8 @@ pub enum OpRejectReason {
 pub struct RejectedOp<T> {
     /// Why the operation was refused.
     pub reason: OpRejectReason,
-    /// The buffers or other values that were passed in.
+    /// The buffers or other values that the caller passed to the refused operation. The caller owns
+    /// them again.
     pub returned_input: T,
 }
 
@@ -270,7 +280,7 @@ pub enum DiskError {
     Stuck {
         /// The byte offset on the device at which the operation started.
         offset: u64,
-        /// Bytes of the write.
+        /// The length of the whole write in bytes.
         len: usize,
         /// Number of bytes that were written before the write stopped.
         got: usize,
@@ -283,10 +293,10 @@ pub enum DiskError {
 /// Why a send or receive did not complete.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NetError {
-    /// The peer closed its side; this receive had got `got` bytes.
+    /// The peer closed its side of the connection after this receive had read `got` bytes.
     #[error("the peer closed the connection ({got} bytes into this receive)")]
     Eof {
-        /// Bytes received before the end.
+        /// The number of bytes that this receive read before the peer closed the connection.
         got: usize,
     },
     /// This side closed the connection.
@@ -339,7 +349,8 @@ pub enum FileError {
         /// The alignment that the device needs for direct I/O, in bytes.
         align: u32,
     },
-    /// A system call on the device file failed with an error that has no specific advice.
+    /// A system call on the device file failed, and no more specific variant of `FileError`
+    /// describes the error.
     #[error("{path}: {what}: {source}")]
     Os {
         /// The path of the device file.

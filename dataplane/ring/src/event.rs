@@ -1,4 +1,4 @@
-//! The events that a turn returns.
+//! The events that the reactor returns to its caller from each turn of the event loop.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -24,14 +24,17 @@ pub enum CloseReason {
     Asked,
     /// `close_when_sent` was called and everything was sent.
     Finished,
-    /// A send failed before `close_when_sent` was done, or connecting failed.
+    /// The connection ended with this error. Either the connect failed, or a send failed while
+    /// `close_when_sent` was waiting for the send queue to empty.
     Broken(Errno),
 }
 
-/// A completion. Each operation causes exactly one, which returns the buffers.
+/// An event that the reactor reports to its caller, usually the end of an operation. Each read,
+/// write, sync, connect, receive or send ends with exactly one event. That event hands the
+/// operation's buffers back to the caller.
 #[derive(Debug)]
 pub enum Event {
-    /// A device read ended. Fewer bytes than requested: the end of the file.
+    /// A device read ended. If it read fewer bytes than requested, it reached the end of the file.
     Read {
         /// The id of the operation that has ended.
         op: OpId,
@@ -41,9 +44,9 @@ pub enum Event {
         token: CompletionToken,
         /// The buffer that the caller passed in, handed back.
         buf: Buf,
-        /// The requested part of `buf`.
+        /// The part of `buf` that the caller asked the read to fill.
         range: Range<usize>,
-        /// Bytes read, from `range.start` on.
+        /// The number of bytes that were read into `buf`, starting at `range.start`.
         result: Result<usize, DiskError>,
     },
     /// A device write ended: all of it, or an error. With `Durability::Dsync` it is durable.
@@ -67,7 +70,8 @@ pub enum Event {
         file: FileId,
         /// The token that the caller passed when it started the operation.
         token: CompletionToken,
-        /// Whether everything written before it was submitted is durable.
+        /// `Ok` if the fdatasync succeeded. Then each write that completed before the sync was
+        /// submitted is durable.
         result: Result<(), DiskError>,
     },
     /// A connection was accepted; TCP_NODELAY is set.
@@ -85,7 +89,8 @@ pub enum Event {
         conn: ConnId,
         /// The token that the caller passed when it started the operation.
         token: CompletionToken,
-        /// Whether the connection can be used.
+        /// `Ok` if the connection is established and can be used. Otherwise, the reason why the
+        /// connect failed.
         result: Result<(), NetError>,
     },
     /// Accepting failed; the reactor retries after a pause.
@@ -103,9 +108,10 @@ pub enum Event {
         token: CompletionToken,
         /// The buffer that the caller passed in, handed back.
         buf: Buf,
-        /// The requested part of `buf`.
+        /// The part of `buf` that the caller asked the receive to fill.
         range: Range<usize>,
-        /// Bytes received, from `range.start` on; for `recv_exact` all of the range.
+        /// The number of bytes that were received into `buf`, starting at `range.start`. A
+        /// successful `recv_exact` always fills the whole range.
         result: Result<usize, NetError>,
     },
     /// A message was completely handed to the network, or the connection is broken.

@@ -56,8 +56,9 @@ pub struct DeviceFile {
     pub(crate) is_on_tmpfs: bool,
 }
 
-/// Writes zeros to a file. It shares the file's lock with its [`DeviceFile`]: other processes can
-/// open the file only when both are dropped.
+/// Writes zeros to a device file. A `ZeroFiller` shares the exclusive `flock` of the [`DeviceFile`]
+/// that created it. Another process can lock the file only after the `ZeroFiller` and the
+/// `DeviceFile` are both dropped.
 #[derive(Debug)]
 pub struct ZeroFiller {
     file: Arc<Flock<File>>,

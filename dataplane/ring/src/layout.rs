@@ -1,16 +1,19 @@
-//! Buffer classes, reserved pools, and how an arena's bytes are divided between them.
+//! Computes how the buffer arena, the I/O memory of one reactor thread, is divided into buffers.
+//! This module touches no memory itself.
 //!
-//! This module only computes, and touches no memory. The counts limit what a core accepts (I9):
-//! each pair of class and pool has a fixed number of slots. So no pool can starve another, and
-//! replication never waits for a client's buffer.
+//! Each buffer has a size class, and belongs to the buffer pool of one kind of work: clients,
+//! replication or background. Each pool has a fixed number of buffers of each size, and these
+//! numbers bound how much work the thread accepts (I9). So no pool can starve another, and
+//! replication never waits for a buffer that a client's request holds.
 
 use crate::config::ReactorConfig;
 
 /// Alignment of everything that reaches a device, in bytes.
 pub const IO_BLOCK_BYTES: usize = 4096;
 
-/// Extra bytes in each buffer of the two large size classes. A payload may start at `offset % 4096`
-/// in the first block, and so end in an additional block.
+/// Extra bytes (two blocks) in each 1 MiB and 4 MiB buffer. A payload for an unaligned file offset
+/// starts at byte `offset % 4096` of its buffer, so it may reach into one more block than its
+/// length needs.
 pub const UNALIGNED_PAYLOAD_EXTRA_BYTES: usize = 2 * IO_BLOCK_BYTES;
 
 /// Maximum number of bytes in one io_uring fixed buffer (the kernel's limit).
@@ -25,12 +28,13 @@ pub enum BufferSizeClass {
     Small64K,
     /// Buffers of 1 MiB, plus [`UNALIGNED_PAYLOAD_EXTRA_BYTES`] for an unaligned start.
     Mid1M,
-    /// Buffers of 4 MiB, plus [`UNALIGNED_PAYLOAD_EXTRA_BYTES`] for an unaligned start. Each holds a whole chunk.
+    /// Buffers of 4 MiB, large enough for a whole chunk of a file. Each has
+    /// [`UNALIGNED_PAYLOAD_EXTRA_BYTES`] more, for data that starts in the middle of a block.
     Large4M,
 }
 
 impl BufferSizeClass {
-    /// All classes, smallest first.
+    /// All size classes of buffers, smallest first.
     pub const ALL: [BufferSizeClass; 4] = [
         BufferSizeClass::Block4K,
         BufferSizeClass::Small64K,
@@ -61,11 +65,12 @@ impl BufferSizeClass {
 /// The kind of work that a buffer is reserved for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum BufferPool {
-    /// Requests of clients.
+    /// The buffer pool for serving the requests of clients.
     Clients,
-    /// Replication between nodes.
+    /// The buffer pool for replicating data between data nodes.
     Replication,
-    /// The node's own work: flushes, checkpoints and cache fills.
+    /// The buffer pool for the data node's own work: flushes to S3, checkpoints of the store, and
+    /// fetches of missing blocks.
     Background,
 }
 
@@ -103,8 +108,8 @@ pub(crate) struct BufferSlot {
 impl BufferSlot {
     /// Returns the index of the io_uring fixed buffer that contains this part of the arena.
     pub(crate) fn registered_buffer_index(&self) -> u16 {
-        // The cast can't overflow: `plan` asserts that an arena has fewer than 65536 fixed buffers
-        // of 1 GiB.
+        // The cast can't overflow: `compute_arena_layout` asserts that an arena has fewer than
+        // 65536 fixed buffers of 1 GiB.
         (self.arena_offset / REGISTERED_BUFFER_BYTES_MAX) as u16
     }
 }
@@ -137,8 +142,9 @@ pub(crate) fn compute_arena_layout(cfg: &ReactorConfig) -> Result<ArenaLayout, u
             counts[class.index()][pool.index()] = slot_count(cfg, class, pool);
         }
     }
-    // Rounding small shares up to one can exceed the budget. Then remove slots where a class and
-    // pool have the most bytes, because that frees the most.
+    // `slot_count` gives a pool at least one buffer of a size class, even if the pool's percentage
+    // is worth less. So the total can exceed `arena_bytes`. While it does, remove one buffer from
+    // the pair of size class and pool that occupies the most bytes.
     let mut plan = lay_out_slots(&counts);
     while plan.total_bytes > cfg.arena_bytes {
         let fattest = BufferSizeClass::ALL

@@ -1,17 +1,19 @@
-//! The I/O loop of a core: one `io_uring`, one registered buffer arena, no async runtime.
+//! The I/O loop (reactor) of one data node thread: one `io_uring`, one arena of registered buffers,
+//! and no async runtime.
 //!
-//! The caller decides what to do, and the reactor does the I/O. One turn submits all operations
-//! started since the last one, waits for completions in the same call, and returns [`Event`]s:
+//! The caller decides what to do, and the reactor does the I/O. Each turn of the event loop submits
+//! all operations that were started since the previous turn, waits for completions in the same
+//! system call, and returns [`Event`]s:
 //!
 //! ```no_run
-//! # use ebb_ring::{Config, Event, Reactor};
+//! # use ebb_ring::{Event, Reactor, ReactorConfig};
 //! # fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! let mut reactor = Reactor::new(Config::default())?;
+//! let mut reactor = Reactor::new(ReactorConfig::default())?;
 //! let (_listener, addr) = reactor.listen("127.0.0.1:0".parse()?)?;
 //! println!("serving on {addr}");
 //! let mut events = Vec::new();
 //! loop {
-//!     reactor.turn(None, &mut events)?; // sleeps without using CPU
+//!     reactor.run_event_loop_turn(None, &mut events)?; // sleeps without using CPU
 //!     for event in events.drain(..) {
 //!         match event {
 //!             Event::Accepted { conn, .. } => { /* reactor.recv_some(conn, ...) */ let _ = conn; }
@@ -27,9 +29,10 @@
 //! 1. `setup.rs` has created the ring, and `file.rs` has opened the device file.
 //! 2. The caller fills a buffer from `arena.rs`, and passes it to `disk.rs` as a segment
 //!    (`segment.rs`).
-//! 3. The write becomes an operation (`op.rs`) in a slab (`slab.rs`), which owns the buffer from
-//!    now on.
-//! 4. The next turn of `reactor.rs` submits it and takes its completion, both through `ring.rs`.
+//! 3. The write becomes an operation (`op.rs`) in the table of operations (`slab.rs`). The
+//!    operation owns the buffer from now on.
+//! 4. The event loop (`reactor.rs`) submits the write in its next turn, and later takes the
+//!    completion, both through `ring.rs`.
 //! 5. `disk.rs` continues a short write. Then an event (`event.rs`) returns the buffer to the
 //!    caller.
 //!
@@ -38,24 +41,24 @@
 //!
 //! # Rules that hold for every operation
 //!
-//! * **Ownership.** An operation takes its buffers by value and its completion event returns
-//!   them. Code outside this crate can't reach memory that the kernel may still read or write.
-//! * **The last completion.** Memory, a connection's slot in the fixed-file table and its id are
-//!   released only at the final completion of the last operation that uses them. A slot is never
-//!   reused while something is in flight on it.
-//! * **Whole transfers.** Short reads, writes, sends and exact receives are continued here, and
-//!   EAGAIN/EINTR are retried here; the caller never sees them.
-//! * **Bounded** (I9). Operations, connections, send queues, mailboxes and buffers all have fixed
-//!   limits; past a limit the call is [`RejectedOp`] and returns its buffers.
-//! * **Shutdown drains.** [`Reactor::shutdown`] (and drop) cancels everything and waits for the
-//!   last completion. If that takes more than five seconds the process aborts, because the kernel
-//!   could still write to memory that was freed.
+//! - **Ownership.** An operation takes its buffers by value, and its completion event returns them.
+//!   Code outside this crate can't reach memory that the kernel may still read or write.
+//! - **The last completion.** Memory, a connection's slot in the fixed-file table and the
+//!   connection's id are released only at the final completion of the last operation that uses
+//!   them. A slot is never reused while an operation on it is in flight.
+//! - **Whole transfers.** The reactor continues short reads, writes, sends and exact receives, and
+//!   retries after EAGAIN or EINTR. The caller sees none of this.
+//! - **Bounded** (I9). Operations, connections, send queues, mailboxes and buffers all have fixed
+//!   limits. Past a limit, the call fails with a [`RejectedOp`], which hands the buffers back.
+//! - **Shutdown waits for the kernel.** [`Reactor::shutdown`] (and drop) cancels everything and
+//!   waits for the last completion. If that takes more than five seconds, the process aborts,
+//!   because the kernel could still write to memory that was freed.
 //!
 //! # What the reactor does not do
 //!
-//! The reactor knows nothing of frames, chunks or the identity of peers (I12 is the server's task).
-//! The reactor doesn't retry failed device operations and has no timers: the caller passes its next
-//! deadline to [`Reactor::run_event_loop_turn`].
+//! The reactor knows nothing of protocol frames or file chunks, and leaves the authentication of
+//! peers to the server (I12). The reactor doesn't retry failed device operations and has no timers:
+//! the caller passes the time until its next deadline to [`Reactor::run_event_loop_turn`].
 //!
 //! This is the only crate of the program `ebb` that contains `unsafe`; everything public is safe.
 #![allow(unsafe_code)]

@@ -1,7 +1,9 @@
-//! The operations alive on a core, and the submission entries that are built from them.
+//! The reactor's unfinished operations, and the io_uring submission queue entries (SQEs) that are
+//! built from them.
 //!
-//! An [`Op`] owns everything that its entry points to. It stays in the slab from its start to its
-//! last completion, and its heap parts don't move while the kernel uses them.
+//! An [`Op`] owns all memory that its SQE points to. The `Op` stays in the reactor's table of
+//! operations from its start to its last completion. Its heap allocations don't move while the
+//! kernel uses them.
 
 use std::ops::Range;
 

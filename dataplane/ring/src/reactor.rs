@@ -1,9 +1,11 @@
-//! The reactor: the turn, the handling of completions, and the drain at the end.
+//! The reactor's event loop, its handling of io_uring completions, and its shutdown, which waits
+//! for all operations to end.
 //!
-//! One turn starts the sends that are due, pushes every runnable operation, enters the kernel once
-//! (to submit, and to sleep if nothing is ready), takes all completions and returns events. If
-//! replies are about to be sent, a separate enter before them submits the urgent device operations.
-//! Completions are handled in a flat loop, without callbacks into the caller.
+//! One turn of the event loop starts the queued sends and puts every waiting operation into the
+//! submission queue. Then it calls `io_uring_enter` once, to submit, and to sleep if nothing is
+//! ready. At last it takes all completions and returns them as events. If sends are queued, an
+//! extra `io_uring_enter` first submits durable writes and large reads, so that these don't wait
+//! for the sends. Completions are handled in a flat loop, without callbacks into the caller.
 
 use std::collections::VecDeque;
 use std::marker::PhantomData;
@@ -36,7 +38,8 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Counters since the reactor was built.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReactorStats {
-    /// Number of calls of [`Reactor::run_event_loop_turn`].
+    /// Number of iterations of the event loop, that is, of calls of
+    /// [`Reactor::run_event_loop_turn`].
     pub event_loop_turn_count: u64,
     /// Operations submitted to the kernel, including continuations of short transfers.
     pub submitted_op_count: u64,
@@ -82,13 +85,13 @@ pub struct Reactor {
     pub(crate) disk_ops_in_flight: u32,
     /// Since when 16 or more device operations have been in flight; `None` while there are fewer.
     pub(crate) disk_saturated_since: Option<Instant>,
-    /// Whether a durable write or a large read is queued. If so, the next turn submits it before it
-    /// starts any sends.
+    /// Whether a durable write or a large read waits to be submitted. If so, the next turn of the
+    /// event loop submits that operation before it starts any network sends.
     pub(crate) has_urgent_disk_op: bool,
-    /// Whether an operation on a tmpfs file has completed since the last turn. Such operations run
-    /// as plain system calls.
+    /// Whether an operation on a tmpfs file has completed since the last turn of the event loop.
+    /// Operations on tmpfs run as plain system calls, not through io_uring.
     pub(crate) has_completed_tmpfs_op: bool,
-    /// The last turn returned without entering the kernel.
+    /// Whether the last turn of the event loop returned without calling `io_uring_enter`.
     has_skipped_last_uring_enter: bool,
     pub(crate) is_stopping: bool,
     arena: Arena,
@@ -154,7 +157,7 @@ impl Reactor {
         &self.setup_warnings
     }
 
-    /// The buffers of this core.
+    /// Returns the arena from which the reactor's thread takes its I/O buffers.
     pub fn arena(&self) -> &Arena {
         &self.arena
     }
@@ -215,19 +218,22 @@ impl Reactor {
         debug_assert!(cleared.is_ok());
     }
 
-    /// One turn: submits the started operations, waits for a completion at most for `timeout`
-    /// (`None`: without limit; zero: no wait), and appends the new events to `events`. Doesn't wait
-    /// if `events` isn't empty or an event is ready. May return without an event: the caller then
-    /// checks its deadlines and takes the next turn.
+    /// Runs one iteration (turn) of the event loop: submits the started operations, waits for a
+    /// completion, and appends the new events to `events`.
+    ///
+    /// The wait lasts at most `timeout` (`None`: without limit; zero: no wait). There is no wait if
+    /// `events` isn't empty or an event is ready. The call may return without an event: the caller
+    /// then checks its deadlines and calls again.
     pub fn run_event_loop_turn(
         &mut self,
         timeout: Option<Duration>,
         events: &mut Vec<Event>,
     ) -> Result<(), EventLoopError> {
         self.stats.event_loop_turn_count += 1;
-        // After an operation on a tmpfs file, return its event without entering the kernel, so that
-        // its reply can share a send with the replies that are already queued. At least every
-        // second turn enters the kernel, so that such operations can't starve the connections.
+        // If an operation on a tmpfs file has just completed, return its event without calling
+        // `io_uring_enter`. The caller can then queue its reply to the client, and one send carries
+        // that reply together with the replies already queued. Never skip the system call twice in
+        // a row, so that tmpfs operations can't starve the connections.
         self.has_skipped_last_uring_enter =
             std::mem::take(&mut self.has_completed_tmpfs_op) && !self.has_skipped_last_uring_enter;
         if self.has_skipped_last_uring_enter {
@@ -242,9 +248,10 @@ impl Reactor {
         };
         if std::mem::take(&mut self.has_urgent_disk_op) && !self.conns_with_queued_sends.is_empty()
         {
-            // Durable writes and long reads start before replies are sent. The kernel delays device
-            // operations until everything that was submitted with them has started, and a send does
-            // all its work at that point.
+            // Submit durable writes and large reads in an `io_uring_enter` of their own, before the
+            // sends. The kernel holds device operations back until it has started all operations of
+            // the same call. Starting a send includes all the work of that send, so the device
+            // would have to wait.
             self.fill_submission_queue();
             if matches!(self.ring.enter(0, None).map_err(EventLoopError::Enter)?, EnterResult::Busy)
             {
@@ -261,8 +268,8 @@ impl Reactor {
             && self.cqes.is_empty()
             && self.ops_to_submit.is_empty()
             && timeout != Some(Duration::ZERO);
-        // The order matters: `try_announce_sleep` announces the sleep and then checks once more for a wake-up.
-        // Otherwise a wake-up sent just before the sleep could be lost.
+        // The order matters: `try_announce_sleep` announces the sleep and then checks once more for
+        // a wake-up. Otherwise a wake-up sent just before the sleep could be lost.
         let sleep = idle && self.waker.try_announce_sleep();
         let entered = self.ring.enter(u32::from(sleep), timeout);
         if sleep {
@@ -280,8 +287,9 @@ impl Reactor {
         Ok(())
     }
 
-    /// Submits the queued operations now, without waiting for the next turn. Use this when a client
-    /// waits for a device operation but the core has other work to do first.
+    /// Submits the queued operations now, without waiting for the next turn of the event loop. Use
+    /// this when a client waits for a device operation, but the calling thread has other work to do
+    /// first.
     pub fn submit_now(&mut self) {
         self.has_urgent_disk_op = false;
         self.fill_submission_queue();
@@ -300,8 +308,8 @@ impl Reactor {
             match self.ring.enter(0, None).map_err(EventLoopError::Enter)? {
                 EnterResult::Done => self.ring.reap_completions(&mut self.cqes),
                 EnterResult::Busy => {
-                    // The kernel accepts nothing more until completions are taken. Leave the
-                    // remaining operations queued; the turn takes the completions next.
+                    // The kernel accepts no more submissions until completions are taken. Leave the
+                    // remaining operations queued: the caller takes the completions next.
                     self.stats.submit_busy_count += 1;
                     return Ok(());
                 }
@@ -330,11 +338,17 @@ impl Reactor {
                     &pair[..]
                 }
             };
-            // SAFETY: everything the entries point at is owned by the operations in the slab (a
-            // buffer, segments, iovecs, a word or a time) or by their connection (the sendmsg
-            // scratch), on the heap or in the arena. Neither is touched, moved or freed before the
-            // operation's completion: safe code has no handle to it, connections outlive their
-            // operations (`ops_in_flight`), and drop drains the ring before it frees anything.
+            // SAFETY: all memory that `entries` point to stays valid until their operations
+            // complete. That memory is on the heap or in the buffer arena, and has one of two
+            // owners:
+            //
+            // - An operation in `self.ops` owns its buffers, iovecs, eventfd counter or timeout
+            //   value.
+            // - A connection owns the arguments of its sendmsg.
+            //
+            // Nothing touches, moves or frees the memory early. Safe code has no handle to it, a
+            // connection outlives its operations (`ops_in_flight`), and dropping the reactor waits
+            // for all completions before it frees anything.
             if !unsafe { self.ring.push(entries) } {
                 return;
             }

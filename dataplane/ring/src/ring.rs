@@ -14,7 +14,8 @@ use nix::errno::Errno;
 pub(crate) enum EnterResult {
     /// The entries were submitted, and the wait, if any, has ended.
     Done,
-    /// The kernel accepts no more until completions are taken.
+    /// The kernel accepts no more submissions until the reactor has taken completions from the
+    /// completion queue.
     Busy,
 }
 
@@ -31,8 +32,8 @@ pub(crate) struct Ring {
     /// The index under which the io_uring's own descriptor is registered with this thread, if that
     /// succeeded.
     pub(crate) registered_fd: Option<i32>,
-    /// Whether the kernel can keep waits for completions from being accounted as iowait (Linux
-    /// 6.15).
+    /// Whether the kernel supports the flag `NO_IOWAIT` (Linux 6.15). With this flag, time spent
+    /// waiting for completions doesn't count as iowait.
     pub(crate) supports_no_iowait: bool,
     /// WRITEV_FIXED is supported (Linux 6.15).
     pub(crate) has_writev_fixed: bool,
@@ -53,8 +54,8 @@ impl Ring {
         unsafe { self.uring.submission().push_multiple(entries).is_ok() }
     }
 
-    /// Whether an enter is needed even with nothing to submit: the kernel has deferred work, or
-    /// completions that did not fit into the queue.
+    /// Whether `io_uring_enter` must be called even with nothing to submit. That is so if the
+    /// kernel has deferred work, or completions that did not fit into the completion queue.
     fn kernel_has_work(&mut self) -> bool {
         let sq = self.uring.submission();
         sq.taskrun() || sq.cq_overflow()
@@ -72,7 +73,8 @@ impl Ring {
         timeout: Option<Duration>,
     ) -> Result<EnterResult, Errno> {
         let queued = self.queued_sqe_count();
-        // GETEVENTS even with want == 0: only an enter with this flag runs deferred completions.
+        // Set GETEVENTS even if `want` is 0: `io_uring_enter` runs deferred completions only with
+        // this flag.
         let mut flags = EnterFlags::GETEVENTS | EnterFlags::EXT_ARG;
         if want == 0 && queued == 0 && !self.kernel_has_work() {
             return Ok(EnterResult::Done);
@@ -94,7 +96,8 @@ impl Ring {
             args = args.timespec(&limit);
         }
         match crate::sys::enter(fd, queued as u32, want, flags.bits(), &args) {
-            // ETIME: the deadline passed. EINTR: a signal came; the caller takes another turn.
+            // ETIME (the timeout expired) and EINTR (a signal arrived) only end the wait early.
+            // They are no failures: the caller runs its event loop again.
             Ok(_) | Err(Errno::ETIME | Errno::EINTR) => Ok(EnterResult::Done),
             Err(Errno::EAGAIN | Errno::EBUSY) => Ok(EnterResult::Busy),
             Err(errno) => Err(errno),

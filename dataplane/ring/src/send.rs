@@ -1,9 +1,10 @@
-//! Sending: a bounded queue per connection, and one `sendmsg` in flight for its whole content.
+//! Sends messages on the reactor's connections. Each connection has a bounded queue of messages,
+//! and at most one `sendmsg` in flight.
 //!
-//! Messages that are queued during a send, or within one turn, leave in one system call. A partial
-//! send is continued until everything was sent. A failed send breaks the connection: every queued
-//! message is returned with the error, and further sends are refused. Messages are returned in
-//! order.
+//! One `sendmsg` carries several messages: those that were queued during the previous send, or
+//! within one turn of the event loop. A partial send is continued until everything was sent. A
+//! failed send breaks the connection: each queued message is handed back to the caller with the
+//! error, and further sends are refused. The `Sent` events come in the order of the messages.
 
 use std::collections::VecDeque;
 
@@ -21,9 +22,9 @@ use crate::slab::SlabKey;
 
 /// Maximum number of iovecs in one sendmsg (the kernel's limit).
 const IOV_MAX: usize = 1024;
-/// Maximum number of bytes in one sendmsg. The kernel copies them during the reactor's turn, 1 MiB
-/// in a quarter of a millisecond, and the device gets no new requests meanwhile. With 8 MiB, reads
-/// of 1 MiB were a third slower.
+/// Maximum number of bytes in one sendmsg. The kernel copies these bytes on the reactor's thread,
+/// which meanwhile can't give the device new requests. Copying 1 MiB takes about 0.25 ms. With a
+/// limit of 8 MiB, reads of 1 MiB were a third slower.
 const SENDMSG_BYTES_MAX: usize = 1 << 20;
 /// One queued message.
 pub(crate) struct OutgoingMessage {
@@ -121,7 +122,7 @@ impl Reactor {
         }
     }
 
-    /// Starts one send per connection that has messages and none in flight.
+    /// Starts one sendmsg on each connection that has queued messages and no sendmsg in flight.
     pub(crate) fn flush_sends(&mut self) {
         let list = std::mem::take(&mut self.conns_with_queued_sends);
         for &key in &list {
@@ -137,7 +138,7 @@ impl Reactor {
             }
             if self.start_op(Op::Send { conn: key }).is_err() {
                 // This shouldn't happen, since the table of operations has room for one send per
-                // connection. If it does, retry in the next turn.
+                // connection. If it does, retry in the next turn of the event loop.
                 self.schedule_send(key);
                 continue;
             }
@@ -146,7 +147,8 @@ impl Reactor {
                 c.ops_in_flight += 1;
             }
         }
-        // Reuse the allocation, unless connections were listed in the meantime.
+        // Reuse the vector's allocation, unless the loop above has put connections back into
+        // `conns_with_queued_sends` for a retry.
         if self.conns_with_queued_sends.is_empty() {
             self.conns_with_queued_sends = list;
             self.conns_with_queued_sends.clear();
@@ -204,7 +206,8 @@ impl Reactor {
         }
     }
 
-    /// Returns every queued message with `error`. Call it only while no send is in flight.
+    /// Fails every message in the connection's send queue: each message gets a `Sent` event with
+    /// `error`. Call this only while no send is in flight.
     pub(crate) fn fail_send_queue(&mut self, key: SlabKey, error: NetError) {
         let Some(c) = self.conns.get_mut(key) else { return };
         debug_assert!(!c.send_state.has_send_in_flight);

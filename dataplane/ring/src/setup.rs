@@ -1,5 +1,6 @@
-//! Creates the ring: tries the sets of flags, does the registrations, and explains the kernel's
-//! refusals.
+//! Creates a reactor's io_uring, with the best setup flags that the kernel supports. Registers the
+//! fixed-file table and the I/O buffers with it. Turns the kernel's errors into messages that say
+//! what to do.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd};
@@ -44,8 +45,9 @@ pub(crate) struct RingSetup {
     pub(crate) warnings: Vec<SetupWarning>,
 }
 
-/// Creates the io_uring and the buffer arena, and registers them. Tries the flag combinations in
-/// `RING_SETUP_FLAG_CANDIDATES` from index `first` on, which is 0 except in tests.
+/// Creates the io_uring and the buffer arena, and registers the arena with the io_uring. Tries the
+/// flag combinations in `RING_SETUP_FLAG_CANDIDATES`, starting at `first_candidate_index`. That
+/// index is 0 except in tests.
 pub(crate) fn create_ring_and_arena(
     cfg: &ReactorConfig,
     first_candidate_index: usize,
@@ -148,8 +150,8 @@ fn common_uring_builder(cfg: &ReactorConfig) -> io_uring::Builder {
 
 fn build_ring(builder: &io_uring::Builder, cfg: &ReactorConfig) -> Result<IoUring, Errno> {
     match builder.build(cfg.submission_queue_entries) {
-        // Without NODROP (5.5) completions could be lost; without EXT_ARG (5.11) a turn
-        // could not time out.
+        // Require two io_uring features. Without NODROP (Linux 5.5), completions could be lost.
+        // Without EXT_ARG (Linux 5.11), a wait for completions could have no timeout.
         Ok(ring) if ring.params().is_feature_nodrop() && ring.params().is_feature_ext_arg() => {
             Ok(ring)
         }
@@ -172,7 +174,8 @@ fn register_files(uring: &IoUring, cfg: &ReactorConfig) -> Result<(), SetupError
     }
 }
 
-/// Registers the arena. `false`, with a warning: the memlock limit or the kernel forbids it.
+/// Registers the memory of all I/O buffers (the arena) with io_uring as fixed buffers. If the
+/// memlock limit or the kernel forbids that, adds a warning to `warnings` and returns `false`.
 fn register_arena(uring: &IoUring, arena: &Arena, warnings: &mut Vec<SetupWarning>) -> bool {
     // SAFETY: the entries cover exactly the arena's mapping. The reactor owns ring and arena, drops
     // the ring first, and the kernel pins the pages of a registered buffer until then.

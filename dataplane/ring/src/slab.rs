@@ -25,8 +25,8 @@ struct SlabEntry<T> {
     value: Option<T>,
 }
 
-/// A table with a fixed capacity that gives each inserted value a [`SlabKey`]. Its memory is allocated
-/// once.
+/// A table with a fixed capacity that gives each inserted value a [`SlabKey`]. Its memory is
+/// allocated once.
 pub(crate) struct Slab<T> {
     entries: Vec<SlabEntry<T>>,
     free_indexes: Vec<u32>,

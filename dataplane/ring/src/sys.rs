@@ -1,5 +1,5 @@
-//! The memory mapping of the arena, and safe functions for system calls that std, nix and io-uring
-//! don't offer in the form that this crate needs.
+//! Maps the memory for the reactor's I/O buffers. Also has safe wrappers for system calls that std,
+//! nix and io-uring don't offer in the form that this crate needs.
 
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
 use std::ptr::NonNull;
@@ -21,8 +21,9 @@ struct RsrcUpdate {
     data: u64,
 }
 
-/// Registers the ring's descriptor with this thread and returns its index. This saves a descriptor
-/// look-up in each enter. The index is valid only on this thread.
+/// Registers the io_uring's own descriptor with this thread, and returns the registered index.
+/// Using the index saves a descriptor look-up in each `io_uring_enter`. The index is valid only on
+/// this thread.
 pub(crate) fn register_ring_fd(ring: BorrowedFd<'_>) -> Result<i32, Errno> {
     let fd = ring.as_raw_fd();
     let mut update = RsrcUpdate { offset: u32::MAX, resv: 0, data: fd as u64 };
@@ -148,7 +149,7 @@ pub(crate) struct AnonymousMmap {
 // SAFETY: a mapping is plain memory owned by this value. `Arena` controls the access to its parts:
 // it hands each slot to one `Buf` at a time.
 unsafe impl Send for AnonymousMmap {}
-// SAFETY: a shared reference to a `AnonymousMmap` gives out only addresses, and never accesses the
+// SAFETY: a shared reference to an `AnonymousMmap` gives out only addresses, and never accesses the
 // memory.
 unsafe impl Sync for AnonymousMmap {}
 

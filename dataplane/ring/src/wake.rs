@@ -1,7 +1,8 @@
-//! Wakes a sleeping core from another thread, and offers bounded mailboxes based on that.
+//! Lets other threads wake a reactor's thread (a data node core), and offers bounded mailboxes that
+//! wake it for each message.
 //!
-//! If the core is awake, a sender needs no system call: it writes the eventfd only if the core
-//! sleeps. [`flags`] describes the protocol, and why no wake-up is lost.
+//! A sender writes the reactor's eventfd only if the reactor sleeps. While the reactor is awake, a
+//! sender needs no system call. [`flags`] describes the protocol, and why no wake-up is lost.
 
 mod flags;
 
@@ -19,7 +20,8 @@ struct WakerState {
     eventfd: EventFd,
 }
 
-/// Wakes one reactor from any thread: its current or next turn ends with [`crate::Event::Woken`].
+/// A handle with which any thread can wake one reactor. The reactor's current or next call of
+/// `run_event_loop_turn` then returns [`crate::Event::Woken`].
 #[derive(Clone)]
 pub struct Waker {
     shared: Arc<WakerState>,
@@ -110,7 +112,8 @@ impl<T> MailboxSender<T> {
     }
 }
 
-/// The core's end of a mailbox: on `Woken`, take messages until `None`.
+/// The receiving end of a mailbox, used on the reactor's thread. After each `Event::Woken`, call
+/// `try_recv` until it returns `None`.
 #[derive(Debug)]
 pub struct Mailbox<T> {
     queue: Receiver<T>,
@@ -123,7 +126,8 @@ impl<T> Mailbox<T> {
     }
 }
 
-/// Creates a mailbox of `capacity` messages whose senders wake the reactor of `waker`.
+/// Creates a mailbox for up to `capacity` messages. Each send wakes the receiving reactor through
+/// `reactor_waker`.
 pub fn mailbox<T>(capacity: usize, reactor_waker: Waker) -> (MailboxSender<T>, Mailbox<T>) {
     let (tx, rx) = bounded(capacity.max(1));
     (MailboxSender { queue: tx, reactor_waker }, Mailbox { queue: rx })

@@ -1,9 +1,15 @@
-//! Decides which reads and writes the core may serve (PROTOCOL §2–6, §9).
+//! Decides which client reads and writes this data node core may serve (PROTOCOL §2–6, §9). The
+//! main checks run in this order:
 //!
-//! Placement is checked before the grant, because another node may be the right one to ask. The
-//! grant is checked before the file layout, because a layout without a grant permits nothing. The
-//! store itself checks the minimum write generation, whether the placement group is frozen, and
-//! whether the write is a duplicate.
+//! 1. Placement: is this core the primary for the chunk? This comes first, because another node may
+//!    be the right one to ask.
+//! 2. The client's signed access grant for the file.
+//! 3. The version of the file layout (the file's backing S3 object and pending truncates). This
+//!    comes last, because a layout without a grant permits nothing.
+//!
+//! The on-device store makes the remaining checks: whether a flush has already ended the write's
+//! generation, whether the placement group is frozen (refuses writes), and whether the write is a
+//! duplicate.
 
 use super::placement::{RequestRefusal, RequestRouting};
 use super::{Buffer, Core, PeerInfo};
@@ -13,7 +19,9 @@ use ebb_dataplane_protocol::{
 };
 use std::sync::Arc;
 
-/// A client's read or write that passed the checks of placement, grant and file layout.
+/// A client's read or write that this core may serve. The core is the chunk's primary, the client
+/// has a valid signed access grant, and the client's view of the file's S3 object and truncates is
+/// current.
 pub(crate) struct ValidatedClientRequest {
     pub(crate) context: DataRequestContext,
     pub(crate) routing: RequestRouting,
@@ -21,7 +29,10 @@ pub(crate) struct ValidatedClientRequest {
 }
 
 impl<B: Buffer> Core<B> {
-    /// Checks a client's read or write: its range, session, placement, grant and file layout.
+    /// Checks whether this core may serve a client's read or write. The byte range and the session
+    /// must be valid, and this core must be the chunk's primary. The client must have presented a
+    /// signed access grant, and must know the current file layout (the backing S3 object and
+    /// pending truncates).
     pub(crate) fn validate_client_request(
         &mut self,
         header: &Header,
@@ -57,9 +68,9 @@ impl<B: Buffer> Core<B> {
         let Some(held) = self.grant_cache.find_grant(header.inode, context.session) else {
             return Err(RequestRefusal::from_status(ReplyStatus::NeedGrant));
         };
-        // Refuse a grant that was issued before this core became the placement group's primary. The
-        // grant may have been revoked, and the store may lack the minimum write generation that
-        // would reveal this (R26, R96).
+        // Refuse a signed access grant that was issued before this core became the placement
+        // group's primary. A flush or fence may have revoked the grant since, and this core's store
+        // may have no record of that. The client then gets a new grant (R26, R96).
         if held.min_map_version < since {
             self.stats.refused_grants += 1;
             return Err(RequestRefusal::from_status(ReplyStatus::StaleEpoch));
@@ -88,9 +99,13 @@ impl<B: Buffer> Core<B> {
         context: &DataRequestContext,
         end: u64,
     ) -> Result<(), RequestRefusal> {
-        // A write generation below the grant's has been fenced off; a higher one needs its own
-        // grant. A write past the grant's allocation limit needs a grant with a larger limit,
-        // because seals and truncates reach only the data below the limit (I2).
+        // Compare the write with the session's signed access grant:
+        //
+        // - A write of an older write generation (flush number) than the grant's has been fenced
+        //   off.
+        // - A write of a newer write generation needs a grant for that generation.
+        // - A write past `write_offset_limit` needs a grant with a higher limit, because flushes
+        //   and truncates reach only the primaries of the bytes below the limit (I2).
         if context.write_generation < held.write_generation {
             self.stats.refused_grants += 1;
             return Err(RequestRefusal::from_status(ReplyStatus::StaleGeneration));

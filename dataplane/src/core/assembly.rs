@@ -1,15 +1,18 @@
-//! Assembles a range of blocks in one buffer, from the device, from S3 and from known zeros. One
-//! such task is called an *assembly*.
+//! Block range reads: each collects a range of a chunk's blocks in one result buffer, from the
+//! device, from S3, and from holes (zeros).
 //!
-//! The blocks are collected in one result buffer. While the kernel reads into a buffer, no other
-//! operation may use it. So one device read at a time goes into the result buffer, and the others
-//! go in parallel into temporary buffers and are copied later. Without a free temporary buffer the
-//! reads run one after another. That is slower but never stuck, because only the result buffer is
-//! waited for. A client's read that S3 must answer takes its result buffer only when the bytes have
-//! arrived. So a slow S3 holds up no read of cached data.
+//! While the kernel reads into a buffer, no other operation may use that buffer. So only one device
+//! read at a time goes directly into the result buffer. The other device reads go in parallel into
+//! scratch buffers, and are copied later. If no scratch buffer is free, the device reads run one
+//! after another. That is slower but never stuck, because a block range read waits only for its
+//! result buffer.
 //!
-//! Every device block is checked against the index (I10). After a mismatch it is read once more.
-//! Clean data that stays wrong is dropped and fetched from S3; dirty data ends in `Io`.
+//! A client's read that must come entirely from S3 allocates its result buffer only when the bytes
+//! have arrived. So a slow S3 doesn't tie up the buffers that reads of cached data need.
+//!
+//! Each block from the device is verified against its checksum in the store's index (I10). After a
+//! mismatch, the range is read once more. If the mismatch remains, clean data is dropped and
+//! fetched from S3. Dirty data is not in S3, so its read fails with the status `Io`.
 
 use super::dram::DramBlockCache;
 use super::fill::CacheFillWaiter;
@@ -36,17 +39,20 @@ const SCRATCH_BUFFERS_PER_READ_MAX: usize = 32;
 /// after a repair.
 const READ_ATTEMPTS_MAX: u8 = 3;
 
-/// The range to assemble.
+/// Describes a range of one chunk's blocks that is to be collected in a buffer, from the device,
+/// from S3 or from holes.
 #[derive(Clone, Debug)]
 pub(crate) struct BlockRangeRequest {
     pub(crate) inode: InodeId,
     pub(crate) chunk: ChunkIndex,
     pub(crate) blocks: Range<u32>,
     pub(crate) file_layout: Arc<FileLayout>,
-    /// The sealed write generation whose data to read, for a flush. `None`: read the current data.
+    /// For a flush to S3: the write generation being flushed. The read then returns the data as it
+    /// was when that generation was sealed (closed to further writes). `None`: read the current
+    /// data.
     pub(crate) sealed_generation: Option<Generation>,
-    /// Whether to read from the handover cache, which keeps the clean data of placement groups that
-    /// have moved from this core to other nodes.
+    /// Whether to read the clean data that this core still keeps of a placement group that has
+    /// migrated to other nodes.
     pub(crate) is_for_migrated_pg: bool,
     pub(crate) buffer_purpose: BufferPurpose,
     /// Whether the caller reads sequentially. If so, a cache miss also starts read-ahead from S3.
@@ -65,10 +71,11 @@ pub(crate) enum BlockRangeConsumer {
 /// The data and checksums of a block range that was read completely.
 #[derive(Debug)]
 pub(crate) struct BlockRangeData<B> {
-    /// The buffer with the data. `None`: the data is in `dram_cache_blocks`, or, if that list is empty,
-    /// the data is all zeros.
+    /// The buffer with the data. `None`: the data is in `dram_cache_blocks`, or, if that list is
+    /// empty, the data is all zeros.
     pub(crate) data_buf: Option<B>,
-    /// The data as shared blocks of the `dram` tier, if that tier had the whole range. Else empty.
+    /// The data as shared blocks of the RAM cache (`dram` tier), if that cache had the whole range.
+    /// Otherwise empty.
     pub(crate) dram_cache_blocks: Vec<PayloadSegment<B>>,
     /// One checksum per block.
     pub(crate) block_crcs: Vec<u32>,
@@ -77,7 +84,8 @@ pub(crate) struct BlockRangeData<B> {
 }
 
 impl<B> BlockRangeData<B> {
-    /// Converts the data to the pieces of a reply's payload, `bytes` bytes in all.
+    /// Converts the blocks that were read into the payload segments of a reply. `bytes` is the
+    /// total length of the payload.
     pub(crate) fn into_payload_segments(self, bytes: usize) -> Vec<PayloadSegment<B>> {
         match self.data_buf {
             Some(buf) => vec![PayloadSegment::Buf(buf, 0..bytes)],
@@ -99,8 +107,8 @@ pub(crate) struct BlockRangeRead<B> {
     /// The buffer for the result. `None` before it is allocated, and while the kernel reads into
     /// it.
     result_buf: Option<B>,
-    /// Shared blocks of the `dram` tier, which replace the result buffer if that tier has the whole
-    /// range.
+    /// The requested blocks, shared with the RAM cache of frequently read blocks, if that cache has
+    /// the whole range. Then `result_buf` is not needed. Otherwise this list is empty.
     dram_cache_blocks: Vec<PayloadSegment<B>>,
     block_crcs: Vec<u32>,
     unread_segments: VecDeque<DeviceReadSegment>,
@@ -125,8 +133,8 @@ enum DeferredCopySource<B> {
 }
 
 impl<B: Buffer> Core<B> {
-    /// Starts reading a range of blocks from memory, the device or S3. The result is passed to the
-    /// task that `then` names.
+    /// Starts reading a range of blocks from memory, the device or S3. The result goes to
+    /// `range_consumer`.
     pub(crate) fn start_block_range_read(
         &mut self,
         range_request: BlockRangeRequest,
@@ -185,8 +193,9 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Looks up where each block of the requested range is, and starts the reads. Returns `false`
-    /// if no buffer is free; the caller must then try again later.
+    /// Looks up in the store where each block of the block range read `id` is, and starts the
+    /// device reads and S3 fetches for these blocks. Returns `false` if no buffer for the result is
+    /// free; the caller must then try again later.
     pub(crate) fn try_dispatch_block_range_read(&mut self, id: BlockRangeReadId) -> bool {
         let Some(a) = self.block_range_reads.get(&id) else { return true };
         let (range_request, range_consumer) = (a.request.clone(), a.result_consumer);
@@ -223,8 +232,9 @@ impl<B: Buffer> Core<B> {
                 .buffers
                 .try_alloc(range_request.blocks.len() * BLOCK_SIZE, range_request.buffer_purpose)
             else {
-                // No buffer is free. Release the read guard, so that waiting doesn't keep freed
-                // blocks from being reused; the next attempt plans the read again.
+                // No buffer is free, so this read must wait. Release the guard that stops the store
+                // from reusing the device blocks in `plan`, because writes may need that space
+                // meanwhile. The next attempt makes a new plan.
                 if let Some(guard) = plan.block_reuse_guard {
                     self.store.release_read_guard(guard);
                 }
@@ -313,15 +323,16 @@ impl<B: Buffer> Core<B> {
         true
     }
 
-    /// Serves the block range from the `dram` tier, if that tier has all blocks and all are fully
-    /// valid. Returns whether it did.
+    /// Tries to serve a block range from the RAM cache of frequently read blocks, and returns
+    /// whether it did. The cache must have every block that is not a hole. No block may be only
+    /// partly valid, like a block that a truncate has cut.
     fn try_read_from_dram_cache(&mut self, id: BlockRangeReadId, plan: &ReadPlan) -> bool {
         let dram = &mut self.dram_cache;
         let served = plan.segments.iter().all(|p| match &p.data_source {
             BlockDataSource::Zero => true,
             BlockDataSource::Device { offset, crcs, last_block_valid_bytes, .. } => {
-                // Skip the presence check for a single block: the loop below looks that block up
-                // anyway.
+                // For a single block, skip the call of `has_all_blocks`: the copying loop below
+                // looks that block up in the RAM cache anyway.
                 let alone = plan.segments.len() == 1 && crcs.len() == 1;
                 *last_block_valid_bytes as usize == BLOCK_SIZE
                     && (alone || dram.has_all_blocks(*offset, crcs))
@@ -360,7 +371,8 @@ impl<B: Buffer> Core<B> {
         true
     }
 
-    /// Records that the read of a block range waits for one more fetch of missing blocks.
+    /// Increments the number of cache fills (fetches of missing blocks) that must end before the
+    /// block range read `id` can finish.
     pub(crate) fn count_awaited_cache_fill(&mut self, id: BlockRangeReadId) {
         if let Some(a) = self.block_range_reads.get_mut(&id) {
             a.pending_cache_fill_count += 1;
@@ -416,8 +428,8 @@ impl<B: Buffer> Core<B> {
         self.advance_block_range_read(id);
     }
 
-    /// Starts those device reads of a block range for which a buffer is free, and delivers the
-    /// result once all blocks have arrived.
+    /// Advances a block range read: starts as many of its remaining device reads as there are free
+    /// buffers. Delivers the result once all blocks have arrived.
     fn advance_block_range_read(&mut self, id: BlockRangeReadId) {
         let Some(a) = self.block_range_reads.get_mut(&id) else { return };
         if let Some(target) = a.result_buf.as_mut() {
@@ -462,8 +474,9 @@ impl<B: Buffer> Core<B> {
         if a.device_reads_in_flight == 0 && a.unread_segments.is_empty() {
             if let Some(guard) = a.store_read_guard.take() {
                 self.store.release_read_guard(guard);
-                // Retry waiting writes: they may need the freed blocks that this read's guard kept
-                // from being reused.
+                // Until now, the guard stopped the store from reusing the device blocks that were
+                // being read, even if they were freed meanwhile. Writes that wait for space may fit
+                // now, so retry them.
                 self.should_retry_waiting_writes = true;
             }
             if a.pending_cache_fill_count == 0 {
@@ -538,8 +551,10 @@ impl<B: Buffer> Core<B> {
             a.read_attempt_count += 1;
             let (attempts, inode, chunk) = (a.read_attempt_count, a.request.inode, a.request.chunk);
             let from_handover_cache = a.request.is_for_migrated_pg;
-            // After the first checksum mismatch, just read again. The read guard kept the blocks
-            // from being reused, so a second mismatch means damaged data, not a failed transfer.
+            // A checksum mismatch in the first attempt may be a transfer error, so make a second
+            // attempt (`attempts` is the number of the next attempt). The store doesn't reuse
+            // blocks while they are being read, so a second mismatch means that the data on the
+            // device is damaged.
             if attempts == 2 {
                 return self.restart_block_range_read(id);
             }
@@ -602,9 +617,9 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Fails the read of a block range with `Busy`, after it waited too long for a buffer. Returns
-    /// `false` for a read for an upload, which keeps waiting because the metadata leader's timeout
-    /// is longer.
+    /// Fails a block range read with `Busy`, after it has waited too long for a buffer. If the
+    /// blocks are read for an upload to S3, returns `false` instead, and the read keeps waiting.
+    /// That is because the metadata leader waits longer for an upload than the timeout for buffers.
     pub(crate) fn try_time_out_block_range_read(&mut self, id: BlockRangeReadId) -> bool {
         match self.block_range_reads.get(&id).map(|a| a.result_consumer) {
             Some(BlockRangeConsumer::Upload(..)) => false,
@@ -620,7 +635,8 @@ impl<B: Buffer> Core<B> {
     }
 }
 
-/// Whether each block matches its checksum in the index.
+/// Whether each 4 KiB block in `bytes` has the CRC-32C that `piece` lists for it. These checksums
+/// come from the store's index.
 fn matches_checksums(piece: &DeviceReadSegment, bytes: &[u8]) -> bool {
     bytes.chunks(BLOCK_SIZE).zip(&piece.block_crcs).all(|(block, crc)| crc32c(block) == *crc)
 }
@@ -640,8 +656,9 @@ fn zero_past_eof_and_set_crcs(piece: &DeviceReadSegment, bytes: &mut [u8], crcs:
     }
 }
 
-/// Verifies the checksums of blocks that were read from the device, and offers the blocks to the
-/// `dram` tier. Returns `false` on a mismatch.
+/// Verifies the checksums of blocks that were just read from the device, and returns `false` on a
+/// mismatch. Reports correct blocks to the RAM cache `dram`, which keeps a copy of those that are
+/// read repeatedly. Then zeroes the invalid end of the last block, and fills `crcs`.
 fn verify_and_cache_read_blocks<B: Buffer>(
     piece: &DeviceReadSegment,
     bytes: &mut [u8],
@@ -662,8 +679,8 @@ fn verify_and_cache_read_blocks<B: Buffer>(
     true
 }
 
-/// Copies the blocks of a planned device read from the `dram` tier into `to`. Returns `false` if
-/// the tier lacks any of the blocks.
+/// Copies the device blocks that `piece` describes from the RAM cache into `to`, which saves a
+/// device read. Returns `false` if the cache lacks any of the blocks.
 fn copy_blocks_from_dram_cache<B: Buffer>(
     dram: &mut DramBlockCache<B>,
     piece: &DeviceReadSegment,

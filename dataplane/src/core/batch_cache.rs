@@ -1,10 +1,13 @@
-//! A cache of journal batches. A batch stays in memory until the file data in it has been moved to
-//! data blocks.
+//! An in-memory cache of journal batches (groups of journal records that were written to the device
+//! together).
 //!
 //! A small write is journaled together with its bytes, and a checkpoint later moves these bytes to
-//! data blocks. Reading them back from the device would cost one read per write, and other clients'
-//! writes would wait for these reads. So journal batches stay in memory up to a limit. The oldest
-//! are kept, because their data is moved first; the others are read from the device.
+//! data blocks. Reading the bytes back from the device would cost one read per write, and other
+//! clients' writes would wait for these reads. So a cached batch stays in memory until its bytes
+//! have been moved.
+//!
+//! The cache has a size limit. When it is full, it keeps the oldest batches, because their data is
+//! moved first. Newer batches are then not cached, and are read back from the device.
 
 use ebb_store::AlignedBuf;
 use std::collections::BTreeMap;
@@ -12,14 +15,16 @@ use std::sync::Arc;
 
 /// Maximum number of bytes of journal batches that one core keeps in memory.
 const JOURNAL_BATCH_CACHE_BYTES_MAX: usize = 32 << 20;
-/// When the cached journal batches reach this many bytes, the core starts moving their file data
-/// from the journal to data blocks.
+/// When the journal batches kept in memory reach this many bytes, the core starts moving the data
+/// of small writes from the journal to data blocks. After the move, these batches can be dropped
+/// from memory.
 const CACHED_BYTES_TO_START_RELOCATION: usize = JOURNAL_BATCH_CACHE_BYTES_MAX / 2;
 
 /// Recently written journal batches, kept in memory and indexed by their device offset.
 #[derive(Debug, Default)]
 pub(crate) struct JournalBatchCache {
-    /// Journal batches whose file data is not being moved to data blocks yet, by device offset.
+    /// Cached journal batches whose file data still waits for its move to data blocks, by device
+    /// offset.
     unrelocated_batches_by_offset: BTreeMap<u64, Arc<AlignedBuf>>,
     /// Journal batches whose file data is being moved to data blocks now, by device offset.
     relocating_batches_by_offset: BTreeMap<u64, Arc<AlignedBuf>>,
@@ -27,7 +32,9 @@ pub(crate) struct JournalBatchCache {
 }
 
 impl JournalBatchCache {
-    /// Adds a durable journal batch to the cache, unless that would exceed the cache's size limit.
+    /// Keeps a durable journal batch in memory, so that its file data can later be moved to data
+    /// blocks without a device read. Doesn't keep the batch if that would exceed
+    /// `JOURNAL_BATCH_CACHE_BYTES_MAX`.
     pub(crate) fn insert_batch(&mut self, offset: u64, bytes: Arc<AlignedBuf>) {
         // The journal is circular, so this batch has overwritten older batches on the device. Drop
         // their stale copies from the cache.
@@ -48,15 +55,16 @@ impl JournalBatchCache {
         }
     }
 
-    /// Whether the cache is full enough that file data should now be moved from the journal to data
-    /// blocks.
+    /// Whether the core should now start moving file data from the journal to data blocks, so that
+    /// the journal batches kept in memory can be dropped. True if these batches take half of their
+    /// memory limit or more, and no such move is running.
     pub(crate) fn needs_journal_data_relocation(&self) -> bool {
         self.relocating_batches_by_offset.is_empty()
             && self.cached_bytes >= CACHED_BYTES_TO_START_RELOCATION
     }
 
-    /// Records that file data starts moving from the journal to data blocks. The relocation covers
-    /// all batches that are cached now.
+    /// Records that file data starts moving from the journal to data blocks. Marks all journal
+    /// batches that are in memory now, so that `end_journal_data_relocation` drops them.
     pub(crate) fn begin_journal_data_relocation(&mut self) {
         self.relocating_batches_by_offset.append(&mut self.unrelocated_batches_by_offset);
     }
@@ -68,8 +76,8 @@ impl JournalBatchCache {
         self.cached_bytes -= gone;
     }
 
-    /// Returns `len` journal bytes at device offset `offset`, if one cached batch contains all of
-    /// them.
+    /// Returns the `len` journal bytes at device offset `offset` from memory. Returns `None` unless
+    /// they all lie within one of the journal batches that are kept in memory.
     pub(crate) fn bytes_at(&self, offset: u64, len: usize) -> Option<&[u8]> {
         [&self.relocating_batches_by_offset, &self.unrelocated_batches_by_offset]
             .into_iter()

@@ -1,7 +1,7 @@
 //! The trait for the core's I/O buffers. In production they come from the arena that is registered
 //! with io_uring; tests use plain memory.
 
-/// Block-aligned memory. The owner of the value owns the memory.
+/// An I/O buffer that is aligned to a 4 KiB block. Like a `Vec<u8>`, a buffer owns its memory.
 pub trait Buffer: std::fmt::Debug + Send + Sync + 'static {
     /// Returns the whole buffer for reading.
     fn bytes(&self) -> &[u8];

@@ -1,11 +1,14 @@
-//! Calls from this core to a core of another node.
+//! Types for RPCs from this data node core to a core of another node.
 //!
-//! A [`PeerRpcCall`] names a core and ends in exactly one [`PeerRpcResult`], which returns the call's buffer. A
-//! *link* is one connection to another core. Calls on one link reach that core in the order in
-//! which they were made, without a gap. When a link ends, every call on it without an answer ends
-//! as `Broken`, and so does every later call on it; none of them arrives afterwards. A caller that
-//! needs this order passes the link of its first answer in all later calls. Other callers pass no
-//! link.
+//! Each [`PeerRpcCall`] ends in exactly one [`PeerRpcResult`], which hands back the call's reply
+//! buffer.
+//!
+//! Calls on one connection reach the other core in the order in which they were made, without a
+//! gap. When a connection ends, each of its unanswered calls fails as `Broken`, and so does each
+//! later call that requires this connection. None of these calls arrives afterwards.
+//!
+//! A caller that needs its calls in order takes `conn_id` from its first result, and passes it as
+//! `required_conn` in all later calls. Other callers pass `None`.
 
 use super::event::IoCommandToken;
 use ebb_dataplane_protocol::{CoreRef, Header};
@@ -17,14 +20,17 @@ use std::sync::Arc;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct PeerConnId(pub u64);
 
-/// The kind of connection to a core. Each kind has its own links, so one kind neither waits behind
-/// the other's data nor breaks with it.
+/// What a connection to another node's core is used for. Replication and bulk reads have separate
+/// connections. So neither waits behind the other's data, and the failure of one connection doesn't
+/// affect the other.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum PeerConnKind {
-    /// The connection for the replication stream: ordered requests, with their data, for which
-    /// clients wait.
+    /// The connection for the replication stream from a primary to a backup. It carries ordered
+    /// requests with their data. Clients wait for the replies to their writes until these requests
+    /// are acknowledged.
     Stream = 0,
-    /// The connection for bulk reads of cached data, which S3 could serve too.
+    /// The connection for bulk reads of clean data that another node has cached. If such a read
+    /// fails, the data can still be fetched from S3.
     Bulk = 1,
 }
 
@@ -54,7 +60,7 @@ pub struct PeerRpcCall<B> {
     pub timeout_ms: u32,
 }
 
-/// A buffer for an answer's payload.
+/// The buffer that receives the payload of the reply to a [`PeerRpcCall`].
 #[derive(Debug)]
 pub struct ReplyPayloadBuffer<B> {
     /// The buffer that receives the reply's payload.
@@ -66,14 +72,17 @@ pub struct ReplyPayloadBuffer<B> {
 /// The result of a [`PeerRpcCall`] to another node's core: the reply or an error.
 #[derive(Debug)]
 pub struct PeerRpcResult<B> {
-    /// The call's token.
+    /// The `completion_token` of the [`PeerRpcCall`] that has ended. It lets the caller match this
+    /// result to its call.
     pub completion_token: IoCommandToken,
     /// The connection on which the call was sent.
     pub conn_id: PeerConnId,
-    /// The reply's header and body. The payload, `header.payload_bytes` long, is at the start of
-    /// the range in [`ReplyPayloadBuffer`].
+    /// The reply's header and body, or the reason why there is no reply. The reply's payload is in
+    /// `payload_buf`, at the start of the call's `ReplyPayloadBuffer::writable_range`. The header
+    /// gives the payload's length.
     pub reply: Result<(Header, Vec<u8>), PeerRpcError>,
-    /// The payload buffer that the call provided in [`ReplyPayloadBuffer`], handed back to the caller.
+    /// The buffer that the caller supplied in `PeerRpcCall::reply_buffer`, handed back. After a
+    /// successful call, it contains the reply's payload.
     pub payload_buf: Option<B>,
 }
 
@@ -87,10 +96,12 @@ pub enum PeerRpcError {
         /// The time until the next attempt to connect, in ms.
         retry_after_ms: u32,
     },
-    /// Not sent: too many calls to this core, or to too many cores, are in flight.
+    /// The call was not sent. Either the target core already has too many unanswered calls, or this
+    /// core's table of outgoing connections is full.
     #[error("too many calls to the other core")]
     Full,
-    /// The link ended before the reply. The other core may or may not have done the call.
+    /// The connection ended before the reply arrived. The other core may or may not have executed
+    /// the call.
     #[error("the connection to the other core ended")]
     Broken,
     /// The call timed out, so its connection was closed. The other core may or may not have

@@ -1,27 +1,37 @@
-//! Manages the device's capacity: keeps a part of it free, reserves a part for files that are not
-//! in jobs (R90), and forgets the minimum generations of files that have no data here (R96).
+//! Manages the space of a core's device and index:
+//!
+//! - Evicts clean data in advance, to keep some space free.
+//! - Makes writes to the temporary files of jobs wait when space is low, so that other files can
+//!   still be written (R90).
+//! - Removes the index entries of files that have no data left here. Such an entry only serves to
+//!   refuse outdated writes (R96).
 
 use super::{Buffer, Core};
 use ebb_dataplane_protocol::control::JOB_WRITE_SPACE_PRESSURE_MAX;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, MapVersion};
 use ebb_store::StoreStats;
 
-/// While there is clean data to evict, one part in this many of the capacity is kept free.
+/// The core evicts clean data to keep 1/32 of the device's capacity free: the capacity divided by
+/// this number.
 const FREE_SPACE_TARGET_DIVISOR: u64 = 32;
-/// The upper limit of that free part.
+/// Upper limit, in bytes, of the space that the core keeps free by evicting clean data in advance.
 const FREE_SPACE_TARGET_BYTES_MAX: u64 = 256 << 20;
 /// The time between two checks of the free space, in ms.
 const SPACE_CHECK_INTERVAL_MS: u64 = 20;
 
 impl<B: Buffer> Core<B> {
-    /// Whether writes of jobs must wait for space (R90). The limit is lifted while other files fill
-    /// the whole device, because a job would then wait until their writers are done.
+    /// Whether writes to the temporary files of jobs must wait, to leave the last 10 % of the space
+    /// to other files (R90). This limit is lifted shortly after any write was refused for lack of
+    /// space. Otherwise a fast writer of other files could keep a job waiting until that writer is
+    /// done.
     pub(crate) fn should_throttle_job_writes(&self) -> bool {
         self.now_ms >= self.space_reclaim.max_space_pressure_until_ms
             && self.store.unevictable_permille() > JOB_WRITE_SPACE_PRESSURE_MAX
     }
 
-    /// See `CoreStats::pressure_permille`.
+    /// Returns how full of dirty data this core is, in thousandths, for
+    /// `CoreStats::pressure_permille`. Shortly after a write was refused for lack of space, the
+    /// result is always 1000.
     pub(crate) fn space_pressure_permille(&self, s: &StoreStats) -> u16 {
         if self.now_ms < self.space_reclaim.max_space_pressure_until_ms {
             1000
@@ -30,9 +40,14 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Each file that was written here leaves its minimum generation in the index, even after its
-    /// data is evicted. If these entries fill the index, the core requests new primary terms for
-    /// its groups. Then it can forget the entries.
+    /// Returns a request that the metadata leader appoint this core anew as primary of its
+    /// placement groups (new primary terms). Returns `None` unless the index has too many entries
+    /// of files without data.
+    ///
+    /// Each file that was written here leaves an entry with its lowest writable generation, even
+    /// after its data is evicted. The entry makes the core refuse writes under old signed access
+    /// grants. In a new primary term the core refuses all older grants anyway, so it can then
+    /// remove the entries.
     pub(crate) fn build_new_primary_terms_request(&self) -> Option<(CoreRef, MapVersion)> {
         let settled = self
             .space_reclaim
@@ -45,16 +60,21 @@ impl<B: Buffer> Core<B> {
         Some((me, self.map_view.map_version()))
     }
 
-    /// Forgets the empty scopes if all primary terms are new. Called with each map, before any
-    /// request is served under it. This is safe: each grant that such a scope would refuse was made
-    /// under the map `before` or an older one, and a newer term refuses that grant anyway (R26).
+    /// Removes the index entries of files without data here, if all of this core's terms as primary
+    /// began after `previous_map`. Called with each cluster map, before any request is served under
+    /// that map.
+    ///
+    /// These entries only serve to refuse outdated signed access grants. Removing them is safe:
+    /// each such grant was issued under `previous_map` or an older map, and a primary refuses all
+    /// grants from before its term (R26).
     pub(crate) fn forget_dataless_inodes(&mut self, previous_map: Option<&ClusterMap>) {
         let Some(previous_map) =
             previous_map.filter(|map| map.version < self.map_view.map_version())
         else {
             return;
         };
-        // If the journal is busy, the core requests new terms again.
+        // If the journal is too busy to take the record, the index entries stay. The core then asks
+        // the metadata leader again for new terms as primary, and retries with a later cluster map.
         if self.map_view.are_all_primary_terms_newer_than(previous_map.version)
             && let Ok(Some(ticket)) = self.store.forget_dataless_inodes()
         {
@@ -67,7 +87,8 @@ impl<B: Buffer> Core<B> {
         self.should_retry_waiting_writes = true;
     }
 
-    /// Evicts before the space is needed.
+    /// Starts evicting clean data if the device's free space is below its target, so that later
+    /// writes needn't wait for an eviction.
     pub(crate) fn evict_if_free_space_low(&mut self) {
         if self.space_reclaim.is_evicting
             || self.store.has_device_failed()
@@ -79,7 +100,8 @@ impl<B: Buffer> Core<B> {
         let s = self.store.stats();
         let wanted =
             (s.capacity_bytes / FREE_SPACE_TARGET_DIVISOR).min(FREE_SPACE_TARGET_BYTES_MAX);
-        // Also counts freed bytes that still wait for readers or for the journal.
+        // Count `deferred_free_bytes` as free. These blocks are already freed, and become reusable
+        // once running reads have ended and the journal has recorded the change.
         if s.clean_bytes > 0 && s.free_bytes + s.deferred_free_bytes < wanted {
             self.space_reclaim.start_eviction(wanted - s.free_bytes, &mut self.store, &mut self.io);
         }

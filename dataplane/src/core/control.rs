@@ -1,9 +1,11 @@
-//! Requests of the metadata plane, and other requests that are journaled in steps.
+//! Handles control requests (the metadata plane's commands to a data node), and other requests that
+//! append several journal records.
 //!
-//! A control request becomes a list of [`ControlRequestStep`]s, which run in order. If the store makes a step
-//! wait, the task is parked until the next journal batch. The task is answered when its last
-//! journal record is durable; records become durable in order, so the earlier ones are durable too.
-//! All steps are idempotent, so a repeated request simply runs again.
+//! Each request becomes a list of [`ControlRequestStep`]s, which run in order. A step usually
+//! appends one journal record. If the store can't take a record now, the request is parked until
+//! the next journal batch. The request is answered when its last record is durable; records become
+//! durable in order, so the earlier ones are durable too. All steps are idempotent, so a repeated
+//! request simply runs again.
 
 use super::pending::{BLOCKED_REQUEST_TIMEOUT_MS, ControlRequestId, DurabilityWaiter, ReplyTo};
 use super::placement::RequestRefusal;
@@ -23,18 +25,20 @@ use ebb_dataplane_protocol::{
 use ebb_store::{ControlError, FileLayoutUpdate, FileScope, JournalTicket};
 use std::sync::Arc;
 
-/// One step of a control request: a record to journal, or an action between two records.
+/// One step in carrying out a control request (a command of the metadata plane). Most steps append
+/// a record to the store's journal. `Install` and `Forget` only change this core's in-memory state.
 #[derive(Clone, Debug)]
 pub(crate) enum ControlRequestStep {
     Seal(FileScope, Generation),
     FlushDone(PgId, FlushCommitNotification),
     FlushAborted(FileScope, Generation),
     Layout(FileLayoutUpdate),
-    /// Makes this the file layout under which the inode's reads and writes are served. Runs when
-    /// all earlier steps are durable.
+    /// Caches a new file layout (the file's backing S3 object and pending truncates), under which
+    /// the inode's reads and writes are served from now on. Runs only when the request's earlier
+    /// journal records are durable.
     Install(InodeId, Arc<FileLayout>),
-    /// Forgets the grants and the file layout of a deleted inode, so that no further request for it
-    /// is served.
+    /// Forgets a deleted inode's cached access grants and S3 object details (its file layout), so
+    /// that no further read or write of the inode is served.
     Forget(InodeId),
     Drop(FileScope),
     EvictClean(Vec<InodeId>),
@@ -45,7 +49,8 @@ pub(crate) enum ControlRequestStep {
 }
 
 impl ControlRequestStep {
-    /// The inode and placement group that the step changes.
+    /// Returns the inode and placement group that this step of a control request changes. `None` if
+    /// the step doesn't apply to one inode in one placement group.
     fn file_scope(&self) -> Option<FileScope> {
         match self {
             ControlRequestStep::Seal(scope, _)
@@ -59,8 +64,8 @@ impl ControlRequestStep {
         }
     }
 
-    /// Returns the message that replicates this step to the other members of its placement group,
-    /// if the step is replicated.
+    /// Returns the placement group that this step of a control request changes, and the message
+    /// that makes the group's backups apply the same change. `None` if the step is not replicated.
     fn replication_message(&self) -> Option<(PgId, ReplicationOp)> {
         Some(match self {
             ControlRequestStep::Seal(scope, g) => (scope.pg, ReplicationOp::Seal(scope.inode, *g)),
@@ -82,15 +87,16 @@ impl ControlRequestStep {
             ControlRequestStep::Install(..)
             | ControlRequestStep::Forget(_)
             | ControlRequestStep::EvictClean(_)
-            // Releasing or discarding a placement group is not replicated: the other members learn
-            // of it from the cluster map.
+            // The removal of a whole placement group from this core (`ReleasePg`, `DiscardPg`) is
+            // not replicated: the other members learn of it from the cluster map.
             | ControlRequestStep::ReleasePg(..)
             | ControlRequestStep::DiscardPg(..) => return None,
         })
     }
 }
 
-/// What to do and reply once all steps of a control request are durable.
+/// Says how to finish a request once all of its journal records are durable: which reply to send,
+/// and what to do before that.
 #[derive(Debug)]
 pub(crate) enum ControlReplyKind {
     Done,
@@ -104,24 +110,26 @@ pub(crate) struct PendingControlRequest {
     reply_to: ReplyTo,
     steps: Vec<ControlRequestStep>,
     next_step_index: usize,
-    /// The value of `Core::primary_term_count` when the task began. A different value later means
-    /// that this core has since become primary of a placement group.
+    /// The value of `Core::primary_term_count` when the request began. A different value later
+    /// means that this core has since become primary of a placement group.
     primary_term_count_at_start: u64,
     /// The version of the cluster map that the metadata plane used to route the request to this
     /// core.
     routing_map_version: Option<MapVersion>,
-    /// The journal ticket of the newest record that the task's steps appended.
+    /// The number (journal ticket) of the newest journal record that this request has appended. The
+    /// reply waits until that record is durable.
     last_journal_ticket: Option<JournalTicket>,
     reply_kind: ControlReplyKind,
-    /// Whether all journal records that the task appended so far are durable.
+    /// Whether all journal records that this control request has appended so far are durable.
     are_journal_records_durable: bool,
-    /// The mutations that all members of their placement groups must have before the reply is sent
-    /// (R42).
+    /// The replicated changes that the reply waits for, by placement group. The reply is sent only
+    /// when each group's backups have these changes, so that a failover can't undo what was
+    /// acknowledged (R42).
     awaited_pg_mutations: Vec<AwaitedPgMutations>,
 }
 
-/// The mutations of one placement group that its other members must have before a reply is sent.
-/// Valid only while the primary term `term` lasts.
+/// The mutations of one placement group that its backups must have before a reply is sent. Valid
+/// only while this core's term as primary, `primary_term`, lasts.
 #[derive(Clone, Copy, Debug)]
 struct AwaitedPgMutations {
     pg: PgId,
@@ -134,13 +142,15 @@ struct AwaitedPgMutations {
 pub(crate) struct RequestAwaitingMap {
     needed_map_version: MapVersion,
     reply_to: ReplyTo,
-    /// The client, if the request presents a grant. `None`: the request is a control request.
+    /// The client that sent the request, if the request delivers a signed access grant to this
+    /// core. `None` for a control request, such as a command of the metadata plane.
     peer: Option<PeerInfo>,
     body: Vec<u8>,
     parked_at_ms: u64,
 }
 
-/// Whether a request only reads stats. Operators' tools may send such a request, too.
+/// Whether `body` is a request for this core's statistics. Operators' tools may send this request,
+/// while the other control requests come only from the metadata plane.
 pub(crate) fn is_stats_request(body: &[u8]) -> bool {
     matches!(codec::decode(body), Ok(ControlRequest::Stats))
 }
@@ -173,9 +183,9 @@ impl<B: Buffer> Core<B> {
         if let Some(v) = routing_version.filter(|v| self.map_view.map_version() < *v) {
             return self.await_cluster_map(v, reply_to, None, body);
         }
-        // Don't drop a placement group's data before this core has a cluster map, as after a
-        // restart. The request may be outdated: this core may have become a member again since,
-        // even an in-sync one (R45).
+        // A core that has just restarted has no cluster map yet. Wait for a map before dropping a
+        // placement group's data, because the request may be outdated: this core may have become a
+        // member of the group again, even an in-sync one (R45).
         if let ControlRequest::ReleasePg(pg, epoch) | ControlRequest::DiscardPg(pg, epoch, _) =
             &control
         {
@@ -184,18 +194,23 @@ impl<B: Buffer> Core<B> {
             if self.map_view.map().is_none() {
                 return self.await_cluster_map(MapVersion(1), reply_to, None, body);
             }
-            // Also wait for a newer cluster map if this core's map is older than the request and
-            // still lists this core as a member. A backup would go on getting mutations that build
-            // upon the dropped data. A primary would copy its empty state to members with the same
-            // old map, and they would drop the data too.
+            // The request would drop the placement group's data. If this core's cluster map is
+            // older than the request and still lists this core as a member, wait for a newer map
+            // first. Otherwise:
+            //
+            // - As a backup, this core would go on getting mutations that build on data that it no
+            //   longer has.
+            // - As the primary, it would backfill its empty state to members with the same old map,
+            //   and they would lose the data too.
             if known.is_some_and(|known| known < *epoch) {
                 let next = MapVersion(self.map_view.map_version().0 + 1);
                 return self.await_cluster_map(next, reply_to, None, body);
             }
         }
-        // A freeze or yield is valid only in the placement group's epoch that it names. If this
-        // core's epoch is older, wait for a newer cluster map. If it is newer, the placement
-        // group's move to other nodes was given up, so refuse.
+        // `Freeze` (refuse writes) and `Yield` (stop serving) prepare a placement group's
+        // migration, and are valid only in the epoch that they name. If this core knows only an
+        // older epoch, wait for a newer cluster map. If it knows a newer epoch, the migration was
+        // given up, so refuse the request.
         if let ControlRequest::Freeze(pg, epoch) | ControlRequest::Yield(pg, epoch) = &control {
             let known = self.map_view.epoch(*pg).unwrap_or_default();
             if known < *epoch {
@@ -278,9 +293,10 @@ impl<B: Buffer> Core<B> {
                     steps,
                     ControlReplyKind::Done,
                 );
-                // An earlier attempt may have dropped the inode here but not yet on all members.
-                // The core then no longer knows the inode's placement groups, so the reply waits
-                // for the members of all placement groups that this core leads.
+                // This request may be a retry. An earlier attempt may have deleted the inode's data
+                // on this core, but not yet on all backups. The store then no longer knows which
+                // placement groups had the inode. So the reply waits for the backups of every
+                // placement group whose primary is this core.
                 self.await_backups_for_earlier_terms(id);
                 if again {
                     self.await_backups_for_current_terms(id);
@@ -388,9 +404,10 @@ impl<B: Buffer> Core<B> {
             if self.map_view.map_version() < grant.min_map_version {
                 return self.await_cluster_map(grant.min_map_version, reply_to, None, body);
             }
-            // A layout that is not newer, or whose inode is gone, changes nothing. But the reply
-            // must still wait: a client may have presented the same layout just now, and its effect
-            // may not be durable or replicated yet.
+            // There is nothing to journal if this core already has this version of the file layout
+            // (S3 object and pending truncates) or a newer one, or if the inode is gone. But the
+            // reply must still wait. A client may have just delivered the same layout, and the
+            // resulting journal records may not be durable or replicated yet.
             match self.plan_file_layout_install(&grant) {
                 Ok(more) if !more.is_empty() => steps.extend(more),
                 Ok(_) | Err(_) => steps.extend(self.plan_file_layout_durability_wait(&grant)),
@@ -403,8 +420,9 @@ impl<B: Buffer> Core<B> {
         self.io.reply(reply_to, ReplyStatus::Ok, codec::encode(reply));
     }
 
-    /// Refuses a request that was routed by an old cluster map, because one of its placement groups
-    /// may have another primary by now. The metadata plane sends it again, by a newer map.
+    /// Refuses a request that was routed by an old cluster map. Since that map, a placement group
+    /// that the request concerns may have got another primary. The metadata plane then routes the
+    /// request again, by a newer map.
     fn refuse_stale_map_request(&mut self, reply_to: ReplyTo) {
         let text = "a group has changed its primary since that map".to_owned();
         self.send_control_reply(reply_to, &ControlReply::Refused(text));
@@ -453,9 +471,10 @@ impl<B: Buffer> Core<B> {
         id
     }
 
-    /// Makes a control request's reply wait until all members of the placement groups led here have
-    /// the mutations from before this core became primary. The core may have carried out the
-    /// request before a restart or in an earlier primary term, and not remember it.
+    /// Delays the reply to control request `id` until the backups have all changes from before this
+    /// core's current term as primary. This applies to each placement group whose primary is this
+    /// core. The core may already have carried out the same request before a restart or in an
+    /// earlier term, and may not remember that.
     fn await_backups_for_earlier_terms(&mut self, id: ControlRequestId) {
         let all = self.replication.primary_pgs_with_backups().into_iter().filter_map(|pg| {
             let replication_barrier = ReplicationBarrier::All(0);
@@ -469,8 +488,9 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Makes a control request's reply wait, in each placement group that this core leads, until
-    /// all members have every mutation of the current primary term so far.
+    /// Delays the reply to control request `id` until the backups have every change that this core
+    /// has made so far in its current term as primary. This applies to each placement group whose
+    /// primary is this core.
     fn await_backups_for_current_terms(&mut self, id: ControlRequestId) {
         let all = self.replication.primary_pgs_with_backups().into_iter().filter_map(|pg| {
             let (primary_term, newest) = self.replication.term_id_and_last_sequence(pg)?;
@@ -488,7 +508,7 @@ impl<B: Buffer> Core<B> {
 
     fn run_control_request_steps(&mut self, id: ControlRequestId) {
         // Check again that the request was routed to the right core: the cluster map may have
-        // changed while a step waited.
+        // changed while the request was parked.
         let routing_version =
             self.pending_control_requests.get(&id).and_then(|task| task.routing_map_version);
         if routing_version.is_some_and(|v| self.map_view.is_any_primary_term_newer_than(v)) {
@@ -500,13 +520,15 @@ impl<B: Buffer> Core<B> {
             let Some(step) = task.steps.get(task.next_step_index).cloned() else { break };
             if let ControlRequestStep::Install(inode, layout) = step {
                 if !task.are_journal_records_durable {
-                    // Install the file layout only after the earlier steps are durable. The task
-                    // resumes at this step when they are.
+                    // Serve under the new file layout only after the request's earlier journal
+                    // records, such as the layout's truncates, are durable.
+                    // `on_control_request_durable` then resumes the request here.
                     return self.wait_for_control_request_records(id);
                 }
                 if task.primary_term_count_at_start != self.primary_term_count {
-                    // This core became primary of a placement group after the task began, and the
-                    // layout was not journaled in that group. Make the caller retry.
+                    // This core became primary of another placement group after the request began.
+                    // The request's file layout, with its pending truncates, was not journaled in
+                    // that group. Reply `Busy`, so that the caller retries.
                     let Some(task) = self.pending_control_requests.remove(&id) else { return };
                     return self.io.refuse(
                         task.reply_to,
@@ -587,13 +609,14 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Makes a control task wait until its newest journal record is durable, or finishes the task
-    /// if nothing is pending.
+    /// Makes the control request `id` wait until its newest journal record is durable. If all of
+    /// its records are known to be durable already, finishes the request.
     fn wait_for_control_request_records(&mut self, id: ControlRequestId) {
         let Some(task) = self.pending_control_requests.get_mut(&id) else { return };
         match task.last_journal_ticket {
-            // The task's newest journal record may have become durable while a later step was
-            // parked. No notification would come then, so continue now.
+            // The request's newest journal record may have become durable while the request was
+            // waiting to append its next record. No further notification would come for that
+            // record, so continue now.
             Some(ticket) if !task.are_journal_records_durable && self.store.is_durable(ticket) => {
                 self.on_control_request_durable(id);
             }
@@ -636,7 +659,7 @@ impl<B: Buffer> Core<B> {
             ControlRequestStep::TakeWindows(pg, epoch, entries) => {
                 self.store.import_pg_dedup_entries(*pg, *epoch, entries)
             }
-            // Check the epoch again: the cluster map may have changed while the step waited.
+            // Check the epoch again: the cluster map may have changed while the request was parked.
             ControlRequestStep::Freeze(pg, epoch) if self.map_view.epoch(*pg) != Some(*epoch) => {
                 Err(ControlError::Malformed("the group is in another epoch"))
             }
@@ -647,7 +670,8 @@ impl<B: Buffer> Core<B> {
                 self.record_pg_migrated_away(*pg);
                 Ok(ticket)
             }
-            // Check the membership again: the cluster map may have changed while the step waited.
+            // Check again that this core has not rejoined the placement group: the cluster map may
+            // have changed while the request was parked.
             ControlRequestStep::DiscardPg(pg, epoch, _)
                 if self.map_view.is_local_core_member_since(*pg, *epoch) =>
             {
@@ -662,8 +686,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Sends a completed step of a control request to the other members of its placement group, and
-    /// makes the reply wait for them.
+    /// Replicates a change that control request `id` has just journaled (`step`) to the placement
+    /// group's backups. The request's reply then waits until the backups have the change.
     fn replicate_control_request_step(
         &mut self,
         id: ControlRequestId,
@@ -676,15 +700,17 @@ impl<B: Buffer> Core<B> {
                 primary.replicate_mutation(pg, ticket, op, Vec::new())
             });
         }
-        // The reply waits even if the step changed nothing: the members may still lack the mutation
-        // from an earlier attempt.
+        // Make the reply wait for the backups even if `step` changed nothing on this core. An
+        // earlier attempt of the request may have made the change, and the backups may still lack
+        // it.
         let Some((primary_term, newest)) = self.replication.term_id_and_last_sequence(pg) else {
             return;
         };
         let replication_barrier = match step {
-            // A file layout update waits only for this term's mutations up to itself, and for its
-            // own inode's mutations from earlier primary terms. So opening a file does not wait
-            // until the whole placement group is copied to a member.
+            // For a file layout update, wait until the backups have two things: all mutations since
+            // this core became primary, up to this update, and this inode's older data. Don't wait
+            // for older data of other inodes. Otherwise opening a file would wait until the whole
+            // placement group is backfilled.
             ControlRequestStep::Layout(update) => {
                 ReplicationBarrier::Inode(newest, update.file_scope.inode)
             }
@@ -702,7 +728,7 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Ends a control task, and sends `refusal` as its reply.
+    /// Ends the pending control request `id`, and sends `refusal` as its reply.
     pub(crate) fn refuse_control_request(&mut self, id: ControlRequestId, refusal: RequestRefusal) {
         if let Some(task) = self.pending_control_requests.remove(&id) {
             self.io.refuse(task.reply_to, refusal);
@@ -720,8 +746,9 @@ impl<B: Buffer> Core<B> {
                     .term_id_and_last_sequence(pg)
                     .is_none_or(|(now, _)| now != primary_term)
                 {
-                    // The primary term in which the steps ran has ended, so it is unknown whether
-                    // all members have the steps. Make the caller retry with a newer cluster map.
+                    // This core's term as the placement group's primary has ended since the request
+                    // made its changes. So it is unknown whether all members have these changes.
+                    // Make the caller retry with a newer cluster map.
                     let stale = RequestRefusal {
                         needs_map_refresh: true,
                         ..RequestRefusal::from_status(ReplyStatus::StaleEpoch)
@@ -740,8 +767,8 @@ impl<B: Buffer> Core<B> {
                         vec![DurabilityWaiter::Control(id)],
                     );
                 }
-                // All members have these mutations and will keep them, so this condition need not
-                // be checked again.
+                // All backups of `pg` have the mutations that `replication_barrier` demands, and
+                // will keep them. Remove the barrier, so that it isn't checked again.
                 barriers.pop();
             }
         }
@@ -764,19 +791,23 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Returns the (inode, placement group) pairs for which the store has state and this core is
-    /// the primary. Groups in which this core is a backup are left out, because their mutations
-    /// come in order from their primary (R41). Leftover data of other groups is left out too: a
-    /// flush's result would mark data as clean that other cores have overwritten.
+    /// Returns an (inode, placement group) pair for each group in which the store has state of
+    /// `inode` and this core is the primary. Two kinds of placement groups are left out:
+    ///
+    /// - Groups in which this core is a backup. A backup must get all changes from its primary, in
+    ///   order (R41).
+    /// - Groups that this core has left. Other cores may have overwritten their data since, so the
+    ///   result of a flush must not mark the leftovers here as clean.
     pub(crate) fn file_scopes_where_primary(&self, inode: InodeId) -> Vec<FileScope> {
         let mut scopes = self.store.file_scopes_of_inode(inode);
         scopes.retain(|s| self.map_view.epoch_if_primary(s.pg).is_some());
         scopes
     }
 
-    /// Returns the (inode, placement group) pairs in which a seal or truncate must be journaled:
-    /// each group led here that already knows the inode, or that may get the file's data below byte
-    /// `limit`.
+    /// Returns the (inode, placement group) pairs in which this core must journal a truncate, or
+    /// the seal that ends a write generation for a flush. Only groups whose primary is this core
+    /// count. A group is included if it already has state of `inode`, or if it may get any of the
+    /// file's bytes below `end_offset`.
     pub(crate) fn file_scopes_to_fence(&self, inode: InodeId, end_offset: u64) -> Vec<FileScope> {
         let mut scopes = self.file_scopes_where_primary(inode);
         let held = self.map_view.primary_pgs_of_file(inode, end_offset);
@@ -834,8 +865,9 @@ impl<B: Buffer> Core<B> {
     }
 
     fn build_generation_seal_result(&self, item: &InodeSealRequest) -> InodeSealReply {
-        // If the metadata leader repeats a seal after the flush is done, the store no longer has
-        // the seal, and the result lists no dirty data.
+        // The metadata leader may repeat its request to seal (end) a write generation after that
+        // generation was flushed. The store then has no record of the sealed generation any more,
+        // and the reply lists no dirty ranges.
         let scopes = self.file_scopes_where_primary(item.inode).into_iter();
         let (mut dirty_ranges, mut written_end_offset) = (Vec::new(), 0);
         for sealed in scopes
@@ -853,7 +885,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Retries once each control task whose current step had to wait.
+    /// Makes one more attempt to run each control request that is parked in
+    /// `blocked_control_requests`. A request that still can't proceed is parked again.
     pub(crate) fn retry_blocked_control_requests(&mut self) {
         for _ in 0..self.blocked_control_requests.len() {
             let Some(id) = self.blocked_control_requests.pop_front() else { break };
@@ -861,8 +894,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Refuses all control tasks with `Io`. Called after the store has failed, when nothing can
-    /// become durable any more.
+    /// Refuses all pending control requests with the status `Io`. Called after the on-device store
+    /// has failed, when nothing can become durable any more.
     pub(crate) fn fail_all_control_requests(&mut self) {
         self.blocked_control_requests.clear();
         let mut ids: Vec<ControlRequestId> =

@@ -1,16 +1,21 @@
-//! The `dram` tier: copies in memory of device blocks that are read often.
+//! The RAM cache (`dram` tier): in-memory copies of device blocks that are read often. It holds
+//! only copies, so whatever it loses is read from the device.
 //!
-//! A copy is found by its block's device offset. The device writes a block once between its
-//! allocation and its release, so a copy is right until the next write at that offset. Every
-//! command that writes calls [`Dram::invalidate_range`] first. Each use also compares the copy's
-//! checksum with the index. The tier holds copies only: whatever it loses is read from the device.
+//! A copy is found by its block's device offset. A block is written only once between its
+//! allocation and its release, so a copy stays correct until the next write at that offset. The
+//! core calls [`DramBlockCache::invalidate_range`] before each device write. Each use of a copy
+//! also compares its checksum with the checksum in the store's index.
 //!
-//! **Admission.** Making a copy costs as much CPU as it saves later, so a scan would pay for
-//! nothing. Therefore the first read of a block only puts its number into a table of recent reads,
-//! and the second read makes the copy. **Eviction.** A clock hand goes round the entries. It keeps
-//! an entry once for each use since its last visit, at most three times. This is S3-FIFO (Yang et
-//! al., "FIFO queues are all you need for cache eviction", SOSP 2023), but the small queue holds
-//! only block numbers: the data is on the device, a hundred microseconds away.
+//! **Admission.** Making a copy costs as much CPU as a later hit saves, so copying the blocks of a
+//! one-time scan would be wasted. Therefore the first read of a block only puts the block's number
+//! into a table of recent reads. The second read makes the copy.
+//!
+//! **Eviction.** Each entry counts its hits, up to three. A clock hand goes round the entries,
+//! decrements each counter, and evicts the first entry whose counter is already zero.
+//!
+//! This is S3-FIFO (Yang et al., "FIFO queues are all you need for cache eviction", SOSP 2023). But
+//! the paper's small queue holds only block numbers here, because the data is on the device, a
+//! hundred microseconds away.
 
 use super::{Buffer, BufferAllocator, BufferPurpose};
 use ebb_store::BLOCK_SIZE;
@@ -18,8 +23,9 @@ use std::hash::{BuildHasherDefault, Hasher};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Number of recently read block numbers that each slot of the `recent_reads_hash_table` table holds. That
-/// table has about as many slots as the tier has blocks.
+/// Number of block numbers in each bucket of `recent_reads_hash_table`, the table that remembers
+/// which blocks were read recently. The table has about one bucket for each block that fits into
+/// the RAM cache.
 const RECENT_READS_PER_HASH_BUCKET: usize = 4;
 /// Maximum value of a cached block's use counter: the number of times that the block can escape
 /// eviction without a new use.
@@ -36,7 +42,8 @@ impl Hasher for BlockHasher {
         }
     }
     fn write_u32(&mut self, n: u32) {
-        // Fibonacci hashing: the table uses the high bits first, and they depend on all others.
+        // Fibonacci hashing. The hash table uses the high bits of the hash first, and the
+        // multiplication makes these bits depend on all bits of `n`.
         self.0 = (self.0 ^ u64::from(n)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     }
     fn finish(&self) -> u64 {
@@ -103,8 +110,8 @@ impl<B: Buffer> DramBlockCache<B> {
         entry.data.as_ref()
     }
 
-    /// Whether the cache has all consecutive blocks from device offset `offset` on, one for each
-    /// checksum in `crcs`.
+    /// Whether the cache has all of the `crcs.len()` consecutive blocks that start at device offset
+    /// `offset`, each with its checksum in `crcs`.
     pub(crate) fn has_all_blocks(&self, offset: u64, crcs: &[u32]) -> bool {
         let first = block_number_at(offset);
         !self.entry_index_by_block.is_empty()
@@ -116,8 +123,8 @@ impl<B: Buffer> DramBlockCache<B> {
             })
     }
 
-    /// Records that a block was read from the device and verified. Caches the block if it was also
-    /// read recently before.
+    /// Records that a block was read from the device and verified. A first read only notes the
+    /// block's number. A second read soon afterwards copies the block into the cache.
     pub(crate) fn record_device_read(
         &mut self,
         offset: u64,
@@ -162,8 +169,9 @@ impl<B: Buffer> DramBlockCache<B> {
             }
             None => self.evict_one_and_get_index(),
         };
-        // Getting a buffer can fail even after an eviction, because a reply may still be sent from
-        // the evicted block's buffer. The block is then not cached.
+        // The allocation can fail even right after an eviction: a reply that is still being sent
+        // may hold a reference to the evicted block's buffer. In that case, don't cache the new
+        // block.
         let Some(mut buf) = allocator.try_alloc(BLOCK_SIZE, BufferPurpose::Dram) else {
             self.free_entry_indexes.push(at);
             return;

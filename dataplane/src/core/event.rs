@@ -16,7 +16,8 @@ use std::sync::Arc;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct IncomingConnId(pub u64);
 
-/// The id of a command that ends with a completion.
+/// The id of an [`IoCommand`], such as a device read or an S3 request. The [`CoreEvent`] that
+/// reports the command's result carries the same id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct IoCommandToken(pub u64);
 
@@ -42,7 +43,7 @@ pub struct Request<B> {
     pub header: Header,
     /// The body; its checksum was verified.
     pub body: Vec<u8>,
-    /// The payload of a write. It starts at byte `header.offset % 4096` of the buffer.
+    /// The payload of a write. It starts at byte `header.offset_in_chunk % 4096` of the buffer.
     pub payload: Option<B>,
 }
 
@@ -50,16 +51,18 @@ pub struct Request<B> {
 /// background work cannot starve clients' requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum BufferPurpose {
-    /// The reply to a client's read.
+    /// A buffer for the data in the reply to a client's read.
     Reply,
-    /// A small temporary read: the old data of a partly overwritten block, or a piece of a
-    /// fragmented read.
+    /// A buffer for a small temporary read: the old data of a partly overwritten block, or one
+    /// segment of a fragmented read.
     Edge,
-    /// Data that comes from S3.
+    /// A buffer for blocks that are fetched from S3 after a cache miss.
     Fill,
-    /// Bodies of uploads to S3. The core itself bounds their bytes.
+    /// A buffer for the body of an upload to S3. The data node core itself limits the total size of
+    /// these buffers.
     Flush,
-    /// Blocks that are copied to another member of a placement group.
+    /// A buffer for backfill: blocks that a primary copies to another member of its placement
+    /// group.
     Copy,
     /// A block in the `dram` tier, the in-memory cache of blocks that are read often.
     Dram,
@@ -86,9 +89,10 @@ pub enum CoreEvent<B> {
         /// Whether all bytes were read.
         ok: bool,
     },
-    /// A write of the device, or a sync, ended.
+    /// A write to the device, or an fdatasync of the device, has ended.
     Written {
-        /// The token of the write or sync command that has ended.
+        /// The id of the [`IoCommand::Write`], [`IoCommand::WriteMeta`] or [`IoCommand::Sync`] that
+        /// has ended.
         token: IoCommandToken,
         /// Whether all bytes were written. A failure is fatal for the core.
         ok: bool,
@@ -112,7 +116,7 @@ pub enum CoreEvent<B> {
 /// A part of a reply's payload.
 #[derive(Debug)]
 pub enum PayloadSegment<B> {
-    /// A byte range of a buffer that this piece owns.
+    /// A byte range of a buffer that belongs to this payload segment alone.
     Buf(B, Range<usize>),
     /// A byte range of a buffer that is shared with other readers.
     Shared(Arc<B>, Range<usize>),
@@ -121,7 +125,7 @@ pub enum PayloadSegment<B> {
 }
 
 impl<B> PayloadSegment<B> {
-    /// Returns the length of the piece in bytes.
+    /// Returns the length of this payload segment in bytes.
     pub fn len(&self) -> usize {
         match self {
             PayloadSegment::Buf(_, r) | PayloadSegment::Shared(_, r) => r.len(),
@@ -134,7 +138,8 @@ impl<B> PayloadSegment<B> {
     }
 }
 
-/// Something that the caller of the core must do.
+/// An action that a data node core asks for, such as a device write or a reply. The core's logic
+/// does no I/O itself: `reactor_glue` carries out these commands.
 #[derive(Debug)]
 pub enum IoCommand<B> {
     /// Read `range.len()` bytes at `offset` of the device into `buf[range]`.
@@ -178,7 +183,7 @@ pub enum IoCommand<B> {
     },
     /// Answer a request.
     Reply(Reply<B>),
-    /// Send a request to S3. Ends with an [`CoreEvent::Job`].
+    /// Send a request to S3. The result arrives as a [`CoreEvent::Job`].
     Job(S3Request<B>),
     /// Call a core of another node. Ends with exactly one [`CoreEvent::Answer`].
     Call(PeerRpcCall<B>),
@@ -195,24 +200,25 @@ pub enum IoCommand<B> {
 pub struct Reply<B> {
     /// The connection of the request.
     pub conn: IncomingConnId,
-    /// The reply's header, complete.
+    /// The reply's header with all fields filled in, including the lengths and the body's checksum.
     pub header: Header,
     /// The reply's encoded body.
     pub body: Vec<u8>,
-    /// The file data that follows the body, in pieces.
+    /// The file data that follows the body, as a list of segments.
     pub payload: Vec<PayloadSegment<B>>,
 }
 
 /// An S3 call for `crate::mover`, which runs it on another thread.
 #[derive(Debug)]
 pub struct S3Request<B> {
-    /// Identifies the job; returned in its [`S3Completion`].
+    /// Identifies this S3 request; returned in its [`S3Completion`].
     pub completion_token: IoCommandToken,
     /// The S3 request to make.
     pub operation: S3Operation<B>,
 }
 
-/// An S3 call.
+/// The operation that a data node asks S3 to do, with its arguments: a ranged GET, a PUT, or the
+/// upload of a part.
 #[derive(Debug)]
 pub enum S3Operation<B> {
     /// GET a range of an object, under If-Match, into `buf[at..]`.
@@ -234,7 +240,7 @@ pub enum S3Operation<B> {
     Put {
         /// The object's key.
         key: String,
-        /// The object's content, in pieces.
+        /// The object's content, as a list of segments.
         body: Vec<PayloadSegment<B>>,
         /// The object's user-defined S3 metadata, as names and values.
         metadata: Vec<(String, String)>,
@@ -251,7 +257,7 @@ pub enum S3Operation<B> {
         upload_id: String,
         /// Number of the part, from 1.
         part_number: u32,
-        /// The part's content, in pieces.
+        /// The part's content, as a list of segments.
         body: Vec<PayloadSegment<B>>,
     },
 }
@@ -259,9 +265,10 @@ pub enum S3Operation<B> {
 /// Why a fetch failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum S3FetchError {
-    /// The object is not the one that the layout names: 404, 412, another etag, or too short.
+    /// The S3 object is no longer the one that the file's metadata expects. S3 answered 404 or 412,
+    /// or the object has another etag or is too short.
     Changed,
-    /// S3 did not answer in time, or failed with an error that may pass.
+    /// S3 did not answer in time, or failed with an error that may be temporary.
     Unavailable,
     /// The bytes do not match the object's checksums, after several tries.
     Damaged,
@@ -274,18 +281,20 @@ pub enum S3FetchError {
 /// The result of a request to S3.
 #[derive(Debug)]
 pub enum S3Completion<B> {
-    /// The result of a [`S3Operation::Fetch`].
+    /// A GET of a byte range of an S3 object ([`S3Operation::Fetch`]) has ended, successfully or
+    /// not.
     Fetched {
-        /// The token of the [`Job`] that has ended.
+        /// The `completion_token` of the [`S3Request`] that has ended.
         token: IoCommandToken,
         /// The buffer that was fetched into, handed back to the core.
         buf: B,
-        /// Whether all bytes were fetched.
+        /// `Ok` if all requested bytes are in `buf`. Otherwise, the reason why the GET failed.
         result: Result<(), S3FetchError>,
     },
     /// The result of a PUT or of a part upload. The buffers of the uploaded body are free again.
     Stored {
-        /// The token of the [`Job`] that has ended.
+        /// The `completion_token` of the [`S3Request`] that has ended. It tells the core which
+        /// upload this outcome belongs to.
         token: IoCommandToken,
         /// The outcome of the upload, as far as it is known.
         outcome: S3UploadOutcome,

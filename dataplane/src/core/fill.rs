@@ -1,17 +1,17 @@
-//! Cache fills: fetch blocks that are not on the device, with one GET from S3 for all requests of
-//! the same blocks (PROTOCOL §9, I4, I10). If the placement group has just moved, its former
-//! primary is asked first (`peer_read.rs`). A small file without an S3 object has its bytes in its
-//! layout, as inline data (R142).
+//! Cache fills: fetches of blocks that are not on the device. All requests for the same blocks
+//! share one GET from S3 (PROTOCOL §9, I4, I10). If the placement group has just migrated, its
+//! former primary is asked first (`peer_read.rs`). A small file without an S3 object needs no GET:
+//! its bytes come from the metadata plane, as inline data in the file layout (R142).
 //!
-//! A fill covers adjacent granules (256 KiB each) of one chunk under one content id, at most 1 MiB.
-//! No second fill covers the same granules: later misses join the first. When the bytes arrive,
-//! they answer all waiting requests. Then they are written to the device and journaled as clean.
-//! The fill keeps them in memory until that record is durable, because the index does not show them
-//! before.
+//! A cache fill covers adjacent fetch units (256 KiB each) of one chunk of one version of the file,
+//! at most 1 MiB. A later miss in the same fetch units joins the running cache fill. When the bytes
+//! arrive, they answer all waiting requests. Then they are written to the device and journaled as
+//! clean. The bytes stay in memory until that journal record is durable, because the index doesn't
+//! show them before.
 //!
-//! The GET carries If-Match with the etag of the signed layout. It never reads past the layout's
-//! valid bytes; the rest of the last block is zero. If the bytes cannot be cached, they are only
-//! served.
+//! The GET carries If-Match with the etag from the signed file layout. It never reads past the
+//! object's valid bytes; the rest of the last block is zeros. If the bytes cannot be cached, they
+//! are only served.
 
 use super::parts::CacheFiller;
 use super::pending::{BlockRangeReadId, CacheFillTaskId, DurabilityWaiter, PendingIo, WriteTaskId};
@@ -29,12 +29,12 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Number of blocks in a granule (256 KiB), the smallest unit that is fetched from S3.
+/// Number of blocks in a fetch unit (256 KiB), the smallest aligned range that is fetched from S3.
 const BLOCKS_PER_S3_FETCH_UNIT: u32 = 64;
-/// Number of granules (fetch units of 256 KiB) in a chunk.
+/// Number of S3 fetch units (256 KiB each) in a 4 MiB chunk.
 pub(crate) const S3_FETCH_UNITS_PER_CHUNK: usize =
     CHUNK_BYTES as usize / BLOCK_SIZE / BLOCKS_PER_S3_FETCH_UNIT as usize;
-/// Maximum number of granules (256 KiB each) that one fetch from S3 covers: 1 MiB.
+/// Maximum number of fetch units (256 KiB each) that one GET from S3 covers: 1 MiB in all.
 const S3_FETCH_UNITS_PER_GET_MAX: u32 = 4;
 /// Maximum number of cache fills (fetches of missing blocks) in progress on a core. A request that
 /// needs one more is answered `Busy`.
@@ -56,11 +56,12 @@ const _: () = assert!(
 
 pub(crate) type CacheFillKey = (InodeId, ChunkIndex, ContentId);
 
-/// A task that waits for missing blocks to be fetched.
+/// Identifies who waits for missing blocks to be fetched: the read of a block range, a write that
+/// needs the old bytes of a partly written block, or a request to warm the cache.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum CacheFillWaiter {
-    /// The read of a block range. The flag is true if the range is read for a client's read
-    /// request.
+    /// The waiter is the read of a block range. The `bool` is true if that read serves a client,
+    /// and false if it serves an upload or another node.
     Assembly(BlockRangeReadId, bool),
     Edge(WriteTaskId, usize),
     Warm(CacheWarmTaskId),
@@ -72,9 +73,10 @@ enum CacheFillState<B> {
     Fetching,
     /// The fetched bytes are in memory, and are being written to the device and journaled.
     InMemory { buf: Arc<B>, crcs: Vec<u32> },
-    /// The fetched bytes are on the device but not in the index yet, and their buffer was given to
-    /// another fetch. Clients' reads get `Busy` until the index has the bytes. Other tasks can't
-    /// retry, so they fetch the bytes again.
+    /// The fetched bytes are on the device, but not in the index yet, and their buffer was given to
+    /// another fetch. Until the index has the bytes, a client's read gets `Busy` and retries. Other
+    /// waiters, such as uploads and writes, can't retry, so they start a new fetch of the same
+    /// bytes.
     OnDeviceOnly,
 }
 
@@ -84,7 +86,8 @@ pub(crate) struct CacheFillTask<B> {
     pub(crate) file_layout: Arc<FileLayout>,
     /// The block numbers, within the chunk, that are being fetched.
     pub(crate) blocks_in_chunk: Range<u32>,
-    /// Number of bytes that the S3 object has within `blocks`. The rest of the last block is zeros.
+    /// Number of valid bytes that the S3 object has within `blocks_in_chunk`. The rest of the last
+    /// block is zeros.
     bytes_to_fetch: u32,
     waiters_with_block_ranges: Vec<(CacheFillWaiter, Range<u32>)>,
     state: CacheFillState<B>,
@@ -96,9 +99,11 @@ pub(crate) struct CacheFillTask<B> {
     pub(crate) has_tried_former_primary: bool,
 }
 
-/// An update for a task ([`CacheFillWaiter`]) that waits for missing blocks.
+/// A notification to a [`CacheFillWaiter`] about the missing blocks that it requested: a fetch is
+/// under way, the blocks have arrived, or the fetch has failed.
 pub(super) enum CacheFillUpdate<B> {
-    /// The task now waits for one more fetch.
+    /// The waiter was attached to a fetch of missing blocks. It must count this fetch as
+    /// outstanding until the matching `Served` or `Failed` arrives.
     Waits,
     /// The requested blocks have arrived. They are in `buf`, starting at byte `at`.
     Served {
@@ -111,8 +116,9 @@ pub(super) enum CacheFillUpdate<B> {
 }
 
 impl<B> CacheFillTask<B> {
-    /// Returns the update for a task that waits for `blocks` of this fetch. `None`: the bytes have
-    /// not arrived yet.
+    /// Returns what to tell a waiter that needs `blocks`, a part of the range being fetched: the
+    /// data, or `Busy` if the data is no longer in memory. Returns `None` if the bytes have not
+    /// arrived yet.
     fn result_for_blocks(&self, blocks: Range<u32>) -> Option<CacheFillUpdate<B>> {
         let (buf, crcs) = match &self.state {
             CacheFillState::Fetching => return None,
@@ -150,8 +156,8 @@ impl<B> CacheFillTable<B> {
 pub(crate) struct ReadaheadState {
     next_offset_by_reader: HashMap<(InodeId, SessionId), u64>,
     fetches_without_waiter_count: usize,
-    /// Fetches whose data is on the device and that wait only for their journal record to be
-    /// durable, oldest first.
+    /// The ids of the cache fills whose fetched blocks are on the device, but whose journal record
+    /// is not durable yet. The oldest is first.
     cache_fills_awaiting_journal: VecDeque<CacheFillTaskId>,
 }
 
@@ -168,8 +174,8 @@ impl ReadaheadState {
         if self.next_offset_by_reader.len() >= READAHEAD_TRACKED_READERS_MAX
             && !self.next_offset_by_reader.contains_key(&(inode, session))
         {
-            // The table of readers is full, so clear it. That costs each reader only one fetch
-            // without read-ahead.
+            // `next_offset_by_reader` has reached its size limit, so forget the positions of all
+            // readers. That costs each sequential reader only one fetch without readahead.
             self.next_offset_by_reader.clear();
         }
         let expected = self.next_offset_by_reader.insert((inode, session), to);
@@ -179,7 +185,8 @@ impl ReadaheadState {
     }
 }
 
-/// Returns how many bytes of the chunk lie within the valid part of the file's S3 object.
+/// Returns how many bytes of `chunk` the file's S3 object (or its inline data) supplies. Bytes of
+/// the object that a truncate has cut off don't count.
 fn s3_object_bytes_in_chunk(layout: &FileLayout, chunk: ChunkIndex) -> u32 {
     layout
         .object_or_inline_valid_bytes()
@@ -188,8 +195,9 @@ fn s3_object_bytes_in_chunk(layout: &FileLayout, chunk: ChunkIndex) -> u32 {
 }
 
 impl<B: Buffer> CacheFiller<'_, B> {
-    /// Requests blocks that are not on the device, for the task `to`. Joins the fetches that
-    /// already cover the blocks, and starts new fetches for the rest.
+    /// Requests `blocks`, which are not on the device, on behalf of `waiter`. Where a running fetch
+    /// already covers some of the blocks, `waiter` waits for that fetch. New fetches are started
+    /// for the other blocks.
     pub(crate) fn request_missing_blocks(
         &mut self,
         inode: InodeId,
@@ -233,8 +241,8 @@ impl<B: Buffer> CacheFiller<'_, B> {
                     match self.create_cache_fill(key, layout, fetch_unit, to_block, false) {
                         Ok(fill_id) => fill_id,
                         Err(refusal) => {
-                            // No fetch can be started, so fail the task without requesting the rest
-                            // of its range.
+                            // No fetch can be started. Report the failure to `waiter`, and don't
+                            // request the rest of `blocks`.
                             self.fail_cache_fill_waiter(waiter, refusal);
                             return;
                         }
@@ -248,8 +256,9 @@ impl<B: Buffer> CacheFiller<'_, B> {
                 return;
             };
             if end <= at {
-                // The existing fetch ends before this block, because it uses a newer file layout
-                // with fewer valid bytes. So the caller's layout is stale.
+                // The running fetch ends before block `at`, because that fetch knows of a later
+                // truncate, which left fewer valid bytes in the S3 object. So the caller's file
+                // layout (its view of the object and the truncates) is stale.
                 return self.fail_cache_fill_waiter(
                     waiter,
                     RequestRefusal::from_status(ReplyStatus::StaleLayout),
@@ -334,8 +343,8 @@ impl<B: Buffer> CacheFiller<'_, B> {
             .task_ids_by_s3_fetch_unit
             .entry(key)
             .or_insert([None; S3_FETCH_UNITS_PER_CHUNK]);
-        // Claim granules (256 KiB units) for the new fetch up to the first one that another fetch
-        // already covers.
+        // Assign consecutive 256 KiB fetch units to the new fetch. Stop at `to_block`, or at a unit
+        // that another fetch already covers.
         let mut end = first;
         while end < to_block && table[(end / BLOCKS_PER_S3_FETCH_UNIT) as usize].is_none() {
             table[(end / BLOCKS_PER_S3_FETCH_UNIT) as usize] = Some(fill_id);
@@ -372,8 +381,8 @@ impl<B: Buffer> CacheFiller<'_, B> {
         Ok(fill_id)
     }
 
-    /// Gets a buffer for a cache fill, and starts fetching its blocks. Returns `false` if no buffer
-    /// is free.
+    /// Allocates a buffer for the missing blocks of `fill_id`, and starts fetching them: from the
+    /// file's inline data, the former primary, or S3. Returns `false` if no buffer is free.
     pub(crate) fn try_start_cache_fill(&mut self, fill_id: CacheFillTaskId) -> bool {
         let Some(fill) = self.cache_fills.tasks.get(&fill_id) else { return true };
         let layout = Arc::clone(&fill.file_layout);
@@ -385,8 +394,9 @@ impl<B: Buffer> CacheFiller<'_, B> {
         let mut buf = match self.buffers.try_alloc(bytes, BufferPurpose::Fill) {
             Some(buf) => buf,
             None => {
-                // No buffer is free. Take the buffer from the oldest fetch whose data is already on
-                // the device and only waits for its journal record.
+                // No buffer is free. Some earlier fetches may have written their data to the device
+                // already, and hold a buffer only until their journal record is durable. Make the
+                // oldest of these release its buffer, and try again.
                 let Some(oldest) =
                     self.cache_fills.readahead.cache_fills_awaiting_journal.pop_front()
                 else {
@@ -402,8 +412,9 @@ impl<B: Buffer> CacheFiller<'_, B> {
             }
         };
         if layout.backing_object.is_none() {
-            // The file has no S3 object: its content is inline in its layout. Inline data is at
-            // most 256 KiB, so this one cache fill covers all of it.
+            // The file has no S3 object yet. The metadata plane has sent its whole content as
+            // `layout.inline_data`, so copy the bytes from there. Inline data is at most 256 KiB,
+            // so it fits into this one buffer.
             buf.bytes_mut()[..layout.inline_data.0.len()].copy_from_slice(&layout.inline_data.0);
             self.on_block_fetch_done(fill_id, buf, Ok(()));
             self.fills_served_from_inline_data.push(fill_id);
@@ -413,7 +424,7 @@ impl<B: Buffer> CacheFiller<'_, B> {
         true
     }
 
-    /// Sends the GET for the blocks of a cache fill to S3.
+    /// Starts the S3 GET that reads the missing blocks of `fill_id` into `buf`.
     pub(crate) fn fetch_from_s3(&mut self, fill_id: CacheFillTaskId, buf: B) {
         let Some(fill) = self.cache_fills.tasks.get(&fill_id) else { return };
         let Some(backing) = fill.file_layout.backing_object.as_ref() else { return };
@@ -431,8 +442,8 @@ impl<B: Buffer> CacheFiller<'_, B> {
         self.io.queued_commands.push(IoCommand::Job(S3Request { completion_token, operation }));
     }
 
-    /// Makes the task `to` wait for `blocks` of a fetch, or answers the task at once if the bytes
-    /// have arrived.
+    /// Registers `waiter` to get `blocks` when the fetch `fill_id` has them. If the bytes have
+    /// already arrived, answers `waiter` at once.
     fn add_cache_fill_waiter(
         &mut self,
         fill_id: CacheFillTaskId,
@@ -483,14 +494,15 @@ impl<B: Buffer> CacheFiller<'_, B> {
         }
     }
 
-    /// Writes the fetched bytes of a cache fill to the device. Does nothing if the bytes are not in
-    /// memory.
+    /// Writes the blocks that `fill_id` has fetched to the device, to cache them there. Does
+    /// nothing if the fetched bytes are not in memory.
     pub(super) fn write_cache_fill_to_device(&mut self, fill_id: CacheFillTaskId) {
         let Some(fill) = self.cache_fills.tasks.get(&fill_id) else { return };
         let CacheFillState::InMemory { buf, .. } = &fill.state else { return };
         let buf = Arc::clone(buf);
         let (inode, chunk, content_id) = fill.key;
-        // If the file has a newer content id by now, the bytes are served but not cached.
+        // Don't cache the fetched bytes if the file's clean content has a newer version (content
+        // id) by now, or if the file was deleted. The waiting requests are still served.
         let current =
             self.grant_cache.file_layout(inode).is_none_or(|v| v.content_id == content_id)
                 && self.store.newest_content_id(inode) <= content_id;
@@ -571,8 +583,9 @@ impl<B: Buffer> CacheFiller<'_, B> {
     }
 
     pub(crate) fn on_cache_fill_durable(&mut self, fill_id: CacheFillTaskId) {
-        // The index has the fetched blocks now. Journal records become durable in order, so this
-        // entry is near the front of the queue.
+        // The store's index has the fetched blocks now, so `fill_id` no longer waits for the
+        // journal. Journal records become durable in order, so `fill_id` is near the front of
+        // `cache_fills_awaiting_journal`.
         self.cache_fills.readahead.cache_fills_awaiting_journal.retain(|other| *other != fill_id);
         self.end_cache_fill(fill_id);
     }

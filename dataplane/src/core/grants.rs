@@ -1,10 +1,16 @@
-//! The grants and layouts that a core remembers (PROTOCOL §2, §4, §9).
+//! A data node core's cache of signed access grants and file layouts (PROTOCOL §2, §4, §9). A grant
+//! is the metadata plane's permission for a session to read or write a file. It contains the file
+//! layout: the file's backing S3 object and pending truncates.
 //!
-//! A grant's MAC is checked once, when the client presents it. Later requests name the grant by
-//! (inode, session). Only the newest layout of an inode is kept. A request under an older layout is
-//! refused; a request under a newer one must present it first. Both tables are bounded and forget
-//! the entries unused for longest (I9). That costs a `NeedGrant`, never correctness: minimum
-//! generations and truncates are in the store. `admit` decides whether a request may pass.
+//! A client sends its grant once, and the core checks the MAC then. Later requests name the grant
+//! by (inode, session). Only the newest layout of an inode is kept. A request that names an older
+//! layout is refused. Before a client can use a newer layout, it must send a grant with that
+//! layout.
+//!
+//! Both tables are bounded, and evict the least recently used entries (I9). An eviction only costs
+//! a `NeedGrant` reply, after which the client sends its grant again. Correctness doesn't depend on
+//! this cache, because the on-device store has the truncates and each file's lowest writable
+//! generation. `admit.rs` decides whether a request may be served.
 
 use super::lru::Lru;
 use ebb_dataplane_protocol::{
@@ -15,33 +21,40 @@ use ebb_store::BackingObjectLayout;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-/// Maximum number of presented grants that a core remembers by default.
+/// Default for the maximum number of signed access grants (clients' permissions to read or write a
+/// file) that a core caches.
 pub(crate) const CACHED_GRANTS_MAX: usize = 65_536;
-/// Maximum number of file layouts that a core remembers by default. Each holds an S3 key of up to 1
-/// KiB.
+/// Default for the maximum number of files whose layout (backing S3 object and pending truncates) a
+/// core caches. Each layout holds an S3 key of up to 1 KiB.
 pub(crate) const CACHED_FILE_LAYOUTS_MAX: usize = 32_768;
 
-/// Maximum number of remembered file layouts that carry inline data, which takes up to 128 KiB
-/// each.
+/// Maximum number of small new files whose whole content (inline data) a core caches in memory, as
+/// a part of their file layouts. Each such file takes up to 128 KiB.
 const CACHED_INLINE_DATA_FILES_MAX: usize = 512;
 
-/// How the version of a file layout that a client presents compares with the version that the core
-/// has.
+/// The result of comparing a received file layout (a file's backing S3 object and pending
+/// truncates) with the layout that this core has cached for the file, by version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum FileLayoutVersionComparison {
-    /// The presented file layout is outdated: the core has a newer one.
+    /// The file layout that the core has just received is outdated: the core has cached a newer
+    /// version.
     Stale,
-    /// The core already has the presented file layout.
+    /// The core has already cached this version of the file layout, so there is nothing to do.
     Same,
-    /// The presented file layout must be installed. If it replaces a layout, `lineage` has that
-    /// layout's lineage, which changes when another writer replaces the S3 object, and the cluster
-    /// map version at which that layout was installed. The lineage says nothing about placement
-    /// groups that this core took over later.
+    /// The received file layout is new to this core, or its cached copy was invalidated. The layout
+    /// must be applied and cached.
+    ///
+    /// If a layout was cached before, `lineage` has two facts about that old layout:
+    ///
+    /// - Its object lineage, a number that rises when another writer replaces the S3 object.
+    /// - The cluster map version at which it was cached. The object lineage proves nothing for
+    ///   placement groups whose primary this core became after that version.
     Newer { lineage: Option<(Lineage, MapVersion)> },
 }
 
-/// Returns the part of a file layout that the store needs: the content id and the valid length of
-/// the S3 object.
+/// Extracts what the on-device store must know about a file's backing S3 object: which version of
+/// the content it has (`content_id`), and how many of its bytes are valid, that is, not cut off by
+/// a truncate.
 pub(crate) fn to_backing_object_layout(layout: &FileLayout) -> BackingObjectLayout {
     BackingObjectLayout {
         content_id: layout.content_id,
@@ -49,7 +62,8 @@ pub(crate) fn to_backing_object_layout(layout: &FileLayout) -> BackingObjectLayo
     }
 }
 
-/// A layout, and the cluster map version at which it was installed.
+/// A cached file layout (a file's backing S3 object and pending truncates), with the version of the
+/// cluster map that the core had when it cached the layout.
 struct CachedFileLayout {
     layout: Arc<FileLayout>,
     map_version_when_cached: MapVersion,
@@ -57,13 +71,15 @@ struct CachedFileLayout {
 
 pub(crate) struct GrantCache {
     verified_grants: Lru<(InodeId, SessionId), GrantVersion>,
-    /// The keys of `verified_grants` in sorted order, to find all grants of an inode.
+    /// The (inode, session) keys of all cached access grants, in sorted order. This lets
+    /// `forget_inode` find an inode's entries in `verified_grants` without scanning that table.
     grant_keys_by_inode: BTreeSet<(InodeId, SessionId)>,
     file_layouts: Lru<InodeId, CachedFileLayout>,
-    /// The inodes whose layouts carry inline data, to limit their number.
+    /// The inodes whose entry in `file_layouts` contains the file's whole content (inline data).
+    /// Such entries are large, so this list limits how many of them are cached.
     inodes_with_inline_data: Lru<InodeId, ()>,
-    /// File layouts that were installed under an older cluster map version than this must be
-    /// presented again before they are used.
+    /// An entry of `file_layouts` counts as missing if it was cached under a cluster map older than
+    /// this version. A client must then send that file layout again.
     layouts_valid_from_map_version: MapVersion,
 }
 
@@ -108,8 +124,9 @@ impl GrantCache {
         }
     }
 
-    /// Installs a file layout under cluster map version `at`, unless a newer layout of the inode is
-    /// installed.
+    /// Caches the layout (backing S3 object and pending truncates) under which `inode` is served,
+    /// unless a newer layout of the inode is cached. `at` is the core's current cluster map
+    /// version.
     pub(crate) fn insert_file_layout(
         &mut self,
         inode: InodeId,
@@ -128,7 +145,8 @@ impl GrantCache {
         }
     }
 
-    /// Remembers a grant. An older grant never replaces a newer one.
+    /// Caches a session's verified access grant (its permission to read or write a file). An older
+    /// grant never replaces a newer grant for the same inode and session.
     pub(crate) fn insert_grant(&mut self, grant: &FileAccessGrant) {
         let new = grant.version();
         let key = (grant.inode, grant.session);
@@ -151,8 +169,9 @@ impl GrantCache {
         self.verified_grants.get(&(inode, session)).copied()
     }
 
-    /// Forgets the grants and the file layout of a deleted inode. Takes time proportional to the
-    /// number of the inode's grants.
+    /// Removes all that is cached for a deleted inode: each session's access grant, and the file
+    /// layout (the details of its S3 object). Takes time proportional to the number of the inode's
+    /// grants.
     pub(crate) fn forget_inode(&mut self, inode: InodeId) {
         let all = (inode, SessionId(0))..=(inode, SessionId(u64::MAX));
         let keys: Vec<_> = self.grant_keys_by_inode.range(all).copied().collect();
@@ -163,9 +182,9 @@ impl GrantCache {
         self.file_layouts.remove(&inode);
     }
 
-    /// Requires every file layout that was installed before cluster map version `at` to be
-    /// presented again. The old layouts stay in the table, so that their lineage can be compared
-    /// with the next layout's.
+    /// Invalidates each file layout that was cached before cluster map version `at`, so that
+    /// clients must send it again. The invalid layouts stay in `file_layouts`: comparing an old
+    /// layout with its successor shows whether another writer has replaced the S3 object.
     pub(crate) fn invalidate_layouts_before(&mut self, at: MapVersion) {
         self.layouts_valid_from_map_version = at;
     }

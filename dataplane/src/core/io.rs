@@ -1,5 +1,6 @@
-//! A core's unfinished work: commands for its caller, the I/O completions and journal records that
-//! it waits for, and requests without a reply. Every part of the core may use it.
+//! [`IoTracker`] tracks a data node core's unfinished work: queued I/O commands, I/O in flight,
+//! tasks that wait for a journal record, and requests without a reply. Every module of the core may
+//! use the tracker.
 
 use super::buffer::Buffer;
 use super::event::{IoCommand, IoCommandToken, PayloadSegment, Reply};

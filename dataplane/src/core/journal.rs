@@ -1,9 +1,13 @@
-//! Drives the store's journal and checkpoint, with one batch and one checkpoint step in flight.
+//! Issues the device I/O for the store's journal and checkpoint. At most one journal batch and one
+//! checkpoint step are in flight.
 //!
 //! A journal batch has all records appended since the previous batch, so under load many writes
-//! share one sync and one journal write (group commit). The order for a batch: one fdatasync if
-//! file data went to the device, the journal write with RWF_DSYNC, then the waiting requests are
-//! answered in order (I1).
+//! share one sync and one journal write (group commit). So that no acknowledged write can be lost
+//! (I1), each batch takes these steps:
+//!
+//! 1. One fdatasync, if the batch's file data was written to data blocks.
+//! 2. The journal write, with RWF_DSYNC.
+//! 3. The replies to the waiting requests, in order.
 
 use super::batch_cache::JournalBatchCache;
 use super::io::IoTracker;
@@ -20,12 +24,14 @@ use std::sync::Arc;
 /// batch, for which writers wait.
 const JOURNAL_RELOCATION_READS_MAX: usize = 16;
 
-/// Moves with adjacent targets: they are read one by one and written together.
+/// One device write that copies file data from the journal to adjacent data blocks. The data is
+/// read from the journal range by range, collected in `bytes`, and then written at once.
 #[derive(Debug)]
 struct JournalRelocationWrite {
     device_offset: u64,
     bytes: AlignedBuf,
-    /// Number of ranges that must still be read from the journal before this write can start.
+    /// Number of journal ranges whose file data is still missing in `bytes`. When this reaches 0,
+    /// `bytes` is written to the data blocks.
     unread_journal_range_count: usize,
 }
 
@@ -36,24 +42,27 @@ pub(crate) struct JournalIoState {
     has_batch_in_flight: bool,
     /// The journal batch that is durable, but whose mutations have not taken effect yet.
     durable_batch_awaiting_apply: Option<JournalBatchId>,
-    /// The device offset and bytes of the journal batch in flight, if it has file data. They go
-    /// into the batch cache once the batch is durable.
+    /// The device offset and bytes of the journal batch that is being written, if that batch
+    /// contains file data. Once the batch is durable, it is kept in `batch_cache`, so that its file
+    /// data needn't be read back from the device.
     in_flight_batch_offset_and_bytes: Option<(u64, Arc<AlignedBuf>)>,
     batch_cache: JournalBatchCache,
     /// Whether file data is being moved from the journal to data blocks.
     is_relocating_journal_data: bool,
     checkpoint_step_token: Option<CheckpointIoId>,
-    /// The writes that move file data out of the journal in the current checkpoint step. An entry
-    /// becomes `None` when its write starts.
+    /// The device writes with which the current checkpoint step copies file data from the journal
+    /// to data blocks. An element is replaced by `None` when its write starts.
     relocation_writes: Vec<Option<JournalRelocationWrite>>,
     pending_relocation_write_count: usize,
-    /// The ranges of file data in the journal whose read has not started yet.
+    /// The ranges of file data that must still be read from the journal, in order to be copied to
+    /// data blocks. Reads that are in flight are not in this list.
     queued_relocation_reads: Vec<JournalRelocationRead>,
     relocation_reads_in_flight: usize,
 }
 
-/// Groups the relocation moves whose target blocks are adjacent into one write each. Returns the
-/// writes, and the reads that fill them.
+/// Plans the device I/O that copies file data from the journal to data blocks. Copies in `moves`
+/// whose target blocks are adjacent share one write. Returns these writes, and one journal read for
+/// each copy.
 fn plan_journal_relocation_io(
     mut moves: Vec<JournalToDataAreaCopy>,
 ) -> (Vec<Option<JournalRelocationWrite>>, Vec<JournalRelocationRead>) {
@@ -111,9 +120,10 @@ fn log_out_of_order_journal_io(error: impl std::fmt::Display) -> &'static str {
     why
 }
 
-/// Borrows the fields of a core that journal and checkpoint need. This code doesn't know about
-/// requests: it returns the tickets of the records that have become durable, and the core acts on
-/// them.
+/// Writes a core's journal and checkpoint, and borrows only the fields of the core that this needs.
+/// A `JournalWriter` knows nothing of requests. It returns the numbers (journal tickets) of the
+/// records that have become durable, and the core then resumes the requests that wait for these
+/// records.
 pub(super) struct JournalWriter<'a, B> {
     pub(super) state: &'a mut JournalIoState,
     pub(super) store: &'a mut Store,
@@ -167,8 +177,8 @@ impl<B: Buffer> JournalWriter<'_, B> {
             && let Some(batch) = self.store.take_batch()
         {
             self.state.has_batch_in_flight = true;
-            // Closing a batch shortens the queue of unwritten records, so writes that found the
-            // queue full may go on.
+            // `take_batch` has moved records out of the store's bounded queue of unwritten journal
+            // records. Writes that were waiting for room in that queue may now continue.
             *self.should_retry_waiting_writes = true;
             if batch.needs_data_sync_first {
                 self.state.batch_awaiting_sync = Some(batch);
@@ -326,8 +336,8 @@ impl<B: Buffer> JournalWriter<'_, B> {
         Ok(())
     }
 
-    /// Handles a completed write or sync of the journal or the checkpoint. Returns the tickets of
-    /// the records that are durable now, in order.
+    /// Handles a completed write or sync of the journal or the checkpoint. Returns the numbers
+    /// (journal tickets) of the journal records that have now become durable, in order.
     pub(super) fn on_write_or_sync_done(
         &mut self,
         step: JournalIoKind,
@@ -356,8 +366,9 @@ impl<B: Buffer> JournalWriter<'_, B> {
                 if self.state.pending_relocation_write_count == 0
                     && let Some(step) = self.state.checkpoint_step_token
                 {
-                    // Sync the relocated data now. If the sync were left to the journal batch that
-                    // records the relocation, all client writes in that batch would wait for it.
+                    // All file data of this checkpoint step is now copied from the journal to data
+                    // blocks. Sync it right away. If the sync were left to the journal batch that
+                    // records the copy, all client writes in that batch would wait for the sync.
                     let token = self.register_journal_io(JournalIoKind::RelocationSynced(step));
                     self.io.queued_commands.push(IoCommand::Sync { token });
                 }

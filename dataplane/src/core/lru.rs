@@ -1,8 +1,8 @@
-//! A bounded map that forgets the entry that was unused for longest (I9).
+//! An LRU map with a maximum number of entries, so that its memory is bounded (I9).
 //!
-//! Each use of an entry appends its key and a new stamp (a counter value) to a queue. An outdated
-//! stamp is skipped when it reaches the front. So every operation is O(1) amortised, and the queue
-//! has at most about twice as many entries as the table.
+//! Each use of an entry appends the entry's key and a new sequence number to a queue. Eviction
+//! takes keys from the front of the queue, and skips a key that was used again later. So every
+//! operation is O(1) amortised, and the queue has at most about twice as many entries as the map.
 
 use ebb_dataplane_protocol::hash::HashMap;
 use std::collections::VecDeque;

@@ -1,30 +1,37 @@
-//! [`Core`] decides what one core of a data node does with a frame, without any I/O.
+//! [`Core`] is the logic of one data node thread: it decides what to do with each request, without
+//! doing any I/O.
 //!
 //! [`CoreEvent`]s go in, [`IoCommand`]s come out. The core has no clock (callers pass `now_ms`), no
 //! randomness, no socket and no file. `ebb-store` is responsible for the order of writes on the
-//! device and for recovery. This module follows the protocol:
-//! * It serves a request only with a live lease, equal epochs, a presented grant and the newest
-//!   layout (I5, I12, PROTOCOL §2, §4, §6), checked when it comes *and* before the reply.
-//! * It answers a write when the store reports that the write's record is durable, in journal order
-//!   (I1), and applies it once per (session, sequence) (I7).
-//! * It answers a read with blocks whose checksum it verified (I10), with known zeros (I4), or with
-//!   bytes that were fetched under If-Match from the object in the signed layout (PROTOCOL §9).
-//! * Every table is bounded (I9): requests, grants, layouts, fills, uploads. Buffers come from the
-//!   caller, and a request that waits too long for one is answered `Busy`.
+//! device and for recovery. The core keeps these rules of the protocol:
+//!
+//! - It serves a request only with a valid lease, in the placement group's current epoch, under a
+//!   signed access grant, and with the file's newest layout (I5, I12, PROTOCOL §2, §4, §6). It
+//!   checks this when the request arrives, and checks lease and epoch again before the reply.
+//! - It answers a write when the store reports that the write's record is durable, in journal order
+//!   (I1). It applies each write once per (session, sequence) (I7).
+//! - It answers a read with blocks whose checksum it verified (I10), with the zeros of known holes
+//!   (I4), or with bytes that were fetched under If-Match from the S3 object that the grant names
+//!   (PROTOCOL §9).
+//! - Every table is bounded (I9): requests, grants, file layouts, S3 fetches, uploads. Buffers come
+//!   from the caller, and a request that waits too long for a buffer is answered `Busy`.
 //!
 //! # The path of a write
 //!
-//! 1. The client first presents its grant: `present.rs` verifies it, and `grants.rs` remembers it.
-//! 2. [`Core::handle_event`] gets the write as an [`CoreEvent`] (`event.rs`), and passes it to `write.rs`.
-//! 3. `admit.rs` checks grant and layout, and `placement.rs` checks lease and epoch.
-//! 4. `write.rs` gets a plan from the store. If blocks are short, `space.rs` evicts. If a partly
-//!    written block is only in S3, `fill.rs` fetches it.
+//! 1. The client first sends its signed access grant: `present.rs` verifies it, and `grants.rs`
+//!    caches it.
+//! 2. [`Core::handle_event`] gets the write as a [`CoreEvent`] (`event.rs`), and passes it to
+//!    `write.rs`.
+//! 3. `admit.rs` checks grant and file layout, and `placement.rs` checks lease and epoch.
+//! 4. `write.rs` gets a plan from the store. If free blocks are short, `space.rs` evicts clean
+//!    data. If a partly written block is only in S3, `fill.rs` fetches it.
 //! 5. `journal.rs` makes the record durable, and `replica/` sends the write to the backups. Then
 //!    `write.rs` replies.
 //!
 //! A read goes from `read.rs` to `assembly.rs`, which takes blocks from `dram.rs`, the device or
-//! `fill.rs`. Requests of the metadata leader go to `control.rs`, and uploads from there to
-//! `upload.rs`. All of them queue their commands in `io.rs`, with the types of `pending.rs`.
+//! `fill.rs`. Requests from the metadata leader go to `control.rs`, and uploads from there to
+//! `upload.rs`. All of these modules queue their commands in `io.rs`, with the types of
+//! `pending.rs`.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -85,25 +92,32 @@ use write::WriteTask;
 
 /// Maximum number of requests in progress on a core. Further requests are answered `Busy`.
 pub(crate) const REQUESTS_IN_FLIGHT_PER_CORE_MAX: usize = 8192;
-/// How many dropped inodes are remembered, so that a delayed write does not bring one back.
+/// How many recently deleted inodes a core remembers. It refuses requests for these inodes, so that
+/// a delayed write doesn't create data of a deleted file again.
 const REMEMBERED_DROPPED_INODES_MAX: usize = 65_536;
-/// The default of [`CoreLimits::uploads_in_flight_max`].
+/// Default for the maximum number of concurrent S3 uploads of one core. The limit applies
+/// separately to small PUTs and to large uploads (see [`CoreLimits::uploads_in_flight_max`]).
 const UPLOADS_IN_FLIGHT_MAX: usize = 16;
-/// How long a client should wait before it retries after an ordinary `Busy`, in ms.
+/// How long a client should wait before it retries a request that was answered `Busy`, in ms. Some
+/// causes of `Busy` have their own delay in `placement.rs`.
 const BUSY_RETRY_AFTER_MS: u32 = 20;
 
-/// Limits of a core.
+/// The resource limits of one data node core: for uploads to S3, in-memory caches, and the
+/// background scrub.
 #[derive(Clone, Copy, Debug)]
 pub struct CoreLimits {
-    /// Maximum number of bytes of upload bodies in memory, not counting the reserve for small PUTs.
-    /// One upload is always allowed, whatever its size.
+    /// Maximum number of bytes of S3 upload bodies in memory. Small PUTs have
+    /// `SMALL_PUT_RESERVED_MEMORY_BYTES` of their own on top of this. One upload is always allowed,
+    /// whatever its size.
     pub upload_buffer_bytes_max: u64,
     /// Maximum number of small PUTs in progress. Large PUTs and part uploads together have a
     /// separate limit of the same number.
     pub uploads_in_flight_max: usize,
-    /// Maximum number of presented grants that the core remembers.
+    /// Maximum number of signed access grants (clients' permissions to read or write a file) that
+    /// the core caches.
     pub cached_grants_max: usize,
-    /// Maximum number of file layouts that the core remembers.
+    /// Maximum number of files whose layout (backing S3 object and pending truncates) is cached in
+    /// memory.
     pub cached_file_layouts_max: usize,
     /// Size in bytes of the in-memory cache of blocks that are read often; 0 disables that cache.
     pub dram_cache_bytes: u64,
@@ -134,7 +148,8 @@ pub struct CoreHeartbeatReport {
     pub stats: CoreStats,
     /// The version of the core's cluster map.
     pub map_version: MapVersion,
-    /// The placement groups in which this core has dirty data, or data pinned for a flush.
+    /// The placement groups in which this core has dirty data, or blocks that it must keep
+    /// unchanged until a running flush has uploaded them.
     pub dirty_pgs: Vec<PgId>,
     /// The changes to the members of placement groups that the core requests from the metadata
     /// plane.
@@ -149,7 +164,8 @@ enum BufferWaiter {
     Fill(CacheFillTaskId),
 }
 
-/// One core of a data node.
+/// The state and logic of one data node thread (a "core"), which has its own TCP port and device
+/// file. A `Core` does no I/O itself: it takes [`CoreEvent`]s and emits [`IoCommand`]s.
 pub struct Core<B> {
     store: Store,
     dram_cache: dram::DramBlockCache<B>,
@@ -160,8 +176,8 @@ pub struct Core<B> {
     grant_cache: GrantCache,
     recently_dropped_inodes: Lru<InodeId, ()>,
     map_view: ClusterMapView,
-    /// Number of cluster maps in which this core began a new term as primary of some placement
-    /// group.
+    /// A counter that rises by one whenever a new cluster map starts a new term of this core as
+    /// primary, in one or more placement groups.
     primary_term_count: u64,
     /// The core's counters. `reactor_glue` updates those that count connections and frames.
     pub stats: CoreStats,
@@ -170,8 +186,9 @@ pub struct Core<B> {
     buffer_wait_queue: VecDeque<(BufferWaiter, u64)>,
     block_range_reads: HashMap<BlockRangeReadId, BlockRangeRead<B>>,
     client_reads_by_id: HashMap<u64, read::ReadTask>,
-    /// Completed reads whose reply waits until the other members of the placement group have acked
-    /// the data.
+    /// Client reads that have their data, but whose reply is held back. The data comes from writes
+    /// that the placement group's backups have not acknowledged yet, so a failover could still undo
+    /// it.
     reads_awaiting_replication: HashMap<u64, (read::ReadTask, assembly::BlockRangeData<B>)>,
     writes: HashMap<WriteTaskId, WriteTask<B>>,
     /// Writes that cannot start yet, in one queue per chunk, oldest first.
@@ -194,7 +211,8 @@ pub struct Core<B> {
 }
 
 impl<B: Buffer> Core<B> {
-    /// Makes a core over an open store.
+    /// Creates the state of one data node thread. `store` is the thread's on-device store, already
+    /// opened.
     pub fn new(
         store: Store,
         cluster_key: ClusterKey,
@@ -256,9 +274,10 @@ impl<B: Buffer> Core<B> {
                 let before = self.map_view.map();
                 self.map_view.update(me, map, lease_until_ms);
                 if self.map_view.has_begun_primary_term_since(before.as_deref()) {
-                    // This core has become primary of a placement group in which the remembered
-                    // file layouts were never journaled. So clients must present every layout
-                    // again, including layouts that are being presented now.
+                    // This core has become primary of another placement group. The cached file
+                    // layouts, with their pending truncates, were never journaled in that group. So
+                    // clients must send every layout again. That includes layouts that are still
+                    // being journaled now: the new `primary_term_count` makes these requests fail.
                     self.grant_cache.invalidate_layouts_before(self.map_view.map_version());
                     self.primary_term_count += 1;
                 }
@@ -273,15 +292,16 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Allows writes again in each placement group that was frozen to move away, but came back
-    /// before this core was told to release it. Such a freeze belongs to an older epoch. If the
-    /// freeze cannot be lifted now, the next heartbeat tries again.
+    /// Allows writes again in placement groups with an outdated freeze. A group is frozen (refuses
+    /// writes) while it migrates. If this core is the group's primary in a later epoch, the group
+    /// has stayed or come back before its data here was released, so the freeze no longer applies.
+    /// If a freeze cannot be lifted now, the next heartbeat tries again.
     fn thaw_pgs_frozen_in_older_epoch(&mut self) {
         for pg in self.map_view.pg_ids() {
             let Some(frozen) = self.store.pg_frozen_epoch(pg) else { continue };
             if self.map_view.epoch_if_primary(pg).is_some_and(|own| own > frozen) {
-                // The result can be ignored: only clients' writes depend on the thaw, and clients
-                // retry them.
+                // Ignore the result. While the placement group is still frozen, only clients'
+                // writes are refused, and clients retry them.
                 drop(self.store.thaw_pg_writes(pg, frozen));
             }
         }
@@ -304,15 +324,20 @@ impl<B: Buffer> Core<B> {
         self.expire_waiting_requests();
     }
 
-    /// Gives early notice that the device write with `token` succeeded. Returns `true` if that
-    /// write was a journal batch and the write of the next batch is now among the commands. The
-    /// caller should then submit the commands before it passes the completion to [`Core::handle_event`],
-    /// so that the device works meanwhile. Calling this is optional.
+    /// Tells the core early that the device write with `token` has succeeded, so that the next
+    /// journal batch can start at once. Calling this is optional.
+    ///
+    /// Returns `true` if that write was a journal batch, and the I/O for the next batch is now
+    /// queued. The caller should then submit the queued [`IoCommand`]s before it passes the
+    /// completion to [`Core::handle_event`]. So the device works while the core handles the
+    /// completion.
     pub fn try_start_next_journal_batch(&mut self, token: IoCommandToken) -> bool {
         self.with_journal(|journal| journal.try_start_next_batch_early(token))
     }
 
-    /// Takes the commands collected so far.
+    /// Removes and returns the queued [`IoCommand`]s (device I/O, replies, S3 requests, calls to
+    /// other nodes), which the caller must carry out. Also drops from the RAM cache the blocks that
+    /// these commands will overwrite.
     pub fn drain_commands(&mut self) -> std::vec::Drain<'_, IoCommand<B>> {
         for command in &self.io.queued_commands {
             match command {
@@ -328,8 +353,9 @@ impl<B: Buffer> Core<B> {
         self.io.queued_commands.drain(..)
     }
 
-    /// Whether some task needs a retry that no completion will trigger. The caller should then call
-    /// [`Core::end_event_loop_turn`] soon.
+    /// Whether some waiting task must be retried although no I/O completion will wake the event
+    /// loop for it. The caller should then sleep only briefly before it calls
+    /// [`Core::end_event_loop_turn`] again.
     pub fn has_tasks_to_retry(&self) -> bool {
         !self.buffer_wait_queue.is_empty()
             || !self.waiting_writes.is_empty()
@@ -338,13 +364,14 @@ impl<B: Buffer> Core<B> {
             || self.replication.needs_polling()
     }
 
-    /// Whether a waiting write can continue now. The caller should then call [`Core::end_event_loop_turn`]
-    /// without sleeping.
+    /// Whether a waiting write can continue now. The caller should then call
+    /// [`Core::end_event_loop_turn`] without sleeping.
     pub fn has_runnable_write(&self) -> bool {
         self.should_retry_waiting_writes && !self.waiting_writes.is_empty()
     }
 
-    /// Whether nothing is in progress: all requests are answered and the journal is quiet.
+    /// Whether nothing is in progress: all requests are answered, no I/O or fetch is in flight, and
+    /// no task waits for a journal record.
     pub fn is_idle(&self) -> bool {
         self.io.unanswered_request_count == 0
             && self.io.pending_io_by_token.is_empty()
@@ -379,8 +406,9 @@ impl<B: Buffer> Core<B> {
         self.map_view.is_lease_valid(now_ms)
     }
 
-    /// Moves the expiry of the node's lease `ms` earlier. The caller does this after a stall of the
-    /// process that its clock did not count.
+    /// Moves the expiry of the node's lease `ms` milliseconds earlier. The caller does this after
+    /// the process has stalled for that long. The `now_ms` that the core gets leaves out such
+    /// stalls, but the lease expires in real time.
     pub fn shorten_node_lease_by(&mut self, ms: u64) {
         self.map_view.shorten_node_lease_by(ms);
     }
@@ -391,7 +419,8 @@ impl<B: Buffer> Core<B> {
     }
 
     /// Returns this core's part of the next heartbeat: its counters, its placement groups with
-    /// dirty data, and its membership requests.
+    /// dirty data, and the changes of placement groups that it asks the metadata leader for, such
+    /// as removing an unreachable backup.
     pub fn heartbeat_report(&self) -> CoreHeartbeatReport {
         let dirty_pgs = self
             .map_view
@@ -430,8 +459,9 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Drops the entries for detecting repeated writes (deduplication windows) of the sessions that
-    /// were opened with an access token and have ended.
+    /// Forgets the applied writes of ended sessions. The store remembers each session's applied
+    /// writes to recognise retries (its deduplication window). This function covers only sessions
+    /// that were opened with an access token.
     pub(crate) fn forget_sessions(
         &mut self,
         sessions: &ebb_dataplane_protocol::auth::LiveSessions,
@@ -587,7 +617,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Stops the store after a device error: writes end in `IoTracker`, and nothing more is journaled.
+    /// Marks the store as failed after a device error. Writes then fail with the status `Io`, and
+    /// nothing more is journaled.
     fn fail_store(&mut self, why: &'static str) {
         if !self.store.has_device_failed() {
             self.store.mark_device_failed();
@@ -621,7 +652,8 @@ impl<B: Buffer> Core<B> {
     }
 
     /// Answers `Busy` to requests that waited too long for a buffer, for another write or for a
-    /// cluster map. Cache fills go on waiting for a buffer, because no single request owns them.
+    /// cluster map. A fetch of missing blocks goes on waiting for its buffer, because several
+    /// requests may share that fetch.
     fn expire_waiting_requests(&mut self) {
         let now = self.now_ms;
         let late = |since: u64| now >= since.saturating_add(BLOCKED_REQUEST_TIMEOUT_MS);

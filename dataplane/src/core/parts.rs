@@ -1,8 +1,11 @@
-//! The parts of a core that don't deal with clients' requests: the journal, cache fills, and both
-//! sides of replication. Each part borrows only the fields that it may touch, as openraft's
-//! handlers do. A part never calls back into the core: it lists the tasks that can continue, and
-//! the core resumes them afterwards.
-//! [`JournalWriter`] is defined in `journal.rs`, and [`PgPrimary`] and [`PgBackup`] in `replica/`.
+//! Gives four subsystems access to a data node's [`Core`]: the journal ([`JournalWriter`], in
+//! `journal.rs`), the fetching of missing blocks ([`CacheFiller`]), and the two sides of
+//! replication ([`PgPrimary`] and [`PgBackup`], in `replica/`). None of them handles clients'
+//! requests directly.
+//!
+//! Each subsystem is a struct that borrows only the fields of the core that it may touch, as
+//! openraft's handlers do. A subsystem never calls back into the core. It lists the tasks that can
+//! continue, and the core resumes these tasks afterwards.
 
 use super::fill::{CacheFillTable, CacheFillUpdate, CacheFillWaiter};
 use super::grants::GrantCache;
@@ -37,14 +40,15 @@ pub(super) struct CacheFiller<'a, B> {
     pub(super) map_view: &'a ClusterMapView,
     pub(super) now_ms: u64,
     pub(super) waiter_updates: Vec<(CacheFillWaiter, CacheFillUpdate<B>)>,
-    /// Cache fills that completed at once, because the file's content was inline in its layout.
-    /// Their bytes are written to the device after the waiting tasks got them.
+    /// Fetches of missing blocks that completed at once, without S3, because the metadata plane had
+    /// sent the small file's whole content along (inline data). The core writes these bytes to the
+    /// device after the waiting tasks have got them.
     pub(super) fills_served_from_inline_data: Vec<CacheFillTaskId>,
 }
 
 impl<B: Buffer> Core<B> {
-    /// Runs `work` on the parts of the core that the journal may use. If `work` returns an error,
-    /// the store is marked as failed.
+    /// Runs `work` with a [`JournalWriter`], which borrows this core's journal state, store,
+    /// buffers and I/O queue. If `work` returns an error, the store is marked as failed.
     pub(super) fn with_journal<T: Default>(
         &mut self,
         work: impl FnOnce(&mut JournalWriter<'_, B>) -> journal::Result<T>,
@@ -90,8 +94,9 @@ impl<B: Buffer> Core<B> {
         result
     }
 
-    /// Handles the answer to a fetch of missing blocks with `take`. The waiting tasks get the bytes
-    /// first; then the bytes are written to the device.
+    /// Completes the fetch of missing blocks `fill_id`. The closure `take` passes the fetch's
+    /// result to the [`CacheFiller`]. The waiting tasks get the bytes first; then the bytes are
+    /// written to the device.
     pub(super) fn handle_cache_fill_result(
         &mut self,
         fill_id: CacheFillTaskId,
@@ -178,8 +183,9 @@ impl<B: Buffer> Core<B> {
             (DurabilityWaiter::Control(id), ReplicationOutcome::TermEnded) => {
                 self.refuse_control_request(id, stale)
             }
-            // The client may safely retry: the write is journaled here and recorded as applied, so
-            // a retry waits for the members again and is not applied twice.
+            // A backup has no space for the write, so the client gets `NoSpace`. The client may
+            // safely retry: the write is journaled here and recorded as applied. A retry isn't
+            // applied again, and only waits once more for the backups' acks.
             (DurabilityWaiter::Write(key), ReplicationOutcome::MemberFull) => {
                 self.finish_write_on_replication_error(
                     key,
@@ -199,8 +205,9 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Handles a journal record that has become durable. The tasks that waited for the record
-    /// resume, or, if it is replicated, wait for the other members of its placement group too.
+    /// Handles a journal record that has become durable on this core, and resumes the tasks that
+    /// waited for the record. If the record is being replicated, these tasks first wait for the
+    /// placement group's backups too.
     pub(super) fn on_journal_record_durable(&mut self, ticket: JournalTicket) {
         let waiters = self.io.waiters_by_journal_ticket.remove(&ticket).unwrap_or_default();
         match self.replication.mutation_ids_by_journal_ticket.remove(&ticket) {
@@ -211,8 +218,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Resumes `waiters` as soon as all required members of placement group `pg` have the mutation
-    /// with sequence number `number`.
+    /// Resumes `waiters` as soon as the mutation numbered `mutation_sequence` has reached all
+    /// backups of placement group `pg` whose acks are required.
     pub(super) fn wait_for_replication(
         &mut self,
         pg: PgId,

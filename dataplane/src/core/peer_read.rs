@@ -1,16 +1,16 @@
-//! Peer reads: after a placement group moved, its new primary reads clean data from the former one
-//! before it asks S3.
+//! Peer reads: after a placement group has migrated, its new primary reads clean data from the
+//! former primary before it asks S3.
 //!
-//! **The new primary** remembers for a while which cores led its placement groups before, by the
-//! cluster maps that it saw. A fill in such a group first asks that core, once. After any answer
-//! without the bytes (not there, busy, no connection) the fill goes to S3 with the same buffer. A
-//! former primary that cannot be reached, or repeatedly has nothing, is forgotten.
+//! **The new primary** remembers for a while which core was each group's primary before, according
+//! to the cluster maps that it saw. A fetch of missing blocks first asks that core, once. After any
+//! answer without the bytes (not there, busy, no connection), the fetch goes to S3 with the same
+//! buffer. A former primary that cannot be reached, or repeatedly has nothing, is forgotten.
 //!
-//! **The former primary** keeps a released placement group's clean data in the store's handover
-//! cache, in space that counts as free. It also serves a group that it has not been ordered to
-//! release yet. It answers without lease or epoch: clean data is identified by its content id
-//! (R34), so it cannot be stale, and the request names the content and how many bytes of it count.
-//! As there is no grant in the request, only cores of other nodes may send it (I12).
+//! **The former primary** keeps the clean data of a migrated placement group in space that counts
+//! as free. It also serves a group whose data it has not been told to release yet. It checks
+//! neither lease nor epoch, because its answer cannot be stale: the request names the version of
+//! the file's content (content id, R34), and how many bytes of that content are valid. The request
+//! carries no signed access grant, so only cores of other nodes may send it (I12).
 //!
 //! Checksums travel with the blocks: they come from the former primary's index, and the new primary
 //! verifies them (I10).
@@ -34,13 +34,13 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// How long after a placement group has moved its former primary keeps the clean data, and the new
-/// primary asks for that data, in ms.
+/// How long the former primary of a migrated placement group keeps the group's clean data, in ms.
+/// For the same time, the new primary asks the former primary before it fetches from S3.
 const MIGRATED_PG_CACHE_RETENTION_MS: u64 = 600_000;
 /// Maximum number of reads from former primaries in flight. Further cache misses go directly to S3.
 const PEER_READS_IN_FLIGHT_MAX: usize = 64;
-/// The timeout of a read from a former primary, in ms. A timeout closes the connection, so it is
-/// much longer than a device read takes.
+/// The timeout of a read from a placement group's former primary, in ms. The timeout is much longer
+/// than a device read takes, because a read that times out closes the whole connection.
 const PEER_READ_TIMEOUT_MS: u32 = 5000;
 /// A placement group's former primary is no longer asked for blocks after this many answers in a
 /// row without data.
@@ -54,18 +54,21 @@ struct FormerPrimary {
     consecutive_miss_count: u32,
 }
 
-/// A core's state for reading cached data across a move of placement groups: the former primaries
-/// that it may ask, and the groups whose data it keeps for others.
+/// A core's state for reusing cached data after placement groups have migrated. For groups that
+/// came to this core, it lists the former primaries that may still have blocks. For groups that
+/// left this core, it says how long their clean data is kept.
 #[derive(Debug, Default)]
 pub(crate) struct PeerReadState {
     former_primaries: HashMap<PgId, FormerPrimary>,
     reads_in_flight: usize,
-    /// The placement groups that moved away from this core, each with the time in ms until which
-    /// its clean data is kept, earliest first.
+    /// A queue of (expiry time, placement group), earliest first, for the groups that have migrated
+    /// away from this core. At the expiry time, the group's clean data is dropped here. The time is
+    /// in ms on the core's clock (`now_ms`).
     migrated_pg_cache_expiry_queue: VecDeque<(u64, PgId)>,
 }
 
-/// Another node's read of cached blocks that this core is serving.
+/// A request that this core is working on, in which another node asks for cached blocks of a
+/// migrated placement group.
 #[derive(Debug)]
 pub(crate) struct IncomingPeerRead {
     reply_to: ReplyTo,
@@ -194,8 +197,9 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Records that a placement group has moved away from this core. Its clean data stays readable
-    /// for the new primary for a limited time.
+    /// Starts the retention timer for a placement group that has migrated away from this core.
+    /// Until the timer expires, the new primary can read the group's cached data from here instead
+    /// of from S3.
     pub(crate) fn record_pg_migrated_away(&mut self, pg: PgId) {
         self.peer_read_state.migrated_pg_cache_expiry_queue.retain(|(_, other)| *other != pg);
         self.peer_read_state
@@ -217,7 +221,8 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Serves another core's read of a placement group that this core led before.
+    /// Answers a request for cached blocks from a placement group's new primary. This core was the
+    /// group's primary before, and may still have the blocks. Replies `NotHere` if it doesn't.
     pub(crate) fn serve_peer_read(&mut self, reply_to: ReplyTo, body: &[u8]) {
         let h = reply_to.header;
         let block = BLOCK_SIZE as u32;

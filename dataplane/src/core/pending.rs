@@ -1,20 +1,25 @@
-//! What `io.rs` remembers about unfinished work: where a reply goes, which task a completion
-//! belongs to, and which task waits for a ticket. Tasks are named by ids only. So each part of the
-//! core can queue work without importing the other parts.
+//! The types with which `io.rs` tracks unfinished work: where a reply goes, which task an I/O
+//! completion belongs to, and which task waits for a journal record to become durable. Tasks are
+//! named by ids only. So each module of the core can queue work without importing the other
+//! modules.
 
 use super::event::IncomingConnId;
 use ebb_dataplane_protocol::{ChunkIndex, CoreRef, Header, InodeId, PgId};
 use ebb_store::{BLOCK_SIZE, CheckpointIoId, JournalBatchId};
 use std::ops::Range;
 
-/// How long a request waits for a buffer or for another request before it is answered `Busy`.
+/// How long a blocked request may wait before it is refused, usually with `Busy`, in ms. A request
+/// may be blocked on a free buffer, on an earlier write to the same chunk, or on a newer cluster
+/// map.
 pub(crate) const BLOCKED_REQUEST_TIMEOUT_MS: u64 = 1000;
 
-/// The id of an assembly: a task that collects a range of blocks in one buffer (`assembly.rs`).
+/// The id of a block range read: a task that collects a range of blocks in one buffer
+/// (`assembly.rs`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct BlockRangeReadId(pub(crate) u64);
 
-/// The id of a request of the metadata leader (`control.rs`).
+/// The id of a control request in progress on this core (`control.rs`). Most control requests are
+/// commands that the metadata leader sends to the data node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct ControlRequestId(pub(crate) u64);
 
@@ -22,7 +27,7 @@ pub(crate) struct ControlRequestId(pub(crate) u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct CacheFillTaskId(pub(crate) u64);
 
-/// The id of an upload (`upload.rs`).
+/// The id of one upload of file data to S3: a PUT, or one part of a multipart upload (`upload.rs`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct UploadId(pub(crate) u64);
 
@@ -37,16 +42,21 @@ pub(crate) struct ReplyTo {
     pub(crate) header: Header,
 }
 
-/// The operation that a completion's token belongs to.
+/// Says what an I/O command in flight was issued for. When the command completes, the core looks up
+/// this value by the command's id, and resumes the task that it names.
 #[derive(Debug)]
 pub(crate) enum PendingIo {
-    /// A device read of blocks straight into the buffer that has the result of a read.
+    /// A device read for a block range read. The blocks go directly into the buffer that collects
+    /// the whole range.
     ResultBufferRead(BlockRangeReadId, DeviceReadSegment),
-    /// A device read of blocks into a temporary buffer, from which they are copied into the result.
+    /// A device read for a block range read. The blocks go into a scratch buffer first, and are
+    /// copied later into the buffer that collects the whole range.
     ScratchBufferRead(BlockRangeReadId, DeviceReadSegment),
-    /// A read of an old block that a write covers only in part.
+    /// A device read of a block's current content, for a client's write that overwrites only a part
+    /// of that block. The `usize` selects which of the write's partly written blocks this is.
     EdgeRead(WriteTaskId, usize),
-    /// One device write of a write.
+    /// A device write that stores data of a client's write request. One request may need several
+    /// device writes.
     WriteData(WriteTaskId),
     /// One device write of blocks that were fetched into the cache.
     FillData(CacheFillTaskId),
@@ -56,42 +66,53 @@ pub(crate) enum PendingIo {
     PeerRead(CacheFillTaskId, PgId),
     /// An upload to S3.
     Upload(UploadId),
-    /// A step of the journal or of a checkpoint.
+    /// A device read, write or sync for the store's journal or for a checkpoint.
     Journal(JournalIoKind),
-    /// A replication message from the primary to another member of a placement group.
+    /// A replication request from this primary to a backup. The fields are the placement group, the
+    /// backup, the id of the replication stream, and the kind of request.
     ReplicationCall(PgId, CoreRef, u64, ReplicationRequestKind),
     /// The device write of a mutation that another core sent.
     ReplicatedData(ReplyTo),
-    /// A read of blocks that are copied to another core.
+    /// A device read of unflushed blocks that this primary copies to a backup (backfill). The
+    /// fields are the id of the replication stream, and the number of this read within the chunk
+    /// being copied.
     BackfillRead(u64, usize),
     /// A read of blocks that the scrub checks.
     Scrub(ebb_store::ScrubReadPlan),
 }
 
-/// A task that waits for a ticket to become durable.
+/// A task that waits until a journal record is durable, or until the backups have a replicated
+/// mutation.
 #[derive(Debug)]
 pub(crate) enum DurabilityWaiter {
     Write(WriteTaskId),
     Control(ControlRequestId),
     Fill(CacheFillTaskId),
-    /// An eviction: writes that wait for space try again.
+    /// The core waits for the journal record of an eviction. Once that record is durable, writes
+    /// that lacked space are retried.
     Space,
-    /// A read that found damaged clean data. It begins again when that data is evicted.
+    /// A block range read that found damaged clean data, and had that data evicted. Once the
+    /// eviction is durable, the read starts again and fetches the data from S3.
     Repair(BlockRangeReadId),
-    /// A write that covers a damaged clean block in part. It goes on when the file's clean data is
-    /// evicted.
+    /// A write that must merge its bytes into a clean block, and found that block damaged. The
+    /// file's clean data is being evicted. Once the eviction is durable, the write starts again and
+    /// fetches the block from S3.
     RepairWrite(WriteTaskId),
-    /// The reply to a mutation that the primary sent.
+    /// On a backup: a mutation from the primary that is not acknowledged yet. The ack is sent once
+    /// the mutation's journal record is durable.
     ReplicationAck(ReplyTo),
-    /// A read of data that not all members have yet.
+    /// A client's read whose reply is held back until the backups have the writes that it returns.
+    /// The `u64` is the read's key in `reads_awaiting_replication`.
     Read(u64),
 }
 
-/// Blocks that an assembly reads from the device at once.
+/// A run of blocks that are adjacent on the device, and that a block range read gets with one
+/// device read.
 #[derive(Clone, Debug)]
 pub(crate) struct DeviceReadSegment {
     pub(crate) device_offset: u64,
-    /// First block, relative to the assembly's range.
+    /// The index of this segment's first block, counted from the start of the requested block
+    /// range.
     pub(crate) first_block_in_result: u32,
     pub(crate) block_crcs: Vec<u32>,
     pub(crate) last_block_valid_bytes: u32,
@@ -108,24 +129,31 @@ impl DeviceReadSegment {
     }
 }
 
-/// A completed part of the journal's or the checkpoint's work.
+/// Says which device operation of the journal or of a checkpoint an I/O command performs. Each
+/// variant describes what is true once the command has completed.
 #[derive(Debug)]
 pub(crate) enum JournalIoKind {
-    /// The data named by the batch is durable.
+    /// The fdatasync before a journal batch has completed. The data blocks that the batch's records
+    /// refer to are now durable, so the batch can be written.
     Synced,
-    /// The batch is durable.
+    /// The write of the journal batch with this id has completed, so the batch's records are
+    /// durable.
     Batch(JournalBatchId),
-    /// A step of the checkpoint is done.
+    /// The device write or sync that the store requested under this id, for its running checkpoint,
+    /// has completed.
     Checkpoint(CheckpointIoId),
-    /// The data of a move was read.
+    /// A range of file data was read from the journal, in order to be copied to data blocks.
     RelocationReadDone(JournalRelocationRead),
-    /// A merged write of moves is done.
+    /// A device write has completed that copies file data from the journal to adjacent data blocks.
     RelocationWriteDone,
-    /// All moves of the step are durable.
+    /// An fdatasync has made durable all file data that the checkpoint step with this id copied
+    /// from the journal to data blocks.
     RelocationSynced(CheckpointIoId),
 }
 
-/// A move, and the position of its bytes in the buffer of its merged write.
+/// A range of file data to read from the journal, in order to copy it to data blocks. Several
+/// ranges share one device write: `relocation_write_index` names that write, and
+/// `offset_in_write_buffer` is this range's position in it.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct JournalRelocationRead {
     pub(crate) source_device_offset: u64,
@@ -134,16 +162,23 @@ pub(crate) struct JournalRelocationRead {
     pub(crate) offset_in_write_buffer: usize,
 }
 
-/// The kind of a stream's request.
+/// The kind of a request that a primary sends to a backup in their replication stream. It tells the
+/// primary what the backup's ack confirms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplicationRequestKind {
     Begin,
     Op(u64),
     Copy,
-    /// The end of a chunk's copy, and the number of the next mutation at that time.
+    /// The request that completes the backfill of one chunk. The `u64` is the placement group's
+    /// next mutation sequence number when the request was queued. After the ack, the backup has all
+    /// mutations of the chunk with lower numbers.
     Chunk(InodeId, ChunkIndex, u64),
-    /// The end of an inode's copy, and the number of the next mutation at that time.
+    /// The request that completes the backfill of one inode. The `u64` is the placement group's
+    /// next mutation sequence number when the request was queued. After the ack, the backup has all
+    /// mutations of the inode with lower numbers.
     Scope(InodeId, u64),
-    /// The end of the whole copy, and the number of the next mutation at that time.
+    /// The request that completes the backfill of the whole placement group. The `u64` is the
+    /// group's next mutation sequence number when the request was queued. After the ack, the backup
+    /// has all mutations with lower numbers.
     End(u64),
 }

@@ -1,9 +1,14 @@
-//! Which placement groups this core may serve, and until when (PROTOCOL §6, I5).
+//! This core's view of the cluster map and of its node's lease: which placement groups it may
+//! serve, and until when (PROTOCOL §6, I5).
 //!
-//! A request passes only at the placement group's primary, with an equal epoch, inside a live
-//! lease, and if its grant is not older than the group's last change of primary. The core also
-//! remembers the groups that it released, so that with an old cluster map it does not serve a group
-//! that it gave away.
+//! A client's request is served only if all of this holds:
+//!
+//! - This core is the placement group's primary, and the request names the group's current epoch.
+//! - The node's lease has not expired.
+//! - The client's signed access grant is not older than the group's last change of primary.
+//!
+//! The core also remembers which groups it has handed over to other cores. So it stops serving them
+//! even while its cluster map is still the old one.
 
 use ebb_dataplane_protocol::hash::HashMap;
 use ebb_dataplane_protocol::{
@@ -38,8 +43,9 @@ impl RequestRefusal {
     }
 }
 
-/// The placement group, its epoch and the cluster map version by which a client routed a read or
-/// write to this core.
+/// Says why a client sent a read or write to this core: the chunk, the placement group and epoch
+/// that the client found for the chunk, and the version of the client's cluster map. The core
+/// checks these against its own map.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct RequestRouting {
     pub(crate) inode: InodeId,
@@ -66,8 +72,9 @@ impl ClusterMapView {
         self.local_core = Some(me);
         self.node_lease_expires_at_ms = self.node_lease_expires_at_ms.max(lease_until_ms);
         if self.map.as_ref().is_none_or(|known| known.version < map.version) {
-            // Forget that a placement group was given away once the new cluster map has a later
-            // epoch of the group: the map then says so itself.
+            // `migration_epoch_by_pg` lists the placement groups that this core has handed over.
+            // Remove an entry if the new cluster map has a later epoch of its group, because the
+            // map itself then shows who serves the group.
             self.migration_epoch_by_pg.retain(|pg, epoch| {
                 map.pgs.get(usize::from(pg.0)).is_none_or(|entry| entry.epoch <= *epoch)
             });
@@ -125,8 +132,9 @@ impl ClusterMapView {
         self.entry_if_primary(pg).is_some_and(enough)
     }
 
-    /// Whether this core has begun a primary term of any placement group since the cluster map
-    /// `before`.
+    /// Whether the current cluster map starts a new term of this core as primary of any placement
+    /// group, compared with `previous_map`. That is so if the group had another primary there, or
+    /// if this core was appointed anew.
     pub(crate) fn has_begun_primary_term_since(&self, previous_map: Option<&ClusterMap>) -> bool {
         let Some(map) = &self.map else { return false };
         map.pgs.iter().enumerate().any(|(n, entry)| {
@@ -138,16 +146,16 @@ impl ClusterMapView {
         })
     }
 
-    /// Whether this core became primary of every placement group that it leads after cluster map
-    /// `version`.
+    /// Whether each of this core's current terms as primary began later than cluster map `version`.
+    /// Also true if the core is primary of no placement group.
     pub(crate) fn are_all_primary_terms_newer_than(&self, version: MapVersion) -> bool {
         self.pg_ids()
             .filter_map(|pg| self.entry_if_primary(pg))
             .all(|e| e.since_map_version > version)
     }
 
-    /// Whether any placement group, on any core, began a new primary term after this cluster map
-    /// version.
+    /// Whether any placement group in the cluster got a new primary, or had its primary appointed
+    /// anew, in a cluster map newer than `version`.
     pub(crate) fn is_any_primary_term_newer_than(&self, version: MapVersion) -> bool {
         let groups = self.map.iter().flat_map(|m| &m.pgs);
         groups.into_iter().any(|pg| pg.since_map_version > version)
@@ -170,15 +178,15 @@ impl ClusterMapView {
         member.then_some((entry.epoch, primary, entry.since_map_version))
     }
 
-    /// Returns the placement groups that this core leads and that hold bytes of the file below
-    /// offset `limit`.
+    /// Returns the placement groups whose primary is this core, and that hold bytes of the file
+    /// below `end_offset`. For a very large file, returns all groups whose primary is this core.
     pub(crate) fn primary_pgs_of_file(&self, inode: InodeId, end_offset: u64) -> Vec<PgId> {
         let Some(map) = &self.map else { return Vec::new() };
         let own = |pg: &PgId| self.epoch_if_primary(*pg).is_some();
         let stripes = StripeIndex::count_for_bytes(end_offset);
         let many = map.pgs.len() * 4;
-        // A file with this many stripes is in nearly every placement group, so skip the
-        // computation. Returning too many groups is harmless.
+        // A file with over four times as many stripes as there are placement groups has data in
+        // nearly every group. So don't hash each stripe. Returning too many groups is harmless.
         if stripes as usize > many {
             return self.pg_ids().filter(own).collect();
         }
@@ -211,8 +219,8 @@ impl ClusterMapView {
         (entry.primary().is_some() && entry.primary() == self.local_core).then_some(entry.epoch)
     }
 
-    /// Whether this core is a member of the placement group, in any role, in this epoch or a later
-    /// one.
+    /// Whether this core's cluster map lists the core as a member of the placement group (primary,
+    /// backup or being backfilled), and the group's epoch in that map is at least `epoch`.
     pub(crate) fn is_local_core_member_since(&self, pg: PgId, epoch: PgEpoch) -> bool {
         let entry = self.map.as_ref().and_then(|map| map.pgs.get(usize::from(pg.0)));
         let mut members = entry.into_iter().flat_map(|e| e.members.iter().chain(&e.syncing));
@@ -220,8 +228,8 @@ impl ClusterMapView {
     }
 
     /// Checks that this core may serve a request now: it is the placement group's primary in the
-    /// claimed epoch, and has a valid lease. Returns the cluster map version since which this core
-    /// is the primary.
+    /// epoch that the request names, and has a valid lease. Returns the cluster map version since
+    /// which this core is the primary.
     pub(crate) fn check_routing_and_lease(
         &self,
         routing: &RequestRouting,
@@ -266,7 +274,8 @@ impl ClusterMapView {
     }
 
     /// Checks again, just before a reply is sent, that this core still is the primary and has a
-    /// valid lease (I5).
+    /// valid lease. Otherwise another core may have taken over meanwhile, and the reply could be
+    /// stale (I5).
     pub(crate) fn recheck_routing_and_lease(
         &self,
         routing: &RequestRouting,

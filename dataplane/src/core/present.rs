@@ -1,9 +1,11 @@
-//! Presenting a grant: checks its signature, installs its layout, and journals the layout's pending
-//! truncates.
+//! Handles a signed access grant that a client sends before it reads or writes a file. The core
+//! checks the signature, journals the file's pending truncates, and caches the grant and its file
+//! layout (the backing S3 object and these truncates).
 //!
 //! The truncates of a newer layout are durable before the inode is served under that layout
 //! (PROTOCOL §4). Nothing is journaled if the layout has no truncates and the store has no layout
-//! of the inode: reads name the content id, so older clean data is never used.
+//! of the inode. That is safe because each read names the version of the file's content (its
+//! content id), so clean data of an older version is never used.
 
 use super::control::{ControlReplyKind, ControlRequestStep};
 use super::grants::{FileLayoutVersionComparison, to_backing_object_layout};
@@ -60,8 +62,9 @@ impl<B: Buffer> Core<B> {
         (grant.cluster == self.cluster_id && fits).then_some(grant)
     }
 
-    /// Verifies a grant that the metadata plane sent with a control request. The grant must be for
-    /// reading, and for `inode` if that is given.
+    /// Verifies a signed access grant that the metadata plane attached to one of its own requests,
+    /// such as an upload. Returns `None` unless the grant is valid, is for reading, and is for
+    /// `inode` if that is given.
     pub(crate) fn verify_control_request_grant(
         &mut self,
         signed: &SignedGrant,
@@ -76,15 +79,18 @@ impl<B: Buffer> Core<B> {
         grant
     }
 
-    /// Whether the layout has the newest content id that the store knows. Under an older layout,
-    /// flushed data would look like a hole (I4). Every step that uses a remembered layout must
-    /// check this again.
+    /// Whether `layout` describes a version of the file's S3 object (`content_id`) that is at least
+    /// as new as the newest version that the store knows. Under an older layout, data that was
+    /// flushed since would look like a hole, and be read as zeros (I4). So code that uses a cached
+    /// layout must call this each time.
     pub(crate) fn is_layout_current(&self, inode: InodeId, layout: &FileLayout) -> bool {
         self.store.newest_content_id(inode) <= layout.content_id
     }
 
-    /// Returns the steps that must be journaled, in every placement group that this core leads,
-    /// before requests are served under the grant's file layout.
+    /// Plans what this core must do before it serves a file under the layout (backing S3 object and
+    /// pending truncates) in `grant`. The returned steps journal the layout where needed, in the
+    /// placement groups whose primary is this core, and then cache it. There are no steps if the
+    /// layout is already cached.
     pub(crate) fn plan_file_layout_install(
         &self,
         grant: &FileAccessGrant,
@@ -113,8 +119,9 @@ impl<B: Buffer> Core<B> {
         steps.extend(
             known.iter().filter_map(|s| self.plan_stale_dirty_data_drop(*s, layout, lineage)),
         );
-        // Journal a truncate also in placement groups that don't know the inode yet: a write from
-        // before the truncate may be on its way there, and must be refused.
+        // Journal a truncate also in placement groups in which the store has no state of this inode
+        // yet. A write from before the truncate may still be on its way to such a group, and must
+        // be refused.
         let all = if layout.truncates.is_empty() {
             known
         } else {
@@ -135,9 +142,10 @@ impl<B: Buffer> Core<B> {
         Ok(steps)
     }
 
-    /// Returns the steps for a file layout that the store already has. They append no record, but
-    /// make the caller's reply wait until the layout is durable, and where needed on all members
-    /// (R14, R42).
+    /// Plans how to answer a request whose file layout (backing S3 object and pending truncates)
+    /// the store already has. The returned steps append no journal record. They only delay the
+    /// reply until the layout is durable here and, where needed, on the backups. Otherwise a
+    /// failover could lose a truncate that was confirmed (R14, R42).
     pub(crate) fn plan_file_layout_durability_wait(
         &self,
         grant: &FileAccessGrant,
@@ -158,11 +166,15 @@ impl<B: Buffer> Core<B> {
         scopes.into_iter().map(again).collect()
     }
 
-    /// Returns a step that drops sealed dirty data, if that data would wrongly hide the content of
-    /// the file layout's S3 object. If a flush stored the data and only its `FlushDone` was lost,
-    /// the data is still correct and stays. The data is dropped if another writer has replaced the
-    /// object (the layout's lineage differs), or if that is unknown, as after a restart or a
-    /// takeover of the placement group.
+    /// Decides whether to drop dirty data whose flush has ended without this core being told (a
+    /// lost `FlushDone`). Such data still hides the bytes of the file's S3 object.
+    ///
+    /// - If the object is still the one that the flush wrote, the data is correct and stays. The
+    ///   result is `None`.
+    /// - If another writer has replaced the object since (`object_lineage` differs from `known`),
+    ///   returns a step that drops the data.
+    /// - The data is also dropped if that is unknown, as after a restart or after this core became
+    ///   primary.
     fn plan_stale_dirty_data_drop(
         &self,
         scope: FileScope,
@@ -180,8 +192,9 @@ impl<B: Buffer> Core<B> {
             inode: scope.inode,
             flushed_generation: g,
             new_content_id: layout.content_id,
-            // Use a content id that no data has, so that no clean data is carried over. With 0
-            // valid bytes, all the sealed dirty data is dropped too.
+            // Make the store keep none of the file's old data. No cached data has this content id
+            // (content version), so no clean data is adopted for the new S3 object. With 0 valid
+            // bytes, the dirty data of the flushed write generation is dropped too.
             old_content_id: ContentId(u64::MAX),
             new_object_valid_bytes: 0,
             old_object_valid_bytes: 0,

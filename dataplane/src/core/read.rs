@@ -1,5 +1,6 @@
-//! Clients' reads. A read is admitted, its blocks are collected, lease and epoch are checked again,
-//! and the reply carries whole blocks.
+//! Serves clients' reads. The core validates the request and collects its blocks. Then it checks
+//! again that the node's lease is valid and that the placement group's epoch is unchanged. The
+//! reply carries whole 4 KiB blocks.
 
 use super::assembly::{BlockRangeConsumer, BlockRangeData, BlockRangeRequest};
 use super::pending::{DurabilityWaiter, ReplyTo};
@@ -80,7 +81,8 @@ impl<B: Buffer> Core<B> {
         self.reply_to_client_read(id, Ok(done));
     }
 
-    /// Refuses a read whose reply was held back for the other members of its placement group.
+    /// Fails a client's read whose reply was held back because the placement group's backups had
+    /// not yet acknowledged the writes that the read would return.
     pub(crate) fn refuse_read_awaiting_replication(&mut self, id: u64, refusal: RequestRefusal) {
         if let Some((task, _)) = self.reads_awaiting_replication.remove(&id) {
             self.io.refuse_client_request(task.reply_to, task.request_id, refusal);
@@ -93,7 +95,9 @@ impl<B: Buffer> Core<B> {
         outcome: Result<BlockRangeData<B>, RequestRefusal>,
     ) {
         let Some(task) = self.client_reads_by_id.remove(&id) else { return };
-        // The data is served only if the lease and the epoch still hold (I5).
+        // Check again that the node's lease is valid and the placement group's epoch is unchanged.
+        // Otherwise another core may have become primary during the read, and the data could be
+        // stale (I5).
         let held = self.map_view.recheck_routing_and_lease(&task.routing, self.now_ms);
         let done = match held.and(outcome) {
             Ok(done) => done,
@@ -101,8 +105,8 @@ impl<B: Buffer> Core<B> {
                 return self.io.refuse_client_request(task.reply_to, task.request_id, refusal);
             }
         };
-        // Hold the reply back until all required members have the chunk's writes. Otherwise a
-        // client could see data that is lost when a backup takes over (R42).
+        // Hold the reply back until the backups have acknowledged all writes to this chunk.
+        // Otherwise a client could see data that is lost when a backup takes over (R42).
         let (pg, key) = (task.routing.pg, (task.routing.inode, task.routing.chunk));
         if let Some(sequence) = self.replication.last_unreplicated_write_sequence(pg, key) {
             self.reads_awaiting_replication.insert(id, (task, done));
@@ -115,9 +119,9 @@ impl<B: Buffer> Core<B> {
         self.stats.read_bytes += bytes as u64;
         if done.had_cache_miss {
             self.stats.misses += 1;
-            // Estimate whether one more node would have avoided this miss. That node would take
-            // placement groups from all nodes equally, which gives each core `more` bytes of
-            // additional cache.
+            // For autoscaling, estimate whether this read would have been a cache hit with one more
+            // data node. An added node would take an equal share of placement groups from each
+            // node. For this core, that is like having `more` additional bytes of cache.
             let more = self.stats.capacity_bytes / self.map_view.active_node_count().max(1);
             let (inode, chunk) = key;
             self.stats.ghost_bytes +=

@@ -1,11 +1,11 @@
 //! Scrub: regularly reads every block on the device and compares it with its checksum (I10). So
-//! damage in clean data is found while S3 still has the bytes, and damage in dirty data while its
-//! writer may still be there.
+//! damage is found early. Clean data can then still be fetched from S3, and the program that wrote
+//! dirty data may still be running and able to write it again.
 //!
-//! The scrub reads small pieces one after another, in the order of the index, at a limited rate.
-//! After a full pass it rests. A piece that does not match is read again. Clean data that stays
-//! wrong is dropped, so that the next read fetches it from S3; damaged dirty data is counted and
-//! logged. If a chunk changes during a pass, the next pass checks it.
+//! The scrub reads small runs of blocks one after another, in the order of the index, at a limited
+//! rate. After a full pass it rests. Blocks that don't match their checksums are read again. Clean
+//! data that stays wrong is dropped, so that the next read fetches it from S3; damaged dirty data
+//! is counted and logged. If a chunk changes during a pass, the next pass checks it.
 
 use super::pending::PendingIo;
 use super::{Buffer, BufferPurpose, Core, IoCommand};
@@ -81,8 +81,9 @@ impl<B: Buffer> Core<B> {
 
     pub(crate) fn on_scrub_read_done(&mut self, piece: ScrubReadPlan, buf: &B, ok: bool) {
         self.store.release_read_guard(piece.block_reuse_guard);
-        // Retry waiting writes: they may need the freed blocks that the scrub's read guard kept
-        // from being reused.
+        // Until now, the guard stopped the store from reusing the device blocks that the scrub was
+        // reading, even if they were freed meanwhile. Writes that wait for space may fit now, so
+        // retry them.
         self.should_retry_waiting_writes = true;
         let bytes = (piece.expected_block_crcs.len() * BLOCK_SIZE) as u64;
         let blocks = buf.bytes().chunks(BLOCK_SIZE).zip(&piece.expected_block_crcs);

@@ -1,5 +1,6 @@
-//! Space for writes: evicts clean data before a write is refused (`NoSpace`, I11). `capacity.rs`
-//! evicts earlier, to keep a part of the device free.
+//! Makes space for writes by evicting clean data, so that no write is refused with `NoSpace` while
+//! clean data could still be dropped (I11). `capacity.rs` also starts evictions, before any write
+//! needs the space, to keep a part of the device free.
 
 use super::buffer::Buffer;
 use super::io::IoTracker;
@@ -8,18 +9,24 @@ use ebb_store::{JournalTicket, Store};
 
 /// Minimum number of bytes that one eviction frees, so that it makes space for several writes.
 const BYTES_PER_EVICTION_MIN: u64 = 8 << 20;
-/// How long a refused write counts as pressure, in ms: a few heartbeats.
+/// For this many ms after a write was refused for lack of space, the core reports itself as
+/// completely full of dirty data. The time spans a few heartbeats, so that the metadata plane hears
+/// of it.
 const SPACE_PRESSURE_AFTER_REFUSAL_MS: u64 = 2_000;
 
 #[derive(Default)]
 pub(crate) struct SpaceReclaimState {
-    /// An eviction is in the journal.
+    /// Whether an eviction of clean data has started, and its journal record is not durable yet.
+    /// Only one eviction runs at a time.
     pub(super) is_evicting: bool,
-    /// When to check the free space again. The check is too expensive for every turn.
+    /// When to check the device's free space again, in ms. The check is too expensive to run in
+    /// every iteration of the event loop.
     pub(super) next_free_space_check_at_ms: u64,
-    /// Until this time a refused write counts as pressure.
+    /// Until this time, in ms, the core reports itself as completely full of dirty data, because it
+    /// recently refused a write for lack of space.
     pub(super) max_space_pressure_until_ms: u64,
-    /// The last record that forgets empty scopes.
+    /// The number of the latest journal record that removed the index entries of files without
+    /// data. The core prepares no further cleanup until that record is durable.
     pub(super) dataless_inode_cleanup_ticket: Option<JournalTicket>,
     pub(super) evicted_bytes: u64,
 }
@@ -51,8 +58,9 @@ impl SpaceReclaimState {
         }
     }
 
-    /// Records that a write was refused for lack of space. The core then reports maximum space
-    /// pressure, since only flushes can free space now.
+    /// Records that a write was refused for lack of space. For the next two seconds, heartbeats
+    /// report this core as completely full of dirty data (maximum space pressure). That makes the
+    /// metadata plane flush to S3, which is now the only way to free space.
     pub(crate) fn record_refused_write(&mut self, now_ms: u64) {
         self.max_space_pressure_until_ms = now_ms + SPACE_PRESSURE_AFTER_REFUSAL_MS;
     }

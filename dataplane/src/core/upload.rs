@@ -1,11 +1,17 @@
-//! Flushing: reads a sealed generation and uploads it. The metadata plane is responsible for I3.
+//! The data node's part of a flush: reads a file's data and uploads it to S3. The metadata plane
+//! decides when the file counts as clean: only after S3 has confirmed the object (I3).
 //!
-//! An upload's body is the pinned dirty data of generation g, laid over the existing object that
-//! the grant's layout names. Bytes that neither has are zero. Bodies are assembled chunk by chunk
-//! in memory that the core counts (`upload_buffer_bytes_max`); then one job sends them. The reply of S3 goes
-//! back unchanged: the leader decides whether to retry, to look the object up, or to give up.
+//! An upload contains the file as it was when the flush sealed its write generation, that is,
+//! closed it to further writes. The store keeps the dirty blocks of that moment unchanged. All
+//! other bytes come from the file's previous S3 object, or are zeros if that object doesn't have
+//! them.
 //!
-//! Small PUTs have their own concurrency limit and memory, so they wait for no large upload (R146).
+//! The body is collected in memory chunk by chunk, within the limit `upload_buffer_bytes_max`. Then
+//! one S3 request sends it. S3's answer goes back to the metadata leader unchanged: the leader
+//! decides whether to retry, to look the object up, or to give up.
+//!
+//! Small PUTs have their own concurrency limit and memory, so they never wait for a large upload
+//! (R146).
 
 use super::assembly::{BlockRangeConsumer, BlockRangeData, BlockRangeRequest};
 use super::pending::{PendingIo, ReplyTo, UploadId};
@@ -24,11 +30,13 @@ use ebb_dataplane_protocol::{
 use ebb_store::BLOCK_SIZE;
 use std::collections::VecDeque;
 
-/// Bytes of memory that each core reserves for the bodies of small PUTs, in addition to
-/// `upload_buffer_bytes_max`.
+/// Bytes of memory that each core reserves for the bodies of small PUTs, so that these needn't wait
+/// for large uploads. This is on top of `CoreLimits::upload_buffer_bytes_max`, the memory that all
+/// uploads share.
 pub(crate) const SMALL_PUT_RESERVED_MEMORY_BYTES: u64 = 2 << 20;
 
-/// A `PutObjects` batch.
+/// A request from the metadata leader to upload several files to S3, with one PUT each. It collects
+/// the outcomes, and is answered when all PUTs have ended.
 #[derive(Debug)]
 pub(crate) struct PutObjectsTask {
     reply_to: ReplyTo,
@@ -43,7 +51,8 @@ impl PutObjectsTask {
     }
 }
 
-/// The control request that an upload belongs to, and that gets its result.
+/// The request from the metadata leader that an S3 upload belongs to, and that gets the upload's
+/// outcome: one item of a `PutObjects` request, or an `UploadPart` request.
 #[derive(Clone, Copy, Debug)]
 enum UploadRequester {
     Put(u64, usize),
@@ -109,7 +118,8 @@ pub(crate) struct UploadQueue {
     /// The queue of large PUTs, and the queue of multipart parts. The two take turns, because a PUT
     /// completes a whole file, and would otherwise wait behind the parts of many files.
     large_upload_queues_by_kind: [VecDeque<QueuedUpload>; 2],
-    /// The index in `large_upload_queues_by_kind` of the queue from which the next large upload starts.
+    /// The index in `large_upload_queues_by_kind` of the queue from which the next large upload
+    /// starts.
     round_robin_queue_index: usize,
     active_small_puts: ActiveUploads,
     active_large_uploads: ActiveUploads,
@@ -133,8 +143,9 @@ impl UploadQueue {
         }
     }
 
-    /// Returns how many bytes of running uploads count against the limit `upload_buffer_bytes_max`: those of
-    /// large uploads, and those of small PUTs beyond their reserve.
+    /// Returns how many bytes of running uploads count against the shared limit
+    /// `upload_buffer_bytes_max`. The bodies of large uploads count in full. The bodies of small
+    /// PUTs count only as far as their total exceeds `SMALL_PUT_RESERVED_MEMORY_BYTES`.
     fn upload_buffer_bytes_in_use(&self) -> u64 {
         self.active_large_uploads.total_body_bytes
             + self
@@ -145,8 +156,8 @@ impl UploadQueue {
 
     fn pop_startable_small_put(&mut self, limits: &CoreLimits) -> Option<UploadId> {
         let bytes = self.small_puts.front()?.body_bytes;
-        // Once their reserved memory is used up, small PUTs may use the shared upload memory, but
-        // only while no large upload waits for it.
+        // A small PUT first uses the memory that is reserved for small PUTs. If that is used up,
+        // the PUT may take the shared upload memory, but only while no large upload is queued.
         let fits = self.active_small_puts.total_body_bytes + bytes
             <= SMALL_PUT_RESERVED_MEMORY_BYTES
             || self.large_upload_queues_by_kind.iter().all(VecDeque::is_empty)
@@ -280,8 +291,9 @@ impl<B: Buffer> Core<B> {
         let Some(upload) = self.uploads.get_mut(&id) else { return };
         upload.body_segments =
             chunks.iter().map(|(_, len)| Some(PayloadSegment::Zeros(*len as usize))).collect();
-        // Count one extra unread part during the loop. Otherwise parts that complete at once could
-        // send the upload before the remaining parts are requested.
+        // Count one extra unread segment until the loop below has requested all chunks. Otherwise
+        // reads that complete at once could start the S3 request before the remaining chunks are
+        // requested.
         upload.unread_segment_count = chunks.len() + 1;
         for (part, (chunk, len)) in chunks.into_iter().enumerate() {
             let wanted = BlockRangeRequest {

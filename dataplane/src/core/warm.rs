@@ -2,8 +2,9 @@
 //! fetches at a time.
 //!
 //! The metadata plane asks for this (`ebb warm`), and so do clients that know what they will read.
-//! Only chunks whose placement group this core leads are fetched. The reply comes at the end of the
-//! range. A failed fetch is skipped, because a later read will report the error.
+//! A core fetches only the chunks of placement groups whose primary it is. The request is answered
+//! when all fetches for the range have ended. A failed fetch is skipped, because a later read will
+//! report the error.
 
 use super::fill::CacheFillWaiter;
 use super::grants::to_backing_object_layout;
@@ -36,8 +37,8 @@ pub(crate) struct CacheWarmTask {
     next_offset: u64,
     end_offset: u64,
     cache_fills_in_flight: usize,
-    /// True while `advance_cache_warm_task` runs for this task, so that a fetch that completes at once
-    /// does not re-enter that function.
+    /// True while `advance_cache_warm_task` runs for this task, so that a fetch that completes at
+    /// once does not re-enter that function.
     is_requesting_blocks: bool,
 }
 
@@ -51,8 +52,8 @@ impl<B: Buffer> Core<B> {
         self.start_cache_warm_task(reply_to, grant.inode, Arc::new(grant.layout), range);
     }
 
-    /// Starts fetching a byte range of a file into the cache, at the request of a client that has a
-    /// grant for the file.
+    /// Starts fetching a byte range of a file into the cache, for a client that expects to read the
+    /// range soon. The caller has already checked that the client may read the file.
     pub(crate) fn prefetch(
         &mut self,
         reply_to: ReplyTo,

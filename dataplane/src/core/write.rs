@@ -1,16 +1,22 @@
-//! Clients' writes: check the request, plan it, complete partly covered blocks (*edges*) with their
-//! old bytes, write the data, journal, and reply (I1, I7).
+//! Serves clients' writes. The core validates a write, and has the store allocate space for it. It
+//! fills up partly written blocks with their old bytes, writes the data, and appends a journal
+//! record. It replies only when that record is durable (I1), and applies a retried write only once
+//! (I7).
 //!
 //! ```text
-//! begin_write ─ Wait ──► waiting (per chunk, in order of arrival)
-//!     │                       │ a ticket became durable, a plan was aborted
-//!     ▼                       ▼
-//! edges (device, S3, zeros) ─► data writes ─► commit_write ─► ticket durable ─► reply
+//! begin_write ── must wait ──► queue of the chunk, in order of arrival
+//!     │                          │ a record became durable, or a write was aborted
+//!     ▼                          ▼
+//! old bytes (device, S3, zeros) ─► data writes ─► commit_write ─► record durable ─► reply
 //! ```
-//! Writes of one chunk that overlap take effect in order of arrival. The store makes the later one
-//! wait, and a waiting write holds back those behind it on its chunk. A duplicate of a write in
-//! flight waits the same way and is then answered as done. If the lease or epoch ends meanwhile,
-//! the write is durable but not acked: the client retries elsewhere, and the window answers.
+//!
+//! Overlapping writes to one chunk take effect in order of arrival. The store makes the later write
+//! wait, and a waiting write holds back the writes behind it on its chunk. A retry of a write that
+//! is still in flight waits the same way, and is then answered as done.
+//!
+//! If the node's lease or the placement group's epoch ends during a write, the write may be durable
+//! but is not acked. The client then retries at the current primary, whose record of applied writes
+//! (the deduplication window) recognises the retry.
 
 use super::pending::{
     BLOCKED_REQUEST_TIMEOUT_MS, DurabilityWaiter, PendingIo, ReplyTo, WriteTaskId,
@@ -31,7 +37,8 @@ use std::sync::Arc;
 /// How long a client should wait before it retries after `NoSpace`, in ms. Flushes must free space
 /// first.
 pub(crate) const NO_SPACE_RETRY_AFTER_MS: u32 = 200;
-/// How long a client should wait before it retries a write to a frozen placement group, in ms.
+/// How long a client should wait before it retries a write to a placement group that is frozen
+/// (refuses writes during a migration or a primary handover), in ms.
 const PG_FROZEN_RETRY_AFTER_MS: u32 = 50;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -64,8 +71,8 @@ pub(crate) struct WriteTask<B> {
     ios_in_flight: usize,
     /// The error to reply with once all I/O of this write has ended.
     failure: Option<RequestRefusal>,
-    /// Whether this request repeats a write that was already applied. The reply then only waits
-    /// until all members of the placement group have the chunk's data.
+    /// Whether this request is a retry of a write that was already applied. A retry writes nothing.
+    /// It is answered as soon as the placement group's backups have the chunk's data.
     is_duplicate: bool,
     /// The write's data, kept to be sent to the other members of the placement group.
     replication_data: Option<Arc<B>>,
@@ -169,8 +176,9 @@ impl<B: Buffer> Core<B> {
         debug_assert!(task.plan.is_none());
         let (inode, layout) = (task.op.inode, Arc::clone(&task.file_layout));
         let is_job = task.reply_to.header.flags & FLAG_WRITE_TO_JOB_FILE != 0;
-        // Check the file layout again: a flush may have given the file a newer S3 object while the
-        // write waited.
+        // While the write waited, a flush may have given the file a newer S3 object. The object
+        // named in the request would then supply outdated bytes for partly written blocks. Refuse
+        // the write, so that the client retries with the current object.
         if self.store.newest_content_id(inode) > layout.content_id {
             self.finish_write(key, Err(RequestRefusal::from_status(ReplyStatus::StaleLayout)));
             return true;
@@ -183,8 +191,9 @@ impl<B: Buffer> Core<B> {
         let Some(task) = self.writes.get_mut(&key) else { return true };
         match self.store.begin_write(&task.op) {
             Err(WriteError::Duplicate { generation }) => {
-                // This repeats a write that is durable here. Other members may not have it yet, so
-                // the reply may still have to wait for them.
+                // The request is a retry of a write that is already durable on this core. The
+                // placement group's backups may not have that write yet, so `on_write_durable` may
+                // still delay the reply until they ack it.
                 task.op.write_generation = generation;
                 task.state = WriteState::AwaitingJournal;
                 task.is_duplicate = true;
@@ -210,8 +219,9 @@ impl<B: Buffer> Core<B> {
                 let edges = plan.partial_blocks.len();
                 task.plan = Some(plan);
                 if self.replication.has_member_out_of_space(pg) {
-                    // Refuse a new write while a member whose ack is required has no space for it
-                    // (R56). A repeated write needs no space, and was handled above.
+                    // A backup of this placement group is out of space, and the reply would have to
+                    // wait for that backup's ack. So refuse the write with `NoSpace` (R56). A retry
+                    // of an applied write needs no space, and was handled above.
                     self.space_reclaim.record_refused_write(self.now_ms);
                     self.finish_write(
                         key,
@@ -234,8 +244,10 @@ impl<B: Buffer> Core<B> {
             }
             Err(WriteError::Wait(_)) => false,
             Err(WriteError::NoSpace { needed, .. }) => {
-                // Keep the write queued if space will be free soon: an eviction is running or can
-                // be started, or freed blocks only wait for reads to end (I11).
+                // The device has no space now. Don't refuse the write while space is about to
+                // become free (I11). That is so if an eviction of clean data is running or can be
+                // started, or if freed blocks will be reusable as soon as running reads end. The
+                // write then stays queued.
                 if self.space_reclaim.start_eviction(needed, &mut self.store, &mut self.io)
                     || self.store.stats().deferred_free_bytes > 0
                 {
@@ -259,8 +271,9 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Translates the store's error for a write into the reply to the client. A duplicate counts as
-    /// success, with the write generation under which it was first applied (R19).
+    /// Translates the store's error for a write into the reply to the client. A retry of an applied
+    /// write counts as success. Its reply names the write generation (flush number) of the first
+    /// attempt, so that the client orders the write correctly against later truncates (R19).
     fn write_error_to_outcome(&mut self, e: WriteError) -> Result<Generation, RequestRefusal> {
         Err(match e {
             WriteError::Duplicate { generation } => return Ok(generation),
@@ -374,15 +387,16 @@ impl<B: Buffer> Core<B> {
         } else {
             self.stats.checksum_errors += 1;
             task.partial_block_read_retry_count += 1;
-            // `write_data_blocks` sees this error and retries the read. After a second mismatch
-            // it tries to repair the block.
+            // The old block could not be read, or has a wrong checksum. `write_data_blocks` sees
+            // this failure and restarts the write, which reads the block again. If that read fails
+            // too, a clean block is evicted and fetched from S3.
             task.failure = Some(RequestRefusal::from_status(ReplyStatus::Io));
         }
         self.finish_partial_block_read(key);
     }
 
     /// Copies a block's old bytes into the parts of the block that the write doesn't cover. Bytes
-    /// past the end of `old` become zeros.
+    /// past the end of `old_bytes` become zeros.
     pub(crate) fn merge_into_partial_block(
         &mut self,
         key: WriteTaskId,
@@ -428,8 +442,9 @@ impl<B: Buffer> Core<B> {
             return self.finish_write(key, Err(refusal));
         }
         let (Some(plan), Some(buf)) = (&task.plan, &task.buf) else { return };
-        // Compute new checksums only for blocks that were merged with old bytes. Whole blocks keep
-        // the client's checksum, which protects them end to end (I10).
+        // Compute new checksums only for partly written blocks, because the core has filled them up
+        // with their old bytes. Fully written blocks keep the checksum that the client computed, so
+        // corruption anywhere between the client and the device is detected (I10).
         for e in &plan.partial_blocks {
             let i = (e.block_in_chunk - plan.first_block) as usize;
             task.crcs[i] =
@@ -456,9 +471,10 @@ impl<B: Buffer> Core<B> {
         }
     }
 
-    /// Handles a checksum mismatch in the old data of a partly overwritten block. The first time,
-    /// the block is read again. Later, a clean block is evicted, so that it is fetched from S3.
-    /// Returns `true` if the write will be retried.
+    /// Handles a checksum mismatch in the old data of a partly overwritten block. After the first
+    /// mismatch, the block is read again. After the second or third, the file's clean data is
+    /// evicted, so that the block is fetched from S3. That is not possible for a dirty block, which
+    /// S3 doesn't have. Returns `true` if the write will be retried.
     fn retry_write_after_bad_crc(&mut self, key: WriteTaskId) -> bool {
         let Some(task) = self.writes.get_mut(&key) else { return false };
         let Some(plan) = task.plan.take() else { return false };
@@ -520,8 +536,9 @@ impl<B: Buffer> Core<B> {
 
     fn journal_write(&mut self, key: WriteTaskId) {
         let Some(task) = self.writes.get_mut(&key) else { return };
-        // Refuse the write if the placement group's epoch has changed since it was admitted. The
-        // store may have forgotten the minimum write generation by which it would refuse the write
+        // Refuse the write if the placement group's epoch has changed since the write was
+        // validated. In a new epoch, the store may have dropped the index entries by which it
+        // recognises writes that a flush has fenced off. So the store's own check is not enough
         // (R96).
         if self.map_view.epoch_if_primary(task.pg) != Some(task.routing.pg_epoch) {
             return self
@@ -544,8 +561,9 @@ impl<B: Buffer> Core<B> {
                 self.replicate_write(op, ticket, crcs, data);
             }
             Err(WriteError::Wait(_)) => {
-                // The store has aborted the write and freed its blocks, so it can't be retried
-                // here. The client must send the data again.
+                // The store can't journal the write now, and has already aborted the write and
+                // freed its blocks. So this core can't retry the write itself. Reply `Busy`, so
+                // that the client sends the data again.
                 self.finish_write(
                     key,
                     Err(RequestRefusal::with_retry_after(ReplyStatus::Busy, BUSY_RETRY_AFTER_MS)),
@@ -570,7 +588,8 @@ impl<B: Buffer> Core<B> {
         self.finish_write(key, Ok(generation));
     }
 
-    /// Sends a write that is appended to the journal to the other members of its placement group.
+    /// Sends a client's write to the backups of its placement group, if there are any. The write
+    /// must already be appended to this core's journal, as the record `ticket`.
     fn replicate_write(
         &mut self,
         op: WriteOp,
@@ -599,8 +618,8 @@ impl<B: Buffer> Core<B> {
         });
     }
 
-    /// Ends a write that is durable on this core, but must not be acked because its replication
-    /// failed.
+    /// Ends a write that is durable on this core, but whose replication to the backups has failed.
+    /// Callers pass the error for the client as `outcome`, because such a write must not be acked.
     pub(crate) fn finish_write_on_replication_error(
         &mut self,
         key: WriteTaskId,
@@ -615,8 +634,9 @@ impl<B: Buffer> Core<B> {
         match task.state {
             WriteState::Waiting => self.finish_write(key, Err(refusal)),
             WriteState::ReadingEdges if task.ios_in_flight > 1 => {
-                // The write's other partly covered block is still being read. The error is sent
-                // when that read is done.
+                // A write can have two partly covered blocks, its first and its last, and the old
+                // data of the other one is still being read. Remember the error: it is sent when
+                // that read is done.
                 task.failure = Some(refusal);
                 task.ios_in_flight -= 1;
             }
@@ -631,7 +651,9 @@ impl<B: Buffer> Core<B> {
             self.store.abort_write(plan.id);
         }
         self.should_retry_waiting_writes = true;
-        // A durable write is acked only if the lease and the epoch still hold (I5).
+        // Ack a durable write only if this node's lease is still valid and the placement group's
+        // epoch is unchanged. Otherwise another core may have become primary without this write
+        // (I5).
         let outcome = outcome.and_then(|generation| {
             self.map_view.recheck_routing_and_lease(&task.routing, self.now_ms).map(|()| generation)
         });
@@ -729,8 +751,8 @@ impl<B: Buffer> Core<B> {
     }
 }
 
-/// Whether a control step that the store delayed for this reason should be retried after the next
-/// journal batch.
+/// Whether a control request that the store has told to wait, for the reason `wait`, can simply be
+/// retried after the next journal batch.
 pub(crate) fn is_retried_after_journal_batch(wait: MutationWaitReason) -> bool {
     matches!(
         wait,

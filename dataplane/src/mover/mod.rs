@@ -1,16 +1,20 @@
-//! Runs the cores' requests to S3 (*jobs*) on tokio threads, and returns the results through the
-//! cores' mailboxes.
+//! Runs the S3 requests of the data node's cores on tokio threads, and returns the results through
+//! the cores' mailboxes.
 //!
 //! A fetch takes this path:
 //!
-//! 1. The core emits a [`Job`], and its [`S3RequestSender`] puts it into the queue.
-//! 2. [`run_s3_requests`] takes the job, waits for a free slot, and starts a task.
+//! 1. The core emits an [`S3Request`], and its [`S3RequestSender`] puts the request into the queue.
+//! 2. [`run_s3_requests`] takes the request, waits until the limit on concurrent GETs allows it,
+//!    and starts a task.
 //! 3. `work.rs` calls S3, and translates the result for the core.
-//! 4. [`deliver_result`] puts the result into the core's mailbox, which wakes the core's ring.
+//! 4. [`deliver_result`] puts the result into the core's mailbox, which wakes the core's thread.
 //!
-//! Everything is bounded: the queue here, the requests in flight in the bucket's client, and the
-//! jobs of a core (by its fill buffers and uploads). The mover decides nothing: it returns what S3
-//! answered (I3: a lost reply is `Ambiguous`, never success).
+//! Everything is bounded: the queue here, the requests in flight in the S3 client, and the requests
+//! of each core (by its buffers for fetches and its limits on uploads).
+//!
+//! This module decides nothing: it returns what S3 answered. A lost reply is reported as
+//! `Ambiguous`, never as success, because a file may count as clean only after S3 has confirmed its
+//! object (I3).
 
 mod work;
 
@@ -26,10 +30,11 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc, watch};
 
-/// Maximum number of S3 jobs that wait in the queue, from all cores together.
+/// Maximum number of S3 requests that wait in the queue, from all cores together.
 const QUEUED_S3_REQUESTS_MAX: usize = 1024;
-/// Maximum number of GETs from S3 in progress on a node. Uploads don't count: each core limits its
-/// own, and slow uploads would hold up the queue (R146).
+/// Maximum number of GETs from S3 in progress on a node. Uploads don't count against this limit,
+/// because each core limits its uploads itself. If they counted, slow uploads could block the
+/// node's one queue of S3 requests, and small PUTs would wait for large ones (R146).
 const S3_GETS_IN_FLIGHT_MAX: usize = 256;
 /// How long to wait before trying again to deliver a result to a core whose mailbox is full.
 const MAILBOX_FULL_RETRY_DELAY: Duration = Duration::from_millis(2);
@@ -60,7 +65,7 @@ impl LastS3Error {
     }
 }
 
-/// A core's handle for queuing S3 jobs, which tokio tasks then run.
+/// A core's handle for queuing S3 requests, which tokio tasks then run.
 #[derive(Debug)]
 pub(crate) struct S3RequestSender {
     core_index: usize,
@@ -68,16 +73,16 @@ pub(crate) struct S3RequestSender {
 }
 
 impl S3RequestSender {
-    /// Queues a job, or returns it if the queue is full.
+    /// Queues an S3 request, or returns it if the queue is full.
     pub(crate) fn send_or_return_if_full(&self, job: S3Request<Buf>) -> Option<S3Request<Buf>> {
         self.s3_request_queue.try_send((self.core_index, job)).err().map(|e| e.into_inner().1)
     }
 }
 
-/// The receiving end of the queue of S3 jobs. Each job comes with the index of its core.
+/// The receiving end of the queue of S3 requests. Each request comes with the index of its core.
 pub(crate) type S3RequestReceiver = mpsc::Receiver<(usize, S3Request<Buf>)>;
 
-/// Creates the queue of S3 jobs, with one sender per core.
+/// Creates the queue of S3 requests, with one sender per core.
 pub(crate) fn create_s3_request_queue(cores: usize) -> (Vec<S3RequestSender>, S3RequestReceiver) {
     let (tx, rx) = mpsc::channel(QUEUED_S3_REQUESTS_MAX);
     let senders = (0..cores)
@@ -86,9 +91,10 @@ pub(crate) fn create_s3_request_queue(cores: usize) -> (Vec<S3RequestSender>, S3
     (senders, rx)
 }
 
-/// Finds out which form of etag the S3 server accepts in `If-Match`, if the metadata leader could
-/// not say (R147). Until the probe succeeds, the server may refuse a PUT, which the leader then
-/// repeats.
+/// Tests whether the S3 server wants the etag in `If-Match` with or without quotes; some servers
+/// match only one of the two (R147). Does nothing if the metadata leader already knew the answer
+/// when this node registered. Until the test succeeds, the server may refuse a PUT, which the
+/// leader then repeats.
 pub(crate) async fn probe_if_match_etag_form(bucket: Bucket, node: NodeId) {
     while bucket.config().etag_form == EtagForm::Untested
         && let Err(error) =
@@ -99,7 +105,7 @@ pub(crate) async fn probe_if_match_etag_form(bucket: Bucket, node: NodeId) {
     }
 }
 
-/// Runs the queued S3 jobs, each in its own task, until every core has ended.
+/// Runs the queued S3 requests, each in its own task, until every core has ended.
 pub(crate) async fn run_s3_requests(
     mut jobs: S3RequestReceiver,
     bucket: watch::Receiver<Option<Bucket>>,

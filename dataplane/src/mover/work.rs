@@ -1,4 +1,5 @@
-//! The S3 calls of the jobs, and the meaning of their errors.
+//! Makes a data node's calls to S3 (ranged GETs, PUTs and part uploads), and translates S3's errors
+//! into the outcomes that a core understands.
 
 use super::LastS3Error;
 use crate::core::{PayloadSegment, S3FetchError, S3Operation};
@@ -73,7 +74,8 @@ pub(crate) async fn get_object_range(
         });
     let mut error = match tokio::time::timeout(FETCH_TIMEOUT, fetching).await {
         Ok(Ok(bytes)) if bytes == wanted => return Ok(()),
-        // The object is shorter than its layout says.
+        // S3 returned fewer bytes than requested. So the object is shorter than the file's metadata
+        // says, and must have been replaced.
         Ok(Ok(_)) => return Err(S3FetchError::Changed),
         Ok(Err(e)) => e,
         Err(_) => {
@@ -86,8 +88,8 @@ pub(crate) async fn get_object_range(
         tracing::debug!(%error, "a fetch found another object");
         return Err(S3FetchError::Changed);
     }
-    // These errors may mean that the object was replaced: it is shorter than the range, or the
-    // server ignored If-Match. Find out with a HEAD request.
+    // These errors may mean that the object was replaced: the new object may be too short for the
+    // requested range, or the server may have ignored If-Match. Find out with a HEAD request.
     if matches!(error.kind, ErrorKind::Invalid | ErrorKind::Integrity) {
         match bucket.head(key).await {
             Ok(info) if info.etag != etag || info.size < range.end => {
@@ -107,8 +109,9 @@ pub(crate) async fn get_object_range(
     })
 }
 
-/// Sends a PUT or a part upload to S3 once, and returns exactly what is known about its result
-/// (I3).
+/// Sends a PUT or a part upload to S3 once, without retries. The outcome distinguishes success,
+/// failure and a lost reply. A lost reply never counts as success, because a file may become clean
+/// only after S3 has confirmed its object (I3).
 pub(crate) async fn upload_object_or_part(
     bucket: &Bucket,
     work: S3Operation<Buf>,

@@ -1,5 +1,6 @@
-//! Runs the core's commands. If the io_uring or the queue of S3 jobs is full, commands wait, in
-//! order.
+//! Carries out the [`IoCommand`]s that a data node core emits: device I/O, replies, S3 requests and
+//! calls to other nodes. If the io_uring or the queue of S3 requests is full, a command waits and
+//! is retried, oldest first.
 
 use super::CoreEventLoop;
 use crate::core::{IoCommand, IoCommandToken, PayloadSegment, Reply};
@@ -132,8 +133,9 @@ impl CoreEventLoop {
         }
     }
 
-    /// Handles a device command that the reactor refused. If too many operations are in flight, the
-    /// command is retried later; any other reason stops the core.
+    /// Handles a device read, write or sync that the io_uring reactor refused to start. If too many
+    /// operations are in flight, the command is retried later. Any other reason counts as a device
+    /// failure, and stops this data node thread.
     fn on_device_command_refused(
         &mut self,
         why: OpRejectReason,
@@ -143,8 +145,9 @@ impl CoreEventLoop {
         match why {
             OpRejectReason::TooManyOps => self.commands_to_resubmit.push_back(command),
             why => {
-                // Any other refusal means a bug or a shutdown. The core cannot use its device any
-                // more, so stop it.
+                // A refusal other than `TooManyOps` means a bug, or that the reactor is shutting
+                // down. The device can't be used any more, so record a device failure, which ends
+                // the event loop.
                 tracing::error!(core = self.core_index, ?token, %why, "device operation refused");
                 self.device_failure = Some("the ring refused a device operation");
             }

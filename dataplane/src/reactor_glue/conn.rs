@@ -12,20 +12,22 @@ pub(super) const RECEIVE_BUFFER_BYTES: usize = 16 << 10;
 /// Maximum number of requests of one connection whose reply is not sent yet. At this limit the
 /// connection is not read.
 pub(super) const REQUESTS_PER_CONN_MAX: usize = 256;
-/// When a core has room for fewer than this many further connections, it closes its oldest
-/// unauthenticated connection (R83). Up to half this many unauthenticated connections are spared,
-/// so that peers can finish their handshakes.
+/// If fewer than this many connection slots are free after an accept, the core closes its oldest
+/// unauthenticated connection, so that silent peers can't lock clients out (R83). But it closes
+/// none while it has at most half this number of unauthenticated connections, so that real peers
+/// can finish their handshakes.
 const FREE_CONN_SLOTS_LOW_WATERMARK: usize = 64;
 /// How long a new connection may take to authenticate itself before it is closed, in ms.
 const HANDSHAKE_TIMEOUT_MS: u64 = 5000;
 /// How long a frame may take to arrive completely before its connection is closed, in ms. An
 /// incomplete frame holds a buffer.
 const FRAME_TIMEOUT_MS: u64 = 30_000;
-/// Maximum number of payload bytes that one receive waits for. Receiving a payload in such pieces
-/// shows whether the sender makes progress.
+/// Maximum number of payload bytes that one receive waits for. Receiving a large payload in several
+/// steps shows whether the sender makes progress.
 pub(super) const PAYLOAD_BYTES_PER_RECV_MAX: usize = 256 << 10;
-/// While buffers are scarce, a connection is closed if one piece (256 KiB) of a payload takes this
-/// many ms to arrive (R103).
+/// While the core is short of buffers, it closes a connection if the next 256 KiB of a write's
+/// payload take this many ms to arrive. Otherwise stalled peers could hold all buffers, and block
+/// the other clients (R103).
 const PAYLOAD_RECV_STALL_TIMEOUT_MS: u64 = 2000;
 /// While buffers are scarce, a connection is closed if its peer reads no reply for this many ms,
 /// because unsent replies hold buffers.
@@ -51,24 +53,26 @@ pub(super) struct PartialFrame {
 /// The state of a partial frame's payload.
 #[derive(Debug)]
 pub(super) enum PayloadReceiveState {
-    /// There is no payload, or its first block has not arrived yet.
+    /// No buffer has been requested for a payload. Either the frame has no payload, or the
+    /// payload's first 4 KiB have not arrived yet.
     None,
     /// The payload has waited for a free buffer since `since_ms`.
     Waiting { since_ms: u64 },
-    /// The payload's next piece has been being received into its buffer since `since_ms`. The
-    /// reactor holds the buffer meanwhile.
+    /// A receive of the payload's next bytes (up to 256 KiB) is in flight, and was started at
+    /// `since_ms`. The reactor owns the payload's buffer meanwhile.
     Receiving { since_ms: u64 },
     /// No buffer was free for too long: the payload is dropped, and then the reply is `Busy`.
     Discarding { left: usize },
 }
 
 /// Identifies one of the parallel connections of a client's session or of another core. A new
-/// connection with the same lane replaces the older one, which is closed.
+/// connection with the same caller and index replaces the older connection, which is closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum CallerAndConnIndex {
     /// A client's connection: the session, and the connection's number within the session.
     Session(SessionId, u32),
-    /// A connection from another node's core: that core, and the number of the channel.
+    /// A connection from another node's core: that core, and the connection's index. The index
+    /// tells the connection for replication from the one for bulk reads (`PeerConnKind`).
     Core(CoreRef, u32),
 }
 
@@ -90,11 +94,13 @@ pub(super) struct IncomingConn {
     pub(super) opened_at_ms: u64,
     /// When the header of the partly received frame arrived, in ms.
     pub(super) frame_started_at_ms: u64,
-    /// The key under which this connection is registered, so that a reconnect of the same peer can
-    /// replace it.
+    /// This connection's key in `CoreEventLoop::conn_by_caller_and_index`. If the same peer
+    /// connects again with the same key, this connection is closed. `None` before the handshake has
+    /// ended, and for a peer that is neither a core nor has a session.
     pub(super) caller_and_conn_index: Option<CallerAndConnIndex>,
-    /// The user, if the peer authenticated with a user's pass. `None`: the peer authenticated with
-    /// the cluster key.
+    /// The token user behind this connection, if the peer authenticated with the secret that the
+    /// metadata plane issued for the user's session. `None`: the peer authenticated with the
+    /// cluster key.
     pub(super) user: Option<UserId>,
     /// This connection's requests in progress that count against its user's limits.
     pub(super) user_request_counts: super::users::RequestCountsBySizeClass,
@@ -117,8 +123,8 @@ impl IncomingConn {
         if is_core && replicates { BufferPool::Replication } else { BufferPool::Clients }
     }
 
-    /// Whether the connection holds buffers of the clients' pool while its peer has stopped sending
-    /// or reading.
+    /// Whether the peer ties up buffers that other clients need, without making progress: it has
+    /// stopped in the middle of sending a write's payload, or has stopped reading its replies.
     fn is_stalled(&self, now_ms: u64) -> bool {
         let receives = match self.partial_frame {
             Some(PartialFrame { payload: PayloadReceiveState::Receiving { since_ms }, .. }) => {
@@ -257,8 +263,9 @@ impl CoreEventLoop {
         }
     }
 
-    /// Closes connections that took too long to authenticate or to complete a frame, and stalled
-    /// connections that hold scarce buffers.
+    /// Closes connections that took too long to authenticate or to complete a frame. Also closes
+    /// connections whose peer has stopped sending or reading, but only if the buffer pool for
+    /// clients has run out of some size, or the peer's user is at a limit.
     pub(super) fn close_timed_out_conns(&mut self) {
         let now = self.now_ms;
         let arena = self.net.reactor.arena();

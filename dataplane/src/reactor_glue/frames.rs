@@ -1,10 +1,13 @@
-//! Framing: receives up to 16 KiB, parses all frames in it, and receives the rest of a payload
-//! directly into its slot (an arena buffer). A payload gets its slot only when its first block has
-//! arrived, so a header alone holds nothing (R103).
+//! Parses request frames from incoming connections. Each receive reads up to 16 KiB, and all frames
+//! in these bytes are parsed. The rest of a longer payload is received directly into an I/O buffer
+//! of its own.
 //!
-//! A write's payload starts at byte `offset % 4096` of its slot, so its whole blocks can be written
-//! to the device without a copy. A bad frame (magic, length, checksum, or an unexpected payload)
-//! closes its connection and is counted, and has no other effect (I12).
+//! That buffer is allocated only when the payload's first 4 KiB have arrived. So a peer that sends
+//! only headers can't tie up buffers (R103). A write's payload starts at byte `offset % 4096` of
+//! the buffer, so that its whole blocks can be written to the device without a copy.
+//!
+//! A bad frame (magic, length, checksum, or an unexpected payload) closes its connection and is
+//! counted, and has no other effect (I12).
 
 use super::conn::{
     IncomingConn, IncomingConnState, PAYLOAD_BYTES_PER_RECV_MAX, PartialFrame, PayloadReceiveState,
@@ -27,7 +30,8 @@ const NO_BUFFER_RETRY_AFTER_MS: u32 = 50;
 
 /// The result of one parsing step.
 enum ParseResult {
-    /// A complete frame. Its payload, if any, was completely in the buffer.
+    /// A complete frame: its header, its body, and its payload if it has one. The whole payload had
+    /// already arrived, so no further receive is needed.
     Frame(Header, Vec<u8>, Option<Buf>),
     /// Parsing is paused: the payload is still being received, or the frame waits for a buffer or
     /// for its user's request limit.
@@ -239,8 +243,8 @@ impl CoreEventLoop {
         ParseResult::Paused
     }
 
-    /// Starts receiving the next piece of a payload into its buffer `slot`, which is filled up to
-    /// byte `from`.
+    /// Starts receiving the next bytes of a payload, at most 256 KiB, into `payload_buf`. That
+    /// buffer is already filled up to byte `filled_bytes`.
     fn receive_more_payload(&mut self, key: IncomingConnId, payload_buf: Buf, filled_bytes: usize) {
         let Some(IncomingConn { id, partial_frame: Some(frame), .. }) = self.conns.get_mut(&key)
         else {

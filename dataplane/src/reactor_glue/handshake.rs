@@ -1,9 +1,11 @@
-//! The server's side of the handshake (I12), from the moment that a caller has proved itself. Also
-//! closes replaced connections (PROTOCOL §5).
+//! The last step of the handshake on an incoming connection. The caller has already proved that it
+//! may use the cluster (I12). This module accepts or refuses the connection, and closes the
+//! connection that it replaces (PROTOCOL §5).
 //!
-//! A newly authenticated connection closes the older one of the same (session, lane) on this core
-//! before it can send a write. So delayed frames of the old one never land after newer ones. The
-//! same holds for another node's core, which has one connection per channel to this core.
+//! A client's session has several numbered connections to each core. A new connection closes the
+//! older connection with the same session and number, before the new one can deliver a write. So
+//! delayed frames of the old connection never land after newer frames. The same holds for another
+//! node's core, which has one connection for replication and one for bulk reads.
 
 use super::CoreEventLoop;
 use super::conn::{CallerAndConnIndex, IncomingConn, IncomingConnState, RECEIVE_BUFFER_BYTES};
@@ -63,8 +65,9 @@ impl CoreEventLoop {
         self.start_next_receive(key);
     }
 
-    /// Closes the connections of access tokens whose sessions have ended, so that the grants of
-    /// these sessions can't be used any more (R118).
+    /// Closes the connections of token users whose sessions have ended. A session's permissions to
+    /// read and write files (its signed access grants) have no expiry of their own, so this is how
+    /// they are revoked (R118).
     pub(super) fn disconnect_ended_sessions(&mut self, sessions: Arc<LiveSessions>) {
         if Arc::ptr_eq(&sessions, &self.live_sessions) {
             return;
@@ -80,9 +83,9 @@ impl CoreEventLoop {
         self.live_sessions = sessions;
     }
 
-    /// If the caller is another node's core, checks that it meant to reach this core, and returns
-    /// the caller's identity. With an old cluster map, the caller may expect another core or store
-    /// at this port.
+    /// If the caller is another node's core, checks that the caller has reached the core that it
+    /// meant to reach, and returns the caller's identity. A caller with an old cluster map may
+    /// expect another core at this address, or this core with an earlier on-device store.
     fn verify_calling_core(&self, hello: &HelloRequest) -> Result<Option<PeerHello>, String> {
         match (hello.caller_role, hello.peer) {
             (CallerRole::Node, Some(peer)) => {

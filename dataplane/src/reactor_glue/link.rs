@@ -1,7 +1,8 @@
-//! One outgoing connection to another core, after its handshake: the parsing of replies.
-//! Payloads are received directly into the buffers of their calls.
+//! Parses the replies on one outgoing connection to another node's core, after the handshake. A
+//! reply's payload is received directly into the buffer that its call supplied.
 //!
-//! This module decides nothing about calls: it reports the result of each step to `peers`.
+//! This module decides nothing about calls. It only tells `peers.rs` what the parser has found or
+//! needs next ([`ReplyParseResult`]).
 
 use crate::core::{PeerConnId, PeerConnKind, ReplyPayloadBuffer};
 use ebb_dataplane_protocol::auth::{CallerRole, ClusterKey, PeerHello};
@@ -54,7 +55,7 @@ pub(super) struct PeerConn {
     /// The calls that have no reply yet, by request id. Ids grow, so this is the order in which the
     /// calls were sent.
     pub(super) unanswered_calls_by_request_id: BTreeMap<u64, InFlightPeerRpc>,
-    /// Whether a call on this link ever got a reply.
+    /// Whether a call on this connection ever got a reply.
     pub(super) has_received_reply: bool,
     /// The connection's receive buffer. `None` while a receive into the buffer is in flight.
     receive_buf: Option<Buf>,
@@ -68,9 +69,12 @@ pub(super) struct PeerConn {
 /// The result of one parsing step.
 #[derive(Debug)]
 pub(super) enum ReplyParseResult {
-    /// Receive more into this range of the buffer.
+    /// The parser needs more bytes of a reply. The caller must start a receive from the socket into
+    /// this range of this buffer.
     More(Buf, Range<usize>),
-    /// Receive the rest of a payload into the call's buffer.
+    /// A reply's payload has not arrived completely. The caller must receive exactly the missing
+    /// bytes into this range of this buffer, which is the `reply_buffer` of the call being
+    /// answered.
     IntoPayloadBuffer(Buf, Range<usize>),
     /// A receive is in progress.
     Wait,
@@ -167,7 +171,9 @@ impl PeerConn {
         self.parse_reply_payload()
     }
 
-    /// Handles the payload of a call's reply, whose body is complete.
+    /// Handles the payload (the file data that follows header and body) of the reply being parsed.
+    /// Copies the payload bytes that have already arrived into the call's reply buffer. Returns the
+    /// complete reply, or asks for the missing bytes.
     fn parse_reply_payload(&mut self) -> ReplyParseResult {
         let (Some(frame), Some(buf)) = (self.partial_reply.as_ref(), self.receive_buf.as_ref())
         else {
@@ -202,16 +208,18 @@ impl PeerConn {
         };
         self.request_id_receiving_payload = Some(id);
         let rest = want.writable_range.start + here..want.writable_range.start + len;
-        // The reactor needs to own the buffer until the receive ends, so leave a placeholder in the
-        // call.
+        // The reactor must own the reply buffer until the receive ends. So move the buffer out of
+        // the pending call, and leave an empty buffer in its place. `on_bytes_received` puts the
+        // real buffer back.
         ReplyParseResult::IntoPayloadBuffer(
             std::mem::replace(&mut want.buf, Buf::unpooled(0)),
             rest,
         )
     }
 
-    /// Moves the unparsed bytes to the front of the receive buffer, and returns the step that
-    /// receives more bytes behind them.
+    /// Moves the unparsed bytes to the front of the receive buffer. Returns
+    /// `ReplyParseResult::More`, which asks the caller to receive more bytes into the rest of that
+    /// buffer.
     fn prepare_next_receive(&mut self) -> ReplyParseResult {
         let Some(mut buf) = self.receive_buf.take() else { return ReplyParseResult::Wait };
         let left = self.unparsed_range.len();
@@ -276,7 +284,8 @@ impl CoreIdentity {
     }
 }
 
-/// Encodes a frame without payload.
+/// Encodes the header and the body of a frame. The frame's payload (file data), if any, is not
+/// included, and must be sent directly after these bytes.
 pub(super) fn encode_frame(header: Header, body: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(HEADER_BYTES + body.len());
     bytes.extend_from_slice(&header.with_body(body).encode());

@@ -1,9 +1,12 @@
-//! Estimates how long requests wait because a core is saturated.
+//! Estimates how long requests wait because a data node core's thread is saturated, that is, hardly
+//! ever idle.
 //!
-//! The kernel reports how long the core's thread ran, and how long it waited for a processor. In
-//! the remaining time the thread was idle. While a core is never idle, each request waits for about
-//! one turn: for the rest of the turn in which it arrived, and for the requests before it in the
-//! next turn.
+//! The kernel reports how long the thread ran, and how long it waited for a processor. In the
+//! remaining time the thread was idle.
+//!
+//! In a saturated thread, each request waits for about one iteration of the event loop. It first
+//! waits for the rest of the iteration in which it arrived. Then it waits for the requests before
+//! it in the next iteration.
 
 /// A core counts as saturated if its idle time is at most the elapsed time divided by this number.
 const SATURATION_IDLE_TIME_DIVISOR: u64 = 10;
@@ -11,7 +14,7 @@ const SATURATION_IDLE_TIME_DIVISOR: u64 = 10;
 /// A sample of the counters of a core's thread, each counted from the thread's start.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct CoreLoadSample {
-    /// When the stats were read.
+    /// When this sample of the thread's load was taken, in ms on the core's clock.
     pub(super) sampled_at_ms: u64,
     /// Time that the thread ran or waited for a processor.
     total_runnable_ms: u64,
@@ -20,7 +23,8 @@ pub(super) struct CoreLoadSample {
 }
 
 impl CoreLoadSample {
-    /// Reads the stats of the calling thread.
+    /// Takes a load sample: reads from /proc how long the calling thread has run or waited for a
+    /// CPU, and stores that time together with the given counters.
     pub(super) fn sample_current_thread(
         at_ms: u64,
         total_event_loop_turns: u64,
@@ -38,8 +42,9 @@ impl CoreLoadSample {
         }
     }
 
-    /// Estimates the total time, in ms, that requests waited for the core between the sample `past`
-    /// and this sample. Returns 0 if the core was not saturated.
+    /// Estimates how long requests waited for the core's thread between the earlier sample `past`
+    /// and `self`, summed over all requests, in ms. Returns 0 if the thread was idle for more than
+    /// a tenth of that interval.
     pub(super) fn estimate_queueing_ms_since(self, past: Self) -> u64 {
         let span = self.sampled_at_ms.saturating_sub(past.sampled_at_ms);
         let rest =

@@ -1,18 +1,18 @@
-//! Runs one core: passes io_uring's completions to [`Core`], and submits the core's commands to
-//! io_uring.
+//! The event loop of one data node core: passes io_uring's completions to [`Core`], and submits the
+//! core's commands to io_uring.
 //!
-//! One turn takes the completions, passes them to the core, lets it close its journal batch, and
-//! runs its commands. Then one system call submits everything. The replies of a turn leave in one
-//! `sendmsg` per connection (the ring gathers them). This module only moves bytes and checks
+//! One turn of the loop takes the completions, passes them to the core, lets the core close its
+//! journal batch, and runs the core's commands. Then one system call submits everything. The
+//! replies of a turn leave in one `sendmsg` per connection. This module only moves bytes and checks
 //! frames; the core decides everything about data.
 //!
 //! A write takes this path:
 //!
 //! 1. `conn.rs` accepts the connection. `net/` runs TLS, `handshake.rs` admits the caller, and
-//!    `users.rs` limits its share.
+//!    `users.rs` limits each user's share of the core.
 //! 2. `frames.rs` parses the frame, receives the payload into a buffer from `slots.rs`, and passes
-//!    it to the core.
-//! 3. `commands.rs` submits the core's device writes to the ring. Calls to backups go through
+//!    the request to the core.
+//! 3. `commands.rs` submits the core's device writes to io_uring. Calls to backups go through
 //!    `peers.rs` and `link.rs`.
 //! 4. This file passes the completions to the core, and `commands.rs` sends the core's reply.
 
@@ -55,19 +55,21 @@ use std::net::TcpListener;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// Maximum number of messages in a core's mailbox, which gets one message per S3 job and per
-/// heartbeat.
+/// Maximum number of messages in a core's mailbox, through which other threads reach the core. The
+/// mailbox gets one message for each completed S3 request, heartbeat and DNS lookup.
 const MAILBOX_MESSAGES_MAX: usize = 8192;
-/// The interval of a core's periodic work, such as publishing its report, in ms. The event loop
-/// never sleeps longer.
+/// The interval of a core's periodic work, in ms. That work includes closing timed-out connections,
+/// and updating the statistics that the next heartbeat sends. The event loop never sleeps longer.
 const TICK_INTERVAL_MS: u64 = 250;
 /// How long the event loop sleeps, in ms, while a task needs a retry that no I/O completion will
 /// trigger.
 const BLOCKED_TASK_POLL_INTERVAL_MS: u64 = 10;
-/// A core counts as busy for this many ms after a request. While it is busy, the CPU time for
-/// handshakes is limited.
+/// A data node thread counts as busy for this many ms after it has received a request. While it is
+/// busy, TLS handshakes get only a share of its CPU time, so that unauthenticated peers can't slow
+/// down real requests.
 const CORE_BUSY_AFTER_REQUEST_MS: u64 = 20;
-/// How long a draining core waits for requests in progress.
+/// How long a data node thread waits for its requests in progress during a graceful shutdown, in
+/// ms. After that, it exits anyway.
 const DRAIN_TIMEOUT_MS: u64 = 5000;
 
 /// Everything that a core needs to start.
@@ -97,17 +99,17 @@ pub enum CoreError {
     Setup {
         /// The core's index.
         core: u16,
-        /// The reason, and what to do.
+        /// Why the io_uring could not be set up. The error's message says how to fix that.
         source: SetupError,
     },
-    /// The core's io_uring reactor refused to take over the listening socket or the device file.
+    /// The core's io_uring reactor refused to register the listening socket or the device file.
     #[error("core {core}: the ring refused its {what}: {why}")]
     Refused {
-        /// The core's index.
+        /// The number, within this data node, of the core (serving thread) that failed to start.
         core: u16,
-        /// What was refused: the listening socket or the device file.
+        /// What the io_uring reactor refused to register: "listening socket" or "device file".
         what: &'static str,
-        /// Why the reactor refused it.
+        /// The reactor's reason for refusing to register the socket or the device file.
         why: String,
     },
     /// The core's io_uring failed while the core was running.
@@ -115,7 +117,7 @@ pub enum CoreError {
     Turn {
         /// The core's index.
         core: u16,
-        /// The system's error.
+        /// The error of the `io_uring_enter` call that failed.
         source: EventLoopError,
     },
     /// The thread panicked, which is a bug.
@@ -146,15 +148,17 @@ pub(crate) struct CoreEventLoop {
     device_file: FileId,
     listener: Option<ListenerId>,
     conns: HashMap<IncomingConnId, IncomingConn>,
-    /// The current connection for each (session or core, connection number), so that a reconnect
-    /// can close the connection that it replaces.
+    /// Maps each caller and connection number to the connection that is open for it now. A caller
+    /// is a client's session or another node's core. When a caller reconnects, this map finds the
+    /// old connection, which must be closed.
     conn_by_caller_and_index: HashMap<CallerAndConnIndex, IncomingConnId>,
     usage_by_user: HashMap<UserId, users::UserUsage>,
-    /// Users whose paused connections may continue.
+    /// Users whose connections were paused at the per-user limit on requests, and who have had a
+    /// request answered since. The event loop tries to resume these connections.
     users_to_unthrottle: Vec<UserId>,
     /// Connections that wait for a payload buffer, oldest first.
     conns_awaiting_buffer: VecDeque<IncomingConnId>,
-    /// Commands to retry, because the io_uring or the queue of S3 jobs was full.
+    /// Commands to retry, because the io_uring or the queue of S3 requests was full.
     commands_to_resubmit: VecDeque<crate::core::IoCommand<Buf>>,
     mailbox: Mailbox<CoreMessage>,
     identity: CoreIdentity,
@@ -171,11 +175,13 @@ pub(crate) struct CoreEventLoop {
     next_tick_at_ms: u64,
     /// When the last request came.
     last_request_at_ms: u64,
-    /// When the report was last published.
+    /// When `heartbeat_report`, the statistics that this core shares with the heartbeat task, was
+    /// last updated, in ms.
     heartbeat_report_updated_at_ms: u64,
     last_load_sample: load::CoreLoadSample,
     disk_sync_latency: DiskSyncLatency,
-    /// The token of the sync or durable write whose duration is being measured for `disk_sync_latency`.
+    /// The id of the device sync or durable write that is being timed now, if any. Only one is
+    /// timed at a time, and its duration goes into `disk_sync_latency`.
     latency_sampled_sync_token: Option<crate::core::IoCommandToken>,
     draining_since_ms: Option<u64>,
     is_stop_requested: bool,
@@ -296,8 +302,10 @@ impl CoreEventLoop {
     fn update_now_ms(&mut self) {
         let stalled_ms =
             (awake::total_stall_time().as_millis() as u64).max(self.total_process_stall_ms);
-        // `now_ms` leaves out stalls of the process, but the lease expires in real time. Shorten
-        // the lease by the new stall time, so that the core never serves past its expiry (I5).
+        // `now_ms` leaves out the time for which the whole process was paused, for example by
+        // SIGSTOP. But the node's lease expires in real time. So shorten the lease by any newly
+        // detected pause. Otherwise this core could go on serving after another core has taken over
+        // (I5).
         self.core.shorten_node_lease_by(stalled_ms - self.total_process_stall_ms);
         self.total_process_stall_ms = stalled_ms;
         self.now_ms = self.now_ms.max(clock::now_ms().saturating_sub(stalled_ms));
@@ -317,8 +325,8 @@ impl CoreEventLoop {
         Duration::from_millis(ms.min(peers))
     }
 
-    /// Passes the results of calls to other cores to this core. Even a call that was refused at
-    /// once is answered here, in the next turn of the event loop.
+    /// Hands the results of finished RPCs to the [`Core`] that made them. Even an RPC that failed
+    /// at once, without being sent, is reported only here, in the next turn of the event loop.
     fn deliver_peer_rpc_results(&mut self) {
         for answer in self.peers.take_rpc_results() {
             self.core.handle_event(self.now_ms, CoreEvent::Answer(answer));
@@ -434,8 +442,9 @@ impl CoreEventLoop {
                     let lease_until_ms = lease_until_ms.saturating_sub(self.total_process_stall_ms);
                     let event = CoreEvent::Placement { me, map, lease_until_ms };
                     self.core.handle_event(self.now_ms, event);
-                    // Publish the core's report in this turn: the heartbeat takes the cluster map
-                    // version that it acks from that report.
+                    // Run the periodic tasks right away, so that `heartbeat_report` gets the new
+                    // cluster map's version. The next heartbeat uses that version to tell the
+                    // metadata plane that this core has the map.
                     self.next_tick_at_ms = 0;
                 }
                 CoreMessage::Drain => self.begin_graceful_shutdown(),
@@ -465,8 +474,8 @@ impl CoreEventLoop {
     fn run_periodic_tasks(&mut self) {
         self.next_tick_at_ms = self.now_ms + TICK_INTERVAL_MS;
         self.close_timed_out_conns();
-        // A new cluster map causes an early tick. Measure the load only if a full interval has
-        // passed.
+        // A new cluster map makes this function run early. Sample the thread's CPU load and the
+        // device's statistics only if a full `TICK_INTERVAL_MS` has passed since the last sample.
         if self.now_ms >= self.last_load_sample.sampled_at_ms + TICK_INTERVAL_MS {
             let (turns, stats) =
                 (self.net.reactor.stats().event_loop_turn_count, &mut self.core.stats);

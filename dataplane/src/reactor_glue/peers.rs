@@ -1,15 +1,18 @@
-//! The links to other cores: a bounded table; each link is made when a call needs it.
+//! This core's outgoing connections to the cores of other nodes. A connection is opened when a call
+//! needs it.
 //!
-//! * A call belongs to one link. It waits until that link is ready, and calls are sent in order.
-//!   Each call ends exactly once, with its reply or with an error.
-//! * A link ends when its socket ends, when it receives an invalid frame, when a call times out, or
-//!   when the map has another address. Its calls end when the ring reports `Closed`: by then the
-//!   ring has returned all buffers, and nothing more can arrive on the link.
-//! * The next call makes the next link, but not before a pause is over: until then, calls end as
-//!   `Unreachable`. The core decides whether to retry.
-//! * Everything is bounded (I9): cores, calls to each, and messages of each in the ring's queue.
+//! - Each call belongs to one connection, and waits until that connection is ready. Calls are sent
+//!   in order. Each call ends exactly once, with its reply or with an error.
+//! - A connection ends when its socket fails, when it receives an invalid frame, when a call times
+//!   out, or when the cluster map gives the other core a new address. The calls that were sent on
+//!   it fail when the reactor reports `Closed`. By then the reactor has returned all buffers, and
+//!   nothing more can arrive.
+//! - The next call opens a new connection, but only after a backoff. Until then, calls fail as
+//!   `Unreachable`. This module never repeats a call: the core decides whether to retry.
+//! - Three limits bound the memory (I9): the number of connections, the unanswered calls on each
+//!   connection, and each connection's messages in the reactor's send queue.
 //!
-//! `resolve` looks up host names outside of this thread.
+//! `resolve.rs` looks up host names, on other threads.
 
 use super::link::{
     CoreIdentity, InFlightPeerRpc, PeerConn, PeerConnState, ReplyParseResult, encode_frame,
@@ -28,10 +31,11 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum number of entries in the table of outgoing connections, which has one entry per other
-/// core and channel.
+/// Maximum number of entries in the table of outgoing connections. The table has one entry for each
+/// other core and each kind of connection (replication or bulk reads).
 const PEERS_MAX: usize = 512;
-/// Maximum number of unanswered calls to one other core on one channel.
+/// Maximum number of unanswered calls on one outgoing connection to another core, including calls
+/// that are not sent yet.
 const CALLS_PER_PEER_MAX: usize = 1024;
 /// Maximum number of messages of one connection that are handed to the reactor and not sent yet.
 /// The reactor's send queue holds 256.
@@ -45,15 +49,16 @@ const PEER_CONN_SETUP_TIMEOUT_MS: u64 = 5000;
 /// each further failure, up to `RECONNECT_DELAY_MS_MAX`.
 const RECONNECT_DELAY_INITIAL_MS: u64 = 20;
 const RECONNECT_DELAY_MS_MAX: u64 = 2000;
-/// The slowest transfer rate that is tolerated. When a call is answered, the deadlines of the calls
-/// behind it are extended by the time that its payload takes at this rate.
+/// The slowest network speed that must not cause timeouts, in bytes per ms (2 MB/s). Calls on a
+/// connection wait while an earlier call's payload is sent. So when a call is answered, later calls
+/// get extra time: as long as the answered call's payload takes at this speed.
 const SLOWEST_TOLERATED_BYTES_PER_MS: usize = 2_000;
-/// Minimum payload size, in bytes, for which an answered call extends the deadlines of later calls.
-/// Smaller payloads need no extension: even on the slowest connection, all such calls to a core
-/// take less than a timeout.
+/// An answered call extends the deadlines of later calls on its connection only if its payload had
+/// at least this many bytes. Smaller payloads delay later calls too little to matter: even at the
+/// slowest tolerated speed, all small calls to a core together take less than a timeout.
 const LARGE_RPC_PAYLOAD_BYTES_MIN: usize = 16 << 10;
 
-/// Identifies an outgoing connection by the other core and the channel.
+/// Identifies an outgoing connection by the other core and by its kind (replication or bulk reads).
 type PeerKey = (CoreRef, PeerConnKind);
 
 #[derive(Debug)]
@@ -88,7 +93,7 @@ enum PeerState {
     Resolving {
         since_ms: u64,
     },
-    /// The link is open, or is being opened.
+    /// The connection is open, or is being opened.
     Up(Box<PeerConn>),
     /// The connection is being closed, and the reactor still holds some of its buffers. `late` is
     /// the request id of the call that timed out, if any.
@@ -182,8 +187,9 @@ impl PeerConnPool {
         PeerConnId(self.last_conn_id)
     }
 
-    /// Removes the table entries of cores that have no connection, no calls and no reconnect pause.
-    /// The next call to such a core adds its entry again.
+    /// Removes idle entries from the table of other nodes' cores. An entry is idle if it has no
+    /// connection, no waiting calls, and no running reconnect backoff. The next call to such a core
+    /// adds its entry again.
     fn forget_idle_peers(&mut self, now_ms: u64) {
         self.peers.retain(|_, p| {
             !matches!(p.state, PeerState::Down)
@@ -338,8 +344,9 @@ impl PeerConnPool {
         }
     }
 
-    /// Handles the result of a DNS lookup: connects to each core that waited for the address of
-    /// `host`, or fails its calls.
+    /// Handles the result of a DNS lookup for `host`. If the lookup found an address, starts each
+    /// connection that was waiting for it. Otherwise fails the calls that are queued for these
+    /// connections.
     pub(super) fn on_host_resolved(
         &mut self,
         net: &mut TlsReactor,
@@ -549,8 +556,8 @@ impl PeerConnPool {
     /// Fails the calls that were sent on it, and reconnects if new calls wait.
     pub(super) fn on_conn_closed(&mut self, net: &mut TlsReactor, conn: ConnId, now_ms: u64) {
         let Some(key) = self.peer_by_socket.remove(&conn) else { return };
-        // The state is `Closing` here even if the other side closed the socket, because a failed
-        // receive or send was reported first.
+        // The peer's state is `Closing` here, even if the other side closed the socket. In that
+        // case a receive or send has failed earlier, and its handler has called `close_conn`.
         let Some(peer) = self.peers.get_mut(&key) else { return };
         match std::mem::replace(&mut peer.state, PeerState::Down) {
             PeerState::Closing { link, late } => {
@@ -590,8 +597,9 @@ impl PeerConnPool {
 
     // --- the end of a link -----------------------------------------------------------------------
 
-    /// Closes the connection to another core. Unsent calls fail now, and sent calls when the
-    /// reactor has closed the socket. `late` is the request id of the call that timed out, if any.
+    /// Closes the connection to another core. Calls that are not sent yet fail at once. Calls that
+    /// were already sent fail later, in `on_conn_closed`, once the reactor has closed the socket.
+    /// `late` is the request id of the call that timed out, if any.
     fn close_conn(
         &mut self,
         net: &mut TlsReactor,
@@ -691,10 +699,12 @@ impl PeerConnPool {
         }
     }
 
-    /// Fails all unsent calls to a core after one of them timed out, because calls must keep their
-    /// order without a gap. Later calls get a new link id. A connection that is still being opened
-    /// continues under the new id. An open connection is closed, because the calls already sent on
-    /// it have the old id.
+    /// Handles the timeout of a call that was never sent. All other unsent calls for this
+    /// connection fail too, because calls must arrive in order and without a gap.
+    ///
+    /// Later calls get a new connection id, so that callers can notice the gap. A connection that
+    /// is still being opened just takes the new id. An open connection is closed, because the calls
+    /// that were already sent on it belong to the old id.
     fn time_out_unsent_calls(&mut self, net: &mut TlsReactor, key: PeerKey, now_ms: u64) {
         let next = self.next_conn_id();
         let Some(peer) = self.peers.get_mut(&key) else { return };

@@ -1,18 +1,24 @@
-//! Provides the core's buffers from the reactor's arena: chooses the pool and the size for each
-//! purpose.
+//! Allocates a core's I/O buffers, and chooses their source by their purpose. Most come from the
+//! arena, the memory that is registered with io_uring and divided into pools.
 //!
-//! Cache fills and small temporary reads use the background pool, so clients' requests and
-//! background work cannot starve each other. Upload bodies and data that a checkpoint relocates use
-//! heap memory that the core counts. The `dram` tier has an arena of its own.
+//! - Replies to clients use the arena's pool for clients, and backfills use its replication pool.
+//! - Fetches from S3 and small temporary reads use the background pool. So clients' requests and
+//!   background work cannot starve each other.
+//! - Upload bodies, and data that a checkpoint moves out of the journal, use the heap. The core
+//!   itself limits how much of that memory it takes.
+//! - The RAM cache of frequently read blocks has an arena of its own.
 
 use crate::core::{BufferAllocator, BufferPurpose};
 use ebb_ring::{Arena, Buf, BufferPool, BufferSizeClass};
 
-/// Allocates a core's buffers, from the arena and pool that suit each purpose.
+/// The [`BufferAllocator`] of a running data node core. It takes each buffer from the io_uring
+/// reactor's preallocated memory, from the RAM cache's memory, or from the heap, depending on the
+/// buffer's purpose.
 #[derive(Debug)]
 pub(crate) struct ArenaBuffers {
     arena: Arena,
-    /// The separate arena for the `dram` tier's cached blocks, if that tier is enabled.
+    /// The preallocated 4 KiB buffers for the RAM cache of frequently read blocks. `None` if that
+    /// cache is disabled.
     dram_cache_arena: Option<Arena>,
 }
 

@@ -1,7 +1,7 @@
-//! Limits each user's share of a core: connections, requests and buffers (R122).
+//! Limits each user's share of a data node core: connections, requests and buffers (R122).
 //!
-//! The requests of a user at the limit are not refused. The user's connections are not read until
-//! one of its replies is sent.
+//! When a user reaches a limit on requests or buffers, the core doesn't refuse further requests. It
+//! stops reading from that user's connections until it has sent a reply to that user.
 
 use super::{CoreEventLoop, IncomingConnId};
 use ebb_dataplane_protocol::share::fair_share_allows_entry;
@@ -14,7 +14,9 @@ use ebb_store::BLOCK_SIZE;
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct RequestCountsBySizeClass([usize; 1 + BufferSizeClass::ALL.len()]);
 
-/// Returns the index in [`RequestCountsBySizeClass`] under which a request is counted.
+/// Returns the index in [`RequestCountsBySizeClass`] under which a request is counted. For a read
+/// or write, that is 1 plus the size class of the smallest buffer that holds its data. For all
+/// other requests it is 0.
 fn request_size_class_index(header: &Header) -> usize {
     let bytes = (header.offset_in_chunk as usize % BLOCK_SIZE + header.length_in_chunk as usize)
         .next_multiple_of(BLOCK_SIZE);
@@ -65,8 +67,9 @@ impl CoreEventLoop {
             let size = arena.total_buffer_count(BufferSizeClass::ALL[class], BufferPool::Clients);
             let used =
                 size - arena.free_buffer_count(BufferSizeClass::ALL[class], BufferPool::Clients);
-            // Count the user's requests as used buffers even if they hold none yet, like a read
-            // that waits for S3.
+            // A request may not have its buffer yet, for example a read that waits for S3, but will
+            // need one. So assume that at least `own` buffers are in use, one for each of this
+            // user's requests of this size.
             fair_share_allows_entry(size, used.max(own), own)
         });
         if !has_slot
@@ -82,8 +85,9 @@ impl CoreEventLoop {
         true
     }
 
-    /// Subtracts an answered request from its user's counts. The reactor doesn't say which reply
-    /// was sent, so the connection's request of the smallest size class is subtracted.
+    /// Subtracts one answered request from its user's counts of requests in progress. These counts
+    /// are kept by buffer size, but the reactor doesn't say which request's reply was sent. So this
+    /// assumes that it was the connection's smallest request.
     pub(super) fn end_user_request(&mut self, key: IncomingConnId) {
         let Some(conn) = self.conns.get_mut(&key) else { return };
         let Some(id) = conn.user else { return };
@@ -116,7 +120,8 @@ impl CoreEventLoop {
         }
     }
 
-    /// Resumes the paused connections of users who may be below their limits again.
+    /// Tries again to parse requests from the paused connections of each user in
+    /// `users_to_unthrottle`. If the user is still at a limit, the connection pauses again.
     pub(super) fn resume_throttled_users(&mut self) {
         for id in std::mem::take(&mut self.users_to_unthrottle) {
             let waiting =

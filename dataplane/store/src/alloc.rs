@@ -27,8 +27,9 @@ pub(crate) struct Allocator {
     /// The 4 MiB regions that allocations currently come from: index 0 for small requests, 1 for
     /// large ones.
     current_region_by_size_class: [usize; 2],
-    /// The free regions of a new device file that are left to the zero-filling thread, and the
-    /// state shared with that thread.
+    /// For a new device file: the indexes of the free 4 MiB regions that a background thread is
+    /// still filling with zeros, and the progress that this thread shares. The allocator avoids
+    /// these regions while other blocks are free.
     regions_awaiting_zero_fill: Option<(Range<usize>, Arc<ZeroFillProgress>)>,
 }
 
@@ -63,9 +64,10 @@ impl Allocator {
     pub(crate) fn memory_bytes(&self) -> usize {
         self.used_bitmap.len() * 8 + self.free_blocks_by_region.len() * 2
     }
-    /// Reserves the free regions from block `first` of the data area on for the zero-filling
-    /// thread. They are allocated only when that thread has written them, or when no other block is
-    /// free.
+    /// Sets aside consecutive free regions, so that a background thread can fill them with zeros.
+    /// They start with the region of block `first`, counted from the start of the data area. A
+    /// region that is set aside is allocated only after the thread has written it, or when no other
+    /// block is free.
     pub(crate) fn reserve_for_zero_fill(
         &mut self,
         first: u32,
@@ -97,17 +99,18 @@ impl Allocator {
         self.regions_awaiting_zero_fill.as_ref().is_some_and(|(regions, _)| regions.contains(&r))
     }
 
-    /// Returns the number of free blocks in the regions that are reserved for the zero-filling
-    /// thread.
+    /// Returns the number of free blocks that the allocator avoids for now, because a background
+    /// thread is still filling their regions of the new device file with zeros.
     fn reserved_block_count(&self) -> u32 {
         let regions =
             self.regions_awaiting_zero_fill.as_ref().map_or(0..0, |(regions, _)| regions.clone());
         self.free_blocks_by_region[regions].iter().map(|&free| u32::from(free)).sum()
     }
 
-    /// Makes some of the regions that are reserved for the zero-filling thread available for
-    /// allocation. Returns `false` if none is left, or if the last one is being zero-filled right
-    /// now.
+    /// Takes back regions that were set aside for the background thread that fills a new device
+    /// file with zeros, so that they can be allocated. Prefers the regions that the thread has
+    /// finished; otherwise takes one unwritten region from the end. Returns `false` if no region is
+    /// set aside, or if the thread is writing the only remaining region right now.
     fn reclaim_regions_from_zero_fill(&mut self) -> bool {
         let Some((regions, shared)) = &mut self.regions_awaiting_zero_fill else { return false };
         let written = shared.first_unwritten_region().min(regions.end);

@@ -1,5 +1,6 @@
-//! Applies records to the index. No other code changes it. Normal operation (once a batch is
-//! durable) and recovery both use this code, so that they end in the same state.
+//! Applies journal records to the store's in-memory index. No other code changes the index. Normal
+//! operation applies a record once its journal batch is durable. Crash recovery replays the records
+//! with the same code, so both end in the same state.
 
 use crate::extent::{BlockRun, ChunkExtent, ExtentDirtyState, ExtentList};
 use crate::index::{ChunkIndexEntry, ExtentsPinnedForFlush, InodeIndexEntry, StoreIndex};
@@ -15,8 +16,8 @@ use ebb_dataplane_protocol::{
 };
 
 impl StoreIndex {
-    /// Applies one record to the index. `sequence` is the sequence number of the record's journal
-    /// batch.
+    /// Applies one journal record to the index. `batch_sequence` is the sequence number of the
+    /// record's journal batch.
     pub(crate) fn apply_journal_record(&mut self, record: &JournalRecord, batch_sequence: u64) {
         match record {
             JournalRecord::Write(w) => self.apply_write_record(w, batch_sequence),
@@ -104,9 +105,9 @@ impl StoreIndex {
                 Ok(i) => x.written_end_offsets[i].1 = x.written_end_offsets[i].1.max(end),
                 Err(i) => x.written_end_offsets.insert(i, (w.write_generation, end)),
             }
-            // Keep at most 16 high-water marks (the end offset of the writes of each write
-            // generation) by merging the two oldest. That is safe: a merged mark can only be too
-            // high, never too low.
+            // The list has, for each unflushed write generation (flush number), the highest file
+            // offset written. Bound it to 16 entries by merging the two oldest. That is safe: the
+            // merged entry keeps the higher offset, so it never hides written bytes.
             while x.written_end_offsets.len() > 16 {
                 let (_, low) = x.written_end_offsets.remove(0);
                 x.written_end_offsets[0].1 = x.written_end_offsets[0].1.max(low);
@@ -126,8 +127,9 @@ impl StoreIndex {
         });
     }
 
-    /// Adds blocks that were fetched from S3 to the index. They fill gaps and replace clean data of
-    /// an older object, but never dirty data or clean data of the same or a newer object.
+    /// Adds blocks that were fetched from S3 to the index. The new blocks fill gaps, and replace
+    /// cached blocks of an older version of the file. They never replace dirty data, or cached
+    /// blocks of the same or a newer version.
     fn apply_cache_fill(&mut self, f: &CacheFillRecord) {
         let scope = self.file_scope_of_chunk((f.inode, f.chunk));
         let stale = self.inode_entries.get(&scope).is_some_and(|i| i.content_id() > f.content_id);
@@ -140,8 +142,8 @@ impl StoreIndex {
             f.last_block_valid_bytes,
         );
         self.change_chunk_entry((f.inode, f.chunk), |chunk, dropped| {
-            // List all fetched blocks for freeing. The blocks that an extent uses in the end are
-            // taken off the list again below.
+            // First put all device blocks of the fetched data on the list of blocks to free. The
+            // last step below takes those off the list that the chunk really uses.
             dropped.extend(f.device_runs.iter().copied());
             if stale {
                 return;
@@ -180,8 +182,9 @@ impl StoreIndex {
 
     fn apply_seal_record(&mut self, scope: FileScope, g: Generation) {
         self.raise_min_writable_generation(scope, g.next());
-        // Ignore the seal if this write generation is sealed already, or if the inode has too many
-        // seals. Only a forged journal has too many, and a checkpoint could not hold them.
+        // A seal record closes write generation `g` for a flush to S3. Do nothing more if `g` is
+        // already sealed, or if the inode has too many sealed generations. Only a forged journal
+        // has too many, and a checkpoint could not hold them.
         let done = |i: &InodeIndexEntry| {
             i.sealed_end_offsets().len() > SEALED_GENERATIONS_PER_INODE_MAX
                 || i.sealed_end_offsets().iter().any(|s| s.0 == g)
@@ -199,8 +202,9 @@ impl StoreIndex {
                 .collect();
             if !pinned.is_empty() {
                 self.change_chunk_entry(key, |chunk, dropped| {
-                    // Drop existing pinned extents of this write generation first: an interrupted
-                    // copy from another core may have left them without their seal.
+                    // The chunk may already have extents pinned (kept for the flush) under this
+                    // write generation, left by an interrupted backfill from another core. Drop
+                    // those before pinning the current dirty extents.
                     unpin_generations_where(chunk, |p| p == g, dropped);
                     chunk.pinned_for_flush.push(ExtentsPinnedForFlush {
                         sealed_generation: g,
@@ -217,8 +221,8 @@ impl StoreIndex {
         });
     }
 
-    /// Drops an inode's seals for write generations up to `g`, and the extents that they pinned for
-    /// flushing.
+    /// Releases the extents that were kept unchanged for the inode's flushes of write generations
+    /// up to `g`, and removes these generations from the inode's list of sealed generations.
     fn unpin_generations_up_to(&mut self, scope: FileScope, g: Generation) {
         if self
             .inode_entries
@@ -240,8 +244,8 @@ impl StoreIndex {
     fn apply_flush_done(&mut self, pg: PgId, d: &FlushCommitNotification) {
         let scope = FileScope { inode: d.inode, pg };
         let Some(inode) = self.inode_entries.get(&scope) else { return };
-        // Only data that was sealed on this core is in the new S3 object. Data at or above the
-        // minimum write generation was not sealed, so it stays dirty.
+        // Only write generations that this core closed for the flush are in the new S3 object. A
+        // generation that can still be written here was never closed, so its data stays dirty.
         let flushed = |e: Generation, min_generation: Generation| {
             e <= d.flushed_generation && e < min_generation
         };
@@ -250,8 +254,9 @@ impl StoreIndex {
             let start = key.1.start_offset();
             self.change_chunk_entry(key, |chunk, dropped| {
                 unpin_chunk_up_to_generation(chunk, d.flushed_generation, dropped);
-                // Clip the cached data of the old S3 object at `old_object_valid_bytes`, which may be
-                // inside a block. Only the bytes before that offset are part of the new object.
+                // Only the first `old_object_valid_bytes` bytes of the old S3 object are part of
+                // the new object. Drop the old object's cached data past that offset, which may be
+                // inside a block.
                 let old =
                     |e: &ChunkExtent| e.dirty_state == ExtentDirtyState::Clean(d.old_content_id);
                 if d.old_content_id != d.new_content_id {
@@ -340,9 +345,12 @@ impl StoreIndex {
         }
     }
 
-    /// Replaces a chunk's dirty extents, or its pinned extents of one write generation, with those
-    /// copied from another core. Replacing the dirty extents also drops the clean data, because the
-    /// dirty data that covered it may differ between the two cores.
+    /// Applies a backfill record, which has one list of a chunk's extents as copied from another
+    /// core. The list replaces either the chunk's dirty extents, or the extents pinned for the
+    /// flush of one write generation.
+    ///
+    /// Replacing the dirty extents also drops the chunk's clean data, because the two cores may
+    /// have had different dirty data on top of the clean data.
     fn apply_backfill_extents(&mut self, c: &BackfillExtentsRecord, batch_sequence: u64) {
         if let Some(entries) = &c.dedup_entries {
             self.replace_chunk_dedup_entries((c.inode, c.chunk), entries, batch_sequence);
@@ -382,9 +390,10 @@ impl StoreIndex {
             x.sealed_end_offsets.clone_from(&state.end_offset_by_sealed_generation);
             x.written_end_offsets.clone_from(&state.written_end_offsets);
         });
-        // Drop clean data that is left from this core's earlier membership in the placement group.
-        // A repeated `FlushDone` would mark that data as part of the new S3 object, although it
-        // lacks the writes that only other members got.
+        // Drop cached data of other versions of the file, left from this core's earlier membership
+        // in the placement group. That data lacks the writes that only the other members got. If it
+        // stayed, a repeated notification of a finished flush would relabel it as data of the new
+        // S3 object.
         for key in self.chunk_keys_of_inode_in_pg(scope) {
             self.change_chunk_entry(key, |chunk, dropped| {
                 chunk.extents.retain(dropped, |e| match e.dirty_state {
@@ -432,9 +441,9 @@ impl StoreIndex {
                 unpin_chunk_up_to_generation(chunk, Generation(u64::MAX), dropped);
             });
         }
-        // Also drop the inodes' seals and high-water marks (end offsets of unflushed writes). Seals
-        // without data would count against the limit of seals, and marks without data would make a
-        // file grow again.
+        // Also clear what the group's inodes record about unflushed data: their generations sealed
+        // for a flush, and their highest written offsets. Leftover sealed generations would count
+        // against the inode's limit. A leftover offset would make a file grow again.
         let known = self.inode_entries.iter().filter(|(scope, _)| scope.pg == pg);
         for scope in known.map(|(scope, _)| *scope).collect::<Vec<_>>() {
             self.change_unflushed_generations(scope, |extra| {
@@ -454,8 +463,9 @@ impl StoreIndex {
         }
     }
 
-    /// Points a chunk's extents at the data blocks to which their data was copied from the journal.
-    /// Frees the target blocks whose data was overwritten or dropped meanwhile.
+    /// Updates a chunk's extents after file data was copied from the journal to the data area, so
+    /// that the extents refer to the copies. If some of that data was overwritten or dropped during
+    /// the copying, its copy is freed.
     fn apply_relocation_from_journal(
         &mut self,
         inode: InodeId,
@@ -518,7 +528,7 @@ fn unpin_chunk_up_to_generation(
 }
 
 /// Updates the extents of `list` to the new device blocks in `moves`, which must be sorted by
-/// `from`. Adds the old blocks to `dropped`.
+/// `source_block`. Adds the old blocks to `dropped`.
 fn relocate_extents(list: &mut ExtentList, moves: &[BlockMove], dropped: &mut Vec<BlockRun>) {
     // Split each extent that was relocated only in part, so that every extent either moves as a
     // whole or stays.

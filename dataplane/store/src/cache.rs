@@ -1,22 +1,25 @@
-//! Decides which clean chunk is evicted first: S3-FIFO by bytes (Yang et al., "FIFO queues are all
-//! you need for cache eviction", SOSP 2023), extended by an admission test for chunks that return
-//! after an eviction.
+//! Decides which clean chunk is evicted first. The algorithm is S3-FIFO by bytes (Yang et al.,
+//! "FIFO queues are all you need for cache eviction", SOSP 2023), extended by an admission test for
+//! chunks that are read again after an eviction.
 //!
-//! New chunks enter a small queue, which holds a tenth of the clean bytes. At its end they are
-//! evicted, unless they were read again. Those that were read again move to the main queue. There,
+//! New chunks enter a small queue, which holds a tenth of the clean bytes. A chunk that reaches the
+//! end of that queue is evicted, unless it was read again: then it moves to the main queue. There,
 //! each further read earns one more pass through the queue, three at most. So a scan, which reads
 //! everything once, takes only a tenth of the space from data that is read often.
 //!
-//! The cache remembers evicted chunks ([`crate::ghost_entries`]). S3-FIFO admits those that return soon to
-//! the main queue. That is right for a skewed load. But in training epochs over a data set that is
-//! larger than the cache, all chunks return, and each would displace one that is needed sooner. So
-//! unless the reads show a skewed load ([`AccessPatternClassifier`]), returning chunks enter a third queue,
-//! `Returning`. At its end a chunk is compared with the chunk that S3-FIFO would evict
-//! ([`EvictionPolicy::should_keep_returning_chunk`]), and the less valuable one is evicted. In training epochs the cache
-//! then keeps the same chunks, which gives the best possible hit rate.
+//! The cache remembers evicted chunks ([`crate::ghost`]). If such a chunk returns soon, S3-FIFO
+//! admits it to the main queue. That is right for a skewed load, in which some chunks are read far
+//! more often than others. But in training epochs over a data set that is larger than the cache,
+//! all chunks return, and each would displace a chunk that is needed sooner.
+//!
+//! So returning chunks enter a third queue, `Returning`, unless the reads show a skewed load
+//! ([`AccessPatternClassifier`]). At the end of that queue, a chunk is compared with the chunk that
+//! S3-FIFO would evict ([`EvictionPolicy::should_keep_returning_chunk`]), and the less valuable of
+//! the two is evicted. In training epochs the cache then keeps the same chunks, which gives the
+//! best possible hit rate.
 //!
 //! This module decides only the order, and none of its state is journaled. The eviction itself is a
-//! record. After a restart every chunk begins in the main queue.
+//! journal record. After a restart every chunk begins in the main queue.
 
 #[cfg(test)]
 mod tests;
@@ -27,25 +30,29 @@ use crate::index::ChunkKey;
 use std::collections::VecDeque;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 
-/// S3-FIFO's small queue is evicted from once it holds all clean blocks divided by this number.
+/// S3-FIFO's small queue, which new chunks enter, may hold 1/10 of all clean blocks. From that size
+/// on, evictions take chunks from the small queue instead of the main queue.
 const SMALL_QUEUE_SHARE_DIVISOR: u64 = 10;
-/// The queue of chunks that are cached again after an eviction is evicted from once it holds all
-/// clean blocks divided by this number. It must be long enough for readers to finish a chunk.
+/// The eviction queue of chunks that were read again after an eviction may hold 1/25 of all clean
+/// blocks. From that size on, its oldest chunk is evicted or promoted. The queue must be long
+/// enough that a reader can finish a chunk before then.
 const RETURNING_QUEUE_SHARE_DIVISOR: u64 = 25;
 /// Maximum number of extra passes through S3-FIFO's main queue that a chunk can earn by being read
 /// again.
 const SECOND_CHANCES_PER_CHUNK_MAX: u8 = 3;
 /// Number of repeated reads that promote a chunk from S3-FIFO's small queue to the main queue.
 const READS_TO_PROMOTE: u8 = 1;
-/// Maximum number of times that one search for a chunk to evict spares a chunk because it was read
-/// again. After that, the next chunk is evicted regardless. Otherwise the first search after many
-/// reads could walk all chunks three times.
+/// Maximum number of chunks that one eviction skips because they were read again. After that many,
+/// the next chunk is evicted regardless. Each chunk can earn three skips, so without this limit one
+/// eviction could walk through all chunks three times.
 const SECOND_CHANCES_PER_EVICTION_MAX: u32 = 4096;
-/// For a chunk that is cached again after an eviction, a repeated read within this many ticks of
-/// the cache's logical clock counts as the same use.
+/// Two reads of a chunk count as one use if they are at most this many ticks apart. The cache's
+/// clock ticks once for each use of any chunk. This applies only in the queue of chunks that were
+/// read again after an eviction.
 const SAME_ACCESS_TICKS_MAX: u32 = 16;
-/// Maximum absolute value of [`AccessPatternClassifier::recency_score`]. The cache notices a change of the access
-/// pattern after about this many reads.
+/// Bound on the absolute value of [`AccessPatternClassifier::recency_score`], which each repeated
+/// read changes by at most 1. So the cache notices a change of the access pattern after about this
+/// many reads.
 const RECENCY_SCORE_MAX: i8 = 16;
 /// Number of outdated entries that the eviction queues may always have without causing a cleanup.
 const STALE_QUEUE_ENTRIES_TOLERATED: usize = 4096;
@@ -79,8 +86,8 @@ pub(crate) enum EvictionQueueKind {
 pub(crate) struct ChunkEvictionState {
     pub(crate) current_queue: EvictionQueueKind,
     second_chances_left: u8,
-    /// The end block (exclusive) of the chunk's last read. A read that starts before it counts as a
-    /// new use.
+    /// The block after the last block that the chunk's latest read covered. A read that starts at a
+    /// lower block counts as another use of the chunk. Any other read continues the same use.
     last_read_end_block: u16,
     /// When the chunk was last used, on the cache's logical clock.
     last_used_at: AccessClockTick,
@@ -95,22 +102,24 @@ pub(crate) trait EvictionStateLookup {
     ) -> Option<(&mut ChunkEvictionState, u32)>;
 }
 
-/// Classifies the reads in one eviction queue as skewed (recently used chunks are read again) or
-/// cyclic (long unused chunks are read, as in training epochs).
+/// Classifies the workload by watching repeated reads of the chunks in one eviction queue. The
+/// workload is *skewed* if mostly recently used chunks are read again. It is *cyclic* if mostly
+/// long unused chunks are read, as in training epochs over a data set.
 #[derive(Debug, Default)]
 struct AccessPatternClassifier {
-    /// The time of last use of the chunk that was most recently next in line for eviction from this
-    /// queue.
+    /// When this queue's latest eviction candidate was last used. The candidate's idle time is the
+    /// yardstick by which other chunks count as cold or warm.
     eviction_candidate_last_used_at: AccessClockTick,
-    /// When an *old* chunk was last read: one that had been unused at least half as long as the
-    /// chunk next in line for eviction.
+    /// When a cold chunk was last read. A chunk is *cold* if it has been idle at least half as long
+    /// as the queue's eviction candidate.
     last_cold_chunk_read_at: AccessClockTick,
-    /// When a *young* chunk was last read: one that had been unused for a sixteenth to a quarter as
-    /// long as the chunk next in line for eviction. Still younger chunks don't count, so that a few
-    /// hot chunks don't hide a cyclic load.
+    /// When a warm chunk was last read. A chunk is *warm* if its idle time is between 1/16 and 1/4
+    /// of the idle time of the queue's eviction candidate. Hotter chunks don't count, so that a few
+    /// of them can't hide a repeated scan of the whole data set.
     last_warm_chunk_read_at: AccessClockTick,
-    /// Reads of recently used chunks minus reads of long unused chunks. Negative for cyclic loads,
-    /// such as training epochs.
+    /// A saturating counter: +1 for each read of a recently used (warm) chunk, -1 for each read of
+    /// a long unused (cold) chunk. It is negative while a data set is scanned again and again, as
+    /// in training epochs.
     recency_score: i8,
 }
 
@@ -132,15 +141,15 @@ impl AccessPatternClassifier {
 pub(crate) struct EvictionPolicy {
     small_queue: VecDeque<ChunkKey>,
     main_queue: VecDeque<ChunkKey>,
-    /// The queue of chunks that are cached again after an eviction, each with its last two uses
-    /// before that eviction.
+    /// The eviction queue of chunks that were read again after an eviction. Each entry has the
+    /// times at which the chunk was last and second-to-last used before that eviction.
     returning_queue: VecDeque<(ChunkKey, LastTwoAccessTimes)>,
-    /// Number of clean blocks of the chunks in `small_queue`. The next field counts those in
-    /// `returning_queue`.
+    /// Total number of clean blocks of the chunks in S3-FIFO's small queue.
     small_queue_block_count: u64,
     returning_queue_block_count: u64,
     now: AccessClockTick,
-    /// When a chunk last entered S3-FIFO's small queue, on the cache's logical clock.
+    /// When a chunk last entered S3-FIFO's small queue, in ticks of the cache's clock. The clock
+    /// ticks once for each use of any chunk.
     last_small_queue_insert_at: AccessClockTick,
     small_queue_access_pattern: AccessPatternClassifier,
     main_queue_access_pattern: AccessPatternClassifier,
@@ -172,9 +181,10 @@ impl EvictionPolicy {
     pub(crate) fn record_chunk_read(&mut self, r: &mut ChunkEvictionState, first: u32, end: u32) {
         if first < u32::from(r.last_read_end_block) {
             let now = self.advance_access_clock();
-            // Reads that arrive out of order look like a repeated use. So a chunk that is cached
-            // again after an eviction earns an extra pass only if some time has passed since its
-            // last read.
+            // A repeated use gives the chunk one more second chance against eviction. But the
+            // requests of one sequential read may arrive out of order, and then look like a
+            // repeated use. So in the queue of previously evicted chunks, count the read only if
+            // some time has passed since the chunk's last read.
             if r.current_queue != EvictionQueueKind::Returning
                 || now - r.last_used_at
                     > SAME_ACCESS_TICKS_MAX.min(self.returning_queue.len() as u32 + 1)
@@ -215,8 +225,8 @@ impl EvictionPolicy {
         if queue_kind == EvictionQueueKind::Small {
             self.last_small_queue_insert_at = used;
         }
-        // Treat the start of the chunk as already read, since a read or write brought the chunk
-        // into the cache. The next read of the start then counts as a repeated use.
+        // The read or write that brought the chunk into the cache was its first use. So mark at
+        // least block 0 as read: the next read from block 0 then counts as a second use.
         *r = ChunkEvictionState {
             current_queue: queue_kind,
             last_read_end_block: r.last_read_end_block.max(1),
@@ -226,16 +236,17 @@ impl EvictionPolicy {
         self.update_queue_block_count(queue_kind, 0, after);
     }
 
-    /// Chooses the eviction queue for a chunk that is cached again after an eviction, from its last
-    /// `uses` before that eviction.
+    /// Chooses the eviction queue for a chunk that was evicted earlier and is now cached again.
+    /// `uses` has the times of the chunk's last two uses before that eviction.
     fn choose_queue_for_returning_chunk(&self, uses: LastTwoAccessTimes) -> EvictionQueueKind {
         let (away, main) = (self.now - uses.last_used_at, &self.main_queue_access_pattern);
         if main.recency_score <= 0 || self.now - main.last_warm_chunk_read_at > away {
             return EvictionQueueKind::Returning;
         }
-        // The load is skewed, so do as S3-FIFO does: a chunk that returns soon enters the main
-        // queue. The age limit imitates S3-FIFO's ghost queue, which forgets evicted chunks sooner
-        // than this cache does.
+        // The workload favours recently used chunks, so follow plain S3-FIFO: a chunk that is read
+        // again soon after its eviction enters the main queue. "Soon" is an idle time below 3/4 of
+        // that of the main queue's eviction candidate. This limit imitates S3-FIFO's ghost queue,
+        // which forgets evicted chunks sooner than this cache does.
         if away < (self.now - main.eviction_candidate_last_used_at) / 4 * 3 {
             EvictionQueueKind::Main
         } else {
@@ -266,8 +277,9 @@ impl EvictionPolicy {
         self.small_queue.len() + self.main_queue.len() + self.returning_queue.len()
     }
 
-    /// Whether the eviction queues have so many outdated entries that [`Self::remove_stale_queue_entries`] is worth its
-    /// cost. `chunks` is the number of chunks in the index.
+    /// Whether it is time to call [`Self::remove_stale_queue_entries`], which walks all eviction
+    /// queues. An entry is stale if, for example, its chunk was deleted. `chunks` is the number of
+    /// chunks in the index.
     pub(crate) fn has_too_many_stale_entries(&self, chunks: usize) -> bool {
         self.queue_entry_count() > 2 * chunks + STALE_QUEUE_ENTRIES_TOLERATED
     }
@@ -325,7 +337,7 @@ impl EvictionPolicy {
         }
     }
 
-    /// Returns S3-FIFO's small queue if `place` is `Small`, and else the main queue.
+    /// Returns S3-FIFO's small queue if `queue_kind` is `Small`, and else the main queue.
     fn small_or_main_queue_mut(
         &mut self,
         queue_kind: EvictionQueueKind,
@@ -374,8 +386,9 @@ impl EvictionPolicy {
         }
     }
 
-    /// Whether a chunk that is cached again after an eviction, with the earlier `uses`, is more
-    /// worth keeping than `victim`, the chunk that S3-FIFO would evict.
+    /// Decides which of two chunks stays in the cache. Returns `true` to keep the *returning*
+    /// chunk, which was evicted earlier and read again; `uses` has its last two uses before that
+    /// eviction. Returns `false` to keep `victim`, the chunk that S3-FIFO would evict next.
     fn should_keep_returning_chunk(
         &self,
         uses: LastTwoAccessTimes,
@@ -383,8 +396,9 @@ impl EvictionPolicy {
         victim: ChunkEvictionState,
     ) -> bool {
         let age = |at: AccessClockTick| self.now - at;
-        // Keep the returning chunk if it was read again, or was used twice since the victim's last
-        // use. In a cyclic load neither happens.
+        // Keep the previously evicted chunk if it was read again since its return, or if it was
+        // used twice since `victim`, the other eviction candidate, was last used. Neither happens
+        // in a repeated scan of a data set.
         if r.second_chances_left >= READS_TO_PROMOTE
             || uses.previously_used_at != uses.last_used_at
                 && age(victim.last_used_at) > age(uses.previously_used_at)
@@ -392,14 +406,16 @@ impl EvictionPolicy {
             return true;
         }
         match victim.current_queue {
-            // Evict the victim if new chunks keep arriving, since they would soon push it out
-            // anyway. Otherwise the victim may still be read.
+            // `victim` is in S3-FIFO's small queue. Evict it if new chunks keep entering that
+            // queue, because they would soon push it out anyway. Otherwise keep `victim`, because
+            // it may still be read.
             EvictionQueueKind::Small => {
                 age(self.last_small_queue_insert_at)
                     < age(self.small_queue_access_pattern.last_cold_chunk_read_at)
             }
-            // Evict the victim if neither it nor any other long unused chunk was read since the
-            // returning chunk's last use before its eviction.
+            // `victim` is in S3-FIFO's main queue. Evict it if the cold chunks of that queue seem
+            // to be out of use: neither `victim` nor any other cold chunk was read since
+            // `uses.last_used_at`, the competing chunk's last use before its eviction.
             _ => {
                 age(victim.last_used_at)
                     .min(age(self.main_queue_access_pattern.last_cold_chunk_read_at))
@@ -423,8 +439,9 @@ impl EvictionPolicy {
         self.main_queue.push_back(key);
     }
 
-    /// Records the eviction of a chunk that has left its queue, so that the chunk is recognised if
-    /// it is cached again. `before` is the time of its second-to-last use.
+    /// Remembers an evicted chunk, so that it is recognised if it is cached again. The caller has
+    /// already removed the chunk from its eviction queue. `previously_used_at`, the time of the
+    /// chunk's second-to-last use, later helps to decide whether the chunk is worth keeping.
     fn record_eviction(
         &mut self,
         key: ChunkKey,
@@ -472,9 +489,12 @@ impl EvictionPolicy {
         }
     }
 
-    /// Records a cache miss, to estimate the benefit of a cache with `more` additional blocks. If
-    /// the chunk is in the sample and that cache would have had it, returns the number of misses
-    /// that this one stands for; else 0. Only the sum over many misses is accurate.
+    /// Estimates, for one cache miss, how many misses a cache with `extra_cache_blocks` more blocks
+    /// would have avoided.
+    ///
+    /// Only a sample of the evicted chunks is tracked. If the missed chunk is in the sample, and
+    /// the larger cache would still hold it, the result is the inverse of the sampling rate.
+    /// Otherwise the result is 0. So only the sum over many misses is accurate.
     pub(crate) fn estimate_larger_cache_hits(
         &mut self,
         key: &ChunkKey,

@@ -1,8 +1,11 @@
-//! The contents of a checkpoint: the index as a byte stream, divided into pages with checksums.
+//! Encodes and decodes a checkpoint: the store's index as a byte stream, divided into pages with
+//! checksums.
 //!
-//! The stream is the exact state at the moment when [`CheckpointEncoder`] began, but it is written piece by
-//! piece while the store works. The old state of an entry that changes before the stream has it is
-//! saved first. At most one MiB waits, plus what one batch of records can change.
+//! A checkpoint has the exact state of the index at the moment when its [`CheckpointEncoder`] was
+//! created, although the store keeps working while the pages are written. For that, an index entry
+//! that is about to change, and is not encoded yet, is encoded first. The encoded bytes that wait
+//! in memory for their device write are at most 1 MiB, plus the entries that one journal batch can
+//! change.
 
 use crate::codec::{LittleEndianReader, PutLittleEndian};
 use crate::device::AlignedBuf;
@@ -29,20 +32,20 @@ const CHECKPOINT_PAGE_PAYLOAD_BYTES: usize = CHECKPOINT_PAGE_BYTES - CHECKPOINT_
 /// The maximum, and default, number of checkpoint pages in one device write (1 MiB).
 pub(crate) const CHECKPOINT_PAGES_PER_WRITE: usize = 256;
 
-/// Size in bytes of an inode's entry in a checkpoint, without its variable-length lists. The next
-/// constants give the sizes of the other entries.
+/// Size in bytes of an inode's entry in a checkpoint, without the entry's variable-length lists.
 pub(crate) const ENCODED_INODE_BYTES: usize = 40;
 pub(crate) const ENCODED_DEDUP_WINDOW_BYTES: usize = 32;
-/// Size in bytes, in a checkpoint, of the entry of one applied write that a session keeps for
-/// detecting duplicates.
+/// Size in bytes of one deduplication entry in a checkpoint. Such an entry records one applied
+/// write, so that the store recognises a retry of that write.
 pub(crate) const ENCODED_DEDUP_ENTRY_BYTES: usize = 30;
 const ENCODED_CHUNK_HEADER_BYTES: usize = 24;
 const ENCODED_FLUSH_PIN_HEADER_BYTES: usize = 16;
 const ENCODED_INDEX_HEADER_BYTES: usize = 32;
 const ENCODED_PG_STATE_BYTES: usize = 24;
 
-/// Returns the bytes that a chunk takes in a checkpoint for its header and its pinned extents, that
-/// is, without its current extents.
+/// Returns the bytes that a chunk's entry takes in a checkpoint, not counting the extents that
+/// reads see. What remains is the entry's header, and the extent lists that are kept for running
+/// flushes to S3.
 pub(crate) fn chunk_overhead_bytes(c: &ChunkIndexEntry) -> usize {
     let list = |l: &ExtentList| l.0.iter().map(ChunkExtent::encoded_len).sum::<usize>();
     ENCODED_CHUNK_HEADER_BYTES
@@ -52,8 +55,9 @@ pub(crate) fn chunk_overhead_bytes(c: &ChunkIndexEntry) -> usize {
             .sum::<usize>()
 }
 
-/// Returns how many bytes of index entries fit into a checkpoint area of size `bytes`, leaving room
-/// for the state of `pgs` placement groups and one spare page.
+/// Returns how many bytes of index entries a checkpoint can hold, if the device region reserved for
+/// it has the size `bytes`. The result leaves room for the state of `pgs` placement groups, and for
+/// one spare page.
 pub(crate) fn checkpoint_capacity_bytes(bytes: u64, pgs: usize) -> u64 {
     let pages = bytes / CHECKPOINT_PAGE_BYTES as u64;
     (pages * CHECKPOINT_PAGE_PAYLOAD_BYTES as u64).saturating_sub(
@@ -242,7 +246,8 @@ pub(crate) fn decode_checkpoint_page(
 }
 
 impl StoreIndex {
-    /// Starts to serialise the current state of the index as checkpoint `number`.
+    /// Starts to serialise the current state of the index as the checkpoint with
+    /// `checkpoint_number`.
     pub(crate) fn begin_checkpoint_encoding(&mut self, checkpoint_number: u64, store_id: u128) {
         let mut capture =
             CheckpointEncoder::new(checkpoint_number, store_id, self.checkpoint_pages_per_write);
@@ -266,8 +271,9 @@ impl StoreIndex {
         let end = matches!(capture.index_cursor, IndexScanCursor::End);
         let mut bytes = capture.take_pages_to_write(end);
         while bytes.is_none() && !matches!(capture.index_cursor, IndexScanCursor::End) {
-            // There is no full page yet, because the entries visited were already saved when they
-            // changed. Go on, since returning `None` would end the checkpoint.
+            // The loop above can end without a full page, because it skips index entries that were
+            // encoded early, just before they changed. Keep scanning the index: returning `None`
+            // would end the checkpoint.
             self.encode_next_checkpoint_entry(&mut capture);
             bytes =
                 capture.take_pages_to_write(matches!(capture.index_cursor, IndexScanCursor::End));
@@ -276,8 +282,8 @@ impl StoreIndex {
         bytes
     }
 
-    /// Serialises the index entry at the checkpoint's cursor, unless it is saved already, and
-    /// advances the cursor. Returns `false` after the last entry.
+    /// Advances the encoder's scan of the index by one entry, and encodes that entry unless the
+    /// checkpoint already has it. Returns `false` if the scan has already ended.
     fn encode_next_checkpoint_entry(&mut self, c: &mut CheckpointEncoder) -> bool {
         fn key_range_after<K>(last: Option<K>) -> (Bound<K>, Bound<K>) {
             (last.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded)

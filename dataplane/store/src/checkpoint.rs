@@ -1,6 +1,12 @@
-//! The checkpoint, step by step (docs/change/FORMAT.md §6): move live in-journal data to data
-//! blocks, save the index to the inactive area, sync, rewrite the four superblocks one after
-//! another, and only then free the journal space. The store continues to work between the steps.
+//! The steps of a checkpoint (docs/change/FORMAT.md §6):
+//!
+//! 1. Move the live file data that small writes stored in the journal to the device's data area.
+//! 2. Write the index to the inactive one of the device's two checkpoint areas.
+//! 3. Sync the device.
+//! 4. Rewrite the four copies of the superblock, one after another.
+//! 5. Only then free the journal space.
+//!
+//! The store continues to work between the steps.
 
 use crate::error::UnexpectedCompletionError;
 use crate::extent::{BlockRun, sort_and_merge_runs, subtract_runs};
@@ -25,17 +31,20 @@ pub(crate) enum CheckpointState {
     Relocating {
         until: u64,
         step: JournalDataRelocationState,
-        /// Whether to save the index afterwards. If false, only the relocation runs.
+        /// Whether to write the index to the device once the file data has been moved out of the
+        /// journal. If false, only the data is moved, and no checkpoint is made.
         then_save: bool,
     },
     /// The index is being written.
     Saving(CheckpointWriteProgress),
-    /// The whole index is written, and the device sync is the next step or in flight.
+    /// The whole index is written, and the device must now be synced. `in_flight` is set once the
+    /// sync has been issued.
     Syncing {
         saving: CheckpointWriteProgress,
         in_flight: Option<CheckpointIoId>,
     },
-    /// The write of superblock copy number `copy` is the next step or in flight.
+    /// The copies of the superblock are being rewritten one by one, and `copy` is the index of the
+    /// current one. `in_flight` is set once its write has been issued.
     Superblocks {
         saving: CheckpointWriteProgress,
         copy: usize,
@@ -50,8 +59,8 @@ pub(crate) enum JournalDataRelocationState {
         token: CheckpointIoId,
         moves: BTreeMap<ChunkKey, Vec<BlockMove>>,
     },
-    /// The data is copied; the relocation waits until the journal record of the new block addresses
-    /// is durable.
+    /// File data has been copied from the journal to the data area. The journal record with the
+    /// data's new block addresses has this ticket, and must be durable before the next step.
     Recorded(JournalTicket),
 }
 
@@ -84,9 +93,10 @@ impl Store {
         }
     }
 
-    /// Starts moving the live file data that is stored in the journal to data blocks, like the
-    /// first part of a checkpoint, but doesn't save the index. The caller drives this with
-    /// `checkpoint_step`. Does nothing while a checkpoint or another relocation runs.
+    /// Starts moving the live file data that small writes stored in the journal to the device's
+    /// data area. A checkpoint begins with the same step, but this call doesn't go on to write the
+    /// index. The caller gets the I/O to do from `checkpoint_step`. Does nothing while a checkpoint
+    /// or another such move runs.
     pub fn begin_journal_data_relocation(&mut self) {
         if matches!(self.checkpoint, CheckpointState::Idle) && !self.has_device_failed {
             let until = self.journal.applied_position.page_position;
@@ -103,8 +113,8 @@ impl Store {
         matches!(self.checkpoint, CheckpointState::Relocating { .. })
     }
 
-    /// Sets the size of one checkpoint write, 4 KiB to 1 MiB (the default). It determines how long
-    /// one turn of the core takes.
+    /// Sets the size of one device write of a checkpoint, from 4 KiB to 1 MiB (the default).
+    /// Encoding a larger write blocks the thread's event loop for longer.
     pub fn set_checkpoint_write_bytes(&mut self, bytes: usize) {
         self.index.checkpoint_pages_per_write =
             (bytes / BLOCK_SIZE).clamp(1, crate::capture::CHECKPOINT_PAGES_PER_WRITE);
@@ -115,8 +125,10 @@ impl Store {
         CheckpointIoId(self.next_operation_id - 1)
     }
 
-    /// Returns the next I/O that the caller must do for the checkpoint. Call this again after each
-    /// `checkpoint_done` and, on `Wait`, after `apply_durable_batch` or `release`.
+    /// Returns the next device I/O that the caller must do for the running checkpoint. Call this
+    /// again after reporting the I/O's completion with `checkpoint_done`. If the result is `Wait`,
+    /// call this again once a journal batch has become durable (`apply_durable_batch`) or a read
+    /// has ended (`release_read_guard`).
     pub fn checkpoint_step(&mut self) -> CheckpointStep {
         if self.has_device_failed {
             return CheckpointStep::Wait;
@@ -168,8 +180,9 @@ impl Store {
             return wait(self, JournalDataRelocationState::Next);
         }
         let Some(moves) = self.plan_moves_out_of_journal(until) else {
-            // No file data is left to move out of the journal. `checkpoint_step` has already reset
-            // the state to `Idle`, so a mere relocation ends here.
+            // No file data is left to move out of the journal. A checkpoint now writes the index.
+            // If only the move was requested, the work is done: `checkpoint_step` has already reset
+            // the state to `Idle`.
             return if then_save { self.begin_writing_index(until) } else { CheckpointStep::Idle };
         };
         if moves.is_empty() {
@@ -190,8 +203,9 @@ impl Store {
         CheckpointStep::Relocate { token, moves: list }
     }
 
-    /// Chooses the next journal blocks to move to the data area, and allocates their targets.
-    /// `None`: the journal has no live file data before position `until`.
+    /// Chooses the next blocks of file data to move from the journal to the data area, and
+    /// allocates their target blocks. Returns `None` if the journal has no live file data before
+    /// `end_page_position`.
     fn plan_moves_out_of_journal(
         &mut self,
         end_page_position: u64,
@@ -229,8 +243,9 @@ impl Store {
                     break;
                 }
                 if i >= current {
-                    // Pinned extents may share blocks with the current extents and with each other.
-                    // Leave out the blocks that are already listed, so that none is copied twice.
+                    // This extent is one that is kept for a running flush. It may share device
+                    // blocks with extents that were visited before. Skip the blocks that are
+                    // already in `sources`, so that no block is copied twice.
                     known.clone_from(&sources);
                     sort_and_merge_runs(&mut known);
                 }
@@ -244,8 +259,9 @@ impl Store {
                 continue;
             }
             let Some(targets) = self.alloc.alloc(n) else {
-                // This can't happen on a full disk, only through a bug: `available_blocks` reserves
-                // a data block for each live block in the journal.
+                // Only a bug can make this allocation fail. Even a full device has the space,
+                // because `available_blocks` reserves a data block for each live block of file data
+                // in the journal.
                 debug_assert!(false, "relocation found no space");
                 break;
             };
@@ -257,8 +273,9 @@ impl Store {
 
     fn begin_writing_index(&mut self, relocated_up_to_page: u64) -> CheckpointStep {
         if self.index.usage.checkpoint_encoded_bytes > self.index_bytes_max() {
-            // The index doesn't fit into the checkpoint area, because too many extents are pinned
-            // for flushes. Wait until flushes finish; writers meanwhile wait for journal space.
+            // The index doesn't fit into the device region reserved for a checkpoint, because
+            // running flushes to S3 keep too many extents. Wait until flushes finish. Meanwhile
+            // writers wait for journal space.
             let step = JournalDataRelocationState::Next;
             self.checkpoint =
                 CheckpointState::Relocating { until: relocated_up_to_page, step, then_save: true };

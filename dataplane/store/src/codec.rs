@@ -1,5 +1,6 @@
-//! Fixed little-endian encoding for the device, not for the wire: a reader that checks bounds,
-//! since data from a disk is never trusted, and the writers that `Vec<u8>` lacks.
+//! Little-endian encoding of fixed-size integers for the on-device format; the network protocols
+//! don't use it. `PutLittleEndian` appends integers to a `Vec<u8>`. `LittleEndianReader` reads them
+//! with bounds checks, because data from a disk is never trusted.
 
 /// Appends little-endian integers.
 pub(crate) trait PutLittleEndian {

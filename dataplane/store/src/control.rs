@@ -1,8 +1,10 @@
-//! Control mutations: seals, flush results, layouts, fences, drops, placement groups (PROTOCOL
-//! §3–4, §6).
+//! The store's control operations, which are its changes other than writing file data (PROTOCOL
+//! §3–4, §6). They begin and end a file's flush to S3, apply truncates, fence old writers, drop
+//! deleted inodes, migrate placement groups, and evict clean data.
 //!
-//! Each call appends at most one record. Repeated calls are recognised, so that a leader may send
-//! everything twice: `Ok(None)` means that the change is durable already.
+//! Each call, except an eviction, appends at most one journal record. Repeated calls are
+//! recognised, so the metadata leader may send everything twice: `Ok(None)` means that the change
+//! is durable already.
 
 use crate::error::{ControlError, MutationWaitReason};
 use crate::extent::ChunkExtent;
@@ -16,8 +18,8 @@ use ebb_dataplane_protocol::control::{
 use ebb_dataplane_protocol::grant::PENDING_TRUNCATES_MAX;
 use ebb_dataplane_protocol::*;
 
-/// Index entries of inodes without data may take at most the index space for writes divided by this
-/// number.
+/// Index entries of inodes that have no data in this store may take at most 1/4 of the index space
+/// that is available to writes.
 const DATALESS_INODES_SHARE_DIVISOR: u64 = 4;
 
 impl Store {
@@ -29,9 +31,10 @@ impl Store {
         self.append_control_record(JournalRecord::Node { node }, true, |_| {}).map(Some)
     }
 
-    /// Returns the lowest write generation that the store accepts for the inode, counting all
-    /// appended records, durable or not. It is above every sealed or truncated generation, and not
-    /// below the generation of any accepted write (R7).
+    /// Returns the lowest write generation (flush number) in which the store still accepts writes
+    /// to this inode. A flush or a truncate raises the minimum past its own generation. An accepted
+    /// write raises the minimum to the write's generation (R7). Journal records that are not
+    /// durable yet count too.
     pub fn min_writable_generation(&self, scope: FileScope) -> Generation {
         let durable = self
             .index
@@ -44,8 +47,9 @@ impl Store {
             .map_or(Generation(0), |t| t.highest_write_generation);
         self.lowest_unfenced_generation(scope).max(durable).max(appended)
     }
-    /// Returns the minimum write generation as raised by seals, truncates and fences alone, not by
-    /// writes. Dirty data of lower generations was sealed.
+    /// Returns the lowest write generation that no flush, truncate or fencing of writers has
+    /// closed. Unlike `min_writable_generation`, this ignores that accepted writes raise the
+    /// minimum too. Dirty data of lower generations counts as sealed for a flush.
     fn lowest_unfenced_generation(&self, scope: FileScope) -> Generation {
         let durable = self
             .index
@@ -54,8 +58,10 @@ impl Store {
             .map_or(Generation(0), |i| i.min_writable_generation);
         self.pending_inode_changes.get(&scope).map_or(durable, |h| h.min_writable_generation)
     }
-    /// Returns the (inode, placement group) pairs, in ascending order, for which the store has an
-    /// index entry, an appended control record, or a write or cache fill in flight.
+    /// Returns the placement groups in which the store knows this inode, as ascending (inode,
+    /// placement group) pairs. An inode is known by an index entry, by a journal record of a
+    /// control operation that is not durable yet, or by a write or a fetch of missing blocks in
+    /// flight.
     pub fn file_scopes_of_inode(&self, inode: InodeId) -> Vec<FileScope> {
         let all = FileScope { inode, pg: PgId(0) }..=FileScope { inode, pg: PgId(u16::MAX) };
         let pending_controls = self.pending_inode_changes.range(all).map(|(scope, _)| *scope);
@@ -76,14 +82,17 @@ impl Store {
     pub fn file_scope_of_chunk(&self, inode: InodeId, chunk: ChunkIndex) -> FileScope {
         self.index.file_scope_of_chunk((inode, chunk))
     }
-    /// Returns the newest content id (the version of the file's S3 object) in any durable layout or
-    /// flush result of the inode, in any placement group. A file layout with an older content id
-    /// can't tell which bytes are holes: data that was dirty under that layout may be clean now.
+    /// Returns the newest content id that the store has durably recorded for the inode, in any
+    /// placement group. A content id names one version of the file's bytes in S3.
+    ///
+    /// A request that names an older version can't tell which bytes are holes: data that was dirty
+    /// on top of that version may have been flushed since, and be clean now.
     pub fn newest_content_id(&self, inode: InodeId) -> ContentId {
         self.index.newest_content_id(inode)
     }
-    /// Returns the version of the inode's newest file layout that was appended to the journal, and
-    /// whether that layout is durable.
+    /// Returns the version of the newest file layout (the file's backing S3 object and pending
+    /// truncates) that was appended to the journal for this inode. The `bool` says whether that
+    /// journal record is durable.
     pub fn layout_version_and_durability(&self, scope: FileScope) -> (LayoutVersion, bool) {
         let durable =
             self.index.inode_entries.get(&scope).map_or(LayoutVersion(0), |i| i.layout_version);
@@ -93,13 +102,14 @@ impl Store {
         }
     }
 
-    /// Seals write generation `g` of an inode for a flush: refuses further writes of generations up
-    /// to `g`, and pins their dirty data. Once the seal is durable, [`Store::sealed_dirty_ranges`] returns the
-    /// result.
+    /// Seals write generation `g` of an inode, as the first step of a flush to S3. From now on the
+    /// store refuses writes of generations up to `g`, and keeps a snapshot of their dirty data for
+    /// the upload. Once the seal is durable, [`Store::sealed_dirty_ranges`] returns the snapshot's
+    /// byte ranges.
     ///
-    /// The pending truncates of the newest layout must have been appended before (`update_file_layout`).
-    /// A truncate after the seal shortens the current data but not the pins, and `record_flush_done` would
-    /// then treat both as equal.
+    /// The caller must first journal the file's pending truncates with `update_file_layout`. A
+    /// truncate applied after the seal would shorten the current data but not the snapshot, and
+    /// `record_flush_done` would wrongly take the two to be equal.
     pub fn seal_write_generation(
         &mut self,
         scope: FileScope,
@@ -133,8 +143,9 @@ impl Store {
         .map(Some)
     }
 
-    /// Returns the dirty byte ranges that the durable seal of write generation `g` pinned, and
-    /// their end offset. `None` if `g` is not sealed here.
+    /// Returns the dirty byte ranges that the flush of write generation `g` must upload from this
+    /// store, and the highest file offset written up to that generation. Returns `None` unless
+    /// `seal_write_generation` has durably closed `g` here.
     pub fn sealed_dirty_ranges(
         &self,
         scope: FileScope,
@@ -155,10 +166,12 @@ impl Store {
         Some(SealedDirtyRanges { byte_ranges, written_end_offset })
     }
 
-    /// Records that a flush has stored a write generation in S3. Dirty data up to that generation
-    /// becomes clean data of the new object, and so does clean data of the old object below
-    /// `old_valid_bytes`. Other clean data and the pinned extents up to that generation are
-    /// dropped.
+    /// Records that a flush has uploaded the inode's writes, up to `done.flushed_generation`, as a
+    /// new S3 object:
+    ///
+    /// - Dirty data up to that write generation becomes clean data of the new object.
+    /// - So does clean data of the old object below `done.old_object_valid_bytes`.
+    /// - Other clean data is dropped, and so are the extents that were kept for the upload.
     pub fn record_flush_done(
         &mut self,
         pg: PgId,
@@ -195,9 +208,9 @@ impl Store {
                 .any(|w| w.file_scope == scope && w.op.write_generation <= g)
     }
 
-    /// Records that the flush of write generation `g` was aborted: drops the extents that were
-    /// pinned for generations up to `g`. The data stays dirty, and the minimum generation doesn't
-    /// change.
+    /// Records that the flush of write generation `g` to S3 was aborted. Releases the extents that
+    /// were kept unchanged for flushes up to `g`. The file's data stays dirty, and the store still
+    /// refuses writes of these generations.
     pub fn record_flush_aborted(
         &mut self,
         scope: FileScope,
@@ -219,10 +232,16 @@ impl Store {
         .map(Some)
     }
 
-    /// Journals a newer file layout. Applies its pending truncates, each of which also makes the
-    /// store refuse writes up to the truncate's write generation. Then drops clean data of older S3
-    /// objects, and clean data past `valid_bytes`. `Ok(None)`: there is nothing to wait for,
-    /// because the layout is already durable, or changes nothing here.
+    /// Journals a newer file layout, which names the file's backing S3 object and its pending
+    /// truncates. Applying the journal record has these effects:
+    ///
+    /// - Each truncate cuts off dirty data, and makes the store refuse writes that were authorised
+    ///   before the truncate.
+    /// - Clean data of older S3 objects is dropped, and so is clean data past the backing object's
+    ///   valid bytes.
+    ///
+    /// Returns `Ok(None)` if there is nothing to wait for, because the layout is already durable,
+    /// or changes nothing here.
     pub fn update_file_layout(
         &mut self,
         layout: &FileLayoutUpdate,
@@ -285,8 +304,9 @@ impl Store {
         .map(Some)
     }
 
-    /// Drops all data and state of a deleted inode in one placement group. The inode's writes and
-    /// cache fills in flight are refused when they are committed.
+    /// Drops all data and state of a deleted inode in one placement group. Writes to the inode and
+    /// fetches of its blocks that are still in flight fail when the caller tries to commit them to
+    /// the journal.
     pub fn drop_inode_in_pg(
         &mut self,
         scope: FileScope,
@@ -312,26 +332,27 @@ impl Store {
         Ok(Some(ticket))
     }
 
-    /// Removes the index entries of inodes without data (*empty scopes*), which have only a minimum
-    /// write generation, a layout version and a content id left. From then on, the caller must
-    /// itself refuse all grants that these entries would have refused (R96).
+    /// Removes the index entries of inodes that have no data in this store. Such an entry has only
+    /// version numbers: the lowest writable generation, the layout version and the content id.
+    /// These serve to refuse requests under outdated access grants. So from now on the caller must
+    /// itself refuse all such grants (R96).
     pub fn forget_dataless_inodes(&mut self) -> Result<Option<JournalTicket>, ControlError> {
         if self.index.usage.dataless_inode_count == 0 {
             return Ok(None);
         }
         self.append_control_record(JournalRecord::ForgetEmptyScopes, true, |_| {}).map(Some)
     }
-    /// Whether the store has no durable data, seal or record of unflushed writes for this inode in
-    /// this placement group.
+    /// Whether the durable index has nothing of this inode in this placement group except version
+    /// numbers: no file data, no running flush, and no end offset of unflushed writes.
     pub fn is_inode_dataless(&self, scope: FileScope) -> bool {
         self.index.inode_entries.get(&scope).is_none_or(InodeIndexEntry::is_dataless)
     }
-    /// Whether the entries of inodes without data take too much of the index, on the device or in
-    /// RAM.
+    /// Whether it is time to call `forget_dataless_inodes`. That is so if inodes that have no data
+    /// left in this store take too much of the index, in a checkpoint or in RAM.
     pub fn has_too_many_dataless_inodes(&self) -> bool {
         let scaled_count = self.index.usage.dataless_inode_count * DATALESS_INODES_SHARE_DIVISOR;
-        // Compare with half of the index space on the device, because the other half is reserved
-        // for extents that are pinned for flushes.
+        // Writes may use only half of the index's space in a checkpoint, hence the division by 2.
+        // The other half is reserved for the extent lists that running flushes keep.
         scaled_count * crate::capture::ENCODED_INODE_BYTES as u64 > self.index_bytes_max() / 2
             || scaled_count * crate::memory::INODE_INDEX_ENTRY_BYTES > self.index_memory_bytes_max
     }
@@ -346,8 +367,8 @@ impl Store {
         }
     }
 
-    /// Freezes a placement group before it moves to other nodes: refuses its writes from now on,
-    /// including writes that are already planned.
+    /// Freezes a placement group before it migrates to other nodes. From now on the store refuses
+    /// writes to the group, including writes that have begun but are not in the journal yet.
     pub fn freeze_pg_writes(
         &mut self,
         pg: PgId,
@@ -364,8 +385,8 @@ impl Store {
         self.pending_record_count_by_pg[usize::from(pg.0)] += 1;
         Ok(Some(ticket))
     }
-    /// Allows writes to a placement group again, if the group was frozen in `epoch`. A freeze of
-    /// another epoch stays.
+    /// Allows writes to a placement group again, undoing the `freeze_pg_writes` call with the same
+    /// `epoch`. If writes were stopped in another epoch, they stay stopped.
     pub fn thaw_pg_writes(
         &mut self,
         pg: PgId,
@@ -380,9 +401,10 @@ impl Store {
         self.pending_record_count_by_pg[usize::from(pg.0)] += 1;
         Ok(Some(ticket))
     }
-    /// Drops the clean data and the freeze of a placement group that other nodes hold from `epoch`
-    /// on. Refused while the group has dirty data, pinned extents or writes in flight. The group
-    /// stays frozen until the release is durable.
+    /// Drops the clean data of a placement group that has migrated to other nodes as of `epoch`.
+    /// Fails while the group has dirty data, data kept for a running flush, or writes in flight
+    /// here. The store refuses writes to the group until the journal record is durable; then the
+    /// group's frozen state is cleared too.
     pub fn release_migrated_pg(
         &mut self,
         pg: PgId,
@@ -397,13 +419,14 @@ impl Store {
         }
         self.append_pg_removal_record(pg, epoch, JournalRecord::Release { pg, epoch })
     }
-    /// Drops a placement group that moved to other nodes as of `epoch` without this node's
-    /// acknowledgement (R24). Its data here, even if dirty or pinned, is in S3, at other nodes, or
-    /// was given up. Refused only while writes to the group are in flight.
+    /// Drops all data of a placement group that was given to other nodes as of `epoch`, without
+    /// this node's acknowledgement (R24). Even the group's unflushed data may go: it is in S3 or on
+    /// other nodes by now, or was abandoned. Fails only while writes to the group are in flight.
     ///
-    /// If `was_in_sync`, this core had a complete copy of the group until that epoch, and the clean
-    /// data goes to the handover cache, from which the new primary can read it. An incomplete copy
-    /// is not kept, because its clean data may have the wrong content ids.
+    /// `was_in_sync` says that this core had a complete replica until that epoch. Then the clean
+    /// data moves to `migrated_pg_cache`, from which the new primary can read it. An incomplete
+    /// replica's clean data is not kept, because it may be labelled with the wrong version of its
+    /// file.
     pub fn discard_pg(
         &mut self,
         pg: PgId,
@@ -438,13 +461,14 @@ impl Store {
             .for_each(|f| f.is_target_dropped = true);
         Ok(Some(ticket))
     }
-    /// Returns the epoch in which the placement group was frozen, whether or not the freeze is
-    /// durable yet. `None`: the group is not frozen.
+    /// Returns the epoch in which writes to the placement group were stopped for a migration, even
+    /// if that journal record is not durable yet. Returns `None` if the group accepts writes.
     pub fn pg_frozen_epoch(&self, pg: PgId) -> Option<PgEpoch> {
         self.frozen_epoch_by_pg.get(usize::from(pg.0)).copied().flatten()
     }
-    /// Returns how much dirty and pinned data the store has of a placement group, and whether the
-    /// group is frozen.
+    /// Returns a placement group's dirty bytes and dirty inodes in this store, and the number of
+    /// its inodes with data kept for a running flush. Also says whether the group refuses writes
+    /// because of a migration.
     pub fn pg_status(&self, pg: PgId) -> PgDirtyState {
         let Some(state) = self.index.pgs.get(usize::from(pg.0)) else {
             return PgDirtyState::default();
@@ -464,9 +488,11 @@ impl Store {
 
     // --- eviction --------------------------------------------------------------------------------
 
-    /// Evicts about `bytes` of clean chunks, in the eviction policy's order. Returns the bytes
-    /// evicted and a journal ticket; the space is free once that ticket is durable and no read uses
-    /// the blocks. `None`: no clean data is left that isn't being evicted already.
+    /// Evicts about `bytes` of clean chunks, in the eviction policy's order. Returns the number of
+    /// bytes evicted, and the ticket with which the caller can wait for the eviction's last journal
+    /// record. The space is free once that record is durable and no read uses the blocks.
+    ///
+    /// Returns `None` if no clean data is left, or all of it is already being evicted.
     pub fn evict_clean_bytes(
         &mut self,
         bytes: u64,
@@ -509,9 +535,9 @@ impl Store {
         Ok(last.map(|t| (got * BLOCK_SIZE as u64, t)))
     }
 
-    /// Records that a read did not find `bytes` of a chunk in the cache. Returns an estimate of how
-    /// many of these bytes a store with `more_bytes` of extra capacity would have had. Only the sum
-    /// over many misses is accurate.
+    /// Estimates how much a larger cache would help. Call this when a read misses `bytes` of a
+    /// chunk. Returns the estimated bytes that would have been hits with `extra_cache_bytes` more
+    /// capacity. The estimate uses sampling, so only the sum over many misses is accurate.
     pub fn estimate_larger_cache_hit_bytes(
         &mut self,
         inode: InodeId,
@@ -539,7 +565,9 @@ impl Store {
             .map(Some)
     }
 
-    /// Drops the clean data of these inodes, or of all inodes if the list is empty.
+    /// Drops the clean data of these inodes, or of all inodes if the list is empty. Returns the
+    /// ticket with which the caller can wait until the eviction is durable in the journal, or
+    /// `None` if the store knows none of the inodes.
     pub fn evict_clean_data_of_inodes(
         &mut self,
         inodes: &[InodeId],

@@ -50,9 +50,9 @@ pub enum OpenError {
     /// A page of the live checkpoint is damaged.
     #[error("checkpoint {number} is damaged at byte {offset}: {reason}")]
     Checkpoint {
-        /// Number of the checkpoint.
+        /// The sequence number that identifies the damaged checkpoint.
         number: u64,
-        /// Device offset of the page.
+        /// Device offset of the checkpoint's damaged page, in bytes.
         offset: u64,
         /// The kind of damage.
         reason: String,
@@ -67,7 +67,7 @@ pub enum OpenError {
         missing: u64,
         /// The device offset at which the damaged journal batch should be.
         offset: u64,
-        /// Sequence number of a later journal batch that can be read.
+        /// Sequence number of an intact journal batch that was written after the damaged batch.
         later: u64,
     },
     /// The checksum is valid, but the contents are impossible: a bug or a forgery.
@@ -85,7 +85,8 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// Advice for the operator. No advice changes the data on the device.
+    /// Returns a text that tells the operator what to do about this error. None of the suggested
+    /// steps overwrites the data on the device.
     pub fn advice(&self) -> &'static str {
         match self {
             Self::NotFormatted => "correct the path, or move the file away to start empty",
@@ -128,56 +129,63 @@ pub enum GeometryError {
     /// A parameter of the geometry is not aligned, too small or too large.
     #[error("{what} is {found}, must be {rule}")]
     Bad {
-        /// The name of the parameter.
+        /// The name of the invalid parameter of the device geometry, such as the journal's size.
         what: &'static str,
-        /// The value that the parameter has.
+        /// The invalid value of the geometry parameter.
         found: u64,
         /// The allowed values.
         rule: &'static str,
     },
 }
 
-/// What a refused mutation has to wait for.
+/// Why the store can't accept a write or a control operation right now. Each variant says after
+/// which event the caller should retry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MutationWaitReason {
-    /// A write with the same session and sequence number, or to overlapping blocks, is in flight.
-    /// Retry after `apply_durable_batch` returned any ticket, or after any write was aborted.
+    /// Another write is in flight to overlapping blocks, or with the same session and request
+    /// sequence number. Retry after a journal record has become durable (`apply_durable_batch`), or
+    /// after any write was aborted.
     Overlap,
-    /// A control record of the inode is not durable yet: retry after the next `apply_durable_batch`.
+    /// An earlier control operation on the inode, such as a truncate or the start of a flush, is
+    /// not durable in the journal yet. Retry after the next `apply_durable_batch`.
     Control,
-    /// The journal is full until a checkpoint completes: drive `checkpoint_step`.
+    /// The journal is full until a checkpoint completes. Do the checkpoint's I/O, which
+    /// `checkpoint_step` returns, and then retry.
     Journal,
     /// Too many records wait to be written to the journal. Retry after `take_batch`.
     Backlog,
 }
 
-/// Why a write or fill was refused. Its plan, if there was one, is dropped and its space is free.
+/// Why the store refused a client's write, or blocks fetched for the cache. If the operation had
+/// already begun, the store has forgotten it and freed the space allocated for it.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WriteError {
-    /// The write is empty, reaches past the chunk's end, or has other checksums or bytes than
-    /// planned.
+    /// The write is empty, or reaches past the chunk's end. Or the number of its checksums or bytes
+    /// doesn't match the size that was given when the write began.
     #[error("malformed write: {0}")]
     Malformed(&'static str),
-    /// The write's generation is below the inode's minimum, for example because that generation was
-    /// sealed for a flush or truncated.
+    /// The write belongs to a write generation (flush number) that the inode no longer accepts, for
+    /// example because a flush or a truncate has closed that generation.
     #[error("generation is below the minimum generation {min_generation}")]
     StaleGeneration {
-        /// The lowest generation that may write.
+        /// The lowest write generation (flush number) in which the inode still accepts writes.
         min_generation: Generation,
     },
-    /// The placement group is frozen.
+    /// The placement group refuses writes, because it is migrating to other nodes or changing its
+    /// primary.
     #[error("placement group {pg} is frozen in epoch {epoch}")]
     Frozen {
-        /// The placement group.
+        /// The placement group that refuses writes.
         pg: PgId,
-        /// The placement group's epoch in which it was frozen.
+        /// The placement group's epoch at the time when the group began to refuse writes.
         epoch: PgEpoch,
     },
-    /// The write with this session and sequence number is already applied and durable. Reply with
-    /// success, and the given write generation (R19).
+    /// The write is a retry: a write with this session and request sequence number is already
+    /// applied and durable. The caller should reply with success, and report the write generation
+    /// of the original write, so that the client credits the write to the right flush (R19).
     #[error("already applied under generation {generation}")]
     Duplicate {
-        /// The generation under which the write was applied.
+        /// The write generation (flush number) in which the original write was applied.
         generation: Generation,
     },
     /// The write is a late duplicate: its session has already confirmed that it received the reply
@@ -187,20 +195,21 @@ pub enum WriteError {
     /// The write has to wait for the given event.
     #[error("must wait: {0:?}")]
     Wait(MutationWaitReason),
-    /// The device or the index has no space. If `evictable` > 0, call `evict` and retry when the
-    /// eviction is durable. Otherwise only flushes can free space.
+    /// The device or the index has no space. If `evictable` > 0, call `evict_clean_bytes` and retry
+    /// when the eviction is durable. Otherwise only flushes to S3 can free space.
     #[error("no space for {needed} bytes ({evictable} can be evicted)")]
     NoSpace {
-        /// Number of bytes that must be free.
+        /// Number of bytes that must be free for the refused operation to succeed.
         needed: u64,
         /// Clean bytes that can be evicted.
         evictable: u64,
     },
-    /// The session has too many writes whose replies it has not confirmed. It must raise
-    /// `lowest_unanswered_sequence` first.
+    /// The session's deduplication window is full. The store remembers each write until the client
+    /// confirms that it has the reply. The client must confirm replies first, by sending a higher
+    /// `lowest_unanswered_sequence`.
     #[error("the session's window of unanswered writes is full")]
     WindowFull,
-    /// The inode was dropped while the write was in flight.
+    /// The file was deleted, and its data dropped from the store, while the write was in flight.
     #[error("the inode was dropped")]
     Dropped,
     /// The data of a small write, which would be stored in the journal, does not match its
@@ -210,10 +219,12 @@ pub enum WriteError {
         /// The number of the mismatching block within the chunk.
         block: u32,
     },
-    /// No write with this id is planned and uncommitted.
+    /// No write in flight has this id: the write was never begun, or was already committed or
+    /// aborted.
     #[error("unknown write plan {0:?}")]
     UnknownWrite(WriteId),
-    /// No cache fill with this id is planned and uncommitted.
+    /// No cache fill (the caching of fetched blocks) in flight has this id: the fill was never
+    /// begun, or was already committed or aborted.
     #[error("unknown fill plan {0:?}")]
     UnknownFill(CacheFillId),
     /// A device error happened earlier: nothing is written any more.
@@ -221,45 +232,49 @@ pub enum WriteError {
     Failed,
 }
 
-/// Why a control mutation was refused.
+/// Why the store refused a control operation, such as a step of a flush, a truncate, an eviction or
+/// the migration of a placement group.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ControlError {
     /// The mutation has to wait for the given event.
     #[error("must wait: {0:?}")]
     Wait(MutationWaitReason),
-    /// A flush of a write generation was reported as done, but this store has dirty data of that
-    /// generation which was never sealed.
+    /// A flush to S3 was reported as done, but this store never sealed (closed) the flushed write
+    /// generation, and has dirty data of it. That data can't be in the uploaded object.
     #[error("inode {inode}: generation {generation} is not sealed here")]
     NotSealed {
         /// The inode that was flushed.
         inode: InodeId,
-        /// The write generation that was flushed.
+        /// The write generation (flush number) whose flush was reported as done.
         generation: Generation,
     },
-    /// The inode has too many write generations sealed at once. A flush must finish or abort first.
+    /// The inode has too many unfinished flushes, each with its own sealed write generation. One of
+    /// the flushes must finish or abort first.
     #[error("inode {inode} has too many sealed generations")]
     TooManySeals {
-        /// The inode that was to be sealed.
+        /// The inode for which another flush could not begin.
         inode: InodeId,
     },
-    /// The placement group can't be released, because it has dirty data, data pinned for a flush,
-    /// or writes in flight.
+    /// The store can't drop the migrated placement group, because the group still has dirty data,
+    /// data kept for a running flush, or writes in flight.
     #[error("placement group {pg} still holds {dirty_bytes} dirty bytes and {pins} pins")]
     StillDirty {
-        /// The placement group.
+        /// The placement group that could not be dropped.
         pg: PgId,
         /// Number of dirty bytes that the placement group still has here.
         dirty_bytes: u64,
-        /// Number of inodes with data pinned for a flush, or else the number of writes in flight.
+        /// Number of the group's inodes with data kept for a running flush. If writes in flight
+        /// caused the error instead, this is the number of those writes.
         pins: u64,
     },
-    /// A placement group's deduplication entries were requested while the group is not frozen, so
-    /// they could still change.
+    /// A placement group's deduplication entries were requested while the group still accepts
+    /// writes, so the entries could still change.
     #[error("placement group {pg} is not frozen in epoch {epoch}")]
     NotFrozen {
-        /// The placement group.
+        /// The placement group whose deduplication entries were requested.
         pg: PgId,
-        /// The epoch in which the placement group should have been frozen.
+        /// The epoch that the request named. Writes to the placement group must have been stopped
+        /// in this epoch.
         epoch: PgEpoch,
     },
     /// The index has no room for the deduplication entries of a placement group that moves here.
@@ -274,7 +289,8 @@ pub enum ControlError {
     Failed,
 }
 
-/// The caller misused a completion call: a bug of the caller.
+/// The caller reported the completion of a device I/O that the store has not issued, or that has
+/// already completed. This is a bug in the caller.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum UnexpectedCompletionError {
     /// The journal batch that was reported as complete is not the one in flight.

@@ -1,43 +1,50 @@
-//! Estimates which misses a larger cache would have answered.
+//! Estimates which cache misses a larger cache would have avoided.
 //!
 //! Evicted chunks enter a queue here, whose size is the difference between the larger cache and the
-//! real one. A miss would have been a hit if its chunk is in this queue. This is exact for an LRU
-//! cache. For S3-FIFO the estimate is mostly within 10 % of the true value. While large scans run,
-//! it is at least a third of the true value.
+//! real one. A miss would have been a hit if its chunk is still in this queue. This is exact for an
+//! LRU cache. For S3-FIFO the estimate is mostly within 10 % of the true value. While large scans
+//! run, the estimate is at least a third of the true value.
 //!
-//! The queue has a sample: the chunks whose hash ends in some zero bits. Each of them stands for
-//! several (Waldspurger et al., "Efficient MRC construction with SHARDS", FAST 2015). The ghost in
-//! [`crate::cache`] can't be used for this, because it doesn't know the sizes of its chunks.
+//! To save memory, the queue tracks only a sample of the chunks: those whose hash ends in n zero
+//! bits. So each miss of a sampled chunk counts 2^n times (Waldspurger et al., "Efficient MRC
+//! construction with SHARDS", FAST 2015).
+//!
+//! The eviction policy's own table of evicted chunks ([`crate::ghost`]) can't be used for this
+//! estimate, because that table doesn't know the chunks' sizes.
 
 use ebb_dataplane_protocol::hash::HashMap;
 use std::collections::VecDeque;
 
-/// Maximum number of evictions that the sample remembers.
+/// Maximum number of chunk evictions that are remembered to estimate the hits of a larger cache.
+/// Beyond this number, the sample of evictions is thinned out.
 const SAMPLED_EVICTIONS_MAX: usize = 4_096;
 
 /// A sample of recently evicted chunks, used to estimate how many misses a larger cache would
 /// avoid.
 #[derive(Debug, Default)]
 pub(crate) struct EvictionSample {
-    /// The sampled evictions, oldest first, as (hash of the chunk, sequence number of the
-    /// eviction).
+    /// The remembered evictions, oldest first, as (hash of the chunk, sequence number of the
+    /// eviction). They are the sample of the chunks that a larger cache would still hold.
     hashes_with_eviction_numbers: VecDeque<(u64, u64)>,
-    /// For each sampled chunk, by hash: the sequence number of its last eviction, and its number of
-    /// blocks. 0 blocks means that the chunk is cached again.
+    /// Maps the hash of each remembered chunk to (sequence number of its latest eviction, its size
+    /// in blocks). The size is set to 0 when the chunk is cached again.
     last_eviction_by_chunk_hash: HashMap<u64, (u64, u64)>,
-    /// The sequence number of the last sampled eviction.
+    /// Counts the evictions that were added to the sample, and so gives each of them a sequence
+    /// number.
     last_eviction_number: u64,
-    /// The total number of blocks of the evicted chunks in the sample.
+    /// Total size, in blocks, of the evicted chunks that are remembered here.
     sampled_block_count: u64,
-    /// By how many blocks the simulated larger cache exceeds the real cache.
+    /// How many more blocks the hypothetical larger cache has than the real one. The estimate says
+    /// which misses that larger cache would have avoided.
     larger_cache_extra_blocks: u64,
-    /// A chunk is sampled only if its hash ends in this many zero bits, so the sampling rate is 1
-    /// in 2 to this power.
+    /// With the value n, one in 2^n evicted chunks is remembered: those whose hash ends in n zero
+    /// bits.
     sampling_interval_log2: u32,
 }
 
 impl EvictionSample {
-    /// Records the eviction of the chunk with this hash, if the chunk belongs to the sample.
+    /// Records the eviction of the chunk with this hash. To save memory, only a sample of the
+    /// chunks is recorded: those whose hash ends in `sampling_interval_log2` zero bits.
     pub(crate) fn record_eviction(&mut self, hash: u64, blocks: u32) {
         if hash.trailing_zeros() < self.sampling_interval_log2 {
             return;
@@ -70,8 +77,9 @@ impl EvictionSample {
         }
     }
 
-    /// Shrinks the sample: forgets evictions of chunks that were evicted again later. If that is
-    /// not enough, halves the sampling rate.
+    /// Shortens the list of remembered evictions. First keeps only the latest eviction of each
+    /// chunk. If the list is still too long, halves the sampling rate, and forgets the chunks that
+    /// are no longer sampled.
     fn shrink_sample(&mut self) {
         let chunks = &mut self.last_eviction_by_chunk_hash;
         self.hashes_with_eviction_numbers
@@ -84,9 +92,13 @@ impl EvictionSample {
         }
     }
 
-    /// Records a cache miss, after which the chunk is cached again. If the chunk is in the sample,
-    /// a cache with `larger_cache_extra_blocks` more blocks would have had it; then returns the number of misses
-    /// that this one stands for, else 0. Further misses in the same chunk count as well.
+    /// Estimates, for one cache miss, how many misses a cache with `extra_blocks` more blocks would
+    /// have avoided. If the chunk with this hash is among the remembered evictions, the larger
+    /// cache would still hold it, and the result is the inverse of the sampling rate. Otherwise the
+    /// result is 0.
+    ///
+    /// The chunk is assumed to be cached again after the miss. Further misses in the same chunk
+    /// count as well.
     pub(crate) fn estimate_larger_cache_hits(&mut self, hash: u64, extra_blocks: u64) -> u64 {
         self.larger_cache_extra_blocks = extra_blocks;
         let Some((_, blocks)) = self.last_eviction_by_chunk_hash.get_mut(&hash) else { return 0 };
@@ -94,7 +106,7 @@ impl EvictionSample {
         1 << self.sampling_interval_log2
     }
 
-    /// Returns the heap memory that the sample uses, in bytes.
+    /// Returns the heap memory that the remembered evictions use, in bytes.
     pub(crate) fn memory_bytes(&self) -> u64 {
         crate::memory::allocation_bytes(
             self.hashes_with_eviction_numbers.capacity() * size_of::<(u64, u64)>(),

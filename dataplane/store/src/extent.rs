@@ -1,8 +1,10 @@
-//! Extents: block ranges of a chunk, with their place on the device, their origin and their
-//! checksums (I10).
+//! Extents. An extent maps a run of a chunk's blocks to contiguous device blocks. It also says
+//! whether the data is dirty or clean, and has a checksum for each block, so that corruption is
+//! detected (I10).
 //!
-//! A chunk has one sorted, non-overlapping list that reads use, and one list per sealed generation
-//! (its pins). Lists of one chunk may share device blocks. Lists of different chunks never do.
+//! A chunk has one sorted, non-overlapping list of extents that reads use. It has one more list for
+//! each running flush to S3: a snapshot of the dirty extents to upload. Lists of one chunk may
+//! share device blocks. Lists of different chunks never do.
 
 use crate::codec::{LittleEndianReader, PutLittleEndian};
 use crate::types::{BLOCK_SIZE, CHUNK_BLOCKS};
@@ -25,13 +27,14 @@ impl BlockRun {
     }
 }
 
-/// Whether an extent's data is a cached copy of S3 data, or was written by a client and is not
-/// flushed yet.
+/// Whether the data of an extent is clean (S3 has it too) or dirty (not flushed to S3 yet).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ExtentDirtyState {
-    /// The bytes are in S3, in the object with this content id.
+    /// The bytes are a cached copy of an S3 object. The content id says which version of the file
+    /// that object holds.
     Clean(ContentId),
-    /// The bytes were written by a client under this write generation, and are not in S3 yet.
+    /// The bytes were written by a client, and are not in S3 yet. The write generation is the
+    /// number of the flush that is to upload them.
     Dirty(Generation),
 }
 
@@ -44,8 +47,9 @@ impl ExtentDirtyState {
     }
 }
 
-/// A range of a chunk's blocks that is contiguous on the device: blocks
-/// `first .. first + crcs.len()`, stored from `device_block` on.
+/// A range of a chunk's blocks that is contiguous on the device. The range begins at
+/// `first_block_in_chunk`, has one block for each checksum in `crcs`, and is stored from
+/// `device_block` on.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ChunkExtent {
     pub(crate) first_block_in_chunk: u16,
@@ -80,8 +84,8 @@ impl ChunkExtent {
     }
 
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
-        // The dirty flag is stored in the top bit of the `tail` field. That bit is free, because
-        // `tail` is at most 4096.
+        // The dirty flag is stored in the top bit of the encoded `last_block_valid_bytes`. That bit
+        // is free, because the value is at most 4096.
         let (kind, id) = match self.dirty_state {
             ExtentDirtyState::Clean(c) => (0u16, c.0),
             ExtentDirtyState::Dirty(g) => (1u16, g.0),
@@ -251,7 +255,7 @@ impl ExtentList {
         }
     }
     /// Merges neighbouring extents that are contiguous both in the chunk and on the device, and
-    /// have the same origin.
+    /// have the same `dirty_state`.
     pub(crate) fn coalesce(&mut self) {
         if !self.0.windows(2).any(|w| w[0].can_merge_with_next(&w[1])) {
             return;
@@ -294,8 +298,8 @@ fn can_extend_merged_extent(
     merged_block_count: usize,
     next: &ChunkExtent,
 ) -> bool {
-    // While extents are being merged into `last`, their checksums are collected separately, so
-    // `joined` gives the length, not `last.crcs`.
+    // If other extents were already merged into `last`, then `last.crcs` is not up to date yet, and
+    // the true length is `merged_block_count`. A count of 0 means that nothing was merged so far.
     let blocks = if merged_block_count == 0 { last.crcs.len() } else { merged_block_count } as u32;
     last.last_block_valid_bytes == FULL_BLOCK_BYTES
         && last.first_block() + blocks == next.first_block()

@@ -12,11 +12,12 @@ pub const FRONT_SUPERBLOCK_AREA_BYTES: u64 = 1 << 20;
 /// Bytes at the end of the device, after the data area, that are reserved for superblock copies 2
 /// and 3.
 pub const BACK_SUPERBLOCK_AREA_BYTES: u64 = 1 << 20;
-/// Minimum size of the journal in bytes. A batch may take a sixteenth of the journal, here 64 KiB.
+/// Minimum size of the journal in bytes. One batch of journal records may take at most 1/16 of the
+/// journal, which is 64 KiB at this size.
 pub const JOURNAL_BYTES_MIN: u64 = 1 << 20;
 /// Maximum size in bytes of the journal that [`Geometry::for_device`] chooses.
 const AUTO_SIZED_JOURNAL_BYTES_MAX: u64 = 256 << 20;
-/// Smallest checkpoint area.
+/// Minimum size in bytes of a checkpoint area, the device region to which the index is saved.
 pub const CHECKPOINT_BYTES_MIN: u64 = 256 << 10;
 /// Size in bytes of a checkpoint area that holds the index of about two million small files.
 pub const SMALL_FILES_INDEX_BYTES_MAX: u64 = 512 << 20;
@@ -33,16 +34,21 @@ pub struct Geometry {
     pub device_bytes: u64,
     /// The size of the circular journal in bytes.
     pub journal_bytes: u64,
-    /// Bytes of each of the two checkpoint areas: bounds the index (I9).
+    /// Size in bytes of each of the two device regions to which the index is saved in turn. The
+    /// index must fit into one region, so this also limits the size of the index (I9).
     pub checkpoint_area_bytes: u64,
 }
 
 impl Geometry {
-    /// Returns the default geometry for a device. The journal takes 1/64 of it (1 MiB to 256 MiB),
-    /// and each checkpoint area at least 16 bytes per data block (large extents need 4). Up to
-    /// [`SMALL_FILES_INDEX_BYTES_MAX`], the area is large enough for a device full of one-block files:
-    /// they take about 115 bytes each, and half of the area is for extents pinned by flushes. No
-    /// node has RAM for a larger index.
+    /// Returns the default geometry for a device of this size:
+    ///
+    /// - The journal takes 1/64 of the device, but at least 1 MiB and at most 256 MiB.
+    /// - Each of the two checkpoint areas, which hold the saved index, is sized for a device full
+    ///   of one-block files. Such a file takes about 115 bytes of index, and half of the area is
+    ///   reserved for the extents that running flushes keep.
+    /// - That rule stops at [`SMALL_FILES_INDEX_BYTES_MAX`], because no node has the RAM for a
+    ///   larger index of small files. But an area always has at least 16 bytes per data block;
+    ///   large extents need 4.
     pub fn for_device(device_bytes: u64) -> Result<Self, GeometryError> {
         let device_bytes = device_bytes / BLOCK_BYTES_U64 * BLOCK_BYTES_U64;
         let journal_bytes = (device_bytes / 64 / BLOCK_BYTES_U64 * BLOCK_BYTES_U64)
@@ -109,14 +115,16 @@ impl Geometry {
         ((self.device_bytes - BACK_SUPERBLOCK_AREA_BYTES - self.data_area_byte_offset())
             / BLOCK_BYTES_U64) as u32
     }
-    /// Where the superblock copies are: two at the head, two at the tail.
+    /// Returns the device offsets, in bytes, of the four copies of the superblock. Two copies are
+    /// at the start of the device, and two at its end.
     pub const fn superblock_offsets(&self) -> [u64; 4] {
         let tail = self.device_bytes - BACK_SUPERBLOCK_AREA_BYTES;
         [0, FRONT_SUPERBLOCK_AREA_BYTES / 2, tail, tail + BACK_SUPERBLOCK_AREA_BYTES / 2]
     }
 }
 
-/// The identity of a store.
+/// Identifies the contents of a formatted device: a random id, and the cluster, data node and core
+/// that the device belongs to. The superblock has this identity.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreIdentity {
     /// The cluster that the store belongs to.

@@ -1,15 +1,18 @@
-//! Remembers when evicted chunks were last used, in 12 bytes for each.
+//! Remembers when evicted chunks were last used, in 12 bytes per chunk. This is the ghost queue of
+//! S3-FIFO.
 //!
-//! A chunk has one set of [`SLOTS_PER_SET`] slots, by its hash. In a full set it replaces the chunk
-//! that was used longest ago. A chunk is rarely mistaken for another; that affects only the order
-//! of evictions.
+//! The table is set-associative: a chunk's hash selects one set of [`SLOTS_PER_SET`] slots. If that
+//! set is full, the new entry replaces the entry of the least recently used chunk. Only part of the
+//! hash is stored, so in rare cases a chunk is mistaken for another. That affects only the order of
+//! evictions.
 
 use crate::cache::AccessClockTick;
 
 /// Number of slots in each set of the set-associative table of evicted chunks.
 const SLOTS_PER_SET: usize = 8;
-/// Number of slots in the table of evicted chunks for each chunk in the cache. If a cyclic load
-/// reads more chunks than there are slots, it looks like a one-time scan.
+/// The table of evicted chunks has this many slots for each chunk in the cache. If a data set that
+/// is read again and again has more chunks than the table has slots, the cache can't tell these
+/// reads from a one-time scan.
 const GHOST_SLOTS_PER_CACHED_CHUNK: usize = 4;
 /// Maximum number of evicted chunks whose last uses are remembered.
 pub(crate) const GHOST_ENTRIES_MAX: usize = 524_288;
@@ -18,12 +21,14 @@ pub(crate) const GHOST_ENTRIES_MAX: usize = 524_288;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct LastTwoAccessTimes {
     pub(crate) last_used_at: AccessClockTick,
-    /// When the chunk was used before `last_used_at`. Equal to `last_used_at` if no earlier use is known.
+    /// The time of the chunk's second-to-last use, on the cache's logical clock. Equals
+    /// `last_used_at` if only one use is known.
     pub(crate) previously_used_at: AccessClockTick,
 }
 
-/// A set-associative table of recently evicted chunks and their last uses. Each slot is tagged with
-/// 32 bits of the chunk's hash; tag 0 means that the slot is free.
+/// Remembers chunks that were recently evicted from the cache (*ghost entries*), and when each was
+/// last used. The table is set-associative. Each slot is tagged with 32 bits of the chunk's hash;
+/// tag 0 means that the slot is free.
 #[derive(Debug, Default)]
 pub(crate) struct GhostEntryTable(Vec<[(u32, LastTwoAccessTimes); SLOTS_PER_SET]>);
 
@@ -32,8 +37,9 @@ fn hash_tag(hash: u64) -> u32 {
 }
 
 impl GhostEntryTable {
-    /// Remembers an evicted chunk and its last uses. The table grows with `chunks`, the number of
-    /// chunks in the cache.
+    /// Adds an entry for an evicted chunk, with the times at which the chunk was last and
+    /// second-to-last used. First grows the table in proportion to `cached_chunk_count`, if
+    /// necessary.
     pub(crate) fn remember_evicted_chunk(
         &mut self,
         hash: u64,
@@ -69,8 +75,9 @@ impl GhostEntryTable {
         }
     }
 
-    /// Removes a chunk that is being cached again from the table of evicted chunks, and returns its
-    /// last uses before the eviction.
+    /// Looks up an evicted chunk that is being cached again, and removes its entry. Returns the
+    /// times at which the chunk was last and second-to-last used before the eviction, or `None` if
+    /// the chunk is not remembered.
     pub(crate) fn take_access_times(&mut self, hash: u64) -> Option<LastTwoAccessTimes> {
         let at = (hash_tag(hash) as usize).checked_rem(self.0.len())?;
         let slot = self.0[at].iter_mut().find(|slot| slot.0 == hash_tag(hash))?;

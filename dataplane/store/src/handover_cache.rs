@@ -1,14 +1,16 @@
-//! The handover cache: clean data of released placement groups, kept for the nodes that hold the
-//! groups now.
+//! Keeps the clean data of placement groups that have migrated to other nodes. The new primary can
+//! then fetch that data from this node instead of from S3.
 //!
-//! A release, or a discard of a complete copy, removes the placement group's clean data from the
-//! index and the journal. So a restart, a checkpoint or a return of the group doesn't see it. But
-//! its blocks on the device stay unchanged until the space is needed: they count as free, and are
-//! reused first (I11). The entries are identified by content id (R34) and have checksums (I10), so
-//! they can't be stale. Nothing changes an entry, not even a flush or a new layout of the same
-//! inode in other groups.
+//! When the store gives up a placement group, the group's clean data leaves the index, and a
+//! journal record makes that durable. So a restart, a checkpoint or a return of the group doesn't
+//! see the data. But if this core had a complete replica, this cache keeps the data's device blocks
+//! readable. The blocks count as free, and are the first to be reused when space is needed (I11).
 //!
-//! Chunks and blocks are limited (I9); the oldest entries are dropped first.
+//! Cached data can't be stale or silently damaged: each entry names the version of its file by a
+//! content id (R34), and has checksums (I10). Nothing changes an entry, not even a flush or a
+//! truncate of the same inode in another placement group.
+//!
+//! The numbers of chunks and blocks are limited (I9). The oldest entries are dropped first.
 
 use crate::extent::{BlockRun, ChunkExtent, ExtentList, sort_and_merge_runs, subtract_runs};
 use crate::index::ChunkKey;
@@ -19,26 +21,30 @@ use ebb_dataplane_protocol::{ChunkIndex, InodeId, PgId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
-/// Maximum number of chunks that are kept of placement groups that moved to other nodes.
+/// Maximum number of chunks in the cache that keeps clean data readable for the new primary after a
+/// placement group has migrated away.
 const MIGRATED_PG_CACHE_CHUNKS_MAX: usize = 16_384;
-/// Maximum number of extents that are kept of placement groups that moved to other nodes. With
-/// their checksums they take less than 16 MiB of memory.
+/// Maximum number of extents in the cache that keeps clean data readable for the new primary after
+/// a placement group has migrated away. That many extents, with their checksums, take less than 16
+/// MiB of memory.
 const MIGRATED_PG_CACHE_EXTENTS_MAX: usize = 65_536;
-/// Maximum number of blocks (4 GiB) that are kept of placement groups that moved to other nodes.
-/// This limits the memory for their checksums.
+/// Maximum number of blocks (4 GiB) in the cache that keeps clean data readable for the new primary
+/// after a placement group has migrated away. This limits the memory for the blocks' checksums.
 const MIGRATED_PG_CACHE_BLOCKS_MAX: u64 = 1 << 20;
-/// The data of placement groups that moved to other nodes may take at most the device's capacity
-/// divided by this number.
+/// At most 1/4 of the device's capacity is used to keep clean data of placement groups that have
+/// migrated to other nodes.
 const MIGRATED_PG_CACHE_SHARE_DIVISOR: u64 = 4;
 
 #[derive(Debug, Default)]
 pub(crate) struct MigratedPgCache {
     numbered_extents_by_chunk: BTreeMap<ChunkKey, (u64, ExtentList)>,
-    /// The cached chunks with their entry numbers, oldest first. An entry is outdated if `chunks`
-    /// has another number for its chunk.
+    /// The cached chunks, oldest first, as (insertion number, chunk). Removing or replacing a chunk
+    /// leaves its old entry in this queue. An entry is current only if `numbered_extents_by_chunk`
+    /// has the same number for the chunk.
     chunks_in_insertion_order: VecDeque<(u64, ChunkKey)>,
-    /// Placement groups whose discard is not applied yet, and whose clean data should then be kept,
-    /// because this core was an in-sync member.
+    /// Placement groups whose `Discard` journal record is not applied yet, and of which this core
+    /// was an in-sync member. When that record is applied, the group's clean data moves into this
+    /// cache instead of being freed.
     pgs_keeping_clean_data: BTreeSet<PgId>,
     last_insertion_number: u64,
     block_count: u64,
@@ -86,9 +92,12 @@ impl MigratedPgCache {
 }
 
 impl Store {
-    /// If `record` gives up a placement group whose clean data should stay readable for its new
-    /// primary, returns the group's clean extents. Extents that are stored in the journal are left
-    /// out, because the journal will overwrite their blocks.
+    /// Returns the clean extents that should stay readable for a placement group's new primary, if
+    /// the journal record removes that group from this store. Call this before applying the record.
+    /// For other records the result is empty.
+    ///
+    /// Extents whose data is stored in the journal are left out, because the journal will overwrite
+    /// their blocks.
     pub(crate) fn collect_migrated_pg_extents(
         &mut self,
         record: &JournalRecord,
@@ -116,9 +125,10 @@ impl Store {
             .collect()
     }
 
-    /// Updates the cache of moved-away placement groups after `record` was applied: adds `left`,
-    /// the extents from [`Self::collect_migrated_pg_extents`]. If the record drops or evicts inodes,
-    /// removes their cached data instead.
+    /// Updates the cache of migrated placement groups' clean data, after the journal record was
+    /// applied to the index. Adds `migrated_extents`, the result of
+    /// [`Self::collect_migrated_pg_extents`]. If the record drops or evicts inodes, removes these
+    /// inodes' data from the cache instead.
     pub(crate) fn update_migrated_pg_cache(
         &mut self,
         migrated_extents: Vec<(ChunkKey, ExtentList)>,
@@ -150,8 +160,8 @@ impl Store {
             kept.extend(runs);
             self.migrated_pg_cache.insert_chunk(key, list);
         }
-        // Applying the record listed all of the placement group's blocks for freeing. Take those
-        // that this cache keeps off that list.
+        // When the placement group was removed from the index, all of its blocks were put into
+        // `runs_pending_free`. Take the blocks that this cache keeps out of that list again.
         sort_and_merge_runs(&mut kept);
         sort_and_merge_runs(&mut self.index.runs_pending_free);
         self.index.runs_pending_free = subtract_runs(&self.index.runs_pending_free, &kept);
@@ -200,16 +210,18 @@ impl Store {
         self.free_released_blocks();
     }
 
-    /// Drops a damaged chunk from the handover cache.
+    /// Drops a chunk from the clean data that is kept of migrated placement groups. Call this if
+    /// the chunk's data is damaged.
     pub fn drop_migrated_pg_chunk(&mut self, inode: InodeId, chunk: ChunkIndex) {
         let runs = self.migrated_pg_cache.remove_chunk(&(inode, chunk));
         self.index.runs_pending_free.extend(runs);
         self.free_released_blocks();
     }
 
-    /// Plans a read of clean data of the S3 object in `base`, for the new primary of a placement
-    /// group that moved away. If the group isn't released yet, the data comes from the index
-    /// instead of the handover cache. `None`: a part of the range is missing.
+    /// Plans a read on behalf of the new primary of a placement group that has migrated away from
+    /// this core. The read returns only clean data of the S3 object that `base` names. The data
+    /// comes from `migrated_pg_cache`, or from the index if the store has not dropped the group
+    /// yet. Returns `None` if any part of the range is missing.
     pub fn plan_migrated_pg_read(
         &mut self,
         inode: InodeId,
@@ -229,8 +241,9 @@ impl Store {
         let whole = pieces.iter().all(|p| match &p.data_source {
             BlockDataSource::Zero => true,
             BlockDataSource::Miss => false,
-            // The last block must have as many valid bytes as the caller's file layout says.
-            // Otherwise the block belongs to another state of the file, and is not served.
+            // The last block must have exactly as many valid bytes as the requested S3 object has
+            // in that block. Otherwise the cached block is from a time when the file had another
+            // length, and must not be served.
             BlockDataSource::Device { last_block_valid_bytes, .. } => {
                 let last = chunk.start_offset() + u64::from(p.blocks.end - 1) * BLOCK_SIZE as u64;
                 let counts = base.object_valid_bytes.saturating_sub(last).min(BLOCK_SIZE as u64);

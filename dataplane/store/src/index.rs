@@ -1,10 +1,12 @@
-//! The index, all in RAM: chunks, inodes, session deduplication windows and placement groups. A
-//! checkpoint saves it.
+//! The store's index, which is entirely in RAM and is saved by each checkpoint. It has entries for
+//! chunks, inodes and placement groups. It also has each session's recently applied writes, by
+//! which retries are recognised.
 //!
 //! Every change goes through [`StoreIndex::change_chunk_entry`], [`StoreIndex::inode_entry_mut`] or
-//! [`StoreIndex::change_dedup_window`]. They keep the counters and hand freed blocks to `runs_pending_free`. They
-//! also save the old state of an entry that the running checkpoint hasn't written yet, so that a
-//! checkpoint is the exact state at one point of the journal.
+//! [`StoreIndex::change_dedup_window`]. These methods keep the usage counters up to date, and queue
+//! unreferenced device blocks for freeing. If a running checkpoint hasn't written the entry yet,
+//! they first encode its old state. So a checkpoint has the exact state at one point of the
+//! journal.
 
 use crate::cache::{ChunkEvictionState, EvictionPolicy, EvictionQueueKind, EvictionStateLookup};
 use crate::capture::CheckpointEncoder;
@@ -25,20 +27,22 @@ use std::ops::Range;
 
 pub(crate) type ChunkKey = (InodeId, ChunkIndex);
 
-/// Maximum number of sessions for which applied writes are remembered to detect duplicates. Beyond
-/// it, the session that was idle longest is forgotten (the write generations of its inodes are
-/// fenced).
+/// Maximum number of client sessions whose applied writes are remembered to recognise retries. A
+/// further session replaces the session that was idle longest. This relies on the idle session
+/// having expired, so that its writes are fenced and no retry is accepted.
 pub(crate) const SESSION_DEDUP_WINDOWS_MAX: usize = 65_536;
 
-/// The dirty extents of one chunk as they were when a write generation was sealed. They stay
-/// readable for the flush even if newer writes replace them.
+/// A snapshot of one chunk's dirty extents, taken when a flush to S3 sealed (closed) a write
+/// generation. The flush uploads from this snapshot, so the blocks stay readable even if newer
+/// writes replace them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ExtentsPinnedForFlush {
     pub(crate) sealed_generation: Generation,
     pub(crate) extents: ExtentList,
 }
 
-/// The index entry of a chunk: its current extents, and the extents that are pinned for flushes.
+/// The index entry of a chunk. It has the extents that reads see, and a snapshot of the dirty
+/// extents for each running flush to S3.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ChunkIndexEntry {
     pub(crate) extents: ExtentList,
@@ -143,7 +147,8 @@ const CACHED_SUMMARY_EXTENTS_MIN: usize = 32;
 const CACHED_CHUNK_SUMMARIES_MAX: usize = 2048;
 
 impl ChunkSummaryCache {
-    /// The chunk's current summary.
+    /// Returns the chunk's counts of dirty and clean blocks, extents and memory. Uses the cached
+    /// counts if there are any, and else computes them.
     fn get_or_compute(&self, key: ChunkKey, chunk: &ChunkIndexEntry) -> ChunkSummary {
         let known =
             self.0.get(&key).filter(|_| chunk.extents.0.len() >= CACHED_SUMMARY_EXTENTS_MIN);
@@ -152,7 +157,8 @@ impl ChunkSummaryCache {
         *known
     }
 
-    /// Stores the summary of a changed chunk.
+    /// Caches the new block and memory counts of a chunk that has changed. The counts of a chunk
+    /// with few extents are not cached.
     fn update_summary(&mut self, key: ChunkKey, chunk: &ChunkIndexEntry, summary: ChunkSummary) {
         if chunk.extents.0.len() < CACHED_SUMMARY_EXTENTS_MIN {
             self.0.remove(&key);
@@ -165,18 +171,23 @@ impl ChunkSummaryCache {
     }
 }
 
-/// Caches the newest content id (the version of a file's S3 object) of recently used inodes. Each
-/// read needs that id, and computing it visits the inode's entry in every placement group.
+/// Caches the newest content id of recently used inodes. A content id names one version of a file's
+/// bytes in S3. Each read needs the newest id. Computing it is slow, because the index has a
+/// separate entry, with its own content id, for each placement group of the inode.
 #[derive(Debug)]
 struct NewestContentIdCache {
-    /// Counts the changes of any inode's content id. A change invalidates all cached entries.
+    /// Rises whenever the index changes the S3 version (content id) of any inode. A slot of this
+    /// cache is valid only if it was filled at the current count, so each such change invalidates
+    /// all slots.
     invalidation_count: u64,
-    /// A direct-mapped table, indexed by the low bits of the inode number. An entry has the inode,
-    /// the value of `invalidation_count` when it was cached, and the content id.
+    /// The cache's slots, indexed by the low bits of the inode number. A slot holds (inode,
+    /// `invalidation_count` when the slot was filled, id of the newest version of the inode's S3
+    /// object).
     direct_mapped_slots: [Cell<(InodeId, u64, ContentId)>; CONTENT_ID_CACHE_ENTRIES],
 }
 
-/// Number of entries in the cache of inodes' content ids, which then takes 2 KiB.
+/// Number of slots in `NewestContentIdCache`, which caches the newest S3 version of recently read
+/// inodes. The slots take about 2 KiB.
 const CONTENT_ID_CACHE_ENTRIES: usize = 64;
 
 impl Default for NewestContentIdCache {
@@ -188,15 +199,15 @@ impl Default for NewestContentIdCache {
     }
 }
 
-/// The part of an inode's index entry that is needed only while the inode has unflushed writes or
-/// seals. It is allocated separately to keep other entries small.
+/// The part of an inode's index entry that is needed only while the inode has unflushed writes or a
+/// running flush to S3. It is allocated separately to keep the entries of other inodes small.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct UnflushedGenerations {
-    /// The sealed write generations in ascending order, each with the end offset of the data
-    /// written up to that generation.
+    /// One entry for each running flush to S3, in ascending order: (the write generation that the
+    /// flush uploads, the highest file offset written up to that generation).
     pub(crate) sealed_end_offsets: Vec<(Generation, u64)>,
-    /// The unflushed write generations in ascending order, each with the highest end offset of its
-    /// writes (its high-water mark).
+    /// One entry for each write generation (flush number) with writes that are not in S3 yet, in
+    /// ascending order: (the generation, the highest end offset of its writes in the file).
     pub(crate) written_end_offsets: Vec<(Generation, u64)>,
 }
 
@@ -218,19 +229,21 @@ impl InodeIndexEntry {
     pub(crate) fn written_end_offsets(&self) -> &[(Generation, u64)] {
         self.unflushed_generations.as_ref().map_or(&[], |e| &e.written_end_offsets)
     }
-    /// Returns the content id of the S3 object that the inode's clean data belongs to. Only
-    /// [`StoreIndex`] may change this id, because the index caches each inode's newest content id.
+    /// Returns the content id, which says to which version of the file's S3 object the inode's
+    /// clean data belongs. The field is private because only [`StoreIndex`] may change it: the
+    /// index caches each inode's newest content id.
     pub(crate) fn content_id(&self) -> ContentId {
         self.content_id
     }
-    /// Returns the highest write generation among the inode's unflushed writes. A write of a lower
-    /// generation is refused (R7). Flushed writes don't matter here: their seal has raised the
-    /// minimum generation past them.
+    /// Returns the highest write generation (flush number) among the inode's unflushed writes. The
+    /// store refuses writes of lower generations, so that generations never go backwards (R7).
+    /// Flushed writes needn't count here, because their flush has already raised
+    /// `min_writable_generation` past them.
     pub(crate) fn newest_unflushed_generation(&self) -> Generation {
         self.written_end_offsets().last().map_or(Generation(0), |m| m.0)
     }
-    /// Whether the inode has no data in this placement group, so that its entry holds only a
-    /// minimum write generation, a layout version and a content id.
+    /// Whether the inode has no chunks, unflushed writes or running flush in this placement group.
+    /// The entry then holds only version numbers, by which the store refuses outdated requests.
     pub(crate) fn is_dataless(&self) -> bool {
         self.chunk_count == 0 && self.unflushed_generations.is_none()
     }
@@ -248,12 +261,14 @@ impl InodeIndexEntry {
     }
 }
 
-/// The index's state of one placement group: its freeze, and its dirty and pinned data.
+/// What the index knows about one placement group: whether the group refuses writes because of a
+/// migration, and which inodes have dirty data or data kept for a running flush.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct PgIndexEntry {
     pub(crate) frozen_epoch: Option<PgEpoch>,
-    /// The epoch in which the placement group last moved to this core together with its entries for
-    /// detecting duplicate writes.
+    /// The latest epoch in which this placement group migrated to this core, bringing along the
+    /// records of applied writes by which retries are recognised. A late order to drop the group as
+    /// of this or an older epoch must keep those records.
     pub(crate) dedup_import_epoch: PgEpoch,
     pub(crate) dirty_block_count: u64,
     /// For each inode, the number of its chunks in this placement group that have dirty data.
@@ -274,9 +289,11 @@ pub(crate) struct IndexUsageCounters {
     pub(crate) checkpoint_encoded_bytes: u64,
     /// Bytes of heap memory that the entries of all chunks, inodes and sessions own.
     pub(crate) heap_bytes: u64,
-    /// Total number of entries in the placement groups' tables of dirty and of pinned inodes.
+    /// Total number of entries in `dirty_chunk_count_by_inode` and `pinned_chunk_count_by_inode`,
+    /// over all placement groups. Used to estimate the index's memory.
     pub(crate) pg_inode_entry_count: u64,
-    /// Number of inode entries that have no data, no seal and no unflushed write.
+    /// Number of inode entries in the index that have no chunks, no unflushed writes and no running
+    /// flush. An inode has one entry per placement group.
     pub(crate) dataless_inode_count: u64,
 }
 
@@ -340,8 +357,9 @@ impl StoreIndex {
             .map(|(k, _)| *k)
             .collect()
     }
-    /// Returns the keys of an inode's chunks that belong to one placement group. All chunks of a
-    /// stripe are in the same group, so the group is computed once per stripe.
+    /// Returns the keys of an inode's chunks that belong to one placement group. The four chunks of
+    /// a 16 MiB stripe of the file are all in the same group, so the group is computed only once
+    /// per stripe.
     pub(crate) fn chunk_keys_of_inode_in_pg(&self, scope: FileScope) -> Vec<ChunkKey> {
         let all = (scope.inode, ChunkIndex(0))..=(scope.inode, ChunkIndex(u32::MAX));
         let mut last = None;
@@ -355,14 +373,15 @@ impl StoreIndex {
         };
         self.chunks.range(all).map(|(k, _)| *k).filter(|k| inside(k)).collect()
     }
-    /// Iterates over the (inode, placement group) pairs for which the index has an entry of this
-    /// inode.
+    /// Iterates over the placement groups in which this inode has an index entry, as (inode,
+    /// placement group) pairs.
     pub(crate) fn file_scopes_of_inode(&self, inode: InodeId) -> impl Iterator<Item = FileScope> {
         let all = FileScope { inode, pg: PgId(0) }..=FileScope { inode, pg: PgId(u16::MAX) };
         self.inode_entries.range(all).map(|(scope, _)| *scope)
     }
 
-    /// The newest content id in the inode's entries of all placement groups.
+    /// Returns the id of the newest version of the file's S3 object that the index knows. The inode
+    /// has one index entry per placement group, so this is the highest content id of these entries.
     pub(crate) fn newest_content_id(&self, inode: InodeId) -> ContentId {
         let newest = || {
             let all =
@@ -381,8 +400,8 @@ impl StoreIndex {
         content
     }
 
-    /// Raises the content id (the version of the file's S3 object) of an inode's entry to
-    /// `content`, unless the entry has a newer one.
+    /// Records in the index that the file's S3 object has the version `content`, for one inode in
+    /// one placement group. If the index already has a newer version there, that version stays.
     pub(crate) fn advance_content_id(&mut self, scope: FileScope, content: ContentId) {
         let newest = self.inode_entry_mut(scope).content_id.max(content);
         self.set_content_id(scope, newest);
@@ -395,8 +414,9 @@ impl StoreIndex {
         self.content_id_cache.invalidation_count += u64::from(before != content);
     }
 
-    /// Returns the entry of an inode in a placement group for changing, and creates it if it is
-    /// missing. A running checkpoint gets the entry's old state first.
+    /// Returns the index entry of an inode in a placement group for changing, and creates the entry
+    /// if it is missing. If a running checkpoint has not saved the entry yet, encodes the unchanged
+    /// entry into that checkpoint first.
     pub(crate) fn inode_entry_mut(&mut self, scope: FileScope) -> &mut InodeIndexEntry {
         let number = self.running_checkpoint_number();
         if let Some(inode) = self.inode_entries.get_mut(&scope) {
@@ -415,7 +435,8 @@ impl StoreIndex {
             ..InodeIndexEntry::default()
         })
     }
-    /// Changes the lists of an inode's sealed and unflushed write generations with `f`.
+    /// Calls `f` to change the end offsets that the index keeps for an inode's running flushes and
+    /// unflushed writes. Frees the memory of these two lists if both end up empty.
     pub(crate) fn change_unflushed_generations(
         &mut self,
         scope: FileScope,
@@ -453,8 +474,8 @@ impl StoreIndex {
         }
     }
 
-    /// Changes a session's entry of applied writes (its deduplication window) with `f`. Creates the
-    /// entry if it is missing.
+    /// Calls `f` to change a session's deduplication window, the list of applied writes by which
+    /// retries are recognised. Creates the window if it is missing.
     pub(crate) fn change_dedup_window(&mut self, id: SessionId, f: impl FnOnce(&mut DedupWindow)) {
         let number = self.running_checkpoint_number();
         if let Some(w) = self.dedup_windows.get_mut(&id) {
@@ -484,8 +505,9 @@ impl StoreIndex {
         let (before, heap_before) =
             (w.applied_writes.len() as u64, crate::memory::dedup_window_heap_bytes(w));
         f(w);
-        // Free unused capacity. Otherwise each session would keep the RAM of its longest list of
-        // applied writes, and one access token can have thousands of sessions (R122).
+        // Shrink the vector once it is mostly empty. Otherwise each session would keep the memory
+        // of its peak size, and one user can open thousands of sessions with one access token
+        // (R122).
         if w.applied_writes.capacity() > 4 * w.applied_writes.len().max(8) {
             w.applied_writes.shrink_to(2 * w.applied_writes.len());
         }
@@ -507,9 +529,12 @@ impl StoreIndex {
         }
     }
 
-    /// Changes a chunk's entry with `f`. Creates the entry if it is missing, and removes it if it
-    /// ends up empty. `f` must push the block ranges that it drops; those that no current or pinned
-    /// extent uses any more are freed.
+    /// Calls `f` to change a chunk's index entry. Creates the entry if it is missing, and removes
+    /// it if it ends up empty.
+    ///
+    /// `f` must add the device blocks of all extents that it removes to its second argument. These
+    /// blocks are then freed, unless the chunk still uses them, for example in the snapshot of a
+    /// running flush.
     pub(crate) fn change_chunk_entry(
         &mut self,
         key: ChunkKey,
@@ -611,8 +636,9 @@ impl StoreIndex {
         true
     }
 
-    /// Removes an inode's index entry if it has no data, no seal and no minimum write generation to
-    /// remember.
+    /// Removes an inode's index entry if nothing in it must be remembered: the inode has no data
+    /// and no running flush here, and no old writes have to be refused (`min_writable_generation`
+    /// is 0).
     pub(crate) fn remove_inode_entry_if_unused(&mut self, scope: FileScope) {
         let idle =
             |i: &InodeIndexEntry| i.is_dataless() && i.min_writable_generation == Generation(0);
@@ -655,8 +681,9 @@ impl StoreIndex {
         self.usage.pg_inode_entry_count = self.usage.pg_inode_entry_count + now - tallies;
     }
 
-    /// Frees a range of device blocks that no extent refers to. Data blocks are queued in
-    /// `runs_pending_free`; blocks inside the journal just stop being live.
+    /// Frees a range of device blocks that the index no longer refers to. Blocks of the data area
+    /// are queued in `runs_pending_free`. Blocks inside the journal are only forgotten, so that the
+    /// next checkpoint doesn't copy them out.
     pub(crate) fn free_run(&mut self, run: BlockRun) {
         if self.journal_device_blocks.contains(&run.first_block) {
             assert!(
@@ -671,8 +698,9 @@ impl StoreIndex {
         }
     }
 
-    /// Builds one extent for each range of device blocks in `runs`. Together they hold the chunk's
-    /// consecutive blocks from `first` on.
+    /// Builds the extents for consecutive blocks of a chunk, starting at the chunk's block `first`.
+    /// `runs` says where these blocks are on the device, and each run becomes one extent. `tail` is
+    /// the number of valid bytes in the very last block.
     pub(crate) fn extents_from_runs(
         first: u32,
         runs: &[BlockRun],

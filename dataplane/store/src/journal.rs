@@ -107,8 +107,8 @@ pub(crate) struct InFlightBatch {
     header_crc: u32,
 }
 
-/// A position in the journal, with the sequence number and the chained checksum that the next batch
-/// must have.
+/// The place in the journal where the next batch of records goes, and two values that this batch's
+/// header must have: its sequence number, and the checksum of the previous batch's header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct JournalPosition {
     pub(crate) page_position: u64,
@@ -116,17 +116,18 @@ pub(crate) struct JournalPosition {
     pub(crate) previous_header_crc: u32,
 }
 
-/// The kind of a journal record, which decides how full the journal may be when the record is
-/// appended.
+/// The priority of a journal record when the journal fills up. Each class may append records only
+/// until the journal is full to that class's limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum JournalSpaceClass {
-    /// Client writes and cache fills may use three quarters of the journal.
+    /// Records of client writes, and of blocks fetched for the cache. They may fill the journal up
+    /// to three quarters.
     Data,
-    /// Control records may use seven eighths of the journal, so that flushes continue while writers
-    /// wait.
+    /// Records of control operations, such as the steps of a flush, truncates and evictions. They
+    /// may fill the journal up to seven eighths, so that flushes to S3 continue while writers wait.
     Control,
-    /// The records of a checkpoint's data relocation may use the whole journal, so that a
-    /// checkpoint can always finish.
+    /// Records that a checkpoint writes when it moves file data out of the journal. They may fill
+    /// the whole journal, so that a checkpoint can always finish.
     Internal,
 }
 
@@ -142,7 +143,9 @@ pub(crate) struct Journal {
     pub(crate) oldest_used_page_position: u64,
     /// The position of the next free journal page.
     next_free_page_position: u64,
-    /// The journal position after the last durable batch.
+    /// The journal position after the last batch that is durable on the device. The store applies a
+    /// batch to the index as soon as the batch is durable, so the index is up to date to this
+    /// position.
     pub(crate) applied_position: JournalPosition,
     pub(crate) queued_records: VecDeque<QueuedJournalRecord>,
     queued_record_bytes: usize,
@@ -156,8 +159,8 @@ pub(crate) struct Journal {
 }
 
 impl Journal {
-    /// Creates the state of a recovered journal, which has live data from position `tail` on and
-    /// whose replay ended at `applied`.
+    /// Creates the state of a recovered journal, which has live data from
+    /// `oldest_used_page_position` on, and whose replay ended at `applied`.
     pub(crate) fn new(
         geometry: &Geometry,
         store: u128,
@@ -218,14 +221,15 @@ impl Journal {
         }
         out
     }
-    /// Returns the journal position at which a batch of `pages` pages starts, if the next free
-    /// position is `at`.
+    /// Returns the page position at which a journal batch of `pages` pages starts, if the next free
+    /// page position is `at`. A batch never wraps around, so a batch that doesn't fit before the
+    /// journal's end starts at the next lap.
     pub(crate) fn batch_start_page_position(&self, at: u64, pages: u32) -> u64 {
         contiguous_batch_start_position(at, pages, self.capacity_pages)
     }
 
-    /// Whether a record with `data_page_count` pages of file data fits into the part of the journal that
-    /// its kind may use.
+    /// Whether a record with `data_pages` pages of file data can be appended without filling the
+    /// journal beyond the limit for `space_class`.
     pub(crate) fn has_room_for_record(
         &self,
         space_class: JournalSpaceClass,
@@ -238,8 +242,8 @@ impl Journal {
         };
         self.estimated_used_and_queued_pages() + data_pages < limit
     }
-    /// Returns the number of records that are not in a batch yet, and how many of them a caller
-    /// waits for.
+    /// Returns two counts: the journal records that are queued but not yet being written, and those
+    /// among them for whose durability a caller waits.
     pub(crate) fn queued_record_counts(&self) -> (usize, usize) {
         (self.queued_records.len(), self.records_with_waiter_count)
     }
@@ -266,13 +270,15 @@ impl Journal {
         (pages <= self.batch_pages_max).then_some(pages)
     }
 
-    /// Returns the ticket of the record that was appended last.
+    /// Returns the ticket of the journal record that was appended last. A ticket is the number by
+    /// which a caller waits until a record is durable.
     pub(crate) fn last_appended_ticket(&self) -> JournalTicket {
         JournalTicket(self.next_journal_ticket - 1)
     }
 
     /// Queues a record, and any file data that is stored with it, for the next journal batch.
-    /// Returns the record's ticket.
+    /// Returns the record's ticket, the number by which the caller can wait until the record is
+    /// durable.
     pub(crate) fn append(
         &mut self,
         record: JournalRecord,
@@ -439,8 +445,9 @@ pub(crate) fn decode_batch(
         if !w.is_data_in_journal {
             continue;
         }
-        // File data inside the journal is not covered by the batch's checksum. Verify it with the
-        // block checksums in its write record, to detect a torn batch.
+        // The checksums in a journal batch's header don't cover the file data that is stored in the
+        // batch. To detect a torn write of the batch, verify that data against the block checksums
+        // in the write record.
         let [run] = w.device_runs.as_slice() else { return None };
         if run.first_block != block + data_at {
             return None;

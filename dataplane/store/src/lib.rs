@@ -1,28 +1,29 @@
-//! `ebb-store`: one core's on-disk store: format, index, allocator, journal, checkpoint, recovery.
-//! The store has no clock, randomness or threads, and does no I/O: it tells its caller what to
-//! write.
+//! `ebb-store`: the on-device store of one data node core: format, index, allocator, journal,
+//! checkpoint and recovery. The store has no clock, randomness or threads, and does no I/O: it
+//! tells its caller what to write.
 //!
 //! # The path of a write
 //!
-//! 1. `write.rs` checks the write against the minimum generation (`control.rs`) and the session's
-//!    deduplication window (`window.rs`), and takes blocks from `alloc.rs` (`begin_write`). The
-//!    caller writes the data.
-//! 2. `commit_write` appends a record (`record.rs`) to the open batch of `journal.rs`. Up to 32 KiB
+//! 1. `begin_write` (`write.rs`) checks that the write's generation is still writable
+//!    (`control.rs`), and that the write is not a retry (`window.rs`). It takes blocks from
+//!    `alloc.rs`. The caller writes the data.
+//! 2. `commit_write` queues a record (`record.rs`) for the next batch of `journal.rs`. Up to 32 KiB
 //!    of data go into the journal with the record: this is *in-journal data*.
-//! 3. The caller gets the batch from `store.rs` (`take_batch`), syncs the data if asked, and writes
-//!    the batch with `RWF_DSYNC`. One batch is in flight at a time.
-//! 4. In `apply_durable_batch`, `apply.rs` applies the records in order to `index.rs`, and their tickets
-//!    are returned. Only then does `read.rs` see the write, and only then may the caller
-//!    acknowledge it (I1).
+//! 3. The caller gets the journal batch from `take_batch` (`store.rs`), syncs the data if the batch
+//!    asks for it, and writes the batch with `RWF_DSYNC`. One batch is in flight at a time.
+//! 4. `apply_durable_batch` applies the records in order (`apply.rs`) to the index (`index.rs`),
+//!    and reports which records are now durable. Only then does `read.rs` see the write, and only
+//!    then may the caller acknowledge the write (I1).
 //! 5. Later `checkpoint.rs` moves in-journal data to data blocks, saves the index (`capture.rs`)
-//!    and updates `superblock.rs`. After a crash, `recovery.rs` replays the journal from there.
+//!    and updates the superblock (`superblock.rs`). After a crash, `recovery.rs` replays the
+//!    journal from that checkpoint on.
 //!
-//! Control mutations, such as seals and truncates, begin at step 2: they append their record at
-//! once.
+//! Control operations, such as a truncate or the start of a flush, begin at step 2: they append
+//! their record at once.
 //!
-//! Checks that refuse a write (minimum write generation, frozen placement group, duplicate) take
-//! every *appended* record into account. Reads, replies to seals and reads for a flush see only
-//! what is *durable*.
+//! The checks that refuse a write (outdated write generation, frozen placement group, duplicate)
+//! take every *appended* record into account. Reads and everything that is reported or read for a
+//! flush see only what is *durable*.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 

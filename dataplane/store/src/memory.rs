@@ -1,9 +1,12 @@
-//! RAM of the index (I9): heap blocks are counted as they change, trees by their number of entries.
+//! Estimates the RAM that the index uses, so that the store can enforce a limit on it (I9). Vectors
+//! and boxes are counted whenever they change. B-trees are estimated from their number of entries.
 //!
-//! `tests/memory.rs` compares the result with what an allocator hands out. The code knows glibc's
-//! chunk sizes: a 64-byte list of checksums takes 80 bytes, and a million small files have a
-//! million of them. Plans of writes in flight and a checkpoint's buffer are not counted; they have
-//! their own limits.
+//! The estimate includes the overhead of glibc's allocator, which adds up: a 64-byte list of
+//! checksums takes 80 bytes, and a million small files have a million such lists. `tests/memory.rs`
+//! compares the estimate with what an allocator really hands out.
+//!
+//! The state of writes in flight and a checkpoint's buffer are not counted; they have their own
+//! limits.
 
 use crate::extent::{ChunkExtent, ExtentList};
 use crate::index::{ChunkIndexEntry, ChunkKey, ExtentsPinnedForFlush, InodeIndexEntry, StoreIndex};
@@ -22,10 +25,11 @@ pub(crate) const fn allocation_bytes(bytes: usize) -> u64 {
     (if taken < 32 { 32 } else { taken }) as u64
 }
 
-/// Estimates the bytes that one entry of size `entry` takes in a `BTreeMap`, whose nodes have room
-/// for eleven entries. With growing keys, such as inode numbers, a node has seven entries, one of
-/// which is in its parent. With random keys it has more than eight. The estimate assumes seven and
-/// a half.
+/// Estimates the heap bytes per entry of a `BTreeMap` whose entries have `entry` bytes each.
+///
+/// A B-tree node has room for 11 entries, but is rarely full. Ascending keys, such as inode
+/// numbers, give 7 entries per node, counting the one that moves up into the parent. Random keys
+/// give more than 8. The estimate assumes 7.5.
 const fn btree_heap_bytes_per_entry(entry: usize) -> u64 {
     let leaf = allocation_bytes(11 * entry + 16);
     let inner = allocation_bytes(11 * entry + 16 + 12 * 8);
@@ -40,8 +44,9 @@ const DEDUP_WINDOW_INDEX_ENTRY_BYTES: u64 =
     btree_heap_bytes_per_entry(size_of::<(SessionId, DedupWindow)>());
 const PG_INODE_ENTRY_BYTES: u64 =
     btree_heap_bytes_per_entry(size_of::<InodeId>() + size_of::<u32>());
-// Add a quarter for the tree of live journal blocks: its entries are added and removed in ranges,
-// which leaves its nodes emptier than in a growing tree.
+// Heap bytes per entry of `chunk_by_journal_block`. The estimate is a quarter higher than for other
+// B-trees, because this tree's entries are added and removed in ranges, which leaves its nodes
+// emptier.
 const JOURNAL_BLOCK_ENTRY_BYTES: u64 =
     btree_heap_bytes_per_entry(size_of::<u32>() + size_of::<ChunkKey>()) * 5 / 4;
 
@@ -54,7 +59,8 @@ fn extent_list_heap_bytes(l: &ExtentList) -> u64 {
     allocation_bytes(l.0.capacity() * size_of::<ChunkExtent>())
 }
 
-/// Returns the heap bytes that a chunk's entry owns, without the checksums of its current extents.
+/// Returns the heap bytes that a chunk's index entry owns, except for the checksums of the extents
+/// in `c.extents`. The caller adds those with `extent_heap_bytes`.
 pub(crate) fn chunk_heap_bytes(c: &ChunkIndexEntry) -> u64 {
     extent_list_heap_bytes(&c.extents)
         + allocation_bytes(c.pinned_for_flush.capacity() * size_of::<ExtentsPinnedForFlush>())

@@ -1,4 +1,6 @@
-//! Reads: finds where each block of a range is. They see durable state only (I4, I10).
+//! Plans reads: finds out for each block of a range whether it is on the device, only in S3, or a
+//! hole. Reads see only durable state. Missing data is never reported as a hole (I4), and each
+//! block on the device comes with its checksum (I10).
 
 use crate::extent::{ChunkExtent, ExtentDirtyState, ExtentList};
 use crate::index::ChunkKey;
@@ -12,7 +14,8 @@ use std::ops::Range;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct ScrubPosition {
     chunk_key: ChunkKey,
-    /// The index of the extent, within the chunk, at which the scrub continues.
+    /// The position, in the current chunk's list of extents (runs of blocks), at which the scrub
+    /// continues.
     extent_index: usize,
     block_in_extent: u32,
 }
@@ -66,9 +69,10 @@ impl Store {
         self.read_plan_with_reuse_guard(pieces)
     }
 
-    /// Plans a read of a chunk as it was when a write generation was sealed: its pinned dirty
-    /// blocks, and clean data elsewhere. `None`: that generation is not sealed here (answer
-    /// `NotSealed`).
+    /// Plans a read for a flush to S3: a read of the chunk as it was when the flush sealed (closed)
+    /// `generation`. Dirty blocks come from the snapshot that was taken then, and other blocks from
+    /// clean data. Returns `None` if this store has not sealed that generation; the caller then
+    /// answers `NotSealed`.
     pub fn plan_read_of_sealed_generation(
         &mut self,
         inode: InodeId,
@@ -82,8 +86,9 @@ impl Store {
         known.sealed_end_offsets().iter().find(|s| s.0 == generation)?;
         let empty = ExtentList::default();
         let pieces = match self.index.chunks.get(&(inode, chunk)) {
-            // If a newer write has replaced clean blocks that the sealed state needs, these blocks
-            // are reported as misses, and come from S3.
+            // The flush's snapshot has only dirty blocks, so the other blocks come from the chunk's
+            // current clean data. If a newer write has replaced such a clean block, the block is
+            // reported as a miss, and is fetched from S3.
             Some(c) => {
                 let pin = c.pinned_extents(generation).unwrap_or(&empty);
                 split_blocks_by_source(pin, Some(&c.extents), chunk, blocks, base)
@@ -93,9 +98,9 @@ impl Store {
         Some(self.read_plan_with_reuse_guard(pieces))
     }
 
-    /// Returns the next blocks, at most `blocks`, that the scrub should read and compare with their
-    /// checksums. `None`: the pass over the index is complete. Release the returned guard when the
-    /// blocks are read.
+    /// Returns the next run of at most `blocks` device blocks that the scrub should read and
+    /// compare with their checksums. Returns `None` if the pass over the index is complete. After
+    /// the read, pass the plan's `block_reuse_guard` to `release_read_guard`.
     pub fn plan_scrub(&mut self, at: ScrubPosition, blocks: u32) -> Option<ScrubReadPlan> {
         let (inode, chunk, extent_index, piece) =
             self.index.chunks.range(at.chunk_key..).find_map(|(key, c)| {
@@ -140,8 +145,10 @@ impl Store {
     }
 }
 
-/// Splits a range of a chunk's blocks into pieces by where their data is. Extents of `top` come
-/// first, then clean extents of `under`; the remaining blocks are holes or cache misses.
+/// Splits a range of a chunk's blocks into segments by where their data is. Each block is looked up
+/// in the extent list `top` first, and then among the clean extents of the fallback list `under`. A
+/// block that neither list has is a cache miss, or a hole if it lies past the valid bytes of the S3
+/// object `base`.
 pub(crate) fn split_blocks_by_source(
     top: &ExtentList,
     under: Option<&ExtentList>,
@@ -168,8 +175,8 @@ pub(crate) fn split_blocks_by_source(
             .find(at)
             .filter(|e| usable(e))
             .or_else(|| under?.find(at).filter(|e| !e.dirty_state.is_dirty() && usable(e)));
-        // End the piece at the next extent boundary in either list, because the source of the data
-        // may change there.
+        // End the segment at the next start or end of an extent in `top` or `under`, because the
+        // source of the data may change there.
         let mut stop = end;
         for list in std::iter::once(top).chain(under) {
             let next =

@@ -1,8 +1,9 @@
-//! Journal records. Each describes a mutation independently of the index's current state. The same
-//! records applied in the same order to the same state give the same state: recovery is a replay.
+//! Journal records and their encoding. A record describes an event, such as a write, and not the
+//! index that results from it. The same records, applied in the same order to the same index, give
+//! the same result. So recovery is a replay of the journal.
 //!
-//! Layout in docs/change/FORMAT.md §4.3: `u8 type, u8 0, u16 0, u32 body bytes, body`, padded to 8
-//! bytes.
+//! The encoding is `u8 type, u8 0, u16 0, u32 body bytes, body`, padded to a multiple of 8 bytes
+//! (docs/change/FORMAT.md §4.3).
 
 use crate::codec::{LittleEndianReader, PutLittleEndian};
 use crate::extent::{BlockRun, ChunkExtent, ExtentList};
@@ -19,8 +20,9 @@ use ebb_dataplane_protocol::{
 
 /// Bytes of a record's header.
 pub(crate) const RECORD_HEADER_BYTES: usize = 8;
-/// Maximum number of deduplication entries that the journal record of one copied chunk may carry,
-/// so that it fits into a batch.
+/// Maximum number of deduplication entries, each for one applied write, in the journal record that
+/// installs a chunk backfilled from another core. The limit makes the record fit into a single
+/// journal write.
 pub(crate) const BACKFILL_DEDUP_ENTRIES_MAX: usize = 20_000;
 /// Maximum number of block ranges that one `Relocate` record moves from the journal to the data
 /// area.
@@ -57,8 +59,8 @@ pub(crate) struct CacheFillRecord {
     pub(crate) block_crcs: Box<[u32]>,
 }
 
-/// The relocation of `blocks` contiguous device blocks from block number `from` to block number
-/// `to`.
+/// A copy of `block_count` contiguous device blocks from `source_block` in the journal to
+/// `target_block` in the data area.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct BlockMove {
     pub(crate) source_block: u32,
@@ -116,8 +118,8 @@ pub(crate) enum JournalRecord {
         pg: PgId,
         epoch: PgEpoch,
     },
-    /// Gives up a placement group like `Release`, but also drops its dirty data and the data pinned
-    /// for flushes.
+    /// Removes a placement group from this store with all of its data, even dirty data and data
+    /// kept for a running flush. `Release` drops only the clean data.
     Discard {
         pg: PgId,
         epoch: PgEpoch,
@@ -130,37 +132,41 @@ pub(crate) enum JournalRecord {
     Node {
         node: NodeId,
     },
-    /// Removes the index entries of all inodes that have no data and no seals (R96).
+    /// Removes the index entries of all inodes that have no data and no running flush in this
+    /// store. Otherwise the version numbers of long evicted files would fill the index (R96).
     ForgetEmptyScopes,
     Windows {
         pg: PgId,
         epoch: PgEpoch,
         entries: Vec<DedupEntry>,
     },
-    /// Installs a chunk's dirty extents, or its pinned extents of one write generation, copied from
-    /// another core.
+    /// Installs one list of a chunk's extents that was backfilled from another core. The list is
+    /// either the chunk's dirty data, or the snapshot that a running flush to S3 uploads.
     CopyList(BackfillExtentsRecord),
-    /// Installs an inode's state in a placement group (minimum write generation, layout version,
-    /// seals), copied from another core.
+    /// Installs an inode's index entry in one placement group, as backfilled from another core. The
+    /// entry has the version numbers by which outdated requests are refused, and the state of
+    /// unfinished flushes.
     CopyScope {
         pg: PgId,
         state: BackfillInodeState,
     },
 }
 
-/// A journal record that replaces a chunk's dirty extents, or its pinned extents of one write
-/// generation, with those copied from another core.
+/// The journal record that replaces one list of a chunk's extents with a list backfilled from
+/// another core. With `pinned_generation` set, the list is the snapshot that the flush of that
+/// write generation uploads. Otherwise the list is the chunk's dirty data.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct BackfillExtentsRecord {
     pub(crate) inode: InodeId,
     pub(crate) chunk: ChunkIndex,
     pub(crate) pinned_generation: Option<Generation>,
     pub(crate) extents: Vec<ChunkExtent>,
-    /// The write generations whose pinned extents the chunk keeps. Set only in the last record of a
-    /// chunk's copy.
+    /// The write generations (flush numbers) whose snapshots of the chunk stay; all other flush
+    /// snapshots are dropped. A chunk is backfilled in one or more records, and only the last one
+    /// has `Some`.
     pub(crate) generations_to_keep_pinned: Option<Vec<Generation>>,
-    /// The deduplication entries of the writes that were applied to the chunk. Set only in the last
-    /// record of a chunk's copy.
+    /// The writes that were applied to the chunk, kept so that retries of them are recognised. A
+    /// chunk is backfilled in one or more records, and only the last one has `Some`.
     pub(crate) dedup_entries: Option<Vec<DedupEntry>>,
 }
 
@@ -276,7 +282,8 @@ impl JournalRecord {
         }
     }
 
-    /// Appends the encoded record. Its length doesn't depend on where in-journal data is stored.
+    /// Appends the encoded record to `out`. For a small write whose data goes into the journal, the
+    /// data's block address is filled in later, but that doesn't change the encoded length.
     pub(crate) fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
         out.put_u8(self.kind());
@@ -379,8 +386,8 @@ impl JournalRecord {
                 out.put_u32(c.chunk.0);
                 out.put_u16(c.extents.len() as u16);
                 out.put_u8(u8::from(c.pinned_generation.is_some()));
-                // This byte is the number of write generations that stay pinned, or 255 if the
-                // record is not the last one of the chunk's copy.
+                // This byte is the length of the list `generations_to_keep_pinned`, or 255 for
+                // `None`. Only the last record of a chunk's backfill has the list.
                 out.put_u8(c.generations_to_keep_pinned.as_ref().map_or(255, |p| p.len() as u8));
                 out.put_u64(c.pinned_generation.map_or(0, |g| g.0));
                 c.generations_to_keep_pinned.iter().flatten().for_each(|g| out.put_u64(g.0));

@@ -53,7 +53,8 @@ pub fn format(
     Ok(out)
 }
 
-/// Does the writes of [`format`] and their syncs.
+/// Creates an empty store on the device. Does the device writes that [`format`] returns, with a
+/// sync before each superblock and a sync at the end.
 pub fn format_device(
     device: &mut dyn BlockingDeviceIo,
     geometry: Geometry,
@@ -70,8 +71,9 @@ pub fn format_device(
     Ok(device.sync()?)
 }
 
-/// Reads the identity of a formatted device without opening it. The node id comes from the
-/// checkpoint; a later one is in the journal, and known only after `open`.
+/// Reads the store's identity from the superblock, without recovering the store. The node id in the
+/// result is that of the last checkpoint. A node id that was assigned since then is only in the
+/// journal, and is known only after `Store::open`.
 pub fn read_store_identity(device: &mut dyn BlockingDeviceIo) -> Result<StoreIdentity, OpenError> {
     Ok(read_superblocks(device)?.0.store_identity)
 }
@@ -110,8 +112,9 @@ fn read_superblocks(
         (0, read(0)?),
         (FRONT_SUPERBLOCK_AREA_BYTES / 2, read(FRONT_SUPERBLOCK_AREA_BYTES / 2)?),
     ];
-    // The last two superblock copies are found from the device size in the first two. If neither of
-    // those is valid, use the device's actual length.
+    // The last two superblock copies are at the end of the device. To find them, take the formatted
+    // device size from one of the first two copies. If neither is valid, use the device's actual
+    // length.
     let bytes = copies
         .iter()
         .find_map(|(_, c)| {
@@ -206,7 +209,8 @@ fn load_checkpoint(
         reason: reason.to_owned(),
     };
     let mut buf = AlignedBuf::zeroed(1 << 20);
-    // Entries may cross pages: `stream` keeps the beginning of an incomplete one.
+    // An encoded index entry may span several checkpoint pages. So `stream` collects the pages'
+    // payloads, and keeps an incomplete entry at its end until more pages are read.
     let mut stream: Vec<u8> = Vec::new();
     let mut at = 0u64;
     let mut page = 0u32;
@@ -244,7 +248,8 @@ struct JournalReader<'a> {
     device: &'a mut dyn BlockingDeviceIo,
     geometry: Geometry,
     buf: AlignedBuf,
-    /// The bytes of the journal that are in `buf`.
+    /// The range of byte offsets, counted from the start of the journal, whose contents are in
+    /// `buf`.
     buffered_range: Range<u64>,
 }
 
@@ -275,8 +280,9 @@ impl<'a> JournalReader<'a> {
     }
 }
 
-/// Replays the journal into the index. Returns the position of the oldest page in use, the position
-/// after the last batch, and the number of batches replayed.
+/// Replays the journal into the index. Returns the position of the oldest journal page in use, the
+/// position after the last replayed batch, and the number of replayed batches. Positions count 4
+/// KiB pages, and keep growing when the journal wraps around.
 fn replay_journal(
     device: &mut dyn BlockingDeviceIo,
     superblock: &Superblock,
@@ -325,8 +331,8 @@ fn read_batch(
 ) -> Result<Option<(Vec<crate::record::JournalRecord>, JournalPosition)>, OpenError> {
     let geometry = superblock.geometry;
     let ring = (geometry.journal_bytes / BLOCK_SIZE as u64) as u32;
-    // The batch is either at the expected position or, if it didn't fit before the end of the
-    // circular journal, at the journal's start.
+    // Look in two places for the next journal batch. It starts at the expected position or, if it
+    // didn't fit before the end of the circular journal, at the journal's start.
     for at in [expected.page_position, expected.page_position.next_multiple_of(u64::from(ring))] {
         let page = (at % u64::from(ring)) as u32;
         let Some((h, crc)) =
@@ -357,9 +363,12 @@ fn read_batch(
     Ok(None)
 }
 
-/// Checks that no journal batch follows the last complete one. Only a torn batch n+1 may follow
-/// batch n, because it is written only after batch n is durable. A header of a later batch, or one
-/// at a wrong place, means that acknowledged batches are damaged.
+/// Checks that the replay stopped at the true end of the journal, and not at a damaged batch in the
+/// middle.
+///
+/// A journal batch is written only after the previous batch is durable. So if batch n is the last
+/// complete batch, only a torn batch n+1 may exist after it. If the journal has the header of a
+/// later batch, or a header of batch n+1 on the wrong page, then acknowledged batches are damaged.
 fn check_no_batch_after_journal_end(
     reader: &mut JournalReader<'_>,
     superblock: &Superblock,
@@ -386,8 +395,9 @@ fn check_no_batch_after_journal_end(
     Ok(())
 }
 
-/// Builds the allocator's bitmap from the extents in the index. Fails if a block has two owners, or
-/// is neither in the data area nor in the live part of the journal.
+/// Builds the allocator's bitmap from the extents in the index. Fails if two chunks refer to the
+/// same data block. Also fails if an extent lies neither in the data area, nor in the part of the
+/// journal that is still in use.
 fn rebuild_allocator(
     geometry: &Geometry,
     index: &StoreIndex,

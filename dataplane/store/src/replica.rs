@@ -1,10 +1,13 @@
-//! Copies of a placement group between cores: reading the state at the source, and installing it at
-//! the target (PROTOCOL R41, R46).
+//! Backfill: copies a placement group's unflushed data from one core's store to another (PROTOCOL
+//! R41, R46). This module reads the state at the source core, and installs it at the target core.
 //!
-//! The source reads only durable state, of scopes without pending changes ([`Store::has_no_pending_inode_changes`]);
-//! the caller keeps the scopes quiet while it reads. The target stages blocks, then replaces list
-//! by list, each in one record. So a copy that stops at any point leaves each list either old or
-//! new.
+//! The source reads only durable state, and only of inodes without changes in flight
+//! ([`Store::has_no_pending_inode_changes`]). The caller must hold back changes to an inode while
+//! it reads that inode.
+//!
+//! The target first writes the received data to newly allocated blocks. Then it replaces each of
+//! the chunk's extent lists with one journal record. So if a backfill stops at any point, each list
+//! is either completely old or completely new.
 
 use crate::error::{ControlError, MutationWaitReason, WriteError};
 use crate::extent::{BlockRun, ChunkExtent, ExtentDirtyState};
@@ -17,35 +20,39 @@ use ebb_dataplane_protocol::replica::{BackfillExtent, BackfillExtentList, Backfi
 use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId, PgId, Sequence, SessionId};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The plan for copying a chunk to another core: the device blocks to read, each once, and the
-/// extent lists that refer to them.
+/// What must be sent to backfill one chunk to another core: the device blocks to read, and the
+/// chunk's lists of extents. A block that several lists share is read only once.
 #[derive(Debug)]
 pub struct ChunkBackfillPlan {
-    /// The device offset and checksum of each block to read. The extent lists refer to a block by
-    /// its index in this vector.
+    /// The device offset in bytes and the checksum of each block to read and send. The entries of
+    /// `extent_lists` refer to a block by its index in this vector.
     pub block_offsets_and_crcs: Vec<(u64, u32)>,
-    /// The chunk's extent lists: one per sealed write generation, then the current dirty extents,
-    /// whose list is marked as the last.
+    /// Says where in the chunk the sent blocks belong. There is one list for the snapshot of each
+    /// running flush to S3. The last list, marked with `is_last_list`, has the chunk's current
+    /// dirty data.
     pub extent_lists: Vec<BackfillExtentList>,
-    /// Keeps the blocks from being reused. Pass it to [`Store::release_read_guard`] once the blocks are read.
+    /// Keeps the blocks from being reused. Pass it to [`Store::release_read_guard`] once the blocks
+    /// are read.
     pub block_reuse_guard: BlockReadGuard,
 }
 
-/// Device blocks that are allocated for data copied from another core, and that no extent refers to
-/// yet.
+/// Device blocks that are allocated for data received in a backfill from another data node. The
+/// index doesn't refer to these blocks yet.
 #[derive(Debug)]
 pub struct StagedBackfillBlocks {
     device_runs: Vec<BlockRun>,
-    /// The device writes that store the copied data in these blocks.
+    /// The device writes that the caller must do to store the received backfill data in the
+    /// allocated blocks.
     pub device_writes: Vec<PlannedWrite>,
     reserved_index_bytes: u64,
 }
 
 impl Store {
-    // --- the source of a copy --------------------------------------------------------------------
+    // --- the source of a backfill ---------------------------------------------------------------
 
-    /// Lists the inodes that have an entry in a placement group, starting after `after`. Scans at
-    /// most `budget` entries of all groups. Also returns where to continue, or `None` at the end.
+    /// Lists the inodes that the index knows in placement group `pg`, starting after `after`. One
+    /// call scans at most `budget` inode entries of the index, including those of other groups. The
+    /// second result is the `after` for the next call, or `None` at the end.
     pub fn inodes_of_pg(
         &self,
         pg: PgId,
@@ -68,16 +75,16 @@ impl Store {
         (found, None)
     }
 
-    /// Whether an inode has no write in flight in a placement group, and all its appended records
-    /// are durable.
+    /// Whether nothing is about to change the inode in this placement group: no write is in flight,
+    /// and no journal record for the inode is waiting to become durable.
     pub fn has_no_pending_inode_changes(&self, scope: FileScope) -> bool {
         !self.pending_inode_changes.contains_key(&scope)
             && !self.pending_writes_by_file_scope.contains_key(&scope)
             && !self.writes_in_flight.values().any(|w| w.file_scope == scope)
     }
 
-    /// Returns an inode's state in a placement group apart from its chunks, to be copied to another
-    /// core.
+    /// Returns the contents of an inode's index entry in one placement group, for a backfill to
+    /// another core. The inode's chunks are not included; they are copied separately.
     pub fn inode_state_for_backfill(&self, scope: FileScope) -> BackfillInodeState {
         let Some(i) = self.index.inode_entries.get(&scope) else {
             return BackfillInodeState { inode: scope.inode, ..BackfillInodeState::default() };
@@ -92,8 +99,8 @@ impl Store {
         }
     }
 
-    /// Returns an inode's chunks in one placement group that have dirty or pinned data, which S3
-    /// doesn't have yet.
+    /// Returns the indexes of an inode's chunks, in one placement group, that have data not yet in
+    /// S3. That is dirty data, or data kept for a running flush.
     pub fn unflushed_chunks(&self, scope: FileScope) -> Vec<ChunkIndex> {
         let holds = |key: &crate::index::ChunkKey| {
             let c = &self.index.chunks[key];
@@ -154,15 +161,16 @@ impl Store {
                     is_last_list: false,
                 });
             };
-            // List the pinned extents before the current ones. The seal that they belong to is sent
-            // only after all of them.
+            // List the snapshots of running flushes first, and the current dirty extents last. The
+            // target core is told that a flush's write generation is sealed only after it has all
+            // of these lists.
             for p in &c.pinned_for_flush {
                 copied(Some(p.sealed_generation), &p.extents.0);
             }
             copied(None, &c.extents.0);
         }
-        // A chunk with no data left still gets an empty extent list, so that the receiving core
-        // drops whatever it has of the chunk.
+        // If the chunk has no data left here, still send one empty list of extents. That makes the
+        // backfill's target core drop its own data of the chunk.
         match lists.last_mut() {
             Some(list) => list.is_last_list = true,
             None => {
@@ -183,8 +191,9 @@ impl Store {
         }
     }
 
-    /// Returns up to [`DEDUP_ENTRIES_PER_RECORD_MAX`] of a placement group's deduplication entries, starting after
-    /// the session and sequence number `after`. Fewer entries mean that there are no more.
+    /// Returns up to [`DEDUP_ENTRIES_PER_RECORD_MAX`] of a placement group's deduplication entries,
+    /// starting after the session and sequence number `after`. Fewer entries mean that there are no
+    /// more.
     pub fn dedup_entries_page(
         &self,
         pg: PgId,
@@ -201,7 +210,7 @@ impl Store {
         entries.filter(past).take(DEDUP_ENTRIES_PER_RECORD_MAX).collect()
     }
 
-    // --- the target of a copy --------------------------------------------------------------------
+    // --- the target of a backfill ---------------------------------------------------------------
 
     /// Allocates device blocks for data that is copied from another core. Pass the result to
     /// [`Store::install_backfill_extents`], or free it with [`Store::free_unused_backfill_blocks`].
@@ -225,8 +234,10 @@ impl Store {
         })
     }
 
-    /// Frees the blocks that were allocated for an aborted copy, except those whose index is in
-    /// `used`, which a journal record refers to. No device I/O on the blocks may be in flight.
+    /// Frees the device blocks that were allocated for a backfill that was then aborted. The blocks
+    /// of `staged` are numbered consecutively from 0. Those with a number in `used` stay allocated,
+    /// because a journal record already refers to them. No device I/O on the blocks may be in
+    /// flight.
     pub fn free_unused_backfill_blocks(
         &mut self,
         staged: Vec<StagedBackfillBlocks>,
@@ -244,12 +255,18 @@ impl Store {
         }
     }
 
-    /// Journals one extent list of a chunk that was copied from another core, replacing the chunk's
-    /// own list. The data is in the `staged` blocks, with one checksum each in `crcs`. After the
-    /// chunk's last list, the caller must call [`Store::finish_chunk_backfill`].
+    /// Journals one list of a chunk's extents that was received in a backfill. The list replaces
+    /// the chunk's dirty extents, or the snapshot of one running flush. The caller has already
+    /// written the data to the blocks in `staged`, and `crcs` has one checksum for each of these
+    /// blocks.
     ///
-    /// With the chunk's last list, `generations_to_keep_pinned` names the write generations that stay pinned, and
-    /// `entries` replace the chunk's deduplication entries in the same journal record.
+    /// With the chunk's last list, the same journal record does two more things:
+    ///
+    /// - It drops the chunk's flush snapshots, except those of the write generations in
+    ///   `generations_to_keep_pinned`.
+    /// - It replaces the chunk's deduplication entries with `entries`.
+    ///
+    /// After the last list, the caller must call [`Store::finish_chunk_backfill`].
     pub fn install_backfill_extents(
         &mut self,
         list: &BackfillExtentList,
@@ -321,12 +338,14 @@ impl Store {
         if self.journal.is_backlogged() {
             return Err(ControlError::Wait(MutationWaitReason::Backlog));
         }
-        // The data of the staged blocks must be durable before the record.
+        // The received data must be durable before the journal record that refers to it. So the
+        // last argument asks for a device sync first, unless the list has no extents.
         Ok(self.journal.append(record, Vec::new(), true, !list.extents.is_empty()))
     }
 
-    /// Drops the dirty and pinned data of a chunk that the primary's copy doesn't include, and
-    /// replaces the chunk's deduplication entries with `entries`.
+    /// Drops all of this store's data of a chunk, including data kept for a running flush. Call
+    /// this for a chunk that the primary did not send in its backfill. Also replaces the chunk's
+    /// deduplication entries with `entries`.
     pub fn drop_chunk_missing_on_primary(
         &mut self,
         inode: InodeId,
@@ -343,24 +362,27 @@ impl Store {
         self.install_backfill_extents(&list, &[], &[], Some(Vec::new()), entries)
     }
 
-    /// Returns the ticket of the journal record that was appended last, in any placement group.
+    /// Returns the ticket (sequence number) of the journal record that was appended last, in any
+    /// placement group. Once that record is durable, all earlier records are durable too.
     pub fn last_appended_ticket(&self) -> JournalTicket {
         self.journal.last_appended_ticket()
     }
 
-    /// Whether the journal record with this ticket is durable and applied to the index.
+    /// Whether the journal record with this ticket (sequence number) is durable and applied to the
+    /// index.
     pub fn is_durable(&self, ticket: JournalTicket) -> bool {
         ticket <= self.last_durable_ticket
     }
 
-    /// Releases the index space that was reserved for a copied chunk's blocks, once all of the
-    /// chunk's extent lists are appended.
+    /// Ends the backfill of one chunk: releases the index space that `allocate_blocks_for_backfill`
+    /// reserved. Call this after the chunk's last `install_backfill_extents`.
     pub fn finish_chunk_backfill(&mut self, staged: Vec<StagedBackfillBlocks>) {
         self.reserved_index_bytes -= staged.iter().map(|s| s.reserved_index_bytes).sum::<u64>();
     }
 
-    /// Journals an inode's state in a placement group (minimum write generation, layout version,
-    /// seals) that was copied from another core.
+    /// Journals an inode's index entry in one placement group, as received in a backfill from
+    /// another core. The entry has the version numbers by which outdated requests are refused, and
+    /// the state of unfinished flushes.
     pub fn install_backfill_inode_state(
         &mut self,
         pg: PgId,

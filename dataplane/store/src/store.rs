@@ -1,5 +1,6 @@
-//! The store's state, its opening, and the journal's cycle: take a batch, have it written, apply it
-//! (I1).
+//! The `Store` type: its state, how it is opened, and the cycle of the journal. In each cycle the
+//! caller takes a batch of records, writes the batch to the device, and has the store apply it to
+//! the index. A write may be acknowledged only after that, so that it survives a crash (I1).
 
 use crate::alloc::Allocator;
 use crate::checkpoint::CheckpointState;
@@ -22,11 +23,12 @@ use std::sync::Arc;
 
 /// Maximum bytes of RAM for the index, unless [`Store::set_memory_limit`] sets another limit.
 pub const INDEX_MEMORY_BYTES_DEFAULT: u64 = 144 << 20;
-/// Maximum number of serialised index bytes that may wait to be written to a running checkpoint.
-/// Above that, no new journal batch is started.
+/// Maximum number of encoded index bytes that may wait in memory for their device write while a
+/// checkpoint is being saved. Changes to the index can add to these bytes, so above the limit no
+/// new journal batch is started.
 const CHECKPOINT_BACKLOG_BYTES_MAX: usize = 8 << 20;
 
-/// A write that was planned and is not durable yet.
+/// A write that `begin_write` has accepted, and that is not durable yet.
 #[derive(Debug)]
 pub(crate) struct InFlightWrite {
     pub(crate) op: WriteOp,
@@ -43,7 +45,8 @@ pub(crate) struct InFlightWrite {
     pub(crate) reserved_journal_pages: u32,
 }
 
-/// A cache fill (a write of blocks fetched from S3) that was planned and is not committed yet.
+/// A cache fill (a write of blocks fetched from S3) between `begin_cache_fill` and its commit or
+/// abort.
 #[derive(Debug)]
 pub(crate) struct InFlightCacheFill {
     pub(crate) op: CacheFillOp,
@@ -53,8 +56,9 @@ pub(crate) struct InFlightCacheFill {
     pub(crate) reserved_index_bytes: u64,
 }
 
-/// An inode's minimum write generation and layout version in one placement group, as they will be
-/// once its appended control records are durable.
+/// Tracks the control operations, such as a truncate or the start of a flush, that are journaled
+/// for an inode in one placement group but are not durable yet. New writes are checked against the
+/// values here, which the index will have once the records are durable.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct PendingInodeChanges {
     pub(crate) min_writable_generation: Generation,
@@ -63,12 +67,12 @@ pub(crate) struct PendingInodeChanges {
     pub(crate) last_journal_ticket: JournalTicket,
 }
 
-/// Tracks an inode's writes in one placement group that are appended to the journal but not durable
-/// yet.
+/// Tracks the writes whose journal records are appended but not durable yet, for one inode in one
+/// placement group.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PendingWrites {
-    /// The highest write generation among the writes that were appended since `write_count` was
-    /// last 0.
+    /// The highest write generation (flush number) among the tracked writes. The value doesn't fall
+    /// when one of the writes becomes durable: the whole entry is removed when all of them are.
     pub(crate) highest_write_generation: Generation,
     write_count: u32,
 }
@@ -88,12 +92,14 @@ pub(crate) enum DeferredFreeSpace {
     JournalTo(u64),
 }
 
-/// One core's store. The crate's documentation describes the path of a write.
+/// The on-device store of one data node core: file data in blocks, an in-memory index of them, and
+/// a journal. The store decides and plans, and its caller does the device I/O. The crate's
+/// documentation describes the path of a write.
 #[derive(Debug)]
 pub struct Store {
     pub(crate) geometry: Geometry,
     pub(crate) identity: StoreIdentity,
-    /// Number of the live checkpoint.
+    /// Sequence number of the latest complete checkpoint, from which a recovery would start.
     pub(crate) checkpoint_number: u64,
     pub(crate) journal: Journal,
     pub(crate) index: StoreIndex,
@@ -106,29 +112,33 @@ pub struct Store {
     /// The session and sequence number of each client write in flight, to detect a duplicate that
     /// arrives meanwhile.
     pub(crate) request_sequences_in_flight: BTreeSet<(SessionId, Sequence)>,
-    /// The writes whose record is appended but not durable yet, by journal ticket.
+    /// The writes whose journal record is appended but not durable yet. The key is the record's
+    /// ticket (sequence number).
     pub(crate) writes_awaiting_durability: BTreeMap<JournalTicket, WriteId>,
     pub(crate) pending_inode_changes: BTreeMap<FileScope, PendingInodeChanges>,
     pub(crate) pending_writes_by_file_scope: BTreeMap<FileScope, PendingWrites>,
-    /// For each placement group, the epoch in which it was frozen, if it is. Includes freezes that
-    /// are not durable yet.
+    /// For each placement group that refuses writes because of a migration, the epoch in which
+    /// writes were stopped; `None` for other groups. Unlike the index, this includes journal
+    /// records that are not durable yet.
     pub(crate) frozen_epoch_by_pg: Vec<Option<PgEpoch>>,
-    /// For each placement group, the number of its freeze, thaw, release and discard records that
-    /// are not durable yet.
+    /// For each placement group, the number of journal records that stop its writes, allow them
+    /// again, or remove the group, and that are not durable yet.
     pub(crate) pending_record_count_by_pg: Vec<u32>,
-    /// Number of data blocks that are reserved for small writes in flight. Their data goes into the
-    /// journal first, and needs these blocks when it is moved out.
+    /// Number of data blocks that are reserved for small writes in flight. A small write stores its
+    /// data in the journal. A checkpoint later moves the data to data blocks, and must not run out
+    /// of space then.
     pub(crate) blocks_reserved_for_relocation: u32,
-    /// Bytes of index space that are reserved for the writes, cache fills and copied blocks in
-    /// flight.
+    /// Bytes of index space that are reserved for operations in flight: client writes, the caching
+    /// of fetched blocks, and backfills from other cores.
     pub(crate) reserved_index_bytes: u64,
     pub(crate) index_memory_bytes_max: u64,
-    /// The number of clean blocks that each eviction frees once it is durable, by journal ticket.
+    /// The evictions whose journal records are not durable yet. Maps each record's ticket (sequence
+    /// number) to the number of clean blocks that the eviction will free.
     pub(crate) evicting_block_count_by_ticket: BTreeMap<JournalTicket, u64>,
     /// A journal batch that is durable but not applied yet.
     unapplied_batch: Option<InFlightBatch>,
-    /// Number of journal pages that are reserved for writes and cache fills that are not committed
-    /// yet.
+    /// Number of journal pages that are reserved for operations that have begun but not yet
+    /// appended their record: client writes, and the caching of fetched blocks.
     pub(crate) reserved_journal_pages: u32,
     pub(crate) open_read_guard_ids: BTreeSet<u64>,
     pub(crate) next_operation_id: u64,
@@ -138,7 +148,8 @@ pub struct Store {
     pub(crate) last_durable_ticket: JournalTicket,
     pub(crate) completed_checkpoint_count: u64,
     pub(crate) has_device_failed: bool,
-    /// Clean data of placement groups that other nodes hold now.
+    /// Cached file data of placement groups that have migrated to other nodes. It is kept so that a
+    /// group's new primary can fetch it from here instead of from S3.
     pub(crate) migrated_pg_cache: MigratedPgCache,
 }
 
@@ -198,9 +209,12 @@ impl Store {
     pub fn set_memory_limit(&mut self, bytes: u64) {
         self.index_memory_bytes_max = bytes;
     }
-    /// Tells the store that the device was never written from byte `hole` on, except where blocks
-    /// are in use. Returns the handle from which a background thread takes the ranges to fill with
-    /// zeros, or `None` if there are no such ranges.
+    /// Sets aside the never-written part of the device file, so that a background thread can fill
+    /// it with zeros. That makes the first real write to each block faster. The part begins at byte
+    /// `first_unwritten_offset`, but never includes blocks that are in use.
+    ///
+    /// Returns the handle from which the thread takes the ranges to fill, or `None` if there is
+    /// nothing to fill.
     pub fn reserve_unwritten_for_zero_fill(
         &mut self,
         first_unwritten_offset: u64,
@@ -214,12 +228,14 @@ impl Store {
         self.alloc
             .reserve_for_zero_fill(first, |regions| ZeroFillProgress::new(start..end, regions))
     }
-    /// Marks the store as failed after a failed device write or sync. From now on every mutation is
-    /// refused and no journal batch is returned. Only opening the device again ends this.
+    /// Marks the store as failed, after a device write or sync has failed. From now on the store
+    /// refuses every change, and `take_batch` returns nothing more to write. The only way out is to
+    /// open the device again.
     pub fn mark_device_failed(&mut self) {
         self.has_device_failed = true;
     }
-    /// Whether [`Store::mark_device_failed`] was called.
+    /// Whether the store refuses all changes because a device write or sync has failed
+    /// ([`Store::mark_device_failed`]).
     pub fn has_device_failed(&self) -> bool {
         self.has_device_failed
     }
@@ -237,9 +253,9 @@ impl Store {
             ..self.stats_except_pinned_inodes()
         }
     }
-    /// Returns the share of the capacity that can't be evicted, in thousandths: like
-    /// [`StoreStats::dirty_permille`], but including the blocks of writes in flight. Takes constant
-    /// time.
+    /// Returns the share of the store's capacity that eviction can't free, in thousandths. That
+    /// share is the dirty data, as in [`StoreStats::dirty_permille`], plus the blocks of writes in
+    /// flight. Takes constant time.
     pub fn unevictable_permille(&self) -> u16 {
         let s = self.stats_except_pinned_inodes();
         let taken =
@@ -278,9 +294,9 @@ impl Store {
             self.index.pgs.len(),
         )
     }
-    /// Returns the number of free blocks that aren't reserved. One data block is reserved for each
-    /// block of file data in the journal; otherwise a full device could never complete a
-    /// checkpoint.
+    /// Returns the number of free data blocks that aren't reserved. Small writes store their data
+    /// in the journal, and a checkpoint must move that data to data blocks. So one data block is
+    /// reserved for each such block; otherwise a full device could never complete a checkpoint.
     pub(crate) fn available_blocks(&self) -> u32 {
         self.alloc
             .free_block_count()
@@ -290,9 +306,10 @@ impl Store {
 
     // --- the journal ----------------------------------------------------------------------------
 
-    /// Returns how many records wait for a journal batch, and whether a caller waits for any of
-    /// them. If no caller does, as with cache fills, the batch may be delayed to collect more
-    /// records.
+    /// Returns how many records wait to be written to the journal, and whether any request waits
+    /// for one of them to become durable. Nothing waits for the records of newly cached blocks, for
+    /// example. If there are only such records, the caller may delay the journal write to collect
+    /// more.
     pub fn journal_backlog(&self) -> JournalBacklog {
         let (record_count, urgent) = self.journal.queued_record_counts();
         JournalBacklog { record_count, has_durability_waiter: urgent > 0 }
@@ -317,8 +334,10 @@ impl Store {
         Some(batch)
     }
 
-    /// Records that a journal batch is durable, so that `take_batch` can return the next batch to
-    /// write meanwhile. No other method may be called before `apply_durable_batch`.
+    /// Records that a journal batch is durable, without applying it to the index yet. The caller
+    /// can then get the next batch from `take_batch` and start its write, so that the device works
+    /// while this batch is applied. Until `apply_durable_batch`, no method other than `take_batch`
+    /// may be called.
     pub fn mark_batch_durable(
         &mut self,
         id: JournalBatchId,
@@ -332,9 +351,12 @@ impl Store {
         Ok(())
     }
 
-    /// Applies a durable journal batch to the index, and returns the tickets of its records in
-    /// order. Send the acks in this order: a torn batch loses all of its records or none, and never
-    /// those of an earlier batch.
+    /// Applies a durable journal batch to the index. Returns the tickets (sequence numbers) of the
+    /// batch's records, in journal order.
+    ///
+    /// The caller should acknowledge the waiting requests in that order, which is also the order in
+    /// which they survive a crash: a torn batch loses all of its records or none, and never those
+    /// of an earlier batch.
     pub fn apply_durable_batch(
         &mut self,
         id: JournalBatchId,
@@ -362,8 +384,8 @@ impl Store {
     fn clear_pending_state_of_record(&mut self, ticket: JournalTicket, record: &JournalRecord) {
         match record {
             JournalRecord::Write(w) => {
-                // The index now has this write's generation, so the write no longer needs to be
-                // tracked as pending.
+                // Pending writes are tracked only so that `min_writable_generation` can see them
+                // before they reach the index. This write is in the index now, so stop tracking it.
                 let scope = self.index.file_scope_of_chunk((w.inode, w.chunk));
                 if let Some(pending_writes) = self.pending_writes_by_file_scope.get_mut(&scope) {
                     pending_writes.write_count -= 1;
@@ -400,7 +422,8 @@ impl Store {
         }
     }
 
-    /// Ends a write: releases its locks and removes its plan.
+    /// Ends a write: removes it from `writes_in_flight`, unlocks its blocks, and releases the space
+    /// that was reserved for it.
     pub(crate) fn finish_write(&mut self, id: WriteId) -> Option<InFlightWrite> {
         let w = self.writes_in_flight.remove(&id)?;
         let key = (w.op.inode, w.op.chunk);
@@ -453,8 +476,8 @@ impl Store {
         self.open_read_guard_ids.insert(id);
         BlockReadGuard(id)
     }
-    /// Releases a read's guard once its device I/O is done, so that blocks that were freed
-    /// meanwhile can be reused.
+    /// Reports that a read has finished its device I/O. The guard kept the read's blocks from being
+    /// reused. Blocks that were freed meanwhile become reusable once no older read is running.
     pub fn release_read_guard(&mut self, guard: BlockReadGuard) {
         assert!(
             self.open_read_guard_ids.remove(&guard.0),
@@ -465,9 +488,12 @@ impl Store {
 
     // --- appending -------------------------------------------------------------------------------
 
-    /// Appends a control record to the journal. `head` updates the inode's pending minimum write
-    /// generation or layout version, so that later writes are checked against the record before it
-    /// is durable.
+    /// Appends the journal record of a control operation, such as a truncate or the start of a
+    /// flush.
+    ///
+    /// If the record concerns one inode, `update_pending` notes its effect in the inode's
+    /// `PendingInodeChanges`. Later writes are then checked against the record even before it is
+    /// durable.
     pub(crate) fn append_control_record(
         &mut self,
         record: JournalRecord,
@@ -523,8 +549,9 @@ impl Store {
     }
 }
 
-/// Returns the inode and placement group that a control record changes. The record is counted in
-/// their `PendingInodeChanges` until it is durable.
+/// Returns the inode and placement group that a journal record changes, if the record is a control
+/// operation on one inode, such as a truncate. Until such a record is durable, it is counted in
+/// that inode's `PendingInodeChanges`.
 fn file_scope_of_control_record(record: &JournalRecord) -> Option<FileScope> {
     match record {
         JournalRecord::Seal { scope, .. }

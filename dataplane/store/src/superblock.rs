@@ -1,9 +1,9 @@
-//! The superblock: one 4 KiB block in four copies. It says which checkpoint is live and where the
-//! replay starts.
+//! The superblock: one 4 KiB block, stored in four copies. It says which checkpoint is the current
+//! one, and where the replay of the journal starts.
 //!
-//! Recovery takes the highest number with at least two identical valid copies. The copies are
-//! written one after another, each durable before the next. So a crash leaves two old or two new
-//! ones.
+//! Recovery trusts only a superblock that has at least two identical valid copies. Among those, it
+//! takes the superblock with the highest checkpoint number. The copies are written one after
+//! another, each durable before the next. So a crash leaves at least two old or two new copies.
 
 use crate::codec::{LittleEndianReader, PutLittleEndian};
 use crate::device::AlignedBuf;
@@ -22,18 +22,22 @@ const _: () = assert!(BODY_BYTES <= CRC_OFFSET);
 pub(crate) struct Superblock {
     pub(crate) geometry: Geometry,
     pub(crate) store_identity: StoreIdentity,
-    /// The sequence number of the live checkpoint, which is stored in checkpoint area `number % 2`.
+    /// The sequence number of the current checkpoint, which is stored in checkpoint area
+    /// `checkpoint_number % 2`.
     pub(crate) checkpoint_number: u64,
     /// Bytes of the checkpoint; always whole pages.
     pub(crate) checkpoint_bytes: u64,
     /// The journal page at which replay starts: that of the first batch after the checkpoint.
     pub(crate) replay_start_page: u32,
-    /// Number of journal pages before `replay_start_page` that may still hold live file data.
+    /// Number of journal pages, directly before the page where replay starts, that must not be
+    /// overwritten yet. They may hold file data of small writes to which the checkpoint's index
+    /// still refers.
     pub(crate) pages_retained_before_replay: u32,
     /// The sequence number of the first journal batch after the checkpoint.
     pub(crate) replay_start_batch_sequence: u64,
-    /// The header checksum of the last journal batch before the checkpoint, to which the first
-    /// replayed batch must be chained.
+    /// The header checksum of the last journal batch before the checkpoint. Each batch's header
+    /// repeats the checksum of the previous header, so the first replayed batch must have this
+    /// value.
     pub(crate) previous_batch_header_crc: u32,
 }
 
@@ -143,8 +147,8 @@ pub(crate) enum SuperblockReadResult {
     Valid(Superblock),
 }
 
-/// Chooses the superblock with the highest checkpoint number of which two identical valid copies
-/// exist.
+/// Chooses the superblock to recover from. Only a superblock with at least two identical valid
+/// copies counts. Among those, the highest checkpoint number wins.
 pub(crate) fn choose_superblock(copies: &[SuperblockReadResult]) -> Result<Superblock, OpenError> {
     let valid: Vec<&Superblock> = copies
         .iter()

@@ -1,4 +1,5 @@
-//! The plain data types of the store's API: operations, plans, pieces, journal tickets.
+//! The plain data types of the store's API: the operations that a caller requests, the device I/O
+//! that the store asks the caller to do for them, ids, and statistics.
 
 use crate::device::AlignedBuf;
 use ebb_dataplane_protocol::{
@@ -15,30 +16,34 @@ pub const CHUNK_BLOCKS: u32 =
     ebb_dataplane_protocol::CHUNK_BYTES / ebb_dataplane_protocol::BLOCK_BYTES;
 /// The size of a block in bytes, as a `usize`.
 pub const BLOCK_SIZE: usize = ebb_dataplane_protocol::BLOCK_BYTES as usize;
-/// Maximum number of applied writes that are remembered per session to detect duplicates. At this
-/// limit, the session's writes are refused until it confirms replies.
+/// Maximum number of applied writes that the store remembers per session to recognise retries. At
+/// this limit the session's new writes are refused. The store forgets a write once the client
+/// reports that it has received the write's reply.
 pub const DEDUP_ENTRIES_PER_SESSION_MAX: usize = 4096;
 /// Maximum number of deduplication entries in one message between cores, and in one journal record.
-/// That many fit into a batch of the smallest journal.
+/// A record of that size fits into a single journal write, even with a journal of the minimum size.
 pub const DEDUP_ENTRIES_PER_RECORD_MAX: usize =
     ebb_dataplane_protocol::control::DEDUP_ENTRIES_PER_PAGE_MAX;
-/// Maximum number of write generations of one inode that may be sealed for flushing at once in a
-/// placement group.
+/// Maximum number of unfinished flushes to S3 that one inode may have in a placement group. Each
+/// flush seals (closes) one write generation, and keeps a snapshot of its dirty data.
 pub const SEALED_GENERATIONS_PER_INODE_MAX: usize = 4;
 
-/// An inode in one placement group. Minimum generations, layouts, seals and pins are kept per
-/// scope, because groups move one by one, and a core may be primary of one group and backup of
-/// another.
+/// The part of a file that lies in one placement group.
+///
+/// The store keeps a file's version numbers and flush state separately for each placement group.
+/// That is because groups migrate one by one, and a core may be the primary of one group and a
+/// backup of another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct FileScope {
     /// The inode.
     pub inode: InodeId,
-    /// The placement group that holds this part of the inode.
+    /// One of the placement groups over which the file's 16 MiB stripes are spread.
     pub pg: PgId,
 }
 
 impl FileScope {
-    /// Returns the inode together with the placement group that the chunk belongs to.
+    /// Returns the (inode, placement group) pair under which the store keeps the state for this
+    /// chunk of the file.
     pub fn containing_chunk(
         inode: InodeId,
         chunk: ChunkIndex,
@@ -54,14 +59,16 @@ impl std::fmt::Display for FileScope {
     }
 }
 
-/// The sequence number of a journal record. The record's mutation takes effect, and may be acked,
-/// when `apply_durable_batch` returns its ticket.
+/// The sequence number of a journal record, by which a caller waits until the record is durable.
+/// The record's change takes effect, and may be acknowledged, when `apply_durable_batch` returns
+/// this number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct JournalTicket(pub u64);
 /// Identifies a write between `begin_write` and `commit_write` or `abort_write`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct WriteId(pub u64);
-/// Identifies a cache fill between `begin_fill` and `commit_fill` or `abort_cache_fill`.
+/// Identifies a cache fill (the caching of fetched blocks) between `begin_cache_fill` and
+/// `commit_cache_fill` or `abort_cache_fill`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct CacheFillId(pub u64);
 /// Identifies a journal batch by its sequence number.
@@ -76,18 +83,20 @@ pub struct CheckpointIoId(pub u64);
 pub enum WriteDedupStatus {
     /// The write was not applied here.
     New,
-    /// The write was applied, under this generation.
+    /// The write was already applied. The value is the write generation (flush number) that the
+    /// write was applied in.
     Applied(Generation),
     /// The session has confirmed that it got the reply to this write, or gave the write up, so
     /// nobody waits for a reply.
     Answered,
 }
 
-/// Says which part of a file is in S3, according to the caller's file layout.
+/// Says which version of a file is in S3, and how many bytes of that object count. The caller
+/// passes this with each read and write, so that the store can tell cache misses from holes.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct BackingObjectLayout {
-    /// The content id of the file's S3 object. Cached clean data with any other content id is
-    /// ignored.
+    /// Names the version of the file that the S3 object holds. Cached clean data of any other
+    /// version is ignored.
     pub content_id: ContentId,
     /// Number of bytes of the file that its S3 object supplies; 0 without an object. At or past
     /// this offset, blocks that are not dirty are holes (I4). Below it, blocks that the store lacks
@@ -106,7 +115,8 @@ pub struct WriteOp {
     pub byte_offset_in_chunk: u32,
     /// The length of the write in bytes, at least 1.
     pub len: u32,
-    /// The write generation of the writer's grant.
+    /// The write generation: the number of the flush to S3 that this write belongs to. It comes
+    /// from the signed access grant that the metadata plane gave the client.
     pub write_generation: Generation,
     /// The writer's session.
     pub session: SessionId,
@@ -121,22 +131,26 @@ pub struct WriteOp {
     pub backing_object: BackingObjectLayout,
 }
 
-/// How to carry a write out. The caller
-/// 1. lays the payload at byte `payload_offset_in_buffer` of an aligned buffer of `blocks * 4096` bytes,
-/// 2. fills each edge from its source,
-/// 3. computes one CRC-32C per block,
-/// 4. if not `in_journal`: writes every `device_writes` entry and waits for all of them (no sync needed),
-/// 5. calls `commit_write(id, crcs, buffer if in_journal)`, or `abort_write(id)` after its I/O
-///    ended.
+/// Tells the caller how to carry out a write that `begin_write` has accepted. The caller must:
+///
+/// 1. Copy the client's data to byte `payload_offset_in_buffer` of an aligned buffer of
+///    `block_count * 4096` bytes.
+/// 2. Complete each block in `partial_blocks` with the file's old bytes.
+/// 3. Compute one CRC-32C per block.
+/// 4. Unless `is_data_in_journal` is set, do all `device_writes` and wait for them. No sync is
+///    needed.
+/// 5. Call `commit_write` with the checksums, and with the buffer if `is_data_in_journal` is set.
+///    Or call `abort_write`, once no I/O of this write is in flight.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WritePlan {
     /// The id to pass to `commit_write` or `abort_write`.
     pub id: WriteId,
-    /// First block of the chunk that is written.
+    /// The number, within the chunk, of the first block that the write touches.
     pub first_block: u32,
     /// Number of blocks that the write touches.
     pub block_count: u32,
-    /// Where the payload starts in the buffer (`offset % 4096`).
+    /// The byte offset at which the client's data starts in the caller's buffer of whole blocks. It
+    /// is the write's offset modulo 4096.
     pub payload_offset_in_buffer: usize,
     /// Whether the write is small enough to be stored in the journal with its record. If so,
     /// `device_writes` is empty.
@@ -147,12 +161,14 @@ pub struct WritePlan {
     pub partial_blocks: Vec<PartialBlock>,
 }
 
-/// One device write of a plan.
+/// One device write that the store asks its caller to do: a part of the caller's data buffer, and
+/// where on the device that part goes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PlannedWrite {
     /// Device offset, a multiple of 4096.
     pub device_byte_offset: u64,
-    /// The byte range of the plan's buffer to write; its length is a multiple of 4096.
+    /// The bytes to write, as a range of the caller's data buffer. The length is a multiple of
+    /// 4096.
     pub buffer_byte_range: Range<usize>,
 }
 
@@ -162,11 +178,12 @@ pub struct PlannedWrite {
 pub struct PartialBlock {
     /// The number of the block within the chunk.
     pub block_in_chunk: u32,
-    /// Where the block starts in the plan's buffer.
+    /// The byte offset at which this block starts in the caller's data buffer for the write.
     pub offset_in_buffer: usize,
-    /// Byte ranges *of the block* to fill from the source (before and after the payload).
+    /// The parts of this block that the write doesn't cover, as byte ranges counted from the
+    /// block's start. The caller fills them from `old_data_source`.
     pub preserved_byte_ranges: Vec<Range<usize>>,
-    /// Where the old bytes are.
+    /// Where to get the block's contents from before the write.
     pub old_data_source: OldBlockDataSource,
 }
 
@@ -175,8 +192,9 @@ pub struct PartialBlock {
 pub enum OldBlockDataSource {
     /// The old bytes are a hole, so they are zeros.
     Zero,
-    /// The old block is on the device, and stays readable until the write is committed or aborted.
-    /// Check `crc` over the whole block as read, then treat bytes from `valid` on as zeros.
+    /// The block's previous contents are on the device, and stay readable until the write is
+    /// committed or aborted. The caller must read the block, verify all 4096 bytes against `crc`,
+    /// and then treat everything past the first `valid` bytes as zeros.
     Device {
         /// Device offset of the block.
         offset: u64,
@@ -185,9 +203,10 @@ pub enum OldBlockDataSource {
         /// Bytes of the block that are valid; the rest reads as zeros.
         valid: u32,
     },
-    /// In S3 only: fetch bytes `[0, valid)` of the block from the object; the rest is zeros.
+    /// The block's previous contents are not cached. The caller must fetch the block's first
+    /// `valid` bytes from the file's S3 object; the rest is zeros.
     Miss {
-        /// Bytes of the block that are in the object.
+        /// Number of bytes, from the start of the block, that the file's S3 object has.
         valid: u32,
     },
 }
@@ -196,13 +215,15 @@ pub enum OldBlockDataSource {
 /// whole, and never stored in the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CacheFillPlan {
-    /// The id to pass to `commit_fill` or `abort_cache_fill`.
+    /// Identifies this caching operation. Pass it to `commit_cache_fill` after the device writes,
+    /// or to `abort_cache_fill`.
     pub id: CacheFillId,
     /// The number, within the chunk, of the first block to cache.
     pub first_block: u32,
-    /// Number of blocks to cache.
+    /// Number of fetched 4 KiB blocks to write to the device.
     pub block_count: u32,
-    /// The device writes that the caller must do before `commit_fill`.
+    /// The device writes that store the fetched blocks. The caller must complete them before it
+    /// calls `commit_cache_fill` to add the blocks to the index.
     pub device_writes: Vec<PlannedWrite>,
 }
 
@@ -217,42 +238,48 @@ pub struct CacheFillOp {
     pub first_block: u32,
     /// Number of blocks to cache.
     pub block_count: u32,
-    /// The content id of the S3 object that the data came from.
+    /// Names the version of the file's S3 object from which the data was fetched.
     pub content_id: ContentId,
-    /// Bytes of the last block that are in the object (1..=4096).
+    /// Number of valid bytes in the last fetched block (1..=4096). It is below 4096 if the S3
+    /// object's data ends inside that block.
     pub last_block_valid_bytes: u32,
 }
 
 /// Says where each block of a requested range is: on the device, in S3, or in a hole.
 #[derive(Debug)]
 pub struct ReadPlan {
-    /// Pieces in order; they cover the range exactly.
+    /// The requested range of blocks, split into segments by where the data is. The segments are in
+    /// order, and cover the range without gaps.
     pub segments: Vec<ReadPlanSegment>,
-    /// Keeps the device blocks of this plan from being reused until it is passed to
-    /// `Store::release_read_guard`. `None` if no piece is on the device.
+    /// Keeps the device blocks of this read from being reused. Pass the guard to
+    /// `Store::release_read_guard` after reading them. `None` if no segment is on the device.
     pub block_reuse_guard: Option<BlockReadGuard>,
 }
 
-/// Consecutive blocks of a read that all come from the same place.
+/// Consecutive blocks of a read that have one source: a contiguous range of the device, the file's
+/// S3 object, or a hole.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadPlanSegment {
-    /// The block numbers within the chunk.
+    /// The blocks that this segment of the read covers, numbered from the start of the chunk.
     pub blocks: Range<u32>,
-    /// Where the data of these blocks is.
+    /// Where this segment's data is: on the device, only in S3, or nowhere because the segment is a
+    /// hole.
     pub data_source: BlockDataSource,
 }
 
-/// Where the blocks of a piece are.
+/// Where the data for one segment of a read comes from.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BlockDataSource {
-    /// The blocks are on the device, and contiguous.
+    /// The segment's data is on the device, in contiguous blocks.
     Device {
         /// Device offset of the first block.
         offset: u64,
-        /// CRC-32C of each block as stored; check before use (I10).
+        /// CRC-32C of each block as stored. The caller must verify each block that it reads, so
+        /// that damaged data is never served (I10).
         crcs: Vec<u32>,
-        /// Valid bytes of the *last* block; if below 4096, zero the rest after the check and
-        /// compute that block's checksum anew.
+        /// Number of valid bytes in the *last* block. If it is below 4096, the caller must first
+        /// verify the block as stored, then zero the block's remaining bytes, and then compute a
+        /// new checksum for the reply.
         last_block_valid_bytes: u32,
         /// Whether the data is dirty. S3 doesn't have dirty data, so a damaged block can't be
         /// repaired from S3.
@@ -260,62 +287,78 @@ pub enum BlockDataSource {
     },
     /// A known hole: zeros; each block's checksum is [`crate::zero_block_crc`].
     Zero,
-    /// Must be fetched from S3 (bytes past the layout's `object_valid_bytes` are zeros).
+    /// The blocks are not cached, and must be fetched from the file's S3 object. Bytes at file
+    /// offsets from `object_valid_bytes` on are zeros.
     Miss,
 }
 
-/// Keeps the blocks of a read in progress from being reused. Return it to `release`.
+/// Keeps the device blocks of a read in progress from being reused. Pass it to
+/// `Store::release_read_guard` when the read is done.
 #[derive(Debug, PartialEq, Eq)]
 #[must_use = "return it to Store::release, or freed space is never reused"]
 pub struct BlockReadGuard(pub(crate) u64);
 
-/// A newer layout of an inode.
+/// A file layout from the metadata plane: the file's backing S3 object, and the truncates that data
+/// nodes still have to apply. The store applies the layout if its version is higher than the
+/// version that the store has.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct FileLayoutUpdate {
-    /// The inode and the placement group that the file layout applies to.
+    /// The file, and the placement group in which the store applies the update.
     pub file_scope: FileScope,
-    /// Version of the layout.
+    /// The version of this description of the file's S3 object and truncates. The store ignores an
+    /// update whose version is not higher than the one that it has.
     pub version: LayoutVersion,
-    /// The content id and the valid length of the file's S3 object under the new layout.
+    /// The version of the file that its S3 object now holds, and how many bytes of that object
+    /// count.
     pub backing_object: BackingObjectLayout,
-    /// The layout's pending truncates, at most `PENDING_TRUNCATES_MAX`.
+    /// The truncates of the file that not all data nodes have applied yet. There are at most
+    /// `PENDING_TRUNCATES_MAX`.
     pub truncates: Vec<PendingTruncate>,
 }
 
-/// The dirty data that was pinned for a flush when a write generation was sealed.
+/// Describes the dirty data of one file that a flush must upload from this store. It is the state
+/// at the moment when the flush sealed (closed) its write generation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SealedDirtyRanges {
-    /// Pinned dirty ranges in bytes of the file, coalesced.
+    /// The file's dirty byte ranges that the flush must upload. Adjacent ranges are merged.
     pub byte_ranges: Vec<ByteRange>,
-    /// The end offset of the last byte that was written under the sealed write generation or an
-    /// earlier one, and not truncated before the seal. 0 if there is no such byte.
+    /// The highest file offset that the flushed writes reached, not counting bytes that were
+    /// truncated before the flush began. This includes writes of earlier write generations that are
+    /// still unflushed. 0 if there are no such bytes.
     pub written_end_offset: u64,
 }
 
-/// A journal batch to write: first, if asked, one fdatasync of the device; then `bytes` at `offset`
-/// with `RWF_DSYNC`; then `apply_durable_batch(id)`.
+/// A batch of journal records that the caller must write to the device:
+///
+/// 1. If `needs_data_sync_first` is set, fdatasync the device.
+/// 2. Write `bytes` at `device_byte_offset` with `RWF_DSYNC`.
+/// 3. Call `apply_durable_batch` with `id`.
 #[derive(Debug)]
 pub struct JournalBatch {
     /// The id to pass to `apply_durable_batch` once the batch is written.
     pub id: JournalBatchId,
     /// Device offset, a multiple of 4096.
     pub device_byte_offset: u64,
-    /// The encoded batch. Its address and its length are multiples of 4096.
+    /// The encoded batch of journal records. The buffer's memory address and length are multiples
+    /// of 4096, as `O_DIRECT` requires.
     pub bytes: AlignedBuf,
     /// Whether the device must be synced before this batch is written, because its records refer to
     /// file data that may not be durable yet.
     pub needs_data_sync_first: bool,
-    /// Whether the batch contains file data of small writes, which later moves to data blocks. A
-    /// caller that keeps `bytes` until then doesn't have to read that data back.
+    /// Whether this journal batch contains the file data of small writes. The store later asks the
+    /// caller to copy such data from the journal to the data area. A caller that keeps `bytes` in
+    /// memory can do that copy without reading the device.
     pub has_file_data: bool,
 }
 
-/// A range of live file data to copy from the journal to data blocks.
+/// One copy within the device, from the journal to the data area. Small writes store their file
+/// data in the journal, and data that is still in use must move out before that part of the journal
+/// is reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JournalToDataAreaCopy {
-    /// Device offset to read.
+    /// The byte offset on the device, inside the journal, to copy from.
     pub source_byte_offset: u64,
-    /// Device offset to write.
+    /// The byte offset on the device, inside the data area, to copy to.
     pub target_byte_offset: u64,
     /// Number of bytes to copy, a multiple of 4096.
     pub bytes: u32,
@@ -327,21 +370,24 @@ pub struct JournalToDataAreaCopy {
 pub enum CheckpointStep {
     /// No checkpoint is running.
     Idle,
-    /// Waits until a journal batch is durable, a read is released, or the step in flight is done.
+    /// There is no I/O to start now. Call `checkpoint_step` again after a journal batch has become
+    /// durable, a read has ended, or the checkpoint's previous I/O has completed.
     Wait,
-    /// Copy file data from the journal to data blocks unchanged, and make the copies durable. Don't
-    /// verify the data: readers check the checksums, and a damaged block must not stop a
-    /// checkpoint. Don't sync the copies together with a journal batch, or every write of that
-    /// batch waits for them.
+    /// The caller must copy file data from the journal to the data area, unchanged, and make the
+    /// copies durable.
+    ///
+    /// The caller must not verify the data: readers check the checksums, and a damaged block must
+    /// not stop a checkpoint. The caller should sync the copies separately from any journal batch;
+    /// otherwise every write of that batch would wait for the copies.
     Relocate {
-        /// The token to pass to `checkpoint_done` when this step's I/O has completed.
+        /// Identifies this I/O. Pass it to `checkpoint_done` once all copies are durable.
         token: CheckpointIoId,
-        /// The ranges to copy, at most 1 MiB in all.
+        /// The ranges of file data to copy from the journal to the data area, at most 1 MiB in all.
         moves: Vec<JournalToDataAreaCopy>,
     },
     /// Write a part of the serialised index to the device, without a sync.
     Write {
-        /// The token to pass to `checkpoint_done` when this step's I/O has completed.
+        /// Identifies this I/O. Pass it to `checkpoint_done` once the device write has completed.
         token: CheckpointIoId,
         /// The byte offset on the device.
         offset: u64,
@@ -350,12 +396,14 @@ pub enum CheckpointStep {
     },
     /// fdatasync the device.
     Sync {
-        /// The token to pass to `checkpoint_done` when this step's I/O has completed.
+        /// Identifies this I/O. Pass it to `checkpoint_done` once the fdatasync has completed.
         token: CheckpointIoId,
     },
-    /// Write with `RWF_DSYNC` (a superblock; the four go one after another).
+    /// Write one copy of the superblock with `RWF_DSYNC`. The superblock has four copies, and each
+    /// is written in a step of its own.
     WriteDurable {
-        /// The token to pass to `checkpoint_done` when this step's I/O has completed.
+        /// Identifies this I/O. Pass it to `checkpoint_done` once the superblock's write has
+        /// completed.
         token: CheckpointIoId,
         /// The byte offset on the device.
         offset: u64,
@@ -374,12 +422,12 @@ pub struct StoreStats {
     /// The part of `free_bytes` that still holds clean data of placement groups that moved to other
     /// nodes. That data is dropped when the space is needed.
     pub migrated_pg_cache_bytes: u64,
-    /// Bytes of the blocks that are not in S3 yet, including blocks pinned for a flush. Each block
-    /// counts once.
+    /// Bytes of the blocks that are not in S3 yet. This includes overwritten blocks that a running
+    /// flush still has to upload. Each block counts once.
     pub dirty_bytes: u64,
     /// Bytes of cached data that S3 has too, and that can be evicted.
     pub clean_bytes: u64,
-    /// Number of inodes that have data pinned for a flush.
+    /// Number of inodes whose dirty data the store keeps unchanged for a running flush to S3.
     pub inodes_pinned_for_flush: u64,
     /// Bytes of live file data that are stored inside the journal.
     pub file_bytes_in_journal: u64,
@@ -400,7 +448,8 @@ pub struct StoreStats {
     pub index_bytes_max: u64,
     /// Estimated bytes of RAM for the index and the block bitmap, within 15 % of the true value.
     pub memory_bytes: u64,
-    /// Limit of `memory_bytes` ([`crate::Store::set_memory_limit`]).
+    /// The most RAM, in bytes, that the index and the block bitmap may use
+    /// ([`crate::Store::set_memory_limit`]).
     pub memory_bytes_max: u64,
     /// Number of journal batches written since the store was opened.
     pub journal_batches_written: u64,
@@ -419,8 +468,8 @@ impl StoreStats {
     /// needs the space.
     pub fn dirty_permille(&self) -> u16 {
         let of = |part: u64, whole: u64| part.saturating_mul(1000) / whole.max(1);
-        // Compare with half of the index space: writes leave the other half for extents that are
-        // pinned for flushes.
+        // Writes may use only half of `index_bytes_max`, hence the division by 2. The other half is
+        // reserved for the extent lists that running flushes keep.
         let index = of(self.index_bytes, self.index_bytes_max / 2)
             .max(of(self.memory_bytes, self.memory_bytes_max));
         // The index doesn't count dirty and clean entries separately: estimate by their bytes.
@@ -435,7 +484,8 @@ impl StoreStats {
 pub struct JournalBacklog {
     /// Number of records that wait for a journal batch.
     pub record_count: usize,
-    /// Whether a caller waits for any of these records to become durable.
+    /// Whether a request waits for one of the queued journal records to become durable. If not, the
+    /// journal write may be delayed.
     pub has_durability_waiter: bool,
 }
 

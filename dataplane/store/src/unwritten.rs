@@ -15,14 +15,18 @@ const ZERO_FILL_REGION_BYTES: u64 = CHUNK_BLOCKS as u64 * BLOCK_SIZE as u64;
 /// the front, and the store's allocator from the back.
 #[derive(Debug)]
 pub struct ZeroFillProgress {
-    /// The byte range of the device that is divided into regions; region 0 begins at its start.
+    /// The byte range of the device's data area. Zero-filling divides it into regions of 4 MiB,
+    /// numbered from its start.
     device_byte_range: Range<u64>,
-    /// The range of regions that neither the zero-filling thread nor the allocator has taken. The
-    /// low 32 bits are its start, the high 32 bits its end.
+    /// The numbers of the never-written 4 MiB regions that are still unclaimed, as a range: the
+    /// start is in the low 32 bits, and the end in the high 32 bits. The zero-filling thread claims
+    /// regions at the start, and the block allocator at the end.
     packed_remaining_region_range: AtomicU64,
-    /// The zero-filling thread has finished all regions before the one with this number.
+    /// The number of the first 4 MiB region of the device file that the zero-filling thread has not
+    /// finished yet.
     first_unwritten_region: AtomicU32,
-    /// Number of journal batches that the store wrote since [`Self::take_journal_batch_count`] was last called.
+    /// Number of journal batches that the store wrote since [`Self::take_journal_batch_count`] was
+    /// last called.
     recent_journal_batch_count: AtomicU32,
 }
 
@@ -37,7 +41,9 @@ impl ZeroFillProgress {
         }
     }
 
-    /// Takes a region from the front or the back, if one is left.
+    /// Claims one never-written 4 MiB region of the device file, and returns its number. Takes the
+    /// lowest unclaimed region if `front` is set, and else the highest. Returns `None` if all
+    /// regions are claimed.
     fn claim_front_or_back_region(&self, front: bool) -> Option<u32> {
         let taken = self.packed_remaining_region_range.fetch_update(
             Ordering::AcqRel,
@@ -58,7 +64,9 @@ impl ZeroFillProgress {
             + u64::from(self.claim_front_or_back_region(true)?) * ZERO_FILL_REGION_BYTES;
         Some(at..(at + ZERO_FILL_REGION_BYTES).min(self.device_byte_range.end))
     }
-    /// Reports that the range that [`Self::claim_next_range_to_zero`] returned last was written, or given up.
+    /// Reports that the zero-filling thread is done with the device range that
+    /// [`Self::claim_next_range_to_zero`] returned last. Call this also if writing the zeros
+    /// failed, so that the store can use the range.
     pub fn finish_zeroing_range(&self) {
         self.first_unwritten_region.fetch_add(1, Ordering::Release);
     }
@@ -70,8 +78,9 @@ impl ZeroFillProgress {
     pub(crate) fn count_journal_batch(&self) {
         self.recent_journal_batch_count.fetch_add(1, Ordering::Relaxed);
     }
-    /// Returns the bytes of the regions that neither the zero-filling thread nor the allocator has
-    /// taken yet.
+    /// Returns the total size, in bytes, of the never-written regions that are still to be filled
+    /// with zeros. Regions that the zero-filling thread or the block allocator has already claimed
+    /// don't count.
     pub fn remaining_bytes_to_zero(&self) -> u64 {
         let both = self.packed_remaining_region_range.load(Ordering::Acquire);
         u64::from((both >> 32) as u32 - both as u32) * ZERO_FILL_REGION_BYTES

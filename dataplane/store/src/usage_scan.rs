@@ -1,9 +1,11 @@
-//! The usage scan: which files a store holds, for the bill (docs/change/PROTOCOL.md, R124).
+//! The usage scan, which reports how much space each file takes in a store, so that users can be
+//! billed (docs/change/PROTOCOL-USERS.md, R124).
 //!
-//! A store may have millions of files. So it reports only the files of at least one *unit*, which
-//! is 1/4,096 of the stored bytes. The smaller files are sampled systematically: they are laid end
-//! to end, and the file at each unit's end represents that unit. For any set of files, the expected
-//! sum equals the true sum.
+//! A store may have millions of files, so small files are only sampled. The *sampling interval* is
+//! 1/4,096 of the stored bytes. A file of at least that size is reported exactly. Think of the
+//! smaller files as laid end to end: the file at the end of each interval is reported, with the
+//! size of the whole interval. For any set of files, the expected sum of the reported sizes equals
+//! the true sum.
 
 use crate::Store;
 use crate::extent::ExtentDirtyState;
@@ -13,13 +15,15 @@ use ebb_dataplane_protocol::control::{
 };
 use ebb_dataplane_protocol::{ChunkIndex, ContentId, InodeId};
 
-/// One call of a usage scan visits about this many chunks, which takes about a millisecond. A scan
-/// of all files stops only at the next file boundary.
+/// About how many chunks one call of `usage_scan` or `file_usage` visits, which takes about a
+/// millisecond. `usage_scan` may visit more, because it always finishes the file that it has begun.
 const CHUNKS_PER_USAGE_SCAN_CALL: usize = 16_384;
 
-/// Decides whether a file is reported. A file of at least `unit` bytes always is. Of the smaller
-/// files, one per `unit` bytes is reported, scaled up to that size; `phase` carries the bytes left
-/// over from the previous files.
+/// Decides whether and how the usage scan reports a file. A file of at least
+/// `sampling_interval_bytes` is always reported as it is.
+///
+/// Smaller files are sampled: their sizes add up in `carried_bytes`. The file at which that sum
+/// reaches the interval is reported, as if it had the size of the whole interval.
 fn sample_file_usage(
     file: FileUsage,
     sampling_interval_bytes: u64,
@@ -39,8 +43,9 @@ fn sample_file_usage(
 }
 
 impl Store {
-    /// Returns the next part of the list of files in this store and the space that each takes.
-    /// Small files are only sampled.
+    /// Returns the next page of the list of files in this store, with the space that each file
+    /// takes. If the store has many files, only some of the small files are listed, with their
+    /// sizes scaled up to represent the others.
     pub fn usage_scan(
         &self,
         UsageScanCursor { first_inode, mut sampling_phase_bytes }: UsageScanCursor,
@@ -86,8 +91,8 @@ impl Store {
     }
 
     /// Sums up the cached and dirty bytes of one file, over a limited number of its chunks starting
-    /// at `from`. Only chunks that `counts` selects are included. Also returns the chunk at which
-    /// to continue.
+    /// at `from`. Counts only the chunks that `includes_chunk` selects. Also returns the chunk at
+    /// which to continue.
     pub fn file_usage(
         &self,
         inode: InodeId,

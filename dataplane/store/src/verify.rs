@@ -1,5 +1,6 @@
-//! The offline check of a device: superblocks, checkpoint, journal, and the checksum of every block
-//! (I10). Changes nothing. Used by tests and by `ebb fsck --device`.
+//! The offline check of a device. It verifies the superblocks, the checkpoint and the journal, and
+//! compares every block of file data with its checksum in the index (I10). It changes nothing. Used
+//! by tests and by `ebb fsck --device`.
 
 use crate::device::{AlignedBuf, BlockingDeviceIo};
 use crate::error::OpenError;
@@ -24,16 +25,17 @@ pub struct BadBlock {
     pub is_dirty: bool,
 }
 
-/// The result of [`verify`].
+/// What the offline check of a device ([`verify`]) found: the store's identity and sizes, counts of
+/// its contents, and the damaged blocks.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeviceCheckReport {
     /// Cluster, node and id of the store.
     pub store_identity: StoreIdentity,
     /// The sizes of the store's areas on the device.
     pub geometry: Geometry,
-    /// Superblock copies that agree with the chosen one, of 4.
+    /// How many of the superblock's four copies are identical to the superblock that recovery uses.
     pub matching_superblock_count: usize,
-    /// Number of the live checkpoint.
+    /// The sequence number of the current checkpoint, from which the index was loaded.
     pub checkpoint_number: u64,
     /// Number of journal batches that were replayed after the checkpoint.
     pub replayed_batch_count: u64,
@@ -41,7 +43,8 @@ pub struct DeviceCheckReport {
     pub inode_entry_count: u64,
     /// Number of chunks in the index.
     pub chunk_count: u64,
-    /// Number of extents in the index, including those pinned for flushes.
+    /// Number of extents in the index, including the extents in snapshots that running flushes to
+    /// S3 keep.
     pub extent_count: u64,
     /// Number of blocks that were read and compared with their checksums.
     pub checked_block_count: u64,

@@ -1,11 +1,14 @@
-//! The deduplication window of each session: which writes were applied, under which generation and
-//! in which placement group (R19, R27, I7).
+//! Recognises retried writes, so that each write takes effect once (R19, R27, I7). For each client
+//! session, a *deduplication window* lists the writes that were applied, each with its write
+//! generation (flush number) and its placement group.
 //!
-//! A deduplication window answers a repeated write with the generation under which it was applied,
-//! instead of applying it again. Entries are removed when the session has the answers, and move
-//! with their placement group. A window doesn't limit itself: writes are refused at
-//! `DEDUP_ENTRIES_PER_SESSION_MAX` (`write.rs`). Entries that move here are always taken, because
-//! the sum over all cores stays the same.
+//! A retry is not applied again, but answered with the write generation of the original write. An
+//! entry is removed when the client confirms that it has the write's reply. When a placement group
+//! migrates, its entries go with it.
+//!
+//! A window doesn't limit its own size: `write.rs` refuses new writes at
+//! `DEDUP_ENTRIES_PER_SESSION_MAX`. Entries that arrive with a migrating placement group are exempt
+//! from that limit, because the sum over all cores stays the same.
 
 use crate::error::ControlError;
 use crate::index::{ChunkKey, StoreIndex};
@@ -19,10 +22,12 @@ use ebb_dataplane_protocol::{ChunkIndex, Generation, InodeId, PgEpoch, PgId, Seq
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DedupWindowEntry {
     pub(crate) request_sequence: u64,
-    /// The write generation under which the write was applied. A client that retries the write is
-    /// told this generation, and records the write's end offset under it (R15).
+    /// The write generation (flush number) in which the write was applied. The reply to a retry has
+    /// this generation. The client needs it to report the write's end offset for the right
+    /// generation, so that a later truncate still cuts the write off (R15).
     pub(crate) write_generation: Generation,
-    /// The write's placement group. When that group moves to other nodes, this entry moves with it.
+    /// The placement group of the written chunk. When that group migrates, this record of the write
+    /// is sent along, so that the new primary recognises a retry too.
     pub(crate) pg: PgId,
     /// The file that the write changed.
     pub(crate) inode: InodeId,
@@ -34,10 +39,12 @@ pub(crate) struct DedupWindowEntry {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct DedupWindow {
     pub(crate) lowest_unanswered_sequence: Sequence,
-    /// The applied writes, sorted by sequence number. All are at or above `lowest_unanswered_sequence`.
+    /// The session's applied writes, sorted by request sequence number. Writes whose replies the
+    /// client has confirmed, those below `lowest_unanswered_sequence`, are removed.
     pub(crate) applied_writes: Vec<DedupWindowEntry>,
     pub(crate) last_checkpoint_number: u64,
-    /// The sequence number of the journal batch that last changed this session's entry.
+    /// The sequence number of the journal batch that last changed this deduplication window. If the
+    /// store knows too many sessions, it forgets the session with the lowest value.
     pub(crate) last_used_in_journal_batch: u64,
 }
 
@@ -72,7 +79,9 @@ impl DedupWindow {
             Err(_) => WriteDedupStatus::New,
         }
     }
-    /// Adds a write. An existing entry stays, because a write is applied only once.
+    /// Adds an applied write to the session's deduplication window. If the window already has an
+    /// entry with this request sequence number, that entry stays, because a write is applied only
+    /// once.
     pub(crate) fn add(&mut self, a: DedupWindowEntry) {
         if a.request_sequence < self.lowest_unanswered_sequence.0 {
             return;
@@ -93,7 +102,9 @@ impl DedupWindow {
 }
 
 impl StoreIndex {
-    /// Adds the deduplication entries that another core sent for a placement group that moves here.
+    /// Adds the records of applied writes that another core sent for a placement group that
+    /// migrates to this core. With them, this core recognises retries of writes that the group's
+    /// former primary applied.
     pub(crate) fn import_pg_dedup_entries(
         &mut self,
         pg: PgId,
@@ -138,9 +149,11 @@ impl StoreIndex {
         }
     }
 
-    /// Drops the deduplication entries of a placement group that other nodes hold from `epoch` on,
-    /// since those nodes have the entries (R27). If the group came back here in that epoch or
-    /// later, its entries stay.
+    /// Drops the deduplication entries of a placement group that has migrated to other nodes as of
+    /// `epoch`. Those nodes have received the entries (R27).
+    ///
+    /// Does nothing if the group has migrated back to this core in `epoch` or later. Then the order
+    /// to drop the group is outdated, and the entries are needed here.
     pub(crate) fn drop_pg_dedup_entries(&mut self, pg: PgId, epoch: PgEpoch) {
         if self.pgs.get(usize::from(pg.0)).is_none_or(|pg| pg.dedup_import_epoch >= epoch) {
             return;
@@ -163,9 +176,10 @@ impl Store {
         ended.into_iter().for_each(|id| self.index.remove_dedup_window(id));
     }
 
-    /// Returns whether the write with this session and sequence number is already durable. Check
-    /// this before minimum write generations and file layouts: an applied write is answered with
-    /// success, whatever happened after it (R19).
+    /// Returns whether the write with this session and request sequence number is already applied
+    /// and durable. The caller must ask this before any check that could refuse the write as
+    /// outdated. A retry of an applied write must succeed, even if the file was flushed or
+    /// truncated since (R19).
     pub fn dedup_status_of_write(
         &self,
         session: SessionId,
@@ -177,10 +191,12 @@ impl Store {
             .map_or(WriteDedupStatus::New, |w| w.dedup_status(sequence))
     }
 
-    /// Returns up to [`DEDUP_ENTRIES_PER_RECORD_MAX`] deduplication entries of a placement group that is durably
-    /// frozen in `epoch`; fewer mean that there are no more. The entries are final, because no
-    /// write of the group is applied any more. They are sorted by session and sequence number, and
-    /// start after `after`.
+    /// Returns one page of the deduplication entries of a migrating placement group. The entries
+    /// are sorted by session and request sequence number, and start after `after`. A page with
+    /// fewer than [`DEDUP_ENTRIES_PER_RECORD_MAX`] entries is the last page.
+    ///
+    /// Fails unless the group's writes were durably stopped in `epoch` (`freeze_pg_writes`),
+    /// because only then are the entries final.
     pub fn export_pg_dedup_entries(
         &self,
         pg: PgId,
@@ -202,9 +218,11 @@ impl Store {
         Ok(entries.filter(past).take(DEDUP_ENTRIES_PER_RECORD_MAX).collect())
     }
 
-    /// Journals up to [`DEDUP_ENTRIES_PER_RECORD_MAX`] deduplication entries of a placement group that moves to this
-    /// core in `epoch`. Call this before the group moves. A delayed release of the group for an
-    /// older epoch doesn't remove these entries.
+    /// Journals up to [`DEDUP_ENTRIES_PER_RECORD_MAX`] deduplication entries of a placement group
+    /// that migrates to this core in `epoch`. Call this before that epoch begins.
+    ///
+    /// An order to drop the group may still arrive late, from an earlier migration away from this
+    /// core. Such an order names an older epoch, and doesn't remove these entries.
     pub fn import_pg_dedup_entries(
         &mut self,
         pg: PgId,

@@ -1,7 +1,10 @@
-//! Plans, commits and aborts clients' writes and cache fills (I5, I7, I10).
+//! Stores clients' writes, and caches blocks that were fetched from S3. For each operation, the
+//! store checks it and allocates space, the caller writes the data to the device, and then the
+//! caller commits or aborts it. Fenced writes are refused (I5), a retried write is applied only
+//! once (I7), and each block gets a checksum (I10).
 //!
 //! A write's blocks are locked from `begin_write` until the write is durable. So the old bytes of a
-//! partly covered block can't change meanwhile, and overlapping writes take effect in the order in
+//! partly written block can't change meanwhile, and overlapping writes take effect in the order in
 //! which they began.
 
 use crate::error::{MutationWaitReason, WriteError};
@@ -11,11 +14,12 @@ use crate::store::{InFlightCacheFill, InFlightWrite, Store};
 use crate::types::*;
 use ebb_dataplane_protocol::{Generation, Sequence, crc32c};
 
-/// Maximum number of journal pages that the record of a write or cache fill takes, not counting
-/// file data. That suffices for 1024 checksums and block ranges.
+/// Maximum number of 4 KiB journal pages that the record of one write, or of one range of newly
+/// cached blocks, can take, not counting file data. The largest record, for a whole chunk, has 1024
+/// checksums and 1024 block ranges.
 pub(crate) const RECORD_PAGES_MAX: u32 = 4;
 
-/// Resources that a planned write holds until it is committed or aborted.
+/// The journal space, index space and device blocks that are reserved for one write when it begins.
 struct WriteReservation {
     is_data_in_journal: bool,
     device_runs: Vec<BlockRun>,
@@ -23,15 +27,18 @@ struct WriteReservation {
     journal_pages: u32,
 }
 
-/// Maximum number of remembered writes for a session of an access token, while the deduplication
-/// entries of all sessions together take a large part of the index.
+/// A reduced limit on the applied writes that the store remembers per session to recognise retries.
+/// It applies to sessions that authenticated with a user's access token, while the remembered
+/// writes of all sessions take more than 1/16 of the index.
 const THROTTLED_DEDUP_ENTRIES_MAX: usize = 8;
 
 impl Store {
-    /// Checks a client's write, reserves space for it, and returns the plan for carrying it out.
-    /// All checks take every appended record into account, durable or not. The old bytes of partly
-    /// covered blocks come from durable state, which is also the newest: overlapping writes must
-    /// wait until this write is durable or aborted.
+    /// Checks a client's write, reserves space for it, and returns the device I/O that the caller
+    /// must do. The checks also take journal records into account that are not durable yet.
+    ///
+    /// If the write covers a block only partly, the block's old bytes come from the durable state.
+    /// No newer bytes can exist, because a write locks its blocks until it is durable or aborted,
+    /// and overlapping writes must wait.
     pub fn begin_write(&mut self, op: &WriteOp) -> Result<WritePlan, WriteError> {
         let blocks = block_range(op.byte_offset_in_chunk, op.len)
             .ok_or(WriteError::Malformed("range is empty or past the end of the chunk"))?;
@@ -104,8 +111,9 @@ impl Store {
         })
     }
 
-    /// Plans a write of whole blocks that the placement group's primary has checked, ordered and
-    /// sent.
+    /// Begins a write on a backup: reserves space, and returns the device I/O that the caller must
+    /// do. The placement group's primary has already checked and ordered the write, and sends whole
+    /// blocks. So this skips the checks of `begin_write`.
     pub fn begin_replicated_write(&mut self, op: &WriteOp) -> Result<WritePlan, WriteError> {
         let blocks = block_range(op.byte_offset_in_chunk, op.len)
             .ok_or(WriteError::Malformed("range is empty or past the end of the chunk"))?;
@@ -148,8 +156,8 @@ impl Store {
         })
     }
 
-    /// Reserves the journal space, index space and device blocks for a write of `len` bytes in `n`
-    /// blocks. On an error, nothing is reserved.
+    /// Reserves the journal space, index space and device blocks for a write of `len` bytes in
+    /// `block_count` blocks. On an error, nothing is reserved.
     fn reserve_space_for_write(
         &mut self,
         len: u32,
@@ -206,17 +214,19 @@ impl Store {
         let from = (op.session, Sequence(0));
         let to = (op.session, Sequence(u64::MAX));
         let in_flight = self.request_sequences_in_flight.range(from..=to).count();
-        // A client with an access token can open many sessions and never confirm a reply, which
-        // would fill the index. So its sessions get a much lower limit once deduplication entries
-        // take a sixteenth of the index (R122).
+        // The store remembers each write until the client confirms the reply. A user with an access
+        // token could open many sessions and never confirm, and so fill the index. To prevent that,
+        // such a session may have only a few unconfirmed writes once the remembered writes take
+        // 1/16 of the index (R122).
         let bytes =
             self.index.usage.dedup_entry_count * crate::capture::ENCODED_DEDUP_ENTRY_BYTES as u64;
         let is_crowded = op.session.is_token_authenticated()
             && bytes > self.index_bytes_max().min(self.index_memory_bytes_max) / 16;
         let most =
             if is_crowded { THROTTLED_DEDUP_ENTRIES_MAX } else { DEDUP_ENTRIES_PER_SESSION_MAX };
-        // Allow the session's oldest unconfirmed write even at the limit. The client can confirm no
-        // later write before that one is done, so refusing it would deadlock.
+        // Refuse the write if the session's deduplication window is full, but allow one extra entry
+        // for the session's oldest write without a reply. The client confirms replies in order, so
+        // the window can't shrink before that write is done. Refusing it would deadlock.
         if applied + in_flight
             >= most + usize::from(op.request_sequence == op.lowest_unanswered_sequence)
         {
@@ -227,7 +237,8 @@ impl Store {
     }
 
     /// Checks that the index may grow by `bytes`, both in a checkpoint and in RAM. Writes may use
-    /// only half of the checkpoint area; the rest is for extents pinned by flushes.
+    /// only half of the space for a checkpoint. The other half is reserved for the extent lists
+    /// that running flushes to S3 keep.
     pub(crate) fn check_index_room(
         &self,
         bytes: u64,
@@ -332,9 +343,12 @@ impl Store {
         }
     }
 
-    /// Appends the record of a write whose device writes have all completed. `crcs`: one CRC-32C
-    /// per whole block of the buffer. `is_data_in_journal`: the buffer if the plan has `is_data_in_journal` set,
-    /// else empty. An error aborts the plan.
+    /// Appends the journal record of a write that `begin_write` accepted. Call this once all of the
+    /// write's device writes have completed. An error aborts the write.
+    ///
+    /// `crcs` has one CRC-32C for each 4 KiB block that the write touches. If the [`WritePlan`] has
+    /// `is_data_in_journal` set, `journaled_data` has these whole blocks; otherwise it must be
+    /// empty.
     pub fn commit_write(
         &mut self,
         id: WriteId,
@@ -405,8 +419,9 @@ impl Store {
         {
             return Err(WriteError::Malformed("in-journal bytes do not match the plan"));
         }
-        // The write is refused if a seal, a truncate, a freeze or a write of a later generation was
-        // appended after the plan.
+        // Repeat the check of `begin_write`, because the write may have become outdated during its
+        // device I/O. That happens if a flush or a truncate closed its write generation, if a write
+        // of a later generation was committed, or if the placement group stopped taking writes.
         if !w.is_from_primary {
             self.check_write_not_fenced(w.file_scope, w.op.write_generation)?;
         }
@@ -418,8 +433,9 @@ impl Store {
         Ok(())
     }
 
-    /// Aborts a planned write and frees its blocks; none of its device I/O may be in flight. Does
-    /// nothing for an unknown or committed write.
+    /// Aborts a write that was begun but not committed, and frees its blocks. None of the write's
+    /// device I/O may be in flight. Does nothing if the id is unknown, or if `commit_write` has
+    /// already journaled the write.
     pub fn abort_write(&mut self, id: WriteId) {
         if self.writes_in_flight.get(&id).is_none_or(|w| w.is_committed) {
             return;
@@ -434,9 +450,12 @@ impl Store {
         }
     }
 
-    /// Plans caching blocks that were fetched from S3; they are never stored in the journal. On
-    /// `NoSpace`, the caller should serve the read without caching, and evict. Such fills leave
-    /// 1/64 of the device free for writes.
+    /// Begins to cache blocks that were fetched from S3: allocates space, and returns the device
+    /// writes that the caller must do. The data always goes to the data area, never into the
+    /// journal.
+    ///
+    /// Fails with `NoSpace` if less than 1/64 of the device would stay free for client writes. The
+    /// caller should then serve the read without caching, and evict.
     pub fn begin_cache_fill(&mut self, op: &CacheFillOp) -> Result<CacheFillPlan, WriteError> {
         let end = op.first_block.checked_add(op.block_count).filter(|e| *e <= CHUNK_BLOCKS);
         if op.block_count == 0
@@ -483,9 +502,10 @@ impl Store {
         })
     }
 
-    /// Appends the journal record of fetched blocks whose device writes have completed. No caller
-    /// needs to wait for the returned ticket. Blocks that were written or cached meanwhile keep
-    /// their data.
+    /// Appends the journal record that adds fetched blocks to the cache. Call this once their
+    /// device writes have completed. The caller needn't wait until the record is durable. If a
+    /// block was written by a client or cached by another read meanwhile, the fetched copy of that
+    /// block is discarded.
     pub fn commit_cache_fill(
         &mut self,
         id: CacheFillId,
@@ -521,7 +541,8 @@ impl Store {
         Ok(self.journal.append(record, Vec::new(), false, true))
     }
 
-    /// Aborts a planned cache fill and frees its blocks; none of its device I/O may be in flight.
+    /// Cancels the caching of fetched blocks that `begin_cache_fill` began, and frees the allocated
+    /// blocks. None of the operation's device I/O may be in flight.
     pub fn abort_cache_fill(&mut self, id: CacheFillId) {
         if let Some(fill) = self.finish_cache_fill(id) {
             fill.device_runs.into_iter().for_each(|r| self.alloc.release(r));

@@ -64,8 +64,8 @@ fn result_to_command_reply<T>(
     }
 }
 
-/// Number of low bits of a session id that count sessions. The bits above hold the cluster's
-/// incarnation.
+/// Number of low bits of a session id that count sessions. The bits above them hold the cluster
+/// incarnation, a number that rises each time that a cluster takes ownership of the bucket.
 const SESSION_NUMBER_BITS: u32 = 32;
 
 impl CommandContext<'_> {
@@ -303,15 +303,17 @@ impl CommandContext<'_> {
         self.kv.set_counter(StateCounter::ClusterHigh, (cluster.0 >> 64) as u64);
         self.kv.set_counter(StateCounter::ClusterLow, cluster.0 as u64);
         self.kv.set_counter(StateCounter::Incarnation, u64::from(incarnation.0));
-        // Session ids start with the incarnation, so that a mount that has outlived an earlier
-        // cluster can't share its session id with a new client.
+        // The high bits of a session id are the cluster incarnation, which rises each time that a
+        // cluster takes ownership of the bucket. So a mount that has outlived an earlier cluster
+        // can't have the same session id as a new client.
         self.kv.set_counter(
             StateCounter::NextSession,
             u64::from(incarnation.0) << SESSION_NUMBER_BITS,
         );
         let count = PgCount::new(pg_count);
         self.kv.set_counter(StateCounter::PgCount, u64::from(count.raw()));
-        // The root directory has inode id 1 in every incarnation of the cluster.
+        // The root directory always has inode id 1, also when a new cluster takes over the bucket.
+        // Other inode ids differ from cluster to cluster.
         self.kv.set_counter(StateCounter::NextInode, InodeId::ROOT.0);
         let (mode, uid, gid) = access.root_mode_uid_gid;
         let mut root = Inode::new(

@@ -1,11 +1,17 @@
-//! Makes a dump of the namespace ([`ebb_metaplane_protocol::dump`]), and loads one.
+//! Writes a dump of the namespace ([`ebb_metaplane_protocol::dump`]), and loads a dump into an
+//! empty namespace.
 //!
-//! A load needs an empty namespace. It restores names, attributes and the places of objects in the
-//! bucket; no sessions, no inode numbers, no pending deletes. So a load deletes nothing in the
-//! bucket (I6), and no data on nodes belongs to a loaded inode (I5). Each object is compared with
-//! the bucket before its bytes are used (I4): `revalidated_at` is the beginning of time. Data that only
-//! data nodes had is treated as in [`crate::nodes::abandon`]: the file gets its last object, or is
-//! lost.
+//! A load restores names, attributes, and the S3 key of each file's object. These properties make
+//! it safe:
+//!
+//! - Pending deletes are not restored, so a load deletes nothing in the bucket (I6).
+//! - Sessions and inode numbers are not restored, so old data on the data nodes can't be mistaken
+//!   for that of a loaded inode (I5).
+//! - `revalidated_at` is set to 0, so each object is revalidated against S3 before its bytes are
+//!   used (I4).
+//!
+//! Data that only the data nodes had is not in a dump. As in [`crate::nodes::abandon`], such a file
+//! reverts to its last S3 object, or is marked as lost if it has none.
 
 use crate::StateReader;
 use crate::flush::walks::SubtreeWalkCursor;
@@ -48,7 +54,8 @@ impl StateReader<'_> {
         }
     }
 
-    /// Returns the dump record of the root directory, which [`Self::next_dump_records`] doesn't include.
+    /// Returns the dump record of the root directory, which [`Self::next_dump_records`] doesn't
+    /// include.
     pub fn root_dump_record(&self) -> FsResult<DumpRecord> {
         self.dump_record_of_inode(&*self.inode(InodeId::ROOT)?, String::new())
     }
@@ -88,8 +95,10 @@ impl StateReader<'_> {
             first = first.min((self.path_of(id)?, id));
         }
         let holder = self.inode(first.1)?;
-        // If the file's own object and that of its first name are both current, each name can keep
-        // the object at its own S3 key.
+        // Each name of a hard-linked file has its own object in S3. `own` is the file itself, and
+        // `holder` is the name that comes first in the dump, and so gets the file's record. If both
+        // of their objects are up to date, each name keeps the object at its own key. Otherwise
+        // these two names swap objects, so that the file's record has the file's real object.
         let alike = own.is_s3_object_up_to_date() && holder.is_s3_object_up_to_date();
         if n.id == holder.id {
             let mut record = self.dump_record_of_inode(&own, path)?;
@@ -363,8 +372,9 @@ impl DumpLoader<'_, '_> {
             _ => None,
         };
         if let Some(o) = object {
-            // If the file had dirty data on the nodes, that data is not in the dump. The file then
-            // reverts to its whole last object.
+            // If the file had dirty data on the data nodes, that data is not in the dump. The file
+            // then reverts to the object that was last uploaded to S3, at that object's full
+            // length.
             let truncated_to_bytes = if d.unstored { o.length } else { o.valid.min(o.length) };
             n.layout.backing_object = Some(BackingObject {
                 key: o.key.clone(),
@@ -390,7 +400,9 @@ impl DumpLoader<'_, '_> {
         if !d.dirty || d.unstored {
             n.attr_version_in_s3 = n.attr_version;
         }
-        // A directory that is known only from the keys below it needs no object.
+        // Mark the inode as dirty if S3 doesn't have it at its path. The exception is an unchanged
+        // directory without a marker object `dir/`: it exists in S3 only as a prefix of other keys,
+        // and needs no upload.
         let key = format!("{}{}", d.path, if n.is_dir() { "/" } else { "" });
         let seen_only = n.is_dir() && !has_object && n.attr_version == n.attr_version_in_s3;
         if !seen_only && !n.is_up_to_date_at_s3_key(&key) {

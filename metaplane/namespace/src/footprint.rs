@@ -7,9 +7,12 @@ use ebb_dataplane_protocol::{ContentId, Generation, InodeId, codec};
 use ebb_metaplane_protocol::Attr;
 use std::hash::{DefaultHasher, Hasher};
 
-/// Returns the inode that the record with this store key belongs to; for a directory entry, the
-/// directory. A remembered reply gets a pseudo id that no inode has, so that a retry can wait for
-/// the recalls of the original command.
+/// Returns the inode that a record of the key-value store belongs to. A directory entry belongs to
+/// its directory.
+///
+/// A reply that is stored for answering retries gets a made-up id that no real inode has. The
+/// leader holds a command's reply back until other clients have dropped the changed inodes from
+/// their caches. The made-up id makes a retry of that command wait too.
 pub fn inode_of_record_key(key: &[u8]) -> Option<InodeId> {
     match *key.first()? {
         INODE_TABLE | DIR_ENTRY_TABLE => u64_at(key, 1).ok().map(InodeId),
@@ -22,16 +25,20 @@ pub fn inode_of_record_key(key: &[u8]) -> Option<InodeId> {
     }
 }
 
-/// Whether two versions of a record look the same to clients, so that the change needs no recall:
-/// attributes and delegation holder are equal. The progress of a flush (dirty flag, content id,
-/// generation) is ignored; clients may see old values of it.
+/// Whether a change of a record is invisible to clients, so that their cached copies needn't be
+/// recalled. An inode's change is invisible if its attributes and its delegation holder stay the
+/// same.
+///
+/// The attributes that only show the progress of a flush (`is_dirty`, `content_id`,
+/// `write_generation`) are ignored. Clients may see outdated values of these.
 pub fn is_change_invisible_to_clients(key: &[u8], before: &[u8], after: &[u8]) -> bool {
     if before == after {
         return true;
     }
     if key.first() == Some(&DIR_ENTRY_TABLE) {
-        // Compare only the first 8 bytes of a directory entry, the inode id that clients see. The
-        // id of a hard link's hidden inode may follow.
+        // Compare only the first 8 bytes of a directory entry, which are the inode id that clients
+        // see. An additional hard link's entry also has the id of an internal inode, and clients
+        // never see that id.
         return before.get(..8) == after.get(..8);
     } else if key.first() != Some(&INODE_TABLE) {
         return false;

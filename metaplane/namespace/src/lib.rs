@@ -1,26 +1,36 @@
-//! The deterministic state machine of the metadata plane: names, inodes, sessions, grants,
-//! dirtiness, the state of every S3 key, and the cluster map.
+//! The deterministic state machine of the metadata plane: names, inodes, sessions, access grants,
+//! which files are dirty, the state of every S3 key, and the cluster map.
 //!
-//! [`NamespaceStateMachine::apply_log_entry`] takes commands and returns replies. [`NamespaceStateMachine::query`] answers reads, and
-//! [`StateReader`] those of the leader's own workers. No clock, no randomness, no I/O: the leader puts
-//! time and nonces into the log entry, and the state is behind [`Kv`]. The same log gives the same
-//! bytes on every voter. Keeps I2 (dirty before data), I3 (S3 before clean), I5 (fencing), I6
+//! [`NamespaceStateMachine::apply_log_entry`] takes commands and returns replies.
+//! [`NamespaceStateMachine::query`] answers clients' reads, and [`StateReader`] answers the reads
+//! of the leader's background workers. The crate has no clock, no randomness and no I/O: the leader
+//! puts the time and random nonces into the log entry, and the state is behind [`Kv`]. So the same
+//! log gives the same bytes on every voter.
+//!
+//! The crate keeps the invariants I2 (dirty before data), I3 (S3 before clean), I5 (fencing), I6
 //! (order of deletes), I7 (exactly once) and its part of I9 (bounds: [`limits`]).
 //!
-//! A create arrives in `apply`, which dispatches each command. `clients` checks its session, `tree`
-//! decides it, `users` charges its volume, and `state` stores the inode as dirty. [`footprint`]
-//! tells the leader which cached inodes to recall. Later the leader finds the file in the dirty
-//! queue (`reader`), `flush` plans and commits its upload, and `bucket` tracks the state of its
-//! key. `nodes` has the cluster map, `shards` what several state machines need, `query` the reads
-//! of clients, `check` is `ebb fsck`, and `dump` saves and loads the whole tree.
+//! The path of a create shows the modules:
 //!
-//! Each folder imports only those before it: `state`, `nodes`, `users`, `tree`, `clients`,
-//! `bucket`, `flush`, `shards`, `check`. Calls of methods also go the other way, because all
-//! folders add theirs to `CommandContext` and [`StateReader`]: one command may need any of them, and must be one
-//! step.
+//! 1. `apply` dispatches the command.
+//! 2. `clients` checks the session, `tree` makes the file, `users` charges the volume's quota, and
+//!    `state` stores the inode as dirty.
+//! 3. [`footprint`] tells the leader which inodes to recall from clients' caches.
+//! 4. Later the leader finds the file in the queue of dirty inodes (`reader`). `flush` plans and
+//!    commits the upload, and `bucket` tracks the state of the file's S3 key.
 //!
-//! Names must be UTF-8, because S3 keys are: other names are refused with `Invalid` (EINVAL). The
-//! name `.ebb` in the root is reserved and hidden: jobs are below it (`users/job.rs`).
+//! Of the other modules, `nodes` has the cluster map, `shards` coordinates the metadata shards,
+//! `query` has the reads of clients, `check` is `ebb fsck`, and `dump` saves and loads the whole
+//! tree.
+//!
+//! Each folder imports only the folders before it in this list: `state`, `nodes`, `users`, `tree`,
+//! `clients`, `bucket`, `flush`, `shards`, `check`. Method calls also go the other way, because all
+//! folders add methods to `CommandContext` and [`StateReader`]. One command may need any of these
+//! methods, and must be atomic.
+//!
+//! Names must be UTF-8, because S3 keys are; other names are refused with `Invalid` (EINVAL). The
+//! name `.ebb` in the root directory is reserved and hidden: jobs' directories of temporary files
+//! are below it (`users/job.rs`).
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 // Tables are `BTreeMap`s: a hash table's order may differ between the builds of two voters.
@@ -60,45 +70,57 @@ pub use tree::directory::LocalLookupResult;
 pub use tree::inline_data::InlineDataFullReport;
 pub use users::quota::{QUOTA_OVERRUN_BYTES_MAX, volume_with_quota_limits};
 
-/// Reasons of `FsError::Again` that the leader handles before it proposes the operation again.
+/// The texts that the retryable error `FsError::Again` can carry as its reason. The leader matches
+/// on the text, removes the obstacle or waits, and then proposes the operation again.
 pub mod why {
-    /// The subtree is not completely listed from S3. The leader lists the directories from
-    /// [`crate::StateReader::unlisted_dirs_in_subtree`], and retries.
+    /// Reason for a retry: the operation needs a subtree that is not completely listed from S3 yet.
+    /// The leader lists the directories that [`crate::StateReader::unlisted_dirs_in_subtree`]
+    /// returns, and retries.
     pub const RETRY_REASON_NEEDS_S3_LISTING: &str = "listing";
-    /// The inode is known only from an S3 listing. The leader reads its attributes with a HEAD
-    /// request (`SetIngestAttrs`), and retries.
+    /// Reason for a retry: the inode is known only from an S3 listing, which lacks most attributes.
+    /// The leader reads them with a HEAD request, stores them with `SetIngestAttrs`, and retries.
     pub const RETRY_REASON_NEEDS_S3_ATTRS: &str = "attributes";
-    /// A flush is sealing the file's current generation on the data nodes.
+    /// Reason for a retry: a flush of the file is just beginning. No new writes can be authorised
+    /// until all primaries have stopped accepting the writes that belong to this flush.
     pub const RETRY_REASON_FLUSH_SEALING: &str = "sealing";
-    /// The file has too many pending truncates.
+    /// Reason for a retry: the file already has the maximum number of truncates that data nodes
+    /// have yet to apply.
     pub const RETRY_REASON_TOO_MANY_TRUNCATES: &str = "pending truncates";
-    /// The session has too many replies that its client hasn't acknowledged.
+    /// Reason for a retry: the state machine already stores the maximum number of replies for this
+    /// session. The client must acknowledge earlier replies first.
     pub const RETRY_REASON_TOO_MANY_REPLIES: &str = "replies";
-    /// The first metadata shard must create the placement groups of a pool. The pool's number
-    /// follows this text.
+    /// Prefix of a reason for a retry: the operation needs a pool of placement groups that doesn't
+    /// exist yet, and that only the first metadata shard can create. The pool's number follows the
+    /// prefix.
     pub const RETRY_REASON_NEEDS_PG_POOL: &str = "pool ";
-    /// The inode is on its way to another metadata shard.
+    /// Reason for a retry: the inode is in the middle of a move to another metadata shard.
     pub const RETRY_REASON_MOVING_SHARDS: &str = "moving";
-    /// The inode has just moved to another metadata shard, so the rename must be sent to that
-    /// shard.
+    /// Reason for a retry of a rename: its inode has just moved to another metadata shard, so the
+    /// retry must go to that shard.
     pub const RETRY_REASON_MOVED_SHARDS: &str = "moved";
-    /// The directory's names are delegated to another session, which is asked to return them.
+    /// Reason for a retry: the directory is delegated to another session. The leader recalls the
+    /// delegation, and retries.
     pub use ebb_metaplane_protocol::batch::RETRY_REASON_DIR_DELEGATED;
-    /// Directories in the subtree may be delegated. The leader recalls the delegations of all
-    /// sessions in the volume.
+    /// Reason for a retry: the operation affects a whole subtree, in which some directories may be
+    /// delegated. The leader recalls the delegations of all sessions in the volume, and retries.
     pub const RETRY_REASON_SUBTREE_DELEGATED: &str = "delegated below";
-    /// The directory has an S3 key below it that no path can show; the key follows this text. The
-    /// leader checks whether the key still exists, and retries.
+    /// Prefix of a reason for a retry: the directory can't be removed or renamed, because an S3 key
+    /// below it is no valid path. That key follows the prefix. The leader checks whether the key
+    /// still exists in S3, and retries.
     pub const RETRY_REASON_UNMAPPABLE_S3_KEY: &str = "unmappable ";
-    /// The files have too much inline data for a move to another metadata shard: flush
-    /// [`crate::StateReader::subtree_files_with_inline_data`], then retry.
+    /// Reason for a retry of a rename to another metadata shard: the metadata plane holds too many
+    /// bytes of the subtree's small files (inline data) to send them along. The leader flushes the
+    /// files that [`crate::StateReader::subtree_files_with_inline_data`] returns, and retries.
     pub const RETRY_REASON_EXCESS_INLINE_DATA: &str = "inline data";
-    /// The operation fits the quota only after unlinked files that are still open have been closed.
+    /// Reason for a retry: the quota is used up by unlinked files that are still open. The
+    /// operation can succeed once these files are closed.
     pub const RETRY_REASON_UNLINKED_FILE_QUOTA: &str = "unlinked files";
-    /// The operation fits the quota only after sessions return the names reserved for their
-    /// delegations. The id of the quota account follows this text.
+    /// Prefix of a reason for a retry: the remaining quota is reserved for clients that create
+    /// files locally in delegated directories. The operation can succeed once these clients return
+    /// their delegations. The id of the quota account follows the prefix.
     pub const RETRY_REASON_QUOTA_RESERVED: &str = "reserved ";
-    /// The lock must wait for another owner's lock.
+    /// Reason for a retry: the requested file lock conflicts with a lock of another owner, and must
+    /// wait for it.
     pub use ebb_metaplane_protocol::lock::RETRY_REASON_LOCKED;
 }
 

@@ -1,4 +1,8 @@
-//! Linearizable reads of clients. The server asks S3 first if [`crate::LocalLookupResult`] says so.
+//! Answers clients' read-only queries, such as lookup, getattr and readdir, from the state machine.
+//! These reads are linearizable.
+//!
+//! This module knows only what is already in the namespace. If a name might exist only in S3
+//! ([`crate::LocalLookupResult`]), the metadata server imports it from S3 before it runs the query.
 
 use crate::limits::PATH_COMPONENTS_MAX;
 use crate::state::counters::StateCounter;

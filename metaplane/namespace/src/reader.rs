@@ -1,6 +1,6 @@
 //! Read-only queries for the leader's background workers: the dirty queue, flushes that a former
-//! leader left unfinished, comparisons with S3, and counts. More queries of [`StateReader`] are in the
-//! modules of their topics.
+//! leader left unfinished, comparisons with S3, and counts. More queries of [`StateReader`] are in
+//! the modules of their topics.
 
 use crate::flush::walks::SubtreeWalkCursor;
 use crate::limits::SYMLINK_BYTES_MAX;
@@ -16,16 +16,20 @@ use ebb_metaplane_protocol::xattr::{
 };
 use ebb_metaplane_protocol::{Attr, FsResult, JobTotals, UnixNanos};
 
-/// How far the flush of a dirty inode has got.
+/// How far the flush of a dirty inode to S3 has got.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FlushStage {
     /// The inode waits for its flush to begin.
     Dirty,
-    /// The primaries are sealing this generation. The command `FlushSealed` or `FlushAbort` comes
-    /// next.
+    /// The flush has begun, and the primaries are being told to refuse further writes of this write
+    /// generation (flush number). The leader then proposes `FlushSealed` to plan the upload, or
+    /// `FlushAbort`.
     Sealing(Generation),
-    /// This generation is being uploaded, by the S3 request with this nonce. Its result comes next:
-    /// in `FlushCommit`, or in `KeyDone` after a lookup.
+    /// The file is being uploaded to S3. The values are the write generation (flush number) that is
+    /// uploaded, and the nonce that identifies the S3 request.
+    ///
+    /// The leader records the result with `FlushCommit`. If S3's reply was lost, it looks the
+    /// object up, and records the result with `KeyDone`.
     Flushing(Generation, u128),
 }
 
@@ -34,7 +38,7 @@ pub enum FlushStage {
 pub struct DirPage {
     /// The entries of this page, sorted by name.
     pub entries: Vec<DirEntry>,
-    /// Whether this is the last page.
+    /// Whether this page reaches the end of the directory, so that no more entries follow.
     pub is_last_page: bool,
 }
 
@@ -50,8 +54,8 @@ pub struct DirtyInode {
     /// The inode's attributes must be read from S3 with a HEAD request (`SetIngestAttrs`) before it
     /// can be flushed.
     pub needs_attrs_from_s3: bool,
-    /// The inode has truncates that some primaries haven't acknowledged. `FlushBegin` skips the
-    /// inode until they have.
+    /// Whether the file has a truncate that some primaries haven't acknowledged yet. No flush of
+    /// the file can begin until all primaries have acknowledged it.
     pub has_pending_truncates: bool,
     /// Data nodes may have the only copy of some of the file's bytes.
     pub may_have_dirty_data_on_nodes: bool,
@@ -70,9 +74,12 @@ pub struct S3RevalidationInfo {
     pub expected_etag: String,
     /// When the file was last compared with its object in S3.
     pub revalidated_at: UnixNanos,
-    /// The file's current lineage. It is passed back in
-    /// [`ebb_metaplane_protocol::flush::OutsideS3Change::object_lineage`], so that a result is ignored if
-    /// the content was replaced meanwhile.
+    /// The file's object lineage, which rises each time that another S3 writer replaces the file's
+    /// object.
+    ///
+    /// If the check finds a change, the caller passes this value back in
+    /// [`ebb_metaplane_protocol::flush::OutsideS3Change::object_lineage`]. The change is then
+    /// ignored if the lineage has risen meanwhile.
     pub object_lineage: Lineage,
 }
 
@@ -87,11 +94,14 @@ pub struct NamespaceStatus {
     pub dirty_inode_count: u64,
     /// When the oldest dirty inode became dirty.
     pub oldest_dirtied_at: Option<UnixNanos>,
-    /// Number of S3 keys that wait for a delete, or for a lookup after a lost reply.
+    /// Number of S3 keys with pending background work: the object must be deleted, or the outcome
+    /// of a request that got no reply must be looked up.
     pub pending_s3_key_op_count: u64,
-    /// Number of queued messages for primaries that aren't acknowledged yet.
+    /// Number of queued notifications to data nodes, such as about a finished flush, a truncate or
+    /// a delete. A notification counts until all of its recipients have acknowledged it.
     pub queued_primary_notification_count: u64,
-    /// Number of directory renames whose subtrees are not completely traversed yet.
+    /// Number of renamed directories whose subtrees the leader is still walking, to find the S3
+    /// objects that must move to new keys.
     pub pending_dir_rename_count: u64,
     /// Number of open client sessions.
     pub session_count: u64,
@@ -100,37 +110,51 @@ pub struct NamespaceStatus {
     /// The last desired number of data nodes above zero. A cluster that was scaled to zero wakes up
     /// with this many.
     pub last_nonzero_desired_node_count: u32,
-    /// Limits of automatic sizing, if it is on.
+    /// The limits within which autoscaling chooses the number of data nodes. `None` if autoscaling
+    /// is off.
     pub autoscale_limits: Option<AutoscaleLimits>,
     /// Whether the cluster is shutting down.
     pub is_shutting_down: bool,
-    /// Whether `ebb down` has confirmed the shutdown, so that no leader cancels it.
+    /// Whether `ebb down` has made the shutdown final. Until then, the leader undoes the shutdown
+    /// if `ebb down` stops calling, for example because it was killed.
     pub is_shutdown_confirmed: bool,
-    /// Files whose data was lost with an abandoned node.
+    /// Number of files that can't be opened because the only copy of their data was lost, for
+    /// example with a data node that `ebb node abandon` removed.
     pub lost_file_count: u64,
-    /// The number of jobs, and the sums of their sizing hints.
+    /// The number of jobs (directories of temporary files), and the total capacity and throughput
+    /// that these jobs have said they need.
     pub job_totals: JobTotals,
 }
 
 /// Counts of the background work that applied commands have left for the leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PendingWorkCounts {
-    /// Number of S3 keys that wait for a delete, or for a lookup after a lost reply.
+    /// Number of S3 keys for which the leader must delete the object, or look up the outcome of a
+    /// request that got no reply.
     pub pending_s3_key_op_count: u64,
-    /// Number of queued messages for primaries that aren't acknowledged yet.
+    /// Number of notifications that the leader must still deliver to data nodes, such as about a
+    /// finished flush, a truncate or a delete.
     pub queued_primary_notification_count: u64,
-    /// Number of directory renames whose subtrees are not completely traversed, plus 1 if volume
-    /// ids must be corrected, plus 1 if ended jobs must be removed.
+    /// Non-zero if the leader has a tree walk to do. The value is the sum of three terms:
+    ///
+    /// - The number of renamed directories whose subtrees must be searched for S3 objects to move.
+    /// - 1 if the volume ids stored in inodes must be recomputed.
+    /// - 1 if the temporary files of an ended job must be removed.
     pub pending_tree_walk_count: u64,
-    /// 1 if there are unlinked files that are kept for open leases.
+    /// A flag: 1 if any unlinked file is kept because a client might still be reading it, and
+    /// else 0. The leader must find out whether these files are still open.
     pub unlinked_leased_files_flag: u64,
-    /// 1 if there are messages to other metadata shards.
+    /// A flag: 1 if any message waits to be delivered to another metadata shard, and else 0.
     pub shard_messages_queued_flag: u64,
 }
 
 impl StateReader<'_> {
-    /// Returns the number of commands applied so far, which is the sequence number of the last one.
-    /// `Ingest::s3_listing_completed_at` must be this number from when the S3 request began.
+    /// Returns the number of commands applied so far, which is the sequence number of the last
+    /// command.
+    ///
+    /// The leader reads this number before it lists a directory in S3, and passes it in the command
+    /// `Ingest` as `command_sequence_at_listing`. The state machine can then tell which changes are
+    /// newer than the listing.
     pub fn command_sequence(&self) -> FsResult<u64> {
         self.counter(StateCounter::Sequence)
     }
@@ -140,7 +164,8 @@ impl StateReader<'_> {
         Ok(UnixNanos(self.counter(StateCounter::Clock)? as i64))
     }
 
-    /// Whether the state machine was formatted.
+    /// Whether the state machine is initialised. The command `Format` does that: it creates the
+    /// root directory and the cluster map.
     pub fn is_formatted(&self) -> FsResult<bool> {
         Ok(self.counter(StateCounter::Formatted)? != 0)
     }
@@ -150,8 +175,8 @@ impl StateReader<'_> {
     pub fn attr_and_needs_s3_head(&self, inode: InodeId) -> FsResult<(Attr, bool)> {
         let mut n = self.inode(inode)?;
         if n.stat_inode_id() != inode {
-            // The inode may just have been recognised as a hard link. Return the attributes of the
-            // file that it links to.
+            // The inode may have turned into a hard link just now, when a HEAD request showed that
+            // its S3 object is another name of a known file. Return the attributes of that file.
             n = self.inode(n.stat_inode_id())?;
         }
         Ok((n.attr(), !n.has_loaded_s3_attrs))
@@ -161,8 +186,10 @@ impl StateReader<'_> {
     /// [`DIR_PAGE_ENTRIES_MAX`].
     pub fn read_dir_page(&self, dir: InodeId, after: &[u8], limit: u32) -> FsResult<DirPage> {
         let d = self.dir_inode(dir)?;
-        // Ebbtide and s3fs write a marker object for each directory in which they create a symbolic
-        // link. So in a directory without a marker, every object is a regular file.
+        // An S3 listing doesn't show whether a small object is a regular file or a symbolic link.
+        // But Ebbtide and s3fs write the marker object `dir/` for each directory in which they
+        // create a symbolic link. So if this directory has no such marker, its objects are regular
+        // files, and no HEAD request is needed to know that.
         let has_no_s3_marker =
             dir != InodeId::ROOT && d.has_loaded_s3_attrs && d.layout.backing_object.is_none();
         let limit = limit.clamp(1, DIR_PAGE_ENTRIES_MAX) as usize;
@@ -184,10 +211,13 @@ impl StateReader<'_> {
         Ok(DirPage { entries, is_last_page })
     }
 
-    /// Chooses the directory entries after `inode` whose attributes are prefetched from S3 together
-    /// with its own. It takes as many entries as directly precede `inode` with known attributes, up
-    /// to `most`. So the prefetch doubles at each miss for a program that reads the directory in
-    /// order, and stays small for random access.
+    /// Chooses the directory entries whose attributes are prefetched from S3 together with those of
+    /// `inode`.
+    ///
+    /// Counts the consecutive entries directly before `inode` whose attributes are already loaded,
+    /// up to `most`. Then looks at the same number of entries after `inode`, and returns those that
+    /// lack their attributes. So the prefetch doubles at each miss if a program goes through the
+    /// directory in order, and stays small for random access.
     pub fn entries_to_prefetch_after(&self, inode: InodeId, most: usize) -> FsResult<Vec<InodeId>> {
         let n = self.inode(inode)?;
         let dir = be_bytes(n.parent.0);
@@ -290,9 +320,11 @@ impl StateReader<'_> {
         Ok(found)
     }
 
-    /// Returns up to `limit` inodes that wait for a flush and have been dirty since `older_than` or
-    /// before, oldest first. Starts after `after_entry` (an entry's `dirtied_at` and `inode`), so that
-    /// inodes whose flush fails don't block the later ones.
+    /// Returns up to `limit` inodes that wait for a flush and became dirty at or before
+    /// `older_than`, oldest first.
+    ///
+    /// To get the next page, pass the `dirtied_at` and `inode` of the last result as `after_entry`.
+    /// That way, old inodes whose flush keeps failing don't hide the later ones.
     pub fn inodes_due_for_flush(
         &self,
         limit: usize,
@@ -302,8 +334,10 @@ impl StateReader<'_> {
         self.scan_dirty_queue(older_than, after_entry, limit, |stage| stage == 0)
     }
 
-    /// Returns up to `limit` inodes whose flush is running. A new leader aborts those in `Sealing`,
-    /// and looks up the uploads of those in `Flushing` (see [`Self::pending_s3_key_ops`]).
+    /// Returns up to `limit` inodes whose flush to S3 has begun and not ended. A new leader uses
+    /// this to clean up after its predecessor. It aborts the flushes that have not reached the
+    /// upload yet. For the others, it checks in S3 whether the upload succeeded (see
+    /// [`Self::pending_s3_key_ops`]).
     pub fn flushes_in_progress(
         &self,
         limit: usize,
@@ -313,7 +347,8 @@ impl StateReader<'_> {
     }
 
     /// Continues a traversal of a subtree by up to `limit` entries, and returns the dirty inodes
-    /// among them. `walk` comes from [`StateReader::begin_dirty_subtree_walk`], and [`SubtreeWalkCursor::is_done`] shows its end.
+    /// among them. `walk` comes from [`StateReader::begin_dirty_subtree_walk`], and
+    /// [`SubtreeWalkCursor::is_done`] shows its end.
     pub fn next_dirty_inodes_in_subtree(
         &self,
         walk: &mut SubtreeWalkCursor,
@@ -324,15 +359,17 @@ impl StateReader<'_> {
             dirty.extend(self.dirty_inode(id)?);
             let file = self.resolve_hard_link(id)?;
             if file != id {
-                // The entry is a hard link. Include the file that it links to, whose own name may
-                // be outside the subtree.
+                // This entry is an additional hard link, whose S3 object is only a copy. Also
+                // include the file that it links to, because that file's primary name may be
+                // outside the subtree.
                 dirty.extend(self.dirty_inode(file)?);
             }
         }
         Ok(dirty)
     }
 
-    /// Returns the dirty hard links of these files: links whose S3 objects must be copied again.
+    /// Returns those additional hard links of these files that are dirty. Each such link has its
+    /// own copy of the file in S3, and that copy must be made again after each upload of the file.
     pub fn hard_links_needing_flush(&self, files: &[InodeId]) -> FsResult<Vec<InodeId>> {
         let mut dirty = Vec::new();
         for &file in files {
@@ -345,8 +382,9 @@ impl StateReader<'_> {
         Ok(dirty)
     }
 
-    /// Starts a traversal of the subtree below `inode`, for [`StateReader::next_dirty_inodes_in_subtree`]. Also returns
-    /// the inode's own entry in the dirty queue, if it has one.
+    /// Starts a traversal of the subtree below `inode`, for
+    /// [`StateReader::next_dirty_inodes_in_subtree`]. Also returns the inode's own entry in the
+    /// dirty queue, if it has one.
     pub fn begin_dirty_subtree_walk(
         &self,
         inode: InodeId,
@@ -382,8 +420,9 @@ impl StateReader<'_> {
         Ok(self.s3_key_of_inode(&n)?.as_ref() == Some(&b.key))
     }
 
-    /// Returns the key and etag with which to check whether an inode's object has changed in S3.
-    /// `None`: the inode is dirty, or has no object at the key of its path.
+    /// Returns the S3 key and the etag with which to check whether another S3 writer has changed an
+    /// inode's object. Returns `None` if the inode is dirty, has no object, or was renamed and its
+    /// object is still at the old key.
     pub fn s3_revalidation_info(&self, inode: InodeId) -> FsResult<Option<S3RevalidationInfo>> {
         let n = self.inode(inode)?;
         let Some(b) = n.backing_object_if_clean() else { return Ok(None) };
@@ -398,9 +437,13 @@ impl StateReader<'_> {
         }))
     }
 
-    /// Returns for how many milliseconds clients may still see an old object after another program
-    /// has changed it. `None` if no directory above the inode sets this
-    /// ([`ebb_metaplane_protocol::xattr::S3_REVALIDATION_INTERVAL_XATTR`]).
+    /// Returns the inode's revalidation interval: for how many milliseconds clients may still see
+    /// the old content after another program has changed the object in S3.
+    ///
+    /// The interval is an extended attribute
+    /// ([`ebb_metaplane_protocol::xattr::S3_REVALIDATION_INTERVAL_XATTR`]), and the nearest
+    /// directory that has it counts. Returns `None` if no directory above the inode has that
+    /// attribute.
     pub fn s3_revalidation_interval_ms(&self, inode: InodeId) -> FsResult<Option<u64>> {
         self.nearest_ancestor_xattr_setting(inode, revalidation_interval_setting_ms)
     }
@@ -412,15 +455,18 @@ impl StateReader<'_> {
         self.nearest_ancestor_xattr_setting(inode, listing_is_enough_setting)
     }
 
-    /// Whether a directory above the inode makes it write-through
-    /// ([`DURABILITY`](ebb_metaplane_protocol::xattr::DURABILITY)). Never in a job.
+    /// Whether the inode is write-through, so that a close or fsync waits for S3. The nearest
+    /// directory above the inode that has the extended attribute
+    /// [`DURABILITY_XATTR`](ebb_metaplane_protocol::xattr::DURABILITY_XATTR) decides this.
+    ///
+    /// Always false for an inode without an S3 key, such as a job's temporary file.
     pub fn is_write_through(&self, inode: InodeId) -> FsResult<bool> {
         Ok(self.nearest_ancestor_xattr_setting(inode, write_through_setting)? == Some(true)
             && self.find_inode(inode)?.is_some_and(|n| n.has_s3_key()))
     }
 
-    /// Searches from an inode up to the root directory, and returns the first setting that `of`
-    /// finds in a directory's extended attributes.
+    /// Searches from an inode up to the root directory, and returns the first setting that
+    /// `parse_setting` finds in a directory's extended attributes.
     fn nearest_ancestor_xattr_setting<T>(
         &self,
         inode: InodeId,
@@ -429,8 +475,8 @@ impl StateReader<'_> {
         let mut at = inode;
         loop {
             let Some(n) = self.find_inode(at)? else { return Ok(None) };
-            // Few directories have extended attributes, so test the inode's flag before reading
-            // their record.
+            // Extended attributes are stored in a separate record, and few directories have any. So
+            // test the inode's flag first, to avoid a needless lookup.
             if n.is_dir()
                 && n.has_xattrs()
                 && let Some(value) = parse_setting(&self.xattrs(&n)?)
@@ -455,9 +501,15 @@ impl StateReader<'_> {
         Ok(owner && n.mtime == attrs.mtime && self.xattrs(&n)? == attrs.extra_attrs.xattrs())
     }
 
-    /// Whether an S3 listing that began at `begun` contradicts a clean inode: `listed` has another
-    /// etag, was written later, or is `None`. Reads only one record in the usual case, since
-    /// directories may have millions of entries.
+    /// Whether an S3 listing suggests that another writer has changed or deleted a clean inode's
+    /// object.
+    ///
+    /// `begun` is when the listing began. `listed` is the listing's entry for the inode, with the
+    /// object's time of last modification; `None` means that the listing lacks the object. The
+    /// result is true if the object is missing, has another etag, or was written after the inode
+    /// was last revalidated.
+    ///
+    /// Usually reads only one record, because a directory may have millions of entries.
     pub fn inode_differs_from_s3_listing(
         &self,
         inode: InodeId,
@@ -468,8 +520,9 @@ impl StateReader<'_> {
         let Some(known) = n.backing_object_if_clean().filter(|_| n.revalidated_at < begun) else {
             return Ok(false);
         };
-        // An equal etag isn't enough: the same bytes may have been rewritten with other attributes
-        // since the last comparison.
+        // An equal etag isn't enough: another writer may have rewritten the same bytes with other
+        // attributes. So the object must also be no newer than the inode's last revalidation
+        // against S3.
         let is_known = |(l, written): (&ListedS3Object, UnixNanos)| {
             l.key != known.key || (l.etag == known.etag && written <= n.revalidated_at)
         };
@@ -506,8 +559,9 @@ impl StateReader<'_> {
         Ok(PendingWorkCounts {
             pending_s3_key_op_count: self.counter(StateCounter::PendingKeys)?,
             queued_primary_notification_count: self.counter(StateCounter::Notices)?,
-            // Directory renames, corrections of volume ids and the removal of jobs share one count,
-            // because one loop of the leader does all three.
+            // One background loop of the leader does three kinds of tree walks: after a directory
+            // rename, to recompute inodes' volume ids, and to remove ended jobs' files. The loop
+            // only needs to know whether there is work, so the three are added up.
             pending_tree_walk_count: self.counter(StateCounter::Moves)?
                 + u64::from(self.is_reassigning_inode_volumes()?)
                 + u64::from(self.has_jobs_to_clean_up(self.latest_log_entry_time()?)?),

@@ -33,7 +33,9 @@ fn convert_file_kind(kind: ebb_bucket::FileKind) -> FileKind {
     }
 }
 
-/// Returns the incomplete file attributes that can be derived from an entry of an S3 listing.
+/// Returns provisional file attributes for an entry of an S3 listing. A listing has no object
+/// metadata, so mode and owner are the configured defaults, and the mtime is the time of the
+/// upload.
 pub(crate) fn attrs_from_listed_object(
     config: &BucketConfig,
     object: &ListedObject,
@@ -158,7 +160,8 @@ fn foreign_metadata_entries(metadata: &Metadata) -> impl Iterator<Item = (&Strin
 fn is_default_metadata_entry(key: &str, name: &str, value: &str) -> bool {
     match name {
         CONTENT_TYPE => value.ends_with("/octet-stream") || Some(value) == content_type(key),
-        // S3 reports this encryption for every object by default, so the entry needn't be kept.
+        // S3 reports `AES256` encryption for every object by default, so this header needn't be
+        // preserved.
         ":x-amz-server-side-encryption" => value == "AES256",
         _ => false,
     }
@@ -172,10 +175,12 @@ fn has_foreign_metadata(key: &str, metadata: &Metadata) -> bool {
             .all(|(name, value)| is_default_metadata_entry(key, name, value))
 }
 
-/// Merges Ebbtide's metadata for a new object with the entries that other programs gave the object
-/// being replaced (R76). If the result exceeds S3's size limit, Ebbtide's entries are dropped. The
-/// state machine has those attributes, too; only a new cluster that starts from the bucket would
-/// miss them.
+/// Returns the metadata for an object that replaces an older one: Ebbtide's entries `ours`, plus
+/// the entries in `before` that other programs have set (R76).
+///
+/// If the result exceeds S3's size limit, Ebbtide's own entries are dropped until it fits. The
+/// state machine still has the file's attributes, so only a new cluster that starts from the bucket
+/// would miss them.
 pub(crate) fn merge_with_foreign_metadata(
     before: &Metadata,
     ours: Metadata,
@@ -201,8 +206,8 @@ pub(crate) fn merge_with_foreign_metadata(
     merged
 }
 
-/// Builds the S3 metadata for the object that a flush plan writes: the file's attributes, and a tag
-/// with the nonce that identifies this upload attempt.
+/// Builds the S3 user metadata for the upload of a file: the file's attributes, and a tag with the
+/// random number that identifies this S3 request.
 pub(crate) fn s3_metadata_for_upload(
     cluster: ClusterId,
     secret: &ClusterKey,
@@ -220,8 +225,9 @@ pub(crate) fn s3_metadata_for_upload(
     };
     tag.write_to_metadata(&mut metadata);
     if let Some(version) = plan.hard_link_version {
-        // S3 limits the size of metadata. So the mark of a hard-linked file replaces the entry with
-        // the writing program's name, which nothing reads.
+        // A hard-linked file needs an extra signed entry, which identifies the objects of its other
+        // names. S3 limits the size of metadata, so make room by removing the user agent entry,
+        // which nothing reads.
         metadata.remove(USER_AGENT_METADATA_KEY);
         metadata.insert(
             HARD_LINK_METADATA_KEY.to_owned(),

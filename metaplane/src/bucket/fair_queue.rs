@@ -1,11 +1,12 @@
-//! The fair queue of the leader's HEAD and LIST requests (PROTOCOL R150).
+//! A fair queue for the leader's HEAD and LIST requests to S3 (PROTOCOL R150).
 //!
-//! A request to S3 needs a [`S3Permit`]. Free permits go round-robin to the users that wait, and
-//! within a user to its connections. So a new request waits for one request of each other user, not
+//! Each request needs an [`S3Permit`]. Free permits go round-robin to the waiting users, and within
+//! a user to the user's connections. So a new request waits for one request of each other user, not
 //! for their whole queues. Callers with the cluster key count as one user, and the leader's own
 //! loops as another.
 //!
-//! A task knows its [`S3Requester`] from [`S3Requester::run_as_requester`], or from [`spawn`].
+//! A task-local [`S3Requester`] tells the queue for which user and connection a task works. It is
+//! set by [`S3Requester::run_as_requester`], and inherited through [`spawn_for_current_requester`].
 
 use ebb_bucket::{ErrorKind, Operation, S3Error};
 use ebb_dataplane_protocol::UserId;
@@ -28,8 +29,9 @@ tokio::task_local! {
 pub(crate) struct S3Requester {
     user: UserId,
     connection_id: u64,
-    /// The permit that counts the client's request against its user's limit of concurrent requests.
-    /// The permit is released when the request first needs S3.
+    /// The client request's slot in its user's limit of concurrent metadata requests. The slot is
+    /// released when the request first needs S3, so that slow S3 calls don't block the user's other
+    /// requests.
     user_concurrency_permit: Mutex<Option<OwnedSemaphorePermit>>,
 }
 
@@ -42,7 +44,8 @@ impl S3Requester {
         Self { user, connection_id, user_concurrency_permit: Mutex::new(user_permit) }
     }
 
-    /// Runs `work`, and accounts all its S3 requests to this client in the fair queue.
+    /// Runs `work` with this requester as a task-local value. The fair queue then charges all S3
+    /// requests of `work` to this user and connection.
     pub(crate) fn run_as_requester<F: Future>(self, work: F) -> impl Future<Output = F::Output> {
         CURRENT_S3_REQUESTER.scope(self, work)
     }
@@ -52,7 +55,8 @@ impl S3Requester {
     }
 }
 
-/// Spawns a task whose requests to S3 count for the present task's client.
+/// Spawns a task that inherits the calling task's [`S3Requester`]. So the fair queue charges the
+/// new task's S3 requests to the same user and connection.
 pub(crate) fn spawn_for_current_requester<T: Send + 'static>(
     work: impl Future<Output = T> + Send + 'static,
 ) -> JoinHandle<T> {

@@ -1,4 +1,5 @@
-//! Converts between a file's [`S3ObjectHeaders`] and those of its object (R128).
+//! Converts between the HTTP headers of an S3 object (such as Content-Type and user metadata) and
+//! the extended attribute in which a file stores them, as [`S3ObjectHeaders`] (R128).
 
 use ebb_bucket::attributes::{EBBTIDE_METADATA_KEYS, XATTRS_METADATA_KEY};
 use ebb_bucket::{METADATA_BYTES_MAX, Metadata, metadata_bytes};
@@ -6,8 +7,9 @@ use ebb_metaplane_protocol::flush::ObjectUploadPlan;
 use ebb_metaplane_protocol::object::{Etag, HEADERS_XATTR, S3ObjectHeaders, STORED_HTTP_HEADERS};
 use ebb_metaplane_protocol::xattr::{self, XattrMode, Xattrs};
 
-/// Whether this header may be sent to S3. The client that writes a file chooses its headers, and
-/// must be able to set neither Ebbtide's own entries nor an ACL or a storage class.
+/// Whether a header that a client has set on a file may be sent to S3 with the upload. Only
+/// well-formed user metadata and a fixed list of HTTP headers are allowed. Clients must not be able
+/// to set Ebbtide's own metadata entries, an ACL or a storage class.
 fn is_allowed_header(name: &str, value: &str) -> bool {
     let is_plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b"-_.".contains(&b);
     let is_allowed = match name.strip_prefix(':') {
@@ -63,8 +65,9 @@ pub(super) fn add_xattrs_to_s3_metadata(
     let mut xattrs = plan.xattrs.clone();
     try_store_headers_in_xattrs(&mut xattrs, &S3ObjectHeaders(kept), plan.attr.etag);
     let metadata = with(own_metadata.clone().into_iter().chain(sent).collect(), &xattrs);
-    // S3 counts a prefix for each header. So many short headers may exceed its limit, although they
-    // fit as one extended attribute.
+    // S3's size limit for metadata also counts a name prefix for each header. Many short headers
+    // can therefore exceed the limit. In that case, store them all in the one entry for extended
+    // attributes.
     match metadata_bytes(&metadata) <= METADATA_BYTES_MAX {
         true => metadata,
         false => with(own_metadata, &plan.xattrs),

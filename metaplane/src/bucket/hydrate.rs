@@ -1,6 +1,6 @@
-//! Fetches the full attributes of inodes that are known only from an S3 listing (PROTOCOL R108),
-//! which is called *hydrating* them. Sends one HEAD for each inode, many at once. If S3 refuses one
-//! HEAD, the other inodes still get their attributes.
+//! Fetches the full attributes of inodes that are known only from an S3 listing (PROTOCOL R108).
+//! Sends one HEAD for each inode, many at once. If S3 refuses one HEAD, the other inodes still get
+//! their attributes.
 
 use super::BucketManager;
 use super::attributes;
@@ -27,7 +27,8 @@ enum HeadOutcome {
 }
 
 impl BucketManager {
-    /// Whether clients get the attributes of S3's listing for this inode, without a HEAD.
+    /// Whether `stat` of this inode may be answered from what an S3 LIST has returned, without a
+    /// HEAD for the full attributes. A directory's setting overrides the configured default.
     pub(crate) fn is_s3_listing_enough_for_stat(&self, r: StateReader<'_>, inode: InodeId) -> bool {
         r.stat_from_s3_listing_setting(inode)
             .ok()
@@ -55,7 +56,8 @@ impl BucketManager {
         Ok(refused.into_iter().find(|(id, _)| *id == inode).map(|(_, why)| why))
     }
 
-    /// Fetches the missing attributes of these inodes. Returns the inodes whose HEAD S3 refuses.
+    /// Fetches the missing attributes of these inodes, with one HEAD request each. If S3 refuses
+    /// some of the requests, returns those inodes with their errors.
     pub(crate) async fn fetch_attrs_where_s3_permits(
         &self,
         inodes: Vec<InodeId>,
@@ -123,8 +125,8 @@ impl BucketManager {
             .acquire_permit(Operation::Head, &key)
             .await
             .map_err(|e| super::fs_error(&e))?;
-        // Checks again: another request may have fetched the attributes while this task waited for
-        // its S3 permit, and then no HEAD is needed (R150).
+        // Check again whether the HEAD is needed. While this task waited in the queue for S3
+        // requests, another request may have fetched the attributes (R150).
         let Ok(Some((key, etag))) = source()? else { return Ok(HeadOutcome::Known) };
         let info = match etag.is_empty() {
             true => self.head_object_with_permit(permit, &key).await,
@@ -135,7 +137,8 @@ impl BucketManager {
                 let attrs = attributes::attrs_from_head_reply(&self.bucket, &key, &info).await?;
                 Ok(HeadOutcome::Attrs(inode, info.etag.as_str().to_owned(), attrs))
             }
-            // A directory without a marker object has default attributes.
+            // The directory exists only as a prefix of other keys. No `dir/` object carries its
+            // attributes, so it gets the defaults.
             None if etag.is_empty() => Ok(HeadOutcome::Attrs(
                 inode,
                 String::new(),

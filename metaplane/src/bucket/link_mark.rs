@@ -1,10 +1,12 @@
-//! The *link mark*: a signed metadata entry that shows which S3 objects are hard links of one file
-//! (PROTOCOL R58).
+//! The *hard link mark*: a signed entry in S3 metadata that shows which objects are names of one
+//! hard-linked file (PROTOCOL R58).
 //!
-//! Each stored version of such a file has an Ed25519 key pair, derived from the cluster key. The
-//! mark is the public key, and its signature of the object's key. Objects with the same public key
-//! are one file. So a new cluster checks marks without any secret, and nobody without the old
-//! cluster's key can make a mark that joins another object to the file.
+//! Each uploaded version of such a file has an Ed25519 key pair, derived from the cluster's secret
+//! key. An object's mark has two parts: the public key, and a signature over the object's S3 key.
+//! Objects with the same public key are one file.
+//!
+//! So a new cluster can verify marks without any secret. And without the old cluster's secret,
+//! nobody can forge a mark that joins another object to the file.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD as BASE64;
@@ -14,8 +16,8 @@ use ebb_metaplane_protocol::flush::{HardLinkTag, HardLinkVersion};
 use ring::digest::{SHA256, digest};
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
-/// The prefix of a link mark that gives its format version. Marks of version 1 had no signature,
-/// and are ignored.
+/// The format version at the start of the signed S3 metadata entry that identifies a hard-linked
+/// file. Entries of version 1 had no signature, and are ignored.
 const HARD_LINK_MARK_VERSION_PREFIX: &str = "2.";
 
 /// Returns the link mark (the signed metadata entry of a hard-linked file) for the object at `key`.
@@ -33,11 +35,12 @@ pub(super) fn sign_hard_link_mark(
     format!("{HARD_LINK_MARK_VERSION_PREFIX}{}", BASE64.encode(bytes))
 }
 
-/// Verifies a mark, and returns the tag that all names of its file share. `None`: the mark is
-/// damaged, or wasn't made for `key`.
+/// Verifies `mark`, the signed metadata entry of a hard-linked file's S3 object. Returns a hash
+/// that is equal for the objects of all names of that file. `None`: the entry is damaged, or wasn't
+/// signed for `key`.
 ///
-/// The tag includes size, mode and owner. So if another writer replaces an object and keeps its
-/// mark, the file's other names get neither the new length nor the new owner.
+/// The hash covers the object's size, mode and owner. So if another writer replaces one object and
+/// keeps its mark, the file's other names get neither the new size nor the new owner.
 pub(super) fn verify_hard_link_mark(
     mark: &str,
     key: &str,

@@ -24,8 +24,7 @@ pub(super) const LIST_PAGE_KEYS_MAX: u32 = 1000;
 /// Maximum number of pages that one background listing of a directory fetches.
 const BACKGROUND_LISTING_PAGES_MAX: usize = 100;
 
-/// Maximum number of prefetched listing pages that are kept, and the maximum age at which a
-/// prefetched page may still be used.
+/// Maximum number of S3 listing pages that may be prefetched and not yet used.
 const PREFETCHED_PAGES_MAX: usize = 32;
 const PREFETCHED_PAGE_AGE_MAX: Duration = Duration::from_secs(5);
 
@@ -33,11 +32,12 @@ const PREFETCHED_PAGE_AGE_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 struct PageRequest {
     sent_at: Instant,
-    /// The state machine's sequence number from before the LIST was sent. Names that changed after
-    /// that number are skipped when the page is committed.
+    /// The number of commands that the state machine had applied before the LIST was sent. The
+    /// import of the page skips names that later commands have changed, because the page may be
+    /// outdated for them.
     command_sequence_before_list: u64,
-    /// The task that fetches the page. The outer error means that the fair queue refused to send
-    /// the LIST; only the inner error comes from S3.
+    /// The task that fetches the page. The outer error means that the LIST was never sent, because
+    /// too many requests already wait for S3. The inner error comes from S3.
     page: JoinHandle<Result<Result<ListPage, S3Error>, S3Error>>,
 }
 
@@ -132,7 +132,8 @@ impl BucketManager {
             page: Some(page),
         };
         match self.submit_server_command(command).await {
-            // The directory changed during the listing. A caller that needs the names lists again.
+            // The state machine refused the page, because the directory changed during the listing.
+            // Report the listing as incomplete, so that the caller retries if it needs the names.
             Err(FsError::Invalid(_)) => Ok(false),
             Err(e) => Err(e),
             Ok(_) => Ok(complete),
@@ -166,7 +167,9 @@ impl BucketManager {
         }
     }
 
-    /// Loads a directory's attributes, which say how many copies the files in it get.
+    /// Fetches a directory's attributes from S3, if they are still missing. They are needed before
+    /// files are imported into the directory, because they include the number of replicas for those
+    /// files.
     pub(super) async fn load_directory_attrs(&self, dir: InodeId) -> FsResult<()> {
         match self
             .voter
@@ -176,14 +179,15 @@ impl BucketManager {
             // If S3 refuses the HEAD of the directory's marker object, that error is ignored, so
             // that the names in the directory stay visible.
             Ok((_, true)) => self.fetch_attrs_where_s3_permits(vec![dir]).await.map(drop),
-            // Either the attributes are known, or reading them failed. The caller's Raft command
-            // reports such a failure.
+            // Either the attributes are already loaded, or the directory's inode couldn't be read.
+            // That error can be ignored here: the caller's import into the directory fails for the
+            // same reason.
             Ok((_, false)) | Err(_) => Ok(()),
         }
     }
 
-    /// Returns a directory's S3 prefix, the progress of its listing, and the state machine's
-    /// present sequence number.
+    /// Returns a directory's S3 prefix, the progress of its listing, and the number of commands
+    /// that the state machine has applied so far.
     fn listing_progress(&self, dir: InodeId) -> FsResult<(String, S3ListingState, u64)> {
         let read = self.voter.read_local_state(|_, r| {
             let (prefix, origin) = r.s3_prefix_and_listing_state(dir)?;

@@ -31,7 +31,8 @@ impl BucketManager {
         .await
     }
 
-    /// Like [`Self::head_object`], for a caller that already has a permit of the fair queue.
+    /// Sends a HEAD for `key`, for a caller that has already waited for its turn in the queue of S3
+    /// requests. Returns `None` if there is no such object.
     pub(super) async fn head_object_with_permit(
         &self,
         _permit: S3Permit,
@@ -47,9 +48,9 @@ impl BucketManager {
         }
     }
 
-    /// Like [`Self::head_object`], for an object that is known to have existed. The reply to a HEAD has no
-    /// body, so a 404 may be about the whole bucket, or come from a proxy. The object counts as
-    /// missing only if a LIST then succeeds.
+    /// Like [`Self::head_object`], for an object that is known to have existed. The reply to a HEAD
+    /// has no body, so a 404 may be about the whole bucket, or come from a proxy. The object counts
+    /// as missing only if a LIST then succeeds.
     pub(crate) async fn head_object_confirming_404(
         &self,
         key: &str,
@@ -61,7 +62,9 @@ impl BucketManager {
         .await
     }
 
-    /// Like [`Self::head_object_confirming_404`], for a caller that already has a permit of the fair queue.
+    /// Sends a HEAD for `key`, and confirms a 404 with a LIST before it reports the object as
+    /// missing (see [`Self::head_object_confirming_404`]). The caller has already waited for
+    /// `permit`, its turn in the queue of S3 requests.
     pub(super) async fn head_confirming_404_with_permit(
         &self,
         permit: S3Permit,
@@ -97,7 +100,7 @@ impl BucketManager {
         }
     }
 
-    /// Waits for a permit of the fair queue, and sends a LIST.
+    /// Sends a LIST, after waiting in the queue that shares S3 requests fairly among users.
     pub(super) async fn list_through_fair_queue(
         &self,
         request: &ListRequest,
@@ -131,8 +134,9 @@ impl BucketManager {
         Ok(!page.objects.is_empty())
     }
 
-    /// Looks up a name in S3, and commits the file or directory that is found. Returns `false` if
-    /// the name doesn't exist. After `true`, the caller must read the state machine again.
+    /// Looks up a name in S3, and imports the file or directory into the state machine if it
+    /// exists. Returns `false` if the name doesn't exist. `true` means that the caller must repeat
+    /// its lookup in the state machine.
     pub(crate) async fn look_up_name_in_s3(
         &self,
         dir: InodeId,
@@ -184,8 +188,9 @@ impl BucketManager {
         }
         let below = below.map_err(failed)?;
         let file = match file.map_err(failed) {
-            // The name is a directory. A bucket policy may refuse the HEAD of a key that has no
-            // object, so this refusal counts as "no such file".
+            // The LIST found keys below the name, so it exists as a directory. Ignore a refused
+            // HEAD for a file of the same name: a bucket policy may refuse the HEAD of a key that
+            // has no object.
             Err(FsError::S3Refused(_)) if below => None,
             file => file?,
         };
@@ -205,8 +210,8 @@ impl BucketManager {
         self.import_entry_from_s3(dir, sequence_before_list, entry).await.map(|()| true)
     }
 
-    /// Checks whether S3 has a subdirectory `name` that the listing of `dir` hasn't reached yet,
-    /// and if so commits that subdirectory.
+    /// Imports the subdirectory `name` of `dir` from S3, if any key in the bucket has its prefix.
+    /// Does nothing if the name is already known, or if `dir` is fully listed from S3.
     pub(crate) async fn look_up_directory_in_s3(&self, dir: InodeId, name: &[u8]) -> FsResult<()> {
         let known = self
             .voter
@@ -239,16 +244,19 @@ impl BucketManager {
             })
             .await
         {
-            // `Invalid` means that a delete was committed meanwhile, so the entry may be stale.
-            // That is no error: the caller reads the state again.
+            // `Invalid` means that the state machine refused the import, because a delete since the
+            // S3 request may have made its result stale. That is no error: the caller looks the
+            // name up again.
             Ok(_) | Err(FsError::Invalid(_)) => Ok(()),
             Err(e) => Err(e),
         }
     }
 
-    /// Checks whether an S3 key that can't be shown as a path still exists. If the key exists,
-    /// returns an error, which refuses the operation that would leave the object behind (R77).
-    /// Otherwise commits that the key is gone.
+    /// Checks that an S3 key which is no valid path, and so is invisible to clients, no longer
+    /// exists. If the key is gone, records that in the state machine.
+    ///
+    /// If the key still exists, fails with EPERM. Its directory can't be removed or renamed then,
+    /// because the invisible object would stay behind (R77).
     pub(crate) async fn check_unmappable_s3_key_is_gone(&self, key: &str) -> FsResult<()> {
         let there = match key.ends_with('/') {
             true => self.has_key_with_prefix(key).await,
@@ -265,8 +273,8 @@ impl BucketManager {
 
     async fn fetch_directory_entry(&self, name: &[u8], dir_key: &str) -> FsResult<DirEntryFromS3> {
         let marker = match self.head_object(dir_key).await.map_err(|e| super::fs_error(&e)) {
-            // S3 refuses the HEAD of the directory's marker object. The directory is entered
-            // without those attributes, so that the names in it stay visible.
+            // S3 refuses the HEAD of the object `dir/`, which carries the directory's attributes.
+            // Import the directory with default attributes, so that the names in it stay visible.
             Err(FsError::S3Refused(_)) => {
                 return Ok(directory_entry(
                     &self.config.bucket,

@@ -54,14 +54,16 @@ pub(crate) struct BucketManager {
     /// One lock for each directory that is being listed from S3.
     dir_listing_locks: list::ListingLocks<InodeId>,
     prefetched_listing_pages: list::S3ListPagePrefetches,
-    /// One lock for each running scan of the bucket for outside changes, by the scan's first key.
+    /// One lock for each running LIST that looks for changes by other S3 writers, indexed by the S3
+    /// key at which the LIST starts. The locks keep identical LISTs from running at once.
     scan_locks_by_start_key: list::ListingLocks<String>,
     revalidation_tracker: outside::S3RevalidationTracker,
     /// The Raft term in which this process took ownership of the bucket, or 0 if it doesn't own the
     /// bucket. The process may change the bucket only while it leads in that term.
     pub(crate) bucket_owned_in_raft_term: AtomicU64,
-    /// The last Raft term in which this process, as a new leader, recorded the previous leader's
-    /// unanswered S3 requests in the Raft log. Uploads wait for that step.
+    /// The last Raft term in which this process, as the new leader, finished recording which S3
+    /// requests of the previous leader have an unknown outcome. Uploads may start only when this
+    /// equals the current term.
     pub(crate) s3_requests_recovered_in_term: AtomicU64,
     pub(crate) ownership: owner::BucketOwnership,
     /// The version of the user table that this process has last seen in the bucket.
@@ -129,7 +131,7 @@ impl BucketManager {
         if self.config.bucket.read_only {
             return Vec::new();
         }
-        // There are no warnings until S3 has answered the probe.
+        // Return no warnings while the startup test of the S3 server's features hasn't finished.
         self.s3_capabilities.get().map(missing_s3_capability_warnings).unwrap_or_default()
     }
 
@@ -138,8 +140,8 @@ impl BucketManager {
         term != 0 && self.voter.leading_term() == Some(term)
     }
 
-    /// Whether files may be uploaded: this leader owns the bucket, and has logged the unanswered S3
-    /// requests of the previous leader.
+    /// Whether this leader may upload files to S3. It must own the bucket, and must have recorded
+    /// in the Raft log which S3 requests of the previous leader have an unknown outcome.
     pub(crate) fn can_upload(&self) -> bool {
         let settled = self.s3_requests_recovered_in_term.load(Ordering::Acquire);
         self.is_bucket_owner() && self.voter.leading_term() == Some(settled)

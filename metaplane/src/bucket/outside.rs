@@ -1,10 +1,14 @@
-//! Finds changes that other programs make in the bucket. Metadata that clients get is at most
-//! `outside_ms` old, and requests for younger metadata don't wait for S3.
+//! Detects changes that other S3 writers make in the bucket. Known metadata is *revalidated*, that
+//! is, checked against the bucket. Clients get metadata that was revalidated within the setting
+//! `outside_ms` (4 s by default), and don't wait for S3 while the metadata is that fresh.
 //!
-//! A *scan* is one LIST of a thousand keys, wherever they are in the tree. Its result is compared
-//! with the known files, and [`RevalidatedS3KeyRanges`] remembers which keys were compared when. Key ranges
-//! in use are scanned again before they are too old. After a pause, a client waits for one scan,
-//! and for a second at most. While S3 is unavailable, clients get the known metadata.
+//! A *bucket scan* is one LIST of a thousand consecutive keys, regardless of directories. Its
+//! result is compared with the known files, and [`RevalidatedS3KeyRanges`] records when each key
+//! range was scanned. Key ranges that clients have used recently are scanned again in the
+//! background, before they become too old.
+//!
+//! A client that accesses an idle key range waits for one scan, for a second at most. While S3 is
+//! unavailable, clients get the known metadata.
 
 use super::BucketManager;
 use super::seen::{
@@ -25,31 +29,34 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Maximum time for which a client waits for a comparison with S3. After that, the client gets the
-/// older metadata that is already known.
+/// Maximum time that a client's request waits while its metadata is checked against the S3 bucket.
+/// After that, the client gets the known metadata, which may be outdated.
 pub(super) const S3_REVALIDATION_WAIT_MAX: Duration = Duration::from_secs(1);
-/// A key range counts as in use for this long after a client's access. Ranges in use are scanned
-/// for outside changes periodically, so that clients needn't wait for a scan.
+/// A range of S3 keys counts as in use for this long after a client's access. Ranges in use are
+/// listed periodically, to detect changes by other S3 writers without making clients wait.
 const KEY_RANGE_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// Maximum number of bucket scans in one round of the scan loop. Further key ranges are scanned
-/// when clients use them again.
+/// Maximum number of LIST requests in one iteration of the loop that detects changes by other S3
+/// writers. Key ranges beyond this limit are listed later, at the latest when a client uses them
+/// again.
 const BUCKET_SCANS_PER_TICK_MAX: usize = 16;
-/// Maximum number of bucket scans that run in the background for clients. The age of a scan's
-/// result counts from its request. More scans would queue up at a busy S3, and their results would
-/// be too old on arrival.
+/// Maximum number of concurrent background LISTs that clients' requests start, to detect changes by
+/// other S3 writers. More LISTs would queue up at a busy S3. A result's age is measured from when
+/// its LIST was sent, so their results would be too old on arrival.
 const BACKGROUND_BUCKET_SCANS_MAX: usize = 4;
 /// Number of keys that are compared in one read of the state machine. That takes about a
 /// millisecond; then other tasks run.
 const KEYS_REVALIDATED_PER_BATCH: usize = 200;
-/// Maximum number of changed files that one scan checks with concurrent HEAD requests.
+/// Maximum number of concurrent HEAD requests for the files that one page of an S3 listing shows as
+/// changed.
 const CONCURRENT_REVALIDATIONS_MAX: usize = 16;
-/// Maximum number of inodes whose last comparison with the bucket is cached. A full cache is
-/// cleared, which costs one more read of the state machine for each inode.
+/// Maximum number of inodes in each cache of when an inode was last checked against S3. A full
+/// cache is cleared. That only costs one more read of the state machine for each inode.
 const REVALIDATION_CACHE_INODES_MAX: usize = 100_000;
-/// The value of `user.ebb.outside` for a directory that is never compared with the bucket again.
+/// The extended attribute `user.ebb.outside` sets how often a directory is checked for changes by
+/// other S3 writers, in ms. This value stands for its setting `never`.
 const POLICY_NEVER_REVALIDATE: u64 = u64::MAX;
-/// A directory is listed again only after this multiple of the time that its last listing took. So
-/// huge directories aren't listed all the time.
+/// The minimum pause before a directory is listed from S3 again, as a multiple of how long its last
+/// listing took. This keeps huge directories from being listed all the time.
 const RELIST_PAUSE_PER_LISTING_TIME: u32 = 20;
 
 /// Records when keys, files and directories were last compared with the bucket.
@@ -59,16 +66,19 @@ pub(crate) struct S3RevalidationTracker(Mutex<S3RevalidationState>);
 #[derive(Debug, Default)]
 struct S3RevalidationState {
     revalidated_key_ranges: RevalidatedS3KeyRanges,
-    /// When each inode was last compared with the bucket. This cache saves the lookup of the
-    /// inode's key among the compared key ranges.
+    /// When each inode was last checked against S3. This is a cache for `revalidated_key_ranges`,
+    /// which can only be searched after looking up the inode's S3 key.
     inode_revalidated_at: HashMap<InodeId, Instant>,
-    /// For each directory that is too large for one scan: when the last listing of its direct
-    /// entries began, and how long that listing took.
+    /// The start time and duration of each large directory's last listing from S3. Only directories
+    /// whose subtree doesn't fit into one LIST of 1,000 keys are listed separately, and recorded
+    /// here.
     last_listing_timing_by_dir: HashMap<InodeId, (Instant, Duration)>,
-    /// The modification times of objects that were checked and found unchanged. They only seemed
-    /// new, because S3's clock differs from the leader's.
+    /// For each file, a Last-Modified time of its S3 object that has already been checked with a
+    /// HEAD. S3's clock may be ahead of the leader's, and the same old write would then look like a
+    /// new change each time.
     revalidated_s3_mtime_by_inode: HashMap<InodeId, UnixNanos>,
-    /// The first keys of the scans that run in the background.
+    /// The start keys of the background LISTs that are currently looking for changes by other S3
+    /// writers.
     background_scan_start_keys: HashSet<String>,
 }
 
@@ -98,9 +108,9 @@ impl S3RevalidationTracker {
         )
     }
 
-    /// Returns the modification time to use when an object is compared with its inode. That is
-    /// `at`, the time that S3 reports, unless that write was already checked: then it is
-    /// `i64::MIN`, so that the write doesn't count as a change again.
+    /// Filters an S3 object's Last-Modified time `at`, so that a write which was already checked
+    /// doesn't look like a new change. Returns `i64::MIN`, the oldest possible time, if `at` is
+    /// recorded as checked for this inode. Otherwise returns `at`.
     pub(super) fn mask_already_revalidated_mtime(
         &self,
         inode: InodeId,
@@ -110,8 +120,8 @@ impl S3RevalidationTracker {
         if known { UnixNanos(i64::MIN) } else { at }
     }
 
-    /// Records that the inode's object with the S3 modification time `at` has been checked, so that
-    /// the same write isn't checked again.
+    /// Records that a HEAD has examined the inode's S3 object with the Last-Modified time `at`.
+    /// Later listings that show the same time then don't count as a change by another writer.
     pub(super) fn record_s3_mtime_revalidated(&self, inode: InodeId, at: UnixNanos) {
         let written = &mut self.lock_state().revalidated_s3_mtime_by_inode;
         if written.len() >= REVALIDATION_CACHE_INODES_MAX {
@@ -120,8 +130,8 @@ impl S3RevalidationTracker {
         written.insert(inode, at);
     }
 
-    /// Records that a single S3 key was compared with the bucket, by a request that was sent at
-    /// `at`.
+    /// Records that the known metadata for one S3 key was checked against the bucket, by a request
+    /// that was sent at `at`.
     pub(super) fn record_key_revalidated(&self, s3_key: &str, at: Instant) {
         self.lock_state().revalidated_key_ranges.record_range_revalidated(
             s3_key,
@@ -143,23 +153,25 @@ impl BucketManager {
         Duration::from_millis(self.config.timings.outside_ms)
     }
 
-    /// Returns how old the last comparison with the bucket may be, for names and attributes in a
-    /// directory whose `user.ebb.outside` is `policy` (in ms). The result is up to a second less
-    /// than the policy, because a client may cache a reply for one more second.
+    /// Returns how long a directory's names and attributes may be served without checking S3 for
+    /// other writers' changes. `policy_ms` is the maximum age that the directory's extended
+    /// attribute `user.ebb.outside` sets; `None` or 0 gives the default. The result is up to a
+    /// second less than `policy_ms`, because a client may cache a reply for one more second.
     fn revalidation_interval_for_policy(&self, policy_ms: Option<u64>) -> Duration {
         let of_policy = |ms: u64| Duration::from_millis(ms.saturating_sub(1_000).max(ms / 2));
         policy_ms.filter(|ms| *ms > 0).map_or(self.default_revalidation_interval(), of_policy)
     }
 
-    /// Clears the cache of recently compared inodes. Called when a directory's `user.ebb.outside`
-    /// has changed, because that may make a comparison due sooner.
+    /// Forgets which inodes were recently checked against S3. Called when a directory's maximum
+    /// metadata age (the extended attribute `user.ebb.outside`) has changed, because a check may
+    /// now be due sooner.
     pub(crate) fn clear_inode_revalidation_cache(&self) {
         self.revalidation_tracker.lock_state().inode_revalidated_at.clear();
     }
 
-    /// Whether a file's attributes, or a directory's names, are fresh enough to be prefetched to a
-    /// client a second before use. That is so if no comparison with the bucket is due, and
-    /// `user.ebb.outside` doesn't demand more frequent comparisons than the default.
+    /// Whether a file's attributes, or a directory's names, may be sent to a client before the
+    /// client asks for them. The client may use them up to a second later. So no check against S3
+    /// may be due, and the inode's maximum metadata age must not be shorter than the default.
     pub(crate) fn is_metadata_fresh_for_prefetch(&self, inode: InodeId, is_dir: bool) -> bool {
         self.has_no_short_revalidation_interval(inode)
             && match is_dir {
@@ -171,22 +183,23 @@ impl BucketManager {
             }
     }
 
-    /// Whether the inode is known to need comparisons with the bucket no more often than the
-    /// default.
+    /// Whether the inode's metadata needs checking against S3 only at the default interval, or less
+    /// often. Also returns `false` if this metadata shard doesn't have the inode.
     pub(crate) fn has_no_short_revalidation_interval(&self, inode: InodeId) -> bool {
         self.has_short_revalidation_interval(inode) == Some(false)
     }
 
-    /// Whether the inode's `user.ebb.outside` demands more frequent comparisons with the bucket
-    /// than the default. Returns `None` if this metadata shard doesn't have the inode.
+    /// Whether the inode must be checked for other S3 writers' changes more often than the default.
+    /// A directory sets that interval for its subtree, with the extended attribute
+    /// `user.ebb.outside`. Returns `None` if this metadata shard doesn't have the inode.
     pub(crate) fn has_short_revalidation_interval(&self, inode: InodeId) -> Option<bool> {
         let policy =
             self.voter.read_local_state(|_, r| r.s3_revalidation_interval_ms(inode)).ok()?.ok()?;
         Some(policy.is_some_and(|ms| ms < self.config.timings.outside_ms))
     }
 
-    /// Whether a directory is compared with the bucket less often than usual, because listing the
-    /// directory takes long.
+    /// Whether listing a directory from S3 takes so long that the directory is checked for other
+    /// writers' changes less often than the default.
     fn is_slow_to_list(&self, dir: InodeId) -> bool {
         let took = self
             .revalidation_tracker
@@ -199,8 +212,9 @@ impl BucketManager {
         })
     }
 
-    /// Checks whether a file must be compared with the bucket again. If so, returns what is known
-    /// of the file's object, and the maximum allowed age of a comparison.
+    /// Decides whether a file is due to be checked for changes by other S3 writers. If so, returns
+    /// the expected key and etag of the file's object, and the maximum time allowed between two
+    /// checks.
     fn check_file_revalidation_due(
         &self,
         inode: InodeId,
@@ -214,7 +228,8 @@ impl BucketManager {
             (r.s3_revalidation_info(inode), r.s3_revalidation_interval_ms(inode))
         });
         let (Ok(known), Ok(policy)) = known.map_err(fs_error)? else { return Ok(None) };
-        // The file has no clean object to compare with.
+        // The file has unflushed changes or no S3 object, so there is nothing to check against the
+        // bucket.
         let Some(known) = known else { return Ok(None) };
         let age_max = match policy {
             Some(POLICY_NEVER_REVALIDATE) => return Ok(None),
@@ -231,8 +246,9 @@ impl BucketManager {
                 self.revalidation_tracker.record_inode_revalidated(inode, at);
             }
             if seen.is_none() {
-                // The client may cache the reply under a lease. Recording the key as a compared
-                // range makes the periodic scans cover it, so that an outside change is noticed.
+                // The client may cache the reply under a lease, without asking again. So add the
+                // file's S3 key to the key ranges that are listed periodically. A change by another
+                // S3 writer is then still noticed.
                 self.revalidation_tracker.record_key_revalidated(&known.s3_key, at);
             }
             return Ok(None);
@@ -240,9 +256,9 @@ impl BucketManager {
         Ok(Some((known, age_max)))
     }
 
-    /// Compares a file with its object, if the last comparison is too old. Called before a client
-    /// gets the file's attributes or bytes. Returns `true` after a comparison: attributes may have
-    /// changed.
+    /// Checks whether another writer has changed a file's S3 object, if the last check is too old.
+    /// Called before a client gets the file's attributes or bytes. Returns `true` if a check ran:
+    /// the caller must then read the attributes again.
     pub(crate) async fn revalidate_file_if_due(
         self: &Arc<Self>,
         inode: InodeId,
@@ -258,8 +274,8 @@ impl BucketManager {
             && !age_max.is_zero()
             && self.s3_health.is_breaker_closed()
         {
-            // The file's attributes come from a listing, so a scan is enough and no HEAD is needed
-            // (R108). The scan also covers the neighbouring keys.
+            // The file is known only from an S3 listing, so another LIST can detect a change of it,
+            // and no HEAD is needed (R108). The same LIST also checks the following keys.
             let objects = Arc::clone(self);
             let scan = fair_queue::spawn_for_current_requester(async move {
                 objects.scan_bucket_for_client(&known.s3_key).await
@@ -288,9 +304,12 @@ impl BucketManager {
         Ok(true)
     }
 
-    /// Makes the periodic bucket scans cover the files of a readdir page, because a client may
-    /// cache their attributes under a lease. The files may not be covered yet: listing a
-    /// directory's direct entries records no key range, and a new directory was never scanned.
+    /// Adds the files of a readdir reply to the key ranges that are periodically listed from S3. A
+    /// client may cache these files' attributes under a lease, so changes by other S3 writers must
+    /// be noticed without a request.
+    ///
+    /// The files may be in no such range yet: the directory may be new, or may only have been
+    /// listed on its own, which records no key range.
     pub(crate) fn include_entries_in_bucket_scans(&self, dir: InodeId, page: &[DirEntry]) {
         let is_dir = |entry: &&DirEntry| entry.attr.kind == FileKind::Directory;
         let object = |entry: &&DirEntry| {
@@ -303,8 +322,8 @@ impl BucketManager {
                 .ok()?
                 .ok()?
         };
-        // This query has a side effect: it marks the key range as in use, so the scan loop keeps
-        // scanning the range.
+        // `oldest_revalidation_in_range` has a side effect that is needed here. It marks the key
+        // range as in use, so that `run_bucket_scans` keeps listing the range from S3.
         let is_seen = |from: &str, to: &str| {
             self.revalidation_tracker
                 .oldest_revalidation_in_range(from, Some(&lexicographic_successor_key(to)))
@@ -318,8 +337,8 @@ impl BucketManager {
         };
         let mut by_key = Vec::from_iter(page);
         by_key.sort_by_cached_key(|e| [&e.name[..], if is_dir(e) { b"/" } else { b"" }].concat());
-        // Handles each run of files between two subdirectories as one key range, because those
-        // files have adjacent S3 keys.
+        // Files with no subdirectory between them in key order have adjacent S3 keys. So treat each
+        // such group as one key range, and register its first file that is in no known range yet.
         for files in by_key.split(is_dir) {
             let ends = files.iter().find_map(object).zip(files.iter().rev().find_map(object));
             if ends
@@ -334,8 +353,8 @@ impl BucketManager {
         }
     }
 
-    /// Checks whether a directory's names must be compared with the bucket again. If so, returns
-    /// the directory's S3 prefix and the maximum allowed age of a comparison.
+    /// Decides whether a directory's names are due to be checked for changes by other S3 writers.
+    /// If so, returns the directory's S3 prefix, and the maximum time allowed between two checks.
     fn check_dir_revalidation_due(&self, dir: InodeId) -> FsResult<Option<(String, Duration)>> {
         let limit = self.default_revalidation_interval();
         if self.revalidation_tracker.is_revalidated_within(dir, limit / 2) {
@@ -375,9 +394,11 @@ impl BucketManager {
         Ok(Some((prefix, age_max)))
     }
 
-    /// Compares a directory's names with the bucket, if the last comparison is too old. Called
-    /// before a client learns the names, or that `name` doesn't exist. Returns `true` after a
-    /// comparison: names may have changed. Does nothing for a directory that was never listed.
+    /// Checks whether other S3 writers have added or removed names in a directory, if the last
+    /// check is too old. Does nothing for a directory that was never fully listed from S3.
+    ///
+    /// Called before a readdir reply, and before a lookup of `name` fails with ENOENT. Returns
+    /// `true` if a check ran: the caller must then read the directory again.
     pub(crate) async fn revalidate_dir_if_due(
         self: &Arc<Self>,
         dir: InodeId,
@@ -416,8 +437,8 @@ impl BucketManager {
         Ok(true)
     }
 
-    /// Like [`Self::revalidate_dir_if_due`], but in the background. Does nothing while
-    /// [`BACKGROUND_BUCKET_SCANS_MAX`] background scans are running.
+    /// Starts a background check of a directory's names against S3, if the last check is too old.
+    /// Does nothing while [`BACKGROUND_BUCKET_SCANS_MAX`] such checks are running.
     pub(crate) fn revalidate_dir_in_background(self: &Arc<Self>, dir: InodeId) {
         let Ok(Some((prefix, _))) = self.check_dir_revalidation_due(dir) else { return };
         if self.s3_health.is_breaker_closed() && self.try_reserve_background_scan_slot(&prefix) {
@@ -433,24 +454,29 @@ impl BucketManager {
         }
     }
 
-    /// Registers a background scan that begins at the key `from`. Returns `false` if the scan must
-    /// not start, because the same scan or too many others are running.
+    /// Registers a background LIST that checks the keys from `start_key` on for other writers'
+    /// changes. Returns `false` if the LIST must not start, because the same LIST or too many
+    /// others are running.
     fn try_reserve_background_scan_slot(&self, start_key: &str) -> bool {
         let mut state = self.revalidation_tracker.lock_state();
         state.background_scan_start_keys.len() < BACKGROUND_BUCKET_SCANS_MAX
             && state.background_scan_start_keys.insert(start_key.to_owned())
     }
 
-    /// Whether the directory was compared with the bucket so recently that opening one of its files
-    /// needs no new comparison. Never true where `user.ebb.outside` overrides the default age.
+    /// Whether the directory was checked against S3 so recently that opening one of its files needs
+    /// no new check. Always false if the directory has its own maximum metadata age, set with the
+    /// extended attribute `user.ebb.outside`.
     pub(crate) fn is_dir_recently_revalidated(&self, dir: InodeId) -> bool {
         self.revalidation_tracker.is_revalidated_within(dir, self.default_revalidation_interval())
     }
 
-    /// Continues a bucket scan that has just covered the first keys of a directory, as when a
-    /// program descends a directory tree. Lists the directory's direct entries, and scans the next
-    /// keys in the background. Returns `false`, and does nothing, if no recent scan has ended
-    /// within the directory.
+    /// Checks a directory against S3 without listing its first keys twice, if a recent LIST of the
+    /// bucket has ended partway through the directory. That is typical when a program descends a
+    /// tree.
+    ///
+    /// Lists the directory's direct entries, and in the background continues the earlier LIST where
+    /// it ended. Returns `false`, and does nothing, if no recent LIST has ended within the
+    /// directory.
     async fn try_continue_bucket_scan(
         self: &Arc<Self>,
         dir: InodeId,
@@ -459,8 +485,9 @@ impl BucketManager {
     ) -> bool {
         let next = Instant::now().checked_sub(age_max / 2).and_then(|recent| {
             let state = self.revalidation_tracker.lock_state();
-            // A scan is continued only once for each directory. Otherwise each listing of a huge
-            // directory would mark more keys as in use, and so add periodic scans.
+            // Continue an earlier LIST only the first time that a directory is listed. Each
+            // continuation adds a key range that is then listed periodically, so a huge directory
+            // would cause ever more LISTs.
             state
                 .revalidated_key_ranges
                 .first_key_not_revalidated_since(prefix, recent)
@@ -472,9 +499,13 @@ impl BucketManager {
         true
     }
 
-    /// Compares a directory with the bucket now, by scanning the keys below its prefix. If one scan
-    /// doesn't cover all those keys, also scans from `name`, for which the client waits, and then
-    /// lists the directory's direct entries.
+    /// Checks a directory for changes by other S3 writers now:
+    ///
+    /// 1. Lists the first 1,000 keys below the directory's prefix. If these are all its keys, the
+    ///    check is done.
+    /// 2. If a client waits for the S3 key `name`, and step 1 didn't reach that key, lists 1,000
+    ///    keys from there.
+    /// 3. Lists the directory's direct entries. With `name`, this step runs in the background.
     async fn revalidate_dir_now(
         self: &Arc<Self>,
         dir: InodeId,
@@ -533,8 +564,9 @@ impl BucketManager {
         }
     }
 
-    /// Runs [`Self::scan_bucket_for_client`] in the background, unless [`BACKGROUND_BUCKET_SCANS_MAX`] background
-    /// scans are running.
+    /// Starts a background LIST of 1,000 keys from `from` on, to detect changes by other S3 writers
+    /// before clients ask for these keys. Does nothing while [`BACKGROUND_BUCKET_SCANS_MAX`] such
+    /// LISTs are running.
     fn scan_bucket_in_background(self: &Arc<Self>, from: &str) {
         if !self.try_reserve_background_scan_slot(from) {
             return;
@@ -550,8 +582,9 @@ impl BucketManager {
         });
     }
 
-    /// Runs [`Self::scan_bucket_from_key`] for a client, and marks the keys as in use, so that the loop scans
-    /// them again.
+    /// Checks the 1,000 S3 keys from `start_key` on for other writers' changes, on behalf of a
+    /// client. Also marks the key range as in use, so that [`Self::run_bucket_scans`] keeps
+    /// checking it periodically.
     async fn scan_bucket_for_client(&self, start_key: &str) -> FsResult<()> {
         self.scan_bucket_from_key(start_key).await?;
         self.revalidation_tracker
@@ -559,11 +592,11 @@ impl BucketManager {
         Ok(())
     }
 
-    /// Runs one scan: lists a thousand keys, beginning at `from`, and commits the changes that
-    /// other programs made to those keys. If the same scan is already running, waits for its end
-    /// first.
+    /// Lists 1,000 S3 keys, beginning at `from`, and applies the changes that other writers made to
+    /// those keys. If a LIST from the same key is already running, waits for its end first.
     ///
-    /// This doesn't mark the keys as in use. Otherwise the scan loop would scan them for ever.
+    /// Doesn't record a client access to the key range. The periodic checks call this function, and
+    /// would otherwise keep the range from ever becoming idle.
     async fn scan_bucket_from_key(&self, from: &str) -> FsResult<()> {
         let asked = Instant::now();
         let lock = self.scan_locks_by_start_key.mutex_for_key(from.to_owned());
@@ -580,17 +613,18 @@ impl BucketManager {
         let mut page = self.list_keys_after(&start_after).await?;
         let is_passed = page.next_continuation_token.is_none()
             || page.objects.iter().any(|o| o.key.as_str() > from);
-        // A read-only cluster doesn't probe the server, so it must assume that the server may skip
-        // folders.
+        // Some S3 servers (SeaweedFS) sort folders differently, so a LIST that starts just before a
+        // folder can miss its objects. A read-only cluster doesn't test the server's features, so
+        // it must assume such a server.
         let may_skip = self.probed_s3_capabilities().bare_markers || self.config.bucket.read_only;
         if may_skip
             && is_folder
             && is_passed
             && !page.objects.iter().any(|o| o.key.starts_with(from))
         {
-            // The page lacks the folder `from`. SeaweedFS sorts a folder by its name without the
-            // '/', and so may have skipped the folder. A LIST that starts at the folder's own key
-            // finds its objects.
+            // The listing has no key in the folder `from`, but the folder may still have objects.
+            // SeaweedFS sorts a folder by its name without the '/', and so may have skipped it.
+            // List again, starting at the folder's own key.
             page = self.list_keys_after(from).await?;
         }
         let end = match (&page.next_continuation_token, page.objects.last()) {
@@ -621,8 +655,10 @@ impl BucketManager {
         self.list_through_fair_queue(&request).await.map_err(|e| super::fs_error(&e))
     }
 
-    /// Compares the known files in the key range `from..end` with an S3 listing, and checks each
-    /// file that differs with a HEAD. Returns the exclusive end of the key range that was compared.
+    /// Finds the known files in the key range `from..end` that differ from the S3 listing
+    /// `objects`. Confirms each difference with a HEAD, and applies the change to the state
+    /// machine. Returns the exclusive end of the checked key range, which is before `end` if many
+    /// files differ.
     async fn revalidate_changed_files(
         &self,
         from: &str,
@@ -657,8 +693,9 @@ impl BucketManager {
                             )
                         });
                         let object = object.as_ref().map(|(object, written)| (object, *written));
-                        // An error means that the inode's record is damaged. The inode is skipped
-                        // and left to `ebb fsck`, so that the other files are still compared.
+                        // An error means that the inode's record is damaged. Skip the inode and
+                        // leave it to `ebb fsck`, so that the other files are still checked against
+                        // the S3 listing.
                         if r.inode_differs_from_s3_listing(inode, begun, object).unwrap_or(false) {
                             found.push(inode);
                         }
@@ -671,8 +708,8 @@ impl BucketManager {
             let Some(last) = last else { break };
             at = lexicographic_successor_key(&last);
             if changed.len() > KEYS_REVALIDATED_PER_BATCH {
-                // Many files differ from the listing. To bound the number of HEADs, this scan ends
-                // here, and the next scan continues from this key.
+                // Each file that doesn't match the S3 listing needs a HEAD, and there are already
+                // many. So end the checked key range here. A later LIST checks the remaining keys.
                 end = Some(at);
                 break;
             }
@@ -686,7 +723,8 @@ impl BucketManager {
         Ok(end)
     }
 
-    /// Commits the new names that a scan found in completely listed directories.
+    /// Imports the files and directories that an S3 listing shows and the namespace lacks. Skips
+    /// directories that aren't fully listed from S3, because lookups there ask S3 anyway.
     async fn import_new_names_from_scan(
         &self,
         sequence_before_list: u64,
@@ -735,8 +773,9 @@ impl BucketManager {
                 })
                 .await
             {
-                // `Invalid` means that the state machine no longer remembers all deletes since the
-                // LIST was sent, and so refuses these entries. The next scan finds the names again.
+                // `Invalid` means that the listing is too old to import. The state machine has
+                // forgotten some deletes since the LIST was sent, so the import could bring deleted
+                // names back. The next LIST finds the new names again.
                 Ok(_) | Err(FsError::Invalid(_)) => {}
                 Err(e) => return Err(e),
             }
@@ -744,8 +783,9 @@ impl BucketManager {
         Ok(())
     }
 
-    /// The leader's loop that scans the bucket for outside changes. It rescans each key range that
-    /// clients use before the last scan of that range is too old.
+    /// The leader's loop that detects changes by other S3 writers. It periodically lists the key
+    /// ranges that clients have used recently. So their metadata stays fresh, and clients needn't
+    /// wait for S3.
     pub(crate) async fn run_bucket_scans(self: &Arc<Self>, stop: StopSignal) {
         let limit = self.default_revalidation_interval();
         let interval = (limit / 8).max(Duration::from_millis(20));
@@ -756,7 +796,8 @@ impl BucketManager {
                 .revalidated_key_ranges
                 .ranges_due_for_rescan(Instant::now(), KEY_RANGE_IDLE_TIMEOUT, limit / 2);
             for from in due.into_iter().take(BUCKET_SCANS_PER_TICK_MAX) {
-                // The previous scan may have covered the beginning of this range.
+                // Skip this key range if its first key was checked recently. The LIST for the
+                // previous range returns up to 1,000 keys, and may have reached into this range.
                 let seen = self
                     .revalidation_tracker
                     .lock_state()

@@ -1,10 +1,13 @@
-//! One owner per bucket (PROTOCOL §10): the object `.ebb/owner`, changed by compare-and-swap.
+//! Ensures that only one cluster at a time writes to a bucket (PROTOCOL §11). The S3 object
+//! `.ebb/owner` names the owning cluster, and is changed only by compare-and-swap. A leader whose
+//! swap fails changes nothing in S3.
 //!
-//! A leader that loses the swap changes nothing in S3. A shutdown marks the bucket as *asleep*, and
-//! the next cluster then takes it with the next incarnation. A bucket that another running cluster
-//! owns is refused, unless the configuration says to steal it. If another program deletes the
-//! object, the owner writes it again. A read-only cluster owns nothing, and never reads the object
-//! (R105).
+//! - A clean shutdown sets `asleep` in the object. The next cluster may then take the bucket, and
+//!   increments the object's `incarnation` number.
+//! - A cluster refuses to start on a bucket whose owner hasn't shut down, unless `steal_bucket` is
+//!   set.
+//! - If another program deletes the object, the owning cluster writes it again.
+//! - A read-only cluster owns nothing, and never reads the object (R105).
 
 use super::BucketManager;
 use crate::base::StopSignal;
@@ -23,14 +26,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::Mutex;
 
-/// How often the leader checks that the owner object still names this cluster.
+/// How often the leader checks that the S3 object `.ebb/owner` still names this cluster as the
+/// bucket's owner.
 const OWNERSHIP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// How often the owner object is rewritten although nothing has changed. This is rare because, in a
-/// versioned bucket, each PUT leaves an object version.
+/// How often the S3 object `.ebb/owner`, which names the bucket's owning cluster, is rewritten
+/// although nothing has changed. This is rare because, in a versioned bucket, each PUT leaves an
+/// object version.
 const OWNER_OBJECT_REWRITE_INTERVAL: Duration = Duration::from_secs(600);
 /// The S3 key of the owner object, which records the cluster that owns the bucket.
 const OWNER_OBJECT_KEY: &str = ".ebb/owner";
-/// Maximum number of bytes that are read of the owner object.
+/// Maximum number of bytes to read from `.ebb/owner`, the S3 object that names the bucket's owning
+/// cluster.
 const OWNER_OBJECT_BYTES_MAX: u64 = 64 << 10;
 
 /// The JSON content of `.ebb/owner`, which records the cluster that owns the bucket.
@@ -38,17 +44,17 @@ const OWNER_OBJECT_BYTES_MAX: u64 = 64 << 10;
 pub(crate) struct BucketOwnerObject {
     cluster: String,
     incarnation: u16,
-    /// A counter that each compare-and-swap of the owner object increments.
+    /// A version counter, which each write of the S3 object `.ebb/owner` increments.
     n: u64,
     asleep: bool,
-    /// A random id of the process that wrote the owner object. After a lost reply from S3, the id
-    /// shows whose compare-and-swap succeeded.
+    /// A random id of the process that wrote this version of `.ebb/owner`. If S3's reply to a write
+    /// is lost, the process reads the id back to learn whether its write succeeded.
     writer: String,
-    /// When the object was last renewed, in ms since 1970.
+    /// When the owning cluster last wrote `.ebb/owner`, in ms since 1970.
     renewed_ms: i64,
-    /// The Raft group that took the bucket, identified by the data directory of one of its founding
-    /// voters. A newly founded Raft group of the same cluster lacks the first group's state, and
-    /// must not take the bucket.
+    /// Identifies the Raft group of metadata servers that owns the bucket, by the data directory of
+    /// one of its founding voters. If the servers lose their state and found a new Raft group, the
+    /// cluster id is the same but this value differs. The new group is then refused.
     #[serde(default)]
     group: String,
     /// The leader's host name and data directory. Only error messages use this field.
@@ -59,21 +65,22 @@ pub(crate) struct BucketOwnerObject {
 /// Pause between two checks whether the probe of the S3 server's features has finished.
 const S3_CAPABILITY_PROBE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// The change that a compare-and-swap makes to the owner object.
+/// The kind of write to `.ebb/owner`, the S3 object that names the bucket's owning cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum BucketOwnershipUpdate {
-    /// Renews the ownership. A bucket that is marked as asleep (its cluster was shut down) keeps
-    /// that mark.
+    /// Confirms that this cluster still owns the bucket. If `.ebb/owner` says that the cluster has
+    /// shut down, the object stays as it is.
     Renew,
     MarkShutDown,
     MarkRunning,
 }
 
-/// The owner object as this leader last wrote it, or last read it while the bucket was asleep.
+/// This leader's copy of the S3 object `.ebb/owner`. It is the version that the leader last wrote,
+/// or the version that it read if the cluster was already marked as shut down.
 #[derive(Debug)]
 struct CachedBucketOwnerObject {
-    /// The Raft term in which this leader wrote or read the owner object. In a later term this copy
-    /// is outdated: another leader has changed the object, or will.
+    /// The Raft term in which this leader wrote or read `.ebb/owner` in S3. The cached object is
+    /// valid only in that term, because each new leader rewrites the object.
     raft_term: u64,
     owner_object: BucketOwnerObject,
     etag: Etag,
@@ -83,8 +90,9 @@ struct CachedBucketOwnerObject {
 #[derive(Debug, Default)]
 pub(crate) struct BucketOwnership {
     cached_owner_object: Mutex<Option<CachedBucketOwnerObject>>,
-    /// Another cluster has taken the bucket. That cluster may still run, even if the owner object
-    /// is gone.
+    /// Whether another cluster has taken the bucket. The flag stays set even if `.ebb/owner` is
+    /// then deleted from S3: the other cluster may still run, so this cluster must not write that
+    /// object again.
     is_lost: AtomicBool,
 }
 
@@ -106,12 +114,13 @@ pub(crate) const BUCKET_LOST_MESSAGE: &str = "another cluster took the bucket \
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OwnershipRenewalOutcome {
     StillOwner,
-    /// A delayed write by an earlier leader of this cluster changed the owner object. This leader
-    /// must take ownership of the bucket again.
+    /// `.ebb/owner` still names this cluster, but a delayed write by an earlier leader has replaced
+    /// this leader's version. This leader must take ownership of the bucket again.
     ChangedByEarlierLeader,
     /// Another cluster owns the bucket.
     Lost,
-    /// This leader hasn't read the owner object in its present Raft term yet.
+    /// This leader hasn't read `.ebb/owner` from S3 in its present Raft term, so it has no
+    /// ownership to renew yet.
     NotReadYet,
 }
 
@@ -123,9 +132,11 @@ fn now_ms() -> i64 {
     now().0 / 1_000_000
 }
 
-/// Returns the incarnation number for a new read-only cluster. Such a cluster can't write a counter
-/// to the owner object, so the number is derived from the clock. The numbers should differ, so that
-/// a mount that outlives its cluster doesn't find its session and inode ids in the next cluster.
+/// Chooses the incarnation number for a new read-only cluster, from the clock.
+///
+/// Successive clusters on a bucket need different incarnation numbers. Otherwise a mount left over
+/// from the previous cluster could find its session and inode ids reused. A normal cluster
+/// increments a counter in the bucket, which a read-only cluster can't do.
 fn incarnation_for_read_only_cluster() -> Incarnation {
     Incarnation(1_024 + (now_ms() / 1_000).rem_euclid(3_072) as u16)
 }
@@ -215,8 +226,8 @@ impl BucketManager {
             Err(e) if matches!(e.kind, ErrorKind::PreconditionFailed | ErrorKind::Conflict) => {
                 self.read_back_written_owner_object(&owner).await
             }
-            // AWS answers a PUT with If-Match with 404 if the object was deleted. That counts as a
-            // change by another process.
+            // AWS answers a PUT with If-Match with 404 if the object was deleted. Treat that like a
+            // failed compare-and-swap.
             Err(e) if e.is_not_found() => Ok(None),
             Err(e) if e.is_ambiguous() => {
                 match self.read_back_written_owner_object(&owner).await? {
@@ -235,9 +246,10 @@ impl BucketManager {
         Ok(self.read_owner_object().await?.filter(|(found, _)| found == owner))
     }
 
-    /// Takes ownership of the bucket and returns the incarnation. `ours` is the incarnation in this
-    /// server's state machine, if that is formatted. Retries for as long as the configuration
-    /// allows.
+    /// Takes ownership of the bucket by writing `.ebb/owner`. Returns the cluster's incarnation
+    /// number, which rises each time that a new cluster takes the bucket. `ours` is the number in
+    /// this server's state machine, or `None` if the state machine is still empty. Retries for up
+    /// to `s3_start_timeout_s`.
     pub(crate) async fn acquire_bucket_ownership(
         &self,
         term: u64,
@@ -295,9 +307,10 @@ impl BucketManager {
                         age: format!("{age} s ago at {:?}", owner.place),
                     }));
                 }
-                // An unformatted state machine in the owning cluster means that its state was lost,
-                // unless the Raft group is the same: then this group took the bucket, but stopped
-                // before it formatted the state machine.
+                // Detect lost metadata: `.ebb/owner` names this cluster, but the local state
+                // machine is empty. The exception is an object that this same Raft group wrote.
+                // Then the group only stopped between writing the object and initialising its state
+                // machine.
                 let lost = same && ours.is_none() && owner.group != next.group;
                 if lost && !owner.asleep && !self.config.steal_bucket {
                     let bucket = self.config.bucket.bucket.clone();
@@ -305,8 +318,8 @@ impl BucketManager {
                 }
                 next.n = owner.n + 1;
                 match ours {
-                    // This server's state machine and the owner object name the same cluster and
-                    // incarnation, so the incarnation continues.
+                    // `.ebb/owner` matches this server's state machine, so no other cluster has
+                    // owned the bucket in between. Keep the same incarnation number.
                     Some(i) if same && owner.incarnation == i.0 => next.incarnation = i.0,
                     Some(i) => {
                         return Ok(Err(MetaError::OtherCluster {
@@ -343,8 +356,8 @@ impl BucketManager {
                 self.bucket_owned_in_raft_term.store(term, Ordering::Release);
                 Ok(Ok(incarnation))
             }
-            // Another process won the compare-and-swap. After this error the caller reads the owner
-            // object again and retries.
+            // Another process wrote `.ebb/owner` first. This error makes the caller read that
+            // object again and retry.
             None => Err(S3Error::new(
                 ErrorKind::Conflict,
                 ebb_bucket::Operation::Put,
@@ -354,7 +367,7 @@ impl BucketManager {
         }
     }
 
-    /// Whether this leader has read the owner object in its present term.
+    /// Whether this leader has read or written the S3 object `.ebb/owner` in its present Raft term.
     pub(crate) async fn has_owner_object_for_current_term(&self) -> bool {
         let term = self.voter.leading_term();
         self.ownership
@@ -365,8 +378,9 @@ impl BucketManager {
             .is_some_and(|h| Some(h.raft_term) == term)
     }
 
-    /// Takes ownership of the bucket over from an earlier leader, and retries until that succeeds.
-    /// Returns `false` if this voter stopped leading first.
+    /// Rewrites `.ebb/owner` after a change of the Raft leader, so that this new leader may write
+    /// to the bucket. Retries until that succeeds. Returns `false` if this voter stops leading
+    /// first.
     async fn acquire_bucket_after_failover(
         &self,
         stop: &StopSignal,
@@ -391,7 +405,9 @@ impl BucketManager {
         }
     }
 
-    /// The leader's loop: takes the bucket over from an earlier leader, then renews the ownership.
+    /// The leader's loop that maintains `.ebb/owner`, the S3 object that names the bucket's owning
+    /// cluster. A new leader first rewrites the object. The loop then checks periodically that no
+    /// other cluster has taken the bucket.
     pub(crate) async fn run_ownership_renewal(&self, stop: StopSignal) {
         if self.config.bucket.read_only {
             return;
@@ -441,8 +457,9 @@ impl BucketManager {
         }
     }
 
-    /// Rewrites the owner object by compare-and-swap. For [`BucketOwnershipUpdate::Renew`] a HEAD is enough,
-    /// if the object is unchanged and was written within [`OWNER_OBJECT_REWRITE_INTERVAL`].
+    /// Confirms that this cluster still owns the bucket, by rewriting the S3 object `.ebb/owner`
+    /// with a compare-and-swap. For [`BucketOwnershipUpdate::Renew`] a HEAD is enough, if the
+    /// object is unchanged and was written within [`OWNER_OBJECT_REWRITE_INTERVAL`].
     async fn renew_bucket_ownership(
         &self,
         update: BucketOwnershipUpdate,
@@ -471,13 +488,14 @@ impl BucketManager {
                     return Ok(OwnershipRenewalOutcome::StillOwner);
                 }
                 Err(e) if e.is_transient() => return Err(e),
-                // The owner object has changed or can't be read. The compare-and-swap below finds
-                // out why.
+                // `.ebb/owner` has changed in S3, or can't be read. The compare-and-swap below
+                // finds out whether this cluster still owns the bucket.
                 _ => {}
             }
         }
-        // A write that gets no reply may still take effect, so a HEAD proves nothing afterwards.
-        // Resetting the time makes each later renewal write the object, until one write succeeds.
+        // The write of `.ebb/owner` below may get no reply and still take effect later. A HEAD
+        // would then prove nothing. So zero the cached `renewed_ms`, which makes each later renewal
+        // write the object until one write succeeds.
         held.owner_object.renewed_ms = 0;
         let mut from = Some(held.etag.clone());
         let found = loop {
@@ -504,15 +522,16 @@ impl BucketManager {
             }
         };
         match found {
-            // An earlier write of this process took effect late, and has the opposite value of
-            // `asleep`. So the write is repeated against the new etag.
+            // S3 has executed an earlier, delayed write of this process. That write has the wrong
+            // value for `asleep`, the flag for a cluster that has shut down. So write again,
+            // against the new etag.
             (found, etag) if found.writer == held.owner_object.writer && found.asleep != asleep => {
                 (held.owner_object.n, held.etag) = (found.n, etag);
                 drop(slot);
                 Box::pin(self.renew_bucket_ownership(update)).await
             }
-            // This process wrote the object that is there, and only the reply was lost. So the
-            // renewal has succeeded.
+            // This process wrote the current `.ebb/owner`, and only S3's reply was lost. So this
+            // cluster still owns the bucket.
             (found, etag) if found.writer == held.owner_object.writer => {
                 (held.owner_object, held.etag) = (found, etag);
                 Ok(OwnershipRenewalOutcome::StillOwner)
@@ -531,7 +550,8 @@ impl BucketManager {
         }
     }
 
-    /// Like `renew`, but each outcome except success is an error.
+    /// Applies `update` to the S3 object `.ebb/owner`. Fails unless this leader still owns the
+    /// bucket.
     async fn renew_bucket_ownership_or_fail(&self, update: BucketOwnershipUpdate) -> FsResult<()> {
         match self.renew_bucket_ownership(update).await {
             Ok(OwnershipRenewalOutcome::StillOwner) => Ok(()),
@@ -547,15 +567,16 @@ impl BucketManager {
         }
     }
 
-    /// Marks the bucket as asleep in the owner object: the cluster has shut down, and the bucket
-    /// has everything that a new cluster needs.
+    /// Records in the S3 object `.ebb/owner` that this cluster has shut down cleanly. The bucket
+    /// then has everything that a new cluster needs, and a new cluster may take it.
     pub(crate) async fn mark_owner_object_shut_down(&self) -> FsResult<()> {
         self.renew_bucket_ownership_or_fail(BucketOwnershipUpdate::MarkShutDown).await?;
         self.bucket_owned_in_raft_term.store(0, Ordering::Release);
         Ok(())
     }
 
-    /// Removes the shutdown mark (`asleep`) from the owner object, after a shutdown was cancelled.
+    /// Records in the S3 object `.ebb/owner` that this cluster is running again, after a shutdown
+    /// was cancelled.
     pub(crate) async fn mark_owner_object_running(&self) -> FsResult<()> {
         let term = self.voter.leading_term().unwrap_or(0);
         self.renew_bucket_ownership_or_fail(BucketOwnershipUpdate::MarkRunning).await?;
@@ -563,8 +584,8 @@ impl BucketManager {
         Ok(())
     }
 
-    /// Whether the owner object says that this cluster has shut down (is `asleep`). A new leader
-    /// then leaves that mark in place.
+    /// Whether the S3 object `.ebb/owner` says that this cluster has shut down. A leader that is
+    /// elected during the shutdown must then not rewrite the object.
     async fn is_owner_object_marked_shut_down(
         &self,
         raft_term: u64,
@@ -580,12 +601,13 @@ impl BucketManager {
         Ok(true)
     }
 
-    /// Takes ownership of the bucket. Then formats the state machine, or checks that the state
-    /// machine belongs to this cluster.
+    /// Takes ownership of the bucket. Then initialises an empty state machine, or checks that the
+    /// existing state belongs to this cluster.
     ///
-    /// With `starting`, a cluster that was shut down resumes. Without `starting`, this voter
-    /// succeeds another leader: a bucket that is marked as asleep stays so, and the shutdown
-    /// continues.
+    /// If the cluster was shutting down, `is_cluster_starting` decides what follows:
+    /// - `true`: the server is starting, and the cluster resumes service.
+    /// - `false`: this voter has replaced another leader, and the shutdown continues. If
+    ///   `.ebb/owner` already records the shutdown, the object isn't changed.
     pub(crate) async fn acquire_bucket_and_format_shard(
         &self,
         is_cluster_starting: bool,

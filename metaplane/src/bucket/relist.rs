@@ -16,13 +16,13 @@ use std::collections::HashSet;
 /// Maximum number of pages that one repeated listing of a directory reads. New names beyond those
 /// pages are found only by a lookup.
 const RELIST_PAGES_MAX: usize = 1_000;
-/// Number of entries that are compared in one read of the state machine. That takes about a
-/// millisecond; then other tasks run.
+/// Number of directory entries that are checked against an S3 listing in one read of the state
+/// machine. That takes about a millisecond; then other tasks run.
 const ENTRIES_REVALIDATED_PER_BATCH: usize = 200;
 
 impl BucketManager {
-    /// Lists each already listed directory of the subtree at `root` from S3 again, regardless of
-    /// `user.ebb.outside`.
+    /// Lists the directories of the subtree at `root` from S3 again now, even if their maximum
+    /// metadata age hasn't been reached. Skips directories that were never fully listed.
     pub(crate) async fn relist_subtree(&self, root: InodeId) -> FsResult<()> {
         let (mut walk, mut inodes) =
             (ebb_namespace::SubtreeWalkCursor::at_start_of_dir(root), vec![root]);
@@ -44,7 +44,8 @@ impl BucketManager {
         Ok(())
     }
 
-    /// Lists a directory again and commits the changes.
+    /// Lists a directory's direct entries from S3 again, and applies other writers' additions,
+    /// changes and deletes to the state machine.
     pub(super) async fn relist_directory(&self, dir: InodeId) -> FsResult<()> {
         let begun = now();
         let mut names: HashSet<Vec<u8>> = HashSet::new();
@@ -83,7 +84,8 @@ impl BucketManager {
         }
     }
 
-    /// Commits the new names of a page, and compares files whose etag differs.
+    /// Applies one page of a directory's S3 listing to the state machine. Imports the names that
+    /// are new. Checks each known file with a HEAD if the page shows a changed object for it.
     async fn import_changes_in_listing_page(
         &self,
         dir: InodeId,
@@ -140,15 +142,16 @@ impl BucketManager {
             page: None,
         };
         match self.submit_server_command(ingest).await {
-            // The state machine no longer remembers all deletes since the LIST was sent, and so
-            // refuses the page. The next listing finds the new names again.
+            // The listing is too old to import. The state machine has forgotten some deletes since
+            // the LIST was sent, so the import could bring deleted names back. The next listing
+            // finds the new names again.
             Err(FsError::Invalid(_)) => Ok(()),
             result => result.map(drop),
         }
     }
 
-    /// Compares each clean file that the listing lacks with S3, and removes the file if its object
-    /// is gone.
+    /// Finds the files in `dir` that should be in S3, but are missing from `names`, the directory's
+    /// new S3 listing. Checks each of them with a HEAD, and removes the file if its object is gone.
     async fn revalidate_files_not_in_listing(
         &self,
         dir: InodeId,

@@ -1,14 +1,14 @@
-//! Remembers which key ranges of the bucket were compared with the known state, and when.
+//! Remembers when each range of S3 keys was last checked for changes by other writers.
 //!
-//! S3 lists keys in byte order, whatever directories they belong to. So one LIST shows all keys
-//! between two keys. Each range has the time at which its LIST was sent (or the HEAD of a single
-//! key). Pure: the caller passes the time.
+//! S3 lists keys in byte order, whatever directories they belong to. So one LIST checks all keys
+//! between two keys. Each range records when its LIST was sent, or the HEAD for a range of a single
+//! key. This module reads no clock: the caller passes the time.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// Maximum number of compared key ranges that are remembered. At the limit all ranges are
-/// forgotten, which only costs more LIST requests.
+/// Maximum number of S3 key ranges for which the time of the last check is remembered. At the limit
+/// all ranges are forgotten, which only costs more LIST requests.
 const REVALIDATED_KEY_RANGES_MAX: usize = 10_000;
 
 /// Returns the smallest S3 key that sorts after `key`.
@@ -16,8 +16,9 @@ pub(super) fn lexicographic_successor_key(key: &str) -> String {
     format!("{key}\0")
 }
 
-/// A key that sorts before `key` and all keys that begin with it, but after most other smaller
-/// keys. A LIST that starts after it includes `key`.
+/// Returns a `start-after` value for a LIST that should begin at `key`. The value sorts shortly
+/// before `key`: its last character is one code point lower. So the LIST includes `key`, and
+/// usually few smaller keys.
 pub(crate) fn start_after_key_preceding(key: &str) -> String {
     let mut chars = key.chars();
     let Some(last) = chars.next_back() else { return String::new() };
@@ -35,7 +36,8 @@ pub(crate) fn start_after_key_preceding(key: &str) -> String {
 /// Returns the range of the S3 keys below a directory's prefix: the first key, and the exclusive
 /// end (`None` for the end of the bucket).
 pub(super) fn key_range_of_prefix(prefix: &str) -> (&str, Option<String>) {
-    // The character '0' sorts right after '/'.
+    // '0' is the character after '/', so "dir0" is the first key after all keys that begin with
+    // "dir/".
     (prefix, prefix.strip_suffix('/').map(|dir| format!("{dir}0")))
 }
 
@@ -47,8 +49,8 @@ struct RevalidatedKeyRange {
     last_client_access_at: Instant,
 }
 
-/// The ranges of S3 keys that were compared with the bucket, by their first key. The ranges don't
-/// overlap.
+/// Records when ranges of S3 keys were last checked for changes by other writers. The ranges are
+/// indexed by their first key, and don't overlap.
 #[derive(Debug, Default)]
 pub(super) struct RevalidatedS3KeyRanges(BTreeMap<String, RevalidatedKeyRange>);
 
@@ -57,8 +59,9 @@ fn is_before_range_end(key: &str, end: Option<&str>) -> bool {
 }
 
 impl RevalidatedS3KeyRanges {
-    /// Records that the keys in `from..end` were compared with the bucket, by a request that was
-    /// sent at `at`. The new range inherits the time of last use from the ranges that it replaces.
+    /// Records that the keys in `from..end` were checked for changes, by an S3 request that was
+    /// sent at `at`. The new range replaces the ranges that it overlaps, and keeps their latest
+    /// time of a client's access.
     pub(super) fn record_range_revalidated(
         &mut self,
         from: &str,
@@ -97,8 +100,9 @@ impl RevalidatedS3KeyRanges {
         }
     }
 
-    /// Returns when the least recently compared key in `from..end` was compared with the bucket, or
-    /// `None` if some key never was. Also marks the key ranges as in use.
+    /// Returns the time of the oldest check against S3 among the keys in `from..end`, or `None` if
+    /// some key was never checked. Also records `now` as a client's access to these ranges, so that
+    /// they keep being checked periodically.
     pub(super) fn oldest_revalidation_in_range(
         &mut self,
         from: &str,
@@ -130,8 +134,8 @@ impl RevalidatedS3KeyRanges {
         is_before_range_end(key, part.end_key.as_deref()).then_some(part.revalidated_at)
     }
 
-    /// Returns the first key at or after `from` that hasn't been compared with the bucket since the
-    /// instant `since`.
+    /// Returns the first S3 key at or after `from` that no LIST or HEAD has checked for changes
+    /// since the instant `since`.
     pub(super) fn first_key_not_revalidated_since(
         &self,
         from: &str,
@@ -144,8 +148,9 @@ impl RevalidatedS3KeyRanges {
         Some(key)
     }
 
-    /// Returns the first key of each range that is due for a scan: used less than `keep` ago, and
-    /// compared at least `age` ago. The range with the oldest comparison comes first.
+    /// Returns the first key of each S3 key range that must be listed again to detect changes. A
+    /// range is due if a client accessed it within `idle_timeout`, and its last check is at least
+    /// `age` old. The range with the oldest check comes first.
     pub(super) fn ranges_due_for_rescan(
         &self,
         now: Instant,

@@ -1,5 +1,5 @@
-//! Deletes the temporary objects of job files that earlier incarnations of the cluster spilled to
-//! the bucket (PROTOCOL R89).
+//! Deletes temporary S3 objects that earlier clusters have left in the bucket (PROTOCOL R89). A
+//! cluster writes such objects when its data nodes can't keep a job's temporary files.
 
 use super::BucketManager;
 use ebb_bucket::{Bucket, ListRequest, S3Error};
@@ -11,7 +11,9 @@ use futures::{StreamExt, TryStreamExt};
 const DELETES_IN_FLIGHT_MAX: usize = 16;
 
 impl BucketManager {
-    /// Deletes the spilled job files of earlier incarnations, in the background.
+    /// Starts a background task that deletes the temporary S3 objects which earlier clusters on
+    /// this bucket wrote for their jobs' files. Their keys contain a cluster incarnation number
+    /// below `current_incarnation`.
     pub(crate) fn spawn_delete_of_old_spill_objects(&self, current_incarnation: Incarnation) {
         if current_incarnation == Incarnation(1) {
             return;

@@ -1,7 +1,9 @@
-//! The user table's copy in the bucket: the object `.ebb/users`, in JSON (R119).
+//! Keeps a copy of the table of users and volumes in the bucket, as the JSON object `.ebb/users`
+//! (R119).
 //!
-//! A new cluster reads it before it serves. Else `ebb down` and `ebb up` would revive revoked
-//! tokens. A cluster that never had a user or a volume has no such object.
+//! A new cluster reads the copy before it serves requests. Without the copy, a cluster restarted
+//! with `ebb down` and `ebb up` would forget which tokens were revoked. A cluster that never had a
+//! user or a volume has no such object.
 
 use super::BucketManager;
 use crate::base::fs_error;
@@ -49,7 +51,9 @@ impl BucketManager {
             .read_ebb_dir_object(USER_TABLE_KEY, USER_TABLE_JSON_BYTES_MAX)
             .await
             .map_err(|e| super::fs_error(&e))?;
-        // The table is read after the object, so a deposed leader can't overwrite a newer table.
+        // Read the user table from Raft only after reading the etag of `.ebb/users`. A deposed
+        // leader then fails either this read or the compare-and-swap below, so it can't overwrite a
+        // newer table.
         let table = self.voter.read(|_, r| r.user_table()).await.map_err(fs_error)??;
         let body = serde_json::to_vec_pretty(&table).map_err(|e| FsError::Io(e.to_string()))?;
         if found.as_ref().is_none_or(|(bytes, _)| *bytes != body) {

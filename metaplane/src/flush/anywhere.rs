@@ -35,8 +35,9 @@ impl Flusher {
         .await
     }
 
-    /// Spills those of the inodes that have no S3 key (writes them to temporary keys), whichever
-    /// metadata shard has them. Returns the number of inodes that failed.
+    /// Uploads the given files to temporary S3 keys, in whichever metadata shard they are. Applies
+    /// only to files whose path has no S3 key, such as a job's temporary files. Returns the number
+    /// of files that failed.
     pub(crate) async fn spill_files_and_count_failures(&self, inodes: Vec<InodeId>) -> u64 {
         self.sum_failures_over_all_shards(
             ShardCall::Spill(inodes.clone()),
@@ -58,7 +59,9 @@ impl Flusher {
         own.unwrap_or(1) + others.map_or(1, |all| all.into_iter().map(failed).sum())
     }
 
-    /// Asks another metadata shard to move an inode's object away from a key that this shard needs.
+    /// Asks another metadata shard to flush `inode`, which was renamed to that shard. The inode's
+    /// S3 object is still at its old key, and blocks the upload of a file of this shard that now
+    /// has that path.
     pub(crate) async fn ask_shard_to_vacate_s3_key(
         &self,
         shard: u8,
@@ -71,8 +74,8 @@ impl Flusher {
         }
     }
 
-    /// Executes another shard's [`Self::ask_shard_to_vacate_s3_key`]. Returns 0 if the object was
-    /// moved.
+    /// Flushes `inode` at the request of another metadata shard, so that the inode's S3 object
+    /// leaves its old key. Returns the number of failures: 0 if the flush succeeded, otherwise 1.
     pub(crate) async fn vacate_s3_key_and_count_failures(
         &self,
         inode: InodeId,

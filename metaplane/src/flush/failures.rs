@@ -1,9 +1,12 @@
-//! Uploads and deletes that have failed: why, and when each is retried (PROTOCOL R98).
+//! Records failed S3 uploads and deletes, and decides when each is retried (PROTOCOL R98).
 //!
-//! The pause grows with the time since the first failure. After a transient failure it is at most
-//! 30 s. After a refusal by S3 it is at most 5 minutes. A file with data that S3 lacks is retried
-//! for ever. A refused change without data is retried for 15 minutes, and then only when a user
-//! asks. Pure: the caller passes the time. A new leader begins without failures.
+//! The retry delay grows with the time since the first failure. It is at most 30 s after a
+//! transient failure, and at most 5 minutes after S3 has refused the request. A file with data that
+//! S3 lacks is retried for ever. If S3 refuses a change that uploads no new bytes, such as a
+//! rename, retries stop after 15 minutes, until a user asks for one.
+//!
+//! This module reads no clock: the caller passes the time. The records are only in memory, so a new
+//! leader begins without any.
 
 use std::collections::HashMap;
 use std::hash::Hash;
@@ -14,13 +17,14 @@ const RETRY_DELAY_MIN: Duration = Duration::from_millis(200);
 const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 const S3_REFUSAL_RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
 const S3_REFUSAL_RETRY_DELAY_MAX: Duration = Duration::from_secs(300);
-/// For how long a change without file data, such as a rename, is retried automatically after S3
-/// first refused it.
+/// How long automatic retries go on after S3 first refuses a change that uploads no new bytes, such
+/// as a rename.
 const REFUSED_CHANGE_RETRY_PERIOD: Duration = Duration::from_secs(15 * 60);
 /// `ebb status` warns of an upload or a delete that has been failing for this long. It warns at
 /// once if S3 refuses the request.
 const WARN_AFTER_FAILING_FOR: Duration = Duration::from_secs(10);
-/// Maximum number of failures that are remembered. At the limit, all failures are forgotten.
+/// Maximum number of failed S3 uploads or deletes that one table remembers. At the limit, the table
+/// is cleared.
 const REMEMBERED_FAILURES_MAX: usize = 200_000;
 
 /// The kind of failure of an upload or a delete, which decides when it is retried.
@@ -30,8 +34,8 @@ pub(crate) enum FailureCause {
     Transient,
     /// S3 refuses the upload of a file whose new data exists only in the cluster.
     RefusedData,
-    /// S3 refuses a change without file data, such as a rename. `ebb revert` can undo such a
-    /// change.
+    /// S3 refuses a change that uploads no new bytes, such as a rename. No file data is at risk,
+    /// and `ebb revert` can undo the change.
     RefusedChange,
 }
 
@@ -70,7 +74,8 @@ fn retry_delay(cause: FailureCause, failing_for: Duration) -> Option<Duration> {
     }
 }
 
-/// A table of failed S3 work with its retry times, indexed by inode or by S3 key.
+/// A table of failed S3 uploads or deletes, with the time of each one's next retry. The key `K` is
+/// an inode id or an S3 key.
 #[derive(Debug)]
 pub(crate) struct FailureTable<K>(Mutex<HashMap<K, S3WriteFailure>>);
 
@@ -130,7 +135,8 @@ impl<K: Clone + Eq + Hash> FailureTable<K> {
             .for_each(|(_, f)| f.retry_at = Some(f.last_failed_at));
     }
 
-    /// Brings the retry of `of` forward to `at`, unless the retry is due earlier.
+    /// Schedules the retry of a failed upload or delete for the time `at`, unless that retry is
+    /// already due earlier.
     pub(crate) fn retry_no_later_than(&self, of: &K, at: Instant) {
         if let Some(failure) = self.lock_table().get_mut(of) {
             failure.retry_at = Some(failure.retry_at.map_or(at, |next| next.min(at)));

@@ -1,9 +1,17 @@
 //! Flushes dirty inodes to S3 (PROTOCOL §3, §9).
 //!
-//! The steps are begin → seal → plan → upload → commit, for batches of some hundred inodes, several
-//! batches at once. A flush is triggered by age, an explicit request, a placement group that moves,
-//! or a shutdown. An inode is in one batch at a time. After a failure the inode waits before the
-//! next attempt (`failures.rs`). Large uploads run beside the batches (`lanes.rs`).
+//! A flush is triggered by an inode's age, an explicit request, the migration of a placement group,
+//! or a shutdown. Inodes are flushed in batches of up to 200, several batches at once. An inode is
+//! in one batch at a time. Each batch takes these steps:
+//!
+//! 1. Begin: record the start of the flush in the Raft log.
+//! 2. Seal: the primaries refuse further writes of the current write generation.
+//! 3. Plan: the state machine decides each object's key, and how to write the object.
+//! 4. Upload the objects to S3.
+//! 5. Commit: record the results in the Raft log.
+//!
+//! Large uploads continue on their own, so that they don't hold up the next batch (`lanes.rs`).
+//! After a failure, an inode waits before its next attempt (`failures.rs`).
 
 use super::Flusher;
 use super::failures::{FailureCause, FailureTable};
@@ -35,10 +43,12 @@ use tokio::sync::Semaphore;
 /// Maximum number of inodes in one flush batch. Applying each Raft command of a batch takes some
 /// milliseconds, during which other requests wait.
 pub(crate) const FLUSH_BATCH_INODES_MAX: usize = 200;
-/// Maximum number of batches of the flush loop whose small uploads are in flight at once.
+/// Maximum number of flush batches that the background flush loop runs at once. A batch stops
+/// counting when its small uploads have ended, even if large uploads still run.
 const CONCURRENT_FLUSH_BATCHES_MAX: usize = 4;
-/// While a data node is filling up, dirty data is flushed at this age in ms at the latest. Younger
-/// data would probably be overwritten, and have to be uploaded again.
+/// While a data node is running out of space, dirty data is flushed once it is this many ms old, if
+/// the normal delay is longer. The delay isn't zero, because very new data is likely to be
+/// overwritten and uploaded again.
 const SPACE_PRESSURE_FLUSH_DELAY_MS: i64 = 1_000;
 /// After each pass over the queue of dirty inodes, the flush loop pauses for this multiple of the
 /// time that it spent reading the queue. So a long queue takes at most a third of a processor.
@@ -46,8 +56,9 @@ const PAUSE_PER_DIRTY_QUEUE_READ_TIME: u32 = 2;
 /// How often the recorded flush failures are checked against the inodes' present state, to forget
 /// those that no longer apply.
 const STALE_FAILURE_PRUNE_INTERVAL: Duration = Duration::from_secs(1);
-/// After an inode has been failing for this long, its PUTs get a signature of normal lifetime, not
-/// a short-lived one.
+/// PUTs normally use a signature that expires within seconds, so that S3 can't execute a lost
+/// request much later. If a file's flush has been failing for this long, the expiry may be the
+/// cause, and its PUTs get a normal signature.
 const SHORT_LIVED_SIGNATURE_RETRY_PERIOD: Duration = Duration::from_secs(60);
 /// Maximum length of a chain of inodes in which each inode needs the S3 key that the next inode's
 /// object occupies.
@@ -58,9 +69,9 @@ const BLOCKED_FLUSH_CHAIN_LENGTH_MAX: usize = 16;
 pub(super) struct ActiveInodeFlush {
     pub(super) started_at: Instant,
     size_class: UploadSizeClass,
-    /// The volume or top-level directory whose share of the upload lane (size class) this flush
-    /// uses. `None` if the inode was expected in [`UploadSizeClass::Small`], which isn't divided into
-    /// shares.
+    /// The volume or top-level directory that this flush is charged to. Slots for large uploads are
+    /// shared fairly among these subtrees. `None` if the upload was estimated to be small, because
+    /// small uploads have no such limit.
     fair_share_subtree: Option<FairShareSubtree>,
 }
 
@@ -69,17 +80,19 @@ pub(super) struct ActiveInodeFlush {
 #[derive(Debug)]
 pub(crate) struct FlushTracker {
     active_by_inode: Mutex<HashMap<InodeId, ActiveInodeFlush>>,
-    /// The sum of the counters of flushed files and upload steps, and when that sum was last seen
-    /// to change. The status uses this to warn of stalled flushes.
+    /// A count that rises while flushes make progress, and when the count was last seen to change.
+    /// It is the sum of `flushed_inodes` and `upload_progress_count`. `ebb status` uses it to warn
+    /// of stalled flushes.
     pub(super) last_upload_progress: Mutex<(u64, Instant)>,
     upload_throttle: Mutex<UploadThrottle>,
     pub(crate) flush_failures: FailureTable<InodeId>,
-    /// For each failed inode, the change that its flush tried to make.
+    /// For each inode whose flush has failed, the unflushed change that the flush was trying to
+    /// write to S3.
     pub(super) failed_change_by_inode: Mutex<HashMap<InodeId, UnflushedInodeChange>>,
     /// The failed deletes, and the S3 requests whose outcome is unknown, by S3 key.
     pub(crate) failures_by_s3_key: FailureTable<String>,
-    /// Set when a caller waits for the deletes of S3 objects, so that the loop in `keys.rs` doesn't
-    /// delay them.
+    /// Whether pending deletes of S3 objects must run at once, because a caller waits for them.
+    /// Otherwise the background loop in `keys.rs` may delay them.
     pub(super) should_skip_delete_delay: AtomicBool,
     pub(super) multipart_uploads: RunningMultipartUploads,
     /// Limits the memory, one permit per byte, for the upload parts that the leader downloads and
@@ -89,7 +102,8 @@ pub(crate) struct FlushTracker {
     /// when it was found.
     pub(super) recent_s3_write_conflicts: Mutex<VecDeque<(S3KeyConflict, InodeId, Instant)>>,
     batch_permits: Arc<Semaphore>,
-    /// Whether the last batch with a large PUT reached the speed `FAST_S3_LINK_BYTES_PER_S`.
+    /// Whether the connection to S3 is fast: the last measured upload by a data node that included
+    /// a large PUT reached `FAST_S3_LINK_BYTES_PER_S`.
     pub(super) is_s3_link_fast: AtomicBool,
     /// While this is set, every dirty inode is flushed, whatever its age.
     pub(crate) is_flushing_everything: AtomicBool,
@@ -114,16 +128,17 @@ impl FlushTracker {
         }
     }
 
-    /// Resets the flush state when this process becomes the leader: forgets the failures of its
-    /// earlier leadership, and any request to flush everything. Flushes that still run end by
-    /// themselves.
+    /// Resets the in-memory flush state when this process becomes the Raft leader. Forgets the
+    /// failures recorded in earlier terms, and any request to flush all dirty inodes. Flushes that
+    /// still run end by themselves.
     pub(crate) fn reset_for_new_leadership(&self) {
         self.flush_failures.retain(|_| false);
         self.failures_by_s3_key.retain(|_| false);
         self.is_flushing_everything.store(false, Ordering::Release);
     }
 
-    /// Whether a flush is running, or has ended but isn't in the counters yet.
+    /// Whether any flush is running. A flush counts as running until its result has been added to
+    /// the event counters, such as `flushed_inodes`.
     pub(crate) fn has_active_flushes(&self) -> bool {
         !self.lock_active_flushes().is_empty()
     }
@@ -136,9 +151,12 @@ impl FlushTracker {
         self.upload_throttle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Marks inodes as being flushed, and skips those that another flush has. With `is_limited`,
-    /// also skips an inode whose upload lane (size class) is full, or whose volume or top-level
-    /// directory already uses three quarters of that lane (R122).
+    /// Marks inodes as being flushed, and returns a guard that removes the marks. Skips inodes that
+    /// are already being flushed.
+    ///
+    /// With `is_limited`, also applies the limit on concurrent uploads of each size class. An inode
+    /// is skipped if its class has no free slot, or if its volume or top-level directory already
+    /// uses three quarters of the slots (R122).
     fn mark_inodes_flushing(
         &self,
         inodes: Vec<(InodeId, ActiveInodeFlush)>,
@@ -182,8 +200,9 @@ impl FlushTracker {
         self.flush_failures.is_in_backoff(&inode, std::time::Instant::now())
     }
 
-    /// Whether an inode's next PUT may have a signature that expires within seconds. Returns
-    /// `false` if such an expiry could be the cause of the inode's failures.
+    /// Whether an inode's next PUT may use a signature that expires within seconds. Returns `false`
+    /// if the last PUT failed with an expired signature, or if the inode's flushes have been
+    /// failing for a minute.
     fn can_use_short_lived_signature(&self, inode: InodeId) -> bool {
         let failure = self.flush_failures.get(&inode);
         failure.is_none_or(|f| {
@@ -208,17 +227,19 @@ impl Drop for FlushingInodesGuard<'_> {
     }
 }
 
-/// A batch of inodes that are sealed and have their upload plans, divided by upload size.
+/// A batch of inodes that are ready for upload to S3, grouped by upload size. Their content is
+/// fixed for this flush, and the state machine has planned each upload.
 struct PlannedFlushBatch<'a> {
-    /// The small uploads, and the inodes that need no upload.
+    /// The small uploads. This group also carries the results of the batch's inodes that need no
+    /// upload.
     small_uploads: UploadBatch<'a>,
     /// The large uploads: one group with all large PUTs, and one group for each multipart upload.
     large_upload_batches: Vec<UploadBatch<'a>>,
 }
 
 impl PlannedFlushBatch<'_> {
-    /// Adds an upload to the upload group of its lane (size class). For a large upload, also moves
-    /// the inode's claim and result out of the group of small uploads.
+    /// Adds an upload to the group for its size class. Every inode starts in `small_uploads`. So
+    /// for a large upload, the inode's in-progress mark and its result slot move to the new group.
     fn add(&mut self, store: PlannedUpload) {
         let (inode, small) = (store.plan.inode, &mut self.small_uploads);
         let lane = if store.is_dirty_range_rescue {
@@ -266,9 +287,11 @@ pub(crate) enum FlushResult {
     Failed(String),
     /// S3 refuses the upload for this reason. A retry won't help until an operator fixes the cause.
     Refused(String),
-    /// The object of another inode still occupies this inode's key.
+    /// The upload must wait, because another inode's S3 object is still at this inode's key. The
+    /// value is that other inode, if it is known.
     Blocked(Option<InodeId>),
-    /// The inode was not dirty, or another flush has it.
+    /// Nothing was done, because the inode was not dirty, or is already being flushed by another
+    /// task.
     Skipped,
 }
 
@@ -358,8 +381,8 @@ impl Flusher {
         }
     }
 
-    /// Fetches the missing attributes of inodes before their flush. Returns the inodes for which
-    /// that failed.
+    /// Fetches attributes from S3 for inodes that are known only from a listing, because a flush
+    /// needs their full attributes. Returns the inodes for which the fetch failed.
     pub(crate) async fn load_attributes(
         &self,
         inodes: Vec<InodeId>,
@@ -387,8 +410,8 @@ impl Flusher {
         failed
     }
 
-    /// Flushes inodes. If another inode's object occupies a key that is needed, that inode is
-    /// flushed first.
+    /// Flushes inodes to S3. If an inode's key is still occupied by the object of another inode, as
+    /// after a rename, flushes the occupant first.
     pub(crate) async fn flush_inodes_and_blockers(
         &self,
         inodes: Vec<InodeId>,
@@ -396,9 +419,11 @@ impl Flusher {
         self.flush_by_size_class(inodes, None, |_, _| {}).await
     }
 
-    /// Like [`Self::flush_inodes_and_blockers`], and calls `ended` for each inode as soon as the inode's
-    /// upload group has ended. `slot` is the batch's concurrency permit, which only the flush loop
-    /// passes.
+    /// Flushes inodes to S3, with small and large uploads running side by side. If another inode's
+    /// object is still at a needed key, flushes that occupant first.
+    ///
+    /// Calls `ended` for each inode as soon as its group of uploads has finished. Only the
+    /// background flush loop passes `slot`, the permit that limits its concurrent batches.
     async fn flush_by_size_class(
         &self,
         inodes: Vec<InodeId>,
@@ -430,9 +455,12 @@ impl Flusher {
         [small, large].concat()
     }
 
-    /// Flushes `inode`, whose S3 key the object of `blocker` occupies. The blocker may be blocked
-    /// in turn, so the last inode of that chain is flushed first. In a cycle, or for an unlinked
-    /// inode, the blocking object moves to a temporary key.
+    /// Frees the S3 key of `inode`, and then flushes `inode`. The key still has the object of
+    /// `blocker`, so `blocker` is flushed first, which moves that object away.
+    ///
+    /// The blocker's own key may be occupied too, so the last inode of such a chain is flushed
+    /// first. If the chain is a cycle, or a blocker is unlinked, the blocking object moves to a
+    /// temporary key.
     async fn flush_after_blocking_inodes(
         &self,
         inode: InodeId,
@@ -441,8 +469,8 @@ impl Flusher {
     ) -> FlushResult {
         let mut chain = vec![inode];
         let mut next = blocker;
-        // The number of steps is bounded, because concurrent renames may keep blocking the key. If
-        // the steps run out, the inode is reported as blocked and retried later.
+        // Limit the number of flush attempts, because concurrent renames may keep putting other
+        // objects in the way. At the limit, `inode` is reported as blocked, and is retried later.
         for _ in 0..BLOCKED_FLUSH_CHAIN_LENGTH_MAX * 4 {
             let Some(at) = next else { break };
             let via_temporary =
@@ -467,15 +495,16 @@ impl Flusher {
                     next = Some(other);
                     continue;
                 }
-                // The blocking inode is an unlinked file that is still open, so it has no key of
-                // its own. Its object moves to a temporary key.
+                // The object at the needed S3 key belongs to an unlinked file that is still open.
+                // That file has no path to upload to, so move its object to a temporary key.
                 FlushResult::Skipped if !via_temporary => {
                     self.flush_single_inode(at, true, slot).await;
                 }
                 _ => {}
             }
-            // Goes back to the inode that waited for the key just freed. If that key is still
-            // occupied, the inode is blocked again.
+            // The object of `at` should now have left its old S3 key. Go back one step in the
+            // chain, and flush the inode that was waiting for that key. If the old object is still
+            // there, that flush returns `Blocked` again.
             match chain.pop() {
                 Some(first) if chain.is_empty() => {
                     return self.flush_single_inode(first, false, slot).await;
@@ -494,8 +523,9 @@ impl Flusher {
         slot: Option<&FlushBatchPermit>,
     ) -> FlushResult {
         if let Some(shard) = self.remote_shard_of_inode(inode) {
-            // The blocking inode has moved to another metadata shard, but its object still occupies
-            // a key of this shard. Only the other shard can move the object.
+            // This inode's S3 object is in the way of another file's upload, but the inode was
+            // renamed to another metadata shard. Only that shard can flush the inode, and so move
+            // the object off its old key.
             return self.ask_shard_to_vacate_s3_key(shard, inode, via_temporary).await;
         }
         let PlannedFlushBatch { small_uploads: small, large_upload_batches: large } =
@@ -512,7 +542,8 @@ impl Flusher {
         result.pop().map_or(FlushResult::Skipped, |(_, r)| r)
     }
 
-    /// Flushes one batch, from begin to commit. Returns a result for each inode, in no order.
+    /// Flushes the given inodes to S3 as one batch, and commits the results to the Raft log.
+    /// Returns a result for each inode, in any order.
     pub(crate) async fn flush_batch(
         &self,
         inodes: Vec<InodeId>,
@@ -521,9 +552,11 @@ impl Flusher {
         self.upload_planned_batch(self.plan_flush_batch(inodes, via_temporary, None).await).await
     }
 
-    /// Marks a batch of inodes as being flushed, seals them, and gets their upload plans. With
-    /// `slot`, which only the flush loop passes, skips the files whose upload lanes (size classes)
-    /// are full.
+    /// Runs the steps of a flush before the upload. Marks the inodes as being flushed, has the
+    /// primaries fix their content, and gets each upload's plan from the state machine.
+    ///
+    /// Only the background flush loop passes `slot`. With it, a file is skipped if too many uploads
+    /// of its size class are running.
     async fn plan_flush_batch(
         &self,
         inodes: Vec<InodeId>,
@@ -589,9 +622,11 @@ impl Flusher {
         [small, large].concat()
     }
 
-    /// Seals inodes that the caller has marked as being flushed, gets their plans from the state
-    /// machine, and returns the uploads to make. An inode that needs no upload gets its outcome in
-    /// `results`.
+    /// Has the primaries refuse further writes of the inodes' current write generations, and then
+    /// has the state machine decide how each S3 object is written. Returns the uploads to make. An
+    /// inode that needs no upload gets its outcome in `results`.
+    ///
+    /// The caller has marked the inodes as being flushed.
     async fn seal_inodes_and_plan_uploads(
         &self,
         inodes: &[InodeId],
@@ -619,9 +654,10 @@ impl Flusher {
         let mut seals = Vec::with_capacity(tickets.len());
         let mut seal_results: HashMap<InodeId, SealedFileRanges> = HashMap::new();
         let mut aborted = Vec::new();
-        // S3's time is read before the upload attempts are committed to the Raft log. So the
-        // lifetime of their signatures begins before any leader can give an attempt up, and a
-        // leader that waits for that lifetime has outwaited the request.
+        // Compute the signatures' expiry from S3's clock before the upload requests are recorded in
+        // the Raft log. A leader can give up on a request only after that record exists. So if the
+        // leader then waits for one signature lifetime, the signature has certainly expired, and S3
+        // refuses the request.
         let now_s = self.bucket_manager.bucket.server_time_s();
         let expires_s =
             now_s.filter(|_| self.bucket_manager.probed_s3_capabilities().short_lived_requests);

@@ -1,8 +1,8 @@
-//! Uploads a group of files that have flush plans, and commits the outcomes (PROTOCOL §3).
+//! Runs a batch of planned uploads to S3, and commits their outcomes to the Raft log (PROTOCOL §3).
 //!
-//! An upload group is the part of a flush batch that is in one lane, or size class (`lanes.rs`).
-//! The group's PUTs share calls to the data nodes' cores, and its outcomes share Raft log entries.
-//! `store.rs` executes a single plan.
+//! An [`UploadBatch`] has those uploads of one flush that are in the same size class (`lanes.rs`).
+//! Its PUTs are combined into few calls to the data nodes, and its outcomes into few Raft log
+//! entries. `store.rs` performs each single upload.
 
 use super::Flusher;
 use super::flusher::{FlushResult, FlushingInodesGuard};
@@ -20,47 +20,51 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// Maximum number of files, and of their bytes, in one `PutObjects` call to a data node.
+/// Maximum number of files that the leader asks a data node to upload in one `PutObjects` call.
 const FILES_PER_UPLOAD_RPC_MAX: usize = 32;
 const BYTES_PER_UPLOAD_RPC_MAX: u64 = 32 << 20;
-/// Each byte of inline data counts this many times towards [`BYTES_PER_UPLOAD_RPC_MAX`]. Inline data
-/// travels in the request itself, which has 256 KiB at most.
+/// The weight of each byte of inline data (file content that the metadata server holds) in the
+/// limit [`BYTES_PER_UPLOAD_RPC_MAX`]. Other file data is already on the data node. Inline data
+/// must be sent in the `PutObjects` message itself, which has 256 KiB at most.
 const RPC_BYTES_CHARGED_PER_INLINE_BYTE: u64 = 512;
-/// Maximum number of uploads of one upload group in flight. A `PutObjects` call counts as one
-/// upload.
+/// Maximum number of concurrent uploads within one [`UploadBatch`]. A `PutObjects` call to a data
+/// node counts as one upload, however many files it has.
 pub(super) const UPLOADS_IN_FLIGHT_MAX: usize = 16;
-/// The outcome of an upload waits this long for more outcomes of the same upload group, so that one
-/// Raft log entry commits them all.
+/// How long a finished upload waits for other uploads of its batch, so that one Raft log entry can
+/// commit all their outcomes.
 const UPLOAD_RESULT_BATCHING_DELAY: Duration = Duration::from_millis(500);
-/// The suffix of an error text which means that the next PUT must not have a short-lived signature.
+/// Appended to the error message of a PUT that may have failed because its signature expired within
+/// seconds. The next attempt looks for this suffix, and then uses a signature of normal lifetime.
 pub(super) const SIGNATURE_EXPIRED_ERROR_SUFFIX: &str = "; the next attempt gets more time";
-/// The upload speed in bytes per second from which the link to S3 counts as fast. A proxy may hold
-/// a PUT until it has the whole body, and on a slow link a short-lived signature expires meanwhile.
-/// So large PUTs get such a signature only on a fast link, or if no more than one stripe is sent in
-/// all.
+/// The upload speed, in bytes per second, from which the link to S3 counts as fast.
+///
+/// PUTs normally get a signature that expires within seconds. But a proxy may hold a PUT until it
+/// has the whole body, and on a slow link the signature would expire meanwhile. So a large PUT gets
+/// such a signature only on a fast link, or if all running uploads together have at most 16 MiB.
 const FAST_S3_LINK_BYTES_PER_S: f64 = 8e6;
 
-/// One upload to make: the plan of the object, and the dirty byte ranges that the data nodes
-/// reported when they sealed the file.
+/// One pending upload of a file: how to write its S3 object, and which byte ranges the primaries
+/// reported as dirty for this flush.
 pub(super) struct PlannedUpload {
     pub(super) plan: ObjectUploadPlan,
     pub(super) seal_result: SealedFileRanges,
-    /// The S3 object with the file's clean bytes is lost, so only the dirty ranges are uploaded, as
-    /// separate objects (R36).
+    /// True if the file's previous S3 object is lost, so that the whole file can't be rebuilt. Only
+    /// the dirty ranges are then uploaded, each as a separate object (R36).
     pub(super) is_dirty_range_rescue: bool,
 }
 
-/// The uploads of one flush batch that are in the same lane (size class). Their inodes are released
-/// together.
+/// Uploads of one flush that are in the same size class, and run together. Their inodes stay marked
+/// as being flushed until all of these uploads have ended.
 pub(super) struct UploadBatch<'a> {
     pub(super) flushing_inodes: FlushingInodesGuard<'a>,
     pub(super) size_class: UploadSizeClass,
     pub(super) uploads: Vec<PlannedUpload>,
-    /// The flush outcome of each inode of this upload group. An outcome is `Skipped` until the
-    /// inode's flush has ended.
+    /// The flush result of each inode in this batch. A result is `Skipped` until the inode's flush
+    /// has ended.
     pub(super) results: HashMap<InodeId, FlushResult>,
-    /// No other flush batch runs, and this batch uploads at most one stripe of bytes. Its PUTs may
-    /// then have short-lived signatures even on a slow link ([`FAST_S3_LINK_BYTES_PER_S`]).
+    /// True if no other flush runs, and this flush uploads at most 16 MiB. Its PUTs then finish
+    /// quickly even on a slow link, so they can use signatures that expire within seconds (see
+    /// [`FAST_S3_LINK_BYTES_PER_S`]).
     pub(super) is_small_and_only_flush: bool,
 }
 
@@ -76,8 +80,9 @@ impl UploadBatch<'_> {
 }
 
 impl Flusher {
-    /// Runs the groups of large uploads of a flush batch. Calls `ended` with the results of each
-    /// upload group as it finishes.
+    /// Runs several batches of large uploads concurrently, with a separate concurrency limit for
+    /// each size class. Calls `ended` with each batch's results as soon as that batch finishes.
+    /// Returns all results.
     pub(super) async fn run_large_upload_batches(
         &self,
         groups: Vec<UploadBatch<'_>>,
@@ -102,8 +107,8 @@ impl Flusher {
         all
     }
 
-    /// Uploads the files of an upload group, commits the outcomes, and releases the inodes for
-    /// other flushes.
+    /// Uploads a batch of files to S3, commits the outcomes to the Raft log, and returns each
+    /// inode's result. Afterwards the inodes are no longer marked as being flushed.
     pub(super) async fn run_upload_batch(
         &self,
         mut group: UploadBatch<'_>,
@@ -130,8 +135,9 @@ impl Flusher {
         group.results.into_iter().collect()
     }
 
-    /// Uploads only the dirty ranges of a file, as separate objects, because the S3 object with the
-    /// file's clean bytes is lost (R36).
+    /// Saves the unflushed writes of a file whose previous S3 object is lost, so that the whole
+    /// file can't be rebuilt. Uploads each dirty range as its own object,
+    /// `name.conflict-<id>/<offset>-<length>`, and commits the result to the Raft log (R36).
     async fn rescue_dirty_ranges_and_commit(
         &self,
         plan: &ObjectUploadPlan,
@@ -154,7 +160,7 @@ impl Flusher {
         }
     }
 
-    /// Uploads the objects of `stores`, and commits the outcomes to the Raft log as they arrive.
+    /// Performs `uploads`, and commits their outcomes to the Raft log as they arrive.
     async fn upload_objects_and_commit(
         &self,
         uploads: Vec<PlannedUpload>,
@@ -244,8 +250,9 @@ impl Flusher {
         commit_result
     }
 
-    /// Asks a data node's core to send a batch of PUTs to S3, and records whether the link to S3
-    /// was fast.
+    /// Asks a data node to upload a batch of files to S3, and returns their outcomes. If the batch
+    /// has a large file, also updates `is_s3_link_fast` from the measured speed. That flag decides
+    /// whether later large PUTs get signatures that expire within seconds.
     async fn put_on_node_and_measure_bandwidth(
         &self,
         map: &ClusterMap,
@@ -255,8 +262,9 @@ impl Flusher {
         let (plans, items): (Vec<_>, Vec<_>) = batch.into_iter().unzip();
         let begun = Instant::now();
         let Some(outcomes) = self.send_put_objects_rpc(map, core, items).await else {
-            // The node may still be sending a PUT, so the signature's expiry doesn't limit when S3
-            // applies it.
+            // The data node didn't reply, and may still be sending the PUTs to S3. A PUT that began
+            // before its signature expired can complete later. So clear the expiry, which no longer
+            // bounds when S3 applies these PUTs.
             let lost = |plan| {
                 (
                     ObjectUploadPlan { signature_expires_at_unix_s: None, ..plan },
@@ -277,8 +285,9 @@ impl Flusher {
         plans.into_iter().zip(outcomes).collect()
     }
 
-    /// Whether a short-lived PUT has used a quarter of its signature's lifetime. If so, it may have
-    /// failed for lack of time.
+    /// Whether a failed PUT may have been refused because its short-lived signature ran out. To be
+    /// safe, this is assumed once a quarter of the signature's lifetime has passed. Always false
+    /// for a normal signature.
     fn is_put_signature_near_expiry(&self, plan: &ObjectUploadPlan) -> bool {
         let times =
             plan.signature_expires_at_unix_s.zip(self.bucket_manager.bucket.server_time_s());
@@ -335,8 +344,9 @@ impl Flusher {
             }
         }
         drop(resolved);
-        // The unanswered requests must be in the Raft log before the results, so that their keys
-        // are never treated as settled while S3 may still apply a request (R33).
+        // First log which S3 requests got no reply, and only then the flush results. Otherwise the
+        // state machine could treat a key's content as final while S3 may still apply such a
+        // request (R33).
         self.commit_lost_reply_records(lost_replies).await?;
         self.submit_server_command(Command::FlushCommit(outcomes)).await?;
         for plan in &without_base {
@@ -370,7 +380,8 @@ fn flush_result_from_s3_attempt(result: &S3MutationResult, bytes: u64) -> FlushR
     }
 }
 
-/// Splits PUTs into calls of at most [`FILES_PER_UPLOAD_RPC_MAX`] items and [`BYTES_PER_UPLOAD_RPC_MAX`] bytes.
+/// Splits PUTs into calls of at most [`FILES_PER_UPLOAD_RPC_MAX`] items and
+/// [`BYTES_PER_UPLOAD_RPC_MAX`] bytes.
 fn split_into_upload_rpcs(
     items: Vec<(ObjectUploadPlan, PutObject)>,
 ) -> Vec<Vec<(ObjectUploadPlan, PutObject)>> {

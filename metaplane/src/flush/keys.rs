@@ -1,11 +1,17 @@
-//! Work on S3 keys: deletes that are due, and requests whose outcome is in doubt (PROTOCOL §8).
+//! Deletes S3 objects that are no longer needed, and finds out the outcome of S3 requests that got
+//! no reply (PROTOCOL §8).
 //!
-//! A DELETE is conditional on the object's etag, if the server supports that. A request in doubt is
-//! looked up by its nonce, and given up if its object isn't there. Until its signature expires, the
-//! state machine makes a late arrival harmless (R33), and afterwards it asks for a final check
-//! (R32). A request without a condition that fences it is given up only after it has expired.
-//! Therefore such a COPY or DELETE is short-lived: its signature expires in seconds. The remaining
-//! time is logged now and then, so the wait doesn't begin anew with each leader.
+//! A DELETE is conditional on the object's etag, if the server supports that.
+//!
+//! An unanswered upload is checked with a HEAD, because its object would carry the request's random
+//! nonce. If the object isn't there, the leader gives the request up, although S3 may still execute
+//! it until its signature expires. The state machine makes such a late object harmless (R33), and
+//! asks for a final HEAD after the expiry (R32).
+//!
+//! If S3 enforces no precondition for a request, a late execution could do harm. Such a request is
+//! given up only after it has expired. To keep that wait short, an unconditional COPY or DELETE
+//! gets a signature that expires in seconds. The remaining wait is logged regularly, so that a new
+//! leader needn't start it over.
 
 use super::Flusher;
 use super::failures::FailureCause;
@@ -37,15 +43,16 @@ const S3_RESULT_BATCHING_DELAY: Duration = Duration::from_millis(250);
 /// clocks of S3's servers may differ a little, too.
 const GRACE_AFTER_SIGNATURE_EXPIRY: Duration = Duration::from_secs(10);
 
-/// The expected time until the sweep of abandoned multipart uploads has aborted an upload.
+/// Estimate of how long the cleanup loop takes to abort a multipart upload whose completion got no
+/// reply. The leader waits this long before it checks that upload's outcome again.
 const MULTIPART_ABORT_TIME_ESTIMATE: Duration = Duration::from_millis(200);
 
-/// For an unanswered S3 request, the Raft log records how long S3 may still apply it. That
-/// remaining time is logged again when it has shrunk by this much.
+/// How often the leader logs the remaining validity of an unanswered S3 request. A new leader
+/// continues from the logged value, and so needn't wait for the request's whole lifetime again.
 const REQUEST_TIME_LEFT_LOG_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The S3 requests that got no reply and may still take effect, by nonce. Each pass over the keys
-/// drops the requests whose outcome has become known.
+/// Expiry timers for the S3 requests that got no reply and may still take effect, by each request's
+/// random id. An entry is removed after the request's outcome has become known.
 pub(crate) type UnansweredRequestsByNonce = HashMap<u128, RequestExpiryTimer>;
 
 /// This leader's timer for an unanswered S3 request that may still take effect. The timer uses the
@@ -53,7 +60,7 @@ pub(crate) type UnansweredRequestsByNonce = HashMap<u128, RequestExpiryTimer>;
 #[derive(Clone, Copy)]
 pub(crate) struct RequestExpiryTimer {
     started_at: Instant,
-    /// For how long, counted from the start of this wait, S3 may still apply the request.
+    /// For how long after `started_at` S3 may still apply the request.
     request_lifetime: Duration,
 }
 
@@ -71,8 +78,9 @@ impl RequestExpiryTimer {
 struct S3RequestOutcome {
     request_nonce: u128,
     result: S3MutationResult,
-    /// Set if S3 may still apply the request, or to record that it no longer can. This is committed
-    /// before `result`.
+    /// An update of how long S3 may still apply this request, which is committed before `result`.
+    /// `Some` if the reply was lost, or if the request has now expired (with a remaining time of
+    /// 0).
     lost_reply_record: Option<LostS3ReplyRecord>,
 }
 
@@ -103,12 +111,15 @@ impl DeleteOutcome {
 }
 
 impl Flusher {
-    /// A new leader's first step: records that the outcome of the last leader's S3 requests is
-    /// unknown, and aborts the flushes that were still sealing their files.
+    /// Cleans up after the previous Raft leader, before this leader changes the bucket. Records
+    /// that the outcome of the previous leader's S3 requests is unknown. Aborts the flushes that
+    /// hadn't reached their upload yet. Returns the timers of the requests that were already
+    /// recorded as unanswered.
     pub(crate) async fn recover_from_previous_leader(&self) -> FsResult<UnansweredRequestsByNonce> {
         // This empty command is a barrier: it changes nothing, and is applied after all earlier
-        // commands. If this process leads again in the same term, its last commands may still be in
-        // flight (R93).
+        // commands. That matters if this process paused as leader for lack of a majority, and now
+        // resumes in the same Raft term. Its own earlier commands may then still be in flight
+        // (R93).
         self.submit_command(Command::FlushAbort(Vec::new())).await?;
         let mut unanswered = UnansweredRequestsByNonce::default();
         let mut after: Option<String> = None;
@@ -164,8 +175,9 @@ impl Flusher {
         }
     }
 
-    /// Builds the record that the reply to an S3 write or delete was lost. S3 may still apply the
-    /// request, but not after `at_most_ms`, if that is known.
+    /// Builds a Raft log record which says that an S3 write or delete got no reply, and for how
+    /// many more ms S3 may still apply it. That time is the setting `request_valid_ms`, or
+    /// `at_most_ms` if that is given and smaller.
     pub(crate) fn make_lost_reply_record(
         &self,
         request_nonce: u128,
@@ -176,8 +188,8 @@ impl Flusher {
         LostS3ReplyRecord { request_nonce, remaining_signature_ttl_ms }
     }
 
-    /// Commits the records of unanswered S3 requests. All go into one Raft command, because an
-    /// outage of S3 leaves thousands.
+    /// Records in the Raft log which S3 requests got no reply, and may still take effect. Uses a
+    /// single command, because an S3 outage can cause thousands of such requests.
     pub(crate) async fn commit_lost_reply_records(
         &self,
         unanswered: Vec<LostS3ReplyRecord>,
@@ -203,8 +215,8 @@ impl Flusher {
     ) {
         let tick = self.config.timings.idle_loop_interval();
         let (mut delete_throttle, mut pause) = (DeleteThrottle::default(), tick);
-        // The deletes that the previous leader has left begin at once. They don't wait until
-        // clients stop removing files.
+        // Start the S3 deletes that the previous leader has left at once. Skip `DeleteThrottle`,
+        // which normally postpones deletes while clients are removing files.
         self.trigger_s3_deletes_now();
         while !stop.wait_and_check_stop(&self.loop_wakeups.s3_key_ops_due, pause).await {
             let is_awaited =
@@ -272,9 +284,12 @@ impl Flusher {
         Ok(())
     }
 
-    /// Sends one page of due deletes, from the key `first` on, if `which` accepts their keys.
-    /// [`Self::run_s3_delete_and_resolve_loop`] would send them, too, but may be waiting for S3's reply
-    /// about another key.
+    /// Sends pending S3 deletes now, for a caller that can't wait for
+    /// [`Self::run_s3_delete_and_resolve_loop`]. That loop may be stuck on a slow S3 request for
+    /// another key.
+    ///
+    /// Reads up to [`KEYS_PER_PAGE`] pending keys, starting at `first`, and deletes those for which
+    /// `which` returns true.
     pub(crate) async fn send_due_s3_deletes_where(
         &self,
         first: &str,
@@ -299,8 +314,11 @@ impl Flusher {
         }
     }
 
-    /// Records, for the status, each delete that must wait because S3 may still apply an unanswered
-    /// PUT to its key (R33). Returns those keys.
+    /// Makes `ebb status` show the S3 deletes that are postponed, by recording each as a transient
+    /// failure. Returns their keys.
+    ///
+    /// A delete is postponed while S3 may still apply an unanswered PUT to the same key, because
+    /// that PUT would bring the object back (R33).
     fn report_deletes_blocked_by_puts(&self) -> FsResult<Vec<String>> {
         let delayed = self
             .voter
@@ -354,8 +372,9 @@ impl Flusher {
         outcomes: impl Stream<Item = S3RequestOutcome>,
     ) -> FsResult<()> {
         let (sender, mut ended) = tokio::sync::mpsc::unbounded_channel();
-        // The S3 requests must still be polled during a commit. A suspended request may hold a lock
-        // that the commit needs, which would deadlock.
+        // Keep polling the S3 requests while earlier results are committed to the Raft log. A
+        // request that isn't polled may hold a lock that the Raft commit needs, which would
+        // deadlock.
         let requests = outcomes.for_each(move |outcome| {
             drop(sender.send(outcome));
             std::future::ready(())
@@ -373,7 +392,8 @@ impl Flusher {
                 .await?;
                 let results = some.into_iter().map(|o| (o.request_nonce, o.result)).collect();
                 self.voter.submit(Command::KeyDone(results)).await.map_err(fs_error)?;
-                // Flushes that waited for these keys can continue.
+                // The S3 keys of the committed requests are no longer busy. Wake the flush loop,
+                // because uploads may have been waiting for those keys.
                 self.loop_wakeups.flush_due.notify_one();
             }
             Ok(())
@@ -411,8 +431,9 @@ impl Flusher {
         }
     }
 
-    /// Sends a last HEAD for each key whose unanswered requests have expired, to find any object
-    /// that such a request has left behind (the final check, R32).
+    /// Checks whether S3 has executed requests that got no reply and were given up (R32). Once
+    /// their signatures have expired, S3 can't execute them any more. So one last HEAD per key
+    /// finds any object that they have written.
     async fn check_s3_keys_for_late_objects(&self, work: &[PendingS3KeyOp]) -> FsResult<()> {
         let due: Vec<(String, u128)> = work
             .iter()
@@ -436,8 +457,8 @@ impl Flusher {
                         Err(e) => S3MutationResult::Failed(e.to_string()),
                     },
                     Ok(None) => S3MutationResult::Deleted,
-                    // S3 will always refuse this HEAD, so a later check wouldn't tell more. The
-                    // check ends as if the key had no object.
+                    // S3 will always refuse a HEAD of this key, so retrying is pointless. Report
+                    // that no object was found, which ends the search for late objects at this key.
                     Err(e) if e.is_permanent() => S3MutationResult::Deleted,
                     Err(e) => S3MutationResult::Failed(e.to_string()),
                 };
@@ -456,7 +477,8 @@ impl Flusher {
         nonce: u128,
     ) -> DeleteOutcome {
         let PutPrecondition::IfMatch(etag) = &w.precondition else {
-            // Without a known etag nothing is deleted: the object may be another program's (I13).
+            // No etag is known, so an object at this key may be another program's, and must not be
+            // deleted (I13). Send no request, and report `Deleted` only to end the pending delete.
             return DeleteOutcome::from_known_result(S3MutationResult::Deleted);
         };
         let expected = Etag::new(etag);
@@ -532,9 +554,9 @@ impl Flusher {
         ))
     }
 
-    /// Starts a timer for each new unanswered S3 request. Commits the remaining time of the older
-    /// requests, so that the next leader needn't wait from the
-    /// start.
+    /// Tracks how much longer S3 may apply each unanswered request. Starts a timer for each request
+    /// that has none. Regularly writes the remaining times to the Raft log, so that a new leader
+    /// needn't wait for the requests' whole lifetime again.
     async fn commit_time_left_of_requests(
         &self,
         work: &[PendingS3KeyOp],
@@ -568,8 +590,10 @@ impl Flusher {
         self.commit_lost_reply_records(shorter).await
     }
 
-    /// Whether the leader must wait for an unanswered request's signature to expire, because
-    /// neither a condition nor an abort can keep S3 from applying the request.
+    /// Whether an unanswered S3 request can be given up only after its signature has expired. That
+    /// is the case if nothing else can stop S3 from applying the request late: S3 doesn't enforce
+    /// its If-Match or If-None-Match precondition, and it is no multipart upload that can be
+    /// aborted.
     fn must_wait_for_signature_expiry(
         &self,
         method: Option<UploadMethod>,
@@ -583,15 +607,15 @@ impl Flusher {
             )
     }
 
-    /// Whether the request completes a multipart upload. Aborting the upload then keeps the request
-    /// from taking effect, if the credentials allow aborts (R97).
+    /// Whether `method` is a multipart upload, and the S3 credentials allow aborting it. An abort
+    /// keeps an unanswered CompleteMultipartUpload from taking effect later (R97).
     fn is_abortable_multipart_upload(&self, method: Option<UploadMethod>) -> bool {
         method == Some(UploadMethod::Multipart)
             && !self.bucket_manager.probed_s3_capabilities().abort_denied
     }
 
-    /// Looks up in S3 the unanswered requests among `work`, and commits the outcomes that are now
-    /// known.
+    /// Finds out whether S3 has applied the requests in `work` that got no reply, by sending a HEAD
+    /// for each key. Commits the outcomes that are now certain to the Raft log.
     async fn resolve_unanswered_s3_requests(
         &self,
         work: Vec<PendingS3KeyOp>,
@@ -604,8 +628,9 @@ impl Flusher {
             else {
                 continue;
             };
-            // How long the request may still take effect is computed before the lookup in S3. Only
-            // a lookup that begins after that time shows the request's final outcome.
+            // Compute `lands_for`, the time for which S3 may still apply the request, before
+            // sending the HEAD. The HEAD's result is final only if that time was already zero when
+            // the HEAD was sent.
             let lands_for = if self.is_abortable_multipart_upload(*method) {
                 Some(if self.has_open_multipart_upload(&w.key)? {
                     MULTIPART_ABORT_TIME_ESTIMATE
@@ -627,9 +652,11 @@ impl Flusher {
         self.commit_s3_request_outcomes(lookups.filter_map(std::future::ready)).await
     }
 
-    /// Looks up the outcome of one unanswered S3 request. `lands_for` is how long the request may
-    /// still take effect, or `None` if its condition makes a late arrival harmless. Returns `None`
-    /// if the outcome is still unknown.
+    /// Finds out with a HEAD whether S3 has applied a request that got no reply. Returns `None` if
+    /// the outcome is still uncertain.
+    ///
+    /// `lands_for` is how much longer S3 may still apply the request. It is `None` if the request
+    /// has a precondition that S3 enforces, which makes a late execution harmless.
     async fn resolve_unanswered_s3_request(
         &self,
         w: PendingS3KeyOp,
@@ -638,8 +665,9 @@ impl Flusher {
         lands_for: Option<Duration>,
     ) -> Option<S3RequestOutcome> {
         let found = match self.look_up_s3_request_outcome(&w).await {
-            // If S3 refuses the lookup, the request is given up. The next request for the key
-            // reports the refusal.
+            // S3 refuses the HEAD that should show the unanswered request's outcome. Go on as if
+            // the HEAD had found no trace of the request, so that the request is eventually given
+            // up. The next write to the key then reports S3's refusal.
             Err(FsError::S3Refused(_)) => Ok(S3MutationResult::Ambiguous),
             found => found,
         };
@@ -653,8 +681,9 @@ impl Flusher {
                 return None;
             }
             (Ok(stored @ S3MutationResult::Stored { .. }), _) => stored,
-            // The request has no condition that S3 enforces, so it takes effect whenever it
-            // arrives. The key must wait until the request has expired.
+            // S3 enforces no precondition for the unanswered request, so it would take effect
+            // whenever it arrives. No other write or delete of this key may be sent until the
+            // request has expired.
             (_, Some(left)) if !left.is_zero() => {
                 let why = format!(
                     "a request got no reply, and S3 may still apply it for {} s",
@@ -666,8 +695,8 @@ impl Flusher {
                     .retry_no_later_than(&w.key, Instant::now() + left);
                 return None;
             }
-            // The key has no object from this request, but the request may still be in flight. It
-            // is given up only after `resolve_after_ms`.
+            // The HEAD shows no effect of the unanswered request, but the request may still be on
+            // its way to S3. Treat the request as failed only after `resolve_after_ms` has passed.
             (Ok(S3MutationResult::Ambiguous), _) => {
                 if waited < Duration::from_millis(self.config.timings.resolve_after_ms) {
                     return None;
@@ -680,14 +709,17 @@ impl Flusher {
         if let PendingS3KeyOpKind::Resolve { inode: Some(inode), .. } = w.kind {
             self.flush_tracker.flush_failures.retry_no_later_than(&inode, Instant::now());
         }
-        // The request has expired: nothing has to wait for it any more (R33).
+        // If S3 can no longer apply the unanswered request, log a remaining time of zero. The state
+        // machine then stops guarding the key against a late execution (R33).
         let lost_reply = (lands_for == Some(Duration::ZERO))
             .then_some(LostS3ReplyRecord { request_nonce, remaining_signature_ttl_ms: 0 });
         Some(S3RequestOutcome { request_nonce, result, lost_reply_record: lost_reply })
     }
 
-    /// Returns for how long after it was sent an S3 request without an enforced condition may take
-    /// effect.
+    /// Returns the maximum time from sending an S3 request until S3 applies it, for requests whose
+    /// precondition S3 doesn't enforce. The bound comes from the lifetime of the request's
+    /// signature. It is much shorter for a COPY or DELETE (`method` is `None`) with a short-lived
+    /// signature.
     fn s3_late_execution_delay_max(&self, method: Option<UploadMethod>) -> Duration {
         let usual = Duration::from_millis(self.config.timings.request_valid_ms);
         let is_short_lived = self.bucket_manager.probed_s3_capabilities().short_lived_requests

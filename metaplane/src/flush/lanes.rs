@@ -1,9 +1,12 @@
-//! Keeps small uploads from waiting for large ones (PROTOCOL R146).
+//! Divides uploads to S3 into size classes, so that small uploads don't wait for large ones
+//! (PROTOCOL R146).
 //!
-//! A *lane* is a size class of uploads. A batch is sealed and planned as a whole. Then its uploads
-//! are divided into groups by their lane, and each group ends by itself. Only the small uploads of
-//! a batch hold its [`FlushBatchPermit`]. Each other lane has a limit of its own: while it is full, the
-//! flush loop leaves its files dirty.
+//! A batch of dirty files is prepared for upload as a whole. Its uploads are then split by
+//! [`UploadSizeClass`], and each class finishes on its own. The flush loop can start its next batch
+//! as soon as the small uploads have ended ([`FlushBatchPermit`]).
+//!
+//! Each large class has its own limit on concurrent uploads. While a class is at its limit, further
+//! files of that class stay dirty.
 
 use super::store::object_length_of;
 use ebb_bucket::SMALL_PUT_BYTES_MAX;
@@ -16,18 +19,18 @@ use tokio::sync::OwnedSemaphorePermit;
 
 /// Maximum number of files that the flush loop uploads at once in [`UploadSizeClass::LargePut`].
 const CONCURRENT_LARGE_PUTS_MAX: usize = 400;
-/// Maximum number of multipart uploads that run at once in [`UploadSizeClass::PartUpload`]. The same
-/// limit applies separately to [`UploadSizeClass::PartCopy`].
+/// Maximum number of multipart uploads that run at once in [`UploadSizeClass::PartUpload`]. The
+/// same limit applies separately to [`UploadSizeClass::PartCopy`].
 pub(super) const CONCURRENT_MULTIPARTS_MAX: usize = 64;
 
 /// A size class of uploads. An upload waits only for others of its own class.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(super) enum UploadSizeClass {
-    /// One request that sends few bytes: a small PUT, or a copy within S3.
+    /// Uploads that need one request with few bytes: small PUTs, and copies within S3.
     Small,
-    /// One PUT of more than [`SMALL_PUT_BYTES_MAX`].
+    /// Uploads that need a single PUT of more than [`SMALL_PUT_BYTES_MAX`].
     LargePut,
-    /// A multipart upload with new data.
+    /// Multipart uploads of files whose content has changed, so that data nodes send bytes to S3.
     PartUpload,
     /// A multipart upload that only copies an object, as after a rename.
     PartCopy,
@@ -43,8 +46,9 @@ impl UploadSizeClass {
         }
     }
 
-    /// Predicts the lane (size class) of an inode's upload. The final lane comes from the flush
-    /// plan, because sealing the file may reveal writes that the metadata doesn't show yet.
+    /// Predicts the size class of an inode's upload from its stored attributes, before the flush
+    /// begins. The real class may differ, because the data nodes may have writes that no client has
+    /// reported yet.
     pub(super) fn estimate_from_inode_attrs(r: StateReader<'_>, inode: InodeId) -> FsResult<Self> {
         let (attr, _) = r.attr_and_needs_s3_head(inode)?;
         if attr.kind != FileKind::File || attr.size <= SMALL_PUT_BYTES_MAX {
@@ -62,11 +66,12 @@ impl UploadSizeClass {
         })
     }
 
-    /// Returns the maximum number of files that the flush loop puts into this lane at once.
+    /// Returns the maximum number of concurrent uploads that the background flush loop starts in
+    /// this size class.
     pub(super) fn concurrent_uploads_max(self) -> usize {
         match self {
-            // Small uploads need no limit here: the number of concurrent batches ([`FlushBatchPermit`])
-            // bounds them.
+            // Small uploads need no limit here: the number of concurrent batches
+            // ([`FlushBatchPermit`]) bounds them.
             Self::Small => usize::MAX,
             Self::LargePut => CONCURRENT_LARGE_PUTS_MAX,
             Self::PartUpload | Self::PartCopy => CONCURRENT_MULTIPARTS_MAX,
@@ -74,7 +79,8 @@ impl UploadSizeClass {
     }
 }
 
-/// The permit for one of the batches that the flush loop runs at once.
+/// A semaphore permit that limits how many batches of dirty files the background flush loop works
+/// on concurrently. A batch releases its permit early, when its small uploads have ended.
 #[derive(Debug)]
 pub(super) struct FlushBatchPermit(Mutex<Option<OwnedSemaphorePermit>>);
 

@@ -1,5 +1,6 @@
-//! Reports the uploads and deletes that keep failing, and undoes them on request: the warnings of
-//! `ebb status`, and `ebb revert` (PROTOCOL R98).
+//! Handles S3 uploads and deletes that keep failing (PROTOCOL R98). Builds the warnings about them
+//! for `ebb status`. Also implements `ebb revert`, which undoes renames and other changes that S3
+//! refuses.
 
 use super::Flusher;
 use super::failures::{FailureCause, S3WriteFailure};
@@ -14,15 +15,16 @@ use std::sync::atomic::Ordering;
 use std::sync::{MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// Maximum number of overdue files that `ebb status` lists by name. The same limit applies to S3
-/// keys and to conflicts.
+/// Maximum number of warnings of each kind in `ebb status`. The kinds are: files whose flush keeps
+/// failing, S3 keys with failing requests, and conflicts with other writers of the bucket.
 const STATUS_WARNINGS_PER_KIND_MAX: usize = 5;
 /// The status warns if flushes run and make no progress for this long.
 const FLUSH_STALL_WARNING_DELAY: Duration = Duration::from_secs(20);
 /// For how long `ebb status` shows a conflict with another writer of the bucket.
 const S3_CONFLICT_WARNING_RETENTION: Duration = Duration::from_secs(3_600);
 
-/// Whether a file was renamed to `name.conflict-<id>` after a conflict with another writer (R36).
+/// Whether `path` contains the suffix `.conflict-<id>` for this inode. A file gets that suffix when
+/// another S3 writer has changed its object at the same time, so that both versions are kept (R36).
 pub(crate) fn path_has_conflict_suffix(inode: InodeId, path: &str) -> bool {
     path.contains(&format!(".conflict-{:x}", inode.0))
 }
@@ -63,9 +65,11 @@ impl Flusher {
         }
     }
 
-    /// Forgets the flush failures of inodes that were uploaded or removed meanwhile. If S3 refused
-    /// an inode and the inode has changed since, it is retried at once: a refused rename may have
-    /// been undone, for example.
+    /// Updates the recorded flush failures to match the inodes' current state. Forgets the failures
+    /// of inodes that were uploaded or removed meanwhile.
+    ///
+    /// If S3 refused an inode's flush and the inode has changed since, makes the flush due at once.
+    /// For example, a user may have undone a refused rename.
     pub(super) async fn prune_stale_flush_failures(&self) -> FsResult<()> {
         let inodes: Vec<InodeId> = self.failed_changes_guard().keys().copied().collect();
         let mut changed = HashSet::new();
@@ -78,9 +82,10 @@ impl Flusher {
             for (inode, now) in some.iter().zip(now?) {
                 let failure = self.flush_tracker.flush_failures.get(inode);
                 match (failure, failed.remove(inode), now) {
-                    // The failure is kept only if the file is still dirty since the same time, and
-                    // hasn't lost or gained its key. Dirtiness alone isn't enough: a removed file
-                    // stays dirty while it is open.
+                    // Keep the failure only if it is about the same unflushed change. So the inode
+                    // must not have been clean in between, and must not have been unlinked or newly
+                    // named. Being dirty isn't enough: an unlinked file stays dirty while it is
+                    // open.
                     (Some(failure), Some(then), Some(now))
                         if then.dirtied_at == now.dirtied_at
                             && then.target_s3_key.is_some() == now.target_s3_key.is_some() =>
@@ -108,9 +113,11 @@ impl Flusher {
             .map(|failure| failure.message_with_advice())
     }
 
-    /// Logs a conflict and remembers it for the status, if the file was renamed to
-    /// `name.conflict-<id>` (R36). Either another program's object occupies `key`, or the object at
-    /// `source`, from which the file was renamed, is gone.
+    /// Reports a conflict with another S3 writer, in the log and in `ebb status`. Does nothing
+    /// unless the conflict has made the file move to `name.conflict-<id>` (R36).
+    ///
+    /// Without `lost_source_key`, the other writer's object is at the file's key `key`. With it,
+    /// the file was being renamed, and its object at that old key was replaced or deleted.
     pub(super) fn record_s3_write_conflict_if_any(
         &self,
         inode: InodeId,
@@ -147,7 +154,8 @@ impl Flusher {
         ));
     }
 
-    /// The remembered conflicts that were found at or after `since`, with their inodes.
+    /// Returns the messages about conflicts with other S3 writers that were detected at or after
+    /// `since`, each with the affected inode.
     pub(crate) fn s3_conflict_messages_since(&self, since: Instant) -> Vec<(InodeId, String)> {
         let conflicts = self
             .flush_tracker
@@ -180,15 +188,16 @@ impl Flusher {
         })
     }
 
-    /// Returns, for `ebb status`, the files and S3 keys of this metadata shard whose upload or
-    /// delete keeps failing, and the recent conflicts. A conflict is no longer shown once a user
-    /// renames or removes its file.
+    /// Returns this metadata shard's problems with writing to S3, for `ebb status`. These are the
+    /// uploads and deletes that keep failing, and recent conflicts in which another program changed
+    /// the same object. A conflict without data loss is no longer shown once a user renames or
+    /// removes its `.conflict-<id>` file.
     pub(crate) fn report_overdue_s3_changes(&self) -> WriteBackProblems {
         let now = Instant::now();
         let waited = |failure: &S3WriteFailure| (now - failure.first_failed_at).as_secs();
         let (mut files, mut named_files) =
             self.flush_tracker.flush_failures.list_overdue(FLUSH_BATCH_INODES_MAX, now);
-        // Drops the files that a running flush has uploaded since their failure.
+        // Leave out of the report any file that has reached S3 since its failure was recorded.
         let failed = named_files.len();
         named_files.retain(|(inode, _)| self.pending_s3_change_of_inode(*inode).is_some());
         files -= failed - named_files.len();
@@ -230,9 +239,11 @@ impl Flusher {
         WriteBackProblems { overdue_flush_warnings: warnings, is_refused_by_s3, key_conflicts }
     }
 
-    /// Undoes, in this metadata shard, the changes without file data (such as renames and deletes)
-    /// that S3 has refused. The report counts the undone changes as flushed, and names the refused
-    /// files that remain.
+    /// Implements `ebb revert` for this metadata shard. Undoes the changes that S3 has refused and
+    /// that involve no new file data, such as renames and deletes.
+    ///
+    /// In the report, `flushed_inode_count` is the number of undone changes. The other fields
+    /// describe the refused files that remain.
     pub(crate) async fn revert_changes_refused_by_s3(&self) -> FsResult<FlushReport> {
         let (failures, key_failures) =
             (&self.flush_tracker.flush_failures, &self.flush_tracker.failures_by_s3_key);
@@ -256,8 +267,8 @@ impl Flusher {
         let mut left = failures.keys_failed_with_cause(FailureCause::RefusedChange);
         let flushed_inode_count = (inodes.len() + deletes.len()).saturating_sub(left.len()) as u64;
         left.extend(failures.keys_failed_with_cause(FailureCause::RefusedData));
-        // Retries all failed flushes at once: some may have waited for S3 keys that the undone
-        // changes occupied.
+        // Retry all failed flushes at once. Some may have been blocked by a rename or delete that
+        // has just been reverted.
         failures.end_backoff_where(|_| true);
         let named = left.iter().take(STATUS_WARNINGS_PER_KIND_MAX);
         let failed_paths_and_reasons =

@@ -1,12 +1,17 @@
-//! Decides when a file that is still being written goes to S3 (PROTOCOL R107). S3 has no append, so
-//! each upload makes a whole object, and a bucket with versions keeps each one.
+//! Delays the flush of files that are still being written (PROTOCOL R107). S3 has no append, so
+//! each upload writes a whole object, and a versioned bucket keeps every one.
 //!
-//! A file that is open for writing waits until it is closed. A file that is uploaded again and
-//! again gets a pause after each upload, which doubles. Both waits end at `flush_after_max_ms`.
-//! They apply only to the flush loop: `ebb flush`, a full node and a group that moves don't wait.
-//! Pure: the caller passes the time. A new leader begins without pauses.
+//! - A file that is open for writing isn't flushed until it is closed.
+//! - A file that is uploaded repeatedly gets a cooldown after each upload. The cooldown doubles
+//!   each time.
 //!
-//! Deletes wait, too, while a client removes files ([`DeleteThrottle`]).
+//! Neither delay exceeds `flush_after_max_ms`. Only the background flush loop observes them. They
+//! don't delay `ebb flush`, a flush for a full data node, or the migration of a placement group.
+//!
+//! This module reads no clock: the caller passes the time. Cooldowns are only in memory, so a new
+//! leader begins without any.
+//!
+//! [`DeleteThrottle`] similarly delays S3 deletes while a client is removing files.
 
 use crate::config::MetaServerTimings;
 use ebb_dataplane_protocol::InodeId;
@@ -14,12 +19,12 @@ use ebb_metaplane_protocol::UnixNanos;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// Maximum number of files for which a pause between uploads is remembered. At the limit, the half
-/// with the shortest pauses is forgotten.
+/// Maximum number of files that have a recorded cooldown, the minimum time before their next upload
+/// to S3. At the limit, half of the records are dropped, shortest cooldowns first.
 const REUPLOAD_COOLDOWNS_MAX: usize = 100_000;
 
-/// The facts about a file that [`UploadThrottle::should_delay`] needs. The file has been dirty for
-/// `flush_after_ms`.
+/// A file that has been dirty long enough to be flushed. [`UploadThrottle::should_delay`] decides
+/// from these fields whether to postpone its upload anyway.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct DirtyFile {
     pub(super) inode: InodeId,
@@ -27,7 +32,8 @@ pub(super) struct DirtyFile {
     pub(super) dirtied_at: UnixNanos,
     /// A client has the file open for writing.
     pub(super) is_open_for_writing: bool,
-    /// The upload would replace the file's own object. False for a new or renamed file.
+    /// Whether the upload would overwrite an earlier version of this file in S3. False for a new or
+    /// renamed file.
     pub(super) is_reupload: bool,
 }
 
@@ -37,14 +43,16 @@ struct ReuploadCooldown {
     duration_ms: u64,
 }
 
-/// The pauses of the files that were uploaded more than once.
+/// Limits how often a frequently changing file is uploaded to S3. Each file that was uploaded
+/// repeatedly has a cooldown, during which its next upload waits.
 #[derive(Debug, Default)]
 pub(super) struct UploadThrottle {
     cooldowns: HashMap<InodeId, ReuploadCooldown>,
 }
 
 fn ms_between(from: UnixNanos, to: UnixNanos) -> u64 {
-    // Absolute, because a clock that was set back must not delay a file for long.
+    // Use the absolute difference. If the clock was set back, the elapsed time would otherwise be
+    // negative, and would postpone the file's upload for long.
     to.0.abs_diff(from.0) / 1_000_000
 }
 
@@ -64,9 +72,12 @@ impl UploadThrottle {
             && ms_between(file.dirtied_at, now) < timings.flush_after_max_ms
     }
 
-    /// Records that a file was uploaded again, and doubles its pause. The pause is also halved for
-    /// each `flush_after_max_ms` since the last upload. So on average no file is uploaded more than
-    /// once in that time.
+    /// Starts a cooldown after a file was uploaded to S3 again. The file's next upload waits until
+    /// the cooldown ends.
+    ///
+    /// The cooldown is twice the previous one, halved for each `flush_after_max_ms` since the last
+    /// upload. So in the long run, a file is uploaded at most once per `flush_after_max_ms` on
+    /// average.
     pub(super) fn start_cooldown_after_reupload(
         &mut self,
         inode: InodeId,
@@ -100,14 +111,15 @@ const DELETE_DELAY_MAX: Duration = Duration::from_secs(5);
 #[derive(Debug, Default)]
 pub(super) struct DeleteThrottle {
     last_delete_backlog_count: u64,
-    /// When the number of pending deletes first grew, and when it last grew. `None` while deletes
-    /// aren't being delayed.
+    /// The start of the current burst of file removals, and the last time that the burst added
+    /// pending S3 deletes. `None` while deletes aren't being delayed.
     backlog_growth_period: Option<(Instant, Instant)>,
 }
 
 impl DeleteThrottle {
-    /// Returns how long deletes should still wait; `None` if they begin now. `pending` is the
-    /// number of keys that need work.
+    /// Returns how much longer S3 deletes should be delayed, or `None` if they may start now.
+    /// `pending` is the number of S3 keys with a pending delete or an unanswered request.
+    /// `is_awaited` means that a caller waits for the deletes, which ends the delay.
     pub(super) fn remaining_delay(
         &mut self,
         pending: u64,

@@ -1,11 +1,14 @@
-//! The parts of a multipart upload (PROTOCOL §3).
+//! Uploads or copies the parts of an S3 multipart upload (PROTOCOL §3).
 //!
-//! A part is one stripe: S3 copies it if it is clean, else its node uploads it. S3 allows 10,000
-//! parts, so a part of a file above 156 GiB has several stripes, which are on different nodes. If
-//! such a part isn't clean, its stripes first become a *staged* object, from which S3 copies the
-//! part. So each byte still leaves its node once.
+//! Normally a part is one 16 MiB stripe of the file. S3 copies an unchanged stripe from the file's
+//! old object. A changed stripe is uploaded by the data node that holds it.
 //!
-//! If the server can't copy parts, the leader downloads their bytes and uploads them (R147).
+//! S3 allows 10,000 parts, so above 156 GiB a part has several stripes, which are on different data
+//! nodes. If such a part has changed, the nodes first upload its stripes into a temporary object.
+//! S3 then copies that object into the part. So each byte still leaves its data node only once.
+//!
+//! If the S3 server can't copy parts, the leader downloads their bytes and uploads them again
+//! (R147).
 
 use super::Flusher;
 use super::store::object_length_of;
@@ -30,18 +33,19 @@ const PART_ATTEMPTS_MAX: usize = 3;
 /// again.
 pub(super) const PART_RELAY_MEMORY_BYTES_MAX: usize = 128 << 20;
 
-// The two sizes must be equal, because an object's stored checksums have one line for each stripe.
+// An object's checksums are stored as one list per `CHECKSUMMED_PART_BYTES`, and uploads produce
+// one list per stripe. So the two sizes must be equal.
 const _: () = assert!(STRIPE_BYTES == ebb_bucket::CHECKSUMMED_PART_BYTES);
 
 /// One list of checksums for each stripe. A list is empty if its checksums are unknown.
 pub(super) type StripeChecksums = Vec<Vec<u32>>;
 
-/// Describes where the bytes of a new object come from: the file's old object for clean stripes,
-/// and the data nodes for dirty stripes.
+/// Describes where a multipart upload gets each 16 MiB stripe of the file. Unchanged stripes are
+/// copied from the file's old S3 object, and changed stripes come from the data nodes.
 pub(super) struct MultipartUploadSource<'a> {
     plan: &'a ObjectUploadPlan,
     map: &'a ClusterMap,
-    /// The stripes that have dirty data.
+    /// The indexes of the file's 16 MiB stripes that have unflushed writes.
     dirty_stripes: BTreeSet<u32>,
 }
 
@@ -76,19 +80,20 @@ impl<'a> MultipartUploadSource<'a> {
     }
 }
 
-/// The bytes of an existing object that S3 copies into a part.
+/// The source of an UploadPartCopy request: an existing S3 object, and the byte range to copy from
+/// it.
 pub(super) struct CopySource<'a> {
     pub(super) key: &'a str,
-    /// The etag that the source object must have. `None` for a temporary object that this flush has
-    /// staged, which never changes.
+    /// The etag that the source object must have. `None` if the source is a temporary object that
+    /// this flush has written, because such an object never changes.
     pub(super) etag: Option<&'a Etag>,
-    /// The length of the whole object.
+    /// The size of the whole source object, in bytes.
     pub(super) length: u64,
     pub(super) byte_range: Range<u64>,
 }
 
-/// Divides an object of `length` bytes into at most `parts_max` upload parts, and returns the range
-/// of stripes of each part.
+/// Divides an object of `length` bytes into at most `parts_max` upload parts. Each part is a whole
+/// number of 16 MiB stripes, and is returned as a range of stripe indexes.
 fn stripe_range_of_each_part(length: u64, parts_max: u32) -> impl Iterator<Item = Range<u32>> {
     let stripes = StripeIndex::count_for_bytes(length).max(1);
     let each = stripes.div_ceil(parts_max.max(1));
@@ -169,12 +174,13 @@ impl Flusher {
         }
     }
 
-    /// Uploads these stripes into a temporary (staged) object, `in_flight` stripes at a time. The
-    /// caller must end the returned upload, which deletes the object.
+    /// Uploads the given 16 MiB stripes of a file into a temporary S3 object, `in_flight` stripes
+    /// at a time. To delete the object, the caller must pass the returned upload to
+    /// [`Self::clean_up_multipart_upload`].
     ///
     /// The key is random and is written once, so a copy from the object needs no If-Match
-    /// condition. SeaweedFS would refuse that condition, even with the etag that it returned on
-    /// completion.
+    /// precondition. SeaweedFS would refuse that precondition, even with the etag that it returned
+    /// on completion.
     pub(super) async fn upload_temporary_object(
         &self,
         source: &MultipartUploadSource<'_>,
@@ -234,10 +240,10 @@ impl Flusher {
             )
         };
         let copied = send_part_with_retries(number, copy).await;
-        // If the copy didn't verify the source's etag, a HEAD does that now. A copy without a
-        // condition reads whatever object is there; only a download by the leader checks the etag
-        // itself. After a failed copy the HEAD also shows whether S3 refused the range because the
-        // object was replaced by a shorter one.
+        // Verify with a HEAD that the source object still has the expected etag, unless the copy
+        // has verified that already. It has in two cases: S3 enforced If-Match, or the leader
+        // downloaded the bytes successfully. After a failed copy, the HEAD also shows whether the
+        // cause was that a shorter object has replaced the source.
         let is_checked = condition.is_some() || !conditions.part_copy && copied.is_ok();
         if let Some(etag) = from.etag.filter(|_| !is_checked) {
             let found = self
@@ -295,9 +301,9 @@ impl Flusher {
         )
     }
 
-    /// Has S3 copy stripes from the file's existing object into a part. Returns `None` if a stripe
-    /// is dirty or the object has changed. The caller then asks the data nodes, which may still
-    /// have the bytes in their caches.
+    /// Fills a part with a server-side copy of the given 16 MiB stripes from the file's existing S3
+    /// object. Returns `None` if a stripe has unflushed writes, or if the object has changed. The
+    /// caller then asks the data nodes, which may still have the bytes in their caches.
     async fn copy_clean_part(
         &self,
         source: &MultipartUploadSource<'_>,
@@ -319,8 +325,9 @@ impl Flusher {
         };
         let mut sums = StripeChecksums::new();
         for start in bytes.clone().step_by(STRIPE_BYTES as usize) {
-            // If the old object is longer than the file, its last checksum here covers bytes that
-            // aren't copied.
+            // The old object's checksums for this stripe can be reused only if the whole stripe is
+            // copied. If the file was truncated within the stripe, they also cover bytes that the
+            // new object lacks.
             let is_same = bytes.end == base.length || start + STRIPE_BYTES <= bytes.end;
             sums.push(match is_same && base.length > STRIPE_BYTES {
                 true => {
@@ -362,9 +369,9 @@ impl Flusher {
             Err(S3UploadOutcome::ConditionFailed) => {
                 Err(S3UploadOutcome::Failed("another program aborted the upload".into()))
             }
-            // The stripe is clean, so its data node was never asked to seal it. The node was tried
-            // only because the copy from the old object failed, so this means that the old object
-            // is gone.
+            // The stripe has no unflushed writes, so its data node wasn't prepared for this flush,
+            // and answers `NotSealed`. The node was asked only because the copy from the file's old
+            // S3 object failed. So report the real cause: the old object is gone.
             Err(S3UploadOutcome::NotSealed) if !source.dirty_stripes.contains(&stripe_index.0) => {
                 Err(S3UploadOutcome::BaseGone)
             }
@@ -372,9 +379,11 @@ impl Flusher {
         }
     }
 
-    /// Makes one attempt to upload a stripe as a part. Normally the stripe's primary sends the
-    /// bytes. The leader itself sends inline data, and the zeros of a hole whose placement group
-    /// has no data node.
+    /// Makes one attempt to upload a 16 MiB stripe of a file as a part. Normally the stripe's
+    /// primary sends the bytes to S3.
+    ///
+    /// The leader sends them itself in two cases: the metadata server holds the content inline, or
+    /// the stripe is a hole and currently has no primary.
     async fn send_stripe(
         &self,
         source: &MultipartUploadSource<'_>,
@@ -415,8 +424,9 @@ impl Flusher {
                     Err(e) => S3UploadOutcome::Failed(e.to_string()),
                 };
             }
-            // The leader sends the zeros of a hole itself. This happens while the cluster scales to
-            // zero, when placement groups without dirty data lose their node first.
+            // The stripe is a hole and has no primary, so the leader uploads the zeros itself. A
+            // primary can be missing while the cluster scales down to zero nodes, because placement
+            // groups without dirty data lose their node first.
             None if is_hole => vec![0; length as usize],
             None => {
                 self.request_data_node_start();

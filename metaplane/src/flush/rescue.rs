@@ -1,10 +1,13 @@
-//! Rescues the dirty ranges of a file whose base object is lost, as separate objects (PROTOCOL
-//! R36).
+//! Saves the unflushed writes of a file whose previous S3 object is lost, so that the whole file
+//! can't be rebuilt (PROTOCOL R36).
 //!
-//! The nodes upload the stripes with dirty data from their pins into one staged object
-//! (`parts.rs`). Bytes that aren't dirty are zero there. S3 then copies each dirty range, and
-//! nothing else (I4), to `name.conflict-<id>/<offset>-<length>`. Only this inode uses these keys.
-//! An upload with an unknown outcome is aborted, so none takes effect late.
+//! 1. The data nodes upload each 16 MiB stripe with dirty data into one temporary object
+//!    (`parts.rs`). Bytes that aren't dirty are zeros there.
+//! 2. S3 copies each dirty range to its own object, `name.conflict-<id>/<offset>-<length>`. The
+//!    filler zeros are never copied, because missing data must not read as zeros (I4).
+//!
+//! No other inode uses these keys. An upload with an unknown outcome is aborted, so that it can't
+//! take effect later.
 
 use super::Flusher;
 use super::parts::{CopySource, MultipartUploadSource, PARTS_IN_FLIGHT_MAX};
@@ -17,11 +20,11 @@ use ebb_metaplane_protocol::flush::{ObjectUploadPlan, RescuedDirtyRange};
 use futures::future::BoxFuture;
 use futures::{StreamExt, TryStreamExt};
 
-/// Maximum number of dirty ranges of one file that are rescued as separate objects. A file with
-/// more ranges stays dirty, and its flush error says so.
+/// Maximum number of dirty ranges that are saved as separate S3 objects, for a file whose previous
+/// object is lost. A file with more ranges stays dirty, and its flush error says so.
 const RESCUED_RANGES_PER_FILE_MAX: usize = 10_000;
-/// The size in bytes of each part that S3 copies for a rescued range. Only the last part is
-/// smaller.
+/// The part size in bytes when S3 copies a file's dirty range into an object of its own. Only the
+/// last part is smaller.
 const COPY_PART_BYTES: u64 = 1 << 30;
 
 /// Returns the byte ranges sorted, merged where they touch or overlap, and clipped to the file's
@@ -43,7 +46,8 @@ fn merge_ranges(extents: &[ByteRange], size: u64) -> Vec<ByteRange> {
     merged
 }
 
-/// The stripes that include these ranges, in order.
+/// Returns the indexes of the file's 16 MiB stripes that overlap these sorted byte ranges, in
+/// order.
 fn stripes_of(ranges: &[ByteRange]) -> Vec<StripeIndex> {
     let mut stripes: Vec<u32> = ranges
         .iter()
@@ -53,8 +57,9 @@ fn stripes_of(ranges: &[ByteRange]) -> Vec<StripeIndex> {
     stripes.into_iter().map(StripeIndex).collect()
 }
 
-/// Converts the file offset `at` into an offset in the temporary object that consists of only
-/// `stripes`. A contiguous dirty range of the file is contiguous in that object, too.
+/// Converts the file offset `at` into an offset in a temporary S3 object. That object is the
+/// concatenation of `stripes`, the file's 16 MiB stripes with dirty data. A contiguous dirty range
+/// of the file is contiguous in the object, too.
 fn offset_in_temporary_object(stripes: &[StripeIndex], at: u64) -> u64 {
     let stripe = (at / STRIPE_BYTES) as u32;
     let before = stripes.partition_point(|r| r.0 < stripe) as u64;
@@ -62,8 +67,9 @@ fn offset_in_temporary_object(stripes: &[StripeIndex], at: u64) -> u64 {
 }
 
 impl Flusher {
-    /// Uploads each dirty range of a file as a separate object, because the object with the file's
-    /// clean bytes is lost. An error is a message that says why the ranges aren't in S3 yet.
+    /// Uploads each range of a file's unflushed writes as a separate S3 object. Used when the
+    /// file's previous object is lost, so that the whole file can't be rebuilt. On failure, returns
+    /// a message for the user that says why the ranges aren't in S3 yet.
     pub(crate) async fn rescue_dirty_ranges_to_s3(
         &self,
         plan: &ObjectUploadPlan,
@@ -112,7 +118,8 @@ impl Flusher {
         Ok(stored)
     }
 
-    /// Copies one dirty range from the staged object to an object of its own.
+    /// Copies one dirty range of a file to an S3 object of its own. The source is the temporary
+    /// object at the key `staged`, to which the data nodes have uploaded `stripes`.
     async fn copy_rescued_range_to_new_object(
         &self,
         plan: &ObjectUploadPlan,
@@ -161,9 +168,9 @@ impl Flusher {
         })
     }
 
-    /// Returns the S3 precondition for writing a rescued range to `key`. Fails if the key has an
-    /// object that no earlier rescue of this file wrote: another program's object must not be
-    /// replaced (I13).
+    /// Returns the S3 precondition for saving a dirty range of a file as its own object at `key`.
+    /// The write may replace only an object from an earlier attempt for the same file. Fails if any
+    /// other object is there, because another program's object must not be overwritten (I13).
     async fn precondition_for_rescued_range(
         &self,
         plan: &ObjectUploadPlan,

@@ -1,10 +1,12 @@
-//! One round of the flush loop: which of the dirty inodes it takes (PROTOCOL R107).
+//! Chooses the dirty inodes that one pass of the background flush loop uploads (PROTOCOL R107).
 //!
-//! A round reads the dirty queue from the oldest inode to the youngest that is due. Programs can
-//! make files faster than S3 takes them, and a round that took them all would never end. So it
-//! takes only a share of each *tree*: a volume, or else a top-level directory. The other inodes of
-//! that tree wait for a later round. A tree has a separate share in each [`UploadSizeClass`], so that
-//! files which wait for a full lane don't use up the share of others.
+//! A pass reads the queue of dirty inodes, oldest first, up to the last inode that is old enough to
+//! flush. Programs can create files faster than S3 accepts them, so a pass that flushed all of
+//! these inodes might never end. Instead, each volume, or top-level directory outside of volumes,
+//! gets a limited share of the pass. Its other inodes wait for a later pass.
+//!
+//! The shares are separate for each [`UploadSizeClass`]. So large files that wait for an upload
+//! slot don't use up the share of small files.
 
 use super::Flusher;
 use super::flusher::{FLUSH_BATCH_INODES_MAX, is_ready_to_flush};
@@ -18,15 +20,16 @@ use ebb_voter::raft::clock::now;
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
 
-/// One pass of the flush loop takes this many of the oldest due inodes of each volume or top-level
-/// directory, for each upload size class.
+/// The number of inodes that one pass of the flush loop flushes, oldest first, from each volume or
+/// top-level directory. Each upload size class has its own count. [`EXCESS_INODES_FLUSH_ONE_IN`]
+/// applies beyond it.
 const INODES_PER_SUBTREE_PER_PASS: u64 = 400;
-/// Beyond the oldest [`INODES_PER_SUBTREE_PER_PASS`] of a volume or top-level directory, a pass of
-/// the flush loop takes one inode in this many. So reading a long queue costs little for each
-/// flushed inode.
+/// After a volume or top-level directory has used up its [`INODES_PER_SUBTREE_PER_PASS`], the pass
+/// still flushes one in this many of its further inodes. That bounds the queue entries read per
+/// flushed inode, even if the dirty queue is very long.
 const EXCESS_INODES_FLUSH_ONE_IN: u64 = 64;
-/// A pass of the flush loop ends when it has seen this many pairs of subtree (volume or top-level
-/// directory) and upload size class. This bounds its memory.
+/// Maximum number of entries in `DirtyQueuePass::due_count_by_subtree_and_size`, which bounds that
+/// map's memory. A pass of the flush loop ends early when it reaches this limit.
 const SUBTREES_PER_FLUSH_PASS_MAX: usize = 100_000;
 
 /// The unit among which flushes are shared fairly: a volume, or a top-level directory.
@@ -39,7 +42,8 @@ pub(super) enum FairShareSubtree {
 impl FairShareSubtree {
     pub(super) fn from_dirty_inode(r: StateReader<'_>, dirty: &DirtyInode) -> Self {
         match dirty.volume {
-            // An error means a damaged record. It is ignored, because the flush itself reports it.
+            // `top_level_directory` fails only for a damaged inode record. Fall back to the parent
+            // directory, because the flush itself reports the damage.
             VolumeId::NONE => {
                 Self::Directory(r.top_level_directory(dirty.parent).unwrap_or(dirty.parent))
             }
@@ -51,12 +55,13 @@ impl FairShareSubtree {
 /// Selects which dirty inodes are due for a flush.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FlushUrgency {
-    /// The inodes that were dirty at this time, unless they are still being written.
+    /// The normal mode: flush the inodes that became dirty by the given time, except files that are
+    /// still being written.
     Usual(UnixNanos),
-    /// All inodes that were dirty at this time, even if they are still being written, because a
-    /// data node is filling up.
+    /// A data node is running out of space: flush the inodes that became dirty by the given time,
+    /// including files that are still being written.
     UnderPressure(UnixNanos),
-    /// All dirty inodes, because a caller waits for them.
+    /// Flush every dirty inode now, whatever its age, because a caller waits for the flush.
     All,
 }
 
@@ -64,7 +69,8 @@ pub(super) enum FlushUrgency {
 #[derive(Debug, Default)]
 pub(super) struct InodesDueForFlush {
     pub(super) dirty_inodes: Vec<DirtyInode>,
-    /// Those of `dirty_inodes` whose upload replaces the file's own earlier object.
+    /// The subset of `dirty_inodes` that already have an earlier version in S3, at their current
+    /// path.
     pub(super) inodes_to_reupload: Vec<InodeId>,
 }
 
@@ -73,13 +79,14 @@ pub(super) struct InodesDueForFlush {
 pub(super) struct DirtyQueuePass {
     /// The last entry of the dirty queue that was read.
     queue_cursor: Option<(UnixNanos, InodeId)>,
-    /// The number of due inodes seen so far, for each subtree (volume or top-level directory) and
-    /// upload size class.
+    /// How many inodes old enough to flush this pass over the dirty queue has seen so far. They are
+    /// counted per volume or top-level directory, and separately for each size class of uploads.
     due_count_by_subtree_and_size: HashMap<(FairShareSubtree, UploadSizeClass), u64>,
     /// Caches the last parent directory that was looked up, with the volume or top-level directory
     /// that it belongs to.
     last_parent_dir_and_subtree: Option<(InodeId, FairShareSubtree)>,
-    /// The time that this pass has spent reading the queue of dirty inodes.
+    /// The total time spent reading the queue of dirty inodes so far. The flush loop pauses in
+    /// proportion to it afterwards, to limit its CPU use.
     pub(super) time_spent_reading_queue: Duration,
 }
 
@@ -96,8 +103,9 @@ impl DirtyQueuePass {
         tree
     }
 
-    /// Counts one more due inode for a subtree and upload size class. Returns whether this pass
-    /// flushes the inode; otherwise the inode waits for a later pass.
+    /// Counts an inode that is old enough to flush against the fair share of its volume or
+    /// top-level directory. Returns `true` if the inode may be flushed now, and `false` if it must
+    /// wait for a later pass over the dirty queue.
     fn try_admit_within_fair_share(
         &mut self,
         subtree: FairShareSubtree,
@@ -112,8 +120,8 @@ impl DirtyQueuePass {
 }
 
 impl Flusher {
-    /// Reads on in the queue of dirty inodes, and returns the next batch to flush. An empty batch
-    /// ends the pass.
+    /// Returns the next batch of inodes to flush, continuing in the dirty queue where `round` last
+    /// stopped. An empty batch means that this pass over the queue is finished.
     pub(super) async fn next_inodes_due_for_flush(
         &self,
         round: &mut DirtyQueuePass,
@@ -149,7 +157,11 @@ impl Flusher {
         Ok(due)
     }
 
-    /// Adds a dirty inode to the batch `due`, unless the inode's flush is running or has to wait.
+    /// Adds a dirty inode to the batch `due` if it can be flushed now. Skips the inode if:
+    /// - its flush is already running, or waits for truncates to reach the data nodes;
+    /// - it waits for a retry after a failure;
+    /// - it is still being written, or was uploaded recently;
+    /// - its volume or top-level directory has used up its fair share of this pass.
     fn add_inode_to_batch_if_due(
         &self,
         r: &StateReader<'_>,

@@ -1,9 +1,11 @@
-//! Spills files that have no S3 key to the bucket when their data nodes are full (PROTOCOL R89,
-//! I11). These are the files of jobs, and unlinked files that are still open.
+//! Frees space on full data nodes by *spilling* files: uploading them to temporary S3 keys
+//! (PROTOCOL R89, I11). This applies to files that a normal flush never uploads: temporary files of
+//! jobs, and unlinked files that are still open.
 //!
-//! A spill is a flush to a temporary key. Afterwards the file's data is clean, so nodes may drop
-//! the data and fetch it again. The object is deleted with its file. `group_moves` spills, too, if
-//! a placement group is to have no data node.
+//! After a spill the file's data is clean, so nodes may evict the data and fetch it again. The
+//! temporary object is deleted with its file.
+//!
+//! `group_moves` also spills these files, before a placement group loses its last data node.
 
 use super::Flusher;
 use super::flusher::{FLUSH_BATCH_INODES_MAX, FlushResult};
@@ -18,26 +20,33 @@ use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// A core's files are spilled to S3 when dirty data fills this many thousandths of the core's
-/// capacity. Automatic sizing adds nodes at 800, and writes of jobs wait at 900 (R90).
+/// When dirty data fills this many thousandths of a data node core's capacity, its temporary files
+/// are moved to S3. The value lies between two other thresholds: autoscaling adds nodes at 80%, and
+/// writes to jobs' files wait at 90% (R90).
 const SPILL_START_PRESSURE_PERMILLE: u16 = 850;
-/// When dirty data fills this many thousandths of a core that stores in memory, new files go to
-/// nodes with devices. Files that are already in memory may still grow.
+/// A data node that keeps its data in RAM counts as low on space when dirty data fills this many
+/// thousandths of one of its cores. New files then go to nodes with devices. Files that are already
+/// in RAM may still grow.
 const MEMORY_NODE_LOW_SPACE_PERMILLE: u16 = 500;
-/// A spill aims to lower a core's dirty data to this many thousandths of the core's capacity.
+/// When a data node core is too full, temporary files are moved to S3 until its dirty data is down
+/// to this many thousandths of its capacity.
 const SPILL_TARGET_PRESSURE_PERMILLE: u16 = 700;
-/// Maximum number of bytes that one core spills to S3 before the leader checks all cores again.
+/// Maximum bytes of temporary files that are moved to S3 from one full data node core, before the
+/// leader checks the fill level of all cores again.
 const SPILL_BYTES_PER_PASS_MAX: u64 = 1 << 30;
-/// How long the first spill to S3 is delayed, so that automatic sizing can add data nodes instead.
+/// How long the leader waits before it moves temporary files from a full data node to S3. The delay
+/// gives autoscaling time to add data nodes instead.
 const SPILL_DELAY_FOR_AUTOSCALE: Duration = Duration::from_secs(10);
-/// A spill within this time after the last one begins without the wait of [`SPILL_DELAY_FOR_AUTOSCALE`].
+/// If temporary files were moved from full data nodes to S3 within this time, the next move starts
+/// at once. It doesn't wait [`SPILL_DELAY_FOR_AUTOSCALE`] for new nodes again.
 const RECENT_SPILL_AGE_MAX: Duration = Duration::from_secs(60);
 /// Pause between two checks of how full of dirty data the data nodes are.
 const SPACE_PRESSURE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Flusher {
-    /// The leader's loop that frees space on full cores, by writing files without an S3 key to
-    /// temporary objects.
+    /// The leader's loop that frees space on data nodes that are nearly full of dirty data. It
+    /// uploads the files that a normal flush skips to temporary S3 keys: files of jobs, and
+    /// unlinked files that are still open.
     pub(crate) async fn run_spill_to_s3_loop(&self, stop: StopSignal) {
         if self.config.bucket.read_only {
             return;
@@ -55,8 +64,8 @@ impl Flusher {
             let is_new = full_since.get_or_insert_with(Instant::now).elapsed()
                 < SPILL_DELAY_FOR_AUTOSCALE
                 && spilled.is_none_or(|at| at.elapsed() >= RECENT_SPILL_AGE_MAX);
-            // Waits for automatic sizing to add data nodes. That doesn't help a full node that
-            // stores in memory, because automatic sizing adds no such nodes.
+            // Give autoscaling time to add data nodes before moving files to S3. Don't wait if a
+            // full node keeps its data in RAM, because autoscaling never adds nodes of that kind.
             if is_new && self.is_autoscale_enabled() && !self.is_any_core_memory_backed(&full) {
                 continue;
             }
@@ -70,8 +79,8 @@ impl Flusher {
         }
     }
 
-    /// Whether the data nodes that store in memory are short of space. New files of
-    /// latency-sensitive jobs then go to nodes with devices.
+    /// Whether the data nodes that keep their data in RAM are low on space. New temporary files
+    /// that have asked for low latency then go to nodes with devices instead.
     pub(crate) fn is_memory_node_space_low(&self) -> bool {
         let pressed = self
             .nodes
@@ -91,8 +100,9 @@ impl Flusher {
         matches!(counts, Ok(Ok(c)) if c.autoscale_limits.is_some_and(|sizing| !sizing.dry_run))
     }
 
-    /// Spills files of a full core to temporary S3 objects, beginning with the placement groups
-    /// that have the most dirty data.
+    /// Frees space on a data node core that is nearly full of dirty data, by uploading its
+    /// temporary and unlinked files to temporary S3 keys. Begins with the placement groups that
+    /// have the most dirty data.
     async fn spill_dirty_files_of_core(&self, core: CoreRef, stats: &CoreStats) -> FsResult<()> {
         let map = self.cluster_map()?;
         let mut groups = Vec::new();
@@ -120,8 +130,8 @@ impl Flusher {
         Ok(())
     }
 
-    /// Writes to temporary S3 objects those of the inodes that are in this metadata shard and have
-    /// no S3 key. Returns the number of inodes that failed.
+    /// Uploads files to temporary S3 keys, and returns the number of failures. Skips inodes that
+    /// are in another metadata shard, and inodes whose path has a regular S3 key.
     pub(crate) async fn spill_here_and_count_failures(
         &self,
         mut inodes: Vec<InodeId>,

@@ -1,9 +1,13 @@
-//! Executes one plan of a flush against S3, and finds out its certain outcome.
+//! Writes one file's object to S3 as its upload plan says, and determines whether the write has
+//! succeeded.
 //!
-//! I3: an upload succeeded only if S3 confirms it, or if the object has this attempt's nonce. Any
-//! other outcome is looked up with a HEAD, and stays unsettled if that doesn't decide it. Data
-//! comes from the nodes that hold it. The leader itself writes only markers, links, empty files and
-//! inline data. S3 copies unchanged data.
+//! An upload counts as successful only if S3 confirms it, or if the object's metadata has this
+//! request's random nonce (I3). If S3's reply leaves the outcome open, a HEAD checks the key. If
+//! the HEAD doesn't decide it either, the outcome is recorded as unknown.
+//!
+//! Changed file data goes to S3 directly from the data nodes, and S3 copies unchanged data itself.
+//! The leader uploads only what the metadata server holds: directories, links, empty files and
+//! inline data.
 
 use super::Flusher;
 use super::parts::MultipartUploadSource;
@@ -32,15 +36,16 @@ use std::time::Duration;
 /// While S3 completes a multipart upload, progress is reported at this interval.
 const COMPLETE_MULTIPART_PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Maximum time for which a flush waits for data nodes to cache the inline data that it is about to
-/// upload.
+/// Maximum time that a flush waits for data nodes to cache small files whose content only the
+/// metadata server holds. After this time, the upload to S3 starts anyway.
 const WARM_INLINE_DATA_TIMEOUT: Duration = Duration::from_millis(500);
-/// Maximum number of concurrent requests of one flush batch that ask data nodes to cache an inline
-/// file. Files that reach a node together share one synced write.
+/// Maximum number of concurrent requests per flush batch that ask data nodes to cache a small file
+/// whose content the metadata server holds. High concurrency is cheap, because a node stores the
+/// files that arrive together with a single sync.
 const CONCURRENT_CACHE_WARM_RPCS_MAX: usize = 64;
 
-/// Whether a request is *fenced*: it has a condition that the server enforces, so it does no harm
-/// if it arrives late. `method` is `None` for a delete.
+/// Whether the S3 server enforces `condition` (If-Match or If-None-Match) for this kind of request.
+/// If so, the request does no harm if S3 executes it late. `method` is `None` for a delete.
 pub(super) fn is_precondition_enforced_by_s3(
     c: &S3Capabilities,
     method: Option<UploadMethod>,
@@ -66,7 +71,7 @@ pub(super) fn to_upload_outcome(result: Result<Etag, S3Error>) -> S3UploadOutcom
     }
 }
 
-/// The size of the object that a plan makes.
+/// Returns the size in bytes of the S3 object that this upload will write.
 pub(crate) fn object_length_of(plan: &ObjectUploadPlan) -> u64 {
     match plan.attr.kind {
         FileKind::File => plan.attr.size,
@@ -76,7 +81,8 @@ pub(crate) fn object_length_of(plan: &ObjectUploadPlan) -> u64 {
 }
 
 impl Flusher {
-    /// Signs a read grant with which a data node can read the file as the flush plan describes it.
+    /// Creates the signed permission that a data node needs to read a file for its upload to S3.
+    /// The permission names the version of the file that `plan` uploads.
     pub(crate) fn read_grant_for_plan(
         &self,
         plan: &ObjectUploadPlan,
@@ -127,10 +133,13 @@ impl Flusher {
         )
     }
 
-    /// Returns the S3 client to use for a COPY or a DELETE without an enforced condition. The
-    /// client's signatures are valid only for a few seconds, which begin before any leader can have
-    /// given the request up. So a later leader knows when the request can no longer take effect
-    /// (R32).
+    /// Returns an S3 client whose signatures expire within seconds, for a COPY or DELETE whose
+    /// precondition S3 doesn't enforce. Returns the normal client if the server doesn't support
+    /// such signatures.
+    ///
+    /// The signatures' lifetime starts first, and then the function confirms that no leader has
+    /// given the request up. So a leader that gives the request up later knows when it can no
+    /// longer take effect (R32).
     pub(super) async fn s3_client_with_short_signature_ttl(
         &self,
         key: &str,
@@ -147,8 +156,9 @@ impl Flusher {
         self.confirm_s3_request_not_abandoned(key, nonce).await.map(|()| short_lived)
     }
 
-    /// Confirms that this process still leads, and that no leader has given up the S3 request with
-    /// this `nonce`.
+    /// Checks that the S3 request with the id `nonce` may still be sent. This process must still be
+    /// the leader, and the Raft log must still list the request as in flight. Another leader may
+    /// have recorded the request as failed.
     async fn confirm_s3_request_not_abandoned(&self, key: &str, nonce: u128) -> Result<(), String> {
         match self.voter.read(|_, r| r.is_s3_request_in_flight(key, nonce)).await {
             Ok(Ok(true)) => Ok(()),
@@ -156,8 +166,9 @@ impl Flusher {
         }
     }
 
-    /// Reads the metadata of the object that has a plan's clean bytes, with its tags and ACL if
-    /// another program wrote it. `None`: the object was replaced or removed.
+    /// Reads the metadata of `base`, the file's existing S3 object that the upload builds on. Also
+    /// reads its tags and ACL, if another program has set metadata on it. `None`: the object was
+    /// replaced or removed.
     async fn read_backing_object_info(
         &self,
         plan: &ObjectUploadPlan,
@@ -179,8 +190,8 @@ impl Flusher {
         }))
     }
 
-    /// Builds the S3 metadata for a plan's new object. Entries that other programs gave the file's
-    /// old object are kept.
+    /// Builds the S3 metadata for a file's upload. Keeps the entries that other programs have set
+    /// on the file's previous object.
     async fn build_upload_metadata(
         &self,
         plan: &ObjectUploadPlan,
@@ -193,14 +204,15 @@ impl Flusher {
         };
         Ok(match self.read_backing_object_info(plan, base).await? {
             Some(info) => attributes::merge_with_foreign_metadata(&info.metadata, ours, plan),
-            // The old object is gone, so there is nothing to merge. The upload itself will notice
-            // and report the loss.
+            // The file's previous S3 object is gone, so other programs' metadata can't be carried
+            // over. No error is needed here, because the upload itself detects and reports the
+            // missing object.
             None => ours,
         })
     }
 
-    /// Uploads an object whose content is in the metadata, so that no data node is needed: a
-    /// directory marker, a link, or a file with inline data.
+    /// Uploads an object directly from the leader, without a data node. Used when the metadata
+    /// server holds the whole content: for a directory, a link, or a small file with inline data.
     pub(crate) async fn put_object_from_leader(&self, plan: &ObjectUploadPlan) -> S3UploadOutcome {
         let body = plan.inline_body.clone().unwrap_or_default();
         let metadata = match self.build_upload_metadata(plan).await {
@@ -218,8 +230,9 @@ impl Flusher {
         to_upload_outcome(self.bucket_manager.s3_health.record_result(put))
     }
 
-    /// Has the nodes cache the inline data that the leader is about to upload, so that later reads
-    /// need no S3. The upload goes ahead even if no node caches the data.
+    /// Asks the data nodes to cache the small files that the leader is about to upload, so that
+    /// later reads need no S3. Until this flush, the metadata server has held these files' content
+    /// as inline data. The upload goes ahead even if caching fails.
     pub(super) async fn warm_nodes_with_inline_data(
         &self,
         plans: &[(ObjectUploadPlan, SealedFileRanges)],
@@ -235,8 +248,9 @@ impl Flusher {
             let all = ByteRange { start: 0, end: plan.attr.size };
             let request = ControlRequest::Warm(self.read_grant_for_plan(plan, map), all);
             orders.push(async move {
-                // The call's own timeout is longer than the overall wait below, because a call that
-                // times out closes its connection, which uploads use, too.
+                // Give the call twice the time that this function waits in total, so that the
+                // call's own timeout never fires. A call that times out closes its connection, and
+                // uploads share that connection.
                 self.nodes
                     .core_connections
                     .send_control_expecting_ack(map, core, &request, 2 * WARM_INLINE_DATA_TIMEOUT)
@@ -253,8 +267,9 @@ impl Flusher {
             && self.bucket_manager.probed_s3_capabilities().bare_markers
     }
 
-    /// Writes a directory's marker object on an S3 server that keeps no metadata for such objects.
-    /// If a marker already exists, nothing is written.
+    /// Creates the empty object `dir/` for a directory, unless that object exists. This variant is
+    /// for S3 servers that can't store metadata on such objects, so there is never a reason to
+    /// rewrite one.
     pub(crate) async fn put_dir_marker_without_metadata(
         &self,
         plan: &ObjectUploadPlan,
@@ -276,8 +291,8 @@ impl Flusher {
         }
     }
 
-    /// Has S3 copy a file's existing object to the plan's key, with new metadata. The file's data
-    /// is unchanged.
+    /// Flushes a file whose bytes haven't changed, with a server-side copy of its existing S3
+    /// object. The copy goes to `plan.key`, and gets new metadata.
     pub(crate) async fn copy_backing_object_in_s3(
         &self,
         plan: &ObjectUploadPlan,
@@ -300,8 +315,9 @@ impl Flusher {
             known.write_to_metadata(&mut metadata);
         }
         let etag = Etag::new(&backing.etag);
-        // This is the last step before the copy, so that another program has the least time to
-        // write between the check and the copy.
+        // If S3 can't enforce the precondition, `prepare_upload_precondition` checks it with a
+        // HEAD. Do that as late as possible, so that another program has little time to write
+        // between the HEAD and the copy.
         let precondition = match self.prepare_upload_precondition(plan).await {
             Ok(precondition) => WritePrecondition::from(&precondition),
             Err(outcome) => return outcome,
@@ -331,7 +347,8 @@ impl Flusher {
         }
     }
 
-    /// Builds the PUT of one small file, and returns it with the primary of the file's only stripe.
+    /// Builds the request for a data node to upload a file with a single PUT. Also returns the data
+    /// node core to send the request to: the primary that holds the file's data.
     pub(crate) async fn build_put_request(
         &self,
         plan: &ObjectUploadPlan,
@@ -358,8 +375,8 @@ impl Flusher {
         ))
     }
 
-    /// Has a core upload a batch of small files. Returns one outcome per item. `None`: the node
-    /// reported no outcomes, and may have executed the request wholly or in part.
+    /// Asks a data node core to upload a batch of small files to S3. Returns one outcome per item.
+    /// `None`: no valid reply arrived, so any of the files may or may not have been uploaded.
     pub(crate) async fn send_put_objects_rpc(
         &self,
         map: &ClusterMap,
@@ -381,8 +398,9 @@ impl Flusher {
         }
     }
 
-    /// Writes an object as a multipart upload. Data nodes upload the dirty parts, and S3 copies the
-    /// unchanged parts. Content that is in the metadata is sent by the leader, as one part.
+    /// Writes an object as a multipart upload. Data nodes upload the changed parts, and S3 copies
+    /// the unchanged parts. If the metadata server holds the whole content, the leader uploads it
+    /// as a single part.
     pub(crate) async fn upload_object_in_parts(
         &self,
         plan: &ObjectUploadPlan,
@@ -397,9 +415,9 @@ impl Flusher {
             Err(outcome) => return outcome,
         };
         let ready = async {
-            // Checks that this attempt hasn't been given up. The multipart upload is in the Raft
-            // log by now, so a leader that gives the attempt up after this check will abort the
-            // upload.
+            // Check that no newer leader has recorded this flush's S3 request as failed. If one
+            // does so after this check, it will abort the multipart upload, because the upload's id
+            // is already in the Raft log.
             self.confirm_s3_request_not_abandoned(&plan.key, plan.request_nonce)
                 .await
                 .map_err(S3UploadOutcome::Failed)?;
@@ -430,9 +448,10 @@ impl Flusher {
         };
         let outcome = to_upload_outcome(self.bucket_manager.s3_health.record_result(completed));
         let S3UploadOutcome::Stored { etag, .. } = &outcome else {
-            // Aborting the upload makes a CompleteMultipartUpload that is still in flight fail.
-            // After the abort, a HEAD of the key shows for certain whether the upload had
-            // completed.
+            // S3 hasn't confirmed the completion, so abort the multipart upload. That makes a
+            // CompleteMultipartUpload that is still in flight fail. If the abort succeeds, a HEAD
+            // of the key shows for certain whether the upload had completed. Returning
+            // `ConditionFailed` makes the caller send that HEAD.
             let fenced = self.clean_up_multipart_upload(upload, false).await;
             let is_known = fenced && outcome == S3UploadOutcome::Ambiguous;
             return if is_known { S3UploadOutcome::ConditionFailed } else { outcome };
@@ -447,17 +466,20 @@ impl Flusher {
         outcome
     }
 
-    /// Increments the counter of upload steps. Writers that wait for space on a data node keep
-    /// waiting while that counter grows. Steps of a file whose last flush failed don't count.
+    /// Increments `upload_progress_count`, to show that uploads to S3 are advancing. Writers that
+    /// wait for space on a data node keep waiting while that counter rises. Does nothing for a file
+    /// whose last flush failed.
     pub(super) fn record_upload_progress(&self, plan: &ObjectUploadPlan) {
         if self.flush_tracker.flush_failures.get(&plan.inode).is_none() {
             increment_counter(&self.event_counters.upload_progress_count);
         }
     }
 
-    /// Returns the certain outcome of an upload, which it looks up in S3 if `outcome` is ambiguous.
-    /// Also returns whether S3 may still apply the request later. If S3 refuses the lookup,
-    /// `outcome` is set to that refusal.
+    /// Determines an upload's result for the Raft log, from `outcome`, the upload's reply. If the
+    /// reply doesn't show what is at the key, checks with a HEAD. The returned flag is true if S3
+    /// may still apply the upload later.
+    ///
+    /// If S3 rejected the upload and also refuses the HEAD, sets `outcome` to `Refused`.
     pub(crate) async fn resolve_upload_outcome(
         &self,
         plan: &ObjectUploadPlan,
@@ -513,8 +535,8 @@ impl Flusher {
         }
     }
 
-    /// Finds out what became of the S3 object with a file's clean bytes, after a flush didn't find
-    /// that object, and commits the finding.
+    /// Handles a flush that couldn't read the file's previous S3 object. Checks with a HEAD whether
+    /// the object was deleted, or replaced and by whom. Reports the result to the state machine.
     pub(crate) async fn reconcile_missing_backing_object(
         &self,
         plan: &ObjectUploadPlan,
@@ -559,7 +581,8 @@ impl Flusher {
             .await
             .map_err(|e| crate::bucket::fs_error(&e))?;
         let not_done = |why: &str| {
-            // A refused request had no effect. A lost one may still be in flight.
+            // If S3 refused the upload, the upload has certainly failed. If the upload got no
+            // reply, it may still be in flight, so its outcome stays unknown.
             if attempt.was_refused_by_s3 {
                 S3MutationResult::Failed(why.to_owned())
             } else {
@@ -573,7 +596,8 @@ impl Flusher {
             });
         };
         let etag = info.etag.as_str().to_owned();
-        // Another program's marker may have a body of any length.
+        // Don't compare sizes for a directory's object `dir/`. It is normally empty, but another
+        // program may have given it a body of any length.
         let is_whole = info.size == attempt.object_bytes || attempt.s3_key.ends_with('/');
         if attributes::is_object_with_request_nonce(self.cluster_id, &info, attempt.request_nonces)
             && is_whole
@@ -592,10 +616,12 @@ impl Flusher {
         Ok(S3MutationResult::Foreign(object))
     }
 
-    /// Checks whether an object was written by a late S3 request that this cluster had given up,
-    /// and if so describes the object. Ebbtide's tag in the metadata is no proof, because copies by
-    /// other programs carry the tag, too. The tag's nonce must be one that was given up for this
-    /// key.
+    /// Checks whether an object comes from one of this cluster's own requests that got no reply,
+    /// was given up, and was then executed late by S3. If so, describes the object.
+    ///
+    /// The cluster's id in the object's metadata is no proof, because other programs copy metadata
+    /// along with objects. So the request nonce in the metadata must also match a given-up request
+    /// for this same key.
     pub(crate) fn identify_late_object(
         &self,
         key: &str,

@@ -1,8 +1,10 @@
-//! Begins and ends multipart uploads (PROTOCOL R97, I13).
+//! Begins multipart uploads, and ensures that each is completed or aborted (PROTOCOL R97).
 //!
-//! An upload is recorded in the Raft log before its first part. Only recorded uploads are aborted:
-//! by the flush that began them, or by a periodic sweep if that flush or its leader is gone. The
-//! uploads of other programs are never listed.
+//! An upload is recorded in the Raft log before its first part. The flush that began the upload
+//! normally ends it. If that flush or its leader is gone, a periodic cleanup aborts the upload.
+//!
+//! The cleanup uses only the Raft log's records, and never lists the bucket's uploads. So it can't
+//! abort another program's upload (I13).
 
 use super::Flusher;
 use crate::base::{StopSignal, fs_error};
@@ -17,8 +19,9 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 /// The key prefix of temporary objects, which exist only until S3 has copied their bytes into the
 /// final object.
 pub(super) const TEMPORARY_OBJECT_PREFIX: &str = ".ebb/stage/";
-/// Maximum number of recorded multipart uploads that one sweep reads. Fewer uploads than this run
-/// at once, so a sweep always reaches abandoned uploads.
+/// Maximum number of unfinished multipart uploads that the periodic cleanup reads from the state
+/// machine at once. The limit is higher than the number of uploads that can be running. So running
+/// uploads can't fill the whole batch and hide the abandoned ones.
 const MULTIPART_CLEANUP_BATCH_MAX: usize = 4_096;
 /// Maximum number of abandoned multipart uploads that are aborted concurrently.
 const ABORTS_IN_FLIGHT_MAX: usize = 16;
@@ -34,8 +37,8 @@ impl RunningMultipartUploads {
     }
 }
 
-/// A multipart upload that a flush is using. If this is dropped before the upload has ended, the
-/// sweep aborts the upload.
+/// A multipart upload that a running flush is using. If this value is dropped before the upload has
+/// ended, the leader's periodic cleanup aborts the upload.
 pub(super) struct OpenUpload<'a> {
     running_uploads: &'a RunningMultipartUploads,
     upload_in_raft_log: MultipartUploadRef,
@@ -82,9 +85,9 @@ impl Flusher {
         Ok(begun)
     }
 
-    /// Ends a multipart upload: aborts the upload unless `is_complete`, and deletes its object if
-    /// that was only temporary. Returns `true` if that succeeded, so that the upload can't be
-    /// completed later.
+    /// Ends a multipart upload. Aborts the upload unless `is_complete`. If its key is a temporary
+    /// one, also deletes the object. Returns `true` if these S3 requests succeeded, which
+    /// guarantees that the upload can't be completed later.
     pub(super) async fn clean_up_multipart_upload(
         &self,
         upload: OpenUpload<'_>,
@@ -118,7 +121,8 @@ impl Flusher {
         removed.is_ok()
     }
 
-    /// Whether the state machine has a multipart upload to `key` that hasn't ended.
+    /// Whether the Raft log records a multipart upload to `key` that has been neither completed nor
+    /// aborted.
     pub(super) fn has_open_multipart_upload(&self, key: &str) -> FsResult<bool> {
         let uploads = self
             .voter
@@ -127,8 +131,10 @@ impl Flusher {
         Ok(uploads.iter().any(|upload| upload.key == key))
     }
 
-    /// The leader's loop that aborts abandoned uploads. It is separate from the loop for deletes,
-    /// because S3 may answer an abort only when the upload's parts have arrived.
+    /// The leader's loop that aborts multipart uploads which no flush is using any more.
+    ///
+    /// An abort can be slow, because S3 may first wait for parts that are still arriving. So aborts
+    /// have their own loop, and don't hold up the deletes of objects.
     pub(crate) async fn run_abandoned_upload_cleanup(&self, stop: StopSignal) {
         while !stop.sleep_and_check_stop(self.config.timings.idle_loop_interval()).await {
             if self.bucket_manager.is_bucket_owner()

@@ -1,7 +1,8 @@
-//! The leader's part of billing: scans the data nodes' usage, stores the billing lines in the
-//! bucket, and answers `ebb usage` (R124).
+//! The leader's part of billing (R124). Regularly asks the data nodes how many bytes they hold,
+//! writes the hourly billing lines to the bucket, and answers `ebb usage`.
 //!
-//! Each metadata shard has an object for each hour: `.ebb/usage/HOUR-INCARNATION.SHARD`, in JSON.
+//! Each metadata shard writes one JSON object per hour: `.ebb/usage/HOUR-INCARNATION.SHARD`. The
+//! incarnation is a number that differs for each successive cluster on the bucket.
 
 use crate::base::{StopSignal, fs_error};
 use crate::nodes::cores;
@@ -23,12 +24,14 @@ use std::time::Duration;
 const BILLING_KEY_PREFIX: &str = ".ebb/usage/";
 /// Maximum number of bytes that are read of an S3 object with billing lines.
 const BILLING_OBJECT_BYTES_MAX: u64 = 32 << 20;
-/// The timeout for one page of a core's usage scan.
+/// The timeout of one call that asks a data node core how many bytes it holds of each file. Each
+/// call returns one page of files.
 const USAGE_SCAN_CALL_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum number of cores that are scanned concurrently, and of billing objects that are read
-/// concurrently.
+/// The concurrency limit for reading usage data. It applies to the calls that ask data node cores
+/// for their stored bytes, and separately to the reads of billing objects from S3.
 const CONCURRENT_USAGE_READS_MAX: usize = 16;
-/// The time between two usage scans while a volume has more dirty data than its quota.
+/// How often the leader asks the data nodes for each volume's bytes, while some volume is over its
+/// quota. This replaces the longer normal interval, `usage_scan_ms`.
 const OVER_QUOTA_SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Returns the common prefix of the S3 keys with the billing lines of one hour. The keys sort in
@@ -119,9 +122,9 @@ impl MetadataShardService {
                 }
             });
             step.await.map_err(fs_error)?;
-            // A core eventually forgets that a file was deleted, and then accepts writes under the
-            // file's old grant. So the grants of deleted files that have dirty data are revoked
-            // again.
+            // Find deleted files that have dirty data on the node, and tell the nodes again to drop
+            // these files. A node eventually forgets that a file was deleted. A client could then
+            // write to the file again, with its old signed access grant.
             let read = self.voter.read_local_state(|_, r| {
                 let dirty = files.iter().filter(|file| has_users && file.dirty_bytes > 0);
                 dirty
@@ -183,8 +186,9 @@ impl MetadataShardService {
             .map_err(fs_error)?
     }
 
-    /// Writes this metadata shard's billing lines to the bucket: those of the hour `only`, or with
-    /// `None` those of all hours, as a shutdown needs.
+    /// Writes this metadata shard's usage records for billing to the bucket, one object per hour.
+    /// Writes only the hour `only_hour` if it is given. Otherwise writes all hours, as a shutdown
+    /// needs.
     pub(crate) async fn upload_billing_lines(&self, only_hour: Option<u64>) -> FsResult<()> {
         if self.config.bucket.read_only || self.user_table()?.version == 0 {
             return Ok(());
@@ -218,8 +222,8 @@ impl MetadataShardService {
         Ok(())
     }
 
-    /// Returns the billing lines summed from the hour that contains `since` until now: those of the
-    /// user `of`, or with `None` those of all users.
+    /// Returns the total billed usage for each user and path, from the start of the hour that
+    /// contains `since` until now. If `of` is given, returns only that user's totals.
     pub(crate) async fn sum_billing_lines(
         &self,
         since: UnixNanos,
@@ -231,9 +235,9 @@ impl MetadataShardService {
             let is_asked = |line: &BillLine| of.is_none_or(|user| user == line.owner);
             lines.into_iter().filter(is_asked).for_each(|line| sums.add(line));
         };
-        // The metadata shards are read before the bucket, so that an hour which is written to the
-        // bucket meanwhile isn't missed. That hour is seen in both places, and `known` makes it
-        // count once.
+        // Read the metadata shards first, and the bucket second. A shard may move an hour's billing
+        // lines to the bucket in between, and the opposite order would miss them. In this order
+        // they are seen twice, so `known` collects the S3 keys to skip.
         for shard in 0..self.shard.shard_count {
             let hours = match shard == self.shard.index {
                 true => self.shard_billing_lines().await?,

@@ -21,22 +21,24 @@ use std::time::{Duration, Instant};
 /// Maximum pause between two planning rounds for the members of placement groups. It is short,
 /// because a lost node must be replaced soon.
 const PG_MEMBER_PLANNING_INTERVAL_MAX: Duration = Duration::from_millis(200);
-/// Minimum pause between two planning rounds, so that the requests of many simultaneous heartbeats
-/// are handled in one round.
+/// Minimum pause between two runs of the loop that plans the members of placement groups. The pause
+/// lets one run handle the requests from many simultaneous heartbeats.
 const PG_MEMBER_PLANNING_INTERVAL_MIN: Duration = Duration::from_millis(5);
 /// Maximum number of times that a moving placement group is flushed while it still accepts writes.
 /// Data that is still dirty then is flushed after the group is frozen (refuses writes).
 const FLUSHES_BEFORE_PG_FREEZE_MAX: usize = 3;
-/// Pause between two checks whether a frozen placement group still has dirty data.
+/// Pause between two checks whether a migrating placement group, which already refuses writes,
+/// still has dirty data.
 const PG_MIGRATION_DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// Pause before a retry, after a flush or a membership change of a placement group has failed.
 const PG_MIGRATION_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// Pause before the retry of a failed hand-over of a placement group, if the hand-over only
-/// balances the primaries among the nodes. The pause is long, because writers wait during each
-/// attempt.
+/// Pause before retrying a failed handover of a placement group's primary role to a backup. The
+/// pause is long, because writers wait during each attempt. It applies only to handovers for load
+/// balancing, which aren't urgent.
 const PRIMARY_HANDOVER_RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// Whether S3 has all the data that a core holds of a placement group: no dirty bytes and no pins.
+/// Whether a data node core is done with a placement group's data: the core has no dirty bytes of
+/// the group, and keeps no blocks for an unfinished flush.
 fn is_pg_fully_flushed(dirty_state: &PgDirtyState) -> bool {
     dirty_state.dirty_bytes == 0 && dirty_state.flush_pinned_inode_count == 0
 }
@@ -115,9 +117,12 @@ impl MetadataShardService {
         (targets, steps)
     }
 
-    /// Returns the data nodes whose leases have ended, each with the placement groups that must
-    /// wait for the node. If a metadata shard doesn't answer in time, all groups of those nodes
-    /// count as waiting. So a silent shard doesn't delay the promotion of backups.
+    /// Returns the data nodes whose leases have expired. Each comes with the placement groups that
+    /// can't be moved to other nodes, because that node may have the only copy of their dirty data.
+    ///
+    /// Finding these groups needs a reply from every metadata shard. If the replies don't come
+    /// within a second, all groups of the node are listed instead. The timeout keeps a silent shard
+    /// from delaying the promotion of backups.
     async fn lost_nodes(&self, map: &ClusterMap) -> Vec<UnreachableNode> {
         if let Ok(Ok(known)) = tokio::time::timeout(
             PG_MEMBER_PLANNING_INTERVAL_MAX * 5,
@@ -133,8 +138,8 @@ impl MetadataShardService {
         lost.map(|node| UnreachableNode { node, since_ms: 0, waiting: waiting(node) }).collect()
     }
 
-    /// Runs one planning round for the members of the placement groups, and executes the planned
-    /// steps.
+    /// Compares each placement group's members with the desired members once, and executes the next
+    /// membership change for each group that differs.
     async fn reconcile_pg_members(self: &Arc<Self>, stop: &StopSignal) -> FsResult<()> {
         let asked = self.nodes.pg_migrations.state().operator_requested_members.clone();
         let read = self.voter.read_local_state(|_, r| -> FsResult<_> {
@@ -330,8 +335,9 @@ impl MetadataShardService {
             (PgMembershipChange::Replace(to), Some(donor)) => {
                 self.migrate_pg_by_flushing(map, pg, donor, to.as_slice(), stop).await
             }
-            // The new member was dropped: it had no space for its copy, or wasn't reachable. The
-            // placement group is flushed, so that the next attempt has no dirty data to copy.
+            // A newly added member was removed again, because it had no space for the group's dirty
+            // data, or wasn't reachable. Flush the placement group's files to S3, so that the next
+            // attempt has no dirty data to copy.
             (_, Some(primary)) => {
                 self.flush_dirty_inodes_of_pg(
                     &self.nodes.query_pg_dirty_state(map, primary, pg).await?,
@@ -343,9 +349,14 @@ impl MetadataShardService {
         }
     }
 
-    /// Replaces a placement group's members without copying data: flushes the group, makes it
-    /// refuse writes, flushes the rest, and transfers its record of applied writes (the session
-    /// windows) to the new members.
+    /// Moves a placement group to the members `to`, by flushing its dirty data to S3 instead of
+    /// copying the data:
+    ///
+    /// 1. Flushes the group's files while the group still accepts writes.
+    /// 2. Makes the old primary `donor` refuse writes, and flushes the remaining dirty data.
+    /// 3. Gives the new members the record of applied writes, by which they recognise clients'
+    ///    retries.
+    /// 4. Commits the new members.
     async fn migrate_pg_by_flushing(
         &self,
         map: &ClusterMap,
@@ -371,8 +382,9 @@ impl MetadataShardService {
             self.flush_dirty_inodes_of_pg(&dirty_state).await;
             is_wanted()?;
         }
-        // After the freeze the old primary refuses writes. The freeze is in that primary's journal,
-        // so the new epoch can be committed without another acknowledgement.
+        // Make the old primary refuse all further writes to the placement group. The primary stores
+        // this freeze in its journal, so the freeze survives a restart. The group's new epoch can
+        // therefore be committed later without asking the old primary again.
         self.nodes
             .send_control_request(map, donor, &ControlRequest::Freeze(pg, group.epoch))
             .await?;
@@ -383,15 +395,17 @@ impl MetadataShardService {
                 break;
             }
             self.flush_dirty_inodes_of_pg(&dirty_state).await;
-            // The core releases its pins when it is told that the flushes are done, so those
-            // notices are sent at once.
+            // The old primary keeps the flushed blocks reserved until it learns that the flushes
+            // have ended, and this loop waits for that. So send the pending notifications to the
+            // data nodes at once.
             self.loop_wakeups.notifications_to_nodes_pending.notify_one();
             tokio::time::sleep(PG_MIGRATION_DRAIN_POLL_INTERVAL).await;
         }
         self.nodes.transfer_dedup_entries(map, pg, group, to).await?;
         self.commit_new_pg_members(pg, group, to).await?;
-        // The in-sync backups applied the same flushes as the primary, so their copies are clean.
-        // Only a member that was still syncing must discard its data.
+        // Choose how each former member gives up the placement group's data. The primary and the
+        // in-sync backups have seen all flushes, so their data matches S3, and they only release
+        // the group. A member that was still catching up must discard its data.
         let how = |m| match group.members.contains(&m) {
             true => PgDataCleanupMode::Release,
             false => PgDataCleanupMode::Discard { was_in_sync: false },
@@ -412,8 +426,9 @@ impl MetadataShardService {
         Ok(())
     }
 
-    /// Flushes the inodes that a core reported as dirty in one placement group. Pauses if some
-    /// flush fails.
+    /// Flushes the inodes that a data node core has reported as dirty in one placement group. If
+    /// any flush fails, sleeps for [`PG_MIGRATION_RETRY_DELAY`] before returning, so that the
+    /// caller doesn't retry at once.
     async fn flush_dirty_inodes_of_pg(&self, dirty_state: &PgDirtyState) {
         let inodes: Vec<InodeId> = dirty_state.dirty_inodes.clone();
         if self.flusher.flush_and_count_failures(inodes).await > 0 {

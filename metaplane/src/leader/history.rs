@@ -62,9 +62,11 @@ impl MetadataShardService {
         });
     }
 
-    /// Returns the reason to record in the history when a fixed number of data nodes is set. The
-    /// controller sets a fixed number only to start or to wake a cluster; in all other cases an
-    /// operator has set it.
+    /// Returns the reason to show in the cluster's history when the number of data nodes is set to
+    /// `nodes` explicitly, not by autoscaling.
+    ///
+    /// The controller sets the number in only two cases: for a new cluster, and when a client needs
+    /// a cluster that was scaled to zero. Any other change comes from an operator.
     pub(crate) fn manual_resize_reason(
         &self,
         before: &NamespaceStatus,

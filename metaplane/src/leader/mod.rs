@@ -10,8 +10,8 @@
 //!
 //! 1. `sessions.rs` notices that the session isn't renewed, and ends it.
 //! 2. `open_leases.rs` removes the file, since no session has it open under a lease any more.
-//! 3. `run_background_loop_waker` sees the notices and deletes that this leaves, and wakes their loops in
-//!    [`crate::nodes`] and [`crate::flush`].
+//! 3. `run_background_loop_waker` sees the notices and deletes that this leaves, and wakes their
+//!    loops in [`crate::nodes`] and [`crate::flush`].
 //! 4. `walks.rs` removes the files of the client's jobs, a step at a time.
 //!
 //! `group_moves.rs` and `planner.rs` manage the data nodes, `users.rs` and `bill.rs` the users'
@@ -59,17 +59,19 @@ const CLUSTER_STARTUP_PERIOD: Duration = Duration::from_secs(30);
 /// majority.
 const LEADERSHIP_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs the leader's background loops whenever this voter is elected, until `shutdown`. Each Raft
-/// term is a separate leadership, even if this task saw no gap between two terms. A leader that
-/// reaches no majority stops serving at once, since another voter may lead by now. If no other
-/// voter is elected, this leader resumes when it reaches a majority again.
+/// Starts the leader's background loops each time that this voter is elected, and stops them when
+/// it no longer leads. Returns when `shutdown` is cancelled.
+///
+/// Each Raft term counts as a separate leadership, even if this voter leads in two consecutive
+/// terms. A leader that reaches no majority stops serving at once, since another voter may lead by
+/// now. If no other voter is elected, this leader resumes when it reaches a majority again.
 pub(crate) async fn run(service: Arc<MetadataShardService>, shutdown: CancellationToken) {
     let mut changes = service.voter.raft_state_changes();
     let mut lead: Option<Leadership> = None;
     let began = Instant::now();
-    // A cluster that was shut down resumes when its servers start again. `starting` is cleared only
-    // when a leader has resumed it, not at the first election: while servers start one after the
-    // other, the leader changes several times.
+    // `is_cluster_starting` tells a leader to bring a cluster that was shut down back into service.
+    // The flag must stay set until some leader has done so. The first election mustn't clear it,
+    // because the leader changes several times while the servers start one after the other.
     let was_down = matches!(service.voter.read_local_state(|_, r| r.namespace_status()), Ok(Ok(c)) if c.is_shutting_down);
     let is_cluster_starting = Arc::new(AtomicBool::new(true));
     loop {
@@ -79,10 +81,13 @@ pub(crate) async fn run(service: Arc<MetadataShardService>, shutdown: Cancellati
         }
         if let (None, Some(term)) = (&lead, term) {
             let stop = CancellationToken::new();
-            // Clears the in-memory state of an earlier leadership. This isn't done when a
-            // leadership resumes in the same term: no other voter led meanwhile, and its proposals
-            // may still be applied, such as the replacement of a lost node, which must then get no
-            // lease (R23).
+            // A new Raft term begins, so clear the in-memory state of this voter's earlier
+            // leadership.
+            //
+            // The state is kept when serving merely resumes within the same term. No other voter
+            // has led meanwhile, and this voter's pending Raft proposals may still be applied. One
+            // of them may replace a lost data node, so the record that denies that node a lease
+            // must survive (R23).
             service.nodes.liveness.clear();
             service.nodes.cluster_counters.clear();
             service.voter.leases().reset_if_new_leader_term(service.shard.index, term);
@@ -187,9 +192,9 @@ fn spawn_leader_background_loops(
     service.background_runtime.spawn(async move { stores.run_s3_write_loops(stop).await });
 }
 
-/// How long `run_background_loop_waker` lets Raft commands accumulate before it checks which background loops
-/// have new work. A task that waits for a loop's result wakes that loop directly, without this
-/// delay.
+/// How long `run_background_loop_waker` lets Raft commands accumulate before it checks which
+/// background loops have new work. A task that waits for a loop's result wakes that loop directly,
+/// without this delay.
 const BACKGROUND_LOOP_WAKEUP_DELAY: Duration = Duration::from_millis(10);
 
 impl MetadataShardService {
@@ -201,9 +206,11 @@ impl MetadataShardService {
         self.voter.stop_serving_clients();
     }
 
-    /// Whether the state machine is formatted, so that this leader can serve. If it isn't, tries to
-    /// format it and returns `false`. So the next leader formats a new cluster whose first leader
-    /// died too early.
+    /// Whether this leader can serve clients: a majority confirms it, and the state machine is
+    /// initialised.
+    ///
+    /// If the state machine is still empty, tries to initialise it, and returns `false`. That
+    /// happens when a new cluster's first leader has died before initialising it.
     async fn can_serve(self: &Arc<Self>) -> bool {
         // This is a linearizable read, so everything that earlier leaders committed is applied
         // first.
@@ -211,8 +218,8 @@ impl MetadataShardService {
         match tokio::time::timeout(LEADERSHIP_CONFIRM_TIMEOUT, formatted).await {
             Ok(Ok(Ok(true))) => return true,
             Ok(Ok(Ok(false))) => {}
-            // The read failed or timed out: this voter doesn't lead after all, or reaches no
-            // majority.
+            // The linearizable read of `is_formatted` failed or timed out. This voter either isn't
+            // the leader after all, or reaches no majority.
             _ => return false,
         }
         let formatted = match self.shard.is_first_shard() {
@@ -230,15 +237,18 @@ impl MetadataShardService {
         false
     }
 
-    /// Whether all leases that an earlier leader gave have ended (R55). Without sessions there are
-    /// no leases.
+    /// Whether all cache leases that earlier leaders gave to clients have ended (R55). That is so
+    /// one lease duration after `elected_at`, this leader's election. It is also so if no client
+    /// has a session.
     fn have_old_leader_leases_expired(&self, elected_at: Instant) -> bool {
         let sessions = self.voter.read_local_state(|_, r| r.session_count());
         matches!(sessions, Ok(Ok(0))) || elected_at.elapsed() >= CACHE_LEASE_DURATION
     }
 
-    /// Wakes each background loop for which applied commands have left work. One check covers many
-    /// commands, because each woken loop scans a table, which delays the clients' commands.
+    /// Wakes each background loop for which newly applied Raft commands have created work.
+    ///
+    /// Waits briefly before each check, so that one wakeup covers many commands. A woken loop scans
+    /// a table of the state machine, and frequent scans would delay clients' commands.
     async fn run_background_loop_waker(self: &Arc<Self>, stop: StopSignal) {
         let tick = self.config.timings.idle_loop_interval();
         while !stop.wait_and_check_stop(&self.loop_wakeups.command_applied, tick).await {
@@ -263,9 +273,8 @@ impl MetadataShardService {
         }
     }
 
-    /// Completes an interrupted change of voters, and records this leader's present address in the
-    /// Raft membership, and retries until that
-    /// succeeds.
+    /// Brings the Raft membership up to date after an election. Completes any interrupted change of
+    /// voters, and records this leader's present address. Retries until both steps succeed.
     async fn update_own_raft_address(self: &Arc<Self>, stop: StopSignal) {
         let update = || async {
             self.voter.end_joint_membership().await.map_err(|e| e.to_string())?;
@@ -279,8 +288,9 @@ impl MetadataShardService {
         }
     }
 
-    /// Records the last leader's unanswered S3 requests in the Raft log, and then runs the loops
-    /// that change the bucket: flushes, deletes, and aborts of abandoned uploads.
+    /// Runs the loops that change the bucket: flushes, deletes, and aborts of abandoned uploads.
+    /// Before starting them, records in the Raft log which S3 requests of the previous leader have
+    /// an unknown outcome.
     async fn run_s3_write_loops(self: &Arc<Self>, stop: StopSignal) {
         let unanswered = loop {
             match self.flusher.recover_from_previous_leader().await {

@@ -1,6 +1,9 @@
-//! Open leases (docs/change/PROTOCOL.md, R59): a client may have a file open for reading under a
-//! lease, without a handle in the log. When such a file loses its last name, the leader recalls the
-//! open leases, and then removes the file.
+//! Removes unlinked files that clients may have open under an *open lease*
+//! (docs/change/PROTOCOL.md, R59).
+//!
+//! An open lease lets a client open a file for reading without a Raft command, so only the leader's
+//! memory records the open. When such a file loses its last name, the leader first recalls the open
+//! leases, and then removes the file.
 
 use crate::base::{StopSignal, fs_error};
 use crate::service::MetadataShardService;
@@ -15,9 +18,12 @@ use tokio::time::Instant;
 /// Maximum number of unlinked files that are read from the state machine at once, and removed by
 /// one Raft command.
 const UNLINKED_FILES_PER_PAGE: usize = 1_000;
-/// Maximum number of unlinked files whose S3 objects one flush moves to temporary keys.
+/// Maximum number of files in one flush that moves S3 objects to temporary keys. These are unlinked
+/// files that are still open: their data must stay readable, but their old keys must disappear from
+/// the bucket.
 const MOVES_TO_TEMP_KEYS_PER_FLUSH_MAX: usize = 200;
-/// How often the leader checks whether sessions that held open leases have ended.
+/// How often the leader checks for ended sessions among those that have files open for reading
+/// under a lease. The leader needn't wait for an ended session before removing an unlinked file.
 const ENDED_SESSION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl MetadataShardService {
@@ -31,8 +37,10 @@ impl MetadataShardService {
             .len() as u64)
     }
 
-    /// Waits until the files that were just unlinked are removed, or have handles. After twice the
-    /// lease time, the remaining files count as open.
+    /// Waits until the leader has dealt with the unlinked files that clients may have open under a
+    /// lease. Each file is then either removed, or kept because a client has registered a regular
+    /// handle for it. Stops waiting after twice the lease duration; the caller must treat the
+    /// remaining files as open.
     async fn wait_for_unlinked_file_removal(&self) -> FsResult<()> {
         let end = Instant::now() + 2 * CACHE_LEASE_DURATION;
         let read = || {
@@ -48,17 +56,20 @@ impl MetadataShardService {
         Ok(())
     }
 
-    /// Frees the S3 keys of unlinked files that are still open, with a handle or under the lease of
-    /// a silent client, by moving their objects to temporary keys. `which` chooses the keys.
-    /// Returns the keys that are still occupied after `timeout` without progress.
+    /// Frees the S3 keys of unlinked files that may still be open, by moving their objects to
+    /// temporary keys. This includes files that an unresponsive client may have open under a lease.
+    ///
+    /// Handles only the keys for which `which` returns true. Gives up after `timeout` without
+    /// progress, and returns the keys that are still occupied.
     pub(crate) async fn move_unlinked_files_to_temp_keys(
         &self,
         term: Option<u64>,
         timeout: Duration,
         which: impl Fn(&str) -> bool,
     ) -> FsResult<Vec<String>> {
-        // Moving objects is delayed by one lease time. Most of these unlinked files were closed a
-        // moment ago, and are removed within that time without a copy in S3.
+        // Wait for one lease duration before copying any object to a temporary S3 key. Most
+        // unlinked files that still count as open were closed a moment ago. They are removed within
+        // that time, and need no copy.
         let closed_by = Instant::now() + CACHE_LEASE_DURATION;
         self.wait_for_unlinked_file_removal().await?;
         let found =
@@ -110,7 +121,8 @@ impl MetadataShardService {
         Ok(readers.into_iter().collect())
     }
 
-    /// The leader's loop that removes unlinked files once their open leases are returned.
+    /// The leader's loop that removes unlinked files which clients may have open for reading under
+    /// a lease. It recalls these leases, and removes a file when no client holds one any more.
     pub(crate) async fn run_unlinked_file_removal(&self, stop: StopSignal) {
         let mut checked = None;
         while !stop
@@ -133,13 +145,14 @@ impl MetadataShardService {
         }
     }
 
-    /// Updates the leader's list of sessions that may hold open leases. Once per leadership, adds
-    /// the sessions that may have such leases from earlier leaders. On each call, drops the
-    /// sessions that have ended.
+    /// Updates the leader's list of sessions that may have files open for reading under a lease, an
+    /// open that the Raft log doesn't record. Once per leadership, adds the sessions that may have
+    /// such leases from earlier leaders. On each call, drops the sessions that have ended.
     async fn refresh_open_lease_holders(&self) -> FsResult<()> {
         let leases = self.voter.leases();
         if leases.are_prior_term_holders_unknown() {
-            // This read returns after everything committed before this leadership is applied.
+            // Use a linearizable read, so that the result includes everything that earlier leaders
+            // have committed.
             let Some(term) = self.voter.leading_term() else { return Ok(()) };
             let sessions =
                 self.voter.read(|_, r| r.open_lease_sessions()).await.map_err(fs_error)??;
@@ -152,8 +165,9 @@ impl MetadataShardService {
         let live =
             self.voter.read_local_state(|_, r| r.open_lease_sessions()).map_err(fs_error)??;
         let live: HashSet<SessionId> = live.into_iter().collect();
-        // A session that the state machine no longer lists has no open leases, so the leader stops
-        // waiting for it.
+        // A session that the state machine no longer lists can't have files open under a lease.
+        // Forget the session, so that the removal of unlinked files doesn't wait for it to return
+        // its leases.
         waited_for.difference(&live).for_each(|s| leases.remove_session(*s));
         Ok(())
     }

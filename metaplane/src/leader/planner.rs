@@ -1,6 +1,9 @@
-//! Manages the data nodes of a cluster without a controller (`nodes` in the configuration): adds
-//! nodes, spreads the placement groups over them, and removes nodes. The controller's planner
-//! decides, a pure function that the program passes in. Operators start and stop the processes.
+//! Lets the metadata leader manage the data nodes, in a cluster that runs without a controller
+//! process (`nodes` in the configuration). The leader activates nodes, spreads the placement groups
+//! over them, and removes nodes.
+//!
+//! The decisions come from the same pure function that a controller would use, which is passed in
+//! as `MetaConfig::planner`. Operators start and stop the nodes' processes themselves.
 
 use crate::base::StopSignal;
 use crate::config::NodeScalingPlanner;
@@ -15,9 +18,11 @@ use std::time::Duration;
 const NODE_SCALING_INTERVAL: Duration = Duration::from_millis(200);
 
 impl MetadataShardService {
-    /// The leader's loop that runs the planner which adds and removes data nodes. `starting` means
-    /// that the servers have just started, so a cluster that was shut down must resume. The first
-    /// successful run clears `starting`.
+    /// The leader's loop that adds and removes data nodes, in a cluster without a controller.
+    ///
+    /// `is_cluster_starting` is true if the metadata servers have just started. The loop then first
+    /// brings a cluster that was shut down back into service. It clears the flag after its first
+    /// successful run.
     pub(crate) async fn run_node_planner(
         self: &Arc<Self>,
         stop: StopSignal,

@@ -15,17 +15,19 @@ use std::time::Duration;
 /// How often to check for expired sessions.
 const SESSION_EXPIRY_POLL_INTERVAL: Duration = Duration::from_millis(1_000);
 
-/// Maximum number of token sessions that are ended concurrently.
+/// Maximum number of concurrent commands that end sessions of clients who authenticated with a
+/// user's token. Each such session is ended by commands of its own.
 const CONCURRENT_SESSION_ENDS_MAX: usize = 256;
-/// A session with more open handles than this counts as large. Only one command that ends a large
-/// session runs at a time (the second lock of [`SessionRenewals`]).
+/// A session with more open handles than this counts as large. Only one Raft command that ends a
+/// large session runs at a time, under `large_session_teardown_lock`.
 const LARGE_SESSION_HANDLE_THRESHOLD: u32 = 128;
 
 impl MetadataShardService {
     /// The leader's loop that ends expired sessions.
     pub(crate) async fn run_session_expiry(&self, stop: StopSignal) {
-        // Renewals from an earlier leadership are outdated: since then clients have renewed at
-        // another leader, or have reached none.
+        // Forget the session renewal times from this voter's earlier leadership. They are outdated:
+        // meanwhile clients have renewed their sessions at another leader, or couldn't reach any
+        // leader.
         self.session_renewals.clear();
         while !stop.sleep_and_check_stop(SESSION_EXPIRY_POLL_INTERVAL).await {
             if let Err(e) = self.end_expired_sessions().await {
@@ -58,18 +60,22 @@ impl MetadataShardService {
             let before = handles()?;
             let step = Command::EndSessions(vec![session]);
             if before > Some(LARGE_SESSION_HANDLE_THRESHOLD) {
-                // Only one command that closes many handles runs at a time, so that other commands
-                // get in between. The command doesn't wait for the recall of leases: a user could
-                // delay that, and all other sessions would wait for this lock.
+                // Closing many handles takes long, so run only one such command at a time. Other
+                // Raft commands can then run in between.
+                //
+                // Don't wait for the cache recalls that the command causes. A slow client could
+                // delay them, and would then block the end of all other large sessions behind
+                // `large_session_teardown_lock`.
                 let _alone = self.session_renewals.large_session_teardown_lock.lock().await;
                 self.voter.submit_without_waiting(step).await.map_err(fs_error)?;
                 self.loop_wakeups.command_applied.notify_one();
             } else {
                 self.submit_command(step).await?;
             }
-            // Stops when the session is gone, or when a command closed no handle. The latter
-            // happens while one of the session's files is moving to another metadata shard; the
-            // session then stays for now.
+            // Each `EndSessions` command closes a limited number of handles. Stop when the session
+            // is gone, or when the last command made no progress. Progress stalls while one of the
+            // session's files is moving to another metadata shard, and the session then stays for
+            // now.
             if handles()?.is_none_or(|left| Some(left) >= before) {
                 return Ok(());
             }
@@ -78,9 +84,10 @@ impl MetadataShardService {
 
     /// Ends sessions, and forgets their leases.
     pub(crate) async fn end_sessions(&self, ended: Vec<SessionId>) -> FsResult<()> {
-        // Sessions that were opened with a token are ended one per command, and the others all in
-        // one command. The commands for tokens run concurrently, because each may wait for leases
-        // to be recalled.
+        // End all sessions that authenticated with the cluster key in one command. End each session
+        // that authenticated with a user's token separately, because closing its handles may take
+        // several commands. Run those concurrently, because each may wait for clients to answer
+        // cache recalls.
         let (token_sessions, cluster_key_sessions): (Vec<_>, Vec<_>) =
             ended.iter().partition(|id| id.is_token_authenticated());
         let ends = token_sessions.into_iter().map(|session| self.end_session_in_steps(session));

@@ -1,5 +1,8 @@
-//! A shutdown has a lease, which each call of `ebb down` renews until the shutdown is final
-//! (PROTOCOL R102). If that command is killed, the lease ends and the cluster works again.
+//! Cancels a cluster shutdown that its `ebb down` command has abandoned (PROTOCOL R102).
+//!
+//! Until it confirms the shutdown, `ebb down` holds a lease on the shutdown, and renews the lease
+//! with each call. If `ebb down` is killed, the lease expires, and the cluster returns to normal
+//! service.
 
 use crate::base::{StopSignal, fs_error};
 use crate::service::MetadataShardService;
@@ -12,10 +15,12 @@ use std::time::Duration;
 const SHUTDOWN_LEASE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 impl MetadataShardService {
-    /// The leader's loop that cancels an unfinished shutdown when `ebb down` stops renewing its
-    /// lease.
+    /// The leader's loop that cancels an unfinished cluster shutdown if the `ebb down` command
+    /// stops calling, for example because it was killed.
     pub(crate) async fn run_abandoned_shutdown_watchdog(&self, stop: StopSignal) {
-        // A new leader gives the shutdown a whole new lease.
+        // Restart the timer since the last call of `ebb down`. A new leader doesn't know when the
+        // previous leader got that call, so it allows the full timeout before cancelling a
+        // shutdown.
         drop(self.shutdown_lease.begin_shutdown_call().await);
         while !stop.sleep_and_check_stop(SHUTDOWN_LEASE_POLL_INTERVAL).await {
             if let Err(error) = self.undo_abandoned_shutdown().await {
@@ -41,7 +46,8 @@ impl MetadataShardService {
     /// Cancels a shutdown, so that the cluster accepts changes again.
     pub(crate) async fn cancel_shutdown(&self) -> FsResult<()> {
         self.flusher.flush_tracker.is_flushing_everything.store(false, Ordering::Release);
-        // If the bucket isn't marked as asleep yet, resuming needs no request to S3, which may be
+        // Rewrite `.ebb/owner` only if this leader no longer owns the bucket, as after the shutdown
+        // was recorded there. Otherwise cancelling needs no request to S3, which may be
         // unavailable.
         if !self.bucket_manager.is_bucket_owner() && !self.config.bucket.read_only {
             self.bucket_manager.mark_owner_object_running().await?;

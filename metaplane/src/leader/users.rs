@@ -1,8 +1,8 @@
-//! Limits the leader's resources for each user: requests, handles, locks, replies, leases and dirty
-//! data (R122, R123). The counts and most limits are in `service/users.rs`.
+//! Limits the leader's resources for each user: requests, handles, locks, cached replies, leases
+//! and dirty data (R122, R123). The counts and most limits are in `service/users.rs`.
 //!
-//! Tables that change with each request are counted once a second, not at each change. So a user
-//! can exceed such a limit by what it gets in one second.
+//! Each user's handles, locks and cached replies are counted once a second, not at each request. So
+//! a user can exceed these limits by as many as the user can acquire in one second.
 
 use crate::base::{StopSignal, fs_error};
 use crate::service::MetadataShardService;
@@ -17,16 +17,20 @@ use ebb_rpc::awake::Instant;
 use std::collections::{HashMap, HashSet};
 use std::time::Duration;
 
-/// A token's session ends if it keeps a delegation for this long after the recall.
+/// How long a client may keep a directory delegation after the leader has recalled it. After this
+/// time the client's session is ended. Applies only to clients that authenticated with a user's
+/// token.
 const DELEGATION_RETURN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Handles that one step of a scan reads.
+/// The batch size for revoking clients' permission to write files. It limits the open handles that
+/// one read of the state machine examines, and the files in one Raft command.
 const GRANT_REVOCATION_BATCH_FILES: usize = 1_000;
 const USER_LIMIT_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl MetadataShardService {
-    /// Records each volume's dirty bytes, as found by a usage scan. Revokes the write grants in a
-    /// volume that has just gone far over its quota: clients may have collected many grants while
-    /// the volume was empty.
+    /// Records how many dirty bytes the data nodes hold of each volume, to enforce quotas.
+    ///
+    /// If a volume has just gone far over its quota, revokes all permissions to write its open
+    /// files. Clients may have obtained these permissions while the volume still had room.
     pub(super) async fn record_dirty_bytes(&self, dirty: Vec<(VolumeId, u64)>) -> FsResult<()> {
         let mut sums: HashMap<VolumeId, u64> = HashMap::new();
         for (volume, bytes) in dirty.into_iter().filter(|(_, bytes)| *bytes > 0) {
@@ -91,8 +95,9 @@ impl MetadataShardService {
         }
     }
 
-    /// Returns a warning for `ebb status` if the metadata holds so much inline data that some
-    /// user's further small files must go to the data nodes.
+    /// Returns a warning for `ebb status` if the metadata servers are running out of space for
+    /// small files' content (inline data). New small files of at least one user then take the
+    /// slower path through the data nodes.
     pub(crate) fn inline_data_warning(&self) -> FsResult<Option<String>> {
         let crowded =
             self.voter.read_local_state(|_, r| r.inline_data_full_report()).map_err(fs_error)??;
@@ -112,7 +117,9 @@ impl MetadataShardService {
         )))
     }
 
-    /// Records when a delegation was first recalled, if its holder is a token's session.
+    /// Starts the timer after which a client that ignores the recall of its delegation of `dir`
+    /// loses its session. A repeated recall doesn't restart the timer. Clients with the cluster key
+    /// are trusted, so only sessions that authenticated with a user's token get a timer.
     pub(crate) fn start_delegation_recall_timer(&self, holder: SessionId, dir: InodeId) {
         if holder.is_token_authenticated()
             && let Ok(Ok(Some(stamp))) =
@@ -125,8 +132,9 @@ impl MetadataShardService {
         }
     }
 
-    /// The leader's loop that counts each user's handles, locks and replies, and ends sessions that
-    /// ignore the recall of a delegation.
+    /// The leader's loop that enforces per-user limits. It counts each user's open handles, locks,
+    /// and replies cached for retries. It also ends sessions that ignore the recall of a
+    /// delegation.
     pub(crate) async fn run_user_limit_enforcement(&self, stop: StopSignal) {
         while !stop.sleep_and_check_stop(USER_LIMIT_POLL_INTERVAL).await {
             if let Err(e) = self.enforce_user_limits().await {
@@ -167,16 +175,16 @@ impl MetadataShardService {
         Ok(())
     }
 
-    /// Repeats the recalls of delegations, and returns the sessions that have ignored one for too
-    /// long.
+    /// Resends the recall for each delegation that a client hasn't returned yet. Returns the
+    /// sessions that have kept a recalled delegation for [`DELEGATION_RETURN_TIMEOUT`] or longer.
     fn overdue_delegation_holders(&self) -> FsResult<HashSet<SessionId>> {
         let read = self.voter.read_local_state(|_, r| {
             let recalled = &mut self.user_limiter.state().recalled_delegations;
             recalled.retain(|(holder, dir), (stamp, _)| {
                 r.delegation_epoch_if_held(*holder, *dir) == Ok(Some(*stamp))
             });
-            // Repeats each recall, because the reply that carried the first recall may have been
-            // lost.
+            // Queue each delegation recall again. Recalls reach a client in the reply to its watch
+            // call, and that reply may have been lost.
             recalled
                 .keys()
                 .for_each(|(holder, dir)| _ = self.voter.leases().recall_delegation(*holder, *dir));

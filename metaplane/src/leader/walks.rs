@@ -1,6 +1,7 @@
-//! Advances background jobs that touch many inodes, by one bounded step per Raft command: updating
-//! the files of a renamed directory (PROTOCOL §9), updating all inodes after a change of volumes,
-//! and removing the files of jobs that have ended.
+//! Advances background tasks that touch many inodes, by one bounded step per Raft command:
+//! - marking the files below a renamed directory, so that their S3 objects move (PROTOCOL §9);
+//! - updating each inode's volume id after volumes have changed;
+//! - removing the temporary directories of jobs that have ended.
 
 use crate::base::{StopSignal, fs_error};
 use crate::service::MetadataShardService;
@@ -12,8 +13,9 @@ use ebb_voter::raft::clock::now;
 const ENTRIES_PER_WALK_STEP: u32 = 500;
 
 impl MetadataShardService {
-    /// The leader's loop that advances the long-running traversals: of renamed directories, of all
-    /// inodes after a change of volumes, and of ended jobs.
+    /// The leader's loop for tasks that visit many inodes. It updates the files below renamed
+    /// directories, recomputes the inodes' volumes after volumes have changed, and removes the
+    /// temporary files of ended jobs.
     pub(crate) async fn run_background_tree_walks(&self, stop: StopSignal) {
         let tick = self.config.timings.idle_loop_interval() * 4;
         *self.stall_time_added_to_job_holds.lock().await = awake::total_stall_time();
@@ -60,9 +62,12 @@ impl MetadataShardService {
         Ok(())
     }
 
-    /// Extends the leases that keep jobs alive (their holds) by the time for which this process has
-    /// stalled since the last call (R101). A hold expires by the Raft log's clock, which runs on
-    /// during a stall, when no client can renew it.
+    /// Postpones the expiry of all jobs by the time for which this process has stalled since the
+    /// last call (R101).
+    ///
+    /// A job's temporary files are removed if no client renews the job in time. The expiry uses the
+    /// Raft log's clock, which keeps running during a stall of the leader, although no client can
+    /// renew then.
     pub(crate) async fn extend_job_holds_by_leader_stall(&self) -> FsResult<()> {
         let mut added = self.stall_time_added_to_job_holds.lock().await;
         let stalled = awake::total_stall_time();

@@ -1,10 +1,12 @@
-//! `ebb node abandon`: lists what would be lost with a node that never comes back. With the
-//! operator's consent, removes the node (PROTOCOL R24). Files of jobs are given up without that
-//! consent, after some seconds (R91).
+//! Implements `ebb node abandon`, for a data node that will never come back (PROTOCOL R24). Lists
+//! the files whose unflushed writes exist only on that node. With the operator's consent, accepts
+//! the loss of these writes, and removes the node. For jobs' temporary files, the loss is accepted
+//! without consent, after some seconds (R91).
 //!
 //! The state machine decides everything. This module collects the report, and repeats the commands
-//! until nothing of the node is left. If the leader stops in between, some files are given up, but
-//! the node keeps its groups: it may still come back with the remaining files.
+//! until no file depends on the node. If the leader stops in between, some files have already lost
+//! their writes. But the node stays in its placement groups, so it may still come back with the
+//! remaining files' data.
 
 use super::DataNodeManager;
 use crate::base::{StopSignal, fs_error, retry_later_error};
@@ -19,18 +21,20 @@ use std::time::Duration;
 
 /// Maximum number of files that the report of `ebb node abandon` lists by name.
 const LOSS_REPORT_FILES_MAX: usize = 1_000;
-/// Maximum number of inodes that one Raft command gives up. The number is small, because each inode
-/// may have handles that must be closed.
+/// Maximum number of files that one Raft command marks as having lost their unflushed writes with a
+/// dead data node. The number is small, because each file may have handles that must be closed.
 const INODES_ABANDONED_PER_COMMAND_MAX: usize = 100;
-/// How long `ebb node abandon` waits for files that can't be given up yet, because their S3
-/// requests are in flight.
+/// How long `ebb node abandon` waits for affected files that have an S3 request in flight. Such a
+/// file can't be marked as having lost data until the request's outcome is known.
 const IN_FLIGHT_UPLOAD_WAIT_MAX: Duration = Duration::from_secs(60);
 const IN_FLIGHT_UPLOAD_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Pause between two checks for data nodes whose leases have ended.
 const LOST_NODE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl DataNodeManager {
-    /// The leader's loop that gives up files of jobs whose only node is lost (R91).
+    /// The leader's loop that handles jobs' temporary files on dead data nodes. If a node with the
+    /// only copy of such a file stays unreachable, the file's unflushed data is declared lost,
+    /// without an operator's consent (R91).
     pub(crate) async fn run_lost_job_file_cleanup(&self, stop: StopSignal) {
         let mut rounds = BTreeMap::new();
         while !stop.sleep_and_check_stop(LOST_NODE_POLL_INTERVAL).await {
@@ -40,8 +44,9 @@ impl DataNodeManager {
         }
     }
 
-    /// Gives up the job files of each data node whose lease ended long enough ago. `rounds` has,
-    /// for each node, the time at which that was last done.
+    /// Declares jobs' temporary files lost on each data node whose lease ended at least
+    /// [`JOB_FILE_ABANDON_DELAY_MS`] ago. `rounds` records when each node was last handled, so that
+    /// a node is handled at most once per that delay.
     async fn abandon_job_files_on_lost_nodes(
         &self,
         rounds: &mut BTreeMap<NodeId, Instant>,
@@ -59,15 +64,15 @@ impl DataNodeManager {
                 continue;
             }
             self.abandon_job_files_on_node(node).await?;
-            // Files with an S3 request in flight couldn't be given up yet. Recording the time
-            // schedules another attempt for this node after the wait.
+            // Record the time, so that this node is handled again after `wait`. That is needed
+            // because files with an S3 request in flight couldn't be declared lost yet.
             rounds.insert(node, Instant::now());
         }
         Ok(())
     }
 
-    /// If a data node's lease has ended, gives up the job files whose only copy that node may have,
-    /// in all metadata shards.
+    /// Declares the unflushed data of jobs' temporary files lost, if `node` may have its only copy.
+    /// Covers all metadata shards. Does nothing unless the data node's lease has ended.
     pub(crate) async fn abandon_job_files_on_node(&self, node: NodeId) -> FsResult<()> {
         let map = self.cluster_map()?;
         let Some((_, sequence_at_expiry)) = self.lease_expiry_and_command_sequence(node).await?
@@ -85,7 +90,8 @@ impl DataNodeManager {
         Ok(())
     }
 
-    /// Gives up this metadata shard's files of jobs whose only copy a lost node may have.
+    /// Finds this metadata shard's temporary job files that may have unflushed data only on the
+    /// unreachable data node `node`, and declares that data lost.
     pub(crate) async fn abandon_job_files_in_this_shard(
         &self,
         node: NodeId,
@@ -118,8 +124,8 @@ impl DataNodeManager {
         Ok(())
     }
 
-    /// Reports which files would lose data if a data node never returns. With `yes`, gives that
-    /// data up and removes the node from the cluster map.
+    /// Reports which files would lose data if a data node never returns. With `is_confirmed`, also
+    /// declares that data lost, and removes the node from the cluster map.
     pub(crate) async fn preview_or_abandon_node(
         &self,
         node: NodeId,
@@ -136,8 +142,8 @@ impl DataNodeManager {
             ))
         };
         let wait = self.lease_time_with_margin();
-        // The node must get no new lease until this call ends. Otherwise it could return and accept
-        // new data, which would be lost, too.
+        // Deny the data node a new lease until this call ends. Otherwise the node could come back
+        // and acknowledge new writes, which its removal would then destroy.
         let renewal_guard = match is_confirmed {
             true => Some(self.liveness.deny_lease_renewal(node, wait).ok_or_else(alive)?),
             false => None,
@@ -190,8 +196,8 @@ impl DataNodeManager {
         Ok(report)
     }
 
-    /// Reports the data that this metadata shard's files lose with a node that is cut off. With
-    /// `yes`, gives that data up.
+    /// Reports which of this metadata shard's files would lose unflushed writes if the unreachable
+    /// data node `node` never returns. With `is_confirmed`, also declares these writes lost.
     pub(crate) async fn preview_or_abandon_data_on_node(
         &self,
         node: NodeId,
@@ -238,8 +244,10 @@ impl DataNodeManager {
         self.preview_or_abandon_node(node, true).await.map(drop)
     }
 
-    /// Returns the inodes whose dirty data may exist only on `node`. `cut_off` is the state
-    /// machine's sequence number from after the node's lease ended.
+    /// Returns the inodes whose dirty data may exist only on the unreachable data node `node`.
+    ///
+    /// `sequence_at_expiry` is the state machine's command sequence number, read once the node's
+    /// lease had ended. Files that became dirty after that command can't have data on the node.
     fn dirty_inodes_only_on_node(
         &self,
         node: NodeId,

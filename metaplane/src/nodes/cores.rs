@@ -11,15 +11,18 @@ use tokio::sync::Semaphore;
 
 /// The timeout for connecting to a data node's core and authenticating.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
-/// While a core uploads to S3, the leader pings that core at this interval, with the timeout below.
+/// How often the leader pings a data node core while waiting for that core's upload to S3. The
+/// upload call fails if a ping gets no reply within `PING_TIMEOUT`.
 const UPLOAD_PING_INTERVAL: Duration = Duration::from_secs(10);
 const PING_TIMEOUT: Duration = Duration::from_secs(50);
 /// The timeout of a call that makes a core upload to S3. This is only a last resort: the data node
 /// itself ends each upload much sooner.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(6 * 3_600);
-/// Maximum number of concurrent calls to one core that upload parts. The same limit applies
-/// separately to large PUTs. A connection has at most 256 calls in flight, and seals and small PUTs
-/// need some of those (R146).
+/// Maximum number of concurrent `UploadPart` calls to one data node core. The same limit applies
+/// separately to calls with large PUTs.
+///
+/// A connection has at most 256 calls in flight. The limit leaves room for the short calls that
+/// start flushes and upload small files (R146).
 const LARGE_UPLOAD_CALLS_PER_CORE_MAX: usize = 32;
 
 /// The error of a call from the leader to a data node's core.
@@ -78,8 +81,9 @@ impl CoreConnections {
 
     fn connection_entry(&self, map: &ClusterMap, core: CoreRef) -> Arc<CoreConnection> {
         let mut slots = self.connections.lock().unwrap_or_else(PoisonError::into_inner);
-        // Drops the entries of nodes that have left the cluster map, unless an entry is in use. A
-        // long upload passes an old map, which lacks the nodes that have joined since.
+        // Drop the connections to data nodes that aren't in `map`, unless a call is using the
+        // connection. `map` may be outdated and lack newly joined nodes, because a long upload
+        // keeps the map that it began with.
         slots.retain(|s, slot| map.node(s.node).is_some() || Arc::strong_count(slot) > 1);
         Arc::clone(slots.entry(core).or_default())
     }
@@ -189,8 +193,9 @@ pub(crate) fn primaries_of_file(
     for stripe in 0..StripeIndex::count_for_bytes(limit) {
         found.extend(primary_of_stripe(map, inode, StripeIndex(stripe)));
         seen += 1;
-        // After this many stripes, nearly every placement group has occurred. So the loop stops and
-        // returns all primaries, which is always correct.
+        // The file has so many 16 MiB stripes that they are spread over nearly all placement
+        // groups. Stop examining stripes, and return the primaries of all groups. Returning too
+        // many primaries is always safe.
         if seen > map.pgs.len() * 16 {
             found.extend(map.pgs.iter().filter_map(|pg| pg.primary()));
             break;

@@ -1,15 +1,18 @@
-//! Tracks the data nodes' heartbeats in memory, and decides which nodes are *cut off*: their lease
-//! has certainly ended (PROTOCOL R23, I5).
+//! Tracks the data nodes' heartbeats in the leader's memory, and decides when a node's lease has
+//! certainly expired (PROTOCOL R23, I5). A node without a lease serves nothing.
 //!
-//! A lease counts from when its heartbeat was sent. The leader records the heartbeat's arrival
-//! before it reads the cluster map for the reply. So the lease has ended when the lease time and a
-//! margin for clock drift have passed since that record. Without a new lease the node's process
-//! serves nothing. A new leader doesn't know the leases that the last leader gave, and counts from
-//! its own start. The leader's own stalls don't count (R101).
+//! A node counts its lease from when it sent the heartbeat. The leader counts from the heartbeat's
+//! arrival, which it records before reading the cluster map for the reply. So once the lease time
+//! and a margin for clock drift have passed at the leader, the lease has expired at the node too. A
+//! new leader doesn't know its predecessor's leases, and counts from its own start. Time in which
+//! the leader's process is stalled doesn't count (R101).
 //!
-//! While a node's placement groups are given to other nodes, the node is *barred* from new leases:
-//! a lease given between the decision and the new epoch would be under the old map. Silence has no
-//! other effect: only the node itself or an operator can declare the node gone.
+//! While a node's placement groups are being given to other nodes, the node is denied new leases.
+//! Otherwise it could get a lease under the old cluster map, between the decision and the new
+//! epoch.
+//!
+//! Missing heartbeats never remove a node from the cluster. Only the node itself or an operator can
+//! do that.
 
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_dataplane_protocol::replica::PgMembershipRequests;
@@ -23,18 +26,21 @@ use std::time::Duration;
 /// When dirty data fills this many thousandths of a core's capacity, dirty files are flushed
 /// earlier than usual.
 const EARLY_FLUSH_PRESSURE_PERMILLE: u16 = 500;
-/// A data node's report of how full it is gets ignored once it is older than this.
+/// Maximum age of a heartbeat for its report of the data node's fill level to count. Older reports
+/// are ignored.
 const SPACE_PRESSURE_REPORT_AGE_MAX: Duration = Duration::from_secs(5);
 
 /// What a data node reported in its last heartbeat, and when.
 #[derive(Clone, Debug)]
 pub(crate) struct LastHeartbeat {
     pub(crate) recorded_at: Instant,
-    /// When the last heartbeat arrived. A slow leader may not have answered that one yet.
+    /// When the node's newest heartbeat arrived, even if the leader hasn't processed that heartbeat
+    /// yet. This can be later than `recorded_at`, and keeps a slow leader from taking the node for
+    /// dead.
     pub(crate) latest_arrival_at: Instant,
     pub(crate) boot_id: u128,
-    /// The data node stores its data in memory, not on a device. A flush frees no space on such a
-    /// node.
+    /// Whether the data node keeps its data in RAM instead of on a device. Such a node holds only
+    /// jobs' temporary files, which a normal flush skips. So flushing earlier frees no space on it.
     pub(crate) is_memory_node: bool,
     pub(crate) map_version: MapVersion,
     pub(crate) stats: Vec<CoreStats>,
@@ -51,32 +57,34 @@ pub(crate) struct LastHeartbeat {
 /// The leader's record of a data node's lease.
 #[derive(Clone, Debug)]
 struct NodeLease {
-    /// When the lease was last renewed. The lease has certainly ended once the lease time and the
-    /// margin for clock drift have passed since.
+    /// When the lease was last renewed. The lease has certainly expired at this time plus the lease
+    /// duration plus a margin for clock drift.
     renewed_at: Instant,
-    /// The state machine's sequence number, read after the lease had ended. The node can't have
-    /// used a grant from a later command.
+    /// The number of commands that the state machine had applied when the leader found this lease
+    /// expired. The data node can't have accepted writes that a later command permitted. So files
+    /// that became dirty later have no data on the node.
     command_sequence_at_lease_expiry: Option<u64>,
-    /// The sequence number of each other metadata shard's state machine, by shard, read after the
-    /// lease had ended.
+    /// For each other metadata shard, the number of commands that the shard had applied once this
+    /// data node's lease had expired. The shard's files that became dirty later have no data on the
+    /// node.
     sequence_at_expiry_by_shard: BTreeMap<u8, u64>,
-    /// The number of [`DenyLeaseRenewalGuard`] guards for this node. While the number is above zero,
-    /// the node gets no lease.
+    /// The number of [`DenyLeaseRenewalGuard`] guards for this node. While the number is above
+    /// zero, the node gets no lease.
     deny_renewal_guard_count: u32,
 }
 
 #[derive(Debug)]
 struct LivenessTable {
-    /// When this leadership began. `term` counts the leaderships of this process.
+    /// When this process last became the Raft leader.
     leadership_started_at: Instant,
     leadership_number: u64,
     heartbeats: HashMap<NodeId, LastHeartbeat>,
     leases: HashMap<NodeId, NodeLease>,
-    /// The leader of the first metadata shard has reported that a data node is filling up with
-    /// dirty data.
+    /// Whether some data node is filling up with dirty data, as reported by the first metadata
+    /// shard. Only that shard receives the nodes' heartbeats, so the other shards use this flag.
     has_space_pressure: bool,
-    /// The leader of the first metadata shard has reported that a data node which stores in memory
-    /// is half full.
+    /// Whether some data node that keeps its data in RAM is half full. The other metadata shards
+    /// get this flag from shard 0, which alone receives the nodes' heartbeats.
     is_memory_node_space_low: bool,
 }
 
@@ -129,12 +137,15 @@ pub(crate) struct DenyLeaseRenewalGuard<'a> {
 }
 
 impl DenyLeaseRenewalGuard<'_> {
-    /// Whether this guard is still in force: the leadership in which it was made still lasts.
+    /// Whether this guard still keeps its data node from getting a lease. The guard loses its
+    /// effect when this process begins a new Raft leadership.
     pub(crate) fn is_in_force(&self) -> bool {
         self.liveness.table().leadership_number == self.leadership_number
     }
-    /// Keeps the node from getting a lease for the rest of this leadership. Used when a command
-    /// that takes the node's placement group away has an unknown outcome, and may still be applied.
+    /// Denies the data node a lease for as long as this process remains the Raft leader.
+    ///
+    /// Used when a Raft command that removes the node from a placement group has an unknown
+    /// outcome. The command may still be applied, so the node must not serve that group again.
     pub(crate) fn keep_until_leadership_ends(self) {
         std::mem::forget(self);
     }
@@ -164,8 +175,11 @@ impl DataNodeLiveness {
         table.leases.clear();
     }
 
-    /// Renews a data node's lease when its heartbeat arrives. Must be called before the cluster map
-    /// for the reply is read. Returns `false` if the node is barred from leases.
+    /// Renews a data node's lease when its heartbeat arrives. Returns `false` if a
+    /// [`DenyLeaseRenewalGuard`] currently denies the node a lease.
+    ///
+    /// Call this before reading the cluster map for the reply. Otherwise the leader could replace
+    /// the node in between, and the node would get a lease with the outdated map.
     pub(crate) fn begin_lease(&self, node: NodeId) -> bool {
         let mut table = self.table();
         if table.lease(node).deny_renewal_guard_count > 0 {
@@ -180,8 +194,8 @@ impl DataNodeLiveness {
         self.table().leadership_started_at.elapsed()
     }
 
-    /// Records that a data node's heartbeat has arrived. Called before the heartbeat is answered,
-    /// so that a slow leader doesn't take the node for dead (R101).
+    /// Records that a data node's heartbeat has arrived. Called before the heartbeat is processed,
+    /// so that a leader which is slow to answer doesn't take a healthy node for dead (R101).
     pub(crate) fn record_heartbeat_arrival(&self, node: NodeId, boot: u128) {
         if let Some(heartbeat) =
             self.table().heartbeats.get_mut(&node).filter(|h| h.boot_id == boot)
@@ -209,8 +223,9 @@ impl DataNodeLiveness {
         some.map(|(node, h)| (*node, h.membership_requests.clone())).collect()
     }
 
-    /// Returns the cores that report no member still syncing in any of their placement groups, each
-    /// with the cluster map version of that report.
+    /// Returns the data node cores whose backups have all caught up, in each of their placement
+    /// groups. The source is each node's last heartbeat, and each core comes with the cluster map
+    /// version that the node had then.
     pub(crate) fn in_sync_cores_with_map_version(&self) -> BTreeMap<CoreRef, MapVersion> {
         let mut fully_replicated = BTreeMap::new();
         for (node, h) in &self.table().heartbeats {
@@ -222,8 +237,9 @@ impl DataNodeLiveness {
         fully_replicated
     }
 
-    /// Records that a data node has registered. Forgets the heartbeat of the node's previous
-    /// process, and renews the lease, for which the node will soon ask.
+    /// Records that a data node's process has registered. Forgets the last heartbeat if it came
+    /// from the node's previous process. Also renews the node's lease in advance, because the
+    /// node's first heartbeat will follow soon.
     pub(crate) fn record_node_registration(&self, node: NodeId, boot: u128) {
         let mut table = self.table();
         if table.heartbeats.get(&node).is_some_and(|h| h.boot_id != boot) {
@@ -234,9 +250,11 @@ impl DataNodeLiveness {
         }
     }
 
-    /// Returns how long ago a data node's lease ended, and the sequence number that
-    /// [`DataNodeLiveness::record_sequence_at_lease_expiry`] has recorded, if any. Returns `None` if the node may
-    /// still have a lease. `wait` is the lease time plus the margin for clock drift.
+    /// Returns how long ago a data node's lease expired, or `None` if the node may still have a
+    /// lease. `wait` is the lease duration plus the margin for clock drift.
+    ///
+    /// The second value is the state machine's command sequence number at the expiry, if
+    /// [`DataNodeLiveness::record_sequence_at_lease_expiry`] has recorded one.
     pub(crate) fn time_since_lease_expiry(
         &self,
         node: NodeId,
@@ -247,9 +265,12 @@ impl DataNodeLiveness {
         Some((since, table.leases.get(&node).and_then(|l| l.command_sequence_at_lease_expiry)))
     }
 
-    /// Records the state machine's sequence number, which the caller has read after the node's
-    /// lease ended. Only the first call records its number, and all calls return that first number.
-    /// Returns `None` if the node has a lease again.
+    /// Records the state machine's command sequence number, which the caller has read after a data
+    /// node's lease expired. Files that become dirty after that command can't have data on the
+    /// node.
+    ///
+    /// Keeps the number from the first call after the expiry, and returns that number. Returns
+    /// `None` if the node has a lease again.
     pub(crate) fn record_sequence_at_lease_expiry(
         &self,
         node: NodeId,
@@ -263,14 +284,18 @@ impl DataNodeLiveness {
         Some(*table.lease(node).command_sequence_at_lease_expiry.get_or_insert(sequence))
     }
 
-    /// Returns the sequence number that another metadata shard had after the node's lease ended, if
-    /// [`DataNodeLiveness::record_shard_sequence_at_lease_expiry`] has recorded it.
+    /// Returns how many commands the metadata shard `shard` had applied once a data node's lease
+    /// had expired. `None` if [`DataNodeLiveness::record_shard_sequence_at_lease_expiry`] hasn't
+    /// recorded that number yet.
     pub(crate) fn shard_sequence_at_lease_expiry(&self, node: NodeId, shard: u8) -> Option<u64> {
         self.table().leases.get(&node)?.sequence_at_expiry_by_shard.get(&shard).copied()
     }
 
-    /// Like [`DataNodeLiveness::record_sequence_at_lease_expiry`], but records the sequence number of another
-    /// metadata shard's state machine.
+    /// Records how many commands another metadata shard had applied once a data node's lease had
+    /// expired. The shard's files that become dirty later can't have data on the node.
+    ///
+    /// Keeps the number from the first call after the expiry, and returns that number. Returns
+    /// `None` if the node has a lease again.
     pub(crate) fn record_shard_sequence_at_lease_expiry(
         &self,
         node: NodeId,
@@ -293,13 +318,15 @@ impl DataNodeLiveness {
             (is_under_pressure, is_memory_short);
     }
 
-    /// Whether the first metadata shard has reported a memory node that is half full.
+    /// Whether the first metadata shard has reported that a data node which keeps its data in RAM
+    /// is half full.
     pub(crate) fn is_memory_node_space_reported_low(&self) -> bool {
         self.table().is_memory_node_space_low
     }
 
-    /// Returns a guard that keeps a data node from getting a new lease. Returns `None` if the node
-    /// may still have a lease.
+    /// Keeps a data node whose lease has expired from getting a new lease, until the returned guard
+    /// is dropped. Returns `None`, and denies nothing, if the lease was renewed within `wait` and
+    /// so may still be valid.
     pub(crate) fn deny_lease_renewal(
         &self,
         node: NodeId,
@@ -322,8 +349,9 @@ impl DataNodeLiveness {
         self.table().heartbeats.get(&node).is_some_and(|h| h.latest_arrival_at.elapsed() <= limit)
     }
 
-    /// Whether a data node has reported that it has no dirty data and no pins, while it knew the
-    /// cluster map version `map` or a newer one.
+    /// Whether a data node's last heartbeat reports no dirty data, and no blocks kept for an
+    /// unfinished flush. The report counts only if the node knew at least version `map` of the
+    /// cluster map.
     pub(crate) fn is_node_fully_flushed(&self, node: NodeId, map: MapVersion) -> bool {
         self.table().heartbeats.get(&node).is_some_and(|h| {
             h.map_version >= map
@@ -347,8 +375,7 @@ impl DataNodeLiveness {
             .collect()
     }
 
-    /// Whether dirty data fills some data node so far that files must be flushed earlier than
-    /// usual.
+    /// Whether any data node has so much dirty data that files must be flushed earlier than usual.
     pub(crate) fn has_space_pressure(&self) -> bool {
         let table = self.table();
         if table.has_space_pressure {

@@ -1,16 +1,20 @@
-//! Plans the next change to each placement group's members (PROTOCOL R43, R44, R47, R48). Pure:
-//! gets the known state and returns at most one step per group. Each step makes a new epoch, and
-//! the next round sees its result.
+//! Plans the next change to each placement group's members (PROTOCOL R43, R44, R47, R48). The
+//! planner does no I/O: it takes the cluster's state and returns at most one change per group. Each
+//! change starts a new epoch, and the next planning run sees the result.
 //!
-//! Failures come first. If a primary is cut off, an in-sync member in contact takes over. A member
-//! that is cut off, or that its primary can't reach, is removed. No member is removed while the
-//! primary isn't in contact, since that member may have the last copy. Then come planned changes:
-//! the best nodes for a group become its members, and the best of them its primary. New members get
-//! their copy before old ones leave, so the number of copies never drops. Nothing has to be
-//! flushed.
+//! Failures are handled first:
+//! - If a primary's lease has ended, an in-sync backup that sends heartbeats becomes the primary.
+//! - A member is removed if its lease has ended, or if the primary can't reach it.
+//! - While the primary sends no heartbeats, no member is removed, because that member may have the
+//!   last copy.
 //!
-//! A group with one copy moves in the same steps; if it is clean, its copy is empty. Only where no
-//! copy can be made is the primary replaced: see [`PgMembershipChange::Replace`].
+//! Planned migrations come second. They give a group the members that the placement algorithm has
+//! chosen, and make the first of these the primary. New members are backfilled before old members
+//! leave, so the number of replicas never drops. Nothing has to be flushed to S3.
+//!
+//! A group with one replica migrates in the same way. If such a group has no dirty data, the
+//! backfill is empty. The primary is replaced without a backfill only where none is possible: see
+//! [`PgMembershipChange::Replace`].
 
 use ebb_dataplane_protocol::replica::{PgMembershipRequest, PgMembershipRequests};
 use ebb_dataplane_protocol::{
@@ -19,8 +23,8 @@ use ebb_dataplane_protocol::{
 use ebb_metaplane_protocol::placement::{assign_unreplicated_pgs, choose_replica_cores};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of new placement group members that receive their copy at the same time, in the
-/// whole cluster.
+/// Maximum number of new placement group members that are backfilled at the same time, in the whole
+/// cluster.
 pub(crate) const SYNCING_MEMBERS_MAX: usize = 16;
 /// Maximum number of placement groups that may be frozen (refuse writes) at once, for a planned
 /// change of their primary.
@@ -48,17 +52,18 @@ pub(crate) struct PgMembershipPlanInput<'a> {
     /// The members that an operator has asked for, by placement group. They override the computed
     /// placement.
     pub(crate) operator_requested_members: &'a TargetMembers,
-    /// The placement groups whose last step is still running, or has just failed. For these groups
-    /// only steps that handle a node's failure are planned.
+    /// The placement groups whose last membership change is still running, or has just failed.
+    /// These groups get a further change only if it handles a node's failure.
     pub(crate) pgs_with_unfinished_change: &'a BTreeSet<PgId>,
-    /// The primaries whose placement groups have complete copies at all members, each with the
-    /// cluster map version of that report. Only these primaries hand a replicated group over: at
-    /// others, writers would be blocked until the copying ends.
+    /// The cores that have reported that no member of their placement groups is still being
+    /// backfilled, each with the cluster map version that the core had then. A replicated group
+    /// gets a planned change of primary only if its primary is listed here. Otherwise the change
+    /// would block writers until the backfill ends.
     pub(crate) fully_replicated_primaries: &'a BTreeMap<CoreRef, MapVersion>,
-    /// The number of placement groups with a step that is still running.
+    /// The number of placement groups whose membership change is still running.
     pub(crate) running_change_count: usize,
-    /// Whether the desired number of data nodes is above zero. If it isn't, placement groups leave
-    /// their nodes and get no new members.
+    /// Whether the desired number of data nodes is above zero. When the cluster scales to zero
+    /// nodes, placement groups lose their members and get no new ones.
     pub(crate) is_desired_node_count_nonzero: bool,
     /// Whether the cluster is shutting down. Then placement groups aren't rebalanced; only node
     /// failures are handled.
@@ -82,17 +87,20 @@ pub(crate) enum PgMembershipChange {
     Lost(CoreRef),
     /// This member is no longer needed, and is removed from the placement group.
     Surplus(CoreRef),
-    /// This core replaces all members without getting a copy; with `None`, the placement group is
-    /// left without members. This happens if the group has no members, if all their leases have
-    /// ended, or if the new core is on the primary's node. The group's data must be in S3 by then.
+    /// Replaces all members of the placement group by the given core, without copying data to that
+    /// core. `None` leaves the group without members. All of the group's data must be in S3 before
+    /// the change takes effect.
+    ///
+    /// A replacement by a core is used if the group has no members, if the leases of all members
+    /// have ended, or if the new core is on the primary's own node.
     Replace(Option<CoreRef>),
-    /// Lets a frozen placement group accept writes again with the same members, after a step has
-    /// failed or the leader that began the step has stopped.
+    /// Cancels a migration: the placement group keeps its members and accepts writes again. Used if
+    /// a membership change has failed, or if the metadata leader that began the change has stopped.
     Stay,
 }
 
-/// Returns the next step for each placement group that needs one. Steps for node failures have
-/// priority. New members go first to the groups with the fewest copies.
+/// Returns the next membership change for each placement group that needs one. Changes that handle
+/// a node's failure have priority. New members go first to the groups with the fewest replicas.
 pub(crate) fn plan_membership_changes(
     known: &PgMembershipPlanInput<'_>,
     targets: &TargetMembers,
@@ -110,8 +118,9 @@ pub(crate) fn plan_membership_changes(
             continue;
         }
         match targets.get(&pg).and_then(|want| known.plan_change_towards_target(pg, entry, want)) {
-            // A placement group without a live member has nothing to freeze, so the limit
-            // `CONCURRENT_FROZEN_PGS_MAX` doesn't apply.
+            // `CONCURRENT_FROZEN_PGS_MAX` limits how many placement groups refuse writes during a
+            // change of primary. A group without a live member accepts no writes anyway, so the
+            // limit doesn't apply.
             Some(step) if known.has_no_live_member(entry) => steps.push((pg, step)),
             Some(step @ (PgMembershipChange::HandOver(_) | PgMembershipChange::Replace(_)))
                 if running < CONCURRENT_FROZEN_PGS_MAX =>
@@ -154,7 +163,8 @@ impl PgMembershipPlanInput<'_> {
         entry.members.iter().all(|m| self.lease_expired_nodes.contains(&m.node))
     }
 
-    /// Returns the target members of each placement group whose present members differ from them.
+    /// Returns the members that each placement group should have. Groups that already have the
+    /// right members are left out.
     pub(crate) fn target_members_by_pg(&self) -> TargetMembers {
         let is_eligible = |n: &&NodeInfo| {
             n.state == NodeState::Active && !self.lease_expired_nodes.contains(&n.id)
@@ -172,9 +182,10 @@ impl PgMembershipPlanInput<'_> {
                 0 | 1 => Vec::from_iter(spread.get(&pg).copied()),
                 n => choose_replica_cores(pg, &eligible, usize::from(n)),
             };
-            // If no node is eligible, the placement group loses its members only if its primary's
-            // node is being drained. A node that is merely silent keeps its groups, because its
-            // process will be restarted.
+            // `want` is empty if no active node with a lease can take the placement group. Then the
+            // group loses its members only if the primary's node is being drained. A node that has
+            // merely stopped sending heartbeats keeps its groups, because the node's process will
+            // be restarted.
             let leaves = self.map.node(entry.primary().map_or(NodeId(0), |p| p.node));
             let leaves =
                 leaves.is_some_and(|n| n.state.is_draining()) && !self.has_no_live_member(entry);
@@ -191,8 +202,8 @@ impl PgMembershipPlanInput<'_> {
         self.map.pgs_in_use().filter_map(differs).collect()
     }
 
-    /// Returns the step that handles a failed member of the placement group, or a membership change
-    /// that the group's primary has requested.
+    /// Returns the membership change that handles a failed member of the placement group, or the
+    /// change that the group's primary has requested.
     fn plan_change_after_failure(
         &self,
         pg: PgId,
@@ -200,8 +211,9 @@ impl PgMembershipPlanInput<'_> {
         primary: CoreRef,
     ) -> Option<PgMembershipChange> {
         if self.lease_expired_nodes.contains(&primary.node) {
-            // The first in-sync backup that is in contact becomes the primary (R44). Without such a
-            // backup, the placement group waits for its nodes or is given to other nodes.
+            // The primary's lease has ended, so the first in-sync backup that still sends
+            // heartbeats becomes the primary (R44). If there is none, the placement group waits for
+            // its nodes or is given to other nodes.
             let next_primary = entry.members[1..].iter().find(|m| self.is_in_contact(m.node))?;
             return Some(PgMembershipChange::TakeOver(*next_primary));
         }
@@ -232,8 +244,8 @@ impl PgMembershipPlanInput<'_> {
             .map(|w| PgMembershipChange::InSync(w.member))
     }
 
-    /// Returns the next step that brings a placement group closer to the members `want`, if a step
-    /// is possible now.
+    /// Returns the next membership change that brings a placement group closer to the members
+    /// `want`, if a change is possible now.
     fn plan_change_towards_target(
         &self,
         pg: PgId,
@@ -272,9 +284,10 @@ impl PgMembershipPlanInput<'_> {
             return free.then_some(PgMembershipChange::Add(*new));
         }
         if first != primary {
-            // A hand-over normally waits until all of the primary's placement groups are fully
-            // copied. A group that is to have one copy needn't wait, because its backup has only
-            // just received the copy.
+            // A handover to another primary blocks writers until running backfills end. So the
+            // handover waits until the old primary reports that it backfills no member. A placement
+            // group with one replica doesn't wait for that report: its only backup has just
+            // finished its backfill.
             let fully_replicated = self
                 .fully_replicated_primaries
                 .get(&primary)

@@ -1,18 +1,20 @@
-//! The leader's work with the data nodes: their liveness, the members of groups, seals and notices.
-//! Nothing here calls S3. All calls to nodes go through the connections of `cores.rs`.
+//! The metadata leader's work with the data nodes: tracks their liveness, changes the members of
+//! placement groups, and sends them requests about flushes. Nothing here calls S3. All calls to
+//! nodes go through the connections of `cores.rs`.
 //!
 //! When a node stops sending heartbeats:
 //!
-//! 1. `liveness.rs` finds that its lease has ended: the node is *cut off*.
-//! 2. `members.rs` plans a step for each of its groups, and `move_queue.rs` tracks the running
-//!    steps.
-//! 3. If the group has an in-sync backup, `replicas.rs` makes that the primary.
+//! 1. `liveness.rs` finds that the node's lease has ended.
+//! 2. `members.rs` plans a membership change for each of the node's placement groups, and
+//!    `move_queue.rs` tracks the running changes.
+//! 3. If the group has an in-sync backup, `replicas.rs` promotes that backup to primary.
 //! 4. Otherwise, if S3 has all of the group's data, `replacement.rs` gives the group to another
 //!    node. (If the old primary is alive, `windows.rs` moves its record of applied writes, too.)
-//! 5. Otherwise the group waits, until the node returns or `abandon.rs` gives its data up.
+//! 5. Otherwise the group waits, until the node returns or `abandon.rs` abandons the node's data.
 //!
-//! For a flush, `seal.rs` ends a generation at the primaries, and `notices.rs` tells them the
-//! outcome. `tally.rs` sums the counters that heartbeats bring.
+//! For a flush to S3, `seal.rs` makes the primaries refuse further writes of the write generation
+//! that is flushed, and `notices.rs` tells them the flush's outcome. `tally.rs` sums the counters
+//! that heartbeats bring.
 
 pub(crate) mod abandon;
 pub(crate) mod cores;
@@ -96,7 +98,8 @@ impl DataNodeManager {
             .map_err(|e| retry_later_error(&e.to_string()))
     }
 
-    /// Asks a core for the dirty data and the pins that it holds for a placement group.
+    /// Asks a data node core what it holds for a placement group: dirty data, and blocks that are
+    /// kept unchanged (pinned) for a flush to S3.
     pub(crate) async fn query_pg_dirty_state(
         &self,
         map: &ClusterMap,

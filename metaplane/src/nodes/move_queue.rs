@@ -12,26 +12,26 @@ pub(crate) struct PgMigrationState {
     /// The members that an operator has asked for, by placement group. An entry stays until the
     /// group has those members, or can't get them.
     pub(crate) operator_requested_members: TargetMembers,
-    /// The target members of the placement groups, as of the last planning round.
+    /// The members that each misplaced placement group should get, as computed by the last run of
+    /// the membership planner.
     pub(crate) target_members_by_pg: TargetMembers,
     /// The placement groups whose membership change is running in the background.
     pub(crate) migrating_pgs: BTreeSet<PgId>,
     /// The placement groups whose last membership change has failed, with the time of their next
     /// attempt.
     pub(crate) retry_at_by_pg: BTreeMap<PgId, Instant>,
-    /// The former members that must still be told to drop a placement group's data, and how to drop
-    /// it.
+    /// The cores that have left a placement group and must still be told to drop that group's data.
+    /// The mode says whether the core may drop dirty data, too.
     pub(crate) ex_members_to_clean_up: Vec<(PgId, CoreRef, PgDataCleanupMode)>,
 }
 
 /// How a former member of a placement group drops the group's data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PgDataCleanupMode {
-    /// The former member has only clean data of the placement group, so nothing is discarded that
-    /// S3 lacks.
+    /// The former member drops only clean data. S3 has all of that data, so nothing can be lost.
     Release,
-    /// The former member drops its dirty data, too. That is safe, because other members have the
-    /// data, or this member was still syncing.
+    /// The former member drops both clean and dirty data. Nothing is lost: either other members
+    /// have the dirty data, or this member was a new one whose backfill hadn't finished.
     Discard { was_in_sync: bool },
 }
 

@@ -1,10 +1,10 @@
-//! Delivers *notices* to primaries: instructions that the state machine has queued, such as that a
-//! flush is done, a file was truncated, or a file was deleted. Each notice is repeated until all
-//! primaries of the file have acknowledged it.
+//! Delivers the notifications that the state machine has queued for the primaries of a file: for
+//! example, that the file was flushed to S3, truncated or deleted. Each notification is repeated
+//! until all primaries of the file have acknowledged it.
 //!
-//! Each core gets its notices in the order of their ids. A core that doesn't reply delays only its
-//! own notices, and the next round tries that core again. Placement groups without a member and
-//! nodes that are gone need no notices.
+//! Each data node core gets its notifications in the order of their ids. A core that doesn't reply
+//! delays only its own notifications, and is tried again in the next pass over the queue. Placement
+//! groups without a member, and nodes that are gone, need no notifications.
 
 use super::DataNodeManager;
 use super::cores;
@@ -22,23 +22,25 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// Number of notices (queued instructions to primaries) that are read from the state machine and
-/// delivered at once.
+/// Number of queued notifications to primaries that are read from the state machine and delivered
+/// together, as one page.
 const NOTIFICATIONS_PER_PAGE: usize = 1_000;
-/// Maximum number of pages of notices in one delivery round. The next round starts again at the
-/// oldest undelivered notice.
+/// Maximum number of pages that one pass over the queue of notifications to primaries delivers. The
+/// next pass starts again at the oldest undelivered notification.
 const NOTIFICATION_PAGES_PER_PASS_MAX: usize = 64;
-/// The timeout of a call that delivers notices (queued instructions) to a core.
+/// The timeout of a call that notifies a data node core of flushes, truncates or deletes.
 const NOTIFICATION_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// One message to a core, with the ids of the notices (queued instructions) that it carries.
+/// One message to a data node core, with the ids of the queued notifications that the message
+/// carries.
 struct MessageToPrimary {
     notification_ids: Vec<u64>,
     payload: NotificationPayload,
 }
 
-/// Maximum number of file layouts in one message to a core. A layout with inline data counts once
-/// for each 2 KiB.
+/// Limit on the file layouts (a file's S3 object and pending truncates) in one message to a data
+/// node core. The unit is 2 KiB of encoded layout, rounded up. So a layout that carries a small
+/// file's content counts as several.
 const FILE_LAYOUTS_PER_MESSAGE_MAX: usize = 48;
 const _: () = assert!(
     (FILE_LAYOUTS_PER_MESSAGE_MAX + 1) * 2048 + InlineData::BYTES_MAX
@@ -73,8 +75,9 @@ impl NotificationPayload {
             Self::Drop(v) => ControlRequest::DropInodes(map, v),
         }
     }
-    /// Returns the maximum number of items in one message of this kind. A signed layout may take 2
-    /// KiB (a key, an etag, eight pending truncates), and a core accepts messages of 256 KiB.
+    /// Returns the maximum number of entries in one message of this kind. A data node core accepts
+    /// messages of 256 KiB. File layouts have a lower limit than other entries, because each may
+    /// take 2 KiB: an S3 key, an etag and eight pending truncates.
     fn entries_per_message_max(&self) -> usize {
         match self {
             Self::Layouts(_) => FILE_LAYOUTS_PER_MESSAGE_MAX,
@@ -82,8 +85,8 @@ impl NotificationPayload {
         }
     }
 
-    /// Adds items to the last message if that has the same kind and isn't full. Otherwise begins a
-    /// new message.
+    /// Appends `payload` to the last of `messages`, if that message is of the same kind and isn't
+    /// full. Otherwise begins a new message with `payload`.
     fn append_to_messages(
         messages: &mut Vec<MessageToPrimary>,
         notification_id: u64,
@@ -125,14 +128,15 @@ fn inode_and_write_offset_limit(notice: &NotificationToPrimary) -> (InodeId, u64
 }
 
 impl DataNodeManager {
-    /// The leader's loop that delivers notices to primaries: the state machine's queued
-    /// instructions about flushed, truncated and deleted files.
+    /// Runs the leader's loop that delivers the state machine's queued notifications about flushed,
+    /// truncated and deleted files to the files' primaries.
     pub(crate) async fn run_primary_notification_loop(&self, stop: StopSignal) {
         let tick = self.config.timings.idle_loop_interval();
         loop {
             match self.deliver_pending_notifications(&stop).await {
-                // Some primaries didn't acknowledge. The loop sleeps for a whole tick and ignores
-                // wake-ups, so that it doesn't spin on an unreachable core.
+                // Some primaries didn't acknowledge their notifications. Sleeps for the whole idle
+                // interval and ignores wake-ups, so that an unreachable core doesn't cause a busy
+                // loop.
                 Ok(true) => {
                     if stop.sleep_and_check_stop(tick).await {
                         return;
@@ -159,8 +163,8 @@ impl DataNodeManager {
         }
     }
 
-    /// Delivers the pending notices (queued instructions) to their primaries. Returns `true` if
-    /// some couldn't be delivered.
+    /// Sends each queued notification of a flush, truncate or delete to the primaries that store
+    /// the file. Returns `true` if some notifications couldn't be delivered.
     async fn deliver_pending_notifications(&self, stop: &StopSignal) -> FsResult<bool> {
         let mut after = 0;
         let mut stuck = false;
@@ -185,8 +189,9 @@ impl DataNodeManager {
                 .fetch_add(acked.len() as u64, Ordering::Relaxed);
             if !acked.is_empty() {
                 self.voter.submit(Command::NoticesDone(acked)).await.map_err(fs_error)?;
-                // Pending truncates were acknowledged: the calls that wait for that can return, and
-                // flushes may begin.
+                // The primaries may have just acknowledged a truncate. Wakes the truncate calls
+                // that wait for this acknowledgement, and the flush loop, which may now flush those
+                // files.
                 self.loop_wakeups.notifications_to_nodes_acked.notify_waiters();
                 self.loop_wakeups.flush_due.notify_one();
             }
@@ -194,8 +199,9 @@ impl DataNodeManager {
         Ok(stuck)
     }
 
-    /// Sends a page of notices (queued instructions) to the primaries of their files. Returns the
-    /// ids of the notices that all those primaries acknowledged.
+    /// Sends each notification in `page` to the primaries of all placement groups that may store
+    /// the file concerned. Returns the ids of the notifications that every such primary has
+    /// acknowledged.
     async fn deliver_notification_page(
         &self,
         page: Vec<(u64, NotificationToPrimary)>,
@@ -297,8 +303,8 @@ impl DataNodeManager {
                         &grant,
                         &self.cluster_key,
                     )]),
-                    // The inode was deleted, so its layout needn't be sent. A later `Drop` notice
-                    // tells the primaries to drop its data.
+                    // The inode was deleted, so the primaries needn't learn of its truncates any
+                    // more. A later `Drop` notification tells them to drop the inode's data.
                     Err(FsError::Stale) => return Ok(None),
                     Err(e) => return Err(e),
                 }
@@ -308,8 +314,9 @@ impl DataNodeManager {
         }))
     }
 
-    /// Fences the writers of ended sessions: seals the files that those sessions were writing, and
-    /// commits the files' sizes. Returns the ids of the fence notices whose seal failed.
+    /// Fences the writers whose sessions have ended: makes the primaries refuse further writes of
+    /// those writers' write generations, and commits the files' sizes. Returns the ids of the
+    /// `Fence` notifications that failed.
     async fn fence_writes_of_ended_sessions(
         &self,
         fences: &[(u64, FileToSeal)],
@@ -319,8 +326,9 @@ impl DataNodeManager {
         }
         let mut missed = Vec::new();
         let mut reports = Vec::new();
-        // Each round seals an inode at most once, because the replies to a seal are matched by
-        // inode. A second fence of the same inode waits for the next round.
+        // One call of `seal_file_generations` may name an inode only once, because the replies are
+        // matched by inode. So a second `Fence` notification for the same inode waits for the next
+        // iteration of this loop.
         let mut rest: Vec<&(u64, FileToSeal)> = fences.iter().collect();
         while !rest.is_empty() {
             let mut seen = HashSet::new();

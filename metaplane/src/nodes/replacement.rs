@@ -1,15 +1,15 @@
-//! Gives a placement group to other nodes if all its members are cut off, that is, their leases
-//! have ended (PROTOCOL R23, R24). The group gets another primary only if S3 has all its data,
-//! which the state machine decides in one command with the new epoch. If the old node comes back,
-//! its data of such groups is dropped.
+//! Gives a placement group to other nodes after the leases of all its members have ended (PROTOCOL
+//! R23, R24). This is allowed only if S3 has all of the group's data. The state machine checks that
+//! condition in the same command that starts the new epoch. If an old member comes back, it drops
+//! its data of the group.
 //!
-//! The new primary gets no record of the writes that were applied (no session windows, R27). The
-//! cluster map says since which epoch that record is complete, and a client doesn't repeat an
-//! unanswered write from before that epoch.
+//! The new primary doesn't know which writes the old primary has applied, so it can't recognise
+//! retries of them (R27). The cluster map therefore names the epoch since which retries are
+//! recognised. A client doesn't repeat an unanswered write from an earlier epoch.
 //!
-//! Limit: a leader isn't fenced if it is paused between its last check and its proposal, while
-//! another voter leads and then the first leads again. This needs the votes of others, so it can't
-//! happen with one voter.
+//! Known limit: a metadata leader may be paused between its last check and its Raft proposal. If
+//! another voter leads meanwhile, and then the first one leads again, the outdated proposal isn't
+//! refused. This can't happen with a single voter.
 
 use super::DataNodeManager;
 use super::liveness::DenyLeaseRenewalGuard;
@@ -36,9 +36,9 @@ impl DataNodeManager {
         self.liveness.time_since_lease_expiry(node, self.lease_time_with_margin()).is_some()
     }
 
-    /// Returns how long ago a data node's lease ended, and a sequence number of the state machine
-    /// that was read after that end. The node can't have used grants from later commands. Returns
-    /// `None` if the node may still have a lease.
+    /// Returns how long ago a data node's lease ended, and the state machine's count of applied
+    /// commands, read after that end. The node can't have accepted writes that a later command
+    /// permitted. Returns `None` if the node may still have a lease.
     pub(crate) async fn lease_expiry_and_command_sequence(
         &self,
         node: NodeId,
@@ -51,7 +51,8 @@ impl DataNodeManager {
         if let Some(sequence_at_expiry) = sequence_at_expiry {
             return Ok(Some((since, sequence_at_expiry)));
         }
-        // This read is linearizable: every grant that a client has received is applied before it.
+        // This read is linearizable. So the sequence number covers every command that has given a
+        // client access to file data so far.
         let command_sequence =
             self.voter.read(|_, r| r.command_sequence()).await.map_err(fs_error)??;
         Ok(self
@@ -60,8 +61,9 @@ impl DataNodeManager {
             .map(|sequence_at_expiry| (since, sequence_at_expiry)))
     }
 
-    /// Returns, for each other metadata shard, a sequence number of its state machine that was read
-    /// after the data node's lease ended.
+    /// Returns each other metadata shard's count of applied commands, read after the data node's
+    /// lease ended. The node can't have accepted writes that a later command of that shard
+    /// permitted.
     pub(crate) async fn shard_command_sequences_at_expiry(
         &self,
         node: NodeId,
@@ -90,7 +92,8 @@ impl DataNodeManager {
     }
 
     /// Asks the other metadata shards which of these placement groups may have data that S3 lacks.
-    /// The leases of all members of these groups must have ended.
+    /// Call this only for groups whose member nodes have all lost their leases: the shards consider
+    /// only writes that were permitted before the leases ended.
     async fn pgs_dirty_in_other_shards(&self, groups: &[(PgId, &PgEntry)]) -> FsResult<Vec<PgId>> {
         let mut by_shard: BTreeMap<u8, Vec<(PgId, u64)>> = BTreeMap::new();
         for (pg, group) in groups {
@@ -116,8 +119,8 @@ impl DataNodeManager {
         Ok(held)
     }
 
-    /// Gives a placement group to the cores `to`, after the leases of all its members have ended.
-    /// Fails if the old members may have data that S3 lacks.
+    /// Makes the data node cores in `to` the new members of a placement group. The leases of all
+    /// the old members must have ended. Fails if the old members may have data that S3 lacks.
     pub(crate) async fn replace_lost_pg_members(
         &self,
         map: &ClusterMap,
@@ -134,15 +137,16 @@ impl DataNodeManager {
         self.discard_stale_data_on_new_members(map, pg, group, to).await?;
         let next = PgEpoch(group.epoch.0 + 1);
         for core in to {
-            // Sends an empty record of applied writes (session windows), only to tell the core the
-            // new epoch. A delayed release from an older epoch then can't make the core drop this
-            // epoch's record.
+            // Tells the new member the new epoch, by sending it an empty list of write
+            // deduplication entries. Otherwise a delayed `ReleasePg` request from an older epoch
+            // could make the core drop the entries that it records in the new epoch.
             let take = ControlRequest::TakeWindows(pg, next, Vec::new());
             self.send_control_request(map, *core, &take).await?;
         }
         let back = || retry_later_error("the group's old node is back");
-        // The leases of all in-sync members must have ended, and none may get a new lease. A member
-        // that is still in contact would be promoted instead.
+        // A replacement requires that the leases of all in-sync members have ended, and that none
+        // is renewed meanwhile. If a member still sends heartbeats, the group needs no replacement:
+        // that member can become the primary.
         let mut renewal_blocks = Vec::with_capacity(group.members.len());
         let mut sequence_at_expiry = 0;
         for m in &group.members {
@@ -154,9 +158,9 @@ impl DataNodeManager {
             sequence_at_expiry = sequence_at_expiry
                 .max(self.lease_expiry_and_command_sequence(m.node).await?.ok_or_else(back)?.1);
         }
-        // The result of this check can't become outdated: another metadata shard's later grants
-        // need a newer cluster map than the one in which the new members take the placement group
-        // (R26).
+        // Other metadata shards may permit new writes after this check, but that is harmless. Such
+        // writes need a newer cluster map than the map in which the new members get the placement
+        // group (R26), so the old members can't have them.
         if !self.pgs_dirty_in_other_shards(&[(pg, group)]).await?.is_empty() {
             return Err(FsError::Invalid(format!("group {pg} has data that S3 lacks")));
         }
@@ -186,8 +190,8 @@ impl DataNodeManager {
         }
     }
 
-    /// Tells a placement group's new members to drop any stale data of that group. A core has stale
-    /// data if it was a member before, and lost the group while it had no lease.
+    /// Tells a placement group's new members to drop any stale data of that group. A data node may
+    /// have stale data if it was a member before, and was replaced while it was out of reach.
     pub(crate) async fn discard_stale_data_on_new_members(
         &self,
         map: &ClusterMap,
@@ -211,8 +215,9 @@ impl DataNodeManager {
         Ok(())
     }
 
-    /// Tells data nodes that have returned to drop their dirty data and pins of placement groups
-    /// that went to other nodes meanwhile. All of that data is in S3 or was given up.
+    /// Tells data nodes that are reachable again to drop their data of the placement groups that
+    /// went to other nodes meanwhile. This includes dirty data and blocks that were pinned for a
+    /// flush. All of that data is in S3, or was abandoned.
     pub(crate) async fn discard_stale_pg_data(&self, map: &ClusterMap) {
         for (node, pg) in self.liveness.pgs_with_stale_data(map) {
             let (Some(info), Some(group)) = (map.node(node), map.pgs.get(usize::from(pg.0))) else {
@@ -251,8 +256,8 @@ impl DataNodeManager {
             let waiting = self.voter.read_local_state(|_, r| -> FsResult<(Vec<PgId>, Vec<_>)> {
                 let (mut waiting, mut others) = (Vec::new(), Vec::new());
                 for (pg, group) in map.pgs_of_node(node) {
-                    // A placement group that still has an in-sync member in contact doesn't wait
-                    // for this node.
+                    // A placement group is blocked only if the leases of all its in-sync members
+                    // have ended. Skips a group in which some member may still have a lease.
                     let over = group.members.iter().map(|m| Some(cut_off_nodes.get(&m.node)?.1));
                     let Some(over) = over.collect::<Option<Vec<u64>>>() else { continue };
                     let over = over.into_iter().max().unwrap_or_default();
@@ -267,8 +272,9 @@ impl DataNodeManager {
                 Ok((waiting, others))
             });
             let (mut waiting, others) = waiting.map_err(fs_error)??;
-            // If another metadata shard doesn't answer, its placement groups are reported as not
-            // waiting. That is safe, because `replace_lost_pg_members` asks again before it acts.
+            // A placement group is also blocked by the lost node if another metadata shard has
+            // dirty files in the group. If a shard doesn't answer, such groups are missing from the
+            // result. That is safe, because `replace_lost_pg_members` asks again before it acts.
             waiting.extend(self.pgs_dirty_in_other_shards(&others).await.unwrap_or_default());
             waiting.sort_unstable();
             found.push(UnreachableNode { node, since_ms: since.as_millis() as u64, waiting });

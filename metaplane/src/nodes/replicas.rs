@@ -1,10 +1,14 @@
-//! Makes another member of a placement group its primary (docs/change/REPLICATION.md).
+//! Makes another member of a placement group its primary (docs/change/REPLICATION.md). There are
+//! two ways:
 //!
-//! A take-over (after a failure) waits for lease + drift of the old primary, and bars it from a
-//! lease until the command's outcome is known (R23, R44), as a replacement does. A hand-over
-//! (planned) needs no wait: the old primary journals its freeze at all members, stops serving, and
-//! stays a member. Primaries learn of new epochs with their next heartbeat. Members accept requests
-//! under an older epoch as long as the primary is the same, so no core must be notified first.
+//! - A *promotion* follows a failure. It waits until the old primary's lease has ended, plus a
+//!   margin for clock drift. The old primary gets no new lease until the outcome of the Raft
+//!   command is known, so there are never two primaries (R23, R44).
+//! - A *handover* is planned, and waits for no lease. The old primary records in every member's
+//!   journal that it refuses writes. Then it stops serving, and stays in the group as a backup.
+//!
+//! No core has to be told of a new epoch in advance. Primaries learn of the epoch with their next
+//! heartbeat, and backups accept requests of an older epoch as long as the primary is the same.
 
 use super::DataNodeManager;
 use crate::base::{increment_counter, retry_later_error};
@@ -41,8 +45,9 @@ impl DataNodeManager {
                 Ok(())
             }
             Err(e) => {
-                // The command's outcome is unknown, and the new epoch may still be committed. So
-                // the old primary must get no lease for the rest of this leadership.
+                // The command's outcome is unknown, so the promotion may still be committed. The
+                // old primary must therefore get no new lease for as long as this server leads.
+                // Otherwise the placement group could have two primaries.
                 renewal_block.keep_until_leadership_ends();
                 Err(e)
             }
@@ -56,8 +61,10 @@ impl DataNodeManager {
     }
 
     /// Makes the in-sync backup `to` the primary of a placement group, as a planned change. The old
-    /// primary stays a member. It first journals a freeze, and then refuses writes until the new
-    /// epoch, even after a restart. If the hand-over fails, the freeze is lifted.
+    /// primary stays a member.
+    ///
+    /// First the old primary records in its journal that it refuses writes until the next epoch, so
+    /// the refusal survives a restart. If the handover fails, the old primary accepts writes again.
     pub(crate) async fn hand_over_primary(
         &self,
         map: &ClusterMap,
@@ -69,8 +76,8 @@ impl DataNodeManager {
             return Err(retry_later_error("the group has no primary"));
         };
         let from = group.epoch;
-        // Marks the placement group as moving in the cluster map, so that a later leader knows that
-        // the group may be frozen.
+        // Marks the placement group as moving in the cluster map. If this leader dies, the mark
+        // tells the next leader that the group's primary may be refusing writes.
         self.submit_server_command(Command::PgMoving(pg)).await?;
         let frozen = async {
             for request in [ControlRequest::Freeze(pg, from), ControlRequest::Yield(pg, from)] {
@@ -97,8 +104,8 @@ impl DataNodeManager {
                 tracing::debug!(%pg, error = %e, "a hand-over ended: the group's members changed");
                 return Ok(());
             }
-            // The hand-over failed. A new epoch with the same members lets the primary accept
-            // writes again.
+            // The backup didn't become the primary. Starts a new epoch with the same members, so
+            // that the old primary accepts writes again.
             self.submit_server_command(Command::CancelPgMove { pg, from }).await?;
             return Err(e);
         }

@@ -1,9 +1,11 @@
-//! Seals (PROTOCOL §3): the primary of every stripe below the allocation limit ends the generation,
-//! whether or not it has data of that generation.
+//! Seals a file's write generation: makes the primaries refuse further writes of that generation,
+//! so that it can be flushed to S3 (PROTOCOL §3). The request goes to the primary of every stripe
+//! that clients were allowed to write, whether or not the primary has data.
 //!
-//! The map is read after `FlushBegin` was applied. All grants of the sealed generation are older
-//! than that, so all cores with its data are primaries in this map or an older one. And a group
-//! moves only when it has no dirty data.
+//! This reaches all data of the generation. The cluster map is read after `FlushBegin` was applied,
+//! and no client gets write access for the generation after that command. So the writes went to
+//! primaries of this map or of an older one. And a placement group gets a new primary only if that
+//! core has the group's dirty data, or if there is none.
 
 use super::DataNodeManager;
 use super::cores::{self, CoreError};
@@ -16,22 +18,23 @@ use ebb_metaplane_protocol::FsResult;
 use std::collections::{BTreeMap, HashMap};
 use std::time::Duration;
 
-/// The timeout of a call that seals files at one primary. The calls to all primaries run
-/// concurrently.
+/// The timeout of a call that tells one primary to refuse further writes of some files' write
+/// generations (to seal them). The calls to all primaries run concurrently.
 const SEAL_REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The result of sealing one file: the replies of all its primaries, merged.
+/// What a file's primaries have reported when they ended (sealed) a write generation, merged over
+/// all primaries.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SealedFileRanges {
-    /// The file's dirty byte ranges, from the sealed generation of writes and from older
-    /// generations.
+    /// The file's dirty byte ranges: the writes of the write generation that has just ended, and of
+    /// older generations.
     pub(crate) dirty_byte_ranges: Vec<ByteRange>,
     /// The highest end offset of any write to the file, in bytes.
     pub(crate) written_end_offset: u64,
 }
 
-/// A file to seal, with the generation of writes that ends, and the offset below which the file may
-/// have data.
+/// A file whose primaries must refuse further writes of `write_generation`, for a flush to S3 or to
+/// fence a writer. The file has no written data at or above `write_offset_limit`.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct FileToSeal {
     pub(crate) inode: InodeId,
@@ -40,8 +43,9 @@ pub(crate) struct FileToSeal {
 }
 
 impl DataNodeManager {
-    /// Seals files at all their primaries, so that the given generation accepts no more writes.
-    /// Returns each file's dirty ranges, or an error if one of its primaries didn't reply in time.
+    /// Seals each file's `write_generation`: tells all primaries of the file to refuse further
+    /// writes that carry this number. Returns for each file its dirty byte ranges, or an error if a
+    /// primary didn't reply in time.
     pub(crate) async fn seal_file_generations(
         &self,
         items: &[FileToSeal],

@@ -24,7 +24,8 @@ pub(crate) enum CounterSourceProcess {
 #[derive(Debug, Default)]
 struct ClusterCountersState {
     cluster_totals: RequestTotals,
-    /// The values that this process's own counters had when they were last added to the sum.
+    /// The values that this process's own counters had when they were last added to
+    /// `cluster_totals`.
     last_totals_of_this_process: RequestTotals,
     last_totals_by_process: HashMap<CounterSourceProcess, (RequestTotals, Instant)>,
 }
@@ -32,8 +33,8 @@ struct ClusterCountersState {
 #[derive(Debug, Default)]
 pub(crate) struct ClusterCounters(Mutex<ClusterCountersState>);
 
-/// Adds to `sum` how much a process's counters have grown from `counted` to `now`, and updates
-/// `counted`. An outdated report adds nothing.
+/// Adds to `sum` how much a process's counters have grown from `last_totals` to `current_totals`,
+/// and updates `last_totals`. An outdated report adds nothing.
 fn add_counter_deltas(
     sum: &mut RequestTotals,
     last_totals: &mut RequestTotals,
@@ -75,8 +76,8 @@ impl ClusterCounters {
         add_counter_deltas(cluster_totals, counted, current_totals);
     }
 
-    /// Returns the cluster-wide sum of counters, after adding the growth of this process's own
-    /// counters.
+    /// Returns the cluster-wide sum of counters. `own_totals` has this process's current counters:
+    /// their increase since the last call is added to the sum first.
     pub(crate) fn update_cluster_totals(&self, own_totals: RequestTotals) -> RequestTotals {
         let ClusterCountersState { cluster_totals, last_totals_of_this_process: own, .. } =
             &mut *self.state();

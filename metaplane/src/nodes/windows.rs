@@ -1,12 +1,15 @@
-//! Session windows, a primary's record of the writes that it has applied, move with their group
-//! (PROTOCOL R27, I7). The frozen old primary (the *donor*) sends them to the next primary, which
-//! stores them durably before the new epoch is committed. Without a next primary, the state machine
-//! keeps them and passes them on later.
+//! Moves a placement group's write deduplication entries to the group's next primary (PROTOCOL R27,
+//! I7). Each entry says that one write was applied, so that a retry of that write isn't applied
+//! again.
 //!
-//! If the leader stops in between, nothing must be undone. An entry says that a write was applied,
-//! which is true wherever it is stored, and a repeated hand-over only adds entries. The donor drops
-//! its entries when it releases the group. A late release, after the group came back, is recognized
-//! by its epoch.
+//! The old primary (the *donor*) first stops accepting writes. The next primary then gets the
+//! entries, and stores them durably before the new epoch is committed. If there is no next primary,
+//! the state machine keeps the entries until there is one.
+//!
+//! An interrupted transfer needs no cleanup: an entry is true wherever it is stored, and a repeated
+//! transfer only adds entries. The donor drops its entries when it is told to release the group's
+//! data. That request names an epoch, so a delayed request is recognised if the group has come back
+//! to the donor meanwhile.
 
 use super::DataNodeManager;
 use super::cores;
@@ -18,14 +21,16 @@ use ebb_dataplane_protocol::{ClusterMap, CoreRef, PgEntry, PgEpoch, PgId, Sequen
 use ebb_metaplane_protocol::{Command, FsResult};
 use std::time::Duration;
 
-/// The timeout of a call that fetches or stores a page of session windows (a primary's record of
-/// applied writes).
+/// The timeout of a call that fetches or stores some write deduplication entries. A primary uses
+/// these entries to recognise retries of writes that it has already applied.
 const DEDUP_TRANSFER_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl DataNodeManager {
-    /// Transfers a placement group's session windows (its record of applied writes) to the cores
-    /// `to`, or into the state machine if `to` is empty. `group` is the group's entry in the
-    /// cluster map. Its primary, if there is one, must be frozen and have no dirty data.
+    /// Copies a placement group's write deduplication entries, by which retried writes are
+    /// recognised, to the cores in `to`. If `to` is empty, the state machine stores the entries.
+    ///
+    /// `group` is the placement group's entry in the cluster map. If the group has a primary, that
+    /// primary must already refuse writes and must have no dirty data.
     pub(crate) async fn transfer_dedup_entries(
         &self,
         map: &ClusterMap,
@@ -50,8 +55,9 @@ impl DataNodeManager {
             if to.is_empty() {
                 let from = group.epoch;
                 let keep = Command::SaveDedupWindows { pg, from, entries: page.clone() };
-                // A refusal becomes `Again`, so that the caller retries. `Invalid` would mean that
-                // the placement group can't move to its target at all.
+                // If the state machine refuses the command, returns `Again` so that the caller
+                // retries. The original error, `Invalid`, would tell the caller that the placement
+                // group can't migrate at all.
                 self.submit_server_command(keep)
                     .await
                     .map_err(|e| retry_later_error(&e.to_string()))?;

@@ -1,4 +1,5 @@
-//! Requests of operators and the controller: scale, groups, flush, evict, warm, shutdown.
+//! Handles the requests of operators and the controller. They resize the cluster, migrate placement
+//! groups, flush files to S3, evict or preload cached data, and shut the cluster down.
 
 use crate::base::fs_error;
 use crate::flush::failures::FailureCause;
@@ -32,12 +33,15 @@ const INODES_PER_TREE_WALK_STEP: usize = 1_000;
 const REPORTED_FLUSH_FAILURES_MAX: usize = 20;
 /// Number of failed attempts after which a requested flush gives an inode up.
 const FLUSH_ATTEMPTS_MAX: usize = 4;
-/// Minimum time for which a flush retries an inode: a busy node may accept a moment later.
+/// Minimum time for which a requested flush to S3 keeps retrying a file. A data node that is too
+/// busy for the flush may have time a moment later.
 const FLUSH_GIVE_UP_DELAY_MIN: Duration = Duration::from_secs(3);
-/// How long a requested flush waits for a file or key that is blocked by an occupied S3 key, an
-/// unanswered S3 request, or a data node. Time in which another flush uploads it doesn't count.
+/// How long a requested flush waits for a blocked upload or delete. The cause may be an S3 key that
+/// another file still uses, an unanswered S3 request, or a data node that doesn't reply. Time in
+/// which another flush is uploading the file doesn't count.
 pub(super) const BLOCKED_FLUSH_WAIT_MAX: Duration = Duration::from_secs(60);
-/// How long a shutdown that drops dirty data waits for its last writes to the bucket.
+/// How long a shutdown that abandons dirty data waits for S3. Even such a shutdown uploads the user
+/// table, and records in the bucket that the cluster has stopped.
 const BUCKET_RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a requested flush waits for a new leader to take ownership of the bucket.
 const BUCKET_OWNERSHIP_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -50,14 +54,15 @@ const SHUTDOWN_PROGRESS_REPLY_INTERVAL: Duration = Duration::from_secs(1);
 const OPEN_UNLINKED_FILES_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The timeout of a call that tells a core to evict clean data.
 const CACHE_EVICT_CALL_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of concurrent calls that load S3 data into a core's cache, and their timeout.
+/// Maximum number of concurrent calls that preload a file from S3 into the data nodes' caches.
 const CACHE_WARM_CONCURRENCY: usize = 16;
 const CACHE_WARM_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// The failure record of a file that a requested flush couldn't upload yet.
 struct FileFlushFailure {
     failing_since: Instant,
-    /// The number of failed attempts. Waits aren't counted.
+    /// How many attempts to flush the file have failed. An attempt that was skipped, or blocked by
+    /// a busy S3 key, doesn't count.
     failed_attempt_count: usize,
     reason: String,
 }
@@ -80,7 +85,8 @@ impl MetadataShardService {
         asker: CallerRole,
         call: AdminCall,
     ) -> FsResult<AdminReply> {
-        // A call from another metadata server concerns only this shard: that server asks each shard
+        // Calls from operators and the controller may be forwarded to other metadata shards. A call
+        // from another metadata server is never forwarded, because the sender contacts each shard
         // itself.
         if asker != CallerRole::Meta
             && let Some(reply) = Box::pin(self.forward_admin_call(&call)).await?
@@ -257,8 +263,9 @@ impl MetadataShardService {
         }
     }
 
-    /// Fails if this process no longer leads in the term in which a long call began. The caller
-    /// then repeats the call at the new leader.
+    /// Fails unless this server is still the Raft leader in `term`. Calls that take long, such as a
+    /// flush, pass the term in which they began. After the error, the caller repeats its call at
+    /// the new leader.
     pub(crate) fn check_still_leader(&self, term: Option<u64>) -> FsResult<()> {
         match self.voter.serving_term_or_leader_hint() {
             Ok(_) if self.voter.leading_term() == term => Ok(()),
@@ -266,10 +273,12 @@ impl MetadataShardService {
         }
     }
 
-    /// Fails if `nodes` data nodes (unless zero) are too few for the copies that writes need.
+    /// Fails if a cluster of `nodes` data nodes couldn't accept writes, because writes need more
+    /// in-sync replicas than that. Zero nodes are always allowed.
     async fn check_enough_nodes(&self, nodes: u32) -> FsResult<()> {
         let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
-        // Includes the copies that single directories require with `user.ebb.replicas`.
+        // A directory can demand more replicas than the cluster's default, with
+        // `user.ebb.replicas`. So the highest minimum of all placement groups counts.
         let asked = map.pgs_in_use().map(|(_, g)| g.min_in_sync).max();
         let min = u32::from(self.config.min_in_sync.max(asked.unwrap_or(0)));
         if nodes > 0 && nodes < min {
@@ -293,8 +302,9 @@ impl MetadataShardService {
             if map.pgs_of_node(node).next().is_some() {
                 return Err(FsError::Invalid(format!("node {node} still holds groups")));
             }
-            // The node itself must have reported that it has no dirty data, under a cluster map in
-            // which it has no placement group. Otherwise removing it could lose data (I8).
+            // A node may go only after it has reported that it has no dirty data, or data could be
+            // lost (I8). The report counts only if the node already knew the current cluster map,
+            // in which it has no placement group.
             if !self.nodes.liveness.is_node_fully_flushed(node, map.version) {
                 return Err(FsError::Again {
                     retry_after_ms: 500,
@@ -311,8 +321,8 @@ impl MetadataShardService {
     }
 
     /// Flushes everything in a subtree that is dirty now. Also waits until this metadata shard has
-    /// deleted the old S3 objects of all earlier renames and removals. The report counts the work
-    /// that it gave up on.
+    /// deleted the old S3 objects of all earlier renames and removals. The returned report counts
+    /// the uploads and deletes that couldn't be completed.
     pub(crate) async fn sync_subtree(self: &Arc<Self>, root: InodeId) -> FsResult<FlushReport> {
         let mut report = FlushReport::default();
         let term = self.voter.leading_term();
@@ -332,8 +342,9 @@ impl MetadataShardService {
         root: InodeId,
         report: &mut FlushReport,
     ) -> FsResult<()> {
-        // Pending directory renames come first: until they are complete, some files aren't marked
-        // dirty yet.
+        // A directory rename changes the S3 keys of all files below the directory, and a background
+        // tree walk marks those files dirty. Waits for pending walks first, so that the flush
+        // misses none of these files.
         let last =
             self.voter.read_local_state(|_, r| r.last_dir_rename_id()).map_err(fs_error)??;
         while !self
@@ -361,7 +372,8 @@ impl MetadataShardService {
             if found.len() >= INODES_PER_TREE_WALK_STEP || walk.is_done() {
                 let mut these = std::mem::take(&mut found);
                 self.flush_with_retries(term, these.clone(), report).await?;
-                // A clean file may have a new hard link, which needs an object, too.
+                // Each name of a hard-linked file has its own S3 object. So a new hard link must be
+                // flushed, even if the file itself is clean.
                 these.extend(walk.is_done().then_some(root));
                 let links = self
                     .voter
@@ -375,7 +387,8 @@ impl MetadataShardService {
         }
     }
 
-    /// Waits until the S3 objects at `due` are deleted, or until `end`. Returns the keys left.
+    /// Waits until the S3 objects with the keys in `due` are deleted, but not beyond the deadline
+    /// `end`. Returns the keys whose objects aren't deleted yet.
     pub(crate) async fn wait_for_object_deletes(
         &self,
         mut due: Vec<String>,
@@ -462,7 +475,8 @@ impl MetadataShardService {
         self.wait_for_deletes_in_other_shards(term, report).await
     }
 
-    /// Waits until other metadata shards have deleted the old objects of files renamed to this one.
+    /// Waits until other metadata shards have deleted the old S3 objects of the files that were
+    /// renamed from there into this shard.
     pub(super) async fn wait_for_deletes_in_other_shards(
         &self,
         term: Option<u64>,
@@ -491,7 +505,8 @@ impl MetadataShardService {
         }
     }
 
-    /// Flushes these inodes until each was stored once, or failed too often.
+    /// Flushes these inodes to S3, and retries until each inode was uploaded once or has failed too
+    /// often.
     async fn flush_with_retries(
         self: &Arc<Self>,
         term: Option<u64>,
@@ -522,13 +537,15 @@ impl MetadataShardService {
             let mut attrs = Vec::new();
             for (id, state) in states {
                 let Some(d) = state else {
-                    // Another flush stored it, or it was removed.
+                    // The inode is no longer dirty: another flush has uploaded it, or it was
+                    // removed.
                     waiting.remove(&id);
                     report.flushed_inode_count += 1;
                     continue;
                 };
                 if self.flusher.flush_tracker.is_inode_being_flushed(id) {
-                    // Another flush is uploading the file. That time doesn't count as failing.
+                    // Another flush is uploading the file. Restarts the file's failure timer, so
+                    // that a long upload doesn't make this flush report the file as failed.
                     failures.entry(id).and_modify(|f| f.failing_since = Instant::now());
                 } else if d.needs_attrs_from_s3 {
                     attrs.push(id);
@@ -571,7 +588,8 @@ impl MetadataShardService {
             }
             let given_up: Vec<InodeId> = failures
                 .iter()
-                // A file isn't given up while another flush has it, because that flush may succeed.
+                // A file isn't reported as failed while another flush is uploading it, because that
+                // flush may succeed.
                 .filter(|(id, f)| {
                     f.should_give_up() && !self.flusher.flush_tracker.is_inode_being_flushed(**id)
                 })
@@ -590,7 +608,9 @@ impl MetadataShardService {
                 }
             }
             if (paused || failed) && !waiting.is_empty() {
-                // Each attempt pins data at the cores, until they are told its outcome.
+                // After each flush attempt, the data nodes keep the file's blocks pinned until they
+                // learn the outcome. Wakes the loop that notifies them, so that failed attempts
+                // don't hold space.
                 self.loop_wakeups.notifications_to_nodes_pending.notify_one();
                 tokio::time::sleep(pause).await;
                 pause = if failed {
@@ -672,8 +692,9 @@ impl MetadataShardService {
         }
     }
 
-    /// Asks for data nodes if a placement group has none. Then waits until the groups have reached
-    /// their final nodes, because a group that moves later leaves its cached data behind.
+    /// Asks for data nodes to be started if a placement group has none. Then waits until the nodes
+    /// are active and no group has to migrate any more. A migration doesn't copy cached data, so
+    /// data that is loaded earlier would stay on the wrong node.
     async fn start_nodes_and_wait(&self) -> FsResult<()> {
         self.nodes.is_node_start_requested.store(true, Ordering::Release);
         if !self.nodes.should_start_nodes(&self.cluster_map()?) {
@@ -721,7 +742,8 @@ impl MetadataShardService {
         Ok(())
     }
 
-    /// Advances the shutdown for a while. When the report has zero `remaining`, it is complete.
+    /// Works on the cluster's shutdown for about `SHUTDOWN_PROGRESS_REPLY_INTERVAL`, and reports
+    /// the progress. The shutdown is complete when the report's `dirty_inode_count` is zero.
     async fn advance_cluster_shutdown(
         self: &Arc<Self>,
         abandon_dirty_data: bool,
@@ -744,7 +766,8 @@ impl MetadataShardService {
         }
         if abandon_dirty_data {
             let release = async {
-                // Without the user table, revoked tokens would work again after a restart (R119).
+                // The bucket must get the current user table even now. Otherwise a cluster that
+                // restarts from the bucket would accept revoked tokens again (R119).
                 self.bucket_manager.upload_user_table(false).await?;
                 self.bucket_manager.mark_owner_object_shut_down().await
             };
@@ -758,7 +781,8 @@ impl MetadataShardService {
                 + self.count_shutdown_work_in_other_shards().await?
                 == 0
         {
-            // An earlier call has already finished the shutdown, and marked the bucket as asleep.
+            // An earlier call has already finished the shutdown, and recorded in the bucket's owner
+            // object that this cluster has stopped.
             return Ok(FlushReport::default());
         }
         if !self.flusher.flush_tracker.is_flushing_everything.swap(true, Ordering::AcqRel) {
@@ -774,8 +798,9 @@ impl MetadataShardService {
             let left = self.count_shutdown_work(&mut progress).await?
                 + self.count_shutdown_work_in_other_shards().await?;
             let left = left.max(u64::from(self.flusher.flush_tracker.has_active_flushes()));
-            // Two checks in a row must find nothing left: a message between metadata shards may
-            // give work to a shard that has just reported none.
+            // The shutdown finishes only if two counts in a row find no pending work. One count
+            // isn't enough: a message between metadata shards may give new work to a shard that has
+            // just reported zero.
             if left == 0 && was_done {
                 self.bucket_manager.upload_user_table(true).await?;
                 self.upload_billing_lines(None).await?;
@@ -785,7 +810,8 @@ impl MetadataShardService {
                 break FlushReport::default();
             }
             was_done = left == 0;
-            // Work must be left: a report of zero would tell the caller that the shutdown is done.
+            // Replies with a progress report only while the count is above zero. The caller would
+            // take a count of zero to mean that the shutdown is complete.
             if !was_done && begun.elapsed() >= SHUTDOWN_PROGRESS_REPLY_INTERVAL {
                 break FlushReport {
                     dirty_inode_count: left,
@@ -803,13 +829,14 @@ impl MetadataShardService {
         Ok(report)
     }
 
-    /// Counts the work items that a shutdown still waits for, and wakes the loops that do them.
+    /// Counts what a shutdown still waits for in this metadata shard, such as dirty inodes, pending
+    /// S3 deletes, delegations and running jobs. Also wakes the background loops that do this work.
     pub(crate) async fn count_shutdown_work(
         &self,
         progress: &mut ShutdownProgress,
     ) -> FsResult<u64> {
-        // Delegations are recalled before the counts are read. While a session has a delegation, it
-        // may have queued changes that the counts lack.
+        // Recalls the delegations before it counts dirty inodes and other pending work. A session
+        // with a delegation may have queued changes that the state machine doesn't know yet.
         let holders = self.recall_delegations_of_subtree(InodeId::ROOT)?.len() as u64;
         let c = self.current_namespace_status()?;
         let transfers = self
@@ -837,8 +864,9 @@ impl MetadataShardService {
         }
         let since = *progress.final_phase_started_at.get_or_insert_with(Instant::now);
         let mut left = self.count_unlinked_leased_files()?;
-        // Ends the sessions that have unlinked files open, or those files' objects would stay in
-        // the bucket. The check is rate-limited, because it reads the record of every open file.
+        // Ends the sessions that have unlinked files open, because the S3 objects of open files
+        // would stay in the bucket. The search for these sessions is rate-limited, because it reads
+        // the record of every open file.
         if left == 0
             || progress
                 .open_unlinked_files_checked_at

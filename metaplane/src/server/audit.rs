@@ -1,5 +1,6 @@
-//! The audit trail: one event for each session, open, change and refusal of a token, and for each
-//! call with which an operator changes something (R125). The program `ebb` writes them to files.
+//! The audit trail. For clients that authenticate with a user's token, it records each session,
+//! open, change and refused request. It also records each call with which an operator changes
+//! something (PROTOCOL R125). The program `ebb` writes the events to files.
 
 use crate::service::MetadataShardService;
 use ebb_dataplane_protocol::InodeId;
@@ -14,14 +15,16 @@ use ebb_metaplane_protocol::{
 use ebb_rpc::server::Peer;
 use ebb_rpc::{ADMIN_AUDIT_LOG_TARGET, AUDIT_LOG_TARGET};
 
-/// One entry of the audit trail: a request's action and paths. The paths are looked up before the
-/// request is executed, because the request may change them.
+/// One entry of the audit trail: what a request does (such as "rename"), and to which paths. The
+/// paths are looked up before the request is executed, because the request may change them.
 pub(super) struct AuditEvent {
     action: &'static str,
     path: Option<String>,
-    /// An inode whose path is looked up only if the request is refused.
+    /// The request's target inode, for requests that are logged only if refused. The inode is
+    /// turned into `path` only after a refusal, which saves the lookup otherwise.
     inode: Option<InodeId>,
-    /// A second path, or the arguments of a call.
+    /// Further text for the audit line: the new path of a rename or link, the label of a session or
+    /// job, or the arguments of an admin call.
     detail: Option<String>,
     /// The changes of a batch request, as directory, action and path. Each change gets its own line
     /// in the audit trail.
@@ -194,8 +197,9 @@ impl MetadataShardService {
         })
     }
 
-    /// Writes an audit line for each change of a batch, and for each file that was prefetched to a
-    /// client with an open. The client may open prefetched files without another request.
+    /// Writes the audit lines of a request that concerns many files: one line for each change of a
+    /// change batch, and one for each file that the reply to an open prefetches. Prefetched files
+    /// are logged now, because the client can open them without another request.
     pub(super) fn write_per_file_audit_lines(
         &self,
         peer: &Peer,
@@ -267,8 +271,9 @@ impl MetadataShardService {
             // any length.
             path.truncate(path.floor_char_boundary(ebb_namespace::limits::KEY_BYTES_MAX + 1));
             if let DelegatedChangeKind::Make { kind, .. } = act
-                // The new path is remembered only if the inode doesn't exist yet. Otherwise a
-                // client could make changes to an existing inode appear under a path of its choice.
+                // Later changes of this batch get their path from `known`. So the client's path
+                // goes there only if the inode really is new. Otherwise a client could have its
+                // changes of an existing inode logged under a false path.
                 && !matches!(self.voter.read_local_state(|_, r| r.attr_and_needs_s3_head(*inode)), Ok(Ok(_)))
             {
                 known.entry(*inode).or_insert((path.clone(), *kind == FileKind::Directory));

@@ -1,8 +1,11 @@
-//! `ebb fsck` of the namespace, on the leader. A check reads a snapshot of the state while other
-//! work continues, and the caller fetches the findings as they appear.
+//! Runs `ebb fsck` of the namespace on the leader. A check reads a snapshot of the state while
+//! other work continues, and the caller fetches the findings as they appear. Repairs are ordinary
+//! Raft commands.
 //!
-//! Bounded (I9): one check at a time. Past a limit, findings that wait to be fetched are only
-//! counted. A check ends when no client asks for it any more. Repairs are ordinary commands.
+//! A check's resources are bounded (I9):
+//! - Only one check runs at a time.
+//! - If too many findings wait to be fetched, further findings are counted but not stored.
+//! - A check ends when no client polls it any more.
 
 use crate::base::fs_error;
 use crate::service::MetadataShardService;
@@ -19,15 +22,18 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// How long a reply waits for the end of the check.
+/// How long the leader holds a client's poll of `ebb fsck`, in case the consistency check finishes
+/// meanwhile.
 const FSCK_POLL_WAIT_MAX: Duration = Duration::from_secs(1);
-/// Cores asked at once, and the timeout of one reply.
+/// Maximum number of concurrent calls in which `ebb fsck` asks data node cores for a placement
+/// group's dirty inodes.
 const CONCURRENT_PG_STATUS_CALLS_MAX: usize = 64;
 const PG_STATUS_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl MetadataShardService {
-    /// Begins a consistency check (`ebb fsck`) if `check` is `None`. Returns the progress and the
-    /// new findings of the check.
+    /// Starts a consistency check (`ebb fsck`) if `fsck_number` is `None`. Otherwise polls the
+    /// running check with that number. Returns the check's progress, and the findings that the
+    /// caller hasn't fetched yet.
     pub(super) async fn start_or_poll_fsck(
         &self,
         fsck_number: Option<u64>,
@@ -48,8 +54,8 @@ impl MetadataShardService {
         tokio::pin!(progressed);
         progressed.as_mut().enable();
         if !running.state().progress.is_done {
-            // Waits for the full time unless the check ends, so that the client polls about once a
-            // second.
+            // Holds the reply for `FSCK_POLL_WAIT_MAX`, unless the consistency check finishes
+            // earlier. So the client polls only about once a second.
             drop(tokio::time::timeout(FSCK_POLL_WAIT_MAX, progressed).await);
         }
         let mut state = running.state();
@@ -65,7 +71,8 @@ impl MetadataShardService {
     }
 
     async fn start_fsck(&self) -> FsResult<Arc<FsckRun>> {
-        // The snapshot includes everything that was acknowledged before this call.
+        // This read is linearizable. So the snapshot that is taken right after it includes every
+        // change that was acknowledged before this call.
         let inodes = self
             .voter
             .read(|_, r| r.namespace_status().map(|c| c.inode_count))
@@ -80,8 +87,8 @@ impl MetadataShardService {
             });
         }
         let run_id = current.as_ref().map_or(1, |r| r.run_id + 1);
-        // Estimates the total for the progress display at three records per inode: the inode, its
-        // name, and the record of which inode owns its S3 object.
+        // Estimates the total for the progress display. An inode has about three records: the inode
+        // itself, its directory entry, and the record that maps its S3 key to the inode.
         let progress = CheckProgress {
             check_id: run_id,
             estimated_total_records: inodes * 3,
@@ -96,8 +103,8 @@ impl MetadataShardService {
         Ok(running)
     }
 
-    /// Finds *strays*: inodes that have dirty data on a data node, although the namespace expects
-    /// none in that placement group (I2).
+    /// Finds stray dirty data: a data node has dirty data of an inode, but the namespace doesn't
+    /// list the inode as dirty in that placement group. Such data violates invariant I2.
     pub(super) async fn find_stray_dirty_inodes(&self) -> FsResult<StrayDataReport> {
         let map = self.voter.read(|_, r| r.cluster_map()).await.map_err(fs_error)??;
         let mut held: Vec<(CoreRef, PgId)> = Vec::new();
@@ -131,8 +138,9 @@ impl MetadataShardService {
                 }
             };
             found.compared += holding.dirty_inodes.len() as u64;
-            // The state is read after the core's reply. A grant is committed before any write under
-            // it, so a file that was just written isn't taken for a stray (I2).
+            // The namespace is read after the core has replied. A file is marked dirty in the
+            // namespace before any client may write it (I2). So a file that was just written isn't
+            // wrongly reported as unexpected dirty data.
             let strays = self.voter.read_local_state(|_, r| -> FsResult<Vec<StrayDirtyData>> {
                 let mut strays = Vec::new();
                 for inode in holding.dirty_inodes {

@@ -1,5 +1,6 @@
-//! The leader's part of delegations (PROTOCOL R49): which directories a batch gets, and the recalls
-//! for calls that wait. Only the state machine records which session has a directory.
+//! The metadata leader's part of directory delegations (PROTOCOL R49). Chooses which directories
+//! are delegated to a client that asks for them, and recalls delegations that block other requests.
+//! Only the state machine records which session holds a delegation.
 
 use crate::base::fs_error;
 use crate::service::MetadataShardService;
@@ -20,7 +21,8 @@ use std::time::{Duration, Instant};
 const DELEGATION_RETURN_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Longest pause between two checks whether a delegation was returned.
 const DELEGATION_RETURN_POLL_DELAY_MAX: Duration = Duration::from_millis(10);
-/// A directory that another session has waited for is not delegated for this time.
+/// After a delegation was recalled for another session, the directory isn't delegated again for
+/// this long.
 const REDELEGATION_HOLD_OFF_TIME: Duration = Duration::from_secs(10);
 
 /// The session id that marks a request as having no session.
@@ -40,9 +42,9 @@ async fn wait_until(timeout: Duration, is_over: impl Fn() -> FsResult<bool>) -> 
 }
 
 impl MetadataShardService {
-    /// Prepares a client's batch of changes for the Raft log: recalls the delegations that the
-    /// batch must wait for, and chooses which of the requested directories are delegated to the
-    /// client.
+    /// Prepares a client's change batch for the Raft log. If delegations conflict with the batch,
+    /// recalls them. If the batch asks for new delegations, chooses which of the requested
+    /// directories the client gets.
     pub(super) async fn prepare_change_batch_for_log(
         self: &Arc<Self>,
         session: SessionId,
@@ -64,11 +66,14 @@ impl MetadataShardService {
             self.recall_open_leases_of_removed_files(batch).await?;
         }
         if !may_change {
-            // The state machine would apply no change, so the log needn't store the changes' bytes.
+            // The session isn't entitled to make these changes, for example because it holds no
+            // delegation. The state machine would drop them all, so their content needn't go into
+            // the Raft log.
             batch.changes.dedup_by_key(|change| change.dir);
             for change in batch.changes.iter_mut().filter(|change| !change.is_delegation_return()) {
-                // A placeholder: a symbolic link without a target, which the state machine reports
-                // as dropped.
+                // Replaces the change by a small invalid one: a symbolic link without a target. The
+                // state machine rejects it, and so still tells the client that changes in this
+                // directory were dropped.
                 let (name, at, stat, inline_data) = Default::default();
                 change.kind = DelegatedChangeKind::Make {
                     name,
@@ -79,8 +84,9 @@ impl MetadataShardService {
                 };
             }
         }
-        // The holder of a delegation sends no lookups in the directories where it creates names. So
-        // only this refresh finds the names that other programs create under those prefixes in S3.
+        // Revalidates against S3 each directory in which the batch creates names. The holder of a
+        // delegation sends no lookups there, so nothing else would find the objects that other S3
+        // writers add to these directories.
         let makes = batch
             .changes
             .iter()
@@ -96,8 +102,8 @@ impl MetadataShardService {
         let Some(&first) = batch.delegation_request.dirs.first() else { return Ok(()) };
         let is_free = |dir| !self.delegation_backoff.is_dir_backed_off(dir);
         if is_free(first) {
-            // An error is ignored: the client then gets the known names, as it would from a
-            // listing.
+            // Revalidates the directory against S3 before it is delegated. If S3 fails, the client
+            // gets the entries that the namespace already has, as it would from `readdir`.
             let _ = self.bucket_manager.revalidate_dir_if_due(first, None).await;
         }
         let chosen = self.voter.read_local_state(|_, r| {
@@ -112,8 +118,9 @@ impl MetadataShardService {
         Ok(())
     }
 
-    /// Gives a grace period to the inodes that the holder's kernel may use after the batch has
-    /// returned their directories (R171). Takes them out of the batch.
+    /// Handles the inodes that a client lists when it returns a delegation, because its kernel may
+    /// still have them cached. Starts a short grace period, in which other clients' changes of
+    /// these inodes wait (R171). Then removes the lists from the batch.
     fn begin_grace_for_returned_inodes(
         &self,
         session: SessionId,
@@ -131,7 +138,8 @@ impl MetadataShardService {
             }
         }
         if !inodes.is_empty() {
-            // A client must not delay changes of inodes that it has no right to.
+            // A grace period delays other clients' changes of an inode. So only inodes under this
+            // session's own delegations get one, or a client could delay changes of any inode.
             let own =
                 self.voter.read_local_state(|_, r| r.filter_inodes_delegated_to(session, &inodes));
             self.voter.leases().begin_kernel_cache_grace(session, &own.map_err(fs_error)??);
@@ -139,9 +147,9 @@ impl MetadataShardService {
         Ok(())
     }
 
-    /// Recalls the delegations that a late batch (one queued in an earlier session) must wait for,
-    /// and fails with `Again` until they are returned. Returns `false` if the batch will change
-    /// nothing.
+    /// Checks a change batch that was queued in a session which has since ended. If delegations
+    /// conflict with the batch, recalls them and fails with `Again`. Otherwise returns whether the
+    /// batch will change anything.
     fn recall_for_ended_session_batch(
         &self,
         session: SessionId,
@@ -165,9 +173,10 @@ impl MetadataShardService {
         }
     }
 
-    /// Recalls the open leases of the files that a late batch removes (R59). A client that has such
-    /// a file open gets a handle, so that the state machine keeps the file. A silent client delays
-    /// the batch only for a moment.
+    /// Before a change batch of an ended session removes files, recalls those files' open leases:
+    /// opens for reading that only the leader's memory records (R59). A client that still has such
+    /// a file open then gets a handle in the Raft log, so the state machine keeps the file. A
+    /// client that doesn't answer delays the batch for `DELEGATION_RETURN_WAIT_MAX` at most.
     async fn recall_open_leases_of_removed_files(&self, batch: &ChangeBatch) -> FsResult<()> {
         let files = self
             .voter
@@ -178,8 +187,9 @@ impl MetadataShardService {
         wait_until(DELEGATION_RETURN_WAIT_MAX, are_returned).await.map(drop)
     }
 
-    /// Builds the reply to a batch of changes. The listings of the newly delegated directories are
-    /// read now, because the reply that the state machine remembers doesn't include them.
+    /// Builds the reply to a change batch, and adds the listings of the newly delegated
+    /// directories. The listings aren't part of `outcome`, which the state machine stores for
+    /// retries, so they are read here.
     pub(super) fn build_batch_reply(
         &self,
         session: SessionId,
@@ -197,8 +207,8 @@ impl MetadataShardService {
         }
     }
 
-    /// Recalls the delegation of `dir` from any other session, and returns when it is back. Then
-    /// `session` may read the directory.
+    /// Recalls the delegation of `dir` if another session holds it, and waits until the holder has
+    /// returned it. After that, `session` may read the directory.
     pub(super) async fn recall_delegation_for_read(
         &self,
         session: SessionId,
@@ -213,9 +223,12 @@ impl MetadataShardService {
         }
     }
 
-    /// Recalls delegations before a `stat` of directories whose parent is not delegated. Waits only
-    /// for live holders, and for one lease at most. Only the directories' times may be outdated, so
-    /// a dead holder doesn't block `ls -l` in the parent.
+    /// Recalls the delegations of `dirs` before a `stat` of these directories. Their parent must
+    /// not be delegated.
+    ///
+    /// Waits only for holders that still have a cache lease, and for `CACHE_LEASE_DURATION` at
+    /// most. So a dead holder doesn't block `ls -l` in the parent. At worst, `stat` then shows
+    /// outdated timestamps.
     pub(super) async fn recall_delegations_for_stat(
         &self,
         session: SessionId,
@@ -226,7 +239,8 @@ impl MetadataShardService {
                 |dir| Ok(self.recall_dir_delegation(dir, session, session)? == Some(true));
             dirs.iter().try_fold(true, |is_over, dir| answers(*dir).map(|yes| is_over && !yes))
         };
-        // A call without a session doesn't wait, because it may come from the holder itself.
+        // A request without a session doesn't wait for the delegations to be returned, because the
+        // request may come from the very client that holds them.
         if session == NO_SESSION {
             Ok(())
         } else {
@@ -244,7 +258,9 @@ impl MetadataShardService {
             return self.recall_for_ended_session_batch(session, batch).map(drop);
         }
         let touches = op.effects();
-        // A directory that is removed, or gets a policy, must be delegated to no session.
+        // Recalls other sessions' delegations of the directories that the operation touches. A
+        // directory that is removed, or whose `user.ebb.*` settings change, is recalled even from
+        // the requesting session.
         for place in touches.affected_names() {
             self.recall_dir_delegation(place.dir, session, session)?;
             let ends = touches.unlinked_name() == Some(place);
@@ -269,9 +285,11 @@ impl MetadataShardService {
         Ok(())
     }
 
-    /// Recalls the delegation of `dir` on behalf of the session `asker`, unless the session
-    /// `besides` holds that delegation. Returns whether the holder has a live lease, or `None` if
-    /// there is nothing to recall.
+    /// Recalls the delegation of `dir`, unless `exempt_session` holds it. `asker` is the session
+    /// whose request caused the recall. If `asker` isn't the holder, the directory isn't delegated
+    /// again for a while.
+    ///
+    /// Returns whether the holder still has a cache lease, or `None` if there is nothing to recall.
     pub(crate) fn recall_dir_delegation(
         &self,
         dir: InodeId,
@@ -290,8 +308,9 @@ impl MetadataShardService {
         }))
     }
 
-    /// Recalls all delegations that may cover an inode or its subtree. Returns the holding
-    /// sessions, each with the stamp that identifies its delegation.
+    /// Recalls all delegations in the inode's volume, because any of them may include the inode or
+    /// its subtree. Returns each session that holds delegations there, with its delegation epoch,
+    /// which tells these delegations from later ones.
     pub(crate) fn recall_delegations_of_subtree(
         &self,
         inode: InodeId,
@@ -303,8 +322,10 @@ impl MetadataShardService {
         )
     }
 
-    /// If the reason `why` says that a change waits because delegations have reserved the rest of a
-    /// quota of names, recalls those delegations (R152).
+    /// Recalls a volume's delegations if they block a change by quota. Each session with
+    /// delegations reserves a part of the volume's quota of names, and a recall frees that part
+    /// (R152). `why` is the reason for which the state machine has deferred the change. For any
+    /// other reason, nothing is done.
     pub(super) fn recall_delegations_to_free_quota(&self, why: &str) -> FsResult<()> {
         match why
             .strip_prefix(ebb_namespace::why::RETRY_REASON_QUOTA_RESERVED)
@@ -327,8 +348,9 @@ impl MetadataShardService {
         Ok(holders)
     }
 
-    /// Like [`Self::recall_delegations_of_subtree`], and waits until the holders have sent their queued changes. It
-    /// doesn't wait for a client without a lease.
+    /// Recalls all delegations that may include the inode or its subtree, and waits until the
+    /// clients that hold them have sent their queued changes. Doesn't wait for a client whose cache
+    /// lease has ended.
     pub(crate) async fn wait_for_queued_changes(&self, inode: InodeId) -> FsResult<()> {
         let holders = self.recall_delegations_of_subtree(inode)?;
         let is_coming = |(holder, delegation_epoch): &(SessionId, u64)| {

@@ -12,8 +12,9 @@ use ebb_namespace::{StateReader, SubtreeWalkCursor};
 use ebb_voter::raft::kv::PointInTimeStateView;
 
 impl MetadataShardService {
-    /// Returns one page of a metadata dump. With `from` = `None`, takes a new snapshot and returns
-    /// its first page; otherwise continues at the given dump number and position.
+    /// Returns one page of a metadata dump. If `dump_number_and_cursor` is `None`, takes a new
+    /// snapshot and returns its first page. Otherwise continues the given dump at the given
+    /// position.
     pub(super) async fn next_metadata_dump_page(
         &self,
         dump_number_and_cursor: Option<(u64, Vec<u8>)>,

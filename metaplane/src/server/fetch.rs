@@ -1,10 +1,10 @@
-//! Opens a file for reading under a lease, without a Raft log entry (docs/change/PROTOCOL.md, R59).
-//! The reply also prefetches the files and listings that the client will probably need next, and so
-//! does the reply to a lookup.
+//! Opens a file for reading without a Raft log entry. The open is recorded only in the leader's
+//! memory, as an *open lease* (docs/change/PROTOCOL.md, R59). The reply also prefetches the files
+//! and listings that the client will probably need next, and so does the reply to a lookup.
 //!
-//! An open may wait only for its own file. So the leader first chooses further files that need no
-//! request to S3 and no recall. Then one read of the state returns all of those files, under one
-//! lease.
+//! Prefetching must not delay the open. So the leader prefetches only files that need no S3 request
+//! and no recall. It chooses these files first, and then gets them all in one read of the state,
+//! under one cache lease.
 
 use super::query::is_dir_delegated_to_other_session;
 use crate::base::fs_error;
@@ -31,8 +31,8 @@ struct SessionWithRights<'a>(SessionId, Option<&'a TokenRights>);
 /// A directory, and a name in it.
 type ParentAndName<'a> = (InodeId, &'a [u8]);
 
-/// Returns the regular file at a name, if looking the name up would wait neither for S3 nor for
-/// another session.
+/// Returns the inode of the regular file `name` in `dir`. Returns `None` if there is no such file,
+/// or if the lookup would first need an S3 request or the recall of another session's delegation.
 fn file_at(r: StateReader<'_>, session: SessionId, dir: InodeId, name: &[u8]) -> Option<InodeId> {
     match r.lookup_with_delegation_holder(session, dir, name).ok()? {
         (LocalLookupResult::Found { attr, needs_attrs: false }, None)
@@ -44,8 +44,8 @@ fn file_at(r: StateReader<'_>, session: SessionId, dir: InodeId, name: &[u8]) ->
     }
 }
 
-/// Returns the entry at a name and up to `ahead` following entries. Leaves out entries whose lookup
-/// would wait for a HEAD or for another session.
+/// Returns the directory entry `name` and up to `ahead` following entries. Leaves out entries whose
+/// attributes would first need a HEAD request to S3 or the recall of another session's delegation.
 fn dir_entries_starting_at_name(
     r: StateReader<'_>,
     session: SessionId,
@@ -78,22 +78,27 @@ enum PrefetchedFileOrListing {
     Listing(Vec<DirEntry>),
 }
 
-/// The result of an attempt to open a file under a lease.
+/// The result of an attempt to open a file for reading without a Raft log entry. The leader records
+/// such an open only in its memory, as an *open lease*.
 enum OpenOutcome {
-    /// The file is opened: the lease, the files with their grants, and the prefetched listings. The
-    /// first file is the one that the client opens; the others are prefetched.
+    /// The open has succeeded. The fields are the cache lease, the files with their access grants
+    /// for the data nodes, and the prefetched directory listings. The first file is the opened one;
+    /// the others are prefetched.
     Leased(CacheLease, Vec<(Attr, FileAccessGrant)>, Vec<(InodeId, Vec<DirEntry>)>),
-    /// The state machine must first record that the session may have open leases.
+    /// This is the session's first open without a Raft log entry. The log must first record that
+    /// the session may have such opens, which only the leader's memory lists.
     NeedsRegistration,
-    /// The file can't be opened under a lease. The client must send a normal open, which records a
-    /// handle in the Raft log.
+    /// The open can't be recorded in the leader's memory alone. The client must send a normal open,
+    /// which records a file handle in the Raft log.
     NeedsHandle,
 }
 
 impl MetadataShardService {
-    /// Answers [`ebb_metaplane_protocol::Query::Fetch`]. The caller has checked the right to read
-    /// `inode`. With a `place`, the client gets an open lease only if the file has that name, and
-    /// the lease covers the name, too.
+    /// Answers [`ebb_metaplane_protocol::Query::Fetch`]: opens a file for reading, and records the
+    /// open only in the leader's memory. The caller must have checked the right to read `inode`.
+    ///
+    /// `place` may give a directory and a name. Then the open succeeds only if the file has that
+    /// name, and the client may cache the name, too.
     pub(super) async fn open_file_with_open_lease(
         self: &Arc<Self>,
         session: SessionId,
@@ -103,9 +108,9 @@ impl MetadataShardService {
         rights: Option<&TokenRights>,
     ) -> FsResult<QueryReply> {
         if self.bucket_manager.has_short_revalidation_interval(inode) == Some(true) {
-            // The file's directory demands frequent checks for outside changes, so no open lease is
-            // given. With a lease the client could reopen the file without a request, and so
-            // without a comparison with the bucket.
+            // The file's directory demands frequent revalidation against S3, so the client must use
+            // a normal open. With a lease on the open file, the client could reopen the file
+            // without asking the leader, and nothing would revalidate it.
             return Ok(QueryReply::Fetched(None));
         }
         Box::pin(self.revalidate_file_for_open(inode)).await?;
@@ -142,9 +147,11 @@ impl MetadataShardService {
         Ok(QueryReply::Fetched(None))
     }
 
-    /// Answers [`ebb_metaplane_protocol::Query::FetchName`], if the file can be opened under a
-    /// lease. A file is in the volume of its directory, so the right to read the directory is
-    /// enough.
+    /// Answers [`ebb_metaplane_protocol::Query::FetchName`]: looks up a name and opens the file for
+    /// reading, without a Raft log entry. Returns `None` if that isn't possible.
+    ///
+    /// Rights are per volume, and a file is in its directory's volume. So the caller needs to check
+    /// only the right to read `dir`.
     pub(super) async fn open_name_with_open_lease(
         self: &Arc<Self>,
         session: SessionId,
@@ -172,8 +179,8 @@ impl MetadataShardService {
     }
 
     /// Answers a lookup with the entry for `name`, and prefetches up to `ahead` following entries
-    /// of the directory. Returns `None` if the entry itself would have to wait, or no further entry
-    /// is ready.
+    /// of the directory. Only entries that need no S3 request and no recall are sent. Returns
+    /// `None` unless that holds for `name` and for at least one following entry.
     pub(super) async fn look_up_with_prefetch(
         &self,
         session: SessionId,
@@ -212,7 +219,7 @@ impl MetadataShardService {
     }
 
     /// Chooses the files and directories to prefetch to a client, depth first. Stops at the first
-    /// inode that can't be sent without waiting.
+    /// inode that would need an S3 request or a recall from another client.
     fn choose_inodes_to_prefetch(
         &self,
         requester: SessionWithRights<'_>,
@@ -262,9 +269,10 @@ impl MetadataShardService {
         chosen
     }
 
-    /// Reads one inode for prefetching: a file that can be opened under a lease, or a whole
-    /// directory with at most `entries_left` entries. Returns `None` if the requester may not read
-    /// the inode, or if S3 must be asked first.
+    /// Reads one file or directory for prefetching to a client. A file qualifies if it can be
+    /// opened without a Raft log entry. A directory qualifies if it has at most `entries_left`
+    /// entries. Returns `None` otherwise, or if the requester may not read the inode, or if S3 must
+    /// be asked first.
     fn read_for_prefetch(
         &self,
         r: StateReader<'_>,
@@ -308,8 +316,9 @@ impl MetadataShardService {
         is_known.then_some(PrefetchedFileOrListing::Listing(page.entries))
     }
 
-    /// Grants an open lease on `inode`, and leases on the prefetched files and directories in
-    /// `chosen`. Must run within the read of the state that `r` belongs to.
+    /// Records in the leader's memory that the session has `inode` open, and grants leases on the
+    /// prefetched files and directories in `chosen`. Call this inside the `Voter::read` closure
+    /// that provides `r`, so that the leases and the reply are based on the same state.
     fn grant_open_and_prefetch_leases(
         &self,
         r: StateReader<'_>,

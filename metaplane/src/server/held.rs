@@ -1,5 +1,6 @@
 //! Reports how many bytes of a file the data nodes have cached, for the web page's file browser.
-//! This starts no node, and sends no request to S3.
+//! Unlike a read of the file, this query doesn't wake a cluster that is scaled to zero nodes, and
+//! sends no request to S3.
 
 use crate::base::fs_error;
 use crate::nodes::cores;
@@ -10,11 +11,11 @@ use ebb_metaplane_protocol::{Attr, FileKind, FsResult, QueryReply};
 use futures::future::join_all;
 use std::time::Duration;
 
-/// How long a client waits for the cores to report a file's cached bytes. After that, the number is
-/// reported as unknown.
+/// How long a client's query waits for the data nodes to report a file's cached bytes. After that,
+/// the number is reported as unknown.
 const CACHED_BYTES_WAIT_MAX: Duration = Duration::from_secs(1);
-/// The timeout of a call that asks a core for a file's cached bytes. It is long, because a timeout
-/// closes the connection, which flushes use, too.
+/// The timeout of a call that asks a data node core for a file's cached bytes. The timeout is long,
+/// because its expiry closes the connection to the core, and that would also break running flushes.
 const CACHED_BYTES_CALL_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl MetadataShardService {
@@ -30,7 +31,8 @@ impl MetadataShardService {
             join_all(cores.into_iter().map(|core| self.cached_bytes_on_core(&map, core, &attr)));
         let parts = tokio::time::timeout(CACHED_BYTES_WAIT_MAX, asked).await.ok();
         let bytes: Option<u64> = parts.and_then(|parts| parts.into_iter().sum());
-        // Cores count whole blocks, so their sum may exceed the file's size.
+        // Data nodes count cached data in whole 4 KiB blocks, so the sum may exceed the file's
+        // size.
         let bytes = bytes.map(|bytes| bytes.min(attr.size));
         Ok(QueryReply::BytesOnNodes(attr, bytes))
     }

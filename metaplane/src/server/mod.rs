@@ -67,12 +67,13 @@ use tracing::Instrument;
 /// own commands aren't limited, and wait behind at most this many.
 pub(crate) const CLIENT_COMMANDS_IN_FLIGHT_MAX: usize = 4096;
 
-/// Maximum size in bytes of a token's request that goes into the Raft log, not counting inline
-/// data. The largest valid request is one with the target of a symbolic link.
+/// Maximum size in bytes of a request that goes into the Raft log, for clients that authenticate
+/// with a user's token. A small file's content in the request doesn't count. The largest valid
+/// request carries the target of a symbolic link.
 const LOGGED_REQUEST_BYTES_MAX: usize = 16 << 10;
 
-/// The number of its user's permits that a request takes if it is large, or reads or changes many
-/// records. A normal request takes one.
+/// A semaphore per user limits that user's concurrent requests. A request takes this many permits
+/// if it is large, or reads or changes many records. A normal request takes one.
 const PERMITS_PER_COSTLY_REQUEST: u32 = 32;
 
 /// Handles the frames that arrive on the metadata server's RPC port, for all metadata shards.
@@ -95,8 +96,8 @@ impl RpcHandler {
 
 impl RpcRequestHandler for RpcHandler {
     fn is_token_valid(&self, claims: &Claims) -> bool {
-        // A token is valid if any metadata shard accepts it. Only shards in which this server votes
-        // have a current user table, and that may be just one.
+        // A token is valid if any metadata shard accepts it. This server has a current user table
+        // only for the shards in which it votes, and it may vote in a single shard.
         self.services_by_shard.iter().any(|shard| {
             shard.authenticate_token(claims, claims.token_identity_hash(), None).is_ok()
         })
@@ -136,9 +137,10 @@ impl RpcRequestHandler for RpcHandler {
                     Ok(term) => self.handle_metadata_request(service, &peer, &frame, term).await,
                     Err(hint) => {
                         let hint = match hint {
-                            // A server that has no voter in this metadata shard looks up the
-                            // leader's address, but only for clients. Doing so for other servers
-                            // could make servers ask each other in a circle.
+                            // This server doesn't know the leader. If it has no voter in this
+                            // metadata shard, it asks other servers for the leader's address. It
+                            // does so only for callers that aren't metadata servers, or servers
+                            // could keep forwarding the question to each other.
                             None if peer.hello.caller_role != CallerRole::Meta => {
                                 service.leader_address_via_other_servers().await
                             }
@@ -184,8 +186,8 @@ impl RpcHandler {
             permit = Arc::clone(all).try_acquire_many_owned(weight).ok();
             if permit.is_none() {
                 permit = Arc::clone(all).acquire_many_owned(weight).await.ok();
-                // The token is checked again: the user controls how long the wait took, and may
-                // have lost a right meanwhile.
+                // The request had to wait for its user's semaphore, and the user can make that wait
+                // long. The token is checked again, because it may have lost a right meanwhile.
                 caller = check();
             }
         }
@@ -196,8 +198,9 @@ impl RpcHandler {
         let valid = caller.as_ref().and_then(|caller| caller.as_ref().ok());
         let is_operator = caller.is_none() || valid.is_some_and(|c| c.rights.is_operator());
         let event = service.audit_event_of(peer, is_operator, &request);
-        // A query releases its user's permit when it begins to wait for S3. A change keeps the
-        // permit, because it still has to go through the Raft log.
+        // The permit counts against the user's limit of concurrent requests. A query releases the
+        // permit when it begins to wait for S3. A mutation keeps the permit, because it still has
+        // to go through the Raft log.
         let query_permit = permit.take_if(|_| matches!(request, Request::Query { .. }));
         let client =
             S3Requester::new(user.unwrap_or(UserId::OPERATOR), peer.connection_id, query_permit);
@@ -210,8 +213,8 @@ impl RpcHandler {
                     Some(Ok(_)) if let Some(e) = oversized_request_error(&request, frame) => {
                         token_check::error_response(&request, e)
                     }
-                    // A shortcut for checked queries, which avoids the large future of the next
-                    // arm.
+                    // A fast path for queries whose access rights were already checked together
+                    // with the token. It avoids allocating the large future of the next match arm.
                     Some(Ok(caller)) if caller.is_query_already_authorized => match request {
                         Request::Query { session, query } => Response::Query(
                             service.authorize_and_answer_query(&caller, session, query).await,
@@ -235,16 +238,18 @@ impl RpcHandler {
             service.write_per_file_audit_lines(peer, &event, &response);
             service.write_audit_event(peer, event, refusal.as_ref().or(response.error()));
         }
-        // This server may have lost the leadership and won it again meanwhile. Then it doesn't know
-        // the leases of the leader in between, and hasn't waited for their end. So it must not
-        // reply.
+        // This server may have lost the leadership and won it again while it handled the request.
+        // Another leader may have given clients cache leases in between, and the request hasn't
+        // waited for those leases to end. So the result must not be sent if the Raft term has
+        // changed.
         let reveals_state =
             matches!(response, Response::Query(_) | Response::Op(_) | Response::Leased(..));
         let has_term_changed =
             reveals_state && service.voter.serving_term_or_leader_hint() != Ok(term);
         if let Some(hint) = not_leader_hint(&response).or_else(|| has_term_changed.then_some("")) {
-            // A change gets `Superseded`, because its command may still be applied. A read gets
-            // `NotLeader`, because it can simply be repeated.
+            // This server no longer leads. For a mutation, the status `Superseded` tells the client
+            // that the command may still be applied. A read has no effect, so `NotLeader` is
+            // enough: the client simply repeats the read.
             let status = match &response {
                 Response::Op(_) | Response::Leased(..) => ReplyStatus::Superseded,
                 _ => ReplyStatus::NotLeader,
@@ -260,8 +265,8 @@ impl RpcHandler {
     }
 }
 
-/// How long a request waits at a new leader that doesn't serve yet, because earlier leases haven't
-/// ended (R55).
+/// Returns how long a request may wait at a newly elected leader. A new leader doesn't serve until
+/// the cache leases that the previous leader gave to clients have ended (R55).
 fn leader_ready_wait_timeout(role: CallerRole) -> Duration {
     if role == CallerRole::Client {
         CACHE_LEASE_DURATION + CACHE_LEASE_DURATION / 10
@@ -270,9 +275,9 @@ fn leader_ready_wait_timeout(role: CallerRole) -> Duration {
     }
 }
 
-/// Returns which of its user's semaphores a request takes permits from, and how many permits.
-/// Requests that read a whole table or ask S3 take more. Returns `None` if the request takes no
-/// permit.
+/// Returns the per-user semaphore that limits this kind of request, and the number of permits that
+/// the request takes. Requests that read a whole table or ask S3 take more permits. Returns `None`
+/// if the request takes no permit.
 fn permits_required_by_request<'t>(
     permits: &'t UserConcurrencyLimits,
     request: &Request,
@@ -293,7 +298,8 @@ fn permits_required_by_request<'t>(
             ..
         } => PERMITS_PER_COSTLY_REQUEST,
         Request::Mutate { op: Op::Batch(batch), .. } => {
-            // The check of an inode in a return costs about half as much as a change.
+            // When a client returns a delegation, it lists the inodes that its kernel still caches.
+            // Checking one such inode costs about half as much as a change.
             let changes = batch.changes.len()
                 + batch.kernel_cached_inodes(TOKEN_USER_BATCH_BYTES_MAX).len() / 2;
             PERMITS_PER_COSTLY_REQUEST + changes.min(CHANGES_PER_BATCH_MAX) as u32 / 2
@@ -315,7 +321,8 @@ fn permits_required_by_request<'t>(
     Some((&permits.request_permits, weight))
 }
 
-/// Returns an error if a token's request is too large for the Raft log.
+/// Returns an error if a request is too large for the Raft log. This limit applies only to clients
+/// that authenticate with a user's token.
 fn oversized_request_error(request: &Request, frame: &Frame) -> Option<FsError> {
     match request {
         _ if frame.body.len() <= LOGGED_REQUEST_BYTES_MAX => None,
@@ -368,8 +375,8 @@ impl MetadataShardService {
         reply
     }
 
-    /// Answers a request that has the cluster key (`caller` is `None`), or whose rights are already
-    /// checked.
+    /// Answers a request that needs no further check of rights. Either the peer has authenticated
+    /// with the cluster key (`caller` is `None`), or the rights of its token are already checked.
     async fn dispatch_authorized_request(
         self: &Arc<Self>,
         peer: &Peer,
@@ -484,14 +491,16 @@ impl MetadataShardService {
             }
             SessionCall::Watch(session, watch) => {
                 if self.shard.is_first_shard() {
-                    // The session is renewed before the read, which a slow leader may not finish in
-                    // time (R101). The session must outlast the lease under which its client uses
-                    // delegations.
+                    // Renews the session before the linearizable read below, because a slow leader
+                    // may not finish that read before the session expires (R101). The session must
+                    // not end before the client's cache lease, because the client uses its
+                    // delegations for as long as that lease lasts.
                     self.session_renewals.renew(session);
                 }
-                // This linearizable read proves that a majority confirmed this leader after the
-                // client sent its call. So any next leader will wait until the lease from this call
-                // has ended (R55).
+                // This call renews the client's cache lease. The linearizable read proves that a
+                // majority still followed this leader after the client sent the call. So any later
+                // leader starts after that moment, and its initial wait outlasts the renewed lease
+                // (R55).
                 let lives = self.voter.read(|_, r| r.session_exists(session));
                 let lives = lives.await.map_err(fs_error)??;
                 // The session may exist in the first metadata shard and be unknown in this one.
@@ -504,9 +513,9 @@ impl MetadataShardService {
                 let leases = self.voter.leases();
                 let answer = leases.watch(session, &watch);
                 if answer.cache_epoch != watch.cache_epoch {
-                    // The client has another lease epoch than this leader, and can't use its cache
-                    // until it learns the new epoch. So the reply is sent at once, without a long
-                    // poll.
+                    // The client's cache epoch differs from this leader's, so all of the client's
+                    // cache leases are void. The client can't use its cache until it learns the new
+                    // epoch. So the reply is sent at once, and isn't held until there is a recall.
                     return Ok(SessionReply::Watch(answer));
                 }
                 Ok(SessionReply::Watch(leases.finish_watch_call(session, answer).await))

@@ -1,9 +1,10 @@
-//! Executes clients' changes: first loads from S3 what the operation depends on, then one Raft
-//! command decides the operation. Grants are signed here, because the state machine doesn't hold
-//! the cluster key.
+//! Executes clients' metadata mutations. First the leader loads from S3 what the operation depends
+//! on. Then it submits one Raft command, and the state machine carries out or refuses the
+//! operation. The access grants for data nodes in a reply are signed here, because the state
+//! machine doesn't have the cluster key.
 //!
-//! Rare calls are boxed: otherwise each request's future would be as large as the largest of those
-//! calls.
+//! The futures of rare calls are boxed. Otherwise each request's future would be as large as the
+//! largest of them.
 
 use crate::base::fs_error;
 use crate::bucket::DELETE_DENIED_MESSAGE;
@@ -23,14 +24,15 @@ use ebb_namespace::{LocalLookupResult, why};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// Maximum time for which the leader itself retries a change that the state machine answers with
-/// `Again`, for example during a seal. After that, the client has to retry.
+/// Maximum time for which the leader itself retries a mutation that the state machine answers with
+/// `Again`, for example while a flush of the file is starting. After that, the client has to retry.
 const MUTATION_RETRY_TIME_MAX: Duration = Duration::from_secs(2);
-/// How long a truncate waits until the data nodes have acknowledged it. The truncate is already
-/// committed, so this is long, but shorter than a client's timeout for one reply.
+/// How long a truncate waits until the data nodes have acknowledged it. The wait is long, because
+/// the truncate is already committed and can't be refused any more. It is still shorter than a
+/// client's timeout for one reply.
 const TRUNCATE_WAIT_MAX: Duration = Duration::from_secs(20);
-/// Maximum time for which the leader holds a request that waits for a file lock, before the client
-/// has to retry; and the pause between two checks of the lock.
+/// Maximum time for which the leader holds a request that waits for a file lock. After that, the
+/// client has to retry.
 const LOCK_WAIT_MAX: Duration = Duration::from_secs(1);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Maximum pause between two attempts to commit a change that has to wait.
@@ -39,17 +41,20 @@ const MUTATION_RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
 /// larger directory fails with EXDEV.
 const DIR_RENAME_IMPORTED_INODES_MAX: u64 = 100_000;
 
-/// Classifies an error that was found before the command was proposed. `Ok`: the error is final, so
-/// the log must record it before the client gets it (R70). `Err`: the client gets it at once.
+/// Classifies an error that occurred before a mutation was proposed to Raft.
+///
+/// - Returns `Ok(error)` if the error is the mutation's final result. The Raft log must record the
+///   error before the client gets it, so that a retry gets the same answer (R70).
+/// - Returns `Err(error)` if the error is sent to the client at once, without a log entry.
 fn classify_as_final_or_retryable(e: FsError) -> FsResult<FsError> {
     match e {
         FsError::Again { .. }
         | FsError::NotLeader(_)
         | FsError::ShuttingDown
         | FsError::SessionExpired => Err(e),
-        // The inode in another metadata shard is one that `run_mutation_prechecks` looked up, not the
-        // operation's own. So the client isn't redirected; it retries, and the retry finds that
-        // inode's new shard.
+        // `run_mutation_prechecks` has looked up an inode that has moved to another metadata shard.
+        // The operation itself isn't addressed to that inode, so the client must not be redirected.
+        // The client retries here, and the retry finds the inode's new shard.
         FsError::Elsewhere { .. } => Err(FsError::Again {
             retry_after_ms: 1,
             why: why::RETRY_REASON_MOVED_SHARDS.to_owned(),
@@ -83,9 +88,9 @@ impl MetadataShardService {
         if matches!(op, Op::HoldJob { .. } | Op::EndJob { .. }) {
             Box::pin(self.extend_job_holds_by_leader_stall()).await?;
         }
-        // Checks whether the operation removes a name from a write-through directory. This is
-        // needed even after a refusal: an earlier attempt may have succeeded, and its reply must
-        // wait for S3.
+        // If the operation removes a name from a write-through directory, the reply must wait until
+        // S3 has the change. This check runs even if the prechecks have failed: the request may be
+        // a retry whose first attempt succeeded.
         let left_write_through = self.is_removal_from_write_through_dir(session, &op).await?;
         let mut tried_session_copy = false;
         let begun = Instant::now();
@@ -120,8 +125,8 @@ impl MetadataShardService {
                     ));
                 }
                 Err(FsError::Again { why, .. }) if begun.elapsed() < MUTATION_RETRY_TIME_MAX => why,
-                // The unlinked files that fill the quota are still open after the wait, so the
-                // operation fails for good.
+                // Files that are unlinked but still open have a quota of their own. That quota is
+                // still used up after `MUTATION_RETRY_TIME_MAX`, so the operation fails for good.
                 Err(FsError::Again { why, .. }) if why == why::RETRY_REASON_UNLINKED_FILE_QUOTA => {
                     refusal = Some(FsError::QuotaExceeded);
                     continue;
@@ -162,8 +167,8 @@ impl MetadataShardService {
                 self.delegation_backoff.back_off_all_dirs();
                 self.recall_delegations_of_subtree(place.dir)?;
             }
-            // Waits briefly and tries again. What blocks the operation, such as a seal, mostly ends
-            // in a moment, and waiting here is cheaper than a retry by the client.
+            // Waits briefly and tries again. Most obstacles, such as the start of a flush of the
+            // file, end in a moment, and waiting here is cheaper than a retry by the client.
             self.loop_wakeups.notifications_to_nodes_pending.notify_one();
             if why == why::RETRY_REASON_LOCKED {
                 let _ =
@@ -176,8 +181,8 @@ impl MetadataShardService {
         }
     }
 
-    /// Makes one attempt to commit an operation. The inner result is the state machine's decision.
-    /// An outer error was found before the command was applied.
+    /// Makes one attempt to commit an operation. `Ok` has the state machine's decision, which may
+    /// itself be a refusal. `Err` means that the attempt failed before there was a decision.
     async fn attempt_mutation(
         self: &Arc<Self>,
         call: MutationRequestId,
@@ -194,8 +199,9 @@ impl MetadataShardService {
                 permits = holder.map(|holder| self.user_limiter.concurrency_limits_of(holder.user));
             }
         }
-        // A blocking lock request held only a permit for waiting so far. It now costs the Raft log
-        // as much as any other request, so it takes the usual permits.
+        // While a blocking lock request waited, it counted only against its user's limit of waiting
+        // lock requests. Now it goes into the Raft log like any other request, so it must also take
+        // permits from the user's general request limit.
         let _user_permits = match &permits {
             Some(permits) => {
                 Box::pin(permits.request_permits.acquire_many(super::PERMITS_PER_COSTLY_REQUEST))
@@ -205,8 +211,9 @@ impl MetadataShardService {
             None => None,
         };
         if let Some(source) = self.rename_source_shard(op)? {
-            // All jobs are in one metadata shard. So a rename between shards is of ordinary files,
-            // and would change the bucket.
+            // A rename between metadata shards always changes the bucket, so the bucket must allow
+            // writes and deletes. Only the temporary files of jobs have no S3 objects, and they are
+            // all in one shard.
             if self.config.bucket.read_only {
                 return Err(FsError::ReadOnly);
             }
@@ -222,8 +229,9 @@ impl MetadataShardService {
             lowest_unanswered_sequence,
             op: op.clone(),
         };
-        // Large commands take no permit from `commands`. The voter limits them by bytes, and while
-        // they wait for that limit they would otherwise hold all permits.
+        // Large commands take no permit from `command_permits`, because the voter limits them
+        // separately, by bytes. Otherwise large commands that wait for that byte limit could hold
+        // all permits, and block small commands.
         let _permit = match ebb_voter::raft::propose::is_large(&command) {
             true => None,
             false => self.command_permits.acquire().await.ok(),
@@ -245,7 +253,8 @@ impl MetadataShardService {
         let MutationRequestId { session, request_sequence, lowest_unanswered_sequence } = call;
         if error == FsError::NoSpace {
             // `NoSpace` isn't committed, because the Raft log must not grow while the disk is
-            // nearly full. An earlier attempt's decision is still looked up.
+            // nearly full. But the request may be a retry. If the state machine has stored a reply
+            // to it, that reply is returned.
             let known = self.voter.read(|_, r| r.cached_reply(session, request_sequence)).await;
             return Ok(known.map_err(fs_error)??.unwrap_or(Err(error)));
         }
@@ -262,10 +271,11 @@ impl MetadataShardService {
         }
     }
 
-    /// Refuses an operation that the caller's token doesn't allow (R116). If an earlier attempt of
-    /// the request succeeded, returns that attempt's reply instead: the check may fail now only
-    /// because the inode is gone. The reply is built only from what the Raft log remembers, because
-    /// a malicious client can name any inode in its operation.
+    /// Refuses an operation that the caller's token doesn't allow (R116).
+    ///
+    /// The request may be the retry of an operation that succeeded, and fail the check only because
+    /// the inode is gone now. Then the stored reply of the first attempt is returned. That reply
+    /// uses nothing from the retried request, because a malicious client can name any inode there.
     pub(super) async fn reject_unauthorized_mutation(
         &self,
         call: MutationRequestId,
@@ -281,9 +291,11 @@ impl MetadataShardService {
         ))
     }
 
-    /// Waits until no other owner's lock conflicts with `lock`. Waiting here, before the lock is
-    /// proposed, saves a log entry for each failed attempt. Without `wait`, returns at once, unless
-    /// the conflicting locks may be about to end (R74).
+    /// Waits until no other owner's lock conflicts with `lock`. Waiting before the lock request is
+    /// proposed saves a Raft log entry for each failed attempt.
+    ///
+    /// If `wait` is false, normally returns at once. The exception: if the holders have announced
+    /// that they are closing the file, waits briefly for their locks to end (R74).
     pub(super) async fn wait_for_conflicting_locks(
         &self,
         session: SessionId,
@@ -332,10 +344,12 @@ impl MetadataShardService {
         }
     }
 
-    /// Delays the reply to a truncate until every primary has applied the truncate (R14). Otherwise
-    /// another client could write under an older grant, get an ack, and lose the write to the
-    /// pending truncate. If no other session may write, there is no wait: the truncating client
-    /// sends the new layout itself.
+    /// Delays the reply to a truncate until every primary of the file has applied the truncate
+    /// (R14). Otherwise another client could write after the reply, at a primary that doesn't know
+    /// the truncate yet. The primary would acknowledge the write, and then cut it off.
+    ///
+    /// There is no wait if no other session has write access. The truncating client's own requests
+    /// tell the primaries of the truncate.
     async fn wait_for_truncate(
         &self,
         session: SessionId,
@@ -350,8 +364,8 @@ impl MetadataShardService {
         };
         let begun = Instant::now();
         loop {
-            // Registers for the notification before checking the state, so that an acknowledgement
-            // in between isn't missed.
+            // Subscribes to the wake-up before it checks for pending truncates. Otherwise the
+            // primaries could acknowledge the truncate in between, and the wake-up would be missed.
             let acked = self.loop_wakeups.notifications_to_nodes_acked.notified();
             let waits = self
                 .voter
@@ -364,13 +378,13 @@ impl MetadataShardService {
                 return Ok(());
             }
             if begun.elapsed() >= TRUNCATE_WAIT_MAX {
-                // The truncate is already committed. The client's retry gets the remembered reply,
-                // and waits here again.
+                // The truncate is already committed. So the client's retry isn't executed again: it
+                // gets the stored result, and waits here once more.
                 let why = why::RETRY_REASON_TOO_MANY_TRUNCATES.to_owned();
                 return Err(FsError::Again { retry_after_ms: 100, why });
             }
-            // The wait has a timeout, because another leader may have received the primaries'
-            // acknowledgements, and then no notification comes.
+            // The wait needs a timeout. The primaries may have acknowledged the truncate to another
+            // metadata leader, and then nothing wakes this task.
             let _ = tokio::time::timeout(MUTATION_RETRY_DELAY_MAX, acked).await;
         }
     }
@@ -390,8 +404,10 @@ impl MetadataShardService {
             OpOutcome::Job(job) => OpReply::Job(Box::new(job)),
             OpOutcome::Opened { attr, handle, mut grant, created: is_newly_created } => {
                 if grant.layout.is_inline_data_omitted() {
-                    // An error is ignored: without the inline data, the node refuses the grant, and
-                    // the client asks again.
+                    // Adds the small file's content, which the metadata plane keeps until the
+                    // flush, to the access grant for the data nodes. An error is ignored: a data
+                    // node refuses a grant that lacks this content, and the client then asks for a
+                    // new grant.
                     let _ = self.voter.read_local_state(|_, r| {
                         r.load_inline_data_into_layout(grant.inode, &mut grant.layout)
                     });
@@ -421,8 +437,9 @@ impl MetadataShardService {
         let leases = self.voter.leases();
         let touches = op.effects();
         let affects_cache = touches.may_change_attrs || touches.affected_names().next().is_some();
-        // `BeginJob` returns nothing to cache: it would give a lease on the root directory, which a
-        // token must not get (R116).
+        // `BeginJob` changes the root directory, but the client gets no attributes to cache.
+        // Caching would need a lease on the root directory, which a client with a user's token must
+        // not get (R116).
         if !affects_cache || matches!(op, Op::BeginJob { .. }) || !leases.has_client(session) {
             return None;
         }
@@ -448,8 +465,9 @@ impl MetadataShardService {
             }
             let inodes: Vec<InodeId> =
                 attrs.iter().chain(&new_entry_attr).map(|a| a.inode).collect();
-            // This client gets no lease until other clients have dropped their older cached
-            // attributes.
+            // The client may cache an inode's new attributes only if all other clients have dropped
+            // the attributes from before the change, and no other session's delegation includes the
+            // inode.
             let may_keep = |i: &InodeId| {
                 leases.has_no_pending_invalidation(*i)
                     && r.conflicting_delegated_dir_by_id(*i, session) == Ok(None)
@@ -463,7 +481,8 @@ impl MetadataShardService {
         read.ok()?.ok()?
     }
 
-    /// Whether another session may write a file.
+    /// Whether a session other than `session` has write access to the file. Also returns `true` if
+    /// the state can't be read.
     fn has_other_writers(&self, session: SessionId, inode: InodeId) -> bool {
         let read =
             self.voter.read_local_state(|_, r| r.has_writer_in_other_session(inode, session));
@@ -487,8 +506,9 @@ impl MetadataShardService {
         {
             return Err(FsError::NotPermitted(DELETE_DENIED_MESSAGE.into()));
         }
-        // After another cluster has taken the bucket, only new files and opens that would change
-        // the bucket are refused. Open files keep working, so that their data can be copied out.
+        // If another cluster has become the bucket's owner, this cluster can't flush any more. So
+        // it refuses a create or an open if that operation would lead to a change in the bucket.
+        // Files that are already open keep working, so that their data can be copied out.
         if self.bucket_manager.ownership.is_lost()
             && (touches.grows_metadata || touches.needs_s3_revalidation)
             && self
@@ -517,7 +537,9 @@ impl MetadataShardService {
         }
     }
 
-    /// Updates the attributes of a file that is about to be opened, and checks its object in S3.
+    /// Revalidates a file against S3 before it is opened: fetches attributes that are still
+    /// missing, or checks whether another writer has changed the file's object, if that check is
+    /// due.
     pub(crate) async fn revalidate_file_for_open(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
         match self
             .voter
@@ -536,7 +558,9 @@ impl MetadataShardService {
         }
     }
 
-    /// Loads the attributes or the listing that the state machine has asked for with `Again`.
+    /// Loads from S3 the attributes or the directory listing that an operation needs. Called after
+    /// the state machine has deferred the operation with `Again`. `reason` says which of the two is
+    /// missing.
     async fn load_attrs_or_listing_from_s3(
         self: &Arc<Self>,
         op: &Op,

@@ -47,9 +47,11 @@ impl MetadataShardService {
                 sessions,
             } => {
                 let clock_ahead_ms = (wall_clock.0 - clock::wall_clock().0) / 1_000_000;
-                // The lease must be recorded before the cluster map is read. Then a later decision
-                // to replace the node waits for this lease to end. And if that decision is being
-                // made now, and isn't in the map yet, the node gets no lease (R23).
+                // Records the new lease before the cluster map is read, so that a node never gets a
+                // lease after it was replaced (R23):
+                // - A replacement that is decided later waits until this lease has ended.
+                // - If a replacement is being decided right now, and isn't in the map yet,
+                //   `begin_lease` refuses the lease.
                 let leased = self.nodes.liveness.begin_lease(node);
                 self.nodes.liveness.record_heartbeat_arrival(node, boot);
                 // Confirms that this process still leads: only the leader may give leases.

@@ -15,8 +15,8 @@ use ebb_namespace::{
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-/// Maximum number of times that one metadata read asks S3 and tries again. Each round makes
-/// progress, unless the bucket keeps changing.
+/// Maximum number of times that one metadata read loads missing information from S3 and starts
+/// over. Each attempt adds information, so the limit is reached only if the bucket keeps changing.
 const S3_FETCH_ATTEMPTS_PER_QUERY_MAX: usize = 16;
 /// Maximum number of pages of S3's listing that are read to fill one page of directory entries.
 const S3_PAGES_PER_READDIR_MAX: usize = 1_000;
@@ -82,9 +82,10 @@ impl MetadataShardService {
             Query::Version(inode)
                 if self.is_under_other_sessions_delegation(session, *inode)? =>
             {
-                // The file is under another session's delegation, but isn't recalled: the version
-                // in the state machine is enough for this query. The file is still compared with
-                // S3, because another program may have replaced the object.
+                // Another session holds the delegation of the file's directory. This query doesn't
+                // need that session's queued changes, so the delegation isn't recalled. The file is
+                // still revalidated against S3, because another writer may have replaced its
+                // object.
                 Box::pin(self.bucket_manager.revalidate_file_if_due(*inode, false)).await?;
                 self.query_state_machine(&query).await
             }
@@ -99,13 +100,15 @@ impl MetadataShardService {
                 Ok(QueryReply::Attr(self.getattr(*inode).await?))
             }
             Query::Locked(inode, lock) => {
-                // Waits for locks that are about to end (R74). An error is ignored, because the
-                // read below returns it again.
+                // If a conflicting lock's holder has announced that it is closing the file, waits
+                // briefly for the lock to end (R74). An error is ignored, because the read below
+                // returns it again.
                 let _ =
                     Box::pin(self.wait_for_conflicting_locks(session, *inode, lock, false)).await;
                 let read = self.voter.read(|_, r| match r.attr_and_needs_s3_head(*inode) {
                     // A file's locks move with the file to another metadata shard. So if the file
-                    // has moved or is moving, the client gets that error, not "unlocked".
+                    // has moved (`Elsewhere`) or is moving (`Again`), the client must get the
+                    // error. This shard would wrongly report the file as unlocked.
                     Err(e @ (FsError::Elsewhere { .. } | FsError::Again { .. })) => Err(e),
                     _ => r.conflicting_lock(session, *inode, lock),
                 });
@@ -213,8 +216,8 @@ impl MetadataShardService {
         Ok((attr, lacks_some && !self.bucket_manager.is_s3_listing_enough_for_stat(r, inode)))
     }
 
-    /// Returns the complete attributes of an inode. If S3 refuses the HEAD of the inode's object,
-    /// returns the attributes from the listing.
+    /// Returns the attributes of an inode. Attributes that S3's listing doesn't provide are first
+    /// fetched with a HEAD request. If S3 refuses the HEAD, returns only what the listing gave.
     pub(super) async fn getattr(self: &Arc<Self>, inode: InodeId) -> FsResult<Attr> {
         Ok(self.getattr_with_cache_lease(NO_SESSION, inode).await?.0)
     }
@@ -231,7 +234,7 @@ impl MetadataShardService {
         Ok(matches!(covering, Ok(Some(dir)) if dir != inode))
     }
 
-    /// Like `attr`, with a lease if the session may cache the attributes.
+    /// Returns the attributes of an inode, with a cache lease if the session may cache them.
     async fn getattr_with_cache_lease(
         self: &Arc<Self>,
         session: SessionId,
@@ -245,8 +248,9 @@ impl MetadataShardService {
         }
     }
 
-    /// Like `getattr_with_cache_lease`, but doesn't ask other metadata shards. That differs only for the root
-    /// directory, of which each shard has a part.
+    /// Returns the attributes of an inode as this metadata shard has them, with a cache lease if
+    /// the session may cache them. The root directory is split over all shards, so for the root the
+    /// result describes only this shard's part.
     pub(crate) async fn getattr_in_this_shard(
         self: &Arc<Self>,
         session: SessionId,
@@ -296,13 +300,15 @@ impl MetadataShardService {
         Err(bucket_keeps_changing_error())
     }
 
-    /// Grants a session a lease to cache these inodes. Must be called within the same read of the
-    /// state that returns the inodes to the client.
+    /// Grants a session a lease to cache these inodes. Call this inside the same `Voter::read`
+    /// closure that reads the inodes for the reply, so that no change can come between the read and
+    /// the lease.
     fn grant_cache_lease(&self, session: SessionId, inodes: &[InodeId]) -> Option<CacheLease> {
         (session != NO_SESSION).then(|| self.voter.leases().grant(session, inodes)).flatten()
     }
 
-    /// Grants a lease on a page of a directory, but only if the session has few leases so far.
+    /// Grants a session a lease to cache the inodes of one page of a directory listing. Such leases
+    /// are optional, so none is granted if the session has no room left for prefetch leases.
     pub(super) fn grant_readdir_page_lease(
         &self,
         session: SessionId,
@@ -422,9 +428,10 @@ impl MetadataShardService {
         name: &[u8],
     ) -> FsResult<Option<InodeId>> {
         for _ in 0..S3_FETCH_ATTEMPTS_PER_QUERY_MAX {
-            // A possibly stale read is enough, because the command checks the name again. The only
-            // answer that must not be missed is `AskS3`, and a directory never goes back from
-            // listed to unlisted.
+            // A possibly stale read is enough, because the state machine checks the name again when
+            // it applies the operation. The read only has to notice if S3 must be asked. A stale
+            // read can't miss that case, because a directory that was fully listed from S3 stays
+            // so.
             let state = self
                 .voter
                 .read_local_state(|_, r| r.lookup_without_s3(parent, name))
@@ -449,8 +456,9 @@ impl MetadataShardService {
         Err(bucket_keeps_changing_error())
     }
 
-    /// A page of the names that this metadata shard has in a directory. `with_attrs`: fetches the
-    /// attributes that S3's listing lacks.
+    /// Returns one page of a directory's entries, without asking other metadata shards. That
+    /// matters only for the root directory, whose entries are split over the shards. If
+    /// `with_attrs` is set, first fetches the attributes that S3's listing lacks.
     pub(crate) async fn readdir_in_this_shard(
         self: &Arc<Self>,
         session: SessionId,
@@ -463,15 +471,16 @@ impl MetadataShardService {
         if after.is_empty() {
             Box::pin(self.bucket_manager.revalidate_dir_if_due(dir, None)).await?;
         }
-        // `passed` is the name up to which the page is complete: the rest of S3's listing can't add
-        // a subdirectory at or before that name.
+        // S3 may still be listing this directory, and may list a subdirectory later than its name
+        // sorts. Up to and including `complete_through_name`, no such subdirectory can be missing.
         let (mut complete_through_name, mut has_listed, mut refused) =
             (after.to_vec(), false, Vec::new());
         let mut has_recalled = false;
         for _ in 0..S3_PAGES_PER_READDIR_MAX {
             let is_revalidated = self.bucket_manager.is_dir_recently_revalidated(dir);
-            // The delegation is checked in the same read of the state as the page. Between two
-            // reads, another session could get the delegation and add names that the page lacks.
+            // One read of the state both gets the directory's entries and checks that the directory
+            // isn't delegated. With two reads, another session could get the delegation in between,
+            // and add names that the reply would lack.
             let (page, origin, delegation_holder, changing, lease) = self
                 .voter
                 .read(|_, r| {
@@ -528,9 +537,10 @@ impl MetadataShardService {
                     first_name_not_fully_listed(prefix, continuation, &complete_through_name);
                 let sure = entries.iter().take_while(|e| e.name.as_slice() < known).count();
                 if sure == 0 && may_be_directory && (has_listed || !end) {
-                    // Asks S3 for this one directory. Otherwise no name would be certain until the
-                    // listing has passed all names like `part-00001`, because a directory `part`
-                    // may follow them.
+                    // S3 lists a subdirectory `part/` only after all files like `part-00001`, but
+                    // `readdir` must return `part` first. So S3 is asked directly whether this one
+                    // subdirectory exists. Otherwise no entry could be returned until all those
+                    // files are listed.
                     Box::pin(self.bucket_manager.look_up_directory_in_s3(dir, known)).await?;
                     complete_through_name = known.to_vec();
                     continue;
@@ -569,13 +579,16 @@ impl MetadataShardService {
     }
 }
 
-/// Returns the name before which a partly listed directory is complete, ignoring names up to
-/// `passed`. The directory's `prefix` has been listed up to the S3 key `continuation`. Also returns
-/// whether the returned name may be a subdirectory that isn't listed yet.
+/// Finds how far `readdir` may go in a directory that is only partly listed from S3. Returns a
+/// name, and a flag. All entries that sort before the name are known. The flag says that the name
+/// itself may be a subdirectory which isn't listed yet.
 ///
-/// S3 lists keys in byte order, and a directory's key ends with `/`. So a directory `a` is listed
-/// after a file `a-b`. An unlisted name that sorts before the last listed name can only be a prefix
-/// of that name which is followed there by a byte below `/`.
+/// The directory's S3 `prefix` has been listed up to the key `continuation`. Names up to
+/// `complete_through_name` have been checked already, and are skipped.
+///
+/// The two orders differ because a directory's S3 key ends with `/`: S3 lists the directory `a`
+/// after the file `a-b`. So if the last listed name has a byte below `/`, the part before that byte
+/// may be a directory that is still to come. No other earlier name can be missing.
 fn first_name_not_fully_listed<'a>(
     prefix: &str,
     continuation: &'a str,

@@ -24,8 +24,9 @@ const SPACE_PRESSURE_WARNING_PERMILLE: u16 = 950;
 /// allows for a heartbeat that takes a second or two.
 const CLOCK_SKEW_WARNING_MS: i64 = 5_000;
 
-/// A failed S3 request causes a warning for this time, unless a later request succeeds. A failed
-/// flush is retried sooner, so the warning has no gaps.
+/// How long the status keeps warning of a failed S3 request, in ms, unless a later request
+/// succeeds. This is longer than the delay between retries of a failed flush, so the warning
+/// doesn't come and go.
 const S3_FAILURE_WARNING_TTL_MS: u64 = 35_000;
 
 /// The warning for a disk whose syncs take long.
@@ -141,8 +142,9 @@ impl MetadataShardService {
         let oldest =
             counts.oldest_dirtied_at.map_or(0, |t| now().0.saturating_sub(t.0).max(0) as u64);
         let cut_off = self.nodes.nodes_with_expired_lease(&map).await?;
-        // Lists the placement groups that the status shows as moving. A group with several copies
-        // is left out, because it serves normally while its members change.
+        // Lists the placement groups that the status shows as migrating to other nodes. A group
+        // with several replicas is normally left out, because it serves as usual while its members
+        // change.
         let moves =
             self.plan_pg_members(&map, &counts, &cut_off).0.into_iter().filter(|(pg, to)| {
                 let is_unheld = map.pg(*pg).is_some_and(|group| group.members.is_empty());
@@ -252,7 +254,8 @@ impl MetadataShardService {
         }
         counters.push(("log_entries".into(), self.voter.last_log_index()));
         counters.push(("notices_pending".into(), counts.queued_primary_notification_count));
-        // Unlinked files that a session may have open. At most one page of them is counted.
+        // Counts the unlinked files that are kept because a client may still have them open. The
+        // count stops at `UNLINKED_FILES_PER_PAGE`.
         counters.push(("lingering_files".into(), self.count_unlinked_leased_files()?));
         counters.push(("moves_pending".into(), counts.pending_dir_rename_count));
         counters.push(("dirty_bytes".into(), self.nodes.liveness.total_dirty_bytes_on_nodes()));

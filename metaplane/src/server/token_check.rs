@@ -1,8 +1,10 @@
-//! Checks the rights of a token. Each request is checked here once, before any lookup in S3, recall
-//! or wait (R116, R117, R120). Requests with the cluster key aren't checked.
+//! Checks whether a user's token allows a request (PROTOCOL R116, R117, R120). Each request is
+//! checked here once, before it can cause any work, such as a lookup in S3 or a recall from another
+//! client. Peers that have authenticated with the cluster key aren't checked.
 //!
-//! An inode that the token may not read gets the same error as an inode that doesn't exist. An
-//! inode that doesn't exist is refused, too: it may be made before the command is applied.
+//! An inode that the token may not read gets the same error as a nonexistent inode. A request that
+//! names a nonexistent inode is refused here, too. Otherwise the inode could be created before the
+//! request is applied, and would escape the check.
 
 use crate::base::fs_error;
 use crate::service::{MetadataShardService, MutationRequestId};
@@ -26,9 +28,9 @@ use std::time::Duration;
 
 /// Maximum number of tokens whose rights are cached. At the limit, the cache is cleared.
 const CACHED_TOKEN_RIGHTS_MAX: usize = 4_096;
-/// Maximum age of a metadata shard's copy of the user table, which comes from the first shard. With
-/// an older copy the shard serves no tokens. So a revoked token stops working even if the shards
-/// can't reach each other.
+/// Maximum age of a metadata shard's copy of the user table, which is fetched from the first shard.
+/// While its copy is older, a shard makes all clients with a user's token retry. So a revoked token
+/// stops working even if the shards can't reach each other.
 const USER_TABLE_AGE_MAX: Duration = Duration::from_secs(3);
 
 /// The session id that marks a request as having no session.
@@ -47,9 +49,12 @@ pub(crate) struct AuthenticatedCaller {
 }
 
 impl AuthenticatedCaller {
-    /// Whether this caller may use a session that the token `opener` opened. Both must have the
-    /// same identity, and the opener must not have lost a right. A token that expires before the
-    /// opener's is refused: it may be a restricted copy made for another person.
+    /// Whether this caller may use a session. `opener` describes the token with which the session
+    /// was opened. All of these must hold:
+    /// - Both tokens have the same identity hash.
+    /// - The caller's token doesn't expire before the opener's. A shorter-lived token may be a
+    ///   restricted copy that was made for another person.
+    /// - No access right was taken from the user since the session was opened.
     fn can_use_session_opened_by(&self, opener: &SessionTokenInfo) -> bool {
         let is_same_token = opener.token_identity_hash == self.token_info.token_identity_hash
             && opener.expires_at_unix_s <= self.token_info.expires_at_unix_s;
@@ -125,9 +130,11 @@ impl MetadataShardService {
         Ok(Arc::clone(&known.user_table))
     }
 
-    /// Validates a token and returns its present rights. Fails with `Denied` if the token was
-    /// revoked or has expired. If `request` is a query, also checks the query's rights in the same
-    /// read of the state, because each read costs a tenth of a query's time.
+    /// Validates a token, and returns the rights that the user table gives it now. Fails with
+    /// `Denied` if the token was revoked or has expired.
+    ///
+    /// If `request` is a query, also checks whether the token allows the query. That saves a second
+    /// read of the state machine, which would add a tenth to the query's time.
     pub(super) fn authenticate_token(
         &self,
         claims: &Claims,
@@ -224,9 +231,10 @@ impl MetadataShardService {
             known => known,
         };
         match opener.filter(|opener| caller.can_use_session_opened_by(opener)) {
-            // This metadata shard's user table is older than the one under which the session was
-            // opened. The old table may allow more than the newer one, and no later change would
-            // end this session. So the client must retry (R118).
+            // The session was opened under a newer user table than this metadata shard has, so the
+            // client must retry (R118). The outdated table may still contain a right that the user
+            // has lost. What the session got through that right would last, because a loss of
+            // rights ends only the sessions that are older than the loss.
             Some(opener) if opener.user_table_version > caller.token_info.user_table_version => {
                 Err(ebb_namespace::retry_later_error("this metadata shard has an old user table"))
             }
@@ -243,9 +251,9 @@ impl MetadataShardService {
         let read = self.voter.read_local_state(|_, r| {
             needs.into_iter().enumerate().try_for_each(|(i, need)| {
                 match caller.check_right(r, session, need) {
-                    // The request's first inode is in this metadata shard, and a volume lies within
-                    // one shard. So this further inode, which is in another shard, is in another
-                    // volume.
+                    // A request such as a rename names several inodes. The first one is in this
+                    // metadata shard, but this later one is in another shard. A volume never spans
+                    // shards, so the two inodes are in different volumes.
                     Err(FsError::Elsewhere { .. }) if i > 0 => Err(FsError::CrossDevice),
                     checked => checked,
                 }
@@ -276,9 +284,11 @@ impl MetadataShardService {
         self.user_limiter.check_dirty_data_quota(volume.map_err(fs_error)??)
     }
 
-    /// Checks and answers a request that was sent with a token. If the operation isn't allowed,
-    /// sets `refusal` for the audit trail, even if the client gets the remembered reply of an
-    /// earlier attempt.
+    /// Checks the rights of a request that was sent with a user's token, and answers it.
+    ///
+    /// If an operation isn't allowed, stores the error in `refusal` for the audit trail. The
+    /// response alone wouldn't always show the refusal: a retried operation gets the stored reply
+    /// of its first attempt.
     pub(super) async fn authorize_and_dispatch_request(
         self: &Arc<Self>,
         peer: &Peer,
@@ -305,9 +315,10 @@ impl MetadataShardService {
                 .dirs
                 .retain(|dir| self.check_caller_has_rights(caller, *session, needs(dir)).is_ok());
             if batch.is_from_ended_session(*session) {
-                // The batch was queued in an earlier session, and the user may have lost a right
-                // since (R118). A change in a directory that the user may no longer write gets the
-                // root directory as its target, which makes the state machine drop that change.
+                // The batch was queued in a session that has ended, and the user may have lost
+                // write access since (R118). Changes in directories that the user may no longer
+                // write must be dropped. This loop replaces their directory by the root directory,
+                // because the state machine drops every batched change there.
                 for dir in batch
                     .changes
                     .iter_mut()
@@ -336,8 +347,9 @@ impl MetadataShardService {
                 ref op,
                 ..
             } => {
-                // The limit of remembered replies is checked before the rights, because a refusal
-                // of the operation would add a remembered reply, too.
+                // The state machine stores each mutation's reply for retries, and each user may
+                // have only so many stored replies. That limit is checked before the rights,
+                // because a refusal for lack of rights would be stored, too.
                 let distance = request_sequence.0.saturating_sub(lowest_unanswered_sequence.0);
                 if let Err(again) =
                     self.user_limiter.check_cached_reply_limit(caller.rights.user, distance)
@@ -355,7 +367,9 @@ impl MetadataShardService {
             Request::Admin(call) => Response::Admin(
                 Box::pin(self.authorize_and_run_admin_call(peer, caller, call)).await,
             ),
-            // `dispatch_authorized_request` refuses `Node` and `Shard` requests from every client.
+            // These requests need no further check here. The session of a `Session` call was
+            // checked above, and `dispatch_authorized_request` itself refuses `Node` and `Shard`
+            // requests from any client.
             Request::Session(_) | Request::Node(_) | Request::Shard(_) => {
                 self.dispatch_authorized_request(peer, Some(caller), request).await
             }
@@ -417,8 +431,9 @@ impl MetadataShardService {
     /// Returns how many leading components of `path` name the top directory of a volume or job that
     /// the token may access. Fails with `NotFound` if the path is in no such volume or job.
     fn volume_root_depth(&self, rights: &TokenRights, path: &[EntryName]) -> FsResult<usize> {
-        // The path's text stops before the first component that isn't UTF-8 or contains a '/'. So
-        // one component can't pose as several.
+        // Joins the components into one string, but stops at the first component that isn't UTF-8
+        // or contains a '/'. Otherwise a single component `a/b` would match the volume at the path
+        // `a/b`.
         let names = path.iter().map_while(|name| str::from_utf8(name).ok());
         let text = names.take_while(|name| !name.contains('/')).collect::<Vec<_>>().join("/");
         if let Some(volume) = rights.volume_at(&text) {
@@ -445,9 +460,9 @@ impl MetadataShardService {
             _ if rights.is_operator() => {
                 return self.handle_admin_call(peer.hello.caller_role, call).await;
             }
-            // A volume's owner may make some changes to the user table, but not with a token that
-            // is restricted to some volumes. Such a token is meant to be passed on, and a right
-            // that it granted would outlive the token.
+            // A volume's owner may make certain changes to the user table, such as sharing the
+            // volume. A token that is restricted to named volumes may not do so. Such a token is
+            // meant to be given to others, who could otherwise grant rights that outlast the token.
             AdminCall::Change(change)
                 if !caller.is_restricted_to_volumes
                     && caller.user_table.is_allowed_for_volume_owner(rights, change) => {}
@@ -461,16 +476,18 @@ impl MetadataShardService {
             _ => self.check_caller_has_rights(caller, NO_SESSION, call.required_rights())?,
         }
         if let AdminCall::Store { .. } = call {
-            // `Store` takes no permit for long admin calls, because each close in a write-through
-            // directory sends it.
+            // `AdminCall::Store` doesn't count against the user's limit of concurrent admin calls.
+            // Clients send this call for every close of a file in a write-through directory, so it
+            // is frequent.
             return self.handle_admin_call(peer.hello.caller_role, call).await;
         }
         let permit =
             self.user_limiter.concurrency_limits_of(rights.user).try_acquire_admin_call_permit()?;
         let (service, rights) = (Arc::clone(self), Arc::clone(rights));
         match call {
-            // A user's flush covers only the user's volume. An operator's flush would also wait for
-            // the deletes of other users, and reveal their keys if those deletes fail.
+            // A user's `ebb flush` waits only for the S3 deletes in the user's own volume. The
+            // operators' version would also wait for other users' deletes, and its error messages
+            // would reveal their S3 keys.
             AdminCall::Flush { inode, wait: true } => {
                 self.flush_subtree_for_token_user(inode, &rights).await.map(AdminReply::Flushed)
             }

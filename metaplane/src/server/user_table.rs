@@ -1,5 +1,6 @@
-//! Operators' calls about users and volumes, and the leader's work that follows from the user table
-//! (R114, R118, R119).
+//! Handles operators' calls that change or show users and volumes. Also has the leader's loops that
+//! act on the user table: they import volumes from S3, end the sessions of users who have lost a
+//! right, and upload the table to the bucket (PROTOCOL R114, R118, R119).
 
 use crate::base::{StopSignal, fs_error};
 use crate::service::MetadataShardService;
@@ -16,15 +17,17 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Number of hard links that one read of the state scans, in the search for links across a new
-/// volume's border.
+/// Number of hard links that one read of the state scans when a directory becomes a volume. The
+/// scan looks for files that have names both inside and outside of the directory.
 const HARD_LINKS_PER_SCAN_STEP: usize = 1_000;
-/// How often the leader checks for volumes that aren't completely listed from S3, for sessions that
-/// lost a right, and for a user table that the bucket lacks.
+/// How often the leader's loops for the user table run. They import volumes that aren't fully
+/// listed from S3, end the sessions of users who have lost an access right, and retry the table's
+/// upload to the bucket.
 const USER_TABLE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 impl MetadataShardService {
-    /// Changes the user table. Returns when the change is in force, and in the bucket.
+    /// Changes the user table. Returns after the change is committed and the new table is uploaded
+    /// to the S3 bucket.
     pub(super) async fn change_user_table(
         self: &Arc<Self>,
         change: &UserTableChange,
@@ -173,8 +176,8 @@ impl MetadataShardService {
         Ok(all)
     }
 
-    /// Executes `ebb cache clear` for one subtree: flushes it, compares it with the bucket, and
-    /// evicts its cached data. No file is deleted.
+    /// Executes `ebb cache clear` for one subtree: flushes it to S3, lists it again from the
+    /// bucket, and evicts its cached data. No file is deleted.
     pub(super) async fn flush_relist_and_evict_subtree(
         self: &Arc<Self>,
         root: InodeId,
@@ -190,8 +193,8 @@ impl MetadataShardService {
         name.map(|name| Ok(self.user_table()?.user_by_name(name)?.id)).transpose()
     }
 
-    /// The leader's loop that lists each volume completely from S3, because a quota counts only the
-    /// inodes that the state machine knows.
+    /// Runs the leader's loop that imports all objects of each volume from S3 into the namespace.
+    /// Quotas need this: a volume's usage counts only the files that the namespace knows.
     pub(crate) async fn run_volume_import_loop(self: &Arc<Self>, stop: StopSignal) {
         loop {
             if let Some(Err(e)) = stop.0.run_until_cancelled(self.import_unlisted_volumes()).await {
@@ -241,8 +244,8 @@ impl MetadataShardService {
         }
     }
 
-    /// The leader's loop that writes the user table to the bucket, if that failed at the time of a
-    /// change.
+    /// Runs the leader's loop that retries the upload of the user table to the bucket. Each change
+    /// uploads the table at once, so the loop has work only if that upload has failed.
     pub(crate) async fn run_user_table_upload_loop(&self, stop: StopSignal) {
         while !stop.sleep_and_check_stop(USER_TABLE_POLL_INTERVAL).await {
             if let Err(e) = self.bucket_manager.upload_user_table(false).await {

@@ -1,8 +1,9 @@
-//! Write-through directories: a call there returns when the bucket has its change (PROTOCOL R109).
+//! Write-through directories: a change in such a directory returns to the program only when the
+//! change is in the S3 bucket (PROTOCOL R109).
 //!
-//! For a change of names, the leader delays the reply. For file data, the client requests the
-//! upload itself, because only it knows which commit belongs to an fsync or a close. Neither waits
-//! for the upload of another file.
+//! For a change of names, such as a rename, the leader delays its reply until S3 has the change.
+//! For file data, the client requests the upload, because only the client knows when the program
+//! calls fsync or close. In both cases the program doesn't wait for uploads of unrelated files.
 
 use super::admin::BLOCKED_FLUSH_WAIT_MAX;
 use crate::base::fs_error;
@@ -22,8 +23,8 @@ use ebb_rpc::awake::Instant;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Maximum time for which the leader delays a reply until S3 has a write-through change. The client
-/// then sends the request again.
+/// Maximum time for which the leader holds the reply to a change in a write-through directory while
+/// it waits for S3. If S3 doesn't have the change by then, the client is told to retry.
 const WRITE_THROUGH_WAIT_MAX: Duration = Duration::from_secs(20);
 /// The timeout of a query to another metadata shard.
 const SHARD_QUERY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -43,8 +44,8 @@ impl S3PathPrefix {
         key.strip_prefix(&self.0).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
     }
 
-    /// Returns the inode that no longer has this name, but whose S3 object still occupies the
-    /// name's key.
+    /// Returns the inode whose S3 object is still stored at this path, although the file has been
+    /// renamed or removed. Returns `None` if there is no such inode.
     fn stale_owner_of_key(&self, r: StateReader<'_>) -> FsResult<Option<InodeId>> {
         match r.inode_backed_by_s3_key(&self.0)? {
             Some(inode) if r.s3_key_of_inode_id(inode)?.as_ref() != Some(&self.0) => {
@@ -59,23 +60,28 @@ impl S3PathPrefix {
         if r.is_delete_due(&self.0)? {
             return Ok(Some(self.0.clone()));
         }
-        // Reads the first pending delete at or after `name/`. The start key ends in '.' and the
-        // highest character, and '.' sorts right before '/'.
+        // Finds the first pending delete below the directory `path/`. The scan returns keys after
+        // its start key, so it must start just before `path/`. That start key is `path.` plus the
+        // highest character, because '.' sorts right before '/'.
         let next = r.s3_keys_awaiting_delete(Some(&format!("{}.{}", self.0, char::MAX)), 1)?;
         Ok(next.into_iter().find(|key| self.contains_key(key)))
     }
 }
 
 impl MetadataShardService {
-    /// Whether an inode is write-through. A `name.conflict-…` file is not, so that a user can
-    /// edit it.
+    /// Whether changes of an inode must reach S3 before they return to the program.
+    ///
+    /// The exception is a file that was renamed to `name.conflict-…` after a conflict with another
+    /// S3 writer. A write-through flush reports such a name as an error, so a user couldn't
+    /// otherwise edit the file.
     pub(super) fn is_write_through(&self, inode: InodeId) -> bool {
         matches!(self.voter.read_local_state(|_, r| r.is_write_through(inode)), Ok(Ok(true)))
             && !path_has_conflict_suffix(inode, &self.path_text(inode))
     }
 
-    /// Flushes a write-through file, and returns when the bucket has the file's committed content
-    /// under the file's name. Does nothing for other files.
+    /// Flushes a file in a write-through directory, where fsync and close wait for S3. Returns when
+    /// the object at the file's path has all writes that clients have reported to the metadata
+    /// plane. Does nothing for files in other directories.
     pub(super) async fn flush_write_through_file(self: &Arc<Self>, inode: InodeId) -> FsResult<()> {
         let read = self
             .voter
@@ -93,7 +99,9 @@ impl MetadataShardService {
         }
     }
 
-    /// Flushes an inode under all its names, and everything below it.
+    /// Flushes `root` to S3, including its other hard links and, for a directory, its whole
+    /// subtree. Fails if S3 refuses an upload, if the flush makes no progress for
+    /// `BLOCKED_FLUSH_WAIT_MAX`, or if it conflicts with another S3 writer.
     async fn flush_subtree_or_fail(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
         let (term, asked) = (self.voter.leading_term(), std::time::Instant::now());
         let mut progressed = Instant::now();
@@ -114,8 +122,8 @@ impl MetadataShardService {
         }
     }
 
-    /// Fails if a flush has found a conflict with another writer of the bucket since `since`, at
-    /// any name of the inode `root` or in its subtree.
+    /// Fails if a flush has run into another S3 writer's change after the time `since`. Only
+    /// conflicts at `root`, at one of its hard links, or in its subtree count.
     fn check_no_s3_write_conflicts_since(
         &self,
         root: InodeId,
@@ -158,9 +166,9 @@ impl MetadataShardService {
         Err(retry_later_error(why::RETRY_REASON_MOVING_SHARDS))
     }
 
-    /// Called after an operation. Returns when the bucket shows the names that the operation
-    /// changed in write-through directories. `left_write_through` is the result of
-    /// [`Self::is_removal_from_write_through_dir`].
+    /// If an applied operation has added or removed a name in a write-through directory, waits
+    /// until the S3 bucket has that change, too. `left_write_through` says whether the operation
+    /// removed a name from such a directory (see [`Self::is_removal_from_write_through_dir`]).
     pub(super) async fn wait_for_write_through_dir_changes(
         self: &Arc<Self>,
         op: &Op,
@@ -181,8 +189,8 @@ impl MetadataShardService {
         let storing = tokio::spawn(async move { service.flush_dir_changes_of_op(&op).await });
         match tokio::time::timeout(WRITE_THROUGH_WAIT_MAX, storing).await {
             Ok(stored) => stored.map_err(|e| FsError::Io(e.to_string()))?,
-            // The operation is already committed. The client's retry gets the remembered reply, and
-            // waits here again.
+            // The operation is already committed. So the client's retry isn't executed again: it
+            // gets the stored result, and waits here for S3 once more.
             Err(_) => Err(retry_later_error("the change is not in the bucket yet")),
         }
     }
@@ -221,7 +229,8 @@ impl MetadataShardService {
         Ok(())
     }
 
-    /// Returns when the objects of a removed name are deleted.
+    /// Deletes the S3 objects that are left at a path after an unlink, rmdir or rename: a file's
+    /// object, or a directory's marker object and all objects below it. Returns when they are gone.
     async fn delete_objects_of_name(self: &Arc<Self>, place: NameInDir<'_>) -> FsResult<()> {
         let prefix = match self
             .voter
@@ -240,8 +249,9 @@ impl MetadataShardService {
         .await
     }
 
-    /// Executes `ebb flush` for a token's user. Waits for the pending deletes only in the inode's
-    /// own volume, and reveals no S3 keys of other volumes.
+    /// Executes `ebb flush` for a client that has authenticated with a user's token. After the
+    /// uploads, waits until the S3 objects of removed and renamed files are deleted, but only in
+    /// the inode's own volume. So no S3 keys of other volumes are revealed.
     pub(super) async fn flush_subtree_for_token_user(
         self: &Arc<Self>,
         inode: InodeId,
@@ -263,7 +273,7 @@ impl MetadataShardService {
         Ok(report)
     }
 
-    /// Stores what is dirty in a subtree. Fails if something stays dirty.
+    /// Flushes all dirty files of a subtree to S3. Fails if something stays dirty.
     pub(super) async fn flush_subtree_once(self: &Arc<Self>, root: InodeId) -> FsResult<()> {
         let mut report = FlushReport::default();
         self.wait_for_queued_changes(root).await?;
@@ -289,8 +299,9 @@ impl MetadataShardService {
                 Ok((owner, has_name, keys.first_key_pending_delete(r)?))
             });
             let key = match read.map_err(fs_error)?? {
-                // The file whose object occupies the key has been renamed, or has another hard
-                // link. Flushing the file under that name frees this key.
+                // The object at this key belongs to a file that now has a different path, through a
+                // rename or another hard link. Flushing the file stores the object under that path,
+                // and frees this key.
                 (Some(inode), true, _) => {
                     self.flush_subtree_or_fail(inode).await.map(|()| keys.0.clone())?
                 }

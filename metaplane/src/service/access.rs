@@ -1,5 +1,5 @@
-//! The leader's cache of the user table and of the tokens' rights. `server/token_check.rs` fills
-//! it, and checks requests against it.
+//! The leader's cache of the user table and of each token's rights. `server/token_check.rs` fills
+//! the cache, and uses it to check requests.
 
 use ebb_metaplane_protocol::rights::TokenRights;
 use ebb_metaplane_protocol::user_table::UserTable;
@@ -11,10 +11,11 @@ use std::time::Instant;
 #[derive(Default)]
 pub(crate) struct RightsCache {
     pub(crate) user_table: Arc<UserTable>,
-    /// The cached rights, by `Claims::token_identity_hash`.
+    /// The rights of each recently used token, keyed by the hash that identifies the token.
     pub(crate) rights_by_token_identity_hash: HashMap<u128, Arc<TokenRights>>,
-    /// When this shard sent the last request for the user table that the first shard answered. That
-    /// begins a lease which this process holds, so the time is by the machine's clock.
+    /// When this metadata shard sent its last successful request for the first shard's user table.
+    /// The copy of the table is trusted only for a limited time from then on, like a lease. Only
+    /// this process checks that time, so it uses the local monotonic clock, not the cluster's time.
     pub(crate) user_table_fetched_at: Option<Instant>,
 }
 
@@ -27,7 +28,8 @@ impl SharedRightsCache {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Records that this shard's user table is as new as the first shard's was at `at`.
+    /// Records that this metadata shard has fetched the user table from the first shard, with a
+    /// request that was sent at the time `at`. The copy includes all changes up to that time.
     pub(crate) fn record_user_table_fetch(&self, at: Instant) {
         self.rights_cache().user_table_fetched_at = Some(at);
     }

@@ -1,5 +1,6 @@
-//! The running check of the namespace, and its findings that wait to be fetched. `server/check.rs`
-//! begins it and answers its caller.
+//! The state of a running consistency check of the namespace (`ebb fsck`), with the findings that
+//! the client hasn't fetched yet. `server/check.rs` starts the check and answers the client's
+//! polls.
 
 use ebb_metaplane_protocol::check::{CheckProgress, FINDINGS_PER_CALL_MAX, Finding};
 use ebb_namespace::{NamespaceChecker, StateReader};
@@ -9,9 +10,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// Most findings that wait to be fetched.
+/// Maximum number of `ebb fsck` findings that are kept until the client fetches them. Further
+/// findings are only counted.
 const UNFETCHED_FINDINGS_MAX: usize = 10 * FINDINGS_PER_CALL_MAX;
-/// A check that no client asked for in this time ends.
+/// A consistency check (`ebb fsck`) is cancelled if no client polls it for this long.
 const FSCK_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The running check, or the last one.

@@ -1,4 +1,6 @@
-//! The directories that `server/delegations.rs` must not delegate for now (PROTOCOL R49).
+//! Tracks the directories that must not be delegated to a client for a while, because another
+//! request has just had to recall them. A delegation lets one client change a directory locally
+//! (PROTOCOL R49). `server/delegations.rs` consults this table.
 
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::batch::ALL_DELEGATED_DIRS_WILDCARD;
@@ -6,13 +8,15 @@ use std::collections::HashMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// No directory is delegated for this time after a call has waited for a whole tree.
+/// How long no new delegation is given after a request, such as the rename of a directory, had to
+/// recall the delegations of a whole subtree.
 const GLOBAL_DELEGATION_BACKOFF_TIME: Duration = Duration::from_millis(250);
-/// Most directories in [`DelegationBackoff`]. When there are more, all are forgotten.
+/// Maximum number of directories that are remembered as temporarily barred from delegation. At the
+/// limit, the table is cleared.
 const DELEGATION_BACKOFF_DIRS_MAX: usize = 65_536;
 
-/// The directories that are not delegated for now, each with the end of that time.
-/// [`ALL_DELEGATED_DIRS_WILDCARD`] stands for all directories.
+/// Maps each directory that is temporarily barred from delegation to the time at which it may be
+/// delegated again. The key [`ALL_DELEGATED_DIRS_WILDCARD`] stands for all directories.
 #[derive(Default)]
 pub(crate) struct DelegationBackoff(Mutex<HashMap<InodeId, Instant>>);
 
@@ -29,8 +33,9 @@ impl DelegationBackoff {
         all.insert(dir, Instant::now() + time);
     }
 
-    /// Stops new delegations for a moment. Otherwise a call that waits for a whole tree might never
-    /// run: while a client fills the tree, some directory in it is always delegated.
+    /// Gives no new delegations for a moment. Some requests, such as the rename of a directory,
+    /// need all delegations in a subtree to be returned. Without this pause such a request could
+    /// starve: while a client creates files there, some directory is always delegated.
     pub(crate) fn back_off_all_dirs(&self) {
         self.back_off_dir_for(ALL_DELEGATED_DIRS_WILDCARD, GLOBAL_DELEGATION_BACKOFF_TIME);
     }

@@ -1,4 +1,5 @@
-//! The one snapshot whose pages `server/dump.rs` returns.
+//! Holds the snapshot of the metadata that `ebb meta dump` is reading. There is one such snapshot
+//! at a time. `server/dump.rs` returns its records to the client, one page per call.
 
 use ebb_metaplane_protocol::{FsError, FsResult};
 use ebb_rpc::awake::Instant;
@@ -20,7 +21,8 @@ struct MetadataDumpState {
 }
 
 impl RunningMetadataDump {
-    /// Keeps a snapshot, and returns the number of its dump. Fails while another dump is running.
+    /// Starts a dump of the snapshot `frozen_state`, and returns the number by which later calls
+    /// identify the dump. Fails while another dump is running.
     pub(crate) fn begin(&self, frozen_state: PointInTimeStateView) -> FsResult<u64> {
         let dump_number = {
             let mut slot = lock_dump_state(&self.0);
@@ -63,7 +65,8 @@ fn lock_dump_state(slot: &Mutex<MetadataDumpState>) -> MutexGuard<'_, MetadataDu
     slot.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Drops a snapshot that no client asks for. While a snapshot is held, the state's file only grows.
+/// Drops the snapshot of a metadata dump once no client has read it for `DUMP_IDLE_TIMEOUT`. While
+/// a snapshot exists, the state database can't reuse freed space, so its file keeps growing.
 async fn drop_dump_snapshot_when_idle(
     slot: std::sync::Weak<Mutex<MetadataDumpState>>,
     dump_number: u64,

@@ -1,7 +1,12 @@
-//! The requests that wait for locks (docs/change/PROTOCOL.md, R57), and the locks that may be about
-//! to end (R74). A wait that would cause a deadlock is refused (EDEADLK), as in fcntl(2). The
-//! leader keeps this in memory only, not in the log: waiting clients repeat their request every
-//! second.
+//! Tracks the requests that wait for file locks, in order to detect deadlocks
+//! (docs/change/PROTOCOL.md, R57). A wait that would cause a deadlock is refused with EDEADLK, as
+//! in fcntl(2).
+//!
+//! Also remembers recent closes of locked files. If such a close was of the last descriptor, the
+//! client will release the locks in a moment (R74).
+//!
+//! Both tables are only in the leader's memory, not in the Raft log. A new leader soon learns of
+//! the waiters, because waiting clients repeat their request every second.
 
 use ebb_dataplane_protocol::share::fair_share_allows_entry;
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId};
@@ -28,11 +33,14 @@ const DEADLOCK_SEARCH_OWNERS_MAX: usize = 64;
 /// the owner.
 pub(crate) type GlobalLockOwner = (SessionId, u64);
 
-/// The record that a client has recently closed a descriptor of a file on which it has locks.
+/// Notes that a client has just closed a descriptor of a file on which it has locks. If that was
+/// the last descriptor, the client will release the locks in a moment, so conflicting lock requests
+/// wait briefly instead of failing.
 #[derive(Debug)]
 struct RecentFileClose {
     user: UserId,
-    /// Until this time, the session's locks on the file may be about to end.
+    /// The time by which the client will have released its locks, if it closed the file's last
+    /// descriptor. After that the entry is ignored.
     expires_at: Instant,
 }
 
@@ -43,10 +51,10 @@ struct LockWaitTable {
     /// number.
     requests_by_owner_and_waiter_id: BTreeMap<(GlobalLockOwner, u64), (InodeId, RangeLockRequest)>,
     recent_file_closes: BTreeMap<(InodeId, SessionId), RecentFileClose>,
-    /// The number of entries that each user has in `recent_file_closes`, so that one user can't fill
-    /// that table (R122).
+    /// The number of entries that each user has in `recent_file_closes`. Each user gets only a fair
+    /// share of that table, so that one user can't crowd out the others (R122).
     file_close_count_by_user: BTreeMap<UserId, usize>,
-    /// When expired entries were last removed from the table of recent closes.
+    /// When expired entries were last removed from `recent_file_closes`.
     file_closes_pruned_at: Option<Instant>,
 }
 
@@ -93,8 +101,9 @@ impl LockWaits {
         }
     }
 
-    /// Returns until when it is worth waiting for the locks of `lockers` on a file, because all
-    /// those owners have just closed the file. Returns `None` if one of the owners hasn't.
+    /// Returns the time until which a lock request should wait for `lockers`, the owners of the
+    /// conflicting locks. Waiting is useful only if every owner has just closed the file, because a
+    /// close may release the locks. Returns `None` if some owner hasn't closed the file.
     pub(crate) fn expected_unlock_deadline(
         &self,
         inode: InodeId,

@@ -1,20 +1,24 @@
 //! One metadata shard in this process. Each part can call only the parts below it:
 //!
 //! ```text
-//!          Service            requests; the loops that need several parts
-//!          Flusher            stores, moves and deletes objects
-//!     Objects     Nodes       S3; the data nodes
-//!            Base             the voter, counters, other shards
+//! MetadataShardService            requests; the loops that need several parts
+//! Flusher                         uploads, moves and deletes S3 objects
+//! BucketManager  DataNodeManager  S3; the data nodes
+//! ShardContext                    the Raft voter, counters, other shards
 //! ```
 //!
-//! The methods of [`MetadataShardService`] are in `server/`, `leader/` and `shards/`. This folder has the types
-//! of its fields: tables that are only in memory, and that know nothing of those three folders.
+//! The methods of [`MetadataShardService`] are in `server/`, `leader/` and `shards/`. This folder
+//! has the types of its fields: tables that are only in memory, and that know nothing of those
+//! three folders.
 //!
-//! A user's request finds its token's rights in `access.rs`, and takes a permit from `users.rs`.
-//! While it waits for a lock, it is in `lock_waits.rs`; while it renames between shards, in
-//! `transactions.rs`. If it recalls a delegation, `delegations.rs` remembers the directory.
-//! `sessions.rs` has the renewals of sessions. `check.rs`, `dump.rs` and `shutdown.rs` have the
-//! state of operators' commands that take several calls.
+//! - `access.rs` caches the rights of users' tokens.
+//! - `users.rs` limits each user's concurrent requests.
+//! - `lock_waits.rs` tracks the requests that wait for a file lock.
+//! - `transactions.rs` tracks the running renames between shards.
+//! - `delegations.rs` remembers the directories whose delegations were just recalled.
+//! - `sessions.rs` records when each session was renewed.
+//! - `check.rs`, `dump.rs` and `shutdown.rs` have the state of operators' commands that take
+//!   several calls.
 
 mod access;
 pub(crate) mod check;
@@ -33,25 +37,27 @@ use crate::nodes::DataNodeManager;
 use ebb_dataplane_protocol::{Sequence, SessionId};
 use std::sync::{Arc, Mutex};
 
-/// One metadata shard in this process: its parts for S3, the data nodes and flushes, and the state
-/// of requests in progress.
+/// Serves one metadata shard in this process. Holds the components that talk to S3, talk to the
+/// data nodes and run flushes, and the in-memory state of requests in progress.
 pub(crate) struct MetadataShardService {
     pub(crate) shard_context: Arc<ShardContext>,
     pub(crate) bucket_manager: Arc<BucketManager>,
     pub(crate) nodes: Arc<DataNodeManager>,
     pub(crate) flusher: Arc<Flusher>,
-    /// One permit for each command of a client on its way through the log.
+    /// Limits the number of clients' commands that are proposed to Raft and not yet applied. Each
+    /// such command holds one permit.
     pub(crate) command_permits: tokio::sync::Semaphore,
     /// The requests that wait for a lock.
     pub(crate) lock_waits: lock_waits::LockWaits,
     pub(crate) session_renewals: sessions::SessionRenewals,
-    /// How much of this process's stall time was already added to the holds of jobs.
+    /// The total time for which this process was paused (stalled) and for which jobs' time limits
+    /// were already extended. A job's time limit doesn't run while the leader is paused.
     pub(crate) stall_time_added_to_job_holds: tokio::sync::Mutex<std::time::Duration>,
     pub(crate) shutdown_lease: shutdown::ShutdownLease,
     /// Why the controller chose the present number of nodes.
     pub(crate) node_count_change_reason: Mutex<String>,
-    /// The cluster's status samples and sizing decisions of the last hour, for the web page and
-    /// `ebb top`.
+    /// The cluster's status samples and autoscaling decisions of the last hour, for the web page
+    /// and `ebb top`.
     pub(crate) load_history: Mutex<ebb_metaplane_protocol::history::ClusterLoadHistory>,
     /// The controller's warnings for operators.
     pub(crate) controller_warnings: Mutex<Vec<String>>,
@@ -83,7 +89,8 @@ impl std::ops::Deref for MetadataShardService {
     }
 }
 
-/// Identifies a client's request, which is done only once (PROTOCOL I7).
+/// Identifies a client's mutation. A retry has the same id, by which the state machine applies the
+/// mutation only once (invariant I7).
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct MutationRequestId {
     pub(crate) session: SessionId,

@@ -13,7 +13,8 @@ const SESSION_TTL: Duration = Duration::from_millis(SESSION_TTL_MS);
 #[derive(Debug, Default)]
 pub(crate) struct SessionRenewals {
     last_renewed_at_by_session: Mutex<HashMap<SessionId, Instant>>,
-    /// Lets only one session with many handles end at a time.
+    /// Held while a session with many open files is being ended, so that only one such teardown
+    /// runs at a time.
     pub(crate) large_session_teardown_lock: tokio::sync::Mutex<()>,
 }
 
@@ -27,13 +28,17 @@ impl SessionRenewals {
         self.lock_renewals().clear();
     }
 
-    /// Records a renewal.
+    /// Records that the session's client has just been in contact, which restarts the session's
+    /// timeout.
     pub(crate) fn renew(&self, session: SessionId) {
         self.lock_renewals().insert(session, Instant::now());
     }
 
-    /// Returns those of `sessions`, all sessions of the state machine, that have expired. The lease
-    /// of a session that is new here begins now. Sessions that aren't in the list are forgotten.
+    /// Returns the sessions that haven't been renewed for `SESSION_TTL`.
+    ///
+    /// `sessions` must list all sessions that the state machine has. A listed session without a
+    /// recorded renewal counts as renewed at `now`. The renewals of unlisted sessions are
+    /// forgotten.
     pub(crate) fn find_expired(
         &self,
         mut sessions: Vec<SessionId>,

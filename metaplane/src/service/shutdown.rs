@@ -1,11 +1,13 @@
-//! The lease and the progress of a shutdown. `server/admin.rs` runs the shutdown, and
-//! `leader/shutdown.rs` undoes it when the lease has ended.
+//! The in-memory state of a cluster shutdown (`ebb down`): its lease and its progress.
+//!
+//! Each call of `ebb down` renews the lease. If the command is killed, the lease expires and
+//! `leader/shutdown.rs` cancels the shutdown. `server/admin.rs` runs the shutdown itself.
 
 use ebb_rpc::awake::Instant;
 use tokio::sync::{Mutex, MutexGuard};
 
-/// When `ebb down` last called this leader. Each step that begins or ends a shutdown holds the
-/// lock.
+/// The time at which `ebb down` last called this leader. If the calls stop, the shutdown is
+/// cancelled. The mutex also serializes the calls that advance, confirm or cancel a shutdown.
 #[derive(Debug)]
 pub(crate) struct ShutdownLease(pub(crate) Mutex<Instant>);
 
@@ -15,7 +17,8 @@ impl Default for ShutdownLease {
     }
 }
 
-/// A running call of `ebb down`. Dropping this renews the shutdown's lease.
+/// A guard that is held during one call of `ebb down`. Dropping it records the time of the call,
+/// which keeps the leader from cancelling the shutdown as abandoned.
 pub(crate) struct ShutdownCallGuard<'a>(MutexGuard<'a, Instant>);
 
 impl Drop for ShutdownCallGuard<'_> {
@@ -25,16 +28,18 @@ impl Drop for ShutdownCallGuard<'_> {
 }
 
 impl ShutdownLease {
-    /// Waits until no other step runs, and begins one.
+    /// Waits until no other call is advancing, confirming or cancelling the shutdown, and returns a
+    /// guard that keeps such calls out.
     pub(crate) async fn begin_shutdown_call(&self) -> ShutdownCallGuard<'_> {
         ShutdownCallGuard(self.0.lock().await)
     }
 }
 
-/// The progress of a shutdown's last phase, in which only unlinked files are left.
+/// The progress of a shutdown's last phase. All dirty data is flushed by then, and the shutdown
+/// waits only until the unlinked files that clients still have open are deleted.
 #[derive(Default)]
 pub(crate) struct ShutdownProgress {
     pub(crate) final_phase_started_at: Option<Instant>,
-    /// When it last checked which sessions have unlinked files open.
+    /// When the shutdown last searched for sessions that have unlinked files open.
     pub(crate) open_unlinked_files_checked_at: Option<Instant>,
 }

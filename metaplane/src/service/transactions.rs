@@ -3,11 +3,13 @@
 use std::collections::BTreeSet;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// The transactions that requests of this server are executing.
+/// The transaction ids of the renames between metadata shards that this server is executing right
+/// now.
 #[derive(Debug, Default)]
 pub(crate) struct RunningCrossShardRenames(Mutex<BTreeSet<u128>>);
 
-/// A transaction is running until this is dropped.
+/// A guard that marks one rename between metadata shards as running. Dropping the guard removes the
+/// mark.
 pub(crate) struct RunningCrossShardRenameGuard<'r>(&'r RunningCrossShardRenames, u128);
 
 impl RunningCrossShardRenames {

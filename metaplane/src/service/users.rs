@@ -1,5 +1,6 @@
-//! What each user holds of the leader's resources, and the limits that requests are checked against
-//! (R122, R123). `leader/users.rs` updates the counts once a second.
+//! Per-user limits on the leader's resources: concurrent requests, open files, file locks, stored
+//! replies and dirty data (PROTOCOL R122, R123). Requests are checked here against each user's
+//! current usage, which `leader/users.rs` counts once a second.
 
 use ebb_dataplane_protocol::{InodeId, SessionId, UserId, VolumeId};
 use ebb_metaplane_protocol::lock::{APPEND_LOCK_OWNER, LockMode};
@@ -13,18 +14,24 @@ use tokio::sync::Semaphore;
 /// Maximum number of one user's requests that the leader works on: a quarter of
 /// `CLIENT_COMMANDS_IN_FLIGHT_MAX`.
 const REQUEST_PERMITS_PER_USER: usize = 1_024;
-/// Most requests of one user that wait for a lock. Each holds its permit for up to a second.
+/// Maximum number of one user's requests that may wait for a file lock at the same time. Each
+/// request waits for up to a second, and the client then repeats it.
 const LOCK_WAITS_PER_USER_MAX: usize = 256;
-/// Most long admin calls (flushes, evictions, bills) of one user at a time.
+/// Maximum number of long-running admin calls (flushes, evictions, bills) that one user may run at
+/// a time.
 const RUNNING_ADMIN_CALLS_PER_USER_MAX: usize = 8;
-/// Most open handles of all sessions of a user, in one metadata shard.
+/// Maximum number of open file handles that all sessions of one user may have in one metadata
+/// shard.
 const HANDLES_PER_USER_MAX: u64 = 262_144;
-/// Most locked ranges of a user's sessions. Above this, they can only unlock whole files.
+/// Maximum number of locked byte ranges in all sessions of one user. At the limit, the only lock
+/// request that the user may still make is to unlock a whole file.
 const LOCKS_PER_USER_MAX: u64 = 65_536;
-/// Most remembered replies of a user's sessions.
+/// Maximum number of mutation replies that the state machine stores for one user's sessions, in
+/// order to answer retries.
 const CACHED_REPLIES_PER_USER_MAX: u64 = 65_536;
-/// While a user is above [`CACHED_REPLIES_PER_USER_MAX`], each session may still have this many changes
-/// whose replies it hasn't confirmed.
+/// Number of mutations that each session may always have outstanding. This applies even if the
+/// session's user has reached [`CACHED_REPLIES_PER_USER_MAX`], so that every session can make
+/// progress.
 const CACHED_REPLIES_RESERVED_PER_SESSION: u64 = 16;
 
 /// The semaphores that limit one user's concurrent requests.
@@ -51,14 +58,18 @@ impl UserConcurrencyLimits {
 
 #[derive(Default)]
 pub(crate) struct UserLimiterState {
-    /// At most one entry for each user of the user table.
+    /// The semaphores that limit each user's concurrent requests. The map is bounded, because it
+    /// has at most one entry for each user of the user table.
     concurrency_limits_by_user: HashMap<UserId, Arc<UserConcurrencyLimits>>,
-    /// For each user, the handles, locks and replies of all its sessions.
+    /// For each user, the numbers of open handles, file locks and replies stored for retries,
+    /// summed over the user's sessions.
     pub(crate) session_record_counts_by_user: HashMap<UserId, SessionRecordCounts>,
-    /// The volumes, and the users' job accounts, that have more dirty data than their quota.
-    /// `true`: far more.
+    /// The volumes whose dirty data exceeds their quota. Each user's temporary job files count as a
+    /// volume here. The value is `true` if the excess is so large that the volume's current writers
+    /// must be stopped, too.
     pub(crate) volumes_over_dirty_quota: HashMap<VolumeId, bool>,
-    /// The recalled delegations of tokens. Each has its stamp, and the time of its first recall.
+    /// The delegations that are being recalled from clients with a user's token, keyed by session
+    /// and directory. The value is the delegation's epoch and the time of the first recall.
     pub(crate) recalled_delegations: HashMap<(SessionId, InodeId), (u64, Instant)>,
 }
 
@@ -108,9 +119,12 @@ impl PerUserLimiter {
         }
     }
 
-    /// Returns `Again` for a change if its user has too many remembered replies, and its sequence
-    /// is at least [`CACHED_REPLIES_RESERVED_PER_SESSION`] after the session's oldest unanswered change
-    /// (`distance`). So the oldest change is never refused.
+    /// Returns `Again` for a mutation if the state machine already stores too many replies for this
+    /// user's retries.
+    ///
+    /// A session's oldest [`CACHED_REPLIES_RESERVED_PER_SESSION`] outstanding mutations are exempt,
+    /// so the session can always make progress. `sequences_past_lowest_unanswered` is this
+    /// mutation's sequence number minus that of the session's oldest unanswered one.
     pub(crate) fn check_cached_reply_limit(
         &self,
         user: UserId,
@@ -130,8 +144,9 @@ impl PerUserLimiter {
         !self.state().volumes_over_dirty_quota.is_empty()
     }
 
-    /// Refuses a write grant in a volume whose dirty data exceeds its quota. Clients that write
-    /// without a commit don't change the files' sizes, so the usual quota check misses them.
+    /// Refuses new write access to a volume whose dirty data on the data nodes exceeds its quota.
+    /// The usual quota check isn't enough: it counts file sizes, and a client can write to data
+    /// nodes without ever reporting a new size.
     pub(crate) fn check_dirty_data_quota(&self, volume: VolumeId) -> FsResult<()> {
         match self.state().volumes_over_dirty_quota.contains_key(&volume_with_quota_limits(volume))
         {

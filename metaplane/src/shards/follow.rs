@@ -1,8 +1,10 @@
 //! Copies cluster-wide state from the first metadata shard to each other shard: the cluster map,
-//! the user table, the bucket's ownership, how full the data nodes are, and the ended sessions.
+//! the user table, whether the cluster owns the bucket, how full the data nodes are, and the ended
+//! sessions.
 //!
-//! An outdated cluster map does no harm: data nodes refuse grants whose map is older than their
-//! placement group's primary (PROTOCOL R26), and a leader's requests that name an older map.
+//! A shard's copy of the cluster map may be outdated, and that does no harm. A leader's requests
+//! and a client's access grants name the map version that they are based on. A primary refuses them
+//! if it became the primary in a later version (PROTOCOL R26).
 
 use crate::base::{StopSignal, fs_error};
 use crate::service::MetadataShardService;
@@ -17,12 +19,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-/// The first shard holds a `Follow` request for this long if nothing changes (a long poll).
+/// Other metadata shards long-poll the first shard for a new cluster map or user table
+/// (`ShardCall::Follow`). If nothing changes, the first shard replies after this time.
 const CLUSTER_STATE_POLL_WAIT_MAX: Duration = Duration::from_millis(500);
-/// How often the first metadata shard checks for a newer cluster map while it holds a `Follow`
-/// request.
+/// How often the first metadata shard checks for a newer cluster map or user table while another
+/// shard's long poll is waiting for one.
 const MAP_POLL_INTERVAL: Duration = Duration::from_millis(5);
-/// Pause before the next `Follow` request to the first metadata shard, after one has failed.
+/// Pause before a metadata shard polls the first shard for the cluster-wide state again, after a
+/// poll has failed.
 const CLUSTER_STATE_POLL_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// After this time without a reply from the first shard, this shard stops writing to the bucket:
 /// another cluster may own it.
@@ -88,7 +92,8 @@ impl MetadataShardService {
         Ok(())
     }
 
-    /// Formats the state of a new shard with the first shard's settings.
+    /// Initializes the empty state machine of a new metadata shard, with the cluster map, the user
+    /// table and the settings of the first shard.
     pub(crate) async fn format_shard(&self) -> FsResult<()> {
         let ClusterWideState {
             map,
@@ -100,9 +105,9 @@ impl MetadataShardService {
         let Some(map) = map else {
             return Err(ebb_namespace::retry_later_error("no map in metadata shard 0"));
         };
-        // Registers this Raft group as the owner of this shard number. That fails if another Raft
-        // group has already registered, because its servers were configured with other initial
-        // voters.
+        // Tells the first shard that this Raft group serves this shard number. The call fails if a
+        // different Raft group has already registered for the number. That can happen if servers
+        // are configured with different lists of initial voters.
         self.call_shard_leader(
             0,
             ShardCall::RegisterShard(self.shard.index, self.voter.raft_group_name()),
@@ -126,8 +131,8 @@ impl MetadataShardService {
         self.submit_server_command(Command::Shard(follow)).await.map(drop)
     }
 
-    /// The leader's loop that keeps copying the cluster map, the user table and the bucket's
-    /// ownership from the first metadata shard.
+    /// Runs the leader's loop that keeps polling the first metadata shard for the cluster map and
+    /// the user table, and for whether this cluster still owns the bucket.
     pub(crate) async fn run_cluster_state_sync_loop(self: &Arc<Self>, stop: StopSignal) {
         let mut heard = Instant::now();
         while !stop.is_set() {
@@ -147,7 +152,8 @@ impl MetadataShardService {
         }
     }
 
-    /// Sends one `Follow` request to the first shard, and applies the reply.
+    /// Long-polls the first metadata shard once for changes to the cluster-wide state, such as the
+    /// cluster map, and applies them in this shard.
     async fn sync_cluster_state_from_first_shard(&self) -> FsResult<()> {
         let read = self.voter.read_local_state(|_, r| -> FsResult<_> {
             let counts = r.namespace_status()?;
@@ -170,8 +176,9 @@ impl MetadataShardService {
         } = match self.poll_cluster_state_from_first_shard(version).await? {
             followed if followed.cluster_incarnation == incarnation => followed,
             other => {
-                // This metadata shard's state belongs to another incarnation of the cluster, so the
-                // shard must not write to the bucket.
+                // The cluster incarnation rises each time that a cluster takes ownership of the
+                // bucket. This metadata shard's state is from a different incarnation than the
+                // first shard's, so this shard must not write to the bucket.
                 self.bucket_manager.bucket_owned_in_raft_term.store(0, Ordering::Release);
                 return Err(FsError::Io(format!(
                     "this shard's state is of incarnation {incarnation}, but the cluster has incarnation {}",
@@ -187,8 +194,8 @@ impl MetadataShardService {
                 nodes: desired_and_last_nonzero_nodes,
             }))
             .await?;
-            // The cluster map may have new primaries, so this wakes the loops whose calls to the
-            // old primaries failed.
+            // The cluster map may have new primaries. Wakes the notification loop and the flush
+            // loop, whose calls to the old primaries may have failed.
             self.loop_wakeups.notifications_to_nodes_pending.notify_one();
             self.loop_wakeups.flush_due.notify_one();
         }

@@ -84,8 +84,9 @@ impl MetadataShardService {
         self.call_other_shard_leaders(&ShardCall::ShutDown(down)).await.map(drop)
     }
 
-    /// Tells the other metadata shards to flush everything for a shutdown, and returns how many
-    /// items of work they have left.
+    /// Tells the other metadata shards to flush everything for a shutdown. Returns the sum of what
+    /// they still wait for, such as dirty inodes and pending S3 deletes. Zero means that all of
+    /// them are done.
     pub(crate) async fn count_shutdown_work_in_other_shards(&self) -> FsResult<u64> {
         let mut left = 0;
         for reply in self.call_other_shard_leaders(&ShardCall::Drain).await? {
@@ -95,9 +96,10 @@ impl MetadataShardService {
         Ok(left)
     }
 
-    /// Asks the other metadata shards about pairs of placement group and inode. Returns two flags
-    /// for each pair: whether another shard expects dirty data of the inode in that group, and
-    /// whether another shard has the inode. See [`ShardCall::Dirty`].
+    /// Asks the other metadata shards about inodes that have dirty data on a data node. See
+    /// [`ShardCall::Dirty`]. Returns two flags for each pair of placement group and inode:
+    /// 1. Another shard lists the inode as possibly dirty in that placement group.
+    /// 2. The inode exists in another shard.
     pub(crate) async fn query_dirty_inodes_in_other_shards(
         &self,
         pg_inode_pairs: &[(PgId, InodeId)],

@@ -1,13 +1,16 @@
 //! Requests between the leaders of metadata shards (docs/adr/0016-shards.md).
 //!
-//! A process has a voter for each shard, with its own log, state and leader. All share one port,
-//! and a connection's lane selects the shard. Leaders in the same process use the port, too,
-//! because leadership can move. A rename into another shard:
+//! A process has a Raft voter for each shard, with its own log, state and leader. All shards share
+//! one port, and the `connection_index` in a connection's hello message selects the shard. Leaders
+//! in the same process use the port, too, because leadership can move.
 //!
-//! 1. The target's leader gets the client's request. If it doesn't know the session, `admit` asks
-//!    the first shard.
-//! 2. `transfer.rs` sends `Prepare` through [`crate::peers`]. In the source's leader,
-//!    `handle_call_from_other_shard` receives it, and `transfer.rs` locks the name and returns its records.
+//! A rename into another shard:
+//!
+//! 1. The target shard's leader gets the client's request. If it doesn't know the session,
+//!    `copy_session_from_first_shard` fetches it.
+//! 2. `transfer.rs` sends `Prepare` through [`crate::peers`]. In the source shard's leader,
+//!    `handle_call_from_other_shard` receives the request, and `transfer.rs` locks the name and
+//!    returns the records of the inodes that move.
 //! 3. The target commits the records, replies to the client, and sends `Finish` to the source.
 //!
 //! `follow.rs` copies the cluster map and the user table from the first shard. `root.rs` merges the
@@ -93,8 +96,9 @@ impl MetadataShardService {
                 ShardReply::Done
             }
             ShardCall::Sequence => {
-                // The read is linearizable, so every grant that a client has received comes from a
-                // command at or before this sequence number.
+                // The read is linearizable, so the sequence number covers every command that has
+                // given a client write access so far. The caller uses the number to tell which
+                // files a lost data node may have data of.
                 let sequence = self.voter.read(|_, r| r.command_sequence()).await;
                 ShardReply::Number(sequence.map_err(fs_error)??)
             }
@@ -193,13 +197,17 @@ impl MetadataShardService {
                 let released = released.map(str::to_owned).collect();
                 let take = Command::Shard(ShardCommand::TakeMessages(from, messages));
                 self.submit_server_command(take).await?;
-                // The reply waits until the released objects are deleted from S3. So the sender can
-                // assume that the bucket has changed, too, unless S3 is slow.
+                // The messages may name S3 objects that are no longer needed, such as the old
+                // object of a file that was renamed into the sender's shard. Waits until these
+                // objects are deleted, but for `S3_DELETE_WAIT_MAX` at most. So the reply normally
+                // tells the sender that the bucket has changed, too.
                 self.wait_for_object_deletes(released, Instant::now() + S3_DELETE_WAIT_MAX).await?;
                 ShardReply::Done
             }
             ShardCall::RecallOpenLeases(mut files) => {
-                // A linearizable read, because only the present leader knows all open leases.
+                // Files that are open for reading without a Raft log entry are listed only in the
+                // current leader's memory. The linearizable read confirms that this server still is
+                // that leader.
                 let read = self.voter.read(|_, _| self.voter.leases().recall_open_leases(&files));
                 let free = read.await.map_err(fs_error)?;
                 files.retain(|file| !free.contains(file));
@@ -237,7 +245,9 @@ impl MetadataShardService {
         }
     }
 
-    /// Asks the first metadata shard to create the placement groups of a pool.
+    /// Asks the first metadata shard, which maintains the cluster map, to create the placement
+    /// groups of a pool. A pool is a set of placement groups with one replica count and one storage
+    /// medium.
     pub(crate) async fn create_pool_pgs(&self, pool: &str) -> FsResult<()> {
         let pool = pool.parse().map_err(|_| FsError::Invalid(format!("no pool: '{pool}'")))?;
         self.call_shard_leader(0, ShardCall::OpenPool(pool)).await.map(drop)

@@ -13,9 +13,11 @@ use std::sync::Arc;
 /// A page of directory entries, and whether it is the directory's last page.
 type DirEntriesAndEof = (Vec<DirEntry>, bool);
 
-/// Merges the metadata shards' pages of the root directory into one sorted page. The result ends at
-/// the lowest last name of any incomplete page, because that shard may have more names right after
-/// it.
+/// Merges the metadata shards' pages of the root directory into one sorted page of at most `limit`
+/// entries.
+///
+/// If a shard has further pages, its names after the last returned one are unknown. So the merged
+/// page stops at the earliest name at which such a shard's page ends.
 fn merge_pages(pages: Vec<DirEntriesAndEof>, limit: usize) -> DirEntriesAndEof {
     let bound = |(entries, end): &DirEntriesAndEof| match entries.last() {
         Some(last) if !end => Some(last.name.clone()),

@@ -38,8 +38,9 @@ impl MetadataShardService {
         [own].into_iter().chain(others).collect()
     }
 
-    /// Adds or removes a metadata server: changes the voters of the metadata shards until each
-    /// server votes in its share of the shards. A repeated call continues the work.
+    /// Adds or removes a metadata server, as `call` asks. Changes the voters of the metadata shards
+    /// one at a time, until all servers vote in about the same number of shards. If the call is
+    /// interrupted, repeating it continues the work.
     pub(super) async fn rebalance_voters(&self, call: &AdminCall) -> FsResult<()> {
         loop {
             let all = self.voters_by_shard().await?;
@@ -70,8 +71,9 @@ impl MetadataShardService {
                 }
                 _ => return Ok(()),
             }
-            // Learners don't count as voters, except for the leaving server: it must also be
-            // removed from metadata shards in which it was still catching up.
+            // Raft learners normally don't count as voters here. The server that is being removed
+            // does count, so that it is also removed from metadata shards in which it is only a
+            // learner.
             let sits = |v: &&VoterStatus| votes(v) || leaving == Some(v.id);
             let seats: VotersByShard =
                 all.iter().map(|of| of.iter().filter(sits).map(|v| v.id).collect()).collect();
@@ -152,8 +154,11 @@ impl MetadataShardService {
     }
 
     /// Returns the Raft log index of this metadata shard's membership, and the addresses of the
-    /// shard's voters. If this server never had a voter of the shard, returns all servers that it
-    /// knows: one of those will know the leader.
+    /// shard's voters.
+    ///
+    /// A server that has never been in the shard's Raft group doesn't know the voters. Such a
+    /// server returns index 0 and all metadata servers that it knows, because one of them will know
+    /// the leader.
     pub(crate) fn membership_index_and_voter_addresses(&self) -> (u64, Vec<String>) {
         let (membership, voters) = self.voter.membership_index_and_voter_addresses();
         if voters.is_empty() {
@@ -163,8 +168,9 @@ impl MetadataShardService {
         }
     }
 
-    /// Finds the address of this metadata shard's leader by asking other servers. Returns `None` if
-    /// this server has a voter of the shard, which would know the leader itself.
+    /// Finds the address of this metadata shard's leader by asking other servers. Only a server
+    /// that isn't in the shard's Raft group needs this. A member of the group learns of the leader
+    /// through Raft, and returns `None` here.
     pub(crate) async fn leader_address_via_other_servers(&self) -> Option<String> {
         if !self.voter.membership_index_and_voter_addresses().1.is_empty() {
             return None;

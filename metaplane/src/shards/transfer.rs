@@ -27,11 +27,12 @@ use std::time::{Duration, Instant};
 const RENAME_PREPARE_WAIT_MAX: Duration = Duration::from_secs(2);
 /// Maximum pause between two attempts to prepare a rename between metadata shards.
 const RENAME_RETRY_DELAY_MAX: Duration = Duration::from_millis(50);
-/// How long after preparing a rename the source shard asks the target shard for the outcome, if it
-/// hasn't been told. In nanoseconds of the Raft log's clock.
+/// The source shard of a rename waits this long after the prepare step to be told the outcome. Then
+/// it asks the target shard. In nanoseconds of the cluster's time, with which Raft log entries are
+/// stamped.
 const RENAME_OUTCOME_QUERY_DELAY_NS: i64 = 2_000_000_000;
-/// Maximum number of unfinished renames, and of messages to other metadata shards, that one round
-/// of the loop handles.
+/// Maximum number of unfinished renames, and of messages to other metadata shards, that one
+/// iteration of `run_cross_shard_work_loop` handles.
 const ITEMS_PER_LOOP_ITERATION_MAX: usize = 1_000;
 
 /// Sleeps, and doubles the pause for the next time.
@@ -53,14 +54,18 @@ impl MetadataShardService {
             .map_err(fs_error)?
         {
             Err(FsError::Elsewhere { shard, .. }) => Ok(Some(shard)),
-            // The source is in this shard, or the lookup failed. The rename's Raft command reports
-            // such a failure.
+            // The source name is in this metadata shard, or its lookup has failed. A lookup error
+            // can be ignored here, because the rename's Raft command will run into the same error
+            // and report it.
             _ => Ok(None),
         }
     }
 
     /// Makes one attempt to rename a file or directory from the metadata shard `source` into this
-    /// shard. The inner result is the decision that this shard's Raft log records (R70).
+    /// shard.
+    ///
+    /// `Ok` has the rename's result, success or refusal, as this shard's Raft log records it for
+    /// retries (R70). `Err` means that the attempt has no known result.
     pub(crate) async fn rename_from_other_shard(
         self: &Arc<Self>,
         mut source: u8,
@@ -74,7 +79,8 @@ impl MetadataShardService {
             return Err(FsError::CrossDevice);
         }
         let MutationRequestId { session, request_sequence, lowest_unanswered_sequence } = call;
-        // An earlier attempt may have been decided, even under the last leader.
+        // This request may be a retry of a rename that already has a result, possibly from the
+        // previous leader. Then the stored result is returned.
         let read = self.voter.read(|_, s| -> FsResult<_> {
             Ok((s.cached_reply(session, request_sequence)?, s.command_sequence()?))
         });
@@ -101,8 +107,9 @@ impl MetadataShardService {
             match self.call_shard_leader(source, ShardCall::Prepare(prepare, renamer)).await {
                 Ok(ShardReply::Payload(payload, in_grace)) => break (payload, in_grace, renamer),
                 Ok(other) => return unexpected_shard_reply_error(&other),
-                // The name has moved to a third shard, which is asked next. If it moved to this
-                // shard, the rename isn't between shards any more.
+                // The source name has moved to yet another metadata shard, so the prepare request
+                // is sent there. If the name has moved into this shard, the rename is a local one
+                // now, and the next arm returns the error.
                 Err(FsError::Elsewhere { shard, .. })
                     if shard != source && shard != destination_shard =>
                 {
@@ -111,7 +118,9 @@ impl MetadataShardService {
                 Err(e) => return Err(e),
             }
         };
-        // The client's kernel may still use what moves, and this shard knows no lease on it (R69).
+        // The renaming client's kernel may still cache the inodes that move into this shard, and
+        // this shard has no lease that records this. So these inodes get a short grace period here,
+        // in which other clients' changes of them wait (R69).
         leases.begin_kernel_cache_grace(session, &in_grace);
         self.inject_rename_step_delay().await;
         let place = (*new_parent, new_name.clone());
@@ -125,8 +134,9 @@ impl MetadataShardService {
             place,
             flags: *flags,
         };
-        // If the commit returns an error, its outcome is unknown here. The source shard isn't told
-        // anything, and will ask for the outcome later.
+        // If submitting the `Commit` command fails, the command may still be applied. So this
+        // function returns without telling the source shard an outcome. The source shard will ask
+        // for the outcome later.
         let (decided, committed) = match self.submit_command(Command::Shard(commit)).await? {
             CommandReply::Committed(decided, committed) => (decided, committed),
             other => return Err(crate::base::unexpected_reply_error(&other)),
@@ -156,9 +166,12 @@ impl MetadataShardService {
         Ok(decided)
     }
 
-    /// Answers the source shard's question whether a rename was committed. After the answer
-    /// `false`, the rename can never commit. A rename that is still running gets `Again`: its
-    /// records may need longer to arrive than the source waits (R65).
+    /// Tells the source shard of a rename, which has asked for the outcome, whether this target
+    /// shard has committed the rename. After the answer `false`, the rename can never commit.
+    ///
+    /// A rename that this server is still executing isn't aborted, and the caller gets `Again`. The
+    /// transfer of the renamed inodes' metadata may simply take longer than the source shard waits
+    /// (R65).
     pub(super) async fn abort_rename_unless_committed(&self, tx: u128) -> FsResult<bool> {
         if self.running_cross_shard_renames.lock_transaction_ids().contains(&tx) {
             return Err(retry_later_error(why::RETRY_REASON_MOVING_SHARDS));
@@ -198,8 +211,10 @@ impl MetadataShardService {
         }
     }
 
-    /// While the returned guard exists, the commands of a transaction count as the client's own, so
-    /// they don't wait for its kernel (R171). They still recall its leases.
+    /// Marks the renaming client `by` as the sender of the commands that the transaction `tx` runs
+    /// in this shard, until the returned guard is dropped. These commands still recall that
+    /// client's leases. But they don't wait until the client's kernel cache expires, because that
+    /// kernel has asked for the rename (R171).
     pub(super) fn exempt_renamer_from_recall_wait(
         &self,
         by: RenamingClient,
@@ -283,8 +298,10 @@ impl MetadataShardService {
         }
     }
 
-    /// Returns those of these unlinked files on which no other shard has given an open lease (R95).
-    /// The other shards recall the leases of the rest.
+    /// Filters a list of unlinked files down to the files that no client has open through another
+    /// metadata shard (R95). A file may have been opened for reading before it moved here, and only
+    /// the old shard's leader records such an open (an *open lease*). The other shards recall the
+    /// open leases that they find.
     pub(crate) async fn keep_files_without_remote_lease(
         &self,
         mut files: Vec<InodeId>,
@@ -305,7 +322,8 @@ impl MetadataShardService {
                 .await
             {
                 Ok(ShardReply::Inodes(leased)) => leased,
-                // Without an answer, each of these files may be open under a lease.
+                // The other metadata shard didn't answer, so a client may still have any of these
+                // files open there. All of them are treated as open.
                 _ => asked,
             };
             files.retain(|file| !leased.contains(file));
@@ -336,8 +354,8 @@ impl MetadataShardService {
             ) {
                 continue;
             }
-            // Unfinished renames are checked only once per tick, because the request that began a
-            // rename normally finishes it.
+            // Looks for interrupted renames only once per idle interval (`tick`), not at every
+            // wake-up. Normally the request that began a rename also finishes it.
             if checked.elapsed() >= tick {
                 checked = Instant::now();
                 if let Err(e) = self.finish_interrupted_renames().await {
@@ -369,8 +387,9 @@ impl MetadataShardService {
                 Err(e) => return Err(e),
             }
         }
-        // Tells the source shards about all committed renames that are still recorded. Most of
-        // those reports are already on their way, but a repeated report has no effect.
+        // A committed rename stays recorded here until its source shard has acknowledged the
+        // outcome. Sends the outcome of each such rename again. The rename's own request is usually
+        // still sending it, but a duplicate has no effect.
         for (tx, source) in self
             .voter
             .read_local_state(|_, r| r.committed_cross_shard_renames(ITEMS_PER_LOOP_ITERATION_MAX))

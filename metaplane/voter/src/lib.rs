@@ -82,7 +82,8 @@ pub enum VoterError {
     LostDirectory {
         /// The id of the voter that lost its data directory.
         id: u64,
-        /// The data directory with which the voter was started now.
+        /// The configured data directory. It isn't the one in which the voter recorded its earlier
+        /// votes.
         dir: PathBuf,
     },
     /// The Raft library reported an error, with this text.

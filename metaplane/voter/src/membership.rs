@@ -41,7 +41,8 @@ const LEADERSHIP_TRANSFER_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// A leader that no majority confirmed for this long stops serving clients. Longer than an election
 /// takes.
 const QUORUM_ACK_AGE_MAX: Duration = Duration::from_millis(1_500);
-/// How long one call waits for a new voter to catch up.
+/// How long `add_voter` waits for a new voter to catch up with the Raft log. After that, the caller
+/// has to retry.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long the removal of a voter waits for replies from other voters. A live voter answers a
 /// heartbeat within this time.
@@ -67,10 +68,13 @@ pub fn can_take_over_leadership(v: &VoterStatus) -> bool {
     v.role != VoterRole::Learner && has_replied_recently(v) && has_caught_up(v)
 }
 
-/// Chooses the target of a leadership transfer: the next voter in the order of addresses that could
-/// lead now, else the replying voter with the longest log. A StatefulSet restarts its pods from the
-/// last to the first, so the chosen voter isn't the next to stop, and no call waits for two new
-/// leaders (R55).
+/// Chooses the voter to which the leadership is transferred. That is the next voter after the
+/// leader, in the order of addresses, that could lead now. If there is none, it is the replying
+/// voter with the longest log.
+///
+/// The order helps in a rolling restart. A Kubernetes StatefulSet restarts its pods from the last
+/// to the first, so the chosen voter isn't the next one to stop. Each new leader first waits for
+/// the old leases to end (R55), and a client's request should meet that wait only once.
 fn next_leader(mut voters: Vec<VoterStatus>) -> Option<u64> {
     voters.sort_by(|a, b| a.address.cmp(&b.address));
     let own = voters.iter().position(|v| v.role == VoterRole::Leader)?;
@@ -90,10 +94,14 @@ impl Voter {
         self.raft.is_initialized().await.map_err(raft_error)
     }
 
-    /// Creates (bootstraps) the Raft group if this voter is the initial voter with the lowest id.
-    /// Any other initial voter returns when the group exists, and a voter that joins later returns
-    /// at once. Fails if this voter has taken part before with a data directory that is lost.
-    /// Returns `true` if the group is new.
+    /// Creates (bootstraps) the Raft group, or waits for its creation. Returns `true` if the group
+    /// is new.
+    ///
+    /// - The initial voter with the lowest id creates the group.
+    /// - Every other initial voter returns when the group exists.
+    /// - A voter that joins an existing group doesn't wait.
+    ///
+    /// Fails if this voter has been in the group before, and has lost its data directory.
     #[boxed]
     pub async fn bootstrap_raft_group(&self, config: &VoterConfig) -> Result<bool, VoterError> {
         if self.is_initialized().await? {
@@ -154,8 +162,9 @@ impl Voter {
         }
     }
 
-    /// Checks the greeting from another initial voter: that voter must have the expected id, and
-    /// must not know this voter with another data directory.
+    /// Checks the handshake reply `there` from another initial voter. Fails if that peer doesn't
+    /// have the expected `id`. Also fails if the reply shows that this server was a voter before,
+    /// with a data directory that is now lost.
     fn check_peer_handshake_identity(
         &self,
         config: &VoterConfig,
@@ -164,8 +173,9 @@ impl Voter {
         is_bootstrapper: bool,
     ) -> Result<(), VoterError> {
         let another = there.yours.as_ref().is_some_and(|store| *store != self.identity.store);
-        // Only the voter with the lowest id creates the Raft group. So if that is this voter, and
-        // another voter is already initialized, this voter has lost its data directory.
+        // There are two signs of a lost data directory. Either the peer remembers this voter with a
+        // different directory. Or this voter is the one that creates the Raft group, and yet the
+        // peer is already in a group.
         if another || is_bootstrapper && there.initialized {
             return Err(VoterError::LostDirectory {
                 id: self.identity.id,
@@ -191,8 +201,9 @@ impl Voter {
         (index, members.voter_ids().filter_map(address).collect())
     }
 
-    /// Returns a unique name for this Raft group: the random name of the data directory of its
-    /// voter with the lowest id. The name is stable as long as the initial membership lasts.
+    /// Returns a unique name for this Raft group. Each voter's data directory has a random name,
+    /// and the group takes the name from the voter with the lowest id. So the name is stable as
+    /// long as the initial membership lasts.
     pub fn raft_group_name(&self) -> String {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -248,8 +259,9 @@ impl Voter {
     /// Returns the status of all voters, with their replication progress. Only the leader knows
     /// that progress.
     ///
-    /// A new voter counts as a learner until Raft's joint consensus has ended. Until then the group
-    /// also needs a majority of the old voters, so it may not be able to lose one of those yet.
+    /// A new voter is reported as a learner until Raft's joint consensus has ended. Until then,
+    /// commits also need a majority of the old voters, so the new voter doesn't yet protect against
+    /// a failure.
     pub fn voters(&self) -> Vec<VoterStatus> {
         let metrics = self.raft.metrics();
         let m = metrics.borrow_watched();
@@ -305,7 +317,8 @@ impl Voter {
         metrics.membership_config.membership().get_joint_config().len() > 1
     }
 
-    /// Updates the leader's own address and directory in the membership.
+    /// Updates the leader's own entry in the Raft membership, if it is outdated. The entry has the
+    /// voter's address and the random name that identifies its data directory.
     #[boxed]
     pub async fn update_own_address(&self) -> Result<(), String> {
         let own = VoterNode { addr: self.address.clone(), store: self.identity.store.clone() };
@@ -403,8 +416,9 @@ impl Voter {
             return Err(FsError::NotLeader(None));
         }
         if self.is_voter(id) {
-            // First demotes the voter to a learner, and waits until it has received that change, if
-            // it is reachable. Otherwise it would keep standing for election as long as it runs.
+            // A voter that doesn't learn of its removal would keep starting elections. So the voter
+            // is first demoted to a learner, which still receives the log. If it is reachable, the
+            // removal waits until it has received the demotion.
             self.change_membership(ChangeMembers::RemoveVoters(ids.clone()), true).await?;
             let begun = Instant::now();
             let hears = |v: &VoterStatus| v.id == id && v.lag != Some(0) && has_replied_recently(v);

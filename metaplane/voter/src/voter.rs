@@ -40,15 +40,16 @@ const PROPOSE_RETRY_DELAY: Duration = Duration::from_millis(20);
 /// the other voters.
 pub struct Voter {
     pub(crate) raft: Raft,
-    /// The voter's id, and the name of its directory.
+    /// The voter's id, and the random name that identifies its data directory. By that name, other
+    /// voters notice if this voter has lost its data.
     pub identity: VoterIdentity,
     /// The host:port at which other voters reach this voter.
     pub address: String,
     pub network: Network,
     disk: Arc<dyn Disk>,
     data_dir: PathBuf,
-    /// Whether the voter has sent a vote or an acknowledgement that it must never forget, and
-    /// `voter.json` records that fact.
+    /// Whether `voter.json` already records that this voter has voted or acknowledged log entries.
+    /// Once that is recorded, the voter refuses to start without its Raft log.
     has_voted_or_acked_entries: AtomicBool,
     identity_file_write_lock: Mutex<()>,
     proposer: Proposer,
@@ -60,7 +61,8 @@ pub struct Voter {
     client_requests_in_progress: Arc<AtomicUsize>,
     /// The Raft term in which this voter serves clients as the leader, or 0 if it doesn't serve.
     serving_term: AtomicU64,
-    /// The last term in which this voter has served.
+    /// The last Raft term in which this voter began to serve clients as the leader. Requests that
+    /// arrive right after an election wait for this value to rise.
     last_served_term: watch::Sender<u64>,
     /// A counter of the times that this voter stopped serving as the leader. Calls in flight watch
     /// the counter, and fail when it changes.
@@ -80,8 +82,9 @@ impl Voter {
             (config.dir.join("log"), config.dir.clone(), config.state_db_cache_bytes);
         let id = config.node_id;
         let request_count = Arc::new(AtomicUsize::new(0));
-        // Only a sole voter may write the log on the appending task, which blocks that task. With
-        // other voters, replication to the followers shouldn't wait for the leader's disk.
+        // The log can skip its writer thread, and write to disk directly on openraft's task. That
+        // is enabled only for a sole voter. With followers, the blocking write would delay the
+        // replication to them.
         let sole = (config.initial_voter_addresses_by_id.len() <= 1
             && !config.joins_existing_raft_group)
             .then(|| Arc::clone(&request_count));
@@ -132,9 +135,10 @@ impl Voter {
             snapshot_policy: SnapshotPolicy::Never,
             max_in_snapshot_log_to_keep: u64::MAX,
             enable_pre_vote: Some(true),
-            // A restarted leader leads only in a new term. In its old term it wouldn't know which
-            // entries it committed (only a leader's first entry shows that), and its reads would
-            // miss them.
+            // After a restart, a former leader must win a new election instead of resuming its old
+            // term. A leader learns which entries are committed only by committing its first entry
+            // of a term. In the old term it wouldn't learn that, and its reads could miss committed
+            // entries.
             enable_leader_restore: Some(false),
             ..Config::default()
         };
@@ -185,8 +189,9 @@ impl Voter {
             step_down_count: watch::Sender::new(0),
         };
         if initialized {
-            // The voter has a log or a vote, but `voter.json` may not say so: an earlier version
-            // had no such file, or the voter stopped before the file was written.
+            // The voter has a Raft log or a vote, so its identity file `voter.json` must mark it as
+            // joined. The mark may be missing if the voter crashed before writing it, or if the
+            // data is from an Ebbtide version without that file.
             voter.mark_joined_in_identity_file().await?;
             if voter.is_only_voter() {
                 // A sole voter starts its election at once, without an election timeout, because no
@@ -205,9 +210,11 @@ impl Voter {
         metrics.membership_config.membership().voter_ids().eq([self.identity.id])
     }
 
-    /// Records in `voter.json` that this voter has voted or acknowledged entries. Must be called
-    /// after the first log entry or vote is durable, and before the reply about it is sent. So a
-    /// voter that has this record but neither log nor vote has lost its data.
+    /// Records in `voter.json` that this voter has voted or acknowledged entries. If a later start
+    /// finds this mark but no log and no vote, the voter knows that it has lost its data.
+    ///
+    /// Call this after the first log entry or vote is durable, and before the reply about it is
+    /// sent.
     #[boxed]
     pub async fn mark_joined_in_identity_file(&self) -> Result<(), VoterError> {
         if self.has_voted_or_acked_entries.load(Ordering::Acquire) {
@@ -261,9 +268,11 @@ impl Voter {
         Ok(reply)
     }
 
-    /// Like [`Self::submit`], but doesn't wait for the recalls of leases. Use this only for a
-    /// command whose result goes to no client. Clients may still cache what the command has
-    /// changed, so each later reply that shows the change waits for those recalls.
+    /// Commits and applies a command. Unlike [`Self::submit`], doesn't wait until clients have
+    /// dropped the changed inodes from their caches.
+    ///
+    /// Use this only for a command whose result goes to no client. Consistency is kept, because any
+    /// later reply that contains a changed inode does that waiting.
     #[boxed]
     pub async fn submit_without_waiting(&self, command: Command) -> Result<(), ProposeError> {
         self.propose_unless_stepped_down(command, &mut self.step_down_count.subscribe())
@@ -290,9 +299,12 @@ impl Voter {
         }
     }
 
-    /// Proposes a command, and retries while Raft refuses it for lack of a recent majority. Raft
-    /// does that sooner than this leadership ends, but a command may fail only together with the
-    /// leadership (R93).
+    /// Proposes a command, and retries while Raft refuses it because no majority has replied
+    /// lately.
+    ///
+    /// Raft begins these refusals before this voter stops serving as the leader, and the majority
+    /// may come back in between. Callers rely on a command failing only if the leadership ends
+    /// (R93). So the retries go on until this voter no longer serves in this term.
     async fn propose(
         &self,
         mut command: Command,
@@ -310,8 +322,9 @@ impl Voter {
         }
     }
 
-    /// Returns when no client uses outdated cached metadata any more (docs/change/PROTOCOL.md,
-    /// R53).
+    /// Waits until the cache invalidations with the ids in `waits` are complete, so that no client
+    /// uses the old metadata any more (docs/change/PROTOCOL.md, R53). Fails if this voter stops
+    /// being the leader meanwhile.
     async fn wait_for_recalls(
         &self,
         waits: &[u64],
@@ -333,7 +346,8 @@ impl Voter {
         self.state.leases()
     }
 
-    /// Number of entries that the log has ever had.
+    /// Returns the index of the last Raft log entry, or 0 if there is none. Indexes keep rising
+    /// after a purge, so this also counts the entries that were ever appended.
     pub fn last_log_index(&self) -> u64 {
         self.raft.metrics().borrow_watched().last_log_index.unwrap_or(0)
     }
@@ -350,8 +364,11 @@ impl Voter {
         self.last_served_term.send_replace(term);
     }
 
-    /// Like [`Self::serving_term_or_leader_hint`], but a voter that was just elected first waits until it serves,
-    /// at most for `timeout`. A refusal would send the caller to the other voters, including the
+    /// Returns the Raft term in which this voter serves clients as the leader. Otherwise the error
+    /// has the leader's address, if that is known.
+    ///
+    /// A newly elected leader isn't ready for clients at once. In that case this function waits for
+    /// up to `timeout`. An immediate error would send the client to the other voters, including the
     /// old leader, which has stopped.
     pub async fn wait_until_serving(&self, timeout: Duration) -> Result<u64, Option<String>> {
         if self.serving_term_or_leader_hint().is_err()
@@ -364,8 +381,9 @@ impl Voter {
         self.serving_term_or_leader_hint()
     }
 
-    /// Stops serving, since the leadership ended or no majority confirms it. Ends the calls in
-    /// flight.
+    /// Stops serving clients as the leader, and makes the commands and reads in flight fail with
+    /// `NotLeader`. Called when this voter has lost the leadership, or when no majority has replied
+    /// to it for too long.
     pub fn stop_serving_clients(&self) {
         self.serving_term.store(0, Ordering::Release);
         self.step_down_count.send_modify(|n| *n += 1);
@@ -435,8 +453,9 @@ impl Voter {
         Ok(result)
     }
 
-    /// Reads the state as applied on this voter, without confirming the leadership. That is enough
-    /// for the leader's own work, whose commands are checked again when they are applied.
+    /// Reads the state as applied on this voter, without confirming the leadership, so the result
+    /// may be stale. That is enough for the leader's background work: the state machine checks any
+    /// resulting command again when it applies the command.
     pub fn read_local_state<T>(
         &self,
         read: impl FnOnce(&View<'_>, StateReader<'_>) -> T,
@@ -445,9 +464,9 @@ impl Voter {
             .map(|(result, _)| result)
     }
 
-    /// Like `read_local_state`, and also returns the changes whose lease recalls the reply must wait for. The
-    /// closure `waits` computes those from the inodes that were read, before another command is
-    /// applied.
+    /// Runs `read` on the state as applied on this voter. Then, before another command can be
+    /// applied, calls `waits` with the inodes that were read. `waits` returns the invalidations of
+    /// clients' caches that a reply must wait for. Returns the results of both closures.
     fn read_local_with_invalidations<T>(
         &self,
         read: impl FnOnce(&View<'_>, StateReader<'_>) -> T,
@@ -461,8 +480,9 @@ impl Voter {
         Ok((result, waits))
     }
 
-    /// Runs [`Voter::read_local_state`] as one step of a long scan, and then yields to other tasks, because a
-    /// directory may have millions of entries.
+    /// Runs `read` on the locally applied state, without confirming the leadership, and then yields
+    /// to other tasks. Use this for each step of a long scan, such as over a directory with
+    /// millions of entries, so that the scan doesn't block its thread.
     pub async fn read_local_scan_step<T>(
         &self,
         read: impl FnOnce(&View<'_>, StateReader<'_>) -> T,
@@ -554,9 +574,11 @@ impl Voter {
                 serde_json::to_vec(&answer.map_err(|e| failed(e.to_string()))?)
             }
         };
-        // The voter's participation is recorded after its vote is on disk, and before the reply is
-        // sent. In that order, a voter that crashes in between can still start. A voter without a
-        // vote on disk has neither voted nor acknowledged an entry.
+        // Marks in `voter.json` that this voter has voted or acknowledged entries, before the reply
+        // is sent. Both begin with saving a Raft vote, so `has_voted` covers both.
+        //
+        // The mark must be written after the vote. In the other order, a crash in between would
+        // look like a lost data directory, and the voter couldn't start again.
         if self.log.has_voted() {
             self.mark_joined_in_identity_file().await.map_err(|e| failed(e.to_string()))?;
         }

@@ -11,7 +11,8 @@ use std::time::Duration;
 pub const STATUS_TIMEOUT: Duration = Duration::from_secs(6);
 /// Default time for which an administrative call waits for a metadata leader that can answer.
 const ADMIN_CALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// Pause before a call is repeated.
+/// Pause before an administrative call is sent again, after the leader has replied `Again` (try
+/// again later).
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// Sends an administrative call to the metadata leader. Retries while the reply is `Again` (try

@@ -1,5 +1,6 @@
-//! Finds the cluster that a command means: `--cluster`/`EBB_CLUSTER` with a key file or a token,
-//! or the local one in `--dir`/`EBB_DIR` (default `~/.ebb`).
+//! Finds the cluster that a command should talk to. That is the cluster at
+//! `--cluster`/`EBB_CLUSTER`, reached with a key file or a token, or else the local cluster in
+//! `--dir`/`EBB_DIR` (default `~/.ebb`).
 
 use super::exit::CliError;
 use super::target::GlobalOptions;
@@ -11,7 +12,7 @@ use ebb_rpc::{CallerIdentity, Credential, MetaClient};
 use std::net::SocketAddr;
 use std::path::Path;
 
-/// Returns the file layout of the local cluster's directory: `--dir`, or else `~/.ebb`.
+/// Returns the local cluster's directory: `--dir`, or else `~/.ebb`.
 pub fn local_cluster_dir(target: &GlobalOptions) -> Result<ClusterDir, CliError> {
     let dir = match &target.dir {
         Some(dir) => dir.clone(),

@@ -40,7 +40,8 @@ pub fn rotate(path: &Path) -> io::Result<()> {
     std::fs::rename(path, old(1))
 }
 
-/// A log writer that writes to standard error, and rotates the file behind it when that is full.
+/// A log writer that writes to standard error. If standard error is a file, the writer can rotate
+/// the file when the file reaches its size limit.
 #[derive(Debug)]
 pub struct LogWriter {
     /// The path of the log file. `None` if no file is to be rotated, as when standard error is a

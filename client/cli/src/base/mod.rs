@@ -1,12 +1,16 @@
-//! The code that all commands use. It imports no other folder.
+//! The code that all `ebb` commands share. It depends on no other module of this crate.
 //!
-//! The path of any command: `target.rs` has the global options, which name a cluster. `log.rs`
-//! takes the log lines. `runtime.rs` runs the command, and `signals.rs` closes its sessions at
-//! Ctrl-C. The command turns the options into addresses and a credential (`find.rs`), sends its
-//! calls (`admin.rs`, for those of an operator), and prints text or JSON (`output.rs`). `exit.rs`
-//! turns an error into a message and an exit code.
+//! A command uses these modules in this order:
 //!
-//! `child.rs` is for commands that run another program, and `clock.rs` has the wall clock.
+//! 1. `target.rs` defines the global options, which select a cluster.
+//! 2. `log.rs` writes the log lines.
+//! 3. `runtime.rs` runs the command, and `signals.rs` closes the command's sessions at Ctrl-C.
+//! 4. `find.rs` turns the options into server addresses and a credential.
+//! 5. `admin.rs` sends an operator's calls to the metadata leader.
+//! 6. `output.rs` prints the result as text or JSON.
+//! 7. `exit.rs` turns an error into a message and an exit code.
+//!
+//! `child.rs` helps commands that run another program, and `clock.rs` reads the wall clock.
 
 pub mod admin;
 pub mod child;

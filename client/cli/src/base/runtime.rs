@@ -3,7 +3,8 @@
 
 use super::exit::CliError;
 
-/// Runs a command to its end. Fails also if the runtime's threads can't be started.
+/// Runs `command` to completion on a new tokio runtime. Returns the command's result, or an error
+/// if the runtime can't be started.
 pub fn block_on(command: impl Future<Output = Result<(), CliError>>) -> Result<(), CliError> {
     tokio::runtime::Builder::new_multi_thread()
         .worker_threads(worker_thread_count())
@@ -12,7 +13,7 @@ pub fn block_on(command: impl Future<Output = Result<(), CliError>>) -> Result<(
         .map_err(|e| CliError::new(format!("cannot start the runtime: {e}")))
         .and_then(|runtime| {
             let result = runtime.block_on(command);
-            // The exit doesn't wait for background tasks (renewals, readahead).
+            // Exit without waiting for background tasks, such as lease renewals and readahead.
             runtime.shutdown_background();
             result
         })

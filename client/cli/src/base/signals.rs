@@ -38,8 +38,9 @@ pub async fn close_sessions_on_signal(
         let _ = signal_hook::low_level::emulate_default_handler(number);
     });
     let result = command.await;
-    // After a signal the task above holds this lock until the process dies. So the command's error,
-    // which the closed sessions may have caused, is not printed.
+    // After a signal, the signal-handling task holds `exit_lock` until the process dies. Waiting
+    // for the lock here suppresses the command's error, which may only be an effect of the closed
+    // sessions.
     drop(exit_lock.lock().await);
     result
 }

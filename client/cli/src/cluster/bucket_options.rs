@@ -62,7 +62,12 @@ impl BucketOptions {
         self.apply(config)
     }
 
-    /// Applies the options to an existing cluster. Refuses changes that would have no effect.
+    /// Applies the options to an existing cluster's configuration. Fails for changes that the
+    /// cluster could not put into effect:
+    ///
+    /// - `--read-only` for a cluster that writes to its bucket,
+    /// - other default owners or modes while the cluster still has metadata,
+    /// - another encryption or storage class while servers are running.
     pub(crate) fn apply_to_existing_cluster(
         &self,
         config: &mut ClusterConfig,

@@ -112,8 +112,8 @@ pub(crate) async fn shut_down_cluster(
         tokio::time::sleep(SHUTDOWN_POLL_INTERVAL).await;
     }
     spinner.finish_and_clear();
-    // Checks that the controller has cleaned up. If an `ebb up` has already started the next
-    // controller, there is nothing to check.
+    // Check that the controller removed the cluster's metadata and stopped all machines before it
+    // exited. Skip the check if a concurrent `ebb up` has already started a new controller.
     if !args.keep && process::running_pid(&layout, "controller").is_none() {
         let machines = ebb_controller::exec::load_machines_file(&layout)?.names();
         let problem = match (layout.has_metadata(), machines.is_empty()) {
@@ -165,8 +165,11 @@ async fn shut_down_remote_cluster(cli: &GlobalOptions, args: &DownArgs) -> Resul
 }
 
 /// Blocks all writes to the cluster, and flushes dirty data to S3. If the flush fails or is
-/// interrupted, writes are allowed again. If the flush succeeds, creates `down_file`, which tells a
-/// local controller to stop the servers, and then makes the shutdown final (R102).
+/// interrupted, writes are allowed again.
+///
+/// If the flush succeeds, creates `down_file`, which tells a local controller to stop the servers.
+/// Then confirms the shutdown to the metadata leader, which otherwise would undo the shutdown after
+/// a while (R102).
 async fn block_writes_and_flush(
     cli: &GlobalOptions,
     args: &DownArgs,
@@ -263,8 +266,9 @@ async fn flush_until_clean(
                 )));
             }
         };
-        // Ctrl-C takes effect only between two shutdown calls. A call that is still running could
-        // give up the cluster's ownership of the bucket after writes have resumed.
+        // Act on Ctrl-C only here, when no `AdminCall::Shutdown` request is in flight. After an
+        // interrupt the caller allows writes again, and a request that was still running could then
+        // release the cluster's ownership of the bucket.
         if interrupted.load(Ordering::Relaxed) {
             return Err(CliError::data_at_risk("interrupted; the cluster still runs"));
         }
@@ -299,10 +303,11 @@ async fn flush_until_clean(
     }
 }
 
-/// Fails if the cluster has running jobs, whose files a shutdown would lose. With `--end-jobs`,
-/// ends these jobs instead.
+/// Fails if the cluster has running jobs (directories of temporary files), because a shutdown would
+/// lose their files. With `--end-jobs`, ends these jobs instead.
 async fn ensure_no_running_jobs(cli: &GlobalOptions, args: &DownArgs) -> Result<(), CliError> {
-    // If the cluster doesn't reply now, go on: the shutdown call waits longer, and checks for jobs
+    // A failed status request is treated as "no running jobs". That is safe: the
+    // `AdminCall::Shutdown` request that follows waits longer for the leader, and checks for jobs
     // again.
     let has_no_jobs = fetch_cluster_status(&find::admin_meta_client(cli)?)
         .await

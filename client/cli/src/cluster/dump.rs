@@ -1,5 +1,5 @@
-//! `ebb meta dump` and `ebb meta load`: a cluster's namespace as a file, and back into a new
-//! cluster.
+//! `ebb meta dump` saves a cluster's namespace to a file. `ebb meta load` loads such a file into a
+//! new cluster.
 
 use super::meta::{fetch_shard_and_rename_counts, send_admin_call_to_shard};
 use clap::Args;
@@ -19,8 +19,8 @@ use std::io::{BufRead, BufReader, BufWriter, Read, Write};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Maximum number of attempts to start the dump on all metadata shards without a cross-shard rename
-/// in between.
+/// Maximum number of attempts to get matching snapshots of all metadata shards for a dump. An
+/// attempt fails if a rename between shards happens while the snapshots are taken.
 const SNAPSHOT_ATTEMPTS_MAX: usize = 20;
 /// Timeout of one dump or load call to a metadata leader.
 const LEADER_CALL_TIMEOUT: Duration = Duration::from_secs(60);
@@ -276,8 +276,9 @@ impl DumpReader {
     }
 }
 
-/// Counts of a dump's records: all of them, the files that a load reverts to their last S3 object,
-/// and the files that a load loses because they have no S3 object.
+/// Statistics about a dump file: the number of its records, and the number of files whose unflushed
+/// data is missing in the dump. `ebb meta load` reverts such a file to its last S3 object, or loses
+/// the file if it has no object.
 #[derive(Default)]
 struct RecordCounts {
     record_count: u64,

@@ -146,9 +146,9 @@ fn gateway_config_toml(
     .map_err(|e| e.to_string())
 }
 
-/// Milliseconds after a lost reply during which the embedded S3 server is assumed to still carry
-/// out the request. The assumption fails if that server is paused for longer (SIGSTOP, a stalled
-/// disk).
+/// Upper bound, in milliseconds, on how late the embedded S3 server may still execute a request
+/// that got no reply. The bound is an assumption: it doesn't hold if the server is paused for
+/// longer (SIGSTOP, a stalled disk).
 const EMBEDDED_S3_REQUEST_DELAY_MS_MAX: u64 = 15_000;
 
 fn meta_config_toml(
@@ -187,8 +187,9 @@ fn meta_config_toml(
     meta.timings.flush_after_ms = config.tuning.flush_after_ms;
     meta.timings.flush_after_max_ms = config.tuning.flush_after_max_ms;
     if config.embedded_s3 {
-        // No proxy or network delays requests to the embedded S3 server, so that server carries out
-        // a request soon after its connection broke, or never. A short limit is therefore enough.
+        // Shorten the time for which an unanswered S3 request is assumed to be still able to take
+        // effect. No proxy or network delays requests to the embedded S3 server, so that server
+        // executes a request soon after the connection broke, or never.
         meta.timings.request_valid_ms = EMBEDDED_S3_REQUEST_DELAY_MS_MAX;
     }
     toml::to_string(&meta).map_err(|e| e.to_string())

@@ -1,4 +1,5 @@
-//! `ebb node`: lists and drains data nodes, and gives up one that never comes back (PROTOCOL R24).
+//! `ebb node`: lists and drains data nodes. It also abandons a node that will never come back,
+//! which loses the data that only this node had (PROTOCOL R24).
 
 use clap::{Args, Subcommand};
 use ebb_cli::admin::STATUS_TIMEOUT;

@@ -16,9 +16,9 @@ use ebb_rpc::awake::Instant;
 use std::time::Duration;
 
 const STATUS_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Time within which the controller sends an automatic sizing decision after reading the cluster's
-/// status. So a decision from before `ebb scale` can overwrite the node count that the command has
-/// set only for this long.
+/// Longest time that the controller takes from reading the cluster's status to sending its
+/// autoscaling decision. During this time after `ebb scale` has set the node count, a decision
+/// based on the old status may still overwrite the count.
 const STALE_AUTOSCALE_DECISION_AGE_MAX: Duration = Duration::from_secs(1);
 
 /// The command-line arguments of `ebb scale`.
@@ -44,7 +44,7 @@ pub(crate) struct ScaleArgs {
     pub deadline: u64,
 }
 
-/// The argument of `ebb scale`: a fixed number of data nodes, or automatic sizing.
+/// The argument of `ebb scale`: a fixed number of data nodes, or autoscaling.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RequestedNodeCount {
     Number(u32),
@@ -60,9 +60,11 @@ fn parse_node_count(text: &str) -> Result<RequestedNodeCount, String> {
     }
 }
 
-/// Returns the administrative call that sets the number of data nodes. The call turns automatic
-/// sizing off, except for zero nodes: then automatic sizing stays on, unless it would start a node
-/// again at once.
+/// Returns the administrative call that sets the number of data nodes. Normally the call also turns
+/// autoscaling off.
+///
+/// Autoscaling stays on only if `nodes` is 0 and autoscaling would not restart a node at once: its
+/// minimum is 0, it is not a dry run, and the cluster has no jobs.
 pub(crate) fn admin_call_for_node_count(status: &ClusterStatus, nodes: u32) -> AdminCall {
     let allows_zero = status.sizing.as_ref().is_some_and(|(s, _)| s.min == 0 && !s.dry_run);
     match nodes == 0 && status.jobs.jobs == 0 && allows_zero {
@@ -129,8 +131,8 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
             && s.desired_nodes > 0
             && started.elapsed() < STALE_AUTOSCALE_DECISION_AGE_MAX
         {
-            // An automatic sizing decision from before this command has overwritten the node count,
-            // so set the count again.
+            // The node count is above zero again so soon that the controller's autoscaling must
+            // have overwritten it, based on an outdated status. Set the count again.
             admin_call_with_timeout(&meta, call.clone(), STATUS_TIMEOUT).await?;
         } else if nodes == 0 && s.desired_nodes > 0 {
             let why = "data nodes are wanted again, as when a client reads or writes; stop its \
@@ -139,7 +141,8 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
         }
         let placed = s.map.pgs_in_use().filter(|(_, g)| !g.members.is_empty()).count();
         let groups = if nodes == 0 { 0 } else { s.map.pgs_in_use().count() };
-        // Spare nodes, which have joined but are not active, don't count.
+        // Scaling is done when no node is draining and the number of active nodes is the requested
+        // one. Spare nodes, which have joined but are not active, are not included in that number.
         let none_drains = s.map.nodes.iter().all(|n| !n.state.is_draining());
         let serves = |n: &&NodeInfo| n.state == NodeState::Active && !s.map.is_memory_node(n.id);
         let active = s.map.nodes.iter().filter(serves).count();
@@ -186,9 +189,10 @@ pub(crate) async fn scale_command(cli: &GlobalOptions, args: &ScaleArgs) -> Resu
     }
 }
 
-/// Flushes all dirty files to S3, and returns whether that succeeded within `limit`. Scaling to
-/// zero data nodes needs this flush, because inline data (the content of small files) is on the
-/// metadata servers, and draining the nodes doesn't flush it (R142).
+/// Flushes all dirty files to S3, and returns whether that succeeded within `limit`.
+///
+/// After `ebb scale 0 --wait`, all data should be in S3. Draining the data nodes is not enough for
+/// that, because the metadata servers keep the content of small new files as inline data (R142).
 async fn try_flush_all_within(meta: &MetaClient, limit: Duration) -> bool {
     let flush = tokio::time::timeout(limit, flush_subtrees(meta, &[InodeId::ROOT], true));
     matches!(flush.await, Ok(Ok(report)) if report.dirty_inode_count == 0)

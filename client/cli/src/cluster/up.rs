@@ -302,8 +302,8 @@ fn create_cluster_dir(
         embedded_access_key: format!("EBB{}", hex::encode_upper(random(8)?)),
         embedded_secret_key: hex::encode(random(20)?),
         nodes: args.nodes.unwrap_or(replicas.max(tuning.min_in_sync).max(1).into()),
-        // Nodes on other machines are sized automatically only if a program (`exec`) can start
-        // them.
+        // Autoscaling is on unless `--nodes` is given. If the data nodes run on other machines,
+        // autoscaling also needs the setting `exec`: the operator's program that starts them.
         automatic: args.nodes.is_none()
             && (!tuning.nodes_elsewhere || tuning.exec != Path::new("")),
         node_capacity_bytes: args.size.unwrap_or(NODE_CAPACITY_BYTES_DEFAULT),
@@ -431,8 +431,9 @@ async fn wait_until_serving(
                     let groups = s.map.pgs_in_use().count();
                     let all_placed = groups > 0 && placed == groups;
                     let is_scaled_to_zero = desired == 0 && s.wake_nodes > 0;
-                    // If an `ebb down` was killed halfway, the shutdown that it began expires, and
-                    // the cluster serves again. Wait for that expiry.
+                    // The cluster may be shutting down only because an `ebb down` was killed
+                    // halfway. The metadata leader undoes such an unconfirmed shutdown after a
+                    // timeout, so wait for that.
                     let may_resume =
                         s.shutting_down && started_at.elapsed() < 2 * SHUTDOWN_CONFIRM_CALL_TIMEOUT;
                     let must_wait = may_resume
@@ -449,9 +450,10 @@ async fn wait_until_serving(
                     progress(&last_state);
                 }
                 Err(ControllerError::Meta(e @ RpcError::WireVersion { .. })) => {
-                    // The running cluster has another version. Clearing `started` keeps the caller
-                    // from stopping that cluster, whose dirty data this executable may be unable to
-                    // read.
+                    // The running cluster speaks another version of the wire protocol. After an
+                    // error, `up_command` stops the cluster if `started` is set. Clear the flag to
+                    // leave the cluster running, because this executable may be unable to read its
+                    // dirty data.
                     *started = false;
                     return Err(e.into());
                 }
@@ -506,7 +508,9 @@ fn failed_server_name_and_error(
         let name = entry.file_name().into_string().ok()?;
         let Some(server) = name.strip_suffix(".failed") else { continue };
         if medium_of_node_name(server) == Some(StorageMedium::Memory) {
-            // The cluster works without a memory node: jobs then use the nodes with devices.
+            // Ignore the failure of a memory node (a data node whose device is a file on tmpfs).
+            // Such a node only speeds up the temporary files of jobs, which can use the other data
+            // nodes instead.
             continue;
         }
         let message = std::fs::read_to_string(entry.path()).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! `ebb cp`, `ls_command`, `cat_command`, `stat_command`, `mkdir`, `mv_command` and `rm_command`.
+//! The file commands `ebb cp`, `ls`, `cat`, `stat`, `mkdir`, `mv` and `rm`.
 
 use super::copy::{Copier, CopyLocation};
 use super::session::{cluster_path, error_with_path, with_session};

@@ -25,7 +25,7 @@ use tokio::task::JoinSet;
 
 /// Bytes read or written at a time.
 const COPY_BUFFER_BYTES: usize = 1 << 20;
-/// Maximum number of file copies that are queued or running before the directory traversal pauses.
+/// Maximum number of file copies that are queued or running before the tree walk pauses.
 const QUEUED_COPIES_MAX: usize = 256;
 
 /// The source or the target of a copy.
@@ -141,7 +141,7 @@ impl Copier {
                 return self.fs.copy(s, t).await.map_err(failed);
             }
         };
-        // Wait for the file copies that are still running, even if the traversal has failed.
+        // Wait for the file copies that are still running, even if the tree walk has failed.
         let rest = self.wait_for_copies(0).await;
         result?;
         rest?;
@@ -467,8 +467,8 @@ async fn copy_file_into_cluster(
             let named = fs.publish_file(file.handle, parent, name, new);
             inode = named.await.map_err(|e| with_path(&e))?.inode;
         }
-        // Set the attributes after writing the data, because writes would change the times. The
-        // flush below then sends the size and the attributes in one metadata update.
+        // Set the attributes after writing the data, because writes would change the times.
+        // `fs.flush` then sends the size and the attributes in one metadata update.
         fs.setattr(inode, attributes_to_copy(meta, keep_owner)).await.map_err(|e| with_path(&e))?;
         fs.flush(file.handle).await.map_err(|e| with_path(&e))?;
         Ok(at)

@@ -1,4 +1,5 @@
-//! `ebb flush`, `revert_command`, `evict_cache_command` and `warm_cache_command`: move a subtree's data between the cache and S3.
+//! `ebb flush`, `ebb evict` and `ebb warm` move a subtree's data between the data nodes and S3.
+//! `ebb revert` undoes the changes that S3 refuses.
 
 use super::session::resolve_subtree_roots;
 use clap::Args;
@@ -272,8 +273,11 @@ async fn send_admin_call_for_path(
     send_admin_call_per_subtree(&find::admin_meta_client(cli)?, &subtrees, call).await
 }
 
-/// Sends the administrative call `call` once for each inode in `subtrees`. If there are several
-/// subtrees, skips those that the user's token may only read.
+/// Sends the administrative call `call` once for each inode in `subtrees`.
+///
+/// Several subtrees are the volumes of one user. A volume for which the user's token doesn't allow
+/// the call is skipped, so that the other volumes are still processed. With a single subtree, that
+/// denial is an error.
 pub(crate) async fn send_admin_call_per_subtree(
     meta: &MetaClient,
     subtrees: &[InodeId],

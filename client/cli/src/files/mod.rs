@@ -1,13 +1,16 @@
 //! Commands on files. They use the client library, so they need no mount.
 //!
-//! The path of `ebb cp -r ebb:/data out`: `cp` in `commands.rs` opens a session with the cluster
-//! (`session.rs`), and decides the exact target of each source. The `Copier` of `copy.rs` walks the
-//! source tree, and copies many files at a time. `local_tree.rs` creates each local file under a
-//! temporary name, and renames it when it is complete. Then `session.rs` closes the session, also
-//! after an error.
+//! `ebb cp -r ebb:/data out` takes these steps:
+//!
+//! 1. `cp_command` in `commands.rs` opens a session with the cluster (`session.rs`), and decides
+//!    the exact target of each source.
+//! 2. The `Copier` of `copy.rs` walks the source tree, and copies many files at a time.
+//! 3. `local_tree.rs` creates each local file under a temporary name, and renames the file when it
+//!    is complete.
+//! 4. `session.rs` closes the session, also after an error.
 //!
 //! `commands.rs` also has `ls`, `cat`, `stat`, `mkdir`, `mv` and `rm`. `flush.rs` has the commands
-//! that the leader carries out for a whole subtree: `flush`, `revert`, `evict` and `warm`.
+//! that the metadata leader carries out for a whole subtree: `flush`, `revert`, `evict` and `warm`.
 
 pub(crate) mod commands;
 pub(crate) mod copy;

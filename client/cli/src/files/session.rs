@@ -58,9 +58,12 @@ pub(crate) fn error_with_path(path: &str) -> impl Fn(ClientError) -> CliError + 
     }
 }
 
-/// Returns the inodes of the directory trees that `path` names. Usually that is just the path's own
-/// inode. But a token sees only its volumes, and a directory above them is synthetic (it has no
-/// real inode); for such a directory this returns the volumes below it.
+/// Returns the root inodes of the directory trees that `path` names. Usually that is just the
+/// path's own inode.
+///
+/// A user who logs in with a token sees only some volumes. The client makes up the directories
+/// above these volumes, so the servers have no inodes for them. For such a directory, the result is
+/// the root inodes of the volumes below it.
 pub(crate) async fn resolve_subtree_roots(
     cli: &GlobalOptions,
     path: &str,

@@ -1,11 +1,13 @@
-//! Translates between a job's path in the cluster and its local path below a mount. If the cluster
-//! is mounted, `$EBB_JOB` is a local path, and each command accepts it in place of a path in the
-//! cluster.
+//! Translates the paths of a job's temporary files between two forms: the path in the cluster
+//! (`/.ebb/jobs/…`), and the local path below a mount point. If the cluster is mounted, `$EBB_JOB`
+//! has the local form, so the `ebb` file commands accept that form for a job's files.
 //!
-//! All other arguments are paths in the cluster, even if they begin with a mount point. Otherwise
-//! `ebb rm -r /data` would remove everything as soon as the cluster is mounted on `/data`. If the
-//! working directory is inside a mount, a relative path is refused: it could be relative to the
-//! working directory or to the cluster's root directory.
+//! Any other path argument is taken as a path in the cluster, even if it begins with a mount point.
+//! Otherwise `ebb rm -r /data` would remove everything as soon as the cluster is mounted on
+//! `/data`.
+//!
+//! A relative path is refused while the working directory is inside a mount. The user could mean it
+//! relative to the working directory or to the cluster's root directory.
 
 use crate::files::session::{path_relative_to_mount, with_session};
 use ebb_cli::exit::CliError;
@@ -47,8 +49,11 @@ async fn find_mount(
     tokio::time::timeout(FIND_MOUNT_TIMEOUT, found.recv()).await.ok().flatten()
 }
 
-/// Returns the value of `$EBB_JOB`: the local path of the job's directory, below a mount through
-/// which this user may write to the directory. If there is no such mount, returns `ebb:/path`.
+/// Returns the value for the variable `$EBB_JOB`, which tells a command where its job's temporary
+/// directory is. `path` is that directory's path in the cluster.
+///
+/// The value is a local path, if this machine has a mount through which the user may write to the
+/// directory. Otherwise the value has the form `ebb:/path`.
 pub(crate) async fn job_directory(fs: &FileSystem, path: &str) -> PathBuf {
     let below = PathBuf::from(path.trim_start_matches('/'));
     let dir = below.clone();
@@ -78,8 +83,9 @@ async fn to_cluster_path(fs: &FileSystem, path: &str, dir: &str) -> Option<Strin
 /// the cluster has no such directory, the target may also be a local path below a mount.
 pub(crate) async fn resolve_job_keep_destination(fs: &FileSystem, path: &str) -> String {
     let exists_in_cluster = match fs.resolve_parent(path.as_bytes()).await {
-        // The parent is the root directory, which always exists, so check the name itself: `/mnt`
-        // may be a local mount point and not a directory in the cluster.
+        // Normally a path counts as a cluster path if its parent directory exists in the cluster.
+        // For a top-level path such as `/mnt`, which may be a local mount point, that proves
+        // nothing: the root always exists. So look up the name itself.
         Ok((parent, name)) if parent.inode == ebb_client::InodeId::ROOT => {
             fs.lookup(parent.inode, &name).await.is_ok()
         }

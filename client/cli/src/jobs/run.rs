@@ -23,7 +23,8 @@ use tokio::process::Command;
 /// How long a job is kept alive after `ebb job run` was suspended (Ctrl-Z). The time is limited,
 /// because a process that is killed while suspended can't end its job.
 const SUSPENDED_JOB_HOLD_DURATION: Duration = Duration::from_secs(24 * 3_600);
-/// Timeout of the call that extends the job's lifetime before Ctrl-Z suspends this process.
+/// Timeout of the call that asks the metadata leader to keep a job alive while `ebb job run` is
+/// suspended. The process makes this call when it gets Ctrl-Z.
 const JOB_HOLD_CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The command-line arguments of `ebb job run`.
@@ -147,7 +148,7 @@ async fn suspend_self_keeping_job_alive(
             ),
         });
     }
-    // Discard stop signals that arrived during the call above, so that a second Ctrl-Z doesn't
+    // Discard stop signals that arrived during the `hold_job` call, so that a second Ctrl-Z doesn't
     // suspend the process twice.
     while stop_signals.next().now_or_never().is_some() {}
     if continued.next().now_or_never().is_none() {

@@ -41,7 +41,8 @@ pub(crate) struct MountArgs {
     /// token_file=FILE, …
     #[arg(short = 'o', value_name = "OPTIONS", value_delimiter = ',')]
     pub options: Vec<String>,
-    /// SOURCE, if it was given.
+    /// The optional first argument of `ebb mount [SOURCE] DIR`: the metadata servers' addresses, or
+    /// a local cluster's directory.
     #[arg(skip)]
     pub source: Option<String>,
 }
@@ -66,8 +67,8 @@ pub(crate) fn prepare_mount_point(dir: &Path) -> Result<PathBuf, CliError> {
 
 /// Runs the command `ebb mount`.
 pub(crate) async fn mount_command(cli: &GlobalOptions, args: &MountArgs) -> Result<(), CliError> {
-    // Only DIR is left here: `Cli::normalize_global_options` has moved a SOURCE argument to `--cluster` or
-    // `--dir`.
+    // The syntax is `ebb mount [SOURCE] DIR`, but only DIR is left in `target`.
+    // `Cli::normalize_global_options` has already turned SOURCE into `--cluster` or `--dir`.
     let [dir] = args.target.as_slice() else {
         return Err(CliError::usage("ebb mount [SOURCE] DIR"));
     };
@@ -133,8 +134,9 @@ async fn spawn_mount_process(
         let file = std::path::absolute(file).ok().filter(|file| file.is_file());
         command.arg(option).arg(file.ok_or_else(|| CliError::usage(why()))?);
     }
-    // Run the mount process in `/`: the caller's working directory may be in another mount, which
-    // could then not be unmounted. A relative SOURCE still needs the working directory.
+    // Run the mount process in `/`. The caller's working directory may be inside another mount,
+    // which the new process would keep busy. The exception is a `source` that is a relative path to
+    // a cluster directory: that path needs the caller's working directory.
     if source.is_none_or(|source| source.starts_with('/') || !source.contains('/')) {
         command.current_dir("/");
     }
@@ -178,7 +180,9 @@ async fn spawn_mount_process(
     Ok(())
 }
 
-/// The mount points of this cluster on this machine, found by the labels of the cluster's sessions.
+/// Returns the mount points on this machine that belong to this cluster. A mount is recognised by
+/// its session: the cluster's status lists each session with a description that contains the mount
+/// point.
 pub(crate) async fn local_mount_points(cli: &GlobalOptions) -> Vec<String> {
     let mut mounts: Vec<String> =
         ebb_fuse::mounts().iter().map(|m| m.display().to_string()).collect();

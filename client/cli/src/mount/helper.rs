@@ -53,7 +53,8 @@ pub(crate) fn translate_to_ebb_mount_args() -> Result<Option<Vec<OsString>>, Cli
     }
     let has = |option: &str| helper.options.iter().any(|o| o == option);
     if has("remount") {
-        // mount(8) also passes the options from the mount table; only `ro` can be changed.
+        // A remount can only switch between read-only and read-write. The other options are ignored
+        // and not refused, because mount(8) repeats all of the mount's current options.
         ebb_fuse::remount(&helper.dir, has("ro")).map_err(|e| CliError::new(e.to_string()))?;
         return Ok(None);
     }

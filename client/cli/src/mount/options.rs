@@ -25,8 +25,8 @@ const KNOWN_OPTIONS: [KnownOption; 15] = [
     ("rw", |o| o.read_only = false),
     ("allow_other", |o| o.allow_other = true),
     ("local_locks", |o| o.local_locks = true),
-    // `Cli::normalize_global_options` has already turned `token_file` and `key_file` into global options. They are
-    // listed only so that the error for an unknown option names them.
+    // `Cli::normalize_global_options` has already turned `token_file` and `key_file` into global
+    // options. They are listed only so that the error for an unknown option names them.
     ("token_file=FILE", |_| {}),
     ("key_file=FILE", |_| {}),
     // `MountOptions::parse` handles this option, because it has a value.

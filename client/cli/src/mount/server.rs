@@ -35,7 +35,8 @@ struct SavedMountSettings {
     addresses: Vec<String>,
     /// The cluster key in hexadecimal. `None`: the mount uses a token instead.
     key: Option<String>,
-    /// The user's token, in case the next FUSE server can't read the token's file.
+    /// The user's token. A FUSE server that replaces this one after a crash or an upgrade uses this
+    /// copy if it can't read the token's file.
     #[serde(default)]
     token: Option<String>,
 }

@@ -216,8 +216,9 @@ fn format_cache_hit_rate(hits: u64, total: u64, unit_name: &str) -> String {
         .map_or(format!("no {unit_name}"), |n| format!("{n} % of {total} {unit_name}"))
 }
 
-/// Formats a mount's stats as a text table. The rates per second come from `last_period` if it is
-/// given, and else from `stats`.
+/// Formats a mount's counters, `stats`, as a text table. The table has a column of rates per
+/// second. A live display passes the counters of its latest interval as `last_period`, to show
+/// current rates. Without `last_period`, the rates are averages over all of `stats`.
 fn format_stats_table(
     mount: &Path,
     when: &str,

@@ -1,8 +1,9 @@
 //! Authenticates a web request by its token, and caches each user's connections to the metadata
-//! leader (R130).
+//! leader.
 //!
 //! The web server verifies a token's secret itself, so an unauthenticated peer causes no call to
-//! the leader. The leader decides what the token may do.
+//! the leader. The web server then calls the leader with the caller's token, so that the leader
+//! alone decides what a user may do (R130).
 
 use super::{HttpFailure, StatusCode};
 use crate::observe::watch::ClusterWatcher;
@@ -34,8 +35,9 @@ struct UserConnections {
 
 pub(super) struct CallerAuthenticator {
     key: ClusterKey,
-    /// The metadata client for an operator's link, whose token only this web server accepts. The
-    /// client uses the cluster key, and connects at its first call.
+    /// The metadata client for requests of operators. An operator's browser sends a special token
+    /// that only this web server accepts, so this client authenticates with the cluster key
+    /// instead. The client connects at its first call.
     operator_client: MetaClient,
     /// Each user's connections, keyed by the user's name and token epoch (which a revocation
     /// changes). So a revoked token can't use up the limits of the user's new tokens.
@@ -44,8 +46,10 @@ pub(super) struct CallerAuthenticator {
 
 pub(super) struct AuthenticatedWebCaller {
     pub(super) watcher: ClusterWatcher,
-    /// Whether the caller may flush, warm, evict and scale. False only for an operator's link that
-    /// was made read-only; for all other tokens the metadata leader checks the rights.
+    /// Whether the web server lets the caller change anything: flush, prefetch or evict files, or
+    /// set the number of data nodes. False only for an operator's web page token that was
+    /// restricted to reading. For a user's token this is always true, because the metadata leader
+    /// checks the rights.
     pub(super) can_run_actions: bool,
 }
 
@@ -111,8 +115,9 @@ impl CallerAuthenticator {
         {
             Some(at) => user.meta_clients_by_token.remove(at).1,
             None => {
-                // The server's public key is taken from the cluster key, because the holder of a
-                // token can put any key into the token's text.
+                // A token contains the public key by which a client recognises the real metadata
+                // servers. The caller could have put any key there. So rebuild the token with the
+                // public key that is derived from the cluster key.
                 let server = ebb_rpc::tls::public_key(&self.key);
                 let token = Token::of_parts(claims.clone(), token.secret(), server);
                 MetaClient::new(
@@ -127,8 +132,9 @@ impl CallerAuthenticator {
         Ok((permit, client))
     }
 
-    /// Admits a request, and fetches the rights of its token, which [`Self::verify_token`] must
-    /// have verified.
+    /// Prepares a web request for execution: counts it against the user's limit of concurrent
+    /// requests, and fetches the rights of `token` from the metadata leader. `token` must have
+    /// passed [`Self::verify_token`].
     pub(super) async fn admit_caller(
         &self,
         token: Token,

@@ -1,10 +1,13 @@
 //! The cluster's web page (docs/run/WATCH.md). The gateway's process serves it.
 //!
-//! The path of a request: [`refuse_cross_site_request`] refuses it if another site may have caused
-//! it. A file of `assets/` needs no token, because it is the same for all users. For a request
-//! below `/api/`, `callers.rs` verifies the token, and finds a connection to the leader that has
-//! the token's rights. `api.rs` then calls `observe::watch`, and returns JSON. The link with the
-//! token comes from `ebb page` (`users/page_link.rs`).
+//! A request takes these steps:
+//!
+//! 1. [`refuse_cross_site_request`] refuses the request if another site may have caused it.
+//! 2. A file of `assets/` is served without a token, because it is the same for all users.
+//! 3. For a request below `/api/`, `callers.rs` verifies the token, and finds a connection to the
+//!    metadata leader that has the token's rights. The link with the token comes from `ebb page`
+//!    (`users/page_link.rs`).
+//! 4. `api.rs` calls `observe::watch`, and returns JSON.
 //!
 //! The page has a port of its own, so it never shares an origin with objects that users upload. It
 //! shows names and sizes, and never a file's data. The token is in a header, which no other site
@@ -112,7 +115,8 @@ fn refuse_cross_site_request(
 struct WebPageServer {
     authenticator: CallerAuthenticator,
     allowed_hosts: Vec<String>,
-    /// The directory of `ebb up`, if its controller has started this gateway.
+    /// The local cluster's directory, if this gateway belongs to a cluster that `ebb up` started.
+    /// Otherwise `None`.
     local_cluster_dir: Option<ClusterDir>,
 }
 

@@ -116,7 +116,8 @@ fn append_to_audit_file(path: &Path, text: &[u8]) -> std::io::Result<()> {
     file.write_all(text).inspect_err(|_| drop(file.set_len(before)))
 }
 
-/// The layer of `tracing` that takes the events of the audit trail.
+/// A `tracing` layer that writes audit events to the audit trail's two files: one for logins and
+/// operators' calls, and one for all other events.
 pub(crate) struct AuditLayer {
     non_admin_events_file: AuditFile,
     admin_events_file: AuditFile,

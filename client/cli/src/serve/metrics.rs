@@ -1,5 +1,6 @@
-//! The metrics and the readiness of the controller and of the embedded S3 server. The crates of
-//! these two servers have no port for metrics, so this program adds it.
+//! Provides the Prometheus metrics and the readiness checks of the controller and of the embedded
+//! S3 server. The crates of these two servers have no HTTP endpoint for metrics, so `ebb serve`
+//! runs the endpoint for them.
 
 use ebb_controller::ClusterDir;
 use ebb_dataplane_protocol::auth::CallerRole;
@@ -38,8 +39,9 @@ pub(crate) async fn serve_controller_metrics(layout: ClusterDir) {
     std::future::pending().await
 }
 
-/// The controller serves the metrics of the whole cluster, at an address that stays when the leader
-/// changes.
+/// The source of the metrics that the controller serves. It fetches the whole cluster's metrics
+/// from the current metadata leader, so that Prometheus can scrape one address whichever server
+/// leads.
 struct ControllerMetrics {
     cluster_dir: ClusterDir,
     meta_leader_client: Mutex<Option<LeaderClient>>,

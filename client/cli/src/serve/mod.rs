@@ -1,11 +1,15 @@
-//! `ebb serve …`: runs one server of a cluster. `ebb up` starts these; in production systemd does.
+//! `ebb serve …`: runs one server of a cluster. `ebb up` starts the servers this way; in production
+//! systemd does.
 //!
-//! The path of `ebb serve data --config FILE`: `main` has already connected the audit trail
-//! (`audit.rs`) to the log. [`serve_command`] makes a panic end the process (`panics.rs`), reads the file,
-//! and fills in its `${VARIABLES}`. `permissions.rs` takes the rights of other users from the
-//! server's directory and key file. Then the server's own crate runs until SIGTERM or SIGINT. If
-//! the server fails, [`write_start_error_file_if_failed`] writes the error to a file in which `ebb up`
-//! finds it.
+//! `ebb serve data --config FILE`, for example, takes these steps:
+//!
+//! 1. `main` sets up the log and the audit trail (`audit.rs`).
+//! 2. [`serve_command`] makes any panic end the process (`panics.rs`). It then reads FILE, and
+//!    replaces each `${NAME}` by that environment variable.
+//! 3. `permissions.rs` removes other users' permissions from the server's directory and key file.
+//! 4. The server's own crate runs until SIGTERM or SIGINT.
+//! 5. If the server fails, [`write_start_error_file_if_failed`] writes the error to a file in which
+//!    `ebb up` finds it.
 //!
 //! `metrics.rs` has the metrics of the controller and of the embedded S3 server.
 

@@ -13,13 +13,15 @@ const RESTART_AFTER_PANIC_DELAY: Duration = Duration::from_secs(1);
 /// What happens after a panic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PanicPolicy {
-    /// The process ends; the controller or systemd starts a new one.
+    /// A panic in any thread aborts the server process. The controller or systemd then starts a new
+    /// process.
     Abort,
-    /// The process executes its program again, and keeps its pid.
+    /// After a panic, the server process executes its program again, and keeps its pid.
     Restart,
-    /// The process ends, unless the panic is in s3s, the library that parses S3 requests: that ends
-    /// only the connection. s3s parses the bytes of unauthenticated peers, who must not be able to
-    /// crash a gateway and lose all its uploads.
+    /// A panic aborts the process, unless it happens in s3s, the library that parses S3 requests. A
+    /// panic in s3s only closes the affected connection. The reason is that s3s parses input from
+    /// unauthenticated peers. Such input must not be able to crash the gateway, because a crash
+    /// loses all uploads in progress.
     AbortUnlessInS3s,
 }
 

@@ -80,8 +80,9 @@ fn clear_mode_bits(path: &Path, bits: u32) -> Result<(), CliError> {
         // A missing file is no error: it isn't created yet, or was a temporary file of a server
         // that is just exiting.
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(()),
-        // Only warn if the mode can't be changed. The path may be a Kubernetes Secret, or the top
-        // directory of a mounted volume, which belongs to another user.
+        // A failed chmod is only a warning, not an error. The path may legitimately belong to
+        // another user, for example if it is a Kubernetes Secret or the top directory of a mounted
+        // volume.
         Err(e) if path.exists() => {
             let path = path.display();
             tracing::warn!(error = %e, "other users can read {path}, and its mode can't be changed");

@@ -1,9 +1,10 @@
 //! `ebb page`: prints the link to the cluster's web page. The link has a token in the URL's
 //! fragment, which browsers don't send to servers.
 //!
-//! An operator has the cluster key, and no token. So an operator's link gets a *page token*: a
-//! token with the epoch 0, which no real user has. Only the web page accepts a page token, and it
-//! needs no entry in the user table (R130).
+//! An operator has the cluster key, and no token. So this command makes a special *page token* for
+//! an operator's link. A page token is marked by `revocation_epoch` 0, a value that no real user's
+//! token has. Only the web page accepts a page token, and the operator needs no entry in the user
+//! table (R130).
 
 use ebb_cli::clock::now_s;
 use ebb_cli::exit::CliError;
@@ -15,7 +16,7 @@ use ebb_dataplane_protocol::token::{Caveat, Claims, Token};
 use ebb_rpc::Credential;
 use std::net::{Ipv4Addr, SocketAddr};
 
-/// Number of seconds for which the link to the web page that `ebb up` prints is valid.
+/// Lifetime in seconds of the token in the web page link that `ebb up` prints.
 const LINK_VALIDITY_S: u64 = 7 * 86_400;
 
 /// Arguments of `ebb page`.
@@ -43,7 +44,7 @@ fn link_with_expiring_token(url: &str, token: Token, seconds: u64) -> Result<Str
     Ok(format!("{}/#token={}", url.trim_end_matches('/'), token.to_text()))
 }
 
-/// The address of the page of a local cluster, for a browser on this machine.
+/// Returns the URL at which a browser on this machine reaches the local cluster's web page.
 fn local_web_page_url(layout: &ClusterDir) -> Result<String, CliError> {
     if layout.load_config()?.tuning.web_page_address(0).is_none() {
         return Err(CliError::usage(
@@ -51,8 +52,9 @@ fn local_web_page_url(layout: &ClusterDir) -> Result<String, CliError> {
              `ebb top` shows the same",
         ));
     }
-    // Read the port from the gateway's ready file, not from the configuration: the gateway may have
-    // just chosen the port, and the controller stores it only a moment later.
+    // Read the port from `gateway.ready`, the file in which the gateway reports its addresses once
+    // it serves. The configuration may be outdated: the gateway may have just chosen the port, and
+    // the controller saves the port only a moment later.
     let ready = std::fs::read(layout.run_file_path("gateway.ready")).unwrap_or_default();
     let ready: serde_json::Value = serde_json::from_slice(&ready).unwrap_or_default();
     let address = ready["page"].as_str().and_then(|text| text.parse::<SocketAddr>().ok());

@@ -13,7 +13,8 @@ use ebb_metaplane_protocol::bill::{BillLine, ByteMillisUsage};
 use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use std::time::Duration;
 
-/// Timeout for clearing the cache of one subtree. Its flush may take hours.
+/// Timeout for clearing the cache of one directory tree. The timeout is long, because the tree's
+/// dirty data is first flushed to S3, which may take hours.
 const CLEAR_CACHE_TIMEOUT: Duration = Duration::from_secs(24 * 3_600);
 
 /// The command-line arguments of `ebb usage`.

@@ -14,7 +14,8 @@ use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError};
 use ebb_rpc::MetaClient;
 use std::time::Duration;
 
-/// Pause between two polls of a volume whose files are being counted.
+/// Pause between two polls while `ebb volume create` waits until the cluster has counted the files
+/// that already exist in the new volume. The count is needed for the volume's quota.
 const USAGE_SCAN_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The subcommands of `ebb volume`.

@@ -20,9 +20,12 @@ impl Device {
         Self(device.into())
     }
 
-    /// Allocates a buffer that is large enough for any kernel request. It is filled with ones, so
-    /// that all its pages are resident. If the process were killed while the kernel faults in a
-    /// page of the buffer, that request would fail instead of being resent.
+    /// Allocates a buffer that is large enough for any kernel request.
+    ///
+    /// The buffer is filled with ones, so that all its pages are resident and the kernel takes no
+    /// page fault when it copies a request into it. If this process were killed during such a
+    /// fault, the kernel would fail the request. The request could then not be resent to the
+    /// mount's next server process.
     pub(crate) fn alloc_request_buffer() -> Vec<u8> {
         vec![1; IO_BYTES_MAX as usize + 4096]
     }
@@ -59,7 +62,8 @@ impl Device {
         (&self.0).write_vectored(&[&header, body, data].map(IoSlice::new)).map(drop)
     }
 
-    /// Answers a request. `false`: it has had a reply already, or the mount has ended.
+    /// Sends the reply to the FUSE request with the id `unique`. Returns `false` if the kernel
+    /// refuses the reply, because the request was already answered or the mount has ended.
     pub(crate) fn try_reply(&self, unique: u64, result: Result<&[u8], i32>) -> bool {
         let written = match result {
             Ok(body) => self.write(unique, 0, body, &[]),
@@ -91,8 +95,9 @@ impl Device {
         self.write(0, NOTIFY_STORE, &body, data).is_ok()
     }
 
-    /// Makes the kernel drop the cached attributes of a node id. With `pages`, the kernel also
-    /// drops the cached pages, and this call then waits for the file's running reads and writes.
+    /// Makes the kernel drop the cached attributes of a node id. With `drops_pages`, the kernel
+    /// also drops the cached pages, and this call then waits for the file's running reads and
+    /// writes.
     pub(crate) fn invalidate_inode_cache(&self, node: u64, drops_pages: bool) {
         let from: i64 = if drops_pages { 0 } else { -1 };
         let body = ReplyBody::default().put_u64(node).put_u64(from as u64).put_u64(0);

@@ -3,8 +3,8 @@
 //!
 //! `device.rs` reads the bytes of one request from /dev/fuse. `request.rs` parses them into a
 //! [`Request`] with its [`Operation`]. When the mount has the result, `reply.rs` encodes it as a
-//! [`ReplyBody`], and `device.rs` writes that under the request's number. `device.rs` also sends the
-//! notifications that drop or fill the kernel's caches.
+//! [`ReplyBody`], and `device.rs` writes that under the request's number. `device.rs` also sends
+//! the notifications that drop or fill the kernel's caches.
 
 mod device;
 mod reply;

@@ -24,11 +24,11 @@ const BACKGROUND_REQUESTS_MAX: u16 = 64;
 const SECTOR_BYTES: u64 = 512;
 /// Shown in `st_blksize`, and the unit of statfs(2).
 const BLOCK_BYTES: u32 = 4096;
-/// The free space that `df` shows, and below it the free inodes. Both are arbitrary large numbers,
-/// because S3 has no capacity limit.
+/// The free space in bytes that `df` shows. This value and `REPORTED_FREE_INODES` are arbitrary
+/// large numbers, because S3 has no capacity limit.
 const REPORTED_FREE_BYTES: u64 = 1 << 50;
 const REPORTED_FREE_INODES: u64 = 1 << 36;
-/// Size of `fuse_entry_out`, and of `fuse_dirent` without its name.
+/// Size in bytes of the kernel's `struct fuse_entry_out`.
 const FUSE_ENTRY_OUT_BYTES: usize = 128;
 const FUSE_DIRENT_HEADER_BYTES: usize = 24;
 

@@ -9,9 +9,12 @@ use ebb_client::{
 pub(crate) const RESENT_BIT: u64 = 1 << 63;
 /// The kernel's largest offset; in a lock it means the end of the file.
 pub(super) const OFFSET_MAX: u64 = i64::MAX as u64;
-/// The bit that marks the FUSE file handle of a file that was opened with
-/// [`super::open::DIRECT_IO`]. The flags of a write don't show that, because `fcntl` can remove
-/// O_APPEND later. The mark is in the handle, so that the mount's next server process sees it, too.
+/// The bit that the mount sets in a FUSE file handle if the file bypasses the kernel's page cache
+/// ([`super::open::DIRECT_IO`]).
+///
+/// A file bypasses the page cache if it was opened for appending. But the O_APPEND flag of a later
+/// write doesn't reliably show that, because `fcntl` can clear the flag. The bit is kept in the
+/// handle, and not in this process's memory, so that it survives a restart of the FUSE server.
 pub(super) const DIRECT_IO_HANDLE_BIT: u64 = 1 << 63;
 
 /// A parsed request of the kernel.

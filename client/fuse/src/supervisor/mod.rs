@@ -1,18 +1,22 @@
-//! The supervisor: a small process that holds a mount's device and journal open, and starts a new
-//! server when the old one has died (docs/adr/0019-supervisor.md).
+//! The supervisor: a small process that holds a mount's /dev/fuse descriptor and journal open. It
+//! starts a new server process, which answers the kernel's requests, when the old one has died
+//! (docs/adr/0019-supervisor.md). The journal is a file in memory with the state that the new
+//! server needs to continue.
 //!
-//! The kernel ends a mount only when the last descriptor of its device is closed. The supervisor
-//! reads no request, has one thread, and never uses the mount. Both processes run the same command
-//! line; an environment variable tells them their roles. If only the supervisor dies, the server
-//! starts a new one.
+//! The kernel ends a mount only when its last /dev/fuse descriptor is closed. The supervisor reads
+//! no request, has one thread, and never uses the mount. Both processes run the same command line;
+//! an environment variable tells them their roles. If only the supervisor dies, the server starts a
+//! new supervisor.
 //!
 //! When a server dies:
 //!
-//! 1. This file sees the server's link ([`SeqpacketSocket`]) close, and starts the next server.
-//! 2. That server (`server.rs`) sends [`SupervisorMessage::Take`], and gets the device and the journal.
-//! 3. It locks the journal, has the kernel resend the unanswered requests, and takes the session
-//!    over.
-//! 4. When it has answered those requests, it sends [`SupervisorMessage::Serving`].
+//! 1. The supervisor sees the server's socket ([`SeqpacketSocket`]) close, and starts the next
+//!    server.
+//! 2. The new server (`server.rs`) sends [`SupervisorMessage::Take`], and gets /dev/fuse and the
+//!    journal.
+//! 3. The new server locks the journal, asks the kernel to resend the unanswered requests, and
+//!    takes over the cluster session.
+//! 4. After answering the resent requests, the new server sends [`SupervisorMessage::Serving`].
 
 mod server;
 
@@ -43,34 +47,38 @@ use std::time::{Duration, Instant};
 const ROLE_ENV_VAR: &str = "EBB_MOUNT_ROLE";
 /// The environment variable that lets the allocator use huge pages.
 const HUGE_PAGES_ENV_VAR: &str = "MIMALLOC_ALLOW_THP";
-/// The value of the role variable for a supervisor that the server process has started, because the
-/// first supervisor died.
+/// The value of the environment variable `EBB_MOUNT_ROLE` for a replacement supervisor. The mount's
+/// server process starts such a supervisor as its child, after the previous supervisor has died.
 const ROLE_OF_RESTARTED_SUPERVISOR: &str = "supervisor-of-parent";
 /// The supervisor gives up when at least this many server processes in a row have died before they
 /// began to serve, and these failures have lasted at least [`SERVER_START_RETRY_PERIOD`].
 const FAILED_STARTS_MAX: u32 = 5;
 const SERVER_START_RETRY_PERIOD: Duration = Duration::from_secs(10);
-/// Interval, in ms, at which the supervisor checks whether the server process has died. A dead
-/// server's socket may stay open, so its closing isn't enough.
+/// Interval, in ms, at which the supervisor checks whether the mount's server process has died.
+/// Waiting for the server's socket to close is not enough, because the socket of a dead server may
+/// stay open.
 const SERVER_LIVENESS_POLL_MS: u8 = 100;
-/// During an upgrade: how long the new program may take from its start until it asks the supervisor
-/// for the mount.
+/// During `ebb mount --upgrade`: how long the new server process may take, from its start, to ask
+/// the supervisor for the descriptors of /dev/fuse and the journal.
 const UPGRADE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The names under which /dev/fuse and the journal are kept in systemd's file descriptor store.
 const SYSTEMD_FD_NAMES: [&str; 2] = ["fuse", "journal"];
 /// The number of the device /dev/fuse.
 const FUSE_DEVICE_NUMBER: u64 = makedev(10, 229);
 
-/// What a process of `ebb mount --foreground` does.
+/// The role of a process that runs `ebb mount --foreground`. A mount's supervisor and its server
+/// have the same command line, and differ only in this role.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MountProcessRole {
     /// The process that the user has started. It checks its arguments, and then calls
     /// [`exec_as_mount_supervisor`].
     First,
-    /// The supervisor, which restarts a dead server process. It must call [`supervise`] before
-    /// anything else, because each page of code that it runs adds to its memory use.
+    /// The supervisor, which restarts a dead server process. It must call [`supervise`] first
+    /// thing, to stay small: any other startup code would be paged in, and add to the supervisor's
+    /// resident memory.
     Supervisor,
-    /// The server of the mount ([`SupervisorLink`]).
+    /// The server process, which answers the kernel's FUSE requests. It talks to the supervisor
+    /// through a [`SupervisorLink`].
     Server,
     /// A server process of a new program version, which is to replace the running server. It should
     /// first check that it can serve the mount.
@@ -78,7 +86,9 @@ pub enum MountProcessRole {
 }
 
 impl MountProcessRole {
-    /// The role of this process.
+    /// Returns whether this process is the one that the user started, the mount's supervisor, its
+    /// server, or a new server during an upgrade. The environment variable `EBB_MOUNT_ROLE` says
+    /// which.
     pub fn of_current_process() -> Self {
         match std::env::var(ROLE_ENV_VAR).as_deref() {
             Ok("server") => Self::Server,
@@ -94,7 +104,8 @@ impl MountProcessRole {
 fn build_command_for_role(program: &str, role: &str) -> Command {
     let (mut command, mut args) = (Command::new(program), std::env::args_os());
     command.arg0(args.next().unwrap_or_default()).args(args).env(ROLE_ENV_VAR, role);
-    // The supervisor runs without transparent huge pages, with which its heap would take 6 MiB.
+    // Turn transparent huge pages off for the supervisor. With huge pages, its heap would take 6
+    // MiB.
     match role.starts_with("supervisor") {
         true => command.env(HUGE_PAGES_ENV_VAR, "0"),
         false => command.env_remove(HUGE_PAGES_ENV_VAR),
@@ -111,8 +122,8 @@ fn spawn_with_control_socket(program: &File, role: &str) -> io::Result<(Child, S
     Ok((build_command_for_role(&program, role).stdin(other.0).spawn()?, own))
 }
 
-/// Runs this program again in this process, as the supervisor. Returns only if that fails. `passed`
-/// has up to two descriptors: a mounted /dev/fuse, and a file for the journal.
+/// Runs this program again in this process, as the supervisor. Returns only if that fails.
+/// `passed_fds` has up to two descriptors: a mounted /dev/fuse, and a file for the journal.
 pub fn exec_as_mount_supervisor(passed_fds: &[RawFd]) -> io::Error {
     let role =
         passed_fds.iter().fold("supervisor".to_owned(), |role, number| format!("{role} {number}"));
@@ -152,7 +163,8 @@ struct Supervisor {
     fd_origin: MountFdOrigin,
     /// The descriptors that the supervisor holds open: first /dev/fuse, then the journal.
     device_and_journal_fds: Vec<OwnedFd>,
-    /// The journal's format. This field, `memo` and `place` are from the last [`SupervisorMessage::Keep`].
+    /// The format identifier of the mount's journal. The server process sends it, and the values of
+    /// the next two fields, in [`SupervisorMessage::Keep`].
     journal_format: String,
     saved_mount_settings: Option<String>,
     mount_identity: Option<MountIdentity>,
@@ -164,16 +176,19 @@ struct Supervisor {
     /// Server processes that have died but can't be reaped yet, because one of their threads still
     /// waits in the kernel.
     unreaped_servers: Vec<Child>,
-    /// How many servers in a row have died before they served, and when the first one died.
+    /// How many of the mount's server processes in a row have died during startup, and when the
+    /// first of them died.
     failed_start_streak: Option<(u32, Instant)>,
     has_any_server_become_ready: bool,
     is_stopping: bool,
 }
 
-/// Runs the supervisor until the mount ends, and returns the last server's exit code.
+/// Runs the mount's supervisor until the mount ends. Returns the exit code of the last server
+/// process, the process that answers the kernel's FUSE requests.
 ///
 /// # Errors
-/// A passed descriptor is wrong, or no server stays alive.
+/// A file descriptor given with `--fd` is unusable, or the server processes keep dying during
+/// startup.
 pub fn supervise() -> io::Result<u8> {
     let role = std::env::var(ROLE_ENV_VAR).unwrap_or_default();
     let passed_fds: Vec<RawFd> = role.split(' ').filter_map(|word| word.parse().ok()).collect();
@@ -210,19 +225,23 @@ pub fn supervise() -> io::Result<u8> {
         && (!supervisor.unreaped_servers.is_empty()
             || matches!(fd_origin, MountFdOrigin::Caller { .. }))
     {
-        // Aborts the FUSE connection. Another process also has /dev/fuse open, so the supervisor's
-        // exit alone would leave calls on the mount hanging.
+        // Abort the FUSE connection. A dead server that can't finish exiting, or the program that
+        // passed `--fd`, still has /dev/fuse open. So the supervisor's exit alone would leave
+        // system calls on the mount hanging.
         supervisor.mount_identity.iter().for_each(crate::mount::abort_fuse_connection);
     }
-    // systemd must drop its copy of the device, or calls on the mount would hang.
+    // Tell systemd to close the descriptors in its file descriptor store. While systemd holds
+    // /dev/fuse open, the kernel keeps waiting for replies, so system calls on the mount would
+    // hang.
     SYSTEMD_FD_NAMES
         .iter()
         .for_each(|name| notify_systemd(&format!("FDSTOREREMOVE=1\nFDNAME={name}"), &[]));
     ended
 }
 
-/// Takes over the descriptors of /dev/fuse and the journal: those in `passed`, or else those from
-/// systemd's file descriptor store (sd_listen_fds(3)). Also returns where they came from.
+/// Takes ownership of the inherited descriptors of /dev/fuse and of the mount's crash recovery
+/// journal, and returns them with their origin. They are the descriptors numbered in `passed_fds`.
+/// If `passed_fds` is empty, they come from systemd's file descriptor store (sd_listen_fds(3)).
 fn take_inherited_mount_fds(passed_fds: &[RawFd]) -> io::Result<(MountFdOrigin, Vec<OwnedFd>)> {
     let wrong = |number, why: &str| io::Error::other(format!("--fd {number}: {why}"));
     if let [device, journal @ ..] = passed_fds {
@@ -378,8 +397,9 @@ impl Supervisor {
         };
         let code = status.and_then(|status| status.code()).map(|code| code as u8);
         let how = status.map_or("ended".to_owned(), |status| status.to_string());
-        // If the very first server exits with a code, it could not start, and has printed why. It
-        // is not restarted.
+        // If no server process has served yet, and this one has exited by itself instead of being
+        // killed by a signal, then it could not start. It has printed the reason, and is not
+        // restarted.
         let has_refused = !self.has_any_server_become_ready && code.is_some();
         if self.server.has_announced_exit
             || has_refused
@@ -427,8 +447,9 @@ impl Supervisor {
         }
     }
 
-    /// Starts the program that `ebb mount --upgrade` has sent as the new server, and kills the old
-    /// server once the new one is ready. Returns the old program, in case the new one fails.
+    /// Replaces the mount's server process for `ebb mount --upgrade`. Receives the new executable
+    /// from `caller`, starts it as a server, and kills the old server once the new server is ready.
+    /// Returns the old executable, so that it can run again if the new server fails.
     fn upgrade_server_process(&mut self, caller: &SeqpacketSocket) -> io::Result<File> {
         if ![0, geteuid().as_raw()].contains(&caller.peer_uid()?) {
             return Err(io::Error::other(
@@ -494,7 +515,8 @@ pub fn upgrade_mount_server(path: &Path) -> io::Result<()> {
     if MountIdentity::from_mount_point(&path).device
         == format!("{}:{}", major(device), minor(device))
     {
-        // The next server could never start, because its program would be on the mount.
+        // The new executable is stored on the mount itself. After a crash no server process could
+        // start, because reading the executable needs a running server.
         return Err(io::Error::other(
             "this program is on the mount: copy it to a local disk first",
         ));

@@ -1,6 +1,6 @@
-//! The server process's side of a supervised mount. The server gets /dev/fuse and the journal from
-//! the supervisor, and serves the mount with them. If the supervisor dies, the server starts a new
-//! supervisor.
+//! The server process's side of a supervised mount. The supervisor gives the server /dev/fuse and
+//! the mount's journal, a file in memory that keeps the client's state across a crash of the
+//! server. If the supervisor dies, the server starts a new supervisor.
 
 use super::{ROLE_OF_RESTARTED_SUPERVISOR, spawn_with_control_socket};
 use crate::kernel_cache::KERNEL_CACHE_AGE_MAX;
@@ -28,12 +28,13 @@ use std::time::{Duration, Instant};
 const SUPERVISOR_RESTART_PAUSE: Duration = Duration::from_millis(300);
 /// How long a new server process waits for another process to release its lock on the journal.
 const JOURNAL_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
-/// An environment variable with which the caller of `ebb mount --fd` states that it has killed the
-/// previous server process, which ran in another PID namespace. The new server can't check that
-/// itself.
+/// The caller of `ebb mount --fd` sets this environment variable to state that it has killed the
+/// mount's previous server process. The variable is needed if the previous server ran in another
+/// PID namespace, where the new server can't see whether it is dead.
 pub const PREVIOUS_SERVER_KILLED_ENV_VAR: &str = "EBB_MOUNT_UNSEEN_IS_DEAD";
-/// How long a killed server process in another PID namespace may still take to finish a write to
-/// the journal. The new server waits this long.
+/// How long a new server process waits before it uses the mount's journal, if the killed previous
+/// server still holds the journal's lock from another PID namespace. The new server can't see that
+/// process die, so it allows this time for a last write to finish.
 const KILLED_SERVER_GRACE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The server process's socket to the mount's supervisor.
@@ -48,8 +49,9 @@ pub struct MountHandover {
     device: Option<OwnedFd>,
     journal: Option<OwnedFd>,
     mount_identity: Option<MountIdentity>,
-    /// The text that an earlier server process has passed as `memo` to [`SupervisorLink::serve`],
-    /// for later servers.
+    /// The mount's settings as text, such as the cluster's addresses and credentials. An earlier
+    /// server process has left them with the supervisor, through the `memo` argument of
+    /// [`SupervisorLink::serve`].
     pub saved_mount_settings: Option<String>,
 }
 
@@ -99,14 +101,15 @@ impl SupervisorLink {
         })
     }
 
-    /// Returns the `memo` text that the running server has left with the supervisor. Only for a
-    /// process in [`super::Role::Upgrade`], and only as its first call.
+    /// Returns the mount's settings, which the running server process has saved with the
+    /// supervisor. Only a process in the role [`super::MountProcessRole::Upgrade`] may call this,
+    /// and only before any other exchange with the supervisor.
     pub fn receive_saved_mount_settings(&self) -> io::Result<Option<String>> {
         Ok(self.receive_handover()?.saved_mount_settings)
     }
 
     /// Tells the supervisor why this program can't serve the mount, which cancels the upgrade. Only
-    /// for a process in [`super::Role::Upgrade`].
+    /// for a process in the role [`super::MountProcessRole::Upgrade`].
     pub fn refuse_upgrade(&self, why: String) {
         let _ = self.current_socket().send(&SupervisorMessage::Failed(why), &[]);
     }
@@ -137,9 +140,10 @@ impl SupervisorLink {
             loop {
                 while own.current_socket().receive::<SupervisorMessage>().is_some() {}
                 if origin != MountFdOrigin::Server {
-                    // The supervisor has died, and systemd or the program that started it holds the
-                    // descriptors. That program restarts supervisor and server, so this server
-                    // kills itself and leaves the journal intact.
+                    // The supervisor has died. Its parent (systemd, or the caller of `ebb mount
+                    // --fd`) holds the mount's descriptors, and will restart both supervisor and
+                    // server. So this server kills itself, and leaves the journal intact for its
+                    // successor.
                     journal.set_read_only();
                     let _ = signal_hook::low_level::raise(libc::SIGKILL);
                 }
@@ -167,8 +171,11 @@ impl SupervisorLink {
     }
 
     /// Serves a supervised mount as [`crate::mount`] does, and closes the cluster session at the
-    /// end. Mounts the file system first, unless it is mounted already. `connect` must call
-    /// [`FileSystem::connect_and_take_over_session`]. The supervisor passes `memo` on to later server processes.
+    /// end. Mounts the file system first, unless it is mounted already.
+    ///
+    /// The callback `connect` creates the cluster's client, and must use
+    /// [`FileSystem::connect_and_take_over_session`] for that. The text `memo` has the mount's
+    /// settings, which the supervisor keeps for later server processes.
     pub async fn serve(
         self: &Arc<Self>,
         handover: MountHandover,
@@ -184,8 +191,8 @@ impl SupervisorLink {
         let is_locked = lock_journal(&file).map_err(failed)?;
         let mut inherited = Journal::open(file).map_err(failed)?;
         let journal = Arc::clone(inherited.journal());
-        // After an error the journal is frozen first. Otherwise dropping the inherited records
-        // would erase what the next server process needs.
+        // Before returning an error, make the mount's journal read-only. Dropping the handle of a
+        // journal record erases the record, and the next server process still needs the records.
         let frozen = |error| {
             journal.set_read_only();
             failed(error)
@@ -274,9 +281,10 @@ impl SupervisorLink {
                 () = shutdown => {
                     fs.stop_queueing_changes();
                     sync(&fs).await;
-                    // The program that passed the descriptors may start another server. If that
-                    // program keeps the journal, the next server continues this session. Otherwise
-                    // the next server opens a new session, so this session is closed.
+                    // The caller of `ebb mount --fd` may start another server process for this
+                    // mount. If the caller also holds the mount's journal, the next server
+                    // continues this cluster session, so leave the session open. Otherwise the next
+                    // server opens a new session, so close this one.
                     journal.set_read_only();
                     if fd_origin == (MountFdOrigin::Caller { has_journal: true }) {
                         return ending(Ok(()));
@@ -296,9 +304,11 @@ fn whole_file_write_lock() -> libc::flock {
     libc::flock { l_type: libc::F_WRLCK as _, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 }
 }
 
-/// Locks the journal, waiting until no other process can write to it. Returns `false` if the lock
-/// is still held by a process that is known to be dead, so that the journal is safe to use without
-/// the lock.
+/// Takes the file lock on the mount's journal, waiting until no other process can write to the
+/// journal. Returns `true` if this process has the lock.
+///
+/// Returns `false` if a dead process, which can't finish exiting, still holds the lock. A dead
+/// process can't write, so the journal is safe to use in this case, too.
 fn lock_journal(journal: &OwnedFd) -> io::Result<bool> {
     let began = Instant::now();
     while fcntl(journal, FcntlArg::F_SETLK(&whole_file_write_lock())).is_err() {

@@ -13,14 +13,17 @@ use aws_smithy_runtime_api::client::interceptors::{
 /// The character that is put before a key of only white space, so that the SDK accepts the key. It
 /// is from a private plane of Unicode, so real names hardly ever have it.
 const WHITESPACE_KEY_ESCAPE: char = '\u{10EBB0}';
-/// [`WHITESPACE_KEY_ESCAPE`] as it appears in a request's percent-encoded path.
+/// The percent-encoded form, as seen in a request's path, of the character that escapes S3 keys of
+/// only white space ([`WHITESPACE_KEY_ESCAPE`]).
 const PERCENT_ENCODED_KEY_ESCAPE: &str = "%F4%8E%AE%B0";
 
-/// Escapes a key that the SDK would treat as missing, by putting [`WHITESPACE_KEY_ESCAPE`] before its
-/// last component.
+/// Escapes an S3 key that consists only of white space, because the AWS SDK rejects such a key as
+/// missing. Puts [`WHITESPACE_KEY_ESCAPE`] before the key's last component. Ordinary keys are
+/// returned unchanged.
 pub(super) fn escape_whitespace_key(key: String) -> String {
-    // A name that already looks escaped gets a second marker character, so that removing one marker
-    // restores the name.
+    // Escape a key of only white space, which the SDK would reject. Also escape a name that happens
+    // to look escaped already, because one escape character is removed from every such name before
+    // the request is sent.
     let (before, name) = key.split_at(key.rfind('/').map_or(0, |slash| slash + 1));
     if key.trim().is_empty() || is_escaped_whitespace_name(name) {
         format!("{before}{WHITESPACE_KEY_ESCAPE}{name}")
@@ -29,15 +32,15 @@ pub(super) fn escape_whitespace_key(key: String) -> String {
     }
 }
 
-/// Whether a key's last component consists of [`WHITESPACE_KEY_ESCAPE`] characters followed only by
-/// white space.
+/// Returns whether `name` looks like a white-space name that was escaped to get it past the SDK:
+/// one or more [`WHITESPACE_KEY_ESCAPE`] characters, followed only by white space.
 fn is_escaped_whitespace_name(name: &str) -> bool {
     name.starts_with(WHITESPACE_KEY_ESCAPE)
         && name.trim_start_matches(WHITESPACE_KEY_ESCAPE).trim().is_empty()
 }
 
-/// Removes the [`WHITESPACE_KEY_ESCAPE`] character from a request's URI. `None`: the URI has no such
-/// escape.
+/// Removes the [`WHITESPACE_KEY_ESCAPE`] character from a request's URI. `None`: the URI has no
+/// such escape.
 fn unescape_whitespace_key_in_uri(uri: &str) -> Option<String> {
     let path = uri.split('?').next()?;
     let at = path.rfind('/')? + 1;
@@ -46,7 +49,8 @@ fn unescape_whitespace_key_in_uri(uri: &str) -> Option<String> {
         .then(|| format!("{}{after}", &uri[..at]))
 }
 
-/// An SDK interceptor that removes [`WHITESPACE_KEY_ESCAPE`] from a request's path before the request is
+/// An SDK interceptor that restores S3 keys of only white space, which were escaped because the SDK
+/// rejects them. Removes [`WHITESPACE_KEY_ESCAPE`] from a request's path before the request is
 /// signed.
 #[derive(Debug)]
 pub(super) struct UnescapeKeyInterceptor;

@@ -1,8 +1,9 @@
-//! The body that an upload sends, and the checked body that a GET returns.
+//! The body that an upload sends, and the verified body that a GET returns.
 //!
-//! I10: a GET's bytes are counted and compared with the length in the reply's headers. A body that
-//! is too short, too long or breaks is an `Integrity` error, never a short success. The known
-//! checksums of the object are compared after the last byte (`checksums.rs`).
+//! Every transfer is checked (I10). A GET's bytes are counted and compared with the length in the
+//! reply's headers. A body that is too short, too long or breaks off is an `Integrity` error, never
+//! a short success. If Ebbtide has stored checksums for the object, they are compared after the
+//! last byte (`checksums.rs`).
 
 use std::{
     collections::VecDeque,
@@ -49,7 +50,7 @@ impl UploadBody {
     }
 
     /// Converts the upload's bytes into a stream for the SDK. Each buffer that the connection takes
-    /// increments the progress counter `steps`.
+    /// increments `upload_progress`.
     pub(super) fn into_byte_stream(self, upload_progress: UploadProgressCounter) -> ByteStream {
         let remaining_bytes = self.len();
         let mut pieces = VecDeque::from(self.pieces);
@@ -124,7 +125,8 @@ impl Body for BufferListBody {
     }
 }
 
-/// The reply to a GET: the headers are checked, and the body is read and counted piece by piece.
+/// The reply to a GET whose headers were checked. The caller reads the body piece by piece. The
+/// body's length and checksums are verified along the way.
 pub struct GetBody {
     pub(super) info: ObjectInfo,
     pub(super) range: Range<u64>,
@@ -162,7 +164,8 @@ impl GetBody {
         self.range.end - self.range.start
     }
 
-    /// Sets the checksums to compare with, if they are known.
+    /// Makes this GET verify its body against `known`, the CRC-32Cs from the object's separate
+    /// checksum object. Does nothing if `known` is empty, or if reading has already begun.
     pub(super) fn set_expected_checksums(&mut self, known: &ChecksumObjectSection) {
         if !known.is_empty() && self.received_bytes == 0 {
             let first = self.range.start.div_ceil(CHECKSUM_UNIT_BYTES);
@@ -172,8 +175,10 @@ impl GetBody {
         }
     }
 
-    /// Returns a fingerprint of the received bytes if they don't match recorded checksums that may
-    /// be from an earlier version of the object. Valid only after the last piece was read.
+    /// Returns a hash of the received bytes if their verification was inconclusive: they don't
+    /// match the stored checksums, but those may be for an earlier version of the object. The
+    /// caller can compare this hash with that of a second GET. Valid only after the whole body was
+    /// read.
     pub(super) fn checksum_mismatch_fingerprint(&self) -> Option<u32> {
         self.checksum_mismatch_fingerprint
     }

@@ -1,7 +1,8 @@
 //! Turns the SDK's error into an [`S3Error`]: the only place that decides what a failure means.
 //!
-//! This module keeps I3. The server's error code decides first, then the HTTP status. Otherwise a
-//! mutation is `Ambiguous`, unless the request cannot have reached the server.
+//! The server's error code decides first, then the HTTP status. If neither settles it, a failed
+//! mutation is `Ambiguous`, unless the request cannot have reached the server. This caution serves
+//! the invariant that a file is clean only when S3 has confirmed its object (I3).
 
 use std::{error::Error, io};
 
@@ -138,8 +139,9 @@ fn kind_of_reply(op: Operation, status: u16, code: &str) -> ErrorKind {
         "InvalidObjectState" => return ErrorKind::Archived,
         "NotImplemented" => return ErrorKind::Invalid,
         "KMS.ThrottlingException" | "RequestThrottled" => return ErrorKind::Throttled,
-        // The request was under way too long, or a clock is wrong. A retry can succeed, because the
-        // reply's date corrects the time of the next signature.
+        // The request's signature time is too far from the server's clock: the request was under
+        // way too long, or a clock is wrong. A retry can succeed, because the client then adjusts
+        // its signing time to the `Date` header of the server's reply.
         "RequestTimeTooSkewed" => return ErrorKind::Timeout,
         // The server timed out while it waited for the request's body, so it did nothing.
         "RequestTimeout" => return ErrorKind::Timeout,

@@ -132,7 +132,8 @@ pub(super) async fn build_sdk_client(config: &BucketConfig) -> Client {
     Client::from_conf(sdk.build())
 }
 
-/// An SDK interceptor that refuses S3 requests that must not be sent.
+/// An SDK interceptor that fails S3 requests before they are sent: all requests if the TLS settings
+/// are unusable, and all mutations if the cluster is read-only.
 #[derive(Debug)]
 struct PreSendCheckInterceptor {
     /// If set, every request that would change the bucket is refused (R105).
@@ -198,7 +199,8 @@ fn http_client(tls: Option<TlsContext>) -> SharedHttpClient {
                 .tls_provider(Provider::Rustls(CryptoMode::Ring))
                 .tls_context(tls.clone())
                 .build(),
-            // A plain-http endpoint is a server of the user's own, so no proxy is needed.
+            // Plain HTTP ignores the proxy settings. Such an endpoint is assumed to be the user's
+            // own S3 server, which can be reached directly.
             None => builder.build_http(),
         }
     })

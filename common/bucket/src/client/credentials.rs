@@ -5,8 +5,8 @@
 //! * when a profile file has changed;
 //! * when half of the credentials' lifetime is over, or five minutes before their end if that is
 //!   later;
-//! * after S3 refused a request, at most once in [`CREDENTIALS_RELOAD_INTERVAL_MIN`]; if the refusal was
-//!   `AccessDenied`, at most once in [`RELOAD_INTERVAL_AFTER_DENIAL`].
+//! * after S3 refused a request, at most once in [`CREDENTIALS_RELOAD_INTERVAL_MIN`]; if the
+//! refusal was `AccessDenied`, at most once in [`RELOAD_INTERVAL_AFTER_DENIAL`].
 //!
 //! If the chain fails, the last credentials stay in use until they expire.
 
@@ -86,9 +86,11 @@ impl CredentialsState {
             .filter(|c| is_live(c) && self.profile_file_versions == *file_versions)
     }
 
-    /// Returns the result of the last load of credentials, if that load has only just ended.
-    /// Otherwise all waiting requests would, one after the other, ask a provider that fails or
-    /// gives expired credentials.
+    /// Returns the result of the last load of credentials, if that load ended less than
+    /// [`CREDENTIALS_RELOAD_INTERVAL_MIN`] ago.
+    ///
+    /// Requests that have waited for that load reuse its result, even an error or expired
+    /// credentials. Without this, each of them would in turn ask the failing provider again.
     fn recent_load_result(&self, file_versions: &ProfileFileVersions) -> Option<provider::Result> {
         self.last_loaded_at.filter(|at| {
             at.elapsed() < CREDENTIALS_RELOAD_INTERVAL_MIN
@@ -218,7 +220,7 @@ impl RenewingCredentialsProvider {
     }
 }
 
-/// When to renew credentials that were loaded `now` and expire at `end`.
+/// Returns when to renew credentials that were loaded at `now` and expire at `expires_at`.
 fn renewal_time(now: SystemTime, expires_at: SystemTime) -> SystemTime {
     expires_at - (expires_at.duration_since(now).unwrap_or_default() / 2).min(RENEWAL_LEAD_TIME_MAX)
 }
@@ -258,7 +260,9 @@ impl Intercept for RenewingCredentialsProvider {
         _: &mut ConfigBag,
     ) -> Result<(), BoxError> {
         // Any 400, 401 or 403 may mean expired credentials, because servers differ in their error
-        // codes for that. A refused HEAD has no code, but the client follows it with a GET.
+        // codes for that. A 403 without a body, as for a HEAD, counts as a plain `AccessDenied`.
+        // That is safe, because the client repeats a refused HEAD as a GET, whose reply has the
+        // real code.
         let reply = context.response();
         if matches!(reply.status().as_u16(), 400 | 401 | 403) {
             let said = String::from_utf8_lossy(reply.body().bytes().unwrap_or_default());
@@ -278,8 +282,9 @@ impl Intercept for RenewingCredentialsProvider {
     }
 }
 
-/// Whether the error means that no source of credentials is configured. A refusal by the instance
-/// metadata service counts too, because a sandbox may have such a service.
+/// Returns whether the error means that no source of credentials is configured. An error from the
+/// EC2 instance metadata service counts too: in a sandbox, such a service may exist but refuse to
+/// give credentials.
 fn is_unconfigured(error: &CredentialsError) -> bool {
     let mut causes = std::iter::successors(error.source(), |e| (*e).source());
     matches!(error, CredentialsError::CredentialsNotLoaded(_))

@@ -1,5 +1,7 @@
-//! The headers that an object keeps besides its user metadata, in the same map ([`Metadata`]):
-//! reads them from a HEAD, and sends them with the object that replaces it.
+//! Preserves an object's HTTP headers, such as Content-Type or the storage class, when Ebbtide
+//! overwrites the object. The headers are read from a HEAD of the old object, and sent with the
+//! upload of the new one. In between, they are kept in the [`Metadata`] map beside the user
+//! metadata, under names that begin with `:`.
 
 use async_recursion::async_recursion as boxed;
 use aws_sdk_s3::{
@@ -70,8 +72,8 @@ pub(super) fn request_header_setter(
     }
 }
 
-/// Adds the headers in `metadata` to a copy request. Unlike [`send`], omits the tags, because a
-/// copy keeps the tags of its source.
+/// Adds the headers in `metadata` to a copy request. Unlike [`request_header_setter`], omits the
+/// tags, because a copy keeps the tags of its source.
 pub(super) fn copy_request_header_setter(
     metadata: &Metadata,
 ) -> impl Fn(&mut HttpRequest) + Send + Sync + 'static + use<> {
@@ -81,11 +83,13 @@ pub(super) fn copy_request_header_setter(
 }
 
 impl Bucket {
-    /// Returns the metadata for a retry after S3 refused an upload: the same, but without the
-    /// headers that need extra permissions or may be forbidden. `None` if there are no such
-    /// headers. Storing the file matters more than keeping its tags. But the object's KMS key
-    /// limits who may read the object, so that header is dropped only if a configured encryption
-    /// replaces it.
+    /// Returns the metadata with which to retry an upload that S3 has refused. Drops the `x-amz-*`
+    /// headers, which may need extra permissions or be forbidden: storing the file matters more
+    /// than keeping its tags. Returns `None` if `error` is no refusal, or if there is nothing to
+    /// drop.
+    ///
+    /// The object's KMS key is an exception, because it limits who may read the object. The key's
+    /// headers are dropped only if Ebbtide's configuration has an encryption to use instead.
     pub(super) fn reduced_metadata_for_retry(
         &self,
         error: &S3Error,
@@ -120,10 +124,11 @@ impl Bucket {
         request.customize().interceptor(foreign_xml::GET_TAGGING_INTERCEPTOR).send().await
     }
 
-    /// Returns the metadata with the configured encryption and storage class added. An object that
-    /// replaces another keeps the old object's storage class and KMS key. This step follows
-    /// `reduced_metadata_for_retry`, so that a refusal never leads to an object without the
-    /// configured encryption.
+    /// Returns `metadata` with the configured encryption and storage class added. A storage class
+    /// or KMS key that `metadata` has inherited from an overwritten object takes precedence.
+    ///
+    /// Call this after `reduced_metadata_for_retry`, which drops such headers when S3 refuses an
+    /// upload. That way a retry never stores an object without the configured encryption.
     pub(super) fn with_configured_encryption_and_class(
         &self,
         key: &str,
@@ -148,9 +153,9 @@ impl Bucket {
         metadata
     }
 
-    /// Fetches an object's tags and ACL, which HEAD doesn't return, as headers for the object's
-    /// replacement. The result is empty if the server doesn't support or doesn't return tags and
-    /// ACLs.
+    /// Fetches an object's tags and ACL, which HEAD doesn't return. Returns them as request
+    /// headers, so that an upload that overwrites the object can preserve them. The result is empty
+    /// if the server doesn't support or doesn't return tags and ACLs.
     #[boxed]
     pub async fn tags_and_grants(&self, key: &str) -> Result<Metadata, S3Error> {
         let op = Operation::Get;

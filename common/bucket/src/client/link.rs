@@ -18,22 +18,23 @@ use tokio::sync::{Notify, Semaphore, SemaphorePermit};
 
 use crate::error::S3Error;
 
-/// Limits the upload bytes in flight to what the network link to S3 carries in this many seconds.
+/// The limit on upload bytes in flight is the estimated upload speed to S3, multiplied by this many
+/// seconds.
 const UPLOAD_BACKLOG_SECONDS_MAX: f64 = 40.0;
-/// The upload speed that is assumed before the first measurement, in bytes per second. At this
-/// speed one part may be in flight. The estimate never falls below [`UPLOAD_BYTES_PER_S_MIN`].
+/// The upload speed that is assumed before the first measurement, in bytes per second. The value is
+/// chosen so that the limit on bytes in flight admits one 16 MiB part of a multipart upload.
 const UPLOAD_BYTES_PER_S_INITIAL: f64 = 420_000.0;
 const UPLOAD_BYTES_PER_S_MIN: f64 = 50_000.0;
-/// An upload's timeout is extended by this multiple of the time that the bytes in flight should
-/// need at the estimated speed.
+/// Safety factor for upload timeouts. An upload's timeout is extended by this factor times the
+/// expected transfer time, which is the bytes in flight divided by the estimated speed.
 const UPLOAD_TIMEOUT_SAFETY_FACTOR: f64 = 4.0;
-/// Uploads in flight count as making progress for this multiple of the time that they should need
-/// at the estimated speed.
+/// Uploads that show no visible progress count as stalled only after this factor times their
+/// expected transfer time. That time is the bytes in flight divided by the estimated speed.
 const UPLOAD_STALL_TIME_FACTOR: f64 = 1.5;
 /// Uploads of fewer bytes than this start at once, however many bytes are in flight.
 const LIMITED_UPLOAD_BYTES_MIN: u64 = 64 << 10;
-/// Maximum number of small PUTs that may exceed the limit of upload bytes in flight. With more of
-/// them, a part's share of the bandwidth would fall so low that the part times out
+/// Maximum number of small PUTs that may run beyond the limit on upload bytes in flight. More of
+/// them would take so much bandwidth that the large parts of multipart uploads would time out
 /// ([`UPLOAD_TIMEOUT_SAFETY_FACTOR`]).
 const SMALL_PUTS_OVER_LIMIT_MAX: usize = 3;
 /// Minimum size in bytes of an upload that updates the speed estimate, unless the upload takes at
@@ -84,7 +85,8 @@ impl Default for UploadLimiterState {
 }
 
 impl UploadLimiterState {
-    /// Whether the bytes in flight are probably still on their way, at the estimated speed.
+    /// Returns whether the running uploads are presumably still transmitting, and not stalled: at
+    /// the estimated speed, their bytes need not have reached S3 yet.
     fn is_sending(&self, now: Instant) -> bool {
         let expected_s = self.in_flight_bytes as f64 / self.bytes_per_s;
         now.saturating_duration_since(self.last_admitted_at).as_secs_f64()
@@ -92,8 +94,9 @@ impl UploadLimiterState {
     }
 }
 
-/// A counter that grows while uploads make progress. Bytes sent after a failed upload don't count,
-/// because S3 may refuse them again.
+/// A counter that grows while uploads to S3 make progress. After an upload has failed, the counter
+/// stands still until an upload succeeds. Bytes that are only resent, and may be refused again, are
+/// no progress.
 #[derive(Clone, Debug, Default)]
 pub(super) struct UploadProgressCounter(Arc<(AtomicU64, AtomicBool)>);
 
@@ -125,9 +128,11 @@ impl UploadLimiter {
         self.upload_progress.clone()
     }
 
-    /// Returns a counter that grows while uploads make progress. Socket buffers and proxies accept
-    /// many megabytes at once, and then the sender sees nothing until the reply. So the counter
-    /// also grows during the time that those bytes should need on the network.
+    /// Returns a counter that grows while uploads make progress.
+    ///
+    /// Socket buffers and proxies accept many megabytes at once, and then the sender sees no
+    /// progress until the reply. To cover that gap, each call also increments the counter while the
+    /// bytes in flight are presumably still being transmitted.
     pub(super) fn upload_progress_count(&self) -> u64 {
         if self.state().is_sending(Instant::now()) {
             self.upload_progress.record_progress();
@@ -174,8 +179,9 @@ impl UploadLimiter {
     fn try_admit(&self, bytes: u64) -> Option<UploadReservation<'_>> {
         let mut state = self.state();
         let in_flight_bytes_at_start = state.in_flight_bytes + bytes;
-        // An upload is also admitted when almost nothing else is in flight. Otherwise an upload
-        // that is larger than the limit would never start.
+        // Admit the upload if the bytes in flight stay within what the link carries in
+        // `UPLOAD_BACKLOG_SECONDS_MAX`. Also admit it if almost nothing else is in flight, or an
+        // upload larger than that limit would never start.
         let fits = bytes < LIMITED_UPLOAD_BYTES_MIN
             || state.in_flight_bytes < SPEED_SAMPLE_BYTES_MIN
             || in_flight_bytes_at_start as f64 <= state.bytes_per_s * UPLOAD_BACKLOG_SECONDS_MAX;
@@ -197,8 +203,8 @@ impl UploadLimiter {
 }
 
 impl UploadReservation<'_> {
-    /// Returns the time to add to this upload's request timeout, for the bytes that share the
-    /// network with it.
+    /// Returns the time to add to this upload's request timeout. Concurrent uploads share the
+    /// bandwidth, so the time is based on all bytes that were in flight when this upload began.
     pub(super) fn transfer_time_allowance(&self) -> Duration {
         Duration::from_secs_f64(
             UPLOAD_TIMEOUT_SAFETY_FACTOR * self.in_flight_bytes_at_start as f64
@@ -219,8 +225,8 @@ impl UploadReservation<'_> {
         let mut state = self.limiter.state();
         let is_slow = took >= SPEED_SAMPLE_DURATION_MIN;
         let speed = if arrived && (is_slow || self.reserved_bytes >= SPEED_SAMPLE_BYTES_MIN) {
-            // Counts the bytes that were in flight both at the start and at the end of this upload,
-            // because they shared the bandwidth all that time.
+            // Estimate the speed of the whole link, which this upload has shared with others. Use
+            // the total bytes in flight at this upload's start or at its end, whichever is less.
             self.in_flight_bytes_at_start.min(state.in_flight_bytes) as f64
                 / took.as_secs_f64().max(0.001)
         } else if is_slow {
@@ -228,8 +234,8 @@ impl UploadReservation<'_> {
         } else {
             return;
         };
-        // A tiny upload can't lower the estimate below the initial speed. If it was slow, S3 may
-        // just have paused.
+        // A tiny upload must not lower the speed estimate below its initial value. If such an
+        // upload was slow, the cause may be a pause at S3, not the link.
         let least = if self.reserved_bytes < LIMITED_UPLOAD_BYTES_MIN {
             UPLOAD_BYTES_PER_S_INITIAL
         } else {

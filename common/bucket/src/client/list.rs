@@ -1,9 +1,11 @@
 //! LIST: one page of keys.
 //!
-//! A server may answer with a page that is truncated and has no key. AWS does so after many deletes
-//! in a bucket with versions. Callers never see such a page: a page with a `next_continuation_token` has an entry
-//! after `start_after`. Callers take all keys before a page's last one as listed, so a page that is
-//! out of order is refused.
+//! A server may answer with an empty page that says that more pages follow. AWS does so after many
+//! deletes in a versioned bucket. This module skips such pages, so a returned page with a
+//! `next_continuation_token` always has an entry after `start_after`.
+//!
+//! A page that is out of order is an error, because callers assume that they have seen every key up
+//! to a page's last key.
 
 use async_recursion::async_recursion as boxed;
 use aws_sdk_s3::types::EncodingType;
@@ -119,9 +121,11 @@ fn is_in_order(page: &ListPage) -> bool {
     keys.filter(|key| !key.ends_with('/')).is_sorted_by(|a, b| a == b || may_be_listed_before(a, b))
 }
 
-/// Whether the page has an entry after `start_after`. Some servers repeat the common prefix that
-/// `start_after` names, which doesn't count. A shorter common prefix does count, because it stands
-/// for keys after `start_after`.
+/// Returns whether the page has an entry that comes after `start_after`.
+///
+/// A common prefix equal to `start_after` doesn't count: some servers just repeat it. A common
+/// prefix that contains `start_after`, such as `a/` for `a/b`, does count, because it stands for
+/// later keys such as `a/c`.
 fn has_entry_after(page: &ListPage, start_after: Option<&str>) -> bool {
     let Some(start) = start_after else {
         return !page.objects.is_empty() || !page.prefixes.is_empty();

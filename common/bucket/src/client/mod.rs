@@ -74,14 +74,16 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(2);
 #[derive(Clone)]
 pub struct Bucket {
     inner: Arc<BucketState>,
-    /// The earlier time with which this handle signs a PUT, a COPY or a DELETE, so that the request
-    /// expires sooner ([`Bucket::with_signature_expiry`]). `None`: the current time.
+    /// If set, this `Bucket` signs each PUT, COPY and DELETE with this time in the past, instead of
+    /// the current time. The signature then expires sooner than after the usual 15 minutes
+    /// ([`Bucket::with_signature_expiry`]).
     backdated_signing_time: Option<SystemTime>,
-    /// Whether this handle tests the server's features, so that its failed requests don't count as
-    /// errors ([`Bucket::for_capability_probe`]).
+    /// Whether this clone of the client is used to test what the S3 server supports
+    /// ([`Bucket::for_capability_probe`]). Such tests are expected to fail, so their failures don't
+    /// count as errors.
     is_capability_probe: bool,
-    /// The form of `If-Match` (quoted or bare) that this handle tests, in place of the form in
-    /// [`SharedS3EndpointState`].
+    /// While the client tests which form of etag the S3 server accepts in `If-Match` (quoted or
+    /// bare): the form under test. It overrides the form in [`SharedS3EndpointState`].
     probed_etag_form: Option<EtagForm>,
 }
 
@@ -90,18 +92,20 @@ struct BucketState {
     config: BucketConfig,
     prefix: String,
     request_permits: Arc<Semaphore>,
-    /// Limits large requests to three quarters of all permits. A large PUT, and each change of a
-    /// multipart upload, takes one of these permits before a normal permit.
+    /// Limits large requests to three quarters of the allowed S3 requests in flight. A large PUT,
+    /// and each mutation of a multipart upload, takes a permit here before it takes one from
+    /// `request_permits`.
     large_request_permits: Semaphore,
     checksum_cache: sums::ChecksumCache,
     endpoint_state: Arc<SharedS3EndpointState>,
-    /// A second handle with its own permits, for reads by callers that already hold a permit of
-    /// this handle and could otherwise deadlock.
+    /// A second S3 client with its own limit on requests in flight, for reading the stored
+    /// checksums of multipart objects. The GET that needs those checksums already counts against
+    /// this client's limit, so using that limit again could deadlock.
     checksum_read_client: Option<Bucket>,
 }
 
-/// What all handles of a bucket have learned about the S3 server: rate limit, speed, clock, request
-/// counts and etag form.
+/// What all clones of a [`Bucket`] have learned about the S3 server: its rate limit, the upload
+/// speed, its clock, and whether it wants etags quoted. Also holds the request counters.
 #[derive(Default)]
 struct SharedS3EndpointState {
     slowdown_throttle: throttle::SlowDownThrottle,
@@ -112,8 +116,9 @@ struct SharedS3EndpointState {
     etag_form: OnceLock<EtagForm>,
 }
 
-/// Maximum number of requests in flight for callers that already hold a request permit
-/// (`BucketState::checksum_read_client`).
+/// Maximum number of concurrent GETs that read the stored checksums of multipart objects. They have
+/// their own limit, because the GET that needs the checksums already holds a normal request permit,
+/// and waiting for a second could deadlock.
 const CHECKSUM_READS_IN_FLIGHT_MAX: usize = 8;
 
 impl std::fmt::Debug for Bucket {
@@ -151,18 +156,20 @@ impl Bucket {
         over(config.concurrency.clamp(1, 4096), Some(over(CHECKSUM_READS_IN_FLIGHT_MAX, None)))
     }
 
-    /// A number that grows while uploads send bytes, unless the last upload has failed.
+    /// Returns a counter that rises while uploads send bytes to S3, so that callers can detect
+    /// progress. After a failed upload, the counter stands still until an upload succeeds.
     pub fn upload_progress_count(&self) -> u64 {
         self.inner.endpoint_state.upload_limiter.upload_progress_count()
     }
 
-    /// Returns a handle for testing the server's features. It sends `If-Match` in the given form,
-    /// and its failed requests don't count as errors.
+    /// Returns a clone of this client for testing what the S3 server supports. The clone sends
+    /// `If-Match` in the given form, and its failed requests don't count as errors.
     pub(crate) fn for_capability_probe(&self, form: EtagForm) -> Self {
         Self { is_capability_probe: true, probed_etag_form: Some(form), ..self.clone() }
     }
 
-    /// The form of `If-Match` that a probe of this process has found.
+    /// Returns the form of etag (quoted or bare) that the S3 server accepts in `If-Match`. Returns
+    /// `None` until this process has tested the server.
     pub fn if_match_etag_form(&self) -> Option<EtagForm> {
         self.inner.endpoint_state.etag_form.get().copied()
     }
@@ -213,7 +220,8 @@ impl Bucket {
         let op = Operation::CreateBucket;
         let create = || self.client().create_bucket().bucket(self.name()).send();
         match self.send(op, "", Duration::ZERO, create).await {
-            // Another client created it between the two calls.
+            // Another client has created the bucket since the `check_access` above found it
+            // missing.
             Err(e) if e.kind == ErrorKind::Conflict => self.check_access().await,
             result => result.map(drop),
         }
@@ -227,8 +235,8 @@ impl Bucket {
         &self.inner.config.bucket
     }
 
-    /// Returns a key with the bucket's prefix added, and escaped for the SDK if it is only white
-    /// space.
+    /// Returns the full S3 key to pass to the SDK: the configured key prefix, followed by `key`. A
+    /// full key of only white space is escaped, because the SDK would reject it.
     fn escaped_prefixed_key(&self, op: Operation, key: &str) -> Result<String, S3Error> {
         self.prefixed_key(op, key).map(blank::escape_whitespace_key)
     }
@@ -322,8 +330,9 @@ impl Bucket {
         result.map(|(reply, _)| reply)
     }
 
-    /// Sends a request, with the retries that this module's documentation describes. `longer` is
-    /// added to the timeout of each attempt.
+    /// Sends an S3 request, within the limit on requests in flight. A read is retried after
+    /// transient errors. A mutation is repeated only after a SlowDown, because S3 then did nothing.
+    /// `extra_timeout` is added to the timeout of each attempt.
     async fn send<T, E, F>(
         &self,
         op: Operation,
@@ -337,8 +346,9 @@ impl Bucket {
     {
         let (config, throttle) = (&self.inner.config, &self.inner.endpoint_state.slowdown_throttle);
         use Operation::{AbortMultipart, CompleteMultipart, CreateMultipart, UploadPartCopy};
-        // PUT and UploadPart aren't listed here, because `upload` takes their permit for large
-        // requests before it reserves bandwidth.
+        // Multipart operations count against the limit on large requests. PUT and UploadPart aren't
+        // listed here, because `Self::upload` has already taken that permit for them, before it
+        // reserved bandwidth.
         let _large = match op {
             CreateMultipart | UploadPartCopy | CompleteMultipart | AbortMultipart => {
                 self.acquire_large_request_permit().await

@@ -1,7 +1,7 @@
-//! Reads: GET of a range under If-Match, and HEAD.
+//! Reads: GET of a range under If-Match, and HEAD. The parent module does the retries.
 //!
-//! I10: a reply's etag, range and length are compared with the request, in case a server ignores a
-//! header, and the bytes with their checksums. The parent module retries.
+//! Every reply is checked (I10). Its etag, range and length are compared with the request, in case
+//! a server ignores a header. Its bytes are verified against the object's checksums.
 
 use async_recursion::async_recursion as boxed;
 use std::{ops::Range, time::SystemTime};
@@ -21,8 +21,8 @@ use crate::{
     types::{Etag, ListRequest, Metadata, ObjectInfo},
 };
 
-/// Maximum number of attempts to read a range whose bytes don't match their checksums. This many
-/// succeed even if every third reply is damaged.
+/// Maximum number of attempts to read a range whose bytes don't match their checksums. The value is
+/// high enough for a read to succeed even if every third reply is damaged.
 const CORRUPT_READ_ATTEMPTS_MAX: u32 = 8;
 
 impl Bucket {
@@ -150,10 +150,13 @@ impl Bucket {
     }
 
     /// Reads a range of an object, clipped to the object's size, and returns the number of bytes.
-    /// `take` gets the pieces in order, each with its offset in the range. If a body breaks or
-    /// doesn't match its checksums, `take` gets the pieces again from the start. Verifies each unit
-    /// ([`CHECKSUM_UNIT_BYTES`]) that begins in the range, and the whole object if `size` is given
-    /// and the range covers the object.
+    ///
+    /// The callback `take` gets the bytes piece by piece, in order, each piece with its offset in
+    /// the range. If the transfer is cut off or a checksum doesn't match, the GET is repeated, and
+    /// `take` gets all pieces again from offset 0.
+    ///
+    /// Verifies the CRC of each aligned 256 KiB ([`CHECKSUM_UNIT_BYTES`]) that begins in the range.
+    /// Also verifies the object as a whole, if `size` is given and the range covers the object.
     pub async fn read_verified_range(
         &self,
         key: &str,
@@ -179,8 +182,9 @@ impl Bucket {
                 .await
             {
                 Ok((taken, None)) => return Ok(taken),
-                // Two replies had the same bytes, so S3 really holds these bytes, and the
-                // recorded checksums are from an earlier version of the object.
+                // The bytes don't match the stored checksums, but an earlier GET returned the same
+                // bytes. So they were not damaged in transit: S3 really holds them, and the
+                // checksums are for an earlier version of the object.
                 Ok((taken, found)) if found == mismatch_fingerprint => return Ok(taken),
                 Ok((_, found)) => {
                     mismatch_fingerprint = found;
@@ -204,8 +208,11 @@ impl Bucket {
         }
     }
 
-    /// Makes one attempt of [`Self::read_verified_range`]. Returns how many bytes `take` got, and the bytes'
-    /// fingerprint if they don't match uncertain checksums ([`GetBody::checksum_mismatch_fingerprint`]).
+    /// Sends one GET for [`Self::read_verified_range`], and passes up to `length` bytes to the
+    /// callback `take`. Returns the number of passed bytes.
+    ///
+    /// Also returns a hash of the body if it doesn't match the stored checksums, but those may be
+    /// outdated ([`GetBody::checksum_mismatch_fingerprint`]).
     async fn read_verified_range_once(
         &self,
         key: &str,
@@ -283,19 +290,22 @@ impl Bucket {
     /// Finds out why S3 refused a HEAD, whose reply has no body, by sending a GET of one byte.
     async fn explain_refused_head(&self, refused: S3Error) -> S3Error {
         match self.get(&refused.key, None, Some(0..1)).await {
-            // Uses the GET's error, unless that is 416, which only means that the object is empty
-            // and readable.
+            // The GET has failed too. Return its error in place of the HEAD's, because only the
+            // GET's reply has S3's reason. A 416 is no failure here: it only means that the object
+            // is readable and empty.
             Err(e) if (e.is_permanent() || e.is_transient()) && !e.message.contains("HTTP 416") => {
                 S3Error { op: refused.op, ..e }
             }
-            // The GET wasn't refused, for example because the credentials were renewed meanwhile.
-            // So the HEAD's error counts as transient.
+            // S3 has refused the HEAD, but accepts a GET of the same key, for example because the
+            // credentials were renewed in between. So report the HEAD's error as transient.
             _ => S3Error { kind: ErrorKind::Server, ..refused },
         }
     }
 }
 
-/// Whether an object's etag may be the MD5 of its bytes, and the SDK has no better checksum.
+/// Returns whether the body of this GET should be verified by comparing its MD5 with the etag.
+/// Returns `false` if the SDK already verifies an S3 checksum, or if the object's encryption means
+/// that the etag is no MD5.
 fn etag_may_be_md5(reply: &GetObjectOutput) -> bool {
     let sums = [
         reply.checksum_crc32(),

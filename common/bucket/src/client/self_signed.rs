@@ -29,8 +29,9 @@ use rustls::{
     server::ParsedCertificate,
 };
 
-/// Builds the connector. `None` if requests to the endpoint pass a proxy, which only the SDK's
-/// connector supports.
+/// Builds an HTTPS client that also accepts a self-signed server certificate from
+/// `trusted_certificates`. Returns `None` if the environment configures a proxy for `endpoint`,
+/// because only the SDK's own client supports proxies.
 pub(super) fn build_self_signed_tls_client(
     endpoint: &str,
     trusted_certificates: Vec<CertificateDer<'static>>,

@@ -1,9 +1,13 @@
-//! Requests that S3 accepts for only a few seconds (PROTOCOL R32).
+//! Makes requests that S3 accepts for only a few seconds, by backdating their signatures (PROTOCOL
+//! R32).
 //!
-//! If the reply to a request is lost, other work on its key may have to wait until the request has
-//! expired: 15 minutes after the time in its signature (Signature Version 4). A *short-lived*
-//! request is signed with a time that is nearly 15 minutes ago, by the server's clock. The probe
-//! tests that the server accepts such a time, and refuses an older one.
+//! If a request gets no reply, S3 may still execute it until its signature expires. Other work on
+//! the same key may have to wait that long. A Signature Version 4 expires 15 minutes after its
+//! signing time. So a *short-lived* request is signed with a time nearly 15 minutes in the past, by
+//! the server's clock, which cuts the wait to seconds.
+//!
+//! Ebbtide's start-up test of the S3 server checks that the server accepts such a time, and refuses
+//! an older one.
 
 use std::{
     sync::{
@@ -29,23 +33,27 @@ use super::Bucket;
 
 /// How long S3 accepts a signature.
 const SIGV4_SIGNATURE_VALIDITY: Duration = Duration::from_secs(15 * 60);
-/// How long S3 accepts the requests of a handle from [`Bucket::with_short_lived_signatures`].
+/// How long S3 accepts a request whose signature was backdated to make it short-lived
+/// ([`Bucket::with_short_lived_signatures`]).
 pub const SHORT_LIVED_SIGNATURE_TTL: Duration = Duration::from_secs(15);
-/// Minimum remaining validity of an upload's signature. With less, the upload isn't started,
-/// because it might expire on its way.
+/// An upload isn't started if its signature is valid for less than this time, because the signature
+/// might expire before the upload reaches S3.
 const UPLOAD_SIGNATURE_TTL_MIN: Duration = Duration::from_secs(25);
-/// An upload whose signature seems to have expired longer ago than this is sent anyway, because
-/// S3's clock may have been set back ([`Bucket::is_signature_about_to_expire`]).
+/// Normally an upload with an expired signature is not sent. But if the expiry seems to be more
+/// than this long ago, the upload is sent anyway. S3's clock may have been set back, and only a
+/// reply can correct this client's estimate of that clock
+/// ([`Bucket::is_signature_about_to_expire`]).
 const S3_CLOCK_RESET_THRESHOLD: Duration = Duration::from_secs(60);
 
 /// An estimate of the S3 server's clock: the `Date` of the last reply, and when that reply was
-/// read. The estimate is never ahead of the server's clock, so a short-lived request expires early
-/// rather than late.
+/// read. The estimate is never ahead of the server's clock. So a signature that is backdated to
+/// expire soon expires too early rather than too late.
 #[derive(Clone, Debug, Default)]
 pub(super) struct ServerClock(Arc<Mutex<Option<(SystemTime, Instant)>>>);
 
 impl ServerClock {
-    /// Returns a copy of `client` whose replies set this clock.
+    /// Returns a copy of the SDK `client` that updates this estimate of the server's clock from the
+    /// `Date` header of each reply.
     pub(super) fn attach_to(&self, client: &Client) -> Client {
         Client::from_conf(client.config().to_builder().interceptor(self.clone()).build())
     }
@@ -125,8 +133,9 @@ impl Bucket {
         )
     }
 
-    /// Returns a handle whose PUT, COPY and DELETE requests expire at this time of S3's clock,
-    /// however late they are sent. With `None` they expire after the usual 15 minutes.
+    /// Returns a clone of this S3 client whose PUT, COPY and DELETE signatures expire at
+    /// `expires_s`, however late the requests are sent. `expires_s` is in seconds since 1970, by
+    /// the S3 server's clock. With `None`, signatures expire after the usual 15 minutes.
     pub fn with_signature_expiry(&self, expires_s: Option<u64>) -> Self {
         let since_1970 = |s| Duration::from_secs(s).saturating_sub(SIGV4_SIGNATURE_VALIDITY);
         let backdated_signing_time =
@@ -134,23 +143,26 @@ impl Bucket {
         Self { backdated_signing_time, ..self.clone() }
     }
 
-    /// Returns a handle whose requests expire [`SHORT_LIVED_SIGNATURE_TTL`] from now. `None`: the server's
-    /// time is unknown.
+    /// Returns a clone of this S3 client whose PUT, COPY and DELETE signatures expire
+    /// [`SHORT_LIVED_SIGNATURE_TTL`] from now. Returns `None` if the server's time is not known
+    /// yet.
     pub fn with_short_lived_signatures(&self) -> Option<Self> {
         Some(self.with_signature_expiry(Some(
             self.server_time_s()? + SHORT_LIVED_SIGNATURE_TTL.as_secs(),
         )))
     }
 
-    /// Returns a handle whose requests have just expired, to test that the server refuses expired
-    /// requests.
+    /// Returns a clone of this S3 client that signs mutations with a signature that expired 2 s
+    /// ago. Used to test that the server refuses expired signatures.
     pub(crate) fn with_expired_signatures(&self) -> Option<Self> {
         Some(self.with_signature_expiry(Some(self.server_time_s()?.saturating_sub(2))))
     }
 
-    /// Whether an upload has waited so long that it might expire on its way. An upload that seems
-    /// to have expired long ago doesn't count as late: S3's clock may have been set back, and only
-    /// sending a request shows that.
+    /// Returns whether this client's backdated signature has too little time left for an upload to
+    /// reach S3.
+    ///
+    /// Returns `false` if the signature seems to have expired long ago. S3's clock may then have
+    /// been set back, which only the reply to a request can show.
     pub(super) fn is_signature_about_to_expire(&self) -> bool {
         let times = self.backdated_signing_time.zip(self.inner.endpoint_state.clock.now());
         times.is_some_and(|(signed_at, now)| {
@@ -159,7 +171,8 @@ impl Bucket {
         })
     }
 
-    /// Makes a request use this handle's signing time, if it has one.
+    /// Makes `request` use `backdated_signing_time` for its signature, so that the signature
+    /// expires early. Returns `request` unchanged if that time isn't set.
     pub(super) fn backdate_signature<T, E, B>(
         &self,
         request: CustomizableOperation<T, E, B>,

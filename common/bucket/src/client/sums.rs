@@ -1,16 +1,19 @@
-//! Checksums of multipart objects. Each such object has a companion object, `.ebb/sums/KEY` (I10).
+//! Stores the CRCs of a multipart object in a separate *checksum object*, `.ebb/sums/KEY`, so that
+//! reads can be verified (I10).
 //!
-//! S3 takes an object's metadata when an upload begins, before all bytes are known. So the
-//! checksums of the parts are written after the upload is complete. They name the object's etag: if
-//! they are missing, late, or of another etag, the object is only unchecked. These objects may be
-//! deleted at any time.
+//! The CRCs can't go into the object's metadata, because S3 takes that when the upload begins,
+//! before all bytes are known. So the checksum object is written after the upload is complete, and
+//! names the data object's etag. If the checksum object is missing, late, or for another etag,
+//! reads are merely not verified. Checksum objects may therefore be deleted at any time.
+//!
+//! A checksum object consists of *sections*, so that a reader fetches only the section that it
+//! needs. A section covers up to 10,000 × 16 MiB of data:
 //!
 //! ```text
-//! 1 ETAG SIZE\n     then for each 16 MiB a line: base64 of the CRC-32C of each 256 KiB, or nothing
+//! 1 ETAG SIZE\n  then for each 16 MiB a line: base64 of the CRC-32C of each 256 KiB, or nothing
 //! ```
 //!
-//! Such a *section* has at most 10,000 lines. A larger object has several, each but the last filled
-//! up with spaces to 3.5 MiB. So a reader fetches only the section that it needs.
+//! Each section but the last is padded with spaces to 3.5 MiB.
 
 use std::{
     collections::VecDeque,
@@ -30,20 +33,23 @@ use crate::{
 
 /// The key prefix of the objects that hold the checksums of multipart objects.
 const CHECKSUM_KEY_PREFIX: &str = ".ebb/sums/";
-/// Number of a multipart object's bytes that one line of its checksum object covers: 16 MiB.
+/// The CRCs of a multipart object are stored in a separate text object, one line for each part of
+/// this size: 16 MiB.
 pub const CHECKSUMMED_PART_BYTES: u64 = 64 * CHECKSUM_UNIT_BYTES;
-/// Maximum number of lines in one section of a checksum object. The next two constants are the data
-/// bytes that a section covers, and the section's own length.
+/// Maximum number of 16 MiB parts whose CRCs are stored and fetched together. The object that holds
+/// a multipart object's CRCs is divided into *sections* of this many parts.
 const PARTS_PER_CHECKSUM_SECTION: usize = 10_000;
 const DATA_BYTES_PER_CHECKSUM_SECTION: u64 =
     PARTS_PER_CHECKSUM_SECTION as u64 * CHECKSUMMED_PART_BYTES;
 const ENCODED_CHECKSUM_SECTION_BYTES: u64 = 14 * CHECKSUM_UNIT_BYTES;
-/// Maximum number of sections of checksum objects that are cached in memory. The next constant
-/// limits their total bytes.
+/// Maximum number of entries in the in-memory cache of multipart objects' CRCs. An entry has the
+/// CRCs of up to 10,000 parts of one object. `CACHED_CHECKSUM_BYTES_MAX` limits the entries' total
+/// size.
 const CACHED_CHECKSUM_SECTIONS_MAX: usize = 64;
 const CACHED_CHECKSUM_BYTES_MAX: usize = 32 << 20;
 
-/// The CRC-32C of each 256 KiB in one section of a multipart object, where known.
+/// The stored CRCs for up to 10,000 consecutive 16 MiB parts of a multipart object. There is one
+/// CRC-32C for each 256 KiB, or `None` where it is unknown.
 #[derive(Debug, Default, PartialEq)]
 pub(crate) struct ChecksumObjectSection {
     first_crc_index: u64,
@@ -113,8 +119,9 @@ fn encode_checksum_object(etag: &Etag, size: u64, parts: &[Vec<u32>]) -> String 
     text
 }
 
-/// Parses one section of a checksum object. `None` if the text is invalid, or names another etag or
-/// size.
+/// Parses the CRCs of a multipart object from `text`, which is one section (up to 10,000 parts) of
+/// the object's `.ebb/sums/KEY`. Returns `None` if the text is invalid, or was written for another
+/// etag or size.
 fn decode_checksum_section(
     text: &str,
     etag: &Etag,
@@ -146,8 +153,9 @@ fn decode_checksum_section(
 }
 
 impl Bucket {
-    /// Stores the checksums of a multipart object in its companion object. `parts` has one list for
-    /// each [`CHECKSUMMED_PART_BYTES`], which is empty if those checksums are unknown.
+    /// Stores the CRCs of the multipart object `key` in a separate object, `.ebb/sums/KEY`. `parts`
+    /// has one list of CRCs for each 16 MiB ([`CHECKSUMMED_PART_BYTES`]). An empty list means that
+    /// those CRCs are unknown.
     pub async fn put_checksums(
         &self,
         key: &str,
@@ -160,14 +168,15 @@ impl Bucket {
         self.put(&key, body, &Metadata::new(), &WritePrecondition::None).await.map(drop)
     }
 
-    /// Deletes the companion object with a multipart object's checksums, after the multipart object
-    /// was deleted or replaced by a plain object.
+    /// Deletes `.ebb/sums/KEY`, the object with the CRCs of the multipart object `key`. Call this
+    /// after the multipart object was deleted, or replaced by a plain object.
     pub async fn delete_checksums(&self, key: &str) -> Result<(), S3Error> {
         self.delete(&format!("{CHECKSUM_KEY_PREFIX}{key}"), None).await
     }
 
-    /// Returns the checksums of the section of a multipart object that contains offset `at`, from
-    /// the cache or from S3. The result is empty if they are unknown.
+    /// Returns the stored CRCs for the region of a multipart object that contains the offset `at`,
+    /// from the cache or from S3. A region has up to 10,000 parts of 16 MiB. The result is empty if
+    /// no CRCs are available.
     pub(super) fn load_checksum_section<'a>(
         &'a self,
         key: &'a str,
@@ -182,8 +191,9 @@ impl Bucket {
             let range = first
                 ..first
                     + ENCODED_CHECKSUM_SECTION_BYTES.min(1_000 + size / CHECKSUM_UNIT_BYTES * 6);
-            // Reads through the handle with separate permits: the caller already holds a request
-            // permit, and could deadlock waiting for a second.
+            // Read the CRCs through `checksum_read_client`, which has its own limit on requests in
+            // flight. The caller's GET already holds a permit of the main client, and could
+            // deadlock waiting for a second.
             let nested = self.inner.checksum_read_client.as_ref().unwrap_or(self);
             let found = nested.get_bytes(&format!("{CHECKSUM_KEY_PREFIX}{key}"), None, range).await;
             let text = match found {

@@ -1,7 +1,8 @@
-//! Slows all requests of a process down together while S3 answers SlowDown.
+//! Slows all S3 requests of a process down while S3 answers SlowDown.
 //!
-//! Requests begin one *gap* apart. A SlowDown doubles the gap, and each other answer shortens it.
-//! As in TCP, the refusals of requests that were in flight together count once.
+//! The throttle enforces a delay between the starts of any two requests. A SlowDown doubles the
+//! delay, and each other reply shortens it. As in TCP's congestion control, several SlowDowns for
+//! requests that were in flight together double the delay only once.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -12,8 +13,8 @@ use std::{
 /// `THROTTLE_DELAY_MAX`, which allows five requests a second.
 const THROTTLE_DELAY_INITIAL: Duration = Duration::from_millis(4);
 const THROTTLE_DELAY_MAX: Duration = Duration::from_millis(200);
-/// Minimum interval between throttled S3 requests. A shorter interval becomes zero, which ends the
-/// throttling.
+/// Minimum delay between throttled S3 requests. When successful replies have shortened the delay to
+/// less than this, throttling ends.
 const THROTTLE_DELAY_MIN: Duration = Duration::from_millis(1);
 /// The factor by which each reply other than SlowDown shortens the interval between S3 requests.
 const THROTTLE_DELAY_DECAY_FACTOR: f64 = 0.65;
@@ -32,8 +33,9 @@ struct ThrottleState {
     backoff_epoch: BackoffEpoch,
 }
 
-/// Counts how often the interval between requests has doubled. Only a request that began after the
-/// last doubling can double the interval again.
+/// A counter that rises each time a SlowDown doubles the delay between S3 requests. Each request
+/// notes the value at its start. Its SlowDown doubles the delay only if the value is still the
+/// same, so concurrent requests cause just one doubling.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct BackoffEpoch(u64);
 

@@ -1,7 +1,10 @@
 //! Exchanges a web identity token, such as that of a Kubernetes service account, for credentials.
 //!
-//! The SDK's provider does not work with MinIO: it refuses a reply without a user's ARN, needs a
-//! role, and doesn't know that S3 servers other than AWS have their token service at the S3 port.
+//! The AWS SDK has a provider for this, but that provider doesn't work with MinIO:
+//!
+//! - it refuses a reply without a user's ARN;
+//! - it requires a role;
+//! - it doesn't know that non-AWS servers offer their Security Token Service (STS) at the S3 port.
 
 use std::time::SystemTime;
 
@@ -55,8 +58,9 @@ impl WebIdentity {
             .load()
             .await;
         let mut config = aws_sdk_sts::config::Builder::from(&shared);
-        // Other S3 servers than AWS have their token service at the S3 endpoint. But a token for an
-        // AWS role is never sent to such a server, which may be another company's.
+        // Non-AWS servers offer their Security Token Service (STS) at the S3 endpoint, so send the
+        // request there. But never do so for an AWS role: the S3 server may be another company's,
+        // and must not get an identity token that is valid at AWS.
         let is_at_s3 = !self.role_arn.as_deref().is_some_and(is_aws_role_arn)
             && env_variable("AWS_ENDPOINT_URL_STS").is_none();
         if let Some(endpoint) = connectors.endpoint.as_ref().filter(|_| is_at_s3) {

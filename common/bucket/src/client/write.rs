@@ -1,8 +1,11 @@
-//! Mutations of whole objects: PUT, COPY, DELETE. Each is sent once, with an optional condition.
+//! Mutations of whole objects: PUT, COPY, DELETE. Each is sent once, with an optional precondition.
 //!
-//! I3: success is a 2xx with the new etag. Everything else is an error: `Ambiguous` if the server
-//! may have done the mutation. If a PUT's etag is not the usual one for its bytes, the object is
-//! looked up: a wrong etag would make our own object look foreign.
+//! A file may count as clean only when S3 has confirmed its object (I3). So only a 2xx with the new
+//! etag is a success. Everything else is an error, which is `Ambiguous` if the server may have done
+//! the mutation.
+//!
+//! If the etag in a PUT's reply is not the MD5 of the bytes, a HEAD verifies it. With a wrong etag,
+//! Ebbtide would later mistake its own object for another writer's.
 
 use async_recursion::async_recursion as boxed;
 use aws_sdk_s3::types::{MetadataDirective, ServerSideEncryption};
@@ -51,7 +54,8 @@ impl Bucket {
     ) -> Result<Etag, S3Error> {
         let Some(expected) = expected.filter(|e| *e != made) else { return Ok(made) };
         match self.head(key).await {
-            // The HEAD confirms the reply: this server computes etags in another way, for example
+            // The etag in the upload's reply wasn't the expected one, but the HEAD returns the same
+            // etag. So it is right, and this server just computes etags differently, for example
             // because it encrypts.
             Ok(info) if info.etag == made => Ok(made),
             Ok(info) if info.etag == expected => Ok(expected),

@@ -204,7 +204,8 @@ const CORE_TIME_COUNTERS_MS: [CoreMetric; 2] = [
     ("busy_seconds", "Processor time of the cores.", |c| c.busy_ms),
 ];
 
-/// Gauges that report the maximum over the cores. The values are in thousandths.
+/// Gauges that report the maximum over a node's cores. The functions return milliseconds or
+/// permille, which are divided by 1000 to give seconds or a ratio.
 const GAUGES_MAXED_OVER_CORES: [CoreMetric; 2] = [
     ("recent_sync_seconds", "Time of a sync of the device, lately.", |c| c.recent_sync_ms),
     ("pressure_ratio", "Used share of the capacity for dirty data.", |c| {
@@ -212,8 +213,11 @@ const GAUGES_MAXED_OVER_CORES: [CoreMetric; 2] = [
     }),
 ];
 
-/// Writes one series for each part, which is a node or a single core. `label` is the label of the
-/// parts, and also appears in the metrics' names.
+/// Writes the metrics of data node cores, aggregated per node or per single core. `label` says
+/// which: "node" or "core". It is used both as the Prometheus label's name and in the metrics'
+/// names.
+///
+/// Each entry of `parts` becomes one series. It has the label's value, and the cores to aggregate.
 fn write_core_metrics(
     metrics: &mut MetricSet,
     label: &'static str,

@@ -1,6 +1,7 @@
-//! The port for `/metrics`, `/livez` and `/readyz`, which each server and a mount can have.
+//! The HTTP endpoint for `/metrics`, `/livez` and `/readyz`, which each server and a mount can
+//! have.
 //!
-//! A process opens a [`MetricsServer`] early in its start, and gives the monitor a [`MetricsSource`] once
+//! A process opens a [`MetricsServer`] early in its start, and gives it a [`MetricsSource`] once
 //! the process serves. A scrape then takes this path:
 //!
 //! 1. `monitor.rs` accepts the request, and selects the reply by its path.
@@ -10,8 +11,8 @@
 //!    status.
 //! 4. The [`MetricSet`] is encoded as OpenMetrics text.
 //!
-//! The port needs no token. So no metric and no reply has a path, a label of a job, a user's name,
-//! or the text of an S3 error. docs/run/METRICS.md lists the metrics.
+//! The endpoint needs no token. So no metric and no reply has a path, a label of a job, a user's
+//! name, or the text of an S3 error. docs/run/METRICS.md lists the metrics.
 
 mod cluster;
 mod metric_set;

@@ -1,15 +1,15 @@
-//! The HTTP port for metrics and health checks, and the paths that it serves.
+//! The HTTP server for metrics and health checks, and the paths that it serves.
 //!
 //! | path | reply |
 //! |---|---|
 //! | `/livez` | 200 while the process answers at all |
-//! | `/readyz` | 200 if the process serves and the next one may be stopped; else 503, and why |
+//! | `/readyz` | 200 if the process serves, so a rolling restart may go on; else 503, and why |
 //! | `/metrics` | the metrics of the process, and those of the cluster if it has them |
 //! | `/metrics/own` | only those of the process |
 //! | `/targets` | the ports of the processes that this one has started, for Prometheus' `http_sd` |
 //!
-//! An unauthenticated peer may send requests at any rate. So replies that need a call to the leader
-//! are cached for a moment.
+//! An unauthenticated peer may send requests at any rate. So replies that need a call to the
+//! metadata leader are cached for a moment.
 
 use super::cluster::ClusterStats;
 use super::metric_set::MetricSet;
@@ -34,7 +34,8 @@ use tokio::task::JoinHandle;
 const CONNECTIONS_MAX: usize = 32;
 /// How long a reply of the leader is cached.
 const REPLY_CACHE_TTL: Duration = Duration::from_millis(200);
-/// Timeout of a call to the leader.
+/// How long a request for `/metrics` or `/readyz` waits for the metadata leader to report the
+/// cluster's status.
 const LEADER_CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 const OPEN_METRICS_CONTENT_TYPE: &str =
@@ -57,9 +58,9 @@ pub trait MetricsSource: Send + Sync + 'static {
         Box::pin(async { None })
     }
 
-    /// Returns the reply to `/targets`: Prometheus' list of the processes that this process has
-    /// started. `None`: this process has no such list. `host` is the name by which the caller
-    /// reached this machine.
+    /// Returns the reply to `/targets`: the metrics addresses of this process's child processes, as
+    /// JSON for Prometheus' HTTP service discovery. Returns `None` if this process offers no such
+    /// list. `host` is the name by which the caller reached this machine.
     fn prometheus_scrape_targets(&self, _host: Option<&str>) -> Option<String> {
         None
     }
@@ -75,8 +76,8 @@ async fn call_leader(leader: &LeaderClient, call: AdminCall) -> Option<AdminRepl
     }
 }
 
-/// Asks the metadata leader for the cluster's status. The error is a text for
-/// [`MetricsSource::check_ready`].
+/// Asks the metadata leader for the cluster's status. On failure, returns a message that
+/// [`MetricsSource::check_ready`] can give as the reason why `/readyz` fails.
 pub async fn fetch_cluster_status(leader: &LeaderClient) -> Result<ClusterStatus, String> {
     match call_leader(leader, AdminCall::Status).await {
         Some(AdminReply::Status(status)) => Ok(*status),
@@ -84,8 +85,9 @@ pub async fn fetch_cluster_status(leader: &LeaderClient) -> Result<ClusterStatus
     }
 }
 
-/// Asks the leader of a metadata shard for the shard's voters. The error is a text for
-/// [`MetricsSource::check_ready`].
+/// Asks the leader of a metadata shard for the status of the shard's Raft voters. On failure,
+/// returns a message that [`MetricsSource::check_ready`] can give as the reason why `/readyz`
+/// fails.
 pub async fn fetch_voter_statuses(leader: &LeaderClient) -> Result<Vec<VoterStatus>, String> {
     match call_leader(leader, AdminCall::Voters).await {
         Some(AdminReply::Voters(voters)) => Ok(voters),
@@ -109,7 +111,8 @@ struct CachedReply<T>(Mutex<Option<(Instant, T)>>);
 
 impl<T: Clone> CachedReply<T> {
     /// Returns the cached reply if it is fresh, and otherwise awaits `ask` and caches the result.
-    /// Concurrent callers share that one call.
+    /// Concurrent callers share that one call. If `ask` times out, `at_timeout` is cached and
+    /// returned instead.
     async fn get_or_fetch(&self, ask: impl Future<Output = T>, at_timeout: T) -> T {
         let mut last = self.0.lock().await;
         match &*last {
@@ -131,7 +134,7 @@ struct MetricsServerState {
     cluster_metrics_text: CachedReply<Arc<str>>,
 }
 
-/// A process's HTTP port for metrics and health checks. Dropping the monitor closes the port.
+/// A process's HTTP server for metrics and health checks. Dropping it closes its TCP port.
 pub struct MetricsServer(Option<RunningMetricsListener>);
 
 struct RunningMetricsListener {
@@ -212,8 +215,9 @@ impl MetricsServerState {
             refusal.headers_mut().insert(ALLOW, HeaderValue::from_static("GET, HEAD"));
             return refusal;
         }
-        // Marks the connection as having sent a request, because at the connection limit the port
-        // closes silent connections first.
+        // Metrics need no authentication, so mark the connection as authenticated on any request.
+        // At its connection limit, the HTTP listener closes the connections without this mark
+        // first.
         if let Some(proof) = request.extensions.get::<OnAuthenticated>() {
             (proof.0)();
         }

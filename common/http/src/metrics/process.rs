@@ -33,7 +33,8 @@ pub(crate) fn write_process_metrics(metrics: &mut MetricSet, role: &str, started
         .set_value(started.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_secs());
 }
 
-/// Writes the metrics of a port for S3 clients.
+/// Writes the reply counts and latency of an HTTP server that serves S3 clients, such as the
+/// gateway.
 pub fn replies(metrics: &mut MetricSet, write_http_reply_metrics: &ReplyCounters) {
     metrics
         .counter("ebb_http_replies", "Replies to S3 clients, by the class of their status.")

@@ -1,15 +1,16 @@
 //! Two flags that make sure that a sender wakes a core that is falling asleep.
 //!
-//! A sender publishes its message, sets `has_pending_wake`, and writes the eventfd only if `is_sleeping` is
-//! set. The core sets `is_sleeping`, *then* reads `has_pending_wake`, and sleeps only if that is clear.
+//! A sender publishes its message, sets `has_pending_wake`, and writes the eventfd only if
+//! `is_sleeping` is set. The core sets `is_sleeping`, *then* reads `has_pending_wake`, and sleeps
+//! only if that is clear.
 //!
-//! Why no wake-up is lost: [`WakeFlags::wake`] and [`WakeFlags::try_announce_sleep`] each access `has_pending_wake` with a
-//! read-modify-write, and all of these on one atomic have one order. If the core's comes second, it
-//! finds the flag set. If the sender's comes second, it synchronises with the core's, and finds
-//! `is_sleeping` set, or cleared by a sender that writes the eventfd. A plain store isn't enough for
-//! another reason, too: [`WakeFlags::take_pending_wake`] must synchronise with every sender whose
-//! message the core reads next, and only a chain of read-modify-writes reaches back past the last
-//! sender.
+//! Why no wake-up is lost: [`WakeFlags::wake`] and [`WakeFlags::try_announce_sleep`] each access
+//! `has_pending_wake` with a read-modify-write, and all of these on one atomic have one order. If
+//! the core's comes second, it finds the flag set. If the sender's comes second, it synchronises
+//! with the core's, and finds `is_sleeping` set, or cleared by a sender that writes the eventfd. A
+//! plain store isn't enough for another reason, too: [`WakeFlags::take_pending_wake`] must
+//! synchronise with every sender whose message the core reads next, and only a chain of
+//! read-modify-writes reaches back past the last sender.
 //!
 //! loom runs the protocol through every interleaving, with every value that the memory model allows
 //! a load to return (`scripts/prove`). loom treats sequentially consistent accesses as acquire and
@@ -42,8 +43,9 @@ impl WakeFlags {
     #[must_use]
     pub(super) fn wake(&self) -> bool {
         self.has_pending_wake.swap(true, AcqRel);
-        // Try a cheap load before the swap, because the core is usually awake. The load can't miss
-        // a sleep that the swap of `has_pending_wake` above synchronised with.
+        // Load `is_sleeping` before swapping it, because a load is cheaper and the reactor's thread
+        // is usually awake. A relaxed load is enough: if the reactor read `has_pending_wake` before
+        // the swap above, that swap has made the reactor's write of `is_sleeping` visible here.
         self.is_sleeping.load(Relaxed) && self.is_sleeping.swap(false, Relaxed)
     }
 
@@ -52,9 +54,9 @@ impl WakeFlags {
     #[must_use]
     pub(super) fn try_announce_sleep(&self) -> bool {
         self.is_sleeping.swap(true, Relaxed);
-        // Read `has_pending_wake` with a read-modify-write that changes nothing. Unlike a load, it is
-        // ordered with the senders' swaps, so either the core sees the wake-up or the sender sees
-        // the sleep.
+        // Read `has_pending_wake` with a read-modify-write that changes nothing. Unlike a plain
+        // load, this is ordered with the swap in each sender's `wake`. So either this thread sees
+        // `has_pending_wake` set, or the sender sees `is_sleeping` set.
         if self.has_pending_wake.fetch_or(false, Release) {
             self.announce_awake();
             return false;
@@ -106,8 +108,9 @@ mod tests {
             }
         }
 
-        /// Like `Reactor::run_event_loop_turn`, until `want` messages were taken: reads the mailboxes only after
-        /// `take_pending_wake` returned true. loom reports a core that stays parked as a deadlock.
+        /// Like `Reactor::run_event_loop_turn`, until `want` messages were taken: reads the
+        /// mailboxes only after `take_pending_wake` returned true. loom reports a core that stays
+        /// parked as a deadlock.
         fn run_core(&self, want: usize) {
             let mut taken = 0;
             while taken < want {

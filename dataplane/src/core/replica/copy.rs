@@ -1,16 +1,22 @@
-//! Copies a placement group's data to a member, inside its replication stream (R46). For each
-//! inode, it sends the chunks with unflushed data, each with the deduplication window entries of
-//! its writes, and then the inode's state.
+//! Backfill: a primary copies a placement group's unflushed data to a backup, inside their
+//! replication stream (R46). For each inode, it sends the chunks with unflushed data, and then the
+//! inode's state. With each chunk go its deduplication entries, the records of applied writes by
+//! which retries are recognised.
 //!
-//! A core runs a few copies at once, each for one chunk at a time. While a chunk or an inode's
-//! state is read and sent, the inode is *held*: no new mutation of it starts, and those in progress
-//! become durable first. So the copy has exactly the mutations that precede it in the replication
-//! stream.
+//! A core runs a few backfills at once, and each works on one chunk at a time. While a chunk or an
+//! inode's state is read and sent, no new mutation of that inode starts. Mutations in progress
+//! become durable first. So the copied data contains exactly the mutations that precede it in the
+//! replication stream.
 //!
-//! Until a chunk is copied, the member and the primary may differ in its unacknowledged writes. So
-//! a write to such a chunk is not sent: the chunk is copied next, and includes the write. A flush's
-//! result says which of the *primary's* data is in S3. So it is included in the copy of its inode,
-//! or waits while that copy is under way. Other mutations go to all members immediately.
+//! Clients keep writing during a backfill. New mutations are handled like this:
+//!
+//! - A write to a chunk that is not copied yet is not sent, because the backup's old content of
+//!   that chunk may differ from the primary's. The chunk is copied next instead, and includes the
+//!   write.
+//! - The result of a flush says which of the *primary's* data is in S3, so it fits the backup only
+//!   after the whole inode is copied. The result is included in the inode's later backfill, or
+//!   waits while that backfill is under way.
+//! - All other mutations go to all backups immediately.
 
 use super::lead::Payload;
 use super::{PgPrimary, ReplicationState};
@@ -29,41 +35,47 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 
-/// Maximum number of entries of the store's inode table that a copy scans in one turn of the event
-/// loop.
+/// Maximum number of entries of the store's inode table that a backfill scans in one step, when it
+/// looks for the inodes of its placement group. If a step finds none, the scan goes on in the next
+/// turn of the event loop.
 const INODES_SCANNED_PER_STEP_MAX: usize = 4096;
-/// Maximum number of queued or unanswered requests to a member while a placement group is copied to
-/// it. Above that, the copy pauses.
+/// Maximum number of queued or unanswered requests to a backup that is being backfilled. Above this
+/// number, the backfill pauses.
 const BACKFILL_BACKLOG_REQUESTS_MAX: usize = 16;
-/// Maximum number of copies of placement groups that a core sends at a time. A copy to a member
-/// that is not in sync starts only while fewer than `CONCURRENT_NEW_MEMBER_BACKFILLS_MAX` copies run.
+/// Maximum number of backfills (transfers of a placement group's unflushed data to a backup) that a
+/// core runs at a time. A backfill to a backup that is not in sync yet starts only while fewer than
+/// `CONCURRENT_NEW_MEMBER_BACKFILLS_MAX` backfills run.
 const CONCURRENT_BACKFILLS_MAX: usize = 4;
 const CONCURRENT_NEW_MEMBER_BACKFILLS_MAX: usize = 2;
-/// How long to wait before a copy that found damaged blocks is started again, in ms.
+/// How long a primary waits before it restarts the backfill of a backup, after it found damaged
+/// blocks in the data to send, in ms.
 const BACKFILL_CHECKSUM_ERROR_RETRY_MS: u64 = 5_000;
 
-/// The state of copying one placement group's unflushed data from this primary to one member.
+/// The state of one backfill: this primary copies one placement group's unflushed data to one
+/// backup.
 pub(crate) struct OutgoingPgBackfill<B> {
     pub(crate) pg: PgId,
     pub(crate) target_member: CoreRef,
     stream_id: u64,
-    /// The placement group's newest journal record when the copy was created. The copy starts only
-    /// when that record is durable.
+    /// The number of the placement group's newest journal record at the time when this backfill was
+    /// scheduled. The backfill sends nothing until that record is durable.
     start_after_journal_ticket: Option<JournalTicket>,
     phase: BackfillPhase,
     inode_scan: PgInodeScanCursor,
-    /// The placement group's entries of applied writes, which detect duplicates, by chunk. `None`
-    /// until they are read from the store; `early_write_dedup_entries` collects the entries of writes
-    /// that arrive before then.
+    /// The deduplication entries still to send to the backup, by chunk. Each entry records an
+    /// applied write, so that a retry of that write is recognised. `None` until the entries are
+    /// loaded from the store; until then, entries of new writes go into
+    /// `early_write_dedup_entries`.
     dedup_entries_by_chunk: Option<DedupEntriesByChunk>,
     early_write_dedup_entries: Vec<DedupEntry>,
-    /// The inode whose new mutations are delayed while its data is being read for the copy.
+    /// The inode whose data this backfill is reading now. New mutations of that inode wait
+    /// meanwhile, so that the backup gets a consistent state.
     pub(crate) file_with_delayed_mutations: Option<FileScope>,
     current_chunk_backfill: Option<ChunkBackfill<B>>,
-    /// Whether the replication stream of this copy has ended. The copy is then removed as soon as
-    /// its device reads have completed.
+    /// Whether this backfill was given up, because its replication stream to the backup has ended.
+    /// The backfill is then removed as soon as its device reads have completed.
     is_abandoned: bool,
-    /// Inodes whose copy is complete.
+    /// The inodes of the placement group that this backfill has completely sent to the backup.
     backfilled_files: BTreeSet<FileScope>,
     /// Inodes to copy first, because a request waits until the member has them.
     files_to_backfill_first: BTreeSet<FileScope>,
@@ -75,44 +87,47 @@ type DedupEntriesByChunk = BTreeMap<(InodeId, ChunkIndex), Vec<DedupEntry>>;
 
 enum BackfillPhase {
     Windows,
-    /// The copy is choosing the next inode to send.
+    /// The backfill is choosing the next inode of the placement group to send to the backup.
     Scopes,
-    /// The copy is sending this inode. The list has the chunks that remain to be sent; `None` until
-    /// they are looked up.
+    /// The backfill is sending this inode to the backup. The second field has the inode's chunks
+    /// that remain to be sent; it is `None` until these are looked up in the store.
     Scope(FileScope, Option<VecDeque<ChunkIndex>>),
     End,
 }
 
-/// The position of a copy's scan through the inodes of its placement group.
+/// Says how far a backfill has got in listing the inodes of its placement group, which it reads
+/// from the store page by page.
 struct PgInodeScanCursor {
     resume_after_file: Option<FileScope>,
     files_to_backfill: VecDeque<FileScope>,
     has_more: bool,
 }
 
-/// A chunk that is being read, with one device read per range of adjacent blocks, as buffers are
-/// free.
+/// The backfill of one chunk, while its blocks are read from the device and sent to the backup.
+/// Each run of adjacent blocks takes one device read, which starts when a buffer is free.
 struct ChunkBackfill<B> {
     chunk: ChunkIndex,
     read_plan: ChunkBackfillPlan,
-    /// The ranges of indexes into `copy.blocks` whose device read has not started.
+    /// The runs of adjacent blocks whose device read has not started yet. Each run is a range of
+    /// indexes into `read_plan.block_offsets_and_crcs`.
     unread_block_ranges: VecDeque<Range<usize>>,
     device_reads: VecDeque<BackfillDeviceRead<B>>,
-    /// The number of the first entry of `pieces`, counting all device reads of this chunk from 0.
+    /// How many of this chunk's device reads were already sent and removed from `device_reads`.
+    /// Reads are numbered from 0, so read number `n` is at index `n` minus this count.
     consumed_device_read_count: usize,
     reads_in_flight: usize,
 }
 
 struct BackfillDeviceRead<B> {
-    /// The indexes, in the chunk's list of blocks to copy, of the blocks that this device read
-    /// covers.
+    /// The blocks that this device read covers, as a range of indexes into
+    /// `ChunkBackfillPlan::block_offsets_and_crcs`.
     block_indexes: Range<usize>,
     buf: Option<Arc<B>>,
 }
 
 impl<B> OutgoingPgBackfill<B> {
-    /// Adds the deduplication entry of a write that was applied while the copy runs, so that the
-    /// member gets that entry too.
+    /// Adds the deduplication entry of a write that was applied during this backfill. The backup
+    /// must get that entry too, so that it recognises a retry of the write after a failover.
     pub(crate) fn add_dedup_entry(&mut self, e: DedupEntry) {
         match &mut self.dedup_entries_by_chunk {
             Some(windows) => windows.entry((e.inode, e.chunk)).or_default().push(e),
@@ -124,8 +139,9 @@ impl<B> OutgoingPgBackfill<B> {
         self.stream_id == stream_id
     }
 
-    /// Whether the copy in replication stream `stream` has already sent the whole inode, or else
-    /// the given chunk of the inode.
+    /// Whether this backfill has already sent `chunk` of the inode in `scope` to the backup. If
+    /// `chunk` is `None`, whether it has sent the whole inode. Always `false` if the backfill
+    /// belongs to another replication stream than `stream_id`.
     pub(crate) fn has_backfilled(
         &self,
         stream_id: u64,
@@ -146,14 +162,15 @@ impl<B> OutgoingPgBackfill<B> {
         self.backfilled_files.contains(&scope) || passed(&self.phase)
     }
 
-    /// Whether the copy of this inode has begun and is not complete.
+    /// Whether this backfill has begun to send the inode in `scope` to the backup, and has not
+    /// finished that inode yet.
     pub(crate) fn is_backfilling_file(&self, scope: FileScope) -> bool {
         !self.is_abandoned
             && matches!(&self.phase, BackfillPhase::Scope(now, Some(_)) if *now == scope)
     }
 
-    /// Moves an inode, and optionally one of its chunks, to the front of the copy's order, because
-    /// a request waits for it.
+    /// Makes this backfill send `inode` before the other inodes, and `chunk` (if given) before the
+    /// inode's other chunks. Used when a request must wait until the backup has that data.
     pub(crate) fn prioritize(&mut self, inode: InodeId, chunk: Option<ChunkIndex>) {
         let scope = FileScope { inode, pg: self.pg };
         if !self.backfilled_files.contains(&scope) {
@@ -162,8 +179,9 @@ impl<B> OutgoingPgBackfill<B> {
         }
     }
 
-    /// Removes and returns the deduplication entries of an inode's chunks that are not in
-    /// `holding`, the sorted list of its chunks with unflushed data.
+    /// Removes and returns the deduplication entries (records of applied writes) for the inode's
+    /// chunks that have no unflushed data. `holding` is the sorted list of the chunks that do have
+    /// unflushed data; their entries stay, and are sent with those chunks.
     fn take_dedup_entries_of_clean_chunks(
         &mut self,
         scope: FileScope,
@@ -178,10 +196,12 @@ impl<B> OutgoingPgBackfill<B> {
 }
 
 impl<B> ReplicationState<B> {
-    /// Whether new mutations of an inode must wait. They wait while the inode is read for a copy to
-    /// another member. After a takeover they also wait until the records from the previous primary
-    /// are durable: until then, the store does not order those records with this core's own writes,
-    /// and would merge blocks with older data.
+    /// Whether new mutations of the inode in `scope` must wait. There are two reasons:
+    ///
+    /// - The inode's data is being read for the backfill of a backup.
+    /// - This core has just been promoted to primary, and the records that it got from the previous
+    ///   primary are not durable yet. Until they are, the store doesn't order them with this core's
+    ///   own writes, and would merge partly written blocks with outdated data.
     pub(crate) fn must_delay_file_mutations(&self, scope: FileScope, store: &Store) -> bool {
         let appended = self.ended_stream_or_term_tickets.get(&scope.pg);
         appended.is_some_and(|last| !store.is_durable(*last))
@@ -190,7 +210,8 @@ impl<B> ReplicationState<B> {
 }
 
 impl<B: Buffer> PgPrimary<'_, B> {
-    /// Stops copying a placement group to `member`, or to all members if `member` is `None`.
+    /// Stops the backfill of placement group `pg` to `member`, or to all backups if `member` is
+    /// `None`.
     pub(crate) fn abandon_backfill(&mut self, pg: PgId, member: Option<CoreRef>) {
         for c in &mut self.replication.outgoing_backfills {
             if c.pg == pg && member.is_none_or(|m| m == c.target_member) {
@@ -201,8 +222,8 @@ impl<B: Buffer> PgPrimary<'_, B> {
         }
     }
 
-    /// Opens missing replication streams, starts the copies of placement groups that are due, and
-    /// advances the running copies.
+    /// Opens a replication stream to each backup that lacks one. Then starts a backfill on each new
+    /// stream, as far as the concurrency limits allow, and advances all running backfills.
     pub(crate) fn advance_all_backfills(&mut self) {
         self.open_replication_streams();
         self.start_due_backfills();
@@ -264,8 +285,8 @@ impl<B: Buffer> PgPrimary<'_, B> {
                 }
             }
         }
-        // Sort so that in-sync members get their copies first, because clients' requests may wait
-        // for those members.
+        // Sort so that in-sync backups are backfilled first, because clients' requests may wait for
+        // those backups.
         due.sort_unstable();
         for (syncing, pg, target_member, stream, last_ticket) in due {
             let most = if syncing {
@@ -309,8 +330,8 @@ impl<B: Buffer> PgPrimary<'_, B> {
         self.queue_replication_request(c.pg, c.target_member, what, op, payload);
     }
 
-    /// Advances the copy of a placement group as far as possible now. Returns `true` if the copy is
-    /// complete.
+    /// Advances the backfill of a placement group as far as is possible now. Returns `true` once
+    /// the whole backfill is queued for the backup.
     fn advance_backfill(&mut self, c: &mut OutgoingPgBackfill<B>) -> bool {
         if c.start_after_journal_ticket.is_some_and(|t| !self.store.is_durable(t)) {
             return false;
@@ -376,8 +397,9 @@ impl<B: Buffer> PgPrimary<'_, B> {
                     }
                 }
                 BackfillPhase::End => {
-                    // Send the remaining deduplication entries. They belong to chunks without
-                    // unflushed data, so no chunk's copy has carried them.
+                    // Send the deduplication entries (records of applied writes) that are left. An
+                    // entry normally travels with its chunk's data. These entries belong to chunks
+                    // without unflushed data, and the backfill doesn't send such chunks.
                     let rest: Vec<DedupEntry> = c
                         .dedup_entries_by_chunk
                         .take()
@@ -400,8 +422,8 @@ impl<B: Buffer> PgPrimary<'_, B> {
         }
     }
 
-    /// Advances the copy of the current inode. Returns `false` if the copy must wait, or should let
-    /// other work run first.
+    /// Takes one step in sending the backup the inode that backfill `c` is working on. Returns
+    /// `false` if the backfill must wait, or should let other work run first.
     fn advance_file_backfill(&mut self, c: &mut OutgoingPgBackfill<B>) -> bool {
         if c.current_chunk_backfill.is_some() {
             return self.advance_chunk_backfill(c);
@@ -459,8 +481,9 @@ impl<B: Buffer> PgPrimary<'_, B> {
         self.advance_chunk_backfill(c)
     }
 
-    /// Sends entries of applied writes, with which the member detects duplicates. They must precede
-    /// the data of these writes in the stream.
+    /// Sends deduplication entries to the backup. Each entry records an applied write, so that the
+    /// backup can recognise a retry of that write. In the replication stream, a chunk's entries
+    /// must come before the message that installs the chunk's data.
     fn send_dedup_entries(&mut self, c: &OutgoingPgBackfill<B>, entries: &[DedupEntry]) {
         for page in entries.chunks(DEDUP_ENTRIES_PER_RECORD_MAX) {
             self.send_backfill_request(
@@ -498,8 +521,8 @@ impl<B: Buffer> PgPrimary<'_, B> {
         }
     }
 
-    /// Reads and sends a chunk. Returns `false` if the copy must wait, or should let other work run
-    /// first.
+    /// Reads the blocks of the chunk that backfill `c` is working on, and sends them to the backup.
+    /// Returns `false` if the backfill must wait, or should let other work run first.
     fn advance_chunk_backfill(&mut self, c: &mut OutgoingPgBackfill<B>) -> bool {
         let Some(scope) = c.file_with_delayed_mutations else { return false };
         let Some(job) = c.current_chunk_backfill.as_mut() else { return false };
@@ -561,7 +584,8 @@ impl<B: Buffer> PgPrimary<'_, B> {
             }
             self.send_backfill_request(c, what, ReplicationOp::Chunk(list), Vec::new());
         }
-        // Unblock the inode between two chunks, so that the copy doesn't starve waiting writes.
+        // The chunk is sent. Allow mutations of the inode again until the next chunk is read, so
+        // that the backfill of a large file doesn't starve waiting writes.
         c.file_with_delayed_mutations = None;
         *self.should_retry_waiting_writes = true;
         false
@@ -584,7 +608,8 @@ impl<B: Buffer> PgPrimary<'_, B> {
     }
 }
 
-/// Ranges of blocks that are adjacent on the device, none longer than [`BLOCKS_PER_BACKFILL_MESSAGE_MAX`].
+/// Ranges of blocks that are adjacent on the device, none longer than
+/// [`BLOCKS_PER_BACKFILL_MESSAGE_MAX`].
 fn split_into_contiguous_runs(blocks: &[(u64, u32)]) -> Vec<Range<usize>> {
     let mut runs: Vec<Range<usize>> = Vec::new();
     for (n, (offset, _)) in blocks.iter().enumerate() {

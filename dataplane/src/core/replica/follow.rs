@@ -1,8 +1,10 @@
-//! The backup's side of replication: applies the primary's mutations in the primary's order (R41,
-//! R45, R46).
+//! The backup's side of replication. A backup applies the primary's mutations in the primary's
+//! order (R41), and refuses those of a former primary (R45). Each replication stream begins with a
+//! backfill, which replaces the backup's unflushed data with the primary's (R46).
 //!
-//! The data of several writes may be written to the device at once. Records are appended strictly
-//! in order, and each reply is sent when its record is durable.
+//! The data of several writes may be written to the device at once. But journal records are
+//! appended strictly in order, and each mutation is acknowledged when its journal record is
+//! durable.
 
 use super::PgBackup;
 use crate::core::buffer::Buffer;
@@ -28,8 +30,9 @@ use std::sync::Arc;
 /// appended to its journal. The primary keeps fewer than this in flight.
 const QUEUED_MUTATIONS_MAX: usize = 256;
 
-/// Maximum number of chunks whose deduplication entries a backup buffers in memory while it
-/// receives a copy of a placement group.
+/// Limits the memory that a backup uses during a backfill for deduplication entries (records of
+/// applied writes, by which retries are recognised). The backup buffers the entries of at most this
+/// many chunks. Beyond that, the backfill fails.
 const CHUNKS_WITH_DEDUP_ENTRIES_MAX: usize = 1 << 20;
 
 /// A backup's state of the replication stream that it receives from the primary of one placement
@@ -41,46 +44,56 @@ pub(crate) struct IncomingReplicationStream<B> {
     stream_id: u64,
     next_position_in_stream: u64,
     queue: VecDeque<QueuedMutation<B>>,
-    /// The ticket of the newest journal record that this replication stream appended.
+    /// The number (journal ticket) of the newest journal record that was appended for this
+    /// replication stream. An ack to the primary waits until that record is durable.
     last_journal_ticket: Option<JournalTicket>,
-    /// The time, in ms, since which the device has had no space for the data of the oldest queued
-    /// mutation.
+    /// When a queued mutation first failed to get space on the device, in ms on the core's clock.
+    /// `None` while no mutation lacks space.
     device_full_since_ms: Option<u64>,
     backfill: Option<IncomingPgBackfill>,
 }
 
-/// A backup's state while it receives a full copy of a placement group from the primary.
+/// A backup's state while it is backfilled, that is, while it receives all of a placement group's
+/// unflushed data from the primary.
 #[derive(Default)]
 struct IncomingPgBackfill {
-    /// Inodes that this core had when the copy began, and that the primary has not sent yet. Those
-    /// still listed at the end of the copy are dropped.
+    /// The inodes that this backup had when the backfill began. Each is removed from the set when
+    /// the primary sends it. The inodes that remain at the end of the backfill are dropped from the
+    /// store.
     files_not_sent_by_primary: BTreeSet<FileScope>,
-    /// The inodes that mutations in the replication stream have changed during the copy.
+    /// The inodes for which the primary has sent an ordinary mutation, such as a write, while this
+    /// backfill was running.
     mutated_files: BTreeSet<FileScope>,
     /// The chunks that the primary has announced so far for the inode that is being copied.
     chunks_listed_by_primary: BTreeSet<ChunkIndex>,
-    /// The deduplication entries that the primary sent, by chunk. They are journaled together with
-    /// their chunk's copy.
+    /// The deduplication entries (records of applied writes) that the primary has sent, by chunk.
+    /// The backup keeps them here until it can journal them together with the chunk's backfilled
+    /// data.
     dedup_entries_by_chunk: BTreeMap<(InodeId, ChunkIndex), Vec<DedupEntry>>,
     staged_block_allocations: Vec<StagedBackfillBlocks>,
     staged_block_crcs: Vec<u32>,
     generations_pinned_for_flush: Vec<Generation>,
-    /// The indexes of the received blocks that a journal record already refers to. These blocks
-    /// must not be freed if the copy is aborted.
+    /// The received blocks of the current chunk that a journal record already refers to. Each is
+    /// identified by its position among the blocks that the primary has sent for the chunk. These
+    /// blocks must not be freed if the backfill is aborted.
     journaled_staged_block_indexes: BTreeSet<u16>,
-    /// The ticket of the newest journal record that stores a copied chunk.
+    /// The number (journal ticket) of the newest journal record that installs a backfilled chunk.
+    /// Some later mutations must wait until that record is durable.
     last_chunk_journal_ticket: Option<JournalTicket>,
 }
 
 impl<B> IncomingReplicationStream<B> {
-    /// Whether a queued mutation needs a retry that no device completion will trigger.
+    /// Whether a queued mutation is waiting for the store to accept it, rather than for its own
+    /// device writes. No I/O completion is certain to wake such a mutation, so the event loop must
+    /// poll.
     pub(crate) fn has_waiting_mutation(&self) -> bool {
         self.queue.iter().any(|i| matches!(i.state, MutationState::New))
             || self.queue.front().is_some_and(|i| i.writes_in_flight == 0)
     }
 
-    /// Removes the oldest queued mutation if the device has had no space for it for `timeout_ms`,
-    /// and returns where to send its refusal.
+    /// Gives up on the oldest queued mutation if the device has been too full to take it for
+    /// `timeout_ms`. Removes the mutation from the queue, and returns the `ReplyTo` with which the
+    /// caller must refuse it.
     pub(super) fn pop_if_device_full_too_long(
         &mut self,
         now_ms: u64,
@@ -119,17 +132,19 @@ pub(crate) struct QueuedMutation<B> {
 
 #[derive(Debug)]
 enum MutationState {
-    /// The store has not accepted the mutation yet: it was not asked, or it said to wait.
+    /// The store has not accepted the mutation yet. Either the mutation has not been passed to the
+    /// store, or the store had no room for it.
     New,
-    /// The store has planned this write. Its data is being written to the device, or already is
-    /// there.
+    /// The store has accepted this write, and has decided where its data goes. The device writes
+    /// for that data are in flight or have completed.
     Write(WritePlan),
     Staged(StagedBackfillBlocks),
     Plain,
 }
 
 impl<B: Buffer> PgBackup<'_, B> {
-    /// Handles a request of a placement group's primary.
+    /// Handles a replication request that this backup has received from a placement group's
+    /// primary: a mutation, or a part of a backfill.
     pub(crate) fn handle_replication_request(
         &mut self,
         reply_to: ReplyTo,
@@ -165,8 +180,9 @@ impl<B: Buffer> PgBackup<'_, B> {
             return;
         }
         let follows = self.map_view.local_backup_membership(pg);
-        // Accept a primary that has an older cluster map, as long as no other primary has taken
-        // over since. The mutations are valid even if the sender doesn't know all members yet.
+        // Accept a request from a primary whose cluster map is older than this core's, as long as
+        // no other primary has taken over since. Such a primary may not know all members of the
+        // placement group yet, but it is still the one that orders the group's mutations.
         let serves = |(_, primary_core, since): &(PgEpoch, CoreRef, MapVersion)| {
             Some(*primary_core) == from && message.map_version >= *since
         };
@@ -270,8 +286,8 @@ impl<B: Buffer> PgBackup<'_, B> {
         }
     }
 
-    /// Ends the incoming replication stream of a placement group, and refuses its mutations that
-    /// are not in the journal yet.
+    /// Ends the replication stream that this backup receives for placement group `pg`. Refuses the
+    /// mutations that are still queued in the stream and not in the journal.
     pub(super) fn end_incoming_stream(&mut self, pg: PgId) {
         let Some(stream) = self.replication.incoming_streams.remove(&pg) else { return };
         if let Some(last) = stream.last_journal_ticket {
@@ -363,8 +379,9 @@ impl<B: Buffer> PgBackup<'_, B> {
                     return;
                 }
                 Err(None) => {
-                    // The mutation can't be applied, so this member's data differs from the
-                    // primary's. End the stream, which makes the primary send a new copy.
+                    // The mutation can't be applied, so this backup's data differs from the
+                    // primary's. End the replication stream. The primary then opens a new stream,
+                    // and backfills the whole placement group again.
                     let (position, reply_to) = (item.position_in_stream, item.reply_to);
                     let ship = &item.op;
                     tracing::warn!(%pg, position, ?ship, "a shipped mutation was refused");
@@ -444,9 +461,10 @@ impl<B: Buffer> PgBackup<'_, B> {
             && let Some(copy) =
                 self.replication.incoming_streams.get_mut(&pg).and_then(|f| f.backfill.as_mut())
         {
-            // This core may still have an entry without data for the inode, which the primary has
-            // already forgotten (R96). The copy won't include that inode, but both sides agree on
-            // its data, so don't treat the entry as stale.
+            // This backup may still have an index entry without data for the inode, while the
+            // primary has already removed its own entry (R96). The backfill then won't include the
+            // inode. But neither side has old data of the inode, so there is nothing stale here to
+            // drop at the end of the backfill.
             if self.store.is_inode_dataless(scope) {
                 copy.files_not_sent_by_primary.remove(&scope);
             }
@@ -602,21 +620,24 @@ impl<B: Buffer> PgBackup<'_, B> {
         self.replication.incoming_streams.get_mut(&pg)?.backfill.as_mut()
     }
 
-    /// Finishes a received copy of a placement group: drops the inodes that the primary did not
-    /// send, and journals the remaining deduplication entries.
+    /// Finishes the backfill of this backup. Drops the placement group's inodes that the primary
+    /// did not send. Then journals the deduplication entries (records of applied writes) that were
+    /// not journaled together with a chunk.
     fn finish_incoming_backfill(&mut self, pg: PgId) -> Result<Option<JournalTicket>, Option<()>> {
         let wait = |e: ControlError| match e {
             ControlError::Wait(_) => Some(()),
             _ => None,
         };
         let copy = self.incoming_backfill_mut(pg).ok_or(None)?;
-        // This stream changed an inode that the primary then left out of the copy. Fail, because
-        // only a new copy can make both sides agree.
+        // Fail if the primary sent a mutation for an inode, but left that inode out of the
+        // backfill. The mutation was then applied on top of this backup's old data, and only a new
+        // backfill can make both sides agree.
         if copy.files_not_sent_by_primary.iter().any(|scope| copy.mutated_files.contains(scope)) {
             return Err(None);
         }
-        // If the store makes one of these drops wait, the whole function runs again later. That is
-        // safe, because repeating a completed drop changes nothing.
+        // Drop each inode that the primary did not send. If the store can't take one of the journal
+        // records now, the whole function runs again later. That is safe, because dropping an inode
+        // twice changes nothing.
         let mut last = None;
         for scope in copy.files_not_sent_by_primary.clone() {
             last = last.max(self.drop_chunks_missing_on_primary(scope, &BTreeSet::new())?);
@@ -635,9 +656,9 @@ impl<B: Buffer> PgBackup<'_, B> {
         Ok(last)
     }
 
-    /// Drops the unflushed data of an inode's chunks that are not in `named`, the chunks that the
-    /// primary announced. One journal record per chunk drops the data and replaces the chunk's
-    /// deduplication entries.
+    /// Drops this backup's unflushed data in those chunks of an inode where the primary has none.
+    /// `named` lists the chunks in which the primary does have unflushed data. For each dropped
+    /// chunk, one journal record removes the data and replaces the chunk's deduplication entries.
     fn drop_chunks_missing_on_primary(
         &mut self,
         scope: FileScope,
@@ -662,7 +683,8 @@ impl<B: Buffer> PgBackup<'_, B> {
         Ok(last)
     }
 
-    /// Acks an appended mutation to the primary as soon as the mutation and all earlier ones of its
+    /// Sends the primary the ack for a mutation that this backup has appended to its journal. The
+    /// ack waits until this mutation and all earlier mutations of the placement group's replication
     /// stream are durable.
     fn ack_mutation_when_durable(
         &mut self,
@@ -683,9 +705,10 @@ impl<B: Buffer> PgBackup<'_, B> {
     }
 }
 
-/// Whether the store ignores this mutation for an unknown inode. Such a mutation must wait until
-/// the copied chunks before it are durable, because only then does the store know them. Otherwise a
-/// removal right behind an inode's first chunk would do nothing, and the chunk would stay.
+/// Whether the store would ignore `op` if the inode is not in its index. A backfilled chunk enters
+/// the index only when its journal record is durable. So such an `op` must wait until all chunks
+/// received before it are durable. Otherwise a delete that directly follows an inode's first chunk
+/// would do nothing, and the chunk would stay.
 fn requires_inode_in_index(op: &ReplicationOp) -> bool {
     let of_flush = matches!(
         op,
@@ -694,8 +717,9 @@ fn requires_inode_in_index(op: &ReplicationOp) -> bool {
     of_flush || matches!(op, ReplicationOp::Layout { .. } | ReplicationOp::Drop(_))
 }
 
-/// Returns the inode that a replicated write, seal, flush result or file layout changes. `None` for
-/// all other messages.
+/// Returns the inode that `op` changes, if `op` is a write, a step of a flush (`Seal`, `FlushDone`,
+/// `FlushAborted`), or an update of the file's S3 object and truncates (`Layout`). Returns `None`
+/// for all other messages.
 fn inode_changed_by(op: &ReplicationOp) -> Option<InodeId> {
     match op {
         ReplicationOp::Write(w) => Some(w.inode),

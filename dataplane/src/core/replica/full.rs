@@ -2,17 +2,17 @@
 //! (PROTOCOL R56).
 //!
 //! The member first keeps such a mutation for a moment, because an eviction or a flush may make
-//! space. Then it answers `NoSpace`, and this replication stream ends. Streams of other placement
-//! groups on the same connection go on.
+//! space. Then it answers `NoSpace`, and the group's replication stream ends. Streams of other
+//! placement groups on the same connection go on.
 //!
-//! From then until that member has a complete copy again, the primary refuses new writes in the
+//! Until that member is completely backfilled again, the primary refuses new writes in the
 //! placement group with `NoSpace`, as if its own device were full (I9). If this lasts and enough
-//! in-sync members remain, the primary asks for the member to be dropped, as if it were unreachable
-//! (R43). Otherwise the member stays. Then each further `NoSpace` from it fails the journaled
-//! requests that wait for it, so that no request waits for ever.
+//! in-sync members remain, the primary asks for the member's removal, as if the member were
+//! unreachable (R43). Otherwise the member stays. Then each further `NoSpace` from the member fails
+//! the journaled requests that wait for its ack, so that no request waits for ever.
 //!
-//! Limit: a placement group that needs its full member must wait for space from elsewhere, because
-//! its own flushes wait for that member too.
+//! Limit: a placement group that needs its full member must wait until something else frees space
+//! there, because the group's own flushes wait for that member too.
 
 use super::lead::BackupReplicaProgress;
 use super::{PgBackup, PgPrimary, ReplicationOutcome, ReplicationState};
@@ -21,15 +21,18 @@ use crate::core::placement::RequestRefusal;
 use ebb_dataplane_protocol::{CoreRef, PgId, ReplyStatus};
 
 /// How long a backup waits for space for a replicated mutation before it answers `NoSpace`, in ms.
-/// This is well below the primary's timeout, which would close the connection with all its streams.
+/// This is well below the primary's request timeout. A timeout would close the connection, and so
+/// interrupt the replication of all placement groups between the two cores.
 const NO_SPACE_WAIT_MS: u64 = 1_000;
-/// How long the primary waits before it sends a new copy to a member that had no space, in ms. The
-/// next constant applies instead if no request waits for that member.
+/// How long the primary waits before it tries again to backfill a backup that had no space, in ms.
+/// If replies to clients don't depend on that backup's acks, `FULL_SYNCING_MEMBER_RETRY_DELAY_MS`
+/// applies instead.
 const FULL_MEMBER_RETRY_DELAY_MS: u64 = 1_000;
 const FULL_SYNCING_MEMBER_RETRY_DELAY_MS: u64 = 10_000;
-/// How long a member may lack space before the primary asks for its removal from the placement
-/// group, in ms. This is shorter than clients wait for space (30 s). It is long enough for a flush
-/// to free space, which is cheaper than the new copy that a removal causes.
+/// How long a backup may lack space before the primary asks for its removal from the placement
+/// group, in ms. This must be below the 30 s after which a client fails a write with ENOSPC. But it
+/// leaves a flush time to free space, which is cheaper than removing the backup and backfilling a
+/// replacement.
 const MEMBER_NO_SPACE_TIMEOUT_MS: u64 = 5_000;
 
 impl<B: Buffer> PgBackup<'_, B> {
@@ -56,8 +59,9 @@ impl<B: Buffer> PgBackup<'_, B> {
 }
 
 impl<B: Buffer> PgPrimary<'_, B> {
-    /// Handles a member's answer `NoSpace`: ends its replication stream. If the placement group
-    /// cannot do without that member, also fails the requests that wait for it.
+    /// Handles a `NoSpace` reply from the backup `member`, and ends the replication stream to it.
+    /// If removing the backup would leave too few in-sync members, also fails the requests that
+    /// wait for the backup's acks.
     pub(super) fn on_member_out_of_space(&mut self, pg: PgId, member: CoreRef) {
         let now_ms = self.now_ms;
         let term = self.replication.primary_terms_by_pg.get_mut(&pg);
@@ -75,8 +79,9 @@ impl<B: Buffer> PgPrimary<'_, B> {
         let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { return };
         let Some(m) = term.backups.get(&member).filter(|m| m.is_ack_required) else { return };
         let waits = if self.map_view.keeps_min_in_sync_after_removal(pg, m.is_in_sync) {
-            // Let the requests go on waiting: the full member will soon be removed from the
-            // placement group, and then they complete.
+            // Enough in-sync members remain without the backup that has no space, so that backup
+            // will soon be removed from the placement group. Keep the requests that wait for its
+            // acks: they complete after the removal.
             Vec::new()
         } else {
             term.unreplicated_mutations.take_all_waiters()

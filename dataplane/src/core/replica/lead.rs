@@ -1,7 +1,9 @@
-//! The primary's side of replication: orders mutations, sends them, counts acks (R41–R43, R47).
+//! The primary's side of replication: orders mutations, sends them to the backups, and counts acks
+//! (R41–R43, R47).
 //!
 //! A *primary term* lasts while this core is a placement group's primary, and may span several
-//! epochs. A member is *required* if replies wait for its acks.
+//! epochs. A backup is *required* if replies to clients wait for its acks. A *backfill* copies the
+//! group's unflushed data to a backup, at the start of each replication stream.
 
 use super::ops::{MaybeReplicatedMutations, MutationTarget, UnreplicatedMutationTable};
 use super::{PgPrimary, ReplicationOutcome, ReplicationState};
@@ -23,56 +25,74 @@ use std::sync::Arc;
 
 /// Maximum number of unanswered requests in one replication stream; further requests are queued.
 const IN_FLIGHT_REQUESTS_PER_STREAM_MAX: usize = 64;
-/// Maximum number of unanswered requests of all streams to one core; below a connection's limit.
+/// Maximum number of unanswered replication requests to one other core, summed over all placement
+/// groups. This is below the number of calls that the connection to that core allows.
 const IN_FLIGHT_REQUESTS_PER_PEER_MAX: usize = 192;
-/// Limit of queued requests for a member that is not required yet. Beyond it the stream restarts,
-/// because queued requests hold clients' buffers.
+/// Maximum number of queued replication requests for a new backup whose acks clients don't wait for
+/// yet. Beyond this number, the replication stream to that backup is restarted, because queued
+/// requests hold on to the buffers of clients' writes.
 const QUEUED_REQUESTS_MAX: usize = 256;
 /// How long a member may take to answer before its replication stream ends, in ms.
 const REPLICATION_REQUEST_TIMEOUT_MS: u32 = 3_000;
-/// When a stream has this many skipped mutations, the answered ones are pruned.
+/// When `mutations_deferred_to_backfill` of a replication stream has this many entries, the primary
+/// removes the entries of mutations that are fully replicated by now.
 const DEFERRED_MUTATIONS_PRUNE_THRESHOLD: usize = 1024;
 /// The pause between two attempts to open a replication stream to a member, in ms.
 const STREAM_REOPEN_DELAY_MS: u64 = 100;
-/// The pause before a member that was too slow gets a new copy.
+/// How long the primary waits before it restarts the backfill of a new backup that fell too far
+/// behind, in ms.
 const SLOW_MEMBER_RETRY_DELAY_MS: u64 = 1_000;
 /// How long a member may be unreachable before the primary asks for its removal, in ms.
 const UNREACHABLE_MEMBER_TIMEOUT_MS: u64 = 1_500;
 
-/// A payload: parts of buffers that others may read too.
+/// The file data of a replication request, as byte ranges of shared buffers. The same buffers may
+/// be in use for the local device write and for the requests to other backups.
 pub(crate) type Payload<B> = Vec<(Arc<B>, Range<usize>)>;
 
-/// This core's term as primary of a group that has other members.
+/// The replication state of a placement group that has backups, kept on the group's primary. The
+/// state lasts for one primary term: from this core's appointment as primary until the next
+/// appointment. This is unrelated to Raft's terms.
 pub(crate) struct PgPrimaryTermState<B> {
-    /// Identifies the term. Each term numbers its mutations from the start.
+    /// Distinguishes this term as primary from the core's other terms. Mutation sequence numbers
+    /// restart in each term, so a number is meaningful only together with this id.
     id: u64,
-    /// The map version with which the term began.
+    /// The version of the cluster map that appointed this core as the placement group's primary.
     start_map_version: MapVersion,
     pub(crate) epoch: PgEpoch,
-    /// The mutations of this term that the required members have not all acked yet.
+    /// The placement group's mutations that still wait for the local journal or for a backup's ack,
+    /// with the requests that wait for these mutations.
     pub(super) unreplicated_mutations: UnreplicatedMutationTable,
     pub(crate) backups: BTreeMap<CoreRef, BackupReplicaProgress<B>>,
-    /// The journal ticket of the placement group's newest mutation.
+    /// The number (journal ticket) of this core's journal record for the placement group's newest
+    /// mutation.
     pub(crate) last_journal_ticket: Option<JournalTicket>,
 }
 
 pub(crate) struct BackupReplicaProgress<B> {
-    /// Whether replies wait for this member: it is in sync by the map, or this core has requested
-    /// that.
+    /// Whether replies to clients wait for this backup's acks. They do if the cluster map lists the
+    /// backup as in sync. They also do once its backfill is completely sent, because the backup may
+    /// be marked as in sync from then on.
     pub(super) is_ack_required: bool,
     /// Whether the cluster map lists the member as in sync.
     pub(crate) is_in_sync: bool,
-    /// Whether the final message of a copy was sent, after which replies wait for the member.
+    /// Whether the primary has sent this backup the last message of its backfill. From then on,
+    /// writes are acknowledged to clients only after this backup has acked them too.
     has_sent_backfill_end: bool,
-    /// Whether the member acked the end of a copy, so that it may be proposed as in sync.
+    /// Whether this backup has acked the last message of its backfill. The primary may then ask the
+    /// metadata plane to mark the backup as in sync.
     has_acked_backfill: bool,
     pub(crate) replication_stream: Option<OutgoingReplicationStream<B>>,
     reopen_stream_at_ms: u64,
-    /// Since when the member has had no stream with a complete copy.
+    /// When the primary last lost a replication stream in which this backup was completely
+    /// backfilled, in ms. Initially, when the primary began to track the backup. A backup that
+    /// stays without a stream is reported as unreachable, counted from this time.
     last_stream_break_at_ms: u64,
-    /// A completed copy gave the member all mutations with a sequence number below this.
+    /// The backup has all mutations with a sequence number below this value, because it has acked a
+    /// complete backfill that contained them.
     backfill_end_mutation_sequence: u64,
-    /// When the member first answered `NoSpace` since its last complete copy (R56).
+    /// When the backup began to answer `NoSpace`, in ms. `None` if it has space: the value is
+    /// cleared when the backup acks a complete backfill. A backup that lacks space for too long is
+    /// removed from the placement group, if enough members remain (R56).
     pub(super) out_of_space_since_ms: Option<u64>,
 }
 
@@ -80,50 +100,64 @@ pub(crate) struct OutgoingReplicationStream<B> {
     pub(crate) id: u64,
     conn_id: Option<PeerConnId>,
     next_position_in_stream: u64,
-    /// Whether the member accepted the stream's `Begin` request, so that mutations can be sent.
+    /// Whether the backup has acked `Begin`, the first request of this replication stream. Until
+    /// then, the primary sends nothing else in the stream.
     pub(crate) is_established: bool,
-    /// Sequence number of the stream's first mutation; the copy covers all earlier ones.
+    /// The sequence number of the first mutation after this replication stream was established. The
+    /// backup gets all earlier mutations through the backfill instead.
     first_mutation_sequence: u64,
-    /// Mutations that were not sent in the stream, because their chunk or inode had not been copied
-    /// yet.
+    /// The sequence numbers of mutations that were not sent to the backup, because their chunk or
+    /// inode had not been backfilled yet. The backup gets their effect later, with the backfill of
+    /// that chunk or inode.
     mutations_deferred_to_backfill: BTreeSet<u64>,
-    /// For each copied chunk (in `backfilled_mutation_end_by_file`: inode), the member has all of its mutations with a
-    /// sequence number below the value.
+    /// Maps each chunk whose backfill the backup has acked to a sequence number. The backup has all
+    /// mutations of the chunk below that number. `backfilled_mutation_end_by_file` is the same for
+    /// whole inodes.
     backfilled_mutation_end_by_chunk: BTreeMap<(InodeId, ChunkIndex), u64>,
     backfilled_mutation_end_by_file: BTreeMap<InodeId, u64>,
     /// Sequence number of the newest mutation that the member acked in this stream.
     last_acked_mutation_sequence: Option<u64>,
-    /// Whether the whole copy of the placement group was sent.
+    /// Whether the primary has queued the last message of the backfill in this replication stream,
+    /// so that all of the placement group's unflushed data is on its way to the backup.
     pub(crate) is_backfill_sent: bool,
-    /// Whether the member acked the whole copy of the placement group.
+    /// Whether the backup has acked the whole backfill of the placement group in this replication
+    /// stream.
     pub(crate) is_backfill_acked: bool,
     queued_requests: VecDeque<(ReplicationRequestKind, ReplicationOp, Payload<B>)>,
     pub(crate) requests_in_flight: usize,
 }
 
-/// A core that has accepted no replication stream since a connection to it ended.
+/// A core of another node that this primary can't reach. The connection to that core has ended, and
+/// no replication stream to it has been established since.
 pub(crate) struct UnreachablePeer {
-    /// The newest connection to that core that has ended.
+    /// The id of the most recently closed connection to the unreachable core. Replication streams
+    /// on this or an older connection are broken.
     last_closed_conn: PeerConnId,
     since_ms: u64,
-    /// Whether an attempt to begin a replication stream has failed since `since_ms`.
+    /// Whether at least one attempt to open a new replication stream has failed since the core
+    /// became unreachable.
     has_reconnect_failed: bool,
 }
 
-/// The mutations that a reply waits for.
+/// Says which of a placement group's mutations the backups must have before the primary replies to
+/// a control request. Each `u64` is a mutation sequence number of this core's current term as
+/// primary.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum ReplicationBarrier {
-    /// All mutations up to this sequence number, including those of earlier primary terms.
+    /// Wait until the backups have all mutations up to this sequence number, and also all data from
+    /// before this core's current term as primary.
     All(u64),
-    /// All mutations of this term up to this number, and this inode's mutations from before the
-    /// term.
+    /// Wait until the backups have all mutations of this core's current term as primary, up to this
+    /// sequence number. Of the data from before the term, wait only for this inode's.
     Inode(u64, InodeId),
-    /// All mutations of this term up to this number.
+    /// Wait until the backups have all mutations of this core's current term as primary, up to this
+    /// sequence number. Don't wait for data from before the term.
     Since(u64),
 }
 
 impl ReplicationBarrier {
-    /// Whether waiting for `other` includes waiting for `self`.
+    /// Whether `other` demands at least all the mutations that `self` demands from the backups. A
+    /// reply that waits for `other` then needn't wait for `self` too.
     pub(crate) fn is_implied_by(self, other: Self) -> bool {
         match (self, other) {
             (Self::All(a) | Self::Inode(a, _) | Self::Since(a), Self::All(b))
@@ -150,7 +184,8 @@ impl<B> BackupReplicaProgress<B> {
         }
     }
 
-    /// Whether the member has mutation `number`, from the replication stream or from a copy.
+    /// Whether this backup has the mutation numbered `sequence`. It does if it has acked the
+    /// mutation itself, or a backfill of the mutation's data (`target`) that was made later.
     fn has_mutation(&self, sequence: u64, target: MutationTarget) -> bool {
         sequence < self.backfill_end_mutation_sequence
             || self
@@ -186,7 +221,8 @@ impl<B> OutgoingReplicationStream<B> {
 }
 
 impl<B> ReplicationState<B> {
-    /// Number of members without a complete copy.
+    /// Returns the number of backups that have not acked a complete backfill in their current
+    /// replication stream, summed over the placement groups whose primary is this core.
     pub(crate) fn syncing_member_count(&self) -> u64 {
         let members = self.primary_terms_by_pg.values().flat_map(|l| l.backups.values());
         members
@@ -194,7 +230,8 @@ impl<B> ReplicationState<B> {
             .count() as u64
     }
 
-    /// The membership changes that this core requests.
+    /// Returns the changes to placement group members that this primary asks of the metadata
+    /// leader: backfilled backups to mark as in sync, and unreachable or full backups to remove.
     pub(crate) fn membership_requests(
         &self,
         map_view: &ClusterMapView,
@@ -214,16 +251,19 @@ impl<B> ReplicationState<B> {
                 let silent = self.unreachable_peers.get(member);
                 let silent = silent.filter(|s| s.has_reconnect_failed && long(s.since_ms));
                 let lost = match &m.replication_stream {
-                    // The member answers, but is full: enough members must remain if it is dropped.
+                    // The backup is reachable, but has no space. Ask for its removal only after the
+                    // timeout, and only if enough in-sync members remain without it.
                     _ if m.out_of_space_since_ms.is_some() => {
                         m.has_exceeded_no_space_timeout(now_ms)
                             && map_view.keeps_min_in_sync_after_removal(*pg, m.is_in_sync)
                     }
                     None => long(m.last_stream_break_at_ms),
-                    // Uses the time since the link ended, because beginning a stream may take
-                    // longer than the pause between two attempts. A stream without traffic doesn't
-                    // notice that its link ended, so other groups' streams on that link count as
-                    // lost too.
+                    // A replication stream exists, but the backup is lost if its core has been
+                    // unreachable for too long. That time counts from the end of the connection,
+                    // and also runs during attempts to open a stream, because a failing attempt may
+                    // take longer than the pause between attempts. An idle stream doesn't notice
+                    // that its connection has ended. So every placement group's stream on a closed
+                    // connection counts as lost.
                     Some(s) => silent.is_some_and(|ended| {
                         !s.is_established || s.conn_id <= Some(ended.last_closed_conn)
                     }),
@@ -238,20 +278,26 @@ impl<B> ReplicationState<B> {
         membership_requests
     }
 
-    /// Whether the group's mutations must be sent to other members.
+    /// Whether this core is the primary of `pg`, and the group has backups or has had some during
+    /// this term as primary. If so, the group's mutations must go through replication.
     pub(crate) fn is_primary_with_backups(&self, pg: PgId) -> bool {
         self.primary_terms_by_pg.contains_key(&pg)
     }
 
-    /// The epoch in which this core leads other members of the group, by its map.
+    /// Returns the epoch of `pg` in this core's cluster map, if this core is the group's primary
+    /// and replicates to backups. Otherwise returns `None`.
     pub(crate) fn primary_epoch(&self, pg: PgId) -> Option<PgEpoch> {
         self.primary_terms_by_pg.get(&pg).map(|term| term.epoch)
     }
 
-    /// Whether a member already has the data that a mutation builds upon. A write builds upon its
-    /// chunk, because its blocks were merged with older data, acked or not. A flush's result builds
-    /// upon the whole inode, because it says which of the *primary's* data is in S3. If that data
-    /// is not copied yet, the mutation is not sent, and the copy includes it.
+    /// Whether the backfill has already sent `member` the data that a mutation of `target` depends
+    /// on. If not, the caller doesn't send the mutation, and the later backfill of that data
+    /// includes the mutation's effect.
+    ///
+    /// - A write depends on its chunk, because its blocks were merged with the chunk's older data,
+    ///   acknowledged or not.
+    /// - The result of a flush depends on the whole inode, because it says which of the *primary's*
+    ///   data is in S3.
     fn is_mutation_target_backfilled(
         &self,
         pg: PgId,
@@ -300,9 +346,13 @@ impl<B> ReplicationState<B> {
         }
     }
 
-    /// Whether a flush's result must wait until its inode is copied to the required members. If so,
-    /// that inode is copied next. The result also waits while the inode is being copied to any
-    /// member: that member already has some dirty chunks, and would keep them.
+    /// Whether the primary must delay recording that an inode's flush to S3 is done (`FlushDone`).
+    /// It must in two cases:
+    ///
+    /// - A backup whose acks are required has not been backfilled with the inode yet. The inode is
+    ///   then moved to the front of that backfill.
+    /// - Any backup is in the middle of the inode's backfill. That backup already has some chunks
+    ///   as dirty data, and these would stay dirty although the file is clean.
     pub(crate) fn must_await_file_backfill(&mut self, scope: FileScope) -> bool {
         let Some(term) = self.primary_terms_by_pg.get(&scope.pg) else { return false };
         let whole = MutationTarget::Scope(scope.inode);
@@ -322,7 +372,8 @@ impl<B> ReplicationState<B> {
         !late.is_empty() || self.outgoing_backfills.iter().any(|c| c.is_backfilling_file(scope))
     }
 
-    /// Number of requests in a member's stream that are queued or unanswered.
+    /// Returns the number of replication requests for placement group `pg` that are queued for the
+    /// backup `member`, or were sent to it and are unanswered.
     pub(crate) fn stream_backlog_request_count(&self, pg: PgId, member: CoreRef) -> usize {
         let term = self.primary_terms_by_pg.get(&pg);
         let stream =
@@ -330,8 +381,9 @@ impl<B> ReplicationState<B> {
         stream.map_or(0, |s| s.requests_in_flight + s.queued_requests.len())
     }
 
-    /// Records that the final message of a copy is being sent. From now on replies wait for this
-    /// member: once it acks the copy it may become in-sync, and must then have all acked data
+    /// Records that the last message of the backfill is being sent to the backup `member`. From now
+    /// on, replies to clients wait for this backup's acks too. That is because the backup may be
+    /// marked as in sync once it acks the backfill, and must then have every acknowledged write
     /// (R47).
     pub(crate) fn record_backfill_sent(&mut self, pg: PgId, member: CoreRef) {
         let term = self.primary_terms_by_pg.get_mut(&pg);
@@ -351,8 +403,12 @@ impl<B> ReplicationState<B> {
             .map_or(0, |l| l.unreplicated_mutations.next_mutation_sequence())
     }
 
-    /// Returns the number of a chunk's newest write that is durable here but not on all required
-    /// members. If that write predates this primary term, the chunk is copied next.
+    /// Returns the mutation sequence number that a reply about the chunk `key` must wait for. That
+    /// is the chunk's newest write that is durable here, but that a required backup has not acked.
+    /// `None`: there is nothing to wait for.
+    ///
+    /// The number 0 means that a backup may lack the chunk's data from before this core's term as
+    /// primary. In that case, the chunk is also moved to the front of the backfill.
     pub(crate) fn last_unreplicated_write_sequence(
         &mut self,
         pg: PgId,
@@ -376,22 +432,27 @@ impl<B> ReplicationState<B> {
         Some(0)
     }
 
-    /// The id of the group's primary term, and the number of its newest mutation. A repeated
-    /// request waits for all mutations up to that one.
+    /// Returns the id of this core's current term as primary of `pg`, and the sequence number of
+    /// the group's newest mutation. A retried request adds no mutation of its own, so its reply
+    /// waits until the backups have everything up to this number.
     pub(crate) fn term_id_and_last_sequence(&self, pg: PgId) -> Option<(u64, u64)> {
         let term = self.primary_terms_by_pg.get(&pg)?;
         Some((term.id, term.unreplicated_mutations.next_mutation_sequence().checked_sub(1)?))
     }
 
-    /// The groups that this core leads together with other members.
+    /// Returns the placement groups whose primary is this core and that it replicates to backups,
+    /// in sorted order.
     pub(crate) fn primary_pgs_with_backups(&self) -> Vec<PgId> {
         let mut groups: Vec<PgId> = self.primary_terms_by_pg.keys().copied().collect();
         groups.sort_unstable();
         groups
     }
 
-    /// Returns the number of a mutation within `barrier` that a member still lacks. If that
-    /// mutation predates this primary term, its inode is copied next.
+    /// Returns the sequence number of the newest mutation that `barrier` demands and that is not
+    /// fully replicated yet. `None`: the backups have everything that `barrier` demands.
+    ///
+    /// The number 0 stands for the data from before this core's term as primary. If the result is 0
+    /// and `barrier` names an inode, that inode is also moved to the front of the backfill.
     pub(crate) fn find_unreplicated_sequence(
         &mut self,
         pg: PgId,
@@ -422,7 +483,9 @@ impl<B> ReplicationState<B> {
         }
     }
 
-    /// Makes `waiters` wait for mutation `number`. Returns them if all members have it already.
+    /// Registers `waiters` to be resumed when the backups have the mutation numbered `sequence`. If
+    /// there is nothing left to wait for, returns `waiters`, and the caller must resume them at
+    /// once. Otherwise returns an empty list.
     pub(crate) fn add_replication_waiters(
         &mut self,
         pg: PgId,
@@ -448,7 +511,10 @@ impl<B: Buffer> PgPrimary<'_, B> {
             let entry = self.map_view.entry_if_primary(pg);
             let since = entry.map(|e| e.since_map_version);
             let now_ms = self.now_ms;
-            // The term also ends if another core was primary in between.
+            // Discard the placement group's replication state if this core's term as primary has
+            // ended. The new cluster map may name this core as primary again, but with another
+            // `since_map_version`: that is a new term too, and another core may have been primary
+            // meanwhile.
             if self
                 .replication
                 .primary_terms_by_pg
@@ -473,9 +539,10 @@ impl<B: Buffer> PgPrimary<'_, B> {
             {
                 continue;
             }
-            // While this core was the only member, it sent nothing. The copies bring the records of
-            // that time. They begin when all of those records are durable, because a new inode
-            // isn't in the index before.
+            // While this core was the placement group's only member, it replicated nothing. The
+            // backups get the data of that time through their backfills. A backfill must not start
+            // until all journal records appended so far are durable, because a new inode appears in
+            // the store's index only then.
             let before = self.store.last_appended_ticket();
             let id = self.io.next_unique_id();
             let term = self.replication.primary_terms_by_pg.entry(pg).or_insert_with(|| {
@@ -491,8 +558,9 @@ impl<B: Buffer> PgPrimary<'_, B> {
             let (is_newer, unseen) = (epoch > term.epoch, epoch.0 > term.epoch.0 + 1);
             term.epoch = epoch;
             let stays = |s: &CoreRef| in_sync.contains(s) || syncing.contains(s);
-            // A member that left and came back in epochs that this core did not see counts as new.
-            // The member may have dropped its data, and earlier requests for it are void (R47).
+            // A backup may have left the placement group and rejoined it in epochs that this core
+            // never saw. Treat such a backup as new: it may have dropped its data, so an earlier
+            // request to mark it as in sync no longer counts (R47).
             let has_rejoined = |s: &CoreRef, m: &BackupReplicaProgress<B>| {
                 syncing.contains(s) && (m.is_in_sync || unseen)
             };
@@ -507,9 +575,11 @@ impl<B: Buffer> PgPrimary<'_, B> {
                     .entry(member)
                     .or_insert_with(|| BackupReplicaProgress::new(counts, now_ms));
                 m.is_in_sync = counts;
-                // A member that this core has proposed as in sync stays required until an epoch
-                // drops it or voids the proposal (R47). If its copy was sent to the end, the core
-                // repeats the proposal in the new epoch.
+                // Once this primary may have asked to mark a backup as in sync, it must keep
+                // waiting for that backup's acks while the request can still take effect (R47). A
+                // new epoch invalidates the request, so the waiting can end here. The exception is
+                // a backup whose current stream has a completely sent backfill: the primary repeats
+                // the request in the new epoch, and keeps waiting.
                 if is_newer
                     && !counts
                     && m.replication_stream.as_ref().is_none_or(|s| !s.is_backfill_sent)
@@ -527,13 +597,16 @@ impl<B: Buffer> PgPrimary<'_, B> {
         self.replication
             .unreachable_peers
             .retain(|s, _| terms.values().any(|l| l.backups.contains_key(s)));
-        // Fail the requests of ended primary terms: other members may lack their mutations.
+        // Fail the requests that were waiting for acks in placement groups where this core's term
+        // as primary has ended. The backups may lack the mutations of these requests.
         self.wake_replication_waiters(over, ReplicationOutcome::TermEnded);
     }
 
     // --- shipping --------------------------------------------------------------------------------
 
-    /// Sends a journaled mutation to the placement group's other members, whose acks it then needs.
+    /// Sends a mutation that this primary has appended to its journal to the placement group's
+    /// backups. Requests that wait for the journal record `ticket` will then also wait for the
+    /// backups' acks.
     pub(crate) fn replicate_mutation(
         &mut self,
         pg: PgId,
@@ -542,9 +615,10 @@ impl<B: Buffer> PgPrimary<'_, B> {
         payload: Payload<B>,
     ) {
         let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { return };
-        // A repeated request appends nothing, and has the ticket of the first attempt. Giving it a
-        // new number would replace the entry for that ticket, and the first attempt would wait for
-        // ever.
+        // Don't replicate the same journal record twice. A retried request appends no record, and
+        // arrives here with the record number (`ticket`) of its first attempt. A second mutation
+        // sequence number would overwrite the ticket's entry in `mutation_ids_by_journal_ticket`,
+        // and the first attempt would wait for ever.
         if term.last_journal_ticket.is_some_and(|last| ticket <= last) {
             return;
         }
@@ -581,7 +655,9 @@ impl<B: Buffer> PgPrimary<'_, B> {
         }
     }
 
-    /// Queues a request in a member's stream, if there is one.
+    /// Queues a request in the replication stream to the backup `member`, and sends it if the
+    /// in-flight limits allow. The request is dropped if the stream doesn't exist or is not
+    /// established yet, except for the stream's own `Begin`.
     pub(crate) fn queue_replication_request(
         &mut self,
         pg: PgId,
@@ -605,8 +681,9 @@ impl<B: Buffer> PgPrimary<'_, B> {
         self.send_queued_requests(pg, member);
     }
 
-    /// Continues streams that waited behind other streams to the same core. Ends streams that are
-    /// too far behind.
+    /// Sends the queued requests of all replication streams, as far as the in-flight limits allow.
+    /// This resumes a stream that was blocked because other placement groups had used up the limit
+    /// for the same backup. Also ends the stream to a new backup whose queue has grown too long.
     fn send_all_queued_requests(&mut self) {
         let waits = |m: &BackupReplicaProgress<B>| {
             m.replication_stream.as_ref().is_some_and(|s| !s.queued_requests.is_empty())
@@ -632,7 +709,8 @@ impl<B: Buffer> PgPrimary<'_, B> {
         }
     }
 
-    /// Sends a member's queued replication requests, as far as the in-flight limits allow.
+    /// Sends the replication requests that are queued for the backup `member` of placement group
+    /// `pg`, as far as the in-flight limits allow.
     fn send_queued_requests(&mut self, pg: PgId, member: CoreRef) {
         loop {
             let map_version = self.map_view.map_version();
@@ -645,7 +723,9 @@ impl<B: Buffer> PgPrimary<'_, B> {
             else {
                 return;
             };
-            // A new stream sends one request first: its answer names the connection for the rest.
+            // A new replication stream sends only its first request, and waits for the reply. The
+            // reply tells which connection was used. All later requests must use that connection,
+            // to stay in order.
             let has_capacity = stream.requests_in_flight < IN_FLIGHT_REQUESTS_PER_STREAM_MAX
                 && to_peer < IN_FLIGHT_REQUESTS_PER_PEER_MAX
                 && (stream.conn_id.is_some() || stream.next_position_in_stream == 0);
@@ -779,8 +859,9 @@ impl<B: Buffer> PgPrimary<'_, B> {
                 m.out_of_space_since_ms = None;
                 m.backfill_end_mutation_sequence = m.backfill_end_mutation_sequence.max(next);
                 if !m.is_in_sync {
-                    // Reports the complete copy at once: the metadata leader waits for it, usually
-                    // to move the group.
+                    // The backup is now completely backfilled. Trigger a heartbeat, which reports
+                    // this at once: the metadata leader is waiting for the report, usually to
+                    // continue the placement group's migration.
                     self.io.queued_commands.push(IoCommand::RefreshMap);
                 }
                 self.complete_replicated_mutations(pg, &MaybeReplicatedMutations::All);
@@ -789,7 +870,8 @@ impl<B: Buffer> PgPrimary<'_, B> {
         self.send_queued_requests(pg, member);
     }
 
-    /// Ends the replication stream to a member. A new one begins with a copy after `again_ms`.
+    /// Ends the replication stream to the backup `member`. After `retry_delay_ms`, the primary
+    /// opens a new stream, and backfills the placement group to that backup again.
     pub(crate) fn end_replication_stream(
         &mut self,
         pg: PgId,
@@ -802,7 +884,9 @@ impl<B: Buffer> PgPrimary<'_, B> {
         if m.replication_stream.take().is_some_and(|s| s.is_backfill_acked) {
             m.last_stream_break_at_ms = now_ms;
         } else {
-            // The end of this copy was not acked, so it can't make the member in-sync.
+            // The backup never acked the end of this stream's backfill, so this backfill can't lead
+            // to its being marked as in sync. Stop waiting for the backup's acks, unless it is in
+            // sync or has acked an earlier backfill.
             m.has_sent_backfill_end &= m.has_acked_backfill;
             m.is_ack_required = m.is_in_sync || m.has_sent_backfill_end;
         }
@@ -811,7 +895,8 @@ impl<B: Buffer> PgPrimary<'_, B> {
         self.complete_replicated_mutations(pg, &MaybeReplicatedMutations::All);
     }
 
-    /// Opens a replication stream to each member that has none and whose retry time has come.
+    /// Opens a replication stream to each backup of this primary's placement groups that has no
+    /// stream, once the backup's retry delay has passed.
     pub(crate) fn open_replication_streams(&mut self) {
         self.send_all_queued_requests();
         let mut due = Vec::new();
@@ -854,7 +939,9 @@ impl<B: Buffer> PgPrimary<'_, B> {
 
     // --- counting --------------------------------------------------------------------------------
 
-    /// Records that a mutation is durable on this core; its waiters then wait for the members.
+    /// Records that the mutation numbered `sequence` is durable in this primary's journal.
+    /// `waiters` are the requests that waited for that journal record. They are resumed once the
+    /// backups have acked the mutation too.
     pub(crate) fn on_mutation_locally_durable(
         &mut self,
         pg: PgId,
@@ -866,7 +953,8 @@ impl<B: Buffer> PgPrimary<'_, B> {
         let Some(term) =
             term.filter(|term| term.unreplicated_mutations.contains_sequence(sequence))
         else {
-            // The primary term has ended, so it is unknown whether all members have the mutation.
+            // This core's term as the placement group's primary has ended since the mutation was
+            // made. So it is unknown whether all backups have the mutation.
             return self.wake_replication_waiters(waiters, ReplicationOutcome::TermEnded);
         };
         term.unreplicated_mutations.mark_locally_durable(sequence);
@@ -880,7 +968,9 @@ impl<B: Buffer> PgPrimary<'_, B> {
         self.stats.replication_waits += u64::from(waits);
     }
 
-    /// Wakes the waiters for mutations from before this term, because more of that data was copied.
+    /// Wakes the requests that wait until the backups have data from before this core's term as
+    /// primary. Called after a backup has acked the backfill of a chunk or an inode. Each woken
+    /// request checks whether its own data has arrived, and otherwise waits again.
     fn wake_waiters_on_backfill_progress(&mut self, pg: PgId) {
         let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { return };
         let parts = |w: &DurabilityWaiter| {
@@ -895,7 +985,9 @@ impl<B: Buffer> PgPrimary<'_, B> {
         self.wake_replication_waiters(early, ReplicationOutcome::Ready);
     }
 
-    /// Resumes the waiters of those mutations in `candidates` that all required members have.
+    /// Checks which of the mutations in `candidates` are now fully replicated, and resumes the
+    /// requests that wait for them. A mutation is fully replicated when it is durable here, and has
+    /// reached each backup whose acks are required.
     fn complete_replicated_mutations(&mut self, pg: PgId, candidates: &MaybeReplicatedMutations) {
         let Some(term) = self.replication.primary_terms_by_pg.get_mut(&pg) else { return };
         let members = &term.backups;

@@ -1,19 +1,20 @@
-//! Replication of placement groups (PROTOCOL R41–R48): primary-backup, one replication stream per
-//! member.
+//! Primary-backup replication of placement groups, with one ordered replication stream for each
+//! backup of each group (PROTOCOL R41–R48).
 //!
 //! A write takes this path:
 //!
-//! 1. The primary appends it to its journal. [`lead`] gives it a number, and `ops.rs` tracks it
-//!    until it is answered.
-//! 2. [`lead`] sends it to each other member, in order, in that member's stream.
-//! 3. At the member, [`follow`] appends it in the same order, and replies when it is durable.
-//! 4. When all required members have replied, [`lead`] lets the primary answer the client.
+//! 1. The primary appends it to its journal. [`lead`] gives it a sequence number, and `ops.rs`
+//!    tracks it until it is answered.
+//! 2. [`lead`] sends it to each backup, in order, in that backup's stream.
+//! 3. At the backup, [`follow`] appends it in the same order, and acks it when it is durable.
+//! 4. When all backups whose acks are required have acked, [`lead`] lets the primary answer the
+//!    client.
 //!
-//! Each replication stream begins with a [`copy`], which brings the member up to date. [`full`] has
-//! both sides of the case that a member has no space.
+//! Each replication stream begins with a backfill ([`copy`]), which brings the backup up to date.
+//! [`full`] handles a backup that has no space, on both sides.
 //!
-//! The cluster map names the members, and says which of them are in sync. This core only requests
-//! changes, in its report.
+//! The cluster map names the members, and says which of them are in sync. A primary can only
+//! request changes, in its heartbeat report.
 
 pub(crate) mod copy;
 pub(crate) mod follow;
@@ -39,24 +40,29 @@ pub(crate) struct ReplicationState<B> {
     /// Replication requests that wait for a newer cluster map, and all requests that arrived after
     /// them.
     pub(crate) requests_awaiting_map: VecDeque<follow::MutationAwaitingMap<B>>,
-    /// Replicated writes whose stream ended while their data was being written to the device. Their
-    /// blocks are freed when that I/O completes.
+    /// On a backup: replicated writes whose device I/O was still in flight when the primary's
+    /// replication stream ended. These writes were refused, and their blocks are freed when that
+    /// I/O completes.
     pub(crate) orphaned_writes_in_flight: Vec<follow::QueuedMutation<B>>,
-    /// The copies of placement groups that this core is sending to other members.
+    /// The running backfills, in which this primary copies a placement group's unflushed data to a
+    /// backup.
     pub(crate) outgoing_backfills: Vec<copy::OutgoingPgBackfill<B>>,
     /// Number of unanswered replication requests to each other core.
     pub(crate) requests_in_flight_by_peer: HashMap<CoreRef, usize>,
     /// Cores that cannot be reached.
     pub(crate) unreachable_peers: HashMap<CoreRef, lead::UnreachablePeer>,
-    /// For each placement group, the ticket of the newest journal record that this core appended in
-    /// an earlier replication stream or primary term.
+    /// For each placement group, the number of the last journal record that this core appended in a
+    /// role that has ended: as a backup in an earlier replication stream, or in an earlier term as
+    /// primary. New work in the group waits until that record is durable.
     pub(crate) ended_stream_or_term_tickets: HashMap<PgId, ebb_store::JournalTicket>,
-    /// Journal tickets of mutations that other members must have too: the placement group, the
-    /// primary term's id, and the mutation's number.
+    /// Maps the number of a journal record that is not durable yet to the replicated mutation that
+    /// the record holds. A value is (placement group, id of this core's term as primary, mutation
+    /// sequence number).
     pub(crate) mutation_ids_by_journal_ticket: HashMap<ebb_store::JournalTicket, (PgId, u64, u64)>,
 }
 
-/// Sends mutations and copies to the other members of groups ([`lead`]).
+/// The primary's side of replication ([`lead`]): sends mutations and backfills to the backups of
+/// placement groups. It borrows the fields of the core that this needs.
 pub(super) struct PgPrimary<'a, B> {
     pub(super) replication: &'a mut ReplicationState<B>,
     pub(super) store: &'a mut Store,
@@ -70,18 +76,23 @@ pub(super) struct PgPrimary<'a, B> {
     pub(super) woken_waiters: Vec<(DurabilityWaiter, ReplicationOutcome)>,
 }
 
-/// How the wait for the other members of a group has ended.
+/// Tells a request why its wait for the acks of a placement group's backups has ended.
 #[derive(Clone, Copy)]
 pub(super) enum ReplicationOutcome {
-    /// The required members have the awaited mutations, or a further part of them.
+    /// The backups now have the mutations that the request waits for. During a backfill this may
+    /// also mean only that more data has arrived; the request then checks again whether it must
+    /// wait.
     Ready,
-    /// This core is not the primary any more, and members may lack the mutation.
+    /// This core's term as the placement group's primary has ended. The backups may lack the
+    /// mutation that the request waited for, so the request must not succeed.
     TermEnded,
-    /// A required member has no space (R56).
+    /// A backup has no space for the data, and the placement group has too few in-sync members to
+    /// do without that backup. The request is refused, so that it doesn't wait for ever (R56).
     MemberFull,
 }
 
-/// Applies what primaries send ([`follow`]).
+/// The backup's side of replication ([`follow`]): applies the mutations and backfills that
+/// primaries send. It borrows the fields of the core that this needs.
 pub(super) struct PgBackup<'a, B> {
     pub(super) replication: &'a mut ReplicationState<B>,
     pub(super) store: &'a mut Store,

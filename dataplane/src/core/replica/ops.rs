@@ -1,8 +1,10 @@
-//! The mutations of a placement group that the primary has not answered yet, in order (R42).
+//! A primary's ordered table of a placement group's mutations that are not fully replicated yet.
+//! Replies wait for these mutations (R42).
 //!
-//! A placement group's mutations become durable in order, so one sequence number says what is
-//! durable on this core. Each event checks only the mutations that it may have completed: an ack
-//! checks a range of numbers, and a copied chunk checks the mutations of that chunk.
+//! A placement group's mutations become durable in order, so one sequence number says which are
+//! durable on this core. After an ack, the primary doesn't scan the whole table. A backup's ack of
+//! a mutation checks only a range of sequence numbers. Its ack of a backfilled chunk checks only
+//! the mutations of that chunk.
 
 use crate::core::pending::DurabilityWaiter;
 use ebb_dataplane_protocol::{ChunkIndex, InodeId};
@@ -14,16 +16,19 @@ use std::ops::RangeInclusive;
 pub(super) enum MutationTarget {
     Nothing,
     Chunk(InodeId, ChunkIndex),
-    /// The mutation is the result of a flush, which affects the whole inode.
+    /// The mutation affects all chunks of this inode. This is the target of `FlushDone`, which
+    /// marks a file's data as clean after its upload to S3.
     Scope(InodeId),
-    /// All mutations from before this primary term. The other members may lack any of them until
-    /// they are copied.
+    /// The target of the placeholder mutation number 0, which stands for all of the placement
+    /// group's data from before this core's term as primary. A backup may lack any of that data
+    /// until it is backfilled.
     Everything,
 }
 
 impl MutationTarget {
-    /// Returns the inode and chunk by which the mutation is looked up when their copy to a member
-    /// completes.
+    /// Returns the inode that the mutation changes, and the chunk if it changes only one. The
+    /// mutation is indexed by this key, so that it is found when a backup acks the backfill of that
+    /// inode or chunk.
     fn inode_and_chunk(self) -> Option<(InodeId, Option<ChunkIndex>)> {
         match self {
             Self::Nothing | Self::Everything => None,
@@ -39,14 +44,16 @@ struct UnreplicatedMutation {
     waiters: Vec<DurabilityWaiter>,
 }
 
-/// The mutations that may have become fully replicated through an ack or a copy, and so must be
-/// checked.
+/// Selects the mutations that a recent event, such as a backup's ack, may have made fully
+/// replicated. Only for these does the primary check whether their waiting requests can now be
+/// answered.
 #[derive(Clone, Debug)]
 pub(super) enum MaybeReplicatedMutations {
     All,
     Numbers(RangeInclusive<u64>),
     Chunk(InodeId, ChunkIndex),
-    /// All mutations of this inode, in any chunk.
+    /// Selects all mutations of this inode, whichever part of the file they change. Used after a
+    /// backup has acked the backfill of the whole inode.
     Scope(InodeId),
 }
 
@@ -58,14 +65,15 @@ pub(super) struct UnreplicatedMutationTable {
     /// All mutations up to this sequence number are durable on this core.
     locally_durable_sequence: u64,
     mutations_by_sequence: BTreeMap<u64, UnreplicatedMutation>,
-    /// The (inode, chunk, sequence number) of each mutation that is not fully replicated yet, to
-    /// find such mutations by their data.
+    /// An index of `mutations_by_sequence` by (inode, chunk, sequence number), to find the
+    /// mutations of one file or chunk. The chunk is `None` for a mutation of the whole inode.
     mutation_sequences_by_chunk: BTreeSet<(InodeId, Option<ChunkIndex>, u64)>,
 }
 
 impl UnreplicatedMutationTable {
-    /// Creates the table for a new primary term. Its one entry, number 0, stands for all mutations
-    /// from before the term.
+    /// Creates the table of unreplicated mutations for a core that begins a term as a placement
+    /// group's primary. The table starts with one placeholder, sequence number 0, which stands for
+    /// all mutations from before the term.
     pub(super) fn new() -> Self {
         let before =
             UnreplicatedMutation { target: MutationTarget::Everything, waiters: Vec::new() };
@@ -82,7 +90,8 @@ impl UnreplicatedMutationTable {
         self.next_mutation_sequence
     }
 
-    /// Adds a mutation and returns its number.
+    /// Gives a new mutation the placement group's next sequence number, and tracks it as not fully
+    /// replicated. Returns that number.
     pub(super) fn add_mutation(&mut self, target: MutationTarget) -> u64 {
         let sequence = self.next_mutation_sequence;
         self.next_mutation_sequence += 1;
@@ -94,7 +103,8 @@ impl UnreplicatedMutationTable {
         sequence
     }
 
-    /// Records that mutation `number`, and so every earlier mutation, is durable on this core.
+    /// Records that the mutation numbered `sequence`, and so every earlier mutation, is durable on
+    /// this core.
     pub(super) fn mark_locally_durable(&mut self, sequence: u64) {
         self.locally_durable_sequence = self.locally_durable_sequence.max(sequence);
     }
@@ -103,8 +113,8 @@ impl UnreplicatedMutationTable {
         self.mutations_by_sequence.contains_key(&sequence)
     }
 
-    /// Returns the highest sequence number up to `barrier` whose mutation is not fully replicated
-    /// yet.
+    /// Returns the highest sequence number, up to `sequence_max`, whose mutation is not fully
+    /// replicated yet.
     pub(super) fn newest_sequence_up_to(&self, sequence_max: u64) -> Option<u64> {
         self.mutations_by_sequence.range(..=sequence_max).next_back().map(|(sequence, _)| *sequence)
     }
@@ -120,8 +130,8 @@ impl UnreplicatedMutationTable {
         self.mutation_sequences_by_chunk.range(all).next_back().map(|at| at.2)
     }
 
-    /// Makes `waiters` wait until mutation `number` is fully replicated. Returns them as the error
-    /// if it already is.
+    /// Makes `waiters` wait until the mutation numbered `sequence` is fully replicated. If it
+    /// already is, returns `waiters` as the error.
     pub(super) fn add_waiters(
         &mut self,
         sequence: u64,
@@ -140,8 +150,9 @@ impl UnreplicatedMutationTable {
         self.mutations_by_sequence.get(&sequence).is_some_and(|op| !op.waiters.is_empty())
     }
 
-    /// Removes and returns the tasks that wait for mutations from before this primary term and for
-    /// which `takes` returns true.
+    /// Removes and returns requests that wait until the backups have the data from before this
+    /// core's term as primary (sequence number 0). Takes only the requests for which `predicate` is
+    /// true; the others keep waiting.
     pub(super) fn take_waiters_for_earlier_terms(
         &mut self,
         predicate: impl Fn(&DurabilityWaiter) -> bool,
@@ -152,7 +163,8 @@ impl UnreplicatedMutationTable {
         early
     }
 
-    /// Removes and returns all waiting tasks. The mutations themselves stay in the table.
+    /// Removes and returns all requests that wait for the backups' acks of any mutation. The
+    /// mutations themselves are still tracked as not fully replicated.
     pub(super) fn take_all_waiters(&mut self) -> Vec<DurabilityWaiter> {
         self.mutations_by_sequence
             .values_mut()
@@ -160,8 +172,10 @@ impl UnreplicatedMutationTable {
             .collect()
     }
 
-    /// Removes the mutations in `candidates` that are durable on this core and that, according to
-    /// `everywhere`, all required members have. Returns their waiters, oldest first.
+    /// Removes those mutations in `candidates` that are now fully replicated, and returns the
+    /// requests that waited for them, oldest first. A mutation is fully replicated if it is durable
+    /// on this core and `everywhere` returns true for it. The closure `everywhere` says whether all
+    /// required backups have a mutation.
     pub(super) fn remove_fully_replicated(
         &mut self,
         candidates: &MaybeReplicatedMutations,

@@ -1,8 +1,9 @@
 //! One TLS-encrypted connection of the io_uring reactor (R111).
 //!
-//! Messages are encrypted into a buffer of their own, never in place: a reply shares its blocks
-//! with the `dram` tier. The ring has one such batch at a time. Received records are decrypted into
-//! the caller's buffer, which stays aligned for the device.
+//! Outgoing messages are encrypted into a separate buffer, never in place, because a reply may
+//! share its blocks with the RAM cache. Each connection has at most one such buffer in flight.
+//! Received TLS records are decrypted into the caller's buffer, so the data stays aligned for
+//! direct I/O.
 
 use super::NetEvent;
 use ebb_ring::{
@@ -79,7 +80,9 @@ impl EncryptedConn {
         }
     }
 
-    /// Encrypts the next bytes of the queue, and sends them. Small messages share their records.
+    /// Encrypts the next queued bytes, at most `ENCRYPT_BATCH_BYTES`, and starts sending them.
+    /// Several small messages may go into one TLS record. Does nothing while an earlier send is in
+    /// flight.
     pub(super) fn encrypt_and_send_queued(&mut self, ring: &mut Reactor) {
         if self.is_sending || self.send_queue.is_empty() {
             return;
@@ -160,8 +163,9 @@ impl EncryptedConn {
         Ok(self.decrypt(ring))
     }
 
-    /// Decrypts TLS records that have arrived. Returns the completion event of the caller's receive
-    /// if that receive is now complete or has failed.
+    /// Handles encrypted bytes that have arrived from the socket: decrypts them into the buffer
+    /// that was passed to `recv`. If that `recv` is now complete or has failed, returns its
+    /// `Received` event.
     pub(super) fn on_tls_records_received(
         &mut self,
         ring: &mut Reactor,

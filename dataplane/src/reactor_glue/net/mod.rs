@@ -1,18 +1,20 @@
-//! The ring's connections with TLS (I12, R111). `send` and the two receives work as the ring's own
-//! do, and the rest of the glue sees only plain bytes. A connection that continues without TLS
-//! (R112) has no state here: its operations go straight to the ring.
+//! Adds TLS to the io_uring reactor's connections (I12, R111). `send`, `recv_some` and `recv_exact`
+//! work like the reactor's own, so the rest of `reactor_glue` sees only plain bytes. A connection
+//! that continues without TLS after its handshake (R112) has no state here: its operations go
+//! straight to the reactor.
 //!
-//! This module runs the handshakes, and reports their ends. It has no deadlines: the owner of a
-//! connection closes it if the handshake takes too long.
+//! This module runs the handshakes, and reports their results. It has no deadlines: the owner of a
+//! connection closes the connection if the handshake takes too long.
 //!
 //! A request on an encrypted connection takes this path:
 //!
-//! 1. [`TlsReactor::start_server_handshake`] begins the handshake, and `share.rs` limits the CPU time of
-//!    handshakes.
-//! 2. [`TlsReactor::next_event`] reports the hello, and [`TlsReactor::accept_hello`] accepts it.
+//! 1. [`TlsReactor::start_server_handshake`] begins the handshake, and `share.rs` limits the CPU
+//!    time of handshakes.
+//! 2. [`TlsReactor::next_event`] reports the peer's hello message, and [`TlsReactor::accept_hello`]
+//!    accepts it.
 //! 3. `encrypted.rs` receives TLS records, and decrypts the request into the caller's buffer.
-//! 4. [`TlsReactor::send`] queues the reply. In the next [`TlsReactor::run_event_loop_turn`], `encrypted.rs` encrypts and sends
-//!    it.
+//! 4. [`TlsReactor::send`] queues the reply. In the next [`TlsReactor::run_event_loop_turn`],
+//!    `encrypted.rs` encrypts and sends it.
 
 mod encrypted;
 mod share;
@@ -43,7 +45,9 @@ const HANDSHAKE_IO_TOKEN: CompletionToken = CompletionToken(u64::MAX);
 pub(super) enum NetEvent {
     /// An event of the reactor. For an encrypted connection, the event has the decrypted bytes.
     Ring(Event),
-    /// A caller has proved that it has the key. [`TlsReactor::accept_hello`] or [`TlsReactor::refuse_hello`] must follow.
+    /// The peer of an incoming connection has authenticated itself in its hello message, with the
+    /// cluster key or with its session's secret. The receiver of this event must call
+    /// [`TlsReactor::accept_hello`] or [`TlsReactor::refuse_hello`].
     Hello(ConnId, Box<HelloRequest>),
     /// The server that this core connected to has accepted the handshake, so the connection can be
     /// used.
@@ -65,16 +69,18 @@ pub(super) struct TlsReactor {
     /// closing, which must go through TLS.
     pub(super) reactor: Reactor,
     tls_state_by_conn: HashMap<ConnId, TlsState>,
-    /// The reactor's events of this turn that are not handled yet, in reverse order, so that `pop`
-    /// returns the oldest.
+    /// The events from the last call of `Reactor::run_event_loop_turn` that are not handled yet.
+    /// They are in reverse order, so that `pop` returns the oldest.
     reactor_events: Vec<Event>,
     /// Events that the TLS layer produced. They are delivered before the reactor's remaining
     /// events, so that `Closed` stays a connection's last event.
     tls_events: VecDeque<NetEvent>,
-    /// Connections that may have queued messages to encrypt in the next turn.
+    /// Connections that may have queued messages. The next call of `run_event_loop_turn` encrypts
+    /// and sends these messages.
     conns_to_encrypt: Vec<ConnId>,
-    /// Received handshake bytes that wait for CPU time (see `share.rs`): at most one receive per
-    /// connection.
+    /// Received bytes of incoming TLS handshakes that are not processed yet, as (connection,
+    /// buffer, number of bytes). They are queued because handshakes get only a limited share of a
+    /// busy thread's CPU time (`share.rs`). Each connection has at most one entry.
     unprocessed_handshake_reads: VecDeque<(ConnId, Buf, usize)>,
     handshake_cpu_budget: HandshakeCpuBudget,
 }
@@ -92,8 +98,9 @@ impl TlsReactor {
         }
     }
 
-    /// Encrypts the messages that were queued since the last turn, and runs one turn of the
-    /// reactor. Afterwards, call [`Self::next_event`] until it returns `None`.
+    /// Encrypts the messages that were queued since the last call, and runs one iteration of the
+    /// io_uring reactor's event loop. Afterwards, call [`Self::next_event`] until it returns
+    /// `None`.
     pub(super) fn run_event_loop_turn(
         &mut self,
         mut timeout: Duration,
@@ -202,8 +209,9 @@ impl TlsReactor {
         }
     }
 
-    /// Continues the handshakes of incoming connections, oldest first. If `is_busy` (the core has
-    /// requests to serve), stops when handshakes have used up their share of CPU time.
+    /// Processes the received bytes of incoming TLS handshakes, oldest first. `is_busy` says that
+    /// this thread also has requests to serve. In that case, handshakes get at most a tenth of the
+    /// thread's time, and the remaining bytes stay queued.
     pub(super) fn run_queued_handshakes(&mut self, now_ms: u64, is_busy: bool) {
         let used = || clock_gettime(ClockId::CLOCK_THREAD_CPUTIME_ID).map(Duration::from);
         if !is_busy {
@@ -257,7 +265,9 @@ impl TlsReactor {
         ))
     }
 
-    /// Accepts a hello. Returns whether the connection can be used now.
+    /// Accepts the peer's hello message, its first message after the TLS handshake, and so
+    /// completes an incoming connection's handshake. With `skip_tls`, the connection continues
+    /// unencrypted. Returns whether the connection can be used now.
     pub(super) fn accept_hello(&mut self, conn: ConnId, skip_tls: bool) -> bool {
         let Some(TlsState::ServerHandshake(handshake)) = self.tls_state_by_conn.remove(&conn)
         else {
@@ -364,8 +374,9 @@ impl TlsReactor {
         }
     }
 
-    /// Closes like [`Reactor::close_when_sent`], but also waits for messages that are not encrypted
-    /// yet.
+    /// Closes the connection gracefully, once all queued messages are sent. Unlike
+    /// [`Reactor::close_when_sent`], this also waits for messages that are still queued in the TLS
+    /// layer for encryption.
     pub(super) fn close_when_sent(&mut self, conn: ConnId) {
         match self.tls_state_by_conn.get_mut(&conn) {
             Some(TlsState::Encrypted(encrypted)) => encrypted.close_when_sent(&mut self.reactor),

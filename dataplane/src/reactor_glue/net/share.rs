@@ -4,16 +4,19 @@
 
 use std::time::Duration;
 
-/// Handshakes may use at most a busy core's time divided by this number.
+/// While a core's thread is busy with requests, TLS handshakes may use at most 1/10 of its time.
+/// This is the denominator of that share.
 const HANDSHAKE_CPU_SHARE_DIVISOR: u64 = 10;
-/// Handshakes can save up their unused share of CPU time over at most this many microseconds. So
-/// one turn of the event loop spends at most 2 ms on handshakes.
+/// The longest interval, in microseconds, from which handshakes can carry over unused CPU time.
+/// Their share is a tenth of these 20 ms, so a burst of handshakes takes about 2 ms at most in one
+/// turn of the event loop.
 const HANDSHAKE_CPU_BURST_WINDOW_US: u64 = 20_000;
 
 #[derive(Debug, Default)]
 pub(super) struct HandshakeCpuBudget {
-    /// The time, in microseconds, up to which handshakes have used their share of the CPU. No
-    /// handshake runs before then.
+    /// The earliest time at which handshake work may run again, in microseconds on the core's
+    /// clock. Each piece of handshake work moves this time forward by ten times the CPU time that
+    /// the work took.
     next_allowed_at_us: u64,
 }
 

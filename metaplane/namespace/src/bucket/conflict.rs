@@ -1,6 +1,7 @@
-//! Conflicts between a local file and an object that another program wrote at the same S3 key
-//! (PROTOCOL §9). The other program's object keeps the name, and the same command renames the local
-//! file to `name.conflict-<id>`. Nothing is lost or overwritten.
+//! Resolves conflicts between a local file and an object that another program wrote at the same S3
+//! key (PROTOCOL §9). The other program's object keeps the name, and the local file is renamed to
+//! `name.conflict-<id>`. Both steps are one atomic command of the state machine. Nothing is lost or
+//! overwritten.
 
 use crate::limits::KEY_BYTES_MAX;
 use crate::state::tables::CommandContext;
@@ -11,22 +12,26 @@ use ebb_metaplane_protocol::flush::{
 };
 use ebb_metaplane_protocol::{FileKind, FsResult};
 
-/// Bytes that a conflict name leaves free in its S3 key, for the suffix `/<offset>-<length>`. The
-/// suffix is added if only the file's dirty ranges can be saved, as separate objects (R36).
+/// When a file is renamed to `name.conflict-<id>`, its S3 key must stay this many bytes below the
+/// maximum key length. The room is for the suffix `/<offset>-<length>`. That suffix is needed if
+/// the file's object in S3 is lost, so that its dirty ranges must be uploaded as separate objects
+/// (R36).
 const RESCUE_KEY_SUFFIX_BYTES_MAX: usize = 32;
 
 impl CommandContext<'_> {
-    /// Handles another program's `object` that the flush of inode `id` found at `s3_key`: the inode
-    /// gets a conflict name, and the object gets the original name.
+    /// Resolves the conflict when the flush of inode `id` finds another program's `object` at
+    /// `s3_key`. Both versions are kept: the inode is renamed to `name.conflict-<id>`, and the
+    /// object becomes a new file under the original name.
     pub(crate) fn resolve_key_conflict(
         &mut self,
         id: InodeId,
         s3_key: &str,
         object: &ForeignObject,
     ) -> FsResult<()> {
-        // The other program has overwritten our object at this key. If the file's clean bytes were
-        // in that object, reading them now returns EIO (I4), and a flush can upload the file only
-        // if all its bytes are dirty.
+        // The object at this key belongs to the other program now, so the inode gives the key up.
+        // If the file's unmodified bytes were in the overwritten object, they are gone: reading
+        // them returns EIO, never zeros (I4). A flush can then upload the file only if all of its
+        // bytes were rewritten.
         self.clear_s3_key_owner(s3_key, id)?;
         let n = self.reader().inode(id)?;
         if self.reader().s3_key_of_inode(&n)?.as_deref() == Some(s3_key) {
@@ -80,9 +85,9 @@ impl CommandContext<'_> {
         unreachable!("a directory holds fewer names than there are suffixes")
     }
 
-    /// Creates a file for an object that another program wrote, unless the object's name is in use.
-    /// Directories on the object's path that were renamed or removed meanwhile are created again,
-    /// so that the object is never hidden.
+    /// Creates a file for an object that another program wrote to S3, unless the object's name is
+    /// in use. If a directory on the object's path was renamed or removed meanwhile, that directory
+    /// is created again, so that users can still reach the object.
     pub(crate) fn import_foreign_object(
         &mut self,
         s3_key: &str,
@@ -118,7 +123,9 @@ impl CommandContext<'_> {
         self.update_dir_times_and_nlink(parent, 0)
     }
 
-    /// Creates a missing directory on the path of an object that another program wrote.
+    /// Creates a directory that is needed to show an object that another program wrote to S3. The
+    /// object's key has this directory in its path, but the namespace doesn't, for example because
+    /// a user has removed the directory.
     fn recreate_directory(
         &mut self,
         parent: InodeId,

@@ -1,25 +1,27 @@
-//! S3 requests whose reply was lost, and that S3 may still execute (PROTOCOL R32, R33). They are
-//! called *dangling*.
+//! *Dangling* S3 requests: requests that got no reply and that the leader has given up on, but that
+//! S3 may still execute (PROTOCOL R32, R33).
 //!
-//! If a lookup doesn't find the effect of such a request, the leader gives up on it. But S3 may
-//! still execute the request until its signature expires. The request's precondition usually
-//! protects later objects, but a precondition can become true again: a key is absent again after a
-//! delete, and equal content has an equal etag. So while a key has dangling requests:
+//! After a lost reply, the leader looks the key up. If it doesn't find the request's effect, it
+//! gives the request up. But S3 may still execute the request until its signature expires. The
+//! request's precondition usually protects later objects, but a precondition can become true again:
+//! a key is absent again after a delete, and equal content has an equal etag. So while a key has
+//! dangling requests:
 //!
-//! No delete begins if a dangling request has If-None-Match, because that request would bring the
-//! deleted file back.
+//! - No delete begins if a dangling request has If-None-Match, because that request would bring the
+//!   deleted file back.
+//! - No upload begins that would produce the etag named in a dangling If-Match, because the
+//!   dangling request would then delete or overwrite the new object. The upload uses another
+//!   [`UploadPartMode`] instead: a multipart upload has another etag than a PUT of the same bytes
+//!   (R79). If neither mode is safe, the upload waits.
+//! - As an exception, the upload begins if its etag can't be known in advance, and no clean byte is
+//!   at risk. If the object then gets that very etag, the file stays dirty until the dangling
+//!   request has expired.
+//! - All other requests proceed, until the key has [`DANGLING_S3_REQUESTS_PER_KEY_MAX`] dangling
+//!   requests. Then no further request starts.
 //!
-//! No upload begins that would produce the etag in a dangling If-Match, because the dangling
-//! request would then delete or overwrite the new object. The upload uses another [`UploadPartMode`]
-//! instead: a multipart upload has another etag than a PUT of the same bytes (R79). If neither form
-//! is safe, the upload waits. If the etag can't be known in advance, and no clean byte is at risk,
-//! the upload begins. If it then gets that very etag, the file stays dirty until the dangling
-//! request has expired.
-//!
-//! All other requests proceed. After the expiry, the key gets a final check
-//! ([`S3ObjectMutation::FinalCheck`]). An object that a dangling request has created is overwritten or
-//! deleted like any other object of this cluster. A key with [`DANGLING_S3_REQUESTS_PER_KEY_MAX`]
-//! dangling requests starts no further request.
+//! Once the signatures have expired, the leader looks the key up a last time
+//! ([`S3ObjectMutation::FinalCheck`]). An object that a dangling request has created is overwritten
+//! or deleted like any other object of this cluster.
 
 use crate::StateReader;
 use crate::bucket::key_state::{ExpectedObject, S3KeyState, S3ObjectMutation};
@@ -32,49 +34,55 @@ use ebb_metaplane_protocol::flush::LateS3Object;
 use ebb_metaplane_protocol::{FsResult, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// S3 requests for one key whose replies were lost, and that have the same precondition. S3 may
-/// still execute them while `precondition` holds.
+/// A group of S3 requests that got no reply and were given up, but that S3 may still execute. All
+/// are for the same S3 key, and have the same If-Match or If-None-Match precondition. They can take
+/// effect only while the key's object satisfies that precondition.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct DanglingS3Requests {
     precondition: ExpectedObject,
-    /// Size in bytes of the object whose etag is in `precondition`, if known.
+    /// If the requests have an If-Match precondition: the size in bytes of the S3 object that it
+    /// names, if known. An object of another size can't have the same etag.
     if_match_object_bytes: Option<u64>,
-    /// The nonce of each request, and the change that the request would make in S3.
+    /// One entry per S3 request that was given up: the random number that identifies the request,
+    /// and the change that S3 would make by executing it.
     mutations_by_request_nonce: Vec<(u128, S3ObjectMutation)>,
-    /// The time when the last of the requests' signatures expires. After that, S3 executes none of
-    /// them.
+    /// When the signature of the last of these given-up S3 requests expires. After that time, S3
+    /// can execute none of them.
     signatures_expire_at: UnixNanos,
 }
 
-/// An upload to S3 that is about to begin, as needed to check it against earlier requests that S3
-/// may still execute.
+/// Describes an upload to S3 that is about to begin. It has the facts needed to decide whether an
+/// earlier request for the same key, which S3 may still execute late, could overwrite the new
+/// object.
 pub(crate) struct PlannedUpload<'a> {
     pub(crate) mutation: &'a S3ObjectMutation,
     pub(crate) object_bytes: u64,
     /// If the upload is a server-side copy: the etag of the source object, which the new object
     /// will have, too.
     pub(crate) copy_source_etag: Option<&'a str>,
-    /// The inode and the etag of the existing object at the same key, if the upload includes clean
-    /// bytes from that object.
+    /// Set if the upload reuses unmodified bytes of the object that is now at the same S3 key. The
+    /// values are the uploaded file's inode and the etag of that object.
     pub(crate) backing_object_inode_and_etag: Option<(InodeId, &'a str)>,
 }
 
 /// How an object is sent to S3.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum UploadPartMode {
-    /// The upload method that suits the object's size.
+    /// A single PUT for an object of up to 16 MiB, and a multipart upload for a larger object.
     Usual,
-    /// As a multipart upload, even if the object has only one part.
+    /// A multipart upload, even if the object is small enough for a single PUT. This gives the
+    /// object another etag than a PUT of the same bytes would.
     Parts,
 }
 
-/// This bit of `meta_version` in a [`S3ObjectMutation::Store`] is set if the object is sent as a multipart
-/// upload.
+/// This bit of `meta_version` in a [`S3ObjectMutation::Store`] is set if the object is sent as a
+/// multipart upload.
 const META_VERSION_MULTIPART_FLAG: u64 = 1 << 63;
 
 impl S3ObjectMutation {
-    /// Records in an upload's description whether it is a multipart upload. That matters because
-    /// the same bytes get another etag in a multipart upload than in a PUT.
+    /// If `self` is an upload and `part_mode` forces a multipart upload, sets the multipart flag in
+    /// `meta_version`. The flag matters when two uploads are compared, because the same bytes get
+    /// another etag in a multipart upload than in a PUT.
     pub(crate) fn with_upload_part_mode(mut self, part_mode: UploadPartMode) -> Self {
         if let (Self::Store { meta_version, .. }, UploadPartMode::Parts) = (&mut self, part_mode) {
             *meta_version |= META_VERSION_MULTIPART_FLAG;
@@ -89,16 +97,17 @@ fn is_multipart_etag(etag: &str) -> bool {
 }
 
 impl DanglingS3Requests {
-    /// Whether one of these lost requests could overwrite or delete the object that the planned
-    /// upload `store` would create.
+    /// Whether S3 could overwrite or delete the object that `upload` would create, by executing one
+    /// of these given-up requests late. That is possible if the new object could get the etag that
+    /// the requests' If-Match names.
     fn could_overwrite_upload(
         &self,
         upload: &PlannedUpload<'_>,
         part_mode: UploadPartMode,
     ) -> bool {
         let ExpectedObject::Etag(etag) = &self.precondition else { return false };
-        // If every lost request uploads the same bytes and attributes by the same method as the
-        // planned upload, executing it late changes nothing.
+        // If each given-up request would upload the same bytes and attributes as the new upload, by
+        // the same method, then it does no harm if S3 executes such a request late.
         let same = upload.mutation.clone().with_upload_part_mode(part_mode);
         if self.mutations_by_request_nonce.iter().all(|(_, what)| *what == same) {
             return false;
@@ -116,16 +125,19 @@ impl DanglingS3Requests {
             return true;
         }
         let Some((inode, base)) = upload.backing_object_inode_and_etag else { return false };
-        // Overwriting the very object that the lost requests expect is safe if they are all uploads
-        // of this file. They were built from that same object, so they contain all its clean bytes.
+        // One case is safe: the new upload is built from the very object that the given-up requests
+        // name in If-Match, and all of these requests are uploads of the same file. They were built
+        // from that object too. So if one of them is executed late, its object still has all of the
+        // file's unmodified bytes.
         let own = |what: &S3ObjectMutation| matches!(what, S3ObjectMutation::Store { inode: i, .. } if *i == inode);
         !(base == etag && self.mutations_by_request_nonce.iter().all(|(_, what)| own(what)))
     }
 }
 
 impl S3KeyState {
-    /// Remembers a request that the leader has given up on, but that S3 may still execute before
-    /// `until`. The request's precondition was the key's current `expected_object`.
+    /// Remembers an S3 request that the leader has given up on, but that S3 may still execute until
+    /// `signatures_expire_at`. Call this before changing `self.expected_object`, because that value
+    /// is recorded as the request's precondition.
     pub(crate) fn add_dangling_s3_request(
         &mut self,
         nonce: u128,
@@ -150,13 +162,15 @@ impl S3KeyState {
         }
     }
 
-    /// Forgets the lost requests whose signatures have expired, which S3 can no longer execute.
+    /// Forgets this key's given-up S3 requests whose signatures have expired. S3 can no longer
+    /// execute such a request.
     pub(crate) fn drop_expired_dangling_requests(&mut self, now: UnixNanos) {
         self.dangling_s3_requests.retain(|d| d.signatures_expire_at > now);
     }
 
-    /// Removes the lost request with this nonce, because its object was found in S3, and returns
-    /// the change that the request made.
+    /// Removes the given-up S3 request with this nonce, and returns the change that the request
+    /// made. Call this when an object with that nonce was found in S3, which proves that S3
+    /// executed the request after all.
     fn take_dangling_s3_request(&mut self, nonce: u128) -> Option<S3ObjectMutation> {
         let mut found = None;
         for d in &mut self.dangling_s3_requests {
@@ -168,41 +182,46 @@ impl S3KeyState {
         found
     }
 
-    /// Whether a lost request for this key has expired. The key then needs a final check, to see if
-    /// S3 executed the request.
+    /// Whether the signature of a given-up S3 request for this key has expired. The leader must
+    /// then look the key up one last time, to see if S3 executed the request late.
     pub(crate) fn has_expired_dangling_request(&self, now: UnixNanos) -> bool {
         self.dangling_s3_requests.iter().any(|d| d.signatures_expire_at <= now)
     }
 
-    /// The time when the last lost request for this key expires; `None` if there is no such
-    /// request.
+    /// Returns the time until which S3 may still execute a given-up request for this key, which is
+    /// when the last signature expires. Returns `None` if the key has no such request.
     pub(crate) fn dangling_requests_expire_at(&self) -> Option<UnixNanos> {
         self.dangling_s3_requests.iter().map(|d| d.signatures_expire_at).max()
     }
 
-    /// Whether the key has the maximum number of lost requests. Expired requests count until the
-    /// key's final check, because S3 may have executed them.
+    /// Whether the key has the maximum number of dangling requests, which were given up without a
+    /// reply. A request whose signature has expired still counts until the leader has looked the
+    /// key up, because S3 may have executed the request.
     fn has_max_dangling_requests(&self) -> bool {
         self.dangling_s3_requests.iter().map(|d| d.mutations_by_request_nonce.len()).sum::<usize>()
             >= DANGLING_S3_REQUESTS_PER_KEY_MAX
     }
 
-    /// Chooses an upload method whose object no lost request can overwrite. `None`: no method is
-    /// safe, and the upload must wait.
+    /// Chooses between a single PUT and a multipart upload, so that the new object's etag matches
+    /// the If-Match of no dangling request. Such a request was given up, but S3 may still execute
+    /// it, and would then overwrite the new object. Returns `None` if neither choice is safe, and
+    /// the upload must wait.
     pub(crate) fn choose_safe_upload_part_mode(
         &self,
         upload: &PlannedUpload<'_>,
     ) -> Option<UploadPartMode> {
         let forms: &[UploadPartMode] = match upload.copy_source_etag {
-            // A copy uses the upload method of its source, and so keeps the etag. Readers then see
-            // no change, however late S3 executes the copy.
+            // A server-side copy is multipart exactly if its source object was, so the copy gets
+            // the same etag as the source. Readers check the etag, and so they see no change,
+            // however late S3 executes the copy.
             Some(known) if is_multipart_etag(known) => &[UploadPartMode::Parts],
             Some(_) => &[UploadPartMode::Usual],
             None if (1..=STRIPE_BYTES).contains(&upload.object_bytes) => {
                 &[UploadPartMode::Usual, UploadPartMode::Parts]
             }
-            // There is no choice here: all empty objects have the same etag, and files longer than
-            // a stripe are always multipart uploads.
+            // The upload can't choose between a PUT and a multipart upload to get another etag. All
+            // empty objects have the same etag, and objects above 16 MiB are always multipart
+            // uploads.
             None => &[UploadPartMode::Usual],
         };
         let is_hit = |part_mode| {
@@ -215,15 +234,18 @@ impl S3KeyState {
             .find(|part_mode| !is_hit(*part_mode))
     }
 
-    /// Whether deleting the key's object must wait: a lost If-None-Match upload could recreate the
-    /// object, or the key has too many lost requests.
+    /// Whether the delete of the key's object must wait because of dangling requests, which were
+    /// given up but may still be executed by S3. A dangling upload with If-None-Match could
+    /// recreate the deleted object. The delete also waits if the key has too many dangling
+    /// requests.
     pub(crate) fn must_delay_delete(&self) -> bool {
         self.has_max_dangling_requests()
             || self.dangling_s3_requests.iter().any(|d| d.precondition == ExpectedObject::Absent)
     }
 
-    /// Whether a lost request may still overwrite or delete the object that the upload `store` has
-    /// created, because the request's If-Match names an older object with the same etag.
+    /// Whether the object that `upload` has just created, with `etag`, is still in danger. That is
+    /// so if a different request was given up but may still be executed by S3, and its If-Match
+    /// names an older object with this same etag.
     pub(crate) fn can_dangling_request_overwrite(
         &self,
         upload: &S3ObjectMutation,
@@ -237,8 +259,9 @@ impl S3KeyState {
 }
 
 impl StateReader<'_> {
-    /// Returns up to `limit` S3 keys with lost requests that S3 may still execute, each with the
-    /// time when its last request expires. Used for the cluster's status.
+    /// Returns up to `limit` S3 keys with dangling requests, which were given up without a reply
+    /// but which S3 may still execute. Each key comes with the time when the last of these
+    /// requests' signatures expires. Used for the cluster's status.
     pub fn s3_keys_with_dangling_requests(
         &self,
         limit: usize,
@@ -246,8 +269,9 @@ impl StateReader<'_> {
         self.keys_with_dangling_requests_where(limit, |_| true)
     }
 
-    /// The keys of [`Self::s3_keys_with_dangling_requests`] whose delete has to wait until the requests have
-    /// expired.
+    /// Returns up to `limit` S3 keys whose object can't be deleted yet, because S3 may still
+    /// execute an earlier, given-up request for the key. Each key comes with the time when the last
+    /// of these requests' signatures expires.
     pub fn s3_keys_with_delayed_delete(&self, limit: usize) -> FsResult<Vec<(String, UnixNanos)>> {
         match self.counter(StateCounter::PendingKeys)? {
             0 => Ok(Vec::new()),
@@ -295,12 +319,13 @@ impl StateReader<'_> {
 }
 
 impl CommandContext<'_> {
-    /// Records an object that one of our lost requests has created late, so that the next request
-    /// for the key expects that object's etag.
+    /// Records an object that S3 created late, by executing an upload that this cluster had given
+    /// up on. The next request for the key then expects this object's etag.
     ///
-    /// If the object has replaced the backing object of its own file, it becomes the new backing
-    /// object. That is safe, because it was built from the old one, and the data that was dirty
-    /// then is still dirty on the data nodes. The file doesn't become clean.
+    /// If the late object has replaced the backing S3 object of the same file, the late object
+    /// becomes the file's backing object. That is safe: the late object was built from the old
+    /// backing object, and the data that was dirty then is still dirty on the data nodes. The file
+    /// doesn't become clean.
     pub(crate) fn record_late_s3_object(
         &mut self,
         s3_key: &str,
@@ -325,15 +350,17 @@ impl CommandContext<'_> {
             length: found.size,
             truncated_to_bytes: b.valid_bytes().min(found.size),
         });
-        // The objects of the file's hard links needn't be copied again: together with the dirty
-        // data, they still give the same content.
+        // Each hard link of the file has its own S3 copy of the old backing object. These copies
+        // needn't be made again: with the file's dirty data on top, the old and the new object give
+        // the same content.
         self.save_inode(n)?;
         self.save_s3_key_state(s3_key, &state)
     }
 }
 
-/// Returns the inode's id and the etag of its backing object, if that object is at the key `target`
-/// and has bytes that the file still uses.
+/// Tells whether an upload to the S3 key `target` would overwrite the object that holds the file's
+/// unmodified bytes. If so, returns the file's inode id and that object's etag. Returns `None` if
+/// the file's object is at another key, or if none of its bytes are valid any more.
 pub(crate) fn backing_object_in_use_at_key<'a>(
     n: &'a Inode,
     target: &str,

@@ -1,8 +1,9 @@
-//! Applies results from S3 (PROTOCOL §9): listings, attributes from HEADs, outside changes.
+//! Applies what the leader has read from S3 to the namespace (PROTOCOL §9): listings, attributes
+//! from HEAD requests, and changes by other S3 writers.
 //!
-//! A listing is older than the command with its results. It never replaces a name that exists. It
-//! adds no name whose key we have deleted, are about to delete, or still use for an inode that
-//! moved.
+//! The namespace may have changed between a LIST request and the command that applies its results.
+//! So a listing never replaces an existing name. It also adds no name for an S3 key that this
+//! cluster has deleted, is about to delete, or still uses for a renamed file.
 
 use crate::bucket::key_state::{ExpectedObject, S3KeyState};
 use crate::limits::{KEY_BYTES_MAX, SYMLINK_BYTES_MAX};
@@ -23,8 +24,10 @@ use ebb_metaplane_protocol::flush::{
 use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 
-/// Maximum number of tombstones (records of deleted keys) that are scanned before a directory from
-/// an S3 listing is added. If there are more, only a later listing can add the directory.
+/// Maximum number of tombstones (records of recently deleted S3 keys) to scan before importing a
+/// directory from an S3 listing. The scan checks that nothing below the directory was deleted since
+/// the listing began. If the limit leaves that unclear, the directory is skipped, and a later
+/// listing imports it.
 const TOMBSTONES_SCANNED_MAX: usize = 1_000;
 
 impl CommandContext<'_> {
@@ -154,15 +157,16 @@ impl CommandContext<'_> {
             return Ok(ours);
         }
         let below = |table| key(table, &[s3_key.as_bytes()]);
-        // An S3 key is in one of these two tables while it has an object of this cluster, or may
-        // still get one.
+        // Look for an S3 key below the directory that this cluster manages. The first table has the
+        // keys whose object belongs to an inode. The second has the keys with unfinished requests,
+        // which may still create an object.
         Ok(r.has_key_with_prefix(&below(INODE_BY_S3_KEY_TABLE))
             || r.has_key_with_prefix(&below(S3_KEY_STATE_TABLE))
             || self.has_key_deleted_since_listing(s3_key, listing_command_sequence)?)
     }
 
-    /// Whether this cluster has deleted an object below `prefix` after the command with the
-    /// sequence number `listed_at`. Also true if there are too many deletes to tell.
+    /// Whether this cluster has deleted an object below `prefix` after the command with the number
+    /// `listing_command_sequence`. Also true if there are too many deletes to tell.
     fn has_key_deleted_since_listing(
         &self,
         prefix: &str,
@@ -182,8 +186,9 @@ impl CommandContext<'_> {
         if tombstones.len() < TOMBSTONES_SCANNED_MAX {
             return Ok(false);
         }
-        // The prefix has too many tombstones to read. Instead, scan the deletes of all keys since
-        // the listing began.
+        // Too many keys below the prefix were deleted to read all of their records. Instead, go
+        // through the deletes since the listing began, in the whole bucket, and look for one below
+        // the prefix.
         let from = key(TOMBSTONES_BY_AGE_TABLE, &[&be_bytes(listing_command_sequence + 1)]);
         let since = r.scan_prefix(&[TOMBSTONES_BY_AGE_TABLE], Some(&from), TOMBSTONES_SCANNED_MAX);
         let here =
@@ -227,8 +232,9 @@ impl CommandContext<'_> {
         self.save_inode(LoadedInode::from_new_inode(n))?;
         if let Some(o) = object {
             self.set_s3_key_owner(&o.key, id);
-            // The owner table now implies the key's etag. If the key still has a state record,
-            // update its expected etag to match.
+            // The next S3 request for this key must name the imported object's etag in its
+            // If-Match. Usually that etag is taken from the new inode. But a stored `S3KeyState`
+            // takes precedence, so update it too, if there is one.
             if let Some(k) = self.reader().s3_key_state(&o.key)? {
                 self.save_s3_key_state(
                     &o.key,
@@ -300,11 +306,12 @@ impl CommandContext<'_> {
         }
     }
 
-    /// Applies to an inode a change that another program has made to its object in S3. Returns
+    /// Updates an inode after another S3 writer has replaced or deleted the inode's object. Returns
     /// whether the change was applied.
     ///
-    /// The inode must still be in the state that the leader saw, and have no dirty data. A changed
-    /// name or changed attributes are allowed, and stay dirty.
+    /// The change is skipped if the inode has dirty data, or no longer has the etag and the object
+    /// lineage that the leader saw when it checked S3. An unflushed rename or attribute change
+    /// doesn't prevent the update, and stays dirty.
     pub(crate) fn try_apply_outside_change(&mut self, a: &OutsideS3Change) -> FsResult<bool> {
         let Some(mut n) = self.reader().find_inode(a.inode)? else { return Ok(false) };
         let Some(backing) = n.layout.backing_object.clone() else { return Ok(false) };
@@ -329,8 +336,8 @@ impl CommandContext<'_> {
         }
         match &a.new_object {
             Some(o) if o.etag == backing.etag => {
-                // The etag is unchanged, but the other program may have rewritten the object with
-                // other attributes.
+                // The etag is unchanged, so the content is too. But another S3 writer may have
+                // rewritten the object with other attributes in its metadata.
                 let again = n.flush_phase == FlushPhase::Clean
                     && n.has_loaded_s3_attrs
                     && !n.has_hard_links();
@@ -352,8 +359,9 @@ impl CommandContext<'_> {
                     truncated_to_bytes: o.size,
                 });
                 n.etag = Etag::from_s3_etag(&o.etag);
-                // End all grants for the old content, and keep late size reports of its writers
-                // from growing the new content.
+                // Fence the writers of the old content: a new write generation invalidates their
+                // signed access grants. Also cap the sizes that these writers may still report, so
+                // that a late report can't make the new content longer.
                 n.cap_past_writes_at_offset(o.size);
                 n.write_generation = n.write_generation.next();
                 n.highest_fenced_generation = n.write_generation;
@@ -390,8 +398,8 @@ impl CommandContext<'_> {
             None => {
                 let (parent, name) = (n.parent, n.name.clone());
                 if !n.has_hard_links() {
-                    // The inode stays while it is open, but its object was deleted. The new lineage
-                    // makes its open handles stale.
+                    // The inode stays while it is open, but its S3 object was deleted. Raise
+                    // `object_lineage`, so that the handles that are already open get ESTALE.
                     n.is_backing_object_lost = true;
                     n.layout.object_lineage = Lineage(n.layout.object_lineage.0 + 1);
                 }
@@ -408,9 +416,9 @@ impl CommandContext<'_> {
 }
 
 impl CommandContext<'_> {
-    /// Applies another program's change to the S3 object of a hard link. If the object was
-    /// overwritten, the link's name becomes a separate file with the new object. If the object was
-    /// deleted, the name is removed.
+    /// Applies another S3 writer's change to one name of a file with hard links. Each additional
+    /// name has its own copy of the file in S3. If that copy was overwritten, the name becomes a
+    /// separate file with the new object. If the copy was deleted, the name is removed.
     fn apply_outside_change_to_hard_link(
         &mut self,
         link: LoadedInode,
@@ -430,8 +438,9 @@ impl CommandContext<'_> {
         object.map_or(Ok(()), |o| self.import_foreign_object(&backing.key, o))
     }
 
-    /// Gives a directory that has no marker object (`is_bare`) the replication policy of its
-    /// parent, as mkdir would. Without a marker, S3 stores no attributes for the directory.
+    /// Lets an imported directory inherit its parent's replication policy, as mkdir would, if the
+    /// directory has no marker (the empty object `dir/`) in S3. Without that object, S3 has no
+    /// attributes for the directory.
     fn inherit_xattrs_if_no_s3_marker(
         &mut self,
         n: &mut Inode,

@@ -1,15 +1,17 @@
-//! The state of each S3 key, with at most one mutation in flight, and the owner of its object
-//! (PROTOCOL §8).
+//! Tracks, for each S3 key, which inode its object belongs to and which request is in flight
+//! (PROTOCOL §8). A key has at most one upload or delete in flight.
 //!
-//! The *owner* is the inode whose backing has the key. Nothing is stored over the object of another
-//! inode. *Expected* is the object that we know to be at the key. It is the condition of the next
-//! mutation, so that no object of another program is overwritten. A key has a record only while its
-//! state doesn't follow from its owner.
+//! - The key's *owner* is the inode whose backing S3 object is at that key. No upload overwrites
+//!   the object of another inode.
+//! - The *expected object* is the object that this cluster knows to be at the key. It becomes the
+//!   precondition of the next request, so that no object of another program is overwritten.
 //!
-//! **An object is deleted exactly when it is ours, no inode owns it and no path has its key** (I6).
-//! This is decided again whenever one of the three changes, and when the delete begins. So a
-//! re-created name takes over the key, and the delete of its predecessor can't hit its content. A
-//! store waits while a delete of its key is in flight.
+//! A key has a stored `S3KeyState` only while that state can't be derived from the key's owner.
+//!
+//! **An object is deleted exactly when it is this cluster's, no inode owns it, and no current path
+//! maps to its key** (I6). This is decided again whenever one of the three facts changes, and when
+//! the delete begins. So a new file with the name of a deleted file takes over the key, and the old
+//! file's delete can't hit the new content. An upload waits while a delete of its key is in flight.
 
 use crate::StateReader;
 use crate::bucket::dangling::DanglingS3Requests;
@@ -43,21 +45,23 @@ impl ExpectedObject {
     }
 }
 
-/// An S3 request for one key that is logged, and whose result is not recorded yet.
+/// An S3 request that is recorded in the Raft log before it is sent, and whose result is not
+/// recorded yet. Each S3 key has at most one such request.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct InFlightS3Request {
     pub(crate) request_nonce: u128,
     pub(crate) mutation: S3ObjectMutation,
     /// The leader doesn't know whether S3 executed the request, and must look the key up (again).
     pub(crate) is_outcome_unknown: bool,
-    /// If the reply was lost: for how many nanoseconds S3 may still execute the request after the
-    /// leader gives up on it. Otherwise 0.
+    /// For how many more nanoseconds S3 may execute the request, counted from the moment when the
+    /// leader gives the request up. Set when the request's reply is lost; 0 until then.
     pub(crate) remaining_signature_ttl_ns: i64,
-    /// The upload method, if the request is an upload. S3 servers differ in which preconditions
-    /// they support for each method.
+    /// How the object is sent to S3, or `None` if this S3 request is not an upload. S3 servers
+    /// differ in which preconditions they support for each upload method.
     pub(crate) upload_method: Option<UploadMethod>,
-    /// The request is a PUT with a short-lived signature: S3 executes it within
-    /// [`SHORT_LIVED_PUT_DELAY_MAX_MS`] or never, whatever its sender does.
+    /// Whether the request is a PUT whose signature is backdated to expire soon. S3 then executes
+    /// the PUT within [`SHORT_LIVED_PUT_DELAY_MAX_MS`] or never, even if the data node that sends
+    /// it stalls.
     pub(crate) has_short_lived_signature: bool,
 }
 
@@ -81,17 +85,21 @@ pub(crate) enum S3ObjectMutation {
         inode: InodeId,
         generation: Generation,
         length: u64,
-        /// The version of the uploaded attributes. The highest bit is set for a multipart upload
-        /// (R79).
+        /// The version of the inode's attributes that the upload puts into the object's metadata.
+        /// The highest bit is set if a multipart upload is forced. That makes two uploads of the
+        /// same bytes compare as different when their etags differ (R79).
         meta_version: u64,
     },
     Delete,
-    /// Changes nothing: looks the key up after its lost requests have expired, to see whether S3
-    /// executed one of them (R32).
+    /// A read-only lookup of the key, to see whether S3 executed a request that was given up
+    /// without a reply. The lookup runs once that request's signature has expired, so its result is
+    /// final (R32).
     FinalCheck,
 }
 
-/// The state of one S3 key: the expected object, and the requests that are in flight, due, or lost.
+/// What the cluster knows about one S3 key: which object is there, which request is in flight, and
+/// whether the object must be deleted. It also lists the requests that were given up without a
+/// reply, but that S3 may still execute.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct S3KeyState {
     pub(crate) expected_object: ExpectedObject,
@@ -103,8 +111,9 @@ pub(crate) struct S3KeyState {
 }
 
 impl S3KeyState {
-    /// Whether the leader has work for this S3 key other than a normally running upload: a delete,
-    /// a lookup, or a final check of lost requests.
+    /// Whether the leader's background loop has to attend to this S3 key. That is so if the object
+    /// must be deleted, if a request's outcome must be looked up, or if S3 may still execute a
+    /// given-up request. An upload that is running normally doesn't count.
     pub(crate) fn has_pending_leader_work(&self) -> bool {
         self.needs_delete
             || !self.dangling_s3_requests.is_empty()
@@ -152,14 +161,20 @@ impl StateReader<'_> {
         Ok(backing.map_or(ExpectedObject::Absent, |b| ExpectedObject::Etag(b.etag)))
     }
 
-    /// Returns up to `limit` S3 keys after `after_key` for which the leader has work: deletes to
-    /// begin, requests with an unknown result to look up, and final checks. With `in_flight`, all
-    /// requests in flight are looked up, too; a new leader does that once.
+    /// Returns up to `limit` S3 keys after `after_key` for which the leader has work. There are
+    /// three kinds of work:
     ///
-    /// A delete begins with `KeyBegin` and a fresh nonce. The result of a lookup goes straight to
-    /// `KeyDone`, under the request's own nonce. A lookup without an inode is that of a delete: it
-    /// reports `Deleted` if the key is absent, `Failed` if the expected etag is still there, and
-    /// otherwise `Foreign`. A final check (R32) begins with `FinalCheckBegin`.
+    /// - `Delete`: delete the key's object. The leader first logs the command `KeyBegin` with a new
+    ///   request nonce.
+    /// - `Resolve`: look up the outcome of a request that got no reply. The leader logs the result
+    ///   directly with `KeyDone`, under that request's nonce. If the work names no inode, the
+    ///   request was a delete. The result is then `Deleted` if the key is absent, `Failed` if the
+    ///   expected etag is still there, and otherwise `Foreign`.
+    /// - `FinalCheck`: look up whether S3 executed a given-up request before its signature expired
+    ///   (R32). The leader first logs `FinalCheckBegin`.
+    ///
+    /// With `in_flight` set, all requests in flight are returned as `Resolve` too. A new leader
+    /// asks for that once.
     pub fn pending_s3_key_ops(
         &self,
         after_key: Option<&str>,
@@ -169,8 +184,8 @@ impl StateReader<'_> {
     ) -> FsResult<Vec<PendingS3KeyOp>> {
         let mut work = Vec::new();
         if !in_flight && self.counter(StateCounter::PendingKeys)? == 0 {
-            // Skip the scan in the usual case: the table then has only the many records of running
-            // flushes, which need no work.
+            // The counter says that no S3 key needs work, so skip the scan of `S3_KEY_STATE_TABLE`.
+            // The table may still be large, because it has a record for each running upload.
             return Ok(work);
         }
         let mut from = after_key.map_or(vec![S3_KEY_STATE_TABLE], |k| {
@@ -227,8 +242,9 @@ impl StateReader<'_> {
         Ok(work)
     }
 
-    /// Returns up to `limit` S3 keys after `after_key` whose objects must still be deleted. That
-    /// includes deletes that wait for a lost request to expire (R33).
+    /// Returns up to `limit` S3 keys after `after_key` whose objects must still be deleted. This
+    /// includes deletes that can't begin yet, because S3 may still execute an earlier, given-up
+    /// request for the key (R33).
     pub fn s3_keys_awaiting_delete(
         &self,
         after_key: Option<&str>,
@@ -252,7 +268,8 @@ impl StateReader<'_> {
         Ok(due)
     }
 
-    /// Whether the object at a key must still be deleted.
+    /// Whether the object at this S3 key is scheduled for deletion, and that delete has not
+    /// completed yet.
     pub fn is_delete_due(&self, s3_key: &str) -> FsResult<bool> {
         Ok(self.s3_key_state(s3_key)?.is_some_and(|state| state.needs_delete))
     }
@@ -275,8 +292,9 @@ impl StateReader<'_> {
 }
 
 impl CommandContext<'_> {
-    /// Saves the state of an S3 key. If the owner table already implies that state, deletes the
-    /// key's record instead.
+    /// Saves the state of an S3 key. To keep the table small, deletes the key's record instead if
+    /// the state can be derived: no request is pending, and the expected object is that of the
+    /// inode that owns the key, or none if no inode does.
     pub(crate) fn save_s3_key_state(&mut self, s3_key: &str, state: &S3KeyState) -> FsResult<()> {
         let was = self.reader().s3_key_state(s3_key)?.is_some_and(|k| k.has_pending_leader_work());
         let k = key(S3_KEY_STATE_TABLE, &[s3_key.as_bytes()]);
@@ -300,9 +318,9 @@ impl CommandContext<'_> {
         self.kv.put(&key(INODE_BY_S3_KEY_TABLE, &[s3_key.as_bytes()]), &be_bytes(inode.0));
     }
 
-    /// Ends an inode's ownership of the object at an S3 key, and schedules the object's delete. If
-    /// another inode's path now has that key, the object stays, and that inode's upload overwrites
-    /// it.
+    /// Records that the object at an S3 key no longer backs the inode `owner`, and schedules the
+    /// object's delete. No delete is scheduled if another inode's path now maps to that key: that
+    /// inode's upload will overwrite the object.
     pub(crate) fn release_s3_key(&mut self, s3_key: &str, owner: InodeId) -> FsResult<()> {
         if self.reader().inode_backed_by_s3_key(s3_key)? != Some(owner) {
             return self.request_delete_in_other_shard(s3_key, owner);
@@ -313,7 +331,8 @@ impl CommandContext<'_> {
         self.recompute_needs_delete(s3_key)
     }
 
-    /// Ends an inode's ownership of an S3 key, without scheduling a delete of the object.
+    /// Records that the object at an S3 key no longer backs the inode `owner`. Unlike
+    /// `release_s3_key`, this doesn't schedule a delete of the object.
     pub(crate) fn clear_s3_key_owner(&mut self, s3_key: &str, owner: InodeId) -> FsResult<()> {
         if self.reader().inode_backed_by_s3_key(s3_key)? != Some(owner) {
             return self.request_delete_in_other_shard(s3_key, owner);
@@ -322,13 +341,14 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Decides again whether the object at an S3 key must be deleted: it must if no inode owns it
-    /// and no path has its key (I6).
+    /// Decides again whether this cluster's object at an S3 key must be deleted. It must if no
+    /// inode has its data in that object, and no existing file or directory has the path that maps
+    /// to that key (I6).
     pub(crate) fn recompute_needs_delete(&mut self, s3_key: &str) -> FsResult<()> {
         let Some(mut state) = self.reader().s3_key_state(s3_key)? else { return Ok(()) };
         if state.in_flight_request.is_some() {
-            // A request for the key is in flight. This function runs again when its result is
-            // applied.
+            // Don't decide while an S3 request for the key is in flight. `apply_s3_result` calls
+            // this function again when that request has ended.
             return Ok(());
         }
         state.needs_delete = matches!(state.expected_object, ExpectedObject::Etag(_))
@@ -337,8 +357,9 @@ impl CommandContext<'_> {
         self.save_s3_key_state(s3_key, &state)
     }
 
-    /// Logs a delete request for each of these S3 keys that still has neither an owning inode nor a
-    /// path. Returns the keys whose requests the leader may now send.
+    /// Marks a DELETE as in flight for each of these S3 keys, so that the request is in the Raft
+    /// log before it is sent. A key is skipped if an inode needs it again, or if another request
+    /// for it is in the way. Returns the keys for which the leader may now send the DELETE.
     pub(crate) fn begin_s3_delete_requests(
         &mut self,
         keys_and_nonces: &[(String, u128)],
@@ -347,8 +368,9 @@ impl CommandContext<'_> {
         for (s3_key, nonce) in keys_and_nonces {
             let Some(state) = self.reader().s3_key_state(s3_key)? else { continue };
             if let Some(a) = &state.in_flight_request {
-                // The key already has a request in flight. The leader may proceed only if that is
-                // the same request, with the same nonce.
+                // The key already has an S3 request in flight. If the nonce (the request's random
+                // id) is the same, this command is a repetition, and the leader may send the
+                // request. Otherwise the delete must wait.
                 if a.request_nonce == *nonce {
                     begun_keys.push(s3_key.clone());
                 }
@@ -369,8 +391,10 @@ impl CommandContext<'_> {
         Ok(begun_keys)
     }
 
-    /// Begins the final check of each of these S3 keys whose lost requests have expired (R32), and
-    /// returns those keys. No other request for a key starts during its check.
+    /// Begins the last lookup of each of these S3 keys, which shows whether S3 executed a given-up
+    /// request late (R32). A key is skipped unless the signature of such a request has expired, and
+    /// no request is in flight. Returns the keys that the leader should now look up. No other
+    /// request for a key starts during its lookup.
     pub(crate) fn begin_late_object_checks(
         &mut self,
         keys_and_nonces: &[(String, u128)],
@@ -405,9 +429,10 @@ impl CommandContext<'_> {
         }
     }
 
-    /// Records that the reply to the S3 request with this nonce was lost. Unless a lookup finds the
-    /// request's object, S3 may still execute the request for `remaining_signature_ttl_ms` after the leader gives up
-    /// on it (R33).
+    /// Records that the S3 request with this nonce got no reply, so that the leader must look the
+    /// key up. If the lookup doesn't find the request's object, the leader gives the request up.
+    /// From that moment, S3 is assumed to be able to execute the request for another
+    /// `signature_ttl_ms` (R33).
     pub(crate) fn record_lost_s3_reply(
         &mut self,
         nonce: u128,
@@ -419,7 +444,8 @@ impl CommandContext<'_> {
             return Ok(());
         };
         if a.mutation == S3ObjectMutation::FinalCheck {
-            // The leader that began the final check has died. The next leader repeats the check.
+            // This "request" is only the lookup for late objects, and the leader that began it has
+            // died. A lookup changes nothing in S3, so just forget it. The next leader repeats it.
             state.in_flight_request = None;
             self.kv.delete(&key(S3_REQUEST_NONCE_TABLE, &[&nonce.to_be_bytes()]));
             self.save_s3_key_state(&s3_key, &state)?;
@@ -436,8 +462,9 @@ impl CommandContext<'_> {
         self.save_s3_key_state(&s3_key, &state)
     }
 
-    /// Applies the result of the S3 request with this nonce to the key's state and to the inode. A
-    /// repeated result or an unknown nonce changes nothing.
+    /// Applies the result of an S3 request to the state of the request's S3 key and, for an upload,
+    /// to the uploaded inode. `nonce` is the random number that identifies the request. A repeated
+    /// result or an unknown nonce changes nothing.
     pub(crate) fn apply_s3_result(
         &mut self,
         nonce: u128,
@@ -494,7 +521,8 @@ impl CommandContext<'_> {
                 if let S3MutationResult::LateObject(found) = result {
                     self.record_late_s3_object(&s3_key, found)?;
                 }
-                // If the final check has failed, the expired requests stay, so that it is repeated.
+                // Forget the expired given-up requests only if the lookup in S3 succeeded. After a
+                // failure they stay, which makes the leader repeat the lookup.
                 if !matches!(result, S3MutationResult::Failed(_)) {
                     let mut state = self.reader().stored_or_derived_s3_key_state(&s3_key)?;
                     state.drop_expired_dangling_requests(self.now);
@@ -505,8 +533,8 @@ impl CommandContext<'_> {
         self.recompute_needs_delete(&s3_key)
     }
 
-    /// Returns the size in bytes of the object that is expected at an S3 key, if it is the backing
-    /// object of the key's owner.
+    /// Returns the size in bytes of the object that the cluster expects at an S3 key. The size is
+    /// known only if that object currently backs an inode; otherwise returns `None`.
     fn expected_object_bytes(&self, s3_key: &str, state: &S3KeyState) -> FsResult<Option<u64>> {
         let ExpectedObject::Etag(etag) = &state.expected_object else { return Ok(None) };
         let Some(owner) = self.reader().inode_backed_by_s3_key(s3_key)? else { return Ok(None) };
@@ -530,7 +558,8 @@ impl CommandContext<'_> {
             &time_to_sortable_bytes(self.now),
         );
         count += 1;
-        // Each new tombstone removes up to two expired or surplus ones, which bounds the table.
+        // Keep the number of tombstones bounded. For each new tombstone, remove up to two of the
+        // oldest, if they have expired or if there are more than `TOMBSTONES_MAX`.
         for (age_key, stamp) in self.reader().scan_prefix(&[TOMBSTONES_BY_AGE_TABLE], None, 2) {
             let old = time_at(&stamp, 0)?.0 < self.now.0.saturating_sub(TOMBSTONE_TTL_NS);
             if !old && count <= TOMBSTONES_MAX {
@@ -539,8 +568,8 @@ impl CommandContext<'_> {
             let sequence = u64_at(&age_key, 1)?;
             self.kv.delete(&key(TOMBSTONE_TABLE, &[&age_key[9..]]));
             self.kv.delete(&age_key);
-            // Without this tombstone an older listing could bring the name back, so refuse such
-            // listings from now on.
+            // The record of this delete is gone now. An S3 listing that began before the delete
+            // could bring the deleted name back, so refuse all listings that old from now on.
             self.kv.set_counter(StateCounter::OldestListing, sequence);
             count -= 1;
         }
@@ -548,16 +577,18 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Updates an inode that has lost a name; the caller has already deleted or replaced the
-    /// directory entry. Deletes the inode, unless it has another name or may be open. `old_key` is
-    /// the S3 key of the lost name.
+    /// Updates an inode that has lost a name. The caller has already deleted or replaced the
+    /// directory entry, and `old_key` is the S3 key of the lost name.
+    ///
+    /// The inode is deleted, with two exceptions: a file stays if it has another hard link, or if a
+    /// client might still have it open.
     pub(crate) fn unlink_inode(&mut self, id: InodeId, old_key: Option<&str>) -> FsResult<()> {
         let mut n = self.reader().inode(id)?;
         if let Some(file) = n.hard_link_target() {
             self.drop_hard_link(n, file)?;
         } else if !n.has_hard_links() || !self.try_rename_file_to_its_hard_link(n.clone())? {
-            // Fix the volume id now: a volume is derived from the path, which the inode no longer
-            // has after the unlink.
+            // Store the inode's volume id in the inode now. The volume is normally derived from the
+            // path, and the inode has no path after the unlink.
             n.volume = self.reader().volume_of(&n)?;
             n.nlink = 0;
             n.advance_ctime(self.now);
@@ -578,8 +609,9 @@ impl CommandContext<'_> {
     pub(crate) fn remove_inode(&mut self, n: LoadedInode) -> FsResult<()> {
         let (inode, write_offset_limit, file) = (n.id, n.end_offset_on_data_nodes(), n.is_file());
         if let Some(b) = &n.layout.backing_object {
-            // Release the key before deleting the inode: the key's expected etag is read from the
-            // inode's record.
+            // Schedule the delete of the S3 object before deleting the inode's record. The DELETE
+            // needs the object's etag for its If-Match, and that etag is read from the inode's
+            // record.
             let s3_key = b.key.clone();
             self.release_s3_key(&s3_key, inode)?;
         }

@@ -1,12 +1,18 @@
-//! Partly dirty files whose *base* was replaced or deleted by another program (PROTOCOL R36). The
-//! base is the S3 object that has the file's clean bytes.
+//! Handles a partly modified file whose backing S3 object was replaced or deleted by another
+//! program (PROTOCOL R36). That object had the file's unmodified bytes.
 //!
-//! Such a file can't be restored, and no data is made up (I4). It is renamed to
-//! `name.conflict-<id>` at once; the foreign object gets the old name, or the name is removed if
-//! there is none. The next flush stores the dirty ranges as separate objects. Then one command
-//! replaces the file by a directory of them, and only then is its data clean (I3). Until then its
-//! generation stays in Sealing, so there are no writes. If the file is truncated to zero or
-//! overwritten completely before that, it needs no base, and is stored as usual.
+//! These bytes are gone, and are never replaced by zeros (I4). The modified ranges are rescued in
+//! three steps:
+//!
+//! 1. The file is renamed to `name.conflict-<id>` at once. The other program's object, if there is
+//!    one, gets the old name.
+//! 2. The next flush uploads the dirty ranges as separate objects. Meanwhile the flush stays in its
+//!    phase `Sealing`, so the file takes no writes.
+//! 3. One command replaces the file by a directory of these objects. Only then does the data count
+//!    as clean (I3).
+//!
+//! If the file is truncated to zero or overwritten completely before that flush, it no longer needs
+//! the lost object, and is uploaded as usual.
 
 use crate::bucket::key_state::ExpectedObject;
 use crate::state::dirtiness::FlushPhase;
@@ -21,11 +27,13 @@ use ebb_metaplane_protocol::flush::{
 use ebb_metaplane_protocol::{FileKind, FsResult};
 
 impl CommandContext<'_> {
-    /// Handles a flush's report that a file's backing object was replaced or deleted in S3. Does
-    /// nothing if the file has another backing object by now.
+    /// Reacts when a flush finds that the S3 object with a file's unmodified bytes was replaced or
+    /// deleted. A file without dirty data simply follows the change in S3. A file with dirty data
+    /// is usually renamed to `name.conflict-<id>`, so that this data can be rescued. Does nothing
+    /// if the file is backed by another object by now.
     pub(crate) fn apply_backing_object_change(&mut self, c: &BackingObjectChange) -> FsResult<()> {
-        // If the report is about a hard link, use the file that it links to: the link's object is
-        // only a copy of the file's.
+        // `c.inode` may be an additional hard link of a file. Then go on with the file itself,
+        // because the link's S3 object is only a copy of the file's object.
         let id = self.reader().resolve_hard_link(c.inode)?;
         let Some(mut n) = self.reader().find_inode(id)? else { return Ok(()) };
         let same = |b: &BackingObject| b.key == c.expected_key && b.etag == c.expected_etag;
@@ -34,13 +42,14 @@ impl CommandContext<'_> {
             .s3_key_state(&c.expected_key)?
             .is_some_and(|k| k.in_flight_request.is_some());
         if busy || !n.layout.backing_object.as_ref().is_some_and(same) {
-            // The report is outdated, or a request for the key is in flight. In the latter case the
-            // next flush finds the change again.
+            // Ignore the reported change in S3 if the file is backed by another object by now. Also
+            // ignore it while an S3 request for the key is in flight: the file's next flush will
+            // find the change again.
             return Ok(());
         }
         let object = match &c.actual_content {
-            // One of our own lost uploads has replaced the backing object. It was built from that
-            // object, so no data is lost.
+            // The new object is this cluster's own: S3 executed an upload that had been given up.
+            // That upload was built from the replaced object, so no data is lost.
             UnexpectedS3KeyContent::LateObject(found) => {
                 return self.record_late_s3_object(&c.expected_key, found);
             }
@@ -49,14 +58,17 @@ impl CommandContext<'_> {
         };
         let (object_lineage, old_etag) = (n.layout.object_lineage, Some(c.expected_etag.clone()));
         let change = OutsideS3Change { inode: id, object_lineage, old_etag, new_object: object };
-        // If the file was renamed, the other program changed the object of the old name. That must
-        // not replace the file under its new name.
+        // If the file was renamed, and its object is still at the old S3 key, then the other S3
+        // writer meant the old name. Its change must not replace the content of the file under the
+        // new name.
         let renamed =
             self.reader().s3_key_of_inode(&n)?.as_deref() != Some(c.expected_key.as_str());
         if renamed && n.is_file() && n.flush_phase == FlushPhase::Dirty {
             if n.is_backing_object_replaced() {
-                // Only the file's own flush asks the data nodes for their cached bytes. So a report
-                // from the flush of a hard link doesn't prove that the clean bytes are lost.
+                // The file is already marked to be uploaded from the data nodes' caches. If the
+                // file's own flush still needs the replaced object, then the caches lack some
+                // bytes, and those are lost. The flush of a hard link only copies within S3, so its
+                // failure proves nothing.
                 let own = id == c.inode;
                 return if own {
                     self.mark_backing_object_lost(n, &c.expected_key, change.new_object.as_ref())
@@ -64,23 +76,26 @@ impl CommandContext<'_> {
                     Ok(())
                 };
             }
-            // Make the next flush upload the whole file from the data nodes, which may still have
-            // its clean bytes cached.
+            // The old S3 object can no longer be copied to the new key. But the data nodes may
+            // still have all of the file's bytes cached, so make the next flush upload the whole
+            // file from there.
             n.set_backing_object_replaced(true);
             n.write_offset_limit = n.end_offset_on_data_nodes();
             n.advance_to_unsealed_generation();
             return self.save_inode(n);
         }
-        // Done if the file had no dirty data and took the change over. A report about a hard link
-        // also ends here: the file's own flush finds out whether clean bytes are missing.
+        // A file without dirty data simply follows the change in S3, and nothing more is needed.
+        // Also stop here if the flush of a hard link found the change: only the file's own flush
+        // can tell whether unmodified bytes are lost.
         if self.try_apply_outside_change(&change)? || id != c.inode {
             return Ok(());
         }
         self.mark_backing_object_lost(n, &c.expected_key, change.new_object.as_ref())
     }
 
-    /// Records that the S3 object with a file's clean bytes is gone, so that only the dirty data
-    /// remains. The file gets a conflict name.
+    /// Records that the S3 object with a file's unmodified bytes is gone, so that only the dirty
+    /// data remains. Renames the file to `name.conflict-<id>`, and gives the old name to the other
+    /// S3 writer's `object`, if there is one.
     fn mark_backing_object_lost(
         &mut self,
         mut n: LoadedInode,
@@ -96,23 +111,25 @@ impl CommandContext<'_> {
         }
         let id = n.id;
         if n.is_in_job_dir() {
-            // The remaining ranges of a file are useless to a job, so give the whole file up.
+            // This is a job's temporary file. Its program has no use for fragments of the file, so
+            // don't rescue the dirty ranges: abandon the whole file.
             return self.abandon_file_dirty_data(id);
         }
-        // An earlier conflict may have renamed the file already.
+        // Check whether the file already has a name of the form `name.conflict-<id>`, from an
+        // earlier clash with another S3 writer. It is then not renamed again.
         let aside = has_conflict_suffix(&n.name, id)
             && self.reader().s3_key_of_inode(&n)?.as_deref() != Some(s3_key);
         let mut state = self.reader().stored_or_derived_s3_key_state(s3_key)?;
         if state.in_flight_request.is_some() {
-            // A request for the key is in flight. The next flush finds the changed object again,
-            // after that request has ended.
+            // Change nothing while a request for this S3 key is in flight. After that request has
+            // ended, the file's next flush will find again that its object was replaced or deleted.
             return Ok(());
         }
         let owned = self.reader().inode_backed_by_s3_key(s3_key)? == Some(id);
         let here = self.reader().s3_key_of_inode(&n)?.as_deref() == Some(s3_key);
         if owned && here && self.reader().find_hard_link_with_clean_copy(id)?.is_some() {
-            // The object of a hard link still has the same bytes, so the file loses only this name
-            // and no data.
+            // Another hard link of the file has an intact S3 copy of the lost object. So the file
+            // loses only this name, and no data.
             let (parent, name) = (n.parent, n.name.clone());
             self.clear_s3_key_owner(s3_key, id)?;
             state.expected_object = ExpectedObject::Absent;
@@ -138,8 +155,9 @@ impl CommandContext<'_> {
         }
     }
 
-    /// Replaces a file whose clean bytes are lost by a directory with one file per dirty range,
-    /// after these ranges were uploaded as separate objects.
+    /// Completes the rescue of a file whose backing S3 object was lost. The file's dirty ranges are
+    /// already uploaded as separate objects. This replaces the file by a directory that has one
+    /// file, named `<offset>-<length>`, for each range.
     pub(crate) fn replace_file_with_rescued_ranges(
         &mut self,
         r: &RescuedDirtyRanges,
@@ -169,8 +187,8 @@ impl CommandContext<'_> {
         };
         let replaced = n.is_backing_object_replaced();
         if named {
-            // The inode is about to be removed, and later writes to it would be lost. The new
-            // lineage gives its writers ESTALE.
+            // The inode is about to be removed, so later writes to it would be lost. Raise
+            // `object_lineage`, so that the handles that are still open get ESTALE.
             n.layout.object_lineage = Lineage(n.layout.object_lineage.0 + 1);
         }
         self.abort_flush(n, f)?;
@@ -178,8 +196,9 @@ impl CommandContext<'_> {
             return Ok(());
         }
         if r.ranges.is_empty() && replaced {
-            // No data node has any of the file's bytes, and its object was replaced: the file is
-            // lost (I4).
+            // There is nothing to rescue: no data node has any of the file's bytes, and its S3
+            // object was replaced. Mark the file as lost, so that opening it fails instead of
+            // showing zeros (I4).
             return self.abandon_file_dirty_data(id);
         }
         self.detach_hard_links_of_lost_file(id)?;
@@ -200,7 +219,8 @@ impl CommandContext<'_> {
     }
 }
 
-/// Whether the file still needs bytes of a backing object that no longer exists in S3.
+/// Whether the file's S3 object was replaced or deleted by another writer, and the file's content
+/// still includes bytes from that object. After a truncate to zero, for example, it includes none.
 pub(crate) fn depends_on_lost_backing_object(n: &crate::state::inode::Inode) -> bool {
     n.is_backing_object_lost
         && n.layout.backing_object.as_ref().is_some_and(|b| b.valid_bytes() > 0)

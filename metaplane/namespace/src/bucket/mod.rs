@@ -1,13 +1,19 @@
-//! What the state machine knows about the bucket's keys.
+//! What the state machine knows about the keys of the S3 bucket.
 //!
-//! From the bucket: `ingest` applies a listing or a HEAD, and makes inodes for new objects.
-//! `unmappable` notes keys that no path can show. If another program has put an object at the key
-//! of a dirty file, `conflict` gives the local file another name. If it has replaced an object that
-//! a partly dirty file still needs, `lost_base` sets that file aside.
+//! Reading from the bucket:
 //!
-//! To the bucket: `key_state` logs each request before it is sent, at most one for each key. A
-//! request that was given up without a reply stays in `dangling` while it may still take effect.
-//! `uploads` lists the open multipart uploads.
+//! - `ingest` applies a listing or a HEAD, and creates inodes for new objects.
+//! - `unmappable` records S3 keys that are no valid path, such as `a//b`.
+//! - `conflict` renames a dirty local file if another program has put an object at the file's key.
+//! - `lost_base` rescues the dirty ranges of a file if another program has replaced the object with
+//!   the file's other bytes.
+//!
+//! Writing to the bucket:
+//!
+//! - `key_state` logs each request before it is sent, and allows only one at a time for each key.
+//! - `dangling` tracks requests that were given up without a reply, while S3 may still execute
+//!   them.
+//! - `uploads` lists the unfinished multipart uploads.
 
 pub(crate) mod conflict;
 pub(crate) mod dangling;

@@ -1,8 +1,9 @@
-//! The multipart uploads that this cluster has begun and not ended (PROTOCOL R97, I13).
+//! The table of multipart uploads that this cluster has begun and not ended (PROTOCOL R97, I13).
 //!
-//! S3 doesn't say who began an upload. So this table is the only proof that an upload is ours, and
-//! only its uploads are aborted. A record lasts from before the first part until the upload is
-//! complete or aborted, so the flushes in flight bound the table.
+//! S3 doesn't say who began an upload. So this table is the only proof that an upload is this
+//! cluster's, and the cluster aborts only uploads that are in the table. A record exists from
+//! before the upload's first part until the upload is completed or aborted. So the table's size is
+//! limited by the number of running flushes.
 
 use crate::StateReader;
 use crate::state::tables::{CommandContext, UPLOAD_TABLE, corrupt, key};

@@ -12,8 +12,9 @@ use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::check::Invariant;
 
 impl StateReader<'_> {
-    /// Describes each derived record, such as a dirty queue entry, that an inode should have but
-    /// lacks.
+    /// Checks that the other tables have the records that follow from this inode, such as its entry
+    /// in the queue of inodes to flush. Returns the broken invariant and a description for each
+    /// missing record.
     pub(crate) fn missing_derived_records(&self, n: &Inode) -> FsResult<Vec<(Invariant, String)>> {
         let mut missing = Vec::new();
         if let Some((since, stage)) = n.dirty_queue_entry() {
@@ -52,9 +53,10 @@ impl StateReader<'_> {
         Ok(missing)
     }
 
-    /// Whether the owner table must list this inode for its backing object. That isn't required of
-    /// a renamed inode that isn't clean, because another program may have replaced the object at
-    /// its old key.
+    /// Whether `INODE_BY_S3_KEY_TABLE` must map the key of the inode's S3 object to this inode. It
+    /// must if the inode is clean, or if the object is at the key of the inode's current path. A
+    /// renamed inode that awaits its flush is exempt, because another program may have replaced the
+    /// object at the old key.
     pub(crate) fn must_be_in_key_owner_table(&self, n: &Inode) -> FsResult<bool> {
         let Some(b) = n.layout.backing_object.as_ref().filter(|_| !n.is_backing_object_lost) else {
             return Ok(false);
@@ -117,8 +119,8 @@ impl StateReader<'_> {
                 let id = InodeId(u64_at(v, 0)?);
                 let n = self.find_inode(id)?;
                 let backing = n.as_ref().and_then(|n| n.layout.backing_object.as_ref());
-                // An inode that moved to another metadata shard still owns its old object here,
-                // until that shard has uploaded the file under its new key.
+                // The inode may have moved to another metadata shard. Its old S3 key then stays in
+                // this table, until the inode's new shard has uploaded the file under its new key.
                 let went = n.is_none()
                     && (id == OTHER_SHARD_PLACEHOLDER_INODE
                         || self.new_shard_of_moved_inode(id).is_some());

@@ -19,12 +19,12 @@ pub(crate) struct SubtreeSummary {
     pub(crate) subdir_count: u32,
     /// Number of directories below this one that aren't completely listed from S3.
     pub(crate) unlisted_dir_count: u64,
-    /// Maximum length in bytes of the S3 keys below the directory, without the directory's own
-    /// prefix.
+    /// Length in bytes of the longest S3 key in the summarised directory's subtree, not counting
+    /// that directory's own prefix.
     pub(crate) longest_key_suffix_bytes: u32,
 }
 
-/// Whether an inode can be reached from the root directory, as `ebb fsck` finds it.
+/// The result of `ebb fsck`'s test whether a path from the root directory leads to an inode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum InodeReachability {
     /// The inode is reachable: its parent directory has an entry for it.
@@ -36,8 +36,9 @@ pub(crate) enum InodeReachability {
 }
 
 impl StateReader<'_> {
-    /// Recomputes a directory's counts from its entries: subdirectories, unlisted directories, and
-    /// the longest S3 key.
+    /// Recomputes, from a directory's entries, three values that the directory's inode keeps: the
+    /// number of subdirectories, the number of directories below it that are not fully listed from
+    /// S3, and the length of the longest S3 key below it.
     pub(crate) fn summarize_subtree(&self, dir: InodeId) -> FsResult<SubtreeSummary> {
         let mut sum = SubtreeSummary::default();
         let mut from = Vec::new();
@@ -83,14 +84,18 @@ impl StateReader<'_> {
         Ok(InodeReachability::Unreachable)
     }
 
-    /// Whether an inode must be kept: it has a name, has an open handle, or may be open under a
-    /// lease.
+    /// Whether an inode must not be deleted yet. That is so if it has a name or an open handle. An
+    /// unlinked file also stays while a client might have it open for reading under an open lease,
+    /// which only the leader's memory records.
     pub(crate) fn is_still_referenced(&self, n: &Inode) -> bool {
         n.nlink > 0 || self.is_open(n.id) || self.is_retained_for_open_leases(n.id)
     }
 
-    /// Checks that an inode marked as clean matches its S3 object (I3); true for all other inodes.
-    /// With `moving`, a directory rename is in progress, so the object may still be at its old key.
+    /// Returns `false` if an inode is marked as clean, although S3 lacks its current size or
+    /// attributes at the key of its path. An inode may be clean only when S3 has it (I3). Inodes
+    /// that are not clean always pass.
+    ///
+    /// While `has_pending_dir_renames` is set, the object may still be at its old key.
     pub(crate) fn matches_s3_object_if_clean(
         &self,
         n: &Inode,
@@ -112,8 +117,8 @@ impl StateReader<'_> {
         }
     }
 
-    /// Checks that the S3 key of an inode that is being uploaded has the upload's request in
-    /// flight. True if the inode isn't being uploaded.
+    /// Returns `false` if the inode says that it is being uploaded, but the state of the target S3
+    /// key has no matching request in flight. Inodes that are not being uploaded always pass.
     pub(crate) fn has_s3_request_if_flushing(&self, n: &Inode) -> FsResult<bool> {
         let FlushPhase::Flushing(f) = &n.flush_phase else { return Ok(true) };
         let state = self.s3_key_state(&f.s3_key)?;

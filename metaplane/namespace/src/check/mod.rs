@@ -1,16 +1,21 @@
-//! `ebb fsck` of the namespace. Checks every record of a consistent state against the rules that
-//! connect the tables ([`ebb_metaplane_protocol::check::Invariant`]), and suggests repairs.
+//! `ebb fsck` for the namespace. Checks every record of one snapshot of the state against the rules
+//! that connect the tables ([`ebb_metaplane_protocol::check::Invariant`]), and suggests repairs.
 //!
-//! A check reads each table once, in order, and looks up the records that each one refers to. So
-//! its memory is bounded (I9), whatever the size of the state. A record that can't be read is a
-//! finding like any other. Repairs go through the log ([`repair`]), because the state may have
-//! changed since.
+//! A check reads each table once, in order, and looks up the records that each record refers to. So
+//! the check's memory is bounded (I9), whatever the size of the state. A record that can't be
+//! decoded is reported like any other defect. Repairs are commands in the Raft log ([`repair`]),
+//! and verify the defect again, because the state may have changed since the snapshot.
 //!
-//! [`NamespaceChecker::check_next_page`] reads a page of records, and passes each to the file for its table: `inodes`
-//! (also names and directories), `references` (sessions, handles, keys, the map), `volumes`, or
-//! `derived` for records that follow from others.
+//! [`NamespaceChecker::check_next_page`] reads a page of records, and passes each record to one of
+//! these modules:
 //!
-//! Doesn't compare with S3 (revalidation and listings do that), nor with data nodes.
+//! - `inodes`: inodes, names and directories.
+//! - `references`: sessions, handles, S3 keys and the cluster map.
+//! - `volumes`: volumes and their quotas.
+//! - `derived`: indexes and queues, whose records follow from other records.
+//!
+//! The check doesn't compare the namespace with S3, which revalidation and listings do. Nor does it
+//! ask the data nodes.
 
 mod derived;
 mod inodes;
@@ -28,8 +33,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Number of records that one call of [`NamespaceChecker::check_next_page`] reads.
 const RECORDS_PER_STEP: usize = 1_000;
-/// Maximum number of inodes with a queued truncate notification for data nodes that a check
-/// remembers. With more, the check doesn't verify that each pending truncate has its notification.
+/// Limits the memory of one test of `ebb fsck`: that each pending truncate has a notification
+/// queued for the data nodes. For this test, the checker collects the inodes that have such a
+/// notification. If there are more than this many, it skips the test.
 const TRACKED_TRUNCATED_INODES_MAX: usize = 1 << 20;
 
 /// All tables of the store, in the order in which `ebb fsck` checks them.
@@ -83,19 +89,21 @@ const TABLES_IN_CHECK_ORDER: [u8; 47] = [
     COUNTER_TABLE,
 ];
 
-/// A consistency check of the namespace (`ebb fsck`) in progress. Call [`NamespaceChecker::check_next_page`] until it
-/// returns `false`.
+/// A consistency check of the namespace (`ebb fsck`) in progress. Call
+/// [`NamespaceChecker::check_next_page`] until it returns `false`.
 #[derive(Debug, Default)]
 pub struct NamespaceChecker {
     current_table_index: usize,
     last_checked_key: Option<Vec<u8>>,
     checked_counts: FsckScanCounts,
-    /// The value that each counter should have, recounted from the records read so far, by the
-    /// counter's number.
+    /// The checker's own totals, from the records read so far, for the state machine's counters
+    /// such as the number of inodes. The key is the `StateCounter` as a number. At the end, each
+    /// total is compared with the stored counter.
     recounts_by_counter: BTreeMap<u8, i64>,
     /// For each counter that allocates ids, the highest id found in use, by the counter's number.
     highest_used_id_by_counter: BTreeMap<u8, u64>,
-    /// Inodes whose pending truncate has a queued notification for the data nodes. `None`: there
+    /// The inodes for which the checker has found a queued notification that tells the data nodes
+    /// about a truncate. Each inode with a pending truncate must be in this set. `None` if there
     /// are too many to remember.
     inodes_with_truncate_notification: Option<BTreeSet<InodeId>>,
     has_pending_dir_renames: bool,
@@ -239,7 +247,8 @@ impl NamespaceChecker {
         }
     }
 
-    /// Adds a record to the recount of its table, if that table has a counter.
+    /// Counts one record of the table that the key `k` belongs to, if the state machine keeps a
+    /// count of that table's records. At the end of the check, the two counts are compared.
     fn add_record_to_recount(&mut self, k: &[u8]) {
         let counter = match k[0] {
             INODE_TABLE => StateCounter::Inodes,
@@ -256,8 +265,9 @@ impl NamespaceChecker {
         *self.recounts_by_counter.entry(counter as u8).or_default() += by;
     }
 
-    /// Records an id that is in use, to check later that the counter which allocates such ids is
-    /// not below it.
+    /// Notes that `used_id`, which `counter` has allocated, is in use. At the end, the check
+    /// verifies that the counter is at least as high as the highest such id. Otherwise an id could
+    /// be allocated twice.
     fn record_used_id(&mut self, counter: StateCounter, used_id: u64) {
         let highest = self.highest_used_id_by_counter.entry(counter as u8).or_default();
         *highest = used_id.max(*highest);

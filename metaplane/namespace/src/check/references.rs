@@ -34,9 +34,9 @@ impl StateReader<'_> {
         )
     }
 
-    /// Whether this cluster has leaked the object at an S3 key: no inode needs it, and no delete is
-    /// scheduled. False while a directory rename is in progress (`moving`), which may still
-    /// schedule the delete.
+    /// Whether this cluster's object at an S3 key would stay in the bucket for ever: no inode needs
+    /// the object, and no delete is scheduled. Always false while `has_pending_dir_renames` is set,
+    /// because finishing a directory rename may still schedule the delete.
     pub(crate) fn is_s3_object_leaked(
         &self,
         s3_key: &str,

@@ -1,6 +1,6 @@
-//! Repairs the inconsistencies that `ebb fsck` has found. Each repair first checks that the
-//! inconsistency still exists, because the state may have changed since. No repair removes the last
-//! name of an inode, or deletes bytes in S3.
+//! Repairs the inconsistencies that `ebb fsck` has found. The state may have changed between the
+//! check and the repair, so each repair first verifies that its inconsistency still exists. No
+//! repair removes the last name of an inode, or deletes bytes in S3.
 
 use super::inodes::InodeReachability;
 use crate::state::client_records::OpenFileHandle;
@@ -23,8 +23,9 @@ impl Repairer<'_, '_> {
         for repair in repairs {
             self.repair(repair)?;
         }
-        // Corrections of counts are differences, and must not be applied twice. Incrementing this
-        // counter invalidates the corrections from all earlier checks.
+        // A repair of a count adds a difference to that count, so it must not be applied twice.
+        // Each such repair names the value that `StateCounter::Repairs` had during the check.
+        // Incrementing that counter makes all repairs of counts from earlier checks void.
         if repairs.iter().any(|r| matches!(r, Repair::Count { .. } | Repair::Usage { .. })) {
             self.context.kv.increment_counter(StateCounter::Repairs)?;
         }
@@ -77,8 +78,10 @@ impl Repairer<'_, '_> {
         }
         for pg in self.context.reader().pgs_with_dirty_data(&n)? {
             if !self.context.reader().may_pg_have_dirty_data_as_of(pg, id, u64::MAX)? {
-                // Sequence number 0 is the safe value: the placement group's member then counts as
-                // possibly having the only copy, whenever it was lost.
+                // The record's value says since which command the placement group may have dirty
+                // data of the inode. That is unknown here, so use the safe value 0. A lost node of
+                // the group then counts as possibly having the only copy, no matter when the node
+                // was lost.
                 let place = key(PG_DIRTY_INODE_TABLE, &[&pg.0.to_be_bytes(), &be_bytes(id.0)]);
                 self.context.kv.put(&place, &be_bytes(0));
             }
@@ -188,8 +191,8 @@ impl Repairer<'_, '_> {
             && n.parent == dir
             && n.name == name
         {
-            // The inode agrees with this name, so only the entry's value is wrong: rewrite the
-            // entry.
+            // The inode's record has this parent and this name, so the name is right, and only the
+            // value stored in the directory entry is wrong. Rewrite the entry.
             self.context.put_dir_entry_for_inode(dir, name, &n);
             return Ok(());
         }
@@ -198,8 +201,9 @@ impl Repairer<'_, '_> {
             && id != InodeId::ROOT
             && self.context.reader().reachability_from_root(&n)? == InodeReachability::Lost
         {
-            // The name in the inode's record has no entry, so this entry is the inode's only name.
-            // Keep the entry, and correct the inode.
+            // The inode's record names another parent or name, but no directory entry exists there.
+            // So the entry being repaired is the only way to reach the inode. Keep the entry, and
+            // change the inode's parent and name to match.
             (n.parent, n.name) = (dir, name.to_vec());
             let now = self.context.now;
             n.mark_dirty(now);
@@ -266,8 +270,8 @@ impl Repairer<'_, '_> {
         self.context.put_dir_entry_for_inode(InodeId::ROOT, &name, &n);
         self.context.save_inode(n)?;
         if is_dir {
-            // Treat this like a directory rename, so that the objects below the directory move to
-            // the keys of their new paths.
+            // The directory has a new path below the root now. As after a rename, start the
+            // background walk that moves the S3 objects below it to the keys of their new paths.
             self.context.queue_dir_rename_walk(id, String::new())?;
             self.rebuild_derived_records(id)?;
         }
@@ -306,8 +310,9 @@ impl Repairer<'_, '_> {
             if other != id
                 && self.context.reader().session(other)?.is_some_and(|o| o.client_id == s.client_id)
             {
-                // The client has a second session, which stays. End this one, which also fences the
-                // files that it had open for writing.
+                // The client has two sessions, but may have only one. Keep `other`, and end the
+                // session being repaired. Ending it also makes the data nodes refuse its further
+                // writes.
                 return self.end_duplicate_session(id, &place, other);
             }
         }
@@ -359,8 +364,9 @@ impl Repairer<'_, '_> {
             let theirs =
                 self.context.reader().s3_key_state(&other)?.and_then(|k| k.in_flight_request);
             if theirs.is_some_and(|a| a.request_nonce == nonce) {
-                // Two S3 keys claim a request with the same nonce. The nonce table names the other
-                // key, so drop the request of this key.
+                // Two S3 keys have a request in flight with the same nonce, the random number that
+                // must identify one request. The index by nonce points to the other key, so forget
+                // the request of this key.
                 state.in_flight_request = None;
                 self.context.save_s3_key_state(s3_key, &state)?;
                 return self.context.recompute_needs_delete(s3_key);
@@ -387,8 +393,8 @@ impl Repairer<'_, '_> {
         self.context.kv.delete(k);
         match k[0] {
             HARD_LINK_TABLE => self.repair_links(InodeId(u64_at(k, 1)?)),
-            // The deleted record may have been the inode's only entry in the dirty queue, so add
-            // the right one.
+            // A wrong entry was just deleted from the queue of inodes to flush. If the inode is
+            // dirty, it may have no entry there now, so rebuild its entry.
             DIRTY_QUEUE_TABLE => self.rebuild_derived_records(InodeId(u64_at(k, 9)?)),
             SESSION_HANDLE_TABLE | REPLY_TABLE => self.repair_session(SessionId(u64_at(k, 1)?)),
             INODE_BY_S3_KEY_TABLE => {
@@ -401,7 +407,8 @@ impl Repairer<'_, '_> {
                     None => Ok(()),
                 }
             }
-            // If only the deleted record kept an unlinked inode alive, delete the inode too.
+            // The record that was just deleted wrongly said that the inode is open. If the inode
+            // has no name, and nothing else keeps it open, delete the inode too.
             INODE_HANDLE_TABLE | UNLINKED_OPEN_INODE_TABLE => {
                 match self.context.reader().find_inode(InodeId(u64_at(k, 1)?))? {
                     Some(n) if !self.context.reader().is_still_referenced(&n) => {
@@ -437,8 +444,8 @@ impl Repairer<'_, '_> {
         Ok(())
     }
 
-    /// Corrects a counter by the difference `by` that a check has found. The difference still
-    /// holds, because later commands have changed the wrong count and the true count equally.
+    /// Adds `by`, the error that `ebb fsck` found, to a counter. Commands that ran since the check
+    /// have changed the stored count and the true count equally, so the error is still the same.
     fn correct_record_counter(&mut self, counter_id: u8, by: i64, repairs: u64) -> FsResult<()> {
         let Some(counter) = StateCounter::from_id_if_checked_by_fsck(counter_id)
             .filter(|c| COUNTERS_RECOUNTED_BY_FSCK.contains(c))

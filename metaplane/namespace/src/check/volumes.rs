@@ -1,5 +1,6 @@
-//! Checks the inodes' volume ids and the accounts against the user table and the jobs, and repairs
-//! them.
+//! The part of `ebb fsck` that checks and repairs volumes. It verifies each inode's volume id, and
+//! the quota accounts, which hold the limits and the usage of each volume. The table of users and
+//! the records of running jobs are taken as correct.
 
 use super::{FindingSink, NamespaceChecker, new_finding};
 use crate::StateReader;
@@ -33,7 +34,9 @@ impl StateReader<'_> {
     }
 }
 
-/// Checks all records that follow from the user table.
+/// Checks the records that are computed from the table of users and volumes: the index of the
+/// volumes' paths, the table's version, the number of volumes, and the quota accounts with their
+/// limits.
 pub(super) fn check_user_table(r: StateReader<'_>, found: FindingSink<'_>) -> FsResult<()> {
     let (user_table, due) = (r.user_table()?, r.expected_quota_accounts()?);
     let paths = r.scan_prefix(&[VOLUME_PATH_TABLE], None, usize::MAX);
@@ -67,7 +70,8 @@ impl NamespaceChecker {
         charged_quota_account_ids(n.volume).for_each(|id| {
             self.recounted_volume_usage.entry(id).or_default().add_amount_deltas(by)
         });
-        // If the inode's path can't be resolved, skip it here: the check of orphans reports that.
+        // An inode whose path can't be resolved has no correct volume to compare with, so skip it
+        // here. `check_inode_record` reports such an inode as an orphan.
         if !r.is_reassigning_inode_volumes()?
             && let Ok(right) = r.derive_volume_from_parent(n)
             && right != n.volume
@@ -111,7 +115,9 @@ impl CommandContext<'_> {
     pub(super) fn repair_volumes(&mut self) -> FsResult<()> {
         self.sync_with_user_table()?;
         let due = self.reader().expected_quota_accounts()?;
-        // Keep the account of an ended job: the next usage scan bills and closes it.
+        // Delete the quota accounts that no volume or user needs any more, except those of jobs. An
+        // ended job's account must stay until the next periodic scan of the data nodes' usage has
+        // billed and closed it.
         let is_stray = |id: &VolumeId| !id.is_job_volume() && !due.contains_key(id);
         for stray in self.reader().volumes_with_quota_account()?.into_iter().filter(is_stray) {
             self.quota_editor().delete_account(stray);

@@ -1,8 +1,10 @@
-//! Batches: the changes that a client has made in its delegated directories (PROTOCOL R143).
+//! Applies change batches. A client to which a directory is delegated creates, changes and removes
+//! files there locally, and later sends these changes in a batch (PROTOCOL R143).
 //!
-//! Programs have already been told that the changes succeeded. So the batch of a client that
-//! follows the rules is never refused: a condition that would refuse a request recalls the
-//! delegations instead. Changes are dropped only if their job has ended, or if the client breaks a
+//! The client has already told its programs that the changes succeeded. So a batch from a client
+//! that follows the rules is never refused. Where a single request would fail, for example because
+//! a quota is nearly full, the batch is applied, and the client's delegations are recalled. Changes
+//! are dropped only if they are in the directory of a job that has ended, or if the client breaks a
 //! rule.
 
 use crate::clients::late::EndedSessionBatchState;
@@ -24,14 +26,16 @@ use ebb_metaplane_protocol::command::OpOutcome;
 use ebb_metaplane_protocol::object::Etag;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 
-/// Minimum number of inode numbers that are reserved for a session with delegations. A session gets
-/// more if three batches like its last one would need more.
+/// Minimum number of inode numbers to reserve for a client that has directory delegations, and so
+/// creates files locally. The target is three times the number of creates in the client's latest
+/// change batch, but at least this many.
 const RESERVED_INODE_NUMBERS_MIN: u64 = 32;
-/// Maximum lead of a client's clock over the leader's, in nanoseconds. A ctime that is further
-/// ahead is replaced by the leader's time.
+/// How far a client's clock may be ahead of the metadata leader's clock, in nanoseconds. If a
+/// client reports a ctime that is further in the future, the leader's time is used instead.
 const CLIENT_CLOCK_AHEAD_NS_MAX: i64 = 10_000_000_000;
-/// Maximum number of full batches that a session may still send after its delegations were
-/// recalled. A client's queue holds fewer, so an honest client loses nothing.
+/// How much a client may still send after its directory delegations were recalled, in change
+/// batches of the maximum size. Further changes are dropped. A client's queue of changes is smaller
+/// than this, so a client that obeys the recall loses nothing.
 pub(crate) const CHANGE_BATCHES_AFTER_RECALL_MAX: usize = 4;
 
 /// The working state while a batch's consecutive changes in one directory are applied. The
@@ -151,8 +155,11 @@ impl CommandContext<'_> {
         Ok(OpOutcome::Applied(applied))
     }
 
-    /// Applies a batch's changes in one directory. If `dir` is `None`, the session may not change
-    /// that directory, and the changes are dropped. Returns `false` if any change was dropped.
+    /// Applies the changes that a client's change batch makes in one directory. Returns `false` if
+    /// any change was dropped.
+    ///
+    /// `dir` is the directory's inode. The caller passes `None` if the session has no right to
+    /// change the directory, and all of the changes are then dropped.
     pub(crate) fn apply_batched_dir_changes(
         &mut self,
         session: SessionId,
@@ -204,8 +211,9 @@ impl CommandContext<'_> {
             })?;
             self.update_longest_key_suffix(id, pending.longest_name_bytes)?;
         }
-        // The directory may have become part of a volume since it was delegated. Recall the
-        // delegations if the session has no reservation in that volume's quota.
+        // Recall the session's delegations if further local creates in this directory might have to
+        // be refused. One cause is that the directory has become part of a volume since it was
+        // delegated, and none of that volume's quota is reserved for the session.
         let (r, volume) = (self.reader(), pending.dir.volume);
         let is_reserved = pending.delegation_state.has_quota_reserved_in_volume(volume)
             || r.reservable_dir_entry_count(volume_with_quota_limits(volume))?.is_none();
@@ -266,11 +274,12 @@ impl CommandContext<'_> {
             inline_data = inline_data.filter(|inline_data| !inline_data.0.is_empty());
             let is_removal = matches!(change.kind, DelegatedChangeKind::Remove { .. });
             match &found {
-                // Another client has removed the inode since the session ended. That removal wins,
-                // so skip the change.
+                // This change comes from a session that has ended, and another client has removed
+                // the inode since then. That removal wins, so skip the change.
                 None if is_gone => return Ok(true),
-                // Don't remove a file that another client has used or has open. Any open handle is
-                // another session's, because the batch's own session has ended.
+                // This removal was queued in a session that has ended. Skip it if another client
+                // has used the file since that end, or has the file open. Any open handle belongs
+                // to another session, because the ended session's handles are closed.
                 Some(n)
                     if is_removal
                         && (ended_session_state.was_used_since_session_end(n)
@@ -313,8 +322,10 @@ impl CommandContext<'_> {
                 self.delete_entry(dir, name);
                 self.unlink_inode(id, key.as_deref())?;
             }
-            // The inode isn't as the client saw it, because another program has changed the bucket.
-            // That change wins (I13); the recall makes the client drop its outdated view.
+            // The inode is no longer as the client saw it, because another S3 writer has changed
+            // the bucket. That writer's change must not be overwritten (I13), so skip the client's
+            // change. Recall the client's delegations, so that it drops its outdated view of the
+            // directory.
             _ => pending.delegation_state.recall(),
         }
         Ok(inline_data.is_none())
@@ -344,8 +355,9 @@ impl CommandContext<'_> {
         }
         let mut name = name.to_vec();
         if self.reader().entry(dir, &name)?.is_some() {
-            // The name was imported from the bucket meanwhile, or another client created it after
-            // this batch's session ended. Keep both files: the new one gets a conflict name.
+            // The name is taken: either it was imported from S3 meanwhile, or the sender's session
+            // has ended and another client created the name since. Keep both files, and name the
+            // new one `name.conflict-<id>`.
             name = self.unused_conflict_name(dir, &name, id)?;
             pending.delegation_state.recall();
         }
@@ -420,8 +432,9 @@ impl Inode {
         (self.uid, self.gid, self.atime, self.mtime) = (stat.uid, stat.gid, stat.atime, stat.mtime);
     }
 
-    /// Records a change of attributes that the holder of a delegation has made, with the `ctime`
-    /// that its programs have already seen. Makes the inode dirty.
+    /// Records an attribute change that a client made locally in a delegated directory, and makes
+    /// the inode dirty. Uses the client's `ctime`, because programs on that client have already
+    /// seen this time.
     fn record_delegated_change(&mut self, ctime: UnixNanos, now: UnixNanos) {
         self.attr_version += 1;
         self.advance_ctime(ctime);

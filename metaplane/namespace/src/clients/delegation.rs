@@ -1,9 +1,11 @@
-//! Delegated directories (PROTOCOL R49). Their holder makes changes without a request, and reports
-//! them in batches ([`crate::clients::batch`]).
+//! Directory delegations (PROTOCOL R49). The client that holds a directory's delegation changes the
+//! directory locally, without asking the leader. It reports the changes later, in change batches
+//! ([`crate::clients::batch`]).
 //!
-//! A delegation is in the log, and depends on no clock. It ends when its session returns it, or
-//! when the session ends. It *covers* the directory, and each other inode whose only name is there.
-//! No operation of another session may use a covered inode.
+//! A delegation is recorded in the Raft log, and has no timeout. It ends when the holder returns
+//! it, or when the holder's session ends. A delegation *covers* the directory, and each
+//! non-directory inode whose only name is in that directory. No operation of another session may
+//! use a covered inode.
 
 use crate::StateReader;
 use crate::clients::batch::CHANGE_BATCHES_AFTER_RECALL_MAX;
@@ -21,8 +23,9 @@ use ebb_metaplane_protocol::batch::{
 use ebb_metaplane_protocol::query::DIR_PAGE_ENTRIES_MAX;
 use ebb_metaplane_protocol::shards::shard_of_inode;
 
-/// Maximum number of volumes that a session's delegation state lists as having its delegated
-/// directories.
+/// Maximum number of entries in a session's list of the volumes in which it has delegated
+/// directories. Further volumes are recorded as one entry `VolumeId::NONE`, which stands for any
+/// volume.
 const DELEGATED_VOLUMES_PER_SESSION_MAX: usize = 16;
 
 impl StateReader<'_> {
@@ -55,8 +58,9 @@ impl StateReader<'_> {
         self.find_inode(dir)?.map_or(Ok(None), |n| self.other_delegation_holder(&n, session))
     }
 
-    /// Returns the directory whose delegation keeps `session` from using an inode: the inode itself
-    /// or its parent, if delegated to another session.
+    /// Checks whether another session's delegation keeps `session` from using an inode, and returns
+    /// the delegated directory if so. For a directory, the delegation of that directory counts. For
+    /// a file with a single name, the delegation of its parent counts.
     pub fn conflicting_delegated_dir_by_id(
         &self,
         inode: InodeId,
@@ -73,9 +77,10 @@ impl StateReader<'_> {
         Ok(match n.nlink {
             _ if n.is_dir() => self.other_delegation_holder(n, session)?.map(|_| n.id),
             1 if n.parent != InodeId::ROOT => {
-                // If `session` has the file open, the file was renamed into the delegated
-                // directory. The delegation's holder doesn't change such a file locally, so
-                // `session` may go on using it.
+                // Another session's delegation of the parent doesn't block `session` if `session`
+                // has the file open. A directory is never delegated while another session has a
+                // file in it open, so this file was renamed into the directory later. The
+                // delegation's holder doesn't change such a file locally.
                 let holder = self.other_holder_of_dir_delegation(n.parent, session)?;
                 holder.filter(|_| !self.is_open_by_session(session, n.id)).map(|_| n.parent)
             }
@@ -83,7 +88,9 @@ impl StateReader<'_> {
         })
     }
 
-    /// Those of these inodes that a session's delegations cover, or that its next batch can make.
+    /// Returns those inodes of `all` that `session` may change locally. These are the directories
+    /// delegated to the session, the files in them, and unused inode numbers that are reserved for
+    /// the session's local creates.
     pub fn filter_inodes_delegated_to(
         &self,
         session: SessionId,
@@ -106,16 +113,20 @@ impl StateReader<'_> {
         Ok(own)
     }
 
-    /// Whether a directory and its parent are delegated to the same session. Only then may that
-    /// client change the directory's mode and owner locally.
+    /// Whether one session holds the delegations of both a directory and its parent. A client may
+    /// change a delegated directory's mode and owner locally only in that case, because other
+    /// clients can otherwise see these attributes by listing the parent.
     pub fn shares_delegation_holder_with_parent(&self, dir: InodeId) -> FsResult<bool> {
         let n = self.inode(dir)?;
         Ok(self.delegation_holder(&n)?
             == self.other_holder_of_dir_delegation(n.parent, SessionId(0))?)
     }
 
-    /// Returns the session's delegation stamp (the version of its set of delegations), if the
-    /// session has the delegation of `dir`. For [`ALL_DELEGATED_DIRS_WILDCARD`], any delegation counts.
+    /// Returns the session's delegation epoch if `dir` is delegated to the session, and else
+    /// `None`. The epoch rises whenever the session returns all of its delegations at once.
+    ///
+    /// If `dir` is [`ALL_DELEGATED_DIRS_WILDCARD`], returns the epoch if the session may hold any
+    /// delegation.
     pub fn delegation_epoch_if_held(
         &self,
         session: SessionId,
@@ -129,8 +140,12 @@ impl StateReader<'_> {
             .map(|t| t.delegation_epoch))
     }
 
-    /// Returns the sessions that may have delegations in a volume, each with its delegation stamp.
-    /// [`VolumeId::NONE`] means all volumes, and the account of a user's jobs means all these jobs.
+    /// Returns the sessions that may hold directory delegations in `volume`, each with its current
+    /// delegation epoch.
+    ///
+    /// Two values of `volume` are special. [`VolumeId::NONE`] selects all volumes. The
+    /// pseudo-volume that has the common quota of a user's jobs selects the volumes of all these
+    /// jobs.
     pub fn delegation_holders_and_epochs(
         &self,
         volume: VolumeId,
@@ -146,14 +161,18 @@ impl StateReader<'_> {
         Ok(all.map(|(id, s)| (id, s.delegation_state.delegation_epoch)).collect())
     }
 
-    /// Returns `Again` if the directory is delegated to any session.
+    /// Fails with the retryable error `Again` if the directory is delegated to any session. The
+    /// operation can be retried once the delegation has been returned.
     pub(crate) fn check_undelegated(&self, dir: &Inode) -> FsResult<()> {
         self.check_not_delegated_to_other(dir, SessionId(0))
     }
 
-    /// Checks that a session may remove a directory: it must be empty and not delegated. Emptiness
-    /// is checked before the session's own delegation, so that the holder gets ENOTEMPTY without
-    /// returning it. That answer is right, because the holder's request follows its queued batches.
+    /// Checks that `session` may remove a directory: the directory must be empty, and not delegated
+    /// to any session.
+    ///
+    /// If the session itself holds the delegation, emptiness is checked first. So an rmdir of a
+    /// non-empty directory fails with ENOTEMPTY, and the session keeps its delegation. That answer
+    /// is up to date, because a client sends all of its queued changes before any request.
     pub(crate) fn check_removable(&self, dir: &Inode, session: SessionId) -> FsResult<()> {
         self.check_not_delegated_to_other(dir, session)?;
         self.check_empty(dir)?;
@@ -172,8 +191,9 @@ impl StateReader<'_> {
         }
     }
 
-    /// Whether a directory may stay delegated: the leader would neither refuse a create there
-    /// (shutdown, no space) nor make it wait for S3 (write-through).
+    /// Whether a client may go on creating files in this directory locally, under a delegation. It
+    /// may not if the leader would refuse a create there, because of a shutdown or a lack of space.
+    /// Nor may it if the directory is write-through, where each change must wait for S3.
     pub(crate) fn may_stay_delegated(&self, dir: &Inode) -> FsResult<bool> {
         Ok(self.refuse_in_shutdown().is_ok()
             && self.check_space_for_inline_data(1, dir).is_ok()
@@ -181,8 +201,9 @@ impl StateReader<'_> {
             && !self.is_write_through(dir.id)?)
     }
 
-    /// Whether a session may get delegations in a volume: the names that it could create there are
-    /// reserved in the quota, or can be.
+    /// Whether the quota of `volume` allows a delegation to this session. Each of the session's
+    /// reserved inode numbers can become a new file without the leader's consent. So that many
+    /// directory entries must already be reserved in the quota, or still be available.
     fn can_reserve_delegation_quota(
         &self,
         delegation_state: &DelegationState,
@@ -199,14 +220,17 @@ impl StateReader<'_> {
                 || delegation_state.reserved_inodes.count() <= names_left))
     }
 
-    /// Whether a directory is eligible for delegation: a batch can create inodes in it with the
-    /// same result as single requests.
+    /// Whether a directory is eligible for delegation. It is only if a client that creates files
+    /// there locally, and reports them later in a change batch, gets the same result as the leader
+    /// would have produced.
     pub(crate) fn can_accept_change_batches(&self, dir: &Inode) -> FsResult<bool> {
         let shard = self.shard()?;
         Ok(dir.id != InodeId::ROOT
             && dir.nlink > 0
-            // Inodes from a batch take their metadata shard and pool from the directory's id. So
-            // that id must name this shard, and no replication policy may choose another pool.
+            // A client derives the id of a locally created inode from the directory's id, which
+            // encodes a metadata shard and a pool of placement groups. So the directory's id must
+            // name this shard, and the directory must have no replication policy that asks for
+            // another pool.
             && shard_of_inode(dir.id, shard.shard_count) == shard.index
             && self.replication_policy(dir)?.is_none()
             && dir.has_loaded_s3_attrs
@@ -215,7 +239,7 @@ impl StateReader<'_> {
     }
 
     /// Returns a directory's inode and the inodes of its entries, if the directory can be delegated
-    /// to `session` and has at most `total_dir_entries_max` entries.
+    /// to `session` and has at most `names_max` entries.
     fn load_dir_if_delegable(
         &self,
         session: SessionId,
@@ -228,8 +252,10 @@ impl StateReader<'_> {
             && self.check_job_dir_accepts_changes(&n).is_ok()
             && self.may_stay_delegated(&n)?
             && self.s3_prefix_of_dir(dir)?.len() <= DELEGATED_DIR_PREFIX_BYTES_MAX
-            // The holder of a delegation answers rmdir locally, for this directory and its
-            // subdirectories. So delegate only if the leader could not refuse such an rmdir.
+            // A delegation's holder decides locally about an rmdir of this directory or its
+            // subdirectories. The holder doesn't know two reasons for which the leader refuses an
+            // rmdir: S3 keys that are no valid path, and the root of a volume. So delegate only if
+            // neither applies.
             && self.check_no_unmappable_s3_keys_below(dir).is_ok()
             && (self.volume_of(&n)? != VolumeId::NONE
                 || self.check_not_volume_root_or_ancestor(&*self.inode(n.parent)?, &n.name).is_ok());
@@ -247,9 +273,9 @@ impl StateReader<'_> {
         Ok(Some((n, inodes)))
     }
 
-    /// Chooses which of the `wanted` directories to delegate to a session, without changing the
-    /// state. Stops at the first directory that can't be delegated, or for which `is_free` is
-    /// false.
+    /// Chooses which of the `wanted` directories to delegate to a session, but doesn't delegate
+    /// them yet. The caller can veto a directory by returning `false` from `is_free`. The choice
+    /// stops at the first directory that is vetoed or can't be delegated.
     pub fn choose_delegations(
         &self,
         session: SessionId,
@@ -273,8 +299,9 @@ impl StateReader<'_> {
         Ok(chosen)
     }
 
-    /// The listing of a directory that was just delegated to a session. `None`: the session doesn't
-    /// have it any more, it has grown too much, or another session has opened a file in it.
+    /// Returns the attributes and all entries of a directory that was just delegated to `session`.
+    /// Returns `None` if the session no longer holds the delegation, if the directory has too many
+    /// entries by now, or if another session has opened one of its files.
     pub fn list_delegated_dir(
         &self,
         session: SessionId,
@@ -325,15 +352,18 @@ impl CommandContext<'_> {
                 break;
             }
             names_left -= inodes.len() as u32;
-            // Recall the directory and its files from other clients' caches. The reply waits for
-            // that, because the holder may change them at once (R53).
+            // Recall the directory and its files from other clients' caches. The session that gets
+            // the delegation may change them at once. So its reply is held back until the other
+            // clients have dropped their cached copies (R53).
             inodes
                 .iter()
                 .filter(|n| !n.is_dir())
                 .for_each(|file| self.kv.recall_from_client_caches(file.id));
             self.kv.recall_from_client_caches(*dir);
-            // A file can get its inline data only under the delegation in which it was created. So
-            // a new delegation ends the files' wait for inline data.
+            // A client may create a small file in one change batch, and send the file's bytes
+            // (inline data) in a later batch. That is allowed only while the same delegation lasts.
+            // If this delegation is new, stop waiting for the bytes of files that an earlier holder
+            // created.
             let is_new = !n.is_delegated_to(session, delegation_state);
             for mut file in inodes.into_iter().filter(|file| is_new && file.awaits_inline_data()) {
                 file.set_awaits_inline_data(false);
@@ -360,8 +390,9 @@ impl CommandContext<'_> {
         Ok(given)
     }
 
-    /// Changes the delegation state of a live session, and updates the quota that is reserved for
-    /// the session to match.
+    /// Calls `change` to modify a live session's record of its delegations and reserved inode
+    /// numbers. The quota that is reserved for the session depends on that record, so this also
+    /// updates the reservation.
     pub(crate) fn change_delegation_state(
         &mut self,
         session: SessionId,
@@ -374,9 +405,9 @@ impl CommandContext<'_> {
             .replace_session_reservation(&before, &delegation_state.quota_reservation(session))
     }
 
-    /// Recalls the delegations of a directory's holder, because the directory got a name that no
-    /// client has added, such as an object found in S3. The holder learns of the recall from the
-    /// reply to its next batch.
+    /// If `dir` is delegated to a session, recalls all delegations of that session. Call this after
+    /// adding a name that the session doesn't know of, such as for an object found in S3. The
+    /// session learns of the recall from the reply to its next change batch.
     pub(crate) fn recall_delegations_of_dir_holder(&mut self, dir: InodeId) -> FsResult<()> {
         match self.reader().other_holder_of_dir_delegation(dir, SessionId(0))? {
             Some(holder) => self.update_session(holder, |s| s.delegation_state.recall()),
@@ -386,10 +417,13 @@ impl CommandContext<'_> {
 }
 
 impl DelegationState {
-    /// Computes the quota to reserve for a session in each volume where it has delegations: one
-    /// name per reserved inode number, and inline data for the batches that it may send before a
-    /// recall takes effect. Inline data is reserved only for sessions that authenticate with a
-    /// token.
+    /// Computes how much quota to reserve for a session that creates files locally, in each volume
+    /// where it has delegations:
+    ///
+    /// - One directory entry for each inode number that is reserved for the session.
+    /// - Bytes of small files (inline data), as many as the session may still send before a recall
+    ///   takes effect. These are reserved only for a session that authenticated with a user's
+    ///   token.
     pub(crate) fn quota_reservation(&self, session: SessionId) -> SessionQuotaReservation {
         let volumes =
             self.volumes_with_delegations.iter().filter(|volume| **volume != VolumeId::NONE);
@@ -418,8 +452,9 @@ impl DelegationState {
 }
 
 impl Inode {
-    /// Whether this is a directory that is delegated to `session`, and whose delegation is still
-    /// valid: it carries the session's current stamp.
+    /// Whether this inode is a directory that is currently delegated to `session`. The directory
+    /// must name the session's current delegation epoch. An older epoch means that the session has
+    /// since returned all of its delegations.
     pub(crate) fn is_delegated_to(
         &self,
         session: SessionId,

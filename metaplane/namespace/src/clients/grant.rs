@@ -1,5 +1,6 @@
-//! Grants, which allow a client to read or write a file on the data nodes (PROTOCOL §2). The
-//! command that issues a write grant also makes the inode dirty (I2).
+//! Signed access grants, which allow a client to read or write a file on the data nodes (PROTOCOL
+//! §2). The command that issues a write grant also marks the inode as dirty. So no data node can
+//! have new bytes of a file that the metadata plane takes for clean (I2).
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;
@@ -8,8 +9,8 @@ use ebb_dataplane_protocol::*;
 use ebb_metaplane_protocol::{FsError, FsResult, UnixNanos};
 
 impl Inode {
-    /// Checks whether a write grant up to the offset `write_end` can be issued now. Changes
-    /// nothing.
+    /// Checks whether a client can now be granted permission to write this file on the data nodes,
+    /// up to the offset `write_end`. Changes nothing.
     pub(crate) fn check_write_grant_allowed(&self, write_end: u64) -> FsResult<()> {
         self.check_not_sealing_for_flush()?;
         if !self.has_loaded_s3_attrs {
@@ -21,8 +22,9 @@ impl Inode {
         Ok(())
     }
 
-    /// Prepares the inode for a write grant up to the offset `write_end`: makes it dirty, raises
-    /// its allocation limit, and moves it to a generation that isn't sealed.
+    /// Prepares the inode before a client gets permission to write it on the data nodes, up to the
+    /// offset `write_end`. Marks the inode as dirty, and raises `write_offset_limit`. If a flush
+    /// has closed the current write generation, also starts the next one.
     pub(crate) fn prepare_for_write_grant(
         &mut self,
         write_end: u64,
@@ -31,8 +33,9 @@ impl Inode {
         self.check_write_grant_allowed(write_end)?;
         self.raise_write_offset_limit(self.size.max(write_end))?;
         self.advance_to_unsealed_generation();
-        // Drop the MD5 etag now: readers may see new bytes before the writer reports them, and the
-        // MD5 would then be wrong (R128).
+        // Replace an etag that is the MD5 of the content now, before any write. Readers may see new
+        // bytes before the writer reports its writes to the metadata plane, and the MD5 would then
+        // be wrong (R128).
         if self.etag.is_md5() {
             self.renew_etag();
         }
@@ -60,8 +63,11 @@ impl StateReader<'_> {
         })
     }
 
-    /// Returns a read grant that includes the file's inline data. Use it only for replies that
-    /// aren't stored for retries, so that the data isn't stored twice.
+    /// Returns an access grant for reading the file. For a small file whose bytes the metadata
+    /// plane still has (inline data), the grant includes these bytes.
+    ///
+    /// Don't use this for a reply that the state machine remembers to answer retries. The
+    /// remembered reply would store the file's bytes a second time.
     pub(crate) fn make_read_grant_with_inline_data(
         &self,
         n: &Inode,
@@ -80,16 +86,19 @@ impl StateReader<'_> {
         Ok(ClusterId(high << 64 | low))
     }
 
-    /// Whether some primaries haven't journaled all truncates of the inode yet. The client gets the
-    /// reply to its truncate only after that. Until then, a write under an older grant counts as
-    /// before the truncate.
+    /// Whether the file has a truncate that not all primaries have journaled yet. The client gets
+    /// the reply to its truncate only after they all have. Until then, a primary may still accept a
+    /// write that was authorised before the truncate, and the truncate will cut that write off.
     pub fn has_pending_truncates(&self, inode: InodeId) -> FsResult<bool> {
         Ok(self.find_inode(inode)?.is_some_and(|n| !n.layout.truncates.is_empty()))
     }
 
-    /// Returns an unsigned read grant with the file's current layout, for the leader's own requests
-    /// to data nodes. It also works while the inode is moving to another metadata shard, because
-    /// the move waits for these requests. Returns `Stale` if this shard doesn't have the inode.
+    /// Returns an unsigned access grant for reading the file, which the leader uses in its own
+    /// requests to data nodes. The grant describes the file's current S3 object and pending
+    /// truncates.
+    ///
+    /// This also works while the inode is moving to another metadata shard, because that move waits
+    /// for the leader's requests. Returns `Stale` if this shard doesn't have the inode.
     pub fn make_read_grant_for_leader(&self, inode: InodeId) -> FsResult<FileAccessGrant> {
         let n = self.find_inode(inode)?.ok_or(FsError::Stale)?;
         self.make_read_grant_with_inline_data(&n, SessionId(0))

@@ -1,5 +1,6 @@
-//! Open file handles. They decide which session may report writes to an inode, and which inodes are
-//! fenced when a session ends.
+//! Open file handles. A session needs a handle to report the size and times that result from its
+//! writes to a file. When a session ends, its handles also show for which files the data nodes must
+//! refuse that session's further writes.
 
 use crate::StateReader;
 use crate::limits::HANDLES_PER_SESSION_MAX;
@@ -64,7 +65,8 @@ impl StateReader<'_> {
     pub(crate) fn is_open(&self, inode: InodeId) -> bool {
         self.has_key_with_prefix(&key(INODE_HANDLE_TABLE, &[&be_bytes(inode.0)]))
     }
-    /// Whether another session may have the inode open.
+    /// Whether a session other than `session` has the inode open. Reads only a limited number of
+    /// handles, and returns `true` to be safe if the inode has that many or more.
     pub(crate) fn is_open_by_other_session(&self, inode: InodeId, session: SessionId) -> bool {
         const HANDLES_SCANNED_MAX: usize = 64;
         let some = self.scan_prefix(
@@ -82,9 +84,14 @@ impl StateReader<'_> {
             &[&be_bytes(session.0), &be_bytes(inode.0)],
         ))
     }
-    /// Whether a session other than `session` may have a write grant for the inode: such a session
-    /// has the inode open for writing, or has ended and may not be fenced at every primary yet. If
-    /// so, a truncate by `session` is answered only after all primaries have applied it (R14).
+    /// Whether a session other than `session` might still be able to write the file on the data
+    /// nodes. There are two cases:
+    ///
+    /// - Another session has the file open for writing.
+    /// - A writer's session has ended, but some primaries may not refuse its writes yet.
+    ///
+    /// If so, a truncate by `session` gets its reply only after all primaries have applied the
+    /// truncate (R14).
     pub fn has_writer_in_other_session(
         &self,
         inode: InodeId,
@@ -93,7 +100,7 @@ impl StateReader<'_> {
         let Some(n) = self.find_inode(inode)? else { return Ok(false) };
         Ok(n.may_have_unfenced_primaries() || self.has_write_handle(inode, Some(session))?)
     }
-    /// Whether an open handle of the inode has got a write grant.
+    /// Whether the inode has an open handle through which a client was granted permission to write.
     pub fn is_open_for_writing(&self, inode: InodeId) -> FsResult<bool> {
         self.has_write_handle(inode, None)
     }

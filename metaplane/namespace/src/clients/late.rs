@@ -1,13 +1,16 @@
-//! Late batches: those that a client sends in a new session, because the session of their changes
-//! has ended (PROTOCOL R143).
+//! Applies change batches of an ended session (PROTOCOL R143). A client changes delegated
+//! directories locally, and queues the changes. If its session ends before the queue is sent, the
+//! client sends these batches in its next session.
 //!
-//! The state machine keeps the delegation state of an ended session. So a late batch, too, is
-//! applied only once, and its inodes get the numbers that programs have seen. Other clients may
-//! have used the directories since. A late batch leaves alone what they have changed or have open.
+//! The state machine keeps an ended session's last batch number and reserved inode numbers. So such
+//! a batch, too, is applied only once, and its new files get the inode numbers that the client has
+//! already shown to programs.
 //!
-//! The log's order decides what "since" means, and no clock does. A delegation lasts until its
-//! session ends. So a late change counts as made by the command that ended the session, and each
-//! use by another client has a higher sequence ([`LastCommandSequences`]).
+//! Other clients may have used the directories since the session ended. The batch leaves alone what
+//! they have changed or have open. The order of the Raft log decides what came later; no clock is
+//! used. A delegation lasts until its session ends. So each of the batch's changes counts as made
+//! by the command that ended the session. Any use by another client has a higher command sequence
+//! number ([`LastCommandSequences`]).
 
 use crate::StateReader;
 use crate::state::client_records::{DelegationState, Session};
@@ -24,28 +27,33 @@ use ebb_metaplane_protocol::rights::SessionTokenInfo;
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// Maximum number of ended sessions per user whose delegation state is kept, so that their queued
-/// batches can still be applied.
+/// Maximum number of ended sessions that are remembered per user. A client may still have unsent
+/// changes from a session that has ended. These can be applied only while that session is
+/// remembered.
 const ENDED_SESSIONS_PER_USER_MAX: u64 = 16_384;
-/// Maximum number of files of one ended session that are replaced by new inodes
-/// ([`EndedSessionBatchState::replaced_inode_id_pairs`]).
+/// Maximum number of replacement files that are created for one ended session
+/// ([`EndedSessionBatchState::replaced_inode_id_pairs`]). A replacement is needed if a small file's
+/// bytes arrive after the session's end, and the still empty file was flushed or opened meanwhile.
 const REPLACED_FILES_PER_SESSION_MAX: usize = 64;
 
-/// State of an ended session that is needed to apply its *late* batches: those that its client
-/// sends afterwards, in a new session.
+/// What the state machine remembers about a session that has ended. The session's client may still
+/// have queued changes to delegated directories, and send them in its next session. This state is
+/// needed to apply those changes safely.
 #[derive(Clone, Debug, Archive, Serialize, Deserialize)]
 pub(crate) struct EndedSessionBatchState {
     token_info: Option<SessionTokenInfo>,
     /// The sequence number of the command that ended the session.
     ended_at_command_sequence: u64,
-    /// One of the session's late changes was dropped. All later ones are dropped too, because they
-    /// may depend on it.
+    /// Whether one of the changes that arrived after the session's end could not be applied. All
+    /// further changes of that session are then dropped too, because they may depend on the dropped
+    /// change.
     has_dropped_a_change: bool,
-    /// The first directory in which changes of the last batch were dropped. A retry of that batch
-    /// gets it in its reply.
+    /// The first directory in which the session's latest change batch could not be applied
+    /// completely. It is kept so that a retry of that batch gets the same directory in its reply.
     first_dir_with_dropped_changes: Option<InodeId>,
-    /// Files that could no longer accept their inline data, each with the new file that got the
-    /// data.
+    /// Pairs of (original file, replacement file). A client may create a small file in one change
+    /// batch, and send its bytes in a later batch. If the empty original was flushed or opened in
+    /// between, the bytes go into a new file.
     replaced_inode_id_pairs: Vec<(InodeId, InodeId)>,
 }
 
@@ -56,8 +64,9 @@ struct EndedSession {
 }
 
 impl EndedSessionBatchState {
-    /// Maps an inode id in a late batch to the file that has replaced that inode. Returns the id
-    /// unchanged if there is no replacement.
+    /// Translates an inode id in a change batch of an ended session. If a replacement file was
+    /// created to take that inode's bytes, returns the replacement's id. Otherwise returns the id
+    /// unchanged.
     pub(crate) fn remap_replaced_inode(&self, original_id: InodeId) -> InodeId {
         self.replaced_inode_id_pairs
             .iter()
@@ -65,13 +74,15 @@ impl EndedSessionBatchState {
             .map_or(original_id, |(_, new)| *new)
     }
 
-    /// Whether another client has changed an inode since the session ended.
+    /// Whether another client has changed the inode after the end of the session that `self`
+    /// describes. A queued change from that session must not undo such a change.
     pub(crate) fn was_changed_since_session_end(&self, n: &Inode) -> bool {
         n.last_command_sequences.modified_sequence > self.ended_at_command_sequence
     }
 
-    /// Whether another client has changed an inode, opened it for writing, or locked it, since the
-    /// session ended.
+    /// Whether another client has changed the inode, opened it for writing, or locked it, after the
+    /// end of the session that `self` describes. A queued change from that session must not remove
+    /// or overwrite such a file.
     pub(crate) fn was_used_since_session_end(&self, n: &Inode) -> bool {
         n.last_command_sequences.written_or_locked_sequence > self.ended_at_command_sequence
     }
@@ -94,9 +105,12 @@ fn total_charged_inline_bytes(changes: &[DelegatedChange]) -> u64 {
 }
 
 impl StateReader<'_> {
-    /// Whether the changes of a late batch fit the directory's quota, and exceed the owner's share
-    /// of inline data only a little. Without this check, a token's user could collect ended
-    /// sessions, and use their batches to bypass both limits.
+    /// Whether changes from an ended session fit the directory's quota. For a session of a token
+    /// user, the changes may also exceed the owner's share of inline data (small files' bytes) only
+    /// a little.
+    ///
+    /// No quota is reserved for an ended session. Without this check, a user could let many
+    /// sessions end, and then send their change batches to bypass both limits.
     fn has_quota_for_batched_changes(
         &self,
         ended_session_id: SessionId,
@@ -116,9 +130,13 @@ impl StateReader<'_> {
                     == Ok(true))
     }
 
-    /// Returns the record of the ended session in which a late batch's changes were made, if
-    /// `sender` has the same token. Returns `Again` while that session still exists in this
-    /// metadata shard.
+    /// Returns the saved state of the ended session in which the changes of `batch` were queued.
+    /// `sender` is the client's new session, and must have authenticated with the same token as the
+    /// ended session.
+    ///
+    /// Returns `None` if the tokens differ, if no state is saved, or if an earlier change of the
+    /// ended session was dropped. Fails with `Again` if this metadata shard has not ended the old
+    /// session yet.
     fn ended_session_of_batch(
         &self,
         sender: SessionId,
@@ -139,8 +157,9 @@ impl StateReader<'_> {
         }))
     }
 
-    /// Returns the inode of directory `id` if a late batch may change it: the ended session may
-    /// have had its delegation, and the directory still accepts batches.
+    /// Returns the inode of directory `id`, if changes that were queued in an ended session may be
+    /// applied there. The ended session must have been in a position to hold the directory's
+    /// delegation, and the directory must still be eligible for delegation.
     fn dir_for_ended_session_batch(
         &self,
         ended_session_id: SessionId,
@@ -152,9 +171,10 @@ impl StateReader<'_> {
         else {
             return Ok(None);
         };
-        // The leader has checked the token's rights only in directories that existed when the batch
-        // arrived. So a directory that wasn't delegated to the session must be in one of the
-        // session's volumes.
+        // The leader has checked the user's rights only for directories that existed when this
+        // change batch arrived, so check again here. A directory that is still marked as delegated
+        // to the ended session is allowed. Any other directory must be in a volume where that
+        // session had delegations, and the user must not have lost rights since.
         let may_write = match ended
             .batch_state
             .token_info
@@ -170,9 +190,12 @@ impl StateReader<'_> {
         Ok((may_write && !n.is_moving_shards() && self.can_accept_change_batches(&n)?).then_some(n))
     }
 
-    /// Returns the directories whose delegations must be recalled before a late batch (one from an
-    /// ended session) is applied. `None`: the batch would change nothing. Returns `Again` or
-    /// `ShuttingDown` if the batch must wait for another reason.
+    /// Checks whether a change batch from an ended session can be applied now. Returns those of the
+    /// batch's directories that are delegated at present. The leader must recall these delegations
+    /// first; an empty list means that the batch can be applied.
+    ///
+    /// Returns `None` if the batch would change nothing, for example because it is a retry. Fails
+    /// with `Again` or `ShuttingDown` if the batch must wait for another reason.
     pub fn dirs_to_recall_for_ended_session(
         &self,
         sender: SessionId,
@@ -204,8 +227,9 @@ impl StateReader<'_> {
 
     /// Returns the inode ids of the regular files that a batch removes.
     pub fn files_removed_by_batch(&self, batch: &ChangeBatch) -> Vec<InodeId> {
-        // Count a file only if it really is in the named directory: the leader has checked the
-        // token's rights for the directory, not for the inode.
+        // Include a removed file in the result only if its parent really is `change.dir`. The
+        // leader has checked the user's rights for that directory only, and the client could name
+        // any inode.
         let is_there = |change: &&DelegatedChange| {
             matches!(change.kind, DelegatedChangeKind::Remove { .. })
                 && change.dir != InodeId::ROOT
@@ -222,8 +246,9 @@ impl StateReader<'_> {
 }
 
 impl CommandContext<'_> {
-    /// Saves the delegation state of a session that is ending, so that its queued batches can still
-    /// be applied. If the user has the maximum number of saved states, replaces the oldest.
+    /// Saves the last batch number and the reserved inode numbers of a session that is ending. The
+    /// client may still have queued changes, and this state lets it send them in its next session.
+    /// If the user already has the maximum number of saved sessions, the oldest is forgotten.
     pub(crate) fn save_ended_session_state(&mut self, id: SessionId, s: Session) -> FsResult<()> {
         if s.delegation_state.last_applied_batch_number == 0 {
             return Ok(());
@@ -300,8 +325,10 @@ impl CommandContext<'_> {
                 changes,
             )? {
                 applied.dirs_with_dropped_changes.push(changes[0].dir);
-                // Dropping a change normally drops all later ones. The exception is a directory
-                // that was removed, or whose job has ended: its changes would be gone anyway.
+                // Some changes in this directory could not be applied. Then all later changes of
+                // the session are dropped too, because they may depend on these. The exception is a
+                // directory that was removed, or that belonged to a job that has ended: changes
+                // there would be gone anyway.
                 ended.batch_state.has_dropped_a_change |=
                     match self.reader().dir_inode(changes[0].dir) {
                         Ok(dir) => self.reader().check_job_dir_accepts_changes(&dir).is_ok(),
@@ -320,9 +347,12 @@ impl CommandContext<'_> {
         Ok(applied)
     }
 
-    /// Creates a new file for the inline data of a late batch, because the original file was
-    /// flushed or opened since the session ended. The new file replaces the original. If another
-    /// client has used the original, the new file gets a conflict name instead.
+    /// Creates a new file to take a small file's bytes (inline data) that arrive after their
+    /// session has ended. This is needed if the original, still empty file was flushed or opened in
+    /// the meantime.
+    ///
+    /// The new file replaces the original. But if another client has used the original, both are
+    /// kept, and the new file is named `name.conflict-<id>`.
     pub(crate) fn create_file_for_inline_data(
         &mut self,
         ended_session_state: &mut EndedSessionBatchState,
@@ -354,11 +384,14 @@ impl CommandContext<'_> {
         let Ok(OpOutcome::Attr(made)) = self.publish_file_atomically(SessionId(0), &file) else {
             return Ok(None);
         };
-        // Restore the directory's times: for the client's programs no name was added.
+        // Creating the replacement file has updated the directory's mtime and ctime. Undo that:
+        // programs on the client created the file earlier, and must not see the directory change
+        // again.
         self.update_inode(parent_dir, |dir| (dir.mtime, dir.ctime) = (before.mtime, before.ctime))?;
         ended_session_state.replaced_inode_id_pairs.push((old.id, made.inode));
         let mut new = self.reader().inode(made.inode)?;
-        // Reset the ctime, so that the caller can set the one that the client's programs have seen.
+        // A ctime can only advance. Reset it to 0, so that `apply_batched_setattr` can then set the
+        // earlier ctime that programs on the client have already seen.
         new.ctime = UnixNanos(0);
         new.set_awaits_inline_data(true);
         Ok(Some(new))

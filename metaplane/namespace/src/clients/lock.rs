@@ -1,14 +1,18 @@
-//! Advisory locks on ranges of files: fcntl's and flock's, for programs on all clients
-//! (docs/change/PROTOCOL.md, R57).
+//! Advisory locks on byte ranges of files, for programs on all clients
+//! (docs/change/PROTOCOL-CLIENTS.md, R57). This covers both fcntl and flock locks.
 //!
-//! A lock is in the log, so a new leader doesn't end it. It ends with an unlock, with the open file
-//! through which it was made (R74), with its session's last handle of the file, or with the
-//! session. The end of a session also fences the files that it had open for writing: a client
-//! without its locks can't write any more.
+//! Locks are recorded in the Raft log, so they survive a change of leader. A lock ends with the
+//! first of these events:
 //!
-//! Ranges follow POSIX: a later lock of an owner replaces what it covers of the owner's earlier
-//! ones. Both kinds share one space, as with NFS: a program that uses both on one file can block
-//! itself.
+//! - It is unlocked.
+//! - The open file through which it was taken is closed (R74).
+//! - Its session closes its last handle of the file.
+//! - Its session ends. The data nodes then also refuse that session's writes, so a client that has
+//!   lost its locks can't write any more.
+//!
+//! Ranges follow POSIX: an owner's new lock replaces the parts of the owner's earlier locks that it
+//! overlaps. As with NFS, fcntl locks and flock locks conflict with each other. So a program that
+//! uses both kinds on one file can block itself.
 
 use crate::StateReader;
 use crate::limits::LOCKS_PER_INODE_MAX;
@@ -32,7 +36,8 @@ pub(crate) struct LockedRange {
     pub(crate) end_inclusive: u64,
     pub(crate) session: SessionId,
     pub(crate) owner: u64,
-    /// The client's number of the open file through which the range was last locked.
+    /// Identifies the open file description, on the client, through which the range was last
+    /// locked. The client chooses this id. Closing that open file releases the range.
     pub(crate) open_file_id: u64,
     pub(crate) is_exclusive: bool,
     pub(crate) pid: u32,
@@ -70,8 +75,9 @@ fn first_conflict<'h>(
     all_conflicts(held, session, *lock).next()
 }
 
-/// Extends a locked range over the adjacent ranges of the same owner and mode, as programs expect
-/// to see it. Such ranges are stored separately if they were locked through different open files.
+/// Extends a locked range over the adjacent ranges that have the same owner and mode, because
+/// `F_GETLK` should report them as one lock. Such ranges are stored separately if they were locked
+/// through different open files.
 fn merge_adjacent_ranges(held: &[LockedRange], mut range: LockedRange) -> LockedRange {
     let LockedRange { session, owner, is_exclusive, .. } = range;
     let alike =
@@ -157,8 +163,9 @@ impl StateReader<'_> {
         self.0.get(&key(SESSION_LOCK_TABLE, &[&be_bytes(session.0), &be_bytes(inode.0)])).is_some()
     }
 
-    /// Returns `Again` if another session holds the file's append lock, which allows it alone to
-    /// change the file's end (R71).
+    /// Fails with the retryable error `Again` if another session holds the file's append lock.
+    /// While a session holds that lock, other sessions must wait before they append to the file,
+    /// open it for writing or set its size (R71).
     pub(crate) fn check_append_lock(&self, session: SessionId, inode: InodeId) -> FsResult<()> {
         match first_conflict(
             &self.locks(inode)?,
@@ -270,8 +277,9 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Takes a file's append lock for a session, and returns a write grant. Opens the file, unless
-    /// `handle` already has it open.
+    /// Takes a file's append lock for a session, and returns an access grant that lets the session
+    /// write the file on the data nodes. Also opens the file, unless `handle` is an open handle of
+    /// it.
     pub(crate) fn lock_and_open_for_append(
         &mut self,
         session: SessionId,

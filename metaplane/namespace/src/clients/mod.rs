@@ -1,14 +1,19 @@
-//! What clients hold: sessions, handles, grants, locks and delegations.
+//! The state that clients hold in the metadata plane, with one module for each kind:
 //!
-//! Each operation first passes `session`, which answers a retry with the remembered reply (I7). An
-//! open adds a `handle`, and gets a `grant` for the data nodes; a write grant makes the file dirty
-//! (I2). A file that is open under a lease has no handle, and `open_lease` keeps it after its last
-//! name is removed. `lock` has the advisory locks.
+//! - `session`: client sessions. Each operation passes through here first, so that a retry gets the
+//!   remembered reply instead of being applied twice (I7).
+//! - `handle`: open files.
+//! - `grant`: signed permissions to read or write a file on the data nodes. Issuing a write grant
+//!   marks the file as dirty (I2).
+//! - `open_lease`: files that are open for reading without a handle. Such a file must be kept after
+//!   its last name is removed.
+//! - `lock`: advisory locks.
+//! - `delegation`: a client's right to change a directory locally.
+//! - `batch`: applies the changes that a client has made in its delegated directories.
+//! - `late`: decides which of these changes still apply if the client's session has ended
+//!   meanwhile.
 //!
-//! A client with a `delegation` changes a directory by itself, and sends the changes as a `batch`.
-//! If its session has ended by then, `late` decides which of them still apply.
-//!
-//! The end of a session (`session`) releases all of these.
+//! When a session ends, everything that it holds is released.
 
 pub(crate) mod batch;
 pub(crate) mod delegation;

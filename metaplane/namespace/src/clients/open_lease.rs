@@ -1,7 +1,10 @@
-//! Open leases: files that a session may have open without a handle in the log
-//! (docs/change/PROTOCOL.md, R59). Only the leader knows the files; the log knows the sessions that
-//! may have any. While there is such a session, an unlinked file *lingers*: it stays until the
-//! leader reports that no session has an open lease on it.
+//! Open leases. An *open lease* lets a client open a file for reading without an entry in the Raft
+//! log (docs/change/PROTOCOL-CLIENTS.md, R59).
+//!
+//! Which files are open in this way is only in the leader's memory. The replicated state records
+//! only which sessions may have open leases. While any such session exists, the state machine can't
+//! tell whether an unlinked file is still open. So the file stays until the leader reports that no
+//! session has an open lease on it.
 
 use crate::StateReader;
 use crate::state::dirtiness::FlushPhase;
@@ -12,8 +15,9 @@ use ebb_metaplane_protocol::{Attr, FsError, FsResult};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl Inode {
-    /// Returns the S3 key at which this inode has an object, or to which it is being uploaded.
-    /// Temporary keys below `.ebb/` don't count.
+    /// Returns the S3 key that this inode occupies in the bucket: the key of its object, or else
+    /// the key to which it is being uploaded. Returns `None` if there is no such key, other than a
+    /// temporary key below `.ebb/`.
     fn occupied_s3_key(&self) -> Option<&str> {
         let stored = self
             .layout
@@ -30,19 +34,22 @@ impl Inode {
 }
 
 impl StateReader<'_> {
-    /// Whether a session may get open leases.
+    /// Whether the session is registered for open leases, which let a client open files for reading
+    /// without a Raft log entry. Only a registered session can get or hold such leases.
     pub fn may_have_open_leases(&self, session: SessionId) -> bool {
         self.0.get(&key(OPEN_LEASE_SESSION_TABLE, &[&be_bytes(session.0)])).is_some()
     }
 
-    /// Sessions that may have open leases.
+    /// Returns the sessions that are registered for open leases. These sessions might have files
+    /// open for reading that only the leader's memory records.
     pub fn open_lease_sessions(&self) -> FsResult<Vec<SessionId>> {
         let all = self.scan_prefix(&[OPEN_LEASE_SESSION_TABLE], None, usize::MAX);
         all.into_iter().map(|(k, _)| Ok(SessionId(u64_at(&k, 1)?))).collect()
     }
 
-    /// Returns up to `limit` unlinked files, with ids above `after`, that are kept because a client
-    /// may have them open under a lease.
+    /// Returns up to `limit` unlinked files, with ids above `after`, that are not deleted yet
+    /// because a client might still be reading them. Such a client has no handle in the replicated
+    /// state, only an open lease in the leader's memory.
     pub fn unlinked_leased_files(
         &self,
         after: Option<InodeId>,
@@ -70,8 +77,9 @@ impl StateReader<'_> {
         Ok(holders.into_iter().collect())
     }
 
-    /// Unlinked files with a handle or an open lease, whose objects are still at the keys of their
-    /// old names.
+    /// Returns the unlinked files that still have an S3 object at the key of their former name,
+    /// each with that key. These files are kept because a client has them open, or might have them
+    /// open for reading.
     pub fn s3_keys_of_unlinked_open_files(&self) -> FsResult<BTreeMap<InodeId, String>> {
         let mut found = BTreeMap::new();
         for table in [INODE_HANDLE_TABLE, UNLINKED_OPEN_INODE_TABLE] {
@@ -83,8 +91,8 @@ impl StateReader<'_> {
         Ok(found)
     }
 
-    /// Whether a file that [`Self::s3_keys_of_unlinked_open_files`] returned still has an object at the S3
-    /// key of its former name.
+    /// Whether an unlinked but open file still has an object at the S3 key of its former name, or
+    /// an upload to that key in flight.
     pub fn still_occupies_s3_key(&self, inode: InodeId) -> FsResult<bool> {
         Ok(self.find_inode(inode)?.is_some_and(|n| n.occupied_s3_key().is_some()))
     }
@@ -110,8 +118,10 @@ impl StateReader<'_> {
         }
     }
 
-    /// Returns the attributes and an unsigned read grant, for opening a file under a lease and
-    /// without a logged handle. `None`: the file needs a regular open.
+    /// Prepares to open a file for reading without a Raft log entry; the leader records such an
+    /// open only in its memory. Returns the file's attributes, and an access grant for the data
+    /// nodes that the leader must still sign. Returns `None` if the file needs a regular open,
+    /// which creates a handle.
     pub fn prepare_leased_open(
         &self,
         session: SessionId,
@@ -119,8 +129,8 @@ impl StateReader<'_> {
     ) -> FsResult<Option<(Attr, FileAccessGrant)>> {
         let n = match self.file_inode(inode) {
             Ok(n) => n,
-            // The inode is gone, or is the hidden inode of a hard link. Fall back to a regular
-            // open, which returns the right error.
+            // The inode is gone, or is the internal inode that represents an additional hard link,
+            // which clients can't open. Fall back to a regular open, which returns the right error.
             Err(FsError::Stale) => return Ok(None),
             Err(e) => return Err(e),
         };
@@ -136,7 +146,9 @@ impl StateReader<'_> {
 }
 
 impl CommandContext<'_> {
-    /// Allows a session to get open leases.
+    /// Registers a session for open leases, which let its client open files for reading without a
+    /// Raft log entry. While the session exists, unlinked files are kept until the leader confirms
+    /// that they are not open.
     pub(crate) fn enable_open_leases_for_session(&mut self, session: SessionId) -> FsResult<()> {
         if self.reader().session(session)?.is_none() {
             return Err(FsError::SessionExpired);
@@ -145,8 +157,12 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Returns whether a file that has just lost its last name must be kept, because it may still
-    /// be open. If a client may have it open under a lease, records it in the table of such files.
+    /// Returns whether a file that has just lost its last name must be kept, because a client might
+    /// still have it open.
+    ///
+    /// If any session can open files without a handle (open leases), only the leader knows whether
+    /// the file is open. The file is then kept, and added to `UNLINKED_OPEN_INODE_TABLE` for the
+    /// leader to decide.
     pub(crate) fn retain_unlinked_file_if_open(&mut self, inode: InodeId) -> FsResult<bool> {
         let r = self.reader();
         if !r.has_key_with_prefix(&[OPEN_LEASE_SESSION_TABLE])
@@ -158,8 +174,9 @@ impl CommandContext<'_> {
         Ok(true)
     }
 
-    /// Deletes unlinked files after the leader has found that no session has an open lease on them.
-    /// A file with an open handle stays until it is closed.
+    /// Deletes unlinked files that were kept in case a client was reading them without a handle
+    /// (under an open lease). The leader has now found that no client does. A file that has a
+    /// regular open handle stays until that handle is closed.
     pub(crate) fn delete_unlinked_files(&mut self, inodes: &[InodeId]) -> FsResult<()> {
         for &inode in inodes {
             let place = key(UNLINKED_OPEN_INODE_TABLE, &[&be_bytes(inode.0)]);

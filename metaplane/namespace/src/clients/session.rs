@@ -1,5 +1,6 @@
-//! Client sessions: opening them, remembering replies so that a retry is applied only once (I7),
-//! and fencing a session's files when it ends (PROTOCOL §5).
+//! Client sessions: opening them, ending them, and remembering their replies. A retried request
+//! gets the remembered reply, so it is applied only once (I7). When a session ends, the data nodes
+//! are told to refuse its further writes to the files that it had open (PROTOCOL §5).
 
 use crate::StateReader;
 use crate::limits::*;
@@ -15,8 +16,9 @@ use ebb_metaplane_protocol::rights::SessionTokenInfo;
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::BTreeSet;
 
-/// Maximum number of acknowledged replies that are deleted by looking each one up. More are found
-/// by a range scan.
+/// The state machine deletes a session's remembered replies once the client has acknowledged them.
+/// If the client acknowledges at most this many at once, each is looked up by its key. For more, a
+/// range scan finds them.
 const REPLIES_DELETED_WITHOUT_SCAN_MAX: u64 = 8;
 
 /// Number of handles that are read and closed in one step when a session ends.
@@ -124,8 +126,8 @@ impl StateReader<'_> {
         self.counter(StateCounter::Sessions)
     }
 
-    /// Returns all sessions that authenticated with a token, in id order, each with its token
-    /// holder and its counts of records.
+    /// Returns all sessions that authenticated with a user's access token, in id order. Each comes
+    /// with its user and token, and with its numbers of open handles, locks and remembered replies.
     pub fn token_authenticated_sessions(
         &self,
     ) -> FsResult<Vec<(SessionId, SessionTokenInfo, SessionRecordCounts)>> {
@@ -133,9 +135,11 @@ impl StateReader<'_> {
         Ok(all.filter_map(|(id, s)| Some((id, s.token_info?, s.record_counts()))).collect())
     }
 
-    /// Returns the token-authenticated sessions that data nodes may serve, or `None` if the list
-    /// still has the version `have`. A session whose user has lost a right is left out at once,
-    /// because ending the session may take a while (R118).
+    /// Returns the list of token-authenticated sessions that data nodes may serve, or `None` if the
+    /// list's version is still `known_version`.
+    ///
+    /// If a user loses an access right, the user's sessions are ended, but that may take a while.
+    /// So the list omits these sessions immediately, and data nodes stop serving them (R118).
     pub fn live_sessions_if_changed(
         &self,
         known_version: Option<u64>,
@@ -155,8 +159,8 @@ impl StateReader<'_> {
         Ok(Some(LiveSessions { list_version, newest_session_number, live }))
     }
 
-    /// Whether a session has a file open that is moving to another metadata shard. `handles` is the
-    /// key prefix of the session's handle records.
+    /// Whether any file that a session has open is in the middle of a move to another metadata
+    /// shard. `handle_key_prefix` is the key prefix of that session's handle records.
     fn has_open_inode_moving_shards(&self, handle_key_prefix: &[u8]) -> FsResult<bool> {
         for (k, _) in self.scan_prefix(handle_key_prefix, None, usize::MAX) {
             if self.check_inode_not_moving_shards(InodeId(u64_at(&k, 9)?)).is_err() {
@@ -287,8 +291,10 @@ impl CommandContext<'_> {
         } else if s.cached_reply_count
             >= s.cached_replies_max() + u64::from(sequence == s.lowest_unanswered_sequence)
         {
-            // The session has too many remembered replies. Its oldest unanswered request is exempt
-            // from the limit, because the client can acknowledge nothing until it has that reply.
+            // Make the client retry later, because too many of its replies are stored for answering
+            // retries. The client frees them by acknowledging replies, in order. So its oldest
+            // unanswered request may exceed the limit by one: without that reply, the client could
+            // acknowledge nothing.
             Some(Err(crate::retry_later_error(crate::why::RETRY_REASON_TOO_MANY_REPLIES)))
         } else {
             None
@@ -314,8 +320,8 @@ impl CommandContext<'_> {
         reply
     }
 
-    /// Deletes a session's remembered replies with sequence numbers below `lowest_unanswered_sequence`, and
-    /// returns how many there were.
+    /// Deletes a session's remembered replies with sequence numbers below
+    /// `lowest_unanswered_sequence`, and returns how many there were.
     fn delete_acknowledged_replies(
         &mut self,
         id: SessionId,
@@ -327,8 +333,8 @@ impl CommandContext<'_> {
         }
         let place =
             |sequence: Sequence| key(REPLY_TABLE, &[&be_bytes(id.0), &be_bytes(sequence.0)]);
-        // Usually only a few replies are acknowledged at a time, and single lookups are cheaper
-        // than a scan.
+        // Find the keys of the stored replies to delete. Usually the client acknowledges only a few
+        // replies at a time, and looking up each key is then cheaper than a range scan.
         let forgotten: Vec<Vec<u8>> = if lowest_unanswered_sequence.0
             - s.lowest_unanswered_sequence.0
             <= REPLIES_DELETED_WITHOUT_SCAN_MAX
@@ -356,11 +362,13 @@ impl CommandContext<'_> {
             if self.reader().has_key_with_prefix(&[PREPARED_TX_TABLE])
                 && self.reader().has_open_inode_moving_shards(&prefix)?
             {
-                // One of the session's open files is moving to another metadata shard. Keep the
-                // session for now; the leader repeats the command.
+                // One of the session's open files is moving to another metadata shard, so the
+                // session can't end now. Skip it; the leader will propose `EndSessions` for it
+                // again.
                 continue;
             }
-            // A token's session with many handles ends in several commands, so that other clients
+            // If a token user's session has many open handles, this command closes only some of
+            // them. The leader repeats the command until the session has ended, and other clients
             // are served in between.
             let is_step =
                 s.token_info.is_some() && s.open_handle_count as usize > HANDLES_CLOSED_PER_STEP;
@@ -426,13 +434,17 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Fences the writers of a file, such as a dead client: ends the current generation, and queues
-    /// a seal for the primaries. The seal reports how far the file was written.
+    /// Makes the data nodes refuse further writes under the file's current access grants, for
+    /// example because a writer's session has ended.
+    ///
+    /// Starts a new write generation, and queues a notification that tells the primaries to seal
+    /// (close) the old one. The primaries' replies say how far the file was written.
     pub(crate) fn fence_current_writers(&mut self, inode: InodeId) -> FsResult<()> {
         let Some(mut n) = self.reader().find_inode(inode)? else { return Ok(()) };
         if let FlushPhase::Sealing(f) = &mut n.flush_phase {
-            // A flush is already sealing this generation. The flag makes sure that a fence follows
-            // if that flush is aborted.
+            // A running flush is already telling the primaries to refuse writes of the current
+            // write generation. But that flush may be aborted before all primaries know. Set the
+            // flag, so that the writers are still fenced in that case.
             f.must_fence_writers_if_aborted = true;
             return self.save_inode(n);
         }
@@ -451,8 +463,9 @@ impl CommandContext<'_> {
         })
     }
 
-    /// Applies the seal reports of fenced files: grows each file to the end offset that its fenced
-    /// writers have reached.
+    /// Applies what the primaries reported when they were told to refuse the writes of an ended
+    /// session. Grows each file to the highest offset that was written, because the session's
+    /// client may never have reported its last writes.
     pub(crate) fn apply_fenced_write_end_offsets(
         &mut self,
         seals: &[InodeSealResult],

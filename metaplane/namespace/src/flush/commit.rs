@@ -1,6 +1,6 @@
-//! Applies the results of uploads to S3 (PROTOCOL §3, §8–9). An inode becomes clean only when S3
-//! has confirmed an object with exactly the inode's current generation, at the key of its path
-//! (I3).
+//! Applies the results of uploads to S3 (PROTOCOL §3, §8–9). An inode becomes clean only if S3 has
+//! confirmed the object at the key of the inode's current path, and the file was not opened for
+//! writing or truncated since the flush began (I3).
 
 use crate::bucket::key_state::{ExpectedObject, S3KeyState};
 use crate::state::dirtiness::{FlushPhase, RunningFlush};
@@ -20,9 +20,11 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Applies the result of an upload to the S3 key's state and to the inode. If the inode is
-    /// gone, or no longer waits for this upload, only the key's state changes. The caller has
-    /// deleted the nonce's record.
+    /// Applies the result of an upload: records which object is now at the S3 key, and commits or
+    /// aborts the inode's flush. If the inode is gone, or its flush no longer waits for this
+    /// upload, only the record of the S3 key changes.
+    ///
+    /// The caller has already removed the request from the index of requests by nonce.
     pub(crate) fn apply_upload_result(
         &mut self,
         inode: InodeId,
@@ -57,9 +59,10 @@ impl CommandContext<'_> {
                 self.requeue_flush(flush)
             }
             S3MutationResult::Foreign(object) => {
-                // Overwrite the unexpected object in two cases. A temporary key is used only by
-                // this cluster. And a directory marker belongs to the directory, even if another
-                // program wrote it.
+                // The upload failed because an unknown object is at the key. In two cases the next
+                // attempt may overwrite that object. A key below `.ebb/` is reserved for this
+                // cluster's temporary objects. And the marker object `dir/` belongs to the
+                // directory, even if another program wrote it.
                 let marker = s3_key.ends_with('/');
                 let overwrite = marker || s3_key.starts_with(".ebb/");
                 state.expected_object = if overwrite {
@@ -69,9 +72,10 @@ impl CommandContext<'_> {
                 };
                 self.save_s3_key_state(s3_key, &state)?;
                 let named = flush.is_some();
-                // If the flush only changed attributes of the object at this key, the file has no
-                // dirty bytes to save. The other program's object then simply replaces the file's
-                // content, without a conflict name.
+                // If this flush only rewrote the attributes of the file's existing object, the file
+                // has no dirty bytes that must be kept. Then the other S3 writer's object simply
+                // becomes the file's content. There is no need to keep the local file as
+                // `name.conflict-<id>`.
                 let outside = flush.as_ref().and_then(|(f, n)| {
                     let base = n.layout.backing_object.as_ref().filter(|b| b.key == s3_key)?;
                     (f.is_server_side_copy && n.write_generation == f.sealed_generation).then(
@@ -116,9 +120,10 @@ impl CommandContext<'_> {
     fn requeue_flush(&mut self, flush: Option<(RunningFlush, LoadedInode)>) -> FsResult<()> {
         match flush {
             Some((f, mut n)) => {
-                // S3 may still execute this upload, whose link tag the objects of the file's hard
-                // links don't have. Raise `attr_version`, to force another upload even if the next
-                // seal finds no dirty data.
+                // S3 may still execute this failed upload late. The file's object would then have a
+                // newer hard link tag than the objects of the file's other names, and they would no
+                // longer be recognised as one file. Raise `attr_version` to force another upload,
+                // even if the next flush finds no dirty data.
                 let is_stored = n.attr_version == n.attr_version_in_s3;
                 n.attr_version +=
                     u64::from(n.has_hard_links() && is_stored && !f.is_server_side_copy);
@@ -128,8 +133,9 @@ impl CommandContext<'_> {
         }
     }
 
-    /// Makes a marker object that another program wrote the backing object of a directory. The
-    /// directory's next flush copies that marker, with the directory's attributes.
+    /// Adopts the directory marker object `dir/` that another program wrote at `s3_key`: it becomes
+    /// this directory's object in S3. The directory's next flush copies the marker, and adds the
+    /// directory's attributes.
     fn adopt_foreign_dir_marker(&mut self, dir: InodeId, s3_key: &str, etag: &str) -> FsResult<()> {
         let mut n = self.reader().inode(dir)?;
         let (etag, key) = (etag.to_owned(), s3_key.to_owned());
@@ -140,8 +146,8 @@ impl CommandContext<'_> {
             truncated_to_bytes: 0,
         });
         n.set_foreign_metadata(true);
-        // The other program's marker lacks the directory's attributes, so they must be uploaded
-        // again.
+        // The adopted object `dir/` was written by another program, and lacks this directory's
+        // attributes. Mark the attributes as not in S3, so that the next flush uploads them.
         n.attr_version_in_s3 = 0;
         if let Some(old) = old.filter(|old| old.key != s3_key) {
             self.release_s3_key(&old.key, dir)?;
@@ -151,8 +157,9 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Makes a newly uploaded object the inode's backing object. If the old object is at another
-    /// key, schedules its delete (I6).
+    /// Completes a successful flush: the uploaded object now holds the inode's data in S3. If the
+    /// inode's previous object is at another key, schedules that object's delete. Deleting only now
+    /// means that S3 has a copy of the file at all times (I6).
     fn commit_uploaded_object(
         &mut self,
         mut n: LoadedInode,
@@ -193,8 +200,9 @@ impl CommandContext<'_> {
             old_valid_bytes: f.old_object_valid_bytes,
             write_offset_limit: n.end_offset_on_data_nodes(),
         };
-        // Release the old key before saving the inode, because the key's expected etag is read from
-        // the saved record.
+        // If the object has moved to a new key, schedule the old object's delete before saving the
+        // inode. The DELETE needs the old object's etag for its If-Match, and that etag is read
+        // from the inode's record as it is still stored.
         let moved_from = old.filter(|b| b.key != f.s3_key);
         if let Some(b) = &moved_from {
             self.release_s3_key(&b.key, id)?;

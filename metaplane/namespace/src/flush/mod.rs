@@ -1,12 +1,13 @@
-//! The commands of a flush, which takes a dirty inode to S3.
+//! The state machine's commands for a flush, which uploads a dirty inode to S3. The leader
+//! (`metaplane/src/flush`) does the I/O, and proposes a command for each step.
 //!
-//! The leader (`metaplane/src/flush`) does the I/O, and proposes a command for each step. `plan`
-//! has those before the S3 request: it marks the file as being sealed, then chooses the key and the
-//! request, or aborts the flush. `commit` applies the result. The file becomes clean if S3 has
-//! exactly its generation (I3); otherwise it stays dirty, and the leader flushes it again.
-//!
-//! After a directory was renamed, `walks` finds the inodes below it whose objects must move.
-//! `revert` takes back a change without data that S3 refuses.
+//! - `plan` has the steps before the S3 request. It first stops new write grants while the data
+//!   nodes take a snapshot of the file's dirty data. Then it chooses the S3 key and the request, or
+//!   aborts the flush.
+//! - `commit` applies the upload's result. The file becomes clean only if it has not changed since
+//!   the flush began (I3). Otherwise it stays dirty, and the leader flushes it again.
+//! - `walks` finds the inodes below a renamed directory, whose objects must move to new keys.
+//! - `revert` takes back a rename, delete or attribute change that S3 keeps refusing.
 
 pub(crate) mod commit;
 pub(crate) mod plan;

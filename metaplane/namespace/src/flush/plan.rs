@@ -1,4 +1,6 @@
-//! The steps of a flush before its first S3 call (PROTOCOL §3, §9): begin, seal, plan, abort.
+//! The steps of a flush before its first S3 request (PROTOCOL §3, §9). A flush begins, and the
+//! leader has the primaries seal the write generation, so that they refuse further writes of it.
+//! Then the upload is planned, or the flush is aborted.
 
 use crate::StateReader;
 use crate::bucket::dangling::{PlannedUpload, UploadPartMode, backing_object_in_use_at_key};
@@ -18,18 +20,22 @@ use ebb_metaplane_protocol::{Attr, FileKind, FsResult};
 pub(crate) struct ObjectContent {
     pub(crate) attr: Attr,
     pub(crate) xattrs: Xattrs,
-    /// The file's layout, which says where its clean bytes are: in an S3 object, or in inline data.
+    /// Says where the file's unmodified bytes are: in its current S3 object or, for a small new
+    /// file, in the metadata plane (inline data).
     pub(crate) layout: FileLayout,
     /// The object's complete content, if the state machine has it: inline data, or the target of a
     /// symbolic link.
     pub(crate) inline_body: Option<Vec<u8>>,
     pub(crate) object_bytes: u64,
-    /// Whether data nodes upload the bytes.
+    /// Whether the data nodes send the object's content to S3. If false, the leader writes the
+    /// object itself, with a PUT or a server-side copy.
     pub(crate) is_uploaded_by_nodes: bool,
-    /// Whether the new object is a server-side copy of the existing backing object.
+    /// Whether the flush only copies the inode's existing object within S3, to give it a new key or
+    /// new attributes. No file data is uploaded then.
     pub(crate) is_server_side_copy: bool,
-    /// For a file with hard links: the version that is written into the objects of all its names,
-    /// to recognise them as one file.
+    /// Set for a file with several hard links. Each name has its own object in S3, and all of these
+    /// objects get this value in their metadata. The value identifies the file and its current
+    /// version, so that an import can recognise the objects as one file.
     pub(crate) hard_link_version: Option<HardLinkVersion>,
     /// Whether the existing backing object has headers or metadata from other programs, which the
     /// new object must keep (R76).
@@ -43,9 +49,9 @@ impl ObjectContent {
             FileKind::Directory | FileKind::HardLink => 0,
             _ => n.kind_specific_data.len() as u64,
         };
-        // The leader itself uploads empty files, symbolic links and directory markers. Data nodes
-        // upload a file if it has dirty data, or if its backing object isn't exactly the file's
-        // content.
+        // The leader itself uploads empty files, symbolic links and directory marker objects. The
+        // data nodes upload a non-empty file if it has dirty data, or if it was truncated or
+        // extended since its S3 object was written. Any other file is copied within S3.
         let whole_base = n
             .layout
             .backing_object
@@ -63,8 +69,9 @@ impl ObjectContent {
             inline_body: n.kind.has_content_in_inode().then(|| n.kind_specific_data.clone()),
             object_bytes,
             is_uploaded_by_nodes,
-            // A directory marker from another program may have a body. Copying the marker keeps
-            // that body.
+            // A directory's object `dir/` is normally empty, but one that another program wrote may
+            // have content. So copy such an object within S3 instead of writing a new one, which
+            // keeps the content.
             is_server_side_copy: (is_nonempty_file && !is_uploaded_by_nodes)
                 || (n.is_dir() && has_foreign_metadata),
             has_foreign_metadata,
@@ -74,16 +81,21 @@ impl ObjectContent {
 
 /// Where the content for a hard link's own S3 object comes from.
 enum HardLinkContentSource {
-    /// A copy of the linked file's object, or bytes that the leader uploads itself.
+    /// The content is available. The hard link's object becomes a server-side copy of the target
+    /// file's object. For an empty file, a symbolic link or a special file, the leader uploads the
+    /// object itself.
     Stored(Box<ObjectContent>),
-    /// The linked file has no usable object yet, and must be flushed first.
+    /// The file that the hard link points to has no S3 object that could be copied yet. That file
+    /// must be flushed first.
     Unstored(InodeId),
-    /// The linked file's data was lost with a data node, so there is nothing to upload.
+    /// The file that the hard link points to has lost its data together with a data node, so there
+    /// is nothing to upload.
     Lost,
 }
 
 impl StateReader<'_> {
-    /// Determines where the content for the S3 object of a hard link to `file` comes from.
+    /// Decides how to write the S3 object for an additional name of `file`. S3 has no hard links,
+    /// so each additional name gets its own copy of the file's object.
     fn hard_link_content_source(&self, file: InodeId) -> FsResult<HardLinkContentSource> {
         let Some(n) = self.find_inode(file)? else {
             return Ok(HardLinkContentSource::Unstored(file));
@@ -98,8 +110,9 @@ impl StateReader<'_> {
         }
         match n.layout.backing_object.as_ref().filter(|_| !n.is_backing_object_lost) {
             Some(b) if n.has_loaded_s3_attrs => {
-                // The link's object copies the file as it was last uploaded. Later writes reach the
-                // link after the file's next flush.
+                // The hard link's object becomes a copy of the file's current S3 object, so it gets
+                // that object's size and version. Writes since the file's last flush are not
+                // included. After the file's next flush, the object is copied again.
                 (content.attr.size, content.object_bytes, content.is_server_side_copy) =
                     (b.length, b.length, b.length > 0);
                 content.hard_link_version =
@@ -112,9 +125,12 @@ impl StateReader<'_> {
 }
 
 impl CommandContext<'_> {
-    /// Begins the flush of each inode, which goes from `Dirty` to `Sealing`. Skips inodes that
-    /// aren't dirty, or whose attributes are unknown. Also skips inodes with pending truncates,
-    /// because a seal would report bytes that were truncated.
+    /// Begins the flush of each inode: the inode goes from `Dirty` to `Sealing`, the phase in which
+    /// the primaries stop accepting writes of its current write generation.
+    ///
+    /// Skips inodes that aren't dirty, or whose attributes are not loaded from S3 yet. Also skips
+    /// inodes with pending truncates, because the primaries would report truncated bytes as data to
+    /// upload.
     pub(crate) fn begin_flushes(
         &mut self,
         inodes: &[InodeId],
@@ -123,8 +139,9 @@ impl CommandContext<'_> {
         let mut tickets = Vec::new();
         for &id in inodes {
             let Some(mut n) = self.reader().find_inode(id)? else { continue };
-            // An inode without an S3 key (unlinked, or in a job) is uploaded only to a temporary
-            // key: to free its old key, or to free space on its data node (R89).
+            // Unlinked files and a job's temporary files have no S3 key of their own, and are
+            // normally not flushed. With `via_temporary`, such a file is uploaded to a temporary
+            // key. That frees the key of its former name, or space on its data nodes (R89).
             let wanted = match n.flush_phase {
                 _ if n.is_in_job_dir() && !n.may_hold_dirty_data() => false,
                 FlushPhase::Dirty => n.dirty_queue_entry().is_some() || via_temporary,
@@ -138,8 +155,9 @@ impl CommandContext<'_> {
                 || id == InodeId::ROOT
                 || !n.has_loaded_s3_attrs
                 || !n.layout.truncates.is_empty()
-                // A batch may still bring the file's inline data. Flushing now would upload an
-                // empty object instead.
+                // The client that created this file in a delegated directory may still send the
+                // file's bytes, in a later change batch. Flushing now would upload an empty object
+                // instead.
                 || n.awaits_inline_data() && self.reader().conflicting_delegated_dir(&n, Default::default())?.is_some()
             {
                 continue;
@@ -174,8 +192,12 @@ impl CommandContext<'_> {
         Ok(tickets)
     }
 
-    /// Plans the upload of each inode whose generation all primaries have sealed. Logs each
-    /// upload's nonce, which must happen before the request is sent to S3.
+    /// Plans the S3 upload of each inode, after all primaries have closed the flush's write
+    /// generation and reported their dirty data.
+    ///
+    /// This command also records each request's nonce, a random number that goes into the object's
+    /// metadata. The nonce must be in the Raft log before the request is sent, so that any later
+    /// leader recognises the object as this cluster's.
     pub(crate) fn plan_uploads_of_sealed_inodes(
         &mut self,
         seals: &[InodeSealResult],
@@ -190,8 +212,10 @@ impl CommandContext<'_> {
             _ => return Ok(FlushPlan::Gone),
         };
         if f.has_pinned_blocks {
-            // Grow the file to include acknowledged writes that no client has reported yet.
-            // Otherwise data nodes would drop these bytes, as clean data beyond the object's end.
+            // The data nodes may have acknowledged writes past the file's recorded size, because a
+            // client reports the new size only later. Grow the file to include these writes.
+            // Otherwise the object would end before them, and the data nodes would drop them after
+            // the flush.
             n.grow_size_to_written_end_offset(s.sealed_generation, s.written_end_offset);
         }
         f.must_fence_writers_if_aborted = false;
@@ -212,8 +236,9 @@ impl CommandContext<'_> {
             return Ok(FlushPlan::Clean);
         }
         if depends_on_lost_backing_object(&n) {
-            // The inode stays in `Sealing` while its dirty ranges are saved. If the leader dies
-            // meanwhile, the next leader aborts the flush.
+            // The file's old S3 object is lost, so only its dirty ranges can be uploaded, as
+            // separate objects. The flush stays in the phase `Sealing` meanwhile, which keeps
+            // writers out. If the leader dies during this rescue, the next leader aborts the flush.
             let plan = ObjectUploadPlan {
                 inode: n.id,
                 write_generation: f.sealed_generation,
@@ -238,8 +263,9 @@ impl CommandContext<'_> {
             None if n.has_inline_data() => {
                 let mut all = ObjectContent::from_inode(&n, has_data, self.reader().xattrs(&n)?);
                 all.layout = self.reader().layout_of(&n)?;
-                // If the file was never written or truncated, its inline data is the whole content,
-                // and the leader uploads it without the data nodes (R142).
+                // This small file was created with its bytes stored in the metadata plane (inline
+                // data). Unless it was opened for writing or truncated since, these bytes are its
+                // whole content, and the leader uploads them without the data nodes (R142).
                 all.is_uploaded_by_nodes = f.has_pinned_blocks;
                 all.inline_body = (!f.has_pinned_blocks).then(|| all.layout.inline_data.0.clone());
                 all
@@ -311,8 +337,9 @@ impl CommandContext<'_> {
             forces_multipart: form == UploadPartMode::Parts,
             signature_expires_at_unix_s: None,
         };
-        // Give a single PUT a short expiry: if its reply is lost, deletes and some uploads of the
-        // key must wait until it has expired (R33).
+        // If the upload is a single PUT, give its signature a short lifetime. If the PUT's reply is
+        // lost, S3 may execute the PUT until the signature expires. Deletes and some uploads of the
+        // same key must wait that long (R33).
         plan.signature_expires_at_unix_s = s.signature_expires_at_unix_s.filter(|_| {
             matches!(plan.upload_method(), UploadMethod::LeaderPut | UploadMethod::Put)
         });
@@ -331,9 +358,9 @@ impl CommandContext<'_> {
         Ok(FlushPlan::Store(Box::new(plan)))
     }
 
-    /// Marks an inode as dirty because its object occupies an S3 key that another file needs. Its
-    /// flush then moves the object away, without waiting for the traversal after a directory
-    /// rename.
+    /// Marks an inode as dirty because its object is still at an old S3 key that another file now
+    /// needs. The inode's flush then moves the object to the key of the inode's current path. After
+    /// a directory rename, a background walk would mark the inode too, but possibly much later.
     fn mark_s3_key_occupant_dirty(&mut self, id: InodeId) -> FsResult<()> {
         let now = self.now;
         let Some(mut n) = self.reader().find_inode(id)? else { return Ok(()) };
@@ -344,8 +371,9 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Aborts flushes whose seals failed or timed out. Each inode goes from `Sealing` back to
-    /// `Dirty`, in the next generation.
+    /// Aborts flushes for which the primaries failed to close the write generation, or didn't
+    /// answer in time. Each inode goes from `Sealing` back to `Dirty`, and further writes use the
+    /// next write generation.
     pub(crate) fn abort_flushes_in_seal_phase(&mut self, inodes: &[InodeId]) -> FsResult<()> {
         for &id in inodes {
             let Some(n) = self.reader().find_inode(id)? else { continue };
@@ -357,8 +385,9 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Ends a flush that has not uploaded the inode. The inode is dirty again, in a generation
-    /// above the sealed one.
+    /// Ends a flush that has not uploaded the inode, and marks the inode as dirty again. Primaries
+    /// may already refuse writes of the flush's write generation, so further writes get a higher
+    /// generation.
     pub(crate) fn abort_flush(&mut self, mut n: LoadedInode, f: RunningFlush) -> FsResult<()> {
         n.flush_phase = FlushPhase::Dirty;
         if f.has_pinned_blocks {

@@ -1,6 +1,8 @@
-//! Takes back changes that S3 refuses and that have no data: renames, deletes and changes of
-//! attributes (PROTOCOL R98). Nothing in the bucket changes. The tree forgets the change, and the
-//! next comparison with the bucket shows each object under its key again.
+//! Takes back a rename, a delete or an attribute change for which S3 keeps refusing the request
+//! (PROTOCOL R98). Changes with unflushed file data are never taken back.
+//!
+//! Nothing in the bucket changes. The namespace forgets the change, and the next revalidation
+//! against S3 shows each object under its old key again.
 
 use crate::StateReader;
 use crate::bucket::key_state::ExpectedObject;
@@ -19,7 +21,8 @@ pub struct UnflushedInodeChange {
     pub dirtied_at: UnixNanos,
     /// When the inode last changed.
     pub ctime: UnixNanos,
-    /// The S3 key of the inode's current path, if it has one.
+    /// The S3 key to which the flush must write the inode, which is the key of the inode's current
+    /// path. `None` if the inode has no such key, for example because it is unlinked.
     pub target_s3_key: Option<String>,
     /// Whether S3 already has all the file's bytes, so that the command `Revert` loses no data.
     pub can_revert: bool,
@@ -68,8 +71,9 @@ impl CommandContext<'_> {
         let wanted = self.reader().s3_key_of_inode(&n)?;
         let old = n.layout.backing_object.clone();
         if n.is_dir() {
-            // Keep the directory, because it may contain files. Only give up its marker object, if
-            // that is at an old key.
+            // Keep the directory itself, because it may contain files. If the directory was
+            // renamed, its marker object `dir/` is still at the S3 key of the old path. Detach that
+            // object from the directory, and leave the object in S3.
             let left = old.as_ref().filter(|b| Some(&b.key) != wanted.as_ref());
             if let Some(left) = left {
                 self.clear_s3_key_owner(&left.key, inode)?;
@@ -89,16 +93,18 @@ impl CommandContext<'_> {
                 new_object: None,
             })?;
         }
-        // Also cancel the delete at the new key: a file that the rename has replaced still has its
-        // object there.
+        // Cancel any scheduled delete, both at the S3 key of the old path and at that of the new
+        // path. If the rename replaced another file, that file's object is still at the new path's
+        // key, and must reappear too.
         wanted
             .into_iter()
             .chain(old.map(|b| b.key))
             .try_for_each(|key| self.forget_unreferenced_s3_object(&key))
     }
 
-    /// Forgets that this cluster wrote the object at an S3 key, and cancels its delete. Does
-    /// nothing if an inode owns the object, or a request is in flight.
+    /// Makes the cluster treat the object at an S3 key like another writer's: cancels a scheduled
+    /// delete of the object, and forgets its etag. Does nothing if the object backs an inode, or if
+    /// a request for the key is in flight.
     fn forget_unreferenced_s3_object(&mut self, s3_key: &str) -> FsResult<()> {
         let Some(mut state) = self.reader().s3_key_state(s3_key)? else { return Ok(()) };
         if state.in_flight_request.is_some()

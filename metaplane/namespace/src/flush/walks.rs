@@ -1,6 +1,7 @@
-//! Directory renames (PROTOCOL §9). The rename itself changes the tree in O(1). Then a resumable
-//! traversal of the subtree (a [`SubtreeWalkCursor`]) marks the inodes as dirty whose S3 objects are still at
-//! the old keys.
+//! Moves the S3 objects below a renamed directory to their new keys (PROTOCOL §9). The rename
+//! itself changes the namespace in O(1). Afterwards a resumable walk of the subtree
+//! ([`SubtreeWalkCursor`]) finds each inode whose object is still at an old key. The walk marks the
+//! inode as dirty, so that a flush moves the object.
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;
@@ -33,15 +34,17 @@ pub(crate) struct PendingDirRename {
     pub(crate) dir: InodeId,
     /// The directory's S3 key prefix before the rename.
     pub(crate) old_prefix: String,
-    /// The last S3 key under the old prefix that was checked for deletion, without the prefix.
-    /// `None` once all are checked.
+    /// Progress of the first phase after a directory rename, which looks for objects to delete
+    /// below the directory's former S3 prefix. The value is the last checked key, without that
+    /// prefix. `None` once this phase is done.
     pub(crate) last_scanned_key_in_old_prefix: Option<String>,
     pub(crate) walk_cursor: SubtreeWalkCursor,
 }
 
 impl StateReader<'_> {
-    /// Continues a traversal by up to `limit` directory entries, and returns their inodes. For a
-    /// hard link, that is the link's hidden inode. `.ebb` in the root directory is skipped.
+    /// Continues a tree walk by up to `limit` directory entries, and returns their inode ids. For
+    /// an additional hard link, the id is that of the internal inode which represents the link, not
+    /// that of the file. `.ebb` in the root directory is skipped.
     pub(crate) fn next_subtree_inodes(
         &self,
         walk: &mut SubtreeWalkCursor,
@@ -85,7 +88,8 @@ impl StateReader<'_> {
         }
     }
 
-    /// Returns the number of directory renames whose subtrees are not completely traversed yet.
+    /// Returns the number of renamed directories whose subtrees the background walk has not
+    /// finished yet. That walk finds the S3 objects that must move to new keys.
     pub fn pending_dir_rename_count(&self) -> FsResult<u64> {
         self.counter(StateCounter::Moves)
     }
@@ -109,7 +113,10 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Continues the oldest unfinished directory rename by up to `limit` S3 keys or inodes.
+    /// Does one step of the background work that follows a directory rename, for the oldest
+    /// unfinished rename. The work first schedules the deletes of unused objects below the old
+    /// path, and then marks the inodes whose objects must move as dirty. One step visits at most
+    /// `limit` S3 keys or inodes.
     pub(crate) fn advance_dir_rename_walk(&mut self, limit: u32) -> FsResult<()> {
         let Some((k, v)) = self.reader().scan_prefix(&[DIR_RENAME_TABLE], None, 1).pop() else {
             return Ok(());
@@ -117,8 +124,9 @@ impl CommandContext<'_> {
         let mut m: PendingDirRename = codec::decode(&v).map_err(|_| corrupt("move"))?;
         let limit = limit.clamp(1, 10_000) as usize;
         if let Some(after_key) = m.last_scanned_key_in_old_prefix.take() {
-            // First phase: check the S3 keys under the old prefix. No path has these keys any more,
-            // so objects without an owning inode must be deleted.
+            // First phase: check the tracked S3 keys below the directory's former path. No file has
+            // such a path any more, so no upload will overwrite the objects there. Schedule the
+            // delete of each of these objects that backs no inode.
             let prefix = key(S3_KEY_STATE_TABLE, &[m.old_prefix.as_bytes()]);
             let from = key(S3_KEY_STATE_TABLE, &[m.old_prefix.as_bytes(), after_key.as_bytes()]);
             let from = if after_key.is_empty() { from } else { successor_key(&from) };

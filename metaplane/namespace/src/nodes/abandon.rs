@@ -1,11 +1,19 @@
-//! `ebb node abandon`: gives up a node that had the only copy of data (PROTOCOL R24).
+//! `ebb node abandon`: accepts the loss of a data node that had the only copy of some dirty data
+//! (PROTOCOL R24).
 //!
-//! If the node may have had the only copy of a single byte, the file can't be restored completely,
-//! and no data is made up (I4). So the whole file is given up, with its data on other nodes, and a
-//! new inode gets its name. The new inode has the last object that S3 confirmed, or the inline
-//! data. If there is neither, the file is *lost*: every open fails until the file is removed, or
-//! truncated to zero by the open. Handles of the old inode become stale. Objects in S3 stay as they
-//! are. When nothing is left to lose, the node leaves the map, and its store may not come back.
+//! If the node may have had the only copy of even one byte of a file, that file can't be restored
+//! completely. Missing bytes are never replaced by zeros (I4). So all unflushed data of the file is
+//! dropped, also on other nodes, and a new inode takes the file's name:
+//!
+//! - The new inode has the file's last object that S3 confirmed. For a small file that was never
+//!   flushed, it has the initial bytes that the metadata plane still keeps (inline data).
+//! - If there is neither, the file is *lost*. Every open fails, except one that truncates the file
+//!   to zero. The file can still be removed.
+//!
+//! Handles of the old inode become stale. Objects in S3 stay as they are.
+//!
+//! When no such file is left, the node is removed from the cluster map. It may never rejoin with
+//! its old device contents.
 
 use crate::StateReader;
 use crate::nodes::members::PgMembershipExt;
@@ -38,13 +46,14 @@ pub struct FileDataLossPreview {
     pub recoverable_size_bytes: Option<u64>,
 }
 
-/// The error for an open of a lost file.
+/// Returns the error (EIO) for opening a file whose only copy of data was lost, for example with a
+/// failed data node.
 pub(crate) fn file_data_lost_error() -> FsError {
     FsError::Io("its data is lost: remove or overwrite it".into())
 }
 
-/// Returns the S3 object that a file reverts to if its dirty data is lost. `None` for a job's file,
-/// which never reverts to an older version (R91).
+/// Returns the S3 object that a file reverts to if its dirty data is lost. Returns `None` for a
+/// job's temporary file, because the job's workers must never silently read an older version (R91).
 fn object_to_revert_to(n: &Inode) -> Option<&ebb_dataplane_protocol::BackingObject> {
     n.layout.backing_object.as_ref().filter(|_| !n.is_backing_object_lost && !n.is_in_job_dir())
 }
@@ -67,8 +76,9 @@ impl StateReader<'_> {
         }))
     }
 
-    /// If this store id belonged to an abandoned data node, returns whether that node was the only
-    /// member of any placement group. Otherwise returns `None`.
+    /// Checks whether the device with the id `store` belonged to a data node that was removed with
+    /// `ebb node abandon`. Returns `None` if not. Otherwise returns whether that node was the only
+    /// in-sync member of any placement group when it was removed.
     pub(crate) fn abandoned_store_had_only_copy(&self, store: u128) -> Option<bool> {
         self.0
             .get(&key(ABANDONED_STORE_TABLE, &[&store.to_be_bytes()]))
@@ -82,9 +92,12 @@ impl StateReader<'_> {
 }
 
 impl CommandContext<'_> {
-    /// Abandons those of `inodes` whose dirty data may exist only on the lost `node`. `cut_off` is
-    /// the number of commands that were applied when the node's lease ended. Skips an inode whose
-    /// upload to S3 is still in flight.
+    /// Drops the unflushed data of each file in `inodes` that may have had dirty data only on the
+    /// lost `node`. Skips a file whose upload to S3 is still in flight.
+    ///
+    /// `lease_end_command_sequence` is the number of commands that had been applied when the node's
+    /// lease ended. A file that was first opened for writing after that can't have data on the
+    /// node.
     pub(crate) fn abandon_dirty_data_of_lost_node(
         &mut self,
         node: NodeId,
@@ -108,8 +121,10 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Gives up a file's dirty data: replaces the file by a new inode with its last S3 object or
-    /// its inline data. If it has neither, the new inode is marked as lost, and can't be opened.
+    /// Drops all of a file's unflushed data, by replacing the file with a new inode of the same
+    /// name. The new inode gets the file's last S3 object or, for a small new file, the bytes that
+    /// the metadata plane keeps (inline data). If there is neither, the new inode is marked as
+    /// lost, and can't be opened.
     pub(crate) fn abandon_file_dirty_data(&mut self, id: InodeId) -> FsResult<()> {
         let Some(mut n) = self.reader().find_inode(id)? else { return Ok(()) };
         if matches!(n.flush_phase, FlushPhase::Flushing(_)) || n.is_moving_shards() {
@@ -136,8 +151,9 @@ impl CommandContext<'_> {
         let elsewhere = self.take_s3_object_in_other_shard(id)?;
         match n.layout.backing_object.take() {
             Some(b) if n.is_in_job_dir() => self.release_s3_key(&b.key, id)?,
-            // Don't delete the S3 object: either the new inode takes it over, or another program
-            // wrote it.
+            // Detach the S3 object from the abandoned inode, but don't delete the object. Either
+            // the replacement inode, which is created below, takes the object over, or the object
+            // at that key is another program's by now.
             Some(b) => self.clear_s3_key_owner(&b.key, id)?,
             None => {}
         }
@@ -155,8 +171,9 @@ impl CommandContext<'_> {
                     gid: owner.gid,
                     mtime,
                     extra_attrs: ExtraObjectAttrs::None,
-                    // A later HEAD request restores the attributes that were uploaded with the
-                    // object.
+                    // Mark these attributes as provisional, as for a file that is known only from
+                    // an S3 listing. A later HEAD request then loads the attributes that were
+                    // uploaded with the object.
                     is_from_head_request: false,
                     has_foreign_metadata: false,
                 };
@@ -191,8 +208,9 @@ impl CommandContext<'_> {
         if linked {
             self.retarget_hard_links(id, new)?;
             if !self.reader().inode(new)?.is_data_lost {
-                // Copy the objects of the file's hard links again: they may carry attributes of the
-                // abandoned version.
+                // Each additional name of the file has its own copy of the file in S3. Make these
+                // copies again, because they may have attributes of the version that was just
+                // dropped.
                 self.mark_hard_links_dirty(new, self.now)?;
             }
         }
@@ -220,9 +238,11 @@ impl CommandContext<'_> {
         }
     }
 
-    /// Removes an abandoned data node from the cluster map for good, and refuses its store from now
-    /// on. Placement groups that were only on this node are left without a member. Fails while the
-    /// node may have the only copy of any data.
+    /// Completes `ebb node abandon`: removes the lost data node from the cluster map for good. The
+    /// id of the node's on-device store is recorded, so that the node can't rejoin with its old
+    /// data. Placement groups that were only on this node are left without a member.
+    ///
+    /// Fails while the node may still have the only copy of any file's data.
     pub(crate) fn remove_abandoned_node(
         &mut self,
         node: NodeId,

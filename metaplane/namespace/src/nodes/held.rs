@@ -1,13 +1,16 @@
-//! An index of the inodes that may have dirty data in each placement group (PROTOCOL R23, R24). It
-//! decides whether the only member of a placement group may be replaced when that member is
-//! unreachable.
+//! An index of the inodes that may have dirty data in each placement group (PROTOCOL R23, R24). If
+//! a placement group's only member is unreachable, this index says whether the member can be
+//! replaced without losing data.
 //!
-//! [`CommandContext::save_inode`] maintains the index, so no change of an inode can bypass it. An inode is listed
-//! for the placement group of each stripe below its allocation limit, exactly while a grant above
-//! its clean generation exists (I2), with or without a name. The value is the sequence number of
-//! the command that first listed the inode. A grant that was issued after the node's lease ended
-//! can't have been used on that node. The leader knows the leases, and passes that point as
-//! `cut_off`.
+//! An inode, even an unlinked one, is in the index exactly while it may have unflushed writes. That
+//! begins when a client is granted write access, so before any data node has the data (I2). The
+//! inode is listed for each placement group that holds a part of the file below its
+//! `write_offset_limit`. [`CommandContext::save_inode`] maintains the index, so no change of an
+//! inode can bypass it.
+//!
+//! Each entry has the sequence number of the command that added it. Write access that was granted
+//! after a node's lease ended can't have been used on that node, so such entries don't count. Only
+//! the leader knows when a lease ended, and passes that point as `lease_end_command_sequence`.
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;
@@ -17,7 +20,8 @@ use ebb_dataplane_protocol::{CoreRef, InodeId, PgCount, PgEpoch, PgId, StripeInd
 use ebb_metaplane_protocol::{FsError, FsResult};
 use std::collections::BTreeSet;
 
-/// Number of index records of a placement group that one scan of the store reads.
+/// Number of entries to read at a time from `PG_DIRTY_INODE_TABLE`, which lists the inodes that may
+/// have dirty data in each placement group.
 const PG_DIRTY_INODES_PER_SCAN: usize = 1_000;
 
 impl Inode {
@@ -32,8 +36,9 @@ fn pg_inode_key(pg: PgId, inode: InodeId) -> Vec<u8> {
     key(PG_DIRTY_INODE_TABLE, &[&pg.0.to_be_bytes(), &be_bytes(inode.0)])
 }
 
-/// Returns the placement groups of a file's stripes below the offset `limit`. The loop is bounded
-/// by the number of stripes of the largest possible file.
+/// Returns the placement groups that hold a file's bytes below `end_offset`; the empty set for
+/// `None`. In the worst case, this takes one step for each 16 MiB stripe of the largest possible
+/// file.
 fn pgs_of_file_up_to_offset(
     inode: InodeId,
     end_offset: Option<u64>,
@@ -51,16 +56,20 @@ fn pgs_of_file_up_to_offset(
 }
 
 impl StateReader<'_> {
-    /// Returns the cluster's number of placement groups and pools, which decides how stripes are
-    /// mapped to groups.
+    /// Returns the parameters that map a file's stripes to placement groups: the number of groups
+    /// per pool, and whether the cluster has several pools. A pool is a set of placement groups
+    /// with one replica count.
     pub(crate) fn pg_count(&self) -> FsResult<PgCount> {
         let raw = u16::try_from(self.counter(StateCounter::PgCount)?).ok();
         raw.and_then(PgCount::of_raw).ok_or_else(|| corrupt("group count"))
     }
 
-    /// Returns up to `limit` inodes after `after_inode` whose dirty data may exist only on the lost
-    /// member of a placement group. `cut_off` is the number of commands that were applied when that
-    /// member's lease ended.
+    /// Returns up to `limit` inodes, with ids above `after_inode`, that may have dirty data on the
+    /// lost member of a placement group, and nowhere else.
+    ///
+    /// `lease_end_command_sequence` is the number of commands that had been applied when the
+    /// member's lease ended. Inodes that became writable only later are left out, because the
+    /// member can't have accepted their writes.
     pub fn dirty_inodes_only_on_lost_member(
         &self,
         pg: PgId,
@@ -94,8 +103,8 @@ impl StateReader<'_> {
         })
     }
 
-    /// Whether a placement group may have dirty data of an inode, from a write grant with a command
-    /// sequence number up to `cut_off`.
+    /// Whether a placement group may have dirty data of an inode, counting only write access that
+    /// was granted up to the command with the number `command_sequence`.
     pub(crate) fn may_pg_have_dirty_data_as_of(
         &self,
         pg: PgId,
@@ -113,9 +122,11 @@ impl StateReader<'_> {
         self.may_pg_have_dirty_data_as_of(pg, inode, u64::MAX)
     }
 
-    /// Whether the lost member of a placement group can be replaced without data loss: S3 has every
-    /// byte that the member acknowledged. `cut_off` is the number of commands that were applied
-    /// when its lease ended.
+    /// Whether a placement group's lost member can be replaced without losing data. That is so if
+    /// S3 has every byte that the member acknowledged.
+    ///
+    /// `lease_end_command_sequence` is the number of commands that had been applied when the
+    /// member's lease ended. The member can't have accepted writes that were authorised later.
     pub fn can_replace_member_without_loss(
         &self,
         pg: PgId,
@@ -128,10 +139,13 @@ impl StateReader<'_> {
 }
 
 impl ClusterMapEditor<'_> {
-    /// Replaces the lost member of a placement group, unless it may have the only copy of dirty
-    /// data (R23, R24). The check and the new epoch are one command. So the check sees every
-    /// earlier grant, and every later grant requires a cluster map that only the new member has
-    /// (R26).
+    /// Replaces the lost member of a placement group, unless that member may have the only copy of
+    /// dirty data (R23, R24).
+    ///
+    /// The check and the start of the new epoch are one atomic command, so no writer can slip in
+    /// between. The check sees all write access that was granted earlier. Any later access grant
+    /// names a cluster map in which the group has its new member, so the grant can't be used at the
+    /// lost member (R26).
     pub(crate) fn replace_member(
         &mut self,
         pg: PgId,
@@ -147,8 +161,10 @@ impl ClusterMapEditor<'_> {
 }
 
 impl CommandContext<'_> {
-    /// Updates the index of dirty inodes per placement group, after the end offset of an inode's
-    /// possibly dirty range has changed from `before` to `now`.
+    /// Updates the index that lists, for each placement group, the inodes that may have dirty data
+    /// there. Call this when the range in which an inode may have dirty data changes. The range
+    /// starts at offset 0, and the two arguments are its old and new end; `None` means no dirty
+    /// data.
     pub(crate) fn update_pg_dirty_inode_table(
         &mut self,
         inode: InodeId,

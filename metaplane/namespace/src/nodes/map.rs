@@ -1,6 +1,10 @@
-//! The cluster map: data nodes and placement groups. Every change of a placement group names the
-//! epoch in which it was decided, and is refused in another epoch (I5). A node is removed only when
-//! it has no placement group (I8).
+//! The commands that change the cluster map, which lists the data nodes and the members of each
+//! placement group.
+//!
+//! A command that changes a placement group carries the group's epoch as the leader saw it. If the
+//! group has another epoch by now, the decision is outdated, and the command is refused (I5). A
+//! node is removed only when it is in no placement group, so that no dirty data leaves with it
+//! (I8).
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;
@@ -11,8 +15,9 @@ use ebb_dataplane_protocol::{
 };
 use ebb_metaplane_protocol::{FsError, FsResult, NodeCall};
 
-/// The value of the counter `ShuttingDown` once `ebb down` has confirmed the shutdown. A leader no
-/// longer cancels such a shutdown by itself (R102).
+/// The counter `ShuttingDown` holds a state: 0 if the cluster is running, 1 during a shutdown, and
+/// this value once `ebb down` has made the shutdown final. The leader undoes a shutdown that is not
+/// final if `ebb down` goes silent (R102).
 pub(crate) const CLUSTER_SHUTDOWN_CONFIRMED: u64 = 2;
 
 /// The cluster map as it is stored; its encoding is part of the on-disk format. It omits the number
@@ -57,7 +62,7 @@ impl StateReader<'_> {
         }
     }
 
-    /// The version of [`Self::map`], without reading the whole map.
+    /// Returns the version of [`Self::cluster_map`], without reading the whole map.
     pub fn map_version(&self) -> FsResult<MapVersion> {
         match self.counter(StateCounter::MapVersion)? {
             0 => Ok(self.cluster_map()?.version),
@@ -76,8 +81,8 @@ impl StateReader<'_> {
         Ok(Some(u128::from_be_bytes(*bytes)))
     }
 
-    /// Returns the name under which a data node's latest process has registered. The name is stored
-    /// after the boot id.
+    /// Returns the name with which a data node's latest process registered. The name is in the
+    /// node's record in `BOOT_ID_BY_NODE_TABLE`, behind the 16 bytes of the boot id.
     pub fn node_name(&self, node: NodeId) -> String {
         let record = self.0.get(&key(BOOT_ID_BY_NODE_TABLE, &[&be_bytes(u64::from(node.0))]));
         let name = record.as_ref().and_then(|v| v.get(size_of::<u128>()..));
@@ -89,8 +94,9 @@ pub(crate) fn invalid_request_error<T>(why: impl Into<String>) -> FsResult<T> {
     Err(FsError::Invalid(why.into()))
 }
 
-/// Checks that a core exists in the cluster map, and may be a member of a placement group. A memory
-/// node may only hold the groups of the memory pool (R92).
+/// Checks that a data node core exists in the cluster map, and may be a member of this placement
+/// group. A memory node keeps its data in RAM, and loses it in a reboot. So it may hold only groups
+/// of the pool for latency-sensitive jobs' temporary files (R92).
 pub(crate) fn check_core_can_host_pg(map: &ClusterMap, core: CoreRef, pg: PgId) -> FsResult<()> {
     match map.address(core) {
         Some(_) if map.is_memory_node(core.node) && !map.is_memory_pool_pg(pg) => {
@@ -129,8 +135,9 @@ impl ClusterMapEditor<'_> {
         let mut map = self.reader().cluster_map()?;
         let found = map.nodes.iter().find(|n| n.store == *store).map(|n| n.id);
         if let Some(former) = stored_node_id.filter(|id| Some(*id) != found) {
-            // The node's store carries an id that the cluster map doesn't have for it. The node
-            // can't use a new id with the old store, so refuse it (R100).
+            // The registering node has a node id saved on its device, but the cluster map doesn't
+            // list that device under that id. A device can't be given a second node id, so refuse
+            // the registration (R100).
             return Err(FsError::NotPermitted(format!(
                 "node {former} was removed, or belongs to metadata that was lost: wipe its directory, \
                  then it joins as a new one"
@@ -165,8 +172,9 @@ impl ClusterMapEditor<'_> {
         }
         if self.reader().node_boot_id(id)?.is_some_and(|known| known != *boot) {
             self.handle_node_restart(id)?;
-            // `Leaving` applied to the node's previous process. Set the restarted node to
-            // `Draining`, so that it can be activated again if needed (R136).
+            // The state `Leaving` is irreversible, but it was meant for the node's previous
+            // process, which was about to stop. The node has restarted, so change its state to
+            // `Draining`, from which it can be made active again if it is needed (R136).
             if map.node(id).is_some_and(|n| n.state == NodeState::Leaving) {
                 self.change_node_state(id, NodeState::Draining)?;
             }
@@ -177,8 +185,9 @@ impl ClusterMapEditor<'_> {
     }
 
     pub(crate) fn set_node_state(&mut self, node: NodeId, state: NodeState) -> FsResult<()> {
-        // A leaving node can only become `Gone`. Ignore other states, which the controller may have
-        // chosen before the node was told to leave (R136).
+        // A node in the state `Leaving` is about to stop, and can only become `Gone`. Ignore a
+        // request for any other state, such as `Active`: the controller may have sent it before
+        // learning that the node is leaving (R136).
         let leaves =
             self.reader().cluster_map()?.node(node).is_some_and(|n| n.state == NodeState::Leaving);
         if leaves && state != NodeState::Gone {
@@ -250,8 +259,8 @@ impl ClusterMapEditor<'_> {
         let Some(entry) = map.pgs.get_mut(usize::from(pg.0)) else {
             return invalid_request_error("no such group");
         };
-        // The map's version isn't raised: nodes and clients see the flag with the next version,
-        // whenever that comes.
+        // Setting `moving` doesn't raise the cluster map's version. So data nodes and clients see
+        // the flag only when another change gives them a new version of the map.
         entry.moving = true;
         self.put_map(&map);
         Ok(())
@@ -266,8 +275,12 @@ impl ClusterMapEditor<'_> {
         self.set_pg_members_in_new_epoch(pg, from, members, false)
     }
 
-    /// Sets the members of a placement group, and starts a new epoch. `unknown_windows`: the new
-    /// members lack the record of applied writes that detects retries (R27).
+    /// Sets the members of a placement group, and starts a new epoch. Fails unless the group is
+    /// still at epoch `from`.
+    ///
+    /// `unknown_windows` says that the new members didn't receive the group's records of applied
+    /// writes, so they can't recognise a retry. The cluster map then tells clients not to retry
+    /// writes from older epochs (R27).
     pub(crate) fn set_pg_members_in_new_epoch(
         &mut self,
         pg: PgId,

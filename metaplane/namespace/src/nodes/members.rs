@@ -1,11 +1,17 @@
-//! Members of placement groups (PROTOCOL R43–R45, R47, R48): which cores have a copy, which of them
-//! are in-sync, and which one is the primary.
+//! The commands that change the members of a placement group (PROTOCOL R43–R45, R47, R48): which
+//! cores have a replica, which of them are in sync, and which is the primary.
 //!
-//! Each change starts a new epoch, and names the epoch that it was decided in: a decision about
-//! other members is refused (I5). A new *primary term* (`since_map_version`) begins only with
-//! another primary, with a restart of the primary's process, or at the primary's request (R96). The
-//! primary leaves only by a take-over, so the last in-sync member is never dropped (I8). The leader
-//! knows which nodes are alive and whose lease has ended.
+//! Each change starts a new epoch. Each command carries the epoch that the leader saw when it
+//! decided, and is refused if the group has changed since (I5). The state machine doesn't know
+//! which nodes are alive or whose lease has ended; the leader checks that before it proposes a
+//! command.
+//!
+//! A *primary term* (`since_map_version`) can span several epochs. A new term begins only when the
+//! group gets another primary, when the primary's process restarts, or when the primary requests it
+//! (R96).
+//!
+//! A primary leaves its group only through the promotion of an in-sync backup. So the last in-sync
+//! member is never dropped (I8).
 
 use crate::StateReader;
 use crate::nodes::map::{check_core_can_host_pg, invalid_request_error};
@@ -14,10 +20,11 @@ use crate::state::tables::ClusterMapEditor;
 use ebb_dataplane_protocol::{ClusterMap, CoreRef, MapVersion, NodeId, PgEntry, PgEpoch, PgId};
 use ebb_metaplane_protocol::FsResult;
 
-/// Changes to a placement group's entry in the cluster map.
+/// An extension trait that adds membership operations to `PgEntry`, a placement group's entry in
+/// the cluster map.
 pub(crate) trait PgMembershipExt {
-    /// Removes a data node's cores from the placement group, provided that it has an in-sync member
-    /// on another node.
+    /// Removes a data node's cores from the placement group's members, and starts a new epoch. Does
+    /// nothing if the group would be left without an in-sync member.
     fn remove_node_members(&mut self, node: NodeId, version: MapVersion);
 }
 
@@ -63,7 +70,8 @@ impl ClusterMapEditor<'_> {
         self.kv.set_counter(StateCounter::Replicas, u64::from(replicas));
         self.kv.set_counter(StateCounter::MinInSync, u64::from(min_in_sync));
         let mut map = self.reader().cluster_map()?;
-        // Change only the default pool: the placement groups of other pools have their own
+        // Set `min_in_sync` only for the default placement groups, which come first in the map. The
+        // other groups serve directories with their own replication policy, and keep their own
         // `min_in_sync`.
         let own = usize::from(map.pg_count().per_pool());
         if map.pgs.iter().take(own).any(|e| e.min_in_sync.max(1) != min_in_sync) {
@@ -87,7 +95,9 @@ impl ClusterMapEditor<'_> {
         let Some(entry) = map.pgs.get_mut(usize::from(pg.0)) else {
             return invalid_request_error("no such group");
         };
-        // Refuse a command from an older epoch: it was decided for other members (R43).
+        // The leader decided on this command when the placement group was at epoch `from`. If the
+        // epoch differs now, the group's members may have changed, so refuse the outdated command
+        // (R43).
         if entry.epoch != from {
             return invalid_request_error(format!(
                 "group {pg} is at epoch {}, not {from}",
@@ -195,9 +205,12 @@ impl ClusterMapEditor<'_> {
         })
     }
 
-    /// Begins a new primary term in each replicated placement group whose primary is on a restarted
-    /// node. The new process doesn't know which backups the old one waited for, nor which
-    /// membership changes it had requested (R45).
+    /// Handles the restart of a data node. Each placement group that has backups, and whose primary
+    /// is on that node, starts a new epoch and a new primary term, as if the primary had changed.
+    ///
+    /// That voids what the node's previous process had begun. The new process doesn't know for
+    /// which backups its predecessor waited, nor which membership changes its predecessor had
+    /// requested (R45).
     pub(crate) fn handle_node_restart(&mut self, node: NodeId) -> FsResult<()> {
         let map = self.reader().cluster_map()?;
         let leads = |e: &PgEntry| e.has_backups() && e.primary().is_some_and(|p| p.node == node);
@@ -207,9 +220,12 @@ impl ClusterMapEditor<'_> {
         Ok(())
     }
 
-    /// Begins a new primary term in each placement group whose primary is `core`. Raises the
-    /// cluster map's version even if there is no such group, because the core needs a new map
-    /// before it may forget its minimum generations (R96).
+    /// Starts a new primary term in each placement group whose primary is `core`, which invalidates
+    /// all earlier access grants for these groups. The core requests this to free index space: it
+    /// can then forget the per-file version numbers by which it refused outdated grants (R96).
+    ///
+    /// Raises the cluster map's version even if the core is the primary of no group, because the
+    /// core waits for a new map before it forgets anything.
     pub(crate) fn begin_primary_terms_on_core(
         &mut self,
         core: CoreRef,

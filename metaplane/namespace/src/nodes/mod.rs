@@ -1,12 +1,16 @@
-//! Data nodes and placement groups: the cluster map.
+//! The cluster map: data nodes and placement groups.
 //!
-//! A node registers in `map`. A group moves to it in steps, each a command of `members`: add a
-//! member, mark it in sync, make it the primary. If a group has no member in between, `windows`
-//! keeps its session windows for the next one. `pool` makes the groups of directories with another
-//! number of copies. `notice` keeps what primaries must be told, until all have acknowledged it.
-//!
-//! When a node is lost, `held` says whether its groups may have data that S3 lacks. If so, the
-//! groups wait for the node, or an operator gives its files up (`abandon`).
+//! - `map` registers nodes and changes their states.
+//! - `members` has the steps by which a placement group migrates to a node: add a member, mark it
+//!   as in sync, and make it the primary.
+//! - `windows` keeps a group's records of applied writes while the group is on no node, so that its
+//!   next member recognises retries.
+//! - `pool` creates further placement groups for directories that ask for their own number of
+//!   replicas.
+//! - `notice` queues notifications to the primaries, until all of them have acknowledged.
+//! - `held` says whether a lost node's groups may have data that S3 lacks. If so, the groups wait
+//!   for the node to return.
+//! - `abandon` lets an operator end that wait, by accepting the loss of the data.
 
 pub(crate) mod abandon;
 pub(crate) mod held;

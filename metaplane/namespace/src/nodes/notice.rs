@@ -1,5 +1,7 @@
-//! The queue of *notices*: messages that tell primaries of a finished or aborted flush, a truncate,
-//! a deleted file, or a fence. A notice is kept until every primary concerned has acknowledged it.
+//! The queue of notifications from the metadata plane to the primaries of placement groups. A
+//! notification reports a finished or aborted flush, a truncate or a deleted file, or tells the
+//! primaries to refuse an ended session's writes. It stays queued until each primary that may have
+//! data of the file has acknowledged it.
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;
@@ -9,9 +11,12 @@ use ebb_metaplane_protocol::FsResult;
 use ebb_metaplane_protocol::flush::NotificationToPrimary;
 
 impl StateReader<'_> {
-    /// Returns up to `limit` queued messages for primaries, with ids above `after_id`, oldest
-    /// first. Skips the fence of an inode with pending truncates, because its seal would report
-    /// bytes that were truncated.
+    /// Returns up to `limit` queued notifications to the primaries, with ids above `after_id`,
+    /// oldest first.
+    ///
+    /// Holds back a `Fence` notification while its file has pending truncates. The primaries answer
+    /// a `Fence` with the highest offset written, and that answer would still include the truncated
+    /// bytes.
     pub fn queued_primary_notifications(
         &self,
         after_id: u64,
@@ -41,8 +46,9 @@ impl StateReader<'_> {
 }
 
 impl CommandContext<'_> {
-    /// Queues a message for the primaries of a file's stripes. Does nothing if the message's
-    /// `write_offset_limit` is 0, because then no data node has data of the file.
+    /// Queues a notification for the primaries that may have data of a file, which are those for
+    /// the file's bytes below the notification's `write_offset_limit`. Does nothing if that limit
+    /// is 0, because then no data node has data of the file.
     pub(crate) fn queue_notification_to_primaries(
         &mut self,
         notice: NotificationToPrimary,
@@ -64,8 +70,9 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Deletes queued messages that all their primaries have acknowledged. If a message announced a
-    /// truncate, that truncate is no longer pending.
+    /// Removes notifications from the queue, after all data nodes that had to receive them have
+    /// acknowledged them. If a notification announced a truncate, also removes that truncate from
+    /// the file's pending truncates.
     pub(crate) fn delete_acknowledged_notifications(&mut self, ids: &[u64]) -> FsResult<()> {
         for &id in ids {
             let k = key(PRIMARY_NOTIFICATION_TABLE, &[&be_bytes(id)]);

@@ -1,13 +1,16 @@
-//! Directories whose files have another number of copies (PROTOCOL R61). This policy is an extended
-//! attribute of the directory. It selects a pool, whose number is part of the ids of the files made
-//! there, and each pool has its own placement groups. So a file's id says how many copies the file
-//! has, and no table is needed.
+//! Per-directory replication: a directory can ask for another number of replicas than the cluster's
+//! default (PROTOCOL R61).
 //!
-//! A file stays in its pool wherever it is moved. A new directory inherits its parent's policy, and
-//! keeps it. The leader gives a pool's groups their members.
+//! This policy is an extended attribute of the directory. Each policy has its own *pool* of
+//! placement groups. The pool's number is encoded in the inode id of each file that is created in
+//! the directory. So a file's id says how many replicas the file has, and no table is needed.
 //!
-//! Latency-sensitive jobs have a pool of their own (R92). The ids of their directories name it,
-//! too, and so pass it on.
+//! A file stays in its pool wherever it is renamed to. A new directory inherits its parent's policy
+//! when it is created, and keeps that policy. The leader assigns members to a pool's placement
+//! groups.
+//!
+//! Latency-sensitive jobs have a pool of their own (R92). That pool's number is also in the ids of
+//! such a job's directories, and a new inode takes the number from its parent's id.
 
 use crate::StateReader;
 use crate::nodes::map::invalid_request_error;
@@ -24,7 +27,8 @@ impl StateReader<'_> {
     /// Returns the number of copies that a directory prescribes for files created in it. `None`:
     /// the cluster's default applies.
     pub(crate) fn replication_policy(&self, dir: &Inode) -> FsResult<Option<ReplicationPolicy>> {
-        // Nearly no directory has a policy: this saves reading a second record.
+        // The replication policy is an extended attribute, and these are stored in a separate
+        // record. Few directories have any, so test the inode's flag before reading that record.
         if !dir.has_xattrs() || !self.pg_count()?.has_multiple_pg_pools() {
             return Ok(None);
         }
@@ -44,8 +48,8 @@ impl StateReader<'_> {
             .collect())
     }
 
-    /// Checks whether an inode's replication policy may be set to `copies`, or removed (`None`).
-    /// The inode must not be a delegated directory.
+    /// Checks whether an inode's replication policy may be set to `new_policy`, or removed
+    /// (`None`). The inode must not be a delegated directory.
     pub(crate) fn check_replication_policy_change(
         &self,
         n: &Inode,
@@ -79,16 +83,19 @@ impl StateReader<'_> {
                 "writes would wait for {needed} copies, and there are {nodes} nodes"
             ));
         }
-        // A delegation must be recalled first, because its holder creates files without regard to a
-        // replication policy.
+        // A directory's number of replicas can't be changed while the directory is delegated. The
+        // client that holds the delegation creates files locally, and would ignore the new setting.
+        // The error makes the leader recall the delegation, and retry.
         if n.is_dir() { self.check_undelegated(n) } else { Ok(()) }
     }
 }
 
 impl ClusterMapEditor<'_> {
-    /// If `is_wanted`, returns the number of the pool for latency-sensitive jobs, and creates its
-    /// placement groups if necessary. Returns the default pool, 0, otherwise or if the cluster has
-    /// only one pool.
+    /// Returns the number of a pool of placement groups. If `is_wanted`, that is the pool on memory
+    /// nodes, which holds the files of latency-sensitive jobs; its placement groups are created if
+    /// they don't exist yet.
+    ///
+    /// Returns 0, the default pool, if `is_wanted` is false or the cluster supports only one pool.
     pub(crate) fn ensure_memory_pg_pool_if_wanted(&mut self, is_wanted: bool) -> FsResult<u16> {
         if !is_wanted || !self.reader().pg_count()?.has_multiple_pg_pools() {
             return Ok(0);
@@ -97,9 +104,11 @@ impl ClusterMapEditor<'_> {
         Ok(PgCount::MEMORY_POOL_INDEX)
     }
 
-    /// Creates the placement groups of a pool, if they don't exist. Each new group starts on the
-    /// primary of the corresponding group of the default pool, so that it can serve at once. The
-    /// leader adds the other members later.
+    /// Adds the placement groups of a pool (a set of groups with one replica count) to the cluster
+    /// map, unless they exist.
+    ///
+    /// The n-th new group gets the primary of the default pool's n-th group as its first member. So
+    /// the new group can serve requests at once. The leader adds the other members later.
     pub(crate) fn create_pgs_of_pool(&mut self, pool: u16) -> FsResult<()> {
         let count = self.reader().pg_count()?;
         let Some(copies) =

@@ -1,6 +1,9 @@
-//! Saved deduplication windows of placement groups without a member (PROTOCOL R27, I7). A window
-//! lists the client writes that the last member had applied, so that a retry isn't applied twice.
-//! The leader passes the windows to the next member, before it proposes `SetPg`.
+//! Keeps the deduplication entries of placement groups that are on no data node, for example after
+//! a scale to zero (PROTOCOL R27).
+//!
+//! An entry records a client's write that the group's previous member applied. The group's next
+//! member needs the entries, so that it doesn't apply a retried write twice (I7). So the leader
+//! sends the entries to that member before it assigns the group with the command `SetPg`.
 
 use crate::StateReader;
 use crate::limits::SAVED_DEDUP_ENTRIES_PER_PG_MAX;
@@ -15,8 +18,9 @@ fn dedup_entry_key(pg: PgId, session: SessionId, sequence: Sequence) -> Vec<u8> 
 }
 
 impl StateReader<'_> {
-    /// Returns up to `limit` saved records of writes that a placement group's last member had
-    /// applied, starting after `after_entry`.
+    /// Returns up to `limit` deduplication entries of a placement group, starting after
+    /// `after_entry`. Each entry records a write that the group's previous data node applied. The
+    /// state machine keeps the entries while the group is on no node.
     pub fn saved_pg_dedup_entries(
         &self,
         pg: PgId,
@@ -68,8 +72,9 @@ impl ClusterMapEditor<'_> {
                     *live.entry(e.session).or_insert(found)
                 }
             };
-            // Save only the writes of live sessions. A retry from an ended session is refused
-            // anyway, because its generations are fenced (R20).
+            // Save only the writes of sessions that still exist. A retry from an ended session
+            // can't be applied twice anyway, because the data nodes refuse all writes of an ended
+            // session (R20).
             if live {
                 let chunk = be_bytes(u64::from(e.chunk.0));
                 let value = [
@@ -85,8 +90,9 @@ impl ClusterMapEditor<'_> {
         Ok(())
     }
 
-    /// Deletes the saved records of applied writes of a placement group, after its new member has
-    /// received them.
+    /// Deletes the deduplication entries that the state machine kept for a placement group while
+    /// the group was on no data node. Call this once the group has a member again; the leader has
+    /// sent the entries to that member.
     pub(crate) fn delete_pg_dedup_entries(&mut self, pg: PgId) {
         let prefix = key(DEDUP_WINDOW_TABLE, &[&pg.0.to_be_bytes()]);
         for (k, _) in self.reader().scan_prefix(&prefix, None, usize::MAX) {

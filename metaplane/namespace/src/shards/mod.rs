@@ -1,11 +1,13 @@
-//! One of several metadata shards (docs/adr/0016-shards.md).
+//! The state machine's part in splitting the namespace over several metadata shards
+//! (docs/adr/0016-shards.md).
 //!
-//! Each shard is a state machine with a part of the root's names, and all that is below them. An
-//! operation first passes `routing`, which refuses it if its name belongs to another shard.
+//! Each shard is a Raft group. It stores some of the root directory's entries, and the whole
+//! subtrees below them. `routing` checks each operation first, and refuses the operation if its
+//! path belongs to another shard.
 //!
-//! A rename from one shard to another is a transaction, which the leaders drive
-//! (`metaplane/src/shards`). `transfer` has its commands: one shard gives the inodes up, with their
-//! handles and locks, and the other takes them in, under the same ids.
+//! A rename from one shard to another is a transaction, which the shards' leaders drive
+//! (`metaplane/src/shards`). `transfer` has its commands. The source shard hands the inodes over,
+//! with their handles and locks, and the destination shard stores them under the same ids.
 
 pub(crate) mod routing;
 pub(crate) mod transfer;

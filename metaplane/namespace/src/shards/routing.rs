@@ -1,11 +1,12 @@
-//! One of several metadata shards (docs/adr/0016-shards.md): a state machine that has a part of the
-//! root's names, selected by their hash, with all that is below them. It refuses operations on
-//! other names, and names the responsible shard.
+//! Decides which metadata shard serves a name (docs/adr/0016-shards.md). A hash of the name assigns
+//! each entry of the root directory, with its whole subtree, to one shard. A shard refuses
+//! operations on other names, and its error names the responsible shard.
 //!
-//! Every shard has its own root directory with its own names. The first shard has what exists once
-//! in a cluster, above all the cluster map. The others copy it ([`CommandContext::copy_state_from_first_shard`]).
-//! An old copy only delays writers, because grants name the map that they were made under (PROTOCOL
-//! R26).
+//! Every shard has its own root directory with its own entries. The first shard keeps the
+//! cluster-wide state, such as the cluster map. The other shards copy that state
+//! ([`CommandContext::copy_state_from_first_shard`]). An outdated copy only delays writers: each
+//! signed access grant names its map version, and a data node refuses a grant from a map that is
+//! too old (PROTOCOL R26).
 
 use crate::StateReader;
 use crate::nodes::map::invalid_request_error;
@@ -33,9 +34,9 @@ impl StateReader<'_> {
         })
     }
 
-    /// Returns the bits that name the metadata shard in the id of the `n`th new inode. With a
-    /// single shard they have no meaning, but their formula must not change: replaying a log must
-    /// give the same ids.
+    /// Returns the value of the 8-bit shard field in the id of the `n`th new inode. With several
+    /// metadata shards, the value is this shard's index. With a single shard the field is unused,
+    /// but the computation must not change: replaying a Raft log must give the same ids.
     pub(crate) fn shard_bits_for_new_inode_id(
         &self,
         n: u64,

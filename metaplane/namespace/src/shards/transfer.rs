@@ -1,23 +1,25 @@
 //! Renames from one metadata shard to another (PROTOCOL R64 to R66). A file, or a directory with
-//! all that is below it, moves to another state machine unchanged: open, locked or dirty, and with
-//! the same ids for clients and data nodes.
+//! its subtree, moves to the other shard's state machine unchanged. The files may be open, locked
+//! or dirty, and keep their ids for clients and data nodes.
 //!
-//! A two-phase commit with two participants, where the shard of the new name decides (presumed
-//! abort: Mohan, Lindsay and Obermarck, 1986):
+//! The rename is a two-phase commit with two participants, where the shard of the new name decides
+//! (presumed abort: Mohan, Lindsay and Obermarck, 1986):
 //!
-//! 1. *Prepare*, in the old shard: locks everything that moves. No client can read or change it, so
-//!    no client finds it in two places, or in none.
-//! 2. *Commit*, in the new shard: one command with the payload. When it is applied, the rename has
-//!    happened, and the client gets its reply.
-//! 3. *Finish*, in the old shard: deletes what moved, and notes where it went. If the transaction
-//!    was not committed, unlocks it.
+//! 1. *Prepare*, in the source shard: locks all inodes that move. No client can read or change
+//!    them, so no client finds an inode in both shards, or in neither.
+//! 2. *Commit*, in the destination shard: one command that carries the inodes. When it is applied,
+//!    the rename has happened, and the client gets its reply.
+//! 3. *Finish*, in the source shard: deletes the moved inodes, and records their new shard. If the
+//!    transaction was not committed, unlocks the inodes instead.
 //!
-//! If the old shard gets no result, it asks for it ([`CommandContext::abort_rename_unless_committed`]). A rename that
-//! isn't committed by then never will be.
+//! If the source shard gets no result, it asks the destination shard
+//! ([`CommandContext::abort_rename_unless_committed`]). A rename that isn't committed by then never
+//! will be.
 //!
-//! Objects stay where they are until they are stored under the new name. The old shard keeps the
-//! key (R63), and deletes the object after a message ([`ShardMessage`]). Messages are sent until
-//! they are taken, and each is taken once.
+//! A file's S3 object stays at its old key until the file is uploaded under the new name. The
+//! source shard stays responsible for the old key (R63), and deletes the object when a
+//! [`ShardMessage`] asks for that. Messages are resent until they are acknowledged, and each is
+//! applied once.
 
 use crate::StateReader;
 use crate::bucket::key_state::{ExpectedObject, S3KeyState};
@@ -40,15 +42,17 @@ use ebb_metaplane_protocol::{FsError, FsResult, UnixNanos};
 use rkyv::{Archive, Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// Maximum number of inodes that one rename moves to another metadata shard. The next constant
-/// limits their encoded size, as they travel in one log entry. Larger renames get EXDEV.
+/// Maximum number of inodes that one rename moves to another metadata shard. The inodes travel in
+/// one Raft log entry, so `CROSS_SHARD_RENAME_BYTES_MAX` also limits their encoded size. A larger
+/// rename fails with EXDEV.
 const CROSS_SHARD_RENAME_INODES_MAX: usize = 10_000;
 const CROSS_SHARD_RENAME_BYTES_MAX: usize = 2 << 20;
 /// Maximum bytes of inline data in a rename between metadata shards. With more, the files are
 /// flushed to S3 first.
 const CROSS_SHARD_INLINE_BYTES_MAX: u64 = 256 << 10;
 
-/// Placeholder owner of an S3 object whose inode was loaded from a dump into another shard.
+/// A dummy inode id, used when a namespace dump is restored. It stands for the file of an S3 object
+/// if the file and the object's key belong to different metadata shards.
 pub(crate) const OTHER_SHARD_PLACEHOLDER_INODE: InodeId = InodeId(0);
 
 /// A rename to another metadata shard that is prepared here (phase one of a two-phase commit).
@@ -62,22 +66,26 @@ pub struct OutgoingCrossShardRename {
     pub prepared_at: UnixNanos,
 }
 
-/// The history of an inode that has moved here from another metadata shard.
+/// Records which metadata shards stored an inode before a rename moved the inode to this shard, and
+/// whether its S3 object is still at a key of such a shard.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct InodeShardMoves {
-    /// The metadata shards that had the inode before, and redirect requests for it.
+    /// The metadata shards that stored this inode earlier. Each of them still redirects requests
+    /// for the inode.
     pub(crate) previous_shards: Vec<u8>,
-    /// The inode's object, if it is at a key of another shard.
+    /// The inode's S3 object, while that object is still at an old path that another metadata shard
+    /// is responsible for.
     pub(crate) s3_object_in_other_shard: Option<S3ObjectInOtherShard>,
 }
 
-/// An inode's S3 object at a key that another metadata shard is responsible for.
+/// The S3 object of a file that was renamed to this metadata shard. The object is still at its old
+/// key, and only the shard of the old path may change or delete it.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct S3ObjectInOtherShard {
     s3_key: String,
-    /// The inode that owns the object in that shard.
+    /// The inode id that the shard of `s3_key` has recorded as the object's owner.
     owner_inode: InodeId,
-    /// The transaction that moved the inode away from that shard.
+    /// The id of the rename transaction that moved the file out of the metadata shard of `s3_key`.
     rename_transaction_id: u128,
 }
 
@@ -91,7 +99,8 @@ impl S3ObjectInOtherShard {
     }
 }
 
-/// An inode that moves, with all its records.
+/// An inode that a rename sends to another metadata shard, with its extended attributes, open
+/// handles and locks.
 #[derive(Clone, Debug, Archive, Serialize, Deserialize)]
 struct MovedInode {
     inode: Inode,
@@ -101,12 +110,13 @@ struct MovedInode {
     shard_moves: InodeShardMoves,
 }
 
-/// The data of a rename between shards: inodes (directories first), and sessions with handles.
+/// The data that a rename sends to the destination metadata shard: the moved inodes (directories
+/// first), and the client sessions that have any of them open.
 #[derive(Clone, Debug, Archive, Serialize, Deserialize)]
 struct CrossShardRenamePayload {
     source_shard: u8,
-    /// The old shard's cluster map version. With an older map, the new shard's flushes would seal
-    /// at the wrong data nodes (R67).
+    /// The version of the source shard's cluster map. The destination shard must have at least this
+    /// version, or its flushes would ask the wrong data nodes for the files' dirty data (R67).
     cluster_map_version: MapVersion,
     moved_inodes: Vec<MovedInode>,
     sessions_to_copy: Vec<(SessionId, u128, String, Option<SessionTokenInfo>)>,
@@ -119,7 +129,8 @@ impl StateReader<'_> {
         record.map(|v| codec::decode(&v).map_err(|_| corrupt("transaction"))).transpose()
     }
 
-    /// Returns up to `limit` unfinished renames to other shards, prepared at `since` or before.
+    /// Returns up to `limit` renames to other metadata shards that still wait for their commit or
+    /// abort. Includes only renames whose prepare phase ran no later than the time `since`.
     pub fn undecided_cross_shard_renames(
         &self,
         since: UnixNanos,
@@ -162,7 +173,8 @@ impl StateReader<'_> {
         self.inode(dir).map(drop)
     }
 
-    /// Returns a subtree's inodes, its top included, whose attributes must still be read from S3.
+    /// Returns the inodes whose attributes must still be read from S3, among `inode` and everything
+    /// below it.
     pub fn subtree_inodes_needing_s3_attrs(&self, inode: InodeId) -> FsResult<Vec<InodeId>> {
         let mut due = Vec::new();
         for id in self.subtree_inodes(&*self.inode(inode)?)? {
@@ -180,7 +192,8 @@ impl StateReader<'_> {
         Ok(files)
     }
 
-    /// Returns renames committed here, each with its source shard, which may not know the result.
+    /// Returns up to `limit` renames that this metadata shard has committed, as pairs of
+    /// transaction id and source shard. The source shard may not have learned of the commit yet.
     pub fn committed_cross_shard_renames(&self, limit: usize) -> FsResult<Vec<(u128, u8)>> {
         let all = self.scan_prefix(&[COMMITTED_TX_TABLE], None, limit);
         all.iter().map(|(k, v)| Ok((u128_at(k, 1)?, v.first().copied().unwrap_or(0)))).collect()
@@ -255,7 +268,9 @@ impl StateReader<'_> {
         record.map(|v| codec::decode(&v).map_err(|_| corrupt("provenance"))).transpose()
     }
 
-    /// The other shards that had an inode. Their leaders may have granted open leases on it (R95).
+    /// Returns the metadata shards that stored an inode before renames moved it to this shard.
+    /// Clients may still have the file open for reading under a lease from those shards' leaders
+    /// (R95).
     pub fn previous_shards_of_inode(&self, inode: InodeId) -> FsResult<Vec<u8>> {
         if !self.shard()?.has_other_shards() {
             return Ok(Vec::new());
@@ -285,7 +300,8 @@ impl StateReader<'_> {
         Ok(BTreeSet::from_iter(self.subtree_inodes(&root)?))
     }
 
-    /// Messages in the outbox, oldest first.
+    /// Returns up to `limit` messages that wait for delivery to other metadata shards, oldest
+    /// first.
     pub fn outgoing_shard_messages(&self, limit: usize) -> FsResult<Vec<ShardMessage>> {
         let all = self.scan_prefix(&[OUTGOING_SHARD_MESSAGE_TABLE], None, limit);
         all.iter().map(|(_, v)| codec::decode(v).map_err(|_| corrupt("message"))).collect()
@@ -296,8 +312,8 @@ impl StateReader<'_> {
         self.counter(StateCounter::NextMessage)
     }
 
-    /// Returns the S3 keys whose objects other metadata shards must still delete, according to the
-    /// undelivered messages with serial numbers up to `last`.
+    /// Returns the S3 keys that this metadata shard is asking other shards to delete, in messages
+    /// that aren't delivered yet. Considers only messages with serial numbers up to `last`.
     pub fn s3_keys_to_delete_in_other_shards(&self, last: u64) -> FsResult<Vec<String>> {
         let untaken = self
             .outgoing_shard_messages(usize::MAX)?
@@ -316,7 +332,8 @@ impl StateReader<'_> {
         self.has_key_with_prefix(&[PREPARED_TX_TABLE])
     }
 
-    /// Whether the leader has unfinished renames between metadata shards, or undelivered messages.
+    /// Whether this metadata shard has unfinished renames to or from other shards, or undelivered
+    /// messages for other shards.
     pub fn has_pending_cross_shard_work(&self) -> bool {
         [PREPARED_TX_TABLE, COMMITTED_TX_TABLE, OUTGOING_SHARD_MESSAGE_TABLE]
             .iter()
@@ -338,8 +355,9 @@ impl StateReader<'_> {
         }
     }
 
-    /// Encodes the inodes of a prepared rename for the new shard. Returns `Again` while messages
-    /// about them are queued for data nodes, because only one leader at a time may send those.
+    /// Encodes the inodes that a rename transaction moves, to send them to the destination metadata
+    /// shard. Returns `Again` while notifications about these inodes are queued for data nodes,
+    /// because only one shard's leader at a time may notify the nodes about a file.
     pub fn encode_cross_shard_rename(&self, rename_transaction_id: u128) -> FsResult<Vec<u8>> {
         // The transaction was aborted meanwhile; the rename begins again.
         let gone = || crate::retry_later_error(crate::why::RETRY_REASON_MOVING_SHARDS);
@@ -416,8 +434,10 @@ impl CommandContext<'_> {
         p: &PrepareCrossShardRename,
     ) -> FsResult<OpOutcome> {
         if let Some(prepared) = self.reader().prepared_rename(p.transaction_id)? {
-            // This is a retry. Reading the inode makes its reply wait for the same cache recalls as
-            // the first reply (R69).
+            // The rename is already prepared, so this command is a retry. Read the inode anyway:
+            // the leader holds back a reply until the inodes that its command read are recalled
+            // from clients' caches. The retry must wait for these recalls like the first attempt
+            // (R69).
             self.reader().find_inode(prepared.subtree_root)?;
             return Ok(OpOutcome::Done);
         }
@@ -452,8 +472,9 @@ impl CommandContext<'_> {
         if inline_bytes > CROSS_SHARD_INLINE_BYTES_MAX {
             return Err(crate::retry_later_error(crate::why::RETRY_REASON_EXCESS_INLINE_DATA));
         }
-        // R69: clients must remove the inodes and the name from their caches before the other shard
-        // shows them.
+        // Recall the source directory and all moving inodes from clients' caches. Otherwise a
+        // client could still see the old name after the destination shard serves the new name
+        // (R69).
         self.kv.recall_from_client_caches(p.source_dir);
         for id in all {
             self.kv.recall_from_client_caches(id);
@@ -481,7 +502,9 @@ impl CommandContext<'_> {
         }
     }
 
-    /// Ends a rename that was prepared here: deletes the moved inodes, or unlocks them on an abort.
+    /// Finishes a rename to another metadata shard, on the source shard. After a commit the
+    /// destination shard has the inodes, so this shard deletes its copies. After an abort it
+    /// unlocks them.
     pub(crate) fn finish_cross_shard_rename(&mut self, tx: u128, committed: bool) -> FsResult<()> {
         let Some(p) = self.reader().prepared_rename(tx)? else { return Ok(()) };
         self.kv.delete(&key(PREPARED_TX_TABLE, &[&tx.to_be_bytes()]));
@@ -503,8 +526,9 @@ impl CommandContext<'_> {
         named.iter().try_for_each(|s3_key| self.recompute_needs_delete(s3_key))
     }
 
-    /// Deletes an inode that has moved to another shard. Remembers that shard, and keeps the
-    /// inode's object.
+    /// Deletes this shard's copy of an inode that has moved to the metadata shard `to`. Records the
+    /// new shard, to redirect requests. The inode's S3 object stays, because the moved file still
+    /// uses it.
     fn delete_moved_inode(&mut self, id: InodeId, to: u8, tx: u128) -> FsResult<()> {
         let Some(n) = self.reader().find_inode(id)? else { return Ok(()) };
         for (k, v) in self.reader().scan_prefix(
@@ -529,7 +553,8 @@ impl CommandContext<'_> {
             })?;
         }
         self.put_locks(id, &[])?;
-        // Read the S3 key's state before deleting the inode, whose record has the expected etag.
+        // Read the state of the file's S3 key before deleting the inode. That state includes the
+        // etag that the key's object should have, and the etag comes from the inode's record.
         let owned = n.layout.backing_object.as_ref().map(|b| b.key.clone());
         let mut state = None;
         if let Some(at) = owned
@@ -551,13 +576,15 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Returns whether a transaction was committed here, for the shard that prepared it. `false`:
-    /// it never will be.
+    /// Answers a source shard that asks for the result of its rename transaction `tx`. Returns
+    /// `true` if this metadata shard has committed the rename. Otherwise ensures that the rename
+    /// can never be committed, and returns `false`.
     pub(crate) fn abort_rename_unless_committed(&mut self, tx: u128) -> bool {
         let committed = self.kv.get(&key(COMMITTED_TX_TABLE, &[&tx.to_be_bytes()])).is_some();
         if !committed {
-            // Make the answer final: refuse to commit any rename that began before this command.
-            // Unrelated renames that this hits are retried.
+            // Make the abort final: from now on, refuse to commit any rename that began before this
+            // command. This also refuses unrelated renames that are in progress, which are then
+            // retried.
             self.kv.set_counter(StateCounter::OldestTransaction, self.command_sequence);
         }
         committed
@@ -612,8 +639,9 @@ impl CommandContext<'_> {
         }
         for t in &payload.moved_inodes {
             if self.reader().find_inode(t.inode.id)?.is_some() {
-                // The inode has just left this shard. Wait until that rename is finished, which
-                // would otherwise delete the inode again.
+                // An earlier rename has moved this inode out of this shard, but hasn't deleted the
+                // local copy yet. Wait for that cleanup, which would otherwise delete the returning
+                // inode.
                 return Err(crate::retry_later_error(crate::why::RETRY_REASON_MOVING_SHARDS));
             }
         }
@@ -641,8 +669,9 @@ impl CommandContext<'_> {
         Ok(OpOutcome::Done)
     }
 
-    /// Adds an inode from another shard. `place`: its new name; `None`: it keeps its name, in a
-    /// directory of the same transaction.
+    /// Stores an inode that a rename has moved here from the metadata shard `from`. `place` is the
+    /// inode's new directory and name. It is `None` for an inode below a renamed directory, which
+    /// keeps its parent and name.
     fn install_moved_inode(
         &mut self,
         from: u8,
@@ -659,15 +688,17 @@ impl CommandContext<'_> {
             n.advance_ctime(self.now);
         }
         if n.is_file() {
-            // Drop the link tag of a file imported from S3: only the old shard can look it up.
+            // Clear the tag by which an imported file's hard links are recognised in S3. Only the
+            // source shard has the tag in its index.
             n.kind_specific_data.clear();
         }
         n.mark_dirty(self.now);
         self.put_xattrs(&mut n, &t.xattrs);
         self.put_inline_data(id, &std::mem::take(&mut n.layout.inline_data));
         self.put_entry(n.parent, &n.name, id);
-        // Save with sequence number 0, so that the file's dirty data counts as older than the loss
-        // of any data node (R24).
+        // Save the inode as of command sequence number 0, so that the file counts as dirty since
+        // before any data node was lost. A lost node may have the only copy of the file's dirty
+        // data, and must then not be replaced by an empty node (R24).
         let sequence = std::mem::take(&mut self.command_sequence);
         let saved = self.save_inode(LoadedInode::from_new_inode(n));
         self.command_sequence = sequence;
@@ -683,8 +714,8 @@ impl CommandContext<'_> {
             .as_ref()
             .is_some_and(|o| shard_of_s3_key(&o.s3_key, own.shard_count) == own.index)
         {
-            // The inode has returned to the shard of its object's key, so the object is local
-            // again.
+            // The inode has moved back to the metadata shard that is responsible for its S3
+            // object's key. So no other shard is involved in deleting that object.
             origin.s3_object_in_other_shard = None;
         }
         self.kv.put(&key(SHARD_MOVES_BY_INODE_TABLE, &[&be_bytes(id.0)]), &codec::encode(&origin));
@@ -728,7 +759,9 @@ impl CommandContext<'_> {
         if writers_ended { self.fence_current_writers(id) } else { Ok(()) }
     }
 
-    /// Tells another metadata shard to delete an inode's old S3 object, if the key is that shard's.
+    /// Asks the metadata shard that is responsible for `s3_key` to delete the object there. Does
+    /// nothing unless the object is the one that `inode` left behind when it was renamed to this
+    /// shard.
     pub(crate) fn request_delete_in_other_shard(
         &mut self,
         s3_key: &str,
@@ -750,7 +783,9 @@ impl CommandContext<'_> {
         )
     }
 
-    /// Detaches and returns the S3 object that an abandoned inode has at another shard's key.
+    /// Removes and returns an inode's reference to its S3 object, if another metadata shard is
+    /// responsible for the object's key. Used when a file has lost its dirty data, and a new inode
+    /// replaces it.
     pub(crate) fn take_s3_object_in_other_shard(
         &mut self,
         inode: InodeId,
@@ -766,8 +801,9 @@ impl CommandContext<'_> {
         Ok(object)
     }
 
-    /// Attaches the result of [`Self::take_s3_object_in_other_shard`] to the replacement inode. If
-    /// that inode doesn't use the object, tells the other shard to delete it.
+    /// Passes an S3 object at another metadata shard's key on to `inode`, the new inode of a file
+    /// that has lost its dirty data. `object` comes from [`Self::take_s3_object_in_other_shard`].
+    /// If `inode` isn't backed by the object, asks the other shard to delete the object.
     pub(crate) fn inherit_s3_object_in_other_shard(
         &mut self,
         inode: InodeId,
@@ -788,8 +824,9 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Records which S3 object an inode from a dump owns. If the key belongs to another metadata
-    /// shard, that shard deletes the object after the inode's next upload.
+    /// Records that the object at `s3_key` backs an inode that is being restored from a namespace
+    /// dump. If another metadata shard is responsible for the key, the key is an old path of the
+    /// file. That shard deletes the object once the file is uploaded to its current path.
     pub(crate) fn load_s3_object_from_dump(
         &mut self,
         s3_key: &str,
@@ -813,7 +850,8 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Records an S3 object at a key of this shard, whose inode a dump loads into another shard.
+    /// Records, while a namespace dump is restored, that a file in another metadata shard still
+    /// uses the object at `s3_key`. Does nothing unless this shard is responsible for the key.
     pub(crate) fn load_s3_object_of_remote_inode(
         &mut self,
         s3_key: &str,
@@ -833,7 +871,8 @@ impl CommandContext<'_> {
         )
     }
 
-    /// Tells the metadata shards that had an inode before that the inode is deleted.
+    /// Announces an inode's deletion to the metadata shards that stored the inode earlier, so that
+    /// they stop redirecting requests for it.
     pub(crate) fn announce_delete_to_previous_shards(&mut self, inode: InodeId) -> FsResult<()> {
         if !self.reader().shard()?.has_other_shards() {
             return Ok(());
@@ -866,7 +905,9 @@ impl CommandContext<'_> {
         messages: &[ShardMessage],
     ) -> FsResult<()> {
         for message in messages {
-            // The state of a moving inode may be outdated, so the sender must retry after the move.
+            // Refuse all the messages if one concerns an inode that is moving to another shard,
+            // because the local copy of that inode may be outdated. The sending shard retries after
+            // the move.
             match &message.event {
                 ShardMessageEvent::Released { inode, .. } => {
                     self.reader().check_inode_not_moving_shards(*inode)?

@@ -17,7 +17,8 @@ pub(crate) struct Session {
     /// The client has received the replies to all requests with a lower sequence number, so these
     /// replies are no longer remembered.
     pub(crate) lowest_unanswered_sequence: Sequence,
-    /// Number of replies that are remembered in case the client retries a request.
+    /// Number of replies to this session's requests that are currently stored, so that a retried
+    /// request gets the same reply.
     pub(crate) cached_reply_count: u64,
     /// Number of the session's open file handles.
     pub(crate) open_handle_count: u32,
@@ -26,21 +27,22 @@ pub(crate) struct Session {
     pub(crate) delegation_state: DelegationState,
 }
 
-/// A session's state for its delegated directories, and for the batches in which it reports its
-/// changes there.
+/// A session's state for directory delegations. A client changes a delegated directory locally, and
+/// sends the changes to the metadata server later, in numbered batches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct DelegationState {
-    /// The version of the session's set of delegations. A directory's delegation is valid only if
-    /// it carries this value, so incrementing it ends all of them.
+    /// The current epoch of the session's directory delegations. A delegation is valid only if its
+    /// directory stores this epoch. So incrementing the epoch ends all of the session's delegations
+    /// at once.
     pub(crate) delegation_epoch: u64,
-    /// The volumes in which the session may have delegated directories. [`VolumeId::NONE`] stands
-    /// for any volume.
+    /// The volumes in which this session may currently hold directory delegations.
+    /// [`VolumeId::NONE`] stands for any volume.
     pub(crate) volumes_with_delegations: Vec<VolumeId>,
-    /// `Some` while the session's delegations are being recalled: the bytes of batches that have
-    /// arrived since the recall.
+    /// Bytes of queued changes that the client has sent since its delegations were recalled.
+    /// Changes beyond a limit are refused. `None`: no recall is in progress.
     pub(crate) batch_bytes_since_recall: Option<u64>,
-    /// The serial number of the session's last applied batch. A batch whose number isn't higher is
-    /// a retry.
+    /// The serial number of the last applied batch of the client's changes in delegated
+    /// directories. A batch with this number or a lower one is a retry.
     pub(crate) last_applied_batch_number: u64,
     pub(crate) reserved_inodes: ReservedInodeRanges,
 }
@@ -50,9 +52,10 @@ pub(crate) struct DelegationState {
 pub(crate) struct OpenFileHandle {
     pub(crate) session: SessionId,
     pub(crate) inode: InodeId,
-    /// The file's lineage when it was opened. If another program replaces the file's object in S3,
-    /// the lineage changes, and the handle is stale (§7).
+    /// The file's `object_lineage` when it was opened. That counter rises when another writer
+    /// replaces the file's S3 object, and the handle then gets ESTALE.
     pub(crate) object_lineage_at_open: Lineage,
-    /// Whether the handle ever got a write grant. If so, the file is fenced when the session ends.
+    /// Whether this handle was ever given permission to write on the data nodes. If so, the end of
+    /// the session makes the data nodes refuse its late writes to the file.
     pub(crate) was_granted_write_access: bool,
 }

@@ -5,7 +5,8 @@ use crate::state::kv::Kv;
 use crate::state::tables::{COUNTER_TABLE, corrupt};
 use ebb_metaplane_protocol::FsResult;
 
-/// Identifies a counter or setting in the store. The numbers are part of the on-disk format.
+/// Names one of the 64-bit values, counters as well as settings, that the state machine keeps in
+/// its key-value store. The discriminants are part of the on-disk format.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum StateCounter {
@@ -25,8 +26,8 @@ pub(crate) enum StateCounter {
     PendingKeys = 11,
     Sessions = 12,
     Tombstones = 13,
-    /// S3 listings that began before the command with this sequence number are refused, because
-    /// some deletes since then are no longer remembered.
+    /// The oldest command sequence number at which an S3 listing may have begun and still be
+    /// imported. An older listing could bring back deleted names whose tombstones are gone.
     OldestListing = 14,
     ShuttingDown = 15,
     DesiredNodes = 16,
@@ -46,28 +47,30 @@ pub(crate) enum StateCounter {
     Replicas = 27,
     /// Number of in-sync members that a placement group needs to accept writes; 0 means 1.
     MinInSync = 28,
-    /// Number of repair commands that have corrected counts. It keeps a correction from being
+    /// Number of `ebb fsck` repair commands that have corrected counters. A correction carries the
+    /// value that its check saw, and is ignored if the value has changed. So no correction is
     /// applied twice.
     Repairs = 29,
     /// 1 while a namespace dump is being loaded. New sessions and imports from S3 are refused
     /// meanwhile.
     Loading = 30,
-    /// A copy of the cluster map's version, so that issuing a grant needn't read the whole map. 0:
-    /// an older release wrote the state, and the version must be read from the map.
+    /// A copy of the cluster map's version, so that opening a file needn't decode the whole map for
+    /// the signed access grant. 0: an older release wrote the state, and the version must be read
+    /// from the map.
     MapVersion = 32,
-    /// Bit mask of the pools whose placement groups are known to exist. A clear bit proves nothing:
-    /// the cluster map decides.
+    /// A bit mask with one bit per pool of placement groups. A set bit means that the pool's groups
+    /// have been created. If the bit is clear, the cluster map must be checked.
     OpenPools = 33,
     /// Number of volumes in the user table.
     Volumes = 34,
-    /// The inode id at which the background correction of volume ids ([`crate::users::volume`])
-    /// continues; 0: it isn't running.
+    /// The next inode id for the background pass that recomputes which volume each inode belongs to
+    /// ([`crate::users::volume`]). 0: no pass is running.
     StampFrom = 35,
-    /// The lowest byte is the index of this metadata shard, and the next byte the number of shards.
-    /// 0: this is the only shard.
+    /// This metadata shard's index (byte 0) and the number of shards (byte 1). If the whole value
+    /// is 0, this is the only shard.
     Shard = 36,
-    /// Renames from other metadata shards that began before the command with this sequence number
-    /// can no longer be committed.
+    /// The oldest command sequence number at which a rename from another metadata shard may have
+    /// begun and still be committed. Older renames count as aborted.
     OldestTransaction = 37,
     NextMessage = 38,
     /// Number of renames from other metadata shards that were committed here.
@@ -84,12 +87,13 @@ pub(crate) enum StateCounter {
     SessionsEnded = 44,
     /// Number of billing lines (one per hour and volume) that aren't written to the bucket yet.
     Lines = 45,
-    /// Bytes of inline data that count toward its limit ([`crate::tree::inline_data`]). The next
-    /// counter has the part that belongs to jobs.
+    /// Bytes of small files' content that the state machine stores, not counting the first 2 KiB of
+    /// each file ([`crate::tree::inline_data`]). `JobInlineBytes` is the part that is in temporary
+    /// job directories.
     InlineBytes = 46,
     JobInlineBytes = 47,
-    /// Bytes of inline data that are reserved for sessions with delegations, over all quota
-    /// accounts ([`crate::users::quota`]).
+    /// Bytes reserved for the content of small files that clients may still send from their
+    /// delegated directories. This is the sum over all volumes ([`crate::users::quota`]).
     ReservedInlineBytes = 48,
 }
 

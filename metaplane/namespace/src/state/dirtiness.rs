@@ -1,7 +1,10 @@
-//! `Clean → Dirty(g) → Sealing(g) → Flushing(g) → Clean | Dirty(g+1)` (PROTOCOL §2–3).
+//! The phases that an inode goes through from a change until its flush to S3 (PROTOCOL §2–3):
 //!
-//! An inode is Clean only when S3 confirmed the object that has exactly its generation, at the key
-//! of its path (I3). The generation in Dirty is [`Inode::write_generation`].
+//! `Clean → Dirty(g) → Sealing(g) → Flushing(g) → Clean | Dirty(g+1)`
+//!
+//! `g` is the write generation: the number of the flush that a write belongs to
+//! ([`Inode::write_generation`]). An inode is clean only when S3 has confirmed an object with
+//! exactly that generation's content, at the key of the inode's path (I3).
 
 use crate::state::inode::Inode;
 use ebb_dataplane_protocol::{Generation, InodeId};
@@ -15,27 +18,28 @@ pub(crate) enum FlushPhase {
     Clean,
     /// The inode has changes that S3 doesn't have yet, and no flush is running.
     Dirty,
-    /// The primaries are sealing the inode's current generation. No write grant is issued until
-    /// they are done.
+    /// A flush has begun, and the primaries are being told to refuse further writes of the current
+    /// write generation. No client gets new permission to write the file until they have confirmed.
     Sealing(RunningFlush),
-    /// The sealed generation is being uploaded to S3.
+    /// The primaries have fixed the file's content for this flush, and that content is being
+    /// uploaded to S3.
     Flushing(RunningFlush),
 }
 
 /// The state of an inode's running flush.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct RunningFlush {
-    /// The generation that the flush seals and uploads.
+    /// The write generation that this flush closes to further writes, and then uploads.
     pub(crate) sealed_generation: Generation,
     pub(crate) uses_temporary_s3_key: bool,
-    /// Whether the data nodes were asked to seal the file. If so, they keep its data pinned until
-    /// they are told how the flush ended.
+    /// Whether the flush has asked the data nodes to keep the file's blocks unchanged for the
+    /// upload. If so, the nodes must be told how the flush ended, so that they release the blocks.
     pub(crate) has_pinned_blocks: bool,
-    /// A writer's session has ended during the seal. If the flush is aborted, the file must still
-    /// be fenced.
+    /// Whether a writer's session ended while the flush was in the phase `Sealing`. If the flush is
+    /// then aborted, the primaries must still be told to refuse that writer's late writes.
     pub(crate) must_fence_writers_if_aborted: bool,
     /// The smallest size in bytes to which the file was truncated since the flush began. The
-    /// uploaded object is valid only up to this offset (§3).
+    /// uploaded object is valid only up to this offset (PROTOCOL §3).
     pub(crate) smallest_truncated_size: u64,
     /// The nonce that identifies the upload request. Set only in the phase `Flushing`.
     pub(crate) request_nonce: u128,
@@ -43,16 +47,17 @@ pub(crate) struct RunningFlush {
     pub(crate) s3_key: String,
     /// The version of the attributes (the inode's `attr_version`) that the uploaded object carries.
     pub(crate) attr_version: u64,
-    /// The upload is a server-side copy of the whole backing object, with new attributes or a new
-    /// key but no new bytes.
+    /// Whether the flush only copies the file's existing S3 object within S3, because the
+    /// attributes or the key have changed but no bytes.
     pub(crate) is_server_side_copy: bool,
-    /// How many bytes of the old backing object were valid when the upload was planned.
+    /// How many leading bytes of the file's previous S3 object were still part of the file, and not
+    /// truncated away, when the upload was planned.
     pub(crate) old_object_valid_bytes: u64,
 }
 
 impl FlushPhase {
-    /// Encodes the phase as the value of a dirty queue record: 0 if no flush is running, 1 for
-    /// sealing, 2 for uploading.
+    /// Encodes the phase as the byte that is stored in the queue of dirty inodes: 0 if no flush is
+    /// running, 1 for `Sealing`, 2 for `Flushing`.
     pub(crate) fn encode_for_dirty_queue(&self) -> u8 {
         match self {
             Self::Clean | Self::Dirty => 0,
@@ -93,8 +98,8 @@ impl Inode {
         self.mark_dirty(now);
     }
 
-    /// Returns the highest generation that is sealed, fenced or uploaded. Write grants must have a
-    /// higher generation.
+    /// Returns the highest write generation that is closed to writes, by a running or completed
+    /// flush or because its writers were fenced. New writes must use a higher generation.
     pub(crate) fn last_sealed_or_fenced_generation(&self) -> Generation {
         let flushing = match &self.flush_phase {
             FlushPhase::Sealing(f) | FlushPhase::Flushing(f) => f.sealed_generation,
@@ -103,8 +108,9 @@ impl Inode {
         self.highest_fenced_generation.max(self.layout.last_flushed_generation).max(flushing)
     }
 
-    /// Moves the inode to a generation that isn't sealed yet. A running flush then sees that the
-    /// file has changed again, and leaves it dirty.
+    /// Raises the inode's write generation, if needed, above all generations that are closed to
+    /// writes. A running flush then sees that the file has changed again, and leaves the file
+    /// dirty.
     pub(crate) fn advance_to_unsealed_generation(&mut self) {
         self.write_generation =
             self.write_generation.max(self.last_sealed_or_fenced_generation().next());
@@ -117,12 +123,12 @@ impl Inode {
             && self.write_generation > self.layout.last_flushed_generation
     }
 
-    /// Whether a fence or an aborted flush has closed an earlier generation, and some primaries may
-    /// not have sealed that generation yet.
+    /// Whether some primaries may still accept writes of a write generation that the metadata plane
+    /// has closed. This can happen after writers were fenced, or after a flush was aborted.
     pub(crate) fn may_have_unfenced_primaries(&self) -> bool {
         let sealed = match &self.flush_phase {
-            // The generation of a running flush doesn't count: either every primary has sealed it,
-            // or truncates are refused until they have.
+            // The write generation of a running flush is no risk. Either every primary already
+            // refuses its writes, or truncates are refused until every primary does.
             FlushPhase::Sealing(f) | FlushPhase::Flushing(f) => f.sealed_generation,
             FlushPhase::Clean | FlushPhase::Dirty => Generation(0),
         };

@@ -1,10 +1,12 @@
-//! A cache of counters and records for the time in which a log entry is applied.
+//! A cache of counters and decoded records, which lives while one Raft log entry is applied.
 //!
 //! A create reads some twenty counters, its directory or file seven times, and its session five
-//! times. Each read is a lookup in the store, and mostly a record to decode. So counters stay here
-//! until the entry is applied, and are then written together. The last few records stay decoded
-//! until their command is done. The store still gets each read and each change of a record, as if
-//! there were no cache: the leases of clients depend on that (PROTOCOL R52).
+//! times. Without the cache, each read would be a lookup in the key-value store, and mostly a
+//! record to decode. Counters stay cached until the whole log entry is applied, and are then
+//! written together. The last few inodes and one session stay cached only until their command ends.
+//!
+//! So the store still sees each command's first read of a record, and every write. The leader
+//! derives from these accesses which client caches it must recall (PROTOCOL R52).
 
 use crate::state::client_records::Session;
 use crate::state::inode::Inode;
@@ -74,7 +76,8 @@ impl RecordCache {
         *self.session.borrow_mut() = Some((id, session));
     }
 
-    /// Drops a record from the cache, because it changes in the store.
+    /// Removes the cached inode or session for `key`. Called before the key is written or deleted
+    /// in the key-value store, so that the cache never has an outdated record.
     fn evict_record(&self, key: &[u8]) {
         let id = || key.get(1..9)?.try_into().ok().map(u64::from_be_bytes);
         match key.first() {
@@ -180,8 +183,9 @@ impl Kv for CachingKv<'_> {
         self.kv.isolate_recalls_of_shared_dir(dir);
     }
     fn mark_end_of_command(&mut self) {
-        // Empty the record cache, so that the store sees which records the next command reads. The
-        // leader's cache recalls depend on that.
+        // Empty the record cache, so that the next command's reads reach the underlying store. The
+        // store tracks these reads, and the leader uses them to decide which recalls of client
+        // caches a reply must wait for.
         self.record_cache.inodes.get_mut().clear();
         *self.record_cache.session.get_mut() = None;
         self.kv.mark_end_of_command();

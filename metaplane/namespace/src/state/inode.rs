@@ -1,9 +1,10 @@
 //! The inode record, and how it is loaded and saved.
 //!
-//! Saving an inode also updates the dirty queue and the counters, so callers can't forget them. An
-//! inode is in the queue if it has a key and S3 doesn't have it yet (I2), or while a flush of it
-//! runs. It is in its groups' tables while nodes may have bytes that S3 doesn't have
-//! ([`crate::nodes::old_dirty_end_offset`]).
+//! Saving an inode also updates the counters and two indexes, so callers can't forget them:
+//! - The dirty queue lists an inode while S3 lacks changes of the inode and its path has an S3 key
+//!   (I2), or while a flush of the inode runs.
+//! - The index of each placement group lists a file while the group's data nodes may have bytes of
+//!   the file that S3 lacks ([`Inode::dirty_end_offset`]).
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;
@@ -25,14 +26,18 @@ use std::ops::{Deref, DerefMut};
 const FLAG_HAS_XATTRS: u32 = 1 << 31;
 /// Flag: the inode is on its way to another metadata shard ([`crate::shards::transfer`]).
 const FLAG_MOVING_SHARDS: u32 = 1 << 30;
-/// Flag: the inode's S3 object has headers or metadata from other programs (PROTOCOL R76).
+/// Flag: the inode's S3 object has headers or metadata that another tool has set. The next upload
+/// must preserve them (PROTOCOL R76).
 const FLAG_HAS_FOREIGN_METADATA: u32 = 1 << 29;
-/// Flag: after the file was renamed, another program replaced or deleted the object at its old S3
-/// key. Data nodes may still have the file's clean bytes cached (PROTOCOL R36).
+/// Flag: after the file was renamed, another writer replaced or deleted the file's S3 object at the
+/// old key. The flush can't copy that object, so it tries to upload the bytes that data nodes still
+/// have cached (PROTOCOL R36).
 const FLAG_BACKING_OBJECT_REPLACED: u32 = 1 << 28;
-/// Flag: the inode belongs to a job, so its path is not a key in S3 ([`crate::users::job`]).
+/// Flag: the inode is in the temporary directories of jobs, below `.ebb`. Its path has no key in S3
+/// ([`crate::users::job`]).
 const FLAG_IN_JOB_DIR: u32 = 1 << 27;
-/// Flag: a batch has created the file, and a later batch may bring its inline data (PROTOCOL R142).
+/// Flag: a client has created the file in a delegated directory, and may still send the file's
+/// content as inline data, in a later batch of its queued changes (PROTOCOL R142).
 const FLAG_AWAITS_INLINE_DATA: u32 = 1 << 26;
 
 /// The stored record of a file, directory, symbolic link, special file or hard link.
@@ -40,7 +45,8 @@ const FLAG_AWAITS_INLINE_DATA: u32 = 1 << 26;
 pub(crate) struct Inode {
     pub(crate) id: InodeId,
     pub(crate) kind: FileKind,
-    /// The permission bits (the lowest 12), and flags such as [`FLAG_HAS_XATTRS`] in the highest bits.
+    /// The permission bits (the lowest 12), and flags such as [`FLAG_HAS_XATTRS`] in the highest
+    /// bits.
     mode_and_flags: u32,
     pub(crate) uid: u32,
     pub(crate) gid: u32,
@@ -49,8 +55,9 @@ pub(crate) struct Inode {
     pub(crate) atime: UnixNanos,
     pub(crate) mtime: UnixNanos,
     pub(crate) ctime: UnixNanos,
-    /// The sequence numbers of the commands that last changed and used the inode. They keep a batch
-    /// from an ended session from overwriting later changes.
+    /// The sequence numbers of the commands that last changed the inode, and last opened it for
+    /// writing or locked it. A client's queued changes may arrive after its session has ended, and
+    /// these numbers stop them from overwriting newer changes.
     pub(crate) last_command_sequences: LastCommandSequences,
     pub(crate) etag: Etag,
     /// The inode's parent directory. An unlinked inode keeps its last parent.
@@ -59,36 +66,43 @@ pub(crate) struct Inode {
     /// False if the inode is known only from an S3 listing. A HEAD request must then read its
     /// attributes before it is changed or uploaded (R108).
     pub(crate) has_loaded_s3_attrs: bool,
-    /// The version of the attributes that are stored in the object's metadata. Each change of them
-    /// increments it.
+    /// A counter that rises with each change of the attributes that a flush writes into the S3
+    /// object's metadata.
     pub(crate) attr_version: u64,
-    /// The `attr_version` that the object in S3 has. If it differs, the attributes must be flushed.
+    /// The value of `attr_version` that the S3 object was written with. If the two fields differ,
+    /// the attributes must be flushed.
     pub(crate) attr_version_in_s3: u64,
-    /// The file's current generation: the highest that a write grant or a truncate has begun.
+    /// The file's current write generation: the number of the flush that new writes belong to. A
+    /// truncate, or a new permission to write, can start the next generation.
     pub(crate) write_generation: Generation,
-    /// Generations up to this one were sealed or fenced, and are never granted again (I5).
+    /// Write generations up to this number are closed, by a flush or because their writers were
+    /// fenced. No client gets permission to write in them again (I5).
     pub(crate) highest_fenced_generation: Generation,
     pub(crate) flush_phase: FlushPhase,
     /// When the inode became dirty.
     pub(crate) dirtied_at: UnixNanos,
     pub(crate) layout: FileLayout,
-    /// The end offset up to which write grants allow writes. 0: the file was never opened for
-    /// writing, so no data node has dirty data of it.
+    /// The end offset in bytes up to which clients have been permitted to write the file. 0: the
+    /// file was never opened for writing, so no data node has dirty data of it.
     pub(crate) write_offset_limit: u64,
-    /// Past truncates, including completed ones. They cap the end offsets that writers report late,
-    /// so that an earlier write doesn't grow the file again.
+    /// The file's past truncates, including completed ones. A client may report a write only after
+    /// a later truncate. The history caps that write's end offset, so that the file doesn't grow
+    /// again.
     pub(crate) truncate_history: Vec<PendingTruncate>,
     /// When the inode was last compared with S3.
     pub(crate) revalidated_at: UnixNanos,
-    /// The object in `layout.backing` no longer exists in S3, although the file still needs some of
-    /// its bytes (R36).
+    /// Whether the file's S3 object (`layout.backing_object`) is gone from the bucket, although the
+    /// file still needs some of its bytes. Reading these bytes fails with EIO (R36).
     pub(crate) is_backing_object_lost: bool,
-    /// The file's data was lost with an abandoned data node, so the file can't be opened (see
-    /// [`crate::nodes::abandon`]).
+    /// Whether the file's unflushed data is lost, as after a failed data node was given up for
+    /// good. Such a file can't be opened (see [`crate::nodes::abandon`]).
     pub(crate) is_data_lost: bool,
-    /// Extra bytes whose meaning depends on the kind. Symbolic link: its target. Device: its
-    /// number. Hard link ([`crate::tree::link`]): the linked file's id, big-endian. Regular file
-    /// that was imported from S3 with several names: the link tag in their objects' metadata.
+    /// Extra bytes whose meaning depends on `kind`:
+    /// - Symbolic link: the target path.
+    /// - Device: the device number.
+    /// - Hard link ([`crate::tree::link`]): the linked file's inode id, big-endian.
+    /// - Regular file imported from S3: the hard link tag from the object's metadata, if any. All
+    ///   names of one file have the same tag.
     pub(crate) kind_specific_data: Vec<u8>,
     /// The volume that the inode belongs to, as derived from its path ([`crate::users::volume`]).
     pub(crate) volume: VolumeId,
@@ -146,15 +160,16 @@ impl Inode {
         }
     }
 
-    /// Returns the S3 object of a clean inode, even if that object is still at an old key. `None`:
-    /// the inode is dirty, or has no object or no name.
+    /// Returns the S3 object of a clean inode. After a rename, the object may still be at the key
+    /// of the previous path. `None`: the inode is dirty, has no object, or is unlinked.
     pub(crate) fn backing_object_if_clean(&self) -> Option<&BackingObject> {
         self.layout
             .backing_object
             .as_ref()
             .filter(|_| self.flush_phase == FlushPhase::Clean && self.nlink > 0)
     }
-    /// Whether the inode's path is a key in S3.
+    /// Whether the inode is stored in the bucket under its path. False for the root directory,
+    /// unlinked inodes, and the temporary files of jobs.
     pub(crate) fn has_s3_key(&self) -> bool {
         self.nlink > 0 && self.id != InodeId::ROOT && !self.is_in_job_dir()
     }
@@ -218,12 +233,14 @@ impl Inode {
         self.set_flag(FLAG_IN_JOB_DIR, in_job);
     }
 
-    /// Whether a batch may still bring the file's inline data. A write grant, a truncate, an open,
-    /// another name and a flush each end the wait.
+    /// Whether the client that created this file in a delegated directory may still send its
+    /// content as inline data. That is no longer possible once the file is opened, written,
+    /// truncated, hard-linked or flushed.
     pub(crate) fn awaits_inline_data(&self) -> bool {
         self.mode_and_flags & FLAG_AWAITS_INLINE_DATA != 0 && self.is_never_written()
     }
-    /// Whether a file has one name, and never had bytes or a write grant.
+    /// Whether the file has exactly one name, is empty, and no client was ever given permission to
+    /// write it on the data nodes.
     pub(crate) fn is_never_written(&self) -> bool {
         self.write_generation == Generation(0) && self.size == 0 && self.nlink == 1
     }
@@ -260,18 +277,19 @@ impl Inode {
         }
     }
 
-    /// Returns the content id that the file gets with its next upload.
+    /// Returns the version number that the file's content gets with its next upload to S3.
     pub(crate) fn next_content_id(&self) -> ContentId {
         ContentId(self.layout.content_id.0 + 1)
     }
 
-    /// Returns the inode's entry in the dirty queue: when it became dirty, and its encoded flush
-    /// phase. `None`: the inode doesn't belong in the queue.
+    /// Returns the inode's entry in the queue of inodes to flush to S3: the time when the inode
+    /// became dirty, and its `flush_phase` as a byte. `None`: the inode doesn't belong in the
+    /// queue.
     pub(crate) fn dirty_queue_entry(&self) -> Option<(UnixNanos, u8)> {
         let flushing = matches!(self.flush_phase, FlushPhase::Sealing(_) | FlushPhase::Flushing(_));
-        // Once a job's file has been spilled to S3, it is flushed like other files. S3 may execute
-        // a lost upload late and replace the spilled object, and only the next flush would detect
-        // that (R89).
+        // A job's temporary file is normally not flushed. But once the file has been spilled to S3,
+        // its later writes are flushed too. An upload that got no reply may still replace the
+        // spilled object, and only the next flush would detect that (R89).
         let is_flushed = !self.is_in_job_dir()
             || self.layout.backing_object.is_some() && self.may_hold_dirty_data();
         let waiting = self.nlink > 0 && self.flush_phase == FlushPhase::Dirty && is_flushed;
@@ -279,7 +297,7 @@ impl Inode {
     }
 
     /// Returns the end offset up to which data nodes may have dirty or cached data of the file.
-    /// Messages about the file go to the primaries of the stripes below it.
+    /// Notifications about the file go to the primaries of all stripes before this offset.
     pub(crate) fn end_offset_on_data_nodes(&self) -> u64 {
         self.write_offset_limit.max(
             self.layout
@@ -296,8 +314,9 @@ impl Inode {
     }
 }
 
-/// A loaded inode, with what it contributed to the dirty queue, the tables and the counters when it
-/// was loaded. [`CommandContext::save_inode`] applies the difference.
+/// An inode, with the values that indexes, counters and quotas had recorded for the inode at load
+/// time. [`CommandContext::save_inode`] compares these old values with the changed inode, and
+/// updates whatever differs.
 #[derive(Clone, Debug)]
 pub(crate) struct LoadedInode {
     inode: Inode,
@@ -330,7 +349,7 @@ impl LoadedInode {
         }
     }
 
-    /// Returns the usage that the inode added to its volume's quota account when it was loaded.
+    /// Returns how much the inode counted toward its volume's quota before the current changes.
     pub(crate) fn old_quota_charge(&self) -> InodeQuotaCharge {
         self.old_quota_charge
     }
@@ -410,15 +429,19 @@ impl StateReader<'_> {
 }
 
 impl CommandContext<'_> {
-    /// Allocates an inode id. Its upper four bits name the pool of placement groups, and the next
-    /// eight the metadata shard that created it. In a cluster with one shard, a directory gets a
-    /// hash in these eight bits, and a file copies its parent's.
+    /// Allocates an id for a new inode in the directory `parent`.
+    ///
+    /// The id's upper four bits select the pool of placement groups for the file's data. The next
+    /// eight bits are the index of this metadata shard. With a single shard these eight bits are
+    /// unused: a directory gets a hash of the inode counter there, and a file copies its parent's
+    /// bits.
     pub(crate) fn new_inode_id(&mut self, parent: InodeId, kind: FileKind) -> FsResult<InodeId> {
         let pool = self.choose_pg_pool_for_new_inode(parent, kind)?;
         self.new_inode_id_in_pool(pool, parent, kind)
     }
 
-    /// Like [`Self::new_inode_id`], in a given pool.
+    /// Allocates an id for a new inode whose data goes to the given pool of placement groups.
+    /// [`Self::new_inode_id`] describes the id's bits.
     pub(crate) fn new_inode_id_in_pool(
         &mut self,
         pool: u16,
@@ -449,8 +472,9 @@ impl CommandContext<'_> {
         }
         if n.old_parent != Some(n.parent) {
             n.volume = self.reader().derive_volume_from_parent(&n)?;
-            // A directory has changed its volume, which only a repair can cause. Start correcting
-            // the volume ids of the inodes below it.
+            // The directory now belongs to another volume. No client operation can cause this, only
+            // a repair by `ebb fsck`. Start the background pass that corrects the volume ids of the
+            // inodes below the directory.
             if n.is_dir() && !n.is_new && n.volume != n.old_quota_charge.volume {
                 self.begin_reassigning_inode_volumes();
             }

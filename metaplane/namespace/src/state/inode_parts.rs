@@ -1,24 +1,26 @@
-//! Parts of an inode's record, and what an inode adds to counters and quotas. The rules that change
-//! them are in the folders of their topics.
+//! Types for parts of the inode record, and for what an inode adds to counters and quotas. The code
+//! that changes these values is in the other modules of this crate, such as `bucket` and `users`.
 
 use crate::state::counters::StateCounter;
 use ebb_dataplane_protocol::{STRIPE_BYTES, SessionId, VolumeId};
 use ebb_metaplane_protocol::UnixNanos;
 use rkyv::{Archive, Deserialize, Serialize};
 
-/// How much of a directory's key prefix has been listed from S3.
+/// The progress of importing a directory's entries from the S3 bucket with LIST requests.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub enum S3ListingState {
-    /// The listing is complete, so a name without a directory entry doesn't exist.
+    /// All of the directory's names in S3 are imported, so a name without a directory entry doesn't
+    /// exist.
     Complete,
-    /// The listing is not complete, so S3 may have names that the directory lacks.
+    /// The directory isn't fully listed from S3 yet, so the bucket may have names that the
+    /// directory lacks.
     Listing {
         /// The start-after token for the next page of the listing. Empty: no page was listed yet.
         continuation: String,
     },
 }
 
-/// Additional state of a directory's inode.
+/// The fields of an inode that only directories have.
 #[derive(Clone, Debug, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct DirInodeState {
     pub(crate) s3_listing_state: S3ListingState,
@@ -30,11 +32,13 @@ pub(crate) struct DirInodeState {
     /// Maximum length in bytes of the S3 keys below this directory, without its own prefix. A
     /// rename uses it to check that no key becomes too long.
     pub(crate) longest_key_suffix_bytes: u32,
-    /// The session to which the directory was delegated, and that session's delegation stamp at the
-    /// time. The delegation is valid while the stamp is current ([`crate::clients::delegation_holder_and_epoch`]).
+    /// The session to which the directory was delegated, and that session's `delegation_epoch` at
+    /// the time. The delegation is valid while the session still has that epoch
+    /// ([`crate::clients::delegation`]).
     pub(crate) delegation_holder_and_epoch: Option<(SessionId, u64)>,
-    /// The directory must have no marker object: while it is clean and has no backing object, an
-    /// old marker at its S3 key is deleted ([`crate::tree::object`]).
+    /// Whether the directory must have no marker object (the empty object `dir/`) in S3. An old
+    /// marker is then deleted, as long as the directory is clean and has no backing object
+    /// ([`crate::tree::object`]).
     pub(crate) is_s3_marker_suppressed: bool,
 }
 
@@ -65,7 +69,8 @@ impl DirInodeState {
     }
 }
 
-/// The sequence numbers of the last commands that have changed and used an inode.
+/// The sequence numbers of the last commands that changed an inode, opened it for writing, or
+/// locked it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct LastCommandSequences {
     /// Sequence number of the last command that changed the inode's content, attributes or names.
@@ -86,17 +91,18 @@ impl LastCommandSequences {
     }
 }
 
-/// The first bytes of a file's inline data, up to this many, don't count toward the limit of inline
-/// data: the file's other records take that much space anyway. The rest is called the data's
-/// *weight*.
+/// The first bytes of each file's inline data, up to this many, don't count toward the limit on
+/// total inline data. The file's other records take that much space anyway.
 const UNCHARGED_INLINE_DATA_BYTES: u64 = 2 << 10;
 
-/// Returns how many of a file's `bytes` of inline data count toward the limit of inline data.
+/// Returns how much a file with `bytes` of inline data counts toward the limit on total inline
+/// data. The first 2 KiB are free, because the file's other records take that much space anyway.
 pub(crate) fn charged_inline_data_bytes(bytes: usize) -> u64 {
     (bytes as u64).saturating_sub(UNCHARGED_INLINE_DATA_BYTES)
 }
 
-/// The size of an inode's inline data, and whether it counts toward the share of jobs.
+/// The size of the content that the state machine stores inline for one file, and whether the file
+/// is in a job's temporary directory. Such files also count toward a separate, lower limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct InlineDataCharge {
     pub(crate) size_bytes: u32,
@@ -104,8 +110,8 @@ pub(crate) struct InlineDataCharge {
 }
 
 impl InlineDataCharge {
-    /// Returns the bytes that the inline data adds to the counter of all inline data, and to that
-    /// of jobs.
+    /// Returns what this file adds to two counters: the bytes of all inline data, and the bytes of
+    /// inline data in temporary job directories.
     pub(crate) fn inline_byte_counter_amounts(self) -> [(StateCounter, i64); 2] {
         let weight = charged_inline_data_bytes(self.size_bytes as usize) as i64;
         [
@@ -123,7 +129,7 @@ pub(crate) struct InodeQuotaCharge {
 }
 
 impl InodeQuotaCharge {
-    /// The charge of an inode that doesn't exist.
+    /// No quota usage: the value for an inode before it is created, or after it is deleted.
     pub(crate) const ZERO: Self = Self {
         volume: VolumeId::NONE,
         usage: QuotaUsage {
@@ -141,14 +147,16 @@ impl InodeQuotaCharge {
 pub(crate) struct QuotaUsage {
     pub(crate) dir_entry_count: u64,
     pub(crate) file_bytes: u64,
-    /// The part of `bytes` that belongs to unlinked files which are still open.
+    /// The part of `file_bytes` that belongs to files which are unlinked but still open.
     pub(crate) unlinked_bytes: u64,
     pub(crate) unlinked_file_count: u64,
-    /// Bytes of inline data that count toward its limit ([`crate::tree::inline_data`]).
+    /// Bytes of small files' content that the state machine stores, not counting the first 2 KiB of
+    /// each file ([`crate::tree::inline_data`]).
     pub(crate) inline_data_bytes: u64,
 }
 
-/// Rounds `end` up to whole stripes, at least one.
+/// Rounds the file offset `end` up to a multiple of the stripe size, 16 MiB. Returns at least one
+/// stripe.
 pub(crate) fn round_up_to_stripes(end: u64) -> u64 {
     end.max(1).div_ceil(STRIPE_BYTES) * STRIPE_BYTES
 }

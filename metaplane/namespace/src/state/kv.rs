@@ -1,8 +1,8 @@
-//! The ordered store under the state machine.
+//! The traits of the ordered key-value store that holds the state machine's state.
 //!
-//! The traits can't fail. An implementation over a disk keeps its first error and answers as if the
-//! key were absent; its owner checks for that error before it commits. Nothing applied after a
-//! failed read ever becomes durable.
+//! The traits' methods can't fail. An on-disk implementation remembers its first error, and answers
+//! as if the key were absent. The code that applies log entries checks for that error before it
+//! commits. So nothing applied after a failed read ever becomes durable.
 
 use crate::state::entry_cache::RecordCache;
 use ebb_dataplane_protocol::InodeId;
@@ -21,7 +21,8 @@ pub trait KvRead {
         limit: usize,
         reverse: bool,
     ) -> Vec<(Vec<u8>, Vec<u8>)>;
-    /// Returns the cache of decoded records, while a log entry is being applied.
+    /// Returns the cache of counters, decoded inodes and a session. Only the wrapper that is used
+    /// while a Raft log entry is applied has this cache; other stores return `None`.
     #[doc(hidden)]
     fn record_cache(&self) -> Option<&RecordCache> {
         None
@@ -39,13 +40,16 @@ pub trait Kv: KvRead {
     }
     /// Removes a key, if it is there.
     fn delete(&mut self, key: &[u8]);
-    /// Asks the leader to recall an inode from the clients' caches, although the command changes
-    /// none of its records.
+    /// Asks the leader to recall `inode` from the clients' caches. Needed only if the current
+    /// command writes none of the inode's records, because a write causes the recall by itself.
     fn recall_from_client_caches(&mut self, _inode: InodeId) {}
-    /// Tells the store which inode is the directory `.ebb/jobs`, before a command changes that
-    /// directory. See `CacheLeaseTable::isolate_recalls_of_shared_dir`.
+    /// Tells the leader that `dir` is `.ebb/jobs`, the one directory that all users change. Call
+    /// this before changing the directory. Replies about the directory then wait only for its own
+    /// cache recalls, so one user's slow client can't delay all users. See
+    /// `CacheLeaseTable::isolate_recalls_of_shared_dir`.
     fn isolate_recalls_of_shared_dir(&mut self, _dir: InodeId) {}
-    /// Marks the end of a command, for stores that note reads and changes per command.
+    /// Signals that a command has ended. The leader's store uses this to track which inodes each
+    /// command has read and written.
     fn mark_end_of_command(&mut self) {}
 }
 

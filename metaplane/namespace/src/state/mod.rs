@@ -1,15 +1,14 @@
-//! The store, and the records that all other folders read and change.
+//! The state machine's key-value store, and the records that all other modules of this crate use.
 //!
-//! A command runs in a `CommandContext`, and a query in a `Reader`; `tables` has both, and the key of each
-//! table. The other folders add their methods to these two types.
-//!
-//! A command that changes a file loads its record (`inode`), which has its flush phase
-//! (`dirtiness`). The read goes through `entry_cache`, which keeps decoded records while one log
-//! entry is applied, to the ordered store (`kv`). Saving the inode also updates the dirty queue and
-//! the `counters`.
-//!
-//! `inode_parts` and `client_records` have the records that several folders need, and `reply` the
-//! common replies.
+//! A command runs in a `CommandContext`, and a query in a `StateReader`. The other modules add
+//! their methods to these two types. The submodules are:
+//! - `tables`: these two types, and the key format of each table.
+//! - `kv`: the traits of the ordered key-value store.
+//! - `entry_cache`: keeps decoded records while one Raft log entry is applied.
+//! - `inode`: loads and saves inodes. Saving also updates the dirty queue and the `counters`.
+//! - `dirtiness`: an inode's flush phase.
+//! - `inode_parts` and `client_records`: records that several modules need.
+//! - `reply`: common replies.
 
 pub(crate) mod client_records;
 pub(crate) mod counters;

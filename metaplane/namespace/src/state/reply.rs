@@ -1,4 +1,4 @@
-//! Replies and errors that commands of all folders give.
+//! Helpers that build the state machine's common replies and errors.
 
 use crate::limits::CLIENT_REQUEST_RETRY_DELAY_MS;
 use ebb_metaplane_protocol::{CommandReply, FsError, FsResult};

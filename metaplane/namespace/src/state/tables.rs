@@ -1,58 +1,60 @@
-//! Keys of the store: one byte names the table, ids follow big-endian so that scans are in order.
+//! The keys of the state machine's key-value store. A key's first byte names the table. Ids follow
+//! in big-endian order, so that scans return them sorted. A dash means an empty key suffix or
+//! value.
 //!
 //! | table | key | value |
 //! |---|---|---|
 //! | `M` | counter | u64 little-endian, see [`crate::state::counters`] |
 //! | `P` | – | the cluster map |
 //! | `I` | inode | [`crate::state::inode::Inode`] |
-//! | `E` | directory, name | the file's inode; then, for a further name of it, the name's |
-//! | `N` | file, inode of another name of it | – : see [`crate::tree::link`] |
-//! | `J` | link tag | the file, and its content when it was found: see [`crate::tree::link`] |
-//! | `D` | dirty since, inode | stage byte |
+//! | `E` | directory, name | the file's inode id; for a hard link, also the link's own inode id |
+//! | `N` | file, inode of one of its hard links | – : see [`crate::tree::link`] |
+//! | `J` | hard link tag | the imported file, and its content id at the import: see [`crate::tree::link`] |
+//! | `D` | time when it became dirty, inode | the flush phase, as a byte |
 //! | `S` | session | [`crate::state::client_records::Session`] |
 //! | `C` | client | session |
 //! | `e` | ended session | its delegation state: see [`crate::clients::late`] |
-//! | `s` | user, slot of a ring | such a session; without a slot, their number |
-//! | `R` | session, sequence | the remembered reply |
-//! | `H` | handle | [`crate::state::client_records::Handle`] |
-//! | `h` | session, inode, handle | write byte |
+//! | `s` | user, slot of a ring buffer | an ended session of the user; without a slot, the number of such sessions |
+//! | `R` | session, request sequence number | the remembered reply |
+//! | `H` | handle | [`crate::state::client_records::OpenFileHandle`] |
+//! | `h` | session, inode, handle | one byte: whether the handle has write access |
 //! | `O` | inode, handle | session |
 //! | `L` | inode | its locks: see [`crate::clients::lock`] |
 //! | `l` | session, inode | – : the session has locks on the inode |
 //! | `x` | inode | its extended attributes: see [`crate::tree::xattr`] |
 //! | `y` | inode | its inline data: see [`crate::tree::inline_data`] |
 //! | `Y` | session | – : the session may have files open without a handle: see [`crate::clients::open_lease`] |
-//! | `U` | inode | – : it has no name, and may be open without a handle |
-//! | `B` | S3 key | the inode whose bytes are there |
-//! | `K` | S3 key | [`crate::bucket::key_state::KeyState`], only while it has more than `B` |
-//! | `A` | nonce | S3 key of the attempt |
+//! | `U` | inode | – : the inode is unlinked, and may be open without a handle |
+//! | `B` | S3 key | the inode that the object backs |
+//! | `K` | S3 key | [`crate::bucket::key_state::S3KeyState`], only while it can't be derived from `B` |
+//! | `A` | request nonce | the S3 key of the request |
 //! | `m` | upload id, S3 key | the multipart upload: see [`crate::bucket::uploads`] |
-//! | `T` | S3 key | sequence of its last delete |
-//! | `t` | sequence | stamp, S3 key |
-//! | `u` | S3 key | – : no path shows the key: see [`crate::bucket::unmappable`] |
-//! | `Z` | notice | the notice |
-//! | `V` | move | [`crate::flush::walks::PendingDirRename`] |
-//! | `n` | node | boot id |
-//! | `G` | group (u16), inode | sequence since when it is there: see [`crate::nodes::held`] |
-//! | `j` | job | [`crate::users::job::Job`] |
+//! | `T` | S3 key | command sequence number of its last delete |
+//! | `t` | command sequence number, S3 key | time of the delete |
+//! | `u` | S3 key | – : the key is no valid path: see [`crate::bucket::unmappable`] |
+//! | `Z` | notification number | a notification to the primaries |
+//! | `V` | rename number | [`crate::flush::walks::PendingDirRename`] |
+//! | `n` | data node | boot id |
+//! | `G` | placement group (u16), inode | command sequence number since which the group may have dirty data of the inode: see [`crate::nodes::held`] |
+//! | `j` | job | [`crate::users::job::JobRecord`] |
 //! | `r` | – | the user table: users and volumes |
 //! | `v` | path, with a slash at its end | its volume: see [`crate::users::volume`] |
 //! | `Q` | volume | its quota, and how much is used: see [`crate::users::quota`] |
-//! | `b` | hour, volume | a line of the bill: see [`crate::users::bill`] |
-//! | `X` | store (u128) | number of its abandoned node |
-//! | `W` | group (u16), session, sequence | answered below, generation: see [`crate::nodes::windows`] |
+//! | `b` | hour, volume | a billing line: see [`crate::users::bill`] |
+//! | `X` | id of an on-device store (u128) | number of its abandoned data node |
+//! | `W` | placement group (u16), session, request sequence number | lowest unanswered sequence number, write generation: see [`crate::nodes::windows`] |
 //!
-//! For one of several metadata shards, see [`crate::shards::transfer`]:
+//! With several metadata shards there are also these tables (see [`crate::shards::transfer`]):
 //!
 //! | table | key | value |
 //! |---|---|---|
-//! | `p` | transaction | the prepared move from this shard |
-//! | `c` | transaction | the shard that prepared the transaction committed here |
-//! | `g` | inode | the shard that it moved to |
-//! | `q` | session, handle | the shard that its file moved to |
-//! | `o` | inode | where it came from: [`crate::shards::transfer`] |
-//! | `z` | number | a message in the outbox |
-//! | `w` | shard | number of the last message taken from it |
+//! | `p` | transaction | a prepared rename out of this shard |
+//! | `c` | transaction | the source shard of a rename that this shard has committed |
+//! | `g` | inode | the shard that the inode moved to |
+//! | `q` | session, handle | the shard that the handle's file moved to |
+//! | `o` | inode | the shards that stored the inode earlier |
+//! | `z` | message number | an undelivered message for another shard |
+//! | `w` | shard | number of the last applied message from that shard |
 //! | `f` | shard | name of its Raft group; only in the first shard |
 
 use crate::state::kv::{Kv, KvRead};
@@ -195,9 +197,9 @@ pub(crate) struct CommandContext<'a> {
     pub(crate) kv: &'a mut dyn Kv,
     pub(crate) now: UnixNanos,
     pub(crate) command_sequence: u64,
-    /// The command sequence number that is recorded as the last use of changed inodes. It equals
-    /// `command_sequence`, except for a batch from an ended session, whose changes count as made when that
-    /// session ended ([`crate::clients::late`]).
+    /// The sequence number to record in the inodes that this command changes. Normally it equals
+    /// `command_sequence`. If a client's queued changes arrive after its session has ended, they
+    /// count as made at the session's end instead ([`crate::clients::late`]).
     pub(crate) effective_command_sequence: u64,
 }
 

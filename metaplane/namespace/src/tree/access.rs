@@ -1,5 +1,6 @@
-//! Operations that a cluster refuses because it may not change the bucket in that way: all changes
-//! in a read-only cluster (PROTOCOL R105), and deletes without the right to them (R106).
+//! Checks for operations that need a change of the S3 bucket which the cluster isn't allowed to
+//! make. A read-only cluster refuses all such changes (PROTOCOL R105). A cluster without permission
+//! to delete objects refuses operations that need a delete (R106).
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;
@@ -10,12 +11,14 @@ use ebb_metaplane_protocol::touches::OpEffects;
 use ebb_metaplane_protocol::{FsError, FsResult, Op};
 
 impl StateReader<'_> {
-    /// Whether the cluster is read-only, so that only files of jobs can be changed.
+    /// Whether the cluster is read-only. Clients can then change only the temporary files below
+    /// `.ebb/jobs`, which aren't stored under their paths in the bucket.
     pub fn is_cluster_read_only(&self) -> FsResult<bool> {
         Ok(self.counter(StateCounter::ReadOnly)? != 0)
     }
 
-    /// Refuses changes outside of jobs, if the cluster is read-only.
+    /// Fails with EROFS if the cluster is read-only and the operation would change the bucket.
+    /// Changes of temporary files below `.ebb/jobs` are allowed.
     pub(crate) fn check_writable(&self, session: SessionId, op: &Op) -> FsResult<()> {
         if self.is_cluster_read_only()? && self.would_op_modify_bucket(session, op)? {
             return Err(FsError::ReadOnly);
@@ -23,7 +26,8 @@ impl StateReader<'_> {
         Ok(())
     }
 
-    /// Whether an operation changes something outside of jobs.
+    /// Whether an operation changes a file or directory that is stored in the bucket, as opposed to
+    /// the temporary files below `.ebb/jobs`.
     pub fn would_op_modify_bucket(&self, session: SessionId, op: &Op) -> FsResult<bool> {
         let touches = op.effects();
         let changed: Vec<InodeId> = match op {
@@ -42,8 +46,8 @@ impl StateReader<'_> {
             }
         };
         for inode in changed {
-            // Ignore an inode that this shard doesn't have: the operation itself returns the right
-            // error for it.
+            // Skip an inode that this metadata shard doesn't have. Applying the operation then
+            // fails with ESTALE or a redirect, and EROFS must not hide that error.
             if self.find_inode(inode)?.is_some_and(|n| !n.is_in_job_dir()) {
                 return Ok(true);
             }
@@ -58,8 +62,9 @@ impl StateReader<'_> {
             .removed_name
             .map(|place| self.load_entry_nofollow_hard_link(place.dir, place.name));
         let Some(Ok(n)) = named else { return false };
-        // An inode without a backing object may still have an object at its key: one that is being
-        // uploaded, or that of a file it replaced. The key then has a state record.
+        // Even if the inode has no backing object, an S3 object may exist at its key: from an
+        // upload in progress, or from a file that this inode replaced. In both cases the key has an
+        // `S3KeyState` record.
         let has_record = |s3_key: String| matches!(self.s3_key_state(&s3_key), Ok(Some(_)));
         let is_stored = n.layout.backing_object.is_some()
             || self.s3_key_of_inode(&n).is_ok_and(|s3_key| s3_key.is_some_and(has_record));

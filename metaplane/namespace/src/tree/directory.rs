@@ -1,7 +1,8 @@
-//! Directories: entries, names, paths, and the S3 keys that follow from them.
+//! Directories: entries, names, paths, and the S3 keys that follow from paths.
 //!
-//! A file's key is its path; a directory's marker ends in `/`. A directory knows how far its prefix
-//! was listed ([`S3ListingState`]); one made by mkdir is complete from the start.
+//! A file's S3 key is its path. A directory is stored as an empty marker object, whose key is the
+//! path plus `/`. Each directory records whether all of its entries have been imported from S3
+//! ([`S3ListingState`]). A directory made by mkdir has nothing to import.
 
 use crate::StateReader;
 use crate::limits::KEY_BYTES_MAX;
@@ -19,7 +20,8 @@ use ebb_metaplane_protocol::{Attr, FsError, FsResult, UnixNanos};
 pub enum LocalLookupResult {
     /// The name exists.
     Found {
-        /// The inode's attributes. If `needs_attrs` is set, mode and owner are only defaults.
+        /// The inode's attributes. If `needs_attrs` is true, mode and owner are placeholders,
+        /// because the inode is known only from an S3 listing.
         attr: Attr,
         /// Whether the attributes must still be read from S3 with a HEAD request
         /// (`SetIngestAttrs`).
@@ -57,8 +59,9 @@ pub(crate) fn check_name(dir: InodeId, name: &[u8]) -> FsResult<()> {
 }
 
 impl StateReader<'_> {
-    /// Returns the S3 key below `.ebb/` to which an inode without a path in the bucket is uploaded.
-    /// The key differs for each metadata shard that ever has the inode.
+    /// Returns a temporary S3 key below `.ebb/`, for uploading a file whose path has no key: an
+    /// unlinked file, or a job's temporary file. Each metadata shard uses a different key for the
+    /// same inode.
     pub(crate) fn temporary_s3_key(&self, n: &crate::state::inode::Inode) -> FsResult<String> {
         let key = match n.is_in_job_dir() {
             true => {
@@ -104,8 +107,9 @@ impl StateReader<'_> {
         Ok(found)
     }
 
-    /// Like [`Self::entries`], but includes `.ebb`, and returns the inode that owns each name. For
-    /// a hard link that is the link's hidden inode.
+    /// Returns up to `limit` entries of a directory after `after_name`, as they are stored. Unlike
+    /// [`Self::entries`], includes `.ebb`, and for a hard link returns the link's own internal
+    /// inode instead of the linked file.
     pub fn entries_nofollow_hard_links(
         &self,
         dir: InodeId,
@@ -185,7 +189,7 @@ impl StateReader<'_> {
     }
 
     /// Returns the S3 key of an inode's path. `None` for the root directory, for an unlinked inode,
-    /// and for an inode in a job.
+    /// and for the temporary files and directories below `.ebb`.
     pub fn s3_key_of_inode_id(&self, inode: InodeId) -> FsResult<Option<String>> {
         let n = self.inode(inode)?;
         self.s3_key_of_inode(&n)
@@ -201,8 +205,8 @@ impl StateReader<'_> {
         Ok(Some(self.join_s3_key(&self.s3_prefix_of_dir(n.parent)?, &n.name, n.is_dir())?))
     }
 
-    /// Returns the inode at the path that corresponds to `s3_key`. For a hard link, that is the
-    /// link's hidden inode.
+    /// Returns the inode at the path that corresponds to `s3_key`. For a hard link, returns the
+    /// link's own internal inode, not the linked file.
     pub(crate) fn inode_at_key(&self, s3_key: &str) -> FsResult<Option<InodeId>> {
         let (path, wants_dir) = match s3_key.strip_suffix('/') {
             Some(p) => (p, true),
@@ -219,9 +223,12 @@ impl StateReader<'_> {
         Ok((n.is_dir() == wants_dir).then_some(at))
     }
 
-    /// Finds the first component of an S3 key that is missing from a completely listed directory.
-    /// Returns that directory, and the offset in the key where the component ends. `None`: no
-    /// component is missing, or a lookup would ask S3 for it anyway.
+    /// Walks the path of `s3_key` from the root, and finds the first component that the namespace
+    /// treats as nonexistent. Returns the component's parent directory, and the byte offset in the
+    /// key where the component ends.
+    ///
+    /// Returns `None` if the whole path exists. Also returns `None` on reaching a directory that
+    /// isn't fully listed from S3, because lookups there check the bucket themselves.
     pub fn first_missing_path_component(&self, s3_key: &str) -> FsResult<Option<(InodeId, usize)>> {
         let mut dir = InodeId::ROOT;
         let mut begin = 0;
@@ -247,8 +254,9 @@ impl StateReader<'_> {
         Ok(None)
     }
 
-    /// Whether an inode is an empty, clean directory without a marker object or a delegation.
-    /// Nothing depends on such a directory, so an S3 object of the same name may replace it.
+    /// Whether an inode is an empty directory that nothing depends on: it has no `dir/` object in
+    /// S3, no unflushed changes, and isn't delegated to a client. An S3 object of the same name may
+    /// replace such a directory.
     pub(crate) fn is_replaceable_empty_dir(&self, id: InodeId) -> FsResult<bool> {
         let Some(n) = self.find_inode(id)? else { return Ok(false) };
         let Some(d) = &n.dir else { return Ok(false) };
@@ -261,7 +269,8 @@ impl StateReader<'_> {
             && !self.has_entries(id))
     }
 
-    /// Checks that keys which are `below` bytes longer than the prefix of `dir` fit S3's limit.
+    /// Fails with ENAMETOOLONG if the S3 key prefix of `dir`, plus `suffix_bytes` more bytes,
+    /// exceeds S3's limit on key length.
     pub(crate) fn check_s3_key_length(&self, dir: InodeId, suffix_bytes: usize) -> FsResult<()> {
         if self.s3_prefix_of_dir(dir)?.len() + suffix_bytes > KEY_BYTES_MAX {
             return Err(FsError::NameTooLong);
@@ -269,7 +278,8 @@ impl StateReader<'_> {
         Ok(())
     }
 
-    /// Returns a directory's S3 key prefix, and how much of that prefix has been listed.
+    /// Returns a directory's S3 key prefix, and the progress of importing the directory's entries
+    /// from S3.
     pub fn s3_prefix_and_listing_state(&self, dir: InodeId) -> FsResult<(String, S3ListingState)> {
         let n = self.dir_inode(dir)?;
         let origin =
@@ -277,8 +287,8 @@ impl StateReader<'_> {
         Ok((self.s3_prefix_of_dir(dir)?, origin))
     }
 
-    /// Returns when a directory's listing from S3 was completed. `None`: the listing is incomplete,
-    /// or the directory is in a job and so not in the bucket.
+    /// Returns the time at which a directory was last fully listed from S3. `None`: the listing is
+    /// incomplete, or the directory is a temporary one below `.ebb`, which isn't in the bucket.
     pub fn s3_listing_completed_at(&self, dir: InodeId) -> FsResult<Option<UnixNanos>> {
         let n = self.dir_inode(dir)?;
         let listed = n
@@ -302,8 +312,8 @@ impl StateReader<'_> {
         self.lookup_in_dir_without_s3(&dir, name)
     }
 
-    /// Like [`Self::lookup_without_s3`]. Also returns the holder of the directory's delegation, if that
-    /// isn't `session`.
+    /// Looks up a name without asking S3 (see [`Self::lookup_without_s3`]). If the parent directory
+    /// is delegated to a session other than `session`, also returns that session.
     pub fn lookup_with_delegation_holder(
         &self,
         session: SessionId,
@@ -332,8 +342,8 @@ impl StateReader<'_> {
         }
         let listed = dir.dir.as_ref().is_none_or(|d| match &d.s3_listing_state {
             S3ListingState::Complete => true,
-            // Pages come in key order, but a directory's marker sorts behind some longer names. So
-            // only a complete listing proves that a name is absent.
+            // A partial listing can't prove that a name is absent, although S3 lists in key order.
+            // The key `a/` of a directory `a` sorts after longer names such as `a.txt`.
             S3ListingState::Listing { .. } => false,
         });
         if listed || check_name(parent, name).is_err() {
@@ -343,7 +353,8 @@ impl StateReader<'_> {
         Ok(LocalLookupResult::AskS3 { file_key, dir_key })
     }
 
-    /// Directories of a subtree that aren't completely listed, at most `limit`.
+    /// Returns up to `limit` directories, at or below `root`, whose entries aren't all imported
+    /// from S3 yet.
     pub fn unlisted_dirs_in_subtree(&self, root: InodeId, limit: usize) -> FsResult<Vec<InodeId>> {
         let mut found = Vec::new();
         let mut stack = vec![root];
@@ -359,8 +370,8 @@ impl StateReader<'_> {
                     break;
                 }
             }
-            // Visit all entries. Files and completely listed subtrees are skipped when they are
-            // popped.
+            // Push all entries onto `stack`. The outer loop skips files, and subtrees that are
+            // fully listed from S3.
             let mut from = Vec::new();
             loop {
                 let page = self.entries(at, &from, 1000)?;
@@ -407,7 +418,8 @@ impl CommandContext<'_> {
         })
     }
 
-    /// Adds `by` to the count of incompletely listed directories, in `dir` and all its ancestors.
+    /// Adds `by` to `unlisted_dir_count`, the number of directories not fully listed from S3, in
+    /// `dir` and all its ancestors.
     pub(crate) fn adjust_unlisted_dir_count(&mut self, dir: InodeId, by: i64) -> FsResult<()> {
         self.apply_to_dir_and_ancestors(dir, |d| {
             d.unlisted_dir_count = d.unlisted_dir_count.saturating_add_signed(by);
@@ -415,8 +427,8 @@ impl CommandContext<'_> {
         })
     }
 
-    /// Raises the recorded maximum S3 key length of `dir` and its ancestors, for a new key that is
-    /// `below` bytes longer than the prefix of `dir`.
+    /// Updates `longest_key_suffix_bytes` in `dir` and its ancestors after a name was added.
+    /// `suffix_bytes` is the length of the new S3 key, without the prefix of `dir`.
     pub(crate) fn update_longest_key_suffix(
         &mut self,
         dir: InodeId,

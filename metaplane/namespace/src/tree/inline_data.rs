@@ -1,10 +1,12 @@
-//! Inline data: the first content of a small file, which the state machine keeps until S3 has it
-//! (PROTOCOL R142).
+//! Inline data: the initial content of a small file, which the state machine keeps until the file
+//! is flushed to S3 (PROTOCOL R142).
 //!
-//! Inline data is the base of its file, as an object in S3 would be. It is never rewritten: later
-//! writes go to the data nodes, on top of it. A truncate shortens it. It is deleted with its inode,
-//! or when a flush commits. The table of inline data has a limit (I9), and the volumes and jobs of
-//! one user get only a share of the table (R151).
+//! Inline data takes the place of the file's backing S3 object. Later writes never change the
+//! inline data: they go to the data nodes, and override it in reads. A truncate shortens the inline
+//! data. A completed flush deletes it, and so does the deletion of the inode.
+//!
+//! The total size of inline data is limited (I9). One user's volumes and jobs get only a share of
+//! that total (R151).
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;
@@ -20,27 +22,30 @@ use ebb_dataplane_protocol::{
 use ebb_metaplane_protocol::user_table::UserTable;
 use ebb_metaplane_protocol::{FsError, FsResult};
 
-/// Maximum bytes of inline data in one metadata shard, not counting the first 2 KiB of each file.
-/// Files of jobs may use half of it.
+/// Maximum total bytes of small files' content that one metadata shard stores inline, not counting
+/// the first 2 KiB of each file. Temporary files below `.ebb/jobs` may use at most half of this
+/// limit.
 const INLINE_TABLE_BYTES_MAX: u64 = 256 << 20;
 
 /// Describes the table of inline data when it is so full that some new files can't store their data
 /// inline.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InlineDataFullReport {
-    /// Bytes of all inline data that count toward the table's limit.
+    /// Total bytes of inline data in this metadata shard, not counting the first 2 KiB of each
+    /// file.
     pub used_bytes: u64,
-    /// The user with the most inline data, and how many of that user's bytes count toward the
-    /// limit.
+    /// The user whose small files take the most space in the metadata shard, and that user's part
+    /// of `used_bytes`.
     pub top_user_and_bytes: Option<(UserId, u64)>,
 }
 
-/// The bytes of inline data that some quota accounts have stored and reserved, as counted toward
-/// the limit.
+/// The bytes of inline data that a set of volumes, such as those of one user, has stored and
+/// reserved. The first 2 KiB of each file don't count.
 #[derive(Clone, Copy, Debug, Default)]
 struct InlineDataUsage {
     stored_bytes: u64,
-    /// Bytes of inline data that sessions with delegations may still send in their batches.
+    /// Bytes set aside for the content of small files that clients create in delegated directories,
+    /// and haven't sent yet.
     reserved_bytes: u64,
 }
 
@@ -54,8 +59,9 @@ impl InlineDataUsage {
         }
     }
 
-    /// Whether a user with this much inline data may add `more` bytes and stay within a fair share.
-    /// The table's limit is `size` bytes, of which all users have taken `used`.
+    /// Whether a user with this usage of inline data may add `more` bytes without exceeding a fair
+    /// share. `size` is the limit in bytes for all users together, and `used` is their current
+    /// total.
     fn can_add_within_fair_share(self, more: u64, used: u64, size: u64) -> bool {
         let more = more + self.reserved_bytes;
         fair_share_allows_entry(
@@ -80,8 +86,9 @@ impl Inode {
 }
 
 impl StateReader<'_> {
-    /// Copies an inode's inline data into `layout`. If the data has changed since the layout was
-    /// made, the layout stays without data; a newer layout exists then.
+    /// Fills in `layout.inline_data` with a small file's content from the key-value store. Leaves
+    /// the field empty if the stored length no longer matches `layout`, which means that `layout`
+    /// is outdated.
     pub fn load_inline_data_into_layout(&self, inode: InodeId, layout: &mut FileLayout) {
         if layout.inline_data_bytes > 0 {
             let inline_data = self.0.get(&key(INLINE_DATA_TABLE, &[&be_bytes(inode.0)]));
@@ -93,20 +100,23 @@ impl StateReader<'_> {
         }
     }
 
-    /// The layout of an inode, with its inline data.
+    /// Returns a copy of the inode's `FileLayout`, with the file's inline data loaded from the
+    /// key-value store.
     pub(crate) fn layout_of(&self, n: &Inode) -> FsResult<FileLayout> {
         let mut layout = n.layout.clone();
         self.load_inline_data_into_layout(n.id, &mut layout);
         if layout.is_inline_data_omitted() { Err(corrupt("inline data")) } else { Ok(layout) }
     }
 
-    /// Sums up the stored and reserved inline data in a user's jobs.
+    /// Returns how many bytes of inline data are stored in, or set aside for, all temporary job
+    /// directories of a user.
     fn inline_data_usage_in_jobs(&self, user: UserId) -> FsResult<InlineDataUsage> {
         Ok(InlineDataUsage::default()
             .plus_account(self.quota_account(VolumeId::all_jobs_pseudo_volume(user))?))
     }
 
-    /// Sums up the stored and reserved inline data in a user's volumes and jobs.
+    /// Returns how many bytes of inline data are stored in, or set aside for, all volumes and
+    /// temporary job directories of a user.
     fn user_inline_data_usage(
         &self,
         user_table: &UserTable,
@@ -118,8 +128,8 @@ impl StateReader<'_> {
         })
     }
 
-    /// Sums up the stored and reserved inline data of the user who owns a volume. Returns zero for
-    /// files outside of all volumes, which have no owner.
+    /// Returns the total inline data usage of the user who owns `volume`. Returns zero if the
+    /// volume has no owner, as for files outside of all volumes.
     fn volume_owner_inline_data_usage(&self, volume: VolumeId) -> FsResult<InlineDataUsage> {
         let user_table = self.user_table()?;
         let of_table = || user_table.volumes.iter().find(|v| v.id == volume).map(|v| v.owner);
@@ -129,8 +139,9 @@ impl StateReader<'_> {
         })
     }
 
-    /// Refuses more inline data in a directory if the table, or the owner's share of it, is full.
-    /// The client can still write the file to the data nodes.
+    /// Checks that a new file in `dir` may store `charged_bytes` inline in the state machine. Fails
+    /// with `TooLarge` if that exceeds the metadata shard's limit, or the volume owner's fair share
+    /// of the limit. The client can then write the file to the data nodes instead.
     pub(crate) fn check_space_for_inline_data(
         &self,
         charged_bytes: u64,
@@ -155,8 +166,8 @@ impl StateReader<'_> {
             }
         }
         let (used, size) = (self.counter(StateCounter::InlineBytes)?, INLINE_TABLE_BYTES_MAX);
-        // Avoid reading the user table, which may be large: the owner's share needs no check if the
-        // data would fit even with one user owning all inline data.
+        // First check the fair share as if one user owned all inline data. If that check passes,
+        // the real owner's usage fits too, and the possibly large user table needn't be read.
         let all = InlineDataUsage {
             stored_bytes: used,
             reserved_bytes: self.counter(StateCounter::ReservedInlineBytes)?,
@@ -170,9 +181,10 @@ impl StateReader<'_> {
                 )))
     }
 
-    /// Whether a batch from a token's ended session may add inline data in a directory. The limit
-    /// is looser than usual, because programs were already told that their writes succeeded: other
-    /// users' data doesn't count, and the owner may exceed its share.
+    /// Whether `charged_bytes` of inline data may be added in `dir`, for a token user's queued
+    /// changes that arrive after their session has ended. Programs were already told that these
+    /// writes succeeded, so the limit is looser than usual. Other users' data doesn't count, and
+    /// the volume's owner may exceed the fair share.
     pub(crate) fn has_inline_space_for_ended_session(
         &self,
         charged_bytes: u64,
@@ -196,8 +208,8 @@ impl StateReader<'_> {
             || fits(self.volume_owner_inline_data_usage(dir.volume)?, INLINE_TABLE_BYTES_MAX))
     }
 
-    /// Describes the table of inline data if it is so full that some directory would refuse inline
-    /// data of the maximum size. Otherwise returns `None`.
+    /// Returns a report if the space for inline data is running out: a new file with the maximum
+    /// size of inline data would be refused, for at least one user. Otherwise returns `None`.
     pub fn inline_data_full_report(&self) -> FsResult<Option<InlineDataFullReport>> {
         let (more, size) =
             (charged_inline_data_bytes(InlineData::BYTES_MAX), INLINE_TABLE_BYTES_MAX);
@@ -238,8 +250,8 @@ impl CommandContext<'_> {
         }
     }
 
-    /// Marks a file as lost because its inline data is damaged. The file can't be opened any more,
-    /// and its handles become stale.
+    /// Marks a small file's data as lost, because its content in the state machine is damaged. The
+    /// file can't be opened any more, and its open handles get ESTALE.
     pub(crate) fn mark_inline_data_lost(&mut self, mut n: LoadedInode) -> FsResult<()> {
         if n.may_hold_dirty_data()
             || matches!(n.flush_phase, FlushPhase::Sealing(_) | FlushPhase::Flushing(_))
@@ -252,8 +264,9 @@ impl CommandContext<'_> {
         self.save_inode(n)
     }
 
-    /// Shortens or deletes an inode's stored inline data, and updates the counters of inline data,
-    /// when the inode is saved or deleted.
+    /// Updates the stored inline data of an inode, and the counters of inline bytes, from the old
+    /// size `was` to the new size `is`. Shortens or deletes the stored bytes as needed. Called
+    /// whenever an inode is saved or deleted.
     pub(crate) fn update_inline_data_table(
         &mut self,
         inode: InodeId,

@@ -1,12 +1,15 @@
 //! Hard links: files with several names (PROTOCOL R58).
 //!
-//! A file's inode has one name itself. Each additional name is a small hidden inode
-//! ([`FileKind::HardLink`]) with its own directory, S3 key and dirty state. Comments call only
-//! these additional names *hard links*. All rules about keys, renames, conflicts and deletes apply
-//! to a hard link as to a file. Its object is a server-side copy of the file's last uploaded
-//! object. When the file is uploaded again, each hard link is dirty until its copy is made, so
-//! nothing is clean before all names have the new content. When the file's own name is removed, the
-//! file takes over the name of one of its hard links.
+//! A file's inode stores one name, the file's primary name. Each additional name has a small
+//! internal inode ([`FileKind::HardLink`]) that clients never see, with its own parent, S3 key and
+//! dirty state. In this crate, *hard link* means only such an additional name.
+//!
+//! All rules about keys, renames, conflicts and deletes apply to a hard link as to a file. A link's
+//! S3 object is a server-side copy of the file's last uploaded object. When the file is uploaded
+//! again, each link is dirty until its copy is made. So the flush isn't complete before all names
+//! have the new content.
+//!
+//! When the primary name is removed, the file takes over the name of one of its hard links.
 
 use crate::StateReader;
 use crate::state::dirtiness::FlushPhase;
@@ -19,7 +22,8 @@ use ebb_metaplane_protocol::flush::{HardLinkTag, HardLinkVersion};
 use ebb_metaplane_protocol::{FileKind, FsError, FsResult, UnixNanos};
 
 impl Inode {
-    /// If this is the hidden inode of a hard link, returns the file that it links to.
+    /// Returns the id of the linked file, if this inode only represents an additional name of a
+    /// file (`FileKind::HardLink`).
     pub(crate) fn hard_link_target(&self) -> Option<InodeId> {
         match self.kind {
             FileKind::HardLink => u64_at(&self.kind_specific_data, 0).ok().map(InodeId),
@@ -27,13 +31,15 @@ impl Inode {
         }
     }
 
-    /// The inode that `stat` shows for this inode's name.
+    /// Returns the inode id that `stat` reports: the linked file's id if this inode is a hard link,
+    /// otherwise its own id.
     pub(crate) fn stat_inode_id(&self) -> InodeId {
         self.hard_link_target().unwrap_or(self.id)
     }
 
-    /// Returns the version that is written into the S3 objects of all names of a hard-linked file,
-    /// so that they can be recognised as one file.
+    /// Returns the value that identifies this file with the given versions of its content and
+    /// attributes. Each name of a hard-linked file has its own S3 object, and this value in their
+    /// metadata shows that the objects are one file.
     pub(crate) fn hard_link_version(
         &self,
         content: ContentId,
@@ -47,8 +53,8 @@ impl Inode {
         !self.is_dir() && self.nlink > 1
     }
 
-    /// Whether the inode is clean, and its S3 object is up to date. For a hard link, that means a
-    /// copy of the linked file's latest object.
+    /// Whether the inode is clean, and its S3 object has the inode's current size and attributes. A
+    /// hard link's object is up to date if it is a copy of the linked file's latest object.
     pub(crate) fn is_s3_object_up_to_date(&self) -> bool {
         let at = self.layout.backing_object.as_ref().map(|b| b.key.as_str());
         self.flush_phase == FlushPhase::Clean
@@ -57,8 +63,8 @@ impl Inode {
 }
 
 impl StateReader<'_> {
-    /// Returns the inode that owns a directory entry. For a hard link, that is the link's hidden
-    /// inode, and not the linked file.
+    /// Looks up a name in a directory. For a hard link, returns the internal inode that represents
+    /// the additional name, not the linked file.
     pub fn lookup_nofollow_hard_link(
         &self,
         dir: InodeId,
@@ -70,8 +76,9 @@ impl StateReader<'_> {
         }
     }
 
-    /// Loads the inode that owns a directory entry (see [`Self::holder`]), for an unlink, rmdir or
-    /// rename. Fails with ENOENT if the name doesn't exist.
+    /// Loads the inode for a name that an unlink, rmdir or rename is about to remove. For a hard
+    /// link, loads the link's own internal inode, not the linked file. Fails with ENOENT if the
+    /// name doesn't exist.
     pub(crate) fn load_entry_nofollow_hard_link(
         &self,
         parent: InodeId,
@@ -87,12 +94,14 @@ impl StateReader<'_> {
         }
     }
 
-    /// Resolves the hidden inode of a hard link to the linked file. Returns any other id unchanged.
+    /// Returns the linked file's id if `id` is the internal inode that represents a hard link.
+    /// Returns any other id unchanged.
     pub fn resolve_hard_link(&self, id: InodeId) -> FsResult<InodeId> {
         Ok(self.find_inode(id)?.map_or(id, |n| n.stat_inode_id()))
     }
 
-    /// Returns the hidden inodes of a file's hard links.
+    /// Returns the ids of the internal inodes that represent a file's additional names, one for
+    /// each hard link.
     pub fn hard_links_of_file(&self, file: InodeId) -> FsResult<Vec<InodeId>> {
         self.scan_prefix(&key(HARD_LINK_TABLE, &[&be_bytes(file.0)]), None, LINKS_MAX as usize)
             .iter()
@@ -100,7 +109,8 @@ impl StateReader<'_> {
             .collect()
     }
 
-    /// Returns a hard link of the file whose S3 object is an up-to-date copy of the file's object.
+    /// Finds a hard link to `file` that is fully flushed: the S3 object at the link's key is a copy
+    /// of the file's latest object.
     pub(crate) fn find_hard_link_with_clean_copy(
         &self,
         file: InodeId,
@@ -114,8 +124,8 @@ impl StateReader<'_> {
     }
 }
 
-/// Decodes the value of a directory entry, and returns the inode that owns the name. For a hard
-/// link, that is the link's hidden inode.
+/// Decodes the inode id from a stored directory entry. A hard link's entry has two ids, and this
+/// function returns the second: the link's own internal inode, not the linked file.
 pub(crate) fn decode_entry_nofollow_hard_link(entry: &[u8]) -> FsResult<InodeId> {
     u64_at(entry, if entry.len() > 8 { 8 } else { 0 }).map(InodeId)
 }
@@ -169,8 +179,8 @@ impl CommandContext<'_> {
         link.kind_specific_data = be_bytes(inode.0).to_vec();
         link.mark_dirty(self.now);
         if n.nlink == 1 {
-            // The file gets its first hard link. Its object must be uploaded again, with the link
-            // tag that identifies the objects of all its names.
+            // The file gets its first hard link. Its S3 object must be written again, with a
+            // metadata tag that marks the objects of all its names as one file.
             n.attr_version += 1;
             n.mark_dirty(self.now);
         }
@@ -184,8 +194,8 @@ impl CommandContext<'_> {
         Ok(OpOutcome::Attr(attr))
     }
 
-    /// Saves the hidden inode of a hard link, with its directory entry and its record in the table
-    /// of hard links.
+    /// Saves the internal inode that represents an additional name of a file. Also writes the
+    /// directory entry, and the record in the file's list of hard links.
     pub(crate) fn save_hard_link_inode(&mut self, link: LoadedInode) -> FsResult<()> {
         let (parent, name) = (link.parent, link.name.clone());
         self.kv.put(
@@ -196,8 +206,8 @@ impl CommandContext<'_> {
         self.save_inode(link)
     }
 
-    /// Writes the directory entry for an inode. The entry of a hard link has two ids: the linked
-    /// file's, and that of the link's hidden inode.
+    /// Writes the directory entry for an inode. The entry of a hard link stores two ids: the linked
+    /// file, and `n`, the internal inode that represents the link itself.
     pub(crate) fn put_dir_entry_for_inode(&mut self, dir: InodeId, name: &[u8], n: &Inode) {
         match n.hard_link_target() {
             Some(file) => {
@@ -208,8 +218,8 @@ impl CommandContext<'_> {
         }
     }
 
-    /// Deletes the hidden inode of a hard link, and lowers the file's link count. The caller has
-    /// deleted the directory entry.
+    /// Deletes `link`, the internal inode that represents an additional name of `file`, and lowers
+    /// the file's link count. The caller has deleted the directory entry.
     pub(crate) fn drop_hard_link(&mut self, link: LoadedInode, file: InodeId) -> FsResult<()> {
         self.remove_inode(link)?;
         let now = self.now;
@@ -223,9 +233,9 @@ impl CommandContext<'_> {
         }
     }
 
-    /// Gives a file whose own name was removed the name of one of its hard links. Prefers a link
-    /// whose S3 object is up to date, and takes that object over. Returns `false` if the file has
-    /// no hard link.
+    /// Turns one of a file's hard links into the name that the file's inode stores, after the
+    /// previous name was removed. Prefers a link whose S3 object is up to date, and makes that
+    /// object the file's backing object. Returns `false` if the file has no hard link.
     pub(crate) fn try_rename_file_to_its_hard_link(
         &mut self,
         mut n: LoadedInode,
@@ -247,8 +257,8 @@ impl CommandContext<'_> {
             link.layout.backing_object.clone().filter(|_| idle && link.is_s3_object_up_to_date());
         match (same, n.layout.backing_object.clone()) {
             (Some(theirs), Some(mine)) => {
-                // Release the old key before saving the inode, because the key's expected etag is
-                // read from the saved record.
+                // Schedule the delete of the old S3 object before saving the inode. The delete's
+                // precondition needs the old etag, which is read from the stored inode.
                 self.release_s3_key(&mine.key, n.id)?;
                 let truncated_to_bytes = mine.truncated_to_bytes.min(theirs.length);
                 let at = theirs.key.clone();
@@ -285,9 +295,10 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Restores hard links among files imported from S3: objects with the same link tag are names
-    /// of one file. The first inode found with a tag stays the file, and later ones become its hard
-    /// links. If the file has changed since, these links get its new content.
+    /// Recreates a hard link for a file that was imported from S3. Objects with the same `tag` in
+    /// their metadata are names of one file. The first inode imported with a tag remains a regular
+    /// file, and each later inode becomes a hard link to that file. If the file has changed since
+    /// its import, the new link gets the new content.
     pub(crate) fn restore_imported_hard_link(
         &mut self,
         id: InodeId,
@@ -301,8 +312,8 @@ impl CommandContext<'_> {
         {
             return Ok(());
         }
-        // Restoring a hard link can make it dirty, which a read-only cluster must not do (R105). So
-        // the names stay separate files.
+        // Turning an imported file into a hard link can require an upload, which a read-only
+        // cluster must not make (R105). So the names stay separate files.
         if self.reader().is_cluster_read_only()? {
             return Ok(());
         }
@@ -314,7 +325,8 @@ impl CommandContext<'_> {
         }
         let can_link_to =
             |f: &LoadedInode| f.is_file() && f.id != id && (1..LINKS_MAX).contains(&f.nlink);
-        // A link tag must not give access to a file of another volume (R114).
+        // Never link files of different volumes, even if their S3 objects have the same hard link
+        // tag. The link would give access to another volume's file (R114).
         if let Some(file) = &first
             && self.reader().volume_of(file)? != self.reader().volume_of(&n)?
         {
@@ -323,8 +335,9 @@ impl CommandContext<'_> {
         let Some(mut file) = first.filter(|f| can_link_to(f) && !f.is_data_lost) else {
             self.unregister_hard_link_tag(&mut n);
             self.kv.put(&place, &[be_bytes(id.0), be_bytes(n.layout.content_id.0)].concat());
-            // Keep the link tag in `kind_specific_data`, which regular files don't otherwise use, so that the
-            // file can later delete its record in the table of link tags.
+            // Keep the tag from the S3 object's metadata in `kind_specific_data`, which regular
+            // files don't otherwise use. The tag is needed later, to delete the record that was
+            // just written.
             n.kind_specific_data = tag.0.to_vec();
             return self.save_inode(n);
         };
@@ -342,8 +355,8 @@ impl CommandContext<'_> {
         self.save_hard_link_inode(n)
     }
 
-    /// Removes a file from the table of link tags, so that no object imported from S3 later becomes
-    /// a hard link to it.
+    /// Removes a file from the index that finds imported files by the hard link tag in their S3
+    /// metadata. Objects that are imported later then can't become hard links to this file.
     pub(crate) fn unregister_hard_link_tag(&mut self, n: &mut Inode) {
         if n.is_file() && !n.kind_specific_data.is_empty() {
             let place = key(INODE_BY_HARD_LINK_TAG_TABLE, &[&n.kind_specific_data]);
@@ -366,8 +379,9 @@ impl CommandContext<'_> {
         self.update_inode(new, |n| n.nlink = 1 + links.len() as u32)
     }
 
-    /// Detaches the hard links of a file whose content is lost. A link that has an S3 object
-    /// becomes a separate file with that object. The other links are removed.
+    /// Detaches the hard links of a file whose content is lost. Each link normally has its own copy
+    /// of the file in S3, and becomes a separate file with that copy. A link without a copy is
+    /// removed.
     pub(crate) fn detach_hard_links_of_lost_file(&mut self, file: InodeId) -> FsResult<()> {
         let n = self.reader().inode(file)?;
         if !n.has_hard_links() {
@@ -388,8 +402,9 @@ impl CommandContext<'_> {
                     (link.atime, link.mtime, link.ctime) = (times.0, times.1, self.now);
                     link.has_loaded_s3_attrs = false;
                     link.attr_version_in_s3 = link.attr_version;
-                    // The new file keeps its existing object. If S3 still executes a copy that is
-                    // in flight, that is handled like a change by another program.
+                    // The former link keeps its current S3 object. If a copy request for its key is
+                    // still in flight and S3 executes it, the result is treated as a change by
+                    // another S3 writer.
                     let in_place = self.reader().s3_key_of_inode(&link)?.as_ref() == Some(&b.key);
                     link.flush_phase = if in_place { FlushPhase::Clean } else { FlushPhase::Dirty };
                     self.put_entry(parent, &name, id);

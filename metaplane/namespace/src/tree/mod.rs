@@ -1,14 +1,17 @@
-//! Names, files and directories: the operations of a file system.
+//! The file system's operations on names, files and directories.
 //!
-//! A create is decided in `ops`. Before that, `access` refuses it if the cluster is read-only.
-//! `directory` checks the name and the length of its S3 key, and adds the entry. `ops` also has
-//! unlink, open, setattr and the commit of a write; a change of size goes on in `truncate`.
+//! - `ops`: dispatches each operation, and implements create, unlink, open, setattr and the commit
+//!   of a write.
+//! - `access`: refuses changes if the cluster is read-only.
+//! - `directory`: checks names and the length of their S3 keys, and stores directory entries.
+//! - `truncate`: changes of a file's size.
+//! - `publish`: gives a complete file its name atomically.
+//! - `inline_data`: the content of small files, which the state machine keeps until the flush.
+//! - `rename`, `link` (hard links) and `xattr`: the remaining operations.
+//! - `object`: mkdir and delete with S3's semantics, for the S3 gateway.
 //!
-//! `publish` gives a name to a file that has all its bytes; for a small file these are its
-//! `inline_data`. `rename`, `link` (hard links) and `xattr` have the other operations, and `object`
-//! their variants for the S3 gateway.
-//!
-//! A create in a delegated directory was decided by its client, and arrives in `clients/batch.rs`.
+//! A client that holds a directory's delegation creates files there locally. These creates arrive
+//! later, in `clients/batch.rs`.
 
 pub(crate) mod access;
 pub(crate) mod directory;

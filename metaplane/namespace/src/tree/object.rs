@@ -1,8 +1,9 @@
-//! Variants of mkdir and delete with the semantics of S3, for the gateway
+//! Variants of mkdir and delete with the semantics of S3, for the S3 gateway
 //! (docs/change/PROTOCOL-GATEWAY.md, R127).
 //!
-//! An *implied* directory is clean and has no marker: it exists only for the keys below it. These
-//! operations make no directory dirty, so the bucket gets no key that its client didn't put.
+//! In S3, a directory can exist only as the prefix of other keys, without a marker object `dir/`.
+//! Flushing a dirty directory would write such a marker. So these operations make no directory
+//! dirty, and the bucket gets only the keys that the gateway's callers have put.
 
 use crate::StateReader;
 use crate::state::dirtiness::FlushPhase;
@@ -34,8 +35,9 @@ impl Inode {
 }
 
 impl StateReader<'_> {
-    /// Whether an object must stay at this S3 key, because an inode's path has the key. False for
-    /// the marker of a directory that must have no marker.
+    /// Whether the object at `s3_key` must be kept, because a file or directory exists at the
+    /// matching path. Returns false for a key `dir/` if the directory is flagged to have no marker
+    /// object in S3.
     pub(crate) fn is_s3_key_needed_by_inode(&self, s3_key: &str) -> FsResult<bool> {
         let Some(id) = self.inode_at_key(s3_key)? else { return Ok(false) };
         let wants_none = |n: LoadedInode| {
@@ -61,8 +63,8 @@ impl CommandContext<'_> {
         })
     }
 
-    /// Creates a clean directory that gets no marker object in S3, with the mode, user and group in
-    /// `owner`.
+    /// Creates a directory without writing the usual empty object `dir/` to S3, so the directory
+    /// needs no flush. `owner` gives its mode, user and group.
     pub(crate) fn mkdir_without_s3_marker(
         &mut self,
         parent: InodeId,
@@ -120,8 +122,9 @@ impl CommandContext<'_> {
         if !n.has_loaded_s3_attrs {
             return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
         }
-        // Keep the marker if the directory has extended attributes, such as a write-through policy:
-        // only the marker preserves them in the bucket.
+        // Keep the directory's marker object `dir/` in S3 if the directory has extended attributes,
+        // such as a write-through policy. The bucket stores these attributes only in that object's
+        // metadata.
         if n.has_xattrs() {
             return Ok(OpOutcome::Done);
         }
@@ -129,8 +132,9 @@ impl CommandContext<'_> {
             return Err(crate::retry_later_error(crate::why::RETRY_REASON_FLUSH_SEALING));
         }
         let (id, key) = (n.id, self.reader().s3_key_of_inode(&n)?);
-        // Release the key before saving the inode, because the key's expected etag is read from the
-        // saved record.
+        // Schedule the delete of the directory's S3 object before saving the inode. The delete's
+        // precondition needs the object's etag, and the save removes that etag from the stored
+        // inode.
         let old = n.layout.backing_object.take();
         if let Some(old) = &old {
             self.release_s3_key(&old.key, id)?;

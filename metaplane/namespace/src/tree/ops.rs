@@ -27,8 +27,10 @@ impl StateReader<'_> {
         }
     }
 
-    /// Checks the names that an operation adds and removes. None may be delegated to another
-    /// session, be in a job that has ended (PROTOCOL R87), or be part of a volume's path (R114).
+    /// Checks the names that an operation adds and removes. Refuses the operation if:
+    /// - an affected directory is delegated to another session;
+    /// - a name is in the directory of a job that has ended (PROTOCOL R87);
+    /// - it would remove or replace a volume's root directory, or an ancestor of one (R114).
     fn check_names_changed_by_op(
         &self,
         session: SessionId,
@@ -76,7 +78,9 @@ impl StateReader<'_> {
         self.check_can_add_name(&dir, name, is_dir)
     }
 
-    /// Like [`Self::check_new_name`], for a name that is known not to exist.
+    /// Checks that `name` may be added to `dir`: the name is valid, the directory isn't deleted,
+    /// the S3 key isn't too long, the quota allows another entry, and no shutdown is in progress.
+    /// The caller has checked that the name doesn't exist.
     pub(crate) fn check_can_add_name(
         &self,
         dir: &Inode,
@@ -221,7 +225,8 @@ impl CommandContext<'_> {
         }
     }
 
-    /// Makes a new inode with its entry. The caller has checked the name.
+    /// Creates and saves a new inode, and adds its directory entry in `parent`. The caller has
+    /// checked that the name is valid and unused.
     pub(crate) fn create_inode(
         &mut self,
         parent: InodeId,
@@ -260,7 +265,7 @@ impl CommandContext<'_> {
         Ok(n)
     }
 
-    /// Saves a new inode and its entry.
+    /// Saves a new inode, adds its directory entry, and updates the parent directory.
     pub(crate) fn insert_new_inode(&mut self, n: Inode) -> FsResult<()> {
         let (parent, is_dir, below) = (n.parent, n.is_dir(), n.name.len());
         self.put_entry(parent, &n.name, n.id);
@@ -306,8 +311,9 @@ impl CommandContext<'_> {
     ) -> FsResult<OpOutcome> {
         let mut n = self.reader().file_inode(inode)?;
         self.reader().check_handle_limit(session)?;
-        // A writer needs the file's complete attributes, so the leader must first fetch them from
-        // S3. For a reader, the leader decides whether to fetch them (R108).
+        // An open for writing or with truncation needs the file's real attributes, so the leader
+        // must first fetch them from S3. A read-only open isn't refused here: the leader decides
+        // beforehand whether to fetch them (R108).
         if !n.has_loaded_s3_attrs && (open.write || open.truncate) {
             return Err(crate::retry_later_error(crate::why::RETRY_REASON_NEEDS_S3_ATTRS));
         }
@@ -377,8 +383,9 @@ impl CommandContext<'_> {
             self.reader().check_quota_for_write(&n, write_end)?;
             n.prepare_for_write_grant(write_end, self.now)?;
             if self.reader().has_byte_quota(n.volume) {
-                // Under a quota, undo the doubling of the allocation limit: it would allow more
-                // bytes than the quota check covered.
+                // `prepare_for_write_grant` may have doubled `write_offset_limit` in advance. Under
+                // a quota, lower the limit to what this write needs, because the quota check
+                // covered no more.
                 n.write_offset_limit = reserved.max(round_up_to_stripes(n.size.max(write_end)));
             }
             if !h.was_granted_write_access {
@@ -427,8 +434,8 @@ impl CommandContext<'_> {
         if n.merge_commit(c, self.now)? {
             n.record_attr_change_with_ctime(c.mtime.unwrap_or(self.now), self.now);
         }
-        // Check the quota again: each write grant fitted by itself, but many of them together may
-        // far exceed the quota (R123).
+        // Check the quota again before the file grows. Each permission to write was checked against
+        // the quota on its own, but many of them together may far exceed it (R123).
         if n.size > before
             && self
                 .reader()
@@ -516,8 +523,9 @@ impl CommandContext<'_> {
         Ok(OpOutcome::Attr(attr))
     }
 
-    /// Removes an inode's directory entry, and deletes the inode if nothing else refers to it. The
-    /// same command schedules the delete of its S3 object and its data (I6).
+    /// Removes an inode's directory entry, and deletes the inode if nothing else refers to it. Also
+    /// schedules the deletion of the inode's S3 object and of its data on the data nodes,
+    /// atomically with the removal of the name (I6).
     pub(crate) fn remove_name(&mut self, n: &LoadedInode) -> FsResult<OpOutcome> {
         let key = self.reader().s3_key_of_inode(n)?;
         self.delete_entry(n.parent, &n.name);
@@ -528,8 +536,9 @@ impl CommandContext<'_> {
 }
 
 impl Inode {
-    /// Applies a writer's report of end offsets, mtime and attributes to the inode. Returns whether
-    /// anything changed. After an error the inode is unchanged.
+    /// Applies a client's report of completed writes to the inode: how far the file was written in
+    /// each write generation, the mtime, and changed attributes. Returns whether anything changed.
+    /// After an error the inode is unchanged.
     pub(crate) fn merge_commit(
         &mut self,
         c: &WriteCommitRequest,

@@ -1,9 +1,10 @@
-//! Creates files atomically, with all their bytes (PROTOCOL R50). A small file brings its bytes as
-//! inline data (R142). A larger file was first created as a tmpfile, written, and now gets its
-//! name.
+//! Creates a file atomically, so that its name appears only with the complete content (PROTOCOL
+//! R50). A small file's content is in the request itself, as inline data (R142). For a larger file,
+//! the client first creates and writes a nameless tmpfile, and then has it named.
 //!
-//! Such a tmpfile (a *reserved* file) is open and dirty from the start (I2). If its session ends
-//! first, it is fenced and removed like any unlinked file.
+//! A tmpfile is open and dirty from the start, because a file must be listed as dirty before data
+//! nodes accept its bytes (I2). If the session ends before the tmpfile has a name, the data nodes
+//! refuse further writes, and the tmpfile is removed like any unlinked file.
 
 use crate::StateReader;
 use crate::state::client_records::OpenFileHandle;
@@ -32,20 +33,21 @@ impl StateReader<'_> {
     ) -> FsResult<LoadedInode> {
         let handle = self.handle(session, handle)?.filter(|h| h.inode == commit.inode);
         let n = self.file_inode(handle.ok_or(FsError::Stale)?.inode)?;
-        // An unlinked file can't get a new name, because it may still have state at the S3 key of
-        // its old name.
+        // Only a file that never had a name may get one. An unlinked file may still have an S3
+        // object, or a request in flight, at the key of its old name.
         if n.nlink > 0 || !n.name.is_empty() {
             return Err(FsError::Invalid("the file has, or had, a name".into()));
         }
         Ok(n)
     }
 
-    /// Checks whether a tmpfile may get a name in a directory: volume, pool, job and quota must
-    /// allow it.
+    /// Checks whether a tmpfile may get a name in `dir`. The file must be in the directory's
+    /// volume, match its replication policy, and fit the quota. A file created for a temporary job
+    /// directory can only be named in such a directory.
     fn check_tmpfile_can_be_linked(&self, dir: &Inode, file: &LoadedInode) -> FsResult<()> {
         self.check_same_volume(file, dir)?;
-        // If the directory has a replication policy, the tmpfile must have been created in that
-        // policy's pool. A file can't change its pool.
+        // If the directory has a replication policy, the tmpfile must already use the pool of
+        // placement groups for that policy. The pool is part of the inode id, so it can't change.
         let needs_other_pool = self
             .replication_policy(dir)?
             .is_some_and(|copies| copies.pg_pool_index() != Some(file.id.pg_pool_index()));
@@ -71,8 +73,9 @@ impl StateReader<'_> {
             return self.check_can_add_name(dir, name, false).map(|()| None);
         };
         let n = self.inode(old)?;
-        // Compare with the file that clients see under this name. `n` may be the hidden inode of a
-        // hard link.
+        // Check the condition against the id and ctime that clients see under this name. If the
+        // name is a hard link, these come from the linked file, whereas `n` is the link's own
+        // internal inode.
         let shown = || self.lookup_existing(dir.id, name).map(|file| (file.id, file.ctime));
         match replace {
             ReplaceCondition::Any => {}
@@ -124,8 +127,9 @@ impl CommandContext<'_> {
         Ok(OpOutcome::Opened { attr, handle, grant, created: true })
     }
 
-    /// Creates a file with all its bytes in one step, from inline data or from a written tmpfile.
-    /// All checks come before the first change, so a failure changes nothing.
+    /// Creates a file with its complete content in one step. The content is either in the request,
+    /// or in a nameless tmpfile that the client has already written. All checks come before the
+    /// first change, so a failure changes nothing.
     pub(crate) fn publish_file_atomically(
         &mut self,
         session: SessionId,
@@ -135,8 +139,9 @@ impl CommandContext<'_> {
         let is_object =
             matches!(p.content_source, NewFileContentSource::Reserved { object: Some(_), .. });
         let dir = match r.dir_inode(p.parent_dir) {
-            // Only the directory is gone, not the uploaded tmpfile. ENOENT makes the gateway create
-            // the directory again and retry (R127).
+            // The target directory was deleted, but the tmpfile with the S3 gateway's upload is
+            // intact. Return ENOENT instead of ESTALE, so that the gateway creates the directory
+            // again and retries (R127).
             Err(FsError::Stale) if is_object => return Err(FsError::NotFound),
             dir => dir?,
         };
@@ -194,7 +199,10 @@ impl CommandContext<'_> {
     }
 
     /// Gives a tmpfile its first name. The caller has checked the file and the name. `at` is the
-    /// client's time of the change. With `is_object`, the directory doesn't become dirty.
+    /// client's time of the change.
+    ///
+    /// `is_object` means that the file comes from the S3 gateway. The parent directory then doesn't
+    /// become dirty, so that no `dir/` object is written to the bucket.
     pub(crate) fn link_tmpfile(
         &mut self,
         mut n: LoadedInode,
@@ -218,8 +226,9 @@ impl CommandContext<'_> {
         }
         self.update_longest_key_suffix(parent, name.len())?;
         if backed {
-            // The tmpfile was already uploaded to a temporary key, when its data node was drained.
-            // Its object will move to the new name's key, so no delete may stay scheduled there.
+            // The tmpfile was already uploaded to a temporary S3 key, because its data node was
+            // leaving the cluster. The object will be moved to the key of the new name, so cancel
+            // any scheduled delete of that new key.
             let s3_key = self.reader().join_s3_key(
                 &self.reader().s3_prefix_of_dir(parent)?,
                 &name,

@@ -1,7 +1,9 @@
-//! Renames of files and directories, also over an existing target, and exchanges (PROTOCOL §9, I6).
+//! Renames of files and directories, including renames over an existing target, and exchanges
+//! (PROTOCOL §9, I6).
 //!
-//! The tree changes at once. The moved inode keeps its object at the old key, and is dirty until
-//! that has moved. A replaced inode is deleted; the next store at its key uses its etag.
+//! The directory tree changes at once, and S3 follows later. The renamed inode stays dirty until
+//! its object has moved from the old key to the new key. A replaced inode is deleted. The next
+//! upload to its key names the replaced object's etag as the precondition.
 
 use crate::StateReader;
 use crate::limits::DELEGATED_DIR_PREFIX_BYTES_MAX;
@@ -29,8 +31,8 @@ impl StateReader<'_> {
         }
     }
 
-    /// Checks whether a rename may replace `target`: both must be directories or both not, and a
-    /// directory must be empty and not delegated.
+    /// Checks whether a rename may replace `target`. Source and target must both be directories, or
+    /// both not. A target directory must be empty, and must not be delegated to a client.
     pub(crate) fn check_rename_target(
         &self,
         session: SessionId,
@@ -45,7 +47,7 @@ impl StateReader<'_> {
         }
     }
 
-    /// Whether `dir` is `of`, or is below it.
+    /// Whether `dir` is `subtree_root`, or is below it.
     fn is_dir_in_subtree(&self, dir: InodeId, subtree_root: InodeId) -> FsResult<bool> {
         let mut at = dir;
         while at != subtree_root {
@@ -57,8 +59,9 @@ impl StateReader<'_> {
         Ok(true)
     }
 
-    /// Checks whether an inode may be renamed into the directory `to`: no S3 key may become too
-    /// long, and a directory's subtree must be completely listed.
+    /// Checks whether an inode may be renamed into the directory `to`. No S3 key may become too
+    /// long. A directory's subtree must be fully listed from S3, because every object below it has
+    /// to move to a new key.
     fn check_rename_into_dir(&self, n: &Inode, to: InodeId, name: &[u8]) -> FsResult<()> {
         let Some(d) = &n.dir else { return self.check_s3_key_length(to, name.len()) };
         if d.unlisted_dir_count > 0 {
@@ -67,8 +70,9 @@ impl StateReader<'_> {
         self.check_no_unmappable_s3_keys_below(n.id)?;
         let below = name.len() + 1 + d.longest_key_suffix_bytes as usize;
         self.check_s3_key_length(to, below)?;
-        // Clients with delegations may have created longer paths that they haven't reported yet. So
-        // near the key length limit, recall the delegations first.
+        // Clients may have created files in delegated directories that this server doesn't know
+        // yet, and the rename could make their S3 keys too long. So if the new keys come near the
+        // length limit, recall the delegations first.
         let is_long = self.s3_prefix_of_dir(to)?.len() + below > DELEGATED_DIR_PREFIX_BYTES_MAX;
         match is_long && !self.delegation_holders_and_epochs(n.volume)?.is_empty() {
             true => Err(crate::retry_later_error(crate::why::RETRY_REASON_SUBTREE_DELEGATED)),
@@ -158,8 +162,8 @@ impl CommandContext<'_> {
                 }
             }
         }
-        // Both paths have changed, so decide again whether the S3 objects at the old key and at the
-        // new key must be deleted.
+        // The rename has changed which inodes are at the source and target paths. For each of the
+        // two S3 keys, decide again whether its object must be deleted.
         if let Some(k) = old_key {
             self.recompute_needs_delete(&k)?;
         }
@@ -168,7 +172,8 @@ impl CommandContext<'_> {
     }
 
     /// Updates a renamed inode: sets its parent and name, and makes it dirty so that its S3 object
-    /// moves to the new key. For a directory, also queues the traversal of its subtree.
+    /// moves to the new key. For a directory, also queues a background walk of the subtree, so that
+    /// the objects below it move too.
     fn set_new_name(
         &mut self,
         n: &Inode,

@@ -1,9 +1,14 @@
-//! Truncates, and the end offsets of writes that clients report (PROTOCOL §4).
+//! Truncates, and how a file's size follows from the writes that clients report (PROTOCOL §4).
 //!
-//! A truncate starts a new generation, so that a running flush can't make the file clean. It lowers
-//! the valid length of the object, so that no read and no copy goes past the new end. It also clips
-//! the ends of earlier writes, however late they are reported: a close never regrows a file. A
-//! truncate is *pending* until all primaries have journaled it.
+//! A truncate does three things:
+//! - It starts a new write generation, so that a flush which is already running can't mark the file
+//!   clean.
+//! - It lowers the valid length of the backing S3 object, so that no read or copy goes past the new
+//!   end.
+//! - It caps the end offsets of earlier writes, however late a client reports them. So a close
+//!   never makes the file grow again.
+//!
+//! A truncate is *pending* until all primaries have written it to their journals.
 
 use crate::limits::REMEMBERED_TRUNCATES_MAX;
 use crate::state::dirtiness::FlushPhase;
@@ -15,7 +20,9 @@ use ebb_metaplane_protocol::flush::NotificationToPrimary;
 use ebb_metaplane_protocol::{FsError, FsResult, UnixNanos};
 
 impl Inode {
-    /// Checks whether [`Self::resize`] is allowed now.
+    /// Checks whether the file may be truncated or extended to `size` bytes now. Fails if `size`
+    /// exceeds the maximum file size. Asks for a retry while a flush is in the phase `Sealing`, or
+    /// while too many truncates wait for the primaries.
     pub(crate) fn check_resize(&self, size: u64) -> FsResult<()> {
         self.check_not_sealing_for_flush()?;
         if size > FILE_BYTES_MAX {
@@ -27,11 +34,12 @@ impl Inode {
         Ok(())
     }
 
-    /// Sets the file's size. Returns the message that tells the primaries of the truncate, if they
-    /// need one.
+    /// Sets the file's size. Returns the notification that tells the primaries of the truncate, if
+    /// they need one.
     ///
-    /// Writes that no client has reported yet may reach past `self.size`. So if data nodes may have
-    /// dirty data, even an extension is sent as a truncate: it may shorten such writes.
+    /// Data nodes may have writes beyond `self.size` that no client has reported yet. So if the
+    /// nodes may have dirty data, they are notified even when the size grows: the new size may cut
+    /// off such writes.
     pub(crate) fn resize(
         &mut self,
         size: u64,
@@ -46,8 +54,8 @@ impl Inode {
             last_affected_generation: self.write_generation,
             new_size_bytes: size,
         };
-        // The new generation must be above that of a running flush, and above that of all writes
-        // before the truncate.
+        // Start a new write generation, so that later writes can be told from those before the
+        // truncate. It must also be higher than the generation of a running flush.
         self.advance_to_unsealed_generation();
         self.write_generation = self.write_generation.max(truncate.last_affected_generation.next());
         if size < self.size || dirty_data {
@@ -78,8 +86,9 @@ impl Inode {
         }))
     }
 
-    /// Raises the file's allocation limit, so that write grants cover the offset `end`. The limit
-    /// is a multiple of the stripe size, and at least doubles when it rises.
+    /// Raises `write_offset_limit`, the offset up to which clients may write the file, to at least
+    /// `end`. The limit is a multiple of the 16 MiB stripe size, and at least doubles when it
+    /// rises.
     pub(crate) fn raise_write_offset_limit(&mut self, end: u64) -> FsResult<()> {
         if end > FILE_BYTES_MAX {
             return Err(FsError::TooLarge);
@@ -92,21 +101,24 @@ impl Inode {
         Ok(())
     }
 
-    /// Remembers a truncate, so that it caps the end offsets of earlier writes that are reported
-    /// late. Drops older truncates that this one supersedes, so the list stays sorted by generation
-    /// and by size.
+    /// Adds a truncate to the file's history. If a client later reports a write from before the
+    /// truncate, the history stops that write from growing the file again.
+    ///
+    /// Removes older truncates to the same or a larger size, which are now redundant. So the
+    /// history stays sorted by write generation and by size.
     fn remember_truncate(&mut self, truncate: PendingTruncate) {
         self.truncate_history.retain(|c| c.new_size_bytes < truncate.new_size_bytes);
         self.truncate_history.push(truncate);
         if self.truncate_history.len() > REMEMBERED_TRUNCATES_MAX {
-            // Forget the oldest truncate. At worst, a very late report then regrows the file by a
-            // hole. No acknowledged bytes are lost.
+            // The history is full, so forget the oldest truncate. At worst, a client then reports a
+            // write from before that truncate, and the file grows again, with zeros at its end. No
+            // acknowledged bytes are lost.
             self.truncate_history.remove(0);
         }
     }
 
-    /// Caps the end offsets of all writes so far at `at`, whichever client or data node reports
-    /// them later.
+    /// Ensures that no write made so far can grow the file beyond `new_size_bytes`, even if a
+    /// client or data node reports that write only later.
     pub(crate) fn cap_past_writes_at_offset(&mut self, new_size_bytes: u64) {
         self.remember_truncate(PendingTruncate {
             last_affected_generation: self.write_generation,
@@ -114,8 +126,9 @@ impl Inode {
         });
     }
 
-    /// Returns the end offset of a write in `generation`, capped by the truncates that followed the
-    /// write.
+    /// Returns `end`, the end offset of a write, lowered to the smallest size that the file was
+    /// truncated to after the write. `generation` is the write's generation number, which tells
+    /// which truncates came later.
     pub(crate) fn end_offset_after_truncates(&self, generation: Generation, end: u64) -> u64 {
         self.truncate_history
             .iter()
@@ -123,8 +136,8 @@ impl Inode {
             .fold(end, |e, c| e.min(c.new_size_bytes))
     }
 
-    /// Grows the file to an end offset that a writer or a seal has reported, unless a later
-    /// truncate caps that offset.
+    /// Grows the file to `end`, the end offset of writes that a client has reported, or that a
+    /// flush has found on the primaries. A truncate that came after these writes caps the new size.
     pub(crate) fn grow_size_to_written_end_offset(&mut self, generation: Generation, end: u64) {
         let end = self.end_offset_after_truncates(generation, end);
         if end > self.size {

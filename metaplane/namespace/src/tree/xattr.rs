@@ -1,9 +1,9 @@
 //! Extended attributes. They are in a separate record, and a flag in the inode says whether that
 //! record exists.
 //!
-//! They are treated like other attributes. A change makes the inode dirty, and the next store
-//! writes them into the object's metadata. A HEAD of an object returns them. So they are limited to
-//! what fits there ([`xattr::XATTRS_TEXT_BYTES_MAX`]).
+//! They are treated like other attributes: a change makes the inode dirty, and the next flush
+//! writes them into the S3 object's metadata. A HEAD request reads them back. So their total size
+//! must fit into an object's metadata ([`xattr::XATTRS_TEXT_BYTES_MAX`]).
 
 use crate::StateReader;
 use crate::state::inode::Inode;
@@ -29,7 +29,8 @@ impl StateReader<'_> {
             return Ok(None);
         };
         let xattrs: Xattrs = codec::decode(&bytes).map_err(|_| corrupt("extended attributes"))?;
-        // Valid records aren't empty, are in order, and fit into an object's metadata.
+        // A valid list of extended attributes isn't empty, is sorted by name, and fits into an S3
+        // object's metadata. Encoding and decoding the list checks the last two conditions.
         let text = xattr::encode_xattrs(&xattrs);
         match !xattrs.is_empty() && xattr::decode_xattrs(&text).as_ref() == Some(&xattrs) {
             true => Ok(Some(xattrs)),
@@ -62,8 +63,9 @@ impl CommandContext<'_> {
                 copies.and_then(ReplicationPolicy::pg_pool_index).unwrap_or(0),
             )?;
         }
-        // The root directory can't have this setting: it has no marker object to store it in, and
-        // each metadata shard has a root directory of its own.
+        // Only directories other than the root can have `user.ebb.durability`. The root has no S3
+        // object that could store the attribute, and each metadata shard has a root directory of
+        // its own.
         if name == xattr::DURABILITY_XATTR
             && value.is_some()
             && (!n.is_dir() || n.id == InodeId::ROOT)
@@ -90,8 +92,9 @@ impl CommandContext<'_> {
         n.set_has_xattrs(!xattrs.is_empty());
     }
 
-    /// Repairs a record of extended attributes for `ebb fsck`. A valid record whose inode lacks the
-    /// flag for it is kept, and flushed to S3. An invalid or orphaned record is deleted.
+    /// Repairs an inode's record of extended attributes, for `ebb fsck`. If the record is valid but
+    /// the inode's `has_xattrs` flag is clear, sets the flag, and has the attributes flushed to S3.
+    /// Deletes a record that is invalid or has no inode.
     pub(crate) fn repair_xattrs(&mut self, inode: InodeId) -> FsResult<()> {
         let n = self.reader().find_inode(inode)?;
         match (n, self.reader().xattr_record(inode)) {

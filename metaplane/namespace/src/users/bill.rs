@@ -1,8 +1,12 @@
-//! The bill (R124). An account's meter is updated whenever its bytes change. Each usage scan moves
-//! the meters' sums into *lines*, one for each hour and volume. The leader stores the lines of each
-//! past hour in the bucket, and then deletes them here.
+//! Billing for storage use (R124).
 //!
-//! A cluster without users and volumes has no lines. Only its jobs have meters.
+//! Each volume has a [`UsageMeter`], which sums up bytes times milliseconds, and is updated
+//! whenever the volume's size changes. The leader regularly asks the data nodes how many bytes they
+//! hold of each volume. Each such scan moves the unbilled usage into *billing lines*, one for each
+//! hour and volume. When an hour has ended, the leader writes its lines to the bucket, and then
+//! deletes them from the state machine.
+//!
+//! A cluster without users and volumes has no billing lines, and meters only the usage of its jobs.
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;
@@ -22,12 +26,13 @@ use std::collections::BTreeMap;
 /// Accumulates a volume's storage use over time, in byte-milliseconds, for the bill.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct UsageMeter {
-    /// The bytes of the volume that data nodes held at the last usage scan.
+    /// The bytes of the volume that the data nodes held when the leader last asked them.
     bytes_on_data_nodes: VolumeCachedBytes,
-    /// The time up to which `sums` has accumulated the usage, in milliseconds since the Unix epoch.
+    /// The time up to which `total_usage` has accumulated the usage, in milliseconds since the Unix
+    /// epoch.
     accumulated_until_unix_ms: i64,
     total_usage: ByteMillisUsage,
-    /// The part of `sums` that was already copied into billing lines.
+    /// The part of `total_usage` that was already added to the hourly billing lines.
     billed_usage: ByteMillisUsage,
     /// The highest total size that the volume's files have ever had, in bytes.
     pub(crate) peak_bytes: u64,
@@ -75,7 +80,8 @@ impl StateReader<'_> {
         let volumes = user_table.volumes.iter().map(|v| (v.id, v.owner, format!("/{}", v.path)));
         let paths: BTreeMap<_, _> =
             self.all_jobs()?.into_iter().map(|(n, job)| (job.volume, job.dir_path(n))).collect();
-        // The account of a job that has ended stays while some of its files are open.
+        // Take the jobs from the quota accounts, not from the job table. An ended job keeps its
+        // quota account, and is still billed, while any of the job's files are open.
         let jobs = self
             .volumes_with_quota_account()?
             .into_iter()
@@ -171,8 +177,9 @@ impl CommandContext<'_> {
         self.add_to_bill_line(volume, make_bill_line(user_table, owner, path, used))
     }
 
-    /// Bills an ended job, and closes its quota account unless unlinked files of the job are still
-    /// open. Returns whether the account was closed.
+    /// Bills the remaining usage of an ended job, and deletes the job's record of quota and usage.
+    /// That record stays while unlinked files of the job are still open. Returns whether the record
+    /// was deleted.
     pub(crate) fn close_account(
         &mut self,
         user_table: &UserTable,
@@ -205,8 +212,9 @@ impl CommandContext<'_> {
             if path[1..] == *JOBS_PATH && self.close_account(&user_table, volume, path.clone())? {
                 continue;
             }
-            // The table of billing lines fills up if they can't be written to the bucket. The usage
-            // then stays in the accounts, and is billed later.
+            // The table of billing lines fills up if the leader can't write the lines to the
+            // bucket. While the table is full, the usage stays in each volume's meter, and is
+            // billed later.
             if self.has_space_for_bill_lines()? {
                 self.bill_volume_usage(&user_table, volume, owner, path)?;
             }

@@ -1,13 +1,14 @@
-//! Jobs (docs/use/JOBS.md; PROTOCOL R86 to R92): each has a record, and a directory
-//! `.ebb/jobs/LABEL-NUMBER`.
+//! Jobs: directories of temporary files that are removed when their program ends (docs/use/JOBS.md;
+//! PROTOCOL R86 to R92). Each job has a record, and a directory `.ebb/jobs/LABEL-NUMBER`.
 //!
-//! Everything from `.ebb` down is marked ([`Inode::is_in_job_dir`]). It has no key in S3. So no listing
-//! or dump includes it. If data nodes can't keep a file, the leader stores it at a temporary key.
-//! Only from then on the file enters the dirty queue. The object goes with the file.
+//! `.ebb` and all inodes below it have the flag [`Inode::is_in_job_dir`]. Their paths have no S3
+//! keys, so no listing or namespace dump includes them. If the data nodes can't keep a job's file,
+//! the leader uploads the file to a temporary S3 key. Only after that does the file enter the dirty
+//! queue. Deleting the file also deletes the temporary object.
 //!
-//! When a job ends, its directory gets the name `LABEL~NUMBER`. From then on no name can be added
-//! anywhere below it, and [`JobCommandHandler::clean_up_ended_jobs`] removes what is there. Open files stay until they
-//! are closed, as after an unlink.
+//! When a job ends, its directory is renamed to `LABEL~NUMBER`. From then on no name can be added
+//! anywhere below the directory, and [`JobCommandHandler::clean_up_ended_jobs`] removes its
+//! content. Open files stay until they are closed, as after an unlink.
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;
@@ -38,9 +39,10 @@ pub(crate) struct JobRecord {
     label: String,
     pub(crate) dir: InodeId,
     pub(crate) volume: VolumeId,
-    /// The session whose lease keeps the job alive.
+    /// The client session that keeps this job's temporary directory alive. The job doesn't expire
+    /// while the session exists.
     holder_session: SessionId,
-    /// The job stays alive at least until this time, even if the session in `holder` ends.
+    /// The job doesn't expire before this time, even if the session `holder_session` ends earlier.
     hold_expires_at: UnixNanos,
     started_at: UnixNanos,
     resource_hints: JobHints,
@@ -81,8 +83,8 @@ impl StateReader<'_> {
         all.iter().map(|(k, v)| Ok((u64_at(k, 1)?, job(v)?))).collect()
     }
 
-    /// Whether a job is alive: nobody has ended it, and either its holder's session exists or its
-    /// hold time hasn't expired (R86).
+    /// Whether a job is alive (R86): nobody has ended it, and either the session `holder_session`
+    /// still exists or the time `hold_expires_at` hasn't come yet.
     fn is_job_alive(&self, job: &JobRecord, now: UnixNanos) -> FsResult<bool> {
         Ok(!job.has_ended
             && (job.hold_expires_at > now || self.session_exists(job.holder_session)?))
@@ -124,7 +126,8 @@ impl StateReader<'_> {
         self.job(number)?.map(|job| job.volume).ok_or(FsError::NoJob(number))
     }
 
-    /// Counts the jobs, and sums up their hints for automatic sizing.
+    /// Counts the jobs, and sums up the capacity and throughput that they have announced.
+    /// Autoscaling uses these sums to choose the number of data nodes.
     pub(crate) fn job_totals(&self) -> FsResult<JobTotals> {
         let (mut sum, mut hinted) = (JobTotals::default(), BTreeMap::<_, u64>::new());
         let (jobs, mut revoked) = (self.all_jobs()?, BTreeSet::new());
@@ -133,7 +136,8 @@ impl StateReader<'_> {
         }
         for (_, job) in jobs {
             sum.jobs += 1;
-            // A revoked user's job keeps its files, but its hints don't count for sizing.
+            // A revoked user's job keeps its files, but autoscaling ignores the capacity and
+            // throughput that the job has announced.
             let owner = job.volume.owner_if_job_volume().filter(|owner| !revoked.contains(owner));
             if let (false, Some(owner)) = (job.has_ended, owner) {
                 let JobHints { capacity_bytes, peak_bytes_per_s, .. } = job.resource_hints;
@@ -144,8 +148,8 @@ impl StateReader<'_> {
             }
         }
         for (owner, bytes) in hinted {
-            // Cap a user's capacity hints at the user's quota, so that hints can't start nodes that
-            // the user couldn't fill (R123).
+            // Cap the capacity that a user's jobs have announced at the user's quota. Otherwise
+            // autoscaling could start data nodes that the user isn't allowed to fill (R123).
             let limits = self
                 .quota_account(VolumeId::all_jobs_pseudo_volume(owner))?
                 .unwrap_or_default()
@@ -165,8 +169,8 @@ impl StateReader<'_> {
         Ok(false)
     }
 
-    /// Whether an inode is `.ebb` or below it. For an unlinked inode, returns the flag that it had
-    /// while it was named.
+    /// Whether an inode is `.ebb` or below it, where the temporary directories of jobs are. An
+    /// unlinked inode has no path, so its stored `is_in_job_dir` flag is returned.
     pub(crate) fn belongs_to_job(&self, n: &Inode) -> FsResult<bool> {
         if n.nlink == 0 || n.id == InodeId::ROOT {
             return Ok(n.is_in_job_dir());
@@ -177,7 +181,9 @@ impl StateReader<'_> {
         Ok(self.find_inode(n.parent)?.is_some_and(|dir| dir.is_in_job_dir()))
     }
 
-    /// Refuses changes of names in `.ebb`, in `.ebb/jobs`, and in jobs that have ended (R87).
+    /// Checks that clients may add or remove names in `dir`. Fails with EPERM for the reserved
+    /// directories `.ebb` and `.ebb/jobs`. Fails with ENOENT inside the temporary directory of an
+    /// ended job, because that directory is being removed (R87).
     pub(crate) fn check_job_dir_accepts_changes(&self, dir: &Inode) -> FsResult<()> {
         if !dir.is_in_job_dir() {
             return Ok(());
@@ -190,7 +196,8 @@ impl StateReader<'_> {
     }
 }
 
-/// Implements the commands that begin, keep alive, end and remove jobs.
+/// Implements the commands that begin, keep alive, end and remove jobs. A job is a directory of
+/// temporary files below `.ebb/jobs`, which ends with its program.
 pub(crate) struct JobCommandHandler<'a, 'k> {
     pub(crate) context: &'a mut CommandContext<'k>,
 }
@@ -255,7 +262,8 @@ impl JobCommandHandler<'_, '_> {
         self.context.kv.isolate_recalls_of_shared_dir(jobs);
         let number = self.context.kv.increment_counter(StateCounter::NextJob)?;
         let name = format!("{label}-{number}");
-        // The mode of /tmp: workers of any user may use the directory.
+        // Use the mode of /tmp, so that processes with any uid can create files in the job's
+        // directory.
         let owner = Permissions { mode: 0o1777, uid: 0, gid: 0 };
         let dir = self.context.new_inode_id_in_pool(pool, jobs, FileKind::Directory)?;
         let mut n =
@@ -310,8 +318,8 @@ impl JobCommandHandler<'_, '_> {
         Ok(OpOutcome::Done)
     }
 
-    /// Renames a job's directory to mark the job as ended. From then on, no name can be added below
-    /// it.
+    /// Marks a job as ended, and renames its temporary directory from `LABEL-NUMBER` to
+    /// `LABEL~NUMBER`. From then on, no name can be added below that directory.
     fn mark_job_ended(&mut self, number: u64, mut job: JobRecord) -> FsResult<()> {
         if let Some(n) = self.context.reader().find_inode(job.dir)? {
             let mut name = n.name.clone();
@@ -329,8 +337,8 @@ impl JobCommandHandler<'_, '_> {
         Ok(())
     }
 
-    /// Ends the jobs that have expired, and removes up to `names` files and directories of ended
-    /// jobs.
+    /// Ends the jobs that have expired, and removes up to `removals_max` files and directories of
+    /// ended jobs.
     pub(crate) fn clean_up_ended_jobs(&mut self, removals_max: u32) -> FsResult<()> {
         let mut left = removals_max.clamp(1, 10_000) as usize;
         for (number, job) in self.context.reader().all_jobs()? {

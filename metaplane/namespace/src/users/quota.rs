@@ -1,12 +1,16 @@
-//! Quotas: limits on the bytes of files and the names in a volume (R113, R123).
+//! Quotas: limits on the file bytes and on the number of names in a volume (R113, R123).
 //!
-//! Each volume has an *account*: its limits, and the sums over all inodes that have its volume id.
-//! A job also counts in the account of all its owner's jobs. An unlinked file counts until its last
-//! close.
+//! Each volume has a *quota account*, which holds its limits and the total usage of its inodes. A
+//! job's files also count in a second account, which all jobs of that user share. An unlinked file
+//! counts until its last close.
 //!
-//! Names are limited exactly: a session with delegations in a volume *reserves* a name there for
-//! each inode number that it has (R152). Bytes are checked at the grant, not at the write: a client
-//! may write to the end of a file's last 16 MiB without a new grant.
+//! The limit on names is exact. A client creates files in a delegated directory without asking the
+//! leader, so one name of the quota is set aside for each inode number that the client holds
+//! (R152).
+//!
+//! The limit on bytes is checked when a client gets permission to write a file, not at each write.
+//! That permission reaches to the end of the file's last 16 MiB stripe, so a volume can overshoot
+//! its limit.
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;
@@ -23,23 +27,24 @@ use std::collections::BTreeSet;
 /// delegated, so that the leader checks each create against the quota.
 const NEARLY_FULL_HEADROOM: QuotaLimits = QuotaLimits { bytes: 256 << 20, names: 4_096 };
 
-/// Lower bound of a volume's limit on unlinked files that are still open. That limit is the
-/// volume's quota of names, or this number if it is higher.
+/// A volume may always have this many unlinked files that are still open. If the volume's quota
+/// allows more directory entries than this, that higher number is the limit instead.
 const UNLINKED_FILES_LIMIT_MIN: u64 = 16_384;
 
-/// When a volume exceeds its quota by this many bytes, its write grants are ended.
+/// When a volume exceeds its quota by more than this many bytes, clients lose their permission to
+/// write the volume's files on the data nodes.
 pub const QUOTA_OVERRUN_BYTES_MAX: u64 = 1 << 30;
 
-/// Quota that is set aside for sessions with delegations, which may add these names and bytes
-/// without asking the leader.
+/// Quota that is set aside for clients that hold directory delegations. Such a client creates files
+/// without asking the leader, so their directory entries and inline data are reserved in advance.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct ReservedQuota {
     pub(crate) dir_entry_count: u64,
     pub(crate) inline_data_bytes: u64,
 }
 
-/// The quota that is set aside for one session with delegations: the amount `amount_per_account` in every one of
-/// `accounts`.
+/// The quota that is set aside for one session's creates in delegated directories. The full
+/// `amount_per_account` is reserved in each of the `charged_volumes`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SessionQuotaReservation {
     pub(crate) charged_volumes: BTreeSet<VolumeId>,
@@ -57,8 +62,8 @@ impl QuotaUsage {
         ]
     }
 
-    /// Returns the difference between this usage and `before`, field by field, in the order of
-    /// [`Self::to_amounts`].
+    /// Returns `self` minus `before`, for each of the five usage fields: directory entries, file
+    /// bytes, unlinked bytes, unlinked files, and bytes of inline data.
     pub(crate) fn amount_deltas_since(self, before: Self) -> [i64; 5] {
         std::array::from_fn(|i| self.to_amounts()[i].wrapping_sub(before.to_amounts()[i]) as i64)
     }
@@ -75,8 +80,8 @@ impl QuotaUsage {
     }
 }
 
-/// The quota account of a volume: its limits, its usage, what is reserved for delegations, and its
-/// usage meter for the bill.
+/// The quota record of a volume: its limits, its current usage, the quota set aside for creates in
+/// delegated directories, and its usage over time for billing.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Archive, Serialize, Deserialize)]
 pub(crate) struct QuotaAccount {
     pub(crate) limits: QuotaLimits,
@@ -91,8 +96,8 @@ pub fn volume_with_quota_limits(volume: VolumeId) -> VolumeId {
     volume.owner_if_job_volume().map_or(volume, VolumeId::all_jobs_pseudo_volume)
 }
 
-/// Returns the ids of the quota accounts that an inode of this volume is charged to: the volume's
-/// own, and for a job also that of all its owner's jobs.
+/// Returns the ids of the quota accounts that count an inode of `volume`. One is the volume's own
+/// account. If the volume is a job, the other is the account that all jobs of the same user share.
 pub(crate) fn charged_quota_account_ids(volume: VolumeId) -> impl Iterator<Item = VolumeId> {
     let of_jobs = volume.owner_if_job_volume().map(VolumeId::all_jobs_pseudo_volume);
     (volume != VolumeId::NONE).then_some(volume).into_iter().chain(of_jobs)
@@ -137,11 +142,15 @@ impl StateReader<'_> {
         charged_quota_account_ids(volume).filter_map(|id| self.quota_account(id).transpose())
     }
 
-    /// Checks that a volume's quota has room for more `names` and `bytes`. `own` is the size of the
-    /// growing file if that file is unlinked, otherwise 0.
+    /// Checks that a volume's quota has room for `names` more directory entries and `bytes` more
+    /// bytes.
     ///
-    /// Returns `Again` if only other unlinked files are in the way: such a file has often been
-    /// closed already, and its client reports that a moment later.
+    /// Returns `Again` instead of `QuotaExceeded` if the bytes would fit without the unlinked files
+    /// that are still open. Such a file has often been closed already, and its client reports that
+    /// a moment later.
+    ///
+    /// `own_unlinked_bytes` is the size of the growing file if that file is itself unlinked,
+    /// otherwise 0. These bytes aren't expected to become free.
     fn check_quota_headroom(
         &self,
         volume: VolumeId,
@@ -169,8 +178,8 @@ impl StateReader<'_> {
         answer
     }
 
-    /// Whether a volume is nearly full, so that clients must not decide creates there without a
-    /// request.
+    /// Whether a volume is close to its quota. Its directories must then not be delegated to
+    /// clients, so that the leader checks each create against the quota.
     pub fn is_nearly_full(&self, volume: VolumeId) -> bool {
         self.check_quota_headroom(volume, NEARLY_FULL_HEADROOM.names, NEARLY_FULL_HEADROOM.bytes, 0)
             .is_err()
@@ -213,9 +222,10 @@ impl StateReader<'_> {
         Ok(self.quota_account(volume_with_quota_limits(volume))?.is_some_and(is_full))
     }
 
-    /// Returns `Again` if `names` more names would fit a volume's quota only without the names
-    /// reserved for delegations. The leader then recalls the delegations, which frees the unused
-    /// ones.
+    /// Checks that `names` more directory entries fit a volume's quota, counting the entries that
+    /// are set aside for clients with directory delegations. Returns `Again` if only these
+    /// reservations are in the way. The leader then recalls the delegations, which frees the
+    /// reserved entries that clients haven't used.
     pub(crate) fn check_quota_after_reservations(
         &self,
         volume: VolumeId,
@@ -230,8 +240,9 @@ impl StateReader<'_> {
         let names_left = limits.names.saturating_sub(used.dir_entry_count);
         let is_in_the_way = (1..=names_left).contains(&names)
             && names + reserved_for_delegations.dir_entry_count > names_left;
-        // Wait only if there is a delegation to recall: a repair may have removed a session and
-        // left its reservation behind.
+        // Ask for a retry only if a delegation exists whose recall can free reserved quota. `ebb
+        // fsck` may have removed a session and left its reserved quota behind, and then retrying
+        // would never succeed.
         match is_in_the_way && !self.delegation_holders_and_epochs(id)?.is_empty() {
             true => Err(crate::retry_later_error(&format!(
                 "{}{}",
@@ -242,9 +253,9 @@ impl StateReader<'_> {
         }
     }
 
-    /// Returns how many more names may be reserved for delegations in a quota account. Some names
-    /// are never reserved, so that ordinary creates rarely wait for a recall. `None`: names are
-    /// unlimited.
+    /// Returns how many more directory entries of a quota may be set aside for clients' creates in
+    /// delegated directories. The last 4,096 entries are never set aside, so that ordinary creates
+    /// rarely wait for a recall. `None`: the number of entries is unlimited.
     pub(crate) fn reservable_dir_entry_count(&self, account: VolumeId) -> FsResult<Option<u64>> {
         let limited = self.quota_account(account)?.filter(|a| a.limits.names != u64::MAX);
         let taken = |a: &QuotaAccount| {
@@ -257,8 +268,8 @@ impl StateReader<'_> {
 
     /// Checks that the quota allows writing a file up to the offset `end`.
     pub(crate) fn check_quota_for_write(&self, n: &Inode, end: u64) -> FsResult<()> {
-        // Require at least one free byte for an empty file, because its grant lets the client write
-        // without another quota check.
+        // Require at least one free byte for an empty file. Once the open succeeds, the client can
+        // write to the data nodes without another quota check.
         let more = end.saturating_sub(n.size).max(u64::from(n.size == 0));
         self.check_quota_headroom(
             n.volume,
@@ -279,9 +290,11 @@ impl StateReader<'_> {
         self.check_quota_headroom(dir.volume, 0, n.size.saturating_sub(counted), counted)
     }
 
-    /// Whether `bytes` more would put a volume over its quota by more than
-    /// [`QUOTA_OVERRUN_BYTES_MAX`]. Well-behaved clients never get that far: they return their
-    /// delegations when the volume is nearly full, and report their writes each second.
+    /// Whether adding `bytes` would put a volume over its quota by more than
+    /// [`QUOTA_OVERRUN_BYTES_MAX`].
+    ///
+    /// Only a misbehaving client gets that far. Normal clients report their writes each second, and
+    /// stop creating files locally when the volume is nearly full.
     pub fn would_be_far_over_quota(&self, volume: VolumeId, bytes: u64) -> bool {
         self.charged_quota_accounts(volume).flatten().any(
             |QuotaAccount { limits, used, .. }| {
@@ -291,8 +304,11 @@ impl StateReader<'_> {
         )
     }
 
-    /// Builds a grant for a file. Under a byte quota, a write grant reaches only to the end of the
-    /// stripe with `end` or the file's size, even if the file's allocation limit is higher.
+    /// Builds the signed permission with which a client reads or writes a file on the data nodes.
+    ///
+    /// Under a byte quota, writes are permitted only up to `end` or the file's size, whichever is
+    /// larger, rounded up to a 16 MiB stripe. That holds even if the inode's `write_offset_limit`
+    /// is higher.
     pub(crate) fn make_access_grant_within_quota(
         &self,
         n: &Inode,
@@ -327,8 +343,9 @@ impl QuotaAccountEditor<'_> {
         self.kv.delete(&key(QUOTA_ACCOUNT_TABLE, &[&be_bytes(volume.0)]));
     }
 
-    /// Adds the differences `by` (see [`QuotaUsage::amount_deltas_since`]) to the usage of one quota account, if the
-    /// account exists.
+    /// Adds signed changes to the usage in a volume's quota account, if the account exists. `by`
+    /// has one change for each field of [`QuotaUsage`], as returned by
+    /// [`QuotaUsage::amount_deltas_since`].
     pub(crate) fn add_usage_deltas(&mut self, volume: VolumeId, by: [i64; 5]) -> FsResult<()> {
         if let Some(mut account) = self.reader().quota_account(volume)? {
             account.accumulate_usage_until(self.now);
@@ -340,8 +357,9 @@ impl QuotaAccountEditor<'_> {
         Ok(())
     }
 
-    /// Updates the quota accounts after the amount reserved for a session's delegations has changed
-    /// from `old` to `new`.
+    /// Updates the quota accounts when a session's reservation changes from `old` to `new`. The
+    /// reservation is the directory entries and inline bytes set aside for the session's creates in
+    /// delegated directories.
     pub(crate) fn replace_session_reservation(
         &mut self,
         old: &SessionQuotaReservation,

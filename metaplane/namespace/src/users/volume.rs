@@ -1,13 +1,14 @@
-//! Volumes: which one an inode is in, and their borders (R113, R114).
+//! Determines which volume an inode is in, and keeps operations from crossing a volume's border
+//! (R113, R114).
 //!
-//! An inode's path decides its volume, and the inode stores the answer as its volume id, or
-//! *stamp*. A new inode gets the stamp of its directory. No rename or link crosses a volume's
-//! border, and a volume's directory keeps its path, so stamps stay right. Only a change of the user
-//! table makes them wrong. Then the *volume pass* visits all inodes and corrects them. Until the
-//! pass ends, an inode's volume is found by its path.
+//! An inode's path decides its volume, and the inode caches the answer as a volume id. A new inode
+//! copies the id of its directory. These ids stay right, because no rename or link may cross a
+//! volume's border, and a volume's top directory can't be renamed. Only a change of the user table
+//! can make them wrong. A background pass then visits all inodes and corrects their ids. Until the
+//! pass ends, an inode's volume is computed from its path.
 //!
-//! A job is a volume whose directory got its stamp from [`crate::users::job`]. A file without a
-//! name keeps the stamp that it has.
+//! Each job is also a volume: [`crate::users::job`] sets the volume id of the job's directory. An
+//! unlinked file keeps its last volume id.
 
 use crate::StateReader;
 use crate::state::counters::StateCounter;
@@ -59,8 +60,8 @@ impl StateReader<'_> {
         Ok(self.counter(StateCounter::Volumes)? != 0)
     }
 
-    /// Finds the volume that contains the directory `dir`, or its subdirectory `name` if given.
-    /// Uses the path, not the stored volume ids.
+    /// Returns the volume that contains the path of `dir`, or the path `dir/name` if `name` is
+    /// given. Looks at the path itself, not at the volume ids stored in inodes.
     fn volume_containing_dir(&self, dir: InodeId, name: Option<&[u8]>) -> FsResult<VolumeId> {
         let mut prefix = Vec::new();
         for name in self.path_of(dir)?.iter().map(Vec::as_slice).chain(name) {
@@ -108,8 +109,8 @@ impl StateReader<'_> {
         self.volume_of_inode(self.handle(session, handle)?.ok_or(FsError::Stale)?.inode)
     }
 
-    /// Returns the file that a handle has open, provided that the handle has never had a write
-    /// grant.
+    /// Returns the file that a handle has open, or `None` if the handle was ever given permission
+    /// to write the file.
     pub fn file_of_read_only_handle(
         &self,
         session: SessionId,
@@ -134,8 +135,8 @@ impl StateReader<'_> {
         Ok(files)
     }
 
-    /// Whether this metadata shard created an inode in the cluster's current incarnation, and has
-    /// deleted it since.
+    /// Whether this metadata shard created `inode` and has deleted it since. Only recognises inodes
+    /// created since this cluster took ownership of the bucket.
     pub fn was_inode_deleted_in_this_shard(&self, inode: InodeId) -> FsResult<bool> {
         let incarnation = Incarnation(self.counter(StateCounter::Incarnation)? as u16);
         let number = inode.0 & ((1 << InodeId::INODE_COUNTER_BITS) - 1);
@@ -162,16 +163,20 @@ impl StateReader<'_> {
         }
     }
 
-    /// Refuses to give an inode a name in a directory of another volume. The exception is a tmpfile
-    /// from outside of all volumes: its client may have created it before the volume existed.
+    /// Fails with EXDEV if the inode `n` and the directory `dir` are in different volumes, as a
+    /// rename or link must.
+    ///
+    /// A tmpfile that belongs to no volume may get a name anywhere, because its client may have
+    /// created it before the target's volume existed.
     pub(crate) fn check_same_volume(&self, n: &Inode, dir: &Inode) -> FsResult<()> {
         let from = self.volume_of(n)?;
         let is_free = n.nlink == 0 && self.quota_account(from)?.is_none();
         if is_free || from == self.volume_of(dir)? { Ok(()) } else { Err(FsError::CrossDevice) }
     }
 
-    /// Checks that a name may take part in a rename between metadata shards: it must be neither
-    /// inside a volume nor on the path to one.
+    /// Checks that a name may take part in a rename between metadata shards. Volumes, the directory
+    /// trees with an owner and a quota, can't take part. Fails with EXDEV for a name inside a
+    /// volume, and with EBUSY for a volume's top directory or an ancestor of it.
     pub(crate) fn check_name_outside_all_volumes(&self, dir: &Inode, name: &[u8]) -> FsResult<()> {
         self.check_not_volume_root_or_ancestor(dir, name)?;
         match self.volume_of(dir)? {
@@ -190,8 +195,11 @@ impl StateReader<'_> {
         Ok(self.find_inode(at)?.filter(|n| n.is_dir()))
     }
 
-    /// Scans up to `limit` more hard links, from `from` on. Returns the path of a link that is
-    /// inside `path` while its file is outside, or the reverse. `from` is `None` at the end.
+    /// Searches for a hard link that crosses the border of the subtree `path`: one name is inside,
+    /// and the other outside. Returns the link's path.
+    ///
+    /// Each call checks up to `limit` hard links, starting at the cursor `from` (`None`: at the
+    /// beginning). The call advances `from`, and sets it to `None` when no links are left.
     pub fn find_hard_link_crossing_subtree(
         &self,
         path: &str,
@@ -233,7 +241,9 @@ impl StateReader<'_> {
 }
 
 impl CommandContext<'_> {
-    /// Installs a newer user table. With `after`, the present table must have that version.
+    /// Stores a new table of users and volumes, if its version is higher than the stored one. If
+    /// `after` is given, works as a compare-and-swap: fails unless the stored table has the version
+    /// `after`.
     pub(crate) fn set_user_table(
         &mut self,
         user_table: &UserTable,
@@ -257,8 +267,9 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Rewrites the volume paths and quota accounts to match the user table. If inodes may now have
-    /// wrong volume ids, starts the background pass that corrects them.
+    /// Updates the records that are derived from the user table: the index from path to volume, and
+    /// the quota accounts. If existing inodes may now be in another volume, starts the background
+    /// pass that corrects each inode's stored volume id.
     pub(crate) fn sync_with_user_table(&mut self) -> FsResult<()> {
         let user_table = self.reader().user_table()?;
         self.kv.set_counter(StateCounter::UserTable, user_table.version);
@@ -302,8 +313,8 @@ impl CommandContext<'_> {
         Ok(())
     }
 
-    /// Ends the write grants of these files. For a deleted file, data nodes are told once more to
-    /// drop its data.
+    /// Makes the data nodes refuse further writes to these files under the permissions that clients
+    /// already hold. If a file is already deleted, tells the data nodes again to drop its data.
     pub(crate) fn revoke_write_grants(&mut self, files: &[InodeId]) -> FsResult<()> {
         for &inode in files {
             if self.reader().was_inode_deleted_in_this_shard(inode)? {
@@ -324,7 +335,8 @@ impl CommandContext<'_> {
         self.kv.set_counter(StateCounter::StampFrom, 1);
     }
 
-    /// Continues the background pass that corrects the inodes' volume ids, by up to `limit` inodes.
+    /// Recomputes the stored volume id of the next `limit` inodes. This is one step of a background
+    /// pass over all inodes, which runs after volumes were added or removed.
     pub(crate) fn continue_reassigning_inode_volumes(&mut self, limit: u32) -> FsResult<()> {
         let from = self.reader().counter(StateCounter::StampFrom)?;
         if from == 0 {

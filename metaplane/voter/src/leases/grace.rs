@@ -1,8 +1,9 @@
-//! Grace periods (docs/change/PROTOCOL-CLIENTS.md, R171): inodes that a client has given up, while
-//! its kernel may still use their names or attributes.
+//! Kernel cache grace periods (docs/change/PROTOCOL-CLIENTS.md, R171). A client may return its
+//! lease or delegation on an inode while its kernel still caches the inode's name or attributes.
+//! Other clients' changes of the inode then wait until that kernel cache has expired.
 //!
-//! A grace period is a short lease that can't be recalled or renewed. It ends only with its time,
-//! so it outlasts the client's epoch and its session.
+//! A grace period works like a short lease that can't be recalled or renewed. It ends only when its
+//! time is up, even if the client resets its cache or its session ends earlier.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -11,12 +12,16 @@ use ebb_dataplane_protocol::{InodeId, SessionId};
 use std::collections::VecDeque;
 use std::time::Instant;
 
-/// The grace periods of one leader. Each is in the table for `KERNEL_CACHE_GRACE_PERIOD_MAX` at most.
+/// One leader's table of grace periods: the short times in which a client's kernel may still cache
+/// an inode on which the client has no lease any more. A grace period lasts
+/// `KERNEL_CACHE_GRACE_PERIOD_MAX` at most.
 #[derive(Default)]
 pub(super) struct KernelCacheGracePeriods {
-    /// For each inode, the sessions and the ends of their periods.
+    /// For each inode, the sessions whose kernels may still cache it, each with the time at which
+    /// that kernel cache expires.
     deadlines_by_inode: HashMap<InodeId, Vec<(SessionId, Instant)>>,
-    /// The ends in the order in which the periods began, for [`Self::expire`].
+    /// The end time and the inode of each kernel cache grace period, in the order in which the
+    /// periods began. [`Self::expire`] works through this queue.
     expiry_queue: VecDeque<(Instant, InodeId)>,
 }
 
@@ -38,7 +43,9 @@ impl KernelCacheGracePeriods {
         self.expiry_queue.push_back((end, inode));
     }
 
-    /// When the last period on an inode ends. The period of `besides` doesn't count.
+    /// Returns the time at which the last kernel cache grace period on an inode ends. From then on
+    /// no client's kernel caches the inode without a lease. The grace period of `excluded_session`
+    /// is ignored.
     pub(super) fn latest_grace_deadline(
         &self,
         inode: InodeId,
@@ -48,14 +55,16 @@ impl KernelCacheGracePeriods {
         periods.filter(|(holder, _)| Some(*holder) != excluded_session).map(|(_, end)| *end).max()
     }
 
-    /// The inodes on which a session has a period.
+    /// Returns the inodes that the session's kernel may still cache without a lease, that is, on
+    /// which the session has a grace period.
     pub(super) fn inodes_of(&self, session: SessionId) -> impl Iterator<Item = InodeId> {
         let all = self.deadlines_by_inode.iter();
         all.filter(move |(_, periods)| periods.iter().any(|(holder, _)| *holder == session))
             .map(|(inode, _)| *inode)
     }
 
-    /// Deletes periods that have ended. A short period stays until those before it have ended.
+    /// Removes the kernel cache grace periods that have ended. The queue is ordered by start time,
+    /// so an ended period may stay until the periods that began before it have ended, too.
     pub(super) fn expire(&mut self, now: Instant) {
         while let Some((_, inode)) = self.expiry_queue.pop_front_if(|(end, _)| *end <= now) {
             let Some(periods) = self.deadlines_by_inode.get_mut(&inode) else { continue };

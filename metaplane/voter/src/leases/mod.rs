@@ -1,14 +1,18 @@
-//! The leases on metadata that clients cache (docs/change/PROTOCOL.md, R52 to R55). Used where
-//! commands are applied and where replies wait. [`ebb_metaplane_protocol::lease`] has the rules.
+//! The leader's leases on the metadata that clients cache (docs/change/PROTOCOL.md, R52 to R55).
+//! [`ebb_metaplane_protocol::lease`] has the rules.
 //!
-//! When a client reads an inode, [`CacheLeaseTable`] (`table`) notes that the client has cached it. When a
-//! command changes the inode, the table queues a recall for that client's next watch call. The
-//! command's reply waits until the client has confirmed the recall, or its lease has expired.
-//! `grace` lists the inodes that only a client's kernel may still use (R171).
-//! `open_leases` lists the files that clients have open without a handle in the log (R59).
+//! 1. When a client reads an inode, [`CacheLeaseTable`] (`table`) notes that the client caches it.
+//! 2. When a command changes the inode, the table queues a recall. The client gets the recall in
+//!    the reply to its *watch call*, a long poll that also renews its lease.
+//! 3. The command's reply waits until the client has confirmed the recall, or until the client's
+//!    lease has expired.
 //!
-//! Those three files have no I/O and no clock. This file adds the lock, the clock and the waiting.
-//! `client/src/lease` simulates them together with the client's cache.
+//! `grace` lists the inodes that a client's kernel may still cache after the client has returned
+//! its lease (R171). `open_leases` lists the files that clients have opened for reading without a
+//! Raft log entry (R59).
+//!
+//! These three modules have no I/O and no clock, so `client/src/lease` can simulate them together
+//! with the client's cache. This file adds the lock, the clock and the waiting.
 
 mod grace;
 mod open_leases;
@@ -27,16 +31,19 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Instant;
 use tokio::sync::Notify;
 
-/// The ids of the changes to cached metadata whose recalls must be confirmed before a reply is
-/// sent.
+/// The ids of the cache invalidations that a reply must wait for. An invalidation is complete when
+/// no client can still use its cached copy of the changed inodes.
 pub type PendingInvalidationIds = Vec<u64>;
 
-/// Identifies the commands that are applied for a client's request.
+/// Links a Raft command to the client request that caused it, so that the lease tables know which
+/// client sent the command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CommandId {
-    /// The command in the metadata shard that got the request.
+    /// A client's mutation, identified by its session and request sequence number. Used in the
+    /// metadata shard to which the client sent the mutation.
     Request(SessionId, Sequence),
-    /// The commands of a transaction in the shard from which it moves a name.
+    /// A rename between metadata shards, identified by its transaction id. Used in the source
+    /// shard, for the commands that prepare and finish the rename there.
     Transaction(u128),
 }
 
@@ -45,13 +52,14 @@ pub enum CommandId {
 #[derive(Default)]
 pub struct SharedCacheLeases {
     lease_tables: Mutex<LeaseTables>,
-    /// Set while no client has a lease and no reply waits for a recall. Lets callers skip the
-    /// mutex.
+    /// Set while no client caches any inode and no reply waits for a cache invalidation. Callers
+    /// read this flag to avoid taking the mutex.
     has_no_leases_or_waiters: AtomicBool,
-    /// Set while some change to cached metadata has unconfirmed recalls, so that replies which show
-    /// that change have to wait.
+    /// Set while some client may still cache the old version of a changed inode. Replies that
+    /// contain such an inode have to wait.
     has_pending_invalidations: AtomicBool,
-    /// Notified when all recalls of a change are answered, or their leases have ended.
+    /// Wakes the waiting replies when a cache invalidation completes: every client has confirmed
+    /// that it dropped the changed inodes, or has lost its lease.
     invalidation_completed: Notify,
 }
 
@@ -59,16 +67,17 @@ pub struct SharedCacheLeases {
 struct LeaseTables {
     cache_leases: CacheLeaseTable,
     open_leases: OpenLeaseTable,
-    /// For each session with a pending `WatchRequest` call (a long poll), the notification that wakes the
-    /// call when there is a recall.
+    /// For each session with a pending watch call (the client's long poll), the notification that
+    /// wakes the call when there is a recall.
     watch_call_wakers: HashMap<SessionId, Arc<Notify>>,
     /// Sessions that get no new leases of any kind, because their user has too many (R122).
     sessions_over_lease_quota: HashSet<SessionId>,
-    /// The directories whose delegations are recalled, by holding session. The session's next
-    /// `WatchRequest` reply carries them.
+    /// For each session, the delegated directories that it must be asked to return. The reply to
+    /// the session's next watch call (its long poll) carries these recalls.
     delegation_recalls_by_session: HashMap<SessionId, HashSet<InodeId>>,
-    /// For each command in flight, its session, and the directories whose entries that client
-    /// keeps cached.
+    /// For each command in flight: the session that sent it, and the directories that the command
+    /// needn't recall from that session's cache. Each directory comes with the client's cache epoch
+    /// for which the exemption holds.
     recall_exemptions_by_command: HashMap<CommandId, (SessionId, Vec<(InodeId, u64)>)>,
 }
 
@@ -79,7 +88,8 @@ impl LeaseTables {
     }
 }
 
-/// The guard of [`SharedCacheLeases::exempt_dirs_from_recall`]. Dropping it ends the exemption from recalls.
+/// While this guard exists, a command doesn't recall certain directories from the cache of the
+/// client that sent the command. Returned by [`SharedCacheLeases::exempt_dirs_from_recall`].
 pub struct RecallExemptionGuard<'a>(&'a SharedCacheLeases, CommandId);
 
 impl Drop for RecallExemptionGuard<'_> {
@@ -105,8 +115,8 @@ impl SharedCacheLeases {
         self.lease_tables.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Runs `f` on the locked lease tables. Then updates the lock-free flags, and wakes waiting
-    /// replies if a change has no more recalls.
+    /// Runs `f` on the locked lease tables, and then updates the lock-free flags. If `f` has
+    /// completed a cache invalidation, wakes the replies that wait for invalidations.
     fn with_locked_tables<T>(&self, f: impl FnOnce(&mut LeaseTables) -> T) -> T {
         let mut state = self.lock_tables();
         let (before, timer) = (
@@ -118,7 +128,9 @@ impl SharedCacheLeases {
         self.has_no_leases_or_waiters
             .store(state.cache_leases.has_no_leases_or_waiters(), Ordering::SeqCst);
         self.has_pending_invalidations.store(after > 0, Ordering::SeqCst);
-        // Replies sleep until the first timer or lease ends, so an earlier timer has to wake them.
+        // A waiting reply sleeps until the earliest deadline that it knows: the expiry of a
+        // client's lease or kernel cache. If `f` has added an earlier deadline, the waiters must
+        // wake up to shorten their sleep.
         let is_earlier = |first| timer.is_none_or(|timer| first < timer);
         if after < before
             || state.cache_leases.earliest_kernel_cache_expiry().is_some_and(is_earlier)
@@ -137,10 +149,13 @@ impl SharedCacheLeases {
         });
     }
 
-    /// Whether no client has a lease, so that commands need no tracking. The answer stays true
-    /// while the caller applies commands: a lease is granted only within a read of the state, and
-    /// the caller's write lock excludes reads. A grace period may begin meanwhile, but it matters
-    /// only after a command that has yet to be proposed.
+    /// Whether no client caches any inode and no reply waits. Then the caller can apply commands
+    /// without recording which inodes they read and change.
+    ///
+    /// A `true` answer stays valid while the caller applies commands. Leases are granted only
+    /// during reads of the state, and the caller's write lock excludes reads. A grace period for a
+    /// client's kernel cache may begin meanwhile, but it affects only commands that are proposed
+    /// later.
     pub fn has_no_leases_or_waiters(&self) -> bool {
         self.has_no_leases_or_waiters.load(Ordering::SeqCst)
     }
@@ -150,15 +165,15 @@ impl SharedCacheLeases {
         self.lock_tables().cache_leases.is_cached_by_any_client(inode)
     }
 
-    /// Whether some change to cached metadata has unconfirmed recalls, so that replies may have to
-    /// wait.
+    /// Whether some client may still cache the old version of a changed inode. If so, replies that
+    /// contain this inode have to wait.
     pub fn has_pending_invalidations(&self) -> bool {
         self.has_pending_invalidations.load(Ordering::SeqCst)
     }
 
-    /// Exempts `dirs` from being recalled from a session by that session's own command with this
-    /// sequence number, for as long as the returned guard exists. The client updates its cache of
-    /// those directories itself.
+    /// Keeps `command` from recalling the given directories from `session`, the client that sent
+    /// the command. That client updates its cache of these directories itself. The exemption lasts
+    /// until the returned guard is dropped. Returns `None` if no directories are given.
     pub fn exempt_dirs_from_recall(
         &self,
         command: CommandId,
@@ -174,8 +189,9 @@ impl SharedCacheLeases {
         Some(RecallExemptionGuard(self, command))
     }
 
-    /// The epoch that a client had in a metadata shard when it sent a request that is still in
-    /// flight; 0: none.
+    /// Returns the client's cache epoch at the metadata shard `shard`, as named in the running
+    /// request `command`. The epoch identifies the client's cache: a new epoch voids all of its
+    /// leases. Returns 0 if the request names no epoch for that shard.
     pub fn client_cache_epoch_of_request(&self, command: CommandId, shard: u8) -> u64 {
         let state = self.lock_tables();
         let epochs = state
@@ -187,7 +203,8 @@ impl SharedCacheLeases {
         epochs.filter(|epoch| issuing_shard_of(*epoch) == shard).max().unwrap_or(0)
     }
 
-    /// See [`CacheLeaseTable::begin_kernel_cache_grace`].
+    /// Notes that the session's kernel may cache these inodes for a short grace period, in which
+    /// other clients' changes of them wait. See [`CacheLeaseTable::begin_kernel_cache_grace`].
     pub fn begin_kernel_cache_grace(&self, session: SessionId, inodes: &[InodeId]) {
         if !inodes.is_empty() {
             self.with_locked_tables(|s| {
@@ -196,23 +213,30 @@ impl SharedCacheLeases {
         }
     }
 
-    /// See [`CacheLeaseTable::inodes_in_kernel_cache_grace`].
+    /// Returns the inodes that the session's kernel may still cache although the session has no
+    /// lease on them. See [`CacheLeaseTable::inodes_in_kernel_cache_grace`].
     pub fn inodes_in_kernel_cache_grace(&self, session: SessionId) -> Vec<InodeId> {
         self.lock_tables().cache_leases.inodes_in_kernel_cache_grace(session)
     }
 
-    /// See [`CacheLeaseTable::kernel_cache_expiry_wait_count`].
+    /// Returns how many cache invalidations had to wait for a client's kernel cache to expire, in
+    /// this Raft term. See [`CacheLeaseTable::kernel_cache_expiry_wait_count`].
     pub fn kernel_cache_expiry_wait_count(&self) -> u64 {
         self.lock_tables().cache_leases.kernel_cache_expiry_wait_count()
     }
 
-    /// Marks a directory that all users change, so that replies which show it wait only for its own
-    /// recalls. See [`CacheLeaseTable::isolate_recalls_of_shared_dir`].
+    /// Marks `dir` as the directory that all users change, so that one user's slow client can't
+    /// delay everybody. A reply that contains `dir` then waits only until clients have dropped
+    /// `dir` itself, not other changed inodes. See
+    /// [`CacheLeaseTable::isolate_recalls_of_shared_dir`].
     pub fn isolate_recalls_of_shared_dir(&self, dir: InodeId) {
         self.lock_tables().cache_leases.isolate_recalls_of_shared_dir(dir);
     }
 
-    /// Records an applied command. `by` is set if a client's request has caused it.
+    /// Recalls the inodes that an applied command has `written` from the clients that cache them.
+    /// `read` has the inodes that the command has only read. `command_id` is set if a client's
+    /// request has caused the command. Returns the cache invalidations that the command's reply
+    /// must wait for.
     pub fn invalidate_caches_for_command(
         &self,
         read: &[InodeId],
@@ -241,8 +265,9 @@ impl SharedCacheLeases {
         })
     }
 
-    /// Returns the changes whose recalls a reply that shows these inodes must wait for. Must be
-    /// called within the read of the state that returned the inodes.
+    /// Returns the cache invalidations that must complete before a reply with the inodes `seen` may
+    /// be sent. Otherwise one client would see a change while another still used the old version.
+    /// Call this inside the same read of the state machine that returned the inodes.
     pub fn invalidations_blocking_read(&self, seen: &[InodeId]) -> PendingInvalidationIds {
         if seen.is_empty() {
             PendingInvalidationIds::new()
@@ -251,22 +276,24 @@ impl SharedCacheLeases {
         }
     }
 
-    /// Whether a reply that shows this inode can be sent without waiting for recalls. Must be
-    /// called within the read of the state that returned the inode.
+    /// Whether this inode can be sent to a client at once, because no other client can still use an
+    /// older cached version. No command may be applied between reading the inode and this call.
     pub fn has_no_pending_invalidation(&self, inode: InodeId) -> bool {
         !self.has_pending_invalidations()
             || self.lock_tables().cache_leases.has_no_pending_invalidation(inode)
     }
 
-    /// Grants a session a lease to cache these inodes. Must be called within the read of the state
-    /// from which the client gets the inodes.
+    /// Grants a session a lease to cache these inodes. No command may be applied between reading
+    /// the inodes for the client and this call.
     pub fn grant(&self, session: SessionId, inodes: &[InodeId]) -> Option<CacheLease> {
         self.with_locked_tables(|s| s.grant(session, inodes))
     }
 
-    /// Grants a cache lease on `inodes`, and open leases on up to the first `files` of those
-    /// inodes, which must not be unlinked. Returns the cache lease and the number of leading inodes
-    /// that got an open lease, or `None` if no inode got one.
+    /// Grants a lease to cache `inodes`. Also records that the session has the first `file_count`
+    /// of them open for reading, as *open leases*. These files must not be unlinked.
+    ///
+    /// A limit may allow fewer open leases. Returns the cache lease and the number of open leases
+    /// granted, or `None` if there are none.
     pub fn grant_cache_and_open_leases(
         &self,
         session: SessionId,
@@ -283,12 +310,16 @@ impl SharedCacheLeases {
         })
     }
 
-    /// Whether this leader has yet to call [`Self::set_prior_term_lease_holders`].
+    /// Whether this leader doesn't know yet which sessions may still have files open under leases
+    /// from earlier leaders. Until [`Self::set_prior_term_lease_holders`] is called, no unlinked
+    /// file may be deleted.
     pub fn are_prior_term_holders_unknown(&self) -> bool {
         self.lock_tables().open_leases.are_prior_term_holders_unknown()
     }
 
-    /// Records the sessions that may have open leases from leaders before `term`.
+    /// Records the sessions that may have opened files for reading at a leader before `term`. Such
+    /// opens (*open leases*) were only in that leader's memory, so these sessions may have any file
+    /// open.
     pub fn set_prior_term_lease_holders(&self, term: u64, sessions: Vec<SessionId>) {
         self.lock_tables().open_leases.set_prior_term_lease_holders(term, sessions);
     }
@@ -298,12 +329,15 @@ impl SharedCacheLeases {
         self.lock_tables().open_leases.sessions()
     }
 
-    /// The sessions that may still have these unlinked files open under a lease.
+    /// Returns the sessions that may still have one of these unlinked files open for reading,
+    /// without a handle in the Raft log.
     pub fn sessions_with_open_leases_on(&self, files: &[InodeId]) -> HashSet<SessionId> {
         self.lock_tables().open_leases.holders(files)
     }
 
-    /// Returns those of these files that have no open lease. Recalls the open leases of the others.
+    /// Returns the unlinked `files` that may be deleted, because no client has them open for
+    /// reading under an *open lease*, which only the leader's memory records. For the other files,
+    /// asks the clients to return their open leases.
     pub fn recall_open_leases(&self, files: &[InodeId]) -> Vec<InodeId> {
         let mut state = self.lock_tables();
         let LeaseTables { open_leases, watch_call_wakers, .. } = &mut *state;
@@ -353,16 +387,18 @@ impl SharedCacheLeases {
         !self.has_no_leases_or_waiters() && self.lock_tables().cache_leases.has_client(session)
     }
 
-    /// Handles the first part of a `WatchRequest` call, the long poll with which a client renews its lease
-    /// and confirms recalls. The session must be live, and the caller must have confirmed this
-    /// voter's leadership after the call arrived.
+    /// Begins a watch call, the long poll with which a client renews its cache lease and confirms
+    /// recalls. Returns the reply so far, without waiting; [`Self::finish_watch_call`] then waits
+    /// for new recalls. The session must be live, and the caller must have confirmed this voter's
+    /// leadership after the call arrived.
     pub fn watch(&self, session: SessionId, begin_watch_call: &WatchRequest) -> WatchReply {
         self.with_locked_tables(|s| {
             s.open_leases.release_returned_leases(session, &begin_watch_call.returned_open_leases);
             let answer = s.cache_leases.watch(session, begin_watch_call, Instant::now());
-            // The client's report that its older open leases have ended counts only if it names the
-            // present lease epoch. Another epoch belongs to another leader, or to a lease that has
-            // ended.
+            // The client reports that it has no files open any more under leases from before the
+            // cache epoch that it names. The report counts only if that is the client's current
+            // cache epoch at this leader. Any other epoch comes from another leader, or from a
+            // cache lease that has expired.
             if begin_watch_call.cache_epoch_of_open_leases != 0
                 && begin_watch_call.cache_epoch_of_open_leases == answer.cache_epoch
             {
@@ -372,7 +408,8 @@ impl SharedCacheLeases {
         })
     }
 
-    /// Decides which users have used up their share of leases or open leases, and get no more.
+    /// Finds the users who have used up their fair share of the table of cached inodes, or of the
+    /// table of open files (open leases). The sessions of these users get no further leases.
     /// `sessions` lists each session that was opened with a token, with its user.
     pub fn enforce_user_lease_quotas(
         &self,
@@ -388,8 +425,8 @@ impl SharedCacheLeases {
         s.sessions_over_lease_quota = users.into_values().flatten().collect();
     }
 
-    /// Recalls the delegation of `dir` from a session (R49). Returns `false` if the client has no
-    /// live lease, and so can't be making changes now.
+    /// Asks a session to return its delegation of `dir` (R49). Returns whether the client's cache
+    /// lease is still valid. If it isn't, the client can't be making changes in the directory now.
     pub fn recall_delegation(&self, session: SessionId, dir: InodeId) -> bool {
         let mut state = self.lock_tables();
         if state.cache_leases.has_client(session) {
@@ -401,8 +438,8 @@ impl SharedCacheLeases {
         state.cache_leases.has_lease(session, Instant::now())
     }
 
-    /// Handles the second part of a `WatchRequest` call (a client's long poll): waits until there is a
-    /// recall to report, or until the poll's time is up.
+    /// Completes a client's watch call (its long poll) that [`Self::watch`] has begun. Waits until
+    /// there is a recall for the client or the poll's time is up, and adds the recalls to `answer`.
     pub async fn finish_watch_call(&self, session: SessionId, answer: WatchReply) -> WatchReply {
         let mut answer = self.wait_for_recalls(session, answer).await;
         let recalled_dirs = self.lock_tables().delegation_recalls_by_session.remove(&session);
@@ -418,7 +455,8 @@ impl SharedCacheLeases {
             return answer;
         }
         let call: Arc<Notify> = Arc::default();
-        // Only the latest call of a session gets the recalls.
+        // A session may have an older watch call (long poll) still waiting here. Only the latest
+        // call gets the recalls, so the older one is woken and returns.
         if let Some(before) =
             self.lock_tables().watch_call_wakers.insert(session, Arc::clone(&call))
         {
@@ -446,15 +484,16 @@ impl SharedCacheLeases {
         answer
     }
 
-    /// Whether a session has recalls of open leases or of delegations that it must be told about.
+    /// Whether the session must still be asked to return a delegation, or a lease on a file that it
+    /// has open for reading. Recalls of cached inodes don't count here.
     fn has_open_lease_or_delegation_recalls(&self, session: SessionId) -> bool {
         let state = self.lock_tables();
         state.open_leases.has_unsent_recalls(session)
             || state.delegation_recalls_by_session.contains_key(&session)
     }
 
-    /// Waits until no client can still use what it cached before the changes `waits`: each recall
-    /// is confirmed, or its lease has expired.
+    /// Waits until the given cache invalidations are complete, so that no client can still use the
+    /// old metadata. Each affected client has then confirmed its recall, or its lease has expired.
     pub async fn wait_for_invalidations(&self, invalidation_ids: &[u64]) {
         loop {
             let settled = self.invalidation_completed.notified();

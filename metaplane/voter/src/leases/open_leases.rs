@@ -1,5 +1,6 @@
-//! The leader's table of open leases: the files that clients have open without a handle in the log
-//! (docs/change/PROTOCOL.md, R59).
+//! The leader's table of *open leases* (docs/change/PROTOCOL.md, R59). An open lease says that a
+//! client has a file open for reading. Unlike a file handle, it is only in the leader's memory, so
+//! the open needs no Raft log entry.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
 
@@ -14,27 +15,29 @@ const OPEN_LEASES_MAX: usize = 2_000_000;
 #[derive(Default)]
 struct SessionOpenLeases {
     files: HashSet<InodeId>,
-    /// The lowest lease number that an open lease of this session can still have, as the client
-    /// last reported.
+    /// The client has reported that it no longer uses leases with numbers below this one. Lease
+    /// numbers rise with each lease that the leader grants.
     lowest_valid_lease_number: u64,
-    /// The files whose open leases are recalled. Each has the number of its latest open lease, and
-    /// whether the client has been sent the recall.
+    /// The open files whose leases the session must return. The value is the lease's number, and
+    /// whether the recall was already sent to the client.
     recalls_by_inode: BTreeMap<InodeId, (u64, bool)>,
 }
 
-/// The open leases that this leader has granted, and the sessions that may still have open leases
-/// from an earlier leader.
+/// The table of open leases. An open lease records in the leader's memory that a session has a file
+/// open for reading, so that the file isn't deleted after an unlink. The table also lists the
+/// sessions that may still have open leases from an earlier leader.
 ///
-/// An open lease doesn't expire with the lease on the client's cache. It ends when the session
-/// returns the file, or when the session ends.
+/// An open lease doesn't expire with the client's cache lease. It ends when the session returns it,
+/// or when the session ends.
 #[derive(Default)]
 pub struct OpenLeaseTable {
     term: u64,
     holders_and_lease_numbers_by_inode: HashMap<InodeId, Vec<(SessionId, u64)>>,
     sessions: HashMap<SessionId, SessionOpenLeases>,
     open_lease_count: usize,
-    /// The sessions that may still have open leases from an earlier leader. `None` until this
-    /// leader has read that list from the state.
+    /// The sessions that may still have files open for reading under leases from an earlier leader.
+    /// This leader doesn't know which files these are. `None` until this leader has read the list
+    /// of sessions from the state machine.
     prior_term_lease_holders: Option<HashSet<SessionId>>,
 }
 
@@ -46,9 +49,9 @@ impl OpenLeaseTable {
         }
     }
 
-    /// Sets the sessions that may have open leases from earlier leaders. These are the sessions
-    /// that the state machine listed as allowed to have open leases, at or after the start of this
-    /// leadership.
+    /// Sets the sessions that may still have files open for reading under leases from earlier
+    /// leaders. `sessions` must be the state machine's list of the sessions that may have such
+    /// leases, read after this leader's `term` began.
     pub fn set_prior_term_lease_holders(
         &mut self,
         term: u64,
@@ -59,15 +62,16 @@ impl OpenLeaseTable {
         }
     }
 
-    /// Whether this leader doesn't know yet which sessions may have open leases from earlier
-    /// leaders ([`Self::set_prior_term_lease_holders`]).
+    /// Whether this leader doesn't know yet which sessions may have files open under leases from
+    /// earlier leaders. It learns that through [`Self::set_prior_term_lease_holders`].
     pub fn are_prior_term_holders_unknown(&self) -> bool {
         self.prior_term_lease_holders.is_none()
     }
 
-    /// Grants `session` an open lease on a file, with the `number` of a lease on its cache. The
-    /// file must have a name, and no command may be applied between reading the file and this call.
-    /// Returns `false` if there are too many open leases.
+    /// Records that `session` has a file open for reading (an open lease). `lease_number` is the
+    /// number of the cache lease that is granted in the same reply. The file must not be unlinked,
+    /// and no command may be applied between reading the file and this call. Returns `false` if
+    /// there are too many open leases.
     pub fn try_grant_open_lease(
         &mut self,
         session: SessionId,
@@ -89,7 +93,8 @@ impl OpenLeaseTable {
         true
     }
 
-    /// Whether the sessions of one user may get more open leases (R122).
+    /// Whether one user's `sessions` are still within their fair share of this table, and so may
+    /// get leases on more open files (R122).
     pub fn can_grant_more_leases_to(&self, sessions: &[SessionId]) -> bool {
         let own = sessions.iter().filter_map(|s| self.sessions.get(s)).map(|b| b.files.len()).sum();
         ebb_dataplane_protocol::share::fair_share_allows_entry(
@@ -99,8 +104,11 @@ impl OpenLeaseTable {
         )
     }
 
-    /// Ends the open leases that `session` returns, because it has closed the files or has got
-    /// handles for them. Each file comes with a lease number; a newer open lease on the file stays.
+    /// Ends the open leases that `session` returns. The client has closed these files, or has
+    /// reopened them with a handle in the Raft log.
+    ///
+    /// Each file comes with the number of the returned lease. If the session has since got a lease
+    /// with a higher number on the file, that lease stays.
     pub fn release_returned_leases(
         &mut self,
         session: SessionId,
@@ -114,7 +122,8 @@ impl OpenLeaseTable {
         }
     }
 
-    /// Ends all open leases of `session` with numbers below `since`, whichever leader granted them.
+    /// Ends the leases of `session` on open files that are older than `lowest_valid_lease_number`.
+    /// This includes all such leases from earlier leaders.
     pub fn release_leases_older_than(
         &mut self,
         session: SessionId,
@@ -124,8 +133,8 @@ impl OpenLeaseTable {
             unsettled.remove(&session);
         }
         let Some(leases) = self.sessions.get_mut(&session) else { return };
-        // Nothing to do if the number is unchanged. That is the usual case, because every `Watch`
-        // call reports the number.
+        // Nothing to do if `lowest_valid_lease_number` is unchanged. That is the usual case,
+        // because the client reports the number in each of its long polls.
         if std::mem::replace(&mut leases.lowest_valid_lease_number, lowest_valid_lease_number)
             == lowest_valid_lease_number
         {
@@ -156,7 +165,7 @@ impl OpenLeaseTable {
         }
     }
 
-    /// Deletes the open leases of a session that has ended.
+    /// Forgets which files a session has open for reading, because the session has ended.
     pub fn remove_session(&mut self, session: SessionId) {
         if let Some(unsettled) = &mut self.prior_term_lease_holders {
             unsettled.remove(&session);
@@ -167,7 +176,8 @@ impl OpenLeaseTable {
         }
     }
 
-    /// Sessions that may have an open lease on one of these files.
+    /// Returns the sessions that may have one of these files open for reading under a lease. This
+    /// includes every session that may still have leases from an earlier leader.
     pub fn holders(&self, files: &[InodeId]) -> HashSet<SessionId> {
         let holders = files
             .iter()
@@ -180,7 +190,8 @@ impl OpenLeaseTable {
             .collect()
     }
 
-    /// Sessions that may have any open lease.
+    /// Returns all sessions that may have at least one file open under a lease, from this leader or
+    /// an earlier one.
     pub fn sessions(&self) -> HashSet<SessionId> {
         self.sessions
             .keys()
@@ -189,9 +200,11 @@ impl OpenLeaseTable {
             .collect()
     }
 
-    /// Whether an unlinked file may be deleted: no session has an open lease on it, and none will
-    /// get one. Any existing open lease is recalled, and `wake` is called for each session that
-    /// doesn't know of the recall yet.
+    /// Returns `true` if an unlinked file may be deleted, because no session has it open for
+    /// reading under a lease. An unlinked file gets no new leases, so the answer stays true.
+    ///
+    /// If the file has such leases, queues their recalls, and calls `wake` for each session whose
+    /// recall is new.
     pub fn is_deletable_else_recall_leases(
         &mut self,
         inode: InodeId,
@@ -210,9 +223,9 @@ impl OpenLeaseTable {
         false
     }
 
-    /// Returns the files whose open leases a session must give back, each with its lease number,
-    /// and marks those recalls as sent. The session then closes each file, or opens it with a
-    /// handle.
+    /// Returns the open files whose leases a session must return, each with its lease number, and
+    /// marks these recalls as sent. A client that still needs such a file first reopens it with a
+    /// handle in the Raft log.
     pub fn next_recalls_to_send(&mut self, session: SessionId) -> Vec<(InodeId, u64)> {
         let Some(leases) = self.sessions.get_mut(&session) else { return Vec::new() };
         let first = leases.recalls_by_inode.iter_mut().take(RECALLS_PER_REPLY_MAX);
@@ -224,7 +237,8 @@ impl OpenLeaseTable {
             .collect()
     }
 
-    /// Whether a session has recalls of open leases that it hasn't been sent yet.
+    /// Whether the leader wants a lease on an open file back from this session, and hasn't told the
+    /// client yet.
     pub fn has_unsent_recalls(&self, session: SessionId) -> bool {
         let wanted = self.sessions.get(&session).map(|b| &b.recalls_by_inode);
         wanted.is_some_and(|w| w.values().take(RECALLS_PER_REPLY_MAX).any(|(_, told)| !told))

@@ -12,14 +12,15 @@ use ebb_metaplane_protocol::lease::{
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::{Duration, Instant};
 
-/// The maximum numbers of clients with a metadata cache, of inodes cached by one client, and of
-/// inodes cached by all clients. Beyond a limit a client gets replies without a lease, and has to
-/// ask each time.
+/// Maximum number of clients with a metadata cache. The next two constants limit the inodes that
+/// one client caches, and that all clients cache. Beyond any of these limits a client gets replies
+/// without a lease, and has to ask the leader each time.
 const CACHING_CLIENTS_MAX: usize = 10_000;
 const LEASED_INODES_PER_CLIENT_MAX: usize = 200_000;
 const LEASED_INODES_TOTAL_MAX: usize = 2_000_000;
 
-/// A recall that the client has not confirmed yet.
+/// A recall: the leader's request that a client drop an inode from its cache. It is kept until the
+/// client confirms it.
 struct UnconfirmedRecall {
     recall_number: u64,
     inode: InodeId,
@@ -29,13 +30,15 @@ struct UnconfirmedRecall {
 
 struct ClientCacheState {
     cache_epoch: u64,
-    /// The number of the client's latest `WatchRequest` call.
+    /// The number of the client's latest watch call, the long poll that renews its cache lease.
+    /// Lets the leader recognise delayed older calls.
     last_watch_call_number: u64,
     lease_expires_at: Instant,
     /// The inodes in the client's cache, each with the number of its latest lease.
     lease_numbers_by_inode: HashMap<InodeId, u64>,
     unconfirmed_recalls: VecDeque<UnconfirmedRecall>,
-    /// The number of the last recall that has been sent to the client.
+    /// Recalls of cached inodes are numbered consecutively for each client. This is the highest
+    /// number that has been sent to the client.
     last_sent_recall_number: u64,
     next_recall_number: u64,
 }
@@ -43,48 +46,59 @@ struct ClientCacheState {
 /// A command that changed cached inodes. It is tracked until all clients have removed those inodes
 /// from their caches.
 struct PendingCacheInvalidation {
-    /// The inodes that this command changed, and those changed by later commands whose replies wait
-    /// for this one.
+    /// The inodes whose new state must not be sent to clients until this invalidation completes.
+    /// These are the inodes that the command changed, plus the inodes changed by later commands
+    /// that wait for this invalidation.
     changed_inodes: HashSet<InodeId>,
-    /// The inodes that were read by the commands and queries that wait for this change. A command
-    /// that changes one of these inodes has to wait, too.
+    /// The inodes that were read by requests whose replies wait for this invalidation. A later
+    /// command that changes one of these inodes must wait for the invalidation, too, so that its
+    /// reply doesn't overtake the earlier read's reply.
     inodes_read_by_blocked_requests: HashSet<InodeId>,
-    /// Number of unconfirmed recalls. The timer counts as one.
+    /// The number of recalls that clients haven't confirmed yet, plus one while
+    /// `kernel_cache_expires_at` is set. The invalidation is complete at zero.
     unconfirmed_recall_count: usize,
-    /// The end of the change's wait for kernels, which is also in [`CacheLeaseTable::invalidation_timers`].
+    /// If set, a client's kernel may cache the old metadata until this time, and the invalidation
+    /// can't complete earlier. The same time is in [`CacheLeaseTable::invalidation_timers`].
     kernel_cache_expires_at: Option<Instant>,
-    /// The session whose call waits for the command.
+    /// The session of the client that sent the command, if that client is still waiting for the
+    /// reply.
     command_sender_session: Option<SessionId>,
-    /// The inodes that the author has changed, and nobody else since. The change doesn't wait for
-    /// the author's kernel to forget them (R171).
+    /// The inodes that `command_sender_session` changed, and that no other session has changed
+    /// since. For these inodes the invalidation doesn't wait for the sender's kernel cache to
+    /// expire, because that kernel asked for the change itself (R171).
     inodes_changed_only_by_sender: HashSet<InodeId>,
 }
 
-/// The inodes that a command needn't recall from the session that sent the command. That client has
-/// already dropped what the command changes, and caches nothing new of those inodes until the reply
-/// (the client's `Cache::begin_local_mutation`).
+/// Lists the inodes that the client which sent a command may keep in its cache, although the
+/// command changes them. No recall is needed: that client has already dropped what the command
+/// changes, and caches nothing new of these inodes until the reply (see the client's
+/// `Cache::begin_local_mutation`).
 #[derive(Clone, Copy, Debug)]
 pub struct RecallExemption<'a> {
-    /// The session that sent the command, and is exempt from its recalls.
+    /// The session that sent the command. Only this session may keep the listed inodes cached
+    /// without a recall.
     pub session: SessionId,
-    /// The exempt inodes, each with the epoch of the client's cache in which the exemption is
-    /// valid.
+    /// The inodes that the command doesn't recall from `session`. Each comes with the client's
+    /// cache epoch when it sent the command. The exemption is void if the client has since reset
+    /// its cache, which starts a new epoch.
     pub dirs_with_cache_epoch: &'a [(InodeId, u64)],
 }
 
 impl RecallExemption<'_> {
-    /// An entry of `dirs` that exempts all inodes from recalls. Batches use it, because the client
-    /// dropped each inode from its cache when it queued the change (R143).
+    /// A wildcard entry for `dirs_with_cache_epoch`: the command recalls no inode at all from its
+    /// sender. Change batches use it, because the client already dropped each inode from its cache
+    /// when it queued the change (R143).
     pub const ALL_INODES: (InodeId, u64) = (InodeId(0), 0);
 
-    /// An entry of `dirs` that exempts no inode. It only says in which epoch the client has sent
-    /// its request.
+    /// Returns an entry for `dirs_with_cache_epoch` that names no inode, so the command recalls
+    /// everything as usual. The entry only carries the client's cache epoch, by which the client is
+    /// recognised as the command's sender. Returns `None` if `epoch` is 0.
     pub fn entry_exempting_no_inode(epoch: u64) -> Option<(InodeId, u64)> {
         (epoch != 0).then_some((InodeId(0), epoch))
     }
 
-    /// Whether this exemption covers `inode` in the cache of `session`, whose cache has this
-    /// `epoch`.
+    /// Whether `session` may keep `inode` cached without a recall. `epoch` is the session's current
+    /// cache epoch, which changes whenever the client's cache is reset.
     fn covers_inode(&self, session: SessionId, inode: InodeId, epoch: u64) -> bool {
         let keeps = |entry: &(InodeId, u64)| *entry == Self::ALL_INODES || *entry == (inode, epoch);
         self.session == session && self.dirs_with_cache_epoch.iter().any(keeps)
@@ -104,54 +118,61 @@ pub struct CacheLeaseTable {
     lease_count: usize,
     pending_invalidations_by_id: BTreeMap<u64, PendingCacheInvalidation>,
     kernel_cache_grace_periods: KernelCacheGracePeriods,
-    /// The changes that wait for a kernel, each after the end of that wait.
+    /// The invalidations that wait for a client's kernel cache to expire, as pairs of expiry time
+    /// and invalidation id. The earliest expiry sorts first.
     invalidation_timers: BTreeSet<(Instant, u64)>,
     kernel_cache_expiry_wait_count: u64,
-    /// The last number that was assigned. Cache epochs, leases and changes take their numbers from
-    /// this one counter.
+    /// The last id that was handed out. This one counter numbers the leases, the cache
+    /// invalidations, and the clients' caches (their cache epochs).
     last_allocated_id: u64,
-    /// The directory that all users change, and whose recalls are tracked separately. See
+    /// The parent directory of all jobs, which every user changes. Its cache invalidations are kept
+    /// apart from those of other inodes, so that one user's slow client can't delay all users. See
     /// [`CacheLeaseTable::isolate_recalls_of_shared_dir`].
     shared_dir_with_isolated_recalls: Option<InodeId>,
 }
 
 impl CacheLeaseTable {
-    /// Notes that this voter leads the metadata shard `shard` in `term`. Must come before every
-    /// other call. In a new term no client has a lease. If an earlier leader may have granted
-    /// leases, the new leader must not serve before [`CACHE_LEASE_DURATION`] has passed.
+    /// Notes that this voter leads the metadata shard `shard` in `term`. Call this before any other
+    /// method of the table. A new term starts with an empty table. If an earlier leader may have
+    /// granted leases, the new leader must not serve before [`CACHE_LEASE_DURATION`] has passed.
     pub fn reset_if_new_leader_term(&mut self, shard: u8, term: u64) {
         if self.term != term {
-            // The counter starts with the shard's number and the Raft term in its high bits. So
-            // lease numbers differ from those of earlier leaders, and of other metadata shards.
+            // Lease numbers are counted up from `last_allocated_id`. Its high bits hold the shard's
+            // number and the Raft term, so lease numbers differ from those of earlier leaders and
+            // of other metadata shards.
             let last_allocated_id = u64::from(shard) << LEASE_NUMBER_SHARD_SHIFT
                 | term << LEASE_NUMBER_RAFT_TERM_SHIFT & !(0xff << LEASE_NUMBER_SHARD_SHIFT);
             *self = Self { term, last_allocated_id, ..Self::default() };
         }
     }
 
-    /// Whether no client has anything cached and no reply waits, so that commands needn't be noted.
+    /// Whether no client caches any inode and no reply waits. Then applied commands needn't be
+    /// reported to this table, because there is nothing to invalidate.
     pub fn has_no_leases_or_waiters(&self) -> bool {
         self.lease_count == 0
             && self.pending_invalidations_by_id.is_empty()
             && self.kernel_cache_grace_periods.is_empty()
     }
 
-    /// Whether a client has the inode in its cache.
+    /// Whether any client may cache the inode: under a lease, or only in its kernel during a grace
+    /// period.
     pub fn is_cached_by_any_client(&self, inode: InodeId) -> bool {
         self.holders.contains_key(&inode) || self.kernel_cache_grace_periods.contains_inode(inode)
     }
 
-    /// How often a change had to wait for a client's kernel in this term.
+    /// Returns how many cache invalidations had to wait for a client's kernel cache to expire, in
+    /// this Raft term.
     pub fn kernel_cache_expiry_wait_count(&self) -> u64 {
         self.kernel_cache_expiry_wait_count
     }
 
-    /// Returns the number of changes to cached metadata that still have unconfirmed recalls.
+    /// Returns the number of cache invalidations that aren't complete yet.
     pub fn pending_invalidation_count(&self) -> usize {
         self.pending_invalidations_by_id.len()
     }
 
-    /// Whether a session has a cache.
+    /// Whether this table has an entry for the session. A session gets one when its client first
+    /// asks for a cache lease, even if it caches no inode yet.
     pub fn has_client(&self, session: SessionId) -> bool {
         self.clients.contains_key(&session)
     }
@@ -185,9 +206,11 @@ impl CacheLeaseTable {
         self.last_allocated_id
     }
 
-    /// Handles a `WatchRequest` call of a live session: renews the client's lease, takes its confirmations
-    /// of recalls, and returns new recalls. This voter must have been the leader after the call
-    /// arrived.
+    /// Handles a watch call (a client's long poll) of a live session. Processes the client's
+    /// confirmations of recalls, renews its cache lease, and returns the pending recalls.
+    ///
+    /// The caller must have confirmed this voter's leadership after the call arrived. Otherwise a
+    /// deposed leader could renew a lease that the new leader doesn't wait for.
     pub fn watch(
         &mut self,
         session: SessionId,
@@ -205,8 +228,9 @@ impl CacheLeaseTable {
                     ..WatchReply::default()
                 };
             }
-            // The client keeps its cache epoch if it knows that epoch, or if it repeats the call
-            // that began the epoch.
+            // The client's leases stay valid if the call names the cache epoch that this table has
+            // for the client. They also stay valid if this is a retry of the call that began the
+            // epoch. Otherwise the client starts over with an empty cache, in a new epoch.
             Some((epoch, call))
                 if epoch == handle_watch_call.cache_epoch
                     || call == handle_watch_call.watch_call_number => {}
@@ -240,8 +264,9 @@ impl CacheLeaseTable {
         {
             done.push(recall);
         }
-        // The lease isn't extended while the client has unconfirmed recalls from an earlier reply,
-        // or is slow to fetch the next recalls. Otherwise other clients could wait for this one
+        // A client's lease isn't extended while the client delays invalidations. That is so if it
+        // hasn't confirmed the recalls of an earlier reply, or if a recall has been queued for
+        // longer than one lease. Otherwise one client could keep other clients' changes waiting
         // without limit.
         let is_slow = client
             .unconfirmed_recalls
@@ -273,8 +298,11 @@ impl CacheLeaseTable {
         }
     }
 
-    /// Handles a recall that a client has confirmed, while its kernel uses names until `end`. The
-    /// client's own change has left these names valid, so only later changes of others must wait.
+    /// Handles a recall that a client has confirmed although its kernel may cache the old entries
+    /// until `end`. Normally the invalidation then stays pending until `end`.
+    ///
+    /// If the client made the change itself, its kernel's entries are still valid. Then only later
+    /// changes by other clients must wait, so the inode gets a grace period instead.
     fn handle_early_recall_confirmation(
         &mut self,
         session: SessionId,
@@ -293,7 +321,8 @@ impl CacheLeaseTable {
         }
     }
 
-    /// Keeps a change pending until `end` at least.
+    /// Keeps a cache invalidation pending until `end` at least, because a client's kernel may use
+    /// the old metadata until then.
     fn delay_invalidation_until(&mut self, invalidation_id: u64, end: Instant) {
         let Some(change) = self.pending_invalidations_by_id.get_mut(&invalidation_id) else {
             return;
@@ -310,13 +339,15 @@ impl CacheLeaseTable {
         self.invalidation_timers.insert((end, invalidation_id));
     }
 
-    /// When the first wait for a kernel ends.
+    /// Returns the earliest time at which a pending invalidation stops waiting for a client's
+    /// kernel cache to expire.
     pub fn earliest_kernel_cache_expiry(&self) -> Option<Instant> {
         self.invalidation_timers.first().map(|(end, _)| *end)
     }
 
-    /// Gives a session a grace period on these inodes (R171). Must come before the command that
-    /// lets other sessions change them.
+    /// Notes that the session's kernel may still cache these inodes without a lease. For a short
+    /// grace period, other sessions' changes of the inodes wait (R171). Call this before the
+    /// command that lets other sessions change the inodes, such as the return of a delegation.
     pub fn begin_kernel_cache_grace(
         &mut self,
         session: SessionId,
@@ -333,13 +364,17 @@ impl CacheLeaseTable {
         });
     }
 
-    /// The inodes on which a session has a grace period.
+    /// Returns the inodes that the session's kernel may still cache for a short grace period,
+    /// although the session has no lease on them.
     pub fn inodes_in_kernel_cache_grace(&self, session: SessionId) -> Vec<InodeId> {
         self.kernel_cache_grace_periods.inodes_of(session).collect()
     }
 
-    /// The session whose call waits for a command. A client that gives a call up begins a new
-    /// epoch (R84). Its kernel never learns of that change, so it counts as another client's.
+    /// Returns the session that sent a command, if that client still waits for the reply.
+    ///
+    /// A client that stops waiting for a request begins a new cache epoch (R84), and its kernel
+    /// never learns of the change. So a command from an earlier epoch is treated like another
+    /// client's command, and `None` is returned.
     fn command_sender_session(&self, exemption: Option<RecallExemption<'_>>) -> Option<SessionId> {
         let RecallExemption { session, dirs_with_cache_epoch } = exemption?;
         let epoch = self.clients.get(&session).map(|client| client.cache_epoch);
@@ -348,8 +383,9 @@ impl CacheLeaseTable {
         dirs_with_cache_epoch.iter().any(is_current).then_some(session)
     }
 
-    /// Returns the recalled inodes that `session` must still drop from its cache, and the number of
-    /// the last recall among them.
+    /// Returns the inodes that `session` must still drop from its cache, and marks these recalls as
+    /// sent. Also returns the serial number of the last recall that was sent, which the client uses
+    /// to confirm them all.
     pub fn next_recalls_to_send(&mut self, session: SessionId, epoch: u64) -> (Vec<InodeId>, u64) {
         let Some(client) = self.clients.get_mut(&session).filter(|c| c.cache_epoch == epoch) else {
             return (Vec::new(), 0);
@@ -399,8 +435,9 @@ impl CacheLeaseTable {
         Some(CacheLease { cache_epoch: client.cache_epoch, lease_number })
     }
 
-    /// Notes that `session` has removed these inodes from its cache by itself. A lease with a
-    /// higher number than the one named stays, because this message may arrive late.
+    /// Ends the leases on inodes that `session` has evicted from its cache without a recall. Each
+    /// inode comes with the number of the lease that the client had. The client's report may arrive
+    /// late, so a newer lease on the same inode stays.
     pub fn release_dropped_leases(
         &mut self,
         session: SessionId,
@@ -408,9 +445,9 @@ impl CacheLeaseTable {
     ) {
         for &(inode, number) in inodes_with_lease_number {
             let Some(client) = self.clients.get_mut(&session) else { return };
-            // A lease is dropped only if the client's number comes from the same metadata shard.
-            // Numbers of different shards can't be compared, and the inode may have moved to this
-            // shard since.
+            // The reported lease number counts only if the same metadata shard issued it as the
+            // lease in this table. The inode may have moved here from another shard, and lease
+            // numbers of different shards can't be compared.
             let is_ours = |latest: &u64| {
                 issuing_shard_of(*latest) == issuing_shard_of(number) && *latest <= number
             };
@@ -432,10 +469,12 @@ impl CacheLeaseTable {
         }
     }
 
-    /// Marks the one directory that all users change: the directory of jobs (R122). A reply that
-    /// shows this directory waits only for the directory's own recalls, not for recalls of other
-    /// inodes that the same or an earlier command has changed. So one user's slow client can't
-    /// delay all users.
+    /// Marks `dir` as the one directory that all users change: the parent of all jobs' temporary
+    /// directories (R122).
+    ///
+    /// Normally a reply waits until clients have dropped all inodes that the same or an earlier
+    /// command has changed. A reply that contains `dir` waits only until they have dropped `dir`
+    /// itself. So one user's slow client can't delay all users.
     pub fn isolate_recalls_of_shared_dir(&mut self, dir: InodeId) {
         if self.shared_dir_with_isolated_recalls.replace(dir) != Some(dir) {
             self.pending_invalidations_by_id
@@ -444,10 +483,15 @@ impl CacheLeaseTable {
         }
     }
 
-    /// Records a command that changed the inodes `written` and read the inodes `read`, and recalls
-    /// `written` from clients' caches. Returns the changes that the command's reply must wait for:
-    /// its own, those whose result it has read, and those for which a reader of `written` still
-    /// waits. `exemption` names the inodes that stay in the cache of the command's own session.
+    /// Records an applied command that changed the inodes `written` and read the inodes `read`.
+    /// Recalls `written` from the clients' caches, except for the inodes that `exemption` lets the
+    /// command's sender keep.
+    ///
+    /// Returns the ids of the cache invalidations that the command's reply must wait for:
+    /// - the command's own invalidations;
+    /// - earlier invalidations of inodes that the command has read or changed;
+    /// - earlier invalidations that are holding back the reply to another request which has read an
+    ///   inode in `written`.
     pub fn invalidate_caches_for_command(
         &mut self,
         read: &[InodeId],
@@ -489,9 +533,11 @@ impl CacheLeaseTable {
         waits
     }
 
-    /// Queues a recall of these inodes for every client that caches them, on behalf of the change
-    /// that will get the next number. Returns the number of recalls, and the end of the grace
-    /// periods that the change has to wait for.
+    /// Queues a recall of these inodes for every client that caches them. The recalls belong to the
+    /// invalidation that the caller creates next, with `begin_invalidation`.
+    ///
+    /// Returns the number of recalls. If another client's kernel may still cache one of the inodes
+    /// without a lease, also returns when that grace period ends.
     fn queue_lease_recalls(
         &mut self,
         inodes: impl Iterator<Item = InodeId>,
@@ -534,7 +580,9 @@ impl CacheLeaseTable {
         (recalls, grace_end.filter(|end| now < *end))
     }
 
-    /// Begins a change if it has to wait, and returns its number.
+    /// Creates a pending cache invalidation for a command, and returns its id. Returns `None` if
+    /// the command has nothing to wait for: no recall to be confirmed, and no kernel cache to
+    /// expire.
     fn begin_invalidation(
         &mut self,
         unconfirmed_recall_count: usize,
@@ -565,13 +613,16 @@ impl CacheLeaseTable {
         Some(number)
     }
 
-    /// Sessions with unconfirmed recalls.
+    /// Returns the sessions that must drop inodes from their caches, and haven't confirmed that
+    /// yet.
     pub fn sessions_with_unconfirmed_recalls(&self) -> impl Iterator<Item = SessionId> {
         self.clients.iter().filter(|(_, c)| !c.unconfirmed_recalls.is_empty()).map(|(s, _)| *s)
     }
 
-    /// Notes that a query has read these inodes. No command may be applied between the read and
-    /// this call. Returns the changes that the reply has to wait for.
+    /// Notes that a query has read these inodes, and returns the ids of their pending cache
+    /// invalidations. The query's reply must wait for these, or it would reveal a change while
+    /// another client still uses the old version. No command may be applied between the read and
+    /// this call.
     pub fn invalidations_blocking_read(&mut self, inodes: &[InodeId]) -> Vec<u64> {
         let mut waits = Vec::new();
         for (id, change) in &mut self.pending_invalidations_by_id {
@@ -585,14 +636,14 @@ impl CacheLeaseTable {
         waits
     }
 
-    /// Whether an inode's present state may be sent to a client at once, because no change to the
-    /// inode has unconfirmed recalls.
+    /// Whether an inode's current state may be sent to a client at once. That is so unless another
+    /// client may still use an older cached version.
     pub fn has_no_pending_invalidation(&self, inode: InodeId) -> bool {
         !self.pending_invalidations_by_id.values().any(|c| c.changed_inodes.contains(&inode))
     }
 
-    /// Returns the ids of the changes to these inodes that have unconfirmed recalls. Only the
-    /// simulation in `client/src/lease` uses this.
+    /// Returns the ids of the pending cache invalidations that concern any of these inodes. Only
+    /// the simulation in `client/src/lease` uses this.
     pub fn pending_invalidation_ids_of(&self, inodes: &[InodeId]) -> Vec<u64> {
         let about =
             |c: &PendingCacheInvalidation| inodes.iter().any(|i| c.changed_inodes.contains(i));
@@ -603,12 +654,15 @@ impl CacheLeaseTable {
             .collect()
     }
 
-    /// Whether a reply still has to wait for one of these changes.
+    /// Whether any of these cache invalidations is still incomplete, so that some client may still
+    /// use the old metadata.
     pub fn is_any_invalidation_pending(&self, invalidation_ids: &[u64]) -> bool {
         invalidation_ids.iter().any(|c| self.pending_invalidations_by_id.contains_key(c))
     }
 
-    /// Returns the earliest time at which the lease of a client with unconfirmed recalls expires.
+    /// Returns the earliest time at which a pending invalidation can advance without a
+    /// confirmation: the lease of a client with unconfirmed recalls expires, or a kernel cache
+    /// expires.
     pub fn next_recall_deadline(&self) -> Option<Instant> {
         let leases = self
             .clients
@@ -631,7 +685,8 @@ impl CacheLeaseTable {
         }
     }
 
-    /// Deletes clients whose leases have ended, and ends the waits for kernels that are over.
+    /// Handles the deadlines that have passed by `now`. Invalidations stop waiting for kernel
+    /// caches that have expired, and clients whose cache leases have expired are removed.
     pub fn expire(&mut self, now: Instant) {
         self.expire_kernel_cache_timers(now);
         let ended = self.clients.iter().filter(|(_, c)| c.lease_expires_at <= now);
@@ -640,7 +695,9 @@ impl CacheLeaseTable {
         }
     }
 
-    /// Deletes a client whose cache is empty: its session has ended, or it said so.
+    /// Removes a client with all its leases, and counts its pending recalls as confirmed. Call this
+    /// only if the client can't use its cache any more: the session has ended, the lease has
+    /// expired, or the client has reset its cache.
     pub fn remove_session(&mut self, session: SessionId) {
         let Some(client) = self.clients.remove(&session) else { return };
         for inode in client.lease_numbers_by_inode.into_keys() {

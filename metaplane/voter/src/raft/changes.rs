@@ -1,9 +1,9 @@
-//! Holds the recent changes to the state's key-value pairs in memory: a hash map for lookups, and a
-//! B-tree for the order of the keys.
+//! Holds the recent changes to the state's key-value pairs in memory, as a memtable. A hash map
+//! serves lookups, and a B-tree keeps the keys in order.
 //!
 //! A command reads some thirty rows and changes twenty, mostly the same ones each time (counters,
-//! its session, its directory). In a B-tree, each access compares a dozen keys. Here only adding or
-//! removing a key costs that.
+//! its session, its directory). With a B-tree alone, each of these accesses would compare a dozen
+//! keys. With the hash map, the B-tree is touched only when a key is added or removed.
 
 use ebb_dataplane_protocol::hash::RandomlySeededHashMap;
 use smallvec::SmallVec;
@@ -18,7 +18,7 @@ pub(super) type Key = SmallVec<[u8; 23]>;
 /// which decides most comparisons.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct KeyWithSortPrefix {
-    /// The key's first 16 bytes, padded with zeros. If this field is equal in two keys, `key`
+    /// The key's first 16 bytes, padded with zeros. If this field is equal in two keys, `full_key`
     /// decides their order.
     first_16_key_bytes: u128,
     pub(super) full_key: Key,
@@ -55,16 +55,18 @@ pub(super) struct Memtable {
 /// a tombstone.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MemtableEntryState {
-    /// The layer has no value for the key.
+    /// The memtable has no value for the key: the key is unchanged there, or was removed.
     Nothing,
-    /// The layer has a value for the key. Older layers or the disk may have one, too.
+    /// The memtable has a value for the key. An older memtable or the disk may have one, too, so
+    /// removing the key needs a tombstone.
     Value,
-    /// The layer has a value for the key, and neither an older layer nor the disk has one.
+    /// The memtable has a value for the key, and neither an older memtable nor the disk has one. So
+    /// removing the key needs no tombstone.
     New,
 }
 
 impl Memtable {
-    /// An empty layer with capacity for this many keys.
+    /// Creates an empty memtable with capacity for this many keys.
     pub(super) fn with_capacity(keys: usize) -> Self {
         let rows = RandomlySeededHashMap::with_capacity_and_hasher(keys, Default::default());
         Self { rows, ..Self::default() }
@@ -86,7 +88,8 @@ impl Memtable {
         self.rows.get(key).map(|change| change.value.as_deref())
     }
 
-    /// Returns whether this layer has a value for a key, and whether the key is new in this layer.
+    /// Returns whether this memtable has a value for a key, and if so, whether an older memtable or
+    /// the disk may have the key, too.
     pub(super) fn entry_state(&self, key: &[u8]) -> MemtableEntryState {
         match self.rows.get(key) {
             None | Some(KeyChange { value: None, .. }) => MemtableEntryState::Nothing,
@@ -95,8 +98,8 @@ impl Memtable {
         }
     }
 
-    /// Records a key's new value, or with `None` its removal. `is_key_new` says that neither an older
-    /// layer nor the disk has the key.
+    /// Records a key's new value, or with `None` its removal. `is_key_new` says that neither an
+    /// older layer nor the disk has the key.
     pub(super) fn set(&mut self, key: &[u8], value: Option<&[u8]>, is_key_new: bool) {
         let length = |value: Option<&[u8]>| value.map_or(0, <[u8]>::len);
         if let Some(old) = self.rows.get_mut(key) {
@@ -120,7 +123,8 @@ impl Memtable {
         self.sorted_keys.insert(sorted);
     }
 
-    /// Removes a key from this layer without leaving a tombstone.
+    /// Forgets this memtable's change of a key, without leaving a tombstone. Older memtables and
+    /// the disk aren't affected.
     pub(super) fn remove_without_tombstone(&mut self, key: &[u8]) {
         if let Some(old) = self.rows.remove(key) {
             self.sorted_keys.remove(&KeyWithSortPrefix::new(key));

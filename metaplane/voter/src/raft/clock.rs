@@ -1,21 +1,23 @@
-//! The leader's clock: like the system's wall clock, but without its jumps.
+//! The leader's clock: it follows the system's wall clock, but without the wall clock's jumps.
 //!
-//! Log entries carry this clock's time, and ages are measured with it: how long data is dirty,
-//! until when a lost request may be applied, until when a job is held. So the clock never goes
-//! back, and ignores a wall clock that is an hour ahead for ten seconds. It runs with the system's
-//! monotonic clock, and adapts to the wall clock: if the wall clock stays ahead for a minute, this
-//! clock jumps forward. If the wall clock is behind, this clock runs at half speed until both
-//! agree.
+//! Raft log entries carry this clock's time. Ages and deadlines are measured with it: how long data
+//! has been dirty, until when S3 may still execute an unanswered request, and when a job expires.
+//! So the clock never goes back, and a wall clock that is briefly wrong doesn't move it.
+//!
+//! The clock advances with the system's monotonic clock, and adapts to the wall clock:
+//! - If the wall clock is up to a second ahead, this clock follows at once.
+//! - If the wall clock stays further ahead for a minute, this clock jumps forward.
+//! - If the wall clock is behind, this clock runs at half speed until both agree.
 
 use ebb_metaplane_protocol::UnixNanos;
 use std::sync::{LazyLock, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-/// If the wall clock is ahead of the leader's clock by at most this many nanoseconds, the leader's
-/// clock follows at once.
+/// The largest forward jump of the system's wall clock, in nanoseconds, that [`SteadyClock`]
+/// follows at once. A larger jump may be an error that is soon corrected.
 const IMMEDIATE_CLOCK_STEP_MAX_NS: i64 = 1_000_000_000;
-/// If the wall clock is more than [`IMMEDIATE_CLOCK_STEP_MAX_NS`] ahead, the leader's clock jumps forward
-/// only after that has lasted for this long.
+/// How long the system's wall clock must stay more than [`IMMEDIATE_CLOCK_STEP_MAX_NS`] ahead of
+/// [`SteadyClock`] before that clock jumps forward to match it.
 const DELAY_BEFORE_LARGE_CLOCK_STEP: Duration = Duration::from_secs(60);
 
 /// The state of the leader's clock, which smooths out jumps of the wall clock. It reads no clock
@@ -26,13 +28,15 @@ struct SteadyClock {
     last_returned_ns: i64,
     /// The monotonic time of the last reading, counted from the clock's first use in this process.
     uptime_at_last_tick: Duration,
-    /// The monotonic time since which the wall clock has been far ahead of this clock, if it is.
+    /// The monotonic time at which the wall clock got more than [`IMMEDIATE_CLOCK_STEP_MAX_NS`]
+    /// ahead of this clock. `None` while the wall clock isn't that far ahead.
     uptime_when_wall_clock_got_ahead: Option<Duration>,
 }
 
 impl SteadyClock {
-    /// Advances the clock to the monotonic time `at`, and returns its time. The result and `day`,
-    /// the system's wall-clock time, are in nanoseconds since 1970.
+    /// Advances this clock and returns the current time, in nanoseconds since 1970. The caller
+    /// passes the current readings of the system's wall clock (`wall_clock_ns`) and monotonic clock
+    /// (`uptime`).
     fn tick_and_get_unix_ns(&mut self, wall_clock_ns: i64, uptime: Duration) -> i64 {
         let passed = i64::try_from(uptime.saturating_sub(self.uptime_at_last_tick).as_nanos())
             .unwrap_or(i64::MAX);

@@ -35,32 +35,37 @@ const LOG_ENTRIES_BETWEEN_SNAPSHOTS_MAX: u64 = 1_000_000;
 /// Maximum amount of Raft log that a leader keeps for a lagging follower, as a multiple of the log
 /// between two snapshots.
 pub(crate) const FOLLOWER_LAG_SNAPSHOT_INTERVALS_MAX: u64 = 2;
-/// After a snapshot, every voter keeps the configured minimum of log between snapshots, divided by
-/// this number. So a follower that lags a little needs no snapshot from a new leader.
+/// Determines how much Raft log every voter keeps after a snapshot:
+/// `log_bytes_between_snapshots_min` divided by this number. With that tail of the log, a newly
+/// elected leader can catch up a slightly lagging follower without sending a snapshot.
 const SNAPSHOT_INTERVAL_TO_RETAINED_LOG_RATIO: u64 = 4;
 /// Maximum pause between two checks whether a snapshot or a purge is due. While the Raft log grows,
 /// checks are more frequent.
 const COMPACTION_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// After measuring the state's size, which reads the whole state, the next measurement waits for
-/// this multiple of the time that it took.
+/// Limits how often the state's size is measured, because a measurement reads the whole state. The
+/// pause before the next measurement is this many times as long as the last measurement took.
 const SIZE_SCAN_IDLE_TO_BUSY_RATIO: u32 = 10;
 /// Pause between two checks whether the disk has space for a snapshot.
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns the number of bytes of Raft log between two snapshots: `wanted`, but at least `least`,
-/// and otherwise at most [`LOG_BYTES_BETWEEN_SNAPSHOTS_MAX`].
+/// Limits `wanted`, the number of bytes of Raft log between two snapshots, to the range from
+/// `interval_bytes_min` to [`LOG_BYTES_BETWEEN_SNAPSHOTS_MAX`]. If the minimum is above the
+/// maximum, the minimum wins.
 fn clamp_log_bytes_between_snapshots(wanted: u64, interval_bytes_min: u64) -> u64 {
     wanted.clamp(interval_bytes_min, LOG_BYTES_BETWEEN_SNAPSHOTS_MAX.max(interval_bytes_min))
 }
 
-/// Whether a snapshot is due after the log has grown by `log`.
+/// Whether a snapshot is due. `log` is the size of the Raft log since the last snapshot. A snapshot
+/// is due once that size reaches `interval_bytes` or [`LOG_ENTRIES_BETWEEN_SNAPSHOTS_MAX`] entries.
 fn is_snapshot_due(log: LogSize, interval_bytes: u64) -> bool {
     log.bytes >= interval_bytes || log.entry_count >= LOG_ENTRIES_BETWEEN_SNAPSHOTS_MAX
 }
 
-/// Whether rewriting the state's database file would shrink it by at least `gain` bytes. A new file
-/// may be twice as large as its used pages. `last` is the size after the last rewrite; no rewrite
-/// is tried again until the sizes have changed much since.
+/// Whether rewriting the state's database file would shrink it by more than `saved_bytes_min`. The
+/// estimate assumes that even a freshly written file takes twice the size of its used pages.
+///
+/// `last` has the sizes after the previous rewrite. Another rewrite is tried only if the used pages
+/// have halved since then, or the file has grown by more than `saved_bytes_min`.
 fn should_compact_state_db_file(
     size: StateSize,
     last: Option<StateSize>,
@@ -81,8 +86,9 @@ struct DiskSpace {
 }
 
 impl DiskSpace {
-    /// Whether the disk is low on space. The threshold is above the reserve, so that compaction
-    /// frees space before the leader has to refuse new files.
+    /// Whether the disk is low on space. The leader refuses new files when the free space falls to
+    /// `reserve_bytes`. This threshold is a quarter higher, so that compaction can free space
+    /// before that happens.
     fn is_low(self) -> bool {
         self.free_bytes < self.reserve_bytes + self.reserve_bytes / 4
     }
@@ -112,7 +118,9 @@ pub(crate) struct Compaction {
     /// Minimum number of bytes of Raft log between two snapshots.
     log_bytes_between_snapshots_min: u64,
     tuning: RaftTuning,
-    /// The log index up to which entries were applied when the last snapshot was requested.
+    /// Where in the Raft log the last snapshot was requested: the first index that wasn't applied
+    /// then. The log's growth counts from here, so that a snapshot which isn't finished yet isn't
+    /// requested again.
     applied_index_at_snapshot_request: u64,
     /// The last measurement of the state's size, with the log index up to which entries were
     /// applied then.
@@ -123,8 +131,8 @@ pub(crate) struct Compaction {
 }
 
 impl Compaction {
-    /// Creates the compaction task. `least` is the minimum number of bytes of Raft log between two
-    /// snapshots.
+    /// Creates the compaction task. `interval_bytes_min` is the minimum number of bytes of Raft log
+    /// between two snapshots.
     pub(crate) fn new(
         raft: Raft,
         log: LogStore,
@@ -176,14 +184,14 @@ impl Compaction {
         }
     }
 
-    /// Returns how many bytes of the newest Raft log every voter keeps, even if a snapshot covers
-    /// them.
+    /// Returns how many bytes at the end of the Raft log are never purged, even if a snapshot
+    /// already includes these entries.
     fn retained_log_bytes(&self) -> u64 {
         self.log_bytes_between_snapshots_min / SNAPSHOT_INTERVAL_TO_RETAINED_LOG_RATIO
     }
 
-    /// Returns by how many bytes the Raft log must grow before another check, or another purge, is
-    /// worthwhile.
+    /// Returns by how many bytes the Raft log must grow before the task checks again whether a
+    /// snapshot is due. This is also the smallest amount of log that is worth a purge.
     fn log_bytes_between_compaction_checks(&self) -> u64 {
         self.retained_log_bytes() / 4
     }
@@ -265,7 +273,8 @@ impl Compaction {
         Ok(())
     }
 
-    /// Purges what the snapshot covers. Keeps up to `lag` bytes of log for followers.
+    /// Purges the Raft log entries that the last snapshot includes. Keeps up to
+    /// `follower_lag_bytes` of the log if a follower still needs these entries.
     async fn purge_snapshotted_log(
         &self,
         progress: &RaftLogProgress,
@@ -291,9 +300,9 @@ impl Compaction {
             return Ok(());
         }
         self.raft.trigger().purge_log(until - 1).await.map_err(io::Error::other)?;
-        // `set_first_kept_index` aborts any replication stream that still sends the purged entries.
-        // It must come after the purge is triggered, or Raft would restart that stream from the
-        // same entries.
+        // The order matters. `set_first_kept_index` aborts replication streams that are still
+        // sending the purged entries. If Raft didn't know of the purge yet, it would restart those
+        // streams with the same entries.
         self.log.set_first_kept_index(until);
         Ok(())
     }

@@ -60,7 +60,7 @@ pub trait Disk: Debug + Send + Sync {
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
     /// Opens the redb database at `path`, and creates it if it doesn't exist.
     fn open_database(&self, path: &Path, cache_bytes: usize) -> Result<Database, DatabaseError>;
-    /// The free and the total bytes of the disk that has a directory.
+    /// Returns the free and the total bytes of the file system that contains `dir`.
     fn free_and_total_bytes(&self, dir: &Path) -> io::Result<(u64, u64)>;
     /// How long the next operation takes on a simulated disk. Such a disk never blocks: its caller
     /// sleeps for this time on the runtime's clock. `None`: a real disk, whose work runs on a

@@ -19,14 +19,17 @@ pub struct RaftTuning {
     pub heartbeat_interval_ms: u64,
     /// A follower without a heartbeat for a random time in this range stands for election.
     pub election_timeout_range_ms: (u64, u64),
-    /// Longest time until changes of the state are durable.
+    /// Maximum time in ms for which the state machine's applied changes stay only in memory before
+    /// they are written to its database file.
     pub state_db_persist_interval_ms: u64,
     /// How much the log grows before the next snapshot, in percent of the last snapshot's size.
     pub snapshot_at_log_growth_percent: u64,
-    /// Maximum amount of Raft log that a leader keeps for a lagging follower, as a multiple of the
-    /// log between two snapshots.
+    /// Limits the Raft log that a leader keeps for a lagging follower. The unit is one snapshot
+    /// interval: the amount by which the log grows between two snapshots. A follower that lags
+    /// further gets a snapshot.
     pub follower_lag_snapshot_intervals: u64,
-    /// The timeout of a reply to a small message, after which its connection is replaced.
+    /// How long a voter waits for another voter's reply to a small message, such as a heartbeat, in
+    /// ms. After this timeout the connection is replaced.
     pub reply_timeout_ms: u64,
     /// Minimum size in bytes of the pieces into which large messages between voters are split.
     pub message_fragment_bytes_min: usize,

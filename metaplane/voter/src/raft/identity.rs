@@ -1,10 +1,13 @@
-//! The voter's id and a random name of its directory, in `voter.json`.
+//! The file `voter.json`, which has the voter's id and a random name that identifies its data
+//! directory.
 //!
-//! A voter whose directory is emptied forgets its votes and the entries that it acknowledged. If it
-//! returned under its id, two leaders of one term could each have its vote, and an entry that a
-//! majority had could be left at a minority (I1). So the membership includes the directory's name,
-//! and peers compare it at each connection (`network`). Such a voter is refused until an operator
-//! replaces it by one with another id. The file is written before the first message to others.
+//! A voter that loses its data directory forgets its votes and the entries that it acknowledged. It
+//! must not come back under the same id. Otherwise it could vote for two leaders in one term, and a
+//! committed entry could be left on a minority, which would break invariant I1.
+//!
+//! So the Raft membership records each directory's random name, and peers compare that name on each
+//! connection (`network`). A voter with a different name is refused until it is replaced by a voter
+//! with a new id. The file is written before the first message to other voters.
 
 use super::disk::{self, Disk};
 use serde::{Deserialize, Serialize};
@@ -17,7 +20,7 @@ pub struct VoterIdentity {
     /// The voter's id.
     pub id: u64,
     /// A random name for this data directory, 32 hexadecimal digits. An emptied directory gets a
-    /// new name, by which other voters detect the loss.
+    /// new name, so other voters can tell that this voter has lost its votes and its log.
     pub store: String,
     /// Whether the voter has voted or acknowledged entries in its Raft group. From then on, its log
     /// must exist.
@@ -28,8 +31,9 @@ const IDENTITY_FILE_NAME: &str = "voter.json";
 const IDENTITY_TEMP_FILE_NAME: &str = "voter.tmp";
 
 impl VoterIdentity {
-    /// Reads the voter identity from a data directory, or creates and saves a new identity with
-    /// `id` and the directory name `random`. Does blocking disk I/O.
+    /// Reads the voter identity from the data directory `dir`. If there is none, creates and saves
+    /// an identity with the voter id `id`, and with the number `random` as the directory's unique
+    /// name. Does blocking disk I/O.
     pub fn load_or_create(disk: &dyn Disk, dir: &Path, id: u64, random: u128) -> io::Result<Self> {
         match disk::read(disk, &dir.join(IDENTITY_FILE_NAME)) {
             Ok(json) => serde_json::from_slice(&json).map_err(io::Error::other),

@@ -1,9 +1,9 @@
-//! Implements the namespace's key-value traits on the in-memory layers of changes and the redb
-//! table under them.
+//! Implements the key-value traits through which the namespace state machine reads and writes its
+//! records. The data is in a `LayeredKvStore`: memtables on top of a redb table on disk.
 //!
-//! Those traits can't return errors. So the table's first error is kept, and the failed read
-//! returns nothing. The owner must call [`StateKvReader::take_storage_error`] or [`StateKvWriter::finish_with_md5_and_checksums`] before it uses or
-//! sends any result.
+//! These traits can't return errors. So a failed read returns nothing, and the first storage error
+//! is kept. Before using or sending any result, the caller must check for that error with
+//! [`StateKvReader::take_storage_error`] or [`StateKvWriter::finish`].
 
 use super::layers::{KeyValuePair, LayeredKvStore};
 use super::state::store_error;
@@ -18,8 +18,8 @@ use std::io;
 use std::ops::Deref;
 use std::sync::Arc;
 
-/// The redb table on disk, as of one read transaction. The in-memory layers of changes lie over
-/// this table.
+/// The redb table on disk, as of one read transaction. It lacks the newer changes that are still in
+/// the memtables.
 pub(super) type DiskTable = ReadOnlyTable<&'static [u8], &'static [u8]>;
 
 /// Remembers the first storage error, for callers whose trait methods can't return errors.
@@ -38,12 +38,14 @@ impl FirstStorageError {
     }
 }
 
-/// A consistent view of the state. Keep it only for a short time: no entry is applied meanwhile.
+/// A consistent view of the state machine's key-value data. Keep it only for a short time, because
+/// no Raft log entry can be applied while the view holds its read lock.
 pub struct StateKvReader<'s> {
     kv_store: Box<dyn Deref<Target = LayeredKvStore> + 's>,
     first_error: FirstStorageError,
-    /// The inodes that were read through this view. They are recorded only while some change to
-    /// cached metadata has unconfirmed recalls.
+    /// The inodes that were read through this reader. They are recorded only while some client may
+    /// still cache the old version of a changed inode. A reply that contains such an inode has to
+    /// wait.
     inodes_read: Option<RefCell<Vec<InodeId>>>,
 }
 
@@ -62,7 +64,8 @@ impl<'s> StateKvReader<'s> {
         self
     }
 
-    /// The inodes that were read, if they were recorded.
+    /// Returns the inodes that were read through this reader. The list is empty unless recording
+    /// was turned on with `recording_reads`.
     pub(crate) fn inodes_read(&self) -> Vec<InodeId> {
         self.inodes_read.as_ref().map(|seen| seen.borrow().clone()).unwrap_or_default()
     }
@@ -94,7 +97,7 @@ impl PointInTimeStateView {
         Self { kv_store: LayeredKvStore::new(base), _db_file_compaction_blocker: reader }
     }
 
-    /// A view of the frozen state.
+    /// Returns a reader for the state as it was when this point-in-time view was taken.
     pub fn reader(&self) -> StateKvReader<'_> {
         StateKvReader::new(&self.kv_store)
     }
@@ -129,9 +132,11 @@ pub(super) struct StateKvWriter<'s> {
     kv_store: &'s mut LayeredKvStore,
     first_error: FirstStorageError,
     leases: &'s SharedCacheLeases,
-    /// The inodes of the current command. They are recorded only if some client has a lease.
+    /// The inodes that the current command has read and written. `None` if no client has a cache
+    /// lease, because then nothing has to be recalled.
     accessed_inodes: Option<InodesAccessedByCommand>,
-    /// The id of each command of the entry, if a client's request has caused it.
+    /// For each command of the Raft log entry that is being applied, the id of the client request
+    /// that caused the command. `None` for a command that no client request caused.
     request_id_per_command: Vec<Option<CommandId>>,
     invalidation_ids_per_command: Vec<PendingInvalidationIds>,
 }
@@ -165,8 +170,9 @@ impl<'s> StateKvWriter<'s> {
         }
     }
 
-    /// Applies a Raft entry. Returns each command's reply, and for each reply the changes whose
-    /// recalls it must wait for. The second list is empty if no client has a lease.
+    /// Applies a Raft log entry. Returns two lists with one item per command: the reply, and the
+    /// invalidations of clients' caches that must complete before the reply is sent. The second
+    /// list is empty if no client has a cache lease.
     pub(super) fn apply(
         &mut self,
         entry: &LogEntry,
@@ -201,14 +207,15 @@ impl KvRead for StateKvWriter<'_> {
 }
 
 impl StateKvWriter<'_> {
-    /// Adds the inode of a row that is about to be written to the current command's changed inodes,
-    /// so that clients' leases on the inode are recalled.
+    /// Notes that the current command changes the inode to which the record `key` belongs, so that
+    /// the inode is recalled from clients' caches. Call this before the record is written.
     fn record_write(&mut self, key: &[u8], value: &[u8], is_new: bool) {
         let Some(footprint) = &mut self.accessed_inodes else { return };
         let Some(inode) = footprint::inode_of_record_key(key) else { return };
-        // A write that changes nothing that clients see needs no recall. The old value is read for
-        // that comparison only for leased inodes and for directories: a new depth is written to all
-        // directories up to the root, which all users read.
+        // Clients may keep an inode cached if a write changes nothing that they can see. Finding
+        // that out costs a read of the old value, so it is done only for cached inodes and for
+        // directories. Directories matter because a new longest S3 key is recorded in every
+        // directory up to the root, and all users read the root.
         let before = match !is_new
             && (self.leases.is_cached_by_any_client(inode)
                 || footprint::is_directory_inode_record(key, value))

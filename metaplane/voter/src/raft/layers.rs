@@ -1,9 +1,10 @@
-//! Keeps the state's recent changes in memory, in layers on top of an ordered table on disk.
+//! The key-value store of the Raft state machine: recent changes are in memtables, on top of an
+//! ordered redb table on disk.
 //!
-//! A change costs a map insert instead of a transaction. Many changes go to the table together
-//! (`state.rs`), while newer changes gather in another layer. Reads go through the layers, from the
-//! newest down to the table. A removed key is kept as a tombstone until the table has dropped the
-//! key.
+//! A change costs a map insert instead of a database transaction. From time to time `state.rs`
+//! freezes the active memtable and writes it to disk in one transaction, while new changes go to a
+//! fresh memtable. Reads look in the active memtable, then in the immutable one, then on disk. A
+//! removed key is kept as a tombstone until the removal is on disk.
 
 use super::changes::{Key, KeyWithSortPrefix, Memtable, MemtableEntryState};
 use super::kv::DiskTable;
@@ -21,7 +22,7 @@ pub(super) type KeyValuePair = (Vec<u8>, Vec<u8>);
 #[derive(Default)]
 pub(super) struct LayeredKvStore {
     active_memtable: Memtable,
-    /// The bytes of all changes made to the `recent` layer, including those that were overwritten
+    /// The bytes of all changes made to `active_memtable`, including those that were overwritten
     /// since. A replay of the Raft log after a crash would repeat all of them.
     bytes_written_since_freeze: usize,
     /// The older layer of changes, which is being written to the table on disk.
@@ -43,9 +44,10 @@ impl DiskTableWithRowCache {
     }
 }
 
-/// An iterator over one layer's changed keys in a key range, forwards or backwards.
+/// An iterator over one memtable's changed keys in a key range, forwards or backwards.
 struct MemtableCursor<'a> {
-    /// The layer, and its remaining keys in the range. `None` if the layer doesn't exist.
+    /// The memtable, and an iterator over the keys that this cursor has yet to visit. `None` if
+    /// there is no such memtable, which makes the cursor empty.
     memtable_and_remaining_keys: Option<(&'a Memtable, btree_set::Range<'a, KeyWithSortPrefix>)>,
     is_reverse: bool,
     next_key: Option<&'a Key>,
@@ -67,7 +69,9 @@ impl<'a> MemtableCursor<'a> {
         self.next_key = self.memtable_and_remaining_keys.as_mut().and_then(next);
     }
 
-    /// If `key` is the cursor's next key, advances past it and returns the key's change.
+    /// If the cursor is at `key`, advances the cursor and returns what the memtable has for the
+    /// key: `Some(Some(value))`, or `Some(None)` for a tombstone. Returns `None` if the cursor is
+    /// at another key.
     fn take_change_if_at_key(&mut self, key: &[u8]) -> Option<Option<&'a [u8]>> {
         let head = self.next_key.filter(|head| head.as_slice() == key)?;
         let change =
@@ -88,18 +92,19 @@ impl LayeredKvStore {
         }
     }
 
-    /// Whether the table is still open.
+    /// Whether this store still has its redb table on disk. That is `false` after the state store
+    /// was closed.
     pub(super) fn is_disk_table_open(&self) -> bool {
         self.on_disk_table.is_some()
     }
 
-    /// Returns two sizes in bytes of the newest layer of changes: what it holds now, and all that
-    /// was written to it, including overwritten values.
+    /// Returns two sizes of the active memtable, in bytes: the keys and values that it holds now,
+    /// and all that was ever written to it, including overwritten values.
     pub(super) fn memtable_live_and_written_bytes(&self) -> (usize, usize) {
         (self.active_memtable.key_and_value_bytes(), self.bytes_written_since_freeze)
     }
 
-    /// Sets the value of a key, in the newest in-memory layer.
+    /// Sets the value of a key. The change goes to the active memtable, and reaches the disk later.
     pub(super) fn put(&mut self, key: &[u8], value: &[u8]) {
         self.account_for_put(key, value.len());
         self.active_memtable.set(key, Some(value), false);
@@ -109,8 +114,9 @@ impl LayeredKvStore {
     pub(super) fn put_known_absent_key(&mut self, key: &[u8], value: &[u8]) {
         debug_assert!(matches!(self.get(key), Ok(None) | Err(_)), "there is {key:?} already");
         self.account_for_put(key, value.len());
-        // Passing `is_new` is safe even if the key was removed only recently and the disk still has
-        // it: `set` then keeps the flag of the key's tombstone.
+        // `true` marks the key as absent from the disk, so that a later removal needs no tombstone.
+        // The disk may still have the key if it was removed only recently. That is safe: if the
+        // memtable has a tombstone for the key, `set` ignores the mark.
         self.active_memtable.set(key, Some(value), true);
     }
 
@@ -119,8 +125,9 @@ impl LayeredKvStore {
         self.tombstone_ranges.record_live_key(key);
     }
 
-    /// Removes a key. A key that was added and removed between two transactions leaves no
-    /// tombstone. So a scan of a queue doesn't walk over all its old entries.
+    /// Removes a key. A key that exists only in the active memtable is simply forgotten, without a
+    /// tombstone. This matters for key ranges that are used as queues: scans would otherwise step
+    /// over a tombstone for each short-lived entry.
     pub(super) fn delete(&mut self, key: &[u8]) -> Result<(), StorageError> {
         self.bytes_written_since_freeze += key.len();
         let leaves_nothing = match self.active_memtable.entry_state(key) {
@@ -136,7 +143,8 @@ impl LayeredKvStore {
     }
 
     /// Makes the newest layer of changes immutable, so that it can be written to disk, and starts
-    /// an empty layer. The previously frozen layer must already be on disk ([`Self::install_flushed_disk_table`]).
+    /// an empty layer. The previously frozen layer must already be on disk
+    /// ([`Self::install_flushed_disk_table`]).
     pub(super) fn freeze_active_memtable(&mut self) -> Arc<Memtable> {
         self.bytes_written_since_freeze = 0;
         let next = Memtable::with_capacity(self.active_memtable.len());
@@ -145,8 +153,8 @@ impl LayeredKvStore {
         frozen
     }
 
-    /// Switches to a new version of the table on disk, which includes the frozen layer's changes,
-    /// and drops that layer.
+    /// Switches reads to `base`, a new version of the table on disk. Drops the immutable memtable,
+    /// whose changes `base` must include.
     pub(super) fn install_flushed_disk_table(&mut self, base: DiskTable) {
         self.on_disk_table =
             Some(DiskTableWithRowCache { disk_table: base, row_cache: RowCache::default() });
@@ -160,8 +168,8 @@ impl LayeredKvStore {
         }
     }
 
-    /// Returns a key's value from the frozen layer or from the table on disk, ignoring the newest
-    /// layer.
+    /// Returns the value that a key has in the immutable memtable or else on disk, ignoring the
+    /// active memtable.
     fn get_below_active_memtable(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StorageError> {
         match (self.immutable_memtable.as_ref().and_then(|f| f.get(key)), &self.on_disk_table) {
             (Some(change), _) => Ok(change.map(<[u8]>::to_vec)),
@@ -170,7 +178,8 @@ impl LayeredKvStore {
         }
     }
 
-    /// Up to `limit` pairs with `start <= key < end`, in key order, or backwards from the end.
+    /// Returns up to `limit` key-value pairs with `start <= key < end`, in ascending key order. If
+    /// `reverse` is set, returns the last pairs of that range instead, in descending order.
     pub(super) fn scan(
         &self,
         start: &[u8],
@@ -203,8 +212,8 @@ impl LayeredKvStore {
                 }
                 break;
             };
-            // Advances every layer that has this key. The value comes from the newest of those
-            // layers.
+            // Both memtables and the table on disk may have this key. Advances each of them past
+            // the key, and takes the value from the newest one.
             let (newest, second) =
                 (newer.take_change_if_at_key(first), older.take_change_if_at_key(first));
             let in_table = stored.as_ref().is_some_and(|(k, _)| k.value() == first);

@@ -61,7 +61,7 @@ impl Proposal {
         let entry = Arc::new(codec::decode(&encoded)?);
         Ok(Self { entry, encoded })
     }
-    /// The entry with its commands.
+    /// Returns the decoded form of this proposal: the commands, and the leader's timestamp.
     pub fn entry(&self) -> &LogEntry {
         &self.entry
     }
@@ -97,8 +97,9 @@ impl<'de> Deserialize<'de> for Proposal {
 pub struct AppliedEntry {
     /// The state machine's reply to each command of the entry, in order.
     pub replies: Vec<CommandReply>,
-    /// For each reply, the changes whose lease recalls the reply must wait for. Empty if no reply
-    /// waits. This field is local to the leader and isn't serialized.
+    /// For each item of `replies`, the invalidations of clients' caches that must complete before
+    /// that reply is sent. Empty if no reply has to wait. This field is local to the leader and
+    /// isn't serialized.
     pub invalidation_ids_per_reply: Vec<crate::leases::PendingInvalidationIds>,
 }
 
@@ -123,9 +124,11 @@ impl<'de> Deserialize<'de> for AppliedEntry {
 pub struct VoterNode {
     /// The host:port at which the voter is reached.
     pub addr: String,
-    /// The directory's random name ([`identity`]). A voter that lost its directory has lost its
-    /// votes and acknowledged entries, so it must not count as the same voter. Empty: an earlier
-    /// version wrote this entry, and the name isn't known yet.
+    /// The random name that identifies the voter's data directory (see [`identity`]). A voter that
+    /// loses its directory gets a new name. It has then lost its votes and acknowledged entries, so
+    /// it must not count as the same voter.
+    ///
+    /// Empty if an earlier version of Ebbtide wrote the membership, and the name isn't known yet.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub store: String,
 }

@@ -1,10 +1,13 @@
-//! Sends Raft messages between voters, in the cluster's own frames (opcode `Raft`, role `Meta`).
+//! Sends Raft messages between voters, in the cluster's own RPC frames (opcode `Raft`, role
+//! `Meta`). A Raft group with a single voter sends no messages.
 //!
-//! A single voter uses nothing of this. Heartbeats and votes share one *control* connection to each
-//! voter, which outlives their short timeouts. Entries and snapshots have connections of their own,
-//! and travel in [`super::pieces`] (PROTOCOL R144). Each connection begins with a greeting: a voter
-//! whose id or directory differs from the membership gets no messages and doesn't count for a
-//! majority.
+//! Heartbeats and votes share one *control* connection to each voter, which stays open even if one
+//! of these messages times out. Log entries and snapshots have connections of their own, and are
+//! split into fragments ([`super::pieces`], PROTOCOL R144).
+//!
+//! Each connection begins with a handshake, in which the peer reports its voter id and the random
+//! name of its data directory. If either differs from what the Raft membership records, the peer
+//! gets no messages, and so doesn't count for a majority.
 
 use super::dial::{Dialer, VoterLink};
 use super::identity::VoterIdentity;
@@ -41,8 +44,9 @@ const SNAPSHOT_FRAGMENT_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The assumed speed, in bytes per second, at which a voter installs a snapshot. The timeout of a
 /// snapshot's last piece grows accordingly, because its reply comes only after the installation.
 const ASSUMED_SNAPSHOT_INSTALL_BYTES_PER_S: u64 = 8 << 20;
-/// The timeout for connecting to a voter and for asking its identity, in calls that don't come from
-/// Raft.
+/// The timeout for connecting to a voter, and again for asking its identity, in
+/// `fetch_peer_identity`. That function is used when a Raft group is created or a voter is added.
+/// Raft's own messages have other timeouts.
 const IDENTITY_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(1);
 
 type RaftRpcError = RPCError<TypeConfig>;
@@ -183,7 +187,8 @@ impl ControlConnection {
 pub(crate) struct PeerClientFactory {
     network: Network,
     log: LogStore,
-    /// The timeout of a reply to a small message.
+    /// How long to wait for another voter's reply to a small message, such as a heartbeat or a
+    /// vote. Log entries and snapshots get extra time for their bytes.
     reply_timeout: Duration,
     fragment_bytes_min: usize,
     control_connections_by_voter_id: Arc<Mutex<BTreeMap<u64, ControlConnection>>>,
@@ -253,8 +258,8 @@ struct BulkConnection {
 }
 
 impl BulkConnection {
-    /// Sends one piece of a large message. The timeout is `time`, plus an allowance for the piece's
-    /// bytes.
+    /// Sends one fragment of a large Raft message, and returns the reply. Waits for `timeout`, plus
+    /// the time that the fragment's bytes would take on a slow link (`transfer_time_allowance`).
     async fn send_fragment(
         &mut self,
         body: Vec<u8>,
@@ -268,7 +273,8 @@ impl BulkConnection {
         Ok(reply)
     }
 
-    /// Sends a message of any size. Returns the reply to its last piece.
+    /// Sends a Raft message of any size, and returns the peer's reply. A large message is split
+    /// into fragments, and the reply to the last fragment is the reply to the message.
     async fn send_message(&mut self, body: Vec<u8>, timeout: Duration) -> Result<Frame, RpcError> {
         if body.len() <= self.fragment_size.current_bytes() {
             return self.send_fragment(body, Bytes::new(), timeout).await;
@@ -313,9 +319,12 @@ impl PeerClient {
         )
     }
 
-    /// Sends a heartbeat or a vote. If Raft's timeout ends first, a spawned task finishes the call.
-    /// So the next message finds a connection, even if the handshake takes longer than Raft waits
-    /// for a message.
+    /// Sends a heartbeat or a vote over the shared control connection, and connects first if
+    /// necessary.
+    ///
+    /// If openraft's timeout ends first, returns an error, but lets a background task finish
+    /// connecting and sending. Otherwise a handshake that takes longer than that timeout would be
+    /// cancelled every time.
     async fn send_control_message<T: DeserializeOwned>(
         &self,
         body: Vec<u8>,
@@ -341,8 +350,8 @@ impl PeerClient {
                 .await
                 .map_err(|e| to_raft_rpc_error(&e))
         });
-        // Times out slightly before openraft's hard limit, at which openraft would drop this
-        // future, so that the call can still be handed to a spawned task.
+        // At `hard_ttl`, openraft would drop this future and cancel `call` with it. This timeout
+        // fires slightly earlier, which leaves the chance to move `call` to a background task.
         match tokio::time::timeout(option.hard_ttl() * 15 / 16, &mut call).await {
             Ok(reply) => parse(&reply?),
             Err(late) => {
@@ -402,8 +411,9 @@ impl PeerClient {
                 .send_fragment(wire::encode(&message, &[]), piece.map_err(network_error)?, timeout)
                 .await;
             let reply = reply.map_err(|e| {
-                // The progress is kept after a network error, but not after a refusal: a voter that
-                // refuses a piece has lost the earlier pieces.
+                // After a network error, remembers how much of the snapshot the follower has, so
+                // that the next attempt resumes there. If the follower has refused a fragment, it
+                // has lost the earlier fragments, so the next attempt starts from the beginning.
                 if !matches!(e, RpcError::Status { .. }) {
                     self.snapshot_send_progress =
                         Some(SnapshotProgress { meta: meta.clone(), confirmed_bytes: offset });
@@ -431,9 +441,10 @@ impl RaftNetworkV2<TypeConfig> for PeerClient {
             return self.send_control_message(wire::encode_append(&rpc), &option).await;
         }
         let Some(first) = rpc.entries.first() else { return self.send_append(&rpc).await };
-        // Fails the call as soon as its entries are to be purged, because Raft purges no entry that
-        // a replication stream still uses. After the error Raft purges, and sends a snapshot
-        // instead (R145).
+        // openraft delays a log purge while a replication call is still sending the entries
+        // concerned. A slow follower must not make the log grow without bound. So this call fails
+        // as soon as its first entry is due for a purge. openraft then purges, and sends the
+        // follower a snapshot (R145).
         let log = self.client_factory.log.clone();
         tokio::select! {
             biased;

@@ -1,28 +1,31 @@
-//! Splits large messages between voters into pieces, which travel one at a time (PROTOCOL R144). No
-//! I/O.
+//! Splits large messages between voters into fragments, which are sent one at a time (PROTOCOL
+//! R144). Does no I/O.
 //!
-//! Heartbeats have a connection of their own, but they share the network link, and wait in its
-//! queue behind all bytes that were sent earlier. So [`AdaptiveFragmentSize`] keeps a piece as small as the
-//! link carries in [`FRAGMENT_SEND_TIME_TARGET`]. [`MessageReassembler`] joins the pieces of an
-//! append.
+//! The purpose is to keep heartbeats on time. Heartbeats have their own connection, but on the
+//! network link they queue behind all bytes that were sent earlier. So [`AdaptiveFragmentSize`]
+//! limits a fragment to what the link can send in [`FRAGMENT_SEND_TIME_TARGET`]. At the receiver,
+//! [`MessageReassembler`] joins the fragments of an AppendEntries request.
 
 use super::wire::MessageFragmentHeader;
 use ebb_dataplane_protocol::crc32c;
 use std::time::Duration;
 
-/// Minimum size in bytes of a piece of a large Raft message. A connection's first piece has this
-/// size.
+/// Minimum size in bytes of the fragments into which a large Raft message is split. A new
+/// connection starts with this size, because the link's speed isn't known yet.
 pub(crate) const MESSAGE_FRAGMENT_BYTES_MIN: usize = 64 << 10;
-/// Maximum size of a message piece, as a multiple of the minimum size. The limit is low, because a
-/// fast link may become slow at any time.
+/// Maximum size of a Raft message's fragments, as a multiple of the minimum size. The limit is low
+/// because a fast link may suddenly become slow, and heartbeats would then wait long behind one
+/// large fragment.
 const FRAGMENT_SIZE_GROWTH_FACTOR_MAX: usize = 8;
-/// The target for how long sending one message piece takes, beyond a round trip. Heartbeats may be
-/// delayed by this much.
+/// How long the link should need to transmit one fragment of a large Raft message, not counting the
+/// round-trip latency. A heartbeat that queues behind a fragment is delayed by this much.
 const FRAGMENT_SEND_TIME_TARGET: Duration = Duration::from_millis(60);
-/// The lowest link speed, in bytes per second, that the timeout of a message piece allows for.
+/// The slowest link speed that must still work, in bytes per second. The timeout for each fragment
+/// of a Raft message includes the time that its bytes take at this speed.
 const LINK_BYTES_PER_S_MIN: u64 = 256 << 10;
-/// Maximum size in bytes of a Raft message that is sent in pieces. The limit is generous, because
-/// the message's last entry may be larger than an RPC frame.
+/// Maximum size in bytes of a Raft message that is reassembled from fragments. The limit is
+/// generous: an AppendEntries request includes the whole log entry that crosses its size target,
+/// and one entry may be larger than an RPC frame.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
 /// The extra time that a timeout allows for sending this many bytes.
@@ -49,7 +52,8 @@ impl AdaptiveFragmentSize {
         self.current_bytes
     }
 
-    /// Records how long a call with `sent` bytes took, and adapts the piece size. A small call only
+    /// Adapts the fragment size after `sent` bytes were acknowledged by the other voter in the time
+    /// `took`. A message of less than half a fragment says little about the bandwidth, so it only
     /// updates the estimate of the round-trip time.
     pub(super) fn adapt_to_send_time(&mut self, sent: usize, took: Duration) {
         self.round_trip_time_estimate = self.round_trip_time_estimate.min(took);
@@ -75,8 +79,9 @@ pub(crate) struct MessageReassembler {
 }
 
 impl MessageReassembler {
-    /// Adds a piece. Returns the message if it is complete. A first piece replaces an incomplete
-    /// message.
+    /// Adds a received fragment of a large Raft message. Returns the whole message once its last
+    /// fragment has arrived. A fragment at offset 0 begins a new message, and discards an
+    /// incomplete one.
     pub(crate) fn add_fragment(
         &mut self,
         piece: MessageFragmentHeader,

@@ -1,11 +1,12 @@
-//! Turns commands into log entries, and confirms reads. Both in batches.
+//! Proposes commands to Raft, and confirms the leadership for linearizable reads. Both are batched.
 //!
-//! Commands that wait together become one entry: one log write, one sync, one transaction. A few
-//! entries may be in flight at once, so the next batch is written while the last one is applied.
-//! Reads that arrive together share one confirmation of the leadership.
+//! Commands that wait together become one log entry, which costs one log write and one sync. A few
+//! entries may be in flight at once, so the next batch is written while the previous one is
+//! applied. Reads that arrive together share one confirmation of the leadership.
 //!
-//! The queue keeps the order of its commands. A client's large command enters it only when the
-//! queue has few bytes. So a small command doesn't wait for all clients' files (PROTOCOL R144).
+//! The queue of commands is first in, first out. Large commands, such as those that carry small
+//! files' content, may enter the queue only up to a limit in bytes. So a small command never waits
+//! behind much bulk data (PROTOCOL R144).
 
 use super::write_gate::{LogWritePermit, SlowDiskThrottle};
 use super::{AppliedEntry, OutcomeCallback, Proposal, Raft, TypeConfig};
@@ -30,18 +31,21 @@ use tokio::sync::{Mutex, OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 const BATCH_COMMANDS_MAX: usize = 256;
 /// Maximum size in bytes of a Raft log entry that batches several commands.
 const BATCH_BYTES_MAX: usize = 1 << 20;
-/// Maximum number of commands that are queued to be proposed. Further callers wait (I9).
+/// Maximum number of commands that are queued to be proposed to Raft. While the queue is full,
+/// further callers wait, so memory stays bounded (invariant I9).
 const QUEUED_COMMANDS_MAX: usize = 8192;
 /// Maximum number of Raft log entries that are proposed and not yet applied.
 const ENTRIES_IN_FLIGHT_MAX: usize = 4;
 /// Maximum size in bytes of a small command. A client's command with more bytes is *large*, and
 /// subject to the byte limits below.
 const SMALL_COMMAND_BYTES_MAX: usize = 4 << 10;
-/// Maximum total bytes of large commands that are queued or in flight. Further large commands wait.
+/// Maximum total bytes of large commands that are in the proposal queue or in flight in Raft. A
+/// further large command waits outside of the queue, so that small commands can pass it.
 const LARGE_COMMAND_BYTES_IN_FLIGHT_MAX: usize = 2 << 20;
-/// Maximum total bytes of large commands, including those that wait for the queue. Further large
-/// commands are refused (I9). Even a slow link commits this much before the clients time out and
-/// send their commands again.
+/// Maximum total bytes of all pending commands above [`SMALL_COMMAND_BYTES_MAX`], including those
+/// that aren't admitted to the proposal queue yet. Further large commands are refused, which bounds
+/// memory (invariant I9). Even a slow link commits this much before the clients time out and send
+/// their commands again.
 const LARGE_COMMAND_BACKLOG_BYTES_MAX: usize = 32 << 20;
 
 /// Why a command failed.
@@ -61,25 +65,32 @@ pub enum ProposeError {
 /// A function that returns the timestamp for a new Raft log entry.
 pub type Clock = Arc<dyn Fn() -> UnixNanos + Send + Sync>;
 
-/// The outcome of a proposal. `Ok` has the command's reply, and the changes whose lease recalls
-/// must end before the caller passes the reply on. `Err` gives the command back, which is not in
-/// the log: this voter leads, but no majority has replied lately.
+/// The outcome of proposing a command to Raft.
+///
+/// - `Ok` has the command's reply, and the invalidations of clients' caches that must complete
+///   before the reply is sent.
+/// - `Err` returns the command for a retry. Raft didn't append it, because no majority has replied
+///   to this leader lately.
 pub type ProposalOutcome = Result<(CommandReply, PendingInvalidationIds), Box<Command>>;
 
 /// The channel for a command's reply.
 struct ReplyChannel {
     caller: oneshot::Sender<Result<ProposalOutcome, ProposeError>>,
-    /// Keeps a large command's bytes counted against the limits until the command has an outcome,
-    /// even if the caller is gone.
+    /// The memory used by pending large commands is limited. This permit keeps the command counted
+    /// against that limit until Raft has an outcome, even if the caller is gone.
     _large_command_permit: Option<LargeCommandPermit>,
 }
 
-/// The guards that count a large command against the byte limits. A command with an S3 listing has
-/// no `BacklogBytesGuard`, so it is never refused.
+/// The two guards that a large command holds until it has an outcome. The first counts its bytes
+/// against [`LARGE_COMMAND_BACKLOG_BYTES_MAX`], above which commands are refused. The second counts
+/// them against [`LARGE_COMMAND_BYTES_IN_FLIGHT_MAX`], above which commands wait.
+///
+/// A command that imports an S3 listing has only the second guard, so it may wait but is never
+/// refused.
 type LargeCommandPermit = (Option<BacklogBytesGuard>, OwnedSemaphorePermit);
 
-/// A guard that keeps a large command's bytes in the total of waiting bytes until the guard is
-/// dropped.
+/// Counts one large command's bytes in `backlog_bytes`, the total size of all pending large
+/// commands. Dropping the guard subtracts them again.
 struct BacklogBytesGuard {
     backlog_bytes: Arc<AtomicUsize>,
     this_command_bytes: usize,
@@ -99,7 +110,8 @@ impl ReplyChannel {
     }
 }
 
-/// Whether a command is large, and so subject to the limits in bytes.
+/// Whether a command has more than `SMALL_COMMAND_BYTES_MAX` bytes. The total size of such commands
+/// is limited, so `Proposer::submit` may delay or refuse them.
 pub fn is_large(command: &Command) -> bool {
     command_bytes_for_admission(command) > SMALL_COMMAND_BYTES_MAX
 }
@@ -120,7 +132,8 @@ fn command_bytes_for_admission(command: &Command) -> usize {
     }
 }
 
-/// The handles that are needed to send entries to Raft.
+/// Turns batches of commands into timestamped Raft log entries and submits them. Limits how many
+/// entries are in flight at once.
 #[derive(Clone)]
 struct RaftEntrySubmitter {
     raft: Raft,
@@ -134,19 +147,21 @@ struct RaftEntrySubmitter {
 pub struct Proposer {
     sender: RaftEntrySubmitter,
     queue: mpsc::Sender<(Command, ReplyChannel)>,
-    /// The total bytes of all large commands that are waiting, queued or in flight.
+    /// The total bytes of all commands above [`SMALL_COMMAND_BYTES_MAX`] that were submitted and
+    /// have no outcome yet.
     large_command_backlog_bytes: Arc<AtomicUsize>,
-    /// One permit for each byte of [`LARGE_COMMAND_BYTES_IN_FLIGHT_MAX`] that no queued or in-flight
-    /// large command uses.
+    /// A semaphore with [`LARGE_COMMAND_BYTES_IN_FLIGHT_MAX`] permits. A large command takes one
+    /// permit per byte before it may enter `queue`, and keeps them until it has an outcome.
     large_command_byte_permits: Arc<Semaphore>,
-    /// A separate byte budget like `large_command_byte_permits` for commands with S3 listings, so
-    /// that listings don't wait behind all clients' files.
+    /// A second semaphore, also with one permit per byte, for large commands that import S3
+    /// listings. With a budget of their own, listings don't wait behind the large commands of
+    /// clients.
     s3_listing_byte_permits: Arc<Semaphore>,
 }
 
 impl Proposer {
-    /// Starts the task that batches queued commands into Raft log entries. `gate` must be the write
-    /// gate of this voter's log.
+    /// Starts the task that batches queued commands into Raft log entries. `slow_disk_throttle`
+    /// must come from this voter's own log, whose writer releases the throttle after each write.
     pub fn start(raft: Raft, clock: Clock, slow_disk_throttle: SlowDiskThrottle) -> Self {
         let (queue, waiting) = mpsc::channel(QUEUED_COMMANDS_MAX);
         let slots = Arc::new(Semaphore::new(ENTRIES_IN_FLIGHT_MAX));
@@ -164,8 +179,9 @@ impl Proposer {
         }
     }
 
-    /// Waits until the byte limits let a large command join the queue. Returns `None` if too many
-    /// bytes of large commands are already waiting.
+    /// Waits until a large command fits under [`LARGE_COMMAND_BYTES_IN_FLIGHT_MAX`] and may enter
+    /// the proposal queue. Returns `None`, which refuses the command, if the pending large commands
+    /// have already reached [`LARGE_COMMAND_BACKLOG_BYTES_MAX`].
     async fn admit_large_command(
         &self,
         command: &Command,
@@ -184,8 +200,8 @@ impl Proposer {
             backlog_bytes: Arc::clone(&self.large_command_backlog_bytes),
             this_command_bytes,
         };
-        // The limit is compared with the total before this command. If the command's own size
-        // counted, a stream of smaller commands could keep a big one out for ever.
+        // The check ignores this command's own size. Otherwise a steady stream of smaller commands
+        // could keep the backlog so full that a big command would never fit.
         if before >= LARGE_COMMAND_BACKLOG_BYTES_MAX {
             return None;
         }
@@ -209,7 +225,8 @@ impl Proposer {
         let (caller, reply) = oneshot::channel();
         let answer = ReplyChannel { caller, _large_command_permit: bytes };
         let stopped = || ProposeError::Stopped("shutting down".into());
-        // If the queue is empty and an entry may be sent, the command skips the queue.
+        // Fast path: if no command is queued and Raft has room for another entry in flight, the
+        // command is proposed at once as an entry of its own.
         let slot = (self.queue.capacity() == QUEUED_COMMANDS_MAX)
             .then(|| self.sender.try_acquire_entry_permits())
             .flatten();
@@ -223,7 +240,8 @@ impl Proposer {
     }
 }
 
-/// The permits that an entry holds until it is applied or refused.
+/// The two permits that a Raft log entry holds until it is applied or refused: one of the
+/// [`ENTRIES_IN_FLIGHT_MAX`] slots, and the permit of the slow-disk throttle.
 type LogEntryInFlightPermits = (OwnedSemaphorePermit, LogWritePermit);
 
 impl RaftEntrySubmitter {
@@ -265,8 +283,9 @@ impl RaftEntrySubmitter {
         }
     }
 
-    /// Proposes commands to Raft as one log entry. The callers get their replies when the entry is
-    /// applied. If Raft drops the entry without an outcome, the callers' channels close.
+    /// Proposes commands to Raft as one log entry. Each command's reply is sent to its channel in
+    /// `reply_channels` when the entry is applied. If Raft stops before it reports a result, the
+    /// channels are dropped, and the waiting callers get an error.
     async fn propose_commands_as_one_entry(
         &self,
         entry_permits: LogEntryInFlightPermits,
@@ -323,13 +342,13 @@ fn to_propose_error(e: &ClientWriteError<TypeConfig>) -> ProposeError {
     }
 }
 
-/// Confirms this voter's leadership for linearizable reads (Raft's ReadIndex). One round of
-/// heartbeats serves all reads that wait together.
+/// Confirms this voter's leadership for linearizable reads (Raft's ReadIndex). One quorum check, a
+/// round of heartbeats, serves all reads that wait together.
 ///
-/// A sole voter needs no round of messages: no other node can lead or commit, and it has applied
-/// what it acknowledged. One round shows that it leads and has applied what it committed before its
-/// restart. After that, reads in the same term only check that it still leads alone. (Another voter
-/// can be elected only with this node's vote, and then its state isn't `Leader`.)
+/// A sole voter does only one quorum check per term. That check ensures that the entries committed
+/// before a restart are applied. Later reads only verify locally that this voter still leads and is
+/// still the only voter. That is safe, because no other server can commit anything, or be elected
+/// without this voter's vote.
 #[derive(Clone)]
 pub struct LeadershipConfirmer {
     inner: Arc<LeadershipConfirmerState>,
@@ -343,16 +362,19 @@ struct LeadershipConfirmerState {
     metrics: WatchReceiverOf<TypeConfig, RaftServerMetrics<TypeConfig>>,
     /// The number of leadership confirmation rounds that have begun.
     started_quorum_check_count: AtomicU64,
-    /// The number of the last completed confirmation round. The mutex lets one round run at a time.
+    /// The number of the last quorum check in which a majority confirmed this leader. Checks are
+    /// numbered in the order in which they start. The mutex lets one check run at a time.
     last_completed_quorum_check_number: Mutex<u64>,
-    /// The Raft term in which the last round confirmed this voter's leadership.
+    /// The Raft term in which a majority last confirmed this voter's leadership for a linearizable
+    /// read.
     confirmed_term: AtomicU64,
 }
 
 impl LeadershipConfirmer {
     pub fn new(raft: Raft) -> Self {
         let inner = LeadershipConfirmerState {
-            // No earlier confirmation counts, however recent: each round asks a majority.
+            // A maximum age of zero turns off lease-based reads. Each quorum check really asks a
+            // majority, however recently the voters have acknowledged this leader.
             linearizer_option: LinearizerOption::new(Some(Duration::ZERO), true),
             metrics: raft.server_metrics(),
             raft,
@@ -393,8 +415,8 @@ impl LeadershipConfirmer {
         }
     }
 
-    /// Whether a read can skip the confirmation round: this is the sole voter, and a round has
-    /// already succeeded in this term.
+    /// Whether a linearizable read is safe without asking a majority to confirm the leadership.
+    /// That is so if this is the only voter, and one such check has already succeeded in this term.
     fn can_skip_quorum_check(&self) -> bool {
         let sole = self.term_as_only_voter();
         sole.is_some_and(|t| t == self.inner.confirmed_term.load(Ordering::Acquire))

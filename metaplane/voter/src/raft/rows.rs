@@ -1,9 +1,9 @@
-//! Caches the rows of the state's table on disk that are read often: counters, the cluster map,
-//! sessions, directories, and names that don't exist.
+//! Caches frequently read key-value pairs (rows) of the state machine's redb table on disk:
+//! counters, the cluster map, sessions, directories, and the absence of names.
 //!
-//! A read of the table descends its B-tree, and each create reads the same dozen rows. A row is
-//! cached from its second read on. So reading many files once doesn't push out the rows that every
-//! command needs. The cache belongs to one version of the table, and is dropped with that version.
+//! Each read from redb descends a B-tree, and each file creation reads the same dozen rows. A row
+//! is cached only on its second read, so reading many files once doesn't push out the rows that
+//! every command needs. The cache is dropped whenever changes are written to the table.
 
 use ebb_dataplane_protocol::hash::RandomlySeededHashMap;
 use std::hash::BuildHasher;
@@ -11,7 +11,8 @@ use std::sync::{Mutex, PoisonError};
 
 /// Maximum size in bytes of the row cache. A full cache is cleared.
 const ROW_CACHE_BYTES_MAX: usize = 4 << 20;
-/// The number of slots for key fingerprints, with which the cache detects a row's second read.
+/// The number of slots for fingerprints of recently missed keys. The cache admits a row only on its
+/// second miss, so that rows which are read just once don't fill it.
 const RECENT_KEY_HASH_SLOT_COUNT: usize = 1 << 13;
 /// The approximate memory overhead in bytes of one cached row, besides its key and value.
 const ROW_OVERHEAD_BYTES: usize = 96;
@@ -20,11 +21,13 @@ struct RowCacheState {
     /// The cached rows by key. A value of `None` records that the table has no such row.
     rows: RandomlySeededHashMap<Box<[u8]>, Option<Box<[u8]>>>,
     bytes: usize,
-    /// For each hash bucket, the fingerprint of the last uncached row that hashed to it.
+    /// Fingerprints of the keys that recently missed the cache, one per hash slot. A key that finds
+    /// its own fingerprint here is being read for the second time, and is admitted to the cache.
     recently_missed_key_hashes: Vec<u32>,
 }
 
-/// A cache of the frequently read rows of the state's table on disk.
+/// A cache of frequently read key-value pairs, in front of the redb table that stores the Raft
+/// state machine on disk.
 pub(super) struct RowCache(Mutex<RowCacheState>);
 
 impl Default for RowCache {
@@ -38,7 +41,9 @@ impl Default for RowCache {
 }
 
 impl RowCacheState {
-    /// Records a read of a row. Returns whether it was read before, according to the fingerprints.
+    /// Records a cache miss for `key`. Returns whether the same key has missed recently, in which
+    /// case its row is worth caching. Keys are remembered only by a hash, so the answer is
+    /// approximate.
     fn record_miss_and_check_seen_before(&mut self, key: &[u8]) -> bool {
         let hash = self.rows.hasher().hash_one(key);
         let (place, fingerprint) =
@@ -61,7 +66,8 @@ impl RowCacheState {
 }
 
 impl RowCache {
-    /// Returns a row from the cache, or else from the table with `read`.
+    /// Returns the value of `key`, or `None` if the key doesn't exist. On a cache miss, calls
+    /// `read` to get the value from disk.
     pub(super) fn get<E>(
         &self,
         key: &[u8],

@@ -1,19 +1,22 @@
-//! Remembers ranges of removed keys, so that scans skip them.
+//! Remembers key ranges that contain only tombstones, so that scans can skip them.
 //!
-//! The state's queues (dirty inodes, instructions to data nodes, S3 keys to delete) are emptied
-//! from the front. Until the table on disk has dropped the removed keys, every read of the next
-//! entry would step over all their tombstones. After one such scan, the range without a live key is
-//! remembered. Setting a key in that range shortens the range.
+//! The state machine uses some key ranges as queues: dirty inodes, notifications to data nodes, S3
+//! keys to delete. Entries are removed from the front, and leave tombstones in memory until the
+//! next write to disk. Each read of a queue's head would step over all these tombstones.
+//!
+//! So the first such scan records the range that it found empty. Writing a key in that range
+//! shortens the range.
 
 use std::sync::{Mutex, PoisonError};
 
-/// Maximum number of ranges of removed keys that are remembered. One range for each queue in the
-/// state is enough, and there are few queues.
+/// Maximum number of tombstone ranges that are remembered. Such ranges form at the front of key
+/// ranges that serve as queues, like the list of dirty inodes. There are few of those, and each
+/// needs one entry.
 const TOMBSTONE_RANGES_MAX: usize = 16;
 /// Minimum number of tombstones that a scan must step over before their key range is remembered.
 const TOMBSTONES_PER_CACHED_RANGE_MIN: usize = if cfg!(test) { 2 } else { 32 };
 
-/// A range of keys that holds only tombstones: no key `k` with `start <= k < first` exists.
+/// A range of keys that holds only tombstones: no key `k` with `start <= k < end` exists.
 struct TombstoneRange {
     start: Vec<u8>,
     end: Vec<u8>,
@@ -32,9 +35,14 @@ impl TombstoneRanges {
         skips.iter().find(over).map(|s| s.end.clone())
     }
 
-    /// Records that a scan from `start` stepped over `dead` tombstones before `first`, which is the
-    /// first live key or the scan's end. `jumped` is the key at which [`TombstoneRanges::end_of_range_containing`]
-    /// let the scan begin, if any.
+    /// Remembers that a forward scan found no live key from `start` up to `first`, so that later
+    /// scans can skip this range.
+    ///
+    /// - `first` is the first live key, or the scan's end if there was none.
+    /// - `dead` is the number of tombstones that the scan stepped over. A few aren't worth a new
+    ///   range.
+    /// - `jumped` is set if the scan began by skipping a known range, and is that range's end. That
+    ///   range is then extended.
     pub(super) fn record_scan(
         &self,
         start: &[u8],
@@ -57,11 +65,13 @@ impl TombstoneRanges {
         skips.push(TombstoneRange { start: start.to_vec(), end: first.to_vec() });
     }
 
-    /// Records that a key was written, and shortens any range of removed keys that includes it.
+    /// Notes that `key` now exists. If the key lies in a remembered range of tombstones, cuts the
+    /// range off before the key, so that scans don't skip the key.
     pub(super) fn record_live_key(&mut self, key: &[u8]) {
         for s in self.0.get_mut().unwrap_or_else(PoisonError::into_inner) {
-            // A cheap first test: a key's first byte identifies its table, and most written keys
-            // are in another table than the range.
+            // Compares only the first byte before it compares whole keys. That byte identifies the
+            // kind of record, and most written keys are of another kind than those in the tombstone
+            // range `s`.
             let may_be_in = s.start.first() <= key.first() && key.first() <= s.end.first();
             if may_be_in && s.start.as_slice() <= key && key < s.end.as_slice() {
                 s.end = key.to_vec();

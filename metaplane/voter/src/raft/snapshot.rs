@@ -281,7 +281,7 @@ pub(crate) struct SnapshotFragment {
     pub(crate) vote: Vote,
     pub(crate) meta: SnapshotMeta,
     pub(crate) offset: u64,
-    /// Bytes of the whole file.
+    /// The size in bytes of the whole snapshot file of which this is a fragment.
     pub(crate) total_file_bytes: u64,
     pub(crate) bytes: Bytes,
 }
@@ -311,9 +311,12 @@ impl SnapshotReceiver {
         }
     }
 
-    /// Writes a piece. Returns the complete file, synced, after the last one. A first piece
-    /// replaces an incomplete snapshot. A piece whose reply was lost may come again. Blocks on
-    /// disk.
+    /// Writes a received fragment of a snapshot to the temporary file. After the snapshot's last
+    /// fragment, syncs the file and returns it.
+    ///
+    /// A fragment at offset 0 begins a new snapshot, and discards an incomplete one. Repeated
+    /// fragments are accepted, because the leader sends a fragment again if the reply was lost.
+    /// Does blocking disk I/O.
     pub(crate) fn add_fragment(
         &mut self,
         piece: SnapshotFragment,

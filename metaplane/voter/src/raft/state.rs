@@ -1,14 +1,19 @@
-//! The persistent state machine: `ebb-namespace` on layers of changes in memory, on redb.
+//! The persistent Raft state machine. `ebb-namespace` has the logic. The data is in a redb
+//! database, with the recent changes in memtables.
 //!
-//! Applying an entry changes only the layers in memory. They need not be durable, since the log has
-//! the entry. From time to time all changes go to redb in one durable transaction, with the last
-//! applied log id and the membership ([`StateStoreHandle::persist_applied_changes`]). So the file is always at the end
-//! of an entry. This also happens before each snapshot, because the log before a snapshot may be
-//! deleted. After a crash, openraft applies the log from redb's last transaction on.
+//! Applying a log entry changes only a memtable. The change needn't be durable, because the Raft
+//! log has the entry. From time to time, all changes go to redb in one durable transaction,
+//! together with the last applied log id and the membership
+//! ([`StateStoreHandle::persist_applied_changes`]). So the database never contains a partly applied
+//! entry. After a crash, openraft replays the log from redb's last transaction on.
 //!
-//! Bounded (I9): past [`UNPERSISTED_BYTES_SOFT_MAX`], [`REPLAY_BYTES_SOFT_MAX`] or
-//! [`UNPERSISTED_ENTRIES_SOFT_MAX`] the changes are written in the background. Past
-//! [`UNPERSISTED_BYTES_HARD_MAX`], applying waits for that.
+//! The changes are also persisted before each snapshot, because the log before a snapshot may be
+//! deleted.
+//!
+//! Unpersisted changes are bounded (I9). Past [`UNPERSISTED_BYTES_SOFT_MAX`],
+//! [`REPLAY_BYTES_SOFT_MAX`] or [`UNPERSISTED_ENTRIES_SOFT_MAX`], they are written in the
+//! background. Past [`UNPERSISTED_BYTES_HARD_MAX`], no further entry is applied until they are
+//! written.
 
 use super::disk::{self, Disk, OpenMode};
 use super::kv::{DiskTable, PointInTimeStateView, StateKvReader, StateKvWriter};
@@ -55,9 +60,9 @@ const APPLY_BATCH_BYTES_SOFT_MAX: usize = 1 << 20;
 /// When the state's in-memory changes reach this many bytes, they are written to disk in the
 /// background.
 const UNPERSISTED_BYTES_SOFT_MAX: usize = 16 << 20;
-/// Like [`UNPERSISTED_BYTES_SOFT_MAX`], but also counts changes that later changes have
-/// overwritten. Together with `UNPERSISTED_ENTRIES_SOFT_MAX`, this bounds the replay of the Raft
-/// log after a crash.
+/// When this many bytes were written to the state in memory, counting values that were overwritten
+/// since, the changes are persisted in the background. This bounds the work of replaying the Raft
+/// log after a crash, even if the same few keys change all the time.
 const REPLAY_BYTES_SOFT_MAX: usize = 64 << 20;
 /// After this many Raft log entries were applied, the state's in-memory changes are written to disk
 /// in the background.
@@ -73,7 +78,8 @@ struct AppliedPosition {
     membership: StoredMembership,
 }
 
-/// Converts an error of the store for openraft, which then stops the node.
+/// Converts a redb error to the I/O error that openraft expects. openraft stops this voter when it
+/// gets such an error.
 pub(super) fn store_error(e: impl Into<redb::Error>) -> io::Error {
     io::Error::other(format!("metadata store: {}", e.into()))
 }
@@ -82,8 +88,8 @@ pub(super) fn store_error(e: impl Into<redb::Error>) -> io::Error {
 struct AppliedState {
     kv_store: LayeredKvStore,
     position: AppliedPosition,
-    /// The number of Raft log entries applied since the in-memory changes last began to be written
-    /// to disk.
+    /// The number of applied Raft log entries whose changes are only in the active memtable. Reset
+    /// to zero when a write of that memtable to disk begins.
     unpersisted_entries: u64,
     /// The error text, if a write or read of the store has failed. No entry is applied after that.
     fatal_error: Option<String>,
@@ -105,8 +111,9 @@ struct SharedStore {
     /// The redb database, or `None` after it is closed. The mutex is held while changes are written
     /// to disk, so only one task does that at a time.
     database: Mutex<Option<Database>>,
-    /// A reference count of the long read transactions, which keep the database file from being
-    /// rewritten. Each takes a clone while `database` is locked.
+    /// Counts the running scans of the whole state, such as snapshot builds. Each scan clones this
+    /// `Arc` while it holds the lock on `database`. The database file isn't rewritten while a clone
+    /// exists.
     full_scan_refcount: Arc<()>,
     dir: PathBuf,
     cache_bytes_max: usize,
@@ -183,7 +190,9 @@ impl SharedStore {
         Ok(())
     }
 
-    /// Persists all changes, and begins a long read of the file. Blocks on disk.
+    /// Writes all applied changes to redb, and then opens a read transaction for a scan of the
+    /// whole state. While the caller keeps the returned `Arc`, the database file isn't rewritten.
+    /// Does blocking disk I/O.
     fn persist_and_begin_full_scan(&self) -> io::Result<(ReadTransaction, Arc<()>)> {
         let database = self.database();
         let database = database.as_ref().ok_or_else(store_closed_error)?;
@@ -233,8 +242,9 @@ impl SharedStore {
         })();
         let (new, base) =
             copied.inspect_err(|_| drop(disk::remove_if_exists(&*self.disk, &temporary)))?;
-        // The rename must be durable before anything new is written to the new file. Until then
-        // both files have the same state, so a crash may leave either.
+        // The rename must be durable before any new change is written to the compacted file. A
+        // crash before this sync is harmless: it may bring back the old file, but the old and the
+        // compacted file have the same content.
         if let Err(e) = self.disk.sync_dir(&self.dir) {
             self.write_lock_state().fatal_error = Some(e.to_string());
             self.store_failed.notify_one();
@@ -249,9 +259,9 @@ impl SharedStore {
 /// The sizes of the state on disk, in bytes.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct StateSize {
-    /// The size that a snapshot of the state would have.
+    /// The size in bytes that a snapshot of the state would have.
     pub(crate) snapshot_bytes: u64,
-    /// The bytes of the database file's pages that are in use.
+    /// The total size in bytes of the database file's used pages, that is, without its free pages.
     pub(crate) used_page_bytes: u64,
     /// The size of the whole database file, including free pages.
     pub(crate) file_bytes: u64,
@@ -279,7 +289,8 @@ fn begin_durable_write(database: &Database) -> io::Result<WriteTransaction> {
     Ok(txn)
 }
 
-/// Makes an empty database. It is renamed when it is complete: an incomplete one can't be opened.
+/// Creates an empty redb database at `path`. The file is initialized under a temporary name and
+/// then renamed, because a crash could otherwise leave a partial file that redb can't open.
 fn create_database(disk: &dyn Disk, dir: &Path, path: &Path) -> io::Result<()> {
     let temporary = dir.join(STATE_TEMP_FILE_NAME);
     drop(disk.open_database(&temporary, 1 << 20).map_err(store_error)?);
@@ -425,7 +436,8 @@ impl StateStoreHandle {
             Some(database) => self.shared.persist_into(database),
             None => Ok(()),
         };
-        // The layers are dropped, too, because their open redb table would keep the file open.
+        // `kv_store` holds a redb read transaction, which would keep the database file open. So it
+        // is replaced by an empty store before the database is dropped.
         self.shared.write_lock_state().kv_store = LayeredKvStore::default();
         drop(database.take());
         self.shared.entries_applied.notify_waiters();
@@ -439,7 +451,8 @@ impl StateStoreHandle {
 }
 
 impl StateStore {
-    /// Opens or creates the store of a directory. Blocks on disk.
+    /// Opens the state machine's database in the voter's data directory `dir`, or creates an empty
+    /// one. Does blocking disk I/O.
     pub fn open(disk: &Arc<dyn Disk>, dir: &Path, cache_bytes_max: usize) -> io::Result<Self> {
         let snapshots = dir.join("snapshots");
         disk.create_dirs(&snapshots)?;
@@ -496,16 +509,21 @@ impl StateStore {
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// A handle that reads the state.
+    /// Returns a handle through which other tasks can read this state machine while openraft owns
+    /// it.
     pub fn handle(&self) -> StateStoreHandle {
         StateStoreHandle { shared: Arc::clone(&self.shared) }
     }
 
-    /// Builds a snapshot if neither the Raft log nor a snapshot reaches as far as the state. The
-    /// state may be ahead: entries that a majority has are applied, and can be durable in the state
-    /// before they are in this voter's own log. Also, a received snapshot replaces the state before
-    /// it becomes the current snapshot. Must run before Raft starts, which then continues the log
-    /// after the state. Does blocking disk I/O.
+    /// Builds a snapshot at startup if the state machine has applied entries that neither the Raft
+    /// log nor a snapshot has. Raft can then continue the log after that snapshot. Must run before
+    /// Raft starts. Does blocking disk I/O.
+    ///
+    /// A crash can leave the state ahead in two ways:
+    /// - An entry is applied once a majority has it. So it can be durable in the state before it is
+    ///   in this voter's own log.
+    /// - A snapshot from the leader is installed in the state before its file becomes the current
+    ///   snapshot.
     pub fn build_snapshot_if_ahead_of_log(&self, last_log_id: Option<LogId>) -> io::Result<()> {
         let applied = self.shared.read_lock_state().position.last;
         if last_log_id >= applied {
@@ -583,8 +601,8 @@ impl StateStore {
         if due && !self.shared.is_persist_scheduled.swap(true, Ordering::AcqRel) {
             let (shared, disk) = (Arc::clone(&self.shared), Arc::clone(&self.shared.disk));
             let persist = move || {
-                // Logging the error is enough: `persist` has marked the store as failed, so the
-                // next batch of entries fails.
+                // Logging the error is enough: `persist_applied_changes` has marked the store as
+                // failed, so the next batch of entries fails.
                 if let Err(e) = shared.persist_applied_changes() {
                     tracing::error!(error = %e, "the metadata store failed");
                 }
@@ -627,8 +645,8 @@ pub struct SnapshotBuilder {
 
 impl SnapshotBuilder {
     fn build(&self) -> io::Result<Snapshot<super::LeaderId, u64, super::VoterNode, SnapshotFile>> {
-        // `begin_read` first makes the state durable. That is needed, because the Raft log up to
-        // this point may be deleted as soon as the snapshot is reported.
+        // `persist_and_begin_full_scan` first makes the state durable. That is needed, because the
+        // Raft log up to this point may be deleted as soon as the snapshot is reported.
         let (txn, _reader) = self.shared.persist_and_begin_full_scan()?;
         let position: AppliedPosition = {
             let raft = txn.open_table(RAFT_TABLE).map_err(store_error)?;

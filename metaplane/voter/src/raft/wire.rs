@@ -1,7 +1,9 @@
-//! The messages between voters, in the body of frames with opcode `Raft`.
+//! The encoding of Raft messages between voters. Each message is the body of an RPC frame with
+//! opcode `Raft`.
 //!
-//! Fields are JSON (small, rare, and readable in a capture). Entries use the log's own encoding: a
-//! follower stores the same bytes as the leader.
+//! A message begins with a JSON part, which is small and easy to read in a packet capture. Any log
+//! entries follow in the Raft log's own binary encoding, so a follower stores the same bytes as the
+//! leader.
 
 use super::log::{decode_entry, encode_entry};
 use super::{Entry, LogId, SnapshotMeta, TypeConfig, Vote};
@@ -19,7 +21,7 @@ pub enum Message {
         previous: Option<LogId>,
         /// The leader's last committed entry.
         commit: Option<LogId>,
-        /// Number of entries that follow.
+        /// The number of encoded Raft log entries that follow the JSON part in the frame's body.
         entries: u32,
     },
     /// Raft's RequestVote request.
@@ -32,15 +34,17 @@ pub enum Message {
         vote: Vote,
         /// The id of the voter that is to become the leader.
         to: u64,
-        /// The last log entry that the next leader must have before it starts its election.
+        /// The last log entry of the leader that is transferring its leadership. The voter `to`
+        /// must have this entry before it starts its election.
         last: Option<LogId>,
     },
-    /// The first message on a connection: the caller's id and directory. The reply is a
-    /// [`IdentityHandshakeReply`].
+    /// The handshake, which is the first message on a connection between voters. It identifies the
+    /// caller and its data directory. The reply is an [`IdentityHandshakeReply`].
     Greet {
         /// The caller's id.
         id: u64,
-        /// The random name of the caller's data directory.
+        /// The random name that identifies the data directory of the connecting voter. A voter gets
+        /// a new name if it loses its data.
         store: String,
     },
     /// A piece of a snapshot. The frame's payload has its bytes.
@@ -49,12 +53,13 @@ pub enum Message {
         vote: Vote,
         /// The log position and membership of the snapshot.
         meta: SnapshotMeta,
-        /// Offset of this piece in the file.
+        /// The byte offset of this fragment in the snapshot file.
         offset: u64,
-        /// Bytes of the whole file.
+        /// The size in bytes of the whole snapshot file.
         total: u64,
     },
-    /// A piece of a large append, whose bytes follow. The last piece gets the append's reply.
+    /// One fragment of a large `Append` message. The fragment's bytes follow the JSON part. The
+    /// receiver answers the last fragment with its response to the whole `Append`.
     Piece(MessageFragmentHeader),
 }
 
@@ -74,12 +79,14 @@ pub struct MessageFragmentHeader {
 pub struct IdentityHandshakeReply {
     /// The replying voter's id.
     pub id: u64,
-    /// The random name of the replying voter's data directory.
+    /// The random name that identifies the replying voter's data directory. If it differs from the
+    /// name in the Raft membership, that voter has lost its data.
     pub store: String,
     /// Whether the replying voter has a Raft log or has voted.
     pub initialized: bool,
-    /// The name of the caller's data directory, as the replying voter's membership records it.
-    /// `None` if the caller isn't a member, or that name isn't known.
+    /// The random name that the replying voter's Raft membership records for the *caller's* data
+    /// directory. If the caller's actual name differs, the caller has lost its data. `None` if the
+    /// caller isn't a member, or no name is recorded.
     pub yours: Option<String>,
 }
 
@@ -88,7 +95,8 @@ pub struct IdentityHandshakeReply {
 #[error("malformed Raft message: {0}")]
 pub struct BadMessage(String);
 
-/// Encodes a message, followed by the bytes of its entries.
+/// Builds a frame body: the length of the JSON, `message` as JSON, and then the raw bytes in
+/// `entries`, such as encoded Raft log entries.
 pub fn encode(message: &Message, entries: &[u8]) -> Vec<u8> {
     let json = serde_json::to_vec(message).expect("serialising to memory cannot fail");
     let mut body = Vec::with_capacity(4 + json.len() + entries.len());

@@ -1,16 +1,19 @@
-//! Limits a Raft log on a slow disk to one entry in flight: while that entry is written, commands
-//! gather for the next.
+//! Limits a Raft log on a slow disk to one entry in flight. While that entry is written, new
+//! commands gather and form the next entry.
 //!
-//! On a fast disk, several small entries in flight keep the disk busy. On a slow disk they only
-//! delay the large entry after them, whose commands would wait for three writes instead of two.
+//! On a fast disk, several small entries in flight keep the disk busy. On a slow disk they only add
+//! latency. With the limit, a command waits for two writes: the running one and its own. Without
+//! the limit, most commands would also wait for a third write, of the few small entries that were
+//! proposed before them.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::Notify;
 
-/// The Raft log counts as slow if a write takes at least this long, which is longer than the pause
-/// between two writes.
+/// The disk counts as slow if a write to the Raft log takes at least this long. With only one entry
+/// in flight, the disk idles briefly between writes. Above this threshold that idle time is shorter
+/// than a write.
 const SLOW_WRITE_THRESHOLD: Duration = Duration::from_micros(500);
 
 /// A gate that each log entry passes before it is sent to Raft. While the disk is slow, it lets one
@@ -21,29 +24,32 @@ pub struct SlowDiskThrottle(Arc<SlowDiskThrottleState>);
 #[derive(Debug, Default)]
 struct SlowDiskThrottleState {
     is_disk_slow: AtomicBool,
-    /// The number of the permit whose log entry is being written, or 0 if there is none.
+    /// The id of the [`LogWritePermit`] that currently blocks other entries, because its Raft log
+    /// entry is being written to the slow disk. 0 if there is none.
     in_flight_permit_id: AtomicU64,
     last_issued_permit_id: AtomicU64,
     permit_released: Notify,
 }
 
-/// The permission for one log entry to be sent to Raft. It ends when the log has written the entry,
-/// or when this value is dropped.
+/// Allows one log entry to be proposed to Raft. While the disk is slow, only one such permit is
+/// given out at a time, so that commands gather into larger entries. The permit ends when the log
+/// has written the entry, or when this value is dropped.
 #[derive(Debug)]
 pub struct LogWritePermit {
     throttle: SlowDiskThrottle,
-    /// The permit's unique number, or 0 if the disk was fast and so no other entry has to wait for
-    /// this one.
+    /// Identifies this permit, so that dropping it can't release a later one. 0 if the disk was
+    /// fast when the permit was taken: such a permit blocks no other log entry.
     permit_id: u64,
 }
 
 impl SlowDiskThrottle {
-    /// Whether the last write was slow.
+    /// Whether the last write to the Raft log took at least `SLOW_WRITE_THRESHOLD`.
     pub fn is_disk_slow(&self) -> bool {
         self.0.is_disk_slow.load(Ordering::Relaxed)
     }
 
-    /// Takes a permit, unless the log is slow and another entry has one.
+    /// Returns the permit to propose one Raft log entry. Returns `None` if the disk is slow and an
+    /// earlier entry is still being written.
     pub fn try_acquire_write_permit(&self) -> Option<LogWritePermit> {
         let inner = &self.0;
         if !self.is_disk_slow() {
@@ -59,7 +65,8 @@ impl SlowDiskThrottle {
         free.is_ok().then(|| LogWritePermit { throttle: self.clone(), permit_id })
     }
 
-    /// Waits for a permit, and takes it.
+    /// Returns the permit to propose one Raft log entry. If the disk is slow, first waits until the
+    /// previous entry is written.
     pub async fn acquire_write_permit(&self) -> LogWritePermit {
         loop {
             let freed = self.0.permit_released.notified();
@@ -70,8 +77,9 @@ impl SlowDiskThrottle {
         }
     }
 
-    /// Tells the gate that the log has finished a write that took `took`, and lets the next entry
-    /// through.
+    /// Records that a write to the Raft log has finished. Its duration `took` decides whether the
+    /// disk now counts as slow. Releases the outstanding permit, so that the next entry may be
+    /// proposed.
     pub fn record_log_write_finished(&self, took: Duration) {
         self.0.is_disk_slow.store(took >= SLOW_WRITE_THRESHOLD, Ordering::Relaxed);
         if self.0.in_flight_permit_id.swap(0, Ordering::AcqRel) != 0 {

@@ -145,7 +145,9 @@ fn read_log_tail(log: &Path) -> std::io::Result<String> {
     Ok(text.split_once('\n').filter(|_| skipped > 0).map_or(&*text, |(_, rest)| rest).to_owned())
 }
 
-/// Writes the bundle as a .tar.gz that only its owner can read. Fails if `file` exists.
+/// Writes the archive for a bug report to `file`: the findings of `ebb doctor`, the cluster's
+/// status, settings and logs, all without secrets. The archive is a .tar.gz that only its owner can
+/// read. Fails if `file` exists.
 pub(super) fn write_support_bundle(
     file: &Path,
     cli: &GlobalOptions,

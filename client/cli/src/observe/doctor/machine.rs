@@ -32,8 +32,9 @@ pub(super) fn check_machine(dirs: &[PathBuf]) -> Findings {
     check_kernel_version(release.trim(), &mut findings);
     check_io_uring_and_rlimits(&mut findings);
     if dirs.is_empty() {
-        // No server keeps data here. A client needs neither a new kernel nor io_uring, so these
-        // errors are only warnings.
+        // This machine has no data directories of servers, so it is only a client. A client needs
+        // neither a recent kernel nor io_uring, so downgrade the errors of those two checks to
+        // warnings.
         let errors = findings.0.iter_mut().filter(|finding| finding.level == Severity::Error);
         errors.for_each(|finding| finding.level = Severity::Warning);
     }

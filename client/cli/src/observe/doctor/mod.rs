@@ -1,11 +1,12 @@
 //! `ebb doctor`: checks this machine, the bucket and the cluster, and says what to do about each
 //! finding. It changes nothing but a test file on each disk, and test objects below `.ebb/probe/`.
 //!
-//! [`DeploymentToCheck::discover`] reads the settings on this machine, to learn which directories, ports,
-//! bucket and cluster to check. Then three checks run at the same time, and each adds [`Findings`]:
-//! `machine.rs` checks the kernel, limits, FUSE and disks; `cluster.rs` checks the bucket, and the
-//! running cluster. [`doctor_command`] prints the findings. With `--bundle`, `bundle.rs` also packs them
-//! with the status, the settings and the logs, without secrets.
+//! [`DeploymentToCheck::discover`] reads the settings on this machine, to learn which directories,
+//! ports, bucket and cluster to check. Then three checks run at the same time, and each adds
+//! [`Findings`]: `machine.rs` checks the kernel, limits, FUSE and disks; `cluster.rs` checks the
+//! bucket, and the running cluster. [`doctor_command`] prints the findings. With `--bundle`,
+//! `bundle.rs` also packs the findings, the status, the settings and the logs into an archive
+//! without secrets.
 
 mod bundle;
 mod cluster;
@@ -103,7 +104,8 @@ impl Findings {
 struct DeploymentToCheck {
     /// Directories for data or metadata. They need not exist yet.
     storage_dirs: Vec<PathBuf>,
-    /// Addresses on which a server will listen, and doesn't yet.
+    /// The addresses on which the configured servers listen when they run. If the cluster doesn't
+    /// answer, `ebb doctor` checks that these ports are free.
     listen_addresses: Vec<String>,
     bucket: Option<BucketConfig>,
     /// The reason to show if `bucket` is `None`, and the bucket is therefore not checked.
@@ -192,8 +194,9 @@ impl DeploymentToCheck {
         if found.meta_addresses.is_empty() && cli.cluster.is_none() {
             match layout.config_path().try_exists() {
                 Ok(_) => found.storage_dirs.extend(dirs),
-                // The cluster directory can't be read, so it may belong to another user's cluster.
-                // Assume that this cluster runs: the check of the cluster then gives advice.
+                // The cluster directory can't be read, probably because it belongs to another user.
+                // Assume that a cluster is running there. `check_cluster` then tries to connect,
+                // and tells the user how to get access.
                 Err(_) => found.is_cluster_running = true,
             }
         }

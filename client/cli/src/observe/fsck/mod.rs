@@ -1,9 +1,13 @@
-//! `ebb fsck`: checks the namespace of a running cluster, or the devices of a stopped node.
+//! `ebb fsck`: checks the namespace of a running cluster, or the devices of a stopped data node.
 //!
-//! With `--device`, this file has `ebb_dataplane::verify_checksums` read each device, and prints the reports.
-//! Without it, `namespace.rs` has the leader of each metadata shard check its records, and sends
-//! the repairs if `--repair` asks for them. Then it compares the dirty data on the data nodes with
-//! the namespace.
+//! With `--device`, this module calls `ebb_dataplane::verify_checksums` for each device, and prints
+//! the reports.
+//!
+//! Without `--device`, `namespace.rs` takes three steps:
+//!
+//! 1. Ask the leader of each metadata shard to check the shard's records.
+//! 2. With `--repair`, send the repairs.
+//! 3. Compare the dirty data on the data nodes with the namespace.
 
 mod namespace;
 

@@ -26,7 +26,8 @@ const LISTED_FINDINGS_MAX: usize = 20;
 /// repair can reveal further faults.
 const REPAIR_ROUNDS_MAX: usize = 20;
 /// Maximum number of scans for stray data: dirty data on a data node that the namespace doesn't
-/// list as dirty. Data that a node is about to drop anyway is gone by the last scan.
+/// list as dirty. The scan is repeated to give the nodes time to drop data that they no longer
+/// need. Only data that all scans find is reported.
 const STRAY_DATA_SCANS_MAX: usize = 30;
 const STRAY_DATA_SCAN_INTERVAL: Duration = Duration::from_millis(500);
 

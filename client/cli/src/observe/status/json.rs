@@ -23,7 +23,8 @@ pub(crate) struct StatusJson {
     /// The leaders of the metadata shards. `None`: the cluster has only one metadata shard.
     #[serde(skip_serializing_if = "Option::is_none")]
     metadata_shards: Option<meta::ShardSummary>,
-    /// The address of the metrics, if the cluster is that of `ebb up` on this machine.
+    /// The URL of the cluster's Prometheus metrics. Known only for a cluster that `ebb up` started
+    /// on this machine.
     pub(super) metrics: Option<String>,
 }
 

@@ -1,12 +1,17 @@
-//! `ebb status` prints one frame (one screen of text) about the cluster, and `ebb top` redraws that
-//! frame each second.
+//! `ebb status` prints one screen of text about the cluster, and `ebb top` redraws that screen each
+//! second.
 //!
-//! Both commands get an [`ClusterOverview`] from a [`ClusterWatcher`], as the web page does. `frame` turns
-//! the overview into lines: first the headline and all warnings, then a summary, the data nodes,
-//! and the history charts (`tide`). With `--verbose`, `details` adds its sections. These three
-//! modules write into a `text::StyledText`, which has styles and no escape sequences. `terminal`
-//! prints that text: in colours and wrapped on a terminal, and else as plain lines. `json` has the
-//! output of `ebb status --json`.
+//! Both commands get a [`ClusterOverview`] from a [`ClusterWatcher`], as the web page does. The
+//! submodules turn the overview into output:
+//!
+//! - `frame` lays out the screen: the headline and all warnings, a summary, the data nodes, and the
+//!   charts.
+//! - `tide` draws the charts of the last hour's load.
+//! - `details` adds the sections of `--verbose`.
+//! - `text` has `StyledText`, the buffer into which `frame`, `tide` and `details` write. The buffer
+//!   has styles, but no escape sequences.
+//! - `terminal` prints the buffer: coloured and wrapped on a terminal, and else as plain lines.
+//! - `json` builds the output of `ebb status --json`.
 
 mod details;
 mod frame;

@@ -1,5 +1,6 @@
-//! The section "The tide" of `ebb status`: charts of the load, the number of data nodes and the
-//! dirty bytes over the last hour, and the decisions of automatic sizing. No I/O.
+//! Draws the history charts of `ebb status`, which appear under the heading "The tide". They show
+//! the load, the number of data nodes and the dirty bytes over the last hour, and the decisions of
+//! autoscaling. No I/O.
 
 use super::text::{Style, StyledText};
 use crate::observe::watch::{ChartPoint, OperatorOverview};
@@ -7,7 +8,7 @@ use ebb_cli::output::{format_bytes, format_duration_ms};
 
 /// Columns of the labels at the left of the charts.
 const LABEL_COLUMNS: usize = 18;
-/// Maximum number of sizing decisions (changes of the node count) that are listed, the newest
+/// Maximum number of autoscaling decisions (changes of the node count) that are listed, the newest
 /// first.
 const LISTED_AUTOSCALE_DECISIONS_MAX: usize = 5;
 /// Minimum number of minutes that the charts span, even if the recorded history is shorter.

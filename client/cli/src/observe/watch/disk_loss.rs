@@ -1,8 +1,10 @@
-//! Describes which data would be lost if one server's disk failed now.
+//! Describes which data would be lost if one server's disk failed now. Two kinds of disks hold data
+//! that is not in S3 yet:
 //!
-//! The metadata servers have the only record of each change that is not in S3 yet, and the inline
-//! data (the content) of small new files. With two or more metadata servers, both are on at least
-//! two disks. The content of other files is on the data nodes of their placement groups.
+//! - A metadata server's disk has the only record of such changes, and the content of small new
+//!   files (inline data). With two or more metadata servers, all of that is on at least two disks.
+//! - A data node's disk has the dirty content of the other files, for the placement groups that the
+//!   node is a member of.
 
 use super::format_count_with_noun;
 use ebb_cli::output;

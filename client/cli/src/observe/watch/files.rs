@@ -1,5 +1,8 @@
-//! The back end of the web page's file browser: lists a directory page by page, says whether each
-//! file is dirty, cached or only in S3, and runs flush, warm and evict.
+//! The back end of the web page's file browser. It lists a directory page by page, and says whether
+//! each file is dirty, cached or only in S3.
+//!
+//! It also runs three operations on a directory tree: flush dirty data to S3, prefetch data into
+//! the cache ("warm"), and evict clean data from the cache.
 
 use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, format_count_with_noun, query_meta_leader};
 use crate::files::commands::file_json;
@@ -22,7 +25,8 @@ pub(crate) const ENTRIES_PER_PAGE_MAX: usize = 50;
 const CONCURRENT_FILE_QUERIES_MAX: usize = 25;
 /// Timeout of a call that may list the bucket.
 const LIST_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a web request waits for a flush, warm or evict. After that, the operation goes on in
+/// How long a web request waits for a `CacheOperation`: a flush to S3, a prefetch into the cache,
+/// or an eviction from the cache. After this time the request returns, and the operation goes on in
 /// the background.
 const CACHE_OPERATION_WAIT_MAX: Duration = Duration::from_secs(20);
 
@@ -37,8 +41,8 @@ pub(crate) enum CacheOperation {
 /// One directory entry, as the file browser shows it.
 pub(crate) struct FileBrowserEntry {
     name: String,
-    /// The file's attributes. `None` for a directory above the token's volumes, whose attributes
-    /// the metadata leader hides from that user.
+    /// The file's attributes. `None` for a directory that the user may not read, and that is listed
+    /// only because it leads to a volume which the user may access.
     attr: Option<Attr>,
     /// Number of the file's bytes that the data nodes cache. `None`: a data node didn't answer.
     cached_bytes: Option<u64>,
@@ -92,8 +96,9 @@ fn split_path(path: &str) -> Result<(Vec<Vec<u8>>, String), CliError> {
 }
 
 impl ClusterWatcher {
-    /// Returns the token's rights if `path` is a directory above the token's volumes. The user may
-    /// not read such a directory, so its entries are derived from the rights.
+    /// Returns the rights of the caller's access token if `path` is an ancestor of the volumes that
+    /// the token may access, and else `None`. The user may not read such an ancestor directory. So
+    /// the file browser builds the directory's listing from the volume paths in the rights.
     fn token_rights_if_synthetic_dir(&self, path: &str) -> Option<&TokenRights> {
         let is_above_volumes = |rights: &&TokenRights| {
             path.is_empty() || !rights.visible_names_in_dir(path).is_empty()
@@ -179,8 +184,8 @@ impl ClusterWatcher {
         Ok(found)
     }
 
-    /// Resolves `path` to its inode. For a directory above the token's volumes, returns the inodes
-    /// of the token's volumes below that directory instead.
+    /// Resolves `path` to its inode. If `path` is an ancestor of the volumes that the caller's
+    /// token may access, returns the root inodes of the volumes below `path` instead.
     async fn resolve_subtree_roots(&self, path: &str) -> Result<Vec<InodeId>, CliError> {
         let (_, text) = split_path(path)?;
         let Some(rights) = self.token_rights_if_synthetic_dir(&text) else {

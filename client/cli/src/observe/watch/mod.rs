@@ -1,14 +1,20 @@
-//! The facts and actions of the web page, `ebb status` and `ebb top`, which only draw them.
+//! The back end that the web page, `ebb status` and `ebb top` share: it fetches the cluster's
+//! state, and carries out the page's actions. Those three front ends only render the results.
 //!
-//! The path of an overview: [`ClusterWatcher::new`] asks the leader for the rights of the caller's
-//! token. [`ClusterWatcher::fetch_overview`] (`overview.rs`) fetches the status, the history, and the
-//! lists of jobs, users and volumes. `safety.rs` derives the headline and the warnings from the
-//! status, and `disk_loss.rs` the cost of a lost disk. `files.rs` has the page's file browser, with
-//! flush, warm and evict.
+//! An overview of the cluster is built in these steps:
 //!
-//! Each call goes to the leader with the caller's own credential, so the leader's checks decide
-//! (R116). No call needs a session. [`ClusterWatcher::fetch_overview`] and [`ClusterWatcher::fetch_file_states`]
-//! start no node and send nothing to S3, so they may be repeated for ever.
+//! 1. [`ClusterWatcher::new`] asks the metadata leader for the rights of the caller's token.
+//! 2. [`ClusterWatcher::fetch_overview`] (`overview.rs`) fetches the status, the load history, and
+//!    the lists of jobs, users and volumes.
+//! 3. `safety.rs` derives the headline and the warnings from the status. `disk_loss.rs` says which
+//!    data a failed disk would lose.
+//!
+//! `files.rs` has the page's file browser, which can also flush, warm and evict files.
+//!
+//! Each call goes to the leader with the caller's own credential, so the leader checks the caller's
+//! permissions (R116). No call needs a session. [`ClusterWatcher::fetch_overview`] and
+//! [`ClusterWatcher::fetch_file_states`] start no data node and send nothing to S3, so they may be
+//! polled without limit.
 
 mod disk_loss;
 mod files;
@@ -42,7 +48,9 @@ use std::time::Duration;
 const LEADER_CALL_TIMEOUT: Duration = Duration::from_secs(4);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// A client of the leader that has the credential of the person who watches the cluster.
+/// Fetches the cluster's state from the metadata leader, for the web page, `ebb status` and `ebb
+/// top`. Each call carries the credential of the person who is looking, so the leader shows only
+/// what that person may see.
 pub(crate) struct ClusterWatcher {
     pub(crate) meta_client: MetaClient,
     /// The user's name and the token's rights. `None`: the caller uses the cluster key, not a
@@ -129,8 +137,8 @@ impl ClusterWatcher {
         }
     }
 
-    /// Sets the number of data nodes, as `ebb scale` does; `None` turns automatic sizing on.
-    /// Returns a sentence about the outcome.
+    /// Sets the number of data nodes, as `ebb scale` does; `None` turns autoscaling on. Returns a
+    /// sentence about the outcome.
     pub(crate) async fn scale_data_nodes(
         &self,
         nodes: Option<u32>,

@@ -159,8 +159,8 @@ pub(crate) struct OperatorOverview {
     pub(crate) points: Vec<ChartPoint>,
     pub(crate) decisions: Vec<AutoscaleDecision>,
     pub(crate) desired_nodes: u32,
-    /// The limits of automatic sizing, and the reason for `desired_nodes`. `None`: the number is
-    /// fixed.
+    /// The limits of autoscaling, and the reason for `desired_nodes`. `None`: the number of data
+    /// nodes is fixed.
     pub(crate) sizing: Option<(AutoscaleLimits, String)>,
     pub(crate) nodes: Vec<DataNodeOverview>,
     pub(crate) traffic: TrafficSummary,

@@ -19,7 +19,7 @@ const SHOWN_S3_ERROR_AGE_MS_MAX: u64 = 3_600_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum DataSafetyLevel {
-    /// S3 has everything.
+    /// All changes to the file system are in S3, apart from the temporary files of jobs.
     Safe,
     /// Some dirty data is still being flushed to S3, which is normal.
     Flushing,
@@ -106,7 +106,8 @@ fn safety_level_headline_and_detail(
 }
 
 impl DataSafety {
-    /// Adds warnings, and raises the severity to at least [`DataSafetyLevel::Warning`] if there are any.
+    /// Adds warnings, and raises the severity to at least [`DataSafetyLevel::Warning`] if there are
+    /// any.
     pub(crate) fn add_warnings(&mut self, warnings: impl IntoIterator<Item = String>) {
         for warning in warnings {
             self.warnings.push(warning);
@@ -114,8 +115,13 @@ impl DataSafety {
         }
     }
 
-    /// Adds the facts that the leader doesn't know, if the cluster is the one on this machine:
-    /// whether its controller runs, and whether the bucket is on its disk.
+    /// Adds two warnings that only this machine can detect, for the local cluster in the directory
+    /// `layout`:
+    ///
+    /// - The cluster's controller process is not running.
+    /// - The bucket is stored on a local disk, by the embedded S3 server.
+    ///
+    /// Does nothing if `layout` is `None`.
     pub(crate) fn add_local_cluster_warnings(&mut self, layout: Option<&ClusterDir>) {
         self.add_warnings(layout.and_then(dead_controller_warning_for_dir));
         self.disk_loss += &embedded_s3_disk_loss_warning(layout);

@@ -76,7 +76,8 @@ impl Appender {
         self.end_offset
     }
 
-    /// Appends bytes, stable when this returns `Ok`. After an error, the file's content is unknown.
+    /// Appends `bytes` to the segment file. They are durable when this returns `Ok`. After an
+    /// error, the file's content is unknown.
     pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         if !self.uses_direct_io {
             self.file.write_at(bytes, self.end_offset)?;

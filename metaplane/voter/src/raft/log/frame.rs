@@ -24,7 +24,7 @@ use openraft::EntryPayload;
 pub(super) const SEGMENT_HEADER_BYTES: usize = 64;
 /// Bytes of a frame's header.
 pub(super) const FRAME_HEADER_BYTES: usize = 32;
-/// Bytes of an operation's header.
+/// Size in bytes of the header of one log operation (an append, truncate or purge) in a frame.
 pub(super) const OP_HEADER_BYTES: usize = 40;
 /// Maximum size in bytes of a log frame's payload. A greater length in a header means damage, and
 /// nothing is allocated for it.
@@ -119,7 +119,8 @@ impl SegmentHeader {
 /// The position and length of one encoded log operation within a frame's payload.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct EncodedOpSpan {
-    /// Offset of the operation's header.
+    /// The byte offset at which the log operation's header begins, counted from the start of the
+    /// frame's payload.
     pub(super) offset_in_frame_payload: usize,
     /// The operation's length in bytes: its header and its data.
     pub(super) length_bytes: usize,

@@ -1,8 +1,9 @@
-//! The log's index in memory: the id of every entry, its position on disk, and the newest entries
-//! themselves. No I/O.
+//! The Raft log's index in memory: the id of every entry, its position on disk, and a cache of the
+//! newest entries. Does no I/O.
 //!
-//! Bounded (I9): ids and positions take some 70 bytes per entry and are dropped by purges. Cached
-//! entries are limited in bytes, except for those that aren't on disk yet.
+//! The index's memory is bounded, as invariant I9 requires. Ids and positions take some 70 bytes
+//! per entry, and are dropped when the log is purged. The cache has a limit in bytes, but entries
+//! that aren't on disk yet are never evicted.
 
 use super::super::{Entry, LogId};
 use super::LogSize;
@@ -43,12 +44,14 @@ pub(super) struct RaftLogIndex {
     last_purged: Option<LogId>,
     cache_used_bytes: usize,
     cache_bytes_max: usize,
-    /// The number of leading `entries` whose entries have been evicted from the cache.
+    /// The number of items at the front of `entries` that cache eviction has already passed. They
+    /// have no `cached_entry`, so the next eviction starts after them.
     evicted_entry_count: usize,
     bytes_appended_since_open: u64,
 }
 
-/// The bytes of an entry's commands, with its header.
+/// Returns the size in bytes of a Raft log entry: a fixed header plus the encoded commands. An
+/// entry without commands counts as just the header.
 pub(crate) fn entry_bytes(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(p) => OP_HEADER_BYTES + p.encoded().len(),
@@ -58,7 +61,9 @@ pub(crate) fn entry_bytes(entry: &Entry) -> usize {
 
 fn cache_cost_bytes(entry: &Entry) -> usize {
     match &entry.payload {
-        // The decoded form is about as large as the encoded one.
+        // 256 bytes estimate the fixed overhead of a cached entry. The commands count twice,
+        // because they are cached both encoded and decoded, and the two forms have about the same
+        // size.
         EntryPayload::Normal(p) => 256 + p.encoded().len() * 2,
         _ => 256,
     }
@@ -112,8 +117,8 @@ impl RaftLogIndex {
         }
     }
 
-    /// Returns the first log index of the longest suffix of the log that has at most `most` bytes
-    /// and entries.
+    /// Returns the log index at which the newest entries begin that together fit into `size_max`.
+    /// Both limits of `size_max` apply: the bytes and the number of entries.
     pub(super) fn first_index_of_newest_entries(&self, size_max: LogSize) -> u64 {
         let by_bytes = self.entries.partition_point(|s| {
             self.bytes_appended_since_open - s.log_bytes_before > size_max.bytes
@@ -122,8 +127,8 @@ impl RaftLogIndex {
         self.first_index() + by_entries.max(by_bytes as u64)
     }
 
-    /// Returns the exclusive end index of the entries that begin less than `bytes` after the entry
-    /// `start`.
+    /// Returns the log index at which a read from the index `start` must stop (exclusive) in order
+    /// to read about `bytes` bytes. The entry that crosses this limit is still included.
     pub(super) fn end_log_index_for_byte_limit(&self, start: u64, bytes: u64) -> u64 {
         let limit = self.log_bytes_before_position(self.position_of_log_index(start)) + bytes;
         self.first_index() + self.entries.partition_point(|s| s.log_bytes_before < limit) as u64
@@ -159,7 +164,8 @@ impl RaftLogIndex {
     /// Applies to the index an operation that was read from a segment file during recovery.
     pub(super) fn replay(&mut self, op: LogOp, location: EntryLocation) -> Result<(), String> {
         match op {
-            // Skips an entry that is already purged, according to the first segment's header.
+            // The oldest segment file may still contain entries that were purged. Its header names
+            // the last purged entry, so entries up to that one are skipped.
             LogOp::Append(e) if self.last_purged.is_some_and(|p| e.log_id.index <= p.index) => {
                 Ok(())
             }
@@ -231,7 +237,7 @@ impl RaftLogIndex {
             .filter_map(|s| match (&s.cached_entry, s.location) {
                 (Some(entry), _) => Some(EntryOrLocation::Cached(entry.clone())),
                 (None, Some(location)) => Some(EntryOrLocation::OnDisk(s.log_id, location)),
-                // This can't happen: `trim` never evicts an entry from the cache before it is on
+                // This can't happen: `evict_over_cache_limit` never evicts an entry before it is on
                 // disk.
                 (None, None) => None,
             })

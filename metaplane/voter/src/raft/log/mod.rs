@@ -65,9 +65,12 @@ pub struct LogOptions {
     /// Maximum number of bytes of log entries cached in memory. Entries that aren't on disk yet are
     /// kept even above this limit.
     pub cache_bytes_max: usize,
-    /// The number of client requests in progress in this process. While there is only one, the
-    /// appending task writes to disk itself, because handing over to the writer thread takes as
-    /// long as a write to a fast device. With `None`, the writer thread always writes.
+    /// The process's shared counter of client requests in progress, which decides who writes the
+    /// log.
+    ///
+    /// While the count is exactly one, the task that appends an entry writes it to disk directly.
+    /// That saves the switch to the writer thread, which takes as long as a write to a fast device.
+    /// With `None`, the writer thread does all writes.
     pub client_requests_in_progress: Option<Arc<AtomicUsize>>,
 }
 
@@ -225,7 +228,8 @@ impl LogStore {
         self.sync_stats.with_locked_sync_times(|times, _| (times.count, times.total_ms))
     }
 
-    /// The duration of recent syncs, in ms.
+    /// Returns the median duration of the Raft log's recent syncs to disk, in ms. If a sync is
+    /// stuck and has already taken longer, returns that sync's age.
     pub fn recent_sync_latency_ms(&self) -> u64 {
         self.sync_stats.with_locked_sync_times(|times, now_ms| times.recent_sync_latency_ms(now_ms))
     }
@@ -248,8 +252,8 @@ impl LogStore {
         stable.await.map_err(|_| writer_ended_error())?
     }
 
-    /// Returns the gate that limits a slow disk to one log entry in flight. The log's writer opens
-    /// the gate after each write.
+    /// Returns the throttle that allows only one Raft log entry in flight while the disk is slow.
+    /// The log's writer releases the throttle after each write.
     pub(crate) fn slow_disk_throttle(&self) -> SlowDiskThrottle {
         self.slow_disk_throttle.clone()
     }
@@ -274,13 +278,15 @@ impl LogStore {
         self.index().size_between(start, end)
     }
 
-    /// Returns the first log index of the longest suffix of the log that has at most `most` bytes
-    /// and entries.
+    /// Returns the log index at which the newest entries begin that together fit into `size_max`.
+    /// Both limits of `size_max` apply: the bytes and the number of entries.
     pub(crate) fn first_index_of_newest_entries(&self, size_max: LogSize) -> u64 {
         self.index().first_index_of_newest_entries(size_max)
     }
 
-    /// Records that Raft was told to purge the entries before an index.
+    /// Announces that the log entries before `index` are about to be purged. This aborts
+    /// replication calls that are still sending such entries, because openraft delays a purge until
+    /// no call uses them.
     pub(crate) fn set_first_kept_index(&self, index: u64) {
         self.first_kept_index.send_replace(index);
     }
@@ -290,7 +296,8 @@ impl LogStore {
         *self.first_kept_index.borrow()
     }
 
-    /// Returns when the entry at `index` is about to be purged.
+    /// Waits until the log entry at `index` has been chosen for a purge. The entry may still be on
+    /// disk when this returns.
     pub(crate) async fn wait_until_purged(&self, index: u64) {
         // `wait_for` fails only if the channel's sender is dropped. That can't happen, because
         // `self` owns the sender.
@@ -307,8 +314,8 @@ impl LogStore {
         self.run_writer_job_and_wait(|done| LogWriterJob::Close { done }).await
     }
 
-    /// Returns the entries that `found` describes, and reads from disk those that aren't cached.
-    /// That read blocks.
+    /// Turns the results of index lookups into log entries. Cached entries are returned as they
+    /// are. The others are read from their segment files, with blocking I/O.
     fn load_entries(&self, found: Vec<EntryOrLocation>) -> io::Result<Vec<Entry>> {
         found
             .into_iter()
@@ -321,8 +328,9 @@ impl LogStore {
             .collect()
     }
 
-    /// Reads the first entries of `[start, end)`, up to [`LOG_READ_BYTES_SOFT_MAX`]. Returns none
-    /// if the log doesn't have `start`.
+    /// Reads the log entries with an index in `[start, end)`, but stops after about
+    /// [`LOG_READ_BYTES_SOFT_MAX`] bytes. Returns an empty list if the entry `start` was purged or
+    /// doesn't exist yet.
     async fn read_entries_up_to_byte_limit(&self, start: u64, end: u64) -> io::Result<Vec<Entry>> {
         let is_purged =
             |index: &RaftLogIndex| index.last_purged().is_some_and(|p| p.index >= start);
@@ -338,8 +346,9 @@ impl LogStore {
         }
         let log = self.clone();
         match disk::run_blocking(&*self.disk, move || log.load_entries(found)).await? {
-            // The read failed because the entries were purged meanwhile, which is no error. That
-            // can happen to a replication task of an ended leadership, for which no purge waits.
+            // The read failed because the entries were purged meanwhile, which is no error. A purge
+            // waits for the current leader's replication tasks, but not for a task that is left
+            // over from an earlier term.
             Err(_) if is_purged(&self.index()) => Ok(Vec::new()),
             read => read,
         }
@@ -435,10 +444,11 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             }
         }
         let job = LogWriterJob::Append { payload, entries: spans, flushed };
-        // This task writes the entry itself, instead of the writer thread, only if exactly one
-        // request is in progress and the disk is fast. With more requests, the blocking write would
-        // delay the others. With none, the append comes from the leader's own loops (a flush, a
-        // delete), which no client waits for.
+        // This task does the blocking write itself only if the disk is fast and exactly one client
+        // request is in progress. Otherwise the writer thread does it:
+        // - With several requests, blocking this task would delay the other requests.
+        // - With no request, the entry comes from the leader's background work (a flush, a delete),
+        //   whose latency doesn't matter.
         let alone = self
             .client_requests_in_progress
             .as_ref()

@@ -1,7 +1,8 @@
-//! Reads the log after a start, and replays its segments into the index.
+//! Reads the Raft log's segment files after a start, and rebuilds the in-memory index from them.
 //!
-//! A torn tail (a last write that was never acknowledged) is erased. Damage with good frames after
-//! it is refused: those were acknowledged, and dropping them would break I1.
+//! A torn tail is erased: it is a last write that was never acknowledged. If valid frames follow a
+//! damaged frame, the start fails. Those later frames were acknowledged, and acknowledged entries
+//! must never be dropped (invariant I1).
 
 use super::super::LogId;
 use super::super::disk::{self, Disk, DiskFile, OpenMode};
@@ -20,8 +21,9 @@ pub(super) struct LogTail {
     pub(super) segment_number: u64,
     /// The sequence number that the next log frame gets.
     pub(super) next_frame_sequence: u64,
-    /// The number and the highest entry index of each older segment. When that entry is purged, the
-    /// file is removed.
+    /// The segment files before the current one, oldest first. Each pair has the segment's number
+    /// and the highest Raft log index in the segment. A file is deleted once the log is purged up
+    /// to that index.
     pub(super) older_segments_with_last_index: Vec<(u64, u64)>,
     /// Highest entry index in the current segment.
     pub(super) last_index: u64,
@@ -44,8 +46,9 @@ pub(super) fn recover(
     index: &mut RaftLogIndex,
 ) -> io::Result<Option<LogTail>> {
     let mut numbers = segment::list(disk, dir)?;
-    // Removes trailing segment files that are too short for a header. They never had entries,
-    // because a segment gets its name only when it is complete.
+    // Removes trailing files that are too short for a segment header. Such a file can't hold
+    // acknowledged entries: appends go only to segments that already had their header and full size
+    // when they got their name.
     while let Some(&last) = numbers.last() {
         let bytes = disk.open(&segment::path(dir, last), OpenMode::Read)?.size_bytes()?;
         if bytes >= SEGMENT_HEADER_BYTES as u64 {
@@ -82,8 +85,9 @@ pub(super) fn recover(
         let replayed = replay_segment_into_index(dir, &header, &bytes, index)?;
         expected = Some(replayed.next_frame_sequence);
         if !last {
-            // A lost tail of this older segment is detected in the next iteration: the next
-            // segment's first frame number won't match `expected`.
+            // If frames are missing at the end of this segment, the next iteration detects that.
+            // The next segment's header names its first frame's sequence number, which then differs
+            // from `expected`.
             older.push((number, replayed.last_index));
             continue;
         }
@@ -158,7 +162,8 @@ fn find_valid_frame_after_damage(
         .find(|&s| s > damaged_frame_sequence)
 }
 
-/// Overwrites the rest of a torn write with zeros, so that it is never read as a later frame.
+/// Overwrites with zeros whatever an interrupted write has left after `from`, the end of the last
+/// valid frame. Otherwise a later recovery could mistake these leftover bytes for log data.
 fn zero_torn_tail(file: &dyn DiskFile, from: u64, bytes: &[u8]) -> io::Result<()> {
     let tail = &bytes[(from as usize).min(bytes.len())..];
     let Some(end) = tail.iter().rposition(|&b| b != 0) else { return Ok(()) };

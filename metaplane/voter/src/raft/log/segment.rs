@@ -1,8 +1,8 @@
-//! Segment files: their names, and how to make, find and remove them.
+//! Names, creates, lists and removes the segment files of the Raft log.
 //!
-//! A segment gets its name when it is complete: it is filled with zeros and gets its header under a
-//! temporary name, is synced and renamed, and its directory is synced. Because it was filled
-//! before, the sync of an append has no file system metadata to write.
+//! A new segment is prepared under a temporary name: it is filled with zeros, gets its header, and
+//! is synced. Only then is it renamed, and the directory is synced. Because the file's blocks are
+//! already allocated, syncing an append writes no file system metadata.
 
 use super::super::disk::{self, Disk, OpenMode};
 use super::appender::Appender;

@@ -1,8 +1,9 @@
-//! The thread that writes the segment files. It takes all queued jobs, writes them as one frame,
-//! syncs once, and then completes each job (group commit). If no job is queued and no other request
-//! would wait, the caller writes itself (`mod.rs`).
+//! The thread that writes the Raft log's segment files. It takes all queued jobs (such as appends),
+//! writes them as one frame, syncs once, and then completes each job (group commit). When there is
+//! a single client request and no queued job, `mod.rs` bypasses the thread and writes directly.
 //!
-//! After the first I/O error the log acknowledges nothing: the device's content is unknown.
+//! After the first I/O error the log acknowledges nothing more, because the device's content is
+//! unknown.
 
 use super::super::disk::Disk;
 use super::super::write_gate::SlowDiskThrottle;
@@ -26,7 +27,8 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::sync::oneshot;
 
-/// The writer adds no more jobs to a log frame (one disk write) once the frame has this many bytes.
+/// The writer combines queued appends into one log frame (one disk write), and stops adding more
+/// once the frame has this many bytes.
 const FRAME_BYTES_SOFT_MAX: usize = 4 << 20;
 
 /// A job for the Raft log's writer thread. Jobs are executed in order.
@@ -46,11 +48,14 @@ pub(super) enum LogWriterJob {
     Vote { vote: Vote, done: oneshot::Sender<io::Result<()>> },
     /// Writes nothing, and completes when all earlier jobs are durable.
     Barrier { done: oneshot::Sender<io::Result<()>> },
-    /// Ends the thread. Completes when no thread of the log uses its files any more.
+    /// Closes the Raft log and ends the writer thread. `done` is signalled after the helper thread
+    /// that preallocates segment files has ended, too, so that nothing uses the log's files any
+    /// more.
     Close { done: oneshot::Sender<io::Result<()>> },
 }
 
-/// The callback or channel to notify when a job's write is durable.
+/// The callback or channel through which the log's writer reports that an append, a truncate or a
+/// barrier is durable.
 enum DurableWriteWaiter {
     Flushed(IOFlushed<TypeConfig>),
     Done(oneshot::Sender<io::Result<()>>),
@@ -103,8 +108,8 @@ struct GroupCommitBatch {
 }
 
 impl GroupCommitBatch {
-    /// Adds a job to this batch of log writes. A vote makes the batch full, because it is saved in
-    /// a file of its own.
+    /// Adds a queued log operation to this group commit. A Raft vote is saved in a separate file,
+    /// after the batch's log writes. So a vote ends the batch, to keep later operations behind it.
     fn add_job(&mut self, job: LogWriterJob) {
         match job {
             LogWriterJob::Append { payload, entries, flushed } => {
@@ -176,8 +181,9 @@ pub(super) async fn run_writer_task_on_simulated_disk(
     }
 }
 
-/// Executes `first` and the jobs queued after it as one batch. Breaks when the log is closed.
-/// `took` is the duration of the write on a simulated disk.
+/// Writes `first` and the log operations that are queued behind it as one group commit. Returns
+/// `ControlFlow::Break` if the batch closes the log. On a simulated disk, `simulated_write_time` is
+/// reported in place of the measured duration of the write.
 fn write_batch(
     writer: &Mutex<LogWriter>,
     outstanding: &AtomicUsize,
@@ -217,8 +223,8 @@ impl LogWriter {
 
     fn join_preallocation_thread(&mut self) {
         if let Some(spare) = self.segment_preallocation_thread.take() {
-            // An error is ignored: if the spare segment couldn't be prepared, `segment::create`
-            // fills one when it is needed.
+            // An error of the preallocation thread is ignored. If the next segment file isn't ready
+            // when it is needed, `segment::create` fills it with zeros then.
             let _ = spare.join();
         }
     }
@@ -240,8 +246,9 @@ impl LogWriter {
             self.fatal_error = Some(why.clone());
         }
         if !batch.entries.is_empty() {
-            // Lets the next entry pass the write gate. This must come before the waiters are
-            // notified, when no later entry is being written yet.
+            // Releases the slow-disk throttle, so that the next entry may be proposed. This must
+            // happen before the waiters are notified. After that, a later entry may already hold
+            // the throttle, and this call would release it by mistake.
             self.slow_disk_throttle
                 .record_log_write_finished(simulated_write_time.unwrap_or_else(|| begun.elapsed()));
         }
@@ -319,7 +326,8 @@ impl LogWriter {
         Ok(())
     }
 
-    /// Removes the oldest segments that have no entry after `purged`.
+    /// Deletes the oldest segment files whose entries all have a log index of at most
+    /// `last_purged_index`.
     fn remove_purged_segments(&mut self, last_purged_index: u64) -> io::Result<()> {
         let count = self
             .tail
