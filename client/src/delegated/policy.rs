@@ -61,8 +61,8 @@ impl DelegatedDir {
     /// expired in the kernel, because no request of this client can be waiting for it, or because
     /// they are too many.
     fn in_kernel_at_return(&self, has_request: bool) -> Option<Vec<InodeId>> {
-        // The leader may have changed these inodes by itself, and reads of other clients don't wait
-        // for a grace period. So another client's recall is no reason to return early.
+        // Another client's recall is no reason to return early: that client would wait for the
+        // grace period instead.
         if !(self.is_recalled && has_request) {
             return self.in_kernel.is_empty().then(Vec::new);
         }

@@ -309,3 +309,23 @@ fn every_part_of_the_grace_period_is_needed() {
         );
     }
 }
+
+#[test]
+fn only_other_sessions_read_an_inode_after_its_grace_period() {
+    let (mut leases, began) = (Leases::default(), Instant::now());
+    let (holder, other) = (session(0), session(1));
+    leases.lead(0, 1);
+    leases.begin_grace(holder, &[id(0)], began);
+    assert_eq!(leases.note_read_in_grace(holder, &[id(0)], began), None);
+    assert_eq!(leases.note_read_in_grace(other, &[id(1)], began), None);
+
+    let wait = leases.note_read_in_grace(other, &[id(0), id(1)], began).expect("a wait");
+    // A later change of what the reply shows must not become visible before the reply.
+    assert_eq!(leases.applied(&[], &[id(1)], None, began), [wait]);
+    leases.expire(began + IN_KERNEL);
+    assert!(leases.is_pending(&[wait]));
+    let over = began + ebb_metaplane_protocol::lease::GRACE_MAX;
+    leases.expire(over);
+    assert!(!leases.is_pending(&[wait]));
+    assert_eq!(leases.note_read_in_grace(other, &[id(0)], over), None);
+}

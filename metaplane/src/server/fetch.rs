@@ -104,9 +104,9 @@ impl Service {
         let requester = Requester(session, rights);
         let chosen = self.choose_prefetch(requester, ahead);
         for _ in 0..2 {
-            let read = self
-                .voter
-                .read(|_, r| self.open_and_lease_prefetched(r, requester, inode, place, &chosen));
+            let read = self.voter.read_for(session, |_, r| {
+                self.open_and_lease_prefetched(r, requester, inode, place, &chosen)
+            });
             match read.await.map_err(fs_error)?? {
                 OpenOutcome::Leased(lease, files, listings) => {
                     listings
@@ -176,7 +176,7 @@ impl Service {
         if chosen.len() < 2 {
             return Ok(None);
         }
-        let read = self.voter.read(|_, r| {
+        let read = self.voter.read_for(session, |_, r| {
             let mut entries = entries_from(r, session, dir, name, chosen.len() as u32 - 1);
             entries.retain(|entry| chosen.contains(&entry.attr.inode));
             entries.first().filter(|own| own.name == name)?;

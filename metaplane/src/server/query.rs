@@ -221,7 +221,7 @@ impl Service {
     ) -> FsResult<(Attr, Option<Lease>)> {
         let mut asked = false;
         for _ in 0..S3_ROUNDS_PER_QUERY_MAX {
-            let read = self.voter.read(|_, r| -> FsResult<_> {
+            let read = self.voter.read_for(session, |_, r| -> FsResult<_> {
                 let (attr, due) = self.attr_for_client(r, inode)?;
                 let covering = if session == NO_SESSION {
                     None
@@ -301,7 +301,7 @@ impl Service {
         for _ in 0..S3_ROUNDS_PER_QUERY_MAX {
             let (state, held, is_changing, lease) = self
                 .voter
-                .read(|_, r| -> FsResult<_> {
+                .read_for(session, |_, r| -> FsResult<_> {
                     let (mut state, held) = r.lookup_for(session, parent, name)?;
                     if let LookupState::Found { needs_attrs: due @ true, .. } = &mut state {
                         *due = !self.objects.is_listing_enough(r, parent);
@@ -417,7 +417,7 @@ impl Service {
             // reads, another session could get the delegation and add names that the page lacks.
             let (page, origin, held, changing, lease) = self
                 .voter
-                .read(|_, r| {
+                .read_for(session, |_, r| {
                     let held = r.delegated_to_another(dir, session)?;
                     let mut page = r.page(dir, after, limit)?;
                     if self.objects.is_listing_enough(r, dir) {

@@ -17,7 +17,7 @@ use crate::raft::{Raft, TypeConfig, VoterNode};
 use crate::{VoterConfig, VoterError, random};
 use async_recursion::async_recursion as boxed;
 use bytes::Bytes;
-use ebb_dataplane_protocol::{InodeId, Status};
+use ebb_dataplane_protocol::{InodeId, SessionId, Status};
 use ebb_metaplane_protocol::{Command, CommandReply};
 use ebb_namespace::Reader;
 use ebb_rpc::Frame;
@@ -394,10 +394,22 @@ impl Voter {
         &self,
         read: impl FnOnce(&View<'_>, Reader<'_>) -> T,
     ) -> Result<T, ProposeError> {
+        self.read_for(SessionId(0), read).await
+    }
+
+    /// Like [`Self::read`], for a reply to a client's session. The read also waits until no other
+    /// client's kernel can show an older state of the inodes that were read (R171). Session 0
+    /// stands for no session, and doesn't wait for kernels.
+    pub async fn read_for<T>(
+        &self,
+        session: SessionId,
+        read: impl FnOnce(&View<'_>, Reader<'_>) -> T,
+    ) -> Result<T, ProposeError> {
+        let reader = Some(session).filter(|session| *session != SessionId(0));
         if self.read_index.is_sole_leader() {
             self.read_index.confirm().await?;
             let (result, waits) =
-                self.read_with_waits(read, |seen| self.leases().waits_for(seen))?;
+                self.read_with_waits(read, |seen| self.leases().waits_for(reader, seen))?;
             if !waits.is_empty() {
                 self.wait_for_recalls(&waits, &mut self.ended_leaderships.subscribe()).await?;
             }
@@ -411,7 +423,8 @@ impl Voter {
             }
             _ = ended.changed() => return Err(ProposeError::NotLeader(None)),
         }
-        let (result, waits) = self.read_with_waits(read, |seen| self.leases().waits_for(seen))?;
+        let (result, waits) =
+            self.read_with_waits(read, |seen| self.leases().waits_for(reader, seen))?;
         self.wait_for_recalls(&waits, &mut ended).await?;
         Ok(result)
     }

@@ -46,8 +46,8 @@ pub struct SharedLeases {
     /// Set while no client has a lease and no reply waits for a recall. Lets callers skip the
     /// mutex.
     idle: AtomicBool,
-    /// Set while some change to cached metadata has unconfirmed recalls, so that replies which show
-    /// that change have to wait.
+    /// Set while some change to cached metadata has unconfirmed recalls, or a session has a grace
+    /// period. Replies that show those inodes have to wait.
     changes: AtomicBool,
     /// Notified when all recalls of a change are answered, or their leases have ended.
     settled: Notify,
@@ -109,7 +109,7 @@ impl SharedLeases {
         let result = f(&mut state);
         let after = state.leases.change_count();
         self.idle.store(state.leases.is_idle(), Ordering::SeqCst);
-        self.changes.store(after > 0, Ordering::SeqCst);
+        self.changes.store(after > 0 || state.leases.has_grace_periods(), Ordering::SeqCst);
         // Replies sleep until the first timer or lease ends, so an earlier timer has to wake them.
         let is_earlier = |first| timer.is_none_or(|timer| first < timer);
         if after < before || state.leases.first_timer().is_some_and(is_earlier) {
@@ -140,8 +140,8 @@ impl SharedLeases {
         self.state().leases.is_held(inode)
     }
 
-    /// Whether some change to cached metadata has unconfirmed recalls, so that replies may have to
-    /// wait.
+    /// Whether replies may have to wait: for unconfirmed recalls of cached metadata, or for the end
+    /// of a grace period.
     pub fn has_changes(&self) -> bool {
         self.changes.load(Ordering::SeqCst)
     }
@@ -200,7 +200,11 @@ impl SharedLeases {
             let exemption = by.and_then(|by| s.recall_exempt.get(&by));
             let exemption =
                 exemption.map(|(session, dirs)| RecallExemption { session: *session, dirs });
-            let waits = s.leases.applied(read, written, exemption, Instant::now());
+            let now = Instant::now();
+            let mut waits = s.leases.applied(read, written, exemption, now);
+            if let Some(CommandId::Request(session, _)) = by {
+                waits.extend(s.leases.note_read_in_grace(session, read, now));
+            }
             for session in s.leases.recalled() {
                 if let Some(call) = s.watch_calls.get(&session) {
                     call.notify_one();
@@ -211,9 +215,18 @@ impl SharedLeases {
     }
 
     /// Returns the changes whose recalls a reply that shows these inodes must wait for. Must be
-    /// called within the read of the state that returned the inodes.
-    pub fn waits_for(&self, seen: &[InodeId]) -> Waits {
-        if seen.is_empty() { Waits::new() } else { self.state().leases.note_read(seen) }
+    /// called within the read of the state that returned the inodes. A reply to a session, which is
+    /// then given as `reader`, also waits for the grace periods of other sessions.
+    pub fn waits_for(&self, reader: Option<SessionId>, seen: &[InodeId]) -> Waits {
+        if seen.is_empty() {
+            return Waits::new();
+        }
+        self.with(|s| {
+            let mut waits = s.leases.note_read(seen);
+            let now = Instant::now();
+            waits.extend(reader.and_then(|reader| s.leases.note_read_in_grace(reader, seen, now)));
+            waits
+        })
     }
 
     /// Whether a reply that shows this inode can be sent without waiting for recalls. Must be

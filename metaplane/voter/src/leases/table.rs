@@ -278,6 +278,26 @@ impl Leases {
         inodes.iter().for_each(|inode| self.grace.begin(session, *inode, now + GRACE_MAX));
     }
 
+    /// Whether any session has a grace period, so that replies to other sessions may have to wait.
+    pub fn has_grace_periods(&self) -> bool {
+        !self.grace.is_empty()
+    }
+
+    /// Notes that a call of `session` has read these inodes. If another session has a grace period
+    /// on one of them, returns a change that the reply must wait for, and that ends with the grace
+    /// period (R171). That session's kernel may still show an older state of the inode: the leader
+    /// changes delegated inodes by itself, and tells their holder nothing.
+    pub fn note_read_in_grace(
+        &mut self,
+        session: SessionId,
+        inodes: &[InodeId],
+        now: Instant,
+    ) -> Option<u64> {
+        let ends = inodes.iter().filter_map(|inode| self.grace.end_of(*inode, Some(session)));
+        let grace_end = ends.max().filter(|end| now < *end)?;
+        self.begin_change(0, Some(grace_end), None, inodes, &[], self.apart)
+    }
+
     /// The inodes on which a session has a grace period.
     pub fn in_grace(&self, session: SessionId) -> Vec<InodeId> {
         self.grace.inodes_of(session).collect()
