@@ -27,6 +27,15 @@ pub fn harmless(text: &str) -> String {
     text.replace(|c: char| c.is_control() && c != '\n' && c != '\t', "?")
 }
 
+/// Formats a number with its noun in singular or plural: "1 file", "2 directories".
+pub fn count(n: u64, noun: &str) -> String {
+    match noun.strip_suffix("ory") {
+        _ if n == 1 => format!("1 {noun}"),
+        Some(stem) => format!("{n} {stem}ories"),
+        None => format!("{n} {noun}s"),
+    }
+}
+
 /// Formats a number of bytes for people, such as "1.5 GiB".
 pub fn bytes(n: u64) -> String {
     const UNITS: [&str; 5] = ["KiB", "MiB", "GiB", "TiB", "PiB"];

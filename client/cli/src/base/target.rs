@@ -20,16 +20,25 @@ pub fn version() -> &'static str {
 #[command(next_display_order = 100)]
 pub struct Target {
     /// Directory of the local cluster
-    #[arg(long, global = true, env = "EBB_DIR", value_name = "DIR", value_parser = maybe_empty_path_parser())]
+    #[arg(long, global = true, env = "EBB_DIR", hide_env_values = true)]
+    #[arg(value_name = "DIR", value_parser = maybe_empty_path_parser())]
     pub dir: Option<PathBuf>,
     /// Metadata servers of another cluster, with commas
-    #[arg(long, global = true, env = "EBB_CLUSTER", value_name = "HOST:PORT")]
+    #[arg(
+        long,
+        global = true,
+        env = "EBB_CLUSTER",
+        hide_env_values = true,
+        value_name = "HOST:PORT"
+    )]
     pub cluster: Option<String>,
     /// File with the cluster key; default: DIR/key
-    #[arg(long, global = true, env = "EBB_KEY_FILE", value_name = "FILE", value_parser = maybe_empty_path_parser())]
+    #[arg(long, global = true, env = "EBB_KEY_FILE", hide_env_values = true)]
+    #[arg(value_name = "FILE", value_parser = maybe_empty_path_parser())]
     pub key_file: Option<PathBuf>,
     /// File with a user's token, in place of the key; EBB_TOKEN may have the token itself
-    #[arg(long, global = true, env = "EBB_TOKEN_FILE", value_name = "FILE", value_parser = maybe_empty_path_parser())]
+    #[arg(long, global = true, env = "EBB_TOKEN_FILE", hide_env_values = true)]
+    #[arg(value_name = "FILE", value_parser = maybe_empty_path_parser())]
     pub token_file: Option<PathBuf>,
     /// Print JSON
     #[arg(long, global = true)]

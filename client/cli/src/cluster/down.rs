@@ -274,10 +274,12 @@ async fn flush_until_clean(
             let failed: Vec<String> =
                 report.failed.iter().map(|(p, why)| format!("  {p}: {why}")).collect();
             return Err(CliError::data_at_risk(format!(
-                "{} files are not in S3, and none was written for {} s; the cluster still runs.\n{}{}\n\
-                 `ebb down --keep` stops it and keeps these files for the next `ebb up`; \
-                 `ebb down --abandon` drops them.",
-                report.remaining,
+                "the bucket is not up to date: {} left, and no progress for {} s; the cluster \
+                 still runs.\n{}{}\n\
+                 `ebb down --keep` stops it and keeps this work for the next `ebb up`; \
+                 `ebb down --abandon` drops it, with all data that is not in S3.",
+                // Not each of them is a file: a request that S3 may still apply counts, too.
+                output::count(report.remaining, "S3 operation"),
                 args.timeout,
                 describe_s3_errors(meta).await,
                 failed.join("\n")

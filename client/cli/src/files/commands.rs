@@ -131,7 +131,9 @@ pub(crate) async fn cp(cli: &Target, args: &CpArgs) -> Result<(), CliError> {
         }));
     }
     output::line(&format!(
-        "{files} files, {directories} directories, {} in {}",
+        "{}, {}, {} in {}",
+        output::count(files, "file"),
+        output::count(directories, "directory"),
         output::bytes(bytes),
         output::age(ms)
     ))

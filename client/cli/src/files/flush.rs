@@ -158,8 +158,8 @@ fn print_flush_report(
     } else {
         conflicts.iter().try_for_each(|conflict| output::line(conflict))?;
         output::line(&format!(
-            "{} files, {} to S3{}",
-            report.flushed,
+            "{}, {} to S3{}",
+            output::count(report.flushed, "file"),
             output::bytes(report.bytes),
             if report.remaining > 0 {
                 format!(", {} still dirty", report.remaining)

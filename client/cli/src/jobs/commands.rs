@@ -220,7 +220,7 @@ async fn print_job_details(cli: &Target, name: &str) -> Result<(), CliError> {
         }
         output::line(&path)?;
         output::line(&format!("  {}", describe_job_lifetime(job)))?;
-        output::line(&format!("  {files} files, {}", output::bytes(bytes)))?;
+        output::line(&format!("  {}, {}", output::count(files, "file"), output::bytes(bytes)))?;
         let hints = &job.hints;
         let text = [
             (hints.latency_sensitive, "latency-sensitive".to_owned()),

@@ -17,7 +17,7 @@ pub(crate) struct EnvArgs {
     #[arg(long)]
     bucket: bool,
     /// The gateway, if it isn't that of the local cluster
-    #[arg(long, env = "EBB_GATEWAY", value_name = "URL")]
+    #[arg(long, env = "EBB_GATEWAY", hide_env_values = true, value_name = "URL")]
     gateway: Option<String>,
 }
 
@@ -25,10 +25,10 @@ pub(crate) struct EnvArgs {
 #[derive(Args, Debug)]
 pub(crate) struct LoginArgs {
     /// A gateway that trusts the provider
-    #[arg(long, env = "EBB_GATEWAY", value_name = "URL")]
+    #[arg(long, env = "EBB_GATEWAY", hide_env_values = true, value_name = "URL")]
     gateway: String,
     /// File with the JWT
-    #[arg(long, env = "AWS_WEB_IDENTITY_TOKEN_FILE", value_name = "FILE")]
+    #[arg(long, env = "AWS_WEB_IDENTITY_TOKEN_FILE", hide_env_values = true, value_name = "FILE")]
     jwt_file: PathBuf,
 }
 

@@ -22,7 +22,7 @@ const LINK_VALIDITY_S: u64 = 7 * 86_400;
 #[derive(clap::Args, Debug)]
 pub(crate) struct PageLinkArgs {
     /// The page's address; default: that of the cluster in --dir
-    #[arg(long, env = "EBB_PAGE", value_name = "URL")]
+    #[arg(long, env = "EBB_PAGE", hide_env_values = true, value_name = "URL")]
     url: Option<String>,
     /// How long the link works, such as 15m, 8h or 30d
     #[arg(long = "for", value_name = "TIME", default_value = "7d", value_parser = parse_seconds)]

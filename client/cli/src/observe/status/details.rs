@@ -1,8 +1,9 @@
 //! The sections that `--verbose` adds to the output of `ebb status` and `ebb top`. No I/O.
 
 use super::text::{Style, StyledText};
+use crate::base::output::count;
 use crate::cluster::meta::{self, Shards};
-use crate::observe::watch::{Cluster, Overview, TruncatedList, count, node_state};
+use crate::observe::watch::{Cluster, Overview, TruncatedList, node_state};
 use ebb_cli::output::{age, bytes};
 use ebb_dataplane_protocol::NodeId;
 use ebb_dataplane_protocol::control::CoreStats;
@@ -57,9 +58,11 @@ pub(super) fn write_verbose_sections(
     if let Some(shards) = shards {
         write_section_item(text, &shards.to_string());
     }
-    write_replication_section(text, status);
+    if status.map.groups().any(|(_, group)| group.members.len() > 1) {
+        write_replication_section(text, status);
+    }
     write_s3_section(text, cluster);
-    text.add_heading("Sessions", &status.sessions.len().to_string());
+    text.add_heading("Sessions", &count(status.sessions.len() as u64, "client"));
     for session in &status.sessions {
         write_section_item(text, session);
     }

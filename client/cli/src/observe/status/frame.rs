@@ -3,8 +3,9 @@
 
 use super::text::{Style, StyledText};
 use super::{details, tide};
+use crate::base::output::count;
 use crate::cluster::meta::Shards;
-use crate::observe::watch::{Cluster, DataSafety, Level, Overview, TrafficSummary, count};
+use crate::observe::watch::{Cluster, DataSafety, Level, Overview, TrafficSummary};
 use ebb_cli::output::{age, bytes};
 use ebb_metaplane_protocol::ClusterStatus;
 

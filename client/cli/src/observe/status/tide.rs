@@ -4,6 +4,7 @@
 use super::text::{Style, StyledText};
 use crate::observe::watch::{ChartPoint, Cluster};
 use ebb_cli::output::{age, bytes};
+use ebb_dataplane_protocol::{NodeInfo, NodeState};
 
 /// Columns of the labels at the left of the charts.
 const LABEL_COLUMNS: usize = 18;
@@ -90,12 +91,14 @@ pub(super) fn write_history_charts(text: &mut StyledText, cluster: &Cluster) {
     ];
     write_bar_chart(text, &labels, &load, Style::Cyan);
 
+    // The labels of the next two charts come from the current status, which is newer than the
+    // history's last point.
+    let serves = |node: &&NodeInfo| node.state == NodeState::Active || node.state.is_draining();
+    let now = cluster.status.map.nodes.iter().filter(serves).count() as u64;
     let nodes = axis.series(points, |point| point.nodes.into());
-    let labels = [format!("nodes {}", nodes.latest_value), format!(" peak {}", nodes.peak)];
+    let labels = [format!("nodes {now}"), format!(" peak {}", nodes.peak.max(now))];
     write_bar_chart(text, &labels, &nodes, Style::Blue);
 
-    // Label the chart with the dirty bytes from the current status, which is newer than the
-    // history's last point.
     let (dirty, now) = (axis.series(points, |point| point.dirty_bytes), cluster.safety.dirty_bytes);
     let labels = [format!("dirty {}", bytes(now)), format!(" peak {}", bytes(dirty.peak.max(now)))];
     write_bar_chart(text, &labels, &dirty, Style::Yellow);

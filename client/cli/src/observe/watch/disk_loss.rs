@@ -4,7 +4,7 @@
 //! data (the content) of small new files. With two or more metadata servers, both are on at least
 //! two disks. The content of other files is on the data nodes of their placement groups.
 
-use super::count;
+use crate::base::output::count;
 use ebb_cli::output;
 use ebb_controller::Layout;
 use ebb_dataplane_protocol::NodeId;

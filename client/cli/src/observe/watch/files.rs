@@ -1,7 +1,8 @@
 //! The back end of the web page's file browser: lists a directory page by page, says whether each
 //! file is dirty, cached or only in S3, and runs flush, warm and evict.
 
-use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, count, query};
+use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, query};
+use crate::base::output::count;
 use crate::files::commands::file_json;
 use crate::files::flush::{admin_call_for_subtrees, flush_subtrees};
 use ebb_cli::admin::unexpected;

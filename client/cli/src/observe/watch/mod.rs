@@ -22,6 +22,7 @@ pub(crate) use overview::{
 };
 pub(crate) use safety::{DataSafety, Level};
 
+use crate::base::output::count;
 use crate::cluster::local::check_capacity_if_local;
 use crate::cluster::scale::admin_call_for_node_count;
 use ebb_cli::admin::{STATUS_TIMEOUT, admin_call_with_timeout, unexpected};
@@ -143,9 +144,4 @@ impl ClusterWatcher {
             Some(nodes) => format!("Scaling to {}.", count(nodes.into(), "node")),
         })
     }
-}
-
-/// Formats a number with its noun in singular or plural: "1 file", "2 files".
-pub(crate) fn count(n: u64, noun: &str) -> String {
-    format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
 }

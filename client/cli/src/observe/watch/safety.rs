@@ -1,6 +1,7 @@
 //! Answers "is my data safe?" from the status, in one sentence.
 
-use super::{count, disk_loss, embedded_bucket_note};
+use super::{disk_loss, embedded_bucket_note};
+use crate::base::output::count;
 use crate::cluster::local::dead_controller_warning_in;
 use ebb_cli::output;
 use ebb_controller::Layout;
