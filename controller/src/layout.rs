@@ -133,10 +133,18 @@ impl ClusterConfig {
         Some(address)
     }
 
+    /// Returns `host:port` for a server of this cluster. An IPv6 address gets brackets.
+    pub fn address(&self, port: u16) -> String {
+        match self.host.contains(':') {
+            true => format!("[{}]:{port}", self.host),
+            false => format!("{}:{port}", self.host),
+        }
+    }
+
     /// host:port of each voter whose port is known.
     pub fn meta_addresses(&self) -> Vec<String> {
         let known = self.voters().into_iter().filter(|v| v.port != 0);
-        known.map(|v| format!("{}:{}", self.host, v.port)).collect()
+        known.map(|v| self.address(v.port)).collect()
     }
 }
 

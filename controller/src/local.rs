@@ -218,7 +218,7 @@ impl<L: Launch> LocalCluster<L> {
     pub fn s3_url(&self) -> Option<String> {
         self.s3.as_ref()?;
         (self.config.s3_port != 0)
-            .then(|| format!("http://{}:{}", self.config.host, self.config.s3_port))
+            .then(|| format!("http://{}", self.config.address(self.config.s3_port)))
     }
 
     /// The data nodes' processes, with the node ids under which they registered.

@@ -204,14 +204,14 @@ impl Shared {
         let range = io.offset..io.offset.saturating_add(io.size.into());
         // O_DIRECT reads bypass the page cache, so they neither start a preload nor read from one.
         let is_direct = io.flags & libc::O_DIRECT != 0;
-        let (mut stream, mut is_candidate, mut out_of_order_reads) = (None, false, false);
+        let (mut stream, mut is_candidate, mut may_be_mapped) = (None, false, false);
         if let Some(large_file) = lock(&self.models.files).get_mut(&inode).filter(|_| !is_direct) {
             let is_out_of_order = io.size >= OUT_OF_ORDER_READ_BYTES_MIN
                 && io.offset.abs_diff(large_file.next) > 4 * BLOCK_BYTES;
             (large_file.next, large_file.out_of_order_reads) =
                 (range.end, large_file.out_of_order_reads.saturating_add(is_out_of_order.into()));
             (stream, is_candidate) = (large_file.stream.clone(), !large_file.was_stream_tried);
-            out_of_order_reads = is_candidate
+            may_be_mapped = is_candidate
                 && is_out_of_order
                 && large_file.out_of_order_reads == OUT_OF_ORDER_READS_MIN;
         }
@@ -220,7 +220,7 @@ impl Shared {
         {
             return Ok(bytes);
         }
-        if out_of_order_reads {
+        if may_be_mapped {
             let s = Arc::clone(self);
             // This runs in a blocking thread, because reading the process's memory maps may wait
             // for the page fault that caused this read.

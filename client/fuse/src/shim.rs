@@ -70,8 +70,8 @@ impl Shared {
     /// Restores the directory nodes and the open directories from the journal records of the
     /// mount's previous server process.
     pub(crate) fn inherit(&self, mount_records: Vec<(MountRecord, Note)>) {
-        for (mount_records, note) in mount_records {
-            match mount_records {
+        for (record, note) in mount_records {
+            match record {
                 MountRecord::Nodes(nodes) => self.nodes.inherit(&nodes, note),
                 MountRecord::Page { stream, first, names } => {
                     let inherited = DirStream::inherited(first, &names, note);

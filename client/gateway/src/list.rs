@@ -97,9 +97,7 @@ struct FolderCursor {
 fn name_just_before(name: &[u8]) -> Vec<u8> {
     match name.split_last() {
         Some((0, rest)) => rest.to_vec(),
-        Some((last_listed_key, rest)) => {
-            [rest, &[last_listed_key - 1, BYTE_AFTER_ALL_UTF8]].concat()
-        }
+        Some((last_byte, rest)) => [rest, &[last_byte - 1, BYTE_AFTER_ALL_UTF8]].concat(),
         None => Vec::new(),
     }
 }

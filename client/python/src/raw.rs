@@ -190,8 +190,13 @@ extern "C" fn on_sigterm(_: libc::c_int) {
         return terminate();
     }
     // The handler must return: its thread may hold a lock that the end of a session needs.
-    // SAFETY: `write` is async-signal-safe, and the byte is a constant.
-    unsafe { libc::write(SIGTERM_PIPE_FD.load(SeqCst), b"!".as_ptr().cast(), 1) };
+    // SAFETY: `write` is async-signal-safe, the byte is a constant, and `errno` is this thread's
+    // own. It is restored, because the interrupted code may be about to read it.
+    unsafe {
+        let errno = *libc::__errno_location();
+        libc::write(SIGTERM_PIPE_FD.load(SeqCst), b"!".as_ptr().cast(), 1);
+        *libc::__errno_location() = errno;
+    }
 }
 
 /// From now on SIGTERM writes a byte to `pipe`, whose reader must end the process. Does nothing if

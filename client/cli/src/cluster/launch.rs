@@ -54,7 +54,7 @@ pub(crate) fn bucket_config(config: &ClusterConfig) -> Result<ebb_bucket::Bucket
     bucket.validate()?;
     Ok(match (&config.endpoint, config.embedded_s3) {
         (_, true) => bucket
-            .with_endpoint(format!("http://{}:{}", config.host, config.s3_port))
+            .with_endpoint(format!("http://{}", config.address(config.s3_port)))
             .with_credentials(&config.embedded_access_key, &config.embedded_secret_key),
         (Some(endpoint), false) => bucket.with_endpoint(endpoint),
         (None, false) => bucket,
@@ -99,7 +99,7 @@ fn s3_config_toml(
     config: &ClusterConfig,
     ready: PathBuf,
 ) -> Result<String, String> {
-    let listen = format!("{}:{}", config.host, config.s3_port);
+    let listen = config.address(config.s3_port);
     let name = ebb_bucket::BucketConfig::from_url(&config.bucket).map(|b| b.bucket);
     let server = ebb_local_s3::ServerConfig {
         dir: layout.s3(),
@@ -153,7 +153,7 @@ fn meta_config_toml(
         voters.iter().find(|v| v.id == id).ok_or_else(|| format!("there is no voter {id}"))?;
     let mut meta = ebb_metaplane::MetaConfig::new(
         layout.meta(id),
-        format!("{}:{}", config.host, voter.port),
+        config.address(voter.port),
         config.cluster.0,
         layout.key(),
         bucket_config(config)?,
@@ -161,7 +161,7 @@ fn meta_config_toml(
     meta.node_id = id;
     meta.join = voter.join;
     if voters.len() > 1 {
-        let address = |port| format!("{}:{port}", config.host);
+        let address = |port| config.address(port);
         meta.members = voters.iter().map(|v| (v.id.to_string(), address(v.port))).collect();
     }
     meta.metrics = server_metrics_address(config);

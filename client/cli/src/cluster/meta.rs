@@ -8,13 +8,14 @@
 use super::dump;
 use super::ports::find_free_ports;
 use clap::{Args, Subcommand};
+use ebb_cli::admin::admin_call_with_timeout;
 use ebb_cli::exit::CliError;
 use ebb_cli::target::Target;
 use ebb_cli::{find, output};
 use ebb_controller::Layout;
 use ebb_controller::voters::{Voters, process_name};
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
-use ebb_metaplane_protocol::{AdminCall, AdminReply, FsError, Request, Response};
+use ebb_metaplane_protocol::{AdminCall, AdminReply};
 use ebb_rpc::MetaClient;
 use ebb_rpc::awake::Instant;
 use serde::Serialize;
@@ -186,18 +187,7 @@ pub(crate) async fn admin_call_to_shard(
     call: AdminCall,
     timeout: Duration,
 ) -> Result<AdminReply, CliError> {
-    let end = Instant::now() + timeout;
-    let meta = meta.shard(shard);
-    loop {
-        match meta.call(&Request::Admin(call.clone()), CALL_TIMEOUT).await? {
-            Response::Admin(Err(FsError::Again { .. })) if Instant::now() < end => {
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-            Response::Admin(Err(FsError::Invalid(why))) => return Err(CliError::new(why)),
-            Response::Admin(reply) => return Ok(reply?),
-            other => return Err(CliError::new(format!("unexpected reply {other:?}"))),
-        }
-    }
+    admin_call_with_timeout(&meta.shard(shard), call, timeout).await
 }
 
 /// Returns the Raft voters of metadata shard 0, as that shard's leader reports them.
@@ -355,8 +345,8 @@ async fn start_and_add_local_voter(cli: &Target) -> Result<u64, CliError> {
     let meta = find::meta(cli)?;
     let highest_id =
         fetch_voters_of_all_shards(&meta).await?.iter().map(|s| s.voter.id).max().unwrap_or(0);
-    let host = layout.load()?.host;
-    let port = find_free_ports(&host, 1)?[0];
+    let config = layout.load()?;
+    let port = find_free_ports(&config.host, 1)?[0];
     let mut all = load_voters_file(&layout)?;
     all.mark_bootstrapped();
     let new = all.add(port, highest_id);
@@ -365,7 +355,7 @@ async fn start_and_add_local_voter(cli: &Target) -> Result<u64, CliError> {
     let added = async {
         wait_until_ready(&layout, new.id).await?;
         spinner.set_message("the new server catches up");
-        add_voter(&meta, new.id, &format!("{host}:{port}")).await
+        add_voter(&meta, new.id, &config.address(port)).await
     };
     let added = added.await;
     spinner.finish_and_clear();

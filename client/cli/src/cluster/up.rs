@@ -349,7 +349,7 @@ fn parse_address_option(args: &UpArgs) -> Result<(String, u16), CliError> {
     let Some((host, port)) = address.rsplit_once(':') else { return without_port() };
     let usage = |why: String| CliError::usage(format!("--address {address}: {why}"));
     let port: u16 = port.parse().map_err(|_| usage(format!("{port:?} is not a port")))?;
-    Ok((host.to_owned(), port))
+    Ok((host.trim_matches(['[', ']']).to_owned(), port))
 }
 
 /// Stops the servers that a failed `ebb up` left running. If that `ebb up` created the cluster
