@@ -51,3 +51,10 @@ fn a_job_leaves_room_for_other_files_and_its_data_survives_crashes() {
         assert!(job > 4 * others && others > job / 20);
     }
 }
+
+#[test]
+fn a_write_into_a_block_of_a_damaged_object_fails_and_does_not_hang() {
+    let statuses = (0..5).flat_map(|seed| Sim::new(seed, 48 << 20).write_into_damaged_objects());
+    let statuses = Vec::from_iter(statuses);
+    assert!(statuses.contains(&ebb_dataplane_protocol::Status::Io), "{statuses:?}");
+}

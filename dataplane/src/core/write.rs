@@ -66,6 +66,8 @@ pub(crate) struct WriteTask<B> {
     replication_data: Option<Arc<B>>,
     /// Number of times that the old data of a partly overwritten block failed its checksum.
     edge_retries: u8,
+    /// Whether such a checksum failed in the current attempt. Only then is the write tried again.
+    has_damaged_edge: bool,
     arrived_at_ms: u64,
 }
 
@@ -131,6 +133,7 @@ impl<B: Buffer> Core<B> {
             is_duplicate: false,
             replication_data: None,
             edge_retries: 0,
+            has_damaged_edge: false,
             arrived_at_ms: self.now_ms,
         };
         self.writes.insert(key, task);
@@ -320,6 +323,7 @@ impl<B: Buffer> Core<B> {
         } else {
             self.stats.checksum_errors += 1;
             task.edge_retries += 1;
+            task.has_damaged_edge = true;
             // `write_merged_blocks` sees this error and retries the read. After a second mismatch
             // it tries to repair the block.
             task.failure = Some(Refusal::of(Status::Io));
@@ -362,7 +366,8 @@ impl<B: Buffer> Core<B> {
     fn write_merged_blocks(&mut self, key: WriteKey) {
         let Some(task) = self.writes.get_mut(&key) else { return };
         if let Some(refusal) = task.failure {
-            if refusal.status == Status::Io && self.repair_edge(key) {
+            let is_on_device = std::mem::take(&mut task.has_damaged_edge);
+            if is_on_device && refusal.status == Status::Io && self.repair_edge(key) {
                 return;
             }
             return self.finish_write(key, Err(refusal));

@@ -251,7 +251,7 @@ fn write_range(w: &Write) -> std::ops::Range<u64> {
 }
 
 impl Sim {
-    fn header(&self, opcode: Opcode, file: usize, at: u64, len: usize) -> Header {
+    pub fn header(&self, opcode: Opcode, file: usize, at: u64, len: usize) -> Header {
         let inode = self.files.all[file].inode;
         let chunk = ChunkIndex::of_offset(at);
         Header {
@@ -264,7 +264,7 @@ impl Sim {
         }
     }
 
-    fn context(&self, file: usize, session: SessionId, sequence: Sequence) -> DataContext {
+    pub fn context(&self, file: usize, session: SessionId, sequence: Sequence) -> DataContext {
         let f = &self.files.all[file];
         DataContext {
             generation: f.generation,
@@ -363,7 +363,7 @@ impl Sim {
         }
     }
 
-    fn present(&mut self, file: usize, session: SessionId) {
+    pub fn present(&mut self, file: usize, session: SessionId) {
         let body = codec::encode(&self.files.all[file].grant(session));
         let o = Outstanding { session, what: What::Present };
         self.send(Role::Client, Header::request(Opcode::PresentGrant, 0), body, None, o);

@@ -1,6 +1,7 @@
 //! The simulated world: one core, a device, an S3 server, clients, and a metadata side.
 #![allow(unreachable_pub)]
 
+mod damaged_object;
 mod device;
 mod files;
 mod jobs;
@@ -130,6 +131,8 @@ pub struct Sim {
     in_flight: Vec<Command<Slot>>,
     s3: BTreeMap<String, Object>,
     etags: u64,
+    /// Whether each GET gives bytes that fail their checksum.
+    are_objects_damaged: bool,
     map: Arc<ClusterMap>,
     files: Files,
     requests: HashMap<u64, Outstanding>,
@@ -179,6 +182,7 @@ impl Sim {
             in_flight: Vec::new(),
             s3: BTreeMap::new(),
             etags: 0,
+            are_objects_damaged: false,
             map: Arc::new(map),
             files: Files::default(),
             requests: HashMap::new(),
@@ -336,6 +340,7 @@ impl Sim {
             Work::Fetch { key, etag, range, mut buf, at, .. } => {
                 let object = self.s3.get(&key).filter(|o| o.etag == etag);
                 let result = match object {
+                    Some(_) if self.are_objects_damaged => Err(FetchError::Damaged),
                     Some(o) => {
                         let part = &o.body[range.start as usize..range.end as usize];
                         buf.bytes_mut()[at..at + part.len()].copy_from_slice(part);

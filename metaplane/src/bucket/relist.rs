@@ -144,8 +144,9 @@ impl Objects {
                     let last = page.last().map(|(name, _)| name.clone());
                     let mut missing = Vec::new();
                     for (name, inode) in page {
+                        // An inode whose record is damaged is skipped, and left to `ebb fsck`.
                         if !names.contains(&name)
-                            && r.is_contradicted_by_listing(inode, begun, None)?
+                            && r.is_contradicted_by_listing(inode, begun, None).unwrap_or(false)
                         {
                             missing.push(inode);
                         }

@@ -620,8 +620,8 @@ impl Service {
         while begun.elapsed() < WARM_TIMEOUT {
             let s = Box::pin(self.status()).await?;
             let active = s.map.nodes.iter().filter(|n| n.state == NodeState::Active).count();
-            let check_cores_exist = !s.wake_wanted && active >= s.desired_nodes as usize;
-            if check_cores_exist && s.moves.is_empty() && s.count_misplaced_groups() == 0 {
+            let has_enough_nodes = !s.wake_wanted && active >= s.desired_nodes as usize;
+            if has_enough_nodes && s.moves.is_empty() && s.count_misplaced_groups() == 0 {
                 break;
             }
             tokio::time::sleep(PAUSE_MIN).await;

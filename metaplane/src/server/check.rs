@@ -126,8 +126,8 @@ impl Service {
                 Ok(strays)
             });
             let strays = strays.map_err(fs_error)??;
-            let voter_addresses: Vec<_> = strays.iter().map(|s| (s.pg, s.inode)).collect();
-            let elsewhere = self.query_dirty_in_other_shards(&voter_addresses).await?;
+            let files: Vec<_> = strays.iter().map(|s| (s.pg, s.inode)).collect();
+            let elsewhere = self.query_dirty_in_other_shards(&files).await?;
             for (stray, (dirty, known)) in strays.into_iter().zip(elsewhere) {
                 found.strays.extend(
                     (!dirty).then_some(StrayDirtyData { known: stray.known || known, ..stray }),

@@ -99,13 +99,13 @@ impl Service {
     /// whether another shard has the inode. See [`ShardCall::Dirty`].
     pub(crate) async fn query_dirty_in_other_shards(
         &self,
-        voter_addresses: &[(PgId, InodeId)],
+        files: &[(PgId, InodeId)],
     ) -> FsResult<Vec<(bool, bool)>> {
-        let mut known = vec![(false, false); voter_addresses.len()];
-        if voter_addresses.is_empty() {
+        let mut known = vec![(false, false); files.len()];
+        if files.is_empty() {
             return Ok(known);
         }
-        for reply in self.ask_other_shards(&ShardCall::Dirty(voter_addresses.to_vec())).await? {
+        for reply in self.ask_other_shards(&ShardCall::Dirty(files.to_vec())).await? {
             let ShardReply::Dirty(theirs) = reply else { return unexpected(&reply) };
             for (known, (dirty, there)) in known.iter_mut().zip(theirs) {
                 *known = (known.0 || dirty, known.1 || there);

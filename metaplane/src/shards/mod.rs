@@ -121,10 +121,10 @@ impl Service {
             ShardCall::UnblockKey(inode, via) => {
                 ShardReply::Number(self.flusher.free_s3_key(inode, via).await)
             }
-            ShardCall::Dirty(voter_addresses) => {
+            ShardCall::Dirty(files) => {
                 let read = self.voter.read(|_, r| -> FsResult<Vec<_>> {
                     let one = |(pg, inode)| Ok((r.may_hold(pg, inode)?, r.attr(inode).is_ok()));
-                    voter_addresses.into_iter().map(one).collect()
+                    files.into_iter().map(one).collect()
                 });
                 ShardReply::Dirty(read.await.map_err(fs_error)??)
             }

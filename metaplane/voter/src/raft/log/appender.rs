@@ -55,13 +55,10 @@ impl AlignedBuffer {
 impl Appender {
     /// Opens a segment to append at `at`. All bytes from `at` on must be zeros.
     pub(super) fn open(disk: &dyn Disk, path: &Path, at: u64) -> io::Result<Self> {
-        let body_and_payload_bytes = (at % DIRECT_IO_BLOCK_BYTES as u64) as usize;
+        let last_block_bytes = (at % DIRECT_IO_BLOCK_BYTES as u64) as usize;
         let mut buffer = AlignedBuffer::zeros(16 * DIRECT_IO_BLOCK_BYTES);
         let plain = disk.open(path, OpenMode::Write)?;
-        plain.read_at(
-            &mut buffer.get_mut(body_and_payload_bytes)[..],
-            at - body_and_payload_bytes as u64,
-        )?;
+        plain.read_at(&mut buffer.get_mut(last_block_bytes)[..], at - last_block_bytes as u64)?;
         let (file, direct) = match disk.open(path, OpenMode::Stable) {
             Ok(file) => (file, true),
             Err(e) if e.raw_os_error() == Some(nix::errno::Errno::EINVAL as i32) => (plain, false),
@@ -83,20 +80,18 @@ impl Appender {
             self.end_offset += bytes.len() as u64;
             return Ok(());
         }
-        let body_and_payload_bytes = (self.end_offset % DIRECT_IO_BLOCK_BYTES as u64) as usize;
-        let end = body_and_payload_bytes + bytes.len();
+        let last_block_bytes = (self.end_offset % DIRECT_IO_BLOCK_BYTES as u64) as usize;
+        let end = last_block_bytes + bytes.len();
         let whole = end.next_multiple_of(DIRECT_IO_BLOCK_BYTES);
         if whole > self.buffer.capacity() {
             let mut larger = AlignedBuffer::zeros(whole.next_power_of_two());
-            larger
-                .get_mut(body_and_payload_bytes)
-                .copy_from_slice(self.buffer.get_mut(body_and_payload_bytes));
+            larger.get_mut(last_block_bytes).copy_from_slice(self.buffer.get_mut(last_block_bytes));
             self.buffer = larger;
         }
         let blocks = self.buffer.get_mut(whole);
-        blocks[body_and_payload_bytes..end].copy_from_slice(bytes);
+        blocks[last_block_bytes..end].copy_from_slice(bytes);
         blocks[end..].fill(0);
-        self.file.write_at(blocks, self.end_offset - body_and_payload_bytes as u64)?;
+        self.file.write_at(blocks, self.end_offset - last_block_bytes as u64)?;
         let last = end / DIRECT_IO_BLOCK_BYTES * DIRECT_IO_BLOCK_BYTES;
         blocks.copy_within(last..end, 0);
         self.end_offset += bytes.len() as u64;
