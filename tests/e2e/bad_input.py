@@ -185,6 +185,26 @@ def test_a_node_takes_more_files_than_its_index_has_entries():
             check((other / f"f{i}").read_text() == str(i), f"f{i}: wrong content")
 
 
+def test_a_cluster_on_an_ipv6_address_takes_a_copy_of_a_link():
+    """The copy of a symbolic link has the link's name, and doesn't replace its target's copy."""
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+        address = f"[::1]:{free_port()}"
+    except OSError:
+        address = "127.0.0.1"
+    with cluster(start=False) as c:
+        c.ebb("up", "--detach", "--size", "256MiB", "--address", address)
+        (model := c.dir.parent / "model").write_bytes(data := os.urandom(1 << 20))
+        (latest := c.dir.parent / "latest").symlink_to("model")
+        c.ebb("cp", model, "ebb:/")
+        c.ebb("cp", latest, "ebb:/")
+        c.ebb("flush", "--wait")
+        m = c.mount()
+        check(os.readlink(m / "latest") == "model", "the link")
+        check((m / "model").read_bytes() == data, "the link's target")
+        return address
+
+
 def test_help_and_versions_are_there():
     """--help of every command."""
     p = subprocess.run([harness.EBB, "--help"], capture_output=True, text=True)

@@ -176,12 +176,14 @@ impl Reactor {
         }
         let mut next: Option<Duration> = None;
         for key in self.listeners.keys() {
-            let Some(at) = self.listeners.get(key).and_then(|l| l.resume_at) else { continue };
             let now = Instant::now();
-            if at <= now {
+            if self.listeners.get(key).and_then(|l| l.resume_at).is_some_and(|at| at <= now) {
                 self.arm_accept(key);
-            } else {
-                next = Some(next.map_or(at - now, |n| n.min(at - now)));
+            }
+            // The listener is still paused if its pause hasn't ended, or if that attempt failed.
+            if let Some(at) = self.listeners.get(key).and_then(|l| l.resume_at) {
+                let pause = at.saturating_duration_since(now);
+                next = Some(next.map_or(pause, |shortest| shortest.min(pause)));
             }
         }
         self.has_paused_listeners = next.is_some();

@@ -51,8 +51,9 @@ impl CopyLocation {
     pub(crate) fn name(&self) -> Option<Vec<u8>> {
         match self {
             Self::Local(p) => {
-                let p = p.canonicalize().unwrap_or_else(|_| p.clone());
-                p.file_name().map(|n| n.as_bytes().to_vec())
+                // Only `.` and `..` are resolved. A symbolic link is copied under its own name.
+                let name_of = |path: &Path| Some(path.file_name()?.as_bytes().to_vec());
+                name_of(p).or_else(|| name_of(&p.canonicalize().ok()?))
             }
             Self::Ebb(p) => {
                 let p = p.strip_suffix(b"/").unwrap_or(p);

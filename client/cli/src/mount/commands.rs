@@ -243,9 +243,13 @@ pub(crate) fn unmount(dir: &Path, lazy: bool) -> Result<(), CliError> {
     }
     let mut command = Command::new("fusermount3");
     command.arg("-u").args(lazy.then_some("-z")).arg(&dir);
-    match command.status() {
-        Ok(status) if status.success() => Ok(()),
-        Ok(_) => Err(busy()),
+    // fusermount3 has one exit code for all errors, so its message is read, in English.
+    match command.env("LC_ALL", "C").output() {
+        Ok(output) if output.status.success() => Ok(()),
+        Ok(output) => match String::from_utf8_lossy(&output.stderr).trim() {
+            message if message.contains("busy") => Err(busy()),
+            message => Err(CliError::new(format!("cannot unmount {}: {message}", dir.display()))),
+        },
         Err(e) => Err(CliError::new(format!("cannot run fusermount3: {e}"))),
     }
 }

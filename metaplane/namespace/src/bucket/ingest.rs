@@ -12,9 +12,7 @@ use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::{Directory, Origin};
 use crate::state::tables::*;
 use crate::tree::directory::check_name;
-use ebb_dataplane_protocol::{
-    BackingObject, ContentId, Generation, InodeId, LayoutVersion, Lineage,
-};
+use ebb_dataplane_protocol::{BackingObject, ContentId, InodeId, LayoutVersion, Lineage};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::IngestPage;
 use ebb_metaplane_protocol::flush::{
@@ -431,5 +429,4 @@ fn set_attrs(n: &mut Inode, attrs: &IngestAttrs, now: Time) {
         n.target = target[..target.len().min(SYMLINK_BYTES_MAX)].to_vec();
         n.size = attrs.kind.inline_size(&n.target);
     }
-    debug_assert!(n.generation >= Generation(0));
 }
