@@ -253,7 +253,7 @@ impl<L: ServerLauncher> LocalCluster<L> {
     pub fn s3_url(&self) -> Option<String> {
         self.s3.as_ref()?;
         (self.config.s3_port != 0)
-            .then(|| format!("http://{}:{}", self.config.host, self.config.s3_port))
+            .then(|| format!("http://{}", self.config.address_with_port(self.config.s3_port)))
     }
 
     /// The data nodes' processes, with the node ids under which they registered.

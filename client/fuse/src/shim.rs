@@ -75,8 +75,8 @@ impl MountState {
         &self,
         mount_records: Vec<(MountJournalRecord, TakeoverNote)>,
     ) {
-        for (mount_records, note) in mount_records {
-            match mount_records {
+        for (record, note) in mount_records {
+            match record {
                 MountJournalRecord::Nodes(nodes) => {
                     self.fuse_nodes.restore_hash_bucket(&nodes, note)
                 }

@@ -69,7 +69,7 @@ impl DelegatedDir {
 
     /// Decides whether this directory's delegation can be given back now, although the kernel may
     /// still have cached some of its inodes. Returns those inodes, for the message to the metadata
-    /// leader. The leader then briefly delays other clients' changes to them.
+    /// leader. The leader then briefly delays other clients' reads and changes of them.
     ///
     /// Returns `None` if the client must first let the kernel's cache entries expire. That is the
     /// rule, unless the delegation is recalled while this client has a mutation pending, which may
@@ -77,9 +77,8 @@ impl DelegatedDir {
     /// message.
     fn kernel_cached_inodes_for_return(&self, has_pending_mutation: bool) -> Option<Vec<InodeId>> {
         // Give the delegation back before the kernel's cache has expired only if this client's own
-        // mutation may be blocked by it. An early return has a risk: the leader itself may have
-        // changed these inodes, and another client could read such a change while this kernel still
-        // shows the old state. A recall for another client doesn't justify that.
+        // mutation may be blocked by it. A recall for another client is no reason to return early:
+        // that client would wait for the kernel cache grace period instead.
         if !(self.is_recalled && has_pending_mutation) {
             return self.kernel_cache_expiries.is_empty().then(Vec::new);
         }

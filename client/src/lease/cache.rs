@@ -175,7 +175,7 @@ impl LeasedMetadataCache {
 
     /// Builds the next watch call (the long poll that renews the cache lease), and tells the leader
     /// in it that the kernel may use dropped names until `used_until`. The leader delays other
-    /// clients' changes for that long, up to a limit (R171).
+    /// clients' reads and changes for that long, up to a limit (R171).
     ///
     /// `Err(time)`: `used_until` is beyond that limit, so the caller must wait until `time`. While
     /// the client has no cache epoch at this shard, the limit is zero, because such a call ends all

@@ -327,3 +327,23 @@ fn every_part_of_the_grace_period_is_needed() {
         );
     }
 }
+
+#[test]
+fn only_other_sessions_read_an_inode_after_its_grace_period() {
+    let (mut leases, began) = (CacheLeaseTable::default(), Instant::now());
+    let (holder, other) = (session(0), session(1));
+    leases.reset_if_new_leader_term(0, 1);
+    leases.begin_kernel_cache_grace(holder, &[id(0)], began);
+    assert_eq!(leases.delay_read_until_grace_ends(holder, &[id(0)], began), None);
+    assert_eq!(leases.delay_read_until_grace_ends(other, &[id(1)], began), None);
+
+    let wait = leases.delay_read_until_grace_ends(other, &[id(0), id(1)], began).expect("a wait");
+    // A later change of what the reply shows must not become visible before the reply.
+    assert_eq!(leases.invalidate_caches_for_command(&[], &[id(1)], None, began), [wait]);
+    leases.expire(began + IN_KERNEL);
+    assert!(leases.is_any_invalidation_pending(&[wait]));
+    let over = began + ebb_metaplane_protocol::lease::KERNEL_CACHE_GRACE_PERIOD_MAX;
+    leases.expire(over);
+    assert!(!leases.is_any_invalidation_pending(&[wait]));
+    assert_eq!(leases.delay_read_until_grace_ends(other, &[id(0)], over), None);
+}

@@ -128,8 +128,8 @@ pub enum DelegatedChangeKind {
     Return {
         /// The inodes that the client's kernel may still have cached: the directory, and files in
         /// it. At most [`DELEGATION_RETURN_INODES_MAX`]. The leader briefly delays other clients'
-        /// changes to these inodes, until the kernel's cache has expired (R171). The list isn't
-        /// written to the Raft log.
+        /// reads and changes of these inodes, until the kernel's cache has expired (R171). The list
+        /// isn't written to the Raft log.
         kernel_cached_inodes: Vec<InodeId>,
     },
 }

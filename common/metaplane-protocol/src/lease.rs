@@ -27,8 +27,8 @@ pub const CLOCK_DRIFT_MAX: Duration = Duration::from_millis(50);
 /// How long a leader delays its reply to a [`WatchRequest`] call while it has nothing to report.
 pub const WATCH_REPLY_DELAY_MAX: Duration = Duration::from_millis(300);
 /// The longest time for which a client's kernel may still have names and attributes cached after
-/// the client has confirmed their recall (R171). Changes by other clients wait until this grace
-/// period is over.
+/// the client has confirmed their recall (R171). Reads and changes by other clients wait until this
+/// grace period is over.
 pub const KERNEL_CACHE_GRACE_PERIOD_MAX: Duration = Duration::from_millis(60);
 /// Maximum number of recalled inodes in one reply to a [`WatchRequest`] call.
 pub const RECALLS_PER_REPLY_MAX: usize = 1_000;

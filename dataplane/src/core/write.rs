@@ -78,6 +78,9 @@ pub(crate) struct WriteTask<B> {
     replication_data: Option<Arc<B>>,
     /// Number of times that the old data of a partly overwritten block failed its checksum.
     partial_block_read_retry_count: u8,
+    /// Whether the old data of a partly overwritten block, read from the device, failed its
+    /// checksum in the current attempt. Only then is the write tried again.
+    has_damaged_partial_block: bool,
     arrived_at_ms: u64,
 }
 
@@ -148,6 +151,7 @@ impl<B: Buffer> Core<B> {
             is_duplicate: false,
             replication_data: None,
             partial_block_read_retry_count: 0,
+            has_damaged_partial_block: false,
             arrived_at_ms: self.now_ms,
         };
         self.writes.insert(key, task);
@@ -387,6 +391,7 @@ impl<B: Buffer> Core<B> {
         } else {
             self.stats.checksum_errors += 1;
             task.partial_block_read_retry_count += 1;
+            task.has_damaged_partial_block = true;
             // The old block could not be read, or has a wrong checksum. `write_data_blocks` sees
             // this failure and restarts the write, which reads the block again. If that read fails
             // too, a clean block is evicted and fetched from S3.
@@ -436,7 +441,8 @@ impl<B: Buffer> Core<B> {
     fn write_data_blocks(&mut self, key: WriteTaskId) {
         let Some(task) = self.writes.get_mut(&key) else { return };
         if let Some(refusal) = task.failure {
-            if refusal.status == ReplyStatus::Io && self.retry_write_after_bad_crc(key) {
+            let is_on_device = std::mem::take(&mut task.has_damaged_partial_block);
+            if is_on_device && refusal.status == ReplyStatus::Io && self.retry_write_after_bad_crc(key) {
                 return;
             }
             return self.finish_write(key, Err(refusal));

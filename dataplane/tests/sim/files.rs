@@ -255,7 +255,7 @@ fn write_range(w: &Write) -> std::ops::Range<u64> {
 }
 
 impl Sim {
-    fn header(&self, opcode: Opcode, file: usize, at: u64, len: usize) -> Header {
+    pub fn header(&self, opcode: Opcode, file: usize, at: u64, len: usize) -> Header {
         let inode = self.files.all[file].inode;
         let chunk = ChunkIndex::of_offset(at);
         Header {
@@ -268,7 +268,7 @@ impl Sim {
         }
     }
 
-    fn context(
+    pub fn context(
         &self,
         file: usize,
         session: SessionId,
@@ -372,7 +372,7 @@ impl Sim {
         }
     }
 
-    fn present(&mut self, file: usize, session: SessionId) {
+    pub fn present(&mut self, file: usize, session: SessionId) {
         let body = codec::encode(&self.files.all[file].grant(session));
         let o = Outstanding { session, what: What::Present };
         self.send(CallerRole::Client, Header::request(Opcode::PresentGrant, 0), body, None, o);

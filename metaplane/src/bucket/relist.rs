@@ -168,8 +168,9 @@ impl BucketManager {
                     let last = page.last().map(|(name, _)| name.clone());
                     let mut missing = Vec::new();
                     for (name, inode) in page {
+                        // An inode whose record is damaged is skipped, and left to `ebb fsck`.
                         if !names.contains(&name)
-                            && r.inode_differs_from_s3_listing(inode, begun, None)?
+                            && r.inode_differs_from_s3_listing(inode, begun, None).unwrap_or(false)
                         {
                             missing.push(inode);
                         }

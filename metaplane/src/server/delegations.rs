@@ -119,8 +119,8 @@ impl MetadataShardService {
     }
 
     /// Handles the inodes that a client lists when it returns a delegation, because its kernel may
-    /// still have them cached. Starts a short grace period, in which other clients' changes of
-    /// these inodes wait (R171). Then removes the lists from the batch.
+    /// still have them cached. Starts a short grace period, in which other clients' reads and
+    /// changes of these inodes wait (R171). Then removes the lists from the batch.
     fn begin_grace_for_returned_inodes(
         &self,
         session: SessionId,
@@ -138,8 +138,9 @@ impl MetadataShardService {
             }
         }
         if !inodes.is_empty() {
-            // A grace period delays other clients' changes of an inode. So only inodes under this
-            // session's own delegations get one, or a client could delay changes of any inode.
+            // A grace period delays other clients' reads and changes of an inode. So only inodes
+            // under this session's own delegations get one, or a client could delay access to any
+            // inode.
             let own =
                 self.voter.read_local_state(|_, r| r.filter_inodes_delegated_to(session, &inodes));
             self.voter.leases().begin_kernel_cache_grace(session, &own.map_err(fs_error)??);

@@ -117,7 +117,7 @@ impl MetadataShardService {
         let requester = SessionWithRights(session, rights);
         let chosen = self.choose_inodes_to_prefetch(requester, ahead);
         for _ in 0..2 {
-            let read = self.voter.read(|_, r| {
+            let read = self.voter.read_for_session(session, |_, r| {
                 self.grant_open_and_prefetch_leases(r, requester, inode, place, &chosen)
             });
             match read.await.map_err(fs_error)?? {
@@ -206,7 +206,7 @@ impl MetadataShardService {
         if chosen.len() < 2 {
             return Ok(None);
         }
-        let read = self.voter.read(|_, r| {
+        let read = self.voter.read_for_session(session, |_, r| {
             let mut entries =
                 dir_entries_starting_at_name(r, session, dir, name, chosen.len() as u32 - 1);
             entries.retain(|entry| chosen.contains(&entry.attr.inode));

@@ -258,7 +258,7 @@ impl MetadataShardService {
     ) -> FsResult<(Attr, Option<CacheLease>)> {
         let mut asked = false;
         for _ in 0..S3_FETCH_ATTEMPTS_PER_QUERY_MAX {
-            let read = self.voter.read(|_, r| -> FsResult<_> {
+            let read = self.voter.read_for_session(session, |_, r| -> FsResult<_> {
                 let (attr, needs_s3_head) = self.getattr_from_state_machine(r, inode)?;
                 let covering = if session == NO_SESSION {
                     None
@@ -342,7 +342,7 @@ impl MetadataShardService {
         for _ in 0..S3_FETCH_ATTEMPTS_PER_QUERY_MAX {
             let (state, delegation_holder, is_changing, lease) = self
                 .voter
-                .read(|_, r| -> FsResult<_> {
+                .read_for_session(session, |_, r| -> FsResult<_> {
                     let (mut state, delegation_holder) =
                         r.lookup_with_delegation_holder(session, parent, name)?;
                     if let LocalLookupResult::Found { needs_attrs: due @ true, .. } = &mut state {
@@ -483,7 +483,7 @@ impl MetadataShardService {
             // and add names that the reply would lack.
             let (page, origin, delegation_holder, changing, lease) = self
                 .voter
-                .read(|_, r| {
+                .read_for_session(session, |_, r| {
                     let delegation_holder = r.other_holder_of_dir_delegation(dir, session)?;
                     let mut page = r.read_dir_page(dir, after, limit)?;
                     if self.bucket_manager.is_s3_listing_enough_for_stat(r, dir) {

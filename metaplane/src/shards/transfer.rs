@@ -120,7 +120,7 @@ impl MetadataShardService {
         };
         // The renaming client's kernel may still cache the inodes that move into this shard, and
         // this shard has no lease that records this. So these inodes get a short grace period here,
-        // in which other clients' changes of them wait (R69).
+        // in which other clients' reads and changes of them wait (R69).
         leases.begin_kernel_cache_grace(session, &in_grace);
         self.inject_rename_step_delay().await;
         let place = (*new_parent, new_name.clone());

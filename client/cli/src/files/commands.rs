@@ -131,7 +131,9 @@ pub(crate) async fn cp_command(cli: &GlobalOptions, args: &CpArgs) -> Result<(),
         }));
     }
     output::print_line(&format!(
-        "{files} files, {directories} directories, {} in {}",
+        "{}, {}, {} in {}",
+output::format_count(files, "file"),
+output::format_count(directories, "directory"),
         output::format_bytes(bytes),
         output::format_duration_ms(ms)
     ))

@@ -169,8 +169,8 @@ fn print_flush_report(
     } else {
         conflicts.iter().try_for_each(|conflict| output::print_line(conflict))?;
         output::print_line(&format!(
-            "{} files, {} to S3{}",
-            report.flushed_inode_count,
+            "{}, {} to S3{}",
+            output::format_count(report.flushed_inode_count, "file"),
             output::format_bytes(report.uploaded_bytes),
             if report.dirty_inode_count > 0 {
                 format!(", {} still dirty", report.dirty_inode_count)

@@ -13,9 +13,7 @@ use crate::state::inode::{Inode, LoadedInode};
 use crate::state::inode_parts::{DirInodeState, S3ListingState};
 use crate::state::tables::*;
 use crate::tree::directory::check_name;
-use ebb_dataplane_protocol::{
-    BackingObject, ContentId, Generation, InodeId, LayoutVersion, Lineage,
-};
+use ebb_dataplane_protocol::{BackingObject, ContentId, InodeId, LayoutVersion, Lineage};
 use ebb_metaplane_protocol::attr::Permissions;
 use ebb_metaplane_protocol::command::S3ListingPageRange;
 use ebb_metaplane_protocol::flush::{
@@ -476,5 +474,4 @@ fn set_attrs_from_s3(n: &mut Inode, attrs: &AttrsFromS3Object, now: UnixNanos) {
         n.kind_specific_data = target[..target.len().min(SYMLINK_BYTES_MAX)].to_vec();
         n.size = attrs.kind.stat_size_from_content(&n.kind_specific_data);
     }
-    debug_assert!(n.write_generation >= Generation(0));
 }

@@ -55,8 +55,8 @@ pub struct SharedCacheLeases {
     /// Set while no client caches any inode and no reply waits for a cache invalidation. Callers
     /// read this flag to avoid taking the mutex.
     has_no_leases_or_waiters: AtomicBool,
-    /// Set while some client may still cache the old version of a changed inode. Replies that
-    /// contain such an inode have to wait.
+    /// Set while some client may still cache the old version of a changed inode, or a session
+    /// has a kernel cache grace period. Replies that contain such an inode have to wait.
     has_pending_invalidations: AtomicBool,
     /// Wakes the waiting replies when a cache invalidation completes: every client has confirmed
     /// that it dropped the changed inodes, or has lost its lease.
@@ -127,7 +127,7 @@ impl SharedCacheLeases {
         let after = state.cache_leases.pending_invalidation_count();
         self.has_no_leases_or_waiters
             .store(state.cache_leases.has_no_leases_or_waiters(), Ordering::SeqCst);
-        self.has_pending_invalidations.store(after > 0, Ordering::SeqCst);
+        self.has_pending_invalidations.store(after > 0 || state.cache_leases.has_kernel_cache_grace_periods(), Ordering::SeqCst);
         // A waiting reply sleeps until the earliest deadline that it knows: the expiry of a
         // client's lease or kernel cache. If `f` has added an earlier deadline, the waiters must
         // wake up to shorten their sleep.
@@ -165,8 +165,8 @@ impl SharedCacheLeases {
         self.lock_tables().cache_leases.is_cached_by_any_client(inode)
     }
 
-    /// Whether some client may still cache the old version of a changed inode. If so, replies that
-    /// contain this inode have to wait.
+    /// Whether some client may still cache the old version of a changed inode, or a session has a
+    /// kernel cache grace period. If so, replies that contain such an inode have to wait.
     pub fn has_pending_invalidations(&self) -> bool {
         self.has_pending_invalidations.load(Ordering::SeqCst)
     }
@@ -204,7 +204,8 @@ impl SharedCacheLeases {
     }
 
     /// Notes that the session's kernel may cache these inodes for a short grace period, in which
-    /// other clients' changes of them wait. See [`CacheLeaseTable::begin_kernel_cache_grace`].
+    /// other clients' reads and changes of them wait. See
+    /// [`CacheLeaseTable::begin_kernel_cache_grace`].
     pub fn begin_kernel_cache_grace(&self, session: SessionId, inodes: &[InodeId]) {
         if !inodes.is_empty() {
             self.with_locked_tables(|s| {
@@ -250,12 +251,11 @@ impl SharedCacheLeases {
                 session: *session,
                 dirs_with_cache_epoch,
             });
-            let waits = s.cache_leases.invalidate_caches_for_command(
-                read,
-                written,
-                exemption,
-                Instant::now(),
-            );
+            let now = Instant::now();
+            let mut waits = s.cache_leases.invalidate_caches_for_command(read, written, exemption, now);
+            if let Some(CommandId::Request(session, _)) = command_id {
+                waits.extend(s.cache_leases.delay_read_until_grace_ends(session, read, now));
+            }
             for session in s.cache_leases.sessions_with_unconfirmed_recalls() {
                 if let Some(call) = s.watch_call_wakers.get(&session) {
                     call.notify_one();
@@ -268,12 +268,19 @@ impl SharedCacheLeases {
     /// Returns the cache invalidations that must complete before a reply with the inodes `seen` may
     /// be sent. Otherwise one client would see a change while another still used the old version.
     /// Call this inside the same read of the state machine that returned the inodes.
-    pub fn invalidations_blocking_read(&self, seen: &[InodeId]) -> PendingInvalidationIds {
+    ///
+    /// If the reply goes to a session, pass that as `reader`. The reply then also waits for the
+    /// kernel cache grace periods of other sessions.
+    pub fn invalidations_blocking_read(&self, reader: Option<SessionId>, seen: &[InodeId]) -> PendingInvalidationIds {
         if seen.is_empty() {
-            PendingInvalidationIds::new()
-        } else {
-            self.lock_tables().cache_leases.invalidations_blocking_read(seen)
+            return PendingInvalidationIds::new();
         }
+        self.with_locked_tables(|s| {
+            let mut waits = s.cache_leases.invalidations_blocking_read(seen);
+            let now = Instant::now();
+            waits.extend(reader.and_then(|reader| s.cache_leases.delay_read_until_grace_ends(reader, seen, now)));
+            waits
+        })
     }
 
     /// Whether this inode can be sent to a client at once, because no other client can still use an

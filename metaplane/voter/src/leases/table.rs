@@ -302,7 +302,7 @@ impl CacheLeaseTable {
     /// until `end`. Normally the invalidation then stays pending until `end`.
     ///
     /// If the client made the change itself, its kernel's entries are still valid. Then only later
-    /// changes by other clients must wait, so the inode gets a grace period instead.
+    /// reads and changes by other clients must wait, so the inode gets a grace period instead.
     fn handle_early_recall_confirmation(
         &mut self,
         session: SessionId,
@@ -346,8 +346,8 @@ impl CacheLeaseTable {
     }
 
     /// Notes that the session's kernel may still cache these inodes without a lease. For a short
-    /// grace period, other sessions' changes of the inodes wait (R171). Call this before the
-    /// command that lets other sessions change the inodes, such as the return of a delegation.
+    /// grace period, other sessions' reads and changes of the inodes wait (R171). Call this before
+    /// the command that lets other sessions change the inodes, such as the return of a delegation.
     pub fn begin_kernel_cache_grace(
         &mut self,
         session: SessionId,
@@ -362,6 +362,29 @@ impl CacheLeaseTable {
                 now + KERNEL_CACHE_GRACE_PERIOD_MAX,
             )
         });
+    }
+
+    /// Whether any session has a kernel cache grace period, so that replies to other sessions may
+    /// have to wait.
+    pub fn has_kernel_cache_grace_periods(&self) -> bool {
+        !self.kernel_cache_grace_periods.is_empty()
+    }
+
+    /// Notes that a call of `session` has read these inodes. If another session has a kernel cache
+    /// grace period on one of them, returns the id of a new pending invalidation, which ends with
+    /// the grace period. The call's reply must wait for it (R171).
+    ///
+    /// The other session's kernel may still show an older state of the inode, because the leader
+    /// changes delegated inodes by itself, and tells their holder nothing.
+    pub fn delay_read_until_grace_ends(
+        &mut self,
+        session: SessionId,
+        inodes: &[InodeId],
+        now: Instant,
+    ) -> Option<u64> {
+        let ends = inodes.iter().filter_map(|inode| self.kernel_cache_grace_periods.latest_grace_deadline(*inode, Some(session)));
+        let grace_end = ends.max().filter(|end| now < *end)?;
+        self.begin_invalidation(0, Some(grace_end), None, inodes, &[], self.shared_dir_with_isolated_recalls)
     }
 
     /// Returns the inodes that the session's kernel may still cache for a short grace period,

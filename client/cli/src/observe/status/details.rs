@@ -3,9 +3,9 @@
 use super::text::{Style, StyledText};
 use crate::cluster::meta::{self, ShardSummary};
 use crate::observe::watch::{
-    ClusterOverview, OperatorOverview, TruncatedJsonList, format_count_with_noun, node_state_label,
+    ClusterOverview, OperatorOverview, TruncatedJsonList, node_state_label,
 };
-use ebb_cli::output::{format_bytes, format_duration_ms};
+use ebb_cli::output::{format_bytes, format_count, format_duration_ms};
 use ebb_dataplane_protocol::NodeId;
 use ebb_dataplane_protocol::control::CoreStats;
 use ebb_metaplane_protocol::ClusterStatus;
@@ -25,7 +25,7 @@ pub(super) fn render_node_details(text: &mut StyledText, status: &ClusterStatus,
         report.iter().flat_map(|report| &report.cores).map(counter).sum()
     };
     let ports = Vec::from_iter(node.ports.iter().map(u16::to_string)).join(",");
-    let groups = format_count_with_noun(status.map.pgs_of_node(id).count() as u64, "group");
+    let groups = format_count(status.map.pgs_of_node(id).count() as u64, "group");
     let (hits, misses) = (sum(|core| core.hits), sum(|core| core.misses));
     let hit_rate = match hits + misses {
         0 => "-".into(),
@@ -52,10 +52,10 @@ pub(super) fn render_verbose_sections(
     shards: Option<&ShardSummary>,
 ) {
     let status = &cluster.status;
-    let voters = format_count_with_noun(cluster.voters as u64, "voter");
+    let voters = format_count(cluster.voters as u64, "voter");
     text.add_heading(
         "Metadata",
-        &format!("{voters}, {} known", format_count_with_noun(status.inodes, "inode")),
+        &format!("{voters}, {} known", format_count(status.inodes, "inode")),
     );
     for voter in &cluster.voter_statuses {
         render_section_item(text, &meta::describe_voter(voter));
@@ -63,9 +63,11 @@ pub(super) fn render_verbose_sections(
     if let Some(shards) = shards {
         render_section_item(text, &shards.to_string());
     }
-    render_replication_section(text, status);
+    if status.map.pgs_in_use().any(|(_, pg)| pg.members.len() > 1) {
+render_replication_section(text, status);
+}
     render_s3_section(text, cluster);
-    text.add_heading("Sessions", &status.sessions.len().to_string());
+    text.add_heading("Sessions", &format_count(status.sessions.len() as u64, "client"));
     for session in &status.sessions {
         render_section_item(text, session);
     }

@@ -6,9 +6,8 @@ use super::{details, tide};
 use crate::cluster::meta::ShardSummary;
 use crate::observe::watch::{
     ClusterOverview, DataSafety, DataSafetyLevel, OperatorOverview, TrafficSummary,
-    format_count_with_noun,
 };
-use ebb_cli::output::{format_bytes, format_duration_ms};
+use ebb_cli::output::{format_bytes, format_count, format_duration_ms};
 use ebb_metaplane_protocol::ClusterStatus;
 
 /// Number of terminal columns that the text in a data node's line takes. The usage bar gets the
@@ -102,8 +101,8 @@ fn describe_dirty_data(status: &ClusterStatus) -> String {
         _ => format!(" (oldest {})", format_duration_ms(status.dirty_oldest_ms)),
     };
     let (files, keys) = (
-        format_count_with_noun(status.dirty_inodes, "file"),
-        format_count_with_noun(status.pending_keys, "S3 key"),
+        format_count(status.dirty_inodes, "file"),
+        format_count(status.pending_keys, "S3 key"),
     );
     format!("{files} not in S3 yet{oldest}, {on_nodes} on the nodes, {keys} to update")
 }
@@ -153,12 +152,12 @@ fn render_hit_rate_and_s3_cost(text: &mut StyledText, traffic: &TrafficSummary) 
     let rate = match traffic.hits + traffic.misses {
         0 => "no reads".into(),
         reads => {
-            format!("{} % of {}", traffic.hits * 100 / reads, format_count_with_noun(reads, "read"))
+            format!("{} % of {}", traffic.hits * 100 / reads, format_count(reads, "read"))
         }
     };
     text.add_labelled_row("hit rate", &format!("{rate} {period}"));
     let requests =
-        format_count_with_noun(traffic.s3.iter().map(|kind| kind.requests).sum(), "request");
+        format_count(traffic.s3.iter().map(|kind| kind.requests).sum(), "request");
     let mut cost =
         format!("{} for {requests} {period}, at the prices of AWS", format_usd(traffic.usd));
     if let Some(month) = traffic.usd_per_month {

@@ -5,6 +5,7 @@
 use super::text::{Style, StyledText};
 use crate::observe::watch::{ChartPoint, OperatorOverview};
 use ebb_cli::output::{format_bytes, format_duration_ms};
+use ebb_dataplane_protocol::{NodeInfo, NodeState};
 
 /// Columns of the labels at the left of the charts.
 const LABEL_COLUMNS: usize = 18;
@@ -92,12 +93,14 @@ pub(super) fn render_history_charts(text: &mut StyledText, cluster: &OperatorOve
     ];
     render_bar_chart(text, &labels, &load, Style::Cyan);
 
+    // The labels of the next two charts come from the current status, which is newer than the
+    // history's last point.
+    let serves = |node: &&NodeInfo| node.state == NodeState::Active || node.state.is_draining();
+    let now = cluster.status.map.nodes.iter().filter(serves).count() as u64;
     let nodes = axis.build_series(points, |point| point.nodes.into());
-    let labels = [format!("nodes {}", nodes.latest_value), format!(" peak {}", nodes.max_value)];
+    let labels = [format!("nodes {now}"), format!(" peak {}", nodes.max_value.max(now))];
     render_bar_chart(text, &labels, &nodes, Style::Blue);
 
-    // Label the chart with the dirty bytes from the current status, which is newer than the
-    // history's last point.
     let (dirty, now) =
         (axis.build_series(points, |point| point.dirty_bytes), cluster.safety.dirty_bytes);
     let labels = [

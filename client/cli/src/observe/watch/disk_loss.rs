@@ -6,8 +6,7 @@
 //! - A data node's disk has the dirty content of the other files, for the placement groups that the
 //!   node is a member of.
 
-use super::format_count_with_noun;
-use ebb_cli::output;
+use ebb_cli::output::{self, format_count};
 use ebb_controller::ClusterDir;
 use ebb_dataplane_protocol::NodeId;
 use ebb_metaplane_protocol::ClusterStatus;
@@ -51,10 +50,10 @@ pub(crate) fn embedded_s3_disk_loss_warning(layout: Option<&ClusterDir>) -> Stri
 /// if S3 has everything.
 fn describe_data_not_in_s3(status: &ClusterStatus) -> Option<String> {
     let changes = status.dirty_inodes.max(status.pending_keys);
-    let changes = (changes > 0).then(|| format_count_with_noun(changes, "change"));
+    let changes = (changes > 0).then(|| format_count(changes, "change"));
     let jobs = status.jobs.jobs;
     let jobs =
-        (jobs > 0).then(|| format!("the files of {}", format_count_with_noun(jobs.into(), "job")));
+        (jobs > 0).then(|| format!("the files of {}", format_count(jobs.into(), "job")));
     changes.into_iter().chain(jobs).reduce(|changes, jobs| format!("{changes} and {jobs}"))
 }
 

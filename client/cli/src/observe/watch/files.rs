@@ -4,12 +4,12 @@
 //! It also runs three operations on a directory tree: flush dirty data to S3, prefetch data into
 //! the cache ("warm"), and evict clean data from the cache.
 
-use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, format_count_with_noun, query_meta_leader};
+use super::{ClusterWatcher, LEADER_CALL_TIMEOUT, query_meta_leader};
 use crate::files::commands::file_json;
 use crate::files::flush::{flush_subtrees, send_admin_call_per_subtree};
 use ebb_cli::admin::unexpected_reply_error;
 use ebb_cli::exit::CliError;
-use ebb_cli::output;
+use ebb_cli::output::{self, format_count};
 use ebb_client::path::components;
 use ebb_dataplane_protocol::InodeId;
 use ebb_metaplane_protocol::rights::TokenRights;
@@ -232,7 +232,7 @@ impl ClusterWatcher {
                     let report = flush_subtrees(&meta, &subtrees, true).await?;
                     let Some((file, why)) = report.failed_paths_and_reasons.first() else {
                         let (files, bytes) = (
-                            format_count_with_noun(report.flushed_inode_count, "change"),
+                            format_count(report.flushed_inode_count, "change"),
                             report.uploaded_bytes,
                         );
                         return Ok(format!(
@@ -242,7 +242,7 @@ impl ClusterWatcher {
                     };
                     Err(CliError::s3(format!(
                         "S3 lacks {}; the cluster keeps trying. {file}: {why}",
-                        format_count_with_noun(report.dirty_inode_count, "change")
+                        format_count(report.dirty_inode_count, "change")
                     )))
                 }
             }

@@ -33,6 +33,7 @@ use crate::cluster::local::check_machine_capacity_if_local;
 use crate::cluster::scale::admin_call_for_node_count;
 use ebb_cli::admin::{STATUS_TIMEOUT, send_admin_call_with_timeout, unexpected_reply_error};
 use ebb_cli::exit::CliError;
+use ebb_cli::output::format_count;
 use ebb_controller::ClusterDir;
 use ebb_dataplane_protocol::{ClusterMap, MapVersion, SessionId};
 use ebb_metaplane_protocol::rights::TokenRights;
@@ -155,12 +156,7 @@ impl ClusterWatcher {
         Ok(match nodes {
             None => "The load decides the number of nodes from now on.".into(),
             Some(0) => "The nodes stop after a flush. The next read or write starts them.".into(),
-            Some(nodes) => format!("Scaling to {}.", format_count_with_noun(nodes.into(), "node")),
+            Some(nodes) => format!("Scaling to {}.", format_count(nodes.into(), "node")),
         })
     }
-}
-
-/// Formats a number with its noun in singular or plural: "1 file", "2 files".
-pub(crate) fn format_count_with_noun(n: u64, noun: &str) -> String {
-    format!("{n} {noun}{}", if n == 1 { "" } else { "s" })
 }

@@ -1,8 +1,8 @@
 //! Answers "is my data safe?" from the status, in one sentence.
 
-use super::{describe_disk_loss_risk, embedded_s3_disk_loss_warning, format_count_with_noun};
+use super::{describe_disk_loss_risk, embedded_s3_disk_loss_warning};
 use crate::cluster::local::dead_controller_warning_for_dir;
-use ebb_cli::output;
+use ebb_cli::output::{self, format_count};
 use ebb_controller::ClusterDir;
 use ebb_metaplane_protocol::ClusterStatus;
 use ebb_metaplane_protocol::admin::{VoterRole, VoterStatus};
@@ -90,7 +90,7 @@ fn safety_level_headline_and_detail(
         verdict(DataSafetyLevel::Warning, "S3 fails, but it has all your data", detail)
     } else if changes > 0 {
         let are = if changes == 1 { "is on its" } else { "are on their" };
-        let headline = format!("{} {are} way to S3", format_count_with_noun(changes, "change"));
+        let headline = format!("{} {are} way to S3", format_count(changes, "change"));
         let detail = "Until then, synced data is on the nodes, and small new files are on the \
                       metadata servers.";
         verdict(DataSafetyLevel::Flushing, &headline, detail)
